@@ -5,7 +5,8 @@
 Each training is one `fedgpt2 simulate` of preset `nano` on the embedded text, with one miner and 1,024 tokens for each
 gradient or local step. Each way of sending (WAYS) is trained with three learning rates. Those in CHOSEN are also
 trained with three seeds, and once with a larger model, with the learning rate divided by its width. Those in SEVERAL
-have four miners, which share the text. Each finished training is a line of studies/results/fewer-bytes.jsonl, so an
+have four miners, which share the text. Those in LONG take four times as long; they have three seeds, and the rate that
+was best in their short trainings. Each finished training is a line of studies/results/fewer-bytes.jsonl, so an
 interruption loses only the running ones.
 
 Prints two tables: the trainings, and how many tokens and bytes each of WAYS needs to bring the training loss below
@@ -91,6 +92,7 @@ WAYS = (
     Way(8, "top32", "top32"),
 )
 CHOSEN = (WAYS[0], Way(6, "top128", "top128", 3 * BUDGET // 2), Way(14, "top64", "top64", 5 * BUDGET // 2))
+LONG = (Way(0, "fp32", "none", 1000 * 1024), Way(8, "top64", "top64", 180 * 8 * 1024))  # 1,000 and 180 rounds
 SEVERAL = tuple(Way(6, "top128", update, miners=4) for update in ("none", "top512", "top128"))
 LARGER = "6x6x192x128"  # 12 million parameters
 
@@ -152,6 +154,7 @@ def plan(table: ResultTable) -> Iterator[list[Trial]]:
     yield [replace(found, way=replace(found.way, preset=LARGER)) for found in (best(table, way) for way in CHOSEN)]
     yield [Trial(way, power) for way in WAYS for power in POWERS]
     yield [Trial(way, POWERS[1]) for way in SEVERAL]
+    yield [Trial(way, POWERS[1], seed) for seed in SEEDS for way in LONG]
 
 
 def main() -> int:
@@ -171,7 +174,7 @@ def main() -> int:
             return 1
     print("| model | miners | local steps | up | down | tokens | rounds | MB up | MB down | rate | loss |")
     print("|---" * 11 + "|")
-    for way in dict.fromkeys((*CHOSEN, *(replace(way, preset=LARGER) for way in CHOSEN), *WAYS, *SEVERAL)):
+    for way in dict.fromkeys((*CHOSEN, *(replace(way, preset=LARGER) for way in CHOSEN), *WAYS, *SEVERAL, *LONG)):
         found = best(table, way)
         losses = [loss(table, replace(found, seed=seed)) for seed in SEEDS]
         mean = fmean(each for each in losses if each < inf) if min(losses) < inf else inf
