@@ -16,6 +16,7 @@ import time
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from statistics import linear_regression, median
+from urllib.request import urlopen
 
 from .federation import Federation, free_port, write_corpus
 from .program import start_server
@@ -88,6 +89,9 @@ def _validator(federation, miners, rounds):
 def _measure(federation, miners, rounds):
     """Run up to round `rounds`; returns the samples of each process, without those of the first fifth."""
     validator = _validator(federation, miners, rounds)
+    page = validator.wait_for("live page: ").split()[-1].rstrip("/")
+    with urlopen(f"{page}/run") as response:  # noqa: S310  (from now on, it keeps all rounds for the page)
+        response.read()
     pids, found, due = [validator.pid, *(miner.pid for miner in miners)], [], rounds // 5
     while validator.exit_code(0.5) is None:
         ((number,),) = federation.ledger("SELECT round FROM entries ORDER BY seq DESC LIMIT 1")

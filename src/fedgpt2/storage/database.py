@@ -11,6 +11,9 @@ __all__ = ["copy_database", "open_database", "snapshot"]
 # ways to open a file, best first: SQLite's VFS, which decides how the file is locked, and the journal mode
 _WAYS = (("unix", "WAL"), ("unix", "TRUNCATE"), ("unix-none", "TRUNCATE"))
 _PAGE_BYTES = 1024  # with SQLite's default of 4096, the rows of a ledger (2 to 4 KB) would leave pages half empty
+# The operating system caches the file anyway. SQLite's default of 2 MB fills over a thousand rounds, and its pages
+# split the free blocks that large tensors would use again, so that the process grows by many times that size.
+_CACHE_KIB = 128
 _LACKING = ("SQLITE_IOERR", "SQLITE_CANTOPEN")  # errors if the file system lacks shared memory or locks
 
 
@@ -40,6 +43,7 @@ def _opened(path: Path, page_bytes: int, vfs: str, journal: str) -> sqlite3.Conn
         db.execute(f"PRAGMA journal_mode={journal}")
         db.execute("PRAGMA locking_mode=NORMAL")
         db.execute("PRAGMA synchronous=FULL")
+        db.execute(f"PRAGMA cache_size=-{_CACHE_KIB}")
         db.execute("SELECT 1 FROM sqlite_master").fetchone()  # fails if the file system lacks shared memory or locks
         failing.pop_all()
     return db
