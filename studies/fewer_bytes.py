@@ -92,7 +92,7 @@ WAYS = (
     Way(8, "top32", "top32"),
 )
 CHOSEN = (WAYS[0], Way(6, "top128", "top128", 3 * BUDGET // 2), Way(14, "top64", "top64", 5 * BUDGET // 2))
-LONG = (Way(0, "fp32", "none", 1000 * 1024), Way(8, "top64", "top64", 180 * 8 * 1024))  # 1,000 and 180 rounds
+LONG = (Way(0, "fp32", "none", 1000 * 1024), Way(9, "top64", "top64", 166 * 9 * 1024))  # 1,000 and 166 rounds
 SEVERAL = tuple(Way(6, "top128", update, miners=4) for update in ("none", "top512", "top128"))
 LARGER = "6x6x192x128"  # 12 million parameters
 
@@ -116,9 +116,13 @@ class Trial:
 
     def flags(self) -> tuple[str, ...]:
         """Flags of `fedgpt2 simulate` that differ between trainings."""
+        return ("--miners", str(self.way.miners), *self.validator_flags())
+
+    def validator_flags(self) -> tuple[str, ...]:
+        """Those of `flags` that `fedgpt2 validator` has, too."""
         way = self.way
         return (
-            *("--miners", str(way.miners), "--data.max_slots", str(way.miners)),
+            *("--data.max_slots", str(way.miners)),
             *("--optimizer.local_steps", str(way.steps)),
             *("--data.windows", str(max(1, way.steps) * STEP // way.miners)),
             *("--codec.gradient", way.gradient, "--codec.update", way.update, "--rounds", str(way.rounds)),

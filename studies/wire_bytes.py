@@ -1,10 +1,11 @@
-"""Count the bytes that a round needs on the network, with all headers, for the ways in CHOSEN of fewer_bytes.py.
+"""Count the bytes on the network, with all headers, for the trainings in LONG and CHOSEN of fewer_bytes.py.
 
     sudo PYTHONPATH=benchmarks:studies .venv/bin/python studies/wire_bytes.py
 
-A validator trains with one miner in a network namespace of its own, once for 2 rounds and once for 5. The difference is
-what 3 rounds need after the first weights have been sent. The kernel counts the bytes. Prints a table for a training
-with as many tokens as in fewer_bytes.py, and for one whose gradients take 1,000 rounds. Needs root.
+A validator trains with one miner in a network namespace of its own, and the kernel counts the bytes. Needs root.
+Trainings with updates run to their end, because orders grow: they name up to 63 earlier updates. With gradients, all
+rounds send the same, so ten are counted. To save time, windows have only 4 tokens; gradients and updates keep their
+sizes.
 """
 
 import argparse
@@ -17,41 +18,45 @@ import numpy as np
 
 from fedgpt2.config import Wallet
 from fedgpt2.identity.wallet import open_hotkey
-from fewer_bytes import CHOSEN, Trial, Way
+from fewer_bytes import CHOSEN, LONG, Trial, Way
 from links import COMMON, miner
 
-FEW, MORE = 2, 5
+FEW = 10  # rounds with gradients
 LINK = argparse.Namespace(down=10_000.0, up=10_000.0, delay=0.0)  # Mbit/s, ms
-LONG = 1000  # rounds of the training with gradients
+FLAGS = (
+    *("--model.preset", "nano", "--data.seq_len", "4", "--data.max_pages", "16", "--dashboard.port", "0"),
+    *("--aggregation.gate", "false"),  # a skipped step would have no update
+    *("--checkpoint.every", "1000", "--run.eval_every", "1000"),
+)
 
 
 def main() -> int:
     """Count and print."""
-    print("| way | MB down, up | times fewer | with the first weights | in a training of 1,000 rounds |")
+    print("| way | rounds | MB down, up | times fewer | with the first weights |")
     print("|---" * 5 + "|")
-    whole = first = np.zeros(2)
-    for way in CHOSEN:
-        few, more = (count(way, rounds) for rounds in (FEW, MORE))
-        each = (more - few) / (MORE - FEW)
-        start = few - FEW * each  # the first weights
-        total = way.rounds * each
-        if not way.steps:
-            whole, first = total, start
-        scale = LONG / CHOSEN[0].rounds
-        ratios = (whole / total, (whole + first) / (total + start), (scale * whole + first) / (scale * total + start))
-        cells = (total / 1e6, *ratios)
-        print("|", " | ".join((f"{way.steps} steps, {way.gradient}", *(f"{a:.4g}, {b:.4g}" for a, b in cells))), "|")
+    each = count(LONG[0], FEW) / FEW
+    first = np.array([each[0], 0.0])  # the complete weights, which a training with updates sends once
+    for baseline, *ways in (LONG, CHOSEN):
+        whole = baseline.rounds * each
+        print_row(baseline, whole / 1e6, np.ones(2), np.ones(2))
+        for way in ways:
+            total = count(way, way.rounds)
+            print_row(way, (total - first) / 1e6, whole / (total - first), whole / total)
     return 0
+
+
+def print_row(way: Way, *pairs: np.ndarray) -> None:
+    """Print a row of the table; each pair has a value for the way down and one for the way up."""
+    print(f"| {way.label} | {way.rounds} |", *(f"{down:.5g}, {up:.5g} |" for down, up in pairs), flush=True)
 
 
 def count(way: Way, rounds: int) -> np.ndarray:
     """Return the bytes to and from the miner in a training of so many rounds."""
     with tempfile.TemporaryDirectory() as folder, miner(1, Path(folder), LINK) as axon:
-        flags = (*Trial(way, -6).flags(), "--rounds", str(rounds), "--data.max_pages", "16", "--data.max_slots", "1")
-        flags = (*flags, "--model.preset", "nano", "--run.dir", f"{folder}/run", "--dashboard.port", "0")
+        flags = (*Trial(way, -6).validator_flags(), *FLAGS, "--rounds", str(rounds), "--run.dir", f"{folder}/run")
         open_hotkey(Wallet(path=f"{folder}/wallets"), create=True, notice=lambda _line: None)
         command = ("validator", *COMMON, f"{folder}/wallets", *flags, "--axons", axon)
-        subprocess.run([sys.executable, "-m", "fedgpt2", *command], check=True, stdout=subprocess.DEVNULL)
+        subprocess.run([sys.executable, "-m", "fedgpt2", *command], check=True, stdout=sys.stderr)
         counters = Path("/sys/class/net/fedgpt2-1/statistics")
         return np.array([int((counters / name).read_text()) for name in ("tx_bytes", "rx_bytes")], float)
 
