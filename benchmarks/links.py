@@ -1,10 +1,10 @@
 """Train over slow links: each miner in a network namespace of its own, with limited rates and a delay. Needs root.
 
-    sudo .venv/bin/python benchmarks/links.py [--model small] [--rounds 4] [--json] [-- FLAGS of the validator]
+    sudo .venv/bin/python benchmarks/links.py [--model small] [--rounds 3] [--json] [-- FLAGS of the validator]
 
 `tc` limits the rates; a relay before each miner adds half of the round-trip time in each direction. It holds if bytes
 and seconds are within 15 % of those calculated from codec and link, and the miners compute for 90 % of the time. The
-first round, with the complete weights, and the last one, which waits for the evaluation, do not count.
+first round, with the complete weights, does not count. A round of `small` takes about eight minutes on two cores.
 """
 
 import argparse
@@ -13,6 +13,7 @@ import json
 import subprocess
 import sys
 import tempfile
+import time
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
@@ -26,8 +27,12 @@ from fedgpt2.cli.parsing import parse
 from fedgpt2.config import ValidatorConfig, Wallet
 from fedgpt2.identity.wallet import open_hotkey
 
-SOURCE = Path(__file__).resolve().parents[1] / "src"
 COMMON = ("--device", "cpu", "--run.threads", "1", "--data.source", "sample", "--wallet.path")
+TRAINING = (
+    *("--codec.profile", "wan", "--data.windows", "24", "--round.deadline", "1800"),  # half of the profile's text
+    *("--data.max_pages", "32", "--data.span", "1"),  # the included text has few windows of 1,024 tokens on a page
+    *("--run.threads", "2", "--dashboard.port", "0"),
+)
 PORT, RELAYED = 8091, 9000
 WITHIN, COMPUTING = 0.15, 0.9
 
@@ -37,7 +42,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--model", default="small")
     parser.add_argument("--miners", type=int, default=2)
-    parser.add_argument("--rounds", type=int, default=4)
+    parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--down", type=float, default=100.0, help="Mbit/s to a miner")
     parser.add_argument("--up", type=float, default=20.0, help="Mbit/s from a miner")
     parser.add_argument("--delay", type=float, default=40.0, help="round-trip time in ms")
@@ -49,14 +54,26 @@ def main() -> int:
         asyncio.run(relay(given.relay, given.delay / 2000))
     with tempfile.TemporaryDirectory() as folder, ExitStack() as running:
         axons = [running.enter_context(miner(number, Path(folder), given)) for number in range(1, given.miners + 1)]
-        flags = ("--model.preset", given.model, "--rounds", str(given.rounds), "--codec.profile", "wan", *given.flags)
+        flags = ("--model.preset", given.model, "--data.max_slots", str(given.miners), *TRAINING, *given.flags)
         command = ("validator", *COMMON, f"{folder}/wallets", "--run.dir", f"{folder}/run", *flags, "--axons", *axons)
         open_hotkey(Wallet(path=f"{folder}/wallets"), create=True, notice=print)
-        subprocess.run([sys.executable, "-m", "fedgpt2", *command], check=True, stdout=sys.stderr)
-        rounds = [json.loads(line) for line in Path(folder, "run", "rounds.jsonl").read_text().splitlines()]
-    document = summary(rounds[1:-1], parse(ValidatorConfig(), command[1:], prog="validator"), given)
+        rounds = train(command, Path(folder, "run", "rounds.jsonl"), given.rounds)
+    document = summary(rounds[1:], parse(ValidatorConfig(), command[1:], prog="validator"), given)
     print(json.dumps(document, indent=2) if given.json else "\n".join(f"{k:24} {v}" for k, v in document.items()))
     return 0 if document["holds"] else 1
+
+
+def train(command: Sequence[str], records: Path, rounds: int) -> list[dict[str, Any]]:
+    """Return the first rounds of a run without an end. (The last round of a run would wait for the evaluation.)"""
+    with subprocess.Popen([sys.executable, "-m", "fedgpt2", *command], stdout=sys.stderr) as validator:
+        try:
+            while not records.exists() or records.read_text().count("\n") < rounds:
+                if validator.poll() is not None:
+                    raise SystemExit(f"the validator ended with exit code {validator.returncode}")
+                time.sleep(1)
+        finally:
+            validator.kill()
+    return [json.loads(line) for line in records.read_text().splitlines()[:rounds]]
 
 
 @contextmanager
@@ -87,6 +104,7 @@ def miner(number: int, folder: Path, given: argparse.Namespace) -> Iterator[str]
                 stack.callback(process.terminate)
             yield f"{hotkey}@{there}:{RELAYED}"
     finally:
+        subprocess.run(["ip", "link", "del", space], check=False)  # with the namespace, it would go only later
         subprocess.run(["ip", "netns", "del", space], check=False)
 
 
@@ -140,7 +158,8 @@ def summary(rounds: Sequence[dict[str, Any]], config: ValidatorConfig, given: ar
         "commit": commit(),
         "hardware": hardware(),
         "link": f"{given.down:g}/{given.up:g} Mbit/s, {given.delay:g} ms",
-        "validator": " ".join(given.flags),
+        "validator": " ".join((*TRAINING, *given.flags)),
+        "rounds": [{key: row[key] for key in ("round", "tokens", "seconds")} for row in rounds],
         **{name: f"{measured:.3f}, calculated {expected:.3f}" for name, (measured, expected) in found.items()},
         "holds": agrees and computing / total >= COMPUTING,
     }
