@@ -186,6 +186,22 @@ def test_a_folder_without_a_run_is_one_line(
     )
 
 
+@pytest.mark.parametrize(
+    "command", ["sample --tokens 2", "export --out model", "ranking", "evaluate --data.source sample --windows 1"]
+)
+def test_without_flags_a_command_uses_the_run_that_trained_last(
+    command: str, shown: Shown, tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    for name, rounds in (("older", "{}\n"), ("only-started", "")):
+        Path("runs", name).mkdir(parents=True)
+        Path("runs", name, "rounds.jsonl").write_text(rounds)
+    os.utime("runs/older/rounds.jsonl", (0, 0))
+    Path("runs/demo").symlink_to(shown.folder)
+    assert entry.main(command.split()) == 0
+    assert capsys.readouterr().err.count("using runs/demo, the run in runs that trained last\n") == 1
+
+
 @pytest.mark.parametrize("derived", [None, '{"round":9,"applied":true}\n{"rou'], ids=["gone", "another"])
 def test_the_rounds_of_a_run_are_those_of_its_ledger(shown: Shown, tmp_path: Path, derived: str | None) -> None:
     """rounds.jsonl is written after the commit, for people: a kill leaves it short, and anybody may edit it."""

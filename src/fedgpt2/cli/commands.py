@@ -49,6 +49,7 @@ __all__ = [
 ]
 
 _LARGEST_SEED = 2**53 - 1  # the largest integer that every JSON reader keeps exactly
+_RUN_HELP = "run directory; in a folder of runs, the one that trained last is used"
 
 
 @dataclass(frozen=True)
@@ -152,7 +153,7 @@ class KeySettings:
 class RankingSettings:
     """Settings of `fedgpt2 ranking`."""
 
-    run_dir: str = setting("runs/default", "run directory", flag="run.dir")
+    run_dir: str = setting("runs", _RUN_HELP, flag="run.dir")
     miner: str = setting("", "miner whose rounds to print: its hotkey, or the first letters of it")
     receipts: str = setting("", "a miner's receipts.jsonl, to check that the ledger was not rewritten since")
     replay: bool = setting(False, "recompute the ranking from the ledger; list differences from the recorded ranking")
@@ -164,7 +165,7 @@ class RankingSettings:
 class DashboardSettings:
     """Settings of `fedgpt2 dashboard`."""
 
-    run_dir: str = setting("runs/default", "run directory", flag="run.dir", common=True)
+    run_dir: str = setting("runs", _RUN_HELP, flag="run.dir", common=True)
     dashboard: Dashboard = Dashboard()  # noqa: RUF009  (an immutable default)
     open: bool = setting(False, "open the page in a web browser", common=True)
 
@@ -173,7 +174,7 @@ class DashboardSettings:
 class SampleSettings:
     """Settings of `fedgpt2 sample`."""
 
-    run_dir: str = setting("runs/default", "run directory", flag="run.dir")
+    run_dir: str = setting("runs", _RUN_HELP, flag="run.dir")
     prompt: str = setting(
         "",
         "text to continue; empty: the program asks for texts, one after another",
@@ -191,8 +192,9 @@ class EvaluateSettings:
     """Settings of `fedgpt2 evaluate`."""
 
     model: str = setting(
-        "runs/default",
+        "runs",
         "run directory, folder written by transformers, or OWNER/NAME on the Hugging Face hub",
+        note="In a folder of runs, the one that trained last is used.",
         flag="model",
         common=True,
     )
@@ -216,7 +218,7 @@ class BackupSettings:
 class ExportSettings:
     """Settings of `fedgpt2 export`."""
 
-    run_dir: str = setting("runs/default", "run directory", flag="run.dir")
+    run_dir: str = setting("runs", _RUN_HELP, flag="run.dir")
     out: str = setting("", "folder for the model (required)")
     round: int = setting(0, "round of the checkpoint to export; 0: the newest", least=0)
     overwrite: bool = setting(False, "write into a folder that is not empty")

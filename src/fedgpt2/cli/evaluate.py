@@ -4,6 +4,7 @@ import json
 import math
 import sys
 from collections.abc import Mapping
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
@@ -11,7 +12,7 @@ from rich.console import Console
 from rich.progress import track
 
 from fedgpt2.cli.commands import EvaluateSettings
-from fedgpt2.cli.runs import StoredRun, open_model, open_run
+from fedgpt2.cli.runs import StoredRun, find_run, open_model, open_run
 from fedgpt2.config import Data
 from fedgpt2.data.sources import open_corpus
 from fedgpt2.data.tokenizer import EOT, load
@@ -28,6 +29,7 @@ _MICRO_BATCH = 4
 
 def run(settings: EvaluateSettings) -> int:
     """Print loss, perplexity and bits per byte; return the exit code."""
+    settings = replace(settings, model=find_run(settings.model))
     print(f"reading {settings.model} and {settings.windows} windows of text; this may take minutes", file=sys.stderr)
     found = evaluate(settings)
     if settings.json:

@@ -19,7 +19,7 @@ from typing import Any
 
 from fedgpt2 import __version__
 from fedgpt2.cli.commands import ExportSettings
-from fedgpt2.cli.runs import StoredRun, open_model, open_run
+from fedgpt2.cli.runs import StoredRun, find_run, open_model, open_run
 from fedgpt2.config import path_of
 from fedgpt2.data.tokenizer import EOT, tokenizer_files
 from fedgpt2.errors import UsageError
@@ -93,7 +93,7 @@ def run(settings: ExportSettings) -> int:
     out = path_of("--out", settings.out)
     if out.exists() and (not out.is_dir() or any(out.iterdir())) and not settings.overwrite:
         raise UsageError(f"--out {out}: exists and is not empty; --overwrite writes into it")
-    stored, model, number = open_model(open_run(settings.run_dir), settings.round or None)
+    stored, model, number = open_model(open_run(find_run(settings.run_dir)), settings.round or None)
     facts = _facts(stored, number)
     with disk_errors(out):
         out.mkdir(parents=True, exist_ok=True)

@@ -11,7 +11,7 @@ import msgspec
 
 from fedgpt2.cli.commands import RankingSettings
 from fedgpt2.cli.receipt_file import compare, read_receipts
-from fedgpt2.cli.runs import open_run
+from fedgpt2.cli.runs import find_run, open_run
 from fedgpt2.errors import RunDirectoryError, UsageError
 from fedgpt2.ledger.ledger import Ledger
 from fedgpt2.ledger.receipts import ranked
@@ -43,7 +43,7 @@ def report(settings: RankingSettings, changes: Mapping[str, object]) -> tuple[st
     Raises RunDirectoryError for a ledger that was edited or lacks a receipt's round, UsageError for an unknown miner or
     an unusable file of receipts.
     """
-    path = open_run(settings.run_dir).path / "ledger.sqlite"
+    path = open_run(find_run(settings.run_dir)).path / "ledger.sqlite"
     with closing(Ledger(path, reading=True)) as ledger:
         receipts = read_receipts(settings.receipts, ledger.meta("run_id") or "") if settings.receipts else []
         ledger.verify(receipts)

@@ -1,6 +1,8 @@
 """Read a run directory: its models, rounds and settings."""
 
 import json
+import os
+import sys
 from collections.abc import Iterator, Mapping
 from contextlib import closing
 from dataclasses import dataclass
@@ -17,7 +19,7 @@ from fedgpt2.protocol.tensors import model_digest
 from fedgpt2.storage import checkpoints
 from fedgpt2.types import ModelShape
 
-__all__ = ["StoredRun", "open_model", "open_run"]
+__all__ = ["StoredRun", "find_run", "open_model", "open_run"]
 
 
 @dataclass(frozen=True)
@@ -69,13 +71,29 @@ class StoredRun:
         return model, number
 
 
+def find_run(name: str) -> str:
+    """Return `name` or, if it is a folder of runs, the one that trained last; says on stderr which one that is."""
+    folder = Path(os.path.expanduser(name))  # `Path.expanduser` would raise for an unknown home directory
+    latest = _latest_run(folder) if name and not (folder / "config.json").exists() else None
+    if latest is None:
+        return name
+    print(f"using {latest}, the run in {folder} that trained last", file=sys.stderr)
+    return str(latest)
+
+
+def _latest_run(folder: Path) -> Path | None:
+    """Return the run in `folder` whose last round is the newest; None if no run there has a round."""
+    files = [file for file in folder.glob("*/rounds.jsonl") if file.stat().st_size]
+    return max(files, key=os.path.getmtime).parent if files else None
+
+
 def open_run(run_dir: str) -> StoredRun:
     """Open the run at `--run.dir`. Raises RunDirectoryError if there is none or it is damaged."""
     path = path_of("--run.dir", run_dir)
     file = path / "config.json"
     if not file.is_file() or not (path / "ledger.sqlite").is_file():
-        others = sorted(path.parent.glob("*/config.json"), key=lambda other: other.stat().st_mtime)
-        hint = f", such as {others[-1].parent}" if others else ""
+        other = _latest_run(path.parent)
+        hint = f", such as {other}" if other else ""
         raise RunDirectoryError(f"{path} holds no run; name one with --run.dir{hint}")
     try:
         facts = json.loads(file.read_text(encoding="utf-8"))

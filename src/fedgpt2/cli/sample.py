@@ -10,7 +10,7 @@ from itertools import takewhile
 import torch
 
 from fedgpt2.cli.commands import SampleSettings
-from fedgpt2.cli.runs import open_model, open_run
+from fedgpt2.cli.runs import find_run, open_model, open_run
 from fedgpt2.data.tokenizer import EOT, load
 from fedgpt2.data.tokens import encode
 from fedgpt2.model.gpt2 import GPT2
@@ -21,7 +21,7 @@ __all__ = ["continuation", "run"]
 
 def run(settings: SampleSettings) -> int:
     """Continue `--prompt`, or each prompt that the user enters in the terminal; return the exit code."""
-    _, model, _ = open_model(open_run(settings.run_dir), settings.round or None)
+    _, model, _ = open_model(open_run(find_run(settings.run_dir)), settings.round or None)
     continued = partial(continuation, model, settings, torch.Generator().manual_seed(settings.seed))
     if settings.prompt or not (sys.stdin.isatty() and sys.stdout.isatty()):
         _print(settings.prompt, continued)
