@@ -14,7 +14,7 @@ from typing import TypeVar
 from msgspec import UNSET
 
 from fedgpt2.errors import PeerError, Reason, Refused
-from fedgpt2.event_loop import off_loop
+from fedgpt2.event_loop import Threads, off_loop
 from fedgpt2.identity.signing import Signer
 from fedgpt2.link.blobs import Blob, Incoming
 from fedgpt2.link.mirror import Downloader
@@ -33,6 +33,7 @@ _MAX_BUDGET = 86400.0  # maximum time for an order, in seconds
 _CHECK_SECONDS = 3.0  # limit for `Job.check_text`, which delays 100 Continue; the validator waits 5 s for that
 # If an order failed for one of these reasons and is sent again, work on it starts anew.
 _RETRYABLE = frozenset({Reason.CANCELLED, Reason.TIMED_OUT, Reason.LATE, Reason.DATA_UNAVAILABLE})
+_COMPUTING = Threads()
 
 
 @dataclass(frozen=True)
@@ -229,7 +230,7 @@ class Job:
             download.cancel()
         self._computing = True
         self._before_compute()
-        return await _in_thread(self._compute, windows, wait=True)
+        return await _in_thread(self._compute, windows, computing=True)
 
     async def _download(self, states: Sequence[Incoming]) -> None:
         """Get the weights from the order's mirror, if it names one; what fails to arrive, the validator sends."""
@@ -264,19 +265,21 @@ class Job:
         return JobResult(self._context.signer.seal("failure", failure), failure=error)
 
 
-async def _in_thread(function: Callable[..., T], *args: object, wait: bool = False) -> T:
+async def _in_thread(function: Callable[..., T], *args: object, computing: bool = False) -> T:
     """Run `function(*args, stop)` in a thread and return its result; a cancellation sets the event `stop`.
 
-    With `wait`, a cancelled call returns only when the thread has ended, even if it is cancelled again. This is needed
-    if the thread writes to shared buffers. When the program ends, asyncio ends this wait by cancelling `thread`.
+    `computing`: the function computes a gradient. It then always runs in the same thread, because torch keeps memory
+    for each thread. It writes to shared buffers, so a cancelled call returns only when the function has ended, even if
+    it is cancelled again. When the program ends, asyncio ends this wait by cancelling `thread`.
     """
     stop = threading.Event()
-    thread = asyncio.ensure_future(off_loop(function, *args, stop))
+    run = _COMPUTING.run if computing else off_loop
+    thread = asyncio.ensure_future(run(function, *args, stop))
     thread.add_done_callback(lambda ended: ended.cancelled() or ended.exception())  # else asyncio logs unread errors
     try:
         return await asyncio.shield(thread)
     finally:
         stop.set()
-        while wait and not thread.done():
+        while computing and not thread.done():
             with suppress(asyncio.CancelledError):
                 await asyncio.wait({thread})

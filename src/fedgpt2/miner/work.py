@@ -3,7 +3,7 @@
 import math
 import threading
 import time
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Protocol
 
 import numpy as np
@@ -24,7 +24,7 @@ from fedgpt2.miner.orders import answer_codec
 from fedgpt2.model.gpt2 import GPT2
 from fedgpt2.model.state import FlatState
 from fedgpt2.protocol.messages import BlobRef, Contribution, Order
-from fedgpt2.types import Digest, WorkId
+from fedgpt2.types import Digest, ModelShape, WorkId
 
 __all__ = ["AnswerEncoder", "ComputeResult", "HonestEncoder", "MinerCorpus", "Trainer", "describe"]
 
@@ -156,13 +156,14 @@ class MinerCorpus:
             raise Refused(Reason.WRONG_MANIFEST, str(error)) from error
 
 
-@dataclass(frozen=True)
+@dataclass
 class Trainer:
     """Computes gradients on the miner's device; `local`: state for local steps, None if it cannot do them."""
 
     device: torch.device
     strategy: Strategy
     local: LocalState | None = None
+    _model: GPT2 | None = field(default=None, init=False)
 
     def compute(
         self, order: Order, weights: FlatState, windows: Windows, gradient: FlatState, stop: threading.Event
@@ -173,7 +174,7 @@ class Trainer:
         """
         start = time.monotonic()
         try:
-            model = GPT2(order.model, weights.to(self.device))
+            model = self._model_with(order.model, weights.to(self.device))
             result = self._compute(order, model, windows, gradient, stop)
         except (MemoryError, RuntimeError) as error:  # torch raises RuntimeError if a device is out of memory
             detail = (str(error).splitlines() or [""])[0][:300]
@@ -181,6 +182,12 @@ class Trainer:
         if not math.isfinite(result.loss):
             raise Refused(Reason.COMPUTE_FAILED, f"the loss is {result.loss}")
         return ComputeResult(result.loss, result.tokens, time.monotonic() - start)
+
+    def _model_with(self, shape: ModelShape, weights: FlatState) -> GPT2:
+        """Return a model with these weights. It is kept, so that all orders use the same memory for logits."""
+        if self._model is None or self._model.shape != shape:
+            self._model = GPT2(shape, weights)
+        return self._model.bind(weights)
 
     def _compute(
         self, order: Order, model: GPT2, windows: Windows, gradient: FlatState, stop: threading.Event
