@@ -52,12 +52,12 @@ def print_row(way: Way, *pairs: np.ndarray) -> None:
 
 def count(way: Way, rounds: int) -> np.ndarray:
     """Return the bytes to and from the miner in a training of so many rounds."""
-    with tempfile.TemporaryDirectory() as folder, miner(1, Path(folder), LINK) as axon:
+    with tempfile.TemporaryDirectory() as folder, miner(9, Path(folder), LINK) as axon:
         flags = (*Trial(way, -6).validator_flags(), *FLAGS, "--rounds", str(rounds), "--run.dir", f"{folder}/run")
         open_hotkey(Wallet(path=f"{folder}/wallets"), create=True, notice=lambda _line: None)
         command = ("validator", *COMMON, f"{folder}/wallets", *flags, "--axons", axon)
         subprocess.run([sys.executable, "-m", "fedgpt2", *command], check=True, stdout=sys.stderr)
-        counters = Path("/sys/class/net/fedgpt2-1/statistics")
+        counters = Path("/sys/class/net/fedgpt2-9/statistics")
         return np.array([int((counters / name).read_text()) for name in ("tx_bytes", "rx_bytes")], float)
 
 
