@@ -56,7 +56,7 @@ def main() -> int:
         axons = [running.enter_context(miner(number, Path(folder), given)) for number in range(1, given.miners + 1)]
         flags = ("--model.preset", given.model, "--data.max_slots", str(given.miners), *TRAINING, *given.flags)
         command = ("validator", *COMMON, f"{folder}/wallets", "--run.dir", f"{folder}/run", *flags, "--axons", *axons)
-        open_hotkey(Wallet(path=f"{folder}/wallets"), create=True, notice=print)
+        open_hotkey(Wallet(path=f"{folder}/wallets"), create=True, notice=lambda _line: None)
         rounds = train(command, Path(folder, "run", "rounds.jsonl"), given.rounds)
     document = summary(rounds[1:], parse(ValidatorConfig(), command[1:], prog="validator"), given)
     print(json.dumps(document, indent=2) if given.json else "\n".join(f"{k:24} {v}" for k, v in document.items()))
