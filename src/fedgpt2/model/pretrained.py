@@ -69,8 +69,10 @@ def read_shape(folder: Path) -> ModelShape:
             raise UsageError(f"{folder}: no GPT-2 as published: {what} is {config.get(what)!r}, not {_FIXED[what]!r}")
         size = "x".join(str(config[name]) for name in ("n_layer", "n_head", "n_embd", "n_positions"))
         inner, vocabulary = config.get("n_inner"), config["vocab_size"]
+    except FileNotFoundError as error:
+        raise UsageError(f"{folder} holds no model: config.json is missing; name another folder") from error
     except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:
-        raise UsageError(f"{folder}: config.json is missing or damaged ({error!r})") from error
+        raise UsageError(f"{folder}: config.json cannot be read ({error!r})") from error
     shape = Model(size).shape
     if inner not in (None, 4 * shape.n_embd) or vocabulary < shape.vocab_size:
         raise UsageError(
