@@ -6,8 +6,8 @@ Each training is one `fedgpt2 simulate` of preset `nano` on the embedded text, w
 gradient or local step. Each way of sending (WAYS) is trained with three learning rates. Those in CHOSEN are also
 trained with three seeds, and once with a larger model, with the learning rate divided by its width. Those in SEVERAL
 have four miners, which share the text. Those in LONG take four times as long; they have three seeds, and the rate that
-was best in their short trainings. Each finished training is a line of studies/results/fewer-bytes.jsonl, so an
-interruption loses only the running ones.
+was best in the short trainings with their codec. Each finished training is a line of studies/results/fewer-bytes.jsonl,
+so an interruption loses only the running ones.
 
 Prints two tables: the trainings, and how many tokens and bytes each of WAYS needs to bring the training loss below
 TARGET. The bytes of a round are those of one gradient and one update, without messages. `--plot` draws the final losses
