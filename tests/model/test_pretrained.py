@@ -73,7 +73,6 @@ def cut(folder):
         (lambda folder: changed(folder, vocab_size=32000), "vocab_size 32000"),
         (lambda folder: changed(folder, n_head=3), "a multiple of its heads"),
         (lambda folder: (folder / "config.json").write_text("{"), "config.json cannot be read"),
-        (lambda folder: (folder / "config.json").unlink(), "holds no model"),
         (lambda folder: without(folder, "h.1.mlp.c_fc.weight"), "h.1.mlp.c_fc.weight is missing"),
         (pickled, "other formats are not read"),
         (cut, "damaged or incomplete"),
@@ -87,6 +86,11 @@ def test_anything_else_is_refused_in_one_line(folder, spoil, why):
     with pytest.raises(UsageError, match=why) as refused:
         read_weights(folder, read_shape(folder))
     assert "\n" not in str(refused.value)
+
+
+def test_a_folder_without_a_model(tmp_path):
+    with pytest.raises(UsageError, match="holds no model"):
+        read_shape(tmp_path)
 
 
 @pytest.mark.parametrize("name", ["a b", "./typo"])
