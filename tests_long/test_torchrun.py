@@ -8,7 +8,7 @@ from pathlib import Path
 import psutil
 import pytest
 from tests.federation.federation import Federation, Gate, free_port, write_corpus
-from tests.federation.program import Spawned, start_server
+from tests.federation.program import Spawned, start_server, wait_until
 
 
 class Torchrun(Spawned):
@@ -49,10 +49,11 @@ def test_a_killed_process_costs_one_round(federation, tmp_path):
 
     pair.process(rank=1).kill()
     validator.wait_for(f"{pair.port}: unreachable")
+    gates[0].open()
+    wait_until(federation.rows, "round 1", [validator])  # a miner that is back earlier gets the same order again
     gates[1].open()
     resume.touch()
     pair.wait_for("listening on", times=2)
-    gates[0].open()
     validator.ended()
     lost, next_round = ([m for m in row["miners"] if m["hotkey"] == pair.hotkey] for row in federation.rows())
     assert [(m["status"], m["reason"], m["fault"]) for m in lost] == [("failed", "unreachable", "NETWORK")]
