@@ -67,7 +67,7 @@ $(BIN)/python:
 
 # torch first: everything after it is small, and a pin that is already met is not looked at again
 $(RUN_STAMP): $(BIN)/python requirements.txt pyproject.toml
-	@echo "Installing into $(VENV). On Linux, PyTorch comes with CUDA: about 3 GB to download, 7 GB on the disk."
+	@echo "Installing into $(VENV). On Linux, PyTorch comes with CUDA: an estimated 3 GB to download."
 	@echo "docs/troubleshooting.md says how to get the much smaller PyTorch for CPUs."
 	$(BIN)/python -m pip install $$(grep '^torch==' requirements.txt)
 	$(BIN)/python -m pip install --quiet -r requirements.txt
