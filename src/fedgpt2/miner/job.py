@@ -20,6 +20,7 @@ from fedgpt2.link.blobs import Blob, Incoming
 from fedgpt2.link.mirror import Downloader
 from fedgpt2.miner.orders import Plan, state_codec
 from fedgpt2.miner.work import AnswerEncoder, MinerCorpus, Trainer, Windows
+from fedgpt2.model.hardware import trim_heap_if_due
 from fedgpt2.model.state import FlatState
 from fedgpt2.protocol.messages import MANIFEST_CODEC, Accepted, BlobRef, Contribution, Envelope, Failure, Lack
 from fedgpt2.state.replica import Replica, StagedState, allocate
@@ -248,7 +249,9 @@ class Job:
         result = self._context.trainer.compute(order, weights, windows, gradient, stop)
         if stop.is_set():
             raise Refused(Reason.CANCELLED, "the order was cancelled")
-        return self._context.encoder.encode(order, self.plan.work_id, result, gradient)
+        answer = self._context.encoder.encode(order, self.plan.work_id, result, gradient)
+        trim_heap_if_due(order.round)
+        return answer
 
     def _failed(self, error: PeerError) -> JobResult:
         order = self.plan.order

@@ -30,6 +30,7 @@ __all__ = [
     "route_fp32",
     "set_threads",
     "supports_bf16",
+    "trim_heap_if_due",
     "usable_cores",
 ]
 
@@ -37,6 +38,7 @@ _GROUPS, _MOUNT = Path("/proc/self/cgroup"), Path("/sys/fs/cgroup")
 
 # parameters of mallopt, from glibc's malloc.h
 _M_TRIM_THRESHOLD, _M_MMAP_MAX, _M_ARENA_MAX = -1, -4, -8
+_TRIM_ROUNDS = 10  # rounds from one call of malloc_trim to the next; the round after a call pays for new page faults
 
 _TRIAL_SECONDS = 0.2  # for comparing the speed of bf16 and fp32
 
@@ -181,16 +183,30 @@ def keep_freed_memory() -> bool:
 
     By default, glibc returns freed blocks over 32 MB to the kernel, and the page faults of new blocks take a third of
     the time of a gradient. The MALLOC_* environment variables help only the main thread, because arenas (heaps) of
-    other threads cannot hold blocks over 64 MB. So this function makes all threads share one arena that never shrinks.
-    Returns False, without effect, if the C library is not glibc.
+    other threads cannot hold blocks over 64 MB. So this function makes all threads share one arena, which only
+    `trim_heap_if_due` shrinks. Returns False, without effect, if the C library is not glibc.
     """
-    if not sys.platform.startswith("linux"):
-        return False
-    libc = ctypes.CDLL(None)
-    if not hasattr(libc, "gnu_get_libc_version"):
+    if (libc := _glibc()) is None:
         return False
     settings = ((_M_ARENA_MAX, 1), (_M_MMAP_MAX, 0), (_M_TRIM_THRESHOLD, -1))
     return all([libc.mallopt(parameter, value) == 1 for parameter, value in settings])
+
+
+def trim_heap_if_due(number: int) -> None:
+    """Return the free pages of malloc's heap to the kernel if round `number` is a tenth one. Blocking; needs glibc.
+
+    The heap fragments: now and then, small blocks split the free block that a large tensor would use again, and the
+    heap grows by that tensor. Without trimming, a process would keep the memory of its worst round until it ends.
+    """
+    if number % _TRIM_ROUNDS == 0 and (libc := _glibc()) is not None:
+        libc.malloc_trim(ctypes.c_size_t(0))
+
+
+@cache
+def _glibc() -> ctypes.CDLL | None:
+    """Return the C library of this process if it is glibc."""
+    libc = ctypes.CDLL(None) if sys.platform == "linux" else None
+    return libc if hasattr(libc, "gnu_get_libc_version") else None
 
 
 def route_fp32() -> None:

@@ -6,6 +6,7 @@ import time
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.errors import CorpusError, Culprit, NoMinersError, Reason
 from fedgpt2.event_loop import Stopped, off_loop, until_stopped
+from fedgpt2.model.hardware import trim_heap_if_due
 from fedgpt2.observe.observer import Observer
 from fedgpt2.observe.text import many
 from fedgpt2.protocol.round_record import RoundRecord
@@ -82,6 +83,7 @@ async def _judge(ctx: RunContext, now: Round, watch: "_Watch") -> RoundRecord:
     now.begin_judgement(overlap=ctx.config.round.overlap)
     record = await judge_round(ctx, now)
     watch.round_done(record)
+    await off_loop(trim_heap_if_due, now.number)
     return record
 
 
