@@ -24,7 +24,7 @@ from .program import start_server
 __all__ = ["LIMITS", "soak"]
 
 MINERS = 3  # fewer would not be ranked
-_SAMPLES = 100
+_SAMPLE_SECONDS = 0.5  # memory rises and falls within a round and between trims of the heap, so it takes many samples
 _FIRST_ROUNDS = 50  # before the first restarts
 _RESTARTS = 5
 _FLAGS = (  # little work in a round, so that many fit into an hour
@@ -34,6 +34,7 @@ _FLAGS = (  # little work in a round, so that many fit into an hour
 )
 LIMITS = {
     "memory_mb_per_1000_rounds": 1.0,  # growth of the process that grows most
+    "peak_memory_ratio": 1.05,  # most memory in the second half, divided by that in the first
     "more_descriptors": 1,  # in the second half than in the first
     "more_threads": 1,
     "round_time_ratio": 1.2,  # CPU time of a round in the second half, divided by that in the first
@@ -74,6 +75,7 @@ def soak(federation, rounds):
     size = sum(file.stat().st_size for file in (federation.folder / "run").glob("ledger.sqlite*"))
     return {
         "memory_mb_per_1000_rounds": max(map(_growth, samples)),
+        "peak_memory_ratio": max(_peak(late) / _peak(early) for early, late in halves),
         "more_descriptors": max(_usual(late, "descriptors") - _usual(early, "descriptors") for early, late in halves),
         "more_threads": max(_usual(late, "threads") - _usual(early, "threads") for early, late in halves),
         "round_time_ratio": max(_round_seconds(late) / _round_seconds(early) for early, late in halves),
@@ -92,12 +94,11 @@ def _measure(federation, miners, rounds):
     page = validator.wait_for("live page: ").split()[-1].rstrip("/")
     with urlopen(f"{page}/run") as response:  # noqa: S310  (from now on, it keeps all rounds for the page)
         response.read()
-    pids, found, due = [validator.pid, *(miner.pid for miner in miners)], [], rounds // 5
-    while validator.exit_code(0.5) is None:
+    pids, found = [validator.pid, *(miner.pid for miner in miners)], []
+    while validator.exit_code(_SAMPLE_SECONDS) is None:
         ((number,),) = federation.ledger("SELECT round FROM entries ORDER BY seq DESC LIMIT 1")
-        if number >= due and validator.exit_code(0) is None:
+        if rounds // 5 <= number < rounds:
             found.append([sample(number, pid) for pid in pids])
-            due = number + rounds // _SAMPLES
     validator.ended()
     (federation.folder / "samples.json").write_text(json.dumps([[asdict(each) for each in row] for row in found]))
     return list(zip(*found, strict=True))
@@ -116,6 +117,10 @@ def _restart_seconds(federation, miners):
 
 def _growth(samples):
     return 1000 * linear_regression([each.round for each in samples], [each.memory for each in samples]).slope
+
+
+def _peak(samples):
+    return max(each.memory for each in samples)
 
 
 def _usual(samples, name):
