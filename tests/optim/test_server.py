@@ -64,6 +64,17 @@ def test_a_continuation_is_bit_identical(name):
 
 
 @pytest.mark.parametrize("name", NAMES)
+def test_without_gradients_the_state_decays_to_zero_and_is_never_subnormal(name):
+    optimizer = ServerOptimizer(Optimizer(name=name, momentum=0.6, beta2=0.6), normal(1))
+    step(optimizer, normal(2), 1e-3)
+    for _ in range(200):
+        step(optimizer, normal(2, 0.0), 1e-3)
+        sizes = torch.cat([tensor.abs().flatten() for tensor in optimizer.tensors().values()])
+        assert not ((sizes > 0) & (sizes < torch.finfo(torch.float32).smallest_normal)).any()
+    assert not sizes.any()
+
+
+@pytest.mark.parametrize("name", NAMES)
 def test_the_momentum_is_where_the_gradient_was(name):
     optimizer, gradient = ServerOptimizer(Optimizer(name=name, clip=0.0), normal(1)), normal(2)
     assert optimizer.momentum() is None

@@ -134,7 +134,7 @@ class ServerOptimizer:
             direction, kept = self._rule.update(group.read(gradient), state, weights, group.role, self.steps)
             group.write(direction, self._direction)
             for key, tensor in self._next[group.name].items():
-                tensor.copy_(kept[key])
+                _copy_without_subnormals(kept[key], tensor)
 
     def preview(self, lr: float, out: FlatState) -> None:
         """Write to `out` the weights that `step(lr)` would give, bit for bit; nothing else changes."""
@@ -172,6 +172,18 @@ class ServerOptimizer:
         for name, tensor in self.tensors().items():
             tensor.copy_(tensors[name])
         self.steps = steps
+
+
+def _copy_without_subnormals(values: Tensor, out: Tensor) -> None:
+    """Copy `values` to `out`, with 0 in place of subnormal numbers, on which many CPUs compute several times slower.
+
+    Where the gradient stays 0, as it does with a lossy codec, the momentum decays to a subnormal number within some
+    hundred steps, and rounding then keeps it there. `torch.set_flush_denormal` would cover only the calling thread.
+    """
+    if out.dtype == values.dtype == torch.float32:
+        torch.hardshrink(values, torch.finfo(torch.float32).smallest_normal, out=out)
+    else:  # state of a user's own rule
+        out.copy_(values)
 
 
 def _layout(tensors: Mapping[str, Tensor]) -> dict[str, tuple[torch.Size, torch.dtype]]:
