@@ -18,6 +18,8 @@ from pathlib import Path
 from statistics import linear_regression, median
 from urllib.request import urlopen
 
+from fedgpt2.cli.bench.report import commit, hardware
+
 from .federation import Federation, free_port, write_corpus
 from .program import start_server
 
@@ -149,7 +151,8 @@ def main():
     found = {name: {"measured": round(value, 3), "limit": LIMITS[name]} for name, value in found.items()}
     holds = all(each["measured"] <= each["limit"] for each in found.values())
     minutes = round((time.monotonic() - began) / 60, 1)
-    print(json.dumps({"rounds": given.rounds, "minutes": minutes, **found, "holds": holds}, indent=2))  # noqa: T201
+    about = {"bench": "soak", "commit": commit(), "hardware": hardware(), "rounds": given.rounds, "minutes": minutes}
+    print(json.dumps({**about, **found, "holds": holds}, indent=2))  # noqa: T201
     return 0 if holds else 1
 
 
