@@ -20,6 +20,7 @@ from fedgpt2.errors import PeerError, Reason, Refused, SetupError
 from fedgpt2.gradient.processes import Processes, transfer
 from fedgpt2.gradient.strategy import Result, Strategy, check_stop
 from fedgpt2.model.gpt2 import GPT2
+from fedgpt2.model.hardware import trim_heap_if_due
 from fedgpt2.model.state import FlatState
 from fedgpt2.types import ModelShape
 
@@ -120,28 +121,46 @@ def compute_parts(processes: Processes, strategy: Strategy, device: torch.device
     Raises SetupError if a transfer of weights or gradients fails.
     """
     (connection,) = processes.connections
+    worker = _Worker(connection, strategy, device)
     try:
-        while (message := connection.recv_bytes()) and _take_part(message, connection, strategy, device):
+        while (message := connection.recv_bytes()) and worker.take_part(msgpack.decode(message, type=_Task)):
             pass
     except (EOFError, ConnectionError):
         return 1
     return 0
 
 
-def _take_part(message: bytes, connection: Connection, strategy: Strategy, device: torch.device) -> bool:
-    """Compute the part that rank 0 has sent. Returns False if rank 0 has ended meanwhile."""
-    task = msgpack.decode(message, type=_Task)
-    weights = FlatState(task.shape.schema(), torch.empty(task.parameters, device=device))
-    with transfer():
-        dist.broadcast(weights.flat, 0)
-    model, gradient = GPT2(task.shape, weights), weights.empty_like()
-    windows = np.frombuffer(task.windows, np.int64).reshape(-1, task.length)
-    result = _compute(strategy, model, windows, gradient, _Message(connection))
-    connection.send_bytes(msgpack.encode(result))
-    answer = connection.recv_bytes()
-    if answer == _ADD:
-        _add_up(gradient, task.share)
-    return bool(answer)
+class _Worker:
+    """A process other than rank 0. All tasks for one model use the same memory for weights, gradient and logits."""
+
+    def __init__(self, connection: Connection, strategy: Strategy, device: torch.device) -> None:
+        self._connection = connection
+        self._strategy = strategy
+        self._device = device
+        self._kept: tuple[GPT2, FlatState] | None = None  # the model and its gradient
+        self._tasks = 0
+
+    def take_part(self, task: _Task) -> bool:
+        """Compute the part that rank 0 has sent. Returns False if rank 0 has ended meanwhile."""
+        model, gradient = self._buffers(task)
+        with transfer():
+            dist.broadcast(model.weights.flat, 0)
+        windows = np.frombuffer(task.windows, np.int64).reshape(-1, task.length)
+        result = _compute(self._strategy, model, windows, gradient, _Message(self._connection))
+        self._connection.send_bytes(msgpack.encode(result))
+        answer = self._connection.recv_bytes()
+        if answer == _ADD:
+            _add_up(gradient, task.share)
+        self._tasks += 1
+        trim_heap_if_due(self._tasks)
+        return bool(answer)
+
+    def _buffers(self, task: _Task) -> tuple[GPT2, FlatState]:
+        if self._kept is None or self._kept[0].shape != task.shape:
+            self._kept = None  # free the old buffers first
+            weights = FlatState(task.shape.schema(), torch.empty(task.parameters, device=self._device))
+            self._kept = GPT2(task.shape, weights), weights.empty_like()
+        return self._kept
 
 
 class _Message(threading.Event):
