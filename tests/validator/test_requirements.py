@@ -24,20 +24,21 @@ def bodies(needed):
 
 
 def test_fp32_on_a_cpu_is_counted_in_bodies():
-    # weights, aggregate and two recent ones, scratch, the step's direction, two moments before and after it, one spare
-    assert bodies(NEEDED) == 12
+    # weights now and before the step, aggregate and two recent ones, scratch, the step's direction, two moments before
+    # and after it, the momentum as one vector, four for temporary values
+    assert bodies(NEEDED) == 16
     assert NEEDED.checkpoints == 3 * 5 * BODY
     assert NEEDED.contributions == 2 * 4 * BODY
 
 
 def test_another_codec_adds_what_miners_hold_and_a_body_to_decode():
     needed = needs(BODY, state=BODY // 2, gradient=BODY // 2, **ADAMW)
-    assert bodies(needed) == 13.5
+    assert bodies(needed) == 17.5
     assert needed.contributions == 2 * 4 * BODY + BODY // 2
 
 
 def test_on_a_device_weights_and_moments_take_no_memory_here():
-    assert bodies(needs(BODY, state=0, gradient=0, on_cpu=False, **ADAMW)) == 5
+    assert bodies(needs(BODY, state=0, gradient=0, on_cpu=False, **ADAMW)) == 6
 
 
 def test_memory_does_not_grow_with_miners():
@@ -73,7 +74,7 @@ def test_what_cannot_fit_is_refused_with_the_way_out(changes, way_out):
 def test_it_is_stated():
     told = statement(NEEDED, ENOUGH)
     assert told == (
-        "needs up to 12.7 GB of memory, 15.0 GB of disk for checkpoints and 8.0 GB for contributions of 4 miners (disk)"
+        "needs up to 16.7 GB of memory, 15.0 GB of disk for checkpoints and 8.0 GB for contributions of 4 miners (disk)"
     )
     assert statement(NEEDED, replace(ENOUGH, scratch_in_memory=True)).endswith("(memory: their folder is on tmpfs)")
 

@@ -25,6 +25,9 @@ from fedgpt2.validator.training import horizon, server_optimizer
 __all__ = ["Machine", "Needs", "check", "check_machine", "look_at", "needs", "statement"]
 
 _PROGRAM = 700_000_000  # bytes of the interpreter with torch, and of the logits of an evaluation
+# Bodies for temporary values on a CPU: those of the optimizer, the activations of the ranking's gradients, and the free
+# blocks between them. benchmarks/validator_memory.py prints the estimate and the measured peak.
+_TEMPORARY = 4
 
 
 @dataclass(frozen=True)
@@ -68,8 +71,8 @@ def needs(
     """
     saved = (1 + vectors) * body + optimizer
     # On a CPU, a run needs besides `saved` five vectors (aggregate, weights before the step, direction of the step, one
-    # buffer for scoring and loss gate, temporary values of the optimizer) and a second copy of the optimizer's state.
-    memory = saved + 5 * body + optimizer if on_cpu else (2 + vectors) * body
+    # buffer for scoring and loss gate, the momentum for the ranking) and a second copy of the optimizer's state.
+    memory = saved + (5 + _TEMPORARY) * body + optimizer if on_cpu else (3 + vectors) * body
     encoded = body + state if state or not on_cpu else 0  # the weights sent to miners, decoded and encoded
     return Needs(
         memory=_PROGRAM + memory + encoded,
