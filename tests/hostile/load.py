@@ -1,6 +1,7 @@
 """Check that an attack leaves memory, event loop and other callers within their limits."""
 
 import asyncio
+import gc
 import time
 from collections.abc import Awaitable, Callable
 from pathlib import Path
@@ -26,6 +27,8 @@ async def while_serving(ask: Ask, attack: Awaitable[T]) -> T:
     The process may take the memory of two gradients of the model `nano`, and its event loop may be late by 0.1 s. The
     95th percentile of the times of `ask` may double, or be a quarter of a second.
     """
+    gc.collect()
+    gc.freeze()  # as our programs do at their start: a pass over what earlier tests have imported takes over 0.1 s
     before = [await _seconds(ask) for _ in range(10)]
     forget_peak()
     base, late, during = memory()["resident_mb"], [], []
