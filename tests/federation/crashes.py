@@ -53,7 +53,7 @@ def crash(federation, kills, seed=0, miners=()):
         hit.update(_under_way(_read(events)))
     ((last,),) = federation.ledger("SELECT max(round) FROM entries", run="killed")
     for run in ("killed", "whole"):
-        _validator(federation, miners, rounds=last + 1, run=run).ended()
+        _validator(federation, miners, rounds=last + 1, run=run).ended(seconds=100 + 10 * last)
     found = {phase: hit[phase] for phase in (*PHASES, OVERLAP)}
     return Crashes(found, last + 1, list(_differences(federation, last + 1)))
 
