@@ -193,10 +193,11 @@ def keep_freed_memory() -> bool:
 
 
 def trim_heap_if_due(number: int) -> None:
-    """Return the free pages of malloc's heap to the kernel if round `number` is a tenth one. Blocking; needs glibc.
+    """Return the free pages of malloc's heap to the kernel if `number`, the round, is a multiple of 10. Blocking.
 
     The heap fragments: now and then, small blocks split the free block that a large tensor would use again, and the
     heap grows by that tensor. Without trimming, a process would keep the memory of its worst round until it ends.
+    Has no effect if the C library is not glibc.
     """
     if number % _TRIM_ROUNDS == 0 and (libc := _glibc()) is not None:
         libc.malloc_trim(ctypes.c_size_t(0))
