@@ -198,6 +198,20 @@ async def test_a_sender_that_never_stops_is_refused_before_its_body_is_read(axon
     assert seconds < 2.0
 
 
+async def test_a_refused_body_is_not_even_discarded(axon, monkeypatch):
+    """Reading it would let anyone keep the event loop busy."""
+    sizes, receive = [], _Connection.data_received
+
+    def counted(connection, data):
+        sizes.append(len(data))
+        receive(connection, data)
+
+    monkeypatch.setattr(_Connection, "data_received", counted)
+    answer, _, _ = await flood(axon.port, put_head(byte=3))
+    assert b'"reason":"unknown_caller"' in answer
+    assert sum(sizes) <= 512 << 10  # aiohttp's buffer, and one more read
+
+
 async def test_a_replay_is_refused_before_its_body_is_read(axon, connect):
     blob = make_blob(1_000_000)
     axon.expected[blob.ref.digest] = make_incoming(blob)

@@ -56,7 +56,6 @@ READ_BUFFER = 1 << 16  # bytes; aiohttp stops receiving a body while more than t
 _KEEP_ALIVE = 15.0  # seconds an idle connection stays open; also the time a caller has for its headers
 _REVERSE_KEEP_ALIVE = 120.0  # the same for a connection that this program has opened (`link.reverse`)
 _LINGER_SECONDS = 0.5  # time for a refused client to read the refusal before its connection is closed
-_LINGER_BYTES = 2 << 20  # maximum number of bytes of a refused body that are read and discarded in this time
 _RESPONSE_SECONDS = 10.0  # time for a client to read a response that is not a blob
 _UNREAD_SECONDS = 60.0  # after this time, the kernel closes a connection whose other side reads nothing
 _MOST_HEADS = 32  # maximum number of requests or responses that may arrive together on one connection
@@ -97,18 +96,13 @@ class _Response(web.Response):
 
 
 async def _linger(request: web.BaseRequest) -> None:
-    """Discard part of a refused body, because closing at once could reset the connection and lose the response."""
-    left = _LINGER_BYTES
+    """Wait before closing, because closing at once could reset the connection and lose the response.
+
+    The refused body is not read meanwhile: otherwise anyone could keep the event loop busy by sending large bodies.
+    """
     with suppress(OSError, web.RequestPayloadError, HttpProcessingError):
         async with asyncio.timeout(_LINGER_SECONDS):
-            while left > 0 and request.transport:
-                chunk = await request.content.readany()
-                if not chunk:
-                    return
-                left -= len(chunk)
-            if request.transport and not request.transport.is_closing():
-                request.transport.pause_reading()
-            await asyncio.sleep(_LINGER_SECONDS)
+            await request.content.wait_eof()
 
 
 def authenticated(request: web.Request) -> None:
