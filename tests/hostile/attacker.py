@@ -10,12 +10,25 @@ import json
 import socket
 import struct
 import sys
+import time
 from collections import Counter
 from contextlib import suppress
+from pathlib import Path
 
 
-async def main(port: int, count: int, connections: int, rate: int, left: int, drip: float, end: str) -> None:
+def thread_clock(thread: int) -> float:
+    """Return the time in seconds; on Linux, it stands still while `thread` waits for a CPU that other tests use."""
+    file = Path(f"/proc/{thread}/schedstat")  # its second number is the time of waiting, in nanoseconds
+    return time.perf_counter() - (int(file.read_text().split()[1]) / 1e9 if file.exists() else 0.0)
+
+
+async def main(
+    port: int, server: int, count: int, connections: int, rate: int, left: int, drip: float, end: str
+) -> None:
     """Open `rate` connections per second, and send a request on each; end when all but `left` are closed.
+
+    The seconds of `rate` are those of `thread_clock` for the thread `server`, like the seconds that the tests measure.
+    Otherwise a server that gets a third of a CPU would be measured under three times the rate.
 
     `drip`: if not 0, then send one more byte every `drip` seconds. `end`: "cut" or "reset" the connection after 0.1 s.
     """
@@ -23,7 +36,6 @@ async def main(port: int, count: int, connections: int, rate: int, left: int, dr
     size = len(data) // count
 
     async def send(number: int) -> int:
-        await asyncio.sleep(number / rate)
         response, start = b"", number % count * size
         with suppress(ConnectionError):
             reader, writer = await asyncio.open_connection("127.0.0.1", port)
@@ -42,7 +54,10 @@ async def main(port: int, count: int, connections: int, rate: int, left: int, dr
             writer.close()
         return int(response.split()[1]) if response else 0
 
-    sending = [asyncio.create_task(send(number)) for number in range(connections)]
+    sending, began = [], thread_clock(server)
+    for number in range(connections):
+        await asyncio.sleep(began + number / rate - thread_clock(server))
+        sending.append(asyncio.create_task(send(number)))
     ended = asyncio.as_completed(sending)
     json.dump(Counter([await next(ended) for _ in range(connections - left)]), sys.stdout)
     for task in sending:

@@ -2,15 +2,16 @@
 
 import asyncio
 import gc
-import time
+import threading
 from collections.abc import Awaitable, Callable
-from pathlib import Path
 from statistics import quantiles
 from typing import TypeVar
 
 from fedgpt2.cli.bench.worker import forget_peak, memory
 from fedgpt2.codec import decoded_bytes
 from fedgpt2.config import Model
+
+from .attacker import thread_clock
 
 __all__ = ["while_serving"]
 
@@ -59,9 +60,7 @@ async def _measure(late: list[float]) -> None:
 
 
 def _clock() -> float:
-    """Return the time in seconds; on Linux, it stands still while this thread waits for a CPU that others use."""
-    file = Path("/proc/thread-self/schedstat")  # its second number is the time of waiting, in nanoseconds
-    return time.perf_counter() - (int(file.read_text().split()[1]) / 1e9 if file.exists() else 0.0)
+    return thread_clock(threading.get_native_id())
 
 
 def _p95(seconds: list[float]) -> float:

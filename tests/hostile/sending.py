@@ -3,6 +3,7 @@
 import asyncio
 import json
 import sys
+import threading
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -24,7 +25,7 @@ async def attack(
 ) -> dict[int, int]:
     """How often each status came; see `attacker.py`."""
     arguments = {"port": port, "count": len(requests), "connections": connections, "rate": rate}
-    arguments |= {"left": left, "drip": drip, "end": end}
+    arguments |= {"server": threading.get_native_id(), "left": left, "drip": drip, "end": end}
     program = Path(__file__).with_name("attacker.py")
     process = await asyncio.create_subprocess_exec(
         sys.executable, "-S", str(program), json.dumps(arguments), stdin=-1, stdout=-1
