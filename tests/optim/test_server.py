@@ -121,7 +121,8 @@ def test_a_foreign_state_is_refused_and_changes_nothing(spoil):
 
 
 def test_the_size_of_the_state_is_known_without_it(monkeypatch):
-    monkeypatch.setitem(sys.modules, "torch._dynamo", None)  # its import would delay every start by seconds
+    for slow in ("torch._dynamo", "torch.fx.experimental.symbolic_shapes"):  # each would delay every start by seconds
+        monkeypatch.setitem(sys.modules, slow, None)
     schema = PRESETS["small"].schema()
     body = 4 * sum(math.prod(shape) for shape in schema.values())
     assert state_bytes(Optimizer(name="adamw"), schema) == 2 * body

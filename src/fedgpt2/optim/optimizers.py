@@ -71,7 +71,7 @@ class AdamW:
 
     def init(self, weights: Stack, role: Role) -> dict[str, Stack]:
         """Return both moments, set to zero."""
-        return {"momentum": torch.zeros_like(weights), "square": torch.zeros_like(weights)}
+        return {"momentum": _zeros(weights), "square": _zeros(weights)}
 
     def update(
         self, gradient: Stack, state: State, weights: Stack, role: Role, steps: int
@@ -115,7 +115,7 @@ class SGD:
 
     def init(self, weights: Stack, role: Role) -> dict[str, Stack]:
         """Return the velocity v, set to zero, or an empty state if the momentum is 0."""
-        return {"momentum": torch.zeros_like(weights)} if self._momentum else {}
+        return {"momentum": _zeros(weights)} if self._momentum else {}
 
     def update(
         self, gradient: Stack, state: State, weights: Stack, role: Role, steps: int
@@ -148,7 +148,7 @@ class Muon:
 
     def init(self, weights: Stack, role: Role) -> dict[str, Stack]:
         """Return the momentum of matrices, set to zero; for other tensors, the initial state of AdamW."""
-        return {"momentum": torch.zeros_like(weights)} if role == "matrix" else self._adamw.init(weights, role)
+        return {"momentum": _zeros(weights)} if role == "matrix" else self._adamw.init(weights, role)
 
     def update(
         self, gradient: Stack, state: State, weights: Stack, role: Role, steps: int
@@ -160,6 +160,11 @@ class Muon:
         flat = orthogonalise(gradient.lerp(momentum, self._settings.momentum))
         sized = flat.mul_(_RMS * math.sqrt(max(flat.shape[1:])))  # entries of RMS 0.2
         return decayed(sized, weights, role, self._settings), {"momentum": momentum}
+
+
+def _zeros(weights: Stack) -> Stack:
+    """Like `torch.zeros_like`, which imports sympy (over a second) when `state_bytes` calls it on the meta device."""
+    return weights.new_zeros(weights.shape)
 
 
 def orthogonalise(matrices: Float[Tensor, "k m n"]) -> Float[Tensor, "k m n"]:
