@@ -76,9 +76,7 @@ class _Context:
 def _draw(scores: Tensor, temperature: float, top_k: int, generator: torch.Generator) -> Int[Tensor, "1"]:
     if temperature == 0:
         return scores.argmax()[None]
-    if top_k:
-        worst = scores.topk(min(top_k, len(scores))).values[-1]
-        scores = scores.masked_fill(scores < worst, float("-inf"))
+    tokens = scores.topk(top_k).indices if 0 < top_k < len(scores) else torch.arange(len(scores))
     # subtract the best score, in float64, so that no temperature leads to NaN
-    ratios = (scores - scores.max()).double() / temperature
-    return torch.multinomial(torch.softmax(ratios, -1).float(), 1, generator=generator)
+    ratios = (scores[tokens] - scores.max()).double() / temperature
+    return tokens[torch.multinomial(torch.softmax(ratios, -1).float(), 1, generator=generator)]
