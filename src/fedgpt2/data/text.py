@@ -21,7 +21,8 @@ _CHECKED_BYTES = 1 << 20
 
 # Patterns that match a break between two documents, best first. One document ends where the match starts, the next one
 # begins where the match ends.
-_BLANK_LINE = re.compile(rb"(?:\r?\n[ \t]*){2,}")
+# The first line break is written out, so that `re` can skip quickly to the next one.
+_BLANK_LINE = re.compile(rb"(?:\r\n|\n)[ \t]*(?:\r?\n[ \t]*)+")
 # Three lower-case (or non-ASCII) letters must precede . ! or ?, so that "Mr.", "U. S." and "No." end no sentence.
 _SENTENCE = re.compile(
     rb"(?:(?<=[a-z\x80-\xff]{3}[.!?])|(?<=[a-z\x80-\xff]{3}[.!?][\"')\]]))\s+(?=[\"'(A-Z\x80-\xff])"

@@ -29,8 +29,8 @@ _PRINTABLE = (*range(33, 127), *range(161, 173), *range(174, 256))
 @cache
 def load() -> tiktoken.Encoding:
     """Return the tokeniser; the first call takes about 0.2 s. Raises CorpusError if `vocab.bpe` is damaged."""
-    symbols = {symbol: byte for byte, symbol in _byte_symbols().items()}
-    ranks = {bytes(symbols[c] for c in token): rank for token, rank in vocabulary().items() if rank != EOT}
+    to_bytes = {ord(symbol): byte for byte, symbol in _byte_symbols().items()}
+    ranks = {token.translate(to_bytes).encode("latin-1"): rank for token, rank in vocabulary().items() if rank != EOT}
     return tiktoken.Encoding(
         "gpt2",
         pat_str=_PATTERN,
