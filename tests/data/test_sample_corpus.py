@@ -82,5 +82,6 @@ def test_a_damaged_asset_is_named(raw: bytes, tmp_path: Path, monkeypatch: pytes
     (tmp_path / "assets").mkdir()
     (tmp_path / "assets" / "sotu.xz").write_bytes(raw)
     monkeypatch.setattr(sample_module, "files", lambda _: tmp_path)
+    SampleSource.load.cache_clear()
     with pytest.raises(CorpusError, match=r"sotu\.xz"):
         SampleSource.load()

@@ -8,6 +8,7 @@ import hashlib
 import lzma
 from collections.abc import Mapping
 from dataclasses import dataclass
+from functools import cache
 from importlib.resources import files
 
 from fedgpt2.data.pages import Pool, SourceFile, check_page, pool_of
@@ -34,8 +35,9 @@ class SampleSource:
     store: Store | None = None  # no disk cache: tokenising again is faster than reading one
 
     @classmethod
+    @cache
     def load(cls) -> "SampleSource":
-        """Read the embedded file; takes about 0.2 s. Raises CorpusError if it is damaged."""
+        """Read the embedded file; the first call takes about 0.2 s. Raises CorpusError if it is damaged."""
         texts: dict[Pool, list[str]] = {pool: [] for pool in Pool}
         for number, address in enumerate(_read().removeprefix("# ").split("\n# ")):
             texts[pool_of(number)] += address.rstrip("\n").split("\n")[1:]  # the first line is year and speaker
