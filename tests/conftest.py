@@ -6,7 +6,7 @@ import os
 import random
 import signal
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
@@ -29,7 +29,7 @@ if any(name.startswith(tuple(CHECKED)) for name in sys.modules):
     raise RuntimeError("the rooms whose signatures are to be checked are imported already")
 install_import_hook(CHECKED, "beartype.beartype")
 
-LONG = [TESTS / name for name in ("federation", "cli", "bench", "simulate", "aggregation")]  # minutes, all together
+SLOWEST = [TESTS / name for name in ("federation", "cli", "bench", "simulate", "aggregation")]  # minutes, all together
 
 os.environ.setdefault("FEDGPT2_DASHBOARD__PORT", "0")  # validators of several tests run at the same time
 
@@ -37,14 +37,20 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:  # in the background of a 
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
+def pytest_collection() -> None:
+    """Collect no garbage while the tests are imported, as our programs do."""
+    gc.disable()
+
+
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Begin with the LONG tests, so that none is left for the end."""
-    items.sort(key=lambda item: item.path.parent not in LONG)
+    """Begin with the SLOWEST tests, so that none is left for the end."""
+    items.sort(key=lambda item: item.path.parent not in SLOWEST)
 
 
 def pytest_collection_finish() -> None:
     """Exempt what is imported by now from garbage collection, as our programs do."""
     gc.freeze()
+    gc.enable()
 
 
 settings.register_profile("suite", deadline=None, derandomize=True)  # a busy machine must not fail a property
@@ -52,9 +58,28 @@ settings.load_profile("suite")
 
 
 @pytest.fixture(autouse=True, scope="session")
-def _one_thread() -> None:
-    """The suite shares its machine; one thread also keeps sums in one order."""
+def _arithmetic() -> None:
+    """Compute as our programs do, but in one thread: the suite shares its machine, and sums then keep one order."""
+    from fedgpt2.model.hardware import route_fp32  # after the import hook is installed
+
+    route_fp32()
     torch.set_num_threads(1)
+
+
+@pytest.fixture(autouse=True)
+def _one_thread_again() -> Iterator[None]:
+    """A test that runs a program in this process must not leave that program's number of threads to later tests."""
+    from fedgpt2.model.hardware import set_threads
+
+    yield
+    if torch.get_num_threads() != 1:
+        set_threads(1)
+
+
+@pytest.fixture
+def short_samples(monkeypatch: pytest.MonkeyPatch) -> None:
+    """After an evaluation, the model writes 2 tokens; 40 would take longer than a round of these tests."""
+    monkeypatch.setattr("fedgpt2.validator.evaluation._SAMPLE_TOKENS", 2)
 
 
 _WORDS = [f"{a}{b}" for a in ("ta", "ke", "mi", "no", "ru", "sel", "v") for b in ("", "n", "la", "dit", "mos")]

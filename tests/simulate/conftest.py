@@ -17,7 +17,7 @@ def text(words):
 
 
 @pytest.fixture
-def small(text, monkeypatch):
+def small(text, monkeypatch, short_samples):
     """`small(miners=4, run={"seed": 2}, ...)`: a simulation's settings, groups changed field by field."""
     monkeypatch.setattr(program, "prepare", lambda device, threads: torch.device(device))
     base = SimulationConfig(

@@ -34,11 +34,12 @@ FP32 = codec.get("fp32", "gradient")
 
 
 def answer(issued, value=1e-3, **changes):
-    """A gradient that is `value` everywhere; `changes` replace fields of the contribution."""
+    """A gradient that repeats `value`, a number or a pair of numbers; `changes` replace fields of the contribution."""
     schema = issued.order.model.schema()
     header = write_header(schema, "F32")
     layout = read_header(header[8:], schema, "F32")
-    data = memoryview(bytearray(FP32.encode(schema, torch.full((layout.data_bytes // 4,), value)).data))
+    values = torch.tensor(value, dtype=torch.float32).expand(layout.data_bytes // 8, 2).flatten().contiguous()
+    data = memoryview(bytearray(FP32.encode(schema, values).data))
     blob = BlobRef(digest=blob_digest(header, data), length=len(header) + data.nbytes, codec="fp32")
     contribution = Contribution(
         run_id=issued.order.run_id,
@@ -161,7 +162,7 @@ def opened(corpus):
 
 
 @pytest.fixture
-def running(opened, corpus):
+def running(opened, corpus, short_samples):
     """`with running(config, {hotkey: behaviour}) as run`: everything a round works with; `.links` by hotkey."""
 
     @contextmanager

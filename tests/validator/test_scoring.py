@@ -17,7 +17,9 @@ def working(value):
     return lambda ticket: answer(ticket, value)
 
 
-THREE = {hotkey: working(value) for hotkey, value in zip(MINERS[:3], (1e-3, 2e-3, -1e-3), strict=True)}
+# not multiples of each other, because an audit looks at the part of a gradient that is orthogonal to the aggregate
+VALUES = ((1e-3, 0.0), (2e-3, 2e-3), (0.0, -1e-3))
+THREE = {hotkey: working(value) for hotkey, value in zip(MINERS[:3], VALUES, strict=True)}
 
 
 async def measured(running, config, behaviours) -> tuple[Evidence, list[tuple[int, int]]]:
