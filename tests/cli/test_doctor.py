@@ -8,10 +8,10 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 
 import pytest
-from bittensor.wallet import Wallet
 
 from fedgpt2.cli.main import main
 from fedgpt2.storage import files
+from tests.identity.keyfiles import write_encrypted_key
 
 Findings = Callable[..., Mapping[str, str]]
 ALICE = "5GrwvaEF5zXb26Fz9rcQpDWS57CtERHpNehXCPcNoHGKutQY"
@@ -60,8 +60,7 @@ def test_a_port_in_use(findings: Findings) -> None:
 def test_a_missing_and_a_locked_hotkey(findings: Findings, tmp_path: Path) -> None:
     remote = ("--axon.host", "0.0.0.0", "--axon.validators", ALICE)
     assert "create it with: fedgpt2 key" in findings("miner", *remote)["hotkey"]
-    wallet = Wallet("default", "default", str(tmp_path / "wallets"))
-    wallet.create_new_hotkey(suppress=True, hotkey_password="known")  # noqa: S106
+    write_encrypted_key(tmp_path / "wallets/default/hotkeys/default")
     assert "it must be a plain keyfile" in findings("miner")["hotkey"]
 
 

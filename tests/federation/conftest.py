@@ -1,6 +1,11 @@
 """Federations whose processes end with the test, and two honest miners that serve the whole session."""
 
+import re
+import time
+
 import pytest
+
+from fedgpt2.miner.service import _TURN_SECONDS
 
 from .federation import Federation, Gate, write_corpus
 from .program import start_server
@@ -28,9 +33,24 @@ def shared(tmp_path_factory, corpus):
 
 
 @pytest.fixture(scope="session")
-def miners(shared):
+def shared_miners(shared):
     """Two honest miners; nobody stops them before the end of the session."""
     return [shared.miner(name) for name in ("H1", "H2")]
+
+
+@pytest.fixture
+def miners(shared_miners, federation):
+    """The two miners of the session. Afterwards, wait until they take orders of another run, that of the next test."""
+    yield shared_miners
+    federation.close()
+    if not all(_has_last_receipt(miner) for miner in shared_miners):
+        time.sleep(_TURN_SECONDS)
+
+
+def _has_last_receipt(miner):
+    """Whether the miner has the receipt for its last order. If not, it waits some seconds for the same run."""
+    orders = list(re.finditer(r"^(round \d+): \d+ windows", out := miner.out, re.MULTILINE))
+    return not orders or f"{orders[-1][1]}: admitted by" in out[orders[-1].end() :]
 
 
 @pytest.fixture

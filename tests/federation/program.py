@@ -36,6 +36,7 @@ _FORKS.set_forkserver_preload(
         "fedgpt2.event_loop",
         "fedgpt2.observe.factory",
         "fedgpt2.validator.program",
+        "preloaded",
         "uvloop",
     ]
 )
@@ -44,7 +45,7 @@ _FORKS.set_forkserver_preload(
 def start_server():
     """Start the process that later ones are forked from; it finds the package by the environment alone."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setenv("PYTHONPATH", str(SRC))
+        patch.setenv("PYTHONPATH", f"{SRC}{os.pathsep}{HERE}")
         ensure_running()
 
 

@@ -7,6 +7,8 @@ import socket
 
 import pytest
 
+from tests.identity.keyfiles import write_encrypted_key
+
 from .program import Forked, Spawned
 
 STRANGER = "5GrwvaEF5zXb26Fz9rcQpDWS57CtERHpNehXCPcNoHGKutQY"
@@ -115,10 +117,7 @@ def test_the_founding_commands_as_people_start_them(federation, device):
 
 
 def test_a_hotkey_that_is_locked(federation):
-    from bittensor.wallet import Wallet
-
-    theirs = Wallet("locked", "M1", str(federation.folder / "own"))
-    theirs.create_new_hotkey(suppress=True, hotkey_password="known")  # noqa: S106
+    write_encrypted_key(federation.folder / "own/locked/hotkeys/M1")
     wallet = ("--wallet.name", "locked", "--wallet.hotkey", "M1", "--wallet.path", federation.folder / "own")
     started = [
         federation.start("miner", ["miner", *SAMPLE, *wallet, "--axon.port", 0]),
@@ -161,9 +160,9 @@ def test_no_miner_at_all(federation):
 
 
 @pytest.fixture(scope="module")
-def finished(shared, miners):
+def finished(shared, shared_miners):
     """A run directory that holds two rounds and their checkpoints."""
-    shared.validator(miners, rounds=2, run="finished").ended()
+    shared.validator(shared_miners, rounds=2, run="finished").ended()
     return shared.folder / "finished"
 
 
