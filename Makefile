@@ -33,15 +33,16 @@ check: $(TEST_STAMP)
 	$(BIN)/zensical build --strict
 
 covered: $(TEST_STAMP)
-	$(BIN)/python -m pytest --cov --cov-report= $(COVERED)
+	$(BIN)/python -m pytest -m "not long" --cov --cov-report= $(COVERED)
 	$(BIN)/coverage report --fail-under=100
 
 unit: $(TEST_STAMP)
-	$(BIN)/python -m pytest -n $(JOBS) --durations=20 $(COVERED:%=--ignore=%) $(ARGS)
+	$(BIN)/python -m pytest -n $(JOBS) -m "not long" --durations=20 $(COVERED:%=--ignore=%) $(ARGS)
 
-# a browser and other programs of Debian take part; scripts/test-packages.sh installs them
+# a browser and other programs of Debian take part in tests_long; scripts/test-packages.sh installs them
 test-long: $(LONG_STAMP)
 	$(BIN)/python -m pytest --timeout=600 tests_long $(ARGS)
+	$(BIN)/python -m pytest --timeout=600 -n 2 -m long $(ARGS)
 
 bench: $(TEST_STAMP)
 	$(BIN)/fedgpt2 bench transport $(ARGS)

@@ -1,4 +1,4 @@
-"""What holds for every rule, whatever is sent: 1,000 examples each for what a hostile miner could exploit."""
+"""What holds for every rule, whatever is sent: up to 1,000 examples each for what a hostile miner could exploit."""
 
 import math
 from contextlib import nullcontext
@@ -15,6 +15,7 @@ from tests.aggregation import dense
 from tests.aggregation.arena import unchecked_shapes
 
 few = settings(max_examples=50)
+many = pytest.mark.parametrize("examples", [200, pytest.param(1000, marks=pytest.mark.long)])
 INF, NAN = float("inf"), float("nan")
 HOSTILE = (NAN, INF, -INF, 1e30, -1e30, 3.4e38, -3.4e38, 1e19, 1e-45, 0.0, 1e6, -1.0)
 
@@ -70,30 +71,37 @@ def attacked(draw: st.DrawFn) -> tuple[np.ndarray, int, int]:
         return x.astype(np.float32), f, seed
 
 
-@pytest.mark.timeout(300)  # twelve rules, a thousand times each
-@settings(max_examples=1000)
-@given(attacked())
-def test_no_hostile_row_makes_an_aggregate_unbounded(sent):
-    x, f, seed = sent
-    longest = np.linalg.norm(x[f:].astype(np.float64), axis=1).max()
-    for name, bound in BOUNDS.items():
-        out, how = run(name, x, f, seed)
-        assert np.isfinite(out).all(), name
-        assert np.linalg.norm(out) <= bound(len(x)) * longest * 1.001, name
-        assert np.isfinite(how.weights).all(), name
-        assert 0 <= how.f <= f, name
+@many
+def test_no_hostile_row_makes_an_aggregate_unbounded(examples):
+    @settings(max_examples=examples)
+    @given(attacked())
+    def check(sent):
+        x, f, seed = sent
+        longest = np.linalg.norm(x[f:].astype(np.float64), axis=1).max()
+        for name, bound in BOUNDS.items():
+            out, how = run(name, x, f, seed)
+            assert np.isfinite(out).all(), name
+            assert np.linalg.norm(out) <= bound(len(x)) * longest * 1.001, name
+            assert np.isfinite(how.weights).all(), name
+            assert 0 <= how.f <= f, name
+
+    check()
 
 
-@settings(max_examples=1000)
-@given(attacked(), st.randoms(use_true_random=False))
-def test_more_hostile_rows_than_f_leave_it_finite_all_the_same(sent, random):
-    x, f, seed = sent
-    assume(len(x) > f)
-    name = random.choice(list(dense.PIPELINES))
-    out, how = run(name, x, random.randrange(f + 1), seed, shapes=True)
-    assert np.isfinite(out).all()
-    assert min(how.weights) >= 0
-    assert sum(how.weights) <= 1 + 1e-6
+@many
+def test_more_hostile_rows_than_f_leave_it_finite_all_the_same(examples):
+    @settings(max_examples=examples)
+    @given(attacked(), st.randoms(use_true_random=False))
+    def check(sent, random):
+        x, f, seed = sent
+        assume(len(x) > f)
+        name = random.choice(list(dense.PIPELINES))
+        out, how = run(name, x, random.randrange(f + 1), seed, shapes=True)
+        assert np.isfinite(out).all()
+        assert min(how.weights) >= 0
+        assert sum(how.weights) <= 1 + 1e-6
+
+    check()
 
 
 @st.composite

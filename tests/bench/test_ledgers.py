@@ -37,6 +37,7 @@ def ran(words: Path, tmp_path_factory: pytest.TempPathFactory) -> tuple[KeptLedg
     return ledgers, table
 
 
+@pytest.mark.long
 def test_a_kept_ledger_is_ranked_as_its_run_was(
     ran: tuple[KeptLedgers, ResultTable], monkeypatch: pytest.MonkeyPatch, capsys
 ) -> None:
@@ -53,6 +54,7 @@ def test_a_kept_ledger_is_ranked_as_its_run_was(
     assert (row["attack"], row["seeds"]) == ("sign_flip", 1)
 
 
+@pytest.mark.long
 def test_an_interrupted_run_leaves_no_ledger(ran: tuple[KeptLedgers, ResultTable], tmp_path: Path) -> None:
     longer = KeptLedgers(tmp_path, 3)
     longer.flags(CELL)

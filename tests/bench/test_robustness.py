@@ -147,6 +147,7 @@ def test_a_cell_that_takes_too_long_is_ended_and_named(tmp_path: Path, monkeypat
     assert {(each.name, each.error) for each in failed} == {(cell.name, "exit code -9") for cell in cells}
 
 
+@pytest.mark.long
 def test_an_interruption_ends_running_cells_and_keeps_the_finished(tmp_path: Path) -> None:
     script = (
         "import signal, sys; sys.path.insert(0, sys.argv[1])\n"

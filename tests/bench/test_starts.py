@@ -23,6 +23,7 @@ def common(words: Path) -> tuple[str, ...]:
     )
 
 
+@pytest.mark.long
 def test_a_cell_continues_attack_free_rounds(words: Path, tmp_path: Path) -> None:
     lines: list[str] = []
     starts = AttackFreeStarts(tmp_path / "starts", common(words), 1)
@@ -39,6 +40,7 @@ def test_a_cell_continues_attack_free_rounds(words: Path, tmp_path: Path) -> Non
     assert [path.name for path in (tmp_path / "starts").iterdir()] == ["start-3"]
 
 
+@pytest.mark.long
 def test_a_failed_start_is_reported_and_leaves_nothing(tmp_path: Path) -> None:
     starts = AttackFreeStarts(tmp_path, ("--model.preset", "giant"), 1)
     with pytest.raises(SetupError, match=r"seed 3: .*no such preset"):

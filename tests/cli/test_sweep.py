@@ -40,6 +40,7 @@ def test_a_wrong_sweep_is_refused(word: str, why: str) -> None:
     assert why in str(refusal.value)
 
 
+@pytest.mark.long
 def test_a_sweep_gives_the_results_of_single_simulations(
     words: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -42,7 +42,7 @@ def _train(federation, precise, setting, optimizer, miners):
     return federation.folder / run
 
 
-@pytest.mark.parametrize("miners", [1, 2, 4])
+@pytest.mark.parametrize("miners", [*(pytest.param(count, marks=pytest.mark.long) for count in (1, 2)), 4])
 def test_sgd_is_the_big_batch_parameter_by_parameter(equality, federation, precise, setting, miners):
     run = _train(federation, precise, setting, equality.SGD, miners)
     found = equality.compare(run, setting, equality.SGD, miners)
@@ -51,7 +51,7 @@ def test_sgd_is_the_big_batch_parameter_by_parameter(equality, federation, preci
     assert found.holds
 
 
-@pytest.mark.parametrize("name", ["ADAMW", "MUON"])
+@pytest.mark.parametrize("name", [pytest.param("ADAMW", marks=pytest.mark.long), "MUON"])
 def test_others_reach_the_big_batch_s_loss(equality, federation, precise, setting, name):
     optimizer = getattr(equality, name)
     found = equality.compare(_train(federation, precise, setting, optimizer, 2), setting, optimizer, 2)

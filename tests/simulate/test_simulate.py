@@ -98,7 +98,7 @@ def test_settings_of_another_type_are_refused_at_once():
         Data(windows="2")
 
 
-@pytest.mark.parametrize("attack", ["none", "sign_flip"])
+@pytest.mark.parametrize("attack", [pytest.param("none", marks=pytest.mark.long), "sign_flip"])
 def test_a_seed_decides_everything(small, attack):
     config = small(attack=attack, byzantine=1)
     first, again = simulate(config), simulate(config)
@@ -322,6 +322,7 @@ def test_a_quorum_is_met_by_others_every_round(small):
     assert len([a for a in accounts if a.statuses["admitted"]]) > 2
 
 
+@pytest.mark.long
 def test_what_a_quorum_leaves_out_depends_on_the_seed_only(small):
     config = small(miners=6, byzantine=2, attack="mimic", rounds=3, round={"quorum": 0.5}, aggregation={"rule": "mean"})
     first, again = simulate(config), simulate(config)
@@ -419,6 +420,7 @@ def test_an_attack_on_honest_gradients_fails_where_there_are_none(small, attack)
         simulate(config)
 
 
+@pytest.mark.long
 def test_fifty_miners_each_have_text_of_their_own(small):
     text = {"source": "sample", "windows": 1}
     result = simulate(small(miners=50, byzantine=12, attack="nan", rounds=1, data=text))
