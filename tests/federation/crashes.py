@@ -47,10 +47,11 @@ def crash(federation, kills, seed=0, miners=()):
     for number in range(kills):
         fewest = min(hit[phase] for phase in PHASES)
         phase = draw.choice([phase for phase in PHASES if hit[phase] == fewest])
-        count, seconds = 1 if phase == "start" else draw.randint(1, 2), draw.random() * lengths[phase]
+        count, seconds = 1 if phase == "start" else draw.randint(1, 2), draw.random() * median(lengths[phase])
         killed, events = _watched(federation, miners, f"events-{number}", KILL=f"{phase} {count} {seconds}")
         killed.ended(-9)
         hit.update(_under_way(_read(events)))
+        _add_lengths(lengths, _read(events))  # else kills could keep missing a phase that was slow in the first run
     ((last,),) = federation.ledger("SELECT max(round) FROM entries", run="killed")
     for run in ("killed", "whole"):
         _validator(federation, miners, rounds=last + 1, run=run).ended(seconds=100 + 10 * last)
@@ -80,19 +81,25 @@ def _watched(federation, miners, events, **environment):
 
 
 def _begin(federation, miners):
-    """Make two copies of a run of a few rounds; returns the usual seconds of each phase."""
+    """Make two copies of a run of a few rounds; returns, for each phase, the seconds that it took each time."""
     validator, events = _watched(federation, miners, "events")
     validator.wait_for("round 2 ")
     validator.interrupt()
     shutil.copytree(federation.folder / "killed", federation.folder / "whole")
     (_, _, started), (_, _, ready), *_ = found = _read(events)
-    begun, lengths = {}, defaultdict(list, start=[ready - started])
-    for sign, phase, seconds in found:
+    lengths = defaultdict(list, start=[ready - started])
+    _add_lengths(lengths, found)
+    return lengths
+
+
+def _add_lengths(lengths, events):
+    """Append the seconds of each phase that has ended to the list of this phase in `lengths`."""
+    begun = {}
+    for sign, phase, seconds in events:
         if sign == "+":
             begun[phase] = seconds
         else:
             lengths[phase].append(seconds - begun[phase])
-    return {phase: median(each) for phase, each in lengths.items()}
 
 
 def _read(events):
