@@ -1,5 +1,6 @@
 """`fedgpt2 doctor validator` with real miners: a trial round, wrong clocks, a one-way link, a directory in use."""
 
+import re
 import socket
 
 import pytest
@@ -26,13 +27,15 @@ def test_a_trial_round_measures_the_miners(doctor, miners, federation):
     assert not (federation.folder / "run").exists()
 
 
-@pytest.mark.parametrize(("ahead", "relation"), [(-5, "5 s behind"), (60, "60 s ahead of")])
+@pytest.mark.parametrize(("ahead", "relation"), [(-5, "behind"), (60, "ahead of")])
 def test_a_wrong_clock(doctor, federation, tmp_path, ahead, relation):
     clock = tmp_path / "clock"
     clock.write_text(str(ahead))
     miner = federation.miner("M1", program="shifted_clock:main", environment={"CLOCK": str(clock)})
     out = doctor([miner], code=1)
-    assert f"its clock is {relation} this machine's, so it refuses all requests: set both clocks" in out
+    said = re.search(rf"clock is at least (\d+) s {relation} this machine's, so it refuses all requests: set both", out)
+    assert said, out
+    assert abs(ahead) - 3 <= int(said[1]) <= abs(ahead)  # tests/link/test_requests.py has the exact values
 
 
 def test_a_link_that_works_in_one_direction(doctor):

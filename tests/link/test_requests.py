@@ -7,6 +7,8 @@ import gzip
 import json
 import socket
 import time
+from email.utils import formatdate
+from types import SimpleNamespace
 
 import pytest
 
@@ -53,6 +55,27 @@ def answering(serving):
 
 def ok(body: bytes, status: str = "200 OK") -> bytes:
     return b"HTTP/1.1 %s\r\nContent-Length: %d\r\n\r\n" % (status.encode(), len(body)) + body
+
+
+@pytest.mark.parametrize(
+    ("sent", "answered", "date", "ahead"),
+    [
+        pytest.param(100.25, 100.5, 100, 0, id="right"),
+        pytest.param(100.25, 104.5, 100, 0, id="right, slow response"),
+        pytest.param(100.25, 104.5, 104, 0, id="right, slow request"),
+        pytest.param(100.25, 100.5, 95, -4.25, id="behind"),
+        pytest.param(100.25, 100.5, 160, 59.5, id="ahead"),
+    ],
+)
+async def test_the_time_on_the_link_is_no_error_of_the_clock(
+    answering, connect, monkeypatch, sent, answered, date, ahead
+):
+    monkeypatch.setattr(client_module, "time", SimpleNamespace(time=iter((sent, answered)).__next__))
+    port, _ = await answering(ok(b"", f"200 OK\r\nDate: {formatdate(date, usegmt=True)}"))
+    client = connect(port)
+    assert client.clock_ahead is None
+    await client.cancel(WORK_ID)
+    assert client.clock_ahead == ahead
 
 
 async def test_messages_leave_as_json(answering, connect):

@@ -141,14 +141,19 @@ class AxonClient:
         self._limits = limits
         self._expects = True  # whether to send Expect: 100-continue
         self._longest = limits.message_bytes  # maximum size of a message that the miner accepts, in bytes
-        self._dated = ("", 0.0)  # Date header of the last response to a short request, and when it arrived
+        self._dated = ("", 0.0, 0.0)  # of the last short request: the response's Date header, when sent, when answered
 
     @property
     def clock_ahead(self) -> float | None:
-        """Seconds by which the miner's clock is ahead of this machine's, to within a second; None if it is unknown."""
-        date, arrived = self._dated
+        """Seconds by which the miner's clock is at least ahead of this machine's (negative: behind); None if unknown.
+
+        The Date header has whole seconds, and was written at some time between request and response. Of all differences
+        that fit, this is the one nearest to 0, so a slow link never makes a correct clock look wrong.
+        """
+        date, sent, answered = self._dated
         with suppress(ValueError):
-            return parsedate_to_datetime(date).timestamp() + 0.5 - arrived  # the header has whole seconds
+            second = parsedate_to_datetime(date).timestamp()
+            return min(max(0.0, second - answered), second + 1 - sent)
         return None
 
     async def introduce(self) -> Info:
@@ -231,10 +236,10 @@ class AxonClient:
         if len(body) > self._longest:
             detail = f"message of {len(body)} bytes, the miner accepts {self._longest}"
             raise Refused(Reason.TOO_LARGE, detail, Culprit.VALIDATOR)
-        allowed = self._limits.request_seconds + seconds
+        allowed, sent = self._limits.request_seconds + seconds, time.time()
         headers = {"Content-Type": "application/json"} if body else None
         async with self._exchange(method, target, allowed, body, headers=headers, signed=signed) as (response, _):
-            self._dated = response.headers.get("Date", ""), time.time()
+            self._dated = response.headers.get("Date", ""), sent, time.time()
             data = await _read(response, self._limits.message_bytes)
         self.bytes_sent += len(body)
         self.bytes_received += len(data)

@@ -44,7 +44,7 @@ from fedgpt2.validator.run_directory import check_same_run
 
 __all__ = ["run"]
 
-_LEAST_DIFFERENCE = 1.5  # of two clocks, in seconds, that is reported; it is measured to within a second
+_LEAST_DIFFERENCE = 1.0  # of two clocks, in seconds, that is reported
 
 
 def run(settings: DoctorValidatorSettings) -> int:
@@ -151,7 +151,7 @@ def _check_clock(report: Report, name: str, ahead: float | None) -> None:
     if ahead is None or abs(ahead) < _LEAST_DIFFERENCE:
         return
     accepted = -MAX_AHEAD < ahead < MAX_AGE
-    relation = f"its clock is {abs(ahead):.0f} s {'ahead of' if ahead > 0 else 'behind'} this machine's"
+    relation = f"its clock is at least {int(abs(ahead))} s {'ahead of' if ahead > 0 else 'behind'} this machine's"
     effect = "" if accepted else ", so it refuses all requests"
     remedy = "set both clocks, for example with: timedatectl set-ntp true"
     report.add(name, f"{relation}{effect}: {remedy}", Severity.NOTE if accepted else Severity.ERROR)
