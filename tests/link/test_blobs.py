@@ -1,5 +1,6 @@
 """Blobs: what is fed in any pieces comes out whole, checked before it is kept, and never longer than announced."""
 
+import asyncio
 import struct
 from types import SimpleNamespace
 
@@ -100,6 +101,18 @@ async def test_a_manifest_has_no_header():
     incoming.feed(body(blob))
     assert (await incoming.finish()).data == blob.data
     assert seen == [b""]
+
+
+@pytest.mark.parametrize("size", [100, 8_000_000])  # the larger one is hashed while it arrives
+async def test_a_blob_is_finished_after_a_cancelled_attempt(size):
+    blob = blob_of(size)
+    incoming = incoming_of(blob.ref, size)
+    incoming.feed(body(blob))
+    first = asyncio.create_task(incoming.finish())
+    await asyncio.sleep(0)
+    first.cancel()
+    await asyncio.wait([first])
+    assert (await asyncio.gather(incoming.finish(), return_exceptions=True))[0].ref == blob.ref
 
 
 async def test_a_refused_header_stops_the_data():

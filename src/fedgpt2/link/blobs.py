@@ -194,11 +194,11 @@ class _Hash:
             self._launch(filled)
 
     async def finish(self) -> str:
-        """Return the digest. The buffer must be full."""
+        """Return the digest. The buffer must be full. If this call is cancelled, a later one goes on."""
         if self._running is not None:
-            await self._running
+            await asyncio.shield(self._running)
         if self._hashed < self._data.nbytes:
-            await self._launch(self._data.nbytes)
+            await asyncio.shield(self._launch(self._data.nbytes))
         return self._blake.hexdigest()
 
     def _launch(self, end: int) -> "asyncio.Future[object]":
