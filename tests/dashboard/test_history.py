@@ -1,5 +1,6 @@
 """What the live page gets of each round."""
 
+import gc
 import time
 
 from fedgpt2.dashboard.history import PHASES, History
@@ -29,9 +30,10 @@ def test_many_miners_that_leave_keep_the_metrics_small():
     history = History()
     for number in range(1, 21):
         history.add(round_record(number, [miner_record(f"miner-{number}-{i}", rating=25.0) for i in range(500)]))
-    began = time.perf_counter()
+    gc.collect()  # so that no pass over the objects of earlier tests is measured
+    began = time.thread_time()
     text = exposition(history).decode()
-    assert time.perf_counter() - began < 0.2
+    assert time.thread_time() - began < 0.2
     assert len(text) < 1_000_000
     assert text.count("fedgpt2_miner_rating{") == 500
     assert 'fedgpt2_rounds_total{step="taken"} 20.0' in text

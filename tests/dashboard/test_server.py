@@ -1,6 +1,7 @@
 """The live page's server: what it serves, to whom, and how pages follow a run."""
 
 import asyncio
+import gc
 import json
 import time
 from contextlib import aclosing
@@ -8,6 +9,7 @@ from contextlib import aclosing
 import aiohttp
 import pytest
 
+from fedgpt2.cli.local_miners import free_ports
 from fedgpt2.config import Dashboard
 from fedgpt2.dashboard.live import LiveRun
 from fedgpt2.dashboard.program import show_run, watched
@@ -20,8 +22,8 @@ from tests.records import miner_record, round_record
 
 
 @pytest.fixture
-def port(unused_tcp_port):
-    return unused_tcp_port
+def port():
+    return free_ports(1)[0]
 
 
 @pytest.fixture
@@ -75,6 +77,17 @@ async def test_a_slow_page_is_disconnected(port):
             run.notice(str(number))
         received = [await waiting, *[event async for event in events]]
     assert 0 < len(received) < 100
+
+
+async def test_a_page_that_is_slow_to_take_one_event_stays_connected(monkeypatch):
+    monkeypatch.setattr("fedgpt2.dashboard.live._SILENCE", 0.01)
+    run = LiveRun()
+    async with aclosing(run.events()) as events:
+        await anext(events)
+        run.notice("first")
+        assert b"first" in await anext(events)
+        await asyncio.sleep(0.05)
+        assert await anext(events) == b": nothing new\n\n"
 
 
 async def test_the_page_and_its_parts(client, port):
@@ -175,7 +188,8 @@ async def test_a_round_with_many_miners_costs_the_validator_little():
     live = LiveRun()
     miners = [miner_record(f"miner-{i}", rating=25.0, sigma=1.5, pay=0.001) for i in range(1000)]
     records = [round_record(number, miners) for number in range(1, 6)]
-    began = time.perf_counter()
+    gc.collect()  # so that no pass over the objects of earlier tests is measured
+    began = time.thread_time()
     for record in records:
         live.round_done(record)
-    assert (time.perf_counter() - began) / len(records) < 0.05  # a round with 1,000 miners takes more than 5 s
+    assert (time.thread_time() - began) / len(records) < 0.05  # a round with 1,000 miners takes more than 5 s

@@ -140,9 +140,10 @@ class LiveRun(Observer):
             while queue in self._streams or not queue.empty():
                 try:
                     async with asyncio.timeout(_SILENCE):
-                        yield await queue.get()
+                        event = await queue.get()
                 except TimeoutError:
-                    yield b": nothing new\n\n"
+                    event = b": nothing new\n\n"
+                yield event  # outside the time limit, which would cancel a reader that is slow to send the event
         finally:
             self._streams.discard(queue)
 
