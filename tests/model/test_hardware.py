@@ -109,8 +109,10 @@ def test_bf16_is_tried_on_cpus_with_instructions_for_it(has, library, measured, 
 @pytest.mark.parametrize(("slower", "chosen"), [(torch.bfloat16, "fp32"), (torch.float32, "bf16")])
 def test_the_faster_precision_is_taken_whatever_the_cpu_lists(slower, chosen, monkeypatch):
     """A Xeon of model 207 without AMX lists avx512_bf16 and multiplies at half the rate of fp32."""
-    measure = hardware._layer_seconds
-    monkeypatch.setattr(hardware, "_layer_seconds", lambda dtype: measure(torch.float32) * (1 + 2 * (dtype == slower)))
+    assert hardware._layer_seconds(torch.float32) > 0
+    pauses = iter([5.0, 5.0])  # the machine stands still in the first trial of each
+    monkeypatch.setattr(hardware, "_layer_seconds", lambda dtype: next(pauses, 0.03 if dtype == slower else 0.01))
+    monkeypatch.setattr(hardware, "_TRIAL_SECONDS", 0.0)
     assert hardware._measure_precision.__wrapped__() == chosen
 
 

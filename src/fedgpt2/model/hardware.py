@@ -41,6 +41,7 @@ _M_TRIM_THRESHOLD, _M_MMAP_MAX, _M_ARENA_MAX = -1, -4, -8
 _TRIM_ROUNDS = 10  # rounds from one call of malloc_trim to the next; the round after a call pays for new page faults
 
 _TRIAL_SECONDS = 0.2  # for comparing the speed of bf16 and fp32
+_LEAST_TRIALS = 3  # of each, so that one pause of the machine does not decide
 
 # instructions for bf16, as torch.cpu.get_capabilities names them: two of x86, two of ARM
 _BF16_INSTRUCTIONS = ("avx512_bf16", "amx_bf16", "bf16", "sve_bf16")
@@ -157,15 +158,15 @@ def native_precision(device: torch.device) -> str:
 
 @cache
 def _measure_precision() -> str:
-    """Measure which precision is faster for matrix products on this CPU; takes 0.2 to 0.3 s.
+    """Measure which precision is faster for matrix products on this CPU; takes about 0.3 s.
 
     Returns "bf16" only if that saves a fifth of the time: converting values takes some time, too, and a restarted
     program should choose the same precision again.
     """
     best, end = {torch.float32: math.inf, torch.bfloat16: math.inf}, time.perf_counter() + _TRIAL_SECONDS
-    while time.perf_counter() < end:
-        for dtype, seconds in best.items():
-            best[dtype] = min(seconds, _layer_seconds(dtype))
+    trials = 0
+    while trials < _LEAST_TRIALS or time.perf_counter() < end:
+        best, trials = {dtype: min(seconds, _layer_seconds(dtype)) for dtype, seconds in best.items()}, trials + 1
     return "bf16" if best[torch.bfloat16] < 0.8 * best[torch.float32] else "fp32"
 
 
