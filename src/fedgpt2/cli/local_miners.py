@@ -1,8 +1,9 @@
 """Start miners as child processes on this machine, for the demo, `fedgpt2 chaos` and the benchmarks."""
 
+import random
 import socket
 import time
-from contextlib import ExitStack
+from itertools import islice
 from pathlib import Path
 
 from fedgpt2.cli.process_group import ProcessGroup
@@ -17,15 +18,21 @@ CYCLE = ("wrong_shapes", "nan", "stale", "sign_flip", "scale", "scale_bound")
 ADMISSIBLE = frozenset({"sign_flip", "scale_bound"})
 """The attacks of `CYCLE` that pass a validator's checks, so that only the aggregation rule limits their effect."""
 LOCAL = ("--device", "cpu", "--data.source", "sample")
+_PORTS = range(10_000, 32_768)  # the system gives higher ones to any program, also while a miner is still starting
 
 
 def free_ports(count: int) -> tuple[int, ...]:
-    """Return `count` ports that are free on loopback."""
-    with ExitStack() as held:
-        sockets = [held.enter_context(socket.socket()) for _ in range(count)]
-        for each in sockets:
-            each.bind(("127.0.0.1", 0))
-        return tuple(each.getsockname()[1] for each in sockets)
+    """Return `count` different ports that are free on loopback."""
+    return tuple(islice(filter(_is_free, random.SystemRandom().sample(_PORTS, 100 + count)), count))
+
+
+def _is_free(port: int) -> bool:
+    with socket.socket() as probe:
+        try:
+            probe.bind(("127.0.0.1", port))
+        except OSError:
+            return False
+    return True
 
 
 def start_miner(
