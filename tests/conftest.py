@@ -14,6 +14,8 @@ import torch
 from hypothesis import settings
 from jaxtyping import install_import_hook
 
+from tests.steady_clock import use_steady_clock
+
 TESTS = Path(__file__).parent
 GOLDEN = TESTS / "golden"
 CHECKED = [
@@ -74,6 +76,12 @@ def _one_thread_again() -> Iterator[None]:
     yield
     if torch.get_num_threads() != 1:
         set_threads(1)
+
+
+@pytest.fixture
+def steady_clock(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Pauses of the machine do not count for `time.monotonic` and the event loop; see steady_clock.py."""
+    use_steady_clock(monkeypatch)
 
 
 @pytest.fixture

@@ -10,6 +10,8 @@ from aiohttp import web
 from fedgpt2.errors import PortInUseError, SetupError
 from fedgpt2.link.http_server import Server
 
+pytestmark = pytest.mark.usefixtures("steady_clock")
+
 
 async def test_port_zero_takes_a_free_port(axon, connect):
     assert axon.port > 0

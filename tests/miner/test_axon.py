@@ -3,7 +3,6 @@
 import asyncio
 import gc
 import json
-import time
 
 import pytest
 from aiohttp import ClientSession
@@ -15,6 +14,8 @@ from fedgpt2.link.http_server import Server
 from fedgpt2.miner.journal import OrderJournal
 from fedgpt2.miner.service import Miner
 from fedgpt2.protocol.messages import encode
+
+pytestmark = pytest.mark.usefixtures("steady_clock")
 
 WORK = "/v1/work/" + "ab" * 32
 BLOB = "/v1/blobs/" + "0" * 64
@@ -337,35 +338,25 @@ async def test_other_versions_of_http_are_refused(rig, version, status):
 
 
 async def test_the_loop_does_not_wait_for_the_journal(rig, monkeypatch):
-    """Every call of the journal takes 0.3 s; a timer of the loop is on time, and the order is on disk when answered."""
-    slow = {name: getattr(OrderJournal, name) for name in ("check_age", "record", "keep_receipt")}
-    done = []
+    """Every call of the journal lasts until a timer of the loop has run; the order is on disk when answered."""
+    real = {name: getattr(OrderJournal, name) for name in ("check_age", "record", "keep_receipt")}
+    loop, done = asyncio.get_running_loop(), []
 
     def slowed(name):
         def method(*arguments):
-            time.sleep(0.3)
-            result = slow[name](*arguments)
+            asyncio.run_coroutine_threadsafe(asyncio.sleep(0.1), loop).result(10)
+            result = real[name](*arguments)
             done.append(name)
             return result
 
         return method
 
-    for name in slow:
+    for name in real:
         monkeypatch.setattr(OrderJournal, name, slowed(name))
-    late = []
-
-    async def probe():
-        while True:
-            began = time.monotonic()
-            await asyncio.sleep(0.01)
-            late.append(time.monotonic() - began - 0.01)
-
     async with rig() as miner:
-        validator, probing = miner.validator(), asyncio.create_task(probe())
+        validator = miner.validator()
         order = validator.order()
         work = await validator.ask(order)
         assert done == ["check_age", "record"]
         await validator.client.deliver_receipt(validator.receipt(work, order))
         assert done == ["check_age", "record", "keep_receipt"]
-        probing.cancel()
-    assert max(late) < 0.1

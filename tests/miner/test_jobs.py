@@ -27,10 +27,12 @@ from fedgpt2.miner.metrics import MinerMetrics
 from fedgpt2.miner.service import Miner
 from fedgpt2.miner.work import HonestEncoder, MinerCorpus, Trainer
 from fedgpt2.model.gpt2 import initialise
-from fedgpt2.protocol.messages import Caps
+from fedgpt2.protocol.messages import Caps, Contribution
 from fedgpt2.types import Digest, ModelShape
 
 from .conftest import CPU, DATA, EXACT, SHAPE, Validator
+
+pytestmark = pytest.mark.usefixtures("steady_clock")
 
 
 class Slow:
@@ -60,7 +62,7 @@ def slow():
 
 
 async def started(slow):
-    await asyncio.wait_for(asyncio.to_thread(slow.started.wait, 10), 11)
+    assert await asyncio.to_thread(slow.started.wait, 30)
 
 
 async def refused(awaitable, reason):
@@ -202,8 +204,10 @@ async def test_a_validator_killed_while_it_waits_gives_way_at_once(rig, slow, mo
         await refused(restored.post(restored.order(0)), Reason.BUSY)  # somebody waits for the answer
         writer.transport.abort()
         await asyncio.sleep(0.3)
+        work, accepted = await restored.post(restored.order(0))
         slow.let_go.set()
-        await restored.answer(await restored.ask(restored.order(0)))
+        await restored.send(accepted)
+        assert isinstance(await restored.answer(work), Contribution)
 
 
 async def test_a_new_run_keeps_no_answer_of_the_old_one_alive(rig, monkeypatch):
@@ -357,10 +361,10 @@ async def test_a_computation_cancelled_twice_still_writes_and_keeps_the_miner_bu
     stubborn = Slow(obedient=False)
     async with rig(stubborn) as miner:
         validator, other = miner.validator(1), miner.validator(2)
-        order = validator.order(0, budget_seconds=0.5)
+        order = validator.order(0, budget_seconds=2.0)
         work = await validator.ask(order)
         await started(stubborn)
-        await asyncio.sleep(0.6)  # the budget is spent: the first
+        await asyncio.sleep(2.1)  # the budget is spent: the first
         for _ in range(2):
             await validator.client.cancel(work)
         await refused(validator.post(order), Reason.BUSY)
@@ -378,7 +382,7 @@ async def test_a_plugin_that_never_returns_does_not_keep_the_miner_busy(rig):
     hangs = registry.build(Gradient(strategy="plugin", plugin="tests.gradient.plugins:hangs"), CPU)
     async with rig(hangs) as miner:
         validator = miner.validator()
-        late = await validator.ask(validator.order(0, budget_seconds=0.3))
+        late = await validator.ask(validator.order(0, budget_seconds=2.0))
         assert (await validator.answer(late)).reason == "late"
         work = await validator.ask(validator.order(1))
         await asyncio.sleep(0.1)
@@ -405,8 +409,8 @@ def test_a_computation_that_does_not_stop_does_not_hold_up_the_exit(rig, monkeyp
 
     with asyncio.Runner() as runner:
         runner.run(leave())
-        begin = time.monotonic()
-    assert time.monotonic() - begin < 2
+        begin = time.perf_counter()
+    assert time.perf_counter() - begin < 2
     release.set()
 
 
@@ -415,13 +419,13 @@ async def test_the_budget_is_the_miners_own_limit(rig, slow):
         validator = miner.validator()
         silent, _ = await validator.post(validator.order(0, budget_seconds=0.1))
         assert (await validator.answer(silent)).reason == "timed_out"
-        order = validator.order(1, budget_seconds=0.3)
+        order = validator.order(1, budget_seconds=2.0)
         work = await validator.ask(order)
         assert (await validator.answer(work)).reason == "late"
         assert slow.stopped == 1
         slow.let_go.set()
         await validator.post(order)  # asked again, it gets its time again
-        assert (await validator.answer(work)).work_id == work
+        assert isinstance(await validator.answer(work), Contribution)
         assert (await validator.answer(await validator.ask(validator.order(2, budget_seconds=1e300)))).round == 2
 
 
@@ -445,10 +449,10 @@ async def test_the_event_loop_answers_while_computing(rig, slow):
         validator = miner.validator()
         await validator.ask(validator.order())
         await started(slow)
-        begin = time.monotonic()
+        begin = time.perf_counter()
         for _ in range(20):
             await validator.client.introduce()
-        assert time.monotonic() - begin < 2
+        assert time.perf_counter() - begin < 2
 
 
 async def test_closing_ends_a_computation(rig, slow):

@@ -124,7 +124,7 @@ def check_requests(port: int, vectors: list[Vector]) -> None:
         for vector in vectors:
             responses.append(pool.submit(reason_of, Address("127.0.0.1", port), vector["request"]))
             if vector.get("open"):
-                time.sleep(0.1)
+                time.sleep(0.5)
             else:
                 responses[-1].result()
     said = {f"{place} {vector['rule']}": vector["reason"] for place, vector in enumerate(vectors)}

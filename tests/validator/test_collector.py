@@ -22,6 +22,8 @@ from fedgpt2.validator.time_limit import WaitLimit
 
 from .conftest import MINERS, SIGNER, answer, order_book, receipt_for
 
+pytestmark = pytest.mark.usefixtures("steady_clock")
+
 REFUSED = NetworkError(Reason.UNREACHABLE, "connection refused")
 
 

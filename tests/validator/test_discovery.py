@@ -19,6 +19,8 @@ from fedgpt2.validator.time_limit import WaitLimit
 
 from .conftest import MINERS, SIGNER, order_book, receipt_for
 
+pytestmark = pytest.mark.usefixtures("steady_clock")
+
 REFUSED = NetworkError(Reason.UNREACHABLE, "connection refused")
 
 

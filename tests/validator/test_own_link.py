@@ -32,6 +32,8 @@ from fedgpt2.validator.discovery import Discovery
 
 from .conftest import SIGNER, order_book, run_round, with_settings
 
+pytestmark = pytest.mark.usefixtures("steady_clock")
+
 CPU = torch.device("cpu")
 DIALLED, POSTED = (Signer(Keypair.create_from_uri(f"//{name}")) for name in ("Dialled", "Posted"))
 EXACT = registry.build(Gradient(precision="fp32"), CPU)
