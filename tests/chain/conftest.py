@@ -34,4 +34,4 @@ def chain(signers):
 @pytest.fixture
 def subnet(chain):
     """The program's view of it."""
-    return Subnet(Chain(netuid=NETUID, network="test", poll_seconds=0.1, request_seconds=0.5), chain)
+    return Subnet(Chain(netuid=NETUID, network="test", poll_seconds=0.1, request_seconds=30.0), chain)

@@ -6,6 +6,7 @@ often. It shows nothing about how a real chain encodes its data.
 
 import asyncio
 import ipaddress
+import threading
 import time
 from dataclasses import dataclass, field
 
@@ -44,12 +45,14 @@ class FakeChain:
     commits: list = field(default_factory=list)  # (block, hotkey, encrypted weights)
     refused: list = field(default_factory=list)  # (name of the call, name of the error)
     hangs: bool = False  # answer nothing
-    blocks: float = 0.0  # seconds for which every call blocks its thread
+    unblocked: threading.Event = field(default_factory=threading.Event)  # while it is clear, calls block their threads
+    calls: int = 0  # that have come so far; not those that are blocked
     failure: Exception | None = None  # raised by every call
     token_symbols: dict = field(default_factory=dict)
 
     def __post_init__(self):
         self._began, self._first = time.monotonic(), self.block
+        self.unblocked.set()
 
     def register(self, hotkey, *, permit=False):
         """Register a hotkey with the next free uid."""
@@ -180,7 +183,10 @@ class FakeChain:
         return ""
 
     async def _reached(self):
-        time.sleep(self.blocks)  # noqa: ASYNC251  (a node cannot do this, but bittensor can)
-        await asyncio.sleep(3600 if self.hangs else 0)
+        self.unblocked.wait(30)  # a node cannot do this, but bittensor can
+        self.calls += 1
+        await asyncio.sleep(0)
+        while self.hangs:  # noqa: ASYNC110  (set in another thread)
+            await asyncio.sleep(0.05)
         if self.failure is not None:
             raise self.failure

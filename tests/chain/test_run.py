@@ -2,12 +2,14 @@
 
 import asyncio
 import time
+from dataclasses import replace
 from itertools import pairwise
 
 import pytest
 import torch
 
 from fedgpt2.chain.subnet import Subnet
+from fedgpt2.cli.local_miners import free_ports
 from fedgpt2.config import (
     Axon,
     Chain,
@@ -31,12 +33,11 @@ from fedgpt2.observe.observer import Observer
 from fedgpt2.ranking.replay import replay
 from fedgpt2.ranking.table import ranks, to_u16
 from fedgpt2.validator import program as validator_program
-from tests.federation.federation import free_port
 
 from .fake_chain import NETUID, FakeChain
 
 SPEED = 120.0  # a minute of the chain, the time between two polls, takes half a second
-POLL = {"netuid": NETUID, "network": "test", "poll_seconds": 60 / SPEED, "request_seconds": 60 / SPEED}
+POLL = {"netuid": NETUID, "network": "test", "poll_seconds": 60 / SPEED, "request_seconds": 30.0}
 HOST = "127.0.0.2"  # a chain refuses 127.0.0.1
 EXACT = registry.build(Gradient(precision="fp32"), torch.device("cpu"))
 
@@ -48,11 +49,19 @@ def unhurried(*args, **more):
 
 
 class CountedSubnet(Subnet):
-    """Counts how often the list of neurons was read."""
+    """Counts how often the list of neurons was read. While `outage` is set, the chain hangs from the next poll on."""
 
-    polls = 0
+    polls, unanswered, outage = 0, 0, False
+
+    def __init__(self, config, chain):
+        super().__init__(config, chain)
+        self._chain = chain
 
     async def neurons(self):
+        self._chain.hangs = self.outage
+        self.unanswered += self.outage
+        # only a request that will not be answered has a limit that a busy machine could exceed
+        self.config = replace(self.config, request_seconds=60 / SPEED if self.outage else POLL["request_seconds"])
         found = await super().neurons()
         self.polls += 1
         return found
@@ -99,11 +108,11 @@ class Miners:
 
     def __init__(self, chain, words, folder):
         self._chain, self._words, self._folder = chain, words, folder
-        self._running = {}
+        self._running, self._ports = {}, iter(free_ports(9))
 
     def start(self, name):
         """Start a miner on a free port; returns its address."""
-        port, stop = free_port(), Stop()
+        port, stop = next(self._ports), Stop()
         config = MinerConfig(
             wallet=Wallet("miners", name, str(self._folder / "wallets")),
             axon=Axon(host=HOST, port=port),
@@ -173,7 +182,7 @@ def config(tmp_path, words):
 
 @pytest.mark.usefixtures("_one_process")
 async def test_miners_come_and_go_and_the_chain_hangs_in_the_middle_of_a_run(chain, keys, config, words, tmp_path):
-    """8 miners register, two leave, one changes its address, and the chain hangs for 2 minutes."""
+    """8 miners register, two leave, one changes its address, and the chain hangs for some minutes."""
     miners, subnet, stop = Miners(chain, words, tmp_path), CountedSubnet(config.chain, chain), Stop()
     seen = Watcher(subnet)
     for name in keys:
@@ -191,12 +200,14 @@ async def test_miners_come_and_go_and_the_chain_hangs_in_the_middle_of_a_run(cha
     address = miners.start("M2")
     await seen.until(lambda: seen.at_work().keys() == set(keys.values()) and seen.at_work()[keys["M2"]] == address)
 
-    # the chain hangs for two minutes, but rounds go on
+    # the chain hangs for some minutes, but rounds go on
     await seen.until(lambda: chain.weights)
-    before, chain.hangs = len(seen.records), True
-    await asyncio.gather(asyncio.sleep(120 / SPEED), seen.until(lambda: len(seen.records) >= before + 2))
+    subnet.outage = True
+    await seen.until(lambda: seen.said("no answer within"))
+    before = len(seen.records)
+    await seen.until(lambda: subnet.unanswered >= 3 and len(seen.records) >= before + 2)
     assert len(seen.said("no answer within")) == 1  # not a line for each request
-    known, chain.hangs = len(seen.said("set the weights")), False
+    known, subnet.outage = len(seen.said("set the weights")), False
     await seen.until(lambda: seen.said("works again"))
 
     # then new weights follow

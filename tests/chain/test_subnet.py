@@ -1,7 +1,7 @@
 """The requests to a subnet, through bittensor's own client."""
 
 import asyncio
-import time
+from dataclasses import replace
 
 import pytest
 from bittensor import Client
@@ -67,11 +67,11 @@ async def test_errors_are_one_line(subnet, chain, signers):
 
 
 async def test_the_event_loop_never_waits_for_the_chain(subnet, chain):
-    chain.blocks = 1.0
-    began = time.monotonic()
+    chain.unblocked.clear()
     with pytest.raises(ChainError, match=r"no answer within 0\.5 s"):
-        await subnet.neurons()
-    assert time.monotonic() - began < 0.9
+        await Subnet(replace(subnet.config, request_seconds=0.5), chain).neurons()
+    assert chain.calls == 0  # its thread is still blocked
+    chain.unblocked.set()
 
 
 async def test_an_outage_is_two_lines(subnet, chain):
@@ -82,7 +82,8 @@ async def test_an_outage_is_two_lines(subnet, chain):
 
     chain.failure = RpcConnectionError("connection refused")
     polling = asyncio.create_task(poll(subnet, update, said.append))
-    await asyncio.sleep(0.5)
+    while chain.calls < 4:  # noqa: ASYNC110  (counted in other threads)
+        await asyncio.sleep(0.02)
     assert updates.empty()
     chain.failure = None
     for _ in range(2):
