@@ -7,6 +7,7 @@ were closed without a response.
 
 import asyncio
 import json
+import os
 import socket
 import struct
 import sys
@@ -17,9 +18,20 @@ from pathlib import Path
 
 
 def thread_clock(thread: int) -> float:
-    """Return the time in seconds; on Linux, it stands still while `thread` waits for a CPU that other tests use."""
+    """Return the time in seconds; on Linux, it stands still while `thread` waits for a CPU that others use."""
+    while True:
+        waited, now = _waited(thread), time.perf_counter()
+        if _waited(thread) == waited:  # otherwise it is unknown whether the wait was before or after `now`
+            return now - waited
+
+
+def _waited(thread: int) -> float:
+    """Return the seconds that `thread` has waited for a CPU, plus those that other virtual machines took of one."""
     file = Path(f"/proc/{thread}/schedstat")  # its second number is the time of waiting, in nanoseconds
-    return time.perf_counter() - (int(file.read_text().split()[1]) / 1e9 if file.exists() else 0.0)
+    if not file.exists():
+        return 0.0
+    steal = int(Path("/proc/stat").read_text().split(maxsplit=9)[8]) / os.sysconf("SC_CLK_TCK")  # of all CPUs together
+    return int(file.read_text().split()[1]) / 1e9 + steal / (os.cpu_count() or 1)
 
 
 async def main(
