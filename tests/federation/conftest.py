@@ -44,7 +44,7 @@ def miners(shared_miners, federation):
     yield shared_miners
     federation.close()
     if not all(_has_last_receipt(miner) for miner in shared_miners):
-        time.sleep(_TURN_SECONDS)
+        time.sleep(_TURN_SECONDS + 1)  # they count from the end of their computation
 
 
 def _has_last_receipt(miner):

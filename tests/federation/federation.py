@@ -3,8 +3,9 @@
 import contextlib
 import json
 import random
-import socket
 import sqlite3
+
+from fedgpt2.cli.local_miners import free_ports
 
 from .program import HERE, MAIN, Forked, wait_until
 
@@ -13,9 +14,7 @@ __all__ = ["Federation", "Gate", "free_port", "write_corpus"]
 
 def free_port():
     """A port nobody listens on just now."""
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return probe.getsockname()[1]
+    return free_ports(1)[0]
 
 
 def write_corpus(path):
@@ -115,9 +114,9 @@ class Federation:
             return database.execute(sql, values).fetchall()
 
     def rows(self, run="run"):
-        """The lines of rounds.jsonl."""
+        """The complete lines of rounds.jsonl."""
         path = self.folder / run / "rounds.jsonl"
-        return [json.loads(line) for line in path.read_text().splitlines()] if path.exists() else []
+        return [json.loads(line) for line in path.read_text().split("\n")[:-1]] if path.exists() else []
 
     def checkpoint(self, number, run="run"):
         """Folder of the checkpoint after round `number`."""

@@ -37,6 +37,7 @@ def test_no_room_for_the_journal(federation, gate):
     gate.let(1)
     validator = federation.validator([slow])
     gate.wait_for_call(2, validator, slow)
+    validator.wait_for("round 1/3 ")
     journal = federation.folder / "run" / "rounds.jsonl"
     journal.unlink()
     journal.symlink_to(FULL)

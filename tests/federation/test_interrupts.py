@@ -3,6 +3,8 @@
 import signal
 import time
 
+from fedgpt2.miner.service import _STOP_SECONDS
+
 from .federation import free_port
 from .program import Spawned, wait_until
 
@@ -36,7 +38,7 @@ def test_nothing_is_lost_in_the_middle_of_a_round(federation, miners, gate):
     assert [row["round"] for row in federation.rows()] == [1, 2]
     assert federation.checkpoint(2).is_dir()  # though none was due
 
-    slow.interrupt(1.0)  # though its plugin does not return
+    slow.interrupt(_STOP_SECONDS - 0.1)  # it does not wait for its plugin, which does not return
 
     gate.open()
     again = federation.gated_miner(gate, port=slow.port)
@@ -66,7 +68,7 @@ def test_a_miner_serves_on_when_nobody_reads_what_it_says(federation, miners):
     where = ("--axon.port", silent, "--wallet.path", federation.wallets, "--device", "cpu")
     source = ("--data.source", federation.source)
     miner = federation.start("M1", ["miner", *flags, *where, *source], program="gone_reader:main")
-    federation.validator([miners[0], silent]).ended()
+    federation.validator([miners[0], silent], "--round.min_miners", 2).ended()  # the miner may not listen yet
     assert [row["miners"][1]["status"] for row in federation.rows()] == ["admitted"] * 3
     miner.signal(signal.SIGINT)
     assert miner.complaint(1, 5.0) == LOST

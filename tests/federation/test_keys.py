@@ -25,9 +25,9 @@ def test_another_key_on_an_axon_is_refused_until_it_is_accepted(federation, mine
     assert len(validator.lines("key_changed")) == 1
 
     last = len(rows)
-    alone = federation.validator([first], "--axons.wait_seconds", 1, "--run.give_up_seconds", 1, rounds=last + 1)
+    alone = federation.validator([first], "--axons.wait_seconds", 3, "--run.give_up_seconds", 1, rounds=last + 1)
     complaint = alone.complaint(1)
-    assert "no miner answered within 1 s" in complaint
+    assert "no miner answered within 3 s" in complaint
     assert f"key_changed: shows {other.hotkey}" in complaint
     assert len(federation.rows()) == last
 
@@ -49,7 +49,7 @@ def test_a_pinned_key_that_does_not_answer_is_gone_on_without(federation, miners
         f"127.0.0.1:{wrong.port}: key_changed: shows {wrong.hotkey}, pinned: {STRANGER}; going on without it"
     ]
     assert all([m["hotkey"] for m in row["miners"]] == [good.hotkey] for row in federation.rows())
-    alone = federation.validator([pinned], "--axons.wait_seconds", 1, "--run.give_up_seconds", 1, rounds=5)
+    alone = federation.validator([pinned], "--axons.wait_seconds", 3, "--run.give_up_seconds", 1, rounds=5)
     assert f"key_changed: shows {wrong.hotkey}, pinned: {STRANGER}" in alone.complaint(1)
 
 

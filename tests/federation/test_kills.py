@@ -61,6 +61,7 @@ def test_a_killed_validator_collects_the_answers_already_computed(federation, mi
     for miner in (fast, slow):
         assert len(miner.lines("round 2: 4 windows")) == 1  # the order was the same, so there was nothing to do
         assert len(miner.lines("round 2: answered")) == 1
+        miner.wait_for("round 3: admitted by")
         receipts = (federation.folder / miner.name / miner.hotkey / "receipts.jsonl").read_text().splitlines()
         receipted = [json.loads(json.loads(line)["payload"]) for line in receipts]
         assert [(each["round"], each["status"]) for each in receipted] == [(n, "admitted") for n in (1, 2, 3)]

@@ -33,7 +33,7 @@ def test_an_answer_is_refused_in_the_next_round_though_the_weights_did_not_move(
     assert [of(row, replaying) for row in rows] == [("admitted", None, None)] + [
         ("failed", "wrong_order", "NETWORK")
     ] * 2
-    assert replaying.lines("failed by")[-1].startswith("round 3: failed by")
+    replaying.wait_for("round 3: failed by")
 
 
 def test_an_answer_to_a_round_that_was_taken_back_is_refused_when_it_runs_again(federation, miners):
