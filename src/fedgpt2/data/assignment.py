@@ -67,18 +67,14 @@ class Permutation:
 
     def __call__(self, index: int) -> int:
         """Return the value at `index`, 0 <= index < size."""
-        place = self._step(index)
-        while place >= self.size:  # cycle walking
-            place = self._step(place)
-        return place
-
-    def _step(self, place: int) -> int:
         a, b = self._a, self._b
-        left, right = divmod(place, b)
-        for to_left, to_right in self._rounds:
-            left = (left + to_left[right]) % a
-            right = (right + to_right[left]) % b
-        return left * b + right
+        left, right = divmod(index, b)
+        while True:  # cycle walking
+            for to_left, to_right in self._rounds:
+                left = (left + to_left[right]) % a
+                right = (right + to_right[left]) % b
+            if (place := left * b + right) < self.size:
+                return place
 
 
 PageTokens = Callable[[int], Tokens]  # page number -> tokens
@@ -109,7 +105,7 @@ def assigned_page(manifest: Manifest, round: int, slot: int, j: int) -> int:
 def page_of(manifest: Manifest, epoch: int, counter: int) -> int:
     """Return the page at position `counter` of an epoch, which goes through shuffled blocks of neighbouring pages."""
     block, place = divmod(counter, manifest.block_pages)
-    order = _block_order(manifest.digest(), manifest.seed, epoch, manifest.pools[Pool.ASSIGN] // manifest.block_pages)
+    order = _block_order(manifest.digest(), manifest.seed, epoch, manifest.epoch_blocks)
     return order(block) * manifest.block_pages + place
 
 

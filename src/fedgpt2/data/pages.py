@@ -176,7 +176,7 @@ class Manifest:
         """Number of pages that all slots together use in one span of rounds."""
         return self.max_slots * self.max_pages
 
-    @property
+    @cached_property
     def block_pages(self) -> int:
         """Number of neighbouring pages that are always assigned to the same slot.
 
@@ -184,7 +184,12 @@ class Manifest:
         """
         return self.max_pages if self.page_documents == 0 else 1
 
-    @property
+    @cached_property
+    def epoch_blocks(self) -> int:
+        """Number of whole blocks of neighbouring pages for training; an epoch shuffles them."""
+        return self.pools[Pool.ASSIGN] // self.block_pages
+
+    @cached_property
     def epoch_spans(self) -> int:
         """Number of spans in an epoch, at least 1. Each epoch shuffles the pages for training anew."""
         return self.pools[Pool.ASSIGN] // self.span_pages
