@@ -13,7 +13,7 @@ from tests.records import miner_record, round_record
 
 MINERS = {Hotkey("a"): "miner-1", Hotkey("b"): "miner-2"}
 FAULT = Fault(PlannedFault(0.0, 5.0, "kill", "miner-1"), Period(4, 5, 5.0))
-KEPT = Observed(Period(1, 2, 2.0), Period(3, 6, 4.0), Period(7, 8, 0.0), [FAULT], [], [], [])
+KEPT = Observed([Period(1, 2, 2.0)], [Period(3, 6, 4.0)], Period(7, 8, 0.0), [FAULT], [], [], [])
 
 
 def run(changes: dict[int, MinerRecord] | None = None) -> list[RoundRecord]:
@@ -51,19 +51,27 @@ def test_a_run_that_keeps_everything() -> None:
 
 
 def test_fewer_tokens_than_without_faults() -> None:
-    report = make_report(replace(KEPT, disturbed=Period(3, 6, 4.4)), run(), [], MINERS)
+    report = make_report(replace(KEPT, disturbed=[Period(3, 6, 4.4)]), run(), [], MINERS)
     assert broken(report) == ["90.9%"]
     assert "FAIL  at least 95% as many tokens were admitted as without faults\n    90.9%" in str(report)
 
 
+@pytest.mark.parametrize(("seconds", "violations"), [(4.0, []), (5.0, ["85.7%"])])
+def test_a_machine_that_becomes_slower_is_no_loss_by_faults(seconds: float, violations: list[str]) -> None:
+    """From round 4 on, rounds take 2 s instead of 1 s, also those without faults."""
+    calm, disturbed = [Period(1, 1, 1.0), Period(4, 4, 2.0)], [Period(2, 3, 2.0), Period(5, 6, seconds)]
+    report = make_report(replace(KEPT, calm=calm, disturbed=disturbed), run(), [], MINERS)
+    assert (broken(report), report.rounds) == (violations, 4)
+
+
 def test_nothing_is_proven_without_a_round_to_compare_with() -> None:
-    report = make_report(replace(KEPT, calm=Period(1, 0, 0.0)), run(), [], MINERS)
+    report = make_report(replace(KEPT, calm=[Period(1, 0, 0.0)]), run(), [], MINERS)
     assert broken(report) == ["0.0%"]
 
 
 def test_the_cpu_time_of_restarts_does_not_count(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("fedgpt2.cli.chaos.report.usable_cores", lambda: 2)
-    observed = replace(KEPT, disturbed=Period(3, 6, 4.4), restarts=[0.5, 0.3])
+    observed = replace(KEPT, disturbed=[Period(3, 6, 4.4)], restarts=[0.5, 0.3])
     report = make_report(observed, run(), [], MINERS)
     assert (report.holds, report.restarts, report.restart_seconds) == (True, 2, 0.8)
 
@@ -75,13 +83,13 @@ def test_a_lost_contribution() -> None:
 
 def test_only_a_fault_of_its_own_machine_excuses_blame() -> None:
     blamed = {number: miner_record("a", reason="late", detail="too slow") for number in (4, 6)}
-    report = make_report(replace(KEPT, disturbed=Period(3, 6, 1.0)), run(blamed), [], MINERS)
+    report = make_report(replace(KEPT, disturbed=[Period(3, 6, 1.0)]), run(blamed), [], MINERS)
     assert broken(report) == ["round 6: miner-1: late: too slow"]
 
 
 def test_a_network_fault_is_no_blame() -> None:
     away = {3: miner_record("a", reason="unreachable", fault="NETWORK", status="failed")}
-    assert make_report(replace(KEPT, disturbed=Period(3, 6, 1.0)), run(away), [], MINERS).holds
+    assert make_report(replace(KEPT, disturbed=[Period(3, 6, 1.0)]), run(away), [], MINERS).holds
 
 
 def test_a_miner_that_is_missing_at_the_end() -> None:

@@ -1,11 +1,12 @@
-"""Run `fedgpt2 chaos`: start a federation, measure it without faults, then cause faults, and check what it has kept."""
+"""Run `fedgpt2 chaos`: start a federation, measure it with and without faults, and check what it has kept."""
 
 import asyncio
 import sys
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractContextManager, closing, suppress
 from functools import partial
+from itertools import pairwise
 from pathlib import Path
 
 from fedgpt2 import event_loop
@@ -26,8 +27,10 @@ __all__ = ["run"]
 
 _INTERRUPTED = 130
 _START_SECONDS = 600.0  # time limit for the start of all programs on a busy machine
-_CALM = 0.1  # length of the time without faults, as a fraction of the time with faults
+_CALM = 0.2  # length of the time without faults, as a fraction of the time with faults
 _LEAST_CALM = 10.0  # seconds
+_PART_SECONDS = 300.0  # of faults between two times without; a machine's speed changes by more than faults may cost
+_RECOVERY_ROUNDS = 2  # after faults, when all programs run again; they count as rounds with faults
 _FIRST_ROUNDS = 3  # not counted, because programs are slow at first
 _LAST_ROUNDS = 5  # without faults and with all miners
 _END_SECONDS = 60.0  # time limit for the validator to end or start, without the rounds
@@ -105,10 +108,14 @@ class _Chaos:
             raise SetupError(next(iter(self._crashes), late))
 
     async def observe(self) -> Observed:
-        """Run without faults, then with faults, then without again. Ctrl-C ends the first two parts early."""
-        seconds = 60.0 * self._settings.minutes
-        calm = await self._period(self._follow(max(_LEAST_CALM, _CALM * seconds), self._stop.is_set))
-        disturbed = await self._period(self._disturb(seconds))
+        """Run without and with faults in turn, until the end or Ctrl-C; then run some last rounds without."""
+        seconds, members = 60.0 * self._settings.minutes, [member.name for member in self._federation.members]
+        planned = schedule(self._settings.seed, members, seconds, self._settings.interval)
+        parts = max(1, round(seconds / _PART_SECONDS))
+        calm, disturbed = [], []
+        for start, end in pairwise(seconds * part / parts for part in range(parts + 1)):
+            calm.append(await self._period(self._follow(max(_LEAST_CALM, _CALM * (end - start)), self._stop.is_set)))
+            disturbed.append(await self._period(self._disturb(planned, start, end)))
         self._check_time(self._rounds + 1)
         restarts = [spent for member in self._federation.members for spent in member.start_seconds[1:]]
         last = await self._finish()
@@ -120,14 +127,17 @@ class _Chaos:
         await work
         return Period(first, self._rounds, self._ran - self._waited - before)
 
-    async def _disturb(self, seconds: float) -> None:
-        """Cause the planned faults."""
-        members = [member.name for member in self._federation.members]
-        began = time.monotonic()
+    async def _disturb(self, planned: Sequence[PlannedFault], start: float, end: float) -> None:
+        """Cause the faults from second `start` to `end` of the schedule, and wait until the run has recovered."""
+        began, stopped = time.monotonic() - start, self._stop.is_set
         async with asyncio.TaskGroup() as faults:
-            for planned in schedule(self._settings.seed, members, seconds, self._settings.interval):
-                faults.create_task(self._cause(planned, began))
-            await self._follow(seconds, self._stop.is_set)
+            for fault in planned:
+                if start <= fault.second < end:
+                    faults.create_task(self._cause(fault, began))
+            await self._follow(end - start, stopped)
+        await self._follow(_END_SECONDS, lambda: stopped() or all(each.ready() for each in self._federation.members))
+        recovered = self._rounds + _RECOVERY_ROUNDS
+        await self._follow(_END_SECONDS, lambda: stopped() or self._rounds >= recovered)
 
     async def _cause(self, planned: PlannedFault, began: float) -> None:
         """Cause a fault at its time, unless interrupted before."""

@@ -27,10 +27,6 @@ class Period:
     def __contains__(self, number: int) -> bool:
         return self.first <= number <= self.last
 
-    def tokens(self, records: Sequence[RoundRecord]) -> int:
-        """Return the number of tokens in the admitted contributions."""
-        return sum(record.tokens for record in records if record.round in self)
-
 
 @dataclass(frozen=True)
 class Fault:
@@ -44,8 +40,8 @@ class Fault:
 class Observed:
     """What was observed during a run, besides its records."""
 
-    calm: Period  # without faults
-    disturbed: Period  # with faults
+    calm: Sequence[Period]  # without faults
+    disturbed: Sequence[Period]  # with faults; they alternate with the calm ones
     last: Period  # without faults again; every miner had an order
     faults: Sequence[Fault]
     late: Sequence[str]  # rounds that took too long
@@ -99,8 +95,8 @@ def make_report(
     """Check all promises. `miners`: their names by hotkey."""
     calm, disturbed, restart_seconds = observed.calm, observed.disturbed, sum(observed.restarts)
     # the programs share the cores of this machine, so a restart takes time from all others
-    seconds = disturbed.seconds - restart_seconds / usable_cores()
-    tokens, expected = disturbed.tokens(records), calm.tokens(records) * seconds / max(calm.seconds, 1.0)
+    seconds = _seconds(disturbed) - restart_seconds / usable_cores()
+    tokens, expected = _tokens(disturbed, records), _tokens(calm, records) * seconds / max(_seconds(calm), 1.0)
     share = tokens / expected if expected > 0 else 0.0
     promises = (
         Promise(
@@ -113,19 +109,28 @@ def make_report(
         Promise("at the end, all miners had the weights of the validator", [*_behind(observed, records, miners)]),
         Promise("no program ended by itself", observed.crashes),
     )
-    reasons = [record.reason for record in records if record.round in disturbed]
+    reasons = [record.reason for record in records if any(record.round in period for period in disturbed)]
     return Report(
         faults=len(observed.faults),
         rounds=len(reasons),
         rounds_lost=reasons.count("too_few"),
         tokens=tokens,
         tokens_without_faults=round(expected),
-        validator_seconds=round(disturbed.seconds, 1),
+        validator_seconds=round(_seconds(disturbed), 1),
         restarts=len(observed.restarts),
         restart_seconds=round(restart_seconds, 1),
         promises=promises,
         holds=not any(promise.violations for promise in promises),
     )
+
+
+def _seconds(periods: Sequence[Period]) -> float:
+    return sum(period.seconds for period in periods)
+
+
+def _tokens(periods: Sequence[Period], records: Sequence[RoundRecord]) -> int:
+    """Return the number of tokens in the contributions that were admitted in these periods."""
+    return sum(record.tokens for period in periods for record in records if record.round in period)
 
 
 def _lost(records: Sequence[RoundRecord], receipts: Collection[Receipt], miners: Mapping[Hotkey, str]) -> Iterator[str]:
