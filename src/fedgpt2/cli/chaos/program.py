@@ -192,6 +192,7 @@ class _Chaos:
     async def _look(self, passed: float) -> None:
         """Start programs that have ended, and count rounds; `passed`: seconds since the last call."""
         for member in self._federation.members:
+            member.ready()  # records the CPU time of a start as soon as it is complete
             if member.ended() and not member.held:
                 if crash := member.crash():
                     self.say("crash", crash)
