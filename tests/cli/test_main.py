@@ -174,14 +174,13 @@ def test_every_command_has_its_function(name: str) -> None:
     "line", ["-m fedgpt2 --help", "-m fedgpt2 miner --help", "-m fedgpt2 simulate --help-all", "validator.py --help"]
 )
 def test_help_answers_in_half_a_second(line: str) -> None:
-    """The best of several times, in seconds of the processor, for other tests run beside this one."""
-
-    def seconds() -> float:
+    """Counted in seconds of the processor, for other tests run beside this one."""
+    seconds = []
+    for _ in range(3):
         before = spent()
         assert python(*line.split()).returncode == 0
-        return spent() - before
-
-    assert any(seconds() < 0.5 for _ in range(10))
+        seconds.append(spent() - before)
+    assert min(seconds) < 0.5
 
 
 def spent() -> float:

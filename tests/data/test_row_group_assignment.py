@@ -112,4 +112,4 @@ def test_a_hundred_thousand_assignments_a_second(refinedweb: Manifest):
             assigned_page(refinedweb, number * 17, number % 16, number % 8)
         return 5000 / (time.process_time() - start)
 
-    assert any(rate() >= 100_000 for _ in range(100))  # a shared CPU has seconds in which it is less than half as fast
+    assert max(rate() for _ in range(20)) >= 100_000

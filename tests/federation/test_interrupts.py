@@ -3,8 +3,6 @@
 import signal
 import time
 
-from fedgpt2.miner.service import _STOP_SECONDS
-
 from .federation import free_port
 from .program import Spawned, wait_until
 
@@ -38,7 +36,7 @@ def test_nothing_is_lost_in_the_middle_of_a_round(federation, miners, gate):
     assert [row["round"] for row in federation.rows()] == [1, 2]
     assert federation.checkpoint(2).is_dir()  # though none was due
 
-    slow.interrupt(_STOP_SECONDS - 0.1)  # it does not wait for its plugin, which does not return
+    slow.interrupt(1.0)  # though its plugin does not return
 
     gate.open()
     again = federation.gated_miner(gate, port=slow.port)
