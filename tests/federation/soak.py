@@ -10,6 +10,7 @@ machine change them little. FOLDER, a new one, keeps the run, the logs, and all 
 import argparse
 import json
 import os
+import shutil
 import sys
 import tempfile
 import time
@@ -27,7 +28,7 @@ __all__ = ["LIMITS", "soak"]
 
 MINERS = 3  # fewer would not be ranked
 _SAMPLE_SECONDS = 0.5  # memory rises and falls within a round and between trims of the heap, so it takes many samples
-_FIRST_ROUNDS = 50  # before the first restarts
+_FIRST_ROUNDS = 50  # a copy of the run stays at this round, to compare restarts
 _RESTARTS = 5
 _FLAGS = (  # little work in a round, so that many fit into an hour
     *("--checkpoint.every", 100, "--run.eval_every", 100, "--round.min_miners", MINERS, "--aggregation.gate", "false"),
@@ -70,9 +71,8 @@ def soak(federation, rounds):
     """Run so many rounds; returns the measured values, named as in LIMITS."""
     miners = [federation.miner(f"M{number}") for number in range(MINERS)]
     _validator(federation, miners, _FIRST_ROUNDS).ended()
-    first = _restart_seconds(federation, miners)
+    shutil.copytree(federation.folder / "run", federation.folder / "short-run")
     samples = _measure(federation, miners, rounds)
-    last = _restart_seconds(federation, miners)
     halves = [(each[: len(each) // 2], each[len(each) // 2 :]) for each in samples]
     size = sum(file.stat().st_size for file in (federation.folder / "run").glob("ledger.sqlite*"))
     return {
@@ -81,13 +81,13 @@ def soak(federation, rounds):
         "more_descriptors": max(_usual(late, "descriptors") - _usual(early, "descriptors") for early, late in halves),
         "more_threads": max(_usual(late, "threads") - _usual(early, "threads") for early, late in halves),
         "round_time_ratio": max(_round_seconds(late) / _round_seconds(early) for early, late in halves),
-        "restart_time_ratio": last / first,
+        "restart_time_ratio": _restart_ratio(federation, miners),
         "ledger_bytes_per_miner_and_round": size / rounds / MINERS,
     }
 
 
-def _validator(federation, miners, rounds):
-    return federation.validator(miners, *_FLAGS, "--dashboard.port", free_port(), rounds=rounds)
+def _validator(federation, miners, rounds, run="run"):
+    return federation.validator(miners, *_FLAGS, "--dashboard.port", free_port(), rounds=rounds, run=run)
 
 
 def _measure(federation, miners, rounds):
@@ -106,15 +106,22 @@ def _measure(federation, miners, rounds):
     return list(zip(*found, strict=True))
 
 
-def _restart_seconds(federation, miners):
-    """CPU time until a restarted validator is ready for a round: the least of several."""
-    found = []
-    for _ in range(_RESTARTS):
-        validator = _validator(federation, miners, 0)
-        validator.wait_for("looking for miners")
-        found.append(sample(0, validator.pid).seconds)
-        validator.kill()
-    return min(found)
+def _restart_ratio(federation, miners):
+    """Restart the run and its short copy in turn, because the machine's speed changes; compares the least times."""
+    for miner in miners:
+        miner.kill()  # else a part of the next round would count as restart
+    turns = [[_restart_seconds(federation, miners, run) for run in ("run", "short-run")] for _ in range(_RESTARTS)]
+    long, short = map(min, zip(*turns, strict=True))
+    return long / short
+
+
+def _restart_seconds(federation, miners, run):
+    """CPU time until a restarted validator is ready for a round."""
+    validator = _validator(federation, miners, 0, run)
+    validator.wait_for("looking for miners")
+    seconds = sample(0, validator.pid).seconds
+    validator.kill()
+    return seconds
 
 
 def _growth(samples):
