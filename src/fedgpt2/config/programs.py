@@ -13,7 +13,7 @@ from fedgpt2.settings import Settings, setting
 
 __all__ = ["MinerConfig", "SimulationConfig", "ValidatorConfig"]
 
-_DEVICE = "PyTorch device for computing: cpu, cuda or cuda:N"
+_DEVICE = "PyTorch device for computing: cpu, cuda, cuda:N or mps"
 
 
 @dataclass(frozen=True)

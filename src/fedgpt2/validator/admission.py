@@ -78,7 +78,12 @@ def check_values(values: FlatState, largest_norm: float) -> float:
 
 
 def admit(
-    results: Sequence[OrderResult], limits: Limits, lease: Lease, distrusted: Collection[Hotkey] = ()
+    results: Sequence[OrderResult],
+    limits: Limits,
+    lease: Lease,
+    distrusted: Collection[Hotkey] = (),
+    *,
+    training: object = None,
 ) -> list[AdmissionResult]:
     """Admit or refuse the result of each order. If bodies are equal, only the one whose message came first is admitted.
 

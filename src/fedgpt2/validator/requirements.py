@@ -16,11 +16,12 @@ from fedgpt2.errors import SetupError
 from fedgpt2.model.hardware import physical_memory
 from fedgpt2.observe.text import many, volume
 from fedgpt2.optim.server import state_bytes
+from fedgpt2.plan.schedule import decays
 from fedgpt2.ranking.outcomes import RECENT
 from fedgpt2.storage.files import existing, memory_backed
 from fedgpt2.types import Schema
 from fedgpt2.validator.run_directory import scratch_folder
-from fedgpt2.validator.training import horizon, server_optimizer
+from fedgpt2.validator.training import server_optimizer
 
 __all__ = ["Machine", "Needs", "check", "check_machine", "look_at", "needs", "statement"]
 
@@ -89,7 +90,7 @@ def check_machine(config: ValidatorConfig, device: torch.device, miners: int) ->
     needed = needs(
         codec.decoded_bytes(schema),
         optimizer=state_bytes(server_optimizer(config.optimizer), schema),
-        vectors=recent + (not horizon(config)) + updates,
+        vectors=recent + (not decays(config)) + updates,
         # the updates (changes of the weights) that are kept for miners together have fewer bytes than the weights
         state=codec.decoded_bytes(schema) if updates else _encoded(codec.get(config.codec.state, "state"), schema),
         gradient=_encoded(codec.get(config.codec.gradient, "gradient"), schema),

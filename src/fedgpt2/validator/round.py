@@ -16,6 +16,7 @@ from functools import partial
 from fedgpt2.aggregation.pipeline import fewest, quorum
 from fedgpt2.event_loop import Stopped, beside, off_loop, until_stopped
 from fedgpt2.ledger.ledger import Admission
+from fedgpt2.plan.schedule import local_steps, server_rate
 from fedgpt2.protocol.round_record import RoundRecord
 from fedgpt2.ranking.table import Table, advance, distrusted, encode_ranks
 from fedgpt2.types import Digest
@@ -55,7 +56,7 @@ async def train_round(
     # encode the weights once for all miners; write the orders, with less text for slow miners
     now.snapshot = await now.work("snapshot", training.snapshot)
     mirror = await ctx.mirror.publish(now.snapshot.blobs) if ctx.mirror else ""
-    about = (number, attempt, now.snapshot.model, now.snapshot.refs, miners, training.local(number))
+    about = (number, attempt, now.snapshot.model, now.snapshot.refs, miners, local_steps(config, number))
     orders = await now.work("snapshot", ctx.orders.write, *about, ctx.workload, mirror)
     blobs = {Digest(blob.ref.digest): blob for blob in (*now.snapshot.blobs, ctx.orders.manifest)}
 
@@ -72,7 +73,8 @@ async def train_round(
 
     # admit contributions; store their digests before the step
     doubted = distrusted(ctx.ranking.table, [each.issued.miner.hotkey for each in received])
-    now.results = await now.work("admit", admit, received, config.limits, ctx.directory.buffers.lease, doubted)
+    lease = ctx.directory.buffers.lease
+    now.results = await now.work("admit", admit, received, config.limits, lease, doubted, training=training)
     admitted = [Admission(each.hotkey, each.issued.work_id, each.digest, each.issued.tokens) for each in now.admitted]
     await now.work("admit", ctx.directory.ledger.admit, number, attempt, admitted)
 
@@ -89,14 +91,15 @@ async def train_round(
     now.combined = await now.work("step", prepare_step, ctx, now.combined)
 
     # loss gate: lower the learning rate until the step raises the loss on the drawn windows little or not at all
-    now.gate = await now.work("gate", try_step, ctx, number, now.combined, now.scoring.train_loss, now.scoring.windows)
+    now.lr = server_rate(config, number)
+    now.gate = await now.work("gate", try_step, ctx, now.lr, now.combined, now.scoring.train_loss, now.scoring.windows)
     return now
 
 
 async def take_step(ctx: RunContext, now: Round) -> None:
     """Take the optimizer step, or keep the weights and record why."""
     now.baseline = await now.work("step", ctx.training.keep_start)
-    now.step = await now.work("step", apply_step, ctx, now.number, now.combined, now.gate)
+    now.step = await now.work("step", apply_step, ctx, now.lr, now.combined, now.gate)
     now.model = await now.work("step", ctx.training.chain.digest)
     miners = now.miners()
     ctx.suspensions.add(now.number, now.step.reason, miners)

@@ -90,6 +90,7 @@ class Round:
     scoring: Scoring
     initial_val_loss: float | None = None  # before the first step; only in round 1
     combined: Combined
+    lr: float  # as scheduled; the loss gate may lower it
     gate: GateRecord | None
     baseline: Sequence[tuple[BaselineVector, Tensor]]  # vectors that any miner could send without work
     step: Step

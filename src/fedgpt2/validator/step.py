@@ -121,15 +121,15 @@ def _seed(key: bytes, number: int, digests: Sequence[Digest]) -> int:
     return int.from_bytes(hmac.digest(key, message, "sha256")[:8], "big")
 
 
-def try_step(ctx: RunContext, number: int, combined: Combined, before: float, windows: Tokens) -> GateRecord | None:
-    """Find the largest share of the learning rate whose step raises the loss by at most `aggregation.tolerance`.
+def try_step(ctx: RunContext, lr: float, combined: Combined, before: float, windows: Tokens) -> GateRecord | None:
+    """Find the largest share of the learning rate `lr` whose step raises the loss by at most `aggregation.tolerance`.
 
     Tries `_SHARES`; the share is 0 if none of them passes. The loss is measured on `windows`; `before`: its value
     before the step. Returns None if the loss gate is off or there is no aggregate.
     """
     if combined.norm is None or not ctx.config.aggregation.gate:
         return None
-    lr, after = ctx.training.rate(number), math.nan
+    after = math.nan
     for share in _SHARES:
         after = ctx.training.trial(share * lr, windows)
         if after <= before + ctx.config.aggregation.tolerance:
@@ -137,8 +137,8 @@ def try_step(ctx: RunContext, number: int, combined: Combined, before: float, wi
     return GateRecord(before=before, after=after if math.isfinite(after) else None, share=0.0)
 
 
-def apply_step(ctx: RunContext, number: int, combined: Combined, gate: GateRecord | None) -> Step:
-    """Take the optimizer step, with the fraction of the learning rate that the loss gate accepted.
+def apply_step(ctx: RunContext, lr: float, combined: Combined, gate: GateRecord | None) -> Step:
+    """Take the optimizer step, with the fraction of the learning rate `lr` that the loss gate accepted.
 
     If the share is 0, the weights stay as they are. The history of the miners' gradients is updated in any case.
     """
@@ -147,6 +147,6 @@ def apply_step(ctx: RunContext, number: int, combined: Combined, gate: GateRecor
     share = gate.share if gate else 1.0
     if combined.norm is None or share == 0.0:
         return Step(applied=False, reason=combined.reason or SkipReason.LOSS_GATE)
-    lr = share * ctx.training.rate(number)
+    lr *= share
     ctx.training.step(lr)
     return Step(applied=True, reason=SkipReason.HALVED if share < 1.0 else None, lr=lr)

@@ -12,10 +12,9 @@ A checkpoint has up to six files:
 """
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
 import torch
-from msgspec import UNSET, UnsetType
 from torch import Tensor
 
 from fedgpt2 import codec
@@ -27,8 +26,9 @@ from fedgpt2.link.blobs import Blob
 from fedgpt2.model.gpt2 import initialise
 from fedgpt2.model.hardware import supports_bf16
 from fedgpt2.model.state import FlatState
-from fedgpt2.optim.server import ServerOptimizer, add_weights, learning_rate
-from fedgpt2.protocol.messages import BlobRef, LocalSteps
+from fedgpt2.optim.server import ServerOptimizer, add_weights
+from fedgpt2.plan.schedule import decays
+from fedgpt2.protocol.messages import BlobRef
 from fedgpt2.protocol.round_record import BaselineVector
 from fedgpt2.ranking.outcomes import RECENT
 from fedgpt2.state.chain import StateBlob, StateChain
@@ -36,11 +36,9 @@ from fedgpt2.storage.checkpoints import Checkpoint
 from fedgpt2.types import Digest, Hotkey, Schema
 from fedgpt2.validator.evaluation import Evaluation
 
-__all__ = ["RecentAggregates", "Snapshot", "Training", "horizon", "server_optimizer"]
+__all__ = ["RecentAggregates", "Snapshot", "Training", "server_optimizer"]
 
 
-_LEAST_RATE = 1e-12  # of miners: messages must state a learning rate above 0
-_TRAINED = 1e-5  # default learning rate of a model that is already trained
 _AGGREGATES = tuple(f"aggregate_{age}" for age in range(1, RECENT + 1))  # tensor names in a checkpoint, newest first
 
 
@@ -75,11 +73,6 @@ class RecentAggregates:
         return {name: kept.flat for name, kept in zip(_AGGREGATES, self.buffers, strict=False)}
 
 
-def horizon(config: ValidatorConfig) -> int:
-    """Return the round in which the decay of the learning rate ends; 0: it does not decay."""
-    return 0 if config.optimizer.min_lr_factor == 1 else config.optimizer.horizon or config.rounds
-
-
 def server_optimizer(config: Optimizer) -> Optimizer:
     """Return the settings of the validator's optimizer. With local steps, it only applies the aggregated change."""
     return Optimizer("sgd", lr=1.0, momentum=0.0, clip=0.0, weight_decay=0.0) if config.local_steps else config
@@ -95,11 +88,9 @@ class Training:
     def __init__(self, config: ValidatorConfig, device: torch.device, start: FlatState | None = None) -> None:
         """`start`: the weights before the first round; None: random ones."""
         self.config = config
-        usual = _TRAINED if config.model.init else 2 / config.model.shape.n_embd
-        self._schedule = replace(config.optimizer, lr=config.optimizer.lr or usual)
         weights = (start or initialise(config.model.shape, config.run.seed)).to(device)
         self.optimizer = ServerOptimizer(server_optimizer(config.optimizer), weights)
-        self.average = None if horizon(config) else weights.clone()
+        self.average = None if decays(config) else weights.clone()
         update = None if config.codec.update == "none" else codec.get(config.codec.update, "update")
         self.chain = StateChain(weights, codec.get(config.codec.state, "state"), update)
         self.evaluation = Evaluation(self.chain, config.model.shape)
@@ -128,18 +119,6 @@ class Training:
         norm = self.optimizer.clip(self.aggregate)
         self.optimizer.prepare(self.aggregate.to(self.weights.device))
         return norm
-
-    def rate(self, number: int) -> float:
-        """Return the learning rate of the validator's optimizer in round `number`."""
-        return 1.0 if self.config.optimizer.local_steps else self._scheduled(number)
-
-    def local(self, number: int) -> LocalSteps | UnsetType:
-        """Return how miners train in round `number`; UNSET if they compute one gradient instead."""
-        steps = self.config.optimizer.local_steps
-        return LocalSteps(steps=steps, lr=max(self._scheduled(number), _LEAST_RATE)) if steps else UNSET
-
-    def _scheduled(self, number: int) -> float:
-        return learning_rate(number - 1, self._schedule, horizon(self.config))  # it counts rounds from 0
 
     def trial(self, lr: float, windows: Tokens) -> float:
         """Compute the loss on `windows` [n, seq_len + 1] that `step(lr)` would lead to; may be NaN or infinite."""
