@@ -71,7 +71,7 @@ def test_each_process_of_torchrun_gets_a_gpu_of_its_own(monkeypatch):
         hardware.resolve("cuda")
 
 
-@pytest.mark.parametrize("device", ["", "gpu", "cpu:0", "cuda:", "cuda:x", "cuda:-1", "mps", "cuda:²"])
+@pytest.mark.parametrize("device", ["", "gpu", "cpu:0", "cuda:", "cuda:x", "cuda:-1", "mps:1", "cuda:²"])
 def test_another_word_is_bad_usage(device):
     with pytest.raises(UsageError, match="one of cpu, cuda, cuda:N"):
         hardware.resolve(device)
@@ -118,8 +118,21 @@ def test_the_faster_precision_is_taken_whatever_the_cpu_lists(slower, chosen, mo
 
 @pytest.mark.parametrize(("native", "chosen"), [(True, "bf16"), (False, "fp32")])
 def test_bf16_is_for_gpus_that_do_not_emulate_it(native, chosen, monkeypatch):
-    monkeypatch.setattr(torch.cuda, "is_bf16_supported", lambda including_emulation: native or including_emulation)
-    assert hardware.native_precision(torch.device("cuda:0")) == chosen
+    capabilities = [(7, 5), (8, 6)] if native else [(8, 6), (7, 5)]
+    monkeypatch.setattr(torch.cuda, "get_device_capability", lambda device: capabilities[device.index])
+    assert hardware.native_precision(torch.device("cuda:1")) == chosen
+
+
+def test_mps_resolves_on_a_mac_and_is_advised_there(monkeypatch):
+    monkeypatch.setattr(torch.cuda, "is_available", lambda: False)
+    monkeypatch.setattr(torch.backends.mps, "is_available", lambda: False)
+    with pytest.raises(DeviceError, match=r"no Apple GPU .*; use --device cpu"):
+        hardware.resolve("mps")
+    monkeypatch.setattr(torch.backends.mps, "is_available", lambda: True)
+    assert hardware.resolve("mps") == torch.device("mps:0")
+    assert hardware.native_precision(hardware.resolve("mps")) == "fp32"
+    with pytest.raises(DeviceError, match="use --device cpu or --device mps"):
+        hardware.resolve("cuda:0")
 
 
 def test_threads_are_those_asked_for():

@@ -28,6 +28,7 @@ __all__ = [
     "prepare",
     "resolve",
     "route_fp32",
+    "select",
     "set_threads",
     "supports_bf16",
     "trim_heap_if_due",
@@ -60,11 +61,21 @@ def prepare(device: str, threads: int = 0) -> torch.device:
     if resolved.type == "cpu":
         keep_freed_memory()
         route_fp32()
+    select(resolved)
     return resolved
 
 
+def select(device: torch.device) -> None:
+    """Make `device` the current GPU of this thread; no effect unless it is a CUDA device.
+
+    Every thread starts with GPU 0, and CUDA calls that name no device would take memory there for a context.
+    """
+    if device.type == "cuda":
+        torch.cuda.set_device(device)
+
+
 def resolve(device: str) -> torch.device:
-    """Return the torch device for `--device`: cpu, cuda or cuda:N.
+    """Return the torch device for `--device`: cpu, cuda, cuda:N or mps (the GPU of a Mac).
 
     `cuda` is the first GPU; if torchrun has started several processes on this machine, each gets a GPU of its own.
     Raises UsageError for any other name, DeviceError if this machine does not have the device.
@@ -72,8 +83,12 @@ def resolve(device: str) -> torch.device:
     kind, colon, index = device.partition(":")
     if device == "cpu":
         return torch.device("cpu")
+    if device == "mps":
+        if not torch.backends.mps.is_available():
+            raise DeviceError("--device mps: this machine has no Apple GPU that PyTorch can use; use --device cpu")
+        return torch.device("mps", 0)  # as tensors name it
     if kind != "cuda" or (colon and not (index.isascii() and index.isdigit())):
-        raise UsageError(f"--device {device}: not a device; one of cpu, cuda, cuda:N")
+        raise UsageError(f"--device {device}: not a device; one of cpu, cuda, cuda:N, mps")
     count = torch.cuda.device_count() if torch.cuda.is_available() else 0
     local_rank = int(dist.get_node_local_rank(0)) if count else 0  # number of this process on this machine
     if index and local_rank:
@@ -82,6 +97,7 @@ def resolve(device: str) -> torch.device:
     if number >= count:
         seen = f"{count} CUDA device{'s'[: count != 1]}" if count else "no CUDA device"
         remedy = f"torchrun --nproc-per-node {count}" if count and not index else "--device cpu"
+        remedy += " or --device mps" if not count and torch.backends.mps.is_available() else ""
         raise DeviceError(f"--device {device}: this machine has {seen}; use {remedy}")
     return torch.device("cuda", number)
 
@@ -139,8 +155,8 @@ def physical_memory() -> int:
 def supports_bf16(device: torch.device) -> bool:
     """Whether `device` has instructions for bf16. A CPU without them takes 12 to 19 times as long as in fp32."""
     if device.type == "cuda":
-        return bool(torch.cuda.is_bf16_supported(including_emulation=False))
-    if not torch.backends.mkldnn.is_available():  # type: ignore[no-untyped-call]
+        return torch.cuda.get_device_capability(device)[0] >= 8  # is_bf16_supported would ask the current GPU
+    if device.type != "cpu" or not torch.backends.mkldnn.is_available():  # type: ignore[no-untyped-call]
         return False
     capabilities = torch.cpu.get_capabilities()
     return any(capabilities.get(name, False) for name in _BF16_INSTRUCTIONS)
@@ -149,7 +165,8 @@ def supports_bf16(device: torch.device) -> bool:
 def native_precision(device: torch.device) -> str:
     """Return the faster of bf16 and fp32 on `device`.
 
-    A CPU with instructions for bf16 may still be slower in bf16, so both are timed.
+    A CPU with instructions for bf16 may still be slower in bf16, so both are timed. mps gets fp32: whether it has
+    bf16 depends on the chip and on macOS.
     """
     if not supports_bf16(device):
         return "fp32"
