@@ -16,7 +16,7 @@ ROOT = Path(__file__).parents[1]
 SOURCES = sorted((ROOT / "src").rglob("*.py"))
 REQUIREMENTS = ("requirements.txt", "requirements-test.txt", "benchmarks/requirements.txt")
 OURS = {"fedgpt2", "tests"}
-LARGE = {"src/fedgpt2/data/assets/sotu.xz"}
+LARGE = {"src/fedgpt2/data/assets/sotu.xz", *(f"tests/released/a612d1d-{name}.tar.xz" for name in ("default", "wan"))}
 
 
 def tracked() -> list[str]:

@@ -71,7 +71,7 @@ class Federation:
 
     def miner(self, name="M1", *flags, port=0, folder=None, run=None, **how):
         """A miner that listens: it has `.port` and `.hotkey`. `run` names its folder, by default after its hotkey."""
-        argv = ["miner", "--wallet.name", "miners", "--wallet.hotkey", name, "--axon.port", port, *self._common()]
+        argv = ["miner", "--wallet.name", "miners", "--wallet.hotkey", name, "--axon.port", port, *self.common()]
         argv += ["--gradient.precision", "fp32"]  # `auto` measures: two processes may decide differently
         started = self.start(name, [*argv, "--run.dir", self.folder / (run or name), *flags], **how)
         *_, place, _, hotkey = started.wait_for("listening on").split()
@@ -99,10 +99,11 @@ class Federation:
             "--optimizer.lr",
             0.02,
         ]  # so low that no step is halved
-        argv += self._common()
+        argv += self.common()
         return self.start("validator", [*argv, *flags], **how)
 
-    def _common(self):
+    def common(self):
+        """The flags of every miner and validator."""
         return [
             *("--wallet.path", self.wallets, "--device", "cpu", "--data.source", self.source),
             *("--run.threads", 1),

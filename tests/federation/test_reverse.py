@@ -26,7 +26,7 @@ def connecting(federation, validator, port, **how):
         "--validator",
         f"{validator}@127.0.0.1:{port}",
     ]
-    flags += [*federation._common(), "--gradient.precision", "fp32", "--run.dir", federation.folder / "R1"]
+    flags += [*federation.common(), "--gradient.precision", "fp32", "--run.dir", federation.folder / "R1"]
     return federation.start("R1", flags, **how)
 
 
