@@ -7,7 +7,7 @@ Letters: d is the number of parameters.
 """
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Set
+from collections.abc import Callable, Mapping, Set
 from dataclasses import dataclass
 from typing import Literal, Protocol
 
@@ -18,13 +18,16 @@ from torch import Tensor
 from fedgpt2.errors import ProtocolError, Reason, Refused, UsageError
 from fedgpt2.protocol.tensors import PREFIX, Layout, data_bytes, read_header, write_header
 from fedgpt2.registry import Registry
+from fedgpt2.storage.pinned import host_buffer
 from fedgpt2.types import Schema
 
 __all__ = [
     "CODECS",
     "STATE_AND_GRADIENT",
     "Codec",
+    "DeviceCodec",
     "FixedLength",
+    "Packed",
     "Payload",
     "Role",
     "Scratch",
@@ -32,6 +35,7 @@ __all__ = [
     "decode",
     "decoded_bytes",
     "get",
+    "host_bytes",
     "names",
     "round_trip",
 ]
@@ -55,18 +59,25 @@ class Scratch:
     def __init__(self) -> None:
         self._buffer: Tensor | None = None
 
-    def take(self, size: int) -> UInt8[Tensor, " size"]:
-        """Return `size` bytes, aligned for any dtype."""
+    def take(self, size: int, device: torch.device | None = None) -> UInt8[Tensor, " size"]:
+        """Return `size` bytes on the host, aligned for any dtype; a new buffer is pinned for copies with `device`."""
         if self._buffer is None or self._buffer.numel() < size:
             self._buffer = None  # free it before a larger one is allocated
-            self._buffer = torch.empty(size, dtype=torch.uint8)
+            self._buffer = host_buffer(size, device)
         return self._buffer[:size]
+
+
+def host_bytes(size: int, device: torch.device, scratch: Scratch | None) -> UInt8[Tensor, " size"]:
+    """Return host memory for data encoded on `device`: that of `scratch`, or else new memory, which is not pinned."""
+    return scratch.take(size, device) if scratch else host_buffer(size)
 
 
 class Codec(Protocol):
     """Encodes a model's weights or a gradient as bytes, and decodes them.
 
-    Before encoding and after decoding, they are one fp32 tensor [d] on the CPU: all parameters, in ASCII name order.
+    Before encoding and after decoding, they are one fp32 tensor [d]: all parameters, in ASCII name order. The encoded
+    data is on the host. A codec gets this tensor on the CPU, unless it is a `DeviceCodec`; those that `get` returns
+    accept it on any device.
     """
 
     @property
@@ -156,6 +167,92 @@ class FixedLength(ABC):
         return None
 
 
+class DeviceCodec(FixedLength):
+    """Base class of codecs that compute on the device of the values, so that only encoded bytes cross to the host."""
+
+    @abstractmethod
+    def round_trip(self, schema: Schema, values: Float32[Tensor, " d"]) -> None:
+        """Replace `values` by what a receiver would decode, without a copy to the host."""
+
+
+class Packed(DeviceCodec):
+    """Base class of codecs whose tensors are vectors of bytes; a subclass writes and reads these on any device."""
+
+    @abstractmethod
+    def pack(self, values: Float32[Tensor, " d"], tensors: Mapping[str, Tensor], *, keep_lost: bool) -> None:
+        """Encode `values` into `tensors`, uint8 on their device. `keep_lost`: leave in `values` what encoding lost."""
+
+    @abstractmethod
+    def unpack(self, tensors: Mapping[str, Tensor], out: Float32[Tensor, " d"]) -> None:
+        """Decode `tensors`, uint8 on the device of `out`. Raises ProtocolError if they are invalid."""
+
+    def encode(
+        self,
+        schema: Schema,
+        values: Float32[Tensor, " d"],
+        residual: Float32[Tensor, " d"] | None = None,
+        scratch: Scratch | None = None,
+    ) -> Payload:
+        """See `Codec`."""
+        total = values if residual is None else residual.add_(values)
+        host = host_bytes(self.size_bounds(schema)[1], total.device, scratch)
+        data = host if total.device.type == "cpu" else total.new_empty(len(host), dtype=torch.uint8)
+        self.pack(total, self._split(schema, data), keep_lost=residual is not None)
+        host.copy_(data)  # does nothing if `data` is `host`
+        return Payload(write_header(self.tensors(schema), self.dtype), host.numpy().data)
+
+    def decode_into(self, layout: Layout, data: memoryview, out: Float32[Tensor, " d"]) -> None:
+        """See `Codec`."""
+        received = torch.frombuffer(data, dtype=torch.uint8).to(out.device)
+        self.unpack({name: received[slice(*span)] for name, span in layout.spans.items()}, out)
+
+    def round_trip(self, schema: Schema, values: Float32[Tensor, " d"]) -> None:
+        """See `DeviceCodec`."""
+        tensors = self._split(schema, values.new_empty(self.size_bounds(schema)[1], dtype=torch.uint8))
+        self.pack(values, tensors, keep_lost=False)
+        self.unpack(tensors, values)
+
+    def _split(self, schema: Schema, data: UInt8[Tensor, " size"]) -> dict[str, Tensor]:
+        """Return the part of `data` that holds each tensor, in ASCII name order."""
+        sizes = {name: size for name, (size,) in sorted(self.tensors(schema).items())}
+        return dict(zip(sizes, torch.split(data, list(sizes.values())), strict=True))
+
+
+class _OnHost:
+    """A `Codec` for values on any device, made of one that needs them on the CPU: it copies all values."""
+
+    def __init__(self, codec: Codec) -> None:
+        self._codec = codec
+        self.name, self.roles, self.relative_error = codec.name, codec.roles, codec.relative_error
+
+    def size_bounds(self, schema: Schema) -> tuple[int, int]:
+        return self._codec.size_bounds(schema)
+
+    def longest_body(self, schema: Schema) -> int:
+        return self._codec.longest_body(schema)
+
+    def open(self, header: bytes, schema: Schema, data_bytes: int) -> Layout:
+        return self._codec.open(header, schema, data_bytes)
+
+    def view(self, layout: Layout, data: memoryview) -> Tensor | None:
+        return self._codec.view(layout, data)
+
+    def encode(
+        self, schema: Schema, values: Tensor, residual: Tensor | None = None, scratch: Scratch | None = None
+    ) -> Payload:
+        if residual is None:
+            return self._codec.encode(schema, values.cpu(), None, scratch)
+        lost = residual.cpu()
+        body = self._codec.encode(schema, values.cpu(), lost, scratch)
+        residual.copy_(lost)
+        return body
+
+    def decode_into(self, layout: Layout, data: memoryview, out: Tensor) -> None:
+        values = out if out.device.type == "cpu" else torch.empty(len(out))
+        self._codec.decode_into(layout, data, values)
+        out.copy_(values)
+
+
 def decoded_bytes(schema: Schema) -> int:
     """Return the number of bytes that all values of a model have after decoding, as fp32."""
     return data_bytes(schema, "F32")
@@ -176,6 +273,9 @@ def round_trip(codec: Codec, schema: Schema, values: Float32[Tensor, " d"]) -> N
     """Replace `values`, on any device, by what a receiver would decode."""
     if codec.relative_error == 0:
         return
+    if isinstance(codec, DeviceCodec):
+        codec.round_trip(schema, values)
+        return
     sent = values.to("cpu")  # no copy if `values` is on the CPU
     body = codec.encode(schema, sent)
     codec.decode_into(codec.open(body.header[PREFIX:], schema, body.data.nbytes), body.data, sent)
@@ -191,10 +291,14 @@ def names(role: Role) -> tuple[str, ...]:
 
 
 def get(name: str, role: Role) -> Codec:
-    """Return the codec `name`. Raises Refused(unsupported_codec) if there is none that may encode `role`."""
+    """Return the codec `name`, for values on any device.
+
+    Raises Refused(unsupported_codec) if there is none that may encode `role`.
+    """
     if name not in names(role):
         raise Refused(Reason.UNSUPPORTED_CODEC, f"{role} codec {name[:40]!r}; known here: {', '.join(names(role))}")
-    return CODECS[name]
+    found = CODECS[name]
+    return found if isinstance(found, DeviceCodec) else _OnHost(found)
 
 
 def check(flag: str, name: str, role: Role) -> None:

@@ -12,26 +12,26 @@ Letters: d is the number of parameters, b the number of blocks.
 """
 
 import math
-from collections.abc import Iterator, Set
+from collections.abc import Iterator, Mapping, Set
 from dataclasses import dataclass
 
 import torch
-from jaxtyping import BFloat16, Float32, UInt8
+from jaxtyping import Float32, UInt8
 from torch import Tensor
 from torch.nn.functional import pad
 
-from fedgpt2.codec.base import FixedLength, Payload, Role, Scratch
-from fedgpt2.protocol.tensors import Layout, data_bytes, write_header
+from fedgpt2.codec.base import Packed, Role
 from fedgpt2.types import Schema
 
 __all__ = ["Blocks"]
 
 _BLOCK = 64  # values that share a scale
 _AT_A_TIME = 1 << 12  # blocks encoded at a time: few, so that their values stay in the CPU's cache
+_ON_DEVICE = 1 << 17  # the same on other devices: many, for fewer kernel launches
 
 
 @dataclass(frozen=True)
-class Blocks(FixedLength):
+class Blocks(Packed):
     """A `Codec` that stores every value in `bits` bits, 4 or 8."""
 
     name: str
@@ -54,46 +54,35 @@ class Blocks(FixedLength):
         blocks = -(-sum(math.prod(shape) for shape in schema.values()) // _BLOCK)
         return {"codes": (blocks * _BLOCK * self.bits // 8,), "scales": (2 * blocks,)}
 
-    def encode(
-        self,
-        schema: Schema,
-        values: Float32[Tensor, " d"],
-        residual: Float32[Tensor, " d"] | None = None,
-        scratch: Scratch | None = None,
-    ) -> Payload:
-        """See `Codec`."""
-        total = values if residual is None else residual.add_(values)
-        tensors = self.tensors(schema)
-        data = (scratch or Scratch()).take(data_bytes(tensors, "U8"))
-        codes, scales = torch.split(data, [math.prod(tensors[name]) for name in ("codes", "scales")])
-        for part, code, scale in self._parts(total, codes, scales.view(torch.bfloat16)):
-            blocks = pad(part, (0, -len(part) % _BLOCK)).view(-1, _BLOCK)
-            scale.copy_(blocks.abs().amax(1) / self.largest)
+    def pack(self, values: Float32[Tensor, " d"], tensors: Mapping[str, Tensor], *, keep_lost: bool) -> None:
+        """See `Packed`."""
+        largest = values.new_full((), self.largest)  # CUDA would multiply by the rounded inverse of a Python number
+        for part, code, scale in self._parts(values, tensors):
+            gap = -len(part) % _BLOCK
+            blocks = (pad(part, (0, gap)) if gap else part).view(-1, _BLOCK)
+            scale.copy_(blocks.abs().amax(1) / largest)
             wide = scale.float()[:, None]
             q = (blocks / wide).nan_to_num_(0.0)  # a block of zeros gives 0 / 0
             q.round_().clamp_(-self.largest, self.largest)
-            self._pack((q + self.largest + 1).byte(), code)
-            if residual is not None:
+            self._pack((q + (self.largest + 1)).byte(), code)
+            if keep_lost:
                 part.sub_(q.mul_(wide).view(-1)[: len(part)])
-        return Payload(write_header(tensors, "U8"), data.numpy().data)
 
-    def decode_into(self, layout: Layout, data: memoryview, out: Float32[Tensor, " d"]) -> None:
-        """See `Codec`."""
-        received = torch.frombuffer(data, dtype=torch.uint8)
-        codes, scales = (received[slice(*layout.spans[name])] for name in ("codes", "scales"))
-        for part, code, scale in self._parts(out, codes, scales.view(torch.bfloat16)):
+    def unpack(self, tensors: Mapping[str, Tensor], out: Float32[Tensor, " d"]) -> None:
+        """See `Packed`."""
+        for part, code, scale in self._parts(out, tensors):
             q = self._unpack(code).float().sub_(self.largest + 1)
             part.copy_(q.mul_(scale.float()[:, None]).view(-1)[: len(part)])
 
     def _parts(
-        self, values: Float32[Tensor, " d"], codes: UInt8[Tensor, " c"], scales: BFloat16[Tensor, " b"]
+        self, values: Float32[Tensor, " d"], tensors: Mapping[str, Tensor]
     ) -> Iterator[tuple[Tensor, Tensor, Tensor]]:
-        """Yield the values, codes [n, bytes per block] and scales [n] of n blocks at a time; n is at most 4,096."""
-        size = _BLOCK * self.bits // 8
+        """Yield the values, codes [n, bytes per block] and bf16 scales [n] of n blocks at a time."""
+        blocks = _AT_A_TIME if values.device.type == "cpu" else _ON_DEVICE
         return zip(
-            torch.split(values, _AT_A_TIME * _BLOCK),
-            torch.split(codes.view(-1, size), _AT_A_TIME),
-            torch.split(scales, _AT_A_TIME),
+            torch.split(values, blocks * _BLOCK),
+            torch.split(tensors["codes"].view(-1, _BLOCK * self.bits // 8), blocks),
+            torch.split(tensors["scales"].view(torch.bfloat16), blocks),
             strict=True,
         )
 

@@ -17,27 +17,26 @@ Letters: d is the number of parameters, c the number of chunks, k the number of 
 import math
 from collections.abc import Iterator, Mapping, Set
 from dataclasses import dataclass
-from typing import Literal
 
 import numpy as np
 import torch
-from jaxtyping import Bool, Float32, Int64, UInt8
+from jaxtyping import BFloat16, Bool, Float32, Int32, Int64, UInt8
 from torch import Tensor
+from torch.nn.functional import pad
 
-from fedgpt2.codec.base import FixedLength, Payload, Role, Scratch
+from fedgpt2.codec.base import Packed, Role
 from fedgpt2.errors import ProtocolError
-from fedgpt2.protocol.tensors import Layout, data_bytes, write_header
 from fedgpt2.types import Schema
 
 __all__ = ["Largest"]
 
 _CHUNK = 4096
 _AT_A_TIME = 256  # chunks encoded at a time: few, so that their values stay in the CPU's cache
-_BITS: Literal["little"] = "little"  # the lowest bit of a byte comes first
+_ON_DEVICE = 2048  # the same on other devices: many, for fewer kernel launches
 
 
 @dataclass(frozen=True)
-class Largest(FixedLength):
+class Largest(Packed):
     """A `Codec` that sends the `kept` largest values of every chunk; `kept` is a power of two from 16 to 1,024."""
 
     name: str
@@ -56,110 +55,130 @@ class Largest(FixedLength):
         bits = {"codes": 2 * self.kept, "high": 2 * self.kept, "low": self.low_bits * self.kept, "scales": 32}
         return {name: (chunks * size // 8,) for name, size in bits.items()}
 
-    def encode(
-        self,
-        schema: Schema,
-        values: Float32[Tensor, " d"],
-        residual: Float32[Tensor, " d"] | None = None,
-        scratch: Scratch | None = None,
-    ) -> Payload:
-        """See `Codec`."""
-        total = (values if residual is None else residual.add_(values)).numpy()
-        tensors = self.tensors(schema)
-        data = (scratch or Scratch()).take(data_bytes(tensors, "U8")).numpy()
-        ends = np.cumsum([size for (size,) in tensors.values()])
-        records = dict(zip(tensors, np.split(data, ends[:-1]), strict=True))
-        for part, record in self._parts(total, records):
-            gap = -len(part) % _CHUNK
-            rows = (np.pad(part, (0, gap)) if gap else part).reshape(-1, _CHUNK)
+    def pack(self, values: Float32[Tensor, " d"], tensors: Mapping[str, Tensor], *, keep_lost: bool) -> None:
+        """See `Packed`."""
+        for rows, record in _parts(values, tensors, write=keep_lost):
             where = _largest(rows, self.kept)
-            picked = np.take_along_axis(rows, where, 1)
-            large, scales = _two_magnitudes(np.abs(picked))
-            self._write(where, np.stack([picked < 0, large], 2), scales, record)
-            if residual is not None:
-                _place(part, where, picked - _values(picked < 0, large, scales))
-        return Payload(write_header(tensors, "U8"), data.data)
+            picked = rows.gather(1, where)
+            negative, (large, scales) = picked < 0, _two_magnitudes(picked.abs())
+            self._write_positions(where, record)
+            record["codes"].copy_(_join(negative.byte() | (large.byte() << 1), 2))
+            record["scales"].copy_(scales.view(torch.uint8))
+            if keep_lost:
+                rows.scatter_(1, where, picked - _values(negative, large, scales))
 
-    def decode_into(self, layout: Layout, data: memoryview, out: Float32[Tensor, " d"]) -> None:
-        """See `Codec`."""
-        received = np.frombuffer(data, np.uint8)
-        records = {name: received[slice(*span)] for name, span in layout.spans.items()}
-        out.zero_()
-        for part, record in self._parts(out.numpy(), records):
-            codes = np.unpackbits(record["codes"], axis=1, bitorder=_BITS).reshape(-1, self.kept, 2) != 0
-            scales = torch.from_numpy(record["scales"].copy()).view(torch.bfloat16).float().numpy()
-            _place(part, self._positions(record), _values(codes[:, :, 0], codes[:, :, 1], scales))
-
-    def _parts(
-        self, values: Float32[np.ndarray, " d"], records: Mapping[str, UInt8[np.ndarray, " n"]]
-    ) -> Iterator[tuple[Float32[np.ndarray, " v"], dict[str, UInt8[np.ndarray, "c b"]]]]:
-        """Yield views of up to 256 chunks at a time: their values, and their bytes in each tensor, [chunks, bytes]."""
-        chunks = -(-len(values) // _CHUNK)
-        rows = {name: record.reshape(chunks, -1) for name, record in records.items()}
-        for start in range(0, chunks, _AT_A_TIME):
-            end = start + _AT_A_TIME
-            yield values[start * _CHUNK : end * _CHUNK], {name: row[start:end] for name, row in rows.items()}
-
-    def _write(
-        self,
-        where: Int64[np.ndarray, "c k"],
-        codes: Bool[np.ndarray, "c k 2"],
-        scales: Float32[np.ndarray, "c 2"],
-        record: Mapping[str, UInt8[np.ndarray, "c b"]],
-    ) -> None:
-        """Encode positions, codes and scales of some chunks into `record`, the bytes of these chunks in each tensor."""
-        chunks, low = len(where), (where & ((1 << self.low_bits) - 1)).astype(np.uint8)[:, :, None]
-        high = np.zeros((chunks, 2 * self.kept), np.uint8)
-        np.put_along_axis(high, (where >> self.low_bits) + np.arange(self.kept), 1, 1)
-        bits = np.unpackbits(low, axis=2, count=self.low_bits, bitorder=_BITS)
-        record["high"][:] = np.packbits(high, axis=1, bitorder=_BITS)
-        record["low"][:] = np.packbits(bits.reshape(chunks, -1), axis=1, bitorder=_BITS)
-        record["codes"][:] = np.packbits(codes.reshape(chunks, -1), axis=1, bitorder=_BITS)
-        record["scales"][:] = torch.from_numpy(scales).bfloat16().view(torch.uint8).numpy()
-
-    def _positions(self, record: Mapping[str, UInt8[np.ndarray, "c b"]]) -> Int64[np.ndarray, "c k"]:
-        """Decode the positions of the values sent. Raises ProtocolError unless each chunk has k, in ascending order."""
-        high = np.unpackbits(record["high"], axis=1, bitorder=_BITS)
-        if high[:, -1].any() or (high.sum(1) != self.kept).any():
+    def unpack(self, tensors: Mapping[str, Tensor], out: Float32[Tensor, " d"]) -> None:
+        """See `Packed`. Raises ProtocolError unless each chunk has k positions, in ascending order."""
+        faults = out.new_zeros(2, dtype=torch.bool)  # read once at the end, because reading waits for the device
+        for rows, record in _parts(out, tensors, write=True):
+            where, found = self._read_positions(record)
+            faults |= found
+            codes, scales = _separate(record["codes"], 2), record["scales"].clone().view(torch.bfloat16)
+            rows.zero_().scatter_(1, where, _values((codes & 1).bool(), codes > 1, scales))
+        miscounted, unordered = faults.tolist()
+        if miscounted:
             raise ProtocolError(f"a chunk does not have {self.kept} positions")
-        bits = np.unpackbits(record["low"], axis=1, bitorder=_BITS).reshape(len(high), self.kept, -1)
-        low = np.packbits(bits, axis=2, bitorder=_BITS)[:, :, 0]
-        where = ((high.nonzero()[1].reshape(-1, self.kept) - np.arange(self.kept)) << self.low_bits) | low
-        if (np.diff(where) <= 0).any():
+        if unordered:
             raise ProtocolError("a chunk has a position twice, or not in order")
-        return where
+
+    def _write_positions(self, where: Int64[Tensor, "c k"], record: Mapping[str, UInt8[Tensor, "c b"]]) -> None:
+        """Encode the positions into `record`, the bytes of these chunks in each tensor."""
+        high = where.new_zeros(len(where), 2 * self.kept, dtype=torch.uint8)
+        high.scatter_(1, (where >> self.low_bits) + torch.arange(self.kept, device=where.device), 1)
+        record["high"].copy_(_join(high, 1))
+        record["low"].copy_(_join(where & ((1 << self.low_bits) - 1), self.low_bits))
+
+    def _read_positions(
+        self, record: Mapping[str, UInt8[Tensor, "c b"]]
+    ) -> tuple[Int64[Tensor, "c k"], Bool[Tensor, " 2"]]:
+        """Decode the positions, always inside their chunk; and whether their number is wrong, and their order."""
+        high = _separate(record["high"], 1)
+        ones = high.cumsum(1)
+        miscounted = (high[:, -1].bool() | (ones[:, -1] != self.kept)).any()
+        # The upper bits of position i are the number of zeros before the 1 with the number i: the sum of the numbers
+        # of zeros that have 0, 1, ... i ones before them.
+        zeros = torch.zeros_like(ones).scatter_add_(1, ones.clamp_(max=self.kept), (high ^ 1).long())
+        where = (zeros[:, : self.kept].cumsum(1) << self.low_bits) | _separate(record["low"], self.low_bits)
+        unordered = (where[:, 1:] <= where[:, :-1]).any()
+        return where.clamp_(max=_CHUNK - 1), torch.stack([miscounted, unordered])
 
 
-def _largest(rows: Float32[np.ndarray, "c 4096"], kept: int) -> Int64[np.ndarray, "c kept"]:
+def _parts(
+    values: Float32[Tensor, " d"], tensors: Mapping[str, UInt8[Tensor, " n"]], *, write: bool
+) -> Iterator[tuple[Float32[Tensor, "c 4096"], dict[str, UInt8[Tensor, "c b"]]]]:
+    """Yield some chunks at a time: their values, and their bytes in each tensor. `write`: the values get changed."""
+    chunks, step = -(-len(values) // _CHUNK), _AT_A_TIME if values.device.type == "cpu" else _ON_DEVICE
+    for start in range(0, chunks, step):
+        part = values[start * _CHUNK : (start + step) * _CHUNK]
+        gap = -len(part) % _CHUNK
+        whole = pad(part, (0, gap)) if gap else part
+        record = {name: each.view(chunks, -1)[start : start + step] for name, each in tensors.items()}
+        yield whole.view(-1, _CHUNK), record
+        if gap and write:
+            part.copy_(whole[: len(part)])
+
+
+def _join(numbers: Tensor, bits: int) -> UInt8[Tensor, "c b"]:
+    """Write integers [c, n] of `bits` bits, 1 to 8, one after the other into bytes; the lowest bit comes first."""
+    count = 8 // math.gcd(8, bits)  # so many numbers fill whole bytes
+    return _regroup(numbers, count, bits, 8)
+
+
+def _separate(data: UInt8[Tensor, "c b"], bits: int) -> UInt8[Tensor, "c n"]:
+    """Return the integers that `_join` has written."""
+    return _regroup(data, bits // math.gcd(8, bits), 8, bits)
+
+
+def _regroup(numbers: Tensor, count: int, bits: int, wanted: int) -> UInt8[Tensor, "c n"]:
+    """Join `count` integers of `bits` bits at a time to one, and divide it into integers of `wanted` bits."""
+    columns = numbers.to(torch.uint8 if count * bits == 8 else torch.int64).reshape(len(numbers), -1, count).unbind(2)
+    joined = columns[0]
+    for i, column in enumerate(columns[1:], 1):
+        joined = joined | (column << i * bits)
+    parts = [((joined >> shift) & ((1 << wanted) - 1)).byte() for shift in range(0, count * bits, wanted)]
+    return torch.stack(parts, 2).flatten(1)
+
+
+def _largest(rows: Float32[Tensor, "c 4096"], kept: int) -> Int64[Tensor, "c kept"]:
     """Positions of the largest magnitudes of each row, in ascending order; among equal ones, the first."""
-    sizes = rows.view(np.int32) & 0x7FFFFFFF  # these integers have the order of the magnitudes, and are faster to sort
+    sizes = rows.view(torch.int32) & 0x7FFFFFFF  # these integers have the order of the magnitudes
+    return torch.from_numpy(_partition(sizes.numpy(), kept)) if rows.device.type == "cpu" else _top(sizes, kept)
+
+
+def _top(sizes: Int32[Tensor, "c 4096"], kept: int) -> Int64[Tensor, "c kept"]:
+    """`_largest` on a device. `torch.topk` may take any of equal values, so the position becomes part of the value."""
+    earlier = torch.arange(_CHUNK - 1, -1, -1, device=sizes.device)
+    return (sizes.long() * _CHUNK + earlier).topk(kept, sorted=False).indices.sort().values
+
+
+def _partition(sizes: Int32[np.ndarray, "c 4096"], kept: int) -> Int64[np.ndarray, "c kept"]:
+    """`_largest` on the CPU, where NumPy's partition is several times as fast as `torch.topk`."""
     least = np.partition(sizes, -kept)[:, -kept, None]
     where = np.flatnonzero(sizes >= least)
-    if len(where) > len(rows) * kept:
+    if len(where) > len(sizes) * kept:
         above, equal = sizes > least, sizes == least
         where = np.flatnonzero(above | (equal & (equal.cumsum(1) <= kept - above.sum(1, keepdims=True))))
-    return where.reshape(-1, kept) % _CHUNK
+    return where.reshape(-1, kept) & (_CHUNK - 1)
 
 
-def _two_magnitudes(sizes: Float32[np.ndarray, "c k"]) -> tuple[Bool[np.ndarray, "c k"], Float32[np.ndarray, "c 2"]]:
+def _two_magnitudes(sizes: Float32[Tensor, "c k"]) -> tuple[Bool[Tensor, "c k"], BFloat16[Tensor, "c 2"]]:
     """Split each chunk's magnitudes at their mean; return which are above it, and the means of both parts."""
-    large = sizes > sizes.mean(1, keepdims=True)
-    means = [(sizes * part).sum(1) / np.maximum(part.sum(1), 1) for part in (~large, large)]
-    rounded = torch.from_numpy(np.stack(means, 1)).bfloat16()  # rounded as the receiver gets them
-    return large, rounded.float().numpy()
+    large = sizes > _sums(sizes)[:, None] / sizes.shape[1]
+    parts = torch.stack([~large, large], 1).float()
+    return large, (_sums(sizes[:, None] * parts) / parts.sum(2).clamp_(min=1)).bfloat16()
+
+
+def _sums(values: Float32[Tensor, "... k"]) -> Float32[Tensor, "..."]:
+    """Sum along the last axis in a fixed order, that of NumPy's pairwise sum, so that all devices round alike."""
+    first, *others = torch.unflatten(values, -1, (-1, min(values.shape[-1], 128) // 8, 8)).unbind(-2)
+    total = sum(others, first).flatten(-2)
+    while total.shape[-1] > 1:
+        total = total[..., 0::2] + total[..., 1::2]
+    return total[..., 0]
 
 
 def _values(
-    negative: Bool[np.ndarray, "c k"], large: Bool[np.ndarray, "c k"], scales: Float32[np.ndarray, "c 2"]
-) -> Float32[np.ndarray, "c k"]:
-    sizes = np.where(large, scales[:, 1:], scales[:, :1])
-    return np.where(negative, -sizes, sizes)
-
-
-def _place(
-    part: Float32[np.ndarray, " v"], where: Int64[np.ndarray, "c k"], values: Float32[np.ndarray, "c k"]
-) -> None:
-    """Write `values` to the positions `where` of each chunk of `part`; skip positions after the end of `part`."""
-    index = (where + np.arange(len(where))[:, None] * _CHUNK).ravel()
-    inside = index < len(part)
-    part[index[inside]] = values.ravel()[inside]
+    negative: Bool[Tensor, "c k"], large: Bool[Tensor, "c k"], scales: BFloat16[Tensor, "c 2"]
+) -> Float32[Tensor, "c k"]:
+    """Return the decoded values."""
+    return torch.cat([scales, -scales], 1).float().gather(1, (large.byte() | (negative.byte() << 1)).long())
