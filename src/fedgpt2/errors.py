@@ -158,7 +158,7 @@ class SetupError(FedGPT2Error):
 
 
 class DeviceError(SetupError):
-    """This machine lacks the requested PyTorch device, or is big-endian, which is not supported."""
+    """This machine lacks the requested PyTorch device, the device has failed, or the machine is big-endian."""
 
 
 class PortInUseError(SetupError):

@@ -20,7 +20,7 @@ from fedgpt2.errors import PeerError, Reason, Refused, SetupError
 from fedgpt2.gradient.processes import Processes, transfer
 from fedgpt2.gradient.strategy import Result, Strategy, check_stop
 from fedgpt2.model.gpt2 import GPT2
-from fedgpt2.model.hardware import trim_heap_if_due
+from fedgpt2.model.hardware import check_alive, first_line, trim_heap_if_due
 from fedgpt2.model.state import FlatState
 from fedgpt2.types import ModelShape
 
@@ -178,7 +178,10 @@ class _Message(threading.Event):
 def _compute(
     strategy: Strategy, model: GPT2, windows: Shaped[np.ndarray, "n l"], gradient: FlatState, stop: threading.Event
 ) -> _PartResult:
-    """Compute the part of this process. A failure is returned, not raised, because the others must know of it."""
+    """Compute the part of this process. A failure is returned, not raised, because the others must know of it.
+
+    Raises DeviceError if the device no longer computes; torchrun then ends all processes.
+    """
     if not len(windows):
         gradient.flat.zero_()
         return _PartResult()
@@ -187,8 +190,8 @@ def _compute(
     except PeerError as error:
         return _PartResult(reason=error.reason, detail=error.detail)
     except (MemoryError, RuntimeError) as error:  # torch raises RuntimeError if a device is out of memory
-        detail = f"{type(error).__name__}: {(str(error).splitlines() or [''])[0]}"
-        return _PartResult(reason=Reason.COMPUTE_FAILED, detail=detail)
+        check_alive(model.device)
+        return _PartResult(reason=Reason.COMPUTE_FAILED, detail=f"{type(error).__name__}: {first_line(error)}")
     return _PartResult(result.loss, result.tokens)
 
 

@@ -23,7 +23,7 @@ import torch
 import torch.distributed as dist
 
 from fedgpt2.errors import SetupError
-from fedgpt2.model.hardware import resolve
+from fedgpt2.model.hardware import resolve, select
 
 __all__ = ["Processes", "connected", "transfer"]
 
@@ -88,7 +88,9 @@ def _connect(device: torch.device) -> Processes | None:
         # torchrun's store keeps the values of earlier starts, so all names get a prefix that is new at each start
         store = dist.PrefixStore(secret, store)
         backend = dist.get_default_backend_for_device(device)
-        dist.init_process_group(backend, store=store, rank=rank, world_size=size, timeout=_LIMIT)
+        select(device)
+        own = device if device.type == "cuda" else None  # without it, NCCL may guess and use GPU 0
+        dist.init_process_group(backend, store=store, rank=rank, world_size=size, timeout=_LIMIT, device_id=own)
     return Processes(rank, size, connections)
 
 

@@ -19,13 +19,17 @@ STRATEGIES.register("exact", Exact.build)
 STRATEGIES.register("plugin", Plugin.build)
 
 
-def build(config: Gradient, device: torch.device, processes: Processes | None = None) -> Strategy:
+def build(
+    config: Gradient, device: torch.device, processes: Processes | None = None, say: Callable[[str], None] | None = None
+) -> Strategy:
     """Return the strategy for these settings and this device. Raises UsageError.
 
-    `processes`: those that torchrun has started; the strategy uses all of them.
+    `processes`: those that torchrun has started; the strategy uses all of them. `say` prints a line for the operator.
     """
     factory = STRATEGIES.get(config.strategy, "--gradient.strategy")
     if config.plugin and config.strategy != "plugin":
         raise UsageError(f"--gradient.plugin {config.plugin}: not used without --gradient.strategy plugin")
     strategy = factory(config, device)
+    if say is not None and isinstance(strategy, Exact):
+        strategy.say = say
     return Distributed(strategy, processes) if processes else strategy

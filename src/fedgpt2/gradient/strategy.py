@@ -1,21 +1,29 @@
 """The interface of gradient strategies, and the exact gradient by automatic differentiation."""
 
+import logging
 import threading
-from dataclasses import dataclass
+from collections.abc import Callable
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Protocol, runtime_checkable
 
 import numpy as np
 import torch
-from jaxtyping import Shaped
+from jaxtyping import Int, Shaped
+from torch import Tensor
 
 from fedgpt2.config import Gradient
 from fedgpt2.errors import Reason, Refused, UsageError
-from fedgpt2.model.gpt2 import GPT2, Check, arithmetic, to_tokens, window_loss
-from fedgpt2.model.hardware import native_precision
+from fedgpt2.gradient.compiler import Compiler, Trial
+from fedgpt2.model.gpt2 import GPT2, Check, Kernels, arithmetic, to_tokens, window_loss
+from fedgpt2.model.hardware import first_line, native_precision, out_of_memory
+from fedgpt2.model.head import new_sum
 from fedgpt2.model.state import FlatState
+from fedgpt2.types import ModelShape
 
 __all__ = ["CPU_TOKENS", "Exact", "Result", "Strategy", "check_stop"]
+
+_LOGGER = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True)
@@ -50,21 +58,27 @@ def check_stop(stop: threading.Event) -> None:
 CPU_TOKENS = 2048  # tokens of the largest micro-batch on a CPU; larger ones take more memory and are no faster
 
 
-@dataclass(frozen=True)
+@dataclass
 class Exact:
-    """A `Strategy` that uses backpropagation, in micro-batches whose gradients are added up in place."""
+    """A `Strategy` that uses backpropagation, in micro-batches whose gradients are added up in place.
+
+    If a micro-batch does not fit into memory, it is halved for this and all later gradients of the same model.
+    """
 
     micro_batch: int  # windows
     precision: str  # bf16 or fp32
+    compiler: Compiler | None = None  # None: nothing is compiled
+    say: Callable[[str], None] = _LOGGER.info  # prints a line for the operator
+    _halved: dict[tuple[ModelShape, int], int] = field(default_factory=dict, init=False)  # by model and window length
 
     @classmethod
     def build(cls, config: Gradient, device: torch.device) -> "Exact":
-        """Make the strategy for these settings. Raises UsageError for an unknown precision or an empty micro-batch."""
+        """Make the strategy for these settings. Raises UsageError for an unknown value or an empty micro-batch."""
         if config.micro_batch < 1:
             raise UsageError(f"--gradient.micro_batch {config.micro_batch}: at least 1")
         precision = native_precision(device) if config.precision == "auto" else config.precision
         arithmetic(device, precision)
-        return cls(config.micro_batch, precision)
+        return cls(config.micro_batch, precision, Compiler.build(config.compile, device))
 
     def __call__(
         self, model: GPT2, windows: Shaped[np.ndarray, "n l"], *, out: FlatState, stop: threading.Event
@@ -74,27 +88,62 @@ class Exact:
         if tokens < 1:
             raise Refused(Reason.COMPUTE_FAILED, "no windows to compute on")
         grads = out if out.device == model.device else model.weights.empty_like()
-        grads.flat.zero_()
         model.bind(model.weights, grads)
         try:
-            loss = self._accumulate(model, windows, tokens, partial(check_stop, stop))
+            loss = self._retrying(model, to_tokens(windows, model.device), grads, partial(check_stop, stop))
         finally:
             model.bind(model.weights)
         if grads is not out:
             out.copy_(grads)
         return Result(loss, tokens)
 
-    def _accumulate(self, model: GPT2, windows: Shaped[np.ndarray, "n l"], total: int, check: Check) -> float:
-        """Add the gradients of all micro-batches to the model's `.grad`; returns the mean loss."""
-        size = self._windows_at_once(model.device, windows.shape[1] - 1)
-        loss = 0.0
-        for first in range(0, len(windows), size):
+    def windows_at_once(self, model: GPT2, length: int) -> int:
+        """Return the number of windows of `length` tokens in a micro-batch of `model`."""
+        return self._halved.get((model.shape, length)) or self._windows_at_once(model.device, length)
+
+    def _retrying(self, model: GPT2, tokens: Int[Tensor, "n l"], grads: FlatState, check: Check) -> float:
+        """Run `_accumulate`; if it fails, again with half the micro-batch or without compiled kernels."""
+        length = tokens.shape[1] - 1
+        while True:
+            size, kernels = self.windows_at_once(model, length), None
+            run = partial(self._accumulate, model, grads, size, check)
+            try:
+                if self.compiler is not None and len(tokens) >= size:
+                    trial = Trial(model.shape, size, length, self.precision)
+                    kernels = self.compiler.kernels(trial, partial(run, tokens[:size]), grads, self.say)
+                return run(tokens, kernels)
+            except (MemoryError, RuntimeError) as error:
+                if out_of_memory(error) and (tried := min(size, len(tokens))) > 1:
+                    self._halved[model.shape, length] = tried // 2
+                    self.say(f"{model.device} is out of memory: micro-batch halved from {tried} to {tried // 2}")
+                elif self.compiler is not None and kernels is not None:
+                    self.compiler = None
+                    self.say(f"torch.compile is no longer used: {first_line(error)}")
+                else:
+                    raise
+
+    def _accumulate(
+        self,
+        model: GPT2,
+        grads: FlatState,
+        size: int,
+        check: Check,
+        tokens: Int[Tensor, "n l"],
+        kernels: Kernels | None,
+    ) -> float:
+        """Write the mean gradient to `grads`, `size` windows at a time; returns the mean loss.
+
+        The host waits for the device only at the end, so the device never waits for the next micro-batch.
+        """
+        grads.flat.zero_()
+        total, loss = tokens.numel() - len(tokens), new_sum(model.device)
+        for batch in torch.split(tokens, size):
             check()
-            tokens = to_tokens(windows[first : first + size], model.device)
-            part = window_loss(model, tokens, divisor=total, precision=self.precision, check=check)
+            chosen = kernels if len(batch) == size else None  # another shape would be compiled anew
+            part = window_loss(model, batch, divisor=total, precision=self.precision, check=check, kernels=chosen)
             part.backward()  # type: ignore[no-untyped-call]
-            loss += float(part.detach())
-        return loss
+            loss += part.detach()
+        return float(loss)
 
     def _windows_at_once(self, device: torch.device, length: int) -> int:
         if device.type != "cpu":

@@ -65,7 +65,7 @@ async def run_miner(
         say(f"{config.device} is slower in bf16: --gradient.precision fp32 or auto is faster")
     try:
         if strategy is None:
-            strategy = await until_stopped(stop, off_loop(build, config.gradient, device, processes))
+            strategy = await until_stopped(stop, off_loop(build, config.gradient, device, processes, say))
         if processes is not None:
             say(processes.describe())
         async with announced("reading the text", say):

@@ -6,12 +6,13 @@ anyone can recompute it.
 
 Letters in shapes: b windows of t tokens, n tokens of all windows, c width (n_embd), v vocabulary, h heads, e width of a
 head (c = h e), r queries, s keys. In "n l", n is the number of windows, and l = t + 1 their length: the model reads the
-first t tokens and predicts the last t.
+first t tokens and predicts the last t. w is the vocabulary with the padding of `head.logits_width`.
 """
 
 import contextlib
 import math
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
@@ -21,6 +22,7 @@ from jaxtyping import Float, Int, Shaped
 from torch import Tensor, nn
 
 from fedgpt2.errors import UsageError
+from fedgpt2.model.head import CHUNK, Check, Softmax, head_loss, logits_width, new_sum, softmax_gradient
 from fedgpt2.model.state import FlatState
 from fedgpt2.types import ModelShape
 
@@ -28,6 +30,7 @@ __all__ = [
     "CHUNK",
     "GPT2",
     "Check",
+    "Kernels",
     "arithmetic",
     "causal_attention",
     "head_loss",
@@ -116,7 +119,31 @@ def _probabilities(queries: Float[Tensor, "bh r e"], keys: Float[Tensor, "bh s e
 
 
 Attend = Callable[[Tensor], Tensor]  # a function like `causal_attention`, [b, t, 3, h, e] -> [b, t, c]
-Check = Callable[[], None]  # called often during a computation; raises an exception to end it
+
+
+@dataclass(frozen=True)
+class Kernels:
+    """The two parts of a gradient that `torch.compile` can make faster.
+
+    All transformer blocks share one compiled function. So compiling takes as long for 48 blocks as for one, and a
+    computation can still be cancelled between two blocks.
+    """
+
+    block: Callable[[nn.Module, Tensor], Tensor]
+    softmax: Softmax
+
+    @classmethod
+    def compiled(cls) -> "Kernels":
+        """Return kernels that are compiled at their first call with each shape; that call raises if compiling fails."""
+        return cls(
+            torch.compile(_run_block, fullgraph=True, dynamic=False),
+            torch.compile(softmax_gradient, fullgraph=True, dynamic=False),
+        )
+
+
+def _run_block(block: nn.Module, x: Tensor) -> Tensor:
+    result: Tensor = block(x, _attend)
+    return result
 
 
 class GPT2(nn.Module):
@@ -159,7 +186,9 @@ class GPT2(nn.Module):
         self.weights = weights
         return self
 
-    def forward(self, tokens: Int[Tensor, "b t"], check: Check | None = None) -> Float[Tensor, "b t c"]:
+    def forward(
+        self, tokens: Int[Tensor, "b t"], check: Check | None = None, kernels: Kernels | None = None
+    ) -> Float[Tensor, "b t c"]:
         """Compute the hidden states after the last layer norm, [b, t, c].
 
         `check` is called after each transformer block, in the forward and in the backward pass. Raises UsageError if t
@@ -173,7 +202,7 @@ class GPT2(nn.Module):
         positions = torch.arange(tokens.shape[1], device=tokens.device)
         x: Tensor = self.wte(tokens) + self.wpe(positions)
         for block in self.h:
-            x = block(x)
+            x = block(x) if kernels is None else kernels.block(block, x)
             if check is not None:
                 _attach(check, x)
         return self.ln_f(x)  # type: ignore[no-any-return]
@@ -182,13 +211,13 @@ class GPT2(nn.Module):
         """Compute the logits of every token of the vocabulary."""
         return F.linear(hidden, self.wte.weight)
 
-    def scores(self, dtype: torch.dtype) -> Float[Tensor, "n v"]:
+    def scores(self, dtype: torch.dtype) -> Float[Tensor, "n w"]:
         """Return memory for the logits that `window_loss` computes at once.
 
         It is kept between calls. If it were freed, other data could take a part of it, and the next logits would need
         new memory.
         """
-        size, rows = self.shape.vocab_size, CHUNK[dtype]
+        size, rows = logits_width(self.shape.vocab_size, self.device), CHUNK[dtype]
         if self._scores is None or self._scores.device != self.device:
             most = max(count * each.itemsize for each, count in CHUNK.items())
             self._scores = torch.empty(most * size, dtype=torch.uint8, device=self.device)
@@ -281,53 +310,39 @@ def _attach(check: Check, x: Tensor) -> None:
         x.register_hook(lambda _gradient: check())  # type: ignore[no-untyped-call]
 
 
-CHUNK = {torch.bfloat16: 2048, torch.float32: 512}  # tokens whose logits are in memory at once: 206 and 103 MB
-_ROWS = {"cpu": 16}  # tokens whose softmax is computed at once: few, so that intermediate results stay in the cache
-_GPU_ROWS = 1024  # the same for other devices: many, for fewer kernel launches
-_WORDS = {"cpu": 8192}  # rows of the head's gradient per matrix product; a product for all rows takes an eighth longer
-
-
 def to_tokens(windows: Shaped[np.ndarray, "n l"], device: torch.device) -> Int[Tensor, "n l"]:
     """Convert windows of token ids (uint16 or int64) to int64 on `device`."""
     return torch.from_numpy(windows.astype(np.int64)).to(device)
 
 
 def window_loss(
-    model: GPT2, tokens: Int[Tensor, "b l"], *, divisor: int, precision: str, check: Check | None = None
+    model: GPT2,
+    tokens: Int[Tensor, "b l"],
+    *,
+    divisor: int,
+    precision: str,
+    check: Check | None = None,
+    kernels: Kernels | None = None,
 ) -> Float[Tensor, ""]:
     """Sum the next-token losses (nats) of windows of l = t + 1 tokens, and divide by `divisor`.
 
     If `divisor` is the number of target tokens of all micro-batches, their losses and gradients add up to the mean over
-    all windows. `check`: see `GPT2.forward`.
+    all windows. `check`: see `GPT2.forward`. `kernels`: compiled ones, if any.
     """
     with arithmetic(model.device, precision):
-        hidden = model(tokens[:, :-1], check)
+        hidden = model(tokens[:, :-1], check, kernels)
     dtype = torch.bfloat16 if precision == "bf16" else torch.float32
-    scores = model.scores(dtype)
-    return head_loss(hidden, model.wte.weight, tokens[:, 1:], divisor=divisor, dtype=dtype, scores=scores, check=check)
-
-
-def head_loss(
-    hidden: Float[Tensor, "b t c"],
-    weight: Float[Tensor, "v c"],
-    targets: Int[Tensor, "b t"],
-    *,
-    divisor: int,
-    dtype: torch.dtype = torch.float32,
-    chunk: int = 0,
-    scores: Float[Tensor, "m v"] | None = None,
-    check: Check | None = None,
-) -> Float[Tensor, ""]:
-    """Sum -log softmax(hidden @ weight.T)[target], and divide by `divisor`; matmuls in `dtype`, softmax in fp32.
-
-    Computes `chunk` tokens at a time (0: a default for `dtype`) and calls `check` before each chunk. `scores` is memory
-    for the logits of a chunk.
-    """
-    size = chunk or CHUNK[dtype]
-    if scores is None:
-        scores = weight.new_empty(min(size, targets.numel()), len(weight), dtype=dtype)
-    loss: Tensor = _Head.apply(hidden.flatten(0, 1), weight, targets.flatten(), divisor, scores, size, check)  # type: ignore[no-untyped-call]
-    return loss
+    scores, softmax = model.scores(dtype), kernels.softmax if kernels else None
+    return head_loss(
+        hidden,
+        model.wte.weight,
+        tokens[:, 1:],
+        divisor=divisor,
+        dtype=dtype,
+        scores=scores,
+        check=check,
+        softmax=softmax,
+    )
 
 
 @torch.no_grad()
@@ -339,82 +354,10 @@ def mean_loss(model: GPT2, windows: Shaped[np.ndarray, "n l"], *, micro_batch: i
     if len(windows) == 0:
         raise UsageError("no windows to measure the loss on")
     total = windows.shape[0] * (windows.shape[1] - 1)
-    loss = 0.0
-    for first in range(0, len(windows), micro_batch):
-        tokens = to_tokens(windows[first : first + micro_batch], model.device)
-        loss += float(window_loss(model, tokens, divisor=total, precision=precision))
-    return loss
-
-
-class _Head(torch.autograd.Function):
-    """Computes the loss of hidden states without having all logits in memory at the same time.
-
-    The logits z of 2,048 tokens take 412 MB in fp32, and their gradient as much again. So the forward pass computes
-    the logits of one chunk of tokens at a time, and from them also their gradient, softmax(z) - onehot(targets), as in
-    Hsu et al., "Liger Kernel", 2024, https://arxiv.org/abs/2410.10989. This reduces the peak memory for a gradient of
-    124M parameters from 7.0 to 2.4 GB.
-    """
-
-    @staticmethod
-    def forward(
-        ctx: Any,  # noqa: ANN401  (torch's context has no type of its own)
-        hidden: Float[Tensor, "n c"],
-        weight: Float[Tensor, "v c"],
-        targets: Int[Tensor, " n"],
-        divisor: int,
-        scores: Float[Tensor, "m v"],
-        chunk: int,
-        check: Check | None,
-    ) -> Float[Tensor, ""]:
-        head = weight.to(scores.dtype)
-        loss = torch.zeros((), dtype=torch.float64, device=hidden.device)
-        d_hidden = torch.empty_like(hidden) if any(ctx.needs_input_grad) else None
-        d_weight = None if d_hidden is None else torch.zeros_like(weight)
-        for first in range(0, len(hidden), chunk):
-            if check is not None:
-                check()
-            rows = slice(first, first + chunk)
-            part = hidden[rows].to(scores.dtype)
-            z = torch.mm(part, head.T, out=scores[: len(part)])
-            loss -= _log_likelihood(z, targets[rows], gradient=d_hidden is not None)
-            if d_hidden is not None and d_weight is not None:
-                d_hidden[rows] = z @ head
-                _add_products(d_weight, z, part)
-        ctx.divisor = divisor
-        ctx.save_for_backward(d_hidden, d_weight)
-        return (loss / divisor).float()
-
-    @staticmethod
-    def backward(ctx: Any, d_loss: Float[Tensor, ""]) -> tuple[Tensor | None, ...]:  # noqa: ANN401
-        d_hidden, d_weight = ctx.saved_tensors
-        scale = d_loss / ctx.divisor
-        return d_hidden * scale, d_weight.mul_(scale), None, None, None, None, None
-
-
-def _add_products(d_weight: Float[Tensor, "v c"], z: Float[Tensor, "n v"], hidden: Float[Tensor, "n c"]) -> None:
-    """Add the matrix product z^T @ hidden to `d_weight`."""
-    words = _WORDS.get(z.device.type, len(d_weight))
-    for d_words, z_words in zip(torch.split(d_weight, words), torch.split(z, words, 1), strict=True):
-        d_words.add_(z_words.T @ hidden)
-
-
-def _log_likelihood(z: Float[Tensor, "n v"], targets: Int[Tensor, " n"], *, gradient: bool) -> Float[Tensor, ""]:
-    """Sum log p[target] in fp64, where p = softmax(z); with `gradient`, also replace z by p - onehot(target).
-
-    The latter is the gradient of the loss with respect to z. The formula log p[target] = z[target] - max z + log max p
-    avoids the logarithm of small probabilities.
-    """
-    size = _ROWS.get(z.device.type, _GPU_ROWS)
-    total = torch.zeros((), dtype=torch.float64, device=z.device)
-    some = torch.empty(min(size, len(z)), z.shape[1], dtype=torch.float32, device=z.device)
-    for rows, wanted in zip(torch.split(z, size), torch.split(targets[:, None], size), strict=True):
-        p = torch.softmax(rows, -1, dtype=torch.float32, out=some[: len(rows)])
-        below = rows.gather(1, wanted).float() - rows.amax(1, keepdim=True).float()
-        total += (below + p.amax(1, keepdim=True).log()).sum(dtype=torch.float64)
-        if gradient:
-            p.scatter_add_(1, wanted, torch.full_like(p[:, :1], -1.0))
-            rows.copy_(p)
-    return total
+    loss = new_sum(model.device)
+    for tokens in torch.split(to_tokens(windows, model.device), micro_batch):
+        loss += window_loss(model, tokens, divisor=total, precision=precision)
+    return float(loss)
 
 
 def arithmetic(device: torch.device, precision: str) -> contextlib.AbstractContextManager[object]:

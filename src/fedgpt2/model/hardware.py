@@ -22,8 +22,11 @@ from fedgpt2.errors import DeviceError, UsageError
 from fedgpt2.event_loop import renew_threads
 
 __all__ = [
+    "check_alive",
+    "first_line",
     "keep_freed_memory",
     "native_precision",
+    "out_of_memory",
     "physical_memory",
     "prepare",
     "resolve",
@@ -100,6 +103,32 @@ def resolve(device: str) -> torch.device:
         remedy += " or --device mps" if not count and torch.backends.mps.is_available() else ""
         raise DeviceError(f"--device {device}: this machine has {seen}; use {remedy}")
     return torch.device("cuda", number)
+
+
+def first_line(error: BaseException) -> str:
+    """Return the first line of an error's message, at most 300 characters; torch's messages have many lines."""
+    return (str(error).strip().splitlines() or [""])[0][:300]
+
+
+def out_of_memory(error: BaseException) -> bool:
+    """Whether `error` says that a device or the host had too little memory. Only CUDA's allocator has its own class."""
+    said = re.search("out of memory|can't allocate memory|ALLOC_FAILED", str(error))
+    return isinstance(error, MemoryError | torch.OutOfMemoryError) or said is not None
+
+
+def check_alive(device: torch.device) -> None:
+    """After an error on `device`, raise DeviceError if it no longer computes.
+
+    After an error such as an illegal address, every CUDA call fails until the process ends.
+    """
+    if device.type == "cpu":
+        return
+    try:
+        torch.ones(1, device=device).add_(1).item()
+    except RuntimeError as error:
+        if not out_of_memory(error):
+            remedy = "start the program again; if that fails too, check the GPU and its driver"
+            raise DeviceError(f"{device} no longer computes ({first_line(error)}): {remedy}") from error
 
 
 def set_threads(threads: int) -> None:

@@ -1,0 +1,92 @@
+"""Decide by a trial whether a miner uses `torch.compile`: it must work, give the same gradient, and be faster.
+
+A miner learns the model from its orders, so the trial runs on the first full micro-batch of a run.
+"""
+
+import math
+import subprocess
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+
+import torch
+
+from fedgpt2.errors import UsageError
+from fedgpt2.model.gpt2 import Kernels
+from fedgpt2.model.hardware import first_line
+from fedgpt2.model.state import FlatState
+from fedgpt2.types import ModelShape
+
+__all__ = ["Compiler", "Trial"]
+
+_TOLERANCE = {"bf16": 3e-2, "fp32": 1e-4}  # relative difference of gradient and loss; fused kernels round less often
+_GAIN = 1.05  # least ratio of speeds; a smaller one may be noise
+_TIMINGS = 3  # of each kind, so that one pause of the machine does not decide
+_TRIALS = 3  # per process, so that a validator cannot keep a miner compiling by changing the shapes
+# torch's compiler raises RuntimeError; the others come from a missing or broken Triton or C compiler
+_FAILURES = (RuntimeError, MemoryError, ImportError, OSError, subprocess.SubprocessError)
+
+Compute = Callable[[Kernels | None], float]
+"""Computes the gradient of one micro-batch with these kernels, waits for the device, and returns the loss."""
+
+
+@dataclass(frozen=True)
+class Trial:
+    """What compiled kernels depend on."""
+
+    shape: ModelShape
+    windows: int  # of a micro-batch
+    length: int  # tokens of a window
+    precision: str
+
+
+class Compiler:
+    """Runs each trial once, and remembers its result."""
+
+    def __init__(self, *, always: bool) -> None:
+        """`always`: use compiled kernels even if they are not faster."""
+        self._always = always
+        self._chosen: dict[Trial, Kernels | None] = {}
+
+    @classmethod
+    def build(cls, setting: str, device: torch.device) -> "Compiler | None":
+        """Return a compiler, or None if `--gradient.compile` wants none on `device`. Raises UsageError."""
+        if setting not in ("auto", "on", "off"):
+            raise UsageError(f"--gradient.compile {setting}: one of auto, on, off")
+        wanted = setting == "on" or (setting == "auto" and device.type == "cuda")
+        return cls(always=setting == "on") if wanted else None
+
+    def kernels(
+        self, trial: Trial, compute: Compute, gradient: FlatState, say: Callable[[str], None]
+    ) -> Kernels | None:
+        """Return the compiled kernels, or None if they are not to be used. A new trial overwrites `gradient`.
+
+        `compute` writes to `gradient`. Raises what it raises without compiled kernels, and Refused if it is cancelled.
+        """
+        if trial not in self._chosen and len(self._chosen) < _TRIALS:
+            loss = compute(None)
+            say("trying torch.compile; this may take a minute (--gradient.compile off skips it)")
+            try:
+                kernels, finding = self._try(compute, gradient, loss, _TOLERANCE[trial.precision])
+            except _FAILURES as error:
+                kernels, finding = None, f"{type(error).__name__}: {first_line(error)}"
+            self._chosen[trial] = kernels
+            say(f"torch.compile is {'used' if kernels else 'not used'}: {finding}")
+        return self._chosen.get(trial)
+
+    def _try(self, compute: Compute, gradient: FlatState, loss: float, tolerance: float) -> tuple[Kernels | None, str]:
+        """Compare compiled kernels with `gradient` and `loss`; return them if they pass, and the finding in words."""
+        kernels, difference, norm = Kernels.compiled(), gradient.clone(), gradient.norm()
+        compiled_loss = compute(kernels)
+        difference.flat.sub_(gradient.flat)
+        if not (difference.norm() <= tolerance * norm and math.isclose(loss, compiled_loss, rel_tol=tolerance)):
+            return None, "it gives another gradient or loss"
+        timings = [(_seconds(compute, None), _seconds(compute, kernels)) for _ in range(_TIMINGS)]
+        plain, compiled = map(min, zip(*timings, strict=True))
+        return kernels if self._always or plain >= _GAIN * compiled else None, f"{plain / compiled:.2f} times as fast"
+
+
+def _seconds(compute: Compute, kernels: Kernels | None) -> float:
+    start = time.perf_counter()
+    compute(kernels)
+    return time.perf_counter() - start

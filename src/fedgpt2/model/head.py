@@ -1,0 +1,159 @@
+"""The output head of GPT-2 and its loss, computed a chunk of tokens at a time.
+
+Letters in shapes: b windows of t tokens, n tokens, m tokens of a chunk, c width (n_embd), v vocabulary, w the
+vocabulary with its padding (`logits_width`).
+"""
+
+import math
+from collections.abc import Callable
+from typing import Any
+
+import torch
+from jaxtyping import Float, Int
+from torch import Tensor
+
+__all__ = ["CHUNK", "Check", "Softmax", "head_loss", "logits_width", "new_sum", "softmax_gradient"]
+
+Check = Callable[[], None]  # called often during a computation; raises an exception to end it
+Softmax = Callable[[Tensor, Tensor], tuple[Tensor, Tensor]]  # a function like `softmax_gradient`
+
+CHUNK = {torch.bfloat16: 2048, torch.float32: 512}  # tokens whose logits are in memory at once: 206 and 103 MB
+_ROWS = {"cpu": 16}  # tokens whose softmax is computed at once: few, so that intermediate results stay in the cache
+_GPU_ROWS = 1024  # the same for other devices: many, for fewer kernel launches
+_WORDS = {"cpu": 8192}  # rows of the head's gradient per matrix product; a product for all rows takes an eighth longer
+_ALIGNMENT = 64  # values; a GPU's fast matrix kernels need rows that begin at aligned addresses
+
+
+def logits_width(vocab_size: int, device: torch.device) -> int:
+    """Return the number of logits computed per token: on a GPU the next multiple of 64, so 50,304 for GPT-2.
+
+    The padding exists only inside `head_loss`, and its probability is 0.
+    """
+    return vocab_size if device.type == "cpu" else -(-vocab_size // _ALIGNMENT) * _ALIGNMENT
+
+
+def new_sum(device: torch.device) -> Float[Tensor, ""]:
+    """Return a zero on `device` to add losses to: float64, or fp32 on mps, which has no float64."""
+    return torch.zeros((), dtype=torch.float32 if device.type == "mps" else torch.float64, device=device)
+
+
+def head_loss(
+    hidden: Float[Tensor, "b t c"],
+    weight: Float[Tensor, "v c"],
+    targets: Int[Tensor, "b t"],
+    *,
+    divisor: int,
+    dtype: torch.dtype = torch.float32,
+    chunk: int = 0,
+    scores: Float[Tensor, "m w"] | None = None,
+    check: Check | None = None,
+    softmax: Softmax | None = None,
+) -> Float[Tensor, ""]:
+    """Sum -log softmax(hidden @ weight.T)[target], and divide by `divisor`; matmuls in `dtype`, softmax in fp32.
+
+    Computes `chunk` tokens at a time (0: a default for `dtype`) and calls `check` before each chunk. `scores` is memory
+    for the logits of a chunk; its width says how far the head is padded. `softmax`: a compiled `softmax_gradient`.
+    """
+    size = chunk or CHUNK[dtype]
+    if scores is None:
+        scores = weight.new_empty(min(size, targets.numel()), logits_width(len(weight), weight.device), dtype=dtype)
+    loss: Tensor = _Head.apply(hidden.flatten(0, 1), weight, targets.flatten(), divisor, scores, size, check, softmax)  # type: ignore[no-untyped-call]
+    return loss
+
+
+class _Head(torch.autograd.Function):
+    """Computes the loss of hidden states without having all logits in memory at the same time.
+
+    The logits z of 2,048 tokens take 412 MB in fp32, and their gradient as much again. So the forward pass computes
+    the logits of one chunk of tokens at a time, and from them also their gradient, softmax(z) - onehot(targets), as in
+    Hsu et al., "Liger Kernel", 2024, https://arxiv.org/abs/2410.10989. This reduces the peak memory for a gradient of
+    124M parameters from 7.0 to 2.4 GB.
+    """
+
+    @staticmethod
+    def forward(
+        ctx: Any,  # noqa: ANN401  (torch's context has no type of its own)
+        hidden: Float[Tensor, "n c"],
+        weight: Float[Tensor, "v c"],
+        targets: Int[Tensor, " n"],
+        divisor: int,
+        scores: Float[Tensor, "m w"],
+        chunk: int,
+        check: Check | None,
+        softmax: Softmax | None,
+    ) -> Float[Tensor, ""]:
+        head, loss = _padded(weight, scores.shape[1], scores.dtype), new_sum(hidden.device)
+        d_hidden = torch.empty_like(hidden) if any(ctx.needs_input_grad) else None
+        d_weight = None if d_hidden is None else weight.new_zeros(head.shape)
+        for first in range(0, len(hidden), chunk):
+            if check is not None:
+                check()
+            rows = slice(first, first + chunk)
+            part = hidden[rows].to(scores.dtype)
+            z = torch.mm(part, head.T, out=scores[: len(part)])
+            z[:, len(weight) :].fill_(-math.inf)
+            if softmax is None:
+                likelihood = _log_likelihood(z, targets[rows], gradient=d_hidden is not None)
+            else:
+                likelihood, z = softmax(z, targets[rows])
+            loss -= likelihood
+            if d_hidden is not None and d_weight is not None:
+                d_hidden[rows] = z @ head
+                _add_products(d_weight, z, part)
+        ctx.divisor, ctx.vocab_size = divisor, len(weight)
+        ctx.save_for_backward(d_hidden, d_weight)
+        return (loss / divisor).float()
+
+    @staticmethod
+    def backward(ctx: Any, d_loss: Float[Tensor, ""]) -> tuple[Tensor | None, ...]:  # noqa: ANN401
+        d_hidden, d_weight = ctx.saved_tensors
+        scale = d_loss / ctx.divisor
+        return d_hidden * scale, d_weight.mul_(scale)[: ctx.vocab_size], None, None, None, None, None, None
+
+
+def _padded(weight: Float[Tensor, "v c"], width: int, dtype: torch.dtype) -> Float[Tensor, "w c"]:
+    """Return `weight` in `dtype`, followed by rows of zeros up to `width` rows."""
+    if width == len(weight):
+        return weight.to(dtype)
+    head = weight.new_empty(width, weight.shape[1], dtype=dtype)
+    head[: len(weight)].copy_(weight)
+    head[len(weight) :].zero_()
+    return head
+
+
+def _add_products(d_weight: Float[Tensor, "v c"], z: Float[Tensor, "n v"], hidden: Float[Tensor, "n c"]) -> None:
+    """Add the matrix product z^T @ hidden to `d_weight`."""
+    words = _WORDS.get(z.device.type, len(d_weight))
+    for d_words, z_words in zip(torch.split(d_weight, words), torch.split(z, words, 1), strict=True):
+        d_words.add_(z_words.T @ hidden)
+
+
+def _log_likelihood(z: Float[Tensor, "n v"], targets: Int[Tensor, " n"], *, gradient: bool) -> Float[Tensor, ""]:
+    """Sum log p[target] (see `new_sum`), where p = softmax(z); with `gradient`, also replace z by p - onehot(target).
+
+    The latter is the gradient of the loss with respect to z. The formula log p[target] = z[target] - max z + log max p
+    avoids the logarithm of small probabilities.
+    """
+    size = _ROWS.get(z.device.type, _GPU_ROWS)
+    total = new_sum(z.device)
+    some = torch.empty(min(size, len(z)), z.shape[1], dtype=torch.float32, device=z.device)
+    for rows, wanted in zip(torch.split(z, size), torch.split(targets[:, None], size), strict=True):
+        p = torch.softmax(rows, -1, dtype=torch.float32, out=some[: len(rows)])
+        below = rows.gather(1, wanted).float() - rows.amax(1, keepdim=True).float()
+        total += (below + p.amax(1, keepdim=True).log()).sum(dtype=total.dtype)
+        if gradient:
+            p.scatter_add_(1, wanted, torch.full_like(p[:, :1], -1.0))
+            rows.copy_(p)
+    return total
+
+
+def softmax_gradient(
+    z: Float[Tensor, "n w"], targets: Int[Tensor, " n"]
+) -> tuple[Float[Tensor, ""], Float[Tensor, "n w"]]:
+    """Return the sum of log p[target], and p - onehot(target), where p = softmax(z). Written for `torch.compile`.
+
+    The compiler fuses it, so that no fp32 copy of the logits is stored. Without it, `_log_likelihood` is faster.
+    """
+    log_p = torch.log_softmax(z.float(), -1)
+    wanted = torch.arange(z.shape[1], device=z.device) == targets[:, None]
+    return torch.where(wanted, log_p, 0.0).sum(), (log_p.exp() - wanted.float()).to(z.dtype)

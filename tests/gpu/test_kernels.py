@@ -1,0 +1,78 @@
+"""A gradient on a device: its values, its padded head, its synchronisations, and its micro-batch if memory is short."""
+
+import threading
+
+import numpy as np
+import pytest
+import torch
+
+from fedgpt2.gradient.strategy import Exact
+from fedgpt2.model.gpt2 import GPT2, initialise
+from fedgpt2.model.hardware import native_precision, prepare
+from fedgpt2.types import ModelShape
+from tests.gpu import second_device
+from tests.gpu.isolated import isolated
+
+SHAPE = ModelShape(n_layer=1, n_head=2, n_embd=16, block_size=16)
+WINDOWS = np.random.default_rng(0).integers(0, SHAPE.vocab_size, (8, 17))
+
+
+def gradient(strategy, device, windows=WINDOWS):
+    """The gradient, on the CPU, and the loss."""
+    model = GPT2(SHAPE, initialise(SHAPE, 0).to(device))
+    out = model.weights.empty_like()
+    loss = strategy(model, windows, out=out, stop=threading.Event()).loss
+    return out.flat.cpu(), loss
+
+
+@pytest.mark.parametrize(
+    ("device", "precision", "error"), [("cuda:1", "fp32", 1e-5), ("cuda:1", "bf16", 3e-2), ("mps", "fp32", 1e-5)]
+)
+@isolated
+def test_the_padded_head_gives_the_gradient_of_the_cpu(device, precision, error):
+    second_device.install(kind=device.partition(":")[0])
+    found, loss = gradient(Exact(3, precision), device)
+    wanted, wanted_loss = gradient(Exact(3, "fp32"), "cpu")
+    assert (found - wanted).norm() < error * wanted.norm()
+    assert loss == pytest.approx(wanted_loss, rel=1e-4 if precision == "bf16" else 1e-6)  # unmasked padding: 9e-5
+    assert GPT2(SHAPE, initialise(SHAPE, 0).to(device)).scores(torch.float32).shape[1] == 50_304
+
+
+@isolated
+def test_the_host_waits_no_more_often_for_more_micro_batches():
+    second_device.install(numbers=False)
+    for size in (8, 1):
+        with second_device.label(f"size {size}"):
+            gradient(Exact(size, "bf16"), "cuda:1")
+    one, eight = second_device.counts["size 8"], second_device.counts["size 1"]
+    assert eight["kernels"] > 5 * one["kernels"]
+    assert eight["syncs"] == one["syncs"] == 4  # weights and tokens to the device, loss and gradient back
+
+
+@pytest.mark.parametrize("device", ["cuda:1", "mps"])
+@isolated
+def test_a_micro_batch_that_does_not_fit_is_halved_for_good(device):
+    kind, said = device.partition(":")[0], []
+    second_device.install(kind=kind)
+    wanted = gradient(Exact(2, "fp32"), device)
+    second_device.state.memory = second_device.state.peak + 1_000_000
+    exact = Exact(8, "fp32", say=said.append)
+    for _ in range(2):
+        found = gradient(exact, device)
+        assert (found[0].equal(wanted[0]), found[1]) == (True, wanted[1])
+    assert [line.partition(" is out of memory: ")[2] for line in said] == [
+        "micro-batch halved from 8 to 4",
+        "micro-batch halved from 4 to 2",
+    ]
+    second_device.state.memory = 50_000_000
+    with pytest.raises(RuntimeError, match="out of memory"):
+        gradient(exact, device)
+
+
+@isolated
+def test_the_second_gpu_is_asked_about_bf16_and_the_first_is_not_touched():
+    second_device.install(capabilities=((8, 6), (7, 5)))
+    device = prepare("cuda:1", 1)
+    assert native_precision(device) == "fp32"
+    assert (torch.cuda.current_device(), second_device.state.contexts) == (1, {1})
+    assert "asked_about_cuda:0" not in second_device.counts["other"]
