@@ -1,19 +1,57 @@
 """How settings are declared: fields of frozen dataclasses, whose metadata holds the text of `--help`."""
 
-from dataclasses import dataclass, field, fields
+from dataclasses import dataclass, field, fields, is_dataclass, replace
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 from fedgpt2.errors import UsageError
 
-__all__ = ["Settings", "path_of", "setting"]
+__all__ = ["Auto", "Settings", "auto", "path_of", "plain", "setting"]
+
+T = TypeVar("T")
+
+
+class Auto:
+    """Marks a default that a run may replace by one that suits its model (`config.defaults`).
+
+    It is otherwise a number or text like any other. A value that the user gives has no mark, even if it is equal.
+    """
+
+
+class _AutoInt(Auto, int):
+    pass
+
+
+class _AutoFloat(Auto, float):
+    pass
+
+
+class _AutoStr(Auto, str):
+    pass
+
+
+_MARKED: dict[type, type] = {int: _AutoInt, float: _AutoFloat, str: _AutoStr}
+
+
+def auto(value: int | float | str) -> Any:  # noqa: ANN401  (the type of `value`)
+    """Return `value`, marked as `Auto`."""
+    return _MARKED[type(value)](value)
+
+
+def plain(value: T) -> T:
+    """Return a value, or settings with all their values, without the mark `Auto`."""
+    if is_dataclass(value) and not isinstance(value, type):
+        return replace(value, **{each.name: plain(getattr(value, each.name)) for each in fields(value)})
+    unmarked: T = type(value).__bases__[-1](value) if isinstance(value, Auto) else value
+    return unmarked
 
 
 def setting(default: Any, text: str, *, common: bool = False, note: str = "", **more: float | str) -> Any:  # noqa: ANN401
     """Return a dataclass field for a setting. `text` is its help text: one phrase of at most 90 characters.
 
     `--help` shows the `common` settings, `--help-all` all of them; `note` appears in docs/settings.md only. The command
-    line checks the bounds (`least`, `most`); `flag` is the name of the flag, if it differs from the field's.
+    line checks the bounds (`least`, `most`); `flag` is the name of the flag, if it differs from the field's; with
+    `suffixes`, a whole number may be written as 2.5B.
     """
     return field(default=default, metadata={"help": text, "common": common, "note": note, **more})
 
@@ -38,7 +76,7 @@ class Settings:
 
     def __post_init__(self) -> None:
         for each in fields(self):
-            value, kind = getattr(self, each.name), type(each.default)
+            value, kind = getattr(self, each.name), type(plain(each.default))
             if not isinstance(value, (int, float) if kind is float else kind):
                 wanted = f"not of type {kind.__name__}, such as {each.default!r}"
                 raise UsageError(f"{type(self).__name__}({each.name}={value!r}): {wanted}")

@@ -13,6 +13,7 @@ from fedgpt2.cli.parsing import parse
 from fedgpt2.cli.profiles import PROFILES
 from fedgpt2.config import MinerConfig, SimulationConfig, ValidatorConfig
 from fedgpt2.errors import UsageError
+from fedgpt2.settings import plain
 
 
 @pytest.fixture(autouse=True)
@@ -231,7 +232,7 @@ def test_a_default_has_the_type_of_its_field(name: str) -> None:
             value = getattr(group, field.name)
             if dataclasses.is_dataclass(value):
                 groups.append(value)
-            assert type(value) is (typing.get_origin(field.type) or field.type)
+            assert type(plain(value)) is (typing.get_origin(field.type) or field.type)
 
 
 @pytest.mark.parametrize("name", COMMANDS)

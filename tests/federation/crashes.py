@@ -2,17 +2,25 @@
 
 Both runs continue copies of the same run. Each kill is aimed at a random instant of the phase that was hit least so
 far. Which phases it really hit, the killed validator has written down.
+
+Orders are planned from measured times, and checkpoints are written by time, so a kill takes several rounds back. No two
+runs measure the same times. So the run without kills is given the plan with which the other one first committed each
+round; both end alike only if every repeated round had that plan again.
 """
 
 import json
 import random
 import shutil
+import zlib
 from collections import Counter, defaultdict
+from contextlib import closing
 from dataclasses import asdict, dataclass
 from statistics import median
 
+from fedgpt2.ledger.ledger import Ledger
+
 from .federation import Federation, write_corpus
-from .program import start_server
+from .program import start_server, wait_until
 
 __all__ = ["Crashes", "crash", "crash_alone"]
 
@@ -21,10 +29,12 @@ PHASES = (
     *("evaluate", "updates", "checkpoint", "commit"),  # updates: writing the updates of the weights to the disk
 )
 OVERLAP = "overlap"  # a round is judged (ranked, evaluated, saved, committed) while the next one has begun
+_MOST_BEFORE = {"start": 1, "updates": 2, "checkpoint": 2}  # a kill hits one of the first 4 of a phase, or of so many
 _MINERS = 4  # enough for the robust aggregation rule, whose state must survive, too
 _FLAGS = (
     *("--codec.update", "int4", "--optimizer.min_lr_factor", 1),  # else the learning rate depends on --rounds
     *("--round.min_miners", _MINERS, "--round.deadline", 60, "--run.eval_every", 1),
+    *("--data.windows", "auto", "--checkpoint.every", "auto", "--optimizer.batch", 512, "--data.span", 1),
 )
 # what differs between two runs of the same rounds, in the lines of rounds.jsonl and in state.json
 _OTHERWISE = {"attempt", "seconds", "bytes", "work_id", "sent", "committed", "bytes_down", "bytes_up"}
@@ -36,6 +46,8 @@ class Crashes:
 
     phases: dict[str, int]  # number of kills in each phase; a kill may hit several at once
     rounds: int  # of each run
+    repeated: int  # rounds that were committed, taken back by a kill, and committed again
+    order_sizes: list[int]  # in tokens
     differences: list[str]
 
 
@@ -47,16 +59,19 @@ def crash(federation, kills, seed=0, miners=()):
     for number in range(kills):
         fewest = min(hit[phase] for phase in PHASES)
         phase = draw.choice([phase for phase in PHASES if hit[phase] == fewest])
-        count, seconds = 1 if phase == "start" else draw.randint(1, 2), draw.random() * median(lengths[phase])
+        count, seconds = draw.randint(1, _MOST_BEFORE.get(phase, 4)), draw.random() * median(lengths[phase])
         killed, events = _watched(federation, miners, f"events-{number}", KILL=f"{phase} {count} {seconds}")
         killed.ended(-9)
         hit.update(_under_way(_read(events)))
         _add_lengths(lengths, _read(events))  # else kills could keep missing a phase that was slow in the first run
     ((last,),) = federation.ledger("SELECT max(round) FROM entries", run="killed")
-    for run in ("killed", "whole"):
-        _validator(federation, miners, rounds=last + 1, run=run).ended(seconds=100 + 10 * last)
+    _validator(federation, miners, rounds=last + 1, run="killed").ended(seconds=100 + 10 * last)
+    committed = _committed(federation)
+    _give_plans(federation, committed)
+    _validator(federation, miners, rounds=last + 1, run="whole").ended(seconds=100 + 10 * last)
+    sizes = sorted({miner["tokens"] for row in committed for miner in row["miners"]})
     found = {phase: hit[phase] for phase in (*PHASES, OVERLAP)}
-    return Crashes(found, last + 1, list(_differences(federation, last + 1)))
+    return Crashes(found, last + 1, len(committed) - last - 1, sizes, list(_differences(federation, last + 1)))
 
 
 def crash_alone(folder, kills, seed):
@@ -67,6 +82,21 @@ def crash_alone(folder, kills, seed):
         return asdict(crash(federation, kills, seed))
     finally:
         federation.close()
+
+
+def _committed(federation):
+    """The records of all rounds that the run "killed" has committed, also those that were taken back."""
+    bodies = federation.ledger("SELECT body FROM entries WHERE kind = 'round' ORDER BY seq", run="killed")
+    return [json.loads(zlib.decompress(body)) for (body,) in bodies]
+
+
+def _give_plans(federation, committed):
+    """Store in the run "whole" the plan of the first record of each round."""
+    seq_len = json.loads((federation.folder / "whole" / "manifest.json").read_text())["seq_len"]
+    with closing(Ledger(federation.folder / "whole" / "ledger.sqlite")) as ledger:
+        for row in reversed(committed):
+            windows = {miner["hotkey"]: miner["tokens"] // seq_len for miner in row["miners"]}
+            ledger.store_plan(row["round"], json.dumps({"windows": windows, "record": row["plan"]}))
 
 
 def _validator(federation, miners, **how):
@@ -84,6 +114,7 @@ def _begin(federation, miners):
     """Make two copies of a run of a few rounds; returns, for each phase, the seconds that it took each time."""
     validator, events = _watched(federation, miners, "events")
     validator.wait_for("round 2 ")
+    wait_until(lambda: "- checkpoint" in events.read_text(), "a checkpoint", [validator], seconds=100)
     validator.interrupt()
     shutil.copytree(federation.folder / "killed", federation.folder / "whole")
     (_, _, started), (_, _, ready), *_ = found = _read(events)

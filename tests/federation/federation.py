@@ -90,7 +90,7 @@ class Federation:
         argv = [*command, "--wallet.name", "validator", "--axons", *addresses, "--model.preset", "tiny"]
         argv += ["--rounds", rounds, "--run.dir", self.folder / run, "--axons.wait_seconds", 20]
         argv += ["--data.windows", 4, "--data.seq_len", 16, "--data.max_slots", 4, "--data.max_pages", 2]
-        argv += ["--data.span", 4, "--run.eval_windows", 4, "--run.score_windows", 2]
+        argv += ["--data.span", 4, "--run.eval_windows", 4, "--run.score_windows", 2, "--checkpoint.every", 1]
         argv += [
             "--ranking.tokens",
             128,

@@ -7,4 +7,6 @@ from .crashes import crash
 
 @pytest.mark.timeout(300)  # 15 starts of a validator
 def test_a_validator_killed_ten_times_has_the_weights_and_ratings_of_one_that_was_not(federation, miners):
-    assert crash(federation, 10, miners=miners).differences == []
+    found = crash(federation, 10, miners=miners)
+    assert found.differences == []
+    assert len(found.order_sizes) > 1

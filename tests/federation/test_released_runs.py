@@ -73,4 +73,5 @@ def test_it_goes_on_with_its_own_defaults(federation, name):
     assert info["manifest_digest"] == begun["manifest_digest"]
     for group in ("data", "codec", "checkpoint"):
         assert info["settings"][group] == begun["settings"][group]
+    assert info["settings"]["optimizer"]["momentum"] == begun["settings"]["optimizer"]["momentum"]
     assert json.loads(output(federation, "ranking", "--run.dir", name, "--json", "--replay"))["round"] == len(then)

@@ -5,7 +5,7 @@ import pytest
 from fedgpt2.config import Aggregation, Codec, ValidatorConfig
 from fedgpt2.observe.observer import Observer
 from fedgpt2.protocol.round_record import PhaseSeconds
-from fedgpt2.validator.training_loop import _Watch
+from fedgpt2.validator.notices import Watch
 from tests.records import miner_record, round_record
 
 CONFIG = ValidatorConfig(aggregation=Aggregation(rule="mean"))
@@ -25,7 +25,7 @@ def test_a_refusal_is_told_once_although_nobody_signed_it():
     refused = {"status": "failed", "fault": "NETWORK", "detail": "too large"}
     miners = [miner_record("a", reason="unsupported_model", **refused), miner_record("b", reason="cut_off", **refused)]
     listener = Listener()
-    watch = _Watch(CONFIG, listener)
+    watch = Watch(CONFIG, listener)
     for number in (1, 2):
         watch.round_done(round_record(number, miners))
     assert listener.lines == ["axon-a: unsupported_model: too large"]
@@ -38,7 +38,7 @@ def test_a_refusal_is_told_once_although_nobody_signed_it():
 )
 def test_slow_links_are_told_once_with_the_way_out(codec, send, notices):
     listener = Listener()
-    watch = _Watch(ValidatorConfig(aggregation=CONFIG.aggregation, codec=Codec(update=codec)), listener)
+    watch = Watch(ValidatorConfig(aggregation=CONFIG.aggregation, codec=Codec(update=codec)), listener)
     for number in (1, 2):
         watch.round_done(round_record(number, seconds=PhaseSeconds(total=100.0, send=send, receive=10.0)))
     assert len(listener.lines) == notices

@@ -1,14 +1,11 @@
 """Orders are a function of the round: a restarted validator writes the same bytes."""
 
-import msgspec
 import pytest
 from bittensor_core import Keypair
 
 from fedgpt2.identity.signing import Signer, open_envelope
 from fedgpt2.link.base import ConnectedMiner
 from fedgpt2.protocol.messages import BlobRef, Order
-from fedgpt2.validator.membership import Workload
-from tests.records import miner_record
 
 from .conftest import MINERS, order_book, with_settings
 
@@ -75,12 +72,8 @@ def test_an_order_says_what_its_miner_needs(corpus, config):
     assert (order.assignment.pages, order.assignment.windows) == (share.pages, share.windows)
 
 
-def test_a_slow_miner_gets_fewer_windows(corpus, config):
-    workload = Workload()
-    for _ in range(2):
-        times = [0.5, 60.0, 6.0]
-        rows = [miner_record(m.hotkey, sent=1.0, committed=1.0 + t) for (m, _), t in zip(CHOSEN, times, strict=True)]
-        workload.add([msgspec.structs.replace(row, tokens=64) for row in rows])  # 4 windows of 16
-    orders = order_book(corpus, config).write(3, 0, PARENT, STATE, CHOSEN, workload=workload)
+def test_each_miner_gets_the_windows_of_the_plan(corpus, config):
+    windows = dict(zip(MINERS, [4, 2, 4], strict=False))
+    orders = order_book(corpus, config).write(3, 0, PARENT, STATE, CHOSEN, windows=windows)
     assert [issued.order.n_windows for issued in orders] == [4, 2, 4]
     assert [issued.tokens for issued in orders] == [64, 32, 64]

@@ -21,9 +21,9 @@ from .conftest import MINERS, answer, gone, nan, run_row, with_settings
 
 # DESIGN §2, and what this version adds.
 ROW = {"round", "parent", "model", "applied", "reason", "train_loss", "val_loss", "lr", "tokens", "seconds", "bytes"}
-ROW |= {"miners"} | {"norm", "rule", "f", "gate", "evidence", "attempt", "initial_val_loss", "sample"}
+ROW |= {"miners"} | {"norm", "rule", "f", "gate", "evidence", "attempt", "initial_val_loss", "sample", "plan"}
 SECONDS = {"total", "send", "wait", "receive", "admit", "rank", "aggregate", "step", "checkpoint"}
-SECONDS |= {"snapshot", "gate", "evaluate"}
+SECONDS |= {"snapshot", "gate", "evaluate", "rank_wait", "checkpoint_wait"}
 MINER = {"hotkey", "axon", "status", "fault", "reason", "claimed_loss", "tokens", "seconds", "bytes_down", "bytes_up"}
 MINER |= {"norm", "score", "rating", "weight"} | {"detail", "cluster", "sigma", "pay", "verdict", "rank"}
 MINER |= {"slot", "work_id", "sent", "committed", "digest", "ranking", "unpaid"}

@@ -7,7 +7,7 @@ from fedgpt2 import codec
 from fedgpt2.aggregation.history import updated
 from fedgpt2.errors import CheckpointError
 from fedgpt2.model.state import FlatState
-from fedgpt2.plan.schedule import server_rate
+from fedgpt2.plan.schedule import Position, server_rate
 from fedgpt2.protocol.tensors import PREFIX, blob_digest, model_digest
 from fedgpt2.storage.checkpoints import Checkpoint, load, save
 from fedgpt2.validator.training import Training
@@ -27,7 +27,7 @@ def moved(training, steps=2):
     for number in range(1, steps + 1):
         training.aggregate.flat.normal_(generator=torch.Generator().manual_seed(number))
         training.prepare()
-        training.step(server_rate(training.config, number))
+        training.step(server_rate(training.config, Position(number)))
     return training
 
 

@@ -59,5 +59,6 @@ def _start(run: StoredRun) -> RunStart:
         source=settings["data"]["source"],
         axons=tuple(str(parse(axon)) for axon in settings.get("axons", {}).get("addresses", ())),
         rounds=settings["rounds"],
+        tokens=settings.get("tokens", 0),
         aggregation=settings["aggregation"]["rule"],
     )

@@ -8,6 +8,8 @@ from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, T
 from rich.table import Table
 
 from fedgpt2.cli.commands import DataSettings, PrefetchSettings, ShowSettings, VerifySettings
+from fedgpt2.config import Model, ValidatorConfig
+from fedgpt2.config.defaults import most_windows, resolve
 from fedgpt2.data.corpus import Corpus
 from fedgpt2.data.pages import Pool
 from fedgpt2.data.parquet import ParquetSource
@@ -16,6 +18,7 @@ from fedgpt2.data.tokenizer import EOT, load
 from fedgpt2.data.tokens import window_count
 from fedgpt2.errors import EmptyShareError, UsageError
 from fedgpt2.observe.text import volume
+from fedgpt2.plan.planner import FIRST_WINDOWS
 
 __all__ = ["prefetch", "show", "verify"]
 
@@ -35,7 +38,8 @@ def prefetch(settings: PrefetchSettings) -> int:
     """Fill the cache with the pages that miners need in the given rounds; with `held_out`, also the held-out pages."""
     corpus = _open(settings)
     _print_licence(corpus)
-    windows = settings.data.windows
+    config = _resolved(settings)
+    windows = config.data.windows or -(-most_windows(config) // settings.slots)  # planned orders: for equal miners
     rounds = range(settings.first, settings.first + settings.rounds)
     shares = [(round, slot) for round in rounds for slot in range(settings.slots)]
     pages = [(pool, page) for pool in (Pool.SCORE, Pool.REPORT) for page in range(corpus.manifest.pools[pool])]
@@ -65,7 +69,7 @@ def show(settings: ShowSettings, *numbers: str) -> int:
     round, slot = map(int, numbers)
     corpus = _open(settings)
     _describe(corpus)
-    share = corpus.assign(round, slot, settings.data.windows)
+    share = corpus.assign(round, slot, _resolved(settings).data.windows or FIRST_WINDOWS)
     table = Table(title=f"round {round}, slot {slot}: {share.n_windows} windows of {corpus.manifest.seq_len} tokens")
     for column in ("page", "file", "row group", "windows used", "of"):
         table.add_column(column, justify="left" if column in ("file", "windows used") else "right", overflow="fold")
@@ -81,7 +85,13 @@ def show(settings: ShowSettings, *numbers: str) -> int:
 
 
 def _open(settings: DataSettings) -> Corpus:
-    return open_corpus(settings.data, settings.model.shape.block_size, settings.seed)
+    config = _resolved(settings)
+    return open_corpus(config.data, config.model.shape.block_size, settings.seed, most_windows(config))
+
+
+def _resolved(settings: DataSettings) -> ValidatorConfig:
+    """Return the settings of a new run of this model on this text."""
+    return resolve(ValidatorConfig(model=Model(settings.model.preset), data=settings.data))
 
 
 def _print_licence(corpus: Corpus) -> None:

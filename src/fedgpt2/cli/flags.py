@@ -7,11 +7,14 @@ A setting is a dataclass field made with `config.setting`. A field that is itsel
 
 import dataclasses
 import math
+import re
 from collections.abc import Mapping
 from dataclasses import dataclass
+from decimal import Decimal
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from fedgpt2.errors import UsageError
+from fedgpt2.settings import Auto, plain
 
 if TYPE_CHECKING:
     from _typeshed import DataclassInstance
@@ -24,6 +27,7 @@ KINDS: Mapping[type, str] = {int: "a whole number", float: "a number", bool: "tr
 
 _UNDOTTED = {"axons.addresses": "axons"}  # settings whose flag has no dot: key -> flag
 _SWITCH = {"true": True, "false": False}
+_SUFFIXES = {"k": 10**3, "m": 10**6, "b": 10**9, "g": 10**9, "t": 10**12}
 
 S = TypeVar("S", bound="DataclassInstance")
 
@@ -41,6 +45,7 @@ class Flag:
     note: str = ""  # more text for docs/settings.md
     least: float | None = None
     most: float | None = None
+    suffixes: bool = False  # whether a whole number may be written as 500k, 10M or 2.5B
 
     @property
     def name(self) -> str:
@@ -60,6 +65,8 @@ class Flag:
     @property
     def shown_default(self) -> str:
         """The default as help and documentation print it."""
+        if isinstance(self.default, Auto):
+            return "auto"
         text = " ".join(self.default) if self.many else str(self.default)
         return text.lower() if self.kind is bool else text or "none"
 
@@ -77,10 +84,13 @@ class Flag:
         """
         if self.many:
             return tuple(text.replace(",", " ").split())
+        if isinstance(self.default, Auto) and text == "auto":
+            return self.default
         try:
-            value = _SWITCH[text.lower()] if self.kind is bool else self.kind(text)
+            value = _SWITCH[text.lower()] if self.kind is bool else self.kind(self._expanded(text))
         except (KeyError, ValueError):
-            raise UsageError(f"{source} {text}: not {KINDS[self.kind]}") from None
+            like = ", such as 500000, 10M or 2.5B" if self.suffixes else ""
+            raise UsageError(f"{source} {text}: not {KINDS[self.kind]}{like}") from None
         if self.kind is float and not math.isfinite(value):
             raise UsageError(f"{source} {value}: not a finite number")
         if self.least is not None and value < self.least:
@@ -88,6 +98,11 @@ class Flag:
         if self.most is not None and value > self.most:
             raise UsageError(f"{source} {value}: at most {self.most:g}")
         return value
+
+    def _expanded(self, text: str) -> str:
+        """Return `text` with all its digits if it is a number with a suffix, and this setting allows that."""
+        found = re.fullmatch(r"([0-9]{1,15}(?:\.[0-9]{1,12})?)([kmbgt])", text.lower()) if self.suffixes else None
+        return f"{(Decimal(found[1]) * _SUFFIXES[found[2]]).normalize():f}" if found else text
 
 
 def variable(key: str) -> str:
@@ -105,7 +120,7 @@ def flags_of(settings: "DataclassInstance", prefix: str = "") -> tuple[Flag, ...
             found += flags_of(value, f"{key}.")
         else:
             meta = {name: value for name, value in field.metadata.items() if name != "flag"}
-            found.append(Flag(key, str if many else type(value), many, value, **meta))
+            found.append(Flag(key, str if many else type(plain(value)), many, value, **meta))
     return tuple(found)
 
 

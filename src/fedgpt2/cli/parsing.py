@@ -123,9 +123,9 @@ def _text(flag: Flag, value: object, source: str) -> str:
     """Convert a value of a TOML file to text. Raises UsageError if its type is not that of the setting."""
     values = value if flag.many and isinstance(value, list) else [value]
     # a list of texts may also contain integers, such as the ports in `axons`
-    allowed = (str, int) if flag.many else (int, float) if flag.kind is float else (flag.kind,)
+    allowed = (str, int) if flag.many or flag.suffixes else (int, float) if flag.kind is float else (flag.kind,)
     for each in values:
-        if type(each) not in allowed:
+        if type(each) not in allowed and each != "auto":
             raise UsageError(f"{source} {each}: not {KINDS[flag.kind]}")
     return " ".join(map(str, values))
 

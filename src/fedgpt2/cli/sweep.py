@@ -24,6 +24,7 @@ from fedgpt2.errors import UsageError
 from fedgpt2.event_loop import Stop
 from fedgpt2.model.hardware import usable_cores
 from fedgpt2.observe.text import loss
+from fedgpt2.settings import Auto
 
 __all__ = ["run_sweep", "variants"]
 
@@ -45,8 +46,8 @@ class Variant:
         return " ".join(f"{name}={value}" for name, value in self.values.items())
 
     def flags(self) -> list[str]:
-        """All settings as flags of `fedgpt2 simulate`."""
-        return [f"{flag.name}={flag.default}" for flag in flags_of(self.config)]
+        """The settings as flags of `fedgpt2 simulate`, except those that the run chooses."""
+        return [f"{flag.name}={flag.default}" for flag in flags_of(self.config) if not isinstance(flag.default, Auto)]
 
 
 async def run_sweep(settings: SimulateSettings, stop: Stop) -> int:

@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass
 
-from fedgpt2.settings import Settings, setting
+from fedgpt2.settings import Settings, auto, setting
 
 __all__ = ["Data", "DataSource"]
 
@@ -28,7 +28,10 @@ class Data(DataSource):
 
     seq_len: int = setting(0, "tokens per training window; 0: the context length of the model", least=0)
     windows: int = setting(
-        8, "training windows (token sequences) per miner and round; slow miners get fewer", common=True, least=1
+        auto(8),
+        "windows (token sequences) per miner and round; auto or 0: by each miner's speed",
+        note="With a number, only miners that would delay the round get fewer. See planning.md.",
+        least=0,
     )
     span: int = setting(
         0,
@@ -40,4 +43,6 @@ class Data(DataSource):
         16, "number of slots; each miner needs one, and its number decides the miner's text", least=1, most=2**20
     )
     lease: int = setting(100, "rounds after which an absent miner's slot is free for another miner", least=1)
-    max_pages: int = setting(8, "maximum number of pages (groups of documents) per miner and round", least=1, most=4096)
+    max_pages: int = setting(
+        auto(8), "most pages (groups of documents) per miner and round; auto or 0: as needed", least=0, most=4096
+    )

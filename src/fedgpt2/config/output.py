@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass
 
-from fedgpt2.settings import Settings, setting
+from fedgpt2.settings import Settings, auto, setting
 
 __all__ = ["Checkpoint", "Dashboard", "Log", "Metrics", "MinerRun", "Run"]
 
@@ -11,7 +11,12 @@ __all__ = ["Checkpoint", "Dashboard", "Log", "Metrics", "MinerRun", "Run"]
 class Checkpoint(Settings):
     """Checkpoints on disk."""
 
-    every: int = setting(1, "rounds between checkpoints", note="A restart continues from the last checkpoint.", least=1)
+    every: int = setting(
+        auto(1),
+        "rounds between checkpoints; auto or 0: as often as 2 % of the time allow",
+        note="There is always one at the end. After a crash, the rounds since the last checkpoint are repeated.",
+        least=0,
+    )
     keep: int = setting(2, "number of checkpoints to keep", least=1)
 
 
@@ -29,7 +34,12 @@ class Run(Settings):
         1337, "seed of the initial weights, the assignment of text and other random choices", least=0, most=2**53 - 1
     )
     threads: int = setting(0, "CPU threads for computing; 0: one per core", least=0, most=1024)
-    eval_every: int = setting(10, "rounds between evaluations of the held-out loss", least=1)
+    eval_every: int = setting(
+        auto(10),
+        "rounds between evaluations of the held-out loss; 0: by tokens",
+        note="`auto` is 0; with a number for `--data.windows` and without `--tokens`, it is 10.",
+        least=0,
+    )
     eval_windows: int = setting(16, "held-out windows per evaluation", least=1)
     score_windows: int = setting(4, "held-out windows on which each step is checked (--aggregation.gate)", least=1)
     scratch: str = setting(

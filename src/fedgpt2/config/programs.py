@@ -63,7 +63,15 @@ class ValidatorConfig(Settings):
     dashboard: Dashboard = Dashboard()
     log: Log = Log()
     device: str = setting("cuda:0", _DEVICE, common=True)
-    rounds: int = setting(0, "number of rounds to train; 0: until stopped", common=True, least=0)
+    rounds: int = setting(0, "number of rounds to train; 0: no limit", common=True, least=0)
+    tokens: int = setting(
+        0,
+        "number of tokens to train on, such as 2.5B; 0: no limit",
+        common=True,
+        note="The run ends at `--rounds` or `--tokens`, whichever comes first; without both, when it is stopped.",
+        least=0,
+        suffixes=True,
+    )
 
 
 @dataclass(frozen=True)

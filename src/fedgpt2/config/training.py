@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass
 
-from fedgpt2.settings import Settings, setting
+from fedgpt2.settings import Settings, auto, setting
 
 __all__ = ["Aggregation", "Codec", "Gradient", "Optimizer", "Ranking", "Round"]
 
@@ -60,7 +60,12 @@ class Codec(Settings):
         "fewer, but changes how miners train (`--optimizer.local_steps`), so it is never chosen automatically. "
         "docs/communication.md has the settings of each profile.",
     )
-    state: str = setting("fp32", "encoding of the weights sent to miners: fp32, bf16 or int8")
+    state: str = setting(
+        auto("fp32"),
+        "encoding of the weights sent to miners: fp32, bf16 or int8",
+        note="`auto` is bf16 for `small` and larger, unless `--model.init`, `--codec.update` or local steps are used; "
+        "else fp32.",
+    )
     update: str = setting(
         "none",
         "encoding of weight changes: none (all weights), int8, int4, top512, top128, top64 or top32",
@@ -69,10 +74,10 @@ class Codec(Settings):
         "`--codec.profile lan` changes the default to int4.",
     )
     gradient: str = setting(
-        "fp32",
+        auto("fp32"),
         "encoding of the gradients sent back: fp32, bf16, int8 or int4",
-        note="`--codec.profile lan` changes the default to int4. With `--optimizer.local_steps` also top512, top128, "
-        "top64 or top32: docs/communication.md.",
+        note="`auto` is bf16 for `small` and larger, else fp32. `--codec.profile lan` changes the default to int4. "
+        "With `--optimizer.local_steps` also top512, top128, top64 or top32: docs/communication.md.",
     )
 
 
@@ -82,19 +87,34 @@ class Optimizer(Settings):
 
     name: str = setting("muon", "optimizer: muon, adamw, sgd, or package.module:object")
     lr: float = setting(
-        0.0, "peak learning rate; 0: 2 / n_embd (the model's width), or 1e-5 with --model.init", common=True, least=0
+        0.0,
+        "peak learning rate; 0: by the model's size and the batch, or 1e-5 with --model.init",
+        common=True,
+        note="optimizers.md has the defaults.",
+        least=0,
     )
     min_lr_factor: float = setting(0.1, "learning rate after the cosine decay, as a fraction of `lr`", least=0, most=1)
-    warmup: int = setting(10, "rounds of linear warm-up", least=0)
-    horizon: int = setting(0, "last round of the cosine decay; 0: value of --rounds; if both are 0, no decay", least=0)
+    warmup: int = setting(
+        auto(10),
+        "rounds of linear warm-up",
+        note="If `--optimizer.warmup_tokens` is not 0 either, the warm-up ends with whichever is reached first.",
+        least=0,
+    )
+    horizon: int = setting(0, "last round of the cosine decay; 0: the end of the run; without one, no decay", least=0)
     momentum: float = setting(
-        0.8,
+        auto(0.8),
         "momentum; for adamw, the decay rate of the first moment",
-        note="For `adamw` and `sgd`, 0.9 is better.",
+        note="`auto` is 0.8; for `small` and larger, 0.95 with `muon` and 0.9 with `adamw`.",
         least=0,
         most=0.9999,
     )
-    beta2: float = setting(0.99, "decay rate of Adam's second moment", least=0, most=0.999999)
+    beta2: float = setting(
+        auto(0.99),
+        "decay rate of Adam's second moment",
+        note="`auto` is 0.99; for `small` and larger, 0.95.",
+        least=0,
+        most=0.999999,
+    )
     eps: float = setting(1e-8, "Adam's epsilon", least=0)
     local_steps: int = setting(
         0,
@@ -105,6 +125,14 @@ class Optimizer(Settings):
     )
     weight_decay: float = setting(0.1, "decoupled weight decay, applied to matrices only", least=0)
     clip: float = setting(1.0, "norm to which the combined gradient is clipped; 0: no clipping", least=0)
+    warmup_tokens: int = setting(auto(0), "tokens of linear warm-up", least=0, suffixes=True)
+    batch: int = setting(
+        0,
+        "most tokens per optimizer step, of all miners together; 0: by the model's size",
+        note="A run begins with half as many. With a number for `--data.windows`, it limits nothing.",
+        least=0,
+        suffixes=True,
+    )
 
 
 @dataclass(frozen=True)

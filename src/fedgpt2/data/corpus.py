@@ -153,6 +153,7 @@ def _pairs(tokens: Tokens) -> NDArray[np.int64]:
 
 
 _AHEAD = 8  # the pages of a span are fetched an eighth of a span before it begins
+_LEAST_AHEAD = 16  # rounds, or a whole span if it is shorter: large orders have short spans and many pages
 _MOST_HELD_OUT = 512  # most pages of the score pool to prefetch
 
 
@@ -187,7 +188,8 @@ class Corpus:
 
     def prefetch_next(self, round: int, slots: Iterable[int], n: int) -> None:
         """Prefetch these slots' pages for the next round; if the slots get other pages soon, prefetch those too."""
-        for later in (round + 1, round + max(1, self.manifest.span // _AHEAD)):
+        span = self.manifest.span
+        for later in (round + 1, round + max(span // _AHEAD, min(span, _LEAST_AHEAD))):
             self.prefetch(later, slots, n)
 
     def prefetch_held_out(self) -> None:

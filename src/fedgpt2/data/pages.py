@@ -129,6 +129,8 @@ SCHEME = 1  # version of the rules in docs/data.md: documents, pages, tokens, as
 
 _SHA256 = re.compile(r"[0-9a-f]{64}")
 _DOCUMENT_TOKENS = 550  # in a document of about 2.5 KB
+_PAGES = 8  # least pages of a slot, if the text has enough
+_PLANNED_PAGES = 32  # the same if orders vary in size: a small order then uses much of the few pages that it fetches
 MANIFEST_BYTES = 8 << 20  # maximum size of a manifest; a list of RefinedWeb's 5,534 files would take 0.7 MB
 _MOST_PAGES = 1 << 32  # most pages of a pool; limits the memory that a miner allocates for a validator's manifest
 _BOUNDS = {
@@ -223,14 +225,16 @@ class Manifest:
         return manifest
 
 
-def build_manifest(source: PageSource, config: Data, seq_len: int, seed: int) -> Manifest:
+def build_manifest(source: PageSource, config: Data, seq_len: int, seed: int, windows: int = 0) -> Manifest:
     """Make the manifest of a run. If there is little text, a miner gets fewer pages than `--data.max_pages`.
 
-    Raises CorpusError if there are fewer pages than slots, or too many files.
+    `windows`: those of the largest order; 0: `config.windows`. Raises CorpusError if there are fewer pages than slots,
+    or too many files.
     """
-    pages = source.pools[Pool.ASSIGN]
-    max_pages = max(1, min(config.max_pages, pages // config.max_slots))
-    if max_pages < config.max_pages:
+    pages, windows = source.pools[Pool.ASSIGN], windows or config.windows or 1
+    wanted = config.max_pages or _needed_pages(source, config, windows * seq_len)
+    max_pages = max(1, min(wanted, pages // config.max_slots))
+    if max_pages < (config.max_pages or _PAGES):
         _LOGGER.warning(
             "small text: %d pages for %d slots (--data.max_slots), so a miner gets at most %d at a time",
             pages,
@@ -245,7 +249,7 @@ def build_manifest(source: PageSource, config: Data, seq_len: int, seed: int) ->
         seed=seed,
         max_slots=config.max_slots,
         max_pages=max_pages,
-        span=config.span or _default_span(source, config, seq_len, max_pages),
+        span=config.span or _default_span(source, windows, seq_len, max_pages, config.max_pages or _PAGES),
         page_documents=source.page_documents,
         pools=dict(source.pools),
     )
@@ -254,8 +258,15 @@ def build_manifest(source: PageSource, config: Data, seq_len: int, seed: int) ->
     return manifest
 
 
-def _default_span(source: PageSource, config: Data, seq_len: int, max_pages: int) -> int:
-    """Return the number of rounds for which a slot (miner) keeps its pages.
+def _needed_pages(source: PageSource, config: Data, tokens: int) -> int:
+    """Return the pages that a slot needs for orders of `tokens` tokens, with a third more for pages below average."""
+    size = source.page_tokens or source.page_documents * _DOCUMENT_TOKENS
+    needed = -(-4 * tokens * (config.span or 1) // (3 * size))
+    return min(max(needed, _PAGES if config.windows else _PLANNED_PAGES), _BOUNDS["max_pages"][1])
+
+
+def _default_span(source: PageSource, order: int, seq_len: int, max_pages: int, usual_pages: int) -> int:
+    """Return the number of rounds for which a slot (miner) keeps its pages; `order`: windows of the largest order.
 
     It is 4, or less if the text is small, or if a round needs more windows than a fourth of the pages have. If pages
     are row groups of parquet files, it is the number of rounds for which three quarters of a slot's pages would suffice
@@ -264,9 +275,9 @@ def _default_span(source: PageSource, config: Data, seq_len: int, max_pages: int
     """
     if source.page_tokens == 0:
         windows = max_pages * source.page_documents * _DOCUMENT_TOKENS // seq_len
-        return max(1, min(4 * max_pages // config.max_pages, windows // config.windows))
+        return max(1, min(4, 4 * max_pages // usual_pages, windows // order))
     windows = source.page_tokens * max(1, max_pages * 3 // 4) // seq_len
-    return min(max(1, windows // config.windows), _BOUNDS["span"][1])
+    return min(max(1, windows // order), _BOUNDS["span"][1])
 
 
 def check_manifest(manifest: Manifest, source: PageSource) -> None:

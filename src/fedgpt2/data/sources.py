@@ -32,11 +32,11 @@ def open_source(config: DataSource) -> PageSource:
     raise UsageError(f"--data.source {config.source}: no such source; one of {known}")
 
 
-def open_corpus(config: Data, seq_len: int, seed: int) -> Corpus:
+def open_corpus(config: Data, seq_len: int, seed: int, windows: int = 0) -> Corpus:
     """Open the text of a run and build its manifest, which states how the text is divided among the miners.
 
-    `seq_len`: tokens per training window, unless `--data.seq_len` sets it. Raises UsageError for an unknown source,
-    CorpusError for one that cannot be read or is too small.
+    `seq_len`: tokens per training window, unless `--data.seq_len` sets it. `windows`: those of the largest order; 0:
+    `config.windows`. Raises UsageError for an unknown source, CorpusError for one that cannot be read or is too small.
     """
     source = open_source(config)
-    return Corpus(source, build_manifest(source, config, config.seq_len or seq_len, seed))
+    return Corpus(source, build_manifest(source, config, config.seq_len or seq_len, seed, windows))

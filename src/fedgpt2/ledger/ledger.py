@@ -8,8 +8,8 @@ Bodies are stored compressed; older ledgers have them as text.
 
 Other tables hold values of the run, such as its id and the ranking after the last round; slots (a miner's slot is the
 number that decides its part of the text); the hotkey of each axon (a miner's address); the contributions admitted to
-the round in progress; undelivered receipts; and summaries of all rounds up to some rounds, from which a restarted
-validator goes on without reading the rounds before.
+the round in progress; the plans of the rounds that a restart may repeat; undelivered receipts; and summaries of all
+rounds up to some rounds, from which a restarted validator goes on without reading the rounds before.
 
 Each method that writes does so in one transaction. All methods block on the disk, and may be called from any thread.
 """
@@ -54,6 +54,7 @@ CREATE TABLE IF NOT EXISTS entries (
 CREATE TABLE IF NOT EXISTS outbox (
     work_id TEXT PRIMARY KEY, seq INTEGER NOT NULL, receipt TEXT NOT NULL) WITHOUT ROWID;
 CREATE TABLE IF NOT EXISTS summaries (round INTEGER PRIMARY KEY, body TEXT NOT NULL);
+CREATE TABLE IF NOT EXISTS plans (round INTEGER PRIMARY KEY, body TEXT NOT NULL);
 """
 
 
@@ -202,6 +203,23 @@ class Ledger:
         """Record the hotkey of the miner at an address."""
         with self._transaction() as db:
             db.execute("INSERT OR REPLACE INTO axons VALUES (?, ?)", (address, hotkey))
+
+    # --- plans ---
+
+    def plan(self, number: int) -> str | None:
+        """Return the stored plan of round `number`; None if there is none."""
+        rows = self._rows("SELECT body FROM plans WHERE round = ?", number)
+        return rows[0][0] if rows else None
+
+    def store_plan(self, number: int, plan: str) -> None:
+        """Store the plan of a round, before its orders leave."""
+        with self._transaction() as db:
+            db.execute("INSERT OR REPLACE INTO plans VALUES (?, ?)", (number, plan))
+
+    def drop_plans(self, first: int = 0, last: int = 1 << 62) -> None:
+        """Delete the plans of the rounds from `first` to `last`."""
+        with self._transaction() as db:
+            db.execute("DELETE FROM plans WHERE round BETWEEN ? AND ?", (first, last))
 
     # --- committing ---
 

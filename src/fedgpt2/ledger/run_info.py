@@ -74,6 +74,7 @@ class RunInfo(Struct, frozen=True, kw_only=True):
     settings: dict[str, object]
     model: ModelShape
     versions: dict[str, str]
+    defaults: int = 1  # version of the defaults with which the run began, see `config.defaults`
     earlier_keys: tuple[UsedKey, ...] = ()
     earlier_manifests: tuple[UsedManifest, ...] = ()
     evaluation_key: str | UnsetType = UNSET  # hex; published when the run is over

@@ -4,6 +4,7 @@ from collections import Counter, deque
 from dataclasses import dataclass, field
 
 from fedgpt2.observe.observer import Observer, RunStart
+from fedgpt2.observe.progress import Progress
 from fedgpt2.observe.text import PhaseTimes
 from fedgpt2.protocol.round_record import MinerRecord, RoundRecord
 
@@ -50,6 +51,7 @@ class Board(Observer):
     held_out: list[tuple[int, float]] = field(default_factory=list)
     miners: dict[str, MinerStats] = field(default_factory=dict)  # by axon
     tokens: int = 0
+    progress: Progress = field(default_factory=Progress)
     times: PhaseTimes = field(default_factory=PhaseTimes)
     bytes_down: int = 0
     bytes_up: int = 0
@@ -58,7 +60,7 @@ class Board(Observer):
 
     def started(self, start: RunStart) -> None:
         """Store the data of the run; miners are listed in the order of `start.axons`."""
-        self.start = start
+        self.start, self.progress = start, Progress(start)
         for axon in start.axons:
             self.miners.setdefault(axon, MinerStats(axon))
 
@@ -71,6 +73,7 @@ class Board(Observer):
         if record.val_loss is not None:
             self.held_out.append((record.round, record.val_loss))
         self.tokens += record.tokens
+        self.progress.add(record)
         self.times.add(record.seconds)
         self.bytes_down += record.bytes.down
         self.bytes_up += record.bytes.up

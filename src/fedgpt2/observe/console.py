@@ -15,7 +15,7 @@ from rich.text import Text
 from fedgpt2.observe.board import Board, MinerStats
 from fedgpt2.observe.chart import loss_chart
 from fedgpt2.observe.observer import Observer, RunEnd, RunStart
-from fedgpt2.observe.text import closing_line, count, duration, loss, short_key, volume
+from fedgpt2.observe.text import closing_line, count, duration, loss, pace, plan_line, short_key, volume
 from fedgpt2.protocol.round_record import MinerRecord, RoundRecord
 
 __all__ = ["Live", "miners_table", "rank_key"]
@@ -23,6 +23,7 @@ __all__ = ["Live", "miners_table", "rank_key"]
 _CHART_HEIGHT = 10
 _LEAST_CHART = 4  # lines; if fewer are free, no chart is drawn
 _CHART_WIDTH = 78
+_BAR_WIDTH = 16
 _WORDS = ("axon", "hotkey", "now", "refusals")  # columns that are not numbers
 _DROPPED_FIRST = ("down", "up", "seconds", "tokens", "hotkey", "failed", "refused", "refusals", "admitted", "rating")
 _GAP = 2  # spaces between columns
@@ -82,6 +83,8 @@ class Live(Observer):
         """Return the parts of the screen, top to bottom; old notices are left out if the chart needs their lines."""
         board, width = self.board, self._console.width
         top: list[RenderableType] = [_heading(board), _progress(board, time.monotonic() - self._began), _losses(board)]
+        if board.last and (plan := plan_line(board.last)):
+            top.append(Text(plan, style="dim"))
         top.append(Text(self._message, style="cyan"))
         miners = [miners_table(board, width)] if board.miners else []
         notices = [Text(line, style="dim") for line in board.notices]
@@ -108,9 +111,10 @@ def _progress(board: Board, seconds: float) -> RenderableType:
     number, rounds = (board.last.round if board.last else board.start.resumed_after), board.start.rounds
     grid = Table.grid(padding=(0, 2))
     cells: list[RenderableType] = [Text(f"round {number}{f' of {rounds}' if rounds else ''}", style="bold")]
-    if rounds:
-        cells.append(ProgressBar(total=rounds, completed=number, width=40))
-    cells += [Text(duration(seconds)), Text(f"{board.tokens:,} tokens", style="dim")]
+    if (done := board.progress.done) is not None:
+        cells.append(ProgressBar(total=1.0, completed=done, width=_BAR_WIDTH))
+    trained = [] if board.start.tokens else [f"{board.progress.tokens:,} tokens"]
+    cells += [Text(duration(seconds)), Text("  ".join([*trained, *pace(board.progress)]), style="dim")]
     grid.add_row(*cells)
     return grid
 
@@ -121,8 +125,9 @@ def _losses(board: Board) -> RenderableType:
     text = Text()
     for name, value, style in (("train", train, "cyan"), ("held-out", held_out, "green")):
         text.append(f"{name} ", style="dim").append(f"{loss(value)}  ", style=style)
-    if board.start.unigram_loss is not None:
-        text.append("unigram ", style="dim").append(f"{loss(board.start.unigram_loss)}  ", style="yellow")
+    for name, value in (("unigram", board.start.unigram_loss), ("bigram", board.start.bigram_loss)):
+        if value is not None:
+            text.append(f"{name} ", style="dim").append(f"{loss(value)}  ", style="yellow")
     text.append(f"down {volume(board.bytes_down)}  up {volume(board.bytes_up)}", style="dim")
     if board.last is not None and not board.last.applied:
         text.append(f"  weights kept: {board.last.reason}", style="red")

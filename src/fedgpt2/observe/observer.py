@@ -15,8 +15,10 @@ class RunStart(Struct, frozen=True, kw_only=True):
     parameters: int = 0
     source: str = ""
     axons: tuple[str, ...] = ()
-    rounds: int = 0  # 0: the run goes on until it is stopped
+    rounds: int = 0  # the run ends after so many rounds or tokens; 0: no limit
+    tokens: int = 0
     resumed_after: int = 0  # last round before this start; 0 for a new run
+    trained: int = 0  # tokens of the rounds before this start
     aggregation: str = ""
     unigram_loss: float | None = None  # of simple models of the same text, in nats per token; None if not computed
     bigram_loss: float | None = None

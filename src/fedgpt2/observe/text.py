@@ -11,6 +11,7 @@ from typing import NamedTuple, TextIO
 import msgspec
 
 from fedgpt2.observe.observer import Observer, RunEnd, RunStart
+from fedgpt2.observe.progress import Progress
 from fedgpt2.protocol.round_record import MinerRecord, PhaseSeconds, RoundRecord
 
 __all__ = [
@@ -24,6 +25,8 @@ __all__ = [
     "duration",
     "loss",
     "many",
+    "pace",
+    "plan_line",
     "report_progress",
     "round_line",
     "short_key",
@@ -32,6 +35,15 @@ __all__ = [
 
 _LEAST = 0.01  # phases that take less than this fraction of a round's time are not listed
 _MOST_FAULTS = 8  # failures listed one by one; if there are more, they are counted by reason
+_LIMITS = {
+    "time": "",
+    "growth": " (growing)",
+    "batch": " (full batch)",
+    "share": " (shares limited)",
+    "text": " (text limited)",
+    "deadline": " (deadline)",
+    "end": " (last round)",
+}
 
 
 def volume(size: float) -> str:
@@ -143,12 +155,12 @@ class Lines(Observer):
 
     def __init__(self, write: Callable[[str], None]) -> None:
         self._write = write
-        self._rounds = 0
+        self._progress = Progress()
         self._times = PhaseTimes()
 
     def started(self, start: RunStart) -> None:
-        """Write a line about the run, and one with the unigram loss for comparison."""
-        self._rounds = start.rounds
+        """Write a line about the run, and one with the losses of simple models for comparison."""
+        self._progress = Progress(start)
         resumed = f", going on after round {start.resumed_after}" if start.resumed_after else ""
         miners = f" over {many(len(start.axons), 'miner')}" if start.axons else ""  # on a subnet, they are found later
         self._write(
@@ -156,16 +168,18 @@ class Lines(Observer):
             f"{start.aggregation}{miners}{resumed}"
         )
         if start.unigram_loss is not None:
-            self._write(f"a unigram model of the same text has a held-out loss of {loss(start.unigram_loss)}")
+            bigram = "" if start.bigram_loss is None else f", a bigram model {loss(start.bigram_loss)}"
+            self._write(f"a unigram model of the same text has a held-out loss of {loss(start.unigram_loss)}{bigram}")
 
     def waiting(self, message: str) -> None:
         """Write the message."""
         self._write(message)
 
     def round_done(self, record: RoundRecord) -> None:
-        """Write the line that `round_line` returns."""
+        """Write the line that `round_line` returns, with the speed, the time left and the plan."""
         self._times.add(record.seconds)
-        self._write(round_line(record, self._rounds))
+        self._progress.add(record)
+        self._write(round_line(record, self._progress.start.rounds, [*pace(self._progress), plan_line(record)]))
 
     def notice(self, line: str) -> None:
         """Write the notice."""
@@ -176,8 +190,8 @@ class Lines(Observer):
         self._write(closing_line(end, self._times))
 
 
-def round_line(record: RoundRecord, rounds: int = 0) -> str:
-    """Describe a round in one line; `rounds`: number of rounds of the run, 0 if it has no end."""
+def round_line(record: RoundRecord, rounds: int = 0, more: Sequence[str] = ()) -> str:
+    """Describe a round in one line; `rounds`: number of rounds of the run, 0 if it has no end; `more`: other parts."""
     of = f"/{rounds}" if rounds else ""
     held_out = f" held-out {loss(record.val_loss)}" if record.val_loss is not None else ""
     admitted = sum(miner.admitted for miner in record.miners)
@@ -191,8 +205,30 @@ def round_line(record: RoundRecord, rounds: int = 0) -> str:
         f"{record.tokens:,} tokens",
         f"{record.seconds.total:.2f} s",
         f"down {volume(record.bytes.down)} up {volume(record.bytes.up)}",
+        *filter(None, more),
     ]
     return "  ".join(parts + _faults([miner for miner in record.miners if not miner.admitted]))
+
+
+def pace(progress: Progress) -> list[str]:
+    """Describe the speed and, if the run has an end, what is left: `243.0k tokens/s`, `2:51:04 left`."""
+    speed, left, end = progress.speed, progress.seconds_left, progress.start.tokens
+    return [
+        *([f"{count(progress.tokens)} of {count(end)} tokens"] if end else []),
+        *([f"{count(round(speed))} tokens/s"] if speed else []),
+        *([f"{duration(left)} left"] if left is not None else []),
+    ]
+
+
+def plan_line(record: RoundRecord) -> str:
+    """Describe the planned orders of a round; empty if the user has fixed their size."""
+    plan = record.plan
+    if plan is None or plan.limit == "fixed":
+        return ""
+    orders = [miner.tokens for miner in record.miners]
+    sizes = " to ".join(f"{tokens:,}" for tokens in sorted({min(orders), max(orders)}))
+    computing = "" if plan.computing is None else f", computing {plan.computing:.0%}"
+    return f"plan: {sizes} tokens a miner{computing}{_LIMITS[plan.limit]}"
 
 
 def closing_line(end: RunEnd, times: PhaseTimes) -> str:

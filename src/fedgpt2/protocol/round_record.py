@@ -23,9 +23,11 @@ __all__ = [
     "Bytes",
     "Evidence",
     "GateRecord",
+    "Limit",
     "MinerRanking",
     "MinerRecord",
     "PhaseSeconds",
+    "PlanRecord",
     "Products",
     "RoundRecord",
     "Status",
@@ -34,6 +36,7 @@ __all__ = [
 ]
 
 Status = Literal["admitted", "refused", "failed"]
+Limit = Literal["time", "growth", "batch", "share", "text", "deadline", "end", "fixed"]
 
 
 class Record(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
@@ -50,7 +53,8 @@ class Bytes(Record, frozen=True, kw_only=True):
 class PhaseSeconds(Record, frozen=True, kw_only=True):
     """Seconds of each phase of a round by the validator's clock, without the commit to the ledger.
 
-    `total` is the time until the next round began. Ranking, evaluation and checkpoint may continue after that.
+    `total` is the time until the next round began. Ranking, evaluation and checkpoint may continue after that. If
+    the next round has its answers before they end, it waits: that time is its `rank_wait` and `checkpoint_wait`.
     """
 
     total: float = 0.0
@@ -65,6 +69,16 @@ class PhaseSeconds(Record, frozen=True, kw_only=True):
     step: float = 0.0
     evaluate: float = 0.0
     checkpoint: float = 0.0
+    rank_wait: float = 0.0
+    checkpoint_wait: float = 0.0
+
+
+class PlanRecord(Record, frozen=True, kw_only=True):
+    """Why the orders of a round have their sizes (`MinerRecord.tokens`), and what the planner expected of them."""
+
+    limit: Limit  # time: none, the miners are busy; fixed: --data.windows; for the others see `plan.planner`
+    seconds: float | None = None  # of computing, for most miners; None if no speed was known
+    computing: float | None = None  # mean share of the round in which the miners compute
 
 
 class GateRecord(Record, frozen=True, kw_only=True):
@@ -222,6 +236,7 @@ class RoundRecord(Record, frozen=True, kw_only=True):
     f: int  # number of hostile contributions that the rule tolerates
     gate: GateRecord | None = None
     tokens: int  # number of tokens assigned to the admitted miners
+    plan: PlanRecord | None = None  # older records have none
     seconds: PhaseSeconds
     bytes: Bytes
     miners: tuple[MinerRecord, ...]

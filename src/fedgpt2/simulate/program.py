@@ -5,7 +5,6 @@ On one machine, the same `--run.seed` gives the same result to the last bit, exc
 
 import asyncio
 import json
-import math
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import fields, replace
@@ -15,7 +14,7 @@ from types import MappingProxyType
 
 import msgspec
 
-from fedgpt2.config import Axons, Checkpoint, SimulationConfig, ValidatorConfig, path_of
+from fedgpt2.config import Axons, Checkpoint, Data, SimulationConfig, ValidatorConfig, path_of
 from fedgpt2.data.corpus import Corpus
 from fedgpt2.data.pages import PageSource, Pool, build_manifest
 from fedgpt2.data.sample import SampleSource
@@ -28,6 +27,7 @@ from fedgpt2.model.hardware import prepare
 from fedgpt2.model.pretrained import initial_weights, sized
 from fedgpt2.observe.observer import Observer, RunStart
 from fedgpt2.ranking.table import ranks
+from fedgpt2.settings import plain
 from fedgpt2.simulate.attacks.base import Attack
 from fedgpt2.simulate.attacks.registry import ATTACKS, FLAG
 from fedgpt2.simulate.honest_miners import Behaviour
@@ -36,7 +36,7 @@ from fedgpt2.simulate.participants import draw_participants, seeded_bytes, valid
 from fedgpt2.simulate.result import Result, summarise
 from fedgpt2.storage.files import disk_errors
 from fedgpt2.validator.collector import Collector
-from fedgpt2.validator.membership import Suspensions, Workload
+from fedgpt2.validator.membership import Suspensions
 from fedgpt2.validator.program import (
     build_context,
     check_names,
@@ -44,7 +44,7 @@ from fedgpt2.validator.program import (
     run_end,
     run_start,
 )
-from fedgpt2.validator.run_directory import open_run_directory
+from fedgpt2.validator.run_directory import open_run_directory, resolve_for_run
 from fedgpt2.validator.training import Training
 from fedgpt2.validator.training_loop import run_rounds
 
@@ -93,7 +93,9 @@ async def run_simulation(
     hostile = 0 if attack is None and config.attack == NONE else config.byzantine
     participants = draw_participants(config.miners, hostile, config.run.seed)
     with _folder(config) as folder:
-        settings = _settings(config, folder)
+        settings = await off_loop(resolve_for_run, _settings(config, folder))
+        chosen = {name: getattr(settings, name) for name in ("codec", "optimizer")}
+        config = plain(replace(config, **chosen))
         check_names(settings)
         device = prepare(config.device, config.run.threads)
         try:
@@ -117,6 +119,8 @@ def _check(config: SimulationConfig) -> None:
         raise UsageError(f"--engine {config.engine}: no such engine; one of local, ray")
     if config.engine == "ray" and config.optimizer.local_steps:
         raise UsageError("--engine ray: works only without --optimizer.local_steps")
+    if not config.data.windows:
+        raise UsageError("--data.windows 0: simulated miners have no speed of their own to plan by; give a number")
     if config.byzantine >= config.miners:
         raise UsageError(f"--byzantine {config.byzantine}: at most {config.miners - 1}, one miner must be honest")
     if config.attack != NONE and not config.byzantine:
@@ -147,7 +151,7 @@ async def _train(
             ctx = await until_stopped(stop, off_loop(build_context, *parts))
             # no miner is suspended or gets less text for being slow: all share this machine
             suspensions = await off_loop(Suspensions, directory.ledger.records())
-            ctx = replace(ctx, suspensions=suspensions, workload=Workload(enough=math.inf))
+            ctx = replace(ctx, suspensions=suspensions, timed=False)
             start = await off_loop(run_start, ctx, [miner.axon for miner in collector.miners], done)
             start = msgspec.structs.replace(start, run_dir=shown)
             observer.started(start)
@@ -222,7 +226,9 @@ def _settings(config: SimulationConfig, folder: Path) -> ValidatorConfig:
     return replace(
         ValidatorConfig(**{name: getattr(config, name) for name in shared}),
         axons=Axons(wait_seconds=0),  # waiting is useless: no miner can join a simulation
-        data=replace(config.data, max_slots=max(config.data.max_slots, config.miners)),
+        data=replace(
+            config.data, max_slots=max(config.data.max_slots, config.miners), windows=int(config.data.windows)
+        ),
         checkpoint=config.checkpoint if config.run.dir else Checkpoint(every=_NEVER),
         round=replace(config.round, overlap=False),  # the ranking reads the buffers in which miners compute
         run=replace(config.run, dir=str(folder), give_up_seconds=_AT_ONCE),
@@ -231,7 +237,7 @@ def _settings(config: SimulationConfig, folder: Path) -> ValidatorConfig:
 
 def _open_corpus(settings: ValidatorConfig) -> Corpus:
     data = settings.data
-    source = _enough_pages(open_source(data), data.max_slots * data.max_pages)
+    source = _enough_pages(open_source(data), data.max_slots * (data.max_pages or Data().max_pages))
     manifest = build_manifest(source, data, data.seq_len or settings.model.shape.block_size, settings.run.seed)
     return Corpus(source, manifest)
 

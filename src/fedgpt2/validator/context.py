@@ -7,9 +7,10 @@ from fedgpt2.data.corpus import Corpus
 from fedgpt2.data.tokens import Tokens
 from fedgpt2.event_loop import Stop
 from fedgpt2.link.mirror import Mirror
+from fedgpt2.plan.workload import Workload
 from fedgpt2.ranking.table import Table
 from fedgpt2.validator.collector import Collector
-from fedgpt2.validator.membership import Suspensions, Workload
+from fedgpt2.validator.membership import Suspensions
 from fedgpt2.validator.orders import OrderBook
 from fedgpt2.validator.run_directory import RunDirectory
 from fedgpt2.validator.training import Training
@@ -41,3 +42,4 @@ class RunContext:
     workload: Workload = field(default_factory=Workload)
     ranking: RankingState = field(default_factory=RankingState)
     mirror: Mirror | None = None  # copies of the weights for the miners
+    timed: bool = True  # whether the miners' times count; simulated miners share one machine

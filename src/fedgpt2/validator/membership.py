@@ -1,4 +1,4 @@
-"""Choose the miners that get an order in a round, their slots (numbers that decide their text), and how much text.
+"""Choose the miners that get an order in a round, and their slots (numbers that decide their text).
 
 A miner harms a round if its answer is missing or late, so that the round takes longer or has no optimizer step. It does
 not matter whose fault this is. A miner that harmed 2 of its last 6 rounds is `unsteady` and gets no orders for 3
@@ -9,31 +9,23 @@ neither the miner's reliability in the ranking nor the number of hostile miners 
 If the run sends updates of the weights, a miner on a slow connection may need many rounds to receive the complete
 weights. It gets no pause for that, but for at most 63 rounds, and only if it receives at least 8 MiB in each. If there
 is a mirror, it may receive them from there.
-
-Slow miners get less text, so that rounds do not wait long for them. A miner's time is measured by the validator's
-clock, from when it had the weights until it announced its gradient. The median of its last three answers counts,
-because single answers mislead: a miner that has just started is slow, and one that gets the same order twice answers
-the second time at once. A miner that needs much longer than the others gets as many windows as it can process in time.
-If a miner did not answer in time, its time is taken as three times the time that the validator waited. All this depends
-only on the records of the rounds, so a restarted validator writes the same orders.
 """
 
 import math
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
-from statistics import median_low
 
 from fedgpt2.aggregation.pipeline import SMALLEST
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.errors import NoMinersError, Reason
 from fedgpt2.ledger.ledger import Ledger
 from fedgpt2.link.base import ConnectedMiner
+from fedgpt2.plan.workload import latest
 from fedgpt2.protocol.messages import MAX_UPDATES
 from fedgpt2.protocol.round_record import MinerRecord, RoundRecord
-from fedgpt2.ranking.audits import FEWEST
 from fedgpt2.types import Hotkey
 
-__all__ = ["History", "Suspensions", "Workload", "assign_slots", "latest"]
+__all__ = ["History", "Suspensions", "assign_slots"]
 
 _MEMORY = 6  # a miner is judged by its last 6 rounds with an order
 _TOO_OFTEN = 2  # a miner that harmed at least so many of these rounds is unsteady
@@ -42,19 +34,7 @@ _FORGIVEN = 62  # a pause that begins more than so many rounds after the last on
 _LAST_MOMENT = 0.8  # an answer after this fraction of the time limit is late
 _NO_COST = frozenset({Reason.BUSY, Reason.CANCELLED})  # failures that harm a round only if it had no step
 
-_ENOUGH = 3.0  # seconds; a miner that needs no longer than this gets all windows
-_SURE = 10.0  # seconds; a miner's first answer counts as slow only if it takes longer, because starting takes a while
-_MARGIN = 0.8  # a slow miner gets as much text as it can process in this fraction of the time allowed
-_SLOWER = 3.0  # the time of a miner that did not answer in time is multiplied by this
-_REMEMBERED = 3  # number of answers of each miner whose times are kept
-_LEAST = 0.5  # least fraction of the windows if miners are ranked; with less, an honest gradient may look like a fake
-_UNFINISHED = frozenset({Reason.LATE, Reason.CANCELLED})  # failures of miners that were not finished in time
 _PROGRESS = 8 << 20  # bytes in a round; a miner that receives fewer may only pretend to (buffers on the way hold some)
-
-
-def latest(usual: float) -> float:
-    """Seconds after which an answer is late. `usual`: seconds that the other miners, or most of them, needed."""
-    return 2.0 * usual + 1.0
 
 
 def still_receiving(reason: str | None, sent: float | None, bytes_down: int, *, mirror: bool = False) -> bool:
@@ -151,59 +131,6 @@ class Suspensions:
 def _missing(miner: MinerRecord, *, step_lost: bool) -> bool:
     """Whether the miner's contribution was not admitted and this harmed the round."""
     return not miner.admitted and (step_lost or (miner.status == "failed" and miner.reason not in _NO_COST))
-
-
-class Workload:
-    """Decides from the records of the rounds which share of the windows each miner gets."""
-
-    def __init__(self, records: Iterable[RoundRecord] = (), *, enough: float = _ENOUGH) -> None:
-        """`enough`: a miner that needs at most so many seconds never gets less text; infinite for simulated miners."""
-        self._enough = enough
-        self.paces: dict[Hotkey, tuple[float, ...]] = {}  # seconds per token of the last answers
-        self.asked: tuple[Hotkey, ...] = ()  # the miners of the last round
-        for record in records:
-            self.add(record.miners)
-
-    def add(self, miners: Sequence[MinerRecord]) -> None:
-        """Add the times that the `miners` of a round needed for their answers."""
-        for miner in miners:
-            if miner.sent is None or not miner.tokens:
-                continue
-            pace = ((miner.committed or miner.seconds) - miner.sent) / miner.tokens
-            paces = self._known(miner.hotkey)
-            if miner.admitted:
-                self.paces[miner.hotkey] = (*paces, pace)[-_REMEMBERED:]
-            elif miner.reason in _UNFINISHED:
-                self.paces[miner.hotkey] = (max(_SLOWER * pace, median_low(paces or [0.0])),) * _REMEMBERED
-        self.asked = tuple(miner.hotkey for miner in miners)
-
-    def seconds(self, tokens: int) -> float:
-        """Return the seconds in which most miners compute a gradient on `tokens` tokens; 0 if that is not known."""
-        usual = self._usual()
-        return tokens * usual if usual < math.inf else 0.0
-
-    def shares(self, hotkeys: Sequence[Hotkey], tokens: int) -> Mapping[Hotkey, float]:
-        """Return the fraction of `--data.windows` that each miner gets; `tokens`: tokens in that many windows."""
-        limit = max(self._enough, latest(tokens * self._usual()))
-        return {hotkey: self._share(self._known(hotkey), tokens, limit) for hotkey in hotkeys}
-
-    def _share(self, paces: Sequence[float], tokens: int, limit: float) -> float:
-        least = _LEAST if len(self.asked) >= FEWEST else 0.0
-        needed = tokens * median_low(paces) if paces else 0.0
-        slow = needed > (limit if len(paces) > 1 else max(limit, _SURE))
-        return max(least, _MARGIN * limit / needed) if slow else 1.0
-
-    def _known(self, hotkey: Hotkey) -> tuple[float, ...]:
-        return self.paces.get(hotkey, ())
-
-    def _usual(self) -> float:
-        """Seconds per token that three quarters of the miners do not exceed; of two or three miners, the lower median.
-
-        It is infinite if no answer is known.
-        """
-        paces = sorted(median_low(known) for hotkey in self.asked if (known := self._known(hotkey)))
-        place = len(paces) - len(paces) // 4 - 1 if len(paces) >= SMALLEST else (len(paces) - 1) // 2
-        return paces[place] if paces else math.inf
 
 
 def assign_slots(

@@ -1,11 +1,11 @@
 """Write the orders of a round: signed requests to compute a gradient on assigned text.
 
-An order depends only on the settings, the records of earlier rounds, the round, the attempt number, the model's digest,
+An order depends only on the settings, the plan of the round, the round, the attempt number, the model's digest,
 the miner, and its slot (a number that decides its part of the text). So a restarted validator that repeats an attempt
 writes the same orders, with the same work ids, and miners answer with the gradients they have already computed.
 """
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 from msgspec import UNSET, UnsetType
 
@@ -28,8 +28,7 @@ from fedgpt2.protocol.messages import (
     Order,
 )
 from fedgpt2.protocol.tensors import work_id
-from fedgpt2.types import Digest
-from fedgpt2.validator.membership import Workload
+from fedgpt2.types import Digest, Hotkey
 
 __all__ = ["OrderBook"]
 
@@ -41,7 +40,6 @@ class OrderBook:
         self.signer = signer
         self.manifest = Blob.of(MANIFEST_CODEC, b"", memoryview(corpus.manifest.to_bytes()))
         self._config = config
-        self._windows = config.data.windows
         self._corpus = corpus
         self._run_id = run_id
         self._answer_codec = codec.get(config.codec.gradient, "gradient")
@@ -57,23 +55,19 @@ class OrderBook:
         state: Sequence[BlobRef],
         chosen: Sequence[tuple[ConnectedMiner, int]],
         local: LocalSteps | UnsetType = UNSET,
-        workload: Workload | None = None,
+        windows: Mapping[Hotkey, int] | None = None,
         mirror: str = "",
     ) -> list[IssuedOrder]:
         """Write a signed order for each (miner, slot) in `chosen`, unless the slot has no text in this round.
 
         `parent`: digest of the weights; `state`: references to the encoded weights; `local`: how miners train, UNSET if
-        they compute one gradient; `workload` decides which miners get less text; `mirror`: web address of copies of
-        the weights. Raises CorpusError if the text cannot
-        be read, or if no slot has text.
+        they compute one gradient; `windows`: for each miner, None: `--data.windows` for all; `mirror`: web address of
+        copies of the weights. Raises CorpusError if the text cannot be read, or if no slot has text.
         """
-        hotkeys, tokens = [miner.hotkey for miner, _ in chosen], self._windows * self._corpus.manifest.seq_len
-        parts = workload.shares(hotkeys, tokens) if workload else {}
-        counts = [max(1, int(self._windows * parts.get(hotkey, 1.0))) for hotkey in hotkeys]
-        slots = [slot for _, slot in chosen]
-        self._corpus.prefetch(number, slots, self._windows)
-        shares = [self._share(number, slot, count) for slot, count in zip(slots, counts, strict=True)]
-        self._corpus.prefetch_next(number, slots, self._windows)
+        counts = {slot: self._config.data.windows if windows is None else windows[m.hotkey] for m, slot in chosen}
+        shares = [self._share(number, slot, counts[slot]) for _, slot in chosen]
+        for slot, count in counts.items():
+            self._corpus.prefetch_next(number, [slot], max(1, count))
         dealt = [(miner, share) for (miner, _), share in zip(chosen, shares, strict=True) if share is not None]
         if chosen and not dealt:
             raise EmptyShareError(f"round {number}: none of the slots' pages holds text; lower --data.span")

@@ -16,6 +16,7 @@ from fedgpt2 import codec
 from fedgpt2.aggregation.pipeline import check_rule
 from fedgpt2.chain.subnet import Subnet, open_subnet, poll
 from fedgpt2.config import ValidatorConfig
+from fedgpt2.config.defaults import most_windows
 from fedgpt2.data.corpus import Corpus
 from fedgpt2.data.pages import Manifest, Pool
 from fedgpt2.data.sources import open_corpus
@@ -42,7 +43,7 @@ from fedgpt2.validator.orders import OrderBook
 from fedgpt2.validator.outage import NoGradientError
 from fedgpt2.validator.payment import Payment
 from fedgpt2.validator.requirements import check_machine
-from fedgpt2.validator.run_directory import RunDirectory, open_run_directory
+from fedgpt2.validator.run_directory import RunDirectory, open_run_directory, resolve_for_run
 from fedgpt2.validator.summary import read_rounds
 from fedgpt2.validator.training import Training
 from fedgpt2.validator.training_loop import run_rounds
@@ -54,6 +55,7 @@ __all__ = [
     "check_sequence",
     "most_miners",
     "open_listener",
+    "open_text",
     "run_end",
     "run_start",
     "run_validator",
@@ -85,6 +87,11 @@ def check_sequence(config: ValidatorConfig, manifest: Manifest) -> None:
         )
 
 
+def open_text(config: ValidatorConfig) -> Corpus:
+    """Open the text of a run, divided so that a slot has enough for the largest order; `config` must be resolved."""
+    return open_corpus(config.data, config.model.shape.block_size, config.run.seed, most_windows(config))
+
+
 def build_context(
     config: ValidatorConfig,
     directory: RunDirectory,
@@ -112,7 +119,9 @@ def run_start(ctx: RunContext, axons: Sequence[str], done: int) -> RunStart:
         source=ctx.config.data.source,
         axons=tuple(axons),
         rounds=ctx.config.rounds,
+        tokens=ctx.config.tokens,
         resumed_after=done,
+        trained=ctx.workload.tokens,
         aggregation=ctx.config.aggregation.rule,
         unigram_loss=ctx.corpus.unigram(ctx.report) if small else None,
         bigram_loss=ctx.corpus.bigram(ctx.report) if small else None,
@@ -136,7 +145,7 @@ def run_end(ctx: RunContext) -> RunEnd:
 async def run_validator(
     config: ValidatorConfig, stop: Stop, observer: Observer, *, subnet: Subnet | None = None
 ) -> int:
-    """Train until `config.rounds` are done or `stop` is set; returns the exit code.
+    """Train until `config.rounds` or `config.tokens` are done or `stop` is set; returns the exit code.
 
     `subnet` replaces the one that `config.chain` names. Raises a FedGPT2Error with a one-line message if the run cannot
     start or go on.
@@ -150,6 +159,7 @@ async def run_validator(
     try:
         async with announced("loading the model", observer.waiting):
             config = replace(config, model=await until_stopped(stop, off_loop(sized, config.model)))
+        config = await off_loop(resolve_for_run, config)
         return await _train(config, device, addresses, subnet, stop, observer)
     except Stopped:
         observer.notice("stopped before the first round")
@@ -164,7 +174,7 @@ async def _train(
     stop: Stop,
     observer: Observer,
 ) -> int:
-    opening = off_loop(open_corpus, config.data, config.model.shape.block_size, config.run.seed)
+    opening = off_loop(open_text, config)
     async with announced("reading the text", observer.waiting):
         corpus = await until_stopped(stop, opening)
     try:

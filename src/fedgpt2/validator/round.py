@@ -11,12 +11,15 @@ A round without an admitted gradient ends before the step and is not committed.
 """
 
 from asyncio import Future
+from collections.abc import Awaitable
+from dataclasses import replace
 from functools import partial
 
 from fedgpt2.aggregation.pipeline import fewest, quorum
 from fedgpt2.event_loop import Stopped, beside, off_loop, until_stopped
 from fedgpt2.ledger.ledger import Admission
-from fedgpt2.plan.schedule import local_steps, server_rate
+from fedgpt2.link.base import OrderResult
+from fedgpt2.plan.schedule import Position, evaluation_due, local_steps, server_rate
 from fedgpt2.protocol.round_record import RoundRecord
 from fedgpt2.ranking.table import Table, advance, distrusted, encode_ranks
 from fedgpt2.types import Digest
@@ -24,6 +27,7 @@ from fedgpt2.validator.admission import admit
 from fedgpt2.validator.context import RunContext
 from fedgpt2.validator.membership import Suspensions, assign_slots
 from fedgpt2.validator.outage import NoGradientError
+from fedgpt2.validator.planning import plan_for
 from fedgpt2.validator.round_state import Round
 from fedgpt2.validator.scoring import draw_scoring, measure
 from fedgpt2.validator.step import aggregate, apply_step, prepare_step, try_step
@@ -53,11 +57,13 @@ async def train_round(
     suspensions = Suspensions() if everyone else ctx.suspensions
     miners = await now.work("snapshot", assign_slots, config, ctx.directory.ledger, suspensions, present, number)
 
-    # encode the weights once for all miners; write the orders, with less text for slow miners
+    # size each order by the miner's speed; encode the weights once for all miners; write the orders
+    now.plan = await now.work("snapshot", plan_for, ctx, number, miners)
+    planned = Position(number, ctx.workload.tokens, sum(now.plan.windows.values()) * ctx.corpus.manifest.seq_len)
     now.snapshot = await now.work("snapshot", training.snapshot)
     mirror = await ctx.mirror.publish(now.snapshot.blobs) if ctx.mirror else ""
-    about = (number, attempt, now.snapshot.model, now.snapshot.refs, miners, local_steps(config, number))
-    orders = await now.work("snapshot", ctx.orders.write, *about, ctx.workload, mirror)
+    about = (number, attempt, now.snapshot.model, now.snapshot.refs, miners, local_steps(config, planned))
+    orders = await now.work("snapshot", ctx.orders.write, *about, now.plan.windows, mirror)
     blobs = {Digest(blob.ref.digest): blob for blob in (*now.snapshot.blobs, ctx.orders.manifest)}
 
     # send all orders at once; collect until enough miners have answered (the quorum) or the time is up (`time_limit`)
@@ -65,11 +71,8 @@ async def train_round(
     left_out = unsteady.difference(issued.miner.hotkey for issued in orders)
     enough = quorum(config.aggregation.rule, len(orders), config.round.quorum, len(left_out))
     least = partial(fewest, config.aggregation.rule, len(orders) + len(left_out))
-    usual = ctx.workload.seconds(max((issued.tokens for issued in orders), default=0))
-    limit = WaitLimit(config.round.deadline, enough, unsteady, least, usual)
-    collecting = ctx.collector.collect(orders, blobs, limit)
-    received = await collecting if judged is None else await beside(judged, collecting)
-    now.clock.mark_collected([each.traffic for each in received])
+    limit = WaitLimit(config.round.deadline, enough, unsteady, least, now.plan.record.seconds or 0.0)
+    received = await _collected(now, ctx.collector.collect(orders, blobs, limit), judged)
 
     # admit contributions; store their digests before the step
     doubted = distrusted(ctx.ranking.table, [each.issued.miner.hotkey for each in received])
@@ -80,7 +83,7 @@ async def train_round(
 
     # measure the loss on windows of text that nobody could know before the admitted contributions were stored. This is
     # also done if there are none: if the model has diverged, the run ends here, because asking again would not help
-    now.scoring = await now.work("rank", draw_scoring, ctx, number, [each.digest for each in admitted])
+    now.scoring = await now.work("gate", draw_scoring, ctx, number, [each.digest for each in admitted])
     if not now.admitted:
         raise NoGradientError(number, now.results)
     if number == 1:
@@ -91,7 +94,8 @@ async def train_round(
     now.combined = await now.work("step", prepare_step, ctx, now.combined)
 
     # loss gate: lower the learning rate until the step raises the loss on the drawn windows little or not at all
-    now.lr = server_rate(config, number)
+    now.position = replace(planned, tokens=sum(each.tokens for each in admitted))
+    now.lr = server_rate(config, now.position)
     now.gate = await now.work("gate", try_step, ctx, now.lr, now.combined, now.scoring.train_loss, now.scoring.windows)
     return now
 
@@ -103,7 +107,7 @@ async def take_step(ctx: RunContext, now: Round) -> None:
     now.model = await now.work("step", ctx.training.chain.digest)
     miners = now.miners()
     ctx.suspensions.add(now.number, now.step.reason, miners)
-    ctx.workload.add(miners)
+    ctx.workload.add(miners, now.clock.seconds())
 
 
 async def judge_round(ctx: RunContext, now: Round) -> RoundRecord:
@@ -115,13 +119,28 @@ async def judge_round(ctx: RunContext, now: Round) -> RoundRecord:
         await now.work("rank", training.recent.add, training.aggregate)
     now.val_loss, now.sample = await _evaluate(ctx, now)
 
-    due = number % ctx.config.checkpoint.every == 0
+    due = ctx.directory.checkpoint_due(number, ctx.config.checkpoint.every, training)
     checkpoint = await now.work("checkpoint", ctx.directory.save, number, now.attempt, training) if due else None
     table, record = await off_loop(advance, ctx.ranking.table, now.record())
     await _commit(ctx, record, checkpoint, table)
     ctx.ranking.table = table
     ctx.collector.deliver()
     return record
+
+
+async def _collected(now: Round, collecting: Awaitable[list[OrderResult]], judged: Judged | None) -> list[OrderResult]:
+    """Return the results of the orders, once the round before is committed, too; the two times are kept apart."""
+
+    async def timed() -> list[OrderResult]:
+        received = await collecting
+        now.clock.mark_collected([each.traffic for each in received])
+        return received
+
+    if judged is None:
+        return await timed()
+    received = await beside(judged, timed())
+    now.clock.mark_waited(judged.result().seconds)
+    return received
 
 
 async def _commit(ctx: RunContext, record: RoundRecord, checkpoint: str | None, table: Table) -> None:
@@ -143,11 +162,11 @@ async def _commit(ctx: RunContext, record: RoundRecord, checkpoint: str | None, 
 
 
 async def _evaluate(ctx: RunContext, now: Round) -> tuple[float | None, str | None]:
-    """Every `run.eval_every` rounds and after the last one, compute the held-out loss and let the model write a text.
+    """If it is due, compute the held-out loss and let the model write a text.
 
     Returns None for both otherwise, or if stopped.
     """
-    if now.number % ctx.config.run.eval_every and now.number != ctx.config.rounds:
+    if not evaluation_due(ctx.config, now.position):
         return None, None
     evaluation = ctx.training.evaluation
     try:

@@ -8,6 +8,8 @@ from torch import Tensor
 
 from fedgpt2.event_loop import Threads
 from fedgpt2.link.base import Traffic
+from fedgpt2.plan.planner import Plan
+from fedgpt2.plan.schedule import Position
 from fedgpt2.protocol.round_record import (
     BaselineVector,
     Bytes,
@@ -65,6 +67,16 @@ class Clock:
         self._phases["receive"] = max(0.0, total - max(sent, described)) if described else 0.0
         self._last = now
 
+    def mark_waited(self, before: PhaseSeconds) -> None:
+        """Count the time since the last mark as waiting for the round before, whose phases took `before`.
+
+        Its checkpoint is the last long phase, so that is what was waited for, as far as it lasted.
+        """
+        now = time.monotonic()
+        saving = min(now - self._last, before.checkpoint)
+        self._phases |= {"checkpoint_wait": saving, "rank_wait": now - self._last - saving}
+        self._last = now
+
     def begin_next(self) -> None:
         """Stop counting the total time of this round, because the next round starts now.
 
@@ -85,11 +97,13 @@ _TRAINING, _JUDGING = Threads(), Threads()
 class Round:
     """The results of a round so far. `round.py` sets the attributes in this order."""
 
+    plan: Plan
     snapshot: Snapshot
     results: list[AdmissionResult]
     scoring: Scoring
     initial_val_loss: float | None = None  # before the first step; only in round 1
     combined: Combined
+    position: Position
     lr: float  # as scheduled; the loss gate may lower it
     gate: GateRecord | None
     baseline: Sequence[tuple[BaselineVector, Tensor]]  # vectors that any miner could send without work
@@ -146,6 +160,7 @@ class Round:
             f=self.combined.by.f,
             gate=self.gate,
             tokens=sum(miner.tokens for miner in miners if miner.admitted),
+            plan=self.plan.record,
             seconds=self.clock.seconds(),
             bytes=Bytes(down=sum(miner.bytes_down for miner in miners), up=sum(miner.bytes_up for miner in miners)),
             miners=miners,

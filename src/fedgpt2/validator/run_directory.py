@@ -12,12 +12,14 @@ import json
 import os
 import re
 import secrets
+import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import msgspec
 
-from fedgpt2.config import ValidatorConfig, path_of
+from fedgpt2.config import Optimizer, ValidatorConfig, path_of
+from fedgpt2.config.defaults import DEFAULTS, resolve
 from fedgpt2.data.assignment import key_digest
 from fedgpt2.data.pages import Manifest
 from fedgpt2.errors import CheckpointError, DiskFullError, OtherOptimizerError, RunDirectoryError
@@ -26,8 +28,10 @@ from fedgpt2.ledger.receipts import Outbox
 from fedgpt2.ledger.run_info import Identity, RunInfo, package_versions, read_info, write_info
 from fedgpt2.protocol.messages import BlobRef, Receipt
 from fedgpt2.protocol.round_record import RoundRecord, encode_record
+from fedgpt2.settings import Auto, plain
 from fedgpt2.state.chain import read_blobs, remove_blobs, save_blobs
 from fedgpt2.storage import checkpoints
+from fedgpt2.storage.budget import WriteBudget
 from fedgpt2.storage.checkpoints import Checkpoint
 from fedgpt2.storage.files import (
     BufferPool,
@@ -42,9 +46,17 @@ from fedgpt2.storage.files import (
 from fedgpt2.types import Hotkey, WorkId
 from fedgpt2.validator.training import Training
 
-__all__ = ["RunDirectory", "check_same_run", "open_run_directory", "scratch_folder"]
+__all__ = ["RunDirectory", "check_same_run", "open_run_directory", "resolve_for_run", "scratch_folder"]
 
 _KEY = re.compile(rb"[0-9a-f]{64}")
+
+
+class _Schedule(msgspec.Struct):
+    """The settings in config.json that decide the learning rate."""
+
+    optimizer: Optimizer
+    rounds: int
+    tokens: int = 0
 
 
 class RunDirectory:
@@ -66,6 +78,8 @@ class RunDirectory:
         self._blobs: set[str] | None = None  # digests of the blobs saved with the last checkpoint; None until `save`
         self.locked = True  # whether a file lock keeps other validators out
         self._found = found
+        self._defaults = found.defaults if found and _has_checkpoint(path) else DEFAULTS
+        self._budget = WriteBudget(time.monotonic())
 
     @property
     def checkpoints(self) -> Path:
@@ -94,10 +108,23 @@ class RunDirectory:
         if number < last or changed or self.ledger.admitted():
             self._prune(config.checkpoint.keep)  # first: else, after a crash, `_open_ledger` would refuse the ledger
             self.ledger.commit_resume(number, self.ledger.attempt() + 1)
+        if changed:
+            self.ledger.drop_plans()
         self.ledger.set_meta({"orders": orders})
         self.write_info(config)
         self._mend_lines()
         return number
+
+    def earlier_settings(self, config: ValidatorConfig) -> ValidatorConfig | None:
+        """Return `config` with the optimizer and the end that the run had before this start; None for a new run."""
+        if self._found is None:
+            return None
+        try:
+            stored = msgspec.convert(self._found.settings, _Schedule)
+        except msgspec.ValidationError as error:
+            raise RunDirectoryError(f"{self.path / 'config.json'} was damaged: settings: {error}") from error
+        earlier = dataclasses.replace(config, optimizer=stored.optimizer, rounds=stored.rounds, tokens=stored.tokens)
+        return resolve(earlier, self._defaults)
 
     def _mend_lines(self) -> None:
         """Make rounds.jsonl equal to the ledger: remove the lines of discarded rounds, and add a missing one.
@@ -131,7 +158,8 @@ class RunDirectory:
             max_pages=self._manifest.max_pages,
             span=self._manifest.span,
             evaluation_key_sha256=sha256,
-            settings=dataclasses.asdict(config),
+            settings=dataclasses.asdict(plain(config)),
+            defaults=self._defaults,
             model=config.model.shape,
             versions=package_versions(),
             earlier_keys=found.keys_before(sha256, last) if found else (),
@@ -185,14 +213,20 @@ class RunDirectory:
 
     # --- rounds ---
 
+    def checkpoint_due(self, number: int, every: int, training: Training) -> bool:
+        """Whether round `number` gets a checkpoint: every `every` rounds or, if that is 0, when the time allows it."""
+        return number % every == 0 if every else self._budget.due(time.monotonic(), _checkpoint_bytes(training))
+
     def save(self, number: int, attempt: int, training: Training) -> str:
         """Write a checkpoint after round `number`; returns its name, which the caller commits to the ledger."""
-        blobs = training.chain.kept
+        began, blobs = time.monotonic(), training.chain.kept
         save_blobs(self.path / "updates", blobs)
         refs = [msgspec.to_builtins(blob.ref) for blob in blobs]
         state = {"run_id": self.run_id, "round": number, "attempt": attempt, "updates": refs}
         self._blobs = {blob.ref.digest for blob in blobs}
-        return checkpoints.save(self.checkpoints, number, training.capture(state))
+        name = checkpoints.save(self.checkpoints, number, training.capture(state))
+        self._budget.add(time.monotonic() - began, _checkpoint_bytes(training))
+        return name
 
     def commit(
         self,
@@ -230,6 +264,8 @@ class RunDirectory:
     def _prune(self, keep: int) -> None:
         kept = self.ledger.checkpoints(max(1, keep), self._there())
         checkpoints.prune(self.checkpoints, [name for _, name in kept])
+        if kept:
+            self.ledger.drop_plans(last=kept[-1][0])
         if self._blobs is not None:
             remove_blobs(self.path / "updates", self._blobs)
 
@@ -261,6 +297,36 @@ def open_run_directory(
                 ledger.settle(directory.outbox.delivered())
 
 
+def resolve_for_run(config: ValidatorConfig) -> ValidatorConfig:
+    """Give the settings that were left to the run their values; a run in `--run.dir` keeps those that it began with.
+
+    Blocking. Raises RunDirectoryError if its config.json is damaged.
+    """
+    path = path_of("--run.dir", config.run.dir)
+    with disk_errors(path):
+        found = read_info(path) if _has_checkpoint(path) else None
+    if found is None:
+        return resolve(config)
+    model = dataclasses.replace(config.model, init=found.identity.init or config.model.init)
+    codec = config.codec
+    if isinstance(codec.state, Auto) and codec.update == "none":
+        codec = dataclasses.replace(codec, state=found.identity.state_codec)
+    resolved = resolve(dataclasses.replace(config, model=model, codec=codec), found.defaults)
+    return dataclasses.replace(resolved, model=config.model)
+
+
+def _has_checkpoint(path: Path) -> bool:
+    """Whether a run directory has a checkpoint; without one, its run begins anew."""
+    return any(path.glob("checkpoints/round-*"))
+
+
+def _checkpoint_bytes(training: Training) -> int:
+    """Return the size of a checkpoint, without the miners' histories, which are small."""
+    vectors = 1 + (training.average is not None) + (training.config.codec.update != "none")
+    state = (*training.optimizer.tensors().values(), *training.recent.named().values())
+    return vectors * training.weights.flat.nbytes + sum(tensor.nbytes for tensor in state)
+
+
 def check_same_run(config: ValidatorConfig, manifest: Manifest, *, started: bool) -> None:
     """Raise RunDirectoryError if `--run.dir` holds a run that differs in settings that cannot change.
 
@@ -271,6 +337,8 @@ def check_same_run(config: ValidatorConfig, manifest: Manifest, *, started: bool
     begun = found.identity if found else None
     if begun and not started:
         begun = msgspec.structs.replace(begun, init=None)
+    if begun and (begun.state_codec, config.codec.state) == ("bf16", "fp32") and config.codec.update != "none":
+        begun = msgspec.structs.replace(begun, state_codec="fp32")  # the updates go on from the rounded weights
     if begun and begun.text == dataclasses.replace(manifest, max_slots=1).digest():  # written by an earlier version
         begun = msgspec.structs.replace(begun, text=_identity(config, manifest).text)
     if begun and (difference := begun.difference(_identity(config, manifest))):
@@ -304,7 +372,7 @@ def _identity(config: ValidatorConfig, manifest: Manifest) -> Identity:
     return Identity(
         preset=config.model.preset,
         seed=config.run.seed,  # also part of `text`; named here for a clearer error message
-        state_codec=config.codec.state,
+        state_codec=plain(config.codec.state),
         optimizer="local steps" if config.optimizer.local_steps else config.optimizer.name,
         text=dataclasses.replace(manifest, max_slots=1, max_pages=1, span=1).digest(),
         init=_full_path(config.model.init),
@@ -340,6 +408,8 @@ def _order_settings(config: ValidatorConfig, manifest: Manifest) -> str:
     """Digest of the settings that are part of every order; if they change, orders need a new attempt number."""
     codecs = (config.codec.update, config.codec.gradient)
     carried = [config.round.deadline, config.data.windows, *codecs, config.limits.header_bytes]
+    if not config.data.windows:  # the plans depend on these
+        carried += [config.optimizer.batch, config.aggregation.rule, config.tokens]
     if config.optimizer.local_steps:  # the miners' learning rate depends on all of these
-        carried += [dataclasses.astuple(config.optimizer), config.rounds, config.model.init]
+        carried += [dataclasses.astuple(config.optimizer), config.rounds, config.tokens, config.model.init]
     return hashlib.sha256(json.dumps([*carried, manifest.digest()]).encode()).hexdigest()

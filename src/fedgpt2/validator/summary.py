@@ -10,16 +10,17 @@ import msgspec
 
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.ledger.ledger import Ledger
+from fedgpt2.plan.workload import Workload
 from fedgpt2.ranking.replay import replay
 from fedgpt2.ranking.table import REVISION, Table
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.context import RankingState, RunContext
-from fedgpt2.validator.membership import History, Suspensions, Workload
+from fedgpt2.validator.membership import History, Suspensions
 
 __all__ = ["read_rounds", "summary_after"]
 
 _EVERY = 100  # rounds between summaries
-_VERSION = (1, REVISION)  # raise the first number if `Suspensions` or `Workload` judge the same rounds differently
+_VERSION = (2, REVISION)  # raise the first number if `Suspensions` or `Workload` judge the same rounds differently
 
 
 class _Summary(msgspec.Struct, frozen=True):
@@ -28,15 +29,14 @@ class _Summary(msgspec.Struct, frozen=True):
     version: tuple[int, int]
     table: Table
     histories: dict[Hotkey, History]
-    paces: dict[Hotkey, tuple[float, ...]]
-    asked: tuple[Hotkey, ...]
+    workload: Workload
 
 
 def summary_after(ctx: RunContext, table: Table) -> str | None:
     """Return a summary of all rounds if one is due after the round of `table`; else None."""
     if table.round % _EVERY:
         return None
-    summary = _Summary(_VERSION, table, ctx.suspensions.histories, ctx.workload.paces, ctx.workload.asked)
+    summary = _Summary(_VERSION, table, ctx.suspensions.histories, ctx.workload)
     return msgspec.json.encode(summary).decode()
 
 
@@ -47,11 +47,11 @@ def read_rounds(config: ValidatorConfig, ledger: Ledger) -> tuple[Suspensions, W
     )
     workload, ranking = Workload(), RankingState()
     if summary := _decode(ledger.summary()):
-        suspensions.histories, workload.paces, workload.asked = summary.histories, summary.paces, summary.asked
+        suspensions.histories, workload = summary.histories, summary.workload
         ranking.table = summary.table
     for table, record in replay(ledger.records(ranking.table.round), table=ranking.table):
         suspensions.add(record.round, record.reason, record.miners)
-        workload.add(record.miners)
+        workload.add(record.miners, record.seconds)
         ranking.table = table
         ranking.reranked += record.evidence.revision != REVISION
     return suspensions, workload, ranking

@@ -7,8 +7,8 @@ from dataclasses import dataclass
 
 from fedgpt2.errors import MinerFault
 from fedgpt2.link.base import OrderResult, Traffic
+from fedgpt2.plan.workload import latest
 from fedgpt2.types import Hotkey
-from fedgpt2.validator.membership import latest
 
 __all__ = ["QuorumWait", "WaitLimit"]
 
@@ -24,7 +24,7 @@ class WaitLimit:
 
     `unsteady`: miners that are often late or missing (see `membership`), with or without an order; the round waits less
     for them. `fewest`: while a step needs more contributions, the round waits longer. `usual`: seconds that most miners
-    needed to compute in earlier rounds. Without it, a round after a restart would end too early, because most miners
+    are expected to compute. Without it, a round after a restart would end too early, because most miners
     then return stored answers at once.
     """
 

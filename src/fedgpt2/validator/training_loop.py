@@ -1,47 +1,45 @@
-"""Run rounds until `--rounds` are done or the program is told to stop, and report each round to the observer."""
+"""Run rounds until `--rounds` or `--tokens` are done or the program is told to stop; report each round."""
 
 import asyncio
 import time
 
-from fedgpt2.config import ValidatorConfig
-from fedgpt2.errors import CorpusError, Culprit, NoMinersError, Reason
+from fedgpt2.errors import CorpusError, NoMinersError, Reason
 from fedgpt2.event_loop import Stopped, off_loop, until_stopped
 from fedgpt2.model.hardware import trim_heap_if_due
 from fedgpt2.observe.observer import Observer
 from fedgpt2.observe.text import many
+from fedgpt2.plan.schedule import Position, is_over
 from fedgpt2.protocol.round_record import RoundRecord
 from fedgpt2.validator.context import RunContext
+from fedgpt2.validator.notices import Watch, rate_notice
 from fedgpt2.validator.outage import NoGradientError, Outage, attempt_after_refusal
 from fedgpt2.validator.round import Judged, judge_round, take_step, train_round
 from fedgpt2.validator.round_state import Round
 
 __all__ = ["run_rounds"]
 
-_MAX_COMPLAINTS = 8  # largest number of failures reported after a round; further ones are reported if they happen again
-_SLOW_SECONDS, _SLOW_SHARE = 5.0, 1 / 3  # transfers are slow if they take more than 5 s and a third of the round
-_FEWER_BYTES = "--codec.update int4 --codec.gradient int4 sends about an eighth of the bytes (docs/communication.md)"
-_LINK_FAILED = ("unreachable", "timed_out", "cut_off")  # no notice here: the collector reports unreachable miners
-
 
 async def run_rounds(ctx: RunContext, done: int, observer: Observer) -> int | None:
-    """Run the rounds after round `done`; returns None once `--rounds` are done.
+    """Run the rounds after round `done`; returns None once `--rounds` or `--tokens` are done.
 
     If told to stop, it returns the number of the next round. A round in progress is then abandoned, unless its
     optimizer step was already taken.
     """
-    attempt, last = await off_loop(ctx.directory.ledger.attempt), ctx.config.rounds
-    number, watch, judged = done + 1, _Watch(ctx.config, observer), None
+    attempt = await off_loop(ctx.directory.ledger.attempt)
+    over = is_over(ctx.config, Position(done, ctx.workload.tokens))
+    number, watch, judged = done + 1, Watch(ctx.config, observer), None
     _announce(ctx, done, observer)
     try:
-        while not last or number <= last:
+        while not over:
             now = await _next_round(ctx, number, attempt, observer, judged)
             stale = any(each.reason == Reason.STALE_ORDER for each in now.miners())
             attempt = await _raised(ctx, attempt_after_refusal(now.attempt)) if stale else now.attempt
             judged = asyncio.create_task(_judge(ctx, now, watch))
-            if not ctx.config.round.overlap or number == last:
+            over = is_over(ctx.config, now.position)
+            if not ctx.config.round.overlap or over:
                 await judged
             number += 1
-            if ctx.stop.is_set() and number <= (last or number):
+            if ctx.stop.is_set() and not over:
                 raise Stopped
     except Stopped:
         return number
@@ -66,10 +64,19 @@ async def _next_round(ctx: RunContext, number: int, attempt: int, observer: Obse
             outage = outage or Outage(ctx, observer, began)
             await outage.wait(error)
             if isinstance(error, NoGradientError):
-                attempt = await _raised(ctx, error.next_attempt(attempt))
+                attempt = await _raised(ctx, await _next_attempt(ctx, number, attempt, error))
         else:
             await take_step(ctx, now)
             return now
+
+
+async def _next_attempt(ctx: RunContext, number: int, attempt: int, error: NoGradientError) -> int:
+    """Return the attempt number after a round without gradients. Planned orders that took too long become smaller."""
+    if ctx.config.data.windows or not error.late:
+        return error.next_attempt(attempt)
+    ctx.workload.shrink((issued.miner.hotkey, issued.tokens) for issued in error.late)
+    await off_loop(ctx.directory.ledger.drop_plans, number)
+    return max(error.next_attempt(attempt), attempt + 1)
 
 
 async def _raised(ctx: RunContext, attempt: int) -> int:
@@ -78,7 +85,7 @@ async def _raised(ctx: RunContext, attempt: int) -> int:
     return attempt
 
 
-async def _judge(ctx: RunContext, now: Round, watch: "_Watch") -> RoundRecord:
+async def _judge(ctx: RunContext, now: Round, watch: Watch) -> RoundRecord:
     """Run `judge_round` (ranking, evaluation, commit), and report the round."""
     now.begin_judgement(overlap=ctx.config.round.overlap)
     record = await judge_round(ctx, now)
@@ -88,52 +95,16 @@ async def _judge(ctx: RunContext, now: Round, watch: "_Watch") -> RoundRecord:
 
 
 def _announce(ctx: RunContext, done: int, observer: Observer) -> None:
-    """Report how many old rounds were ranked again, if any; then report whether the run is done or looks for miners."""
+    """Report rounds that were ranked again, a learning rate that jumps, and whether the run is done or goes on."""
     if again := ctx.ranking.reranked:
         observer.notice(f"{many(again, 'round')} ranked by another revision of the rule: ranked again by this one")
-    last = ctx.config.rounds
-    if last and done >= last:
-        way_on = "a higher one continues, another --run.dir starts a new run"
-        observer.notice(f"nothing to do: round {done} is done, --rounds is {last}; {way_on}")
-    else:
-        observer.waiting("looking for miners")
-
-
-class _Watch:
-    """Reports each round, and writes notices.
-
-    A notice says that the aggregation rule has changed, why a miner's work failed (each reason once for each miner), or
-    that transfers are slow (once).
-    """
-
-    def __init__(self, config: ValidatorConfig, observer: Observer) -> None:
-        self._rule = config.aggregation.rule
-        self._advise = (config.codec.update, config.codec.state, config.optimizer.local_steps) == ("none", "fp32", 0)
-        self._observer = observer
-        self._told: set[tuple[str, str]] = set()
-
-    def round_done(self, record: RoundRecord) -> None:
-        """Report a round, and write the notices for it."""
-        self._observer.round_done(record)
-        for line in self._complaints(record):
-            self._observer.notice(line)
-        if record.rule != self._rule:
-            self._rule = record.rule
-            count = many(len(record.miners), "miner")
-            self._observer.notice(f"aggregated by {record.rule} from round {record.round} on: {count} at work")
-        seconds = record.seconds
-        if self._advise and seconds.send + seconds.receive > max(_SLOW_SECONDS, _SLOW_SHARE * seconds.total):
-            self._advise = False
-            share = (seconds.send + seconds.receive) / seconds.total
-            self._observer.notice(f"transfers took {share:.0%} of round {record.round}; {_FEWER_BYTES}")
-
-    def _complaints(self, record: RoundRecord) -> list[str]:
-        lines: dict[tuple[str, str], str] = {}
-        for miner in record.miners:
-            key = (miner.axon, miner.reason or "")
-            told = miner.fault == Culprit.VALIDATOR or miner.reason in _LINK_FAILED or key in self._told
-            if miner.status == "failed" and miner.detail and not told:
-                lines[key] = f"{miner.axon}: {miner.reason}: {miner.detail}"
-        shown = list(lines)[:_MAX_COMPLAINTS]
-        self._told.update(shown)
-        return [lines[key] for key in shown]
+    config, tokens = ctx.config, ctx.workload.tokens
+    if is_over(config, Position(done, tokens)):
+        ended = f"{tokens:,} tokens are trained, --tokens is {config.tokens:,}"
+        ended = f"round {done} is done, --rounds is {config.rounds}" if 0 < config.rounds <= done else ended
+        observer.notice(f"nothing to do: {ended}; a higher one continues, another --run.dir starts a new run")
+        return
+    earlier = ctx.directory.earlier_settings(config) if done else None
+    if earlier and (line := rate_notice(config, earlier, Position(done + 1, tokens, tokens // done))):
+        observer.notice(line)
+    observer.waiting("looking for miners")

@@ -28,7 +28,7 @@ from fedgpt2.ledger.receipts import Outbox
 from fedgpt2.link.base import OrderResult
 from fedgpt2.link.client import open_session, parse
 from fedgpt2.model.hardware import prepare
-from fedgpt2.plan.schedule import server_rate
+from fedgpt2.plan.schedule import Position, server_rate
 from fedgpt2.storage.files import MemoryPool
 from fedgpt2.types import Digest
 from fedgpt2.validator.admission import admit
@@ -128,7 +128,7 @@ def _step(training: Training, results: Sequence[OrderResult], limits: Limits) ->
     weights = token_weights([each.result.issued.tokens for each in admitted])
     weighted_mean(values, weights, training.aggregate.flat)
     training.prepare()
-    training.step(server_rate(training.config, 1))
+    training.step(server_rate(training.config, Position(1)))
 
 
 if __name__ == "__main__":

@@ -162,6 +162,7 @@ def create_federation(settings: ChaosSettings, folder: Path, processes: ProcessG
     flags += ["--validator.port", str(port), "--validator.host", "127.0.0.1", "--dashboard.port", "0"]
     flags += ["--run.dir", str(folder), "--run.seed", str(settings.seed), "--run.threads", "1"]
     flags += ["--optimizer.lr", "0.02"]  # with the default, later steps of `tiny` are often halved, which takes time
+    flags += ["--data.windows", "8", "--checkpoint.every", "1"]  # equal orders, and no round is taken back
     flags += ["--codec.profile", "lan", "--data.max_slots", str(max(Data().max_slots, settings.miners))]
     for flag in (*flags_of(settings.model, "model."), *flags_of(settings.round, "round.")):
         flags += [flag.name, flag.shown_default]

@@ -3,6 +3,7 @@
 import sys
 import tempfile
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 
@@ -13,8 +14,7 @@ from fedgpt2.cli.doctor.machine import check_device, check_folder, check_wallet
 from fedgpt2.cli.doctor.report import Report, Severity, run_checks
 from fedgpt2.config import Chain, MirrorStore, ValidatorConfig, path_of
 from fedgpt2.data.pages import Manifest, Pool
-from fedgpt2.data.sources import open_corpus
-from fedgpt2.errors import NoMinersError, Reason, SetupError
+from fedgpt2.errors import FedGPT2Error, NoMinersError, Reason, SetupError
 from fedgpt2.event_loop import Stop, off_loop
 from fedgpt2.identity.pins import KeyBook
 from fedgpt2.identity.signing import MAX_AGE, MAX_AHEAD, Signer
@@ -37,10 +37,11 @@ from fedgpt2.validator.program import (
     check_sequence,
     most_miners,
     open_listener,
+    open_text,
     run_validator,
 )
 from fedgpt2.validator.requirements import check_machine
-from fedgpt2.validator.run_directory import check_same_run
+from fedgpt2.validator.run_directory import check_same_run, resolve_for_run
 
 __all__ = ["run"]
 
@@ -63,6 +64,8 @@ async def _check(config: ValidatorConfig, stop: Stop, report: Report, *, trial: 
     model = await report.check("model", off_loop(sized, config.model), lambda model: model.preset)
     if model is not None:
         config = replace(config, model=model)
+        with suppress(FedGPT2Error):  # the checks of the text and of the folder report it
+            config = await off_loop(resolve_for_run, config)
         await report.check("text", off_loop(_read_text, config), _describe_text)
     in_use = "is in use by another validator; choose another --run.dir"
     usable = await check_folder(report, config.run.dir, "", in_use)
@@ -110,7 +113,7 @@ async def _look_up(config: ValidatorConfig, hotkey: Hotkey, named: Sequence[Addr
 
 def _read_text(config: ValidatorConfig) -> Manifest:
     """Open the text, and read a part of it as a miner will. Raises CorpusError, UsageError or RunDirectoryError."""
-    corpus = open_corpus(config.data, config.model.shape.block_size, config.run.seed)
+    corpus = open_text(config)
     try:
         check_sequence(config, corpus.manifest)
         saved = path_of("--run.dir", config.run.dir).glob("checkpoints/round-*")
@@ -166,7 +169,7 @@ async def _try_round(report: Report, config: ValidatorConfig, stop: Stop) -> Non
     path = path_of("--run.dir", config.run.dir)
     with tempfile.TemporaryDirectory(prefix=".doctor-", dir=existing(path)) as folder:
         run = replace(config.run, dir=folder, give_up_seconds=1.0)
-        trial = replace(config, rounds=rounds, run=run, mirror=MirrorStore())  # it would stay in the store
+        trial = replace(config, rounds=rounds, tokens=0, run=run, mirror=MirrorStore())  # it would stay in the store
         training = run_validator(trial, stop, board)
         done = await report.check("round", training, partial(_describe_round, board), handles_stop=True)
     if done is not None and board.last:

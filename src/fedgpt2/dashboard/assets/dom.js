@@ -32,6 +32,7 @@ export function volume(bytes) {
 export function seconds(value) {
   if (value < 0.1) return `${Math.round(1000 * value)} ms`;
   if (value < 60) return `${value.toFixed(value < 10 ? 1 : 0)} s`;
+  if (value >= 3600) return `${Math.floor(value / 3600)} h ${Math.floor((value % 3600) / 60)} min`;
   return `${Math.floor(value / 60)} min ${Math.round(value % 60)} s`;
 }
 

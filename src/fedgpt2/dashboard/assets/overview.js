@@ -26,11 +26,15 @@ class Tiles {
     const total = recent.reduce((sum, row) => sum + row.seconds, 0);
     const tokens = recent.reduce((sum, row) => sum + row.tokens, 0);
     const computing = mean(recent.map((row) => row.computing).filter((share) => share !== null));
+    const trained = data.rounds.reduce((sum, row) => sum + row.tokens, 0);
+    const ends = [[data.start.rounds, last?.round, recent.length], [data.start.tokens, trained, tokens]];
+    const left = Math.min(...ends.filter(([end, , lately]) => end && lately).map(([end, done, lately]) => (Math.max(0, end - done) * total) / lately));
+    const until = data.start.rounds ? `of ${data.start.rounds}` : data.start.tokens ? `until ${count(data.start.tokens)} tokens` : "until stopped";
     const tiles = [
       ["Held-out loss", fixed(loss, 3), below],
-      ["Round", last ? String(last.round) : "–", data.start.rounds ? `of ${data.start.rounds}` : "until stopped"],
+      ["Round", last ? String(last.round) : "–", Number.isFinite(left) && left > 0 && !data.ended ? `${until}; ${seconds(left)} left` : until],
       ["Miners", last ? `${last.admitted} of ${last.admitted + last.refused + last.failed}` : "–", last ? `admitted${last.f ? `; ${last.f} of them may be hostile` : ""}` : "none has answered yet"],
-      ["Tokens per second", total ? count(tokens / total) : "–", `${count(data.rounds.reduce((sum, row) => sum + row.tokens, 0))} tokens so far`],
+      ["Tokens per second", total ? count(tokens / total) : "–", `${count(trained)} tokens so far`],
       ["Miners compute", computing === null ? "–" : percent(computing), "of the time; the rest are transfers and waiting"],
     ];
     this.element.replaceChildren(...tiles.map(([name, value, about]) =>
@@ -41,7 +45,7 @@ class Tiles {
 const PHASES = {
   snapshot: "encode the weights", send: "send the weights", wait: "miners compute", receive: "receive gradients",
   admit: "check gradients", rank: "rank miners", aggregate: "aggregate", gate: "test the step", step: "take the step",
-  evaluate: "evaluate", checkpoint: "save",
+  evaluate: "evaluate", checkpoint: "save", rank_wait: "wait for the last ranking", checkpoint_wait: "wait for the last checkpoint",
 };
 
 /** Where the time and the bytes of a round go. */

@@ -1,8 +1,11 @@
-"""How much text slow miners get."""
+"""How much text slow miners get if `--data.windows` is given."""
 
 import pytest
 
-from fedgpt2.validator.membership import Workload
+from fedgpt2.config import Data, ValidatorConfig
+from fedgpt2.plan.planner import plan_round
+from fedgpt2.plan.workload import Workload
+from fedgpt2.protocol.round_record import PhaseSeconds
 from tests.records import miner_record
 
 TOKENS = 1000  # in all windows
@@ -19,10 +22,12 @@ def late(hotkey, waited, tokens=TOKENS):
 
 
 def shares(*rounds, hotkeys=(FAST, SLOW), **settings):
-    workload = Workload(**settings)
+    """The fraction of the windows, of one token each, that each miner gets after these rounds."""
+    workload = Workload()
     for miners in rounds:
-        workload.add(miners)
-    return workload.shares(hotkeys, TOKENS)
+        workload.add(miners, PhaseSeconds())
+    plan = plan_round(ValidatorConfig(data=Data(windows=TOKENS)), workload, hotkeys, 1, {}, **settings)
+    return {hotkey: windows / TOKENS for hotkey, windows in plan.windows.items()}
 
 
 def test_everyone_gets_all_of_it_at_first():
@@ -85,4 +90,4 @@ def test_shares_do_not_depend_on_who_is_there():
 
 
 def test_simulated_miners_are_never_slow():
-    assert shares(*[[worked(FAST, 1.0), worked(SLOW, 500.0)]] * 2, enough=float("inf"))[SLOW] == 1.0
+    assert shares(*[[worked(FAST, 1.0), worked(SLOW, 500.0)]] * 2, timed=False)[SLOW] == 1.0

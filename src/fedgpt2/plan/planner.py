@@ -1,0 +1,198 @@
+"""Decide how much text each miner gets in a round.
+
+Each order is sized from the miner's measured speed, so that all miners finish together and compute for nine tenths of
+the round. These limits come first; `PlanRecord.limit` names the one that kept the miners waiting:
+
+    growth     an order has at most twice the tokens of the miner's last one; the first has 8 windows
+    batch      all orders together have no more tokens than are useful in one round (`schedule.round_tokens`)
+    share      under a robust rule, each of n miners gets at most 4 / (3 n) of the tokens: a quarter at most a third
+    text       a miner's slot has only so much text in a round
+    deadline   an order is planned for at most half of `--round.deadline`
+    end        the last round has the tokens that are left of `--tokens`
+
+`growth` and `share` limit what a miner gains by answering at once with junk, which looks infinitely fast.
+
+With `--data.windows`, every miner gets that many windows; only one that would delay the round gets fewer.
+"""
+
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from statistics import fmean, median_low
+
+from msgspec import Struct
+
+from fedgpt2.config import ValidatorConfig
+from fedgpt2.plan.schedule import round_tokens
+from fedgpt2.plan.workload import Speed, Workload, latest
+from fedgpt2.protocol.round_record import Limit, PlanRecord
+from fedgpt2.types import Hotkey
+
+__all__ = ["FIRST_WINDOWS", "Plan", "plan_round"]
+
+FIRST_WINDOWS = 8  # of a miner whose speed is not known
+_COMPUTING = 0.9  # share of a round in which miners should compute
+_DEADLINE = 0.5  # share of the deadline for which orders are planned
+_MOST_WINDOWS = 1 << 16  # an order lists its windows, and must fit into a message
+_FASTEST = 1e-9  # seconds per token of a miner that answered at once
+_BISECTIONS = 40
+_ROUNDING = 1e-6  # windows; a number that floats miss by less counts as reached
+
+# for --data.windows
+_ENOUGH = 3.0  # seconds; a miner that needs no longer than this gets all windows
+_SURE = 10.0  # seconds; a miner's first answer counts as slow only if it takes longer, because starting takes a while
+_MARGIN = 0.8  # a slow miner gets as much text as it can process in this fraction of the time allowed
+_RANKED = 3  # from so many miners on, they are compared and audited
+_LEAST = 0.5  # least fraction of the windows if miners are ranked; with less, an honest gradient may look like a fake
+
+
+class Plan(Struct, frozen=True):
+    """The orders of a round: the number of windows for each miner, 0 if its slot has no text."""
+
+    windows: dict[Hotkey, int]
+    record: PlanRecord
+
+
+@dataclass(frozen=True)
+class _Miner:
+    """A miner in units of windows."""
+
+    seconds: float | None  # of computing per window; None if not known
+    transfer: float  # seconds
+    grown: int  # most windows by the limit on growth
+    room: int  # most windows of its slot
+
+    @property
+    def most(self) -> int:
+        return min(self.grown, self.room)
+
+    def finish(self, windows: int) -> float:
+        """Return the seconds from the order to the end of the answer."""
+        return self.transfer + windows * (self.seconds or 0.0)
+
+    def within(self, seconds: float) -> int:
+        """Return the windows of an order that ends after `seconds`; at least one."""
+        able = self.most if self.seconds is None else int((seconds - self.transfer) / self.seconds + _ROUNDING)
+        return max(1, min(able, self.most))
+
+
+def plan_round(
+    config: ValidatorConfig,
+    workload: Workload,
+    hotkeys: Sequence[Hotkey],
+    seq_len: int,
+    room: Mapping[Hotkey, int],
+    *,
+    timed: bool = True,
+) -> Plan:
+    """Plan the orders of the miners `hotkeys`, in windows of `seq_len` tokens. `config` must be resolved.
+
+    `room`: the windows in the slots of some miners; the other slots are taken to have enough. Without `timed`, no miner
+    counts as slow: simulated miners share one machine.
+    """
+    able = [hotkey for hotkey in hotkeys if room.get(hotkey) != 0]
+    if not able:
+        return Plan(dict.fromkeys(hotkeys, 0), PlanRecord(limit="text"))
+    miners = [_miner(workload.speed(hotkey), seq_len, room.get(hotkey, _MOST_WINDOWS)) for hotkey in able]
+    if config.data.windows:
+        wanted = _fixed(config.data.windows, workload if timed else Workload(), able, seq_len)
+        windows = [min(count, room.get(hotkey, count)) for hotkey, count in zip(able, wanted, strict=True)]
+        limit: Limit = "fixed" if windows == wanted and len(able) == len(hotkeys) else "text"
+    else:
+        windows, limit = _sized(config, workload, miners, seq_len)
+    given = dict(zip(able, windows, strict=True))
+    return Plan({hotkey: given.get(hotkey, 0) for hotkey in hotkeys}, _record(miners, windows, workload.pause, limit))
+
+
+def _miner(speed: Speed, seq_len: int, room: int) -> _Miner:
+    seconds = None if speed.pace is None else max(speed.pace, _FASTEST) * seq_len
+    grown = FIRST_WINDOWS if speed.most is None else max(1, speed.most // seq_len)
+    return _Miner(seconds, speed.transfer, grown, min(room, _MOST_WINDOWS))
+
+
+def _sized(
+    config: ValidatorConfig, workload: Workload, miners: Sequence[_Miner], seq_len: int
+) -> tuple[list[int], Limit]:
+    """Return the windows of each miner, and what limits them."""
+    robust = config.aggregation.rule != "mean"
+    useful = round_tokens(config, workload.tokens) // seq_len
+    left = -((workload.tokens - config.tokens) // seq_len) if config.tokens else useful
+    total = min(useful, left)
+    fair = max(1, total // len(miners))  # the most for a miner whose speed is not known
+
+    def orders(seconds: float) -> list[int]:
+        wanted = [min(each.within(seconds), fair if each.seconds is None else total) for each in miners]
+        return _bounded(wanted) if robust else wanted
+
+    known = [each for each in miners if each.seconds is not None] or miners
+    transfer = median_low(each.transfer for each in known)
+    goal = transfer + (transfer + workload.pause) * _COMPUTING / (1 - _COMPUTING)
+    goal = max(goal, _most_of([each.finish(1) for each in known]))
+    # the last quarter of the miners must not be late for a round in which the others could get no more text
+    longest = min(goal, _DEADLINE * config.round.deadline, _most_of([each.finish(each.most) for each in known]))
+    if sum(orders(longest)) > total:
+        low, high = 0.0, longest
+        for _ in range(_BISECTIONS):
+            middle = (low + high) / 2
+            low, high = (middle, high) if sum(orders(middle)) <= total else (low, middle)
+        if left < useful:
+            return orders(high), "end"  # rather a few tokens more than one more round
+        return orders(low), _limit(miners, orders(low), low) or "batch"
+    windows = orders(longest)
+    return windows, _limit(miners, windows, goal) or ("deadline" if longest < goal else "time")
+
+
+def _limit(miners: Sequence[_Miner], windows: Sequence[int], seconds: float) -> Limit | None:
+    """Return why a miner has fewer windows than it could compute in `seconds`; None if none has for its own sake."""
+    found: set[Limit] = set()
+    for miner, count in zip(miners, windows, strict=True):
+        if miner.seconds is None or (count == miner.grown < miner.room and miner.finish(count + 1) <= seconds):
+            found.add("growth")
+        elif count == miner.room and miner.finish(count + 1) <= seconds:
+            found.add("text")
+        elif count < miner.within(seconds) and count == max(windows) > _most_share(windows) - 1:
+            found.add("share")
+    first: tuple[Limit, ...] = ("text", "growth", "share")
+    return next((limit for limit in first if limit in found), None)
+
+
+def _bounded(wanted: Sequence[int]) -> list[int]:
+    """Cut the largest of n orders until none has more than 4 / (3 n) of all windows."""
+    windows = list(wanted)
+    while max(windows) > (most := _most_share(windows)):
+        windows = [min(count, most) for count in windows]
+    return windows
+
+
+def _most_share(windows: Sequence[int]) -> int:
+    return 4 * sum(windows) // (3 * len(windows))
+
+
+def _most_of(values: Sequence[float]) -> float:
+    """Return the least value that three quarters of `values` do not exceed."""
+    return sorted(values)[len(values) - len(values) // 4 - 1]
+
+
+def _fixed(windows: int, workload: Workload, hotkeys: Sequence[Hotkey], seq_len: int) -> list[int]:
+    """Return `windows` for each miner; fewer for one that needs much longer than most miners of the last round."""
+    tokens = windows * seq_len
+    paces = [pace for hotkey in workload.asked if (pace := workload.speed(hotkey).pace) is not None]
+    usual = math.inf if not paces else _most_of(paces) if len(paces) > _RANKED else median_low(paces)
+    allowed, least = max(_ENOUGH, latest(tokens * usual)), _LEAST if len(workload.asked) >= _RANKED else 0.0
+
+    def share(speed: Speed) -> float:
+        needed = tokens * (speed.pace or 0.0)
+        slow = needed > (allowed if len(speed.paces) > 1 else max(allowed, _SURE))
+        return max(least, _MARGIN * allowed / needed) if slow else 1.0
+
+    return [max(1, int(windows * share(workload.speed(hotkey)) + _ROUNDING)) for hotkey in hotkeys]
+
+
+def _record(miners: Sequence[_Miner], windows: Sequence[int], pause: float, limit: Limit) -> PlanRecord:
+    """Return what is expected of the miners whose speed is known."""
+    known = [(each, count) for each, count in zip(miners, windows, strict=True) if each.seconds is not None]
+    if not known:
+        return PlanRecord(limit=limit)
+    computing = [each.finish(count) - each.transfer for each, count in known]
+    whole = max(each.finish(count) for each, count in known) + pause
+    return PlanRecord(limit=limit, seconds=round(_most_of(computing), 4), computing=round(fmean(computing) / whole, 3))

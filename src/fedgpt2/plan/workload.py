@@ -1,0 +1,95 @@
+"""What the rounds so far tell about the work: tokens trained, the speed of each miner, and the validator's own time.
+
+All times are those of the validator's clock; nothing that a miner claims counts. A miner computes from when it has the
+weights until it announces its gradient. The median of its last three answers counts, because single answers mislead: a
+miner that has just started is slow, and one that gets the same order twice answers the second time at once. If a miner
+did not answer in time, its time is taken as three times the time that the validator waited.
+"""
+
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field, replace
+from statistics import median_low
+
+from fedgpt2.errors import Reason
+from fedgpt2.protocol.round_record import MinerRecord, PhaseSeconds
+from fedgpt2.types import Hotkey
+
+__all__ = ["Speed", "Workload", "latest"]
+
+_REMEMBERED = 3  # number of rounds whose times are kept
+_SLOWER = 3.0  # the time of a miner that did not answer in time is multiplied by this
+_GROWTH = 2  # an order has at most this many times the tokens of the miner's last one
+_SHRINK = 4  # if no miner answered in time, their orders are divided by this
+_UNFINISHED = frozenset({Reason.LATE, Reason.CANCELLED})  # failures of miners that were not finished in time
+
+
+def latest(usual: float) -> float:
+    """Seconds after which an answer is late. `usual`: seconds that the other miners, or most of them, needed."""
+    return 2.0 * usual + 1.0
+
+
+@dataclass(frozen=True)
+class Speed:
+    """The times of a miner's last answers, oldest first."""
+
+    paces: tuple[float, ...] = ()  # seconds of computing per token
+    transfers: tuple[float, ...] = ()  # seconds for receiving the weights and sending the answer
+    most: int | None = None  # tokens that its next order may have; None before its first
+
+    @property
+    def pace(self) -> float | None:
+        """Seconds per token; None if no answer is known."""
+        return median_low(self.paces) if self.paces else None
+
+    @property
+    def transfer(self) -> float:
+        """Seconds of a round in which the miner receives or sends; 0 if no answer is known."""
+        return median_low(self.transfers or [0.0])
+
+    def after(self, miner: MinerRecord) -> "Speed":
+        """Return the speed with one more order. Only an admitted answer lets the next order grow."""
+        now = replace(self, most=miner.tokens * (_GROWTH if miner.admitted else 1))
+        if miner.sent is None or not miner.tokens:
+            return now
+        computing = max(0.0, (miner.committed or miner.seconds) - miner.sent)
+        pace, transfer = computing / miner.tokens, max(0.0, miner.seconds - computing)
+        if miner.admitted:
+            return replace(now, paces=_kept(self.paces, pace), transfers=_kept(self.transfers, transfer))
+        if miner.reason in _UNFINISHED:
+            return replace(now, paces=(max(_SLOWER * pace, self.pace or 0.0),) * _REMEMBERED)
+        return now
+
+
+@dataclass
+class Workload:
+    """The measurements from which the next round is planned."""
+
+    tokens: int = 0  # of all admitted contributions
+    speeds: dict[Hotkey, Speed] = field(default_factory=dict)
+    asked: tuple[Hotkey, ...] = ()  # the miners of the last round
+    pauses: tuple[float, ...] = ()  # seconds of the last rounds in which all miners waited for the validator
+
+    def add(self, miners: Sequence[MinerRecord], seconds: PhaseSeconds) -> None:
+        """Add a round, whose step must be taken. Ranking, evaluation and checkpoint need not have ended."""
+        self.tokens += sum(miner.tokens for miner in miners if miner.admitted)
+        self.speeds |= {miner.hotkey: self.speed(miner.hotkey).after(miner) for miner in miners}
+        self.asked = tuple(miner.hotkey for miner in miners)
+        own = seconds.snapshot + seconds.admit + seconds.aggregate + seconds.gate + seconds.step
+        self.pauses = _kept(self.pauses, own + seconds.rank_wait)
+
+    def shrink(self, late: Iterable[tuple[Hotkey, int]]) -> None:
+        """Make the next orders smaller after a round without any gradient; `late`: miners, and their tokens."""
+        self.speeds |= {hotkey: replace(self.speed(hotkey), most=tokens // _SHRINK) for hotkey, tokens in late}
+
+    def speed(self, hotkey: Hotkey) -> Speed:
+        """Return what is known of a miner."""
+        return self.speeds.get(hotkey, Speed())
+
+    @property
+    def pause(self) -> float:
+        """Seconds from the last answer of a round to the orders of the next; 0 before the first round."""
+        return median_low(self.pauses or [0.0])
+
+
+def _kept(times: tuple[float, ...], new: float) -> tuple[float, ...]:
+    return (*times, new)[-_REMEMBERED:]
