@@ -12,7 +12,7 @@ def models(federation, run):
 
 
 def test_neither_kills_nor_overlap_change_a_weight(federation):
-    first, second = (federation.miner(name) for name in ("L1", "L2"))
+    first, second = federation.miner("L1", program="unbudgeted_miner:main"), federation.miner("L2")
     federation.validator([first, second], *SPARSE, "--round.overlap", "false", rounds=6, run="steady").ended()
     steady = models(federation, "steady")
     assert len(set(steady)) == 6
@@ -21,7 +21,8 @@ def test_neither_kills_nor_overlap_change_a_weight(federation):
 
     federation.validator([first, second], *SPARSE, rounds=2, run="broken").ended()
     first.kill()
-    first = federation.miner("L1", port=first.port)
+    second.interrupt()  # it writes its state by time, and now
+    first, second = federation.miner("L1", port=first.port), federation.miner("L2", port=second.port)
     validator = federation.validator([first, second], *SPARSE, rounds=0, run="broken")
     validator.wait_for("round 4 ")
     validator.kill()

@@ -4,9 +4,9 @@ import msgspec
 import torch
 
 from fedgpt2 import codec
-from fedgpt2.miner.job import Workspace
 from fedgpt2.miner.orders import Plan
 from fedgpt2.miner.work import ComputeResult, HonestEncoder
+from fedgpt2.miner.workspace import Workspace
 from fedgpt2.model.state import FlatState
 from fedgpt2.state.chain import StateChain
 

@@ -6,8 +6,8 @@ Text and gradient are processed in threads, which end early when their stop even
 import asyncio
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from typing import TypeVar
 
@@ -18,15 +18,15 @@ from fedgpt2.event_loop import Threads, off_loop
 from fedgpt2.identity.signing import Signer
 from fedgpt2.link.blobs import Blob, Incoming
 from fedgpt2.link.mirror import Downloader
-from fedgpt2.miner.orders import Plan, state_codec
+from fedgpt2.miner.orders import Plan
 from fedgpt2.miner.work import AnswerEncoder, MinerCorpus, Trainer, Windows
+from fedgpt2.miner.workspace import Workspace
 from fedgpt2.model.hardware import trim_heap_if_due
 from fedgpt2.model.state import FlatState
-from fedgpt2.protocol.messages import MANIFEST_CODEC, Accepted, BlobRef, Contribution, Envelope, Failure, Lack
-from fedgpt2.state.replica import Replica, StagedState, allocate
-from fedgpt2.types import Digest, Schema
+from fedgpt2.protocol.messages import Accepted, Contribution, Envelope, Failure, Lack
+from fedgpt2.types import Digest
 
-__all__ = ["Job", "JobResult", "MinerContext", "Workspace"]
+__all__ = ["Job", "JobResult", "MinerContext"]
 
 T = TypeVar("T")
 
@@ -46,53 +46,6 @@ class MinerContext:
     trainer: Trainer
     encoder: AnswerEncoder
     downloader: Downloader
-
-
-class Workspace:
-    """The buffers for weights and gradient of one model, and the blobs (binary data) sent for the latest order.
-
-    All orders share them. Receiving new weights overwrites the old ones, so no job may be computing at that time.
-    """
-
-    def __init__(self, schema: Schema, header_limit: int) -> None:
-        """`header_limit`: maximum size of the weights' JSON header in bytes.
-
-        Raises Refused(unsupported_model) if there is not enough memory.
-        """
-        self.replica = Replica(schema)
-        self.gradient = allocate(schema)
-        self._header_limit = header_limit
-        self._blobs: Mapping[BlobRef, Incoming] = {}
-        self._staged: dict[BlobRef, StagedState] = {}
-
-    def expect(self, plan: Plan) -> tuple[Incoming, ...]:
-        """Return objects that receive the blobs of an order: the manifest, then the weights, updates of them or both.
-
-        The manifest describes the text. Bytes of these blobs that arrived earlier are kept.
-        """
-        refs = (plan.manifest, *plan.order.needed_state(self.replica.held))
-        blobs = {ref: self._blobs.get(ref) or self._incoming(ref) for ref in refs}
-        for ref, incoming in self._blobs.items():
-            incoming.claim()  # an old connection no longer writes to the buffer; the validator sends what is missing
-            if ref not in blobs:
-                self._staged.pop(ref, None)
-        self._blobs = blobs
-        return tuple(blobs.values())
-
-    def weights(self, parent: Digest) -> FlatState:
-        """Apply the received weights or updates; return the weights. Blocking. Raises the errors of `Replica.swap`."""
-        staged = [self._staged[ref] for ref in self._blobs if ref in self._staged]
-        # the updates are added in the memory of the received weights, so an order that names these must send them again
-        self._blobs, self._staged = {ref: self._blobs[ref] for ref in self._blobs if ref not in self._staged}, {}
-        return self.replica.swap(parent, staged, spare=self.gradient)
-
-    def _incoming(self, ref: BlobRef) -> Incoming:
-        if ref.codec != MANIFEST_CODEC:
-            update = ref.base is not None
-            staged = self._staged[ref] = StagedState(self.replica, state_codec(ref), ref.length, update=update)
-            return Incoming(ref, header_limit=self._header_limit, open_data=staged.open)
-        buffer = memoryview(bytearray(ref.length))
-        return Incoming(ref, header_limit=0, open_data=lambda _header: buffer)
 
 
 @dataclass(frozen=True)
@@ -245,13 +198,25 @@ class Job:
     def _compute(self, windows: Windows, stop: threading.Event) -> tuple[Contribution, Blob]:
         """Compute and encode the gradient; runs in a thread."""
         order, gradient = self.plan.order, self._workspace.gradient
-        weights = self._workspace.weights(Digest(order.parent))
-        result = self._context.trainer.compute(order, weights, windows, gradient, stop)
-        if stop.is_set():
-            raise Refused(Reason.CANCELLED, "the order was cancelled")
-        answer = self._context.encoder.encode(order, self.plan.work_id, result, gradient)
+        with self._context.trainer.using_device():
+            with self._weights(stop) as weights:
+                result = self._context.trainer.compute(order, weights, windows, gradient, stop)
+            if stop.is_set():
+                raise Refused(Reason.CANCELLED, "the order was cancelled")
+            answer = self._context.encoder.encode(order, self.plan.work_id, result, gradient)
         trim_heap_if_due(order.round)
         return answer
+
+    def _weights(self, stop: threading.Event) -> AbstractContextManager[FlatState]:
+        """Return a context with the order's weights. Their digest is checked at the latest when it ends.
+
+        On a CPU, the check would only take cores from the gradient; with local steps, wrong weights would stay in the
+        optimizer's state. In both cases it comes first.
+        """
+        order = self.plan.order
+        if order.local or self._context.trainer.device.type == "cpu":
+            return nullcontext(self._workspace.weights(Digest(order.parent)))
+        return self._workspace.checked_beside(Digest(order.parent), stop)
 
     def _failed(self, error: PeerError) -> JobResult:
         order = self.plan.order

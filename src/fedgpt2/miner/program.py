@@ -2,6 +2,7 @@
 
 import asyncio
 import signal
+import time
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from functools import partial
@@ -33,6 +34,7 @@ from fedgpt2.miner.work import AnswerEncoder, HonestEncoder, MinerCorpus, Traine
 from fedgpt2.model import hardware
 from fedgpt2.model.state import FlatState
 from fedgpt2.observe.text import announced, report_progress
+from fedgpt2.storage.budget import WriteBudget
 from fedgpt2.storage.files import exclusive
 from fedgpt2.types import Hotkey
 
@@ -55,7 +57,7 @@ async def run_miner(
     `optimizer` makes the optimizer for local steps; without it, the miner only sends gradients. `say` prints a line.
     `processes`: the processes that compute the gradients, if there are several; all but this one run `assist`.
     Raises, before the port opens: DeviceError, UsageError (validators, model, strategy or wallet), CorpusError,
-    RunDirectoryError, PortInUseError; later DiskFullError or RunDirectoryError.
+    RunDirectoryError, PortInUseError; later DeviceError, DiskFullError or RunDirectoryError.
     """
     device = hardware.prepare(config.device, config.run.threads)
     check_network(config)
@@ -78,7 +80,7 @@ async def run_miner(
     signer = Signer(await off_loop(open_hotkey, config.wallet, create=alone, notice=say))
     # One folder per hotkey, so that miners on one machine share nothing.
     folder = path_of("--run.dir", config.run.dir) / signer.hotkey
-    local = None if optimizer is None else LocalState(folder / "runs", device, optimizer)
+    local = None if optimizer is None else LocalState(folder / "runs", device, optimizer, WriteBudget(time.monotonic()))
     trainer = Trainer(device, strategy, local)
     # on a subnet, strangers may be validators; they could make the miner request addresses of its own network
     downloader = Downloader(config.limits, say, allowed=subnet is None or bool(config.axon.validators))

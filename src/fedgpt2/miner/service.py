@@ -11,14 +11,15 @@ from collections.abc import Callable
 from functools import partial
 
 from fedgpt2.config import MinerLimits
-from fedgpt2.errors import Reason, Refused, printable
+from fedgpt2.errors import DeviceError, Reason, Refused, printable
 from fedgpt2.event_loop import off_loop
 from fedgpt2.identity.signing import open_envelope
 from fedgpt2.link.blobs import Blob, Incoming
-from fedgpt2.miner.job import Job, JobResult, MinerContext, Workspace
+from fedgpt2.miner.job import Job, JobResult, MinerContext
 from fedgpt2.miner.journal import OrderJournal
 from fedgpt2.miner.metrics import MinerMetrics
 from fedgpt2.miner.orders import Plan, check_order, largest_model
+from fedgpt2.miner.workspace import Workspace
 from fedgpt2.model.hardware import physical_memory
 from fedgpt2.observe.text import Phase
 from fedgpt2.protocol.messages import Accepted, Envelope, Order, Receipt, WorkStatus
@@ -158,11 +159,13 @@ class Miner:
             await off_loop(self._context.trainer.local.take_receipt, receipt)
 
     async def close(self) -> None:
-        """Cancel the current job and refuse new orders; waits a few seconds for a computation to end."""
+        """Refuse new orders, cancel the current job and wait a few seconds for it; save the state for local steps."""
         self._closing = True
         if self._current is not None:
             self._current.task.cancel()
             await asyncio.wait({self._current.task}, timeout=_STOP_SECONDS)
+        if self._context.trainer.local is not None:
+            await off_loop(self._context.trainer.local.close)
 
     def _jobs(self, caller: Hotkey) -> list[Job]:
         jobs = (self._current, self._previous)
@@ -227,7 +230,7 @@ class Miner:
         self._check_open()
         if self._workspace is None or self._workspace.replica.schema != plan.schema:
             self._workspace = None  # free the old buffers before new ones are allocated
-            self._workspace = Workspace(plan.schema, self._limits.header_bytes)
+            self._workspace = await self._allocate(plan)
         blobs = self._workspace.expect(plan)
         await off_loop(self._journal.record, plan.order, plan.work_id)
         self._check_open()  # `close` may have been called meanwhile
@@ -236,6 +239,14 @@ class Miner:
         order = plan.order
         self._say(f"round {order.round}: {order.n_windows} windows from {order.sender[:12]}, run {order.run_id[:8]}")
         return job
+
+    async def _allocate(self, plan: Plan) -> Workspace:
+        """Allocate the buffers for an order's model. Raises Refused; a failed device also ends the program."""
+        try:
+            return await off_loop(Workspace, plan.schema, self._limits.header_bytes, self._context.trainer.device)
+        except DeviceError as error:
+            self.fail(error)
+            raise Refused(Reason.CUT_OFF, "the miner is about to end") from error
 
     def _check_open(self) -> None:
         """Raise Refused(cut_off) if the miner is closing; the validator does not blame the miner for that."""

@@ -3,6 +3,8 @@
 import math
 import threading
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Protocol
 
@@ -22,6 +24,7 @@ from fedgpt2.link.blobs import Blob
 from fedgpt2.miner.local_state import LocalState
 from fedgpt2.miner.orders import answer_codec
 from fedgpt2.model.gpt2 import GPT2
+from fedgpt2.model.hardware import check_alive, first_line, select
 from fedgpt2.model.state import FlatState
 from fedgpt2.protocol.messages import BlobRef, Contribution, Order
 from fedgpt2.types import Digest, ModelShape, WorkId
@@ -46,13 +49,13 @@ class AnswerEncoder(Protocol):
     ) -> tuple[Contribution, Blob]:
         """Return the message to be signed, and the encoded gradient as a blob. Called in the compute thread.
 
-        The blob may be a view of `gradient`, which stays unchanged while the answer is kept.
+        `gradient` is on the miner's device. The blob may be a view of it; it stays unchanged while the answer is kept.
         """
         ...
 
 
 class HonestEncoder:
-    """Encodes the gradient with the order's answer codec. An fp32 gradient is sent from its buffer, without a copy."""
+    """Encodes the gradient on its device, with the order's codec. On a CPU, fp32 is sent without a copy."""
 
     def __init__(self, local: LocalState | None = None) -> None:
         """`local`: the state for local steps; pass the same object to `Trainer`."""
@@ -66,9 +69,10 @@ class HonestEncoder:
         codec, local = answer_codec(order, gradient.schema), self._local if order.local else None
         residual = local.residual.flat if local and codec.relative_error else None
         if local and not codec.relative_error:  # the run may have had another codec, which left something out
-            gradient.flat.add_(local.residual.flat)
+            gradient.flat.add_(local.residual.flat.to(gradient.device))
             local.residual.flat.zero_()
-        body = codec.encode(gradient.schema, gradient.flat, residual, self._scratch)
+        values = gradient.flat if residual is None else gradient.flat.to(residual.device)  # simulations: from the CPU
+        body = codec.encode(gradient.schema, values, residual, self._scratch)
         blob = Blob.of(codec.name, body.header, body.data, threads=torch.get_num_threads())
         if local:
             local.save(order)
@@ -165,20 +169,32 @@ class Trainer:
     local: LocalState | None = None
     _model: GPT2 | None = field(default=None, init=False)
 
+    @contextmanager
+    def using_device(self) -> Iterator[None]:
+        """Context for all work of an order on the device; it turns torch's errors into Refused(compute_failed).
+
+        Raises DeviceError instead if the device no longer computes: only a new process can use it again.
+        """
+        try:
+            select(self.device)
+            if self.local is not None:
+                self.local.wait()  # on mps, only one thread at a time may use the device
+            yield
+        except (MemoryError, RuntimeError) as error:  # torch raises RuntimeError if a device is out of memory
+            check_alive(self.device)
+            raise Refused(Reason.COMPUTE_FAILED, f"{type(error).__name__}: {first_line(error)}") from error
+
     def compute(
         self, order: Order, weights: FlatState, windows: Windows, gradient: FlatState, stop: threading.Event
     ) -> ComputeResult:
         """Write the mean gradient over `windows` to `gradient`; with local steps, the weights before minus after them.
 
-        Raises Refused: cancelled, soon after `stop` is set; compute_failed; unsupported_strategy.
+        Raises Refused: cancelled, soon after `stop` is set; compute_failed; unsupported_strategy. Call it within
+        `using_device`.
         """
         start = time.monotonic()
-        try:
-            model = self._model_with(order.model, weights.to(self.device))
-            result = self._compute(order, model, windows, gradient, stop)
-        except (MemoryError, RuntimeError) as error:  # torch raises RuntimeError if a device is out of memory
-            detail = (str(error).splitlines() or [""])[0][:300]
-            raise Refused(Reason.COMPUTE_FAILED, f"{type(error).__name__}: {detail}") from error
+        model = self._model_with(order.model, weights.to(self.device))
+        result = self._compute(order, model, windows, gradient, stop)
         if not math.isfinite(result.loss):
             raise Refused(Reason.COMPUTE_FAILED, f"the loss is {result.loss}")
         return ComputeResult(result.loss, result.tokens, time.monotonic() - start)

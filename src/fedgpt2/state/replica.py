@@ -1,7 +1,8 @@
 """A miner's copy of the weights, and how it receives new ones.
 
 If the tensors come as fp32, sorted by name, they are received directly into the memory of the old weights; otherwise
-into a buffer, from which they are decoded.
+into a buffer, from which they are decoded. If the miner computes on a GPU, the received bytes go there as they are, and
+are decoded there. The copy on the host then serves only for the digest, which can be checked while the GPU computes.
 """
 
 from collections.abc import Iterator, Sequence
@@ -9,13 +10,17 @@ from contextlib import contextmanager
 
 import torch
 
-from fedgpt2.codec import Codec, Scratch, decode
+from fedgpt2.codec import Codec, Scratch, decode, decoded_bytes
 from fedgpt2.errors import Reason, Refused
+from fedgpt2.model.hardware import check_alive, first_line
 from fedgpt2.model.state import FlatState
 from fedgpt2.protocol.tensors import PREFIX, Layout, model_digest
+from fedgpt2.storage.pinned import host_buffer
 from fedgpt2.types import Digest, Schema
 
 __all__ = ["Replica", "StagedState", "allocate"]
+
+_CPU = torch.device("cpu")
 
 
 class StagedState:
@@ -41,10 +46,10 @@ class StagedState:
         return self._data
 
     def decode_into(self, out: FlatState) -> None:
-        """Write the received values to `out`. Raises Refused(wrong_state) if nothing was received."""
+        """Write the received values to `out`, on any device. Raises Refused(wrong_state) if nothing was received."""
         if self._layout is None:
             raise Refused(Reason.WRONG_STATE, "no state has arrived")
-        if self.update:
+        if self.update or out.device != _CPU:
             self._codec.decode_into(self._layout, self._data, out.flat)
         else:
             decode(self._codec, self._layout, self._data, lambda: out.flat)
@@ -53,57 +58,84 @@ class StagedState:
         if not self.update:
             return self._replica.room(self._codec, layout)
         with _memory():
-            return torch.empty(layout.data_bytes, dtype=torch.uint8).numpy().data
+            return host_buffer(layout.data_bytes).numpy().data  # small, and too short-lived to be worth pinning
 
 
 class Replica:
-    """The copy of the weights that one miner has, on the CPU."""
+    """The copy of the weights that one miner has."""
 
-    def __init__(self, schema: Schema) -> None:
-        """Allocate the weights. Raises Refused(unsupported_model) if there is not enough memory."""
+    def __init__(self, schema: Schema, device: torch.device = _CPU) -> None:
+        """Allocate the weights on `device`. Raises Refused(unsupported_model) if there is not enough memory."""
         self.schema = schema
-        self.held: Digest | None = None  # digest of the weights; None while they are incomplete
+        self.held: Digest | None = None  # digest of the weights; None while they are incomplete or not yet checked
         self._buffer = Scratch()
-        self._weights = allocate(schema)
+        self._weights = self._host = allocate(schema, device)
+        self._for_host: StagedState | None = None  # weights that are on the device, and not yet decoded on the host
+        if device != _CPU:
+            with _memory(device):
+                self._host = FlatState(schema, host_buffer(decoded_bytes(schema), device).view(torch.float32).zero_())
 
     def room(self, codec: Codec, layout: Layout) -> memoryview:
         """Return memory to receive new weights: that of the old ones, or a buffer if the new ones must be decoded."""
-        own = self._weights.memory()
+        own = self._host.memory()
         if layout.data_bytes == own.nbytes and codec.view(layout, own) is not None:
             self.held = None
             return own
         with _memory():
-            return self._buffer.take(layout.data_bytes).numpy().data
+            return self._buffer.take(layout.data_bytes, self._weights.device).numpy().data
 
     def swap(self, parent: Digest, staged: Sequence[StagedState], spare: FlatState) -> FlatState:
+        """Call `load`, then `check`; return the weights."""
+        weights = self.load(staged, spare)
+        self.check(parent)
+        return weights
+
+    def load(self, staged: Sequence[StagedState], spare: FlatState) -> FlatState:
         """Replace the weights by the received ones, or add the received updates to them; return the result. Blocking.
 
-        `parent`: the digest that the result must have; `spare`: memory for decoding updates, which is overwritten.
-        Raises Refused(wrong_state) for another digest, ProtocolError if a body cannot be decoded.
+        `spare`: memory on the device for decoding updates, which is overwritten. Call `check` before anything else is
+        received. Raises ProtocolError if a body cannot be decoded.
         """
-        weights, self.held = self._weights, None
+        weights, self.held, self._for_host = self._weights, None, None
         for each in staged:
             each.decode_into(spare if each.update else weights)
             if each.update:
                 weights.flat.add_(spare.flat)
-        digest = model_digest(self.schema, weights.memory(), threads=torch.get_num_threads())
+        if weights is not self._host and staged and not staged[-1].update:
+            self._for_host = staged[-1]
+        elif weights is not self._host:
+            self._host.copy_(weights)  # much faster than decoding the updates on the host, too
+        return weights
+
+    def check(self, parent: Digest) -> None:
+        """Raise Refused(wrong_state) unless the loaded weights have the digest `parent`. Blocking.
+
+        It uses only the host, so it may run while a GPU computes with the weights.
+        """
+        if self._for_host is not None:
+            self._for_host.decode_into(self._host)
+            self._for_host = None
+        digest = model_digest(self.schema, self._host.memory(), threads=torch.get_num_threads())
         if digest != parent:
             raise Refused(Reason.WRONG_STATE, f"the state is model {digest[:16]}…, the order's parent {parent[:16]}…")
         self.held = digest
-        return weights
 
 
-def allocate(schema: Schema) -> FlatState:
-    """Allocate zeros for weights or a gradient, on the CPU. Raises Refused(unsupported_model) if memory is short."""
-    with _memory():
-        return FlatState(schema)
+def allocate(schema: Schema, device: torch.device = _CPU) -> FlatState:
+    """Allocate zeros for weights or a gradient.
+
+    Raises Refused(unsupported_model) if memory is short, DeviceError if the device no longer computes.
+    """
+    with _memory(device):
+        return FlatState(schema, torch.zeros(decoded_bytes(schema) // torch.float32.itemsize, device=device))
 
 
 @contextmanager
-def _memory() -> Iterator[None]:
-    """Context in which a failed allocation of memory raises Refused(unsupported_model)."""
+def _memory(device: torch.device = _CPU) -> Iterator[None]:
+    """Context in which a failed allocation raises Refused(unsupported_model), or DeviceError if `device` has failed."""
     try:
         yield
     except (MemoryError, RuntimeError) as error:
-        first = (str(error).splitlines() or ["out of memory"])[0]
-        raise Refused(Reason.UNSUPPORTED_MODEL, f"no memory for this model: {first[:200]}") from error
+        check_alive(device)
+        detail = f"no memory for this model: {first_line(error)[:200] or 'out of memory'}"
+        raise Refused(Reason.UNSUPPORTED_MODEL, detail) from error

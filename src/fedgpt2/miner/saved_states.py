@@ -1,0 +1,214 @@
+"""Keep a miner's state for local steps (`local_state`) after each of its latest answers, on disk or in memory.
+
+A state of GPT-2 small has 1.15 GB. Writing one per round would delay every answer and wear out the disk. So a miner
+keeps the latest states in the host's memory, and writes one only as often as its `WriteBudget` allows.
+"""
+
+import logging
+import shutil
+import time
+from collections.abc import Mapping
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import suppress
+from pathlib import Path
+
+import torch
+from torch import Tensor
+
+from fedgpt2.errors import CheckpointError, DiskFullError, RunDirectoryError
+from fedgpt2.model.hardware import first_line, physical_memory
+from fedgpt2.protocol.messages import Order, Receipt
+from fedgpt2.storage import checkpoints
+from fedgpt2.storage.budget import WriteBudget
+from fedgpt2.storage.checkpoints import Checkpoint, checkpoint_name
+from fedgpt2.storage.files import disk_errors
+from fedgpt2.types import Schema
+
+__all__ = ["RecentStates", "SavedStates", "run_name"]
+
+_LOGGER = logging.getLogger(__name__)
+_ROUNDS, _RUNS = 4, 3  # maximum number of saved rounds of a run, and of saved runs of a validator
+_OLD = 30 * 86400.0  # seconds without a new round after which a run's state is removed
+_UNUSED = "unused"  # this file in the folder of a saved round says that the validator did not use its answer
+_MEMORY_SHARE = 0.25  # of the host's memory, for all states together; the newest is kept in any case
+_CLOSE_SECONDS = 2.0  # for writing states at the end, after which older ones are left out; Ctrl-C must not take long
+
+
+def run_name(message: Order | Receipt) -> str:
+    """Name of a run's folder. It names the validator too: any other one may use the same `run_id`."""
+    return f"{message.run_id[:16]}-{message.sender}"
+
+
+class SavedStates:
+    """States on disk, by run (`run_name`) and round. `put` writes at once."""
+
+    def __init__(self, folder: Path) -> None:
+        self._folder = folder
+
+    def rounds(self, run: str) -> list[int]:
+        """Return the rounds with a state, oldest first."""
+        return sorted(int(path.name.partition("-")[2]) for path in (self._folder / run).glob("round-*"))
+
+    def get(self, run: str, number: int, schema: Schema, optimizer: Schema | None) -> Checkpoint:
+        """Return a state on the CPU, to be read only. Arguments and errors as for `checkpoints.load`."""
+        return checkpoints.load(self._folder / run, checkpoint_name(number), schema, optimizer)
+
+    def put(self, run: str, number: int, state: Checkpoint) -> None:
+        """Keep the state after round `number`, and forget those of later rounds."""
+        self._write(run, number, state, newest=number)
+
+    def mark_unused(self, run: str, number: int) -> None:
+        """Store that the validator did not use the answer of a round."""
+        with suppress(OSError):  # the state was not written, or is removed by now, or the disk is full
+            (self._folder / run / checkpoint_name(number) / _UNUSED).touch()
+
+    def is_unused(self, run: str, number: int) -> bool:
+        """Whether `mark_unused` was called for this state."""
+        return (self._folder / run / checkpoint_name(number) / _UNUSED).exists()
+
+    def wait(self) -> None:
+        """Wait until the tensors passed to `put` may be changed."""
+
+    def close(self) -> None:
+        """Write what is not yet on disk."""
+
+    def _write(self, run: str, number: int, state: Checkpoint, *, newest: int) -> None:
+        """Write a state; remove those after round `newest`. If the disk is full, go on: answers are worth more."""
+        folder = self._folder / run
+        try:
+            with disk_errors(folder):
+                folder.mkdir(parents=True, exist_ok=True)
+                checkpoints.save(folder, number, state)
+                recent = [each for each in SavedStates.rounds(self, run) if each <= newest][-_ROUNDS:]
+                checkpoints.prune(folder, [checkpoint_name(each) for each in recent])
+                self._remove_old_runs(validator=run.partition("-")[2])
+        except (DiskFullError, RunDirectoryError) as error:
+            _LOGGER.warning("%s; going on without saving the state for local steps", error)
+            shutil.rmtree(folder, ignore_errors=True)  # frees the space for the journal of orders
+
+    def _remove_old_runs(self, validator: str) -> None:
+        used = {path: path.stat().st_mtime for path in self._folder.iterdir()}
+        own = sorted((path for path in used if path.name.endswith(validator)), key=lambda path: used[path])
+        for old in (path for path in used if path in own[:-_RUNS] or used[path] < time.time() - _OLD):
+            shutil.rmtree(old, ignore_errors=True)
+
+
+class RecentStates(SavedStates):
+    """Keeps the latest states of one run in memory. `put` returns at once; other threads copy and write the state.
+
+    It writes the newest state when the budget allows, and the others too when the miner ends or turns to another run.
+    """
+
+    def __init__(self, folder: Path, budget: WriteBudget) -> None:
+        super().__init__(folder)
+        self._budget = budget
+        self._run = ""  # whose states are in memory
+        self._states: dict[int, Checkpoint] = {}  # by round, oldest first
+        self._written: set[int] = set()  # rounds of `_states` that are on disk or on their way there
+        self._unused: set[tuple[str, int]] = set()
+        self._copier, self._writer = ThreadPoolExecutor(1, "copy state"), ThreadPoolExecutor(1, "write state")
+        self._copying: Future[None] | None = None
+        self._writing: Future[None] | None = None
+        self._in_writing: Checkpoint | None = None
+
+    def rounds(self, run: str) -> list[int]:
+        """See `SavedStates`."""
+        kept = list(self._states) if run == self._run else []
+        return [number for number in super().rounds(run) if not kept or number < kept[0]] + kept
+
+    def get(self, run: str, number: int, schema: Schema, optimizer: Schema | None) -> Checkpoint:
+        """See `SavedStates`."""
+        if run != self._run or number not in self._states:
+            return super().get(run, number, schema, optimizer)
+        if _shapes(self._states[number].model) != schema:
+            raise CheckpointError(f"the state of round {number} is of another model")
+        return self._states[number]
+
+    def put(self, run: str, number: int, state: Checkpoint) -> None:
+        """See `SavedStates`. Call `wait` before any other method but `mark_unused`, and before `state` changes."""
+        self._unused.discard((run, number))  # of an earlier answer in this round
+        self._copying = self._copier.submit(self._keep, run, number, state)
+
+    def mark_unused(self, run: str, number: int) -> None:
+        """See `SavedStates`. Any thread may call it."""
+        self._unused.add((run, number))
+        super().mark_unused(run, number)
+
+    def is_unused(self, run: str, number: int) -> bool:
+        """See `SavedStates`."""
+        in_memory = run == self._run and number in self._states
+        return (run, number) in self._unused if in_memory else super().is_unused(run, number)
+
+    def wait(self) -> None:
+        """See `SavedStates`. Raises RuntimeError or MemoryError if the copy has failed."""
+        copying, self._copying = self._copying, None
+        if copying is not None:
+            copying.result()
+
+    def close(self) -> None:
+        """See `SavedStates`."""
+        try:
+            self.wait()
+        except (MemoryError, RuntimeError) as error:
+            _LOGGER.info("the newest state for local steps is lost: %s", first_line(error))  # older ones are intact
+        self._write_all(time.monotonic() + _CLOSE_SECONDS)
+
+    def _keep(self, run: str, number: int, state: Checkpoint) -> None:
+        """Copy a state to the host, into the memory of one that is no longer needed; start to write it if due."""
+        if run != self._run:
+            self._write_all(time.monotonic() + _CLOSE_SECONDS)
+            self._run, self._states = run, {}
+        size = _size(state)
+        most = max(1, min(_ROUNDS, int(_MEMORY_SHARE * physical_memory() / size)))
+        earlier = [each for each in self._states if each < number]
+        kept = {each: self._states.pop(each) for each in earlier[max(0, len(earlier) + 1 - most) :]}
+        spare = next((each for each in self._states.values() if each is not self._in_writing), Checkpoint({}, {}, {}))
+        self._states, self._written = kept, self._written & kept.keys()
+        self._unused -= {mark for mark in self._unused.copy() if mark[0] != run or mark[1] not in (*kept, number)}
+        model, optimizer = _copied(state.model, spare.model), _copied(state.optimizer, spare.optimizer)
+        kept[number] = Checkpoint(model, optimizer, state.state, state.further)  # `further` is on the host, and final
+        if self._in_writing is None and self._budget.due(time.monotonic(), size):
+            self._start_write(number)
+
+    def _write_all(self, end: float) -> None:
+        """Write the newest state, then older ones until the time `end`."""
+        self._finish_write()
+        for age, number in enumerate(reversed(self._states)):
+            if number not in self._written and (not age or time.monotonic() + self._budget.last < end):
+                self._start_write(number)
+                self._finish_write()
+
+    def _start_write(self, number: int) -> None:
+        self._finish_write()
+        self._written.add(number)
+        self._in_writing = self._states[number]
+        self._writing = self._writer.submit(self._timed_write, self._run, number, self._in_writing, max(self._states))
+
+    def _finish_write(self) -> None:
+        writing, self._writing = self._writing, None
+        if writing is not None:
+            writing.result()
+
+    def _timed_write(self, run: str, number: int, state: Checkpoint, newest: int) -> None:
+        start = time.monotonic()
+        self._write(run, number, state, newest=newest)
+        if (run, number) in self._unused:
+            super().mark_unused(run, number)
+        self._budget.add(time.monotonic() - start, _size(state))
+        self._in_writing = None
+
+
+def _shapes(tensors: Mapping[str, Tensor]) -> Schema:
+    return {name: tuple(tensor.shape) for name, tensor in tensors.items()}
+
+
+def _size(state: Checkpoint) -> int:
+    parts = (state.model, state.optimizer, *state.further.values())
+    return sum(tensor.nbytes for part in parts for tensor in part.values())
+
+
+def _copied(tensors: Mapping[str, Tensor], spare: Mapping[str, Tensor]) -> dict[str, Tensor]:
+    """Return copies of `tensors` on the CPU; in the memory of `spare`, if that has the same names and shapes."""
+    if _shapes(spare) != _shapes(tensors):
+        spare = {name: torch.empty(tensor.shape, dtype=tensor.dtype) for name, tensor in tensors.items()}
+    return {name: spare[name].copy_(tensor) for name, tensor in tensors.items()}

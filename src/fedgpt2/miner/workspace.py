@@ -1,0 +1,84 @@
+"""The memory that all orders for one model share: weights, gradient, and the blobs that are being received."""
+
+import threading
+from collections.abc import Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+
+import torch
+
+from fedgpt2.link.blobs import Incoming
+from fedgpt2.miner.orders import Plan, state_codec
+from fedgpt2.model.state import FlatState
+from fedgpt2.protocol.messages import MANIFEST_CODEC, BlobRef
+from fedgpt2.state.replica import Replica, StagedState, allocate
+from fedgpt2.types import Digest, Schema
+
+__all__ = ["Workspace"]
+
+_CPU = torch.device("cpu")
+
+
+class Workspace:
+    """The buffers for weights and gradient of one model, and the blobs (binary data) sent for the latest order.
+
+    All orders share them. Receiving new weights overwrites the old ones, so no job may be computing at that time.
+    """
+
+    def __init__(self, schema: Schema, header_limit: int, device: torch.device = _CPU) -> None:
+        """`header_limit`: maximum size of the weights' JSON header in bytes; `device`: that of weights and gradient.
+
+        Raises Refused(unsupported_model) if there is not enough memory, DeviceError if the device no longer computes.
+        """
+        self.replica = Replica(schema, device)
+        self.gradient = allocate(schema, device)
+        self._header_limit = header_limit
+        self._checking = ThreadPoolExecutor(1, "digest")
+        self._blobs: Mapping[BlobRef, Incoming] = {}
+        self._staged: dict[BlobRef, StagedState] = {}
+
+    def expect(self, plan: Plan) -> tuple[Incoming, ...]:
+        """Return objects that receive the blobs of an order: the manifest, then the weights, updates of them or both.
+
+        The manifest describes the text. Bytes of these blobs that arrived earlier are kept.
+        """
+        refs = (plan.manifest, *plan.order.needed_state(self.replica.held))
+        blobs = {ref: self._blobs.get(ref) or self._incoming(ref) for ref in refs}
+        for ref, incoming in self._blobs.items():
+            incoming.claim()  # an old connection no longer writes to the buffer; the validator sends what is missing
+            if ref not in blobs:
+                self._staged.pop(ref, None)
+        self._blobs = blobs
+        return tuple(blobs.values())
+
+    def weights(self, parent: Digest) -> FlatState:
+        """Apply the received weights or updates; return the weights. Blocking. Raises the errors of `Replica.swap`."""
+        return self.replica.swap(parent, self._take_staged(), spare=self.gradient)
+
+    @contextmanager
+    def checked_beside(self, parent: Digest, stop: threading.Event) -> Iterator[FlatState]:
+        """Like `weights`, but yield the weights at once, and check their digest in another thread.
+
+        If the digest is wrong, it sets `stop`, and the context ends with Refused(wrong_state), whatever happened in it.
+        """
+        weights = self.replica.load(self._take_staged(), spare=self.gradient)
+        check = self._checking.submit(self.replica.check, parent)
+        check.add_done_callback(lambda ended: stop.set() if ended.exception() else None)
+        try:
+            yield weights
+        finally:
+            check.result()
+
+    def _take_staged(self) -> list[StagedState]:
+        staged = [self._staged[ref] for ref in self._blobs if ref in self._staged]
+        # the updates are added in the memory of the received weights, so an order that names these must send them again
+        self._blobs, self._staged = {ref: self._blobs[ref] for ref in self._blobs if ref not in self._staged}, {}
+        return staged
+
+    def _incoming(self, ref: BlobRef) -> Incoming:
+        if ref.codec != MANIFEST_CODEC:
+            update = ref.base is not None
+            staged = self._staged[ref] = StagedState(self.replica, state_codec(ref), ref.length, update=update)
+            return Incoming(ref, header_limit=self._header_limit, open_data=staged.open)
+        buffer = memoryview(bytearray(ref.length))
+        return Incoming(ref, header_limit=0, open_data=lambda _header: buffer)
