@@ -49,6 +49,7 @@ __all__ = [
 ]
 
 _LARGEST_SEED = 2**53 - 1  # the largest integer that every JSON reader keeps exactly
+_DEVICE_HELP = "PyTorch device for computing: cpu, cuda, cuda:N or mps"
 _RUN_HELP = "run directory; in a folder of runs, the one that trained last is used"
 
 
@@ -185,6 +186,7 @@ class SampleSettings:
     top_k: int = setting(50, "number of most likely tokens to draw from; 0: all", least=0)
     seed: int = setting(0, "seed of the random draws", least=0, most=_LARGEST_SEED)
     round: int = setting(0, "round of the checkpoint to use; 0: the newest", least=0)
+    device: str = setting("cpu", _DEVICE_HELP)
 
 
 @dataclass(frozen=True)
@@ -203,6 +205,7 @@ class EvaluateSettings:
     seq_len: int = setting(0, "tokens per window; 0: the context length of the model", common=True, least=0)
     round: int = setting(0, "round of the run's checkpoint to use; 0: the newest", least=0)
     json: bool = setting(False, "print one JSON object", common=True)
+    device: str = setting("cpu", _DEVICE_HELP, common=True)
 
 
 @dataclass(frozen=True)

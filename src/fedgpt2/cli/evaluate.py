@@ -19,6 +19,7 @@ from fedgpt2.data.tokenizer import EOT, load
 from fedgpt2.data.tokens import Tokens
 from fedgpt2.errors import CorpusError, UsageError
 from fedgpt2.model.gpt2 import GPT2, mean_loss
+from fedgpt2.model.hardware import device_errors, resolve
 from fedgpt2.model.pretrained import find_model, read_shape, read_weights
 
 __all__ = ["evaluate", "open_any", "run", "simple_models"]
@@ -29,6 +30,7 @@ _MICRO_BATCH = 4
 
 def run(settings: EvaluateSettings) -> int:
     """Print loss, perplexity and bits per byte; return the exit code."""
+    resolve(settings.device)  # so that a missing device is the only line
     settings = replace(settings, model=find_run(settings.model))
     print(f"reading {settings.model} and {settings.windows} windows of text; this may take minutes", file=sys.stderr)
     found = evaluate(settings)
@@ -46,16 +48,18 @@ def evaluate(settings: EvaluateSettings) -> Mapping[str, float]:
     """Measure the losses of the model, a unigram and a bigram model on the same held-out text, in nats per token.
 
     Raises UsageError if there is no such model or its context is shorter than `--seq_len`, CorpusError if the text
-    cannot be read or is too small.
+    cannot be read or is too small, DeviceError if the device is missing or full.
     """
+    device = resolve(settings.device)
     model = open_any(settings.model, settings.round or None)
     seq_len = settings.seq_len or model.shape.block_size
     if seq_len > model.shape.block_size:
         raise UsageError(f"--seq_len {seq_len}: the model reads {model.shape.block_size} tokens")
     corpus = open_corpus(Data(**vars(settings.data), max_slots=1, max_pages=1), seq_len, seed=0)
     windows = corpus.report(_KEY, settings.windows)
-    loss, size = _loss(model, windows), text_bytes(windows)
-    tokens = windows[:, 1:].size
+    with device_errors(device):
+        loss = _loss(model.bind(model.weights.to(device)), windows)
+    tokens, size = windows[:, 1:].size, text_bytes(windows)
     return {
         "loss": loss,
         "perplexity": math.exp(loss),

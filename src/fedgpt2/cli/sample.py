@@ -14,6 +14,7 @@ from fedgpt2.cli.runs import find_run, open_model, open_run
 from fedgpt2.data.tokenizer import EOT, load
 from fedgpt2.data.tokens import encode
 from fedgpt2.model.gpt2 import GPT2
+from fedgpt2.model.hardware import device_errors, resolve
 from fedgpt2.model.sample import generate
 
 __all__ = ["continuation", "run"]
@@ -21,11 +22,18 @@ __all__ = ["continuation", "run"]
 
 def run(settings: SampleSettings) -> int:
     """Continue `--prompt`, or each prompt that the user enters in the terminal; return the exit code."""
+    device = resolve(settings.device)
     _, model, _ = open_model(open_run(find_run(settings.run_dir)), settings.round or None)
+    with device_errors(device):
+        _continue_prompts(model.bind(model.weights.to(device)), settings)
+    return 0
+
+
+def _continue_prompts(model: GPT2, settings: SampleSettings) -> None:
     continued = partial(continuation, model, settings, torch.Generator().manual_seed(settings.seed))
     if settings.prompt or not (sys.stdin.isatty() and sys.stdout.isatty()):
         _print(settings.prompt, continued)
-        return 0
+        return
     with suppress(ImportError):
         import readline  # noqa: F401  (gives `input` line editing and a history)
     print("Enter a text to continue; Ctrl-D ends.")
@@ -33,7 +41,6 @@ def run(settings: SampleSettings) -> int:
         while True:
             _print(input("\n> "), continued)
     print()
-    return 0
 
 
 def _print(prompt: str, continued: Callable[[str], Iterator[str]]) -> None:

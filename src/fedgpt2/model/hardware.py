@@ -12,6 +12,7 @@ import re
 import sys
 import time
 from collections.abc import Iterator
+from contextlib import contextmanager
 from functools import cache
 from pathlib import Path
 
@@ -23,6 +24,7 @@ from fedgpt2.event_loop import renew_threads
 
 __all__ = [
     "check_alive",
+    "device_errors",
     "first_line",
     "keep_freed_memory",
     "native_precision",
@@ -129,6 +131,19 @@ def check_alive(device: torch.device) -> None:
         if not out_of_memory(error):
             remedy = "start the program again; if that fails too, check the GPU and its driver"
             raise DeviceError(f"{device} no longer computes ({first_line(error)}): {remedy}") from error
+
+
+@contextmanager
+def device_errors(device: torch.device) -> Iterator[None]:
+    """Context for a command that computes on `device`: a GPU that is full or has failed raises DeviceError."""
+    try:
+        select(device)
+        yield
+    except RuntimeError as error:
+        check_alive(device)
+        if device.type == "cpu" or not out_of_memory(error):
+            raise
+        raise DeviceError(f"{device} has too little free memory for this model; use --device cpu") from error
 
 
 def set_threads(threads: int) -> None:

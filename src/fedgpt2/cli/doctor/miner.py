@@ -1,45 +1,31 @@
 """`fedgpt2 doctor miner`: check what a miner needs, and measure how fast this machine computes a gradient."""
 
 import sys
-import threading
-import time
-from dataclasses import dataclass
 from functools import partial
 
-import numpy as np
-import torch
 from aiohttp import web
 
 from fedgpt2 import event_loop
 from fedgpt2.chain.subnet import Neuron, open_subnet, own_neuron
 from fedgpt2.cli.commands import DoctorMinerSettings
+from fedgpt2.cli.doctor.gradient import check_gradient
 from fedgpt2.cli.doctor.machine import check_device, check_folder, check_wallet
 from fedgpt2.cli.doctor.report import Report, run_checks
-from fedgpt2.codec import decoded_bytes
-from fedgpt2.config import Chain, MinerConfig, Model
+from fedgpt2.config import Chain, MinerConfig
 from fedgpt2.data.pages import PageSource, Pool
 from fedgpt2.data.sources import open_source
-from fedgpt2.errors import SetupError
 from fedgpt2.event_loop import off_loop
 from fedgpt2.gradient.processes import Processes, connected
-from fedgpt2.gradient.registry import build
 from fedgpt2.identity.pins import is_loopback
 from fedgpt2.identity.signing import Signer
 from fedgpt2.link.http_server import Server, reachable
 from fedgpt2.link.reverse import ValidatorAddress, open_connection
 from fedgpt2.miner.metrics import MinerMetrics
 from fedgpt2.miner.program import assist, check_network, validator_address
-from fedgpt2.model.gpt2 import GPT2, initialise
-from fedgpt2.model.hardware import physical_memory
 from fedgpt2.observe.factory import lines_for
-from fedgpt2.observe.text import volume
 from fedgpt2.types import Hotkey
 
 __all__ = ["run"]
-
-_WINDOWS = 2  # of random tokens for each process, for measuring the speed
-_MODEL_COPIES = 6  # memory of a miner in fp32 models: weights, gradient, the next weights, …
-_INTERPRETER_BYTES = 700_000_000  # of Python with torch
 
 
 def run(settings: DoctorMinerSettings) -> int:
@@ -72,7 +58,7 @@ async def _check(config: MinerConfig, processes: Processes | None, report: Repor
     elif not config.validator:
         port = await report.check("port", _listen(config), lambda port: f"{config.axon.host}:{port} is free")
     if device:
-        await report.check("speed", off_loop(_measure, config, device, processes), _describe_speed)
+        await check_gradient(report, config, device, processes)
     if keypair and port and not is_loopback(config.axon.host) and not config.chain.netuid:
         axon = f"{keypair.ss58_address}@{reachable(config.axon.host)}:{port}"
         report.add("connection", f"start the miner, then enter elsewhere: fedgpt2 doctor validator --axons {axon}")
@@ -122,43 +108,3 @@ async def _listen(config: MinerConfig) -> int:
             return server.port
     finally:
         await server.stop()
-
-
-@dataclass(frozen=True)
-class Speed:
-    """How fast a gradient was computed."""
-
-    preset: str
-    tokens: float  # per second
-
-
-def _measure(config: MinerConfig, device: torch.device, processes: Processes | None) -> Speed:
-    """Compute a gradient on random tokens. Raises SetupError if the memory is too small for the model."""
-    try:
-        return _measure_speed(config, device, processes)
-    except (MemoryError, RuntimeError) as error:  # torch raises RuntimeError if a device is out of memory
-        raise SetupError(f"cannot compute a gradient: {(str(error).splitlines() or [''])[0][:200]}") from error
-
-
-def _measure_speed(config: MinerConfig, device: torch.device, processes: Processes | None) -> Speed:
-    preset = config.model.preset or Model().preset
-    shape = Model(preset).shape
-    needed, memory = _INTERPRETER_BYTES + _MODEL_COPIES * decoded_bytes(shape.schema()), physical_memory()
-    if device.type == "cpu" and needed > memory:
-        raise SetupError(
-            f"a miner of {preset} needs {volume(needed)} of memory, this machine has {volume(memory)}; "
-            "choose a smaller --model.preset"
-        )
-    model = GPT2(shape, initialise(shape, 0).to(device))
-    out, strategy = model.weights.empty_like(), build(config.gradient, device, processes)
-    size = 1 if processes is None else processes.size
-    several = (size * (1 + _WINDOWS), shape.block_size + 1)
-    windows = np.random.default_rng(0).integers(0, shape.vocab_size, several, np.uint16)
-    strategy(model, windows[:size], out=out, stop=threading.Event())  # the first call is slower
-    start = time.perf_counter()
-    result = strategy(model, windows[size:], out=out, stop=threading.Event())
-    return Speed(preset, result.tokens / (time.perf_counter() - start))
-
-
-def _describe_speed(speed: Speed) -> str:
-    return f"{speed.tokens:,.0f} tokens/s for the model {speed.preset}"
