@@ -7,7 +7,8 @@ import pytest
 import torch
 
 from fedgpt2.config import Optimizer
-from fedgpt2.optim.optimizers import orthogonalise
+from fedgpt2.model.state import FlatState
+from fedgpt2.optim.optimizers import _iterate, orthogonalise
 from fedgpt2.optim.server import ServerOptimizer
 from tests.optim.models import normal
 
@@ -98,3 +99,22 @@ def test_orthogonalised_matrices_keep_their_singular_vectors(shape):
     large = of_old[s / s.norm(dim=1, keepdim=True) > 0.01]
     assert large.min() > 0.65
     assert large.max() < 1.25
+
+
+@pytest.mark.parametrize("rank", [4, 256])
+def test_the_iteration_on_the_gram_matrix_is_as_exact_as_the_plain_one(rank):
+    generator = torch.Generator().manual_seed(0)
+    left, right = torch.randn(1, 256, rank, generator=generator), torch.randn(1, rank, 1024, generator=generator)
+    matrices = left * torch.logspace(0, -4, rank) @ right
+    exact = _iterate((matrices / matrices.norm()).double())
+    assert (orthogonalise(matrices) - exact).norm() < 1e-3 * exact.norm()
+    assert (orthogonalise(matrices.mT) - exact.mT).norm() < 1e-3 * exact.norm()
+
+
+@pytest.mark.parametrize(("width", "wanted"), [(128, "fp32"), (256, "bf16")])
+def test_large_matrices_take_the_faster_precision_on_a_cpu(monkeypatch, width, wanted):
+    monkeypatch.setattr("fedgpt2.optim.server.native_precision", lambda _device: "bf16")
+    weights = FlatState({"matrix": (width, width)})
+    optimizer = ServerOptimizer(Optimizer(weight_decay=0.0), weights)
+    optimizer.prepare(FlatState(weights.schema, torch.eye(width).flatten()))
+    assert optimizer.precision == wanted

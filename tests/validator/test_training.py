@@ -134,3 +134,28 @@ def test_the_scoring_gradient_is_the_slope_of_the_broadcast_weights_loss_and_mov
     at, length = twin.evaluation.loss(windows), 2e-4 * twin.weights.norm()
     twin.weights.flat.sub_(gradient, alpha=length / float(gradient.norm()))
     assert (at - twin.evaluation.loss(windows)) / length == pytest.approx(float(gradient.norm()), rel=0.05)
+
+
+@pytest.mark.parametrize("update", ["none", "int4"])
+@pytest.mark.parametrize("state", ["bf16", "int8"])
+def test_a_run_that_sent_rounded_weights_goes_on_from_them_without_rounding(config, tmp_path, state, update):
+    training = moved(Training(with_settings(config, codec={"state": state}), CPU))
+    save(tmp_path, 2, training.capture({}))
+    again = Training(with_settings(config, codec={"state": "fp32", "update": update}), CPU)
+    again.restore(load(tmp_path, "round-000002", *again.schemas()))
+    assert again.snapshot().model == training.snapshot().model
+    assert torch.equal(received(again, again.snapshot()).flat, received(training, training.snapshot()).flat)
+    assert torch.equal(again.weights.flat, training.weights.flat) == (update != "none")
+
+
+def test_the_optimizer_keeps_its_precision_and_earlier_versions_had_fp32(config, monkeypatch):
+    monkeypatch.setattr("fedgpt2.validator.training.supports_bf16", lambda _device: True)
+    training, again = Training(config, CPU), Training(config, CPU)
+    training.optimizer.precision = "bf16"
+    kept = moved(training, 1).capture({})
+    assert not torch.equal(training.weights.flat, moved(again, 1).weights.flat)
+    again.restore(kept)
+    assert again.optimizer.precision == "bf16"
+    earlier = {key: value for key, value in kept.state.items() if key != "optimizer_precision"}
+    again.restore(Checkpoint(kept.model, kept.optimizer, earlier))
+    assert again.optimizer.precision == "fp32"

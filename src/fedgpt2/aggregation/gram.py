@@ -7,7 +7,7 @@ the n gradients, and need only their distances and norms. So one pass over the c
 Letters: n contributions, d parameters, m linear combinations of the contributions.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
 import numpy as np
@@ -16,7 +16,7 @@ from jaxtyping import Float32
 from numpy.typing import NDArray
 from torch import Tensor
 
-from fedgpt2.model.state import blocks
+from fedgpt2.model.state import blocks, device_norm, device_of, sum_products
 
 __all__ = ["Float64", "Mixtures", "gram", "median", "norm"]
 
@@ -107,6 +107,8 @@ def norm(row: Float32[Tensor, " d"]) -> float:
     Squares are summed in fp32 within a block and in float64 across blocks. If fp32 overflows or underflows, all is
     computed again in float64.
     """
+    if row.device.type != "cpu":
+        return device_norm(row)
     parts = torch.split(row, _NORM_BLOCK)
     total = sum(float(torch.linalg.vector_norm(part)) ** 2 for part in parts)
     if not 1e-20 < total < 1e35:
@@ -115,7 +117,7 @@ def norm(row: Float32[Tensor, " d"]) -> float:
 
 
 def gram(rows: Sequence[Float32[Tensor, " d"]], norms: Sequence[float]) -> Mixtures:
-    """Compute the inner products of `rows`, given their `norms`. Rows are on the CPU, in memory or mapped from files.
+    """Compute the inner products of `rows`, given their `norms`. Each row is on the device or on the host.
 
     The first pass uses the origin as centre r (see `Mixtures`). If the rows turn out to be nearly equal, a second pass
     uses the row nearest to most others, so that distances keep a relative error of 1e-5. (The mean or a row of median
@@ -165,14 +167,16 @@ def _products(rows: Sequence[Tensor], scales: Float64, centre: int | None = None
     then be zero, so it holds x_c instead. This avoids a further row for x_c (16 rows multiply twice as fast as 17).
     The rows are read in blocks that fit the cache. Sums across blocks are in float64.
     """
-    factors = None if (scales == 1.0).all() else torch.from_numpy(scales).float()[:, None]
-    total = torch.zeros(len(rows), len(rows), dtype=torch.float64)
+    return sum_products(torch.bmm(block, block.mT) for block in _centred(rows, scales, centre))
+
+
+def _centred(rows: Sequence[Tensor], scales: Float64, centre: int | None) -> Iterator[Tensor]:
+    """Yield the blocks of Z; see `_products`."""
+    factors = None if (scales == 1.0).all() else torch.from_numpy(scales).float()[:, None].to(device_of(rows))
     for block in blocks(rows):
         if factors is not None:
             block *= factors
         if centre is not None:
-            block[:, :centre] -= block[:, centre : centre + 1]
-            block[:, centre + 1 :] -= block[:, centre : centre + 1]
-        total += torch.bmm(block, block.mT).sum(0, dtype=torch.float64)
-    result: Float64 = total.numpy()
-    return result
+            block[:, :centre].sub_(block[:, centre : centre + 1])
+            block[:, centre + 1 :].sub_(block[:, centre : centre + 1])
+        yield block

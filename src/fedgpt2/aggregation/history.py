@@ -14,15 +14,17 @@ Letters: n contributions, d parameters, k = 4,096 values of a projection.
 
 import math
 from collections.abc import Mapping, Sequence
+from functools import lru_cache
 
 import numpy as np
 import torch
 from blake3 import blake3
-from jaxtyping import Float32
+from jaxtyping import Float32, UInt8
 from torch import Tensor
 
 from fedgpt2.aggregation.gram import gram, norm
 from fedgpt2.aggregation.rules import GeometricMedian
+from fedgpt2.model.state import device_of
 from fedgpt2.types import Hotkey
 
 __all__ = ["History", "deviating", "project", "updated"]
@@ -38,6 +40,7 @@ _FORGOTTEN = 1e-3  # a miner with a smaller sum of weights is dropped, which tak
 
 _VALUES = 1 << 12  # k, values of a projection; squared distances then have a relative error of 2 %
 _BLOCK = 1 << 16  # parameters projected at a time, so that signs and sums stay in the CPU's cache
+_DEVICE_SUMS = 1 << 24  # values of all sums on other devices: many, for fewer kernel launches
 
 
 def project(rows: Sequence[Float32[Tensor, " d"]], key: bytes) -> Float32[Tensor, "n k"]:
@@ -45,15 +48,24 @@ def project(rows: Sequence[Float32[Tensor, " d"]], key: bytes) -> Float32[Tensor
 
     Value j is the sum of the parameters j, j + k, j + 2 k, ..., each with a random sign (Charikar, Chen, Farach-Colton,
     "Finding Frequent Items in Data Streams", 2002, the count sketch). The signs follow from `key`. It must be secret:
-    whoever knows it can choose a bias that the projection does not show.
+    whoever knows it can choose a bias that the projection does not show. The result is on the CPU.
     """
-    sums, random = torch.zeros(len(rows), _BLOCK), blake3(b"projection", key=key)
-    for number, parts in enumerate(zip(*(torch.split(row, _BLOCK) for row in rows), strict=True)):
-        bits = np.frombuffer(random.digest(_BLOCK // 8, seek=number * _BLOCK // 8), np.uint8)
-        signs = torch.from_numpy(np.unpackbits(bits)).float().mul_(2).sub_(1)[: len(parts[0])]
+    device, d = device_of(rows), len(rows[0])
+    size = _BLOCK if device.type == "cpu" else max(1, min(d, _DEVICE_SUMS // len(rows)) // _BLOCK) * _BLOCK
+    sums, (random, table) = torch.zeros(len(rows), size, device=device), _random_bits(key, d, device)
+    for bits, *parts in zip(torch.split(random, size // 8), *(torch.split(row, size) for row in rows), strict=True):
+        signs = table.index_select(0, bits.int()).view(-1)[: len(parts[0])]
         for total, part in zip(sums, parts, strict=True):
-            total[: len(part)].addcmul_(part, signs)
-    return sums.view(len(rows), -1, _VALUES).sum(1)
+            total[: len(part)].addcmul_(part.to(device), signs)
+    return sums.view(len(rows), -1, _VALUES).sum(1).cpu()
+
+
+@lru_cache(maxsize=1)  # all rounds of a run have the same signs
+def _random_bits(key: bytes, d: int, device: torch.device) -> tuple[UInt8[Tensor, " b"], Float32[Tensor, "256 8"]]:
+    """Return d random bits, eight in a byte, and for each value of a byte its eight signs, highest bit first."""
+    random = bytearray(blake3(b"projection", key=key).digest(-(-d // 8)))
+    table = torch.from_numpy(np.unpackbits(np.arange(256, dtype=np.uint8)[:, None], axis=1)).float().mul_(2).sub_(1)
+    return torch.frombuffer(random, dtype=torch.uint8).to(device), table.to(device)
 
 
 def updated(

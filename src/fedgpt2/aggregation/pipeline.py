@@ -3,7 +3,7 @@
 A rule is either the mean weighted by tokens or a `Pipeline`: stages that transform the contributions, then a rule that
 combines them. A `WeightingRule` reads the contributions once for the weighted sum; a `CoordinatewiseRule` works on them
 block by block. Neither holds an n x d matrix, and contributions may be mapped from files. Only a user's plain function
-gets all values at once.
+gets all values at once. The passes run on the device of the aggregate; a contribution is there, or on the host.
 
 Letters: n contributions, of which f may be hostile; m vectors formed from them; d parameters.
 """
@@ -54,6 +54,7 @@ __all__ = [
 ]
 
 _VALUES = 1 << 20  # number of values in a block, all rows together
+_DEVICE_VALUES = 1 << 25  # the same on other devices than the CPU: many, for fewer kernel launches
 _LARGEST_NORM = 1e36  # rows with larger norms are left out: their sums would overflow fp32
 
 
@@ -149,12 +150,19 @@ class Pipeline:
 
 
 def _reduce_blocks(rule: CoordinatewiseRule, mixtures: Mixtures, rows: Sequence[Tensor], f: int, out: Tensor) -> None:
-    """Write the rule's result for the vectors of `mixtures` to `out`, in blocks; a `PlainFunction` gets one block."""
+    """Write the rule's result for the vectors of `mixtures` to `out`, in blocks; a `PlainFunction` gets one block.
+
+    A user's own rule gets its blocks on the CPU, because it may use NumPy.
+    """
+    device = out.device if type(rule) in (Median, TrimmedMean) else torch.device("cpu")
+    values = _VALUES if device.type == "cpu" else _DEVICE_VALUES
     unmixed = mixtures.m == len(rows) and bool((mixtures.mixing == np.diag(1.0 / mixtures.scales)).all())
-    mixing, scales = (torch.from_numpy(array).float() for array in (mixtures.mixing, mixtures.scales[:, None]))
-    size = out.numel() if isinstance(rule, PlainFunction) else max(1, _VALUES // len(rows))
+    mixing, scales = (
+        torch.from_numpy(array).float().to(device) for array in (mixtures.mixing, mixtures.scales[:, None])
+    )
+    size = out.numel() if isinstance(rule, PlainFunction) else max(1, values // len(rows))
     for parts in zip(*(torch.split(tensor, size) for tensor in (out, *rows)), strict=True):
-        block = torch.stack(parts[1:])
+        block = torch.stack([part.to(device) for part in parts[1:]])
         parts[0].copy_(rule.reduce(block if unmixed else mixing @ (block * scales), f))
 
 

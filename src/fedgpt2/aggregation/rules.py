@@ -40,6 +40,7 @@ __all__ = [
 ]
 
 _BLOCK = 1 << 19  # values of a block, 2 MiB: the sum stays in the cache while rows are added
+_DEVICE_BLOCK = 1 << 24  # the same on other devices than the CPU: many, for fewer kernel launches
 
 
 def token_weights(tokens: Sequence[int]) -> list[float]:
@@ -63,7 +64,8 @@ def weighted_mean(
     """Write sum(w_i x_i), the weighted sum of the rows x_i, into `out`; no matrix of all rows is built.
 
     `scales` s: see `Mixtures.scales`, powers of two against overflow. With them, the sum is sum(w_i (s_i x_i)), because
-    the product w_i s_i could underflow fp32. Rows of weight 0 are not read.
+    the product w_i s_i could underflow fp32. Rows of weight 0 are not read; rows on the host are copied to the device
+    of `out` block by block.
     """
     parts = [
         (row, weight, scale)
@@ -72,11 +74,13 @@ def weighted_mean(
     ]
     if not parts:
         return out.zero_()
-    for start in range(0, out.numel(), _BLOCK):
-        block = slice(start, start + _BLOCK)
+    size = _BLOCK if out.device.type == "cpu" else _DEVICE_BLOCK
+    for start in range(0, out.numel(), size):
+        block = slice(start, start + size)
         total = out[block]
         for i, (row, weight, scale) in enumerate(parts):
-            values = row[block] if scale == 1.0 else row[block] * scale
+            values = row[block].to(out.device)
+            values = values if scale == 1.0 else values * scale
             if i:
                 total.add_(values, alpha=weight)
             else:

@@ -201,10 +201,12 @@ class Receiver:
     async def reserve(self) -> None:
         """Get a buffer for the body, in a thread: the buffer may be a memory-mapped file, which takes time to create.
 
-        It has room for the decoded gradient, because `validator.admission` may decode into it.
+        It has room for the longest body that the order allows, but at most for the decoded gradient.
         """
         if not self._buffer.nbytes:
-            self._buffer = await off_loop(self._lease, codec.decoded_bytes(self.issued.order.model.schema()))
+            order = self.issued.order
+            size = min(order.caps.answer_bytes, codec.decoded_bytes(order.model.schema()))
+            self._buffer = await off_loop(self._lease, size)
 
     def contribution(self, body: Blob) -> ReceivedContribution:
         """Return the contribution with its complete `body`. Raises MinerFault if the body's header was wrong."""

@@ -6,23 +6,30 @@ buffer on a CPU is sent and received without a copy.
 Letters in shapes: n vectors of d parameters, divided into c pieces of p values.
 """
 
-from collections.abc import Iterator, Mapping, Sequence
-from math import prod
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from math import frexp, isfinite, prod
 from types import MappingProxyType
 from typing import Any
 
 import numpy as np
 import torch
 from jaxtyping import Float
+from numpy.typing import NDArray
 from torch import Tensor
 
 from fedgpt2.types import Schema
 
-__all__ = ["FlatState", "blocks"]
+__all__ = ["FlatState", "blocks", "device_norm", "device_of", "sum_products"]
 
 _BLOCK_VALUES = 1 << 21  # values of a block, all vectors together: 8 MiB, which stay in the CPU's cache
+_DEVICE_VALUES = 1 << 25  # the same on other devices: 128 MiB, for fewer kernel launches
 _MIN_PIECES = 2  # fewest pieces of each vector in a block, however many vectors there are
 _PIECE = 1 << 12  # values per piece; an fp32 dot product of this length has a relative error of about 1e-7
+
+
+def device_of(vectors: Sequence[Tensor]) -> torch.device:
+    """Return the device on which to compute with `vectors`: the CPU only if all of them are there."""
+    return next((vector.device for vector in vectors if vector.device.type != "cpu"), torch.device("cpu"))
 
 
 def blocks(
@@ -33,17 +40,62 @@ def blocks(
     Values left over at the end form a smaller last block. Blocks are copies, so the caller may write to them; each one
     reuses the memory of the previous one. With oneDNN, matrix products are twice as fast for blocks as for vectors that
     are not adjacent in memory.
+
+    Blocks are on `device_of(vectors)`; blocks of float64, which not every device has, are on the CPU.
     """
+    device = torch.device("cpu") if dtype == torch.float64 else device_of(vectors)
+    values = _BLOCK_VALUES if device.type == "cpu" else _DEVICE_VALUES
     n, pieces = len(vectors), vectors[0].numel() // _PIECE
-    most = min(pieces, max(_MIN_PIECES, _BLOCK_VALUES // n // _PIECE))
+    most = min(pieces, max(_MIN_PIECES, values // n // _PIECE))
     whole = [vector[: pieces * _PIECE].view(pieces, _PIECE) for vector in vectors]
-    buffer = torch.empty(most, n, _PIECE, dtype=dtype)
+    buffer = torch.empty(most, n, _PIECE, dtype=dtype, device=device)
     for first in range(0, pieces, max(1, most)):
-        parts = [vector[first : first + most] for vector in whole]
+        parts = [vector[first : first + most].to(device) for vector in whole]
         yield torch.stack(parts, 1, out=buffer[: len(parts[0])])
-    rest = [vector[pieces * _PIECE :] for vector in vectors]
+    rest = [vector[pieces * _PIECE :].to(device) for vector in vectors]
     if len(rest[0]):
         yield torch.stack(rest)[None].to(dtype)
+
+
+def sum_products(products: Iterable[Float[Tensor, "c m n"]]) -> NDArray[np.float64]:
+    """Sum the products of all pieces of all blocks, [m, n], in float64.
+
+    A device first sums the pieces of each block in fp32, and the host then fetches all these sums at once.
+    """
+    total, on_device = torch.zeros((), dtype=torch.float64), []
+    for each in products:
+        if each.device.type == "cpu":
+            total = total + each.sum(0, dtype=torch.float64)
+        else:
+            on_device.append(each.sum(0))
+    if on_device:
+        total = total + torch.stack(on_device).cpu().sum(0, dtype=torch.float64)
+    result: NDArray[np.float64] = total.numpy()
+    return result
+
+
+def device_norm(vector: Float[Tensor, " d"]) -> float:
+    """Compute the Euclidean norm on a device, without float64 there; it is finite if and only if all values are.
+
+    The device computes the norm of each piece in fp32. If squares leave the range of fp32, values are scaled first.
+    """
+    length = _norm_of_pieces([vector])
+    if 1e-10 < length < 1e17:
+        return length
+    largest = float(torch.linalg.vector_norm(vector, torch.inf))
+    if not largest or not isfinite(largest):
+        return length
+    scale = 2.0 ** min(max(-frexp(largest)[1], -120), 120)
+    return _norm_of_pieces(part * scale for part in torch.split(vector, _DEVICE_VALUES)) / scale
+
+
+def _norm_of_pieces(parts: Iterable[Tensor]) -> float:
+    norms = []
+    for part in parts:
+        whole = len(part) - len(part) % _PIECE
+        pieces = (part[:whole].view(-1, _PIECE), part[None, whole:])
+        norms += [torch.linalg.vector_norm(each, dim=1) for each in pieces if each.numel()]
+    return float(torch.linalg.vector_norm(torch.cat(norms).cpu().double()))
 
 
 _NORM_VALUES = 1 << 18  # values squared at a time: 1 MiB of fp32, so that the float64 copy stays in the CPU's cache
@@ -104,7 +156,9 @@ class FlatState:
 
     def norm(self) -> float:
         """Compute the Euclidean norm of all values in float64; with 124M values, an fp32 sum has an error of 1.5 %."""
-        total = torch.zeros((), dtype=torch.float64, device=self.flat.device)
+        if self.device.type != "cpu":
+            return device_norm(self.flat)
+        total = torch.zeros((), dtype=torch.float64)
         room = total.new_empty(min(_NORM_VALUES, self.flat.numel()))
         for block in torch.split(self.flat, _NORM_VALUES):
             wide = room[: block.numel()].copy_(block)

@@ -6,7 +6,7 @@ end. Users can name their own as `package.module:object`.
 
 import math
 from collections.abc import Callable, Mapping
-from functools import partial
+from functools import partial, reduce
 from typing import Literal, Protocol, runtime_checkable
 
 import torch
@@ -16,11 +16,13 @@ from torch.optim.adamw import adamw
 
 from fedgpt2.config import Optimizer
 from fedgpt2.errors import SetupError
+from fedgpt2.model.hardware import supports_bf16
 from fedgpt2.registry import Registry, plugin_errors
 
 __all__ = [
     "OPTIMIZERS",
     "SGD",
+    "WIDE",
     "AdamW",
     "Factory",
     "Muon",
@@ -84,7 +86,7 @@ class AdamW:
             [momentum],
             [square],
             [],
-            [torch.tensor(float(steps), device=gradient.device)],  # the kernel adds 1
+            [gradient.new_full((), steps)],  # the kernel adds 1
             fused=True,
             amsgrad=False,
             beta1=self._settings.momentum,
@@ -130,6 +132,7 @@ class SGD:
 # coefficients of the iteration (Jordan, 2024); singular values above 0.002 end up between 0.7 and 1.2
 _NEWTON_SCHULZ = (3.4445, -4.7750, 2.0315)
 _ITERATIONS = 5
+WIDE = 256  # from so many rows and columns on, the iteration takes a large part of a round on a CPU
 _RMS = 0.2  # root mean square of a step's entries at learning rate 1, as with AdamW, so that one rate suits all tensors
 
 
@@ -145,6 +148,7 @@ class Muon:
         """Use momentum and weight decay of `settings` for matrices, and AdamW's settings for other tensors."""
         self._settings = settings
         self._adamw = AdamW(settings)
+        self.precision: str | None = None  # see `orthogonalise`
 
     def init(self, weights: Stack, role: Role) -> dict[str, Stack]:
         """Return the momentum of matrices, set to zero; for other tensors, the initial state of AdamW."""
@@ -157,7 +161,7 @@ class Muon:
         if role != "matrix":
             return self._adamw.update(gradient, state, weights, role, steps)
         momentum = state["momentum"].lerp(gradient, 1.0 - self._settings.momentum)
-        flat = orthogonalise(gradient.lerp(momentum, self._settings.momentum))
+        flat = orthogonalise(gradient.lerp(momentum, self._settings.momentum), self.precision)
         sized = flat.mul_(_RMS * math.sqrt(max(flat.shape[1:])))  # entries of RMS 0.2
         return decayed(sized, weights, role, self._settings), {"momentum": momentum}
 
@@ -167,18 +171,45 @@ def _zeros(weights: Stack) -> Stack:
     return weights.new_zeros(weights.shape)
 
 
-def orthogonalise(matrices: Float[Tensor, "k m n"]) -> Float[Tensor, "k m n"]:
-    """Approximate U V^T for each matrix, whose SVD is U S V^T, by five Newton-Schulz iterations; in bf16 on a GPU."""
+def orthogonalise(matrices: Float[Tensor, "k m n"], precision: str | None = None) -> Float[Tensor, "k m n"]:
+    """Approximate U V^T for each matrix, whose SVD is U S V^T, by five Newton-Schulz iterations.
+
+    `precision` of the iterations: bf16 or fp32; None: bf16 on a GPU that has it.
+    """
     wide = matrices if matrices.shape[1] <= matrices.shape[2] else matrices.mT
     x = wide / (torch.linalg.matrix_norm(wide, keepdim=True) + 1e-7)
-    if x.is_cuda:
-        x = x.bfloat16()
+    if precision == "bf16" or (precision is None and x.is_cuda and supports_bf16(x.device)):
+        x = _iterate(x.bfloat16())
+    else:
+        x = _iterate_gram(x) if WIDE <= x.shape[1] <= x.shape[2] // 3 else _iterate(x)
+    found: Tensor = x.to(matrices.dtype)
+    return found if wide is matrices else found.mT.contiguous()
+
+
+def _iterate(x: Float[Tensor, "k m n"]) -> Float[Tensor, "k m n"]:
+    """Repeat X <- P X, where P = a I + b G + c G G and G = X X^T."""
     a, b, c = _NEWTON_SCHULZ
     for _ in range(_ITERATIONS):
         gram = x @ x.mT
         x = torch.baddbmm(x, torch.baddbmm(gram, gram, gram, beta=b, alpha=c), x, beta=a)
-    found: Tensor = x.to(matrices.dtype)
-    return found if wide is matrices else found.mT.contiguous()
+    return x
+
+
+def _iterate_gram(x: Float32[Tensor, "k m n"]) -> Float32[Tensor, "k m n"]:
+    """`_iterate` with products of m x m matrices: G <- P G P, and X is multiplied by the product of several P at once.
+
+    For n = 4 m, this takes two thirds of the arithmetic. Each iteration multiplies the rounding errors of G by up to
+    12, so G is computed from X again after the second; bf16 would be too coarse.
+    """
+    a, b, c = _NEWTON_SCHULZ
+    for iterations in (2, _ITERATIONS - 2):
+        gram, factors = x @ x.mT, []
+        for left in reversed(range(iterations)):
+            factors.append(torch.baddbmm(gram, gram, gram, beta=b, alpha=c))
+            factors[-1].diagonal(dim1=1, dim2=2).add_(a)
+            gram = factors[-1] @ gram @ factors[-1] if left else gram
+        x = reduce(torch.bmm, reversed(factors)) @ x
+    return x
 
 
 Factory = Callable[[Optimizer], UpdateRule]

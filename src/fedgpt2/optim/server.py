@@ -10,8 +10,9 @@ from torch import Tensor
 
 from fedgpt2.config import Optimizer
 from fedgpt2.errors import CheckpointError, Culprit, Reason, Refused
+from fedgpt2.model.hardware import native_precision
 from fedgpt2.model.state import FlatState
-from fedgpt2.optim.optimizers import OPTIMIZERS, Role, Stack
+from fedgpt2.optim.optimizers import OPTIMIZERS, WIDE, Muon, Role, Stack
 from fedgpt2.types import Schema
 
 __all__ = ["ServerOptimizer", "add_weights", "learning_rate", "state_bytes"]
@@ -114,6 +115,7 @@ class ServerOptimizer:
             {group.name: self._rule.init(group.read(weights), group.role) for group in self._groups} for _ in range(2)
         )
         self._direction = weights.empty_like()
+        self.precision: str | None = None  # of Muon's Newton-Schulz iteration, bf16 or fp32; the first step chooses it
 
     def clip(self, gradient: FlatState) -> float:
         """Limit the norm of `gradient` to `config.clip`, in place; returns the norm before clipping.
@@ -129,12 +131,19 @@ class ServerOptimizer:
 
     def prepare(self, gradient: FlatState) -> None:
         """Compute the direction of the next step; `gradient` must be finite. Weights and state stay as they are."""
+        if isinstance(self._rule, Muon):
+            self._rule.precision = self.precision = self.precision or self._faster_precision()
         for group in self._groups:
             weights, state = group.read(self.weights), self._state[group.name]
             direction, kept = self._rule.update(group.read(gradient), state, weights, group.role, self.steps)
             group.write(direction, self._direction)
             for key, tensor in self._next[group.name].items():
                 _copy_without_subnormals(kept[key], tensor)
+
+    def _faster_precision(self) -> str:
+        """Return the faster precision. On a CPU, small matrices get fp32, so that all CPUs train small models alike."""
+        small = all(min(group.shape) < WIDE for group in self._groups if group.role == "matrix")
+        return "fp32" if small and self.weights.device.type == "cpu" else native_precision(self.weights.device)
 
     def preview(self, lr: float, out: FlatState) -> None:
         """Write to `out` the weights that `step(lr)` would give, bit for bit; nothing else changes."""
@@ -146,14 +155,21 @@ class ServerOptimizer:
         self._state, self._next = self._next, self._state
         self.steps += 1
 
-    def momentum(self) -> Tensor | None:
-        """Return the optimizer's momentum as one vector on the CPU; None if it has none, or before the first step."""
-        found = FlatState(self.weights.schema)
+    @property
+    def has_momentum(self) -> bool:
+        """Whether the optimizer keeps a momentum for all tensors."""
+        return all("momentum" in state for state in self._state.values())
+
+    def momentum(self, out: FlatState | None = None) -> Tensor | None:
+        """Return the optimizer's momentum as one vector; None if it has none, or before the first step.
+
+        It is written to `out`, by default to new memory on the device of the weights.
+        """
+        if not self.steps or not self.has_momentum:
+            return None
+        found = out or self.weights.empty_like()
         for group in self._groups:
-            momentum = self._state[group.name].get("momentum")
-            if momentum is None or not self.steps:
-                return None
-            group.write(momentum, found)
+            group.write(self._state[group.name]["momentum"], found)
         return found.flat
 
     def tensors(self) -> dict[str, Tensor]:

@@ -27,11 +27,12 @@ from fedgpt2.model.state import FlatState
 from fedgpt2.protocol.messages import MAX_UPDATES, BlobRef
 from fedgpt2.protocol.tensors import PREFIX, blob_digest, model_digest
 from fedgpt2.storage.files import disk_errors, replace_durably
+from fedgpt2.storage.pinned import host_buffer
 from fedgpt2.types import Digest
 
 __all__ = ["StateBlob", "StateChain", "read_blobs", "remove_blobs", "save_blobs"]
 
-_DIGEST_THREADS = 2
+_DIGEST_THREADS = (2, 8)  # fewest and most; more than eight would wait for the memory
 
 
 @dataclass(frozen=True)
@@ -48,8 +49,9 @@ class StateBlob:
 class StateChain:
     """The weights of a run; weights or updates are encoded once per round for all miners.
 
-    `weights` are on the optimizer's device; call `advance` after changing them. On a CPU, with a lossless codec and no
-    updates, there is only one copy: the broadcast weights and an encoded fp32 body share the memory of `weights`.
+    `weights` are on the optimizer's device; call `advance` after changing them. The broadcast weights are there too.
+    The host gets the encoded bytes and, for the digest, one copy of each version of the broadcast weights. On a CPU,
+    with a lossless codec and no updates, the broadcast weights and an encoded fp32 body share the memory of `weights`.
     """
 
     def __init__(self, weights: FlatState, codec: Codec, update: Codec | None = None) -> None:
@@ -57,19 +59,23 @@ class StateChain:
         self.weights = weights
         self.codec = codec
         self._update = update
-        self._shared = weights.device.type == "cpu" and codec.relative_error == 0 and update is None
-        self._broadcast = weights if self._shared else FlatState(weights.schema).copy_(weights)
+        self._broadcast = weights if codec.relative_error == 0 and update is None else weights.clone()
+        self._host = self._broadcast if weights.device.type == "cpu" else _on_host(weights)
+        self._rounded = self._fetched = False  # whether `_broadcast` and `_host` are those of the present `weights`
         self.kept: tuple[StateBlob, ...] = ()  # with updates: the latest ones and complete weights, oldest first
         self._scratch = Scratch()
-        self._body: Payload | None = None
         self._digest: Digest | None = None
         self._blob: StateBlob | None = None
 
-    def advance(self) -> None:
-        """Update the broadcast weights after a change of `weights`."""
+    def advance(self, spare: FlatState | None = None) -> None:
+        """Update the broadcast weights after a change of `weights`; `spare`: memory on their device to compute in."""
         if self._update is not None:
-            self._add_update(self._update)
-        self._body = self._digest = self._blob = None
+            self._add_update(self._update, spare or self.weights.empty_like())
+        self._forget()
+
+    def _forget(self) -> None:
+        self._rounded = self._fetched = False
+        self._digest = self._blob = None
 
     def restore(self, broadcast: Mapping[str, Tensor] | None, kept: Sequence[StateBlob] = ()) -> None:
         """Continue from a checkpoint whose weights are already in `weights`; `broadcast`, `kept`: saved with it.
@@ -81,7 +87,7 @@ class StateChain:
         self.kept = tuple(kept) if self._update is not None and same else ()
         for name, view in self._broadcast.views.items():
             view.copy_((broadcast or self.weights.views)[name])
-        self._body = self._digest = self._blob = None
+        self._forget()
 
     def unsaved(self) -> FlatState | None:
         """Return the broadcast weights if a checkpoint needs them, since `weights` do not determine them; else None."""
@@ -89,13 +95,17 @@ class StateChain:
 
     def broadcast(self) -> FlatState:
         """The broadcast weights, on the CPU; read-only."""
-        self._encode()
-        return self._broadcast
+        if not self._fetched:
+            self._host.copy_(self.on_device())  # does nothing on a CPU
+            self._fetched = True
+        return self._host
 
     def on_device(self) -> FlatState:
         """The broadcast weights, on the device of `weights`; read-only."""
-        exact = self._update is None and self.codec.relative_error == 0
-        return self.weights if exact else self.broadcast().to(self.weights.device)
+        if not self._rounded and self._update is None:
+            self.send(self._broadcast.copy_(self.weights))
+        self._rounded = True
+        return self._broadcast
 
     def send(self, weights: FlatState) -> None:
         """Replace `weights`, on any device, by what miners would decode if `weights` were sent to them next."""
@@ -111,39 +121,28 @@ class StateChain:
         """Digest of the broadcast weights; orders and miners' answers state it as `parent`."""
         if self._digest is None:
             weights = self.broadcast()
-            self._digest = model_digest(weights.schema, weights.memory(), threads=_DIGEST_THREADS)
+            self._digest = model_digest(weights.schema, weights.memory(), threads=_threads())
         return self._digest
 
     def blobs(self) -> tuple[StateBlob, ...]:
         """Return the encoded weights; with updates: what miners with older weights or none need, oldest first."""
         if self._update is not None:
             if all(each.ref.base for each in self.kept):
-                whole = self._broadcast.clone()  # it must outlast the next steps
+                whole = self.broadcast().clone()  # it must outlast the next steps
                 self.kept = (*self.kept, _named(self.codec, self.codec.encode(whole.schema, whole.flat)))
             return self.kept
         if self._blob is None:
-            self._blob = _named(self.codec, self._encode())
+            source = self.weights if self.codec.relative_error else self.broadcast()
+            self._blob = _named(self.codec, self.codec.encode(source.schema, source.flat, scratch=self._scratch))
         return (self._blob,)
 
-    def _encode(self) -> Payload:
-        """Return the encoded weights. After a change, first encode them, and decode them into the broadcast weights."""
-        if self._body is None:
-            out = self._broadcast
-            if self._update is None and not self._shared:
-                out.copy_(self.weights)
-            self._body = body = self.codec.encode(out.schema, out.flat, scratch=self._scratch)
-            if self.codec.relative_error:
-                layout = self.codec.open(body.header[PREFIX:], out.schema, body.data.nbytes)
-                self.codec.decode_into(layout, body.data, out.flat)
-        return self._body
-
-    def _add_update(self, codec: Codec) -> None:
+    def _add_update(self, codec: Codec, spare: FlatState) -> None:
         """Encode `weights` minus the broadcast weights as an update; add the decoded update to the broadcast weights.
 
         What is oldest is dropped while there are more than 63 updates, or updates with as many bytes as the weights.
         """
         base, held = self.digest(), self._broadcast
-        change = torch.sub(self.weights.flat.to("cpu"), held.flat)
+        change = torch.sub(self.weights.flat, held.flat, out=spare.flat)
         body = codec.encode(held.schema, change)
         codec.decode_into(codec.open(body.header[PREFIX:], held.schema, body.data.nbytes), body.data, change)
         held.flat.add_(change)
@@ -154,8 +153,17 @@ class StateChain:
         self.kept = kept[len(kept) - len(lengths) :]
 
 
+def _on_host(weights: FlatState) -> FlatState:
+    """Allocate memory on the host for copies of `weights`."""
+    return FlatState(weights.schema, host_buffer(weights.flat.nbytes, weights.device).view(torch.float32))
+
+
+def _threads() -> int:
+    return min(max(torch.get_num_threads(), _DIGEST_THREADS[0]), _DIGEST_THREADS[1])
+
+
 def _named(codec: Codec, body: Payload, base: Digest | None = None) -> StateBlob:
-    digest = blob_digest(body.header, body.data, threads=_DIGEST_THREADS)
+    digest = blob_digest(body.header, body.data, threads=_threads())
     length = len(body.header) + body.data.nbytes
     return StateBlob(BlobRef(digest=digest, length=length, codec=codec.name, base=base), body)
 

@@ -12,7 +12,7 @@ manifest.json has the length and BLAKE3 of each other file; `load` checks both.
 import json
 import re
 import shutil
-from collections.abc import Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from math import prod
 from pathlib import Path
@@ -20,17 +20,20 @@ from types import MappingProxyType
 
 import numpy as np
 import torch
+from blake3 import blake3
 from numpy.typing import NDArray
 from torch import Tensor
 
 from fedgpt2.errors import CheckpointError, OtherOptimizerError, ProtocolError, RunDirectoryError
 from fedgpt2.protocol.tensors import blob_digest, header_length, names, read_header, write_header
 from fedgpt2.storage.files import disk_errors, fsync_folder, write_parts
+from fedgpt2.storage.pinned import host_buffer
 from fedgpt2.types import Schema
 
 __all__ = ["Checkpoint", "check_complete", "checkpoint_name", "load", "newest", "prune", "save"]
 
 _HEADER_LIMIT = 1 << 20
+_PART = 1 << 23  # values copied from a device at a time, so that the host never holds the whole state
 _OPTIMIZER, _HISTORY = "optimizer.safetensors", "history.safetensors"
 _FOLDER = re.compile(r"round-([0-9]{6}|[1-9][0-9]{6,})|\.round-([0-9]{6}|[1-9][0-9]{6,})\.tmp")  # final or temporary
 
@@ -80,24 +83,43 @@ def save(folder: Path, number: int, checkpoint: Checkpoint) -> str:
 def _write(folder: Path, checkpoint: Checkpoint) -> None:
     shutil.rmtree(folder, ignore_errors=True)
     folder.mkdir(parents=True)
-    parts: dict[str, list[bytes | memoryview]] = {
+    parts: dict[str, Iterable[bytes | memoryview]] = {
         "model.safetensors": _tensor_parts(checkpoint.model),
         _OPTIMIZER: _tensor_parts(checkpoint.optimizer),
         "state.json": [json.dumps(checkpoint.state, indent=2, sort_keys=True).encode()],
         **{f"{name}.safetensors": _tensor_parts(weights) for name, weights in checkpoint.further.items()},
         **({_HISTORY: _tensor_parts(checkpoint.history)} if checkpoint.history else {}),
     }
-    for name, content in parts.items():
-        write_parts(folder / name, content)
-    sums = {name: _sum(content) for name, content in parts.items()}
+    sums = {name: _write_file(folder / name, content) for name, content in parts.items()}
     write_parts(folder / "manifest.json", [json.dumps(sums, indent=2, sort_keys=True).encode()])
     fsync_folder(folder)
 
 
-def _tensor_parts(tensors: Mapping[str, Tensor]) -> list[bytes | memoryview]:
-    header = write_header({name: tuple(tensor.shape) for name, tensor in tensors.items()}, "F32")
-    ordered = (tensors[name].detach().to("cpu", torch.float32).contiguous() for name in sorted(tensors))
-    return [header, *(tensor.reshape(-1).view(torch.uint8).numpy().data for tensor in ordered)]
+def _write_file(path: Path, parts: Iterable[bytes | memoryview]) -> dict[str, object]:
+    """Write a file; returns its entry in the manifest."""
+    hasher = blake3(max_threads=2)
+
+    def hashed() -> Iterator[bytes | memoryview]:
+        for part in parts:
+            hasher.update(part)
+            yield part
+
+    write_parts(path, hashed())
+    return {"blake3": hasher.hexdigest(), "bytes": path.stat().st_size}
+
+
+def _tensor_parts(tensors: Mapping[str, Tensor]) -> Iterator[bytes | memoryview]:
+    """Yield the bytes of a safetensors file; each part is valid only until the next."""
+    yield write_header({name: tuple(tensor.shape) for name, tensor in tensors.items()}, "F32")
+    staging = None
+    for name in sorted(tensors):
+        for part in torch.split(tensors[name].detach().float().contiguous().view(-1), _PART):
+            if part.device.type == "cpu":
+                yield part.view(torch.uint8).numpy().data
+                continue
+            staging = host_buffer(4 * _PART, part.device) if staging is None else staging
+            staging.view(torch.float32)[: len(part)].copy_(part)
+            yield staging[: part.nbytes].numpy().data
 
 
 def _sum(parts: list[bytes | memoryview]) -> dict[str, object]:

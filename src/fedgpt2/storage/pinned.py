@@ -1,9 +1,12 @@
 """Allocate host memory for bytes that are copied to or from a device."""
 
+import threading
+from collections.abc import Callable
+
 import torch
 from torch import Tensor
 
-__all__ = ["host_buffer"]
+__all__ = ["PinnedPool", "host_buffer"]
 
 
 def host_buffer(size: int, device: torch.device | None = None) -> Tensor:
@@ -12,3 +15,26 @@ def host_buffer(size: int, device: torch.device | None = None) -> Tensor:
     A GPU reads and writes pinned memory directly, without work for the CPU. Pinning is slow, so keep the buffer.
     """
     return torch.empty(size, dtype=torch.uint8, pin_memory=device is not None and device.type == "cuda")
+
+
+class PinnedPool:
+    """Reusable buffers in the host's memory, at most `limit` bytes in all; further ones come from `otherwise`.
+
+    The kernel writes a buffer that is mapped from a file to the disk about twice a minute; these are never written.
+    """
+
+    def __init__(self, device: torch.device, limit: int, otherwise: Callable[[str, int], memoryview]) -> None:
+        """`device`: see `host_buffer`; `otherwise` works as `lease` does."""
+        self._device = device
+        self._limit = limit
+        self._otherwise = otherwise
+        self._buffers: dict[str, Tensor] = {}
+        self._lock = threading.Lock()
+
+    def lease(self, owner: str, size: int) -> memoryview:
+        """Return `size` bytes of the buffer of `owner` (any name). Blocking; raises what `otherwise` raises."""
+        with self._lock:
+            if owner not in self._buffers and 0 < size <= self._limit - sum(map(len, self._buffers.values())):
+                self._buffers[owner] = host_buffer(size, self._device)
+            buffer = self._buffers.get(owner)
+        return self._otherwise(owner, size) if buffer is None or len(buffer) < size else buffer[:size].numpy().data

@@ -26,6 +26,7 @@ from fedgpt2.link.base import IssuedOrder, OrderResult, ReceivedContribution
 from fedgpt2.model.state import FlatState
 from fedgpt2.protocol.round_record import Status
 from fedgpt2.types import Digest, Hotkey, Schema
+from fedgpt2.validator.training import Training
 
 __all__ = ["AdmissionResult", "AdmittedGradient", "admit", "check_values"]
 
@@ -38,7 +39,7 @@ class AdmittedGradient:
 
     issued: IssuedOrder
     digest: Digest  # of the contribution's body
-    values: Tensor  # fp32, one for each parameter
+    values: Tensor  # fp32, one for each parameter; on the validator's device, or on the host if that has no room
     norm: float
 
     @property
@@ -66,8 +67,7 @@ class AdmissionResult:
 def check_values(values: FlatState, largest_norm: float) -> float:
     """Return the norm of a gradient. Raises MinerFault: non_finite for NaN or Inf, norm_bound above `largest_norm`.
 
-    The norm is computed in float64, where squares of fp32 values cannot overflow. So it is finite if and only if all
-    values are.
+    The norm is computed so that squares cannot overflow. So it is finite if and only if all values are.
     """
     norm = values.norm()
     if not math.isfinite(norm):
@@ -83,29 +83,33 @@ def admit(
     lease: Lease,
     distrusted: Collection[Hotkey] = (),
     *,
-    training: object = None,
+    training: Training | None = None,
 ) -> list[AdmissionResult]:
     """Admit or refuse the result of each order. If bodies are equal, only the one whose message came first is admitted.
 
     `distrusted`: miners with bad audits, which come last: they may have computed the gradient of another miner, whose
-    text is no secret. `lease` returns a buffer for decoded values, given its name and its size in bytes.
+    text is no secret. Values are decoded on the device of `training`, as long as it has room; they then stay valid
+    until the next call. For the others, `lease` returns a buffer on the host, given its name and its size in bytes.
     """
     seen: set[Digest] = set()
     order = sorted(
         range(len(results)),
         key=lambda i: (results[i].issued.miner.hotkey in distrusted, results[i].traffic.described),
     )
-    judged = {i: _judge(results[i], limits, seen, lease) for i in order}
+    judged: dict[int, AdmissionResult] = {}
+    for i in order:
+        row = training.contributions.row(len(seen)) if training and results[i].received else None
+        judged[i] = _judge(results[i], limits, seen, lease, row)
     return [judged[i] for i in range(len(results))]
 
 
-def _judge(result: OrderResult, limits: Limits, seen: set[Digest], lease: Lease) -> AdmissionResult:
+def _judge(result: OrderResult, limits: Limits, seen: set[Digest], lease: Lease, row: Tensor | None) -> AdmissionResult:
     if result.received is None:
         return AdmissionResult(result, result.failure)
     issued, received = result.issued, result.received
     schema, digest = issued.order.model.schema(), Digest(received.contribution.blob.digest)
     try:
-        values = _decoded(issued.buffer, received, schema, lease)
+        values = _decoded(issued.buffer, received, schema, lease, row)
         norm = check_values(FlatState(schema, values), limits.gradient_norm)
         if digest in seen:
             raise MinerFault(Reason.DUPLICATE, "the same body as another miner's")
@@ -115,12 +119,16 @@ def _judge(result: OrderResult, limits: Limits, seen: set[Digest], lease: Lease)
     return AdmissionResult(result, gradient=AdmittedGradient(issued, digest, values, norm))
 
 
-def _decoded(name: str, received: ReceivedContribution, schema: Schema, lease: Lease) -> Tensor:
-    """Return the gradient's fp32 values. They are in the buffer `name`, in which the encoded data was received.
+def _decoded(name: str, received: ReceivedContribution, schema: Schema, lease: Lease, row: Tensor | None) -> Tensor:
+    """Return the gradient's fp32 values, in `row` if there is one, else in the buffer `name` on the host.
 
-    If the data must be decoded, it is first copied to a second buffer (`encoded`), and decoded from there into `name`.
+    The encoded data may have been received in that buffer. So if it must be decoded, it is first copied to a second
+    buffer (`encoded`), and decoded from there into `name`.
     """
     which = codec.get(received.contribution.blob.codec, "gradient")
+    if row is not None:
+        which.decode_into(received.layout, received.data, row)
+        return row
     if (values := which.view(received.layout, received.data)) is not None:
         return values
     encoded = lease("encoded", received.data.nbytes)

@@ -35,10 +35,10 @@ class Evaluation:
         self.precision: str | None = None  # of `gradient`, bf16 or fp32; None until its first call chooses the faster
         self._chain = chain
         self._model = GPT2(shape, chain.on_device())
-        # A buffer on the CPU. `gradient` overwrites it and, without a GPU, so does `Training.trial`. It and the memory
-        # for logits are allocated before the first forward pass. Later they would occupy memory that was freed for a
+        # `gradient` overwrites this buffer, and so do `Training.trial` and `Training.step`. It and the memory for
+        # logits are allocated before the first forward pass. Later they would occupy memory that was freed for a
         # while, so that the next temporary values would need new memory.
-        self.scratch = FlatState(chain.weights.schema)
+        self.scratch = chain.weights.empty_like()
         self._model.scores(torch.float32)
 
     def loss(self, windows: Tokens) -> float:
@@ -66,7 +66,7 @@ class Evaluation:
         return printable(" ".join(text.split()))
 
     def gradient(self, weights: FlatState, windows: Tokens) -> Tensor:
-        """Compute the gradient of the mean loss of `weights` on `windows` [n, seq_len + 1]; fp32 [d] on the CPU.
+        """Compute the gradient of the mean loss of `weights` on `windows` [n, seq_len + 1]; fp32 [d] on the device.
 
         The result is in the buffer `scratch`, so the next call overwrites it. Raises SetupError if it is not finite.
         """

@@ -4,6 +4,8 @@ Here, `body` is the size in bytes of all model parameters in fp32, which is also
 """
 
 import shutil
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -12,23 +14,36 @@ import torch
 from fedgpt2 import codec
 from fedgpt2.codec import Codec
 from fedgpt2.config import ValidatorConfig, path_of
-from fedgpt2.errors import SetupError
-from fedgpt2.model.hardware import physical_memory
+from fedgpt2.errors import DeviceError, SetupError
+from fedgpt2.model.hardware import check_alive, first_line, out_of_memory, physical_memory
 from fedgpt2.observe.text import many, volume
 from fedgpt2.optim.server import state_bytes
 from fedgpt2.plan.schedule import decays
 from fedgpt2.ranking.outcomes import RECENT
 from fedgpt2.storage.files import existing, memory_backed
 from fedgpt2.types import Schema
+from fedgpt2.validator.device_memory import PINNED_BODIES, free_bytes, working_bytes
 from fedgpt2.validator.run_directory import scratch_folder
 from fedgpt2.validator.training import server_optimizer
 
-__all__ = ["Machine", "Needs", "check", "check_machine", "look_at", "needs", "statement"]
+__all__ = [
+    "Machine",
+    "Needs",
+    "check",
+    "check_device",
+    "check_machine",
+    "device_bytes",
+    "device_errors",
+    "look_at",
+    "needs",
+    "statement",
+]
 
 _PROGRAM = 700_000_000  # bytes of the interpreter with torch, and of the logits of an evaluation
 # Bodies for temporary values on a CPU: those of the optimizer, the activations of the ranking's gradients, and the free
 # blocks between them. benchmarks/validator_memory.py prints the estimate and the measured peak.
 _TEMPORARY = 4
+_LESS = "use a GPU with more free memory, --device cpu, or for a new run a smaller --model.preset"
 
 
 @dataclass(frozen=True)
@@ -73,7 +88,8 @@ def needs(
     saved = (1 + vectors) * body + optimizer
     # On a CPU, a run needs besides `saved` five vectors (aggregate, weights before the step, direction of the step, one
     # buffer for scoring and loss gate, the momentum for the ranking) and a second copy of the optimizer's state.
-    memory = saved + (5 + _TEMPORARY) * body + optimizer if on_cpu else (3 + vectors) * body
+    # With a GPU, the host holds the initial weights and the buffers in which contributions are received.
+    memory = saved + (5 + _TEMPORARY) * body + optimizer if on_cpu else (1 + PINNED_BODIES) * body
     encoded = body + state if state or not on_cpu else 0  # the weights sent to miners, decoded and encoded
     return Needs(
         memory=_PROGRAM + memory + encoded,
@@ -102,7 +118,45 @@ def check_machine(config: ValidatorConfig, device: torch.device, miners: int) ->
         needed = replace(needed, checkpoints=needed.checkpoints + 3 * codec.decoded_bytes(schema))
     machine = look_at(path_of("--run.dir", config.run.dir), scratch_folder(config))
     check(needed, machine)
-    return statement(needed, machine)
+    line = statement(needed, machine)
+    return line if device.type == "cpu" else f"{line}; {check_device(config, device, miners)}"
+
+
+def device_bytes(config: ValidatorConfig) -> int:
+    """Return the bytes that a run needs on a GPU, without contributions, which can stay on the host."""
+    schema = config.model.shape.schema()
+    optimizer = state_bytes(server_optimizer(config.optimizer), schema)
+    rounded = config.codec.update != "none" or codec.get(config.codec.state, "state").relative_error > 0
+    # recent aggregates, the weights before the step, and the momentum as one vector
+    ranking = 0 if config.ranking.rule == "off" else RECENT + 1 + (optimizer > 0)
+    # always the weights, the aggregate, the direction of the step, and one buffer for scoring and loss gate
+    vectors = 4 + ranking + rounded + (not decays(config))
+    return vectors * codec.decoded_bytes(schema) + 2 * optimizer + working_bytes(config.model.shape)
+
+
+def check_device(config: ValidatorConfig, device: torch.device, miners: int) -> str:
+    """Return what the run needs on a GPU, as part of a line. Raises DeviceError if less is free."""
+    needed, free, body = device_bytes(config), free_bytes(device), codec.decoded_bytes(config.model.shape.schema())
+    if needed > free:
+        raise DeviceError(f"this run needs {volume(needed)} of memory on {device}, {volume(free)} are free: {_LESS}")
+    held = min(miners, (free - needed) // body)
+    others = f", and has room there for {held} of the contributions (the others are slower)" if held < miners else ""
+    return f"on {device} it needs {volume(needed + held * body)} of {volume(free)} free{others}"
+
+
+@contextmanager
+def device_errors(device: torch.device) -> Iterator[None]:
+    """In the `with` block, turn a lack of memory and a failure of the GPU into DeviceError, which is one line."""
+    try:
+        yield
+    except (MemoryError, RuntimeError) as error:
+        if not out_of_memory(error):
+            check_alive(device)
+            raise
+        raise DeviceError(
+            f"out of memory on {device} ({first_line(error).partition('. ')[0] or 'no detail'}): end other programs "
+            f"that use it and start again; the run goes on after its last checkpoint"
+        ) from error
 
 
 def _encoded(which: Codec, schema: Schema) -> int:

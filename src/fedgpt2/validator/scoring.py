@@ -20,7 +20,7 @@ from torch import Tensor
 from fedgpt2.data.assignment import Assignment, Pick
 from fedgpt2.data.tokens import Tokens
 from fedgpt2.errors import CorpusError, Refused
-from fedgpt2.model.state import blocks
+from fedgpt2.model.state import blocks, sum_products
 from fedgpt2.protocol.round_record import Audit, BaselineVector, Evidence, Products
 from fedgpt2.ranking.audits import Budget, Shared, budget, window_shape
 from fedgpt2.ranking.outcomes import is_zero
@@ -174,7 +174,7 @@ def measure_products(
 ) -> Products:
     """Compute the inner products of `gradient` and the baseline vectors with each other and with all `contributions`.
 
-    `contributions` are in the order of `hotkeys`. All tensors are fp32 [d] on the CPU, in memory or mapped from files.
+    `contributions` are in the order of `hotkeys`. All tensors are fp32 [d], each on the device or on the host.
     A contribution with a NaN or infinite inner product is left out.
 
     Raises ValueError if the norm of the gradient or of a baseline vector is not finite.
@@ -202,7 +202,7 @@ def inner(rows: Sequence[Tensor], first: int) -> Float64:
     """Compute the inner products of `rows[:first]` with all rows, [first, len(rows)].
 
     Sums are in fp32 within a block and in float64 across blocks. If fp32 overflows or underflows, all is computed again
-    in float64.
+    in float64, on the CPU.
     """
     products = _products(rows, first, torch.float32)
     squares = np.diagonal(products)
@@ -212,8 +212,4 @@ def inner(rows: Sequence[Tensor], first: int) -> Float64:
 
 
 def _products(rows: Sequence[Tensor], first: int, dtype: torch.dtype) -> Float64:
-    total = torch.zeros(first, len(rows), dtype=torch.float64)
-    for block in blocks(rows, dtype):
-        total += torch.bmm(block[:, :first].contiguous(), block.mT).sum(0, dtype=torch.float64)
-    result: Float64 = total.numpy()
-    return result
+    return sum_products(torch.bmm(block[:, :first].contiguous(), block.mT) for block in blocks(rows, dtype))

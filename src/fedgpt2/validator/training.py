@@ -8,7 +8,7 @@ A checkpoint has up to six files:
     optimizer.safetensors  the optimizer's state and the recent aggregates, as vectors
     history.safetensors    running means of each miner's gradients, see aggregation.history
     state.json             the numbers of steps and of saved aggregates, the digest of the weights that miners have, and
-                           the precision of the ranking's gradients, which may not change during a run
+                           the precisions of the ranking's gradients and of the optimizer, which a restart keeps
 """
 
 from collections.abc import Mapping, Sequence
@@ -30,10 +30,12 @@ from fedgpt2.optim.server import ServerOptimizer, add_weights
 from fedgpt2.plan.schedule import decays
 from fedgpt2.protocol.messages import BlobRef
 from fedgpt2.protocol.round_record import BaselineVector
+from fedgpt2.protocol.tensors import model_digest
 from fedgpt2.ranking.outcomes import RECENT
 from fedgpt2.state.chain import StateBlob, StateChain
 from fedgpt2.storage.checkpoints import Checkpoint
 from fedgpt2.types import Digest, Hotkey, Schema
+from fedgpt2.validator.device_memory import Contributions
 from fedgpt2.validator.evaluation import Evaluation
 
 __all__ = ["RecentAggregates", "Snapshot", "Training", "server_optimizer"]
@@ -59,7 +61,7 @@ class RecentAggregates:
     """Copies of the aggregates of the last steps. With them, the ranking detects miners that send an old aggregate."""
 
     def __init__(self, most: int, like: FlatState) -> None:
-        self.buffers = [FlatState(like.schema) for _ in range(most)]  # newest first
+        self.buffers = [like.empty_like() for _ in range(most)]  # newest first
         self.count = 0  # buffers in use
 
     def add(self, aggregate: FlatState) -> None:
@@ -79,10 +81,10 @@ def server_optimizer(config: Optimizer) -> Optimizer:
 
 
 class Training:
-    """Weights, aggregate and optimizer state, in buffers that are allocated once.
+    """Weights, aggregate and optimizer state, in buffers on the device that are allocated once.
 
-    Order of use in a round: write the aggregate of the contributions to `aggregate` (on the CPU), then call `prepare`,
-    `trial` and `step`.
+    Order of use in a round: write the aggregate of the contributions to `aggregate`, then call `prepare`, `trial`
+    and `step`.
     """
 
     def __init__(self, config: ValidatorConfig, device: torch.device, start: FlatState | None = None) -> None:
@@ -94,12 +96,14 @@ class Training:
         update = None if config.codec.update == "none" else codec.get(config.codec.update, "update")
         self.chain = StateChain(weights, codec.get(config.codec.state, "state"), update)
         self.evaluation = Evaluation(self.chain, config.model.shape)
-        self.aggregate = FlatState(weights.schema)
+        self.aggregate = weights.empty_like()
         self.recent = RecentAggregates(0 if config.ranking.rule == "off" else RECENT, weights)
         # copy of the broadcast weights before the last step; the ranking computes gradients at these weights
         self.before = weights if config.ranking.rule == "off" else weights.empty_like()
         self.history: History = {}
-        self._candidate: FlatState | None = None  # weights that `trial` evaluates; allocated by its first call
+        ranked = config.ranking.rule != "off"
+        self._momentum = weights.empty_like() if ranked and self.optimizer.has_momentum else None
+        self.contributions = Contributions(config.model.shape, device)
 
     def snapshot(self) -> Snapshot:
         """Encode the weights and compute their digest, once for all miners; valid until the next step."""
@@ -117,17 +121,15 @@ class Training:
         Returns the aggregate's norm before clipping. Raises Refused(non_finite) if it is NaN or infinite.
         """
         norm = self.optimizer.clip(self.aggregate)
-        self.optimizer.prepare(self.aggregate.to(self.weights.device))
+        self.optimizer.prepare(self.aggregate)
         return norm
 
     def trial(self, lr: float, windows: Tokens) -> float:
         """Compute the loss on `windows` [n, seq_len + 1] that `step(lr)` would lead to; may be NaN or infinite."""
-        if self._candidate is None:
-            on_cpu = self.weights.device.type == "cpu"
-            self._candidate = self.evaluation.scratch if on_cpu else self.weights.empty_like()
-        self.optimizer.preview(lr, self._candidate)
-        self.chain.send(self._candidate)
-        return self.evaluation.loss_of(self._candidate, windows)
+        candidate = self.evaluation.scratch
+        self.optimizer.preview(lr, candidate)
+        self.chain.send(candidate)
+        return self.evaluation.loss_of(candidate, windows)
 
     def keep_start(self) -> list[tuple[BaselineVector, Tensor]]:
         """Before a step, copy the weights to `before` for the ranking. Returns `baseline()`; [] if ranking is off."""
@@ -141,16 +143,16 @@ class Training:
         self.optimizer.step(lr)
         if self.average:
             add_weights(self.average, self.weights, self.optimizer.steps)
-        self.chain.advance()
+        self.chain.advance(self.evaluation.scratch)
 
     def baseline(self) -> list[tuple[BaselineVector, Tensor]]:
-        """Vectors that any miner could send without work: recent aggregates and the optimizer's momentum, on the CPU.
+        """Vectors that any miner could send without work: recent aggregates and the optimizer's momentum.
 
-        Call it before the round's step.
+        Call it before the round's step. The next call overwrites the momentum.
         """
         recent = self.recent.buffers[: self.recent.count]
         found = [(BaselineVector(kind="aggregate", age=i), kept.flat) for i, kept in enumerate(recent, 1)]
-        moment = self.optimizer.momentum()
+        moment = self.optimizer.momentum(self._momentum)
         if moment is not None:
             found.append((BaselineVector(kind="moment"), moment))
         return found
@@ -160,7 +162,8 @@ class Training:
     def capture(self, facts: Mapping[str, object]) -> Checkpoint:
         """Return a checkpoint, with `facts` in state.json. Write it before the next step, which changes its tensors."""
         counts = {"optimizer_steps": self.optimizer.steps, "aggregates": self.recent.count}
-        state = {**facts, "model": self.chain.digest(), "precision": self.evaluation.precision, **counts}
+        precisions = {"precision": self.evaluation.precision, "optimizer_precision": self.optimizer.precision}
+        state = {**facts, "model": self.chain.digest(), **precisions, **counts}
         tensors = {**self.optimizer.tensors(), **self.recent.named()}
         further = {"average": self.average, "broadcast": self.chain.unsaved()}
         return Checkpoint(
@@ -193,9 +196,27 @@ class Training:
         for name, aggregate in list(self.recent.named().items())[: self.recent.count]:
             aggregate.copy_(checkpoint.optimizer[name])
         self.history = {Hotkey(name): values.clone() for name, values in checkpoint.history.items()}
-        precision = checkpoint.state.get("precision")
-        if precision == "fp32" or (precision == "bf16" and supports_bf16(self.weights.device)):
-            self.evaluation.precision = str(precision)
+        self.evaluation.precision = self._usable(checkpoint.state.get("precision"))
+        earlier = "fp32" if self.weights.device.type == "cpu" else None  # of versions that did not save it
+        self.optimizer.precision = self._usable(checkpoint.state.get("optimizer_precision", earlier))
         self.chain.restore(broadcast, kept)
         if self.chain.digest() != checkpoint.state["model"]:
-            raise CheckpointError("the checkpoint's weights do not match its state")
+            self._restore_rounded(checkpoint)
+
+    def _usable(self, precision: object) -> str | None:
+        """Return a saved precision if this device has it."""
+        usable = precision == "fp32" or (precision == "bf16" and supports_bf16(self.weights.device))
+        return str(precision) if usable else None
+
+    def _restore_rounded(self, checkpoint: Checkpoint) -> None:
+        """Continue from the rounded weights that miners have, if the run had a lossy state codec and now has none.
+
+        The digest in the checkpoint tells which codec that was. With updates, the first one makes up for the rounding.
+        """
+        rounded, lossless = self.evaluation.scratch, not self.chain.codec.relative_error
+        for name in codec.names("state") if lossless else ():
+            codec.round_trip(codec.get(name, "state"), rounded.schema, rounded.copy_(self.weights).flat)
+            if model_digest(rounded.schema, rounded.to("cpu").memory(), threads=2) == checkpoint.state["model"]:
+                self.chain.restore(rounded.views)
+                return
+        raise CheckpointError("the checkpoint's weights do not match its state")

@@ -1,0 +1,140 @@
+"""The validator's arithmetic on an emulated GPU gives what it gives on the CPU."""
+
+import math
+
+import numpy as np
+import pytest
+import torch
+
+from fedgpt2.aggregation import history
+from fedgpt2.aggregation.gram import norm
+from fedgpt2.aggregation.pipeline import RULES, Pipeline
+from fedgpt2.aggregation.rules import PlainFunction
+from fedgpt2.config import Codec, Model, ValidatorConfig
+from fedgpt2.errors import DeviceError
+from fedgpt2.model.state import FlatState
+from fedgpt2.storage.files import MemoryPool
+from fedgpt2.validator import requirements
+from fedgpt2.validator.device_memory import PINNED_BODIES, Contributions, working_bytes
+from fedgpt2.validator.requirements import device_errors
+from fedgpt2.validator.scoring import inner
+from fedgpt2.validator.training import Training
+from tests.gpu import second_device
+from tests.gpu.isolated import isolated
+
+D = 150_001
+TINY = Model("tiny")
+BODY = FlatState(TINY.shape.schema()).flat.nbytes
+kinds = pytest.mark.parametrize("kind", ["cuda", "mps"])
+
+
+def rows_on(kind, n=5):
+    """Rows on the CPU, and the same rows of which the last two have found no room on the device."""
+    rows = list(torch.randn(n, D, generator=torch.Generator().manual_seed(0)))
+    return rows, [*(row.to(kind) for row in rows[:-2]), *rows[-2:]]
+
+
+@kinds
+@isolated
+def test_every_rule_gives_the_aggregate_of_the_cpu(kind):
+    second_device.install(kind=kind)
+    rows, mixed = rows_on(kind)
+    own = Pipeline((), PlainFunction(lambda block, _f: torch.from_numpy(np.median(block.numpy(), 0))))
+    for rule in (*(RULES[name] for name in RULES.names), own):
+        wanted, found = torch.empty(D), torch.empty(D, device=kind)
+        assert rule(mixed, None, 1, found).weights == pytest.approx(rule(rows, None, 1, wanted).weights, abs=1e-4)
+        torch.testing.assert_close(found.cpu(), wanted, atol=1e-4, rtol=0)
+
+
+@kinds
+@isolated
+def test_projections_and_inner_products_are_those_of_the_cpu(kind):
+    second_device.install(kind=kind)
+    rows, mixed = rows_on(kind)
+    torch.testing.assert_close(history.project(mixed, b"k" * 32), history.project(rows, b"k" * 32))
+    assert np.abs(inner(mixed, 2) - inner(rows, 2)).max() < 1e-6 * D
+    assert inner([row * 1e25 for row in mixed], 1) == pytest.approx(inner([row * 1e25 for row in rows], 1))
+
+
+@kinds
+@isolated
+def test_a_norm_is_finite_if_and_only_if_all_values_are(kind):
+    second_device.install(kind=kind)
+    (row, *_), _ = rows_on(kind)
+    for scale in (0.0, 1e-42, 1e-25, 1.0, 1e20, 5e37):
+        wanted = float((row * scale).double().norm())
+        assert norm((row * scale).to(kind)) == pytest.approx(wanted, rel=1e-6, abs=0)
+    for bad in (math.nan, math.inf, -math.inf):
+        row[-1] = bad
+        assert not math.isfinite(FlatState({"a": (D,)}, row.to(kind)).norm())
+
+
+@kinds
+@isolated
+def test_the_device_holds_as_many_contributions_as_fit(kind):
+    second_device.install(kind=kind, memory=working_bytes(TINY.shape) + 2 * BODY + 1000)
+    contributions = Contributions(TINY.shape, torch.device(kind, 0))
+    assert [contributions.row(i) is not None for i in range(4)] == [True, True, False, False]
+    assert contributions.row(1) is contributions.row(1)
+
+
+@isolated
+def test_memory_that_another_program_took_leaves_contributions_on_the_host():
+    second_device.install()
+    contributions = Contributions(TINY.shape, torch.device("cuda:0"))
+    second_device.state.memory = BODY
+    assert [contributions.row(i) is not None for i in range(3)] == [True, False, False]
+
+
+@isolated
+def test_pinned_memory_for_receiving_does_not_grow_with_the_miners():
+    second_device.install()
+    lease = Contributions(TINY.shape, torch.device("cuda:0")).receiving(MemoryPool().lease)
+    for _ in range(2):
+        buffers = [torch.frombuffer(lease(str(slot), BODY), dtype=torch.uint8) for slot in range(12)]
+    assert [each.is_pinned() for each in buffers] == [slot < PINNED_BODIES for slot in range(12)]
+    assert second_device.counts["other"]["pinned_bytes"] == PINNED_BODIES * BODY
+    assert lease("0", BODY + 1).nbytes == BODY + 1
+
+
+@pytest.mark.parametrize("codecs", [{}, {"state": "bf16"}, {"update": "int4"}])
+@isolated
+def test_the_estimate_covers_what_gpt2_small_takes_on_the_device(codecs):
+    second_device.install(numbers=False)
+    FlatState.norm = lambda _self: 1.0  # the tensors have no values
+    config, windows = ValidatorConfig(codec=Codec(**codecs)), np.zeros((16, 1025), np.uint16)
+    schema = config.model.shape.schema()
+    start = FlatState(schema, torch.empty(sum(map(math.prod, schema.values())), device="cuda:0"))
+    training = Training(config, start.device, start)
+    assert second_device.state.live <= requirements.device_bytes(config) - working_bytes(config.model.shape) / 2
+    training.optimizer.prepare(training.aggregate)
+    training.trial(0.1, windows)
+    training.evaluation.gradient(training.before, windows[:2])
+    assert 0.85 < second_device.state.peak / requirements.device_bytes(config) <= 0.95  # leaves room for fragmentation
+
+
+@kinds
+@isolated
+def test_a_device_with_too_little_memory_is_refused_in_one_line(kind):
+    config, device = ValidatorConfig(model=TINY), torch.device(kind, 0)
+    needed = requirements.device_bytes(config)
+    second_device.install(kind=kind, memory=needed + 2 * BODY)
+    assert requirements.check_device(config, device, 2).endswith("free")
+    assert "room there for 2 of the contributions" in requirements.check_device(config, device, 3)
+    second_device.state.memory = needed - 1
+    with pytest.raises(DeviceError, match=rf"^this run needs .* on {device}, .* are free: .*--device cpu.*$"):
+        requirements.check_device(config, device, 1)
+
+
+@kinds
+@isolated
+def test_running_out_of_memory_later_is_one_line_and_other_errors_stay_as_they_are(kind):
+    second_device.install(kind=kind, memory=1000)
+    device = torch.device(kind, 0)
+    with pytest.raises(DeviceError, match=f"^out of memory on {device} .*start again.*$"), device_errors(device):
+        torch.empty(1000, device=device)
+    with pytest.raises(RuntimeError, match="must match"), device_errors(device):
+        torch.ones(2, device=device).add_(torch.ones(3, device=device))
+    second_device.state.fault = lambda: torch.AcceleratorError("CUDA error: unspecified launch failure")
+    with pytest.raises(DeviceError, match="no longer computes"), device_errors(device):
+        torch.ones(2, device=device).sum()
