@@ -17,9 +17,9 @@ from fedgpt2.model.hardware import first_line
 from fedgpt2.model.state import FlatState
 from fedgpt2.types import ModelShape
 
-__all__ = ["Compiler", "Trial"]
+__all__ = ["Compiler", "Trial", "difference"]
 
-_TOLERANCE = {"bf16": 3e-2, "fp32": 1e-4}  # relative difference of gradient and loss; fused kernels round less often
+_TOLERANCE = {"bf16": 1e-1, "fp32": 1e-3}  # for `difference`, and a tenth of it for the loss
 _GAIN = 1.05  # least ratio of speeds; a smaller one may be noise
 _TIMINGS = 3  # of each kind, so that one pause of the machine does not decide
 _TRIALS = 3  # per process, so that a validator cannot keep a miner compiling by changing the shapes
@@ -76,14 +76,25 @@ class Compiler:
 
     def _try(self, compute: Compute, gradient: FlatState, loss: float, tolerance: float) -> tuple[Kernels | None, str]:
         """Compare compiled kernels with `gradient` and `loss`; return them if they pass, and the finding in words."""
-        kernels, difference, norm = Kernels.compiled(), gradient.clone(), gradient.norm()
+        kernels, wanted = Kernels.compiled(), gradient.clone()
         compiled_loss = compute(kernels)
-        difference.flat.sub_(gradient.flat)
-        if not (difference.norm() <= tolerance * norm and math.isclose(loss, compiled_loss, rel_tol=tolerance)):
+        if not (
+            difference(gradient, wanted) <= tolerance and math.isclose(loss, compiled_loss, rel_tol=tolerance / 10)
+        ):
             return None, "it gives another gradient or loss"
         timings = [(_seconds(compute, None), _seconds(compute, kernels)) for _ in range(_TIMINGS)]
         plain, compiled = map(min, zip(*timings, strict=True))
         return kernels if self._always or plain >= _GAIN * compiled else None, f"{plain / compiled:.2f} times as fast"
+
+
+def difference(found: FlatState, wanted: FlatState) -> float:
+    """Return the largest ‖found - wanted‖ / ‖wanted‖ of any tensor; NaN if a value is NaN.
+
+    Over all tensors together, the large gradient of the embedding would hide an error in a transformer block.
+    """
+    norm, tiny = torch.linalg.vector_norm, torch.finfo(torch.float32).tiny
+    ratios = [norm(found.views[name] - view) / norm(view).clamp(min=tiny) for name, view in wanted.views.items()]
+    return float(torch.stack(ratios).max())
 
 
 def _seconds(compute: Compute, kernels: Kernels | None) -> float:

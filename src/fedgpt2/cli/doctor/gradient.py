@@ -15,6 +15,7 @@ from fedgpt2.config import Gradient, MinerConfig, Model
 from fedgpt2.data.tokens import Tokens
 from fedgpt2.errors import SetupError
 from fedgpt2.event_loop import off_loop
+from fedgpt2.gradient.compiler import difference
 from fedgpt2.gradient.processes import Processes
 from fedgpt2.gradient.registry import build
 from fedgpt2.gradient.strategy import CPU_TOKENS, Exact
@@ -28,7 +29,7 @@ __all__ = ["check_gradient"]
 _MODEL_COPIES = 6  # memory of a miner in fp32 models: weights, gradient, the next weights, …
 _INTERPRETER_BYTES = 700_000_000  # of Python with torch
 _COMPARED_TOKENS = 128  # of the one window on which device and CPU are compared; few, because the CPU is slow
-_TOLERANCE = {"bf16": 5e-2, "fp32": 5e-3}  # ‖device - CPU‖ / ‖CPU‖; the second allows for TF32
+_TOLERANCE = {"bf16": 1e-1, "fp32": 1e-2}  # for `difference`; the second allows for TF32
 
 
 @dataclass(frozen=True)
@@ -51,7 +52,9 @@ async def check_gradient(
         report.add("kernels", notice, Severity.NOTE)
     if speed and device.type != "cpu" and config.gradient.strategy == "exact":
         comparing = off_loop(_compare, config.gradient, Model(speed.preset).shape, device)
-        await report.check("gradient", comparing, lambda error: f"differs from the CPU's by {error:.1e} of its norm")
+        await report.check(
+            "gradient", comparing, lambda error: f"differs from the CPU's by at most {error:.1e} per tensor"
+        )
 
 
 def _measure(
@@ -86,7 +89,7 @@ def _describe_speed(speed: Speed) -> str:
 
 
 def _compare(config: Gradient, shape: ModelShape, device: torch.device) -> float:
-    """Return ‖g - c‖ / ‖c‖ for the gradients g of the device and c of the CPU. Raises SetupError if it is too large."""
+    """Return the `difference` of the device's gradient and the CPU's. Raises SetupError if it is too large."""
     windows, weights = _random(shape, 1, min(_COMPARED_TOKENS, shape.block_size)), initialise(shape, 0)
     exact, found, wanted = (
         Exact.build(replace(config, compile="off"), device),
@@ -96,13 +99,12 @@ def _compare(config: Gradient, shape: ModelShape, device: torch.device) -> float
     with _computing(device):
         exact(GPT2(shape, weights.to(device)), windows, out=found, stop=threading.Event())
         Exact(1, "fp32")(GPT2(shape, weights), windows, out=wanted, stop=threading.Event())
-    found.flat.sub_(wanted.flat)
-    error = found.norm() / wanted.norm()
+    error = difference(found, wanted)
     if not error <= _TOLERANCE[exact.precision]:  # also if it is NaN
         first = "try --gradient.precision fp32, or " if exact.precision == "bf16" else ""
         raise SetupError(
-            f"{device} computes a wrong gradient in {exact.precision}: it differs from the CPU's by {error:.1e} of its "
-            f"norm; {first}check the GPU and its driver, or use --device cpu"
+            f"{device} computes a wrong gradient in {exact.precision}: a tensor differs from the CPU's by {error:.0%}; "
+            f"{first}check the GPU and its driver, or use --device cpu"
         )
     return error
 
