@@ -1,8 +1,10 @@
-# make install | demo | test | test-long | check | bench | docs | site
+# make install | demo | test | test-long | test-gpu | check | bench | docs | site
 #     PYTHON names the interpreter to start from (3.11 to 3.13); ARGS go to the program; JOBS: tests at a time
 
 PYTHON ?= python3
 JOBS ?= 3
+# the device of test-gpu: cuda or mps
+GPU ?= $(if $(filter Darwin,$(shell uname)),mps,cuda)
 # tests of the code that a stranger's bytes reach first; pyproject.toml names the code, all of which they must run
 COVERED := tests/protocol tests/codec tests/identity tests/validator/test_admission.py
 VENV := .venv
@@ -14,7 +16,7 @@ LONG_STAMP := $(VENV)/.installed-long
 # the tests start hundreds of processes, and each would compile the package anew
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: install demo test test-long check covered unit bench docs site clean
+.PHONY: install demo test test-long test-gpu check covered unit bench docs site clean
 
 install: $(RUN_STAMP)
 
@@ -43,6 +45,10 @@ unit: $(TEST_STAMP)
 test-long: $(LONG_STAMP)
 	$(BIN)/python -m pytest --timeout=600 tests_long $(ARGS)
 	$(BIN)/python -m pytest --timeout=600 -n 2 -m long $(ARGS)
+
+# the scenarios that `make test` runs on emulated GPUs, on the real one of this machine
+test-gpu: $(TEST_STAMP)
+	REAL_GPU=$(GPU) $(BIN)/python -m pytest --timeout=900 tests/gpu/test_scenarios.py tests/gpu/test_faults.py $(ARGS)
 
 bench: $(TEST_STAMP)
 	$(BIN)/fedgpt2 bench transport $(ARGS)

@@ -1,0 +1,90 @@
+"""`fedgpt2` on a GPU that the test describes in the environment variable GPU, as JSON:
+
+kind      cuda or mps
+real      use this machine's GPU, not the emulator
+memory    bytes that the program may use on it
+broken    the round in which a miner's GPU fails for good; 0: before the first order
+wrong     the emulated GPU computes wrong numbers
+report    file for the emulator's counts, by round, and for the GPUs that were used
+"""
+
+import json
+import os
+import sys
+from contextlib import suppress
+from pathlib import Path
+
+import torch
+
+from fedgpt2.cli.main import main as fedgpt2
+from fedgpt2.miner.job import Job
+from fedgpt2.model import gpt2
+from fedgpt2.validator.round_state import Round
+from tests.gpu import second_device
+
+
+def main(argv):
+    gpu = json.loads(os.environ["GPU"])
+    torch.set_num_threads(1)
+    if not gpu["real"]:
+        second_device.install(kind=gpu["kind"], memory=gpu.get("memory"))
+        _label_rounds()
+    elif "memory" in gpu:
+        _limit_real_memory(gpu["kind"], gpu["memory"])
+    if "broken" in gpu:
+        _break_in(gpu["broken"], real=gpu["real"])
+    if gpu.get("wrong"):
+        attend = gpt2._attend
+        gpt2._attend = lambda qkv: 1.5 * attend(qkv)
+    try:
+        return fedgpt2(argv)
+    finally:
+        found = {"counts": second_device.counts, "sizes": second_device.sizes}
+        Path(gpu["report"]).write_text(json.dumps(found | {"contexts": sorted(second_device.state.contexts)}))
+
+
+def _label_rounds():
+    """Count all work under the number of its round; that of other threads under the round that began last."""
+    work, compute = Round.work, Job._compute
+
+    def labelled_work(self, phase, function, *args, **kwargs):
+        if phase == "snapshot":
+            second_device.state.unlabelled = str(self.number)
+        return work(self, phase, second_device.label(str(self.number))(function), *args, **kwargs)
+
+    def labelled_compute(self, *args):
+        second_device.state.unlabelled = str(self.plan.order.round)
+        return compute(self, *args)
+
+    Round.work, Job._compute = labelled_work, labelled_compute
+
+
+def _limit_real_memory(kind, size):
+    if kind == "mps":
+        torch.mps.set_per_process_memory_fraction(size / torch.mps.recommended_max_memory())
+    for number in range(torch.cuda.device_count()):
+        total = torch.cuda.get_device_properties(number).total_memory
+        torch.cuda.set_per_process_memory_fraction(size / total, number)
+
+
+def _break_in(number, *, real):
+    def fail():
+        if not real:
+            second_device.state.fault = lambda: torch.AcceleratorError("CUDA error: unspecified launch failure\nMore")
+            return
+        device = torch.device("cuda", torch.cuda.device_count() - 1)
+        with suppress(RuntimeError):  # an index out of range fails an assertion in the kernel, and CUDA with it
+            torch.zeros(1, device=device)[torch.tensor([9], device=device)].item()
+
+    def failing(self, *args):
+        if self.plan.order.round == number:
+            fail()
+        return compute(self, *args)
+
+    compute, Job._compute = Job._compute, failing
+    if not number:
+        fail()
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))

@@ -1,0 +1,88 @@
+"""A GPU that is too small, fails, or computes wrong numbers: what the programs say and do."""
+
+import json
+
+import pytest
+
+from tests.gpu.federation import EMULATED, REAL, kinds
+
+
+@kinds()
+def test_a_miner_out_of_memory_halves_its_micro_batch(gpus):
+    """The logits take 206 MB in any case, and their softmax 13 MB more for each window."""
+    miner = gpus.miner("M1", "--gradient.compile", "off", memory=310_000_000)
+    gpus.train([miner], "--data.windows", 8, "--data.seq_len", 64, rounds=2)
+    assert len(miner.lines("is out of memory: micro-batch halved from 8 to 4")) == 1
+    miner.interrupt(30)
+
+
+@kinds("cuda")
+def test_a_miner_whose_gpu_holds_no_window_refuses_the_order_and_stays(gpus):
+    miner = gpus.miner(memory=100_000_000)
+    gpus.validator([miner], rounds=1)
+    assert "out of memory" in miner.wait_for("round 1: compute_failed")
+    miner.interrupt(30)
+
+
+@kinds("cuda")
+@pytest.mark.parametrize("when", [0, 2])
+def test_a_miner_exits_after_a_lasting_error(gpus, when):
+    if REAL == "mps":
+        pytest.skip("no known way to make mps fail for good")
+    miner = gpus.miner(broken=when)
+    gpus.validator([miner])
+    miner.ended(1)
+    *before, line = miner.err.splitlines()
+    assert REAL or not before  # a real kernel prints its failed assertion
+    assert line.startswith(f"fedgpt2 miner: {gpus.second}")
+    assert "no longer computes (CUDA error: " in line
+    assert len(miner.lines("answered in")) == max(0, when - 1)
+
+
+@kinds()
+def test_a_validator_without_memory_says_one_line(gpus):
+    line = gpus.validator([gpus.miner()], memory=100_000_000).complaint()
+    assert "memory on " + gpus.first in line
+    assert REAL or "--device cpu" in line  # a real GPU is limited only after the check at the start
+    assert gpus.rows() == []
+
+
+@EMULATED
+@kinds("cuda")
+def test_a_miner_without_a_compiler_says_so_and_computes(gpus):
+    miner = gpus.miner("M1", "--gradient.micro_batch", 2, "--gradient.compile", "auto" if gpus.kind == "cuda" else "on")
+    gpus.train([miner], rounds=2)
+    assert len(miner.lines("torch.compile is not used: RuntimeError: Cannot find a working triton")) == 1
+
+
+@pytest.mark.long
+@kinds()
+def test_a_miner_serves_the_next_run_after_an_order_was_too_late(gpus):
+    miner = gpus.miner("M1", "--gradient.micro_batch", 1, "--gradient.compile", "off")
+    gpus.train([miner], rounds=1, run="before")
+    slow = ("--data.windows", 2000, "--data.max_pages", 8, "--round.deadline", 0.5, "--axons.wait_seconds", 1)
+    assert "late" in gpus.validator([miner], *slow, rounds=1, run="late").complaint()
+    gpus.train([miner], rounds=2)
+
+
+@kinds("cuda")
+def test_the_doctor_finds_a_small_and_wrong_gpu(gpus):
+    argv = ["doctor", "miner", *gpus.common(), "--device", gpus.second, "--axon.port", 0, "--model.preset", "tiny"]
+    doctor = gpus.start("doctor", [*argv, "--gradient.compile", "off", "--json"], memory=310_000_000, wrong=True)
+    doctor.ended(1)
+    found = {each["check"]: (each["severity"], each["text"]) for each in json.loads(doctor.out)["findings"]}
+    assert (found["kernels"][0], found["gradient"][0]) == ("note", "error")
+    assert "micro-batch halved" in found["kernels"][1]
+    assert "computes a wrong gradient" in found["gradient"][1]
+
+
+@kinds("cuda")
+def test_evaluate_and_sample_on_a_full_or_missing_gpu_name_the_cpu(gpus):
+    gpus.train([gpus.miner()], rounds=1)
+    run = gpus.folder / "run"
+    for argv in (("sample", "--run.dir", run), ("evaluate", "--model", run, "--data.source", gpus.source)):
+        missing = gpus.start(argv[0], [*argv, "--device", "cuda:99"])
+        assert "use --device cpu" in missing.complaint()
+        full = gpus.start(argv[0], [*argv, "--device", gpus.second], memory=1_000_000)
+        full.ended(1)
+        assert full.err.endswith("has too little free memory for this model; use --device cpu\n")

@@ -1,0 +1,158 @@
+"""The programs on GPUs, as processes: the commands of the README, each profile, resume, and the tools around a run."""
+
+import json
+
+import pytest
+
+from fedgpt2.cli.local_miners import free_ports
+from fedgpt2.codec import decoded_bytes
+from fedgpt2.config import PRESETS
+from tests.gpu.federation import REAL, kinds
+
+MODEL = decoded_bytes(PRESETS["tiny"].schema())  # bytes in fp32
+SLACK = 0.05  # of the model's size, for tokens, losses and norms
+
+
+def check_copies(validator, rounds, contributions):
+    """At most two models cross to the validator's GPU and two back in each of `rounds`, and each contribution once."""
+    if REAL:
+        return
+    report = validator.report()
+    for number in rounds:
+        counts = report["counts"][str(number)]
+        assert 0 < counts["h2d_bytes"] / MODEL <= 2 + contributions + SLACK, counts
+        assert 0 < counts["d2h_bytes"] / MODEL <= 2 + SLACK, counts
+    assert report["contexts"] == [0]
+
+
+def check_miner(miner, rounds, most):
+    """End a miner. In each of `rounds`, at most `most` models crossed each way, and it touched only its own GPU."""
+    miner.interrupt(30)
+    if REAL:
+        return
+    report = miner.report()
+    for number in rounds:
+        counts = report["counts"][str(number)]
+        assert 0 < max(counts["h2d_bytes"], counts["d2h_bytes"]) / MODEL <= most + SLACK, counts
+        assert "pinned_bytes" not in counts
+        assert MODEL not in report["sizes"][str(number)]["allocation"]
+    assert report["contexts"] == [1 if "cuda:1" in miner.argv else 0]
+
+
+@kinds()
+def test_the_commands_of_the_readme(gpus):
+    """Besides their flags only a small model, a local text and an end: the orders are planned."""
+    text, ports = ("--data.source", gpus.source, "--run.threads", 1), free_ports(2)
+    miners = []
+    for name, port in zip(("M1", "M2"), ports, strict=True):
+        wallet = ("--wallet.name", "miners", "--wallet.hotkey", name)
+        miners.append(gpus.start(name, ["miner", *wallet, "--device", gpus.second, "--axon.port", port, *text]))
+    wallet = ("--wallet.name", "validator", "--wallet.hotkey", "default")
+    small = ("--model.preset", "tiny", "--data.seq_len", 16, "--optimizer.batch", 256, "--rounds", 4)
+    gpus.command("validator", *wallet, "--device", gpus.first, "--axons", *ports, *small, *text)
+    rows = gpus.rows("runs/default")
+    assert [[miner["status"] for miner in row["miners"]] for row in rows] == [["admitted"] * 2] * 4
+    assert rows[-1]["val_loss"] < rows[0]["initial_val_loss"] - 0.02
+    for miner in miners:
+        check_miner(miner, (2, 3, 4), most=1)
+
+
+@kinds()
+def test_a_run_goes_on_on_the_cpu_and_back_and_the_tools_read_it(gpus):
+    miners = [gpus.miner()]
+    check_copies(gpus.train(miners, rounds=4), (2, 3), 1)
+    gpus.train(miners, "--device", "cpu", rounds=5)
+    gpus.train(miners, rounds=6)
+    run, losses, texts = gpus.folder / "run", [], []
+    for device in ("cpu", gpus.second):
+        flags = ("--data.source", gpus.source, "--windows", 2, "--json", "--device", device)
+        losses.append(json.loads(gpus.command("evaluate", "--model", run, *flags))["loss"])
+        flags = ("--prompt", "The", "--tokens", 3, "--temperature", 0, "--device", device)
+        texts.append(gpus.command("sample", "--run.dir", run, *flags))
+    assert losses[1] == pytest.approx(losses[0], rel=1e-4)
+    assert len(texts[1]) > len("The\n")
+    assert texts[1] == texts[0]
+
+
+@kinds("cuda")
+def test_four_miners_are_ranked_and_audited(gpus):
+    miners = [gpus.miner(f"M{number}") for number in range(4)]
+    check_copies(gpus.train(miners, rounds=5), (2, 3, 4), 4)
+    assert "trace" in json.dumps(gpus.rows()[1:4]), "nobody was audited"
+    assert all(miner["rating"] is not None for miner in gpus.rows()[-1]["miners"])
+
+
+@kinds()
+@pytest.mark.parametrize("profile", ["lan", "wan"])
+def test_a_profile_trains_and_resumes(gpus, profile):
+    miners, flags = [gpus.miner()], ("--codec.profile", profile, "--data.windows", 6)
+    flags += ("--optimizer.local_steps", 2) if profile == "wan" else ()
+    check_copies(gpus.train(miners, *flags, rounds=4), (2, 3), 1)
+    miners[0].interrupt(30)
+    miners = [gpus.miner(port=miners[0].port)]
+    gpus.train(miners, *flags, rounds=5)
+    assert gpus.rows()[3]["miners"][0]["bytes_up"] < MODEL / 6
+    assert bool(list(gpus.folder.glob("M1/*/runs/*/round-000004"))) is (profile == "wan")
+
+
+@kinds("cuda")
+def test_bf16_both_ways_halves_the_copies(gpus):
+    """The default for `small` and larger."""
+    miners = [gpus.miner()]
+    check_copies(gpus.train(miners, "--codec.state", "bf16", "--codec.gradient", "bf16", rounds=4), (2, 3), 1)
+    check_miner(miners[0], (2, 3, 4), most=0.5)
+
+
+@pytest.mark.long
+@kinds()
+@pytest.mark.parametrize(
+    "flags",
+    [
+        "--codec.state bf16 --codec.gradient bf16 --optimizer.name adamw",
+        "--codec.state int8 --codec.gradient int8 --optimizer.name sgd",
+        "--optimizer.local_steps 2 --codec.gradient top512 --codec.update int8",
+        "--optimizer.local_steps 2 --codec.gradient top64 --codec.update top128",
+        "--optimizer.local_steps 2 --codec.gradient top32 --codec.update top64",
+        "--optimizer.local_steps 2 --codec.gradient fp32 --codec.update top32",
+    ],
+)
+def test_every_codec_and_optimizer(gpus, flags):
+    miners = [gpus.miner()]
+    gpus.train(miners, *flags.split(), rounds=2)
+    gpus.train(miners, *flags.split(), rounds=3)
+    assert len({row["model"] for row in gpus.rows()}) == 3
+
+
+@pytest.mark.long
+@kinds()
+def test_an_export_starts_another_run(gpus):
+    miners, exported = [gpus.miner()], gpus.folder / "exported"
+    gpus.train(miners, rounds=3)
+    gpus.command("export", "--run.dir", gpus.folder / "run", "--out", exported)
+    gpus.train(miners, "--model.init", exported, rounds=2, run="tuned")
+    assert gpus.rows("tuned")[0]["initial_val_loss"] < gpus.rows()[0]["initial_val_loss"]
+
+
+@pytest.mark.long
+@kinds()
+@pytest.mark.parametrize("flags", ["--byzantine 1 --attack sign_flip", "--codec.profile wan --optimizer.local_steps 2"])
+def test_a_simulation(gpus, flags):
+    small = ("--model.preset", "tiny", "--data.source", gpus.source, "--data.windows", 2, "--data.seq_len", 16)
+    argv = ("simulate", "--device", gpus.first, "--rounds", 3, "--miners", 4, "--run.threads", 1, "--json")
+    assert json.loads(gpus.command(*argv, *small, *flags.split()))["final_val_loss"] < 10.8
+
+
+@kinds()
+def test_the_doctor_tries_the_micro_batch_and_compares_with_the_cpu(gpus):
+    argv = ("doctor", "miner", *gpus.common(), "--device", gpus.second, "--axon.port", 0, "--model.preset", "tiny")
+    printed = gpus.command(*argv, "--gradient.micro_batch", 3)
+    assert "tokens/s for the model tiny, on 3 windows" in printed
+    assert "ok    gradient: differs from the CPU's by" in printed
+
+
+@pytest.mark.long
+@kinds()
+def test_the_doctor_of_a_validator(gpus):
+    doctor = gpus.validator([gpus.miner()], command=("doctor", "validator"))
+    doctor.ended(0, 600)
+    assert doctor.out.endswith("ready\n")
