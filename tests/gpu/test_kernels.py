@@ -6,6 +6,7 @@ import numpy as np
 import pytest
 import torch
 
+from fedgpt2.gradient.plugin import Plugin
 from fedgpt2.gradient.strategy import Exact
 from fedgpt2.model.gpt2 import GPT2, initialise
 from fedgpt2.model.hardware import native_precision, prepare
@@ -36,6 +37,17 @@ def test_the_padded_head_gives_the_gradient_of_the_cpu(device, precision, error)
     assert (found - wanted).norm() < error * wanted.norm()
     assert loss == pytest.approx(wanted_loss, rel=1e-4 if precision == "bf16" else 1e-6)  # unmasked padding: 9e-5
     assert GPT2(SHAPE, initialise(SHAPE, 0).to(device)).scores(torch.float32).shape[1] == 50_304
+
+
+@pytest.mark.long
+@isolated
+def test_a_plugin_serves_a_miner_on_a_gpu():
+    second_device.install()
+    plugin = Plugin("tests.federation.thrifty_plugin:gradient")
+    wanted = gradient(plugin, "cpu")
+    for _ in range(2):
+        found = gradient(plugin, "cuda:1")
+        assert (found[0].equal(wanted[0]), found[1]) == (True, wanted[1])
 
 
 @isolated

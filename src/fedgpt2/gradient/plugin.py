@@ -47,6 +47,7 @@ class Plugin:
 
     def __init__(self, name: str) -> None:
         self._name = name
+        self._host: dict[str, FlatState] = {}
         self._start(threading.Event())
 
     @classmethod
@@ -65,10 +66,20 @@ class Plugin:
         if not self._kill.alive:
             self._start(stop)
         head = json.dumps({"shape": msgspec.structs.asdict(model.shape), "windows": windows.shape}).encode().ljust(HEAD)
-        weights, tokens, gradient = model.weights.to("cpu"), windows.astype(np.int64).tobytes(), out.to("cpu")
+        weights, gradient = self._on_host("weights", model.weights), self._on_host("gradient", out)
+        weights.copy_(model.weights)  # does nothing on the CPU
+        tokens = windows.astype(np.int64).tobytes()
         loss = self._ask(stop, head, weights.memory(), tokens, array=gradient.memory())["loss"]
         out.copy_(gradient)
         return Result(loss, windows.shape[0] * (windows.shape[1] - 1))
+
+    def _on_host(self, role: str, state: FlatState) -> FlatState:
+        """Return `state` if it is on the CPU; otherwise a buffer of its size there, the same in every round."""
+        if state.device.type == "cpu":
+            return state
+        if role not in self._host or self._host[role].schema != state.schema:
+            self._host[role] = FlatState(state.schema)
+        return self._host[role]
 
     def _start(self, stop: threading.Event) -> None:
         """Start the process; its first message says whether it has loaded the function."""

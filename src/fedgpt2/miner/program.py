@@ -111,7 +111,8 @@ def assist(config: MinerConfig, processes: Processes) -> int:
     """
     signal.signal(signal.SIGINT, signal.SIG_DFL)  # there is nothing to save
     device = hardware.prepare(config.device, config.run.threads)
-    return compute_parts(processes, build(config.gradient, device), device)
+    with hardware.device_errors(device):
+        return compute_parts(processes, build(config.gradient, device), device)
 
 
 async def serve(
