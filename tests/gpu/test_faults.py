@@ -61,7 +61,9 @@ def test_a_miner_serves_the_next_run_after_an_order_was_too_late(gpus):
     miner = gpus.miner("M1", "--gradient.micro_batch", 1, "--gradient.compile", "off")
     gpus.train([miner], rounds=1, run="before")
     slow = ("--data.windows", 2000, "--data.max_pages", 8, "--round.deadline", 0.5, "--axons.wait_seconds", 1)
-    assert "late" in gpus.validator([miner], *slow, rounds=1, run="late").complaint()
+    late = gpus.validator([miner], *slow, rounds=1, run="late")
+    late.ended(1)
+    assert "no gradient from 1 miner (late" in late.err
     gpus.train([miner], rounds=2)
 
 

@@ -133,9 +133,14 @@ def test_an_export_starts_another_run(gpus):
     assert gpus.rows("tuned")[0]["initial_val_loss"] < gpus.rows()[0]["initial_val_loss"]
 
 
-@pytest.mark.long
-@kinds()
-@pytest.mark.parametrize("flags", ["--byzantine 1 --attack sign_flip", "--codec.profile wan --optimizer.local_steps 2"])
+@kinds("mps")
+@pytest.mark.parametrize(
+    "flags",
+    [
+        "--byzantine 1 --attack sign_flip",
+        pytest.param("--codec.profile wan --optimizer.local_steps 2", marks=pytest.mark.long),
+    ],
+)
 def test_a_simulation(gpus, flags):
     small = ("--model.preset", "tiny", "--data.source", gpus.source, "--data.windows", 2, "--data.seq_len", 16)
     argv = ("simulate", "--device", gpus.first, "--rounds", 3, "--miners", 4, "--run.threads", 1, "--json")

@@ -182,7 +182,7 @@ class _WatchedTraining(Training):
 
     def prepare(self) -> float:
         """Do the same as `Training.prepare`, and pass the aggregate to the simulated miners."""
-        formed = self.aggregate.flat.clone()
+        formed = self.aggregate.flat.to("cpu", copy=True)  # attacks compute on the CPU
         norm = super().prepare()
         self._miners.take_aggregate(formed)
         return norm
