@@ -77,13 +77,21 @@ def exclusive(folder: Path, refusal: str) -> Iterator[bool]:
         yield False
 
 
+_WRITE_BACK = 1 << 25  # bytes
+
+
 def write_parts(path: Path, parts: Iterable[bytes | memoryview], mode: int = 0o666, *, durable: bool = True) -> None:
     """Write the parts to `path`; flush them to disk if `durable`. `mode` limits the permissions of a new file."""
     with open(path, "wb", buffering=0, opener=partial(os.open, mode=mode)) as file:
+        begun = 0  # bytes that the disk has begun to write
         for part in parts:
             view = memoryview(part)
             while view.nbytes:
                 view = view[file.write(view) :]
+            if durable and hasattr(os, "posix_fadvise") and file.tell() - begun >= _WRITE_BACK:
+                # Linux now begins to write these pages to the disk; otherwise the disk would be idle until the fsync
+                os.posix_fadvise(file.fileno(), begun, 0, os.POSIX_FADV_DONTNEED)
+                begun = file.tell()
         if durable:
             os.fsync(file.fileno())
 
