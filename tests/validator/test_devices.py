@@ -12,11 +12,11 @@ from fedgpt2.aggregation.pipeline import RULES, Pipeline
 from fedgpt2.aggregation.rules import PlainFunction
 from fedgpt2.config import Codec, Model, ValidatorConfig
 from fedgpt2.errors import DeviceError
+from fedgpt2.model.hardware import device_errors
 from fedgpt2.model.state import FlatState
 from fedgpt2.storage.files import MemoryPool
 from fedgpt2.validator import requirements
 from fedgpt2.validator.device_memory import PINNED_BODIES, Contributions, working_bytes
-from fedgpt2.validator.requirements import device_errors
 from fedgpt2.validator.scoring import inner
 from fedgpt2.validator.training import Training
 from tests.gpu import second_device
@@ -122,7 +122,10 @@ def test_a_device_with_too_little_memory_is_refused_in_one_line(kind):
     assert requirements.check_device(config, device, 2).endswith("free")
     assert "room there for 2 of the contributions" in requirements.check_device(config, device, 3)
     second_device.state.memory = needed - 1
-    with pytest.raises(DeviceError, match=rf"^this run needs .* on {device}, .* are free: .*--device cpu.*$"):
+    with pytest.raises(DeviceError, match=rf"^this run needs .* on {device}, .* are free: .*--ranking.rule off.*$"):
+        requirements.check_device(config, device, 1)
+    second_device.state.memory = needed // 2
+    with pytest.raises(DeviceError, match="with more, --device cpu"):
         requirements.check_device(config, device, 1)
 
 
@@ -131,7 +134,7 @@ def test_a_device_with_too_little_memory_is_refused_in_one_line(kind):
 def test_running_out_of_memory_later_is_one_line_and_other_errors_stay_as_they_are(kind):
     second_device.install(kind=kind, memory=1000)
     device = torch.device(kind, 0)
-    with pytest.raises(DeviceError, match=f"^out of memory on {device} .*start again.*$"), device_errors(device):
+    with pytest.raises(DeviceError, match=f"^{device} has too little free memory.*$"), device_errors(device):
         torch.empty(1000, device=device)
     with pytest.raises(RuntimeError, match="must match"), device_errors(device):
         torch.ones(2, device=device).add_(torch.ones(3, device=device))

@@ -4,8 +4,6 @@ Here, `body` is the size in bytes of all model parameters in fp32, which is also
 """
 
 import shutil
-from collections.abc import Iterator
-from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -15,7 +13,7 @@ from fedgpt2 import codec
 from fedgpt2.codec import Codec
 from fedgpt2.config import ValidatorConfig, path_of
 from fedgpt2.errors import DeviceError, SetupError
-from fedgpt2.model.hardware import check_alive, first_line, out_of_memory, physical_memory
+from fedgpt2.model.hardware import physical_memory
 from fedgpt2.observe.text import many, volume
 from fedgpt2.optim.server import state_bytes
 from fedgpt2.plan.schedule import decays
@@ -33,7 +31,6 @@ __all__ = [
     "check_device",
     "check_machine",
     "device_bytes",
-    "device_errors",
     "look_at",
     "needs",
     "statement",
@@ -43,7 +40,6 @@ _PROGRAM = 700_000_000  # bytes of the interpreter with torch, and of the logits
 # Bodies for temporary values on a CPU: those of the optimizer, the activations of the ranking's gradients, and the free
 # blocks between them. benchmarks/validator_memory.py prints the estimate and the measured peak.
 _TEMPORARY = 4
-_LESS = "use a GPU with more free memory, --device cpu, or for a new run a smaller --model.preset"
 
 
 @dataclass(frozen=True)
@@ -138,25 +134,14 @@ def check_device(config: ValidatorConfig, device: torch.device, miners: int) -> 
     """Return what the run needs on a GPU, as part of a line. Raises DeviceError if less is free."""
     needed, free, body = device_bytes(config), free_bytes(device), codec.decoded_bytes(config.model.shape.schema())
     if needed > free:
-        raise DeviceError(f"this run needs {volume(needed)} of memory on {device}, {volume(free)} are free: {_LESS}")
+        unranked = device_bytes(replace(config, ranking=replace(config.ranking, rule="off"))) <= free
+        raise DeviceError(
+            f"this run needs {volume(needed)} of memory on {device}, {volume(free)} are free: use a GPU with more, "
+            f"{'--ranking.rule off, ' if unranked else ''}--device cpu, or for a new run a smaller --model.preset"
+        )
     held = min(miners, (free - needed) // body)
     others = f", and has room there for {held} of the contributions (the others are slower)" if held < miners else ""
     return f"on {device} it needs {volume(needed + held * body)} of {volume(free)} free{others}"
-
-
-@contextmanager
-def device_errors(device: torch.device) -> Iterator[None]:
-    """In the `with` block, turn a lack of memory and a failure of the GPU into DeviceError, which is one line."""
-    try:
-        yield
-    except (MemoryError, RuntimeError) as error:
-        if not out_of_memory(error):
-            check_alive(device)
-            raise
-        raise DeviceError(
-            f"out of memory on {device} ({first_line(error).partition('. ')[0] or 'no detail'}): end other programs "
-            f"that use it and start again; the run goes on after its last checkpoint"
-        ) from error
 
 
 def _encoded(which: Codec, schema: Schema) -> int:
