@@ -1,0 +1,146 @@
+"""A GPU that computes nothing, for `busy.py`: it counts its work, and the time that counting takes.
+
+It is the emulator of the tests, with tensors that have only shapes. Two things are added, so that the programs behave
+as with real numbers. Every copy carries the first value of its source, so that the weights have a new digest in each
+round and no two gradients are equal; all other values are zeros. And small results that the host reads, such as norms
+and inner products, are made up.
+"""
+
+import threading
+import time
+from collections import Counter
+from collections.abc import Callable, Hashable, Mapping
+from typing import Any
+
+import torch
+from tests.gpu import second_device
+from torch import Tensor
+
+__all__ = ["first_value", "install", "label", "seconds_on_a100", "set_first_value", "take_counts"]
+
+label = second_device.label
+
+# An A100 40 GB: 85 % of its 1,555 GB/s, 60 % of its 312 TFLOP/s in bf16, 80 % of its 19.5 in fp32; PCIe 4.0
+_PER_SECOND = {
+    "kernel_bytes": 1320e9,
+    "flop_bfloat16": 187e12,
+    "flop_float32": 15.6e12,
+    "kernels": 200e3,  # launches
+    "syncs": 50e3,
+    "h2d_bytes": 24e9,
+    "d2h_bytes": 24e9,
+    "pageable_bytes": 12e9,  # in addition, so 8 GB/s without pinned memory
+}
+_RESULT = 1 << 18  # a copy to the host with fewer values is a result, not a part of the weights or of a gradient
+
+_firsts: dict[tuple[int, int], float] = {}  # (storage, offset) -> the value there, if it is not 0
+_results: dict[Hashable, Any] = {}  # operation and arguments -> description of its result
+_inside = threading.local()
+
+
+def seconds_on_a100(counts: Mapping[str, float]) -> float:
+    """Return the time of the counted work if nothing overlaps: not copies, arithmetic, memory traffic or launches."""
+    return sum(counts.get(name, 0.0) / rate for name, rate in _PER_SECOND.items())
+
+
+def take_counts(name: str) -> Counter[str]:
+    """Return what was counted under a label since the last call; "overhead": the emulator's own time in seconds."""
+    with second_device._lock:
+        second_device.sizes.pop(name, None)
+        return Counter(second_device.counts.pop(name, {}))
+
+
+def first_value(tensor: Tensor) -> float:
+    """Return the first value of a vector, on the host or on the device."""
+    return float(tensor[0]) if tensor.device.type == "cpu" else _firsts.get(_place(tensor), 0.0)
+
+
+def set_first_value(tensor: Tensor, value: float) -> None:
+    """Set the first value of a vector, on the host or on the device."""
+    if tensor.device.type == "cpu":
+        tensor[0] = value
+    elif value:
+        _firsts[_place(tensor)] = value
+    else:
+        _firsts.pop(_place(tensor), None)
+
+
+def _place(tensor: Any) -> tuple[int, int]:  # noqa: ANN401
+    return tensor.inner.untyped_storage()._cdata, tensor.inner.storage_offset()
+
+
+def install() -> None:
+    """Give this process emulated CUDA devices; it cannot be undone."""
+    second_device.install(memory=40 << 30, numbers=False)
+    copy, dispatch, pin = second_device._copy, second_device._dispatch, second_device._pin
+
+    def carrying(target: Tensor, source: Tensor, non_blocking: bool = False) -> Tensor:
+        copy(target, source, non_blocking)
+        if target.device.type == "cpu" and target.numel() < _RESULT:
+            target.copy_(torch.eye(*target.shape[1:]) if target.ndim == 3 else torch.ones(()))
+        elif target.ndim == source.ndim == 1 and target.numel():
+            set_first_value(target, first_value(source))
+        return target
+
+    def converting(operation: Any, args: Any, kwargs: Any) -> Any:  # noqa: ANN401
+        result = dispatch(operation if operation.is_view else _Remembered(operation), args, kwargs)
+        if operation.overloadpacket.__name__ in ("_to_copy", "clone") and result.ndim == 1 and len(result) >= _RESULT:
+            set_first_value(result, first_value(args[0]))
+        return result
+
+    second_device._copy, second_device._dispatch = _timed(carrying), _timed(converting)
+    second_device._pin = lambda tensor: pin(tensor.zero_())
+
+
+def _timed(function: Callable[..., Any]) -> Callable[..., Any]:
+    def timed(*args: object, **kwargs: object) -> object:
+        if getattr(_inside, "emulator", False):
+            return function(*args, **kwargs)
+        _inside.emulator, began = True, time.perf_counter()
+        try:
+            return function(*args, **kwargs)
+        finally:
+            _inside.emulator = False
+            second_device._count(overhead=time.perf_counter() - began)
+
+    return timed
+
+
+class _Remembered:
+    """An operation that finds the shape of its result only once; torch takes up to a millisecond for that."""
+
+    def __init__(self, operation: Any) -> None:  # noqa: ANN401
+        self._operation = operation
+        self.overloadpacket, self.is_view, self._schema = operation.overloadpacket, False, operation._schema
+
+    def __call__(self, *args: object, **kwargs: object) -> object:
+        given = (*args, *kwargs.values())
+        key = (self._operation, _key(given), tuple(kwargs))
+        if key in _results:
+            return _made(_results[key], given)
+        result = self._operation(*args, **kwargs)
+        _results[key] = _described(result, given)
+        return result
+
+
+def _key(value: object) -> Hashable:
+    if isinstance(value, Tensor):
+        return value.shape, value.stride(), value.dtype
+    if isinstance(value, list | tuple):
+        return tuple(map(_key, value))
+    return float if isinstance(value, float) else value
+
+
+def _described(result: object, given: tuple[object, ...]) -> object:
+    """Describe a result: the index of an argument, the layout of a new tensor, a list of these, or None."""
+    if isinstance(result, Tensor):
+        return next((i for i, each in enumerate(given) if each is result), _key(result))
+    return [_described(each, given) for each in result] if isinstance(result, list | tuple) else None
+
+
+def _made(described: Any, given: tuple[object, ...]) -> object:  # noqa: ANN401
+    if isinstance(described, tuple):
+        return torch.empty_strided(*described[:2], dtype=described[2], device="meta")
+    if isinstance(described, list):
+        return tuple(_made(each, given) for each in described)
+    return None if described is None else given[described]
