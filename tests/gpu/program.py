@@ -11,6 +11,7 @@ report    file for the emulator's counts, by round, and for the GPUs that were u
 import json
 import os
 import sys
+import types
 from contextlib import suppress
 from pathlib import Path
 
@@ -19,6 +20,7 @@ import torch
 from fedgpt2.cli.main import main as fedgpt2
 from fedgpt2.miner.job import Job
 from fedgpt2.model import gpt2
+from fedgpt2.validator import evaluation
 from fedgpt2.validator.round_state import Round
 from tests.gpu import second_device
 
@@ -29,6 +31,7 @@ def main(argv):
     if not gpu["real"]:
         second_device.install(kind=gpu["kind"], memory=gpu.get("memory"))
         _label_rounds()
+        _save_time()
     elif "memory" in gpu:
         _limit_real_memory(gpu["kind"], gpu["memory"])
     if "broken" in gpu:
@@ -57,6 +60,14 @@ def _label_rounds():
         return compute(self, *args)
 
     Round.work, Job._compute = labelled_work, labelled_compute
+
+
+def _save_time():
+    """Write short samples. And torch would import DTensor, for half a second, to see that our tensors are none."""
+    evaluation._SAMPLE_TOKENS = 2
+    stand_in = types.ModuleType("torch.distributed.tensor")
+    stand_in.DTensor = type("DTensor", (), {})
+    torch.distributed.tensor = sys.modules.setdefault(stand_in.__name__, stand_in)
 
 
 def _limit_real_memory(kind, size):
