@@ -1,7 +1,7 @@
 """Project the share of a round in which the miners' GPUs would compute, from a run of real processes without GPUs.
 
     python benchmarks/busy.py [--before CHECKOUT] [--json] [-- FLAGS of the validator]
-    python benchmarks/busy.py --speeds 2000 8000 32000 --rule mean --seconds 180
+    python benchmarks/busy.py --speeds 2000 8000 32000 --rule mean --seconds 240
 
 A validator and its miners run with default flags on emulated GPUs. They read parquet files, and sign, hash, send and
 save everything at its real size; a miner waits as long as an A100 would compute. The host's time is measured. The

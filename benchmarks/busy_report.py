@@ -20,7 +20,7 @@ Event = Mapping[str, Any]
 
 GOAL = 2_500_000_000  # tokens of the projected run
 _FULL = 0.98  # a round with this fraction of the largest batch counts as full
-_PHASES = ("snapshot", "send", "wait", "receive", "admit", "aggregate", "gate", "step", "rank", "checkpoint")
+_PHASES = ("snapshot", "send", "wait", "receive", "admit", "aggregate", "gate", "step")
 
 
 @dataclass(frozen=True)
