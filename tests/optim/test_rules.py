@@ -8,7 +8,7 @@ import torch
 
 from fedgpt2.config import Optimizer
 from fedgpt2.model.state import FlatState
-from fedgpt2.optim.optimizers import _iterate, orthogonalise
+from fedgpt2.optim.optimizers import WhitenedMuon, _iterate, orthogonalise
 from fedgpt2.optim.server import ServerOptimizer
 from tests.optim.models import normal
 
@@ -118,3 +118,24 @@ def test_large_matrices_take_the_faster_precision_on_a_cpu(monkeypatch, width, w
     optimizer = ServerOptimizer(Optimizer(weight_decay=0.0), weights)
     optimizer.prepare(FlatState(weights.schema, torch.eye(width).flatten()))
     assert optimizer.precision == wanted
+
+
+def test_whitened_muon_treats_the_token_embedding_as_its_equations_say():
+    settings = Optimizer("muon_whitened", momentum=0.8, beta2=0.9, weight_decay=0.0)
+    rule, draw = WhitenedMuon(settings), torch.Generator().manual_seed(0)
+    weights = torch.zeros(1, 640, 8)
+    state, momentum, square = rule.init(weights, "embedding"), 0.0, 0.0
+    for step in range(STEPS):
+        gradient = torch.randn(1, 640, 8, generator=draw) * torch.logspace(0, -1, 8)
+        direction, state = rule.update(gradient, state, weights, "embedding", step)
+        u, s, vh = torch.linalg.svd(gradient[0].double(), full_matrices=False)
+        white = u * (s / (s**2 / (s**2).mean() + 1e-3).sqrt()) @ vh
+        momentum, square = 0.8 * momentum + 0.2 * white, 0.9 * square + 0.1 * (white**2).mean(1, keepdim=True)
+        wanted = momentum / (1 - 0.8 ** (step + 1)) / (square / (1 - 0.9 ** (step + 1))).sqrt()
+        torch.testing.assert_close(direction[0], wanted.float(), rtol=1e-3, atol=1e-4)
+    assert rule.update(weights, rule.init(weights, "embedding"), weights, "embedding", 0)[0].equal(weights)
+
+
+def test_whitened_muon_is_muon_for_all_other_tensors():
+    plain, whitened = trained(Optimizer("muon")), trained(Optimizer("muon_whitened"))
+    assert all(whitened[name].equal(values) for name, values in plain.items() if name != "wte.weight")

@@ -131,5 +131,5 @@ def test_the_size_of_the_state_is_known_without_it(monkeypatch):
 
 
 def test_unknown_optimizer_is_bad_usage():
-    with pytest.raises(UsageError, match="adamw, muon, sgd"):
+    with pytest.raises(UsageError, match="adamw, muon, muon_whitened, sgd"):
         ServerOptimizer(Optimizer(name="lion"), normal(1))

@@ -30,6 +30,7 @@ __all__ = [
     "Stack",
     "State",
     "UpdateRule",
+    "WhitenedMuon",
     "orthogonalise",
 ]
 
@@ -166,6 +167,52 @@ class Muon:
         return decayed(sized, weights, role, self._settings), {"momentum": momentum}
 
 
+_TALL = 16  # an embedding with so many times more rows than columns is that of the tokens
+_DAMPING = 1e-3  # times the mean eigenvalue; no direction is amplified more than 30 times
+
+
+class WhitenedMuon(Muon):
+    """Muon, but the gradient G of the token embedding is whitened first, and each token has one second moment.
+
+    The embedding is most of a small model, and a few directions of the hidden states dominate G. Whitening replaces G
+    by G (G^T G)^(-1/2), which is one side of Shampoo (Gupta et al., 2018, https://arxiv.org/abs/1802.09568) without
+    its running mean. Adam follows, with the second moment averaged over each row, as in Zhang et al., "Adam-mini",
+    2024, https://arxiv.org/abs/2406.16793. Large batches gain most; docs/optimizers.md has measurements.
+    """
+
+    def init(self, weights: Stack, role: Role) -> dict[str, Stack]:
+        """Return the state of Muon; for the token embedding, the second moment has one value per row."""
+        if not _of_tokens(weights, role):
+            return super().init(weights, role)
+        return {"momentum": _zeros(weights), "square": _zeros(weights[..., :1])}
+
+    def update(
+        self, gradient: Stack, state: State, weights: Stack, role: Role, steps: int
+    ) -> tuple[Stack, dict[str, Stack]]:
+        """Return the direction and the new state; see `UpdateRule`."""
+        if not _of_tokens(weights, role):
+            return super().update(gradient, state, weights, role, steps)
+        beta1, beta2, white = self._settings.momentum, self._settings.beta2, _whitened(gradient)
+        momentum = state["momentum"].lerp(white, 1.0 - beta1)
+        square = state["square"].lerp(white.square_().mean(-1, keepdim=True), 1.0 - beta2)
+        size = ((square / (1.0 - beta2 ** (steps + 1))).sqrt_() + self._settings.eps) * (1.0 - beta1 ** (steps + 1))
+        direction = torch.div(momentum, size, out=white)
+        return decayed(direction, weights, role, self._settings), {"momentum": momentum, "square": square}
+
+
+def _of_tokens(weights: Stack, role: Role) -> bool:
+    return role == "embedding" and weights.shape[1] >= _TALL * weights.shape[2]
+
+
+def _whitened(gradient: Float32[Tensor, "k m n"]) -> Float32[Tensor, "k m n"]:
+    """Return G (C + damping I)^(-1/2), where C is G^T G divided by its mean eigenvalue; of about the norm of G."""
+    values, vectors = torch.linalg.eigh((gradient.mT @ gradient).nan_to_num().cpu().double())  # mps has no eigh
+    relative = values.clamp(min=0.0) / values.mean(-1, keepdim=True).clamp(min=torch.finfo(torch.float64).tiny)
+    root = (vectors * (relative + _DAMPING).rsqrt()[:, None]) @ vectors.mT
+    white: Tensor = gradient @ root.float().to(gradient.device)
+    return white
+
+
 def _zeros(weights: Stack) -> Stack:
     """Like `torch.zeros_like`, which imports sympy (over a second) when `state_bytes` calls it on the meta device."""
     return weights.new_zeros(weights.shape)
@@ -256,4 +303,5 @@ def _adapt(name: str, loaded: object) -> Factory:
 OPTIMIZERS: Registry[Factory] = Registry("optimizer", _adapt)
 OPTIMIZERS.register("adamw", AdamW)
 OPTIMIZERS.register("muon", Muon)
+OPTIMIZERS.register("muon_whitened", WhitenedMuon)
 OPTIMIZERS.register("sgd", SGD)
