@@ -17,6 +17,9 @@ class Auto:
     It is otherwise a number or text like any other. A value that the user gives has no mark, even if it is equal.
     """
 
+    def __deepcopy__(self, _memo: object) -> object:
+        return plain(self)  # so that `dataclasses.asdict` gives values that every encoder knows
+
 
 class _AutoInt(Auto, int):
     pass
@@ -73,6 +76,9 @@ def path_of(flag: str, text: str) -> Path:
 @dataclass(frozen=True)
 class Settings:
     """Base of all groups of settings. Raises UsageError if a value does not have the type of its default."""
+
+    def __deepcopy__(self, _memo: object) -> "Settings":
+        return self  # immutable; a copy would lose the marks of its defaults
 
     def __post_init__(self) -> None:
         for each in fields(self):

@@ -1,8 +1,10 @@
 """Learning rate, evaluations and the end of a run, and the defaults from which they follow."""
 
-from dataclasses import replace
+import copy
+from dataclasses import asdict, replace
 from itertools import pairwise
 
+import msgspec
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -72,6 +74,16 @@ def test_the_word_auto_leaves_a_setting_to_the_run(tmp_path):
     assert flags("--data.windows auto --codec.state auto") == flags(f"--config {tmp_path / 'run.toml'}") == flags("")
 
 
+def test_copies_of_settings_keep_their_meaning_and_encode_like_plain_values():
+    assert resolve(copy.deepcopy(ValidatorConfig())) == resolve(ValidatorConfig())
+    assert msgspec.json.decode(msgspec.json.encode(asdict(ValidatorConfig())))["data"]["windows"] == 8
+
+
+def test_small_models_get_the_whitened_optimizer_with_planned_orders():
+    names = [flags(f"--model.preset nano {more}").optimizer.name for more in ("", "--data.windows 8", "--model.init x")]
+    assert names == ["muon_whitened", "muon", "muon"]
+
+
 def test_a_run_keeps_the_defaults_that_it_began_with():
     config = flags("", version=1)
     assert (config.data.windows, config.codec.state, config.optimizer.momentum) == (8, "fp32", 0.8)
@@ -113,8 +125,8 @@ def test_evaluations_follow_tokens():
     def evaluated(batch):
         return [at.after for at in positions(batch, 2**26 // batch) if evaluation_due(config, at)]
 
-    assert evaluated(BATCH) == [BATCH << i for i in range(5)] + [i << 24 for i in range(1, 5)]
-    assert evaluated(BATCH // 8)[3:] == evaluated(BATCH)
+    assert evaluated(BATCH) == [BATCH, 1 << 20, 1 << 22] + [i << 24 for i in range(1, 5)]
+    assert evaluated(BATCH // 8)[2:] == evaluated(BATCH)[1:]
 
 
 def test_the_first_limit_ends_a_run_with_an_evaluation():

@@ -22,7 +22,6 @@ from fedgpt2.cli.local_miners import free_ports, new_folder, start_miner
 from fedgpt2.cli.process_group import ProcessGroup
 from fedgpt2.config import (
     Axons,
-    Checkpoint,
     Data,
     Model,
     Optimizer,
@@ -40,7 +39,7 @@ from fedgpt2.protocol.round_record import RoundRecord
 __all__ = ["run"]
 
 _HONEST = 4
-_HORIZON = 40  # rounds over which the learning rate falls; in a minute, slow machines do 25 rounds, fast ones 60
+_HORIZON = 40  # rounds over which the learning rate falls; slow machines do 30 rounds in the demo's time
 _INTERRUPTED = 130
 _START_SECONDS = 300.0  # time limit for the start of six processes on a busy machine
 
@@ -125,17 +124,16 @@ class _Watch(Observer):
 
 
 def _validator(settings: DemoSettings, folder: Path, ports: tuple[int, ...]) -> ValidatorConfig:
-    """Return settings for fast learning on two cores: short rounds, and a learning rate that falls within a minute."""
+    """Return settings for fast learning on two cores: a learning rate that falls within the demo's time."""
     horizon = settings.rounds or _HORIZON
     return ValidatorConfig(
         wallet=Wallet("validator", path=str(folder / "wallets")),
         axons=Axons(tuple(map(str, ports)), wait_seconds=_START_SECONDS),
         model=Model("nano"),
-        data=Data(source="sample", windows=4),
+        data=Data(source="sample"),
         round=Round(deadline=30.0, min_miners=len(ports)),
-        optimizer=Optimizer(warmup=2, horizon=horizon),
-        checkpoint=Checkpoint(every=20),
-        run=Run(dir=str(folder), seed=settings.seed, eval_every=5, eval_windows=32),
+        optimizer=Optimizer(horizon=horizon),
+        run=Run(dir=str(folder), seed=settings.seed, eval_every=10, eval_windows=32),
         device="cpu",
         rounds=settings.rounds,
     )

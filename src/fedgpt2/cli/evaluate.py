@@ -85,7 +85,8 @@ def simple_models(run: StoredRun) -> tuple[float, float]:
     Raises CorpusError if the text cannot be read, or has changed since the run.
     """
     settings, key = run.facts["settings"], bytes.fromhex((run.path / "evaluation.key").read_text())
-    corpus = open_corpus(Data(**settings["data"]), run.shape.block_size, run.facts["seed"])
+    chosen = {name: run.facts[name] for name in ("max_pages", "span") if run.facts.get(name)}  # as in the manifest
+    corpus = open_corpus(Data(**settings["data"] | chosen), run.shape.block_size, run.facts["seed"])
     if corpus.manifest.digest() != run.facts["manifest_digest"]:
         raise CorpusError("the text has changed since the run")
     windows = corpus.report(key, settings["run"]["eval_windows"])

@@ -13,9 +13,10 @@ from fedgpt2.config.programs import ValidatorConfig
 from fedgpt2.settings import Auto, Settings, plain
 from fedgpt2.types import ModelShape
 
-__all__ = ["DEFAULTS", "PUBLISHED_BATCH", "is_large", "most_windows", "peak_rate", "resolve"]
+__all__ = ["DEFAULTS", "MUONS", "PUBLISHED_BATCH", "most_windows", "peak_rate", "resolve"]
 
 DEFAULTS = 2  # version of the defaults; config.json states the one with which a run began
+MUONS = ("muon", "muon_whitened")  # the optimizers that a run may choose
 PUBLISHED_BATCH = 1 << 19  # tokens per step in the published recipes for GPT-2 small
 
 _LEAST_BATCH = 1 << 12
@@ -25,7 +26,7 @@ _SMALL = PRESETS["small"]
 _RATES = {"muon": 3.6e-3, "adamw": 6e-4}  # for GPT-2 small: modded-nanogpt (its first records with Muon), llm.c
 _MOMENTA = {"muon": 0.95, "adamw": 0.9}
 _BETA2 = 0.95
-_WARMUP = {"muon": 10, "adamw": 700}  # in steps of PUBLISHED_BATCH tokens
+_WARMUP = {"muon": 10, "adamw": 700, "muon_whitened": 2}  # in steps of half a full batch
 
 S = TypeVar("S", bound=Settings)
 
@@ -40,9 +41,10 @@ def resolve(config: ValidatorConfig, version: int = DEFAULTS) -> ValidatorConfig
         return plain(replace(config, optimizer=replace(optimizer, lr=optimizer.lr or _plain_rate(config))))
     config = replace(config, optimizer=optimizer, data=_filled(config.data, {"windows": 0, "max_pages": 0}))
     by_tokens = bool(config.tokens) or not config.data.windows
+    config = replace(config, optimizer=_filled(optimizer, _optimizer(config)))
     chosen = replace(
         config,
-        optimizer=_filled(optimizer, {**_momenta(config), **(_warmup(config) if by_tokens else {})}),
+        optimizer=_filled(config.optimizer, _warmup(config) if by_tokens else {}),
         codec=_filled(config.codec, _codecs(config)),
         run=_filled(config.run, {"eval_every": 0} if by_tokens else {}),
         checkpoint=_filled(config.checkpoint, {"every": 0}),
@@ -68,7 +70,7 @@ def peak_rate(config: ValidatorConfig, batch: int) -> float:
     return float(published * min(1.0, batch / PUBLISHED_BATCH) ** 0.5)
 
 
-def is_large(shape: ModelShape) -> bool:
+def _is_large(shape: ModelShape) -> bool:
     """Whether a model is at least as wide as GPT-2 small."""
     return shape.n_embd >= _SMALL.n_embd
 
@@ -76,7 +78,7 @@ def is_large(shape: ModelShape) -> bool:
 def _has_recipe(config: ValidatorConfig) -> bool:
     """Whether a published recipe fits: a large model, from random weights, one gradient a round, a known optimizer."""
     optimizer, model = config.optimizer, config.model
-    return is_large(model.shape) and not model.init and not optimizer.local_steps and optimizer.name in _RATES
+    return _is_large(model.shape) and not model.init and not optimizer.local_steps and optimizer.name in _RATES
 
 
 def _plain_rate(config: ValidatorConfig) -> float:
@@ -91,8 +93,11 @@ def _useful_batch(config: ValidatorConfig) -> int:
     return min(batch, _TUNING_BATCH) if config.model.init else batch
 
 
-def _momenta(config: ValidatorConfig) -> Mapping[str, float]:
-    return {"momentum": _MOMENTA[config.optimizer.name], "beta2": _BETA2} if _has_recipe(config) else {}
+def _optimizer(config: ValidatorConfig) -> Mapping[str, object]:
+    if _has_recipe(config):
+        return {"momentum": _MOMENTA[config.optimizer.name], "beta2": _BETA2}
+    other = _is_large(config.model.shape) or config.model.init or config.optimizer.local_steps or config.data.windows
+    return {} if other else {"name": "muon_whitened"}
 
 
 def _warmup(config: ValidatorConfig) -> Mapping[str, int]:
@@ -102,7 +107,7 @@ def _warmup(config: ValidatorConfig) -> Mapping[str, int]:
         return {}
     if not isinstance(optimizer.warmup_tokens, Auto):
         return {"warmup": 0}
-    steps = _WARMUP[optimizer.name if _has_recipe(config) else "muon"]
+    steps = _WARMUP[optimizer.name if _has_recipe(config) or optimizer.name in MUONS else "muon"]
     return {"warmup": 2 * steps, "warmup_tokens": steps * optimizer.batch // 2 * max(1, optimizer.local_steps)}
 
 
@@ -111,7 +116,7 @@ def _codecs(config: ValidatorConfig) -> Mapping[str, str]:
 
     The small steps of fine-tuning would be lost in weights of bf16, and updates need exact weights to begin with.
     """
-    if not is_large(config.model.shape) or config.optimizer.local_steps:
+    if not _is_large(config.model.shape) or config.optimizer.local_steps:
         return {}
     exact = config.model.init or config.codec.update != "none"
     return {"gradient": "bf16", **({} if exact else {"state": "bf16"})}

@@ -85,7 +85,11 @@ class Codec(Settings):
 class Optimizer(Settings):
     """The validator's optimizer."""
 
-    name: str = setting("muon", "optimizer: muon, adamw, sgd, or package.module:object")
+    name: str = setting(
+        auto("muon"),
+        "optimizer: muon, muon_whitened, adamw, sgd, or package.module:object",
+        note="`auto` is `muon`; for planned orders of a model below `small`, from random weights, `muon_whitened`.",
+    )
     lr: float = setting(
         0.0,
         "peak learning rate; 0: by the model's size and the batch, or 1e-5 with --model.init",

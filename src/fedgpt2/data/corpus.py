@@ -5,6 +5,7 @@ miners. A slot is a miner's number in the run. Its pages stay the same for a spa
 """
 
 import threading
+import time
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sized
 from contextlib import suppress
 from functools import cached_property, partial
@@ -154,6 +155,7 @@ def _pairs(tokens: Tokens) -> NDArray[np.int64]:
 
 _AHEAD = 8  # the pages of a span are fetched an eighth of a span before it begins
 _LEAST_AHEAD = 16  # rounds, or a whole span if it is shorter: large orders have short spans and many pages
+_DELAY = 0.5  # seconds; tokenising for later rounds would slow down the transfer of this round's weights
 _MOST_HELD_OUT = 512  # most pages of the score pool to prefetch
 
 
@@ -181,16 +183,25 @@ class Corpus:
 
         return assign(self.manifest, length, round, slot, n)
 
-    def prefetch(self, round: int, slots: Iterable[int], n: int) -> None:
-        """Fetch the pages that `assign` needs for these slots, in the background, if the source has a disk cache."""
+    def prefetch(self, round: int, slots: Iterable[int], n: int, delay: float = 0.0) -> None:
+        """Fetch the pages that `assign` needs for these slots, in the background, if the source has a disk cache.
+
+        It begins after `delay` seconds.
+        """
+        begin = time.monotonic() + delay
+
+        def fetch(slot: int) -> None:
+            self._closed.wait(begin - time.monotonic())
+            self.assign(round, slot, n, self._closed)
+
         for slot in slots if self.source.store is not None else ():
-            self.prefetcher.submit(("assign", round, slot), partial(self.assign, round, slot, n, self._closed))
+            self.prefetcher.submit(("assign", round, slot), partial(fetch, slot))
 
     def prefetch_next(self, round: int, slots: Iterable[int], n: int) -> None:
         """Prefetch these slots' pages for the next round; if the slots get other pages soon, prefetch those too."""
         span = self.manifest.span
         for later in (round + 1, round + max(span // _AHEAD, min(span, _LEAST_AHEAD))):
-            self.prefetch(later, slots, n)
+            self.prefetch(later, slots, n, _DELAY)
 
     def prefetch_held_out(self) -> None:
         """Prefetch up to 512 held-out pages for scoring, at low priority; a round may need any of them."""

@@ -233,7 +233,7 @@ def build_manifest(source: PageSource, config: Data, seq_len: int, seed: int, wi
     """
     pages, windows = source.pools[Pool.ASSIGN], windows or config.windows or 1
     wanted = config.max_pages or _needed_pages(source, config, windows * seq_len)
-    max_pages = max(1, min(wanted, pages // config.max_slots))
+    max_pages = max(1, min(int(wanted), pages // config.max_slots))
     if max_pages < (config.max_pages or _PAGES):
         _LOGGER.warning(
             "small text: %d pages for %d slots (--data.max_slots), so a miner gets at most %d at a time",
@@ -249,7 +249,7 @@ def build_manifest(source: PageSource, config: Data, seq_len: int, seed: int, wi
         seed=seed,
         max_slots=config.max_slots,
         max_pages=max_pages,
-        span=config.span or _default_span(source, windows, seq_len, max_pages, config.max_pages or _PAGES),
+        span=config.span or _default_span(source, config, windows, seq_len, max_pages),
         page_documents=source.page_documents,
         pools=dict(source.pools),
     )
@@ -260,24 +260,27 @@ def build_manifest(source: PageSource, config: Data, seq_len: int, seed: int, wi
 
 def _needed_pages(source: PageSource, config: Data, tokens: int) -> int:
     """Return the pages that a slot needs for orders of `tokens` tokens, with a third more for pages below average."""
-    size = source.page_tokens or source.page_documents * _DOCUMENT_TOKENS
-    needed = -(-4 * tokens * (config.span or 1) // (3 * size))
+    needed = -(-4 * tokens * (config.span or 1) // (3 * _page_tokens(source)))
     return min(max(needed, _PAGES if config.windows else _PLANNED_PAGES), _BOUNDS["max_pages"][1])
 
 
-def _default_span(source: PageSource, order: int, seq_len: int, max_pages: int, usual_pages: int) -> int:
+def _default_span(source: PageSource, config: Data, order: int, seq_len: int, max_pages: int) -> int:
     """Return the number of rounds for which a slot (miner) keeps its pages; `order`: windows of the largest order.
 
-    It is 4, or less if the text is small, or if a round needs more windows than a fourth of the pages have. If pages
-    are row groups of parquet files, it is the number of rounds for which three quarters of a slot's pages would suffice
-    if all had average size. So a miner trains on most of the text that it fetches, and the last quarter is a reserve
-    for pages below average size.
+    It is the number of rounds for which three quarters of a slot's pages would suffice if all had average size. So a
+    miner trains on most of the text that it fetches, an order mixes many pages, and the last quarter is a reserve for
+    pages below average size. With a fixed number of windows and pages of a few documents, it is 4, or less if the text
+    is small, or if a round needs more windows than a fourth of the pages have.
     """
-    if source.page_tokens == 0:
-        windows = max_pages * source.page_documents * _DOCUMENT_TOKENS // seq_len
-        return max(1, min(4, 4 * max_pages // usual_pages, windows // order))
-    windows = source.page_tokens * max(1, max_pages * 3 // 4) // seq_len
+    if source.page_tokens == 0 and config.windows:
+        windows = max_pages * _page_tokens(source) // seq_len
+        return max(1, min(4, 4 * max_pages // (config.max_pages or _PAGES), windows // order))
+    windows = _page_tokens(source) * max(1, max_pages * 3 // 4) // seq_len
     return min(max(1, windows // order), _BOUNDS["span"][1])
+
+
+def _page_tokens(source: PageSource) -> int:
+    return source.page_tokens or source.page_documents * _DOCUMENT_TOKENS
 
 
 def check_manifest(manifest: Manifest, source: PageSource) -> None:

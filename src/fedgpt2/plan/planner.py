@@ -144,9 +144,9 @@ def _sized(
 
 def _limit(miners: Sequence[_Miner], windows: Sequence[int], seconds: float) -> Limit | None:
     """Return why a miner has fewer windows than it could compute in `seconds`; None if none has for its own sake."""
-    found: set[Limit] = set()
+    found: set[Limit] = {"growth"} if all(miner.seconds is None for miner in miners) else set()
     for miner, count in zip(miners, windows, strict=True):
-        if miner.seconds is None or (count == miner.grown < miner.room and miner.finish(count + 1) <= seconds):
+        if miner.seconds is not None and count == miner.grown < miner.room and miner.finish(count + 1) <= seconds:
             found.add("growth")
         elif count == miner.room and miner.finish(count + 1) <= seconds:
             found.add("text")

@@ -61,7 +61,7 @@ def round_tokens(config: ValidatorConfig, before: int) -> int:
 def evaluation_due(config: ValidatorConfig, at: Position) -> bool:
     """Whether the held-out loss is measured after this round.
 
-    By tokens, that is every 16 full batches, and before the first 16 whenever the tokens have passed a power of two.
+    By tokens, that is every 16 full batches, and before the first 16 whenever the tokens have passed a power of four.
     """
     if is_over(config, at):
         return True
@@ -69,7 +69,7 @@ def evaluation_due(config: ValidatorConfig, at: Position) -> bool:
         return at.round % config.run.eval_every == 0
     every = _EVALUATE * _full_round(config)
     if at.after < every:
-        return at.after.bit_length() > at.before.bit_length()
+        return (at.after.bit_length() + 1) // 2 > (at.before.bit_length() + 1) // 2
     return at.after // every > at.before // every
 
 

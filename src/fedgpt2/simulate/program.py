@@ -23,7 +23,7 @@ from fedgpt2.errors import NoMinersError, UsageError
 from fedgpt2.event_loop import Stop, Stopped, off_loop, until_stopped
 from fedgpt2.identity.signing import Signer
 from fedgpt2.ledger.receipts import Outbox
-from fedgpt2.model.hardware import prepare
+from fedgpt2.model.hardware import device_errors, prepare
 from fedgpt2.model.pretrained import initial_weights, sized
 from fedgpt2.observe.observer import Observer, RunStart
 from fedgpt2.ranking.table import ranks
@@ -102,8 +102,9 @@ async def run_simulation(
             corpus = await until_stopped(stop, off_loop(_open_corpus, settings))
             try:
                 made = attack() if attack else None
-                miners = SimulatedMiners(config, participants, corpus, device, made, behaviours)
-                return await _train(settings, corpus, miners, stop, observer)
+                with device_errors(device):
+                    miners = SimulatedMiners(config, participants, corpus, device, made, behaviours)
+                    return await _train(settings, corpus, miners, stop, observer)
             finally:
                 await off_loop(corpus.close)
         except Stopped:

@@ -30,12 +30,13 @@ from fedgpt2.link.client import Address, open_session, parse, require_pins
 from fedgpt2.link.http_server import reachable
 from fedgpt2.link.mirror import Mirror, open_store
 from fedgpt2.link.reverse import ReverseListener, ValidatorAddress
-from fedgpt2.model.hardware import prepare
+from fedgpt2.model.hardware import device_errors, prepare
 from fedgpt2.model.pretrained import initial_weights, sized
 from fedgpt2.observe.observer import Observer, RunEnd, RunStart
 from fedgpt2.observe.text import announced, report_progress
 from fedgpt2.ranking.audits import check_ranking
 from fedgpt2.types import Hotkey
+from fedgpt2.validator.admission import Lease
 from fedgpt2.validator.collector import Collector
 from fedgpt2.validator.context import RunContext
 from fedgpt2.validator.discovery import Discovery, check_miner
@@ -160,7 +161,8 @@ async def run_validator(
         async with announced("loading the model", observer.waiting):
             config = replace(config, model=await until_stopped(stop, off_loop(sized, config.model)))
         config = await off_loop(resolve_for_run, config)
-        return await _train(config, device, addresses, subnet, stop, observer)
+        with device_errors(device):
+            return await _train(config, device, addresses, subnet, stop, observer)
     except Stopped:
         observer.notice("stopped before the first round")
         return 0
@@ -212,8 +214,9 @@ async def _train_on(
             done = await off_loop(directory.resume, config, training, observer.notice)
             report = await until_stopped(stop, off_loop(corpus.report, directory.key, config.run.eval_windows))
         corpus.prefetch_held_out()
+        lease = training.contributions.receiving(directory.buffers.lease)
         try:
-            async with _collector(config, addresses, signer, directory, observer) as (collector, discovery):
+            async with _collector(config, addresses, signer, directory, lease, observer) as (collector, discovery):
                 building = off_loop(build_context, config, directory, training, corpus, signer, collector, report, stop)
                 ctx = await until_stopped(stop, building)
                 if config.mirror.store:
@@ -281,13 +284,16 @@ async def open_listener(
 
 @asynccontextmanager
 async def _collector(
-    config: ValidatorConfig, addresses: list[Address], signer: Signer, directory: RunDirectory, observer: Observer
+    config: ValidatorConfig,
+    addresses: list[Address],
+    signer: Signer,
+    directory: RunDirectory,
+    lease: Lease,
+    observer: Observer,
 ) -> AsyncIterator[tuple[Collector, Discovery]]:
     """Yield a `Collector`, which sends orders to miners, and a `Discovery`, which connects those at `addresses`."""
     ledger = directory.ledger
-    collector = Collector(
-        signer, directory.outbox, directory.buffers.lease, observer.notice, wait_seconds=config.axons.wait_seconds
-    )
+    collector = Collector(signer, directory.outbox, lease, observer.notice, wait_seconds=config.axons.wait_seconds)
     async with (
         open_listener(config, addresses, signer.hotkey) as listener,
         open_session(config.limits, listener) as session,

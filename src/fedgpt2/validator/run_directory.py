@@ -19,7 +19,7 @@ from pathlib import Path
 import msgspec
 
 from fedgpt2.config import Optimizer, ValidatorConfig, path_of
-from fedgpt2.config.defaults import DEFAULTS, resolve
+from fedgpt2.config.defaults import DEFAULTS, MUONS, resolve
 from fedgpt2.data.assignment import key_digest
 from fedgpt2.data.pages import Manifest
 from fedgpt2.errors import CheckpointError, DiskFullError, OtherOptimizerError, RunDirectoryError
@@ -158,7 +158,7 @@ class RunDirectory:
             max_pages=self._manifest.max_pages,
             span=self._manifest.span,
             evaluation_key_sha256=sha256,
-            settings=dataclasses.asdict(plain(config)),
+            settings=dataclasses.asdict(config),
             defaults=self._defaults,
             model=config.model.shape,
             versions=package_versions(),
@@ -308,10 +308,12 @@ def resolve_for_run(config: ValidatorConfig) -> ValidatorConfig:
     if found is None:
         return resolve(config)
     model = dataclasses.replace(config.model, init=found.identity.init or config.model.init)
-    codec = config.codec
+    codec, optimizer = config.codec, config.optimizer
+    if isinstance(optimizer.name, Auto) and found.identity.optimizer in MUONS:
+        optimizer = dataclasses.replace(optimizer, name=found.identity.optimizer)
     if isinstance(codec.state, Auto) and codec.update == "none":
         codec = dataclasses.replace(codec, state=found.identity.state_codec)
-    resolved = resolve(dataclasses.replace(config, model=model, codec=codec), found.defaults)
+    resolved = resolve(dataclasses.replace(config, model=model, codec=codec, optimizer=optimizer), found.defaults)
     return dataclasses.replace(resolved, model=config.model)
 
 
@@ -337,8 +339,8 @@ def check_same_run(config: ValidatorConfig, manifest: Manifest, *, started: bool
     begun = found.identity if found else None
     if begun and not started:
         begun = msgspec.structs.replace(begun, init=None)
-    if begun and (begun.state_codec, config.codec.state) == ("bf16", "fp32") and config.codec.update != "none":
-        begun = msgspec.structs.replace(begun, state_codec="fp32")  # the updates go on from the rounded weights
+    if begun and (begun.state_codec, config.codec.state) == ("bf16", "fp32"):  # as the profile `lan` needs it
+        begun = msgspec.structs.replace(begun, state_codec="fp32")  # the run goes on from the rounded weights
     if begun and begun.text == dataclasses.replace(manifest, max_slots=1).digest():  # written by an earlier version
         begun = msgspec.structs.replace(begun, text=_identity(config, manifest).text)
     if begun and (difference := begun.difference(_identity(config, manifest))):
@@ -373,7 +375,7 @@ def _identity(config: ValidatorConfig, manifest: Manifest) -> Identity:
         preset=config.model.preset,
         seed=config.run.seed,  # also part of `text`; named here for a clearer error message
         state_codec=plain(config.codec.state),
-        optimizer="local steps" if config.optimizer.local_steps else config.optimizer.name,
+        optimizer="local steps" if config.optimizer.local_steps else plain(config.optimizer.name),
         text=dataclasses.replace(manifest, max_slots=1, max_pages=1, span=1).digest(),
         init=_full_path(config.model.init),
     )
