@@ -37,7 +37,7 @@ from fedgpt2.gradient.strategy import Result
 from fedgpt2.identity.signing import Signer
 from fedgpt2.link.blobs import Blob
 from fedgpt2.link.mirror import Downloader
-from fedgpt2.miner import job
+from fedgpt2.miner import workspace
 from fedgpt2.miner.job import MinerContext
 from fedgpt2.miner.journal import OrderJournal
 from fedgpt2.miner.orders import answer_codec
@@ -181,7 +181,7 @@ async def _serve(folder: Path, model: str, count: int, stop: Stop) -> int:
     values = torch.randn(shared.flat.numel() + count * _STEP, generator=torch.Generator().manual_seed(0)).mul_(1e-3)
     drawn = {name: values.to(kind) for name, (kind, _) in _CODECS.items()}
     corpus = MinerCorpus(open_source(Data(source="sample")))
-    with patch.object(job, "allocate", lambda _: shared), patch.object(replica, "allocate", lambda _: shared):
+    with patch.object(workspace, "allocate", lambda *_: shared), patch.object(replica, "allocate", lambda *_: shared):
         await asyncio.gather(*(_one(folder, number, drawn, corpus, stop) for number in range(count)))
     return 0
 
