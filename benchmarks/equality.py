@@ -74,6 +74,7 @@ class Comparison:
     optimizer: str
     miners: int
     rounds: int
+    inequality: float  # largest order of a round divided by its smallest, at most
     largest_difference: float
     moved: float
     val_loss: float
@@ -97,13 +98,15 @@ def compare(run: Path, setting: Setting, optimizer: Optimizer, miners: int) -> C
     if corpus.manifest.digest() != facts["manifest_digest"]:
         raise FedGPT2Error("the run assigned other text than this setting")
     start = initialise(shape, seed)
-    ours = big_batch(start.clone(), GPT2(shape), corpus, setting, optimizer, miners)
+    ours = big_batch(start.clone(), GPT2(shape), corpus, rounds, optimizer)
     theirs = load(run / "checkpoints", checkpoint_name(setting.rounds), start.schema, None).model
     report = corpus.report(bytes.fromhex(facts["evaluation_key"]), facts["settings"]["run"]["eval_windows"])
+    orders = [[miner["tokens"] for miner in row["miners"]] for row in rounds]
     return Comparison(
         optimizer=optimizer.name,
         miners=miners,
         rounds=setting.rounds,
+        inequality=max(max(tokens) / min(tokens) for tokens in orders),
         largest_difference=max(largest(tensor - ours.views[name]) for name, tensor in theirs.items()),
         moved=largest(ours.flat - start.flat),
         val_loss=rounds[-1]["val_loss"],
@@ -112,14 +115,15 @@ def compare(run: Path, setting: Setting, optimizer: Optimizer, miners: int) -> C
 
 
 def big_batch(
-    weights: FlatState, model: GPT2, corpus: Corpus, setting: Setting, optimizer: Optimizer, miners: int
+    weights: FlatState, model: GPT2, corpus: Corpus, rounds: Sequence[Mapping[str, Any]], optimizer: Optimizer
 ) -> FlatState:
     """Train `weights` for as many steps, each on all windows of all miners at once, in plain torch."""
     gradient = weights.empty_like()
     model.bind(weights, gradient)
     step = muon(weights, gradient, optimizer) if optimizer.name == "muon" else torch_optimizer(model, optimizer).step
-    for number in range(1, setting.rounds + 1):
-        shares = (corpus.assign(number, slot, setting.data.windows) for slot in range(miners))
+    for row in rounds:
+        counts = {miner["slot"]: miner["tokens"] // corpus.manifest.seq_len for miner in row["miners"]}
+        shares = (corpus.assign(row["round"], slot, count) for slot, count in counts.items())
         tokens = torch.from_numpy(np.concatenate([corpus.windows(share) for share in shares]).astype(np.int64))
         gradient.flat.zero_()
         logits = model.logits(model(tokens[:, :-1]))

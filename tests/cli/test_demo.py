@@ -217,6 +217,8 @@ def test_the_rounds_of_a_run_are_those_of_its_ledger(shown: Shown, tmp_path: Pat
 def test_rounds_without_a_checkpoint_and_damage_are_named(shown: Shown, tmp_path: Path) -> None:
     copy = tmp_path / "run"
     shutil.copytree(shown.folder, copy)
+    for earlier in sorted((copy / "checkpoints").iterdir())[:-1]:  # they are written by time
+        shutil.rmtree(earlier)
     with pytest.raises(CheckpointError, match="no checkpoint of round 3; kept are those of 6"):
         open_run(str(copy)).load_model(3)
     model = copy / "checkpoints" / "round-000006" / "model.safetensors"

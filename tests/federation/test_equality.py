@@ -2,11 +2,14 @@
 
 import importlib.util
 import sys
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from fedgpt2.config import Data
+
+from .test_planned_orders import miner
 
 _RECIPE = Path(__file__).parents[2] / "benchmarks" / "equality.py"
 
@@ -48,6 +51,16 @@ def test_sgd_is_the_big_batch_parameter_by_parameter(equality, federation, preci
     found = equality.compare(run, setting, equality.SGD, miners)
     assert found.largest_difference <= equality.LARGEST_DIFFERENCE
     assert found.moved >= equality.LEAST_MOVED
+    assert found.holds
+
+
+def test_unequal_orders_are_the_big_batch_too(equality, federation, setting):
+    miners = [miner(federation, f"U{speed}", "paced", speed) for speed in (100, 400, 1600)]
+    planned = replace(setting, rounds=10, data=replace(setting.data, windows=0, span=1))
+    optimizer = replace(equality.SGD, batch=42 * 16)
+    found = equality.compare(_train(federation, miners, planned, optimizer, 3), planned, optimizer, 3)
+    assert found.inequality >= 3
+    assert found.largest_difference <= equality.LARGEST_DIFFERENCE
     assert found.holds
 
 

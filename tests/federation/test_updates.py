@@ -43,3 +43,12 @@ def test_a_run_may_begin_and_end_to_send_updates(federation, miners):
     assert got[:2] == ["weights"] * 2
     assert got[3] == "updates"
     assert got[5] == "weights"
+
+
+def test_a_run_that_sent_bf16_goes_on_with_the_profile_lan_and_exports_both_parts(federation, miners):
+    federation.validator(miners, "--codec.state", "bf16", rounds=1).ended()
+    federation.validator(miners, "--codec.profile", "lan", rounds=2).ended()
+    first, second = federation.rows()
+    assert second["parent"] == first["model"]
+    for number in (1, 2):
+        federation.start("export", ["export", "--run.dir", "run", "--round", number, "--out", f"m{number}"]).ended()

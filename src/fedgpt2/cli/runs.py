@@ -60,11 +60,14 @@ class StoredRun:
         checkpoint = checkpoints.load(folder, name, weights.schema, None)
         for tensor, values in checkpoint.further.get("broadcast", checkpoint.model).items():
             weights.views[tensor].copy_(values)
-        # encode and decode the weights as for miners; the digests and losses in the ledger are those of decoded weights
-        codec.round_trip(codec.get(self.codec, "state"), weights.schema, weights.flat)
         with closing(Ledger(self.path / "ledger.sqlite", reading=True)) as ledger:
             named = ledger.model_after(number)
-        if model_digest(weights.schema, weights.memory(), threads=2) != named:
+        # encode and decode the weights as for miners; the digests and losses in the ledger are those of decoded weights
+        for sent_as in (self.codec, "bf16"):  # a run may have begun with bf16, and gone on with fp32
+            codec.round_trip(codec.get(sent_as, "state"), weights.schema, weights.flat)
+            if model_digest(weights.schema, weights.memory(), threads=2) == named:
+                break
+        else:
             raise CheckpointError(f"{folder / name} is not the model that the ledger names")
         for tensor, values in checkpoint.further.get("average", {}).items():
             weights.views[tensor].copy_(values)

@@ -45,7 +45,8 @@ class Run(Settings):
     scratch: str = setting(
         "",
         "folder for received gradients; empty: in the run directory",
-        note="The gradients are files mapped into memory, one per miner, each as large as the model.",
+        note="The gradients are files mapped into memory, one per miner, each as large as the model. With a GPU, the "
+        "first ones go to pinned memory instead.",
     )
     give_up_seconds: float = setting(
         0.0, "seconds without a gradient after which a run in progress ends; 0: never", least=0

@@ -51,7 +51,7 @@ class Board(Observer):
     held_out: list[tuple[int, float]] = field(default_factory=list)
     miners: dict[str, MinerStats] = field(default_factory=dict)  # by axon
     tokens: int = 0
-    progress: Progress = field(default_factory=Progress)
+    progress: Progress = field(default_factory=Progress, compare=False)
     times: PhaseTimes = field(default_factory=PhaseTimes)
     bytes_down: int = 0
     bytes_up: int = 0

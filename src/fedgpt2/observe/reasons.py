@@ -101,7 +101,7 @@ EXPLANATIONS: Mapping[Reason, Explanation] = {
     Reason.DUPLICATE: Explanation("another miner sent exactly the same gradient", _OWN_MINER),
     Reason.LATE: Explanation(
         "the answer came too late",
-        "use a faster device; if most miners are late, lower --data.windows or raise --round.deadline",
+        "use a faster device; if most miners are late, leave out --data.windows or raise --round.deadline",
     ),
     Reason.UNREACHABLE: Explanation(
         "the validator cannot connect to the miner", "check that the miner runs, and that its port is open"

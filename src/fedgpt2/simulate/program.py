@@ -94,8 +94,8 @@ async def run_simulation(
     participants = draw_participants(config.miners, hostile, config.run.seed)
     with _folder(config) as folder:
         settings = await off_loop(resolve_for_run, _settings(config, folder))
-        chosen = {name: getattr(settings, name) for name in ("codec", "optimizer")}
-        config = plain(replace(config, **chosen))
+        optimizer = replace(settings.optimizer, batch=config.optimizer.batch)  # no simulation plans its orders
+        config = plain(replace(config, codec=settings.codec, optimizer=optimizer))
         check_names(settings)
         device = prepare(config.device, config.run.threads)
         try:
