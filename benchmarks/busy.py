@@ -1,7 +1,7 @@
 """Project the share of a round in which the miners' GPUs would compute, from a run of real processes without GPUs.
 
     python benchmarks/busy.py [--before CHECKOUT] [--json] [-- FLAGS of the validator]
-    python benchmarks/busy.py --speeds 2000 8000 32000 --rule mean --seconds 240
+    python benchmarks/busy.py --speeds 2000 8000 32000 --rule mean --seconds 150
 
 A validator and its miners run with default flags on emulated GPUs. They read parquet files, and sign, hash, send and
 save everything at its real size; a miner waits as long as an A100 would compute. The host's time is measured. The
@@ -52,7 +52,7 @@ def main() -> int:
     parser.add_argument("--speeds", type=float, nargs="+", default=[A100, A100], help="tokens a second of each miner")
     parser.add_argument("--rule", default="default", help="the validator's --aggregation.rule")
     parser.add_argument("--model", default="small")
-    parser.add_argument("--seconds", type=float, default=360.0, help="of training; the batch is full after about 280")
+    parser.add_argument("--seconds", type=float, default=560.0, help="of training; the first checkpoint is after 530")
     parser.add_argument("--files", type=int, default=24, help="of text, with 6M tokens each")
     parser.add_argument("--before", type=Path, metavar="CHECKOUT", help="also measure the code of another checkout")
     parser.add_argument("--folder", type=Path, help="for the run's temporary files, on the disk to be measured")

@@ -18,6 +18,8 @@ __all__ = ["Workspace"]
 
 _CPU = torch.device("cpu")
 
+_CHECK_DELAY = 0.25  # seconds; other miners on this machine may still need the cores to receive their weights
+
 
 class Workspace:
     """The buffers for weights and gradient of one model, and the blobs (binary data) sent for the latest order.
@@ -62,12 +64,18 @@ class Workspace:
         If the digest is wrong, it sets `stop`, and the context ends with Refused(wrong_state), whatever happened in it.
         """
         weights = self.replica.load(self._take_staged(), spare=self.gradient)
-        check = self._checking.submit(self.replica.check, parent)
+        computed = threading.Event()
+        check = self._checking.submit(self._check_later, parent, computed)
         check.add_done_callback(lambda ended: stop.set() if ended.exception() else None)
         try:
             yield weights
         finally:
+            computed.set()
             check.result()
+
+    def _check_later(self, parent: Digest, computed: threading.Event) -> None:
+        computed.wait(_CHECK_DELAY)
+        self.replica.check(parent)
 
     def _take_staged(self) -> list[StagedState]:
         staged = [self._staged[ref] for ref in self._blobs if ref in self._staged]

@@ -4,7 +4,7 @@ from dataclasses import dataclass
 
 __all__ = ["WriteBudget"]
 
-_SHARE = 0.02  # of the wall time
+_SHARE = 0.01  # of the wall time; half of the limit, because a write may take twice as long as expected
 _FASTEST = 500e6  # bytes a second; a faster disk is not written more often, because writing wears it out
 
 
