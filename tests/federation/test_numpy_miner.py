@@ -25,10 +25,12 @@ def numpy_miner(federation):
     return started
 
 
-def test_the_numpy_miner_is_admitted_every_round_beside_an_ordinary_one(federation):
+@pytest.mark.parametrize("sent", [pytest.param("fp32", marks=pytest.mark.long), "bf16"])  # it knows only fp32
+def test_the_numpy_miner_is_admitted_every_round_beside_an_ordinary_one(federation, sent):
     federation.source = "sample"
     numpy, ordinary = numpy_miner(federation), federation.miner("N1")
-    validator = federation.validator([numpy, ordinary], "--round.min_miners", 2, rounds=ROUNDS)
+    codecs = ("--codec.state", sent, "--codec.gradient", sent)
+    validator = federation.validator([numpy, ordinary], "--round.min_miners", 2, *codecs, rounds=ROUNDS)
     validator.ended()
     rows = federation.rows()
     assert [row["round"] for row in rows] == list(range(1, ROUNDS + 1))
@@ -38,6 +40,8 @@ def test_the_numpy_miner_is_admitted_every_round_beside_an_ordinary_one(federati
         assert set(weights) == {numpy.hotkey, ordinary.hotkey}
         assert max(weights.values()) == pytest.approx(0.5)  # a clipped mean: the longer gradient's is less
         assert min(weights.values()) > 0.25
+        sizes = {miner["hotkey"]: miner["bytes_up"] for miner in row["miners"]}
+        assert sizes[numpy.hotkey] / sizes[ordinary.hotkey] == pytest.approx(2 if sent == "bf16" else 1, rel=0.05)
 
     numpy.wait_for(": receipt ", times=ROUNDS)
     printed = [Envelope(**json.loads(line.partition(" receipt ")[2])) for line in numpy.lines(": receipt ")]

@@ -48,6 +48,7 @@ class ConnectedMiner:
 
     hotkey: Hotkey
     axon: str
+    lacks_bf16: bool = False  # it then gets and sends fp32 where the run has bf16
 
 
 @dataclass(frozen=True)

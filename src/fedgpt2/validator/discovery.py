@@ -19,6 +19,7 @@ from fedgpt2.link.dial import DialLink
 from fedgpt2.protocol.messages import LOCAL_STEPS, PROTOCOL_VERSION, STRATEGY, Info
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.collector import Collector
+from fedgpt2.validator.orders import codec_for
 
 __all__ = ["Discovery", "check_miner", "unsupported"]
 
@@ -45,8 +46,8 @@ def unsupported(config: ValidatorConfig, info: Info) -> str | None:
     needs = (
         ("protocol version", str(PROTOCOL_VERSION), tuple(map(str, info.versions))),
         ("strategy", LOCAL_STEPS if config.optimizer.local_steps else STRATEGY, info.strategies),
-        ("state codec", config.codec.state, info.state_codecs),
-        ("gradient codec", config.codec.gradient, info.gradient_codecs),
+        ("state codec", codec_for(config.codec.state, lacks_bf16=_lacks_bf16(info)), info.state_codecs),
+        ("gradient codec", codec_for(config.codec.gradient, lacks_bf16=_lacks_bf16(info)), info.gradient_codecs),
         ("update codec", config.codec.update, ("none", *info.update_codecs)),
     )
     for what, needed, offered in needs:
@@ -56,6 +57,12 @@ def unsupported(config: ValidatorConfig, info: Info) -> str | None:
     if parameters > info.largest_model:
         return f"it accepts models of up to {info.largest_model:,} parameters; this one has {parameters:,}"
     return None
+
+
+def _lacks_bf16(info: Info) -> bool:
+    """Whether a miner needs fp32 in place of bf16, and has it."""
+    offers = (info.state_codecs, info.gradient_codecs)
+    return all("fp32" in names for names in offers) and not all("bf16" in names for names in offers)
 
 
 @dataclass(eq=False)
@@ -167,7 +174,7 @@ class Discovery:
             self._book.release(axon.name)
             return why
         axon.missing.clear()
-        miner = ConnectedMiner(hotkey, axon.name)
+        miner = ConnectedMiner(hotkey, axon.name, _lacks_bf16(info))
         self._collector.connect(DialLink(axon.client, miner, self._limits, lambda why: self._lost(axon, why)))
         return None
 

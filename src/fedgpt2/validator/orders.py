@@ -30,7 +30,12 @@ from fedgpt2.protocol.messages import (
 from fedgpt2.protocol.tensors import work_id
 from fedgpt2.types import Digest, Hotkey
 
-__all__ = ["OrderBook"]
+__all__ = ["OrderBook", "codec_for"]
+
+
+def codec_for(name: str, *, lacks_bf16: bool) -> str:
+    """Return the codec that a miner uses where the run has `name`. fp32 holds every value of bf16."""
+    return "fp32" if name == "bf16" and lacks_bf16 else name
 
 
 class OrderBook:
@@ -42,10 +47,7 @@ class OrderBook:
         self._config = config
         self._corpus = corpus
         self._run_id = run_id
-        self._answer_codec = codec.get(config.codec.gradient, "gradient")
         self._shape = config.model.shape
-        longest = self._answer_codec.size_bounds(self._shape.schema())[1]
-        self._caps = Caps(answer_bytes=longest + config.limits.header_bytes)
 
     def write(
         self,
@@ -90,6 +92,10 @@ class OrderBook:
         local: LocalSteps | UnsetType,
         mirror: str,
     ) -> IssuedOrder:
+        codecs = self._config.codec
+        sent, answered = (codec_for(name, lacks_bf16=miner.lacks_bf16) for name in (codecs.state, codecs.gradient))
+        answer_codec = codec.get(answered, "gradient")
+        longest = answer_codec.size_bounds(self._shape.schema())[1]
         order = Order(
             run_id=self._run_id,
             round=number,
@@ -98,12 +104,12 @@ class OrderBook:
             receiver=miner.hotkey,
             parent=parent,
             model=self._shape,
-            state=tuple(state),
+            state=tuple(ref for ref in state if codecs.state != "bf16" or ref.codec == sent),
             assignment=self._assignment(share),
             strategy=LOCAL_STEPS if local else STRATEGY,
             local=local,
-            answer_codecs=(self._answer_codec.name,),
-            caps=self._caps,
+            answer_codecs=(answer_codec.name,),
+            caps=Caps(answer_bytes=longest + self._config.limits.header_bytes),
             budget_seconds=self._config.round.deadline,
             ext={"mirror": mirror} if mirror else UNSET,
         )

@@ -60,7 +60,7 @@ async def train_round(
     # size each order by the miner's speed; encode the weights once for all miners; write the orders
     now.plan = await now.work("snapshot", plan_for, ctx, number, miners)
     planned = Position(number, ctx.workload.tokens, sum(now.plan.windows.values()) * ctx.corpus.manifest.seq_len)
-    now.snapshot = await now.work("snapshot", training.snapshot)
+    now.snapshot = await now.work("snapshot", training.snapshot, lacks_bf16=any(m.lacks_bf16 for m, _ in miners))
     mirror = await ctx.mirror.publish(now.snapshot.blobs) if ctx.mirror else ""
     about = (number, attempt, now.snapshot.model, now.snapshot.refs, miners, local_steps(config, planned))
     orders = await now.work("snapshot", ctx.orders.write, *about, now.plan.windows, mirror)

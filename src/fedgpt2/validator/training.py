@@ -105,9 +105,15 @@ class Training:
         self._momentum = weights.empty_like() if ranked and self.optimizer.has_momentum else None
         self.contributions = Contributions(config.model.shape, device)
 
-    def snapshot(self) -> Snapshot:
-        """Encode the weights and compute their digest, once for all miners; valid until the next step."""
+    def snapshot(self, *, lacks_bf16: bool = False) -> Snapshot:
+        """Encode the weights and compute their digest, once for all miners; valid until the next step.
+
+        `lacks_bf16`: whether some miner does. Weights in bf16 are then also encoded in fp32, with the same values.
+        """
         state = [Blob(each.ref, each.body.header, each.body.data) for each in self.chain.blobs()]
+        if lacks_bf16 and self.chain.codec.name == "bf16":
+            body = codec.get("fp32", "state").encode(self.weights.schema, self.chain.broadcast().flat)
+            state.append(Blob.of("fp32", body.header, body.data, threads=torch.get_num_threads()))
         return Snapshot(self.chain.digest(), tuple(state))
 
     @property
