@@ -31,14 +31,15 @@ import torch
 from torch import Tensor
 
 from fedgpt2.aggregation.pipeline import byzantine, pipeline
-from fedgpt2.config import PRESETS, Data, Gradient, Optimizer
+from fedgpt2.config import PRESETS, Data, Gradient, Optimizer, ValidatorConfig
 from fedgpt2.data.sources import open_corpus
 from fedgpt2.data.tokens import Tokens
 from fedgpt2.errors import UsageError
 from fedgpt2.gradient.strategy import Exact
 from fedgpt2.model.gpt2 import GPT2, arithmetic, head_loss, initialise, mean_loss, to_tokens
 from fedgpt2.model.state import FlatState
-from fedgpt2.optim.server import ServerOptimizer, learning_rate
+from fedgpt2.optim.server import ServerOptimizer
+from fedgpt2.plan.schedule import Position, learning_rate
 from fedgpt2.types import Digest, ModelShape
 from scoring.vocabulary import Vocabulary
 
@@ -299,7 +300,7 @@ class Training:
         clipped = FlatState(self.model.weights.schema, aggregate.clone())
         self.optimizer.clip(clipped)
         self.optimizer.prepare(clipped)
-        self.optimizer.step(learning_rate(self.round, self.config))
+        self.optimizer.step(learning_rate(ValidatorConfig(optimizer=self.config), Position(self.round + 1)))
         past.weights.append(before)
         past.aggregates.append(aggregate)
         past.steps.append(self.model.weights.flat - before)

@@ -9,10 +9,11 @@ import numpy as np
 import pytest
 import torch
 
-from fedgpt2.config import Gradient, Optimizer
+from fedgpt2.config import Gradient, Optimizer, ValidatorConfig
 from fedgpt2.gradient.registry import build as build_strategy
 from fedgpt2.model.gpt2 import GPT2, initialise
-from fedgpt2.optim.server import ServerOptimizer, learning_rate
+from fedgpt2.optim.server import ServerOptimizer
+from fedgpt2.plan.schedule import Position, learning_rate
 from fedgpt2.types import ModelShape
 
 GOLDEN = Path(__file__).parents[1] / "golden" / "loss_curve.json"
@@ -31,7 +32,7 @@ def train(steps, precision):
         losses.append(compute(model, windows, out=gradient, stop=threading.Event()).loss)
         optimizer.clip(gradient)
         optimizer.prepare(gradient)
-        optimizer.step(learning_rate(r, config, steps))
+        optimizer.step(learning_rate(ValidatorConfig(optimizer=config, rounds=steps), Position(r + 1)))
     return losses
 
 

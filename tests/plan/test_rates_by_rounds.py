@@ -4,10 +4,15 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fedgpt2.config import Optimizer
-from fedgpt2.optim.server import learning_rate
+from fedgpt2.config import Optimizer, ValidatorConfig
+from fedgpt2.plan import schedule
 
 CONFIG = Optimizer(lr=1.0, min_lr_factor=0.1, warmup=10)
+
+
+def learning_rate(done, config, horizon=0):
+    """The rate after `done` rounds of a run of `horizon` rounds."""
+    return schedule.learning_rate(ValidatorConfig(optimizer=config, rounds=horizon), schedule.Position(done + 1))
 
 
 def test_warm_up_is_linear_and_never_zero():

@@ -6,8 +6,6 @@ from itertools import pairwise
 
 import msgspec
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
 
 from fedgpt2.cli.parsing import parse
 from fedgpt2.config import Optimizer, ValidatorConfig
@@ -107,16 +105,10 @@ def test_with_small_batches_the_warm_up_ends_after_twenty_rounds():
     assert rates[18] < rates[19] == rates[20]
 
 
-@given(st.integers(0, 30), st.integers(0, 200), st.integers(1, 300))
-def test_settings_in_rounds_count_rounds(warmup, horizon, number):
-    config = flags(f"--optimizer.lr 1 --optimizer.warmup {warmup} --optimizer.horizon {horizon}")
-    rate = learning_rate(config, Position(number, 10**12, 5))
-    if number <= warmup:
-        assert rate == pytest.approx(number / warmup)
-    elif horizon <= warmup or number == warmup + 1:
-        assert rate == pytest.approx(1.0)
-    else:
-        assert rate == pytest.approx(0.1) if number > horizon else 0.1 < rate < 1.0
+def test_settings_in_rounds_count_rounds_whatever_the_tokens():
+    config = flags("--optimizer.lr 1 --optimizer.warmup 4 --optimizer.horizon 20 --tokens 1B")
+    rates = [learning_rate(config, Position(number, 10**12, 5)) for number in (1, 4, 13, 21)]
+    assert rates == pytest.approx([0.25, 1.0, 0.55, 0.1])
 
 
 def test_evaluations_follow_tokens():

@@ -1,1 +1,1 @@
-"""The optimizer and its learning rate, for the validator and for miners that take local steps."""
+"""The optimizer, for the validator and for miners that take local steps."""

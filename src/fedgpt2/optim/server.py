@@ -1,4 +1,4 @@
-"""The optimizer of the validator (and of miners with local steps), its learning rate, and the averaged weights."""
+"""The optimizer of the validator (and of miners with local steps), and the averaged weights."""
 
 import math
 from collections import defaultdict
@@ -15,23 +15,7 @@ from fedgpt2.model.state import FlatState
 from fedgpt2.optim.optimizers import OPTIMIZERS, WIDE, Muon, Role, Stack
 from fedgpt2.types import Schema
 
-__all__ = ["ServerOptimizer", "add_weights", "learning_rate", "state_bytes"]
-
-
-def learning_rate(round: int, config: Optimizer, horizon: int = 0) -> float:
-    """Compute the learning rate of round `round`, counted from 0.
-
-    Linear warm-up reaches `lr` in round `warmup - 1`. Then the rate falls along a cosine to `min_lr_factor * lr` at
-    round `horizon`, and stays there (Loshchilov and Hutter, "SGDR", 2017, https://arxiv.org/abs/1608.03983, eq. 5
-    without restarts). If `horizon` is 0 or within the warm-up, the rate stays at `lr` after the warm-up.
-    """
-    if round < config.warmup:
-        return config.lr * (round + 1) / config.warmup
-    if horizon <= config.warmup:
-        return config.lr
-    progress = min(1.0, (round - config.warmup) / (horizon - config.warmup))
-    factor = config.min_lr_factor
-    return config.lr * (factor + 0.5 * (1 - factor) * (1 + math.cos(math.pi * progress)))
+__all__ = ["ServerOptimizer", "add_weights", "state_bytes"]
 
 
 def add_weights(average: FlatState, weights: FlatState, steps: int) -> None:

@@ -1,6 +1,6 @@
 """Run `fedgpt2 simulate`: a validator with simulated miners in the same process.
 
-On one machine, the same `--run.seed` gives the same result to the last bit, except for times.
+On one CPU, the same `--run.seed` gives the same result to the last bit, except for times.
 """
 
 import asyncio

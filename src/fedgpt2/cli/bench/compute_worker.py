@@ -18,13 +18,14 @@ import torch
 from torch.nn.functional import cross_entropy
 
 from fedgpt2.cli.bench.worker import serve
-from fedgpt2.config import PRESETS, Gradient, Optimizer
+from fedgpt2.config import PRESETS, Gradient, Optimizer, ValidatorConfig
 from fedgpt2.data.tokens import Tokens
 from fedgpt2.gradient.strategy import Exact, Result
 from fedgpt2.model.gpt2 import GPT2, initialise
 from fedgpt2.model.hardware import keep_freed_memory, prepare, set_threads
 from fedgpt2.model.state import FlatState
-from fedgpt2.optim.server import ServerOptimizer, learning_rate
+from fedgpt2.optim.server import ServerOptimizer
+from fedgpt2.plan.schedule import Position, learning_rate
 from fedgpt2.types import ModelShape
 
 __all__ = ["Limit", "Ours", "Transformers", "main"]
@@ -70,7 +71,7 @@ class Ours:
             losses.append(self.compute(windows).loss)
             optimizer.clip(self.out)
             optimizer.prepare(self.out)
-            optimizer.step(learning_rate(step, config))
+            optimizer.step(learning_rate(ValidatorConfig(optimizer=config), Position(step + 1)))
         Path(to).write_bytes(self.model.weights.memory())
         return losses
 
