@@ -23,7 +23,7 @@ SMALL = {  # settings that the commands of the guides leave out
     "FEDGPT2_ROUNDS": "3",
 }
 WORDS = {
-    "--rounds 5000": "--rounds 3",
+    "--tokens 2.5B": "--rounds 3",
     "--nproc-per-node 8": "--nproc-per-node 2",
     "192.168.0.7": "127.0.0.1",
     "203.0.113.5": "127.0.0.1",
