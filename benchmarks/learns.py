@@ -5,8 +5,8 @@
 The federation has the default settings, and its time counts from the start of its five processes. The one process has
 the same model, optimizer and cores, and shuffles all windows of the text; its time counts from its first step, and the
 best of three batch sizes counts. Neither knows when it ends, so the learning rate does not decay, and the averaged
-weights are measured, as by `fedgpt2 evaluate`: those of the federation in its checkpoints, which are all kept. All
-losses are on the same 128 held-out windows, and are computed after the trainings.
+weights are measured, as by `fedgpt2 evaluate`: those of the federation in its checkpoints, and interpolated between
+them. All losses are on the same 128 held-out windows, and are computed after the trainings.
 
 It holds if the federation needs at most twice the time for the loss that the one process has after `--alone` seconds,
 and if it ends below a bigram model of the text. `--before`: also train for that doubled time with the code of another
@@ -23,7 +23,7 @@ import tempfile
 import threading
 import time
 from collections.abc import Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from itertools import count
 from pathlib import Path
@@ -95,9 +95,9 @@ def compare(folder: Path, seconds: float, alone: float, before: Path | None) -> 
     held_out = corpus.report(bytes(32), WINDOWS)
     singles = [one_process(windows, alone, held_out) for windows in BATCHES]
     target = min(each["loss"] for each in singles)
-    *earlier, last = federation(folder / "now", SOURCE, seconds, "--checkpoint.keep", "1000")
+    *earlier, last = federation(folder / "now", SOURCE, seconds, "--checkpoint.keep", "50")
     curve = [*until(target, [each for each in earlier if each.seconds > alone], held_out), last.point(held_out)]
-    reached = next((point["seconds"] for point in curve if point["loss"] <= target), None)
+    reached = seconds_until(target, curve)
     old = federation(folder / "before", before / "src", SLOWER * alone)[-1].point(held_out) if before else None
     bigram = corpus.bigram(held_out)
     return {
@@ -110,6 +110,15 @@ def compare(folder: Path, seconds: float, alone: float, before: Path | None) -> 
         "final_val_loss": curve[-1]["loss"],
         "holds": reached is not None and reached <= SLOWER * alone and curve[-1]["loss"] < bigram,
     }
+
+
+def seconds_until(target: float, curve: list[dict[str, float]]) -> float | None:
+    """Return when the loss reached `target`, interpolated between two checkpoints; None if it never did."""
+    for before, point in zip([curve[0], *curve], curve, strict=False):
+        if point["loss"] <= target:
+            early = (target - point["loss"]) / (before["loss"] - point["loss"]) if before is not point else 0.0
+            return point["seconds"] - early * (point["seconds"] - before["seconds"])
+    return None
 
 
 def until(target: float, checkpoints: list[Saved], held_out: Tokens) -> Iterator[dict[str, float]]:
@@ -155,7 +164,8 @@ def federation(folder: Path, source: Path, seconds: float, *flags: str) -> list[
             argv = [sys.executable, "-m", "fedgpt2", *command]
             validator = stack.enter_context(subprocess.Popen(argv, stdout=subprocess.DEVNULL, env=environment))
             stack.callback(validator.send_signal, signal.SIGINT)
-        time.sleep(seconds)
+        with suppress(subprocess.TimeoutExpired):
+            validator.wait(seconds)
     if validator.returncode:
         raise FedGPT2Error(f"the validator ended with {validator.returncode}")
     saved = sorted(run.glob("checkpoints/round-*"))
