@@ -44,7 +44,8 @@ from fedgpt2.validator.program import (
     run_end,
     run_start,
 )
-from fedgpt2.validator.run_directory import open_run_directory, resolve_for_run
+from fedgpt2.validator.run_directory import open_run_directory
+from fedgpt2.validator.run_settings import resolve_for_run
 from fedgpt2.validator.training import Training
 from fedgpt2.validator.training_loop import run_rounds
 

@@ -44,7 +44,8 @@ from fedgpt2.validator.orders import OrderBook
 from fedgpt2.validator.outage import NoGradientError
 from fedgpt2.validator.payment import Payment
 from fedgpt2.validator.requirements import check_machine
-from fedgpt2.validator.run_directory import RunDirectory, open_run_directory, resolve_for_run
+from fedgpt2.validator.run_directory import RunDirectory, open_run_directory
+from fedgpt2.validator.run_settings import resolve_for_run
 from fedgpt2.validator.summary import read_rounds
 from fedgpt2.validator.training import Training
 from fedgpt2.validator.training_loop import run_rounds

@@ -18,8 +18,8 @@ from pathlib import Path
 
 import msgspec
 
-from fedgpt2.config import Optimizer, ValidatorConfig, path_of
-from fedgpt2.config.defaults import DEFAULTS, MUONS, resolve
+from fedgpt2.config import ValidatorConfig, path_of
+from fedgpt2.config.defaults import DEFAULTS
 from fedgpt2.data.assignment import key_digest
 from fedgpt2.data.pages import Manifest
 from fedgpt2.errors import CheckpointError, DiskFullError, OtherOptimizerError, RunDirectoryError
@@ -28,7 +28,7 @@ from fedgpt2.ledger.receipts import Outbox
 from fedgpt2.ledger.run_info import Identity, RunInfo, package_versions, read_info, write_info
 from fedgpt2.protocol.messages import BlobRef, Receipt
 from fedgpt2.protocol.round_record import RoundRecord, encode_record
-from fedgpt2.settings import Auto, plain
+from fedgpt2.settings import plain
 from fedgpt2.state.chain import read_blobs, remove_blobs, save_blobs
 from fedgpt2.storage import checkpoints
 from fedgpt2.storage.budget import WriteBudget
@@ -44,19 +44,12 @@ from fedgpt2.storage.files import (
     write_durably,
 )
 from fedgpt2.types import Hotkey, WorkId
+from fedgpt2.validator.run_settings import earlier_schedule, has_checkpoint
 from fedgpt2.validator.training import Training
 
-__all__ = ["RunDirectory", "check_same_run", "open_run_directory", "resolve_for_run", "scratch_folder"]
+__all__ = ["RunDirectory", "check_same_run", "open_run_directory", "scratch_folder"]
 
 _KEY = re.compile(rb"[0-9a-f]{64}")
-
-
-class _Schedule(msgspec.Struct):
-    """The settings in config.json that decide the learning rate."""
-
-    optimizer: Optimizer
-    rounds: int
-    tokens: int = 0
 
 
 class RunDirectory:
@@ -78,7 +71,7 @@ class RunDirectory:
         self._blobs: set[str] | None = None  # digests of the blobs saved with the last checkpoint; None until `save`
         self.locked = True  # whether a file lock keeps other validators out
         self._found = found
-        self._defaults = found.defaults if found and _has_checkpoint(path) else DEFAULTS
+        self._defaults = found.defaults if found and has_checkpoint(path) else DEFAULTS
         self._budget = WriteBudget(time.monotonic())
 
     @property
@@ -117,14 +110,7 @@ class RunDirectory:
 
     def earlier_settings(self, config: ValidatorConfig) -> ValidatorConfig | None:
         """Return `config` with the optimizer and the end that the run had before this start; None for a new run."""
-        if self._found is None:
-            return None
-        try:
-            stored = msgspec.convert(self._found.settings, _Schedule)
-        except msgspec.ValidationError as error:
-            raise RunDirectoryError(f"{self.path / 'config.json'} was damaged: settings: {error}") from error
-        earlier = dataclasses.replace(config, optimizer=stored.optimizer, rounds=stored.rounds, tokens=stored.tokens)
-        return resolve(earlier, self._defaults)
+        return self._found and earlier_schedule(config, self._found)
 
     def _mend_lines(self) -> None:
         """Make rounds.jsonl equal to the ledger: remove the lines of discarded rounds, and add a missing one.
@@ -295,31 +281,6 @@ def open_run_directory(
             yield directory
             with contextlib.suppress(DiskFullError):  # harmless: the next start then sends these receipts once more
                 ledger.settle(directory.outbox.delivered())
-
-
-def resolve_for_run(config: ValidatorConfig) -> ValidatorConfig:
-    """Give the settings that were left to the run their values; a run in `--run.dir` keeps those that it began with.
-
-    Blocking. Raises RunDirectoryError if its config.json is damaged.
-    """
-    path = path_of("--run.dir", config.run.dir)
-    with disk_errors(path):
-        found = read_info(path) if _has_checkpoint(path) else None
-    if found is None:
-        return resolve(config)
-    model = dataclasses.replace(config.model, init=found.identity.init or config.model.init)
-    codec, optimizer = config.codec, config.optimizer
-    if isinstance(optimizer.name, Auto) and found.identity.optimizer in MUONS:
-        optimizer = dataclasses.replace(optimizer, name=found.identity.optimizer)
-    if isinstance(codec.state, Auto) and codec.update == "none":
-        codec = dataclasses.replace(codec, state=found.identity.state_codec)
-    resolved = resolve(dataclasses.replace(config, model=model, codec=codec, optimizer=optimizer), found.defaults)
-    return dataclasses.replace(resolved, model=config.model)
-
-
-def _has_checkpoint(path: Path) -> bool:
-    """Whether a run directory has a checkpoint; without one, its run begins anew."""
-    return any(path.glob("checkpoints/round-*"))
 
 
 def _checkpoint_bytes(training: Training) -> int:

@@ -41,7 +41,8 @@ from fedgpt2.validator.program import (
     run_validator,
 )
 from fedgpt2.validator.requirements import check_machine
-from fedgpt2.validator.run_directory import check_same_run, resolve_for_run
+from fedgpt2.validator.run_directory import check_same_run
+from fedgpt2.validator.run_settings import has_checkpoint, resolve_for_run
 
 __all__ = ["run"]
 
@@ -116,8 +117,7 @@ def _read_text(config: ValidatorConfig) -> Manifest:
     corpus = open_text(config)
     try:
         check_sequence(config, corpus.manifest)
-        saved = path_of("--run.dir", config.run.dir).glob("checkpoints/round-*")
-        check_same_run(config, corpus.manifest, started=any(saved))
+        check_same_run(config, corpus.manifest, started=has_checkpoint(path_of("--run.dir", config.run.dir)))
         corpus.tokens(Pool.ASSIGN, 0)
         return corpus.manifest
     finally:
