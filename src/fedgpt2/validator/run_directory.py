@@ -110,7 +110,7 @@ class RunDirectory:
 
     def earlier_settings(self, config: ValidatorConfig) -> ValidatorConfig | None:
         """Return `config` with the optimizer and the end that the run had before this start; None for a new run."""
-        return self._found and earlier_schedule(config, self._found)
+        return None if self._found is None else earlier_schedule(config, self._found)
 
     def _mend_lines(self) -> None:
         """Make rounds.jsonl equal to the ledger: remove the lines of discarded rounds, and add a missing one.
