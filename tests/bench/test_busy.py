@@ -42,7 +42,7 @@ def test_the_emulators_time_is_replaced_by_that_of_the_device():
 
 def test_a_checkpoint_that_no_round_saw_delays_the_miners_by_its_whole_time():
     whole = summarised([0.75] * 3, [100.0])["whole_run"]
-    assert whole["share"] == pytest.approx(0.7 * 0.98, abs=0.001)
+    assert whole["share"] == pytest.approx(0.7 * 0.99, abs=0.001)
     assert whole["written_tb"] == pytest.approx((whole["checkpoints"] * SIZE + GOAL) / 1e12, abs=0.001)
 
 

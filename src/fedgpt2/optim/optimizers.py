@@ -177,7 +177,7 @@ class WhitenedMuon(Muon):
     The embedding is most of a small model, and a few directions of the hidden states dominate G. Whitening replaces G
     by G (G^T G)^(-1/2), which is one side of Shampoo (Gupta et al., 2018, https://arxiv.org/abs/1802.09568) without
     its running mean. Adam follows, with the second moment averaged over each row, as in Zhang et al., "Adam-mini",
-    2024, https://arxiv.org/abs/2406.16793. Large batches gain most; docs/optimizers.md has measurements.
+    2024, https://arxiv.org/abs/2406.16793. Large batches gain most.
     """
 
     def init(self, weights: Stack, role: Role) -> dict[str, Stack]:
