@@ -33,7 +33,7 @@ sys.path.insert(0, str(ROOT))  # for the emulator and the text of the tests
 from tests.data.refinedweb import rows, shard  # noqa: E402
 
 from busy_report import Round, lines, rounds_of, summary  # noqa: E402
-from fedgpt2.cli.bench.report import commit, hardware  # noqa: E402
+from fedgpt2.bench.report import commit, hardware  # noqa: E402
 
 A100 = 135_000.0  # tokens a second for GPT-2 small
 SHARE, MOST_TB, SETTLED = 0.8, 1.0, 10

@@ -19,9 +19,9 @@ from typing import Any
 
 import busy_device
 from fedgpt2.cli.main import main as fedgpt2
-from fedgpt2.cli.process import exit_process
 from fedgpt2.data.tokens import Tokens
 from fedgpt2.gradient.strategy import Exact, Result
+from fedgpt2.launch.process import exit_process
 from fedgpt2.model.gpt2 import GPT2
 from fedgpt2.model.state import FlatState
 from fedgpt2.optim.server import ServerOptimizer

@@ -19,12 +19,12 @@ from itertools import combinations
 from pathlib import Path
 from typing import Any
 
-from fedgpt2.cli.bench.report import commit, hardware
-from fedgpt2.cli.local_miners import LOCAL, free_ports, start_miner
-from fedgpt2.cli.process_group import ProcessGroup
+from fedgpt2.bench.report import commit, hardware
 from fedgpt2.codec import decoded_bytes
 from fedgpt2.config import PRESETS, Data
 from fedgpt2.data.sources import open_corpus
+from fedgpt2.launch.local_miners import LOCAL, free_ports, start_miner
+from fedgpt2.launch.process_group import ProcessGroup
 
 SLOTS, LEASE, WINDOWS = 8, 3, 16
 LIMIT = 1800.0  # seconds

@@ -24,7 +24,7 @@ def main() -> int:
     sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
     from tests.federation.crashes import crash_alone  # not above: each process that it forks imports this file again
 
-    from fedgpt2.cli.bench.report import commit, hardware
+    from fedgpt2.bench.report import commit, hardware
 
     with tempfile.TemporaryDirectory() as temporary:
         folder = (given.folder or Path(temporary)).resolve()

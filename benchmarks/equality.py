@@ -27,8 +27,8 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from fedgpt2.cli.bench.federation import Federation, federation
-from fedgpt2.cli.bench.report import commit, hardware
+from fedgpt2.bench.federation import Federation, federation
+from fedgpt2.bench.report import commit, hardware
 from fedgpt2.config import Data, Model, Optimizer, Run
 from fedgpt2.data.corpus import Corpus
 from fedgpt2.data.sources import open_corpus

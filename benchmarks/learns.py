@@ -31,8 +31,7 @@ from typing import Any
 
 import numpy as np
 
-from fedgpt2.cli.bench.report import commit, hardware
-from fedgpt2.cli.local_miners import LOCAL, free_ports, miner_flags
+from fedgpt2.bench.report import commit, hardware
 from fedgpt2.cli.runs import open_model, open_run
 from fedgpt2.config import Data, Gradient, Model, ValidatorConfig
 from fedgpt2.config.defaults import resolve
@@ -40,6 +39,7 @@ from fedgpt2.data.pages import Pool
 from fedgpt2.data.tokens import Tokens, page_windows
 from fedgpt2.errors import FedGPT2Error
 from fedgpt2.gradient.strategy import Exact
+from fedgpt2.launch.local_miners import LOCAL, free_ports, miner_flags
 from fedgpt2.model.gpt2 import GPT2, initialise, mean_loss
 from fedgpt2.model.hardware import prepare
 from fedgpt2.optim.server import ServerOptimizer, add_weights

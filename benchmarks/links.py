@@ -21,8 +21,8 @@ from statistics import fmean
 from typing import Any
 
 from fedgpt2 import codec
-from fedgpt2.cli.bench.codec import transfer_seconds
-from fedgpt2.cli.bench.report import commit, hardware
+from fedgpt2.bench.codec import transfer_seconds
+from fedgpt2.bench.report import commit, hardware
 from fedgpt2.cli.parsing import parse
 from fedgpt2.config import ValidatorConfig, Wallet
 from fedgpt2.identity.wallet import open_hotkey

@@ -30,7 +30,7 @@ from typing import Any
 
 from rich.console import Console
 
-from fedgpt2.cli.bench.report import commit, hardware
+from fedgpt2.bench.report import commit, hardware
 from fedgpt2.errors import FedGPT2Error
 from fedgpt2.simulate.attacks.registry import NAMES, SYBILS
 from trials.cells import BYZANTINE, Cell

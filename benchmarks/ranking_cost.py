@@ -20,8 +20,8 @@ from statistics import median
 import numpy as np
 import torch
 
-from fedgpt2.cli.bench.report import Row, interleave, report
-from fedgpt2.cli.bench.worker import memory
+from fedgpt2.bench.report import Row, interleave, report
+from fedgpt2.bench.worker import memory
 from fedgpt2.config import Axons, Gradient, Model, ValidatorConfig, Wallet
 from fedgpt2.data.tokens import Tokens
 from fedgpt2.gradient.strategy import Exact

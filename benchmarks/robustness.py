@@ -25,7 +25,7 @@ from typing import Any
 
 from rich.console import Console
 
-from fedgpt2.cli.bench.report import commit, hardware
+from fedgpt2.bench.report import commit, hardware
 from fedgpt2.errors import FedGPT2Error
 from fedgpt2.simulate.attacks.registry import NAMES
 from trials import page

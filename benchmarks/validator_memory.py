@@ -29,7 +29,7 @@ from bittensor.sp_core import Keypair
 from numpy.typing import NDArray
 
 from fedgpt2 import codec
-from fedgpt2.cli.bench.report import Row, report
+from fedgpt2.bench.report import Row, report
 from fedgpt2.config import PRESETS, Axon, Data, MinerConfig, MinerLimits
 from fedgpt2.data.sources import open_source
 from fedgpt2.event_loop import Stop, run

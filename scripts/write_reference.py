@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from fedgpt2.cli.commands import COMMANDS
-from fedgpt2.cli.flags import Flag, flags_of
+from fedgpt2.config.flags import Flag, flags_of
 from fedgpt2.errors import Culprit, Reason
 from fedgpt2.observe.reasons import EXPLANATIONS
 

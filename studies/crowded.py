@@ -3,7 +3,7 @@
     .venv/bin/python studies/crowded.py [--preset nano] [--gradients 4] [--repeats 5] [--json]
 
 In row `alone` one miner computes; in row `beside` two miners compute at the same time, each with one thread per core.
-Rows with `.spinning` use OpenMP's default busy waiting, which our programs limit (`fedgpt2.cli.process`). Times are
+Rows with `.spinning` use OpenMP's default busy waiting, which our programs limit (`fedgpt2.launch.process`). Times are
 seconds until all gradients are finished.
 """
 
@@ -18,12 +18,12 @@ from pathlib import Path
 
 import numpy as np
 
-from fedgpt2.cli.bench.report import Row, interleave, report
-from fedgpt2.cli.bench.worker import Worker
-from fedgpt2.cli.process import SPIN_COUNT, limit_spinning
+from fedgpt2.bench.report import Row, interleave, report
+from fedgpt2.bench.worker import Worker
 from fedgpt2.config import PRESETS
+from fedgpt2.launch.process import SPIN_COUNT, limit_spinning
 
-_MODULE = "fedgpt2.cli.bench.compute_worker"
+_MODULE = "fedgpt2.bench.compute_worker"
 _WINDOWS, _LENGTH = 8, 128
 
 

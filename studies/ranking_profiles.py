@@ -20,7 +20,7 @@ from statistics import fmean
 
 from torch import Tensor
 
-from fedgpt2.cli.bench.report import commit, hardware
+from fedgpt2.bench.report import commit, hardware
 from fedgpt2.cli.parsing import parse
 from fedgpt2.config import SimulationConfig
 from fedgpt2.model.hardware import prepare

@@ -19,7 +19,7 @@ from multiprocessing import get_context
 from pathlib import Path
 from typing import Any
 
-from fedgpt2.cli.bench.report import commit, hardware
+from fedgpt2.bench.report import commit, hardware
 from fedgpt2.errors import FedGPT2Error
 from fedgpt2.model.hardware import prepare
 from scoring.scores import Evidence

@@ -140,7 +140,7 @@ def test_every_dependency_is_justified() -> None:
 def test_what_is_imported_is_asked_for() -> None:
     """By name: what only comes along with another package goes when that one does without it."""
     run, tests, plots = ({_name(line) for line in (ROOT / file).read_text().splitlines()} for file in REQUIREMENTS)
-    comparing = ROOT / "src" / "fedgpt2" / "cli" / "bench"  # measures against packages of the tests
+    comparing = ROOT / "src" / "fedgpt2" / "bench"  # measures against packages of the tests
     outside = [
         path for folder in ("benchmarks", "studies", "examples", "tests") for path in (ROOT / folder).rglob("*.py")
     ]

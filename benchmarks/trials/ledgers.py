@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from fedgpt2.cli.bench.report import commit, hardware
+from fedgpt2.bench.report import commit, hardware
 from fedgpt2.ledger.ledger import Ledger
 from fedgpt2.ranking.replay import table_of
 from fedgpt2.ranking.table import ranks

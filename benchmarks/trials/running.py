@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import IO, Any, Protocol
 
-from fedgpt2.cli.bench.report import commit, hardware
+from fedgpt2.bench.report import commit, hardware
 from trials.cells import Cell
 from trials.table import Result, ResultTable
 

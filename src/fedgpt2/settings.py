@@ -6,9 +6,12 @@ from typing import Any, TypeVar
 
 from fedgpt2.errors import UsageError
 
-__all__ = ["Auto", "Settings", "auto", "path_of", "plain", "setting"]
+__all__ = ["LARGEST_SEED", "Auto", "Settings", "auto", "part_of", "path_of", "plain", "setting"]
+
+LARGEST_SEED = 2**53 - 1  # the largest integer that every JSON reader keeps exactly
 
 T = TypeVar("T")
+S = TypeVar("S", bound="Settings")
 
 
 class Auto:
@@ -57,6 +60,11 @@ def setting(default: Any, text: str, *, common: bool = False, note: str = "", **
     `suffixes`, a whole number may be written as 2.5B.
     """
     return field(default=default, metadata={"help": text, "common": common, "note": note, **more})
+
+
+def part_of(settings: S, kind: type[S]) -> S:
+    """Return the settings of the class `kind` within `settings`, whose class is derived from it."""
+    return kind(**{each.name: getattr(settings, each.name) for each in fields(kind)})
 
 
 def path_of(flag: str, text: str) -> Path:

@@ -1,6 +1,6 @@
 """A worker process that does next to nothing."""
 
-from fedgpt2.cli.bench.worker import serve
+from fedgpt2.bench.worker import serve
 
 
 def fails():

@@ -8,11 +8,11 @@ import pytest
 import torch
 
 from fedgpt2.aggregation.pipeline import RULES
-from fedgpt2.cli.bench import aggregation, aggregation_worker
-from fedgpt2.cli.bench.byzfl_rules import byzfl_rules, installed
-from fedgpt2.cli.bench.report import Row, ratios
-from fedgpt2.cli.bench.worker import Worker
-from fedgpt2.cli.commands import BenchSettings
+from fedgpt2.bench import aggregation, aggregation_worker
+from fedgpt2.bench.byzfl_rules import byzfl_rules, installed
+from fedgpt2.bench.report import Row, ratios
+from fedgpt2.bench.settings import BenchSettings
+from fedgpt2.bench.worker import Worker
 from fedgpt2.errors import DiskFullError, SetupError, UsageError
 
 

@@ -4,8 +4,8 @@ import json
 
 import pytest
 
-from fedgpt2.cli.bench.codec import run, transfer_seconds
-from fedgpt2.cli.commands import CodecBenchSettings
+from fedgpt2.bench.codec import run, transfer_seconds
+from fedgpt2.bench.settings import CodecBenchSettings
 
 
 def test_transfers_take_the_time_of_their_bytes_and_of_the_round_trips():

@@ -7,11 +7,11 @@ import time
 import numpy as np
 import pytest
 
-from fedgpt2.cli.bench import compute
-from fedgpt2.cli.bench.compute import candidates, flops, limits, run
-from fedgpt2.cli.bench.compute_worker import Ours, Transformers
-from fedgpt2.cli.bench.worker import Worker
-from fedgpt2.cli.commands import ComputeBenchSettings
+from fedgpt2.bench import compute
+from fedgpt2.bench.compute import candidates, flops, limits, run
+from fedgpt2.bench.compute_worker import Ours, Transformers
+from fedgpt2.bench.settings import ComputeBenchSettings
+from fedgpt2.bench.worker import Worker
 from fedgpt2.config import PRESETS
 from fedgpt2.errors import UsageError
 from fedgpt2.model.gpt2 import initialise
@@ -31,7 +31,7 @@ def files(tmp_path):
 @pytest.fixture
 def quiet_machine(monkeypatch):
     """Candidates leave this process's threads and allocator alone."""
-    module = "fedgpt2.cli.bench.compute_worker"
+    module = "fedgpt2.bench.compute_worker"
     monkeypatch.setattr(f"{module}.prepare", lambda _device, _threads: initialise(TINY, 0).device)
     monkeypatch.setattr(f"{module}.set_threads", lambda _threads: None)
 

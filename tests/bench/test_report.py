@@ -4,8 +4,8 @@ import json
 
 import pytest
 
-from fedgpt2.cli.bench.report import Row, commit, hardware, interleave, ratios, report
-from fedgpt2.cli.bench.worker import Worker, memory
+from fedgpt2.bench.report import Row, commit, hardware, interleave, ratios, report
+from fedgpt2.bench.worker import Worker, memory
 from fedgpt2.errors import FedGPT2Error
 
 ROWS = [Row("fedgpt2", [1.0, 2.0, 4.0], 100.0, {"share": 0.5}), Row("peer", [2.0, 2.0, 2.0], 250.0)]
@@ -63,7 +63,7 @@ def test_the_machine_and_the_commit_are_one_line_each():
 
 def test_the_machine_is_told_from_its_namesakes(tmp_path, monkeypatch):
     known = tmp_path / "cpuinfo"
-    monkeypatch.setattr("fedgpt2.cli.bench.report._CPUINFO", known)
+    monkeypatch.setattr("fedgpt2.bench.report._CPUINFO", known)
     known.write_text(
         "cpu family\t: 25\nmodel\t\t: 17\nmodel name\t: AMD EPYC\nflags\t: fpu avx512_bf16\n\nprocessor : 1\n"
     )

@@ -4,11 +4,11 @@ import json
 
 import pytest
 
-from fedgpt2.cli.bench import transport
-from fedgpt2.cli.bench.report import Row
-from fedgpt2.cli.bench.round import run as run_round
-from fedgpt2.cli.bench.transport import run
-from fedgpt2.cli.commands import BenchSettings, RoundBenchSettings
+from fedgpt2.bench import transport
+from fedgpt2.bench.report import Row
+from fedgpt2.bench.round import run as run_round
+from fedgpt2.bench.settings import BenchSettings, RoundBenchSettings
+from fedgpt2.bench.transport import run
 from fedgpt2.errors import UsageError
 
 

@@ -9,7 +9,6 @@ import pytest
 import torch
 
 from fedgpt2.chain.subnet import Subnet
-from fedgpt2.cli.local_miners import free_ports
 from fedgpt2.config import (
     Axon,
     Chain,
@@ -28,6 +27,7 @@ from fedgpt2.config import (
 from fedgpt2.event_loop import Stop
 from fedgpt2.gradient import registry
 from fedgpt2.identity.wallet import open_hotkey
+from fedgpt2.launch.local_miners import free_ports
 from fedgpt2.miner import program as miner_program
 from fedgpt2.observe.observer import Observer
 from fedgpt2.ranking.replay import replay

@@ -9,8 +9,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fedgpt2.cli.chaos.faults import LINK, MACHINE, schedule
-from fedgpt2.cli.chaos.machine import CLOCK, DISK, disturb, shared_numbers
+from fedgpt2.chaos.faults import LINK, MACHINE, schedule
+from fedgpt2.chaos.machine import CLOCK, DISK, disturb, shared_numbers
 
 MEMBERS = ["validator", "miner-1", "miner-2", "miner-3"]
 ALL = len(LINK) + 2 * len(MACHINE)  # those of a machine hit miners and the validator

@@ -7,9 +7,9 @@ from contextlib import suppress
 
 import pytest
 
-from fedgpt2.cli.chaos.faults import LINK
-from fedgpt2.cli.chaos.relay import Relay
-from fedgpt2.cli.local_miners import free_ports
+from fedgpt2.chaos.faults import LINK
+from fedgpt2.chaos.relay import Relay
+from fedgpt2.launch.local_miners import free_ports
 
 SHORT = 0.2  # seconds; bytes that have not arrived by then are held back
 LONG = 10.0

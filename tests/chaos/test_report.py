@@ -4,8 +4,8 @@ from dataclasses import replace
 
 import pytest
 
-from fedgpt2.cli.chaos.faults import PlannedFault
-from fedgpt2.cli.chaos.report import Fault, Observed, Period, Report, make_report
+from fedgpt2.chaos.faults import PlannedFault
+from fedgpt2.chaos.report import Fault, Observed, Period, Report, make_report
 from fedgpt2.protocol.messages import Receipt
 from fedgpt2.protocol.round_record import MinerRecord, RoundRecord
 from fedgpt2.types import Hotkey
@@ -70,7 +70,7 @@ def test_nothing_is_proven_without_a_round_to_compare_with() -> None:
 
 
 def test_the_cpu_time_of_restarts_does_not_count(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("fedgpt2.cli.chaos.report.usable_cores", lambda: 2)
+    monkeypatch.setattr("fedgpt2.chaos.report.usable_cores", lambda: 2)
     observed = replace(KEPT, disturbed=[Period(3, 6, 4.4)], restarts=[0.5, 0.3])
     report = make_report(observed, run(), [], MINERS)
     assert (report.holds, report.restarts, report.restart_seconds) == (True, 2, 0.8)

@@ -21,10 +21,10 @@ from msgspec import structs
 from fedgpt2.cli import main as entry
 from fedgpt2.cli.demo_report import EXPECTED_REFUSALS, faults, unseen
 from fedgpt2.cli.evaluate import open_any
-from fedgpt2.cli.local_miners import ADMISSIBLE, CYCLE
 from fedgpt2.cli.runs import open_run
 from fedgpt2.data.tokens import encode
 from fedgpt2.errors import CheckpointError, RunDirectoryError
+from fedgpt2.launch.local_miners import ADMISSIBLE, CYCLE
 from fedgpt2.observe.board import Board
 from fedgpt2.observe.observer import RunStart
 from fedgpt2.protocol.round_record import RoundRecord, decode_record

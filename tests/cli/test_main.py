@@ -17,10 +17,10 @@ from fedgpt2 import __version__
 from fedgpt2.cli import main as entry
 from fedgpt2.cli.commands import COMMANDS
 from fedgpt2.cli.parsing import parse
-from fedgpt2.cli.process import importing
 from fedgpt2.config import MinerConfig
 from fedgpt2.errors import CorpusError, UsageError
 from fedgpt2.identity.signing import parse_hotkey
+from fedgpt2.launch.process import importing
 
 SRC = Path(__file__).parents[2] / "src"
 
@@ -167,7 +167,7 @@ def test_the_example_of_a_command_is_a_valid_command_line(name: str) -> None:
 @pytest.mark.parametrize("name", COMMANDS)
 def test_every_command_has_its_function(name: str) -> None:
     module, _, function = COMMANDS[name].function.partition(":")
-    assert callable(getattr(importlib.import_module(f"fedgpt2.cli.{module}"), function))
+    assert callable(getattr(importlib.import_module(f"fedgpt2.{module}"), function))
 
 
 @pytest.mark.parametrize(
@@ -228,7 +228,7 @@ def test_a_thread_at_work_does_not_hold_the_exit_nor_break_it() -> None:
     work = "a = torch.randn(3000, 3000)\nwhile True: a = (a @ a).tanh()"
     code = (
         "import sys, threading, time, torch\n"
-        "from fedgpt2.cli.process import exit_process\n"
+        "from fedgpt2.launch.process import exit_process\n"
         f"threading.Thread(target=exec, args=({work!r}, {{'torch': torch}}), daemon=True).start()\n"
         "time.sleep(0.3); print('done', end=''); exit_process(3)"
     )
@@ -239,7 +239,9 @@ def test_a_thread_at_work_does_not_hold_the_exit_nor_break_it() -> None:
 
 
 def test_a_process_without_other_threads_ends_the_usual_way() -> None:
-    code = "import atexit; from fedgpt2.cli.process import exit_process; atexit.register(print, 'bye'); exit_process(0)"
+    code = (
+        "import atexit; from fedgpt2.launch.process import exit_process; atexit.register(print, 'bye'); exit_process(0)"
+    )
     assert python("-c", code).stdout == "bye\n"
 
 

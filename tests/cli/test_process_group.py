@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from fedgpt2.cli import process_group
-from fedgpt2.cli.process_group import ProcessGroup
+from fedgpt2.launch import process_group
+from fedgpt2.launch.process_group import ProcessGroup
 
 
 @pytest.fixture(autouse=True)

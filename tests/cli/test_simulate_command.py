@@ -16,10 +16,10 @@ import torch
 
 from fedgpt2.cli import main as entry
 from fedgpt2.cli.commands import SimulateSettings
-from fedgpt2.cli.flags import flags_of
 from fedgpt2.cli.parsing import parse
 from fedgpt2.cli.simulate import show
 from fedgpt2.config import SimulationConfig
+from fedgpt2.config.flags import flags_of
 from fedgpt2.observe.observer import RunStart
 from fedgpt2.protocol.round_record import PhaseSeconds
 from fedgpt2.simulate.participants import Participants

@@ -9,12 +9,12 @@ from contextlib import aclosing
 import aiohttp
 import pytest
 
-from fedgpt2.cli.local_miners import free_ports
 from fedgpt2.config import Dashboard
 from fedgpt2.dashboard.live import LiveRun
 from fedgpt2.dashboard.program import show_run, watched
 from fedgpt2.dashboard.server import serve
 from fedgpt2.event_loop import Stop
+from fedgpt2.launch.local_miners import free_ports
 from fedgpt2.ledger.ledger import Ledger
 from fedgpt2.observe.observer import Observer, RunStart
 from fedgpt2.types import Hotkey

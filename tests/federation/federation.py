@@ -5,7 +5,7 @@ import json
 import random
 import sqlite3
 
-from fedgpt2.cli.local_miners import free_ports
+from fedgpt2.launch.local_miners import free_ports
 
 from .program import HERE, MAIN, Forked, wait_until
 

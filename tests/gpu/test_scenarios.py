@@ -4,9 +4,9 @@ import json
 
 import pytest
 
-from fedgpt2.cli.local_miners import free_ports
 from fedgpt2.codec import decoded_bytes
 from fedgpt2.config import PRESETS
+from fedgpt2.launch.local_miners import free_ports
 from tests.gpu.federation import REAL, kinds
 
 MODEL = decoded_bytes(PRESETS["tiny"].schema())  # bytes in fp32

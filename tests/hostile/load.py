@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable
 from statistics import quantiles
 from typing import TypeVar
 
-from fedgpt2.cli.bench.worker import forget_peak, memory
+from fedgpt2.bench.worker import forget_peak, memory
 from fedgpt2.codec import decoded_bytes
 from fedgpt2.config import Model
 

@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from fedgpt2 import codec
-from fedgpt2.cli.bench.worker import forget_peak, memory
+from fedgpt2.bench.worker import forget_peak, memory
 from fedgpt2.config import Limits, Model
 from fedgpt2.errors import PeerError, ProtocolError
 from fedgpt2.link.client import Address, AxonClient, open_session

@@ -26,13 +26,13 @@ import aiohttp
 import psutil
 from bittensor_core import Keypair
 
-from fedgpt2.cli.bench.report import commit, hardware
-from fedgpt2.cli.bench.worker import forget_peak, memory
-from fedgpt2.cli.local_miners import free_ports, start_miner
-from fedgpt2.cli.process_group import ProcessGroup
+from fedgpt2.bench.report import commit, hardware
+from fedgpt2.bench.worker import forget_peak, memory
 from fedgpt2.config import Limits
 from fedgpt2.errors import NetworkError, Reason, Refused
 from fedgpt2.identity.signing import Signer
+from fedgpt2.launch.local_miners import free_ports, start_miner
+from fedgpt2.launch.process_group import ProcessGroup
 from fedgpt2.link.client import Address, AxonClient, open_session
 from fedgpt2.types import Hotkey
 

@@ -20,9 +20,9 @@ import msgspec
 import pytest
 from bittensor_core import Keypair
 
-from fedgpt2.cli.conformance.orders import Orders
-from fedgpt2.cli.conformance.requests import RequestWriter, requests
-from fedgpt2.cli.conformance.sending import reason_of
+from fedgpt2.conformance.orders import Orders
+from fedgpt2.conformance.requests import RequestWriter, requests
+from fedgpt2.conformance.sending import reason_of
 from fedgpt2.data.tokens import encode as tokens_of
 from fedgpt2.errors import PeerError
 from fedgpt2.identity.signing import Signer, open_envelope

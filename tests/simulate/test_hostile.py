@@ -7,10 +7,10 @@ import pytest
 import torch
 
 from fedgpt2.aggregation.pipeline import RULES
-from fedgpt2.cli.local_miners import ADMISSIBLE, CYCLE
 from fedgpt2.config import Gradient, Limits
 from fedgpt2.errors import PeerError, Reason, Refused, UsageError
 from fedgpt2.gradient.registry import build
+from fedgpt2.launch.local_miners import ADMISSIBLE, CYCLE
 from fedgpt2.link.base import check_contribution
 from fedgpt2.link.blobs import Blob
 from fedgpt2.miner.work import ComputeResult

@@ -4,9 +4,11 @@ The module of a command is imported after its flags are parsed, so `--help` does
 """
 
 from collections.abc import Mapping
-from dataclasses import dataclass, fields
-from typing import TYPE_CHECKING, Any
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
 
+from fedgpt2.bench.settings import BenchSettings, CodecBenchSettings, ComputeBenchSettings, RoundBenchSettings
+from fedgpt2.chaos.settings import ChaosSettings
 from fedgpt2.config import (
     Dashboard,
     Data,
@@ -14,12 +16,14 @@ from fedgpt2.config import (
     Log,
     MinerConfig,
     ModelSize,
-    Round,
     SimulationConfig,
     ValidatorConfig,
     Wallet,
     setting,
 )
+from fedgpt2.conformance.settings import ConformanceSettings
+from fedgpt2.doctor.settings import DoctorMinerSettings, DoctorValidatorSettings
+from fedgpt2.settings import LARGEST_SEED, part_of
 
 if TYPE_CHECKING:
     from _typeshed import DataclassInstance
@@ -27,16 +31,10 @@ if TYPE_CHECKING:
 __all__ = [
     "COMMANDS",
     "BackupSettings",
-    "BenchSettings",
-    "ChaosSettings",
     "Command",
-    "ComputeBenchSettings",
-    "ConformanceSettings",
     "DashboardSettings",
     "DataSettings",
     "DemoSettings",
-    "DoctorMinerSettings",
-    "DoctorValidatorSettings",
     "EvaluateSettings",
     "ExportSettings",
     "KeySettings",
@@ -48,7 +46,6 @@ __all__ = [
     "VerifySettings",
 ]
 
-_LARGEST_SEED = 2**53 - 1  # the largest integer that every JSON reader keeps exactly
 _DEVICE_HELP = "PyTorch device for computing: cpu, cuda, cuda:N or mps"
 _RUN_HELP = "run directory; in a folder of runs, the one that trained last is used"
 
@@ -61,7 +58,7 @@ class DemoSettings:
         98.0, "time limit in seconds; doubled if the demo has not yet shown all that it should", least=1
     )
     rounds: int = setting(0, "maximum number of rounds to train; 0: as many as the time allows", least=0)
-    seed: int = setting(1337, "seed of the run; also decides which miner is hostile", least=0, most=_LARGEST_SEED)
+    seed: int = setting(1337, "seed of the run; also decides which miner is hostile", least=0, most=LARGEST_SEED)
     run_dir: str = setting("", "run directory to create; empty: runs/demo-DATE-TIME", flag="run.dir")
     no_hostile: bool = setting(False, "run honest miners only", flag="no-hostile")
     dashboard: Dashboard = Dashboard()  # noqa: RUF009  (an immutable default)
@@ -86,61 +83,7 @@ class SimulateSettings(SimulationConfig):
 
     def config(self) -> SimulationConfig:
         """The settings of each simulation."""
-        return SimulationConfig(**_values(self, SimulationConfig))
-
-
-@dataclass(frozen=True)
-class DoctorMinerSettings(MinerConfig):
-    """Settings of `fedgpt2 doctor miner`."""
-
-    json: bool = setting(False, "print JSON instead of lines", common=True)
-
-    def config(self) -> MinerConfig:
-        """The settings of the miner."""
-        return MinerConfig(**_values(self, MinerConfig))
-
-
-@dataclass(frozen=True)
-class DoctorValidatorSettings(ValidatorConfig):
-    """Settings of `fedgpt2 doctor validator`."""
-
-    trial: bool = setting(True, "also run one or two test rounds with the miners, and measure their speed", common=True)
-    json: bool = setting(False, "print JSON instead of lines", common=True)
-
-    def config(self) -> ValidatorConfig:
-        """The settings of the validator."""
-        return ValidatorConfig(**_values(self, ValidatorConfig))
-
-
-@dataclass(frozen=True)
-class ConformanceSettings:
-    """Settings of `fedgpt2 conformance`."""
-
-    axon: str = setting("", "miner to test: PORT, HOST:PORT or HOTKEY@HOST:PORT (required)", common=True)
-    wallet: Wallet = Wallet()  # noqa: RUF009  (an immutable default)
-    seconds: float = setting(60.0, "time limit for each gradient in seconds", common=True, least=1)
-    json: bool = setting(False, "print JSON instead of lines", common=True)
-
-
-@dataclass(frozen=True)
-class ChaosSettings:
-    """Settings of `fedgpt2 chaos`."""
-
-    miners: int = setting(5, "number of miners; the last one has two processes", common=True, least=1)
-    minutes: float = setting(5.0, "how many minutes faults happen", common=True, least=0.1)
-    interval: float = setting(25.0, "seconds from one fault to the next", common=True, least=1)
-    seed: int = setting(
-        1, "seed of the run; also decides which faults happen", common=True, least=0, most=_LARGEST_SEED
-    )
-    run_dir: str = setting("", "run directory to create; empty: runs/chaos-DATE-TIME", common=True, flag="run.dir")
-    json: bool = setting(False, "print JSON instead of lines", common=True)
-    model: ModelSize = ModelSize("tiny")  # noqa: RUF009  (an immutable default)
-    round: Round = Round(deadline=20.0, quorum=0.75)  # noqa: RUF009  (an immutable default)
-
-
-def _values(settings: "DataclassInstance", of: "type[DataclassInstance]") -> dict[str, Any]:
-    """Return the values in `settings` for the fields of the class `of`."""
-    return {field.name: getattr(settings, field.name) for field in fields(of)}
+        return part_of(self, SimulationConfig)
 
 
 @dataclass(frozen=True)
@@ -184,7 +127,7 @@ class SampleSettings:
     tokens: int = setting(100, "maximum number of new tokens to print", least=1)
     temperature: float = setting(0.8, "softmax temperature; 0: always the most likely token", least=0)
     top_k: int = setting(50, "number of most likely tokens to draw from; 0: all", least=0)
-    seed: int = setting(0, "seed of the random draws", least=0, most=_LARGEST_SEED)
+    seed: int = setting(0, "seed of the random draws", least=0, most=LARGEST_SEED)
     round: int = setting(0, "round of the checkpoint to use; 0: the newest", least=0)
     device: str = setting("cpu", _DEVICE_HELP)
 
@@ -239,7 +182,7 @@ class DataSettings:
         common=True,
         flag="run.seed",
         least=0,
-        most=_LARGEST_SEED,
+        most=LARGEST_SEED,
     )
 
 
@@ -268,48 +211,11 @@ class ShowSettings(DataSettings):
 
 
 @dataclass(frozen=True)
-class BenchSettings:
-    """Settings of `fedgpt2 bench`."""
-
-    preset: str = setting("small", "model size: tiny, nano, small (124M), medium, large or xl")
-    repeats: int = setting(5, "number of measurements of our code and of each baseline", least=1)
-    json: bool = setting(False, "print JSON instead of a table")
-
-
-@dataclass(frozen=True)
-class CodecBenchSettings(BenchSettings):
-    """Settings of `fedgpt2 bench codec`."""
-
-    down: float = setting(100.0, "Mbit/s from the validator to a miner", least=0.001)
-    up: float = setting(20.0, "Mbit/s from a miner to the validator", least=0.001)
-    delay: float = setting(40.0, "round-trip time between them in milliseconds", least=0)
-    computing: float = setting(60.0, "seconds that a miner computes in a round", least=0)
-
-
-@dataclass(frozen=True)
-class RoundBenchSettings(BenchSettings):
-    """Settings of `fedgpt2 bench round`."""
-
-    tokens: int = setting(2048, "tokens per miner and round", least=256, most=16384)
-    miners: int = setting(2, "number of miners", least=1, most=8)
-
-
-@dataclass(frozen=True)
-class ComputeBenchSettings(BenchSettings):
-    """Settings of `fedgpt2 bench compute`."""
-
-    tokens: int = setting(2048, "number of tokens in the batch", least=1)
-    steps: int = setting(
-        0, "compare gradients with transformers again after this many optimizer steps; 0: only once", least=0
-    )
-
-
-@dataclass(frozen=True)
 class Command:
     """A command of `fedgpt2`."""
 
     settings: "DataclassInstance"  # with the default values
-    function: str  # MODULE:FUNCTION in fedgpt2.cli; takes the settings and returns the exit code
+    function: str  # MODULE:FUNCTION in fedgpt2; takes the settings and returns the exit code
     about: str
     example: str  # flags of the example that --help shows
     arguments: str = ""  # names of the positional arguments, which come before the flags; passed on to the function
@@ -318,19 +224,19 @@ class Command:
 COMMANDS: Mapping[str, Command] = {
     "demo": Command(
         DemoSettings(),
-        "demo:run",
+        "cli.demo:run",
         "Train a small GPT-2 with four honest miners and a hostile one on this machine.",
         "--seconds 60 --open",
     ),
     "miner": Command(
         MinerConfig(),
-        "miner:run",
+        "cli.miner:run",
         "Compute gradients for validators until stopped.",
         "--wallet.name miners --wallet.hotkey M1 --axon.port 8091 --device cuda:0",
     ),
     "validator": Command(
         ValidatorConfig(),
-        "validator:run",
+        "cli.validator:run",
         "Train a GPT-2 with the gradients of the miners at --axons; resume the run in --run.dir if it exists.",
         "--wallet.name validator --axons 8091 8092 --device cuda:0",
     ),
@@ -360,67 +266,67 @@ COMMANDS: Mapping[str, Command] = {
     ),
     "key": Command(
         KeySettings(),
-        "key:run",
+        "cli.key:run",
         "Print the public address of a hotkey (signing key); create the hotkey if it is missing.",
         "--wallet.name miners --wallet.hotkey M1",
     ),
     "simulate": Command(
         SimulateSettings(),
-        "simulate:run",
+        "cli.simulate:run",
         "Train a GPT-2 with many miners, some of them hostile, in one process.",
         "--miners 8 --attack sign_flip --byzantine 2 --rounds 20",
     ),
     "ranking": Command(
         RankingSettings(),
-        "ranking:run",
+        "cli.ranking:run",
         "Print the ranking of a run's miners; --replay recomputes it from the ledger.",
         "--run.dir runs/default --replay --set ranking.tau=0.2",
     ),
     "dashboard": Command(
         DashboardSettings(),
-        "dashboard:run",
+        "cli.dashboard:run",
         "Show a run on the same web page that a running validator serves.",
         "--run.dir runs/default --open",
     ),
     "sample": Command(
         SampleSettings(),
-        "sample:run",
+        "cli.sample:run",
         "Print text generated by a run's model.",
         '--run.dir runs/default --prompt "The people"',
     ),
     "evaluate": Command(
         EvaluateSettings(),
-        "evaluate:run",
+        "cli.evaluate:run",
         "Compare a model's loss on held-out text with the losses of a unigram and a bigram model.",
         "--model openai-community/gpt2 --data.source sample",
     ),
     "backup": Command(
         BackupSettings(),
-        "backup:run",
+        "cli.backup:run",
         "Copy a run, also while it goes on; a validator can continue it from the copy.",
         "--run.dir runs/default --out backups/monday",
     ),
     "export": Command(
         ExportSettings(),
-        "export:run",
+        "cli.export:run",
         "Write a run's model as a folder that transformers opens.",
         "--run.dir runs/default --out model",
     ),
     "data verify": Command(
         VerifySettings(),
-        "data:verify",
+        "cli.data:verify",
         "Show the files, schema and licence of the text; read some pages; check the cache.",
         "--data.source sample",
     ),
     "data prefetch": Command(
         PrefetchSettings(),
-        "data:prefetch",
+        "cli.data:prefetch",
         "Fill the cache with the text that miners need in the given rounds.",
         "--rounds 100 --slots 8 --held_out",
     ),
     "data show": Command(
         ShowSettings(),
-        "data:show",
+        "cli.data:show",
         "Show the text assigned to a slot (the number of a miner) in a round.",
         "3 0 --data.source sample",
         "ROUND SLOT",

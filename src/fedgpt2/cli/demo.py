@@ -18,8 +18,6 @@ from fedgpt2 import event_loop
 from fedgpt2.cli.browser import browse
 from fedgpt2.cli.commands import DemoSettings
 from fedgpt2.cli.demo_report import report, unseen
-from fedgpt2.cli.local_miners import free_ports, new_folder, start_miner
-from fedgpt2.cli.process_group import ProcessGroup
 from fedgpt2.config import (
     Axons,
     Data,
@@ -31,6 +29,8 @@ from fedgpt2.config import (
     Wallet,
 )
 from fedgpt2.event_loop import Stop, Stopped, off_loop, until_stopped
+from fedgpt2.launch.local_miners import free_ports, new_folder, start_miner
+from fedgpt2.launch.process_group import ProcessGroup
 from fedgpt2.observe.board import Board
 from fedgpt2.observe.factory import observer_for
 from fedgpt2.observe.observer import Observer, RunStart

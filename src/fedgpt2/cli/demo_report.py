@@ -7,8 +7,8 @@ from typing import TextIO
 
 from rich.console import Console
 
-from fedgpt2.cli.local_miners import ADMISSIBLE, CYCLE
 from fedgpt2.errors import Reason, RunDirectoryError
+from fedgpt2.launch.local_miners import ADMISSIBLE, CYCLE
 from fedgpt2.observe.board import Board, MinerStats
 from fedgpt2.observe.console import miners_table, rank_key
 

@@ -5,7 +5,7 @@ import shutil
 import textwrap
 from collections.abc import Iterable, Iterator, Sequence
 
-from fedgpt2.cli.flags import ENV_PREFIX, Flag
+from fedgpt2.config.flags import ENV_PREFIX, Flag
 
 __all__ = ["HELP_ALL", "HELP_FLAGS", "help_text", "suggestion"]
 

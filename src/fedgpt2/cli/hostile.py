@@ -4,11 +4,11 @@ import sys
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from fedgpt2.cli.local_miners import CYCLE
 from fedgpt2.cli.main import reported
 from fedgpt2.cli.parsing import parse
-from fedgpt2.cli.process import exit_process
 from fedgpt2.config import MinerConfig, setting
+from fedgpt2.launch.local_miners import CYCLE
+from fedgpt2.launch.process import exit_process
 
 __all__ = ["HostileConfig", "main"]
 

@@ -9,8 +9,8 @@ from typing import NoReturn
 from fedgpt2 import __version__
 from fedgpt2.cli.commands import COMMANDS
 from fedgpt2.cli.help import HELP_FLAGS, suggestion
-from fedgpt2.cli.process import exit_process, importing, limit_spinning, prepare_streams
 from fedgpt2.errors import FedGPT2Error, UsageError
+from fedgpt2.launch.process import exit_process, importing, limit_spinning, prepare_streams
 
 __all__ = ["console", "main", "reported"]
 
@@ -60,7 +60,7 @@ def _run(name: str, argv: Sequence[str]) -> int:
         prog = f"fedgpt2 {name} {command.arguments}".strip()
         example = f"fedgpt2 {name} {command.example}"
         settings = parse(command.settings, argv[count:], prog=prog, about=command.about, example=example)
-        run = getattr(importlib.import_module(f"fedgpt2.cli.{module}"), function)
+        run = getattr(importlib.import_module(f"fedgpt2.{module}"), function)
     code: int = run(settings, *argv[:count])
     return code
 

@@ -12,10 +12,10 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
 
 from fedgpt2.cli.commands import COMMANDS
-from fedgpt2.cli.flags import ENV_PREFIX, KINDS, Flag, flags_of, replace_values, variable
 from fedgpt2.cli.help import HELP_ALL, HELP_FLAGS, help_text, suggestion
 from fedgpt2.cli.profiles import profile_values
 from fedgpt2.config import path_of
+from fedgpt2.config.flags import ENV_PREFIX, KINDS, Flag, flags_of, replace_values, variable
 from fedgpt2.errors import UsageError
 
 if TYPE_CHECKING:

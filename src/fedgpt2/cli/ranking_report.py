@@ -10,10 +10,10 @@ from typing import Any
 import msgspec
 
 from fedgpt2.cli.commands import RankingSettings
-from fedgpt2.cli.receipt_file import compare, read_receipts
 from fedgpt2.cli.runs import find_run, open_run
 from fedgpt2.errors import RunDirectoryError, UsageError
 from fedgpt2.ledger.ledger import Ledger
+from fedgpt2.ledger.receipt_file import compare, read_receipts
 from fedgpt2.ledger.receipts import ranked
 from fedgpt2.observe.text import many, short_key
 from fedgpt2.protocol.round_record import RoundRecord

@@ -15,13 +15,13 @@ from rich.console import Console
 from rich.table import Table
 
 from fedgpt2.cli.commands import SimulateSettings
-from fedgpt2.cli.flags import Flag, flags_of, replace_values
 from fedgpt2.cli.help import suggestion
-from fedgpt2.cli.process_group import ProcessGroup
 from fedgpt2.cli.simulation_files import Labelled, write_files
 from fedgpt2.config import SimulationConfig
+from fedgpt2.config.flags import Flag, flags_of, replace_values
 from fedgpt2.errors import UsageError
 from fedgpt2.event_loop import Stop
+from fedgpt2.launch.process_group import ProcessGroup
 from fedgpt2.model.hardware import usable_cores
 from fedgpt2.observe.text import loss
 from fedgpt2.settings import Auto

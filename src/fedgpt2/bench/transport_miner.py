@@ -1,0 +1,54 @@
+"""A miner for `bench transport`: the real program, but with a random gradient instead of a computed one.
+
+python -m fedgpt2.bench.transport_miner FLAGS OF A MINER
+"""
+
+import sys
+import threading
+from collections.abc import Sequence
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+
+from fedgpt2.config import PRESETS, MinerConfig
+from fedgpt2.config.flags import flags_of, replace_values
+from fedgpt2.data.tokens import encode
+from fedgpt2.event_loop import run
+from fedgpt2.gradient.strategy import Result
+from fedgpt2.miner.program import run_miner
+from fedgpt2.model.gpt2 import GPT2
+from fedgpt2.model.state import FlatState
+
+__all__ = ["Idle", "main"]
+
+_SCALE = 1e-3  # standard deviation of the gradient's values; 124M of them have norm 11
+
+
+class Idle:
+    """A `Strategy` that computes no gradient: it fills `out` with random numbers, once for each new buffer."""
+
+    def __init__(self, seed: int) -> None:
+        self._generator = torch.Generator().manual_seed(seed)
+        self._filled: FlatState | None = None
+
+    def __call__(self, model: GPT2, windows: NDArray[np.integer], *, out: FlatState, stop: threading.Event) -> Result:
+        """Fill `out` if it is a new buffer; return a loss of 0 and the number of tokens. See `Strategy`."""
+        if self._filled is not out:
+            out.flat.normal_(0.0, _SCALE, generator=self._generator)
+            self._filled = out
+        return Result(0.0, windows.shape[0] * (windows.shape[1] - 1))
+
+
+def main(argv: Sequence[str]) -> int:
+    """Run the miner until it is stopped."""
+    flags = {flag.name: flag for flag in flags_of(MinerConfig())}
+    values = {flags[name].key: flags[name].read(text, name) for name, text in zip(argv[::2], argv[1::2], strict=True)}
+    config = replace_values(MinerConfig(), values)
+    encode("")  # loads the tokeniser, so that it is in memory before the memory is measured
+    GPT2(PRESETS["tiny"])
+    return run(lambda stop: run_miner(config, stop, print, strategy=Idle(config.axon.port)))
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))

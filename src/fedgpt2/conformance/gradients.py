@@ -1,0 +1,110 @@
+"""Compare the miner's gradients with our own: tokens of the text, each tensor, each codec."""
+
+import math
+import threading
+from itertools import zip_longest
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from fedgpt2 import codec as codecs
+from fedgpt2.config import Gradient, Model
+from fedgpt2.conformance.exchange import MinerUnderTest, Work
+from fedgpt2.conformance.report import Report
+from fedgpt2.data.tokenizer import VOCAB_SIZE, load
+from fedgpt2.event_loop import off_loop
+from fedgpt2.gradient.registry import build
+from fedgpt2.model.gpt2 import GPT2, initialise
+from fedgpt2.model.state import FlatState
+
+__all__ = ["check_codecs", "check_tensors", "check_tokens"]
+
+_ERROR = 0.1  # largest relative error of a tensor's gradient; with bf16 arithmetic, it is about 0.01
+_PARALLEL = 0.99  # cosine above which only the length of a gradient is wrong
+_MODEL = "tiny"
+_SMALLEST = "1x1x1x16"  # one layer, one head, one value per position
+_EVERY_WINDOW = 1 << 20  # more windows than a round has
+_SHOWN = 3  # number of wrong tokens that are shown
+
+
+async def check_tokens(miner: MinerUnderTest, report: Report) -> None:
+    """Check which tokens the miner predicts, with weights at which its gradient counts them.
+
+    All weights are 0, except the bias of the last normalisation, which is 1. So the model gives each of the V tokens of
+    the vocabulary the same probability, and the gradient of row v of `wte.weight` is 1 / V - (count of v) / T, where T
+    is the number of target tokens. Most tokens do not occur, so the median of these gradients belongs to the count 0.
+    """
+    weights = FlatState(Model(_SMALLEST).shape.schema())
+    weights.views["ln_f.bias"].fill_(1.0)
+    work = miner.order(_SMALLEST, weights, windows=_EVERY_WINDOW)
+    targets = work.windows[:, 1:].ravel()
+    rows = (await miner.gradient(work)).views["wte.weight"].flatten().double()
+    counts = ((1 - rows / rows.median()) * targets.size / VOCAB_SIZE).numpy()
+    expected = np.bincount(targets, minlength=VOCAB_SIZE)
+    difference = np.abs(counts - expected)
+    wrong = np.flatnonzero(~(difference < 0.5 + 0.01 * expected))
+    wrong = wrong[np.argsort(-difference[wrong])]
+    shown = (f"{load().decode([int(v)])!r} {counts[v]:.0f} times, not {expected[v]}" for v in wrong[:_SHOWN])
+    whole = f"{targets.size:,} tokens"
+    got = f"{len(wrong):,} tokens with another count, such as {', '.join(shown)}" if len(wrong) else whole
+    report.add("Tokens of the text", "docs/data.md#tokens", whole, got)
+
+
+async def check_tensors(miner: MinerUnderTest, report: Report) -> None:
+    """Compare the gradient of each tensor with the exact one."""
+    work = miner.order(_MODEL, _weights(), windows=6)
+    theirs, ours = await miner.gradient(work), await off_loop(_exact, work)
+    for name, view in ours.views.items():
+        error, cosine = _compare(view, theirs.views[name])
+        passed = error <= _ERROR
+        got = f"{error:.2g} with cosine {cosine:.4f}{'' if passed else _cause(view, theirs.views[name])}"
+        expected = f"relative error ≤ {_ERROR}"
+        report.add(f"Gradient of {name}", "docs/protocol.md#gradient", expected, got, passed=passed)
+
+
+async def check_codecs(miner: MinerUnderTest, report: Report) -> None:
+    """Send weights in each codec that the miner lists in its info, and get gradients in each."""
+    states = [name for name in codecs.names("state") if name in miner.info.state_codecs]
+    gradients = [name for name in codecs.names("gradient") if name in miner.info.gradient_codecs]
+    for state, gradient in zip_longest(states[1:], gradients[1:], fillvalue="fp32"):
+        work = miner.order(_MODEL, _weights(), windows=2, state_codec=state, codec=gradient)
+        theirs, ours = (await miner.gradient(work)).flat, (await off_loop(_exact, work)).flat
+        encoded = ours.clone()
+        codecs.round_trip(codecs.get(gradient, "gradient"), work.weights.schema, encoded)
+        limit = _compare(ours, encoded)[0] + _ERROR
+        error, _ = _compare(ours, theirs)
+        rule = f"Weights in {state}, gradient in {gradient}"
+        expected = f"relative error ≤ {limit:.2g}"
+        report.add(rule, "docs/protocol.md#codecs", expected, f"{error:.2g}", passed=error <= limit)
+
+
+def _weights() -> FlatState:
+    """Return random weights. No tensor has a special value, such as 0, with which a mistake would not show."""
+    weights = initialise(Model(_MODEL).shape, 1)
+    weights.flat.add_(torch.randn(weights.flat.shape, generator=torch.Generator().manual_seed(1)), alpha=0.05)
+    return weights
+
+
+def _exact(work: Work) -> FlatState:
+    gradient = work.weights.empty_like()
+    strategy = build(Gradient(precision="fp32"), gradient.device)
+    strategy(GPT2(work.issued.order.model, work.weights), work.windows, out=gradient, stop=threading.Event())
+    return gradient
+
+
+def _compare(ours: Tensor, theirs: Tensor) -> tuple[float, float]:
+    """Return relative error and cosine of `theirs`; NaN if it is not finite."""
+    a, b = ours.double().flatten(), theirs.double().flatten()
+    return float((b - a).norm() / a.norm()), float(a @ b / (a.norm() * b.norm()))
+
+
+def _cause(ours: Tensor, theirs: Tensor) -> str:
+    """Name the likely cause of a wrong gradient; empty if it is unknown."""
+    _, cosine = _compare(ours, theirs)
+    if abs(cosine) >= _PARALLEL:
+        factor = math.copysign(float(theirs.norm() / ours.norm()), cosine)
+        return f": multiplied by {factor:.3g}"
+    if ours.ndim == 2 and _compare(ours, theirs.reshape(ours.shape[::-1]).T)[1] >= _PARALLEL:
+        return ": transposed"
+    return ""

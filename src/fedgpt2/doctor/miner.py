@@ -1,0 +1,110 @@
+"""`fedgpt2 doctor miner`: check what a miner needs, and measure how fast this machine computes a gradient."""
+
+import sys
+from functools import partial
+
+from aiohttp import web
+
+from fedgpt2 import event_loop
+from fedgpt2.chain.subnet import Neuron, open_subnet, own_neuron
+from fedgpt2.config import Chain, MinerConfig
+from fedgpt2.data.pages import PageSource, Pool
+from fedgpt2.data.sources import open_source
+from fedgpt2.doctor.gradient import check_gradient
+from fedgpt2.doctor.machine import check_device, check_folder, check_wallet
+from fedgpt2.doctor.report import Report, run_checks
+from fedgpt2.doctor.settings import DoctorMinerSettings
+from fedgpt2.event_loop import off_loop
+from fedgpt2.gradient.processes import Processes, connected
+from fedgpt2.identity.pins import is_loopback
+from fedgpt2.identity.signing import Signer
+from fedgpt2.link.http_server import Server, reachable
+from fedgpt2.link.reverse import ValidatorAddress, open_connection
+from fedgpt2.miner.metrics import MinerMetrics
+from fedgpt2.miner.program import assist, check_network, validator_address
+from fedgpt2.observe.factory import lines_for
+from fedgpt2.types import Hotkey
+
+__all__ = ["run"]
+
+
+def run(settings: DoctorMinerSettings) -> int:
+    """Print the findings; return the exit code: 0 if the miner can start, else 1."""
+    config = settings.config()
+    with connected(config.device) as processes:
+        if processes is not None and processes.rank:
+            return assist(config, processes)
+        checks = partial(_check, config, processes)
+        return event_loop.run(lambda stop: run_checks(checks, stop, as_json=settings.json))
+
+
+async def _check(config: MinerConfig, processes: Processes | None, report: Report) -> None:
+    device = await check_device(report, config.device, config.run.threads)
+    if processes is not None:
+        report.add("torchrun", processes.describe())
+    await report.check("settings", off_loop(_settings, config), str)
+    await report.check("text", off_loop(_read_text, config), _describe_text)
+    alone = is_loopback(config.axon.host) and not config.validator and not config.chain.netuid
+    keypair = await check_wallet(report, config.wallet, create=alone)
+    if keypair:
+        in_use = "is in use by another miner with this hotkey; choose another --wallet.hotkey"
+        await check_folder(report, config.run.dir, keypair.ss58_address, in_use)
+        if config.chain.netuid:
+            looking_up = _look_up(config.chain, Hotkey(keypair.ss58_address))
+            await report.check("subnet", looking_up, lambda neuron: f"the hotkey is registered with uid {neuron.uid}")
+    port = None
+    if config.validator and keypair:
+        await report.check("validator", _connect(Signer(keypair), config.validator), "{} accepts this miner".format)
+    elif not config.validator:
+        port = await report.check("port", _listen(config), lambda port: f"{config.axon.host}:{port} is free")
+    if device:
+        await check_gradient(report, config, device, processes)
+    if keypair and port and not is_loopback(config.axon.host) and not config.chain.netuid:
+        axon = f"{keypair.ss58_address}@{reachable(config.axon.host)}:{port}"
+        report.add("connection", f"start the miner, then enter elsewhere: fedgpt2 doctor validator --axons {axon}")
+
+
+def _settings(config: MinerConfig) -> str:
+    """Check the settings that need no other machine. Raises UsageError."""
+    lines_for(sys.stdout, config.log.format)
+    check_network(config)
+    accepted = ", ".join(filter(None, (config.validator, *config.axon.validators)))
+    others = (
+        f"the validators of subnet {config.chain.netuid}" if config.chain.netuid else "every validator on this machine"
+    )
+    return f"accepts {accepted or others}"
+
+
+async def _look_up(chain: Chain, hotkey: Hotkey) -> Neuron:
+    """Return the miner's neuron. Raises ChainError, or UsageError for an unknown network."""
+    subnet = await off_loop(open_subnet, chain)
+    return own_neuron(await subnet.neurons() if subnet else (), hotkey)
+
+
+def _read_text(config: MinerConfig) -> PageSource:
+    """Open the text and read a page of it. Raises CorpusError or UsageError."""
+    source = open_source(config.data)
+    source.documents(Pool.ASSIGN, 0)
+    return source
+
+
+def _describe_text(source: PageSource) -> str:
+    return f"{source.name}, {source.pools[Pool.ASSIGN]:,} groups of documents to train on"
+
+
+async def _connect(signer: Signer, validator: str) -> ValidatorAddress:
+    """Connect once as a miner that the validator cannot reach. Raises UsageError, OSError, or PeerError if refused."""
+    address = validator_address(validator)
+    (await open_connection(signer, address)).transport.close()
+    return address
+
+
+async def _listen(config: MinerConfig) -> int:
+    """Open the ports and close them again; return the axon's. Raises PortInUseError or SetupError."""
+    server = Server(web.Application(), config.axon.host, config.axon.port)
+    await server.start()
+    try:
+        async with MinerMetrics().served(config.metrics):
+            return server.port
+    finally:
+        await server.stop()

@@ -1,0 +1,199 @@
+"""`fedgpt2 doctor validator`: check what a validator needs, connect to its miners, and train for a round or two."""
+
+import sys
+import tempfile
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+
+from fedgpt2 import event_loop
+from fedgpt2.chain.subnet import check_permit, open_subnet
+from fedgpt2.config import Chain, MirrorStore, ValidatorConfig, path_of
+from fedgpt2.data.pages import Manifest, Pool
+from fedgpt2.doctor.machine import check_device, check_folder, check_wallet
+from fedgpt2.doctor.report import Report, Severity, run_checks
+from fedgpt2.doctor.settings import DoctorValidatorSettings
+from fedgpt2.errors import FedGPT2Error, NoMinersError, Reason, SetupError
+from fedgpt2.event_loop import Stop, off_loop
+from fedgpt2.identity.pins import KeyBook
+from fedgpt2.identity.signing import MAX_AGE, MAX_AHEAD, Signer
+from fedgpt2.link.client import Address, AxonClient, open_session
+from fedgpt2.link.mirror import open_store
+from fedgpt2.model.pretrained import sized
+from fedgpt2.observe.board import Board
+from fedgpt2.observe.factory import lines_for
+from fedgpt2.observe.reasons import EXPLANATIONS
+from fedgpt2.observe.scalars import check_library
+from fedgpt2.observe.text import many, volume
+from fedgpt2.protocol.round_record import MinerRecord
+from fedgpt2.storage.files import existing
+from fedgpt2.types import Hotkey
+from fedgpt2.validator.discovery import unsupported
+from fedgpt2.validator.payment import miners_on
+from fedgpt2.validator.program import (
+    addresses_of,
+    check_names,
+    check_sequence,
+    most_miners,
+    open_listener,
+    open_text,
+    run_validator,
+)
+from fedgpt2.validator.requirements import check_machine
+from fedgpt2.validator.run_directory import check_same_run
+from fedgpt2.validator.run_settings import has_checkpoint, resolve_for_run
+
+__all__ = ["run"]
+
+_LEAST_DIFFERENCE = 1.0  # of two clocks, in seconds, that is reported
+
+
+def run(settings: DoctorValidatorSettings) -> int:
+    """Print the findings; return the exit code: 0 if the validator can start, else 1."""
+
+    async def run_all(stop: Stop) -> int:
+        checks = partial(_check, settings.config(), stop, trial=settings.trial)
+        return await run_checks(checks, stop, as_json=settings.json)
+
+    return event_loop.run(run_all)
+
+
+async def _check(config: ValidatorConfig, stop: Stop, report: Report, *, trial: bool) -> None:
+    device = await check_device(report, config.device, config.run.threads)
+    addresses = await report.check("settings", off_loop(_settings, config), lambda found: many(len(found), "miner"))
+    model = await report.check("model", off_loop(sized, config.model), lambda model: model.preset)
+    if model is not None:
+        config = replace(config, model=model)
+        with suppress(FedGPT2Error):  # the checks of the text and of the folder report it
+            config = await off_loop(resolve_for_run, config)
+        await report.check("text", off_loop(_read_text, config), _describe_text)
+    in_use = "is in use by another validator; choose another --run.dir"
+    usable = await check_folder(report, config.run.dir, "", in_use)
+    if device and addresses is not None and model and usable:
+        await report.check("memory and disk", off_loop(check_machine, config, device, most_miners(config)), str)
+    loopback = bool(addresses) and all(address.loopback for address in addresses or ()) and not config.chain.netuid
+    keypair = await check_wallet(report, config.wallet, create=loopback)
+    if config.chain.netuid and keypair and addresses is not None:
+        looking_up = _look_up(config, Hotkey(keypair.ss58_address), addresses)
+        listed = await report.check("subnet", looking_up, lambda found: f"lists {many(len(found), 'miner')}")
+        # from here on, the checks and the trial use these addresses, but not the chain
+        given = (*config.axons.addresses, *(f"{address.hotkey}@{address}" for address in listed or ()))
+        config = replace(config, chain=Chain(), axons=replace(config.axons, addresses=given))
+        addresses = [*addresses, *(listed or ())]
+    if keypair and addresses:
+        try:
+            await _check_miners(report, config, Signer(keypair), addresses)
+        except SetupError as error:  # --validator.port is in use
+            report.add("port", str(error), Severity.ERROR)
+    if trial and not report.errors:
+        await _try_round(report, config, stop)
+
+
+def _settings(config: ValidatorConfig) -> list[Address]:
+    """Check the settings that need no other machine, and return the addresses of the miners. Raises UsageError."""
+    check_names(config)
+    lines_for(sys.stdout, config.log.format)
+    if config.run.scalars:
+        check_library(config.run.scalars)
+    if config.mirror.store:
+        open_store(config.mirror)
+    return addresses_of(config)
+
+
+async def _look_up(config: ValidatorConfig, hotkey: Hotkey, named: Sequence[Address]) -> list[Address]:
+    """Return the addresses of the other miners on the subnet. Raises ChainError, UsageError or NoMinersError."""
+    subnet = await off_loop(open_subnet, config.chain)
+    neurons = await subnet.neurons() if subnet else ()
+    check_permit(neurons, hotkey)
+    found = list(miners_on(neurons, hotkey, named))
+    if not found and not named:
+        raise NoMinersError(f"no miner has published its address on {subnet}; start miners first")
+    return found
+
+
+def _read_text(config: ValidatorConfig) -> Manifest:
+    """Open the text, and read a part of it as a miner will. Raises CorpusError, UsageError or RunDirectoryError."""
+    corpus = open_text(config)
+    try:
+        check_sequence(config, corpus.manifest)
+        check_same_run(config, corpus.manifest, started=has_checkpoint(path_of("--run.dir", config.run.dir)))
+        corpus.tokens(Pool.ASSIGN, 0)
+        return corpus.manifest
+    finally:
+        corpus.close()
+
+
+def _describe_text(manifest: Manifest) -> str:
+    return f"{manifest.pools[Pool.ASSIGN]:,} groups of documents to train on"
+
+
+async def _check_miners(report: Report, config: ValidatorConfig, signer: Signer, addresses: Sequence[Address]) -> None:
+    reserved = {address.hotkey: str(address) for address in addresses if address.hotkey is not None}
+    book = KeyBook({}, reserved)
+    async with (
+        open_listener(config, addresses, signer.hotkey) as listener,
+        open_session(config.limits, listener) as session,
+    ):
+        for address in addresses:
+            name, client = f"miner {address}", AxonClient(session, signer, address, config.limits)
+            if await report.check(name, _connect(client, config, book), "answers as {}".format):
+                _check_clock(report, name, client.clock_ahead)
+
+
+async def _connect(client: AxonClient, config: ValidatorConfig, book: KeyBook) -> Hotkey:
+    """Connect to a miner; return its hotkey. Raises PeerError, and SetupError if the miner does not support the run."""
+    info, address = await client.introduce(), client.address
+    book.check(str(address), address.hotkey, Hotkey(info.hotkey), accept_new=True)
+    if why := unsupported(config, info):
+        raise SetupError(f"{why}; update fedgpt2 on that machine, or choose another --codec.profile")
+    return Hotkey(info.hotkey)
+
+
+def _check_clock(report: Report, name: str, ahead: float | None) -> None:
+    if ahead is None or abs(ahead) < _LEAST_DIFFERENCE:
+        return
+    accepted = -MAX_AHEAD < ahead < MAX_AGE
+    relation = f"its clock is at least {int(abs(ahead))} s {'ahead of' if ahead > 0 else 'behind'} this machine's"
+    effect = "" if accepted else ", so it refuses all requests"
+    remedy = "set both clocks, for example with: timedatectl set-ntp true"
+    report.add(name, f"{relation}{effect}: {remedy}", Severity.NOTE if accepted else Severity.ERROR)
+
+
+async def _try_round(report: Report, config: ValidatorConfig, stop: Stop) -> None:
+    """Train with the miners in a temporary run directory; report how long a round takes, and each miner's part of it.
+
+    If miners get updates instead of complete weights, the second round shows how long later rounds take.
+    """
+    rounds, board = 1 + (config.codec.update != "none"), Board()
+    path = path_of("--run.dir", config.run.dir)
+    with tempfile.TemporaryDirectory(prefix=".doctor-", dir=existing(path)) as folder:
+        run = replace(config.run, dir=folder, give_up_seconds=1.0)
+        trial = replace(config, rounds=rounds, tokens=0, run=run, mirror=MirrorStore())  # it would stay in the store
+        training = run_validator(trial, stop, board)
+        done = await report.check("round", training, partial(_describe_round, board), handles_stop=True)
+    if done is not None and board.last:
+        for miner in board.last.miners:
+            report.add(f"miner {miner.axon}", *_describe_miner(miner))
+
+
+def _describe_round(board: Board, _exit_code: int) -> str:
+    if board.last is None:
+        return "stopped before its end"
+    seconds = board.last.seconds.total
+    return f"takes about {seconds:.1f} s, {board.last.tokens / seconds:,.0f} tokens/s"
+
+
+def _describe_miner(miner: MinerRecord) -> tuple[str, Severity]:
+    if miner.reason == Reason.CANCELLED:
+        return "was not needed, because enough other miners had answered", Severity.OK
+    if miner.reason is not None:
+        meaning, remedy = EXPLANATIONS[Reason(miner.reason)]
+        return f"{meaning}: {remedy} ({miner.reason}{f': {miner.detail}' if miner.detail else ''})", Severity.ERROR
+    sent, committed = miner.sent or 0.0, miner.committed or 0.0
+    times = (
+        f"received {volume(miner.bytes_down)} in {sent:.1f} s",
+        f"computed {miner.tokens:,} tokens in {committed - sent:.1f} s",
+        f"sent {volume(miner.bytes_up)} in {miner.seconds - committed:.1f} s",
+    )
+    return ", ".join(times), Severity.OK
