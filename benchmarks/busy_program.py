@@ -26,7 +26,7 @@ from fedgpt2.model.gpt2 import GPT2
 from fedgpt2.model.state import FlatState
 from fedgpt2.optim.server import ServerOptimizer
 from fedgpt2.storage import checkpoints
-from fedgpt2.validator.round_state import Round
+from fedgpt2.validator.round_state import RoundState
 
 Write = Callable[..., None]
 
@@ -79,14 +79,14 @@ def distinct(number: int) -> float:
 
 def watch_rounds(write: Write) -> None:
     """Write an event after each step, with the work that the miners waited for and the work beside their computing."""
-    run, judge, step, judged = Round.work, Round.begin_judgement, ServerOptimizer.step, set()
+    run, judge, step, judged = RoundState.work, RoundState.begin_judgement, ServerOptimizer.step, set()
 
-    def labelled(self: Round, phase: str, function: Callable[..., Any], *args: object, **kwargs: object) -> object:
+    def labelled(self: RoundState, phase: str, function: Callable[..., Any], *args: object, **kwargs: object) -> object:
         return run(
             self, phase, busy_device.label("beside" if self.number in judged else "between")(function), *args, **kwargs
         )
 
-    def ended(self: Round, *, overlap: bool) -> None:
+    def ended(self: RoundState, *, overlap: bool) -> None:
         judged.add(self.number)
         write("round", number=self.number, between=work("between"), beside=work("beside"))
         judge(self, overlap=overlap)
@@ -95,7 +95,7 @@ def watch_rounds(write: Write) -> None:
         step(self, lr)
         busy_device.set_first_value(self.weights.flat, distinct(self.steps))
 
-    Round.work, Round.begin_judgement, ServerOptimizer.step = labelled, ended, stepped  # type: ignore[method-assign,assignment]
+    RoundState.work, RoundState.begin_judgement, ServerOptimizer.step = labelled, ended, stepped  # type: ignore[method-assign,assignment]
 
 
 def watch_checkpoints(write: Write) -> None:

@@ -17,7 +17,7 @@ from fedgpt2.cli.main import main as real_main
 from fedgpt2.validator import run_directory, training_loop
 from fedgpt2.validator.collector import Collector
 from fedgpt2.validator.membership import Suspensions
-from fedgpt2.validator.round_state import Round
+from fedgpt2.validator.round_state import RoundState
 from fedgpt2.validator.run_directory import RunDirectory
 
 _SIGEV_SIGNAL = 0  # asm-generic/siginfo.h
@@ -77,14 +77,14 @@ class Phases:
 
 
 def main(argv):
-    phases, work = Phases(os.environ.get("PHASES", os.devnull), os.environ.get("KILL")), Round.work
+    phases, work = Phases(os.environ.get("PHASES", os.devnull), os.environ.get("KILL")), RoundState.work
     phases.write("+", "start")
 
     async def timed_work(now, phase, function, *args, **kwargs):
         return await work(now, phase, phases.timed(phase, function), *args, **kwargs)
 
     Suspensions.unsteady = lambda *_: set()
-    Round.work = timed_work
+    RoundState.work = timed_work
     Collector.collect = phases.awaited("collect", Collector.collect)
     training_loop.judge_round = phases.awaited("judge", training_loop.judge_round)
     run_directory.save_blobs = phases.timed("updates", run_directory.save_blobs)

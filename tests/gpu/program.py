@@ -21,7 +21,7 @@ from fedgpt2.cli.main import main as fedgpt2
 from fedgpt2.miner.job import Job
 from fedgpt2.model import gpt2
 from fedgpt2.validator import evaluation
-from fedgpt2.validator.round_state import Round
+from fedgpt2.validator.round_state import RoundState
 from tests.gpu import second_device
 
 
@@ -48,7 +48,7 @@ def main(argv):
 
 def _label_rounds():
     """Count all work under the number of its round; that of other threads under the round that began last."""
-    work, compute = Round.work, Job._compute
+    work, compute = RoundState.work, Job._compute
 
     def labelled_work(self, phase, function, *args, **kwargs):
         if phase == "snapshot":
@@ -59,7 +59,7 @@ def _label_rounds():
         second_device.state.unlabelled = str(self.plan.order.round)
         return compute(self, *args)
 
-    Round.work, Job._compute = labelled_work, labelled_compute
+    RoundState.work, Job._compute = labelled_work, labelled_compute
 
 
 def _save_time():

@@ -19,7 +19,7 @@ from fedgpt2.event_loop import Stop
 from fedgpt2.observe.factory import observer_for
 from fedgpt2.observe.text import loss, many, short_key
 from fedgpt2.simulate.program import run_simulation
-from fedgpt2.simulate.result import Miner, Result, Round
+from fedgpt2.simulate.result import Miner, Result, RoundResult
 
 __all__ = ["run", "show"]
 
@@ -82,7 +82,7 @@ def _table(*names: str) -> Table:
     return table
 
 
-def _rounds(rounds: Sequence[Round]) -> Table:
+def _rounds(rounds: Sequence[RoundResult]) -> Table:
     """Make a table of at most 12 rounds. If the held-out loss was measured in any, only such rounds are listed."""
     table = _table("round", "train", "held-out", "hostile share", "cosine", "seconds", "weights")
     measured = [row for row in rounds if row.val_loss is not None] or list(rounds)

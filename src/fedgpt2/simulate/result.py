@@ -12,11 +12,11 @@ from fedgpt2.ranking.table import Rank
 from fedgpt2.simulate.participants import Participants
 from fedgpt2.types import Hotkey
 
-__all__ = ["Miner", "Result", "Round", "summarise"]
+__all__ = ["Miner", "Result", "RoundResult", "summarise"]
 
 
 @dataclass(frozen=True)
-class Round:
+class RoundResult:
     """The results of one round."""
 
     round: int
@@ -50,7 +50,7 @@ class Result:
     """The result of a simulation, including rounds before it was resumed; `finished` is False if it was interrupted."""
 
     config: SimulationConfig
-    rounds: tuple[Round, ...]
+    rounds: tuple[RoundResult, ...]
     miners: tuple[Miner, ...]
     finished: bool
     board: Board  # totals of the run and of every miner
@@ -92,8 +92,8 @@ def summarise(
     *,
     finished: bool,
 ) -> Result:
-    """Make the result of a run from its records. `cosines`: `Round.cosine` of each round that this process ran."""
-    board, rounds, weights = Board(), list[Round](), defaultdict[str, float](float)
+    """Make the result of a run from its records. `cosines`: `RoundResult.cosine` of the rounds run by this process."""
+    board, rounds, weights = Board(), list[RoundResult](), defaultdict[str, float](float)
     board.started(start)
     hostile = {participants.hotkeys[i] for i in participants.hostile}
     for record in records:
@@ -109,10 +109,10 @@ def summarise(
     return Result(config, tuple(rounds), tuple(miners), finished, board)
 
 
-def _round(record: RoundRecord, hostile: Set[Hotkey], cosine: float | None) -> Round:
+def _round(record: RoundRecord, hostile: Set[Hotkey], cosine: float | None) -> RoundResult:
     total = sum(abs(miner.weight) for miner in record.miners)
     theirs = sum(abs(miner.weight) for miner in record.miners if miner.hotkey in hostile)
-    return Round(
+    return RoundResult(
         round=record.round,
         applied=record.applied,
         reason=record.reason,

@@ -3,7 +3,7 @@
 `train_round` prepares the optimizer step and leaves the weights as they are, so it may be cancelled at any await.
 `take_step` takes the step. `judge_round` ranks the miners, evaluates the weights and commits the round to the ledger,
 while the miners already compute the next one. `take_step` and `judge_round` must not be cancelled. Blocking work
-(tensors, text, disk) runs in a thread, through `Round.work`.
+(tensors, text, disk) runs in a thread, through `RoundState.work`.
 
 Defences against hostile miners: `admission` lists the checks before a contribution is admitted, `step` those after it.
 
@@ -28,7 +28,7 @@ from fedgpt2.validator.context import RunContext
 from fedgpt2.validator.membership import Suspensions, assign_slots
 from fedgpt2.validator.outage import NoGradientError
 from fedgpt2.validator.planning import plan_for
-from fedgpt2.validator.round_state import Round
+from fedgpt2.validator.round_state import RoundState
 from fedgpt2.validator.scoring import draw_scoring, measure
 from fedgpt2.validator.step import aggregate, apply_step, prepare_step, try_step
 from fedgpt2.validator.summary import summary_after
@@ -42,7 +42,7 @@ Judged = Future[RoundRecord]
 
 async def train_round(
     ctx: RunContext, number: int, attempt: int, judged: Judged | None = None, *, everyone: bool = False
-) -> Round:
+) -> RoundState:
     """Collect, admit and aggregate the contributions; find a learning rate whose step does not raise the loss much.
 
     `judged`: the `judge_round` of the round before, which may still be running; `everyone`: also ask the miners that
@@ -53,7 +53,7 @@ async def train_round(
 
     # select miners; each gets a slot, which decides the pages of text that it trains on
     present = await ctx.collector.present(config.round.min_miners)
-    now = Round(number, attempt)
+    now = RoundState(number, attempt)
     suspensions = Suspensions() if everyone else ctx.suspensions
     miners = await now.work("snapshot", assign_slots, config, ctx.directory.ledger, suspensions, present, number)
 
@@ -100,7 +100,7 @@ async def train_round(
     return now
 
 
-async def take_step(ctx: RunContext, now: Round) -> None:
+async def take_step(ctx: RunContext, now: RoundState) -> None:
     """Take the optimizer step, or keep the weights and record why."""
     now.baseline = await now.work("step", ctx.training.keep_start)
     now.step = await now.work("step", apply_step, ctx, now.lr, now.combined, now.gate)
@@ -110,7 +110,7 @@ async def take_step(ctx: RunContext, now: Round) -> None:
     ctx.workload.add(miners, now.clock.seconds())
 
 
-async def judge_round(ctx: RunContext, now: Round) -> RoundRecord:
+async def judge_round(ctx: RunContext, now: RoundState) -> RoundRecord:
     """Measure the contributions, evaluate and save the weights if due, rank the miners, commit, and send receipts."""
     number, training = now.number, ctx.training
     measured = (now.admitted, now.combined, now.scoring, now.baseline)
@@ -128,7 +128,9 @@ async def judge_round(ctx: RunContext, now: Round) -> RoundRecord:
     return record
 
 
-async def _collected(now: Round, collecting: Awaitable[list[OrderResult]], judged: Judged | None) -> list[OrderResult]:
+async def _collected(
+    now: RoundState, collecting: Awaitable[list[OrderResult]], judged: Judged | None
+) -> list[OrderResult]:
     """Return the results of the orders, once the round before is committed, too; the two times are kept apart."""
 
     async def timed() -> list[OrderResult]:
@@ -161,7 +163,7 @@ async def _commit(ctx: RunContext, record: RoundRecord, checkpoint: str | None, 
     outbox.add(receipts)
 
 
-async def _evaluate(ctx: RunContext, now: Round) -> tuple[float | None, str | None]:
+async def _evaluate(ctx: RunContext, now: RoundState) -> tuple[float | None, str | None]:
     """If it is due, compute the held-out loss and let the model write a text.
 
     Returns None for both otherwise, or if stopped.

@@ -25,7 +25,7 @@ from fedgpt2.validator.scoring import Scoring
 from fedgpt2.validator.step import Combined, SkipReason, Step
 from fedgpt2.validator.training import Snapshot
 
-__all__ = ["Clock", "Round"]
+__all__ = ["Clock", "RoundState"]
 
 # why a round had no step (None: it had one) -> why an admitted gradient has the weight 0
 _NO_WEIGHT: Mapping[SkipReason | None, str] = {
@@ -94,7 +94,7 @@ class Clock:
 _TRAINING, _JUDGING = Threads(), Threads()
 
 
-class Round:
+class RoundState:
     """The results of a round so far. `round.py` sets the attributes in this order."""
 
     plan: Plan

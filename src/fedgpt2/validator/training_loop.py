@@ -14,7 +14,7 @@ from fedgpt2.validator.context import RunContext
 from fedgpt2.validator.notices import Watch, rate_notice
 from fedgpt2.validator.outage import NoGradientError, Outage, attempt_after_refusal
 from fedgpt2.validator.round import Judged, judge_round, take_step, train_round
-from fedgpt2.validator.round_state import Round
+from fedgpt2.validator.round_state import RoundState
 
 __all__ = ["run_rounds"]
 
@@ -50,7 +50,9 @@ async def run_rounds(ctx: RunContext, done: int, observer: Observer) -> int | No
     return None
 
 
-async def _next_round(ctx: RunContext, number: int, attempt: int, observer: Observer, judged: Judged | None) -> Round:
+async def _next_round(
+    ctx: RunContext, number: int, attempt: int, observer: Observer, judged: Judged | None
+) -> RoundState:
     """Run a round, including its step. If text, miners or gradients are missing, try again while `Outage` allows it."""
     began = time.monotonic()
     outage: Outage | None = None
@@ -85,7 +87,7 @@ async def _raised(ctx: RunContext, attempt: int) -> int:
     return attempt
 
 
-async def _judge(ctx: RunContext, now: Round, watch: Watch) -> RoundRecord:
+async def _judge(ctx: RunContext, now: RoundState, watch: Watch) -> RoundRecord:
     """Run `judge_round` (ranking, evaluation, commit), and report the round."""
     now.begin_judgement(overlap=ctx.config.round.overlap)
     record = await judge_round(ctx, now)
