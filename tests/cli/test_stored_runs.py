@@ -47,7 +47,7 @@ def write(tmp_path: Path) -> Write:
             directory.resume(config, training, pytest.fail)
             if training.average:
                 training.average.flat.fill_(0.5)
-            record = round_record(1, applied=False, model=training.chain.digest())
+            record = round_record(1, applied=False, model=training.versions.digest())
             saved = directory.save(1, 0, training)
             directory.commit(record, saved, keep=1, sender=Hotkey("v"), ranking="", summary=None, delivered=())
         corpus.close()

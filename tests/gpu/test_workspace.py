@@ -12,7 +12,7 @@ from fedgpt2.miner.orders import Plan
 from fedgpt2.miner.work import ComputeResult, HonestEncoder
 from fedgpt2.miner.workspace import Workspace
 from fedgpt2.model.gpt2 import initialise
-from fedgpt2.state.chain import StateChain
+from fedgpt2.state.versions import WeightVersions
 from tests.gpu import second_device
 from tests.gpu.isolated import isolated
 from tests.miner.test_orders import ORDER, SCHEMA
@@ -23,10 +23,10 @@ def on_gpu():
     return Workspace(SCHEMA, 1 << 20, torch.device("cuda:1"))
 
 
-def send(workspace, chain):
-    """Receive what the workspace lacks of a chain's weights."""
-    blobs = {blob.ref: blob for blob in chain.blobs()}
-    order = msgspec.structs.replace(ORDER, parent=chain.digest(), state=tuple(blobs))
+def send(workspace, versions):
+    """Receive what the workspace lacks of the latest weights."""
+    blobs = {blob.ref: blob for blob in versions.blobs()}
+    order = msgspec.structs.replace(ORDER, parent=versions.digest(), state=tuple(blobs))
     for incoming in workspace.expect(Plan(order, "e" * 64, SCHEMA))[1:]:
         incoming.feed(blobs[incoming.ref].body.header)
         incoming.feed(blobs[incoming.ref].body.data)
@@ -38,15 +38,15 @@ def test_only_encoded_bytes_cross_and_through_pinned_memory(name):
     workspace, encoder, which = on_gpu(), HonestEncoder(), codec.get(name, "state")
     order = msgspec.structs.replace(ORDER, answer_codecs=(name,))
     for seed in (1, 2):
-        chain = StateChain(initialise(ORDER.model, seed), which)
+        versions = WeightVersions(initialise(ORDER.model, seed), which)
         with second_device.label(f"round {seed}"):
-            send(workspace, chain)
-            with workspace.checked_beside(chain.digest(), threading.Event()) as weights:
+            send(workspace, versions)
+            with workspace.checked_beside(versions.digest(), threading.Event()) as weights:
                 workspace.gradient.copy_(weights)
             _, blob = encoder.encode(order, "e" * 64, ComputeResult(1.0, 1, 1.0), workspace.gradient)
-        assert workspace.replica.held == chain.digest()
-        assert weights.flat.cpu().equal(chain.broadcast().flat)
-        assert blob.data == which.encode(SCHEMA, chain.broadcast().flat).data
+        assert workspace.replica.held == versions.digest()
+        assert weights.flat.cpu().equal(versions.broadcast().flat)
+        assert blob.data == which.encode(SCHEMA, versions.broadcast().flat).data
     counts = second_device.counts["round 2"]
     assert counts["h2d_bytes"] == counts["d2h_bytes"] == blob.data.nbytes
     assert counts["pageable_bytes"] == counts["pinned_bytes"] == 0
@@ -55,14 +55,14 @@ def test_only_encoded_bytes_cross_and_through_pinned_memory(name):
 @isolated
 def test_updates_are_added_on_the_device():
     workspace, weights = on_gpu(), initialise(ORDER.model, 0)
-    chain = StateChain(weights, codec.get("fp32", "state"), codec.get("top64", "update"))
+    versions = WeightVersions(weights, codec.get("fp32", "state"), codec.get("top64", "update"))
     for seed in (1, 2, 3):
         weights.flat.add_(initialise(ORDER.model, seed).flat, alpha=0.01)
-        chain.advance()
-        send(workspace, chain)
+        versions.advance()
+        send(workspace, versions)
         with second_device.label(f"round {seed}"):
-            found = workspace.weights(chain.digest())
-        assert found.flat.cpu().equal(chain.broadcast().flat)
+            found = workspace.weights(versions.digest())
+        assert found.flat.cpu().equal(versions.broadcast().flat)
     assert second_device.counts["round 3"]["h2d_bytes"] < weights.flat.nbytes / 50
 
 
@@ -70,7 +70,7 @@ def test_updates_are_added_on_the_device():
 @isolated
 def test_a_wrong_digest_stops_the_computation_and_refuses_the_order(name):
     workspace, stop = on_gpu(), threading.Event()
-    send(workspace, StateChain(initialise(ORDER.model, 0), codec.get(name, "state")))
+    send(workspace, WeightVersions(initialise(ORDER.model, 0), codec.get(name, "state")))
 
     def compute():
         assert stop.wait(30)

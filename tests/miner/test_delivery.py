@@ -8,7 +8,7 @@ from fedgpt2.miner.orders import Plan
 from fedgpt2.miner.work import ComputeResult, HonestEncoder
 from fedgpt2.miner.workspace import Workspace
 from fedgpt2.model.state import FlatState
-from fedgpt2.state.chain import StateChain
+from fedgpt2.state.versions import WeightVersions
 
 from .test_orders import ORDER, SCHEMA
 
@@ -35,27 +35,27 @@ def test_weights_are_received_over_several_orders_and_again_if_updates_changed_t
     """A run that goes back to an older round names the same complete weights, but other updates."""
     workspace, weights = Workspace(SCHEMA, 1 << 20), FlatState(SCHEMA)
     weights.flat.fill_(1.0)
-    chain = StateChain(weights, codec.get("fp32", "state"), codec.get("int8", "update"))
-    _, first = workspace.expect(naming(chain))
+    versions = WeightVersions(weights, codec.get("fp32", "state"), codec.get("int8", "update"))
+    _, first = workspace.expect(naming(versions))
     for value in (2.0, 3.0):
         weights.flat.fill_(value)
-        chain.advance()
-    order = naming(chain)
+        versions.advance()
+    order = naming(versions)
     _, state, *updates = workspace.expect(order)
     assert state is first
-    for blob, incoming in zip(chain.blobs(), (state, *updates), strict=True):
+    for blob, incoming in zip(versions.blobs(), (state, *updates), strict=True):
         incoming.feed(blob.body.header)
         incoming.feed(blob.body.data)
-    assert torch.equal(workspace.weights(chain.digest()).flat, chain.broadcast().flat)
+    assert torch.equal(workspace.weights(versions.digest()).flat, versions.broadcast().flat)
     assert workspace.expect(order)[1:] == ()
     workspace.replica.held = None
     assert workspace.expect(order)[1] is not first
 
 
-def naming(chain):
-    """An order at the latest weights of a chain."""
-    refs = tuple(blob.ref for blob in chain.blobs())
-    return Plan(msgspec.structs.replace(ORDER, parent=chain.digest(), state=refs), "e" * 64, SCHEMA)
+def naming(versions):
+    """An order at the latest of the versions."""
+    refs = tuple(blob.ref for blob in versions.blobs())
+    return Plan(msgspec.structs.replace(ORDER, parent=versions.digest(), state=refs), "e" * 64, SCHEMA)
 
 
 def test_another_state_stops_the_upload_of_the_older_one():

@@ -7,18 +7,18 @@ import torch
 
 from fedgpt2 import codec
 from fedgpt2.model.state import FlatState
-from fedgpt2.state.chain import StateBlob, StateChain, read_blobs, remove_blobs, save_blobs
+from fedgpt2.state.versions import StateBlob, WeightVersions, read_blobs, remove_blobs, save_blobs
 
 
 @pytest.fixture
 def updates() -> list[StateBlob]:
     """The three latest updates of a run."""
     weights = FlatState({"a": (100_000,)})
-    chain = StateChain(weights, codec.get("fp32", "state"), codec.get("int4", "update"))
+    versions = WeightVersions(weights, codec.get("fp32", "state"), codec.get("int4", "update"))
     for _ in range(3):
         weights.flat.add_(torch.randn(100_000))
-        chain.advance()
-    return list(chain.kept)
+        versions.advance()
+    return list(versions.kept)
 
 
 def test_they_come_back(tmp_path: Path, updates: list[StateBlob]) -> None:

@@ -226,11 +226,11 @@ async def stopped_while(blocked, run):
 async def test_a_stop_while_a_loss_is_measured_before_the_step_changes_nothing(running, config, monkeypatch):
     blocked = Blocked(monkeypatch, 1)
     with running(config, MIXED) as run:
-        before = run.training.chain.digest()
+        before = run.training.versions.digest()
         with pytest.raises(Stopped):
             await stopped_while(blocked, run)
         assert run.directory.ledger.last_round() == 0
-        assert run.training.chain.digest() == before
+        assert run.training.versions.digest() == before
         assert not run.directory.outbox
 
 

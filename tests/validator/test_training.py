@@ -46,16 +46,16 @@ def test_the_parent_of_a_round_is_what_miners_hold(training):
     for _ in range(2):
         snapshot = training.snapshot()
         theirs = received(training, snapshot)
-        assert snapshot.model == training.chain.digest() == model_digest(theirs.schema, theirs.memory())
+        assert snapshot.model == training.versions.digest() == model_digest(theirs.schema, theirs.memory())
         own = training.weights.flat
-        assert torch.equal(theirs.flat, own.bfloat16().float() if training.chain.codec.name == "bf16" else own)
+        assert torch.equal(theirs.flat, own.bfloat16().float() if training.versions.codec.name == "bf16" else own)
         moved(training)
 
 
 def test_a_step_moves_the_weights_kept_in_full_and_so_the_digest(training):
-    before, digest = training.weights.flat.clone(), training.chain.digest()
+    before, digest = training.weights.flat.clone(), training.versions.digest()
     moved(training, 1)
-    assert training.chain.digest() != digest
+    assert training.versions.digest() != digest
     assert not torch.equal(training.weights.flat, before)
 
 
@@ -65,7 +65,7 @@ def test_the_loss_is_that_of_the_broadcast_weights(training, corpus):
     loss = training.evaluation.loss(windows)
     twin = Training(with_settings(training.config, codec={"state": "fp32"}), CPU)
     twin.weights.copy_(received(training, training.snapshot()))
-    twin.chain.advance()
+    twin.versions.advance()
     assert twin.evaluation.loss(windows) == loss
 
 
@@ -78,7 +78,7 @@ def test_a_continuation_is_bit_identical(training):
     )
     again = Training(training.config, CPU)
     again.restore(copy)
-    assert again.chain.digest() == training.chain.digest()
+    assert again.versions.digest() == training.versions.digest()
     for each in (training, again):
         moved(each)
     assert torch.equal(again.weights.flat, training.weights.flat)
@@ -124,13 +124,13 @@ def test_weights_that_are_not_those_the_state_names_are_refused(training):
 def test_the_scoring_gradient_is_the_slope_of_the_broadcast_weights_loss_and_moves_nothing(training, corpus):
     windows = corpus.report(b"k" * 32, 4)
     moved(training)
-    before, digest = training.weights.flat.clone(), training.chain.digest()
-    gradient = training.evaluation.gradient(training.chain.on_device(), windows).clone()
+    before, digest = training.weights.flat.clone(), training.versions.digest()
+    gradient = training.evaluation.gradient(training.versions.on_device(), windows).clone()
     assert torch.equal(training.weights.flat, before)
-    assert training.chain.digest() == digest
+    assert training.versions.digest() == digest
     twin = Training(with_settings(training.config, codec={"state": "fp32"}), CPU)
     twin.weights.copy_(received(training, training.snapshot()))
-    twin.chain.advance()
+    twin.versions.advance()
     at, length = twin.evaluation.loss(windows), 2e-4 * twin.weights.norm()
     twin.weights.flat.sub_(gradient, alpha=length / float(gradient.norm()))
     assert (at - twin.evaluation.loss(windows)) / length == pytest.approx(float(gradient.norm()), rel=0.05)

@@ -18,7 +18,7 @@ from fedgpt2.link.client import AxonClient
 from fedgpt2.link.dial import DialLink
 from fedgpt2.model.state import FlatState
 from fedgpt2.protocol.messages import Envelope, Info, Receipt
-from fedgpt2.state.chain import StateChain
+from fedgpt2.state.versions import WeightVersions
 from fedgpt2.types import Digest, Hotkey
 
 __all__ = ["MinerUnderTest", "Work"]
@@ -64,11 +64,11 @@ class MinerUnderTest:
         seconds: float = 0.0,
     ) -> Work:
         """Write an order for a gradient at `weights`. `seconds`: its time limit; 0: the usual one."""
-        chain = StateChain(weights, codecs.get(state_codec, "state"))
-        state = [Blob(each.ref, each.body.header, each.body.data) for each in chain.blobs()]
+        versions = WeightVersions(weights, codecs.get(state_codec, "state"))
+        state = [Blob(each.ref, each.body.header, each.body.data) for each in versions.blobs()]
         issued = self.orders.write(
             preset,
-            chain.digest(),
+            versions.digest(),
             [blob.ref for blob in state],
             windows=windows,
             codec=codec,
@@ -77,7 +77,7 @@ class MinerUnderTest:
         blobs = {Digest(blob.ref.digest): blob for blob in (*state, self.orders.manifest)}
         share = issued.order.assignment
         assigned = Assignment(Digest(share.manifest), share.slot, share.pages, share.windows)
-        return Work(issued, blobs, chain.broadcast(), self.orders.corpus.windows(assigned))
+        return Work(issued, blobs, versions.broadcast(), self.orders.corpus.windows(assigned))
 
     async def answer(self, work: Work) -> ReceivedContribution:
         """Send the order and its blobs, and receive the gradient. Raises PeerError."""

@@ -18,7 +18,7 @@ from fedgpt2.model.gpt2 import GPT2, mean_loss
 from fedgpt2.model.hardware import native_precision
 from fedgpt2.model.sample import generate
 from fedgpt2.model.state import FlatState
-from fedgpt2.state.chain import StateChain
+from fedgpt2.state.versions import WeightVersions
 from fedgpt2.types import ModelShape
 
 __all__ = ["Evaluation"]
@@ -31,14 +31,14 @@ _GRADIENT_TOKENS = 1024  # tokens per forward and backward pass; more would rais
 class Evaluation:
     """Computes the loss of the broadcast weights (those that miners receive), and loss and gradient of any weights."""
 
-    def __init__(self, chain: StateChain, shape: ModelShape) -> None:
+    def __init__(self, versions: WeightVersions, shape: ModelShape) -> None:
         self.precision: str | None = None  # of `gradient`, bf16 or fp32; None until its first call chooses the faster
-        self._chain = chain
-        self._model = GPT2(shape, chain.on_device())
+        self._versions = versions
+        self._model = GPT2(shape, versions.on_device())
         # `gradient` overwrites this buffer, and so do `Training.trial` and `Training.step`. It and the memory for
         # logits are allocated before the first forward pass. Later they would occupy memory that was freed for a
         # while, so that the next temporary values would need new memory.
-        self.scratch = chain.weights.empty_like()
+        self.scratch = versions.weights.empty_like()
         self._model.scores(torch.float32)
 
     def loss(self, windows: Tokens) -> float:
@@ -46,7 +46,7 @@ class Evaluation:
 
         Raises SetupError if the loss is not finite, because training has then diverged.
         """
-        loss = self.loss_of(self._chain.on_device(), windows)
+        loss = self.loss_of(self._versions.on_device(), windows)
         if not math.isfinite(loss):
             raise _diverged(f"the loss is {loss}")
         return loss
@@ -59,7 +59,7 @@ class Evaluation:
 
     def sample(self) -> str:
         """Return a short text that the broadcast weights write; the random draws are the same each time."""
-        self._model.bind(self._chain.on_device())
+        self._model.bind(self._versions.on_device())
         draws = torch.Generator().manual_seed(0)
         tokens = generate(self._model, torch.tensor([EOT]), _SAMPLE_TOKENS, temperature=0.7, top_k=50, generator=draws)
         text = load().decode(list(takewhile(lambda token: token != EOT, tokens)))

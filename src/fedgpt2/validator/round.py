@@ -104,7 +104,7 @@ async def take_step(ctx: RunContext, now: RoundState) -> None:
     """Take the optimizer step, or keep the weights and record why."""
     now.baseline = await now.work("step", ctx.training.keep_start)
     now.step = await now.work("step", apply_step, ctx, now.lr, now.combined, now.gate)
-    now.model = await now.work("step", ctx.training.chain.digest)
+    now.model = await now.work("step", ctx.training.versions.digest)
     miners = now.miners()
     ctx.suspensions.add(now.number, now.step.reason, miners)
     ctx.workload.add(miners, now.clock.seconds())

@@ -29,7 +29,7 @@ from fedgpt2.ledger.run_info import Identity, RunInfo, package_versions, read_in
 from fedgpt2.protocol.messages import BlobRef, Receipt
 from fedgpt2.protocol.round_record import RoundRecord, encode_record
 from fedgpt2.settings import plain
-from fedgpt2.state.chain import read_blobs, remove_blobs, save_blobs
+from fedgpt2.state.versions import read_blobs, remove_blobs, save_blobs
 from fedgpt2.storage import checkpoints
 from fedgpt2.storage.budget import WriteBudget
 from fedgpt2.storage.checkpoints import Checkpoint
@@ -205,7 +205,7 @@ class RunDirectory:
 
     def save(self, number: int, attempt: int, training: Training) -> str:
         """Write a checkpoint after round `number`; returns its name, which the caller commits to the ledger."""
-        began, blobs = time.monotonic(), training.chain.kept
+        began, blobs = time.monotonic(), training.versions.kept
         save_blobs(self.path / "updates", blobs)
         refs = [msgspec.to_builtins(blob.ref) for blob in blobs]
         state = {"run_id": self.run_id, "round": number, "attempt": attempt, "updates": refs}
@@ -243,7 +243,7 @@ class RunDirectory:
         """
         number, attempt = self.ledger.last_round(), self.ledger.attempt()
         saved = any(at == number for at, _ in self.ledger.checkpoints(1, self._there()))
-        if number and not saved and training.chain.digest() == self.ledger.model_after(number):
+        if number and not saved and training.versions.digest() == self.ledger.model_after(number):
             self.ledger.commit_checkpoint(number, attempt, self.save(number, attempt, training))
             self._prune(keep)
 

@@ -32,7 +32,7 @@ from fedgpt2.protocol.messages import BlobRef
 from fedgpt2.protocol.round_record import BaselineVector
 from fedgpt2.protocol.tensors import model_digest
 from fedgpt2.ranking.outcomes import RECENT
-from fedgpt2.state.chain import StateBlob, StateChain
+from fedgpt2.state.versions import StateBlob, WeightVersions
 from fedgpt2.storage.checkpoints import Checkpoint
 from fedgpt2.types import Digest, Hotkey, Schema
 from fedgpt2.validator.device_memory import Contributions
@@ -94,8 +94,8 @@ class Training:
         self.optimizer = ServerOptimizer(server_optimizer(config.optimizer), weights)
         self.average = None if decays(config) else weights.clone()
         update = None if config.codec.update == "none" else codec.get(config.codec.update, "update")
-        self.chain = StateChain(weights, codec.get(config.codec.state, "state"), update)
-        self.evaluation = Evaluation(self.chain, config.model.shape)
+        self.versions = WeightVersions(weights, codec.get(config.codec.state, "state"), update)
+        self.evaluation = Evaluation(self.versions, config.model.shape)
         self.aggregate = weights.empty_like()
         self.recent = RecentAggregates(0 if config.ranking.rule == "off" else RECENT, weights)
         # copy of the broadcast weights before the last step; the ranking computes gradients at these weights
@@ -110,16 +110,16 @@ class Training:
 
         `lacks_bf16`: whether some miner does. Weights in bf16 are then also encoded in fp32, with the same values.
         """
-        state = [Blob(each.ref, each.body.header, each.body.data) for each in self.chain.blobs()]
-        if lacks_bf16 and self.chain.codec.name == "bf16":
-            body = codec.get("fp32", "state").encode(self.weights.schema, self.chain.broadcast().flat)
+        state = [Blob(each.ref, each.body.header, each.body.data) for each in self.versions.blobs()]
+        if lacks_bf16 and self.versions.codec.name == "bf16":
+            body = codec.get("fp32", "state").encode(self.weights.schema, self.versions.broadcast().flat)
             state.append(Blob.of("fp32", body.header, body.data, threads=torch.get_num_threads()))
-        return Snapshot(self.chain.digest(), tuple(state))
+        return Snapshot(self.versions.digest(), tuple(state))
 
     @property
     def weights(self) -> FlatState:
         """The weights that the optimizer updates, on the device."""
-        return self.chain.weights
+        return self.versions.weights
 
     def prepare(self) -> float:
         """Clip the aggregate, and compute from it the direction of the step.
@@ -134,14 +134,14 @@ class Training:
         """Compute the loss on `windows` [n, seq_len + 1] that `step(lr)` would lead to; may be NaN or infinite."""
         candidate = self.evaluation.scratch
         self.optimizer.preview(lr, candidate)
-        self.chain.send(candidate)
+        self.versions.send(candidate)
         return self.evaluation.loss_of(candidate, windows)
 
     def keep_start(self) -> list[tuple[BaselineVector, Tensor]]:
         """Before a step, copy the weights to `before` for the ranking. Returns `baseline()`; [] if ranking is off."""
         if self.before is self.weights:
             return []
-        self.before.copy_(self.chain.on_device())
+        self.before.copy_(self.versions.on_device())
         return self.baseline()
 
     def step(self, lr: float) -> None:
@@ -149,7 +149,7 @@ class Training:
         self.optimizer.step(lr)
         if self.average:
             add_weights(self.average, self.weights, self.optimizer.steps)
-        self.chain.advance(self.evaluation.scratch)
+        self.versions.advance(self.evaluation.scratch)
 
     def baseline(self) -> list[tuple[BaselineVector, Tensor]]:
         """Vectors that any miner could send without work: recent aggregates and the optimizer's momentum.
@@ -169,9 +169,9 @@ class Training:
         """Return a checkpoint, with `facts` in state.json. Write it before the next step, which changes its tensors."""
         counts = {"optimizer_steps": self.optimizer.steps, "aggregates": self.recent.count}
         precisions = {"precision": self.evaluation.precision, "optimizer_precision": self.optimizer.precision}
-        state = {**facts, "model": self.chain.digest(), **precisions, **counts}
+        state = {**facts, "model": self.versions.digest(), **precisions, **counts}
         tensors = {**self.optimizer.tensors(), **self.recent.named()}
-        further = {"average": self.average, "broadcast": self.chain.unsaved()}
+        further = {"average": self.average, "broadcast": self.versions.unsaved()}
         return Checkpoint(
             self.weights.views,
             tensors,
@@ -186,7 +186,7 @@ class Training:
         return dict(self.weights.schema), moments, dict.fromkeys(_AGGREGATES, tuple(self.aggregate.flat.shape))
 
     def restore(self, checkpoint: Checkpoint, kept: Sequence[StateBlob] = ()) -> None:
-        """Load the state of a checkpoint; `kept`: what was saved with it for `StateChain.restore`.
+        """Load the state of a checkpoint; `kept`: what was saved with it for `WeightVersions.restore`.
 
         Raises CheckpointError if the weights do not match the stored digest.
         """
@@ -205,8 +205,8 @@ class Training:
         self.evaluation.precision = self._usable(checkpoint.state.get("precision"))
         earlier = "fp32" if self.weights.device.type == "cpu" else None  # of versions that did not save it
         self.optimizer.precision = self._usable(checkpoint.state.get("optimizer_precision", earlier))
-        self.chain.restore(broadcast, kept)
-        if self.chain.digest() != checkpoint.state["model"]:
+        self.versions.restore(broadcast, kept)
+        if self.versions.digest() != checkpoint.state["model"]:
             self._restore_rounded(checkpoint)
 
     def _usable(self, precision: object) -> str | None:
@@ -219,10 +219,10 @@ class Training:
 
         The digest in the checkpoint tells which codec that was. With updates, the first one makes up for the rounding.
         """
-        rounded, lossless = self.evaluation.scratch, not self.chain.codec.relative_error
+        rounded, lossless = self.evaluation.scratch, not self.versions.codec.relative_error
         for name in codec.names("state") if lossless else ():
             codec.round_trip(codec.get(name, "state"), rounded.schema, rounded.copy_(self.weights).flat)
             if model_digest(rounded.schema, rounded.to("cpu").memory(), threads=2) == checkpoint.state["model"]:
-                self.chain.restore(rounded.views)
+                self.versions.restore(rounded.views)
                 return
         raise CheckpointError("the checkpoint's weights do not match its state")

@@ -30,7 +30,7 @@ from fedgpt2.storage.files import disk_errors, replace_durably
 from fedgpt2.storage.pinned import host_buffer
 from fedgpt2.types import Digest
 
-__all__ = ["StateBlob", "StateChain", "read_blobs", "remove_blobs", "save_blobs"]
+__all__ = ["StateBlob", "WeightVersions", "read_blobs", "remove_blobs", "save_blobs"]
 
 _DIGEST_THREADS = (2, 8)  # fewest and most; more than eight would wait for the memory
 
@@ -46,8 +46,8 @@ class StateBlob:
     body: Payload
 
 
-class StateChain:
-    """The weights of a run; weights or updates are encoded once per round for all miners.
+class WeightVersions:
+    """The versions of the weights of a run; weights or updates are encoded once per round for all miners.
 
     `weights` are on the optimizer's device; call `advance` after changing them. The broadcast weights are there too.
     The host gets the encoded bytes and, for the digest, one copy of each version of the broadcast weights. On a CPU,

@@ -9,8 +9,8 @@ from fedgpt2 import codec
 from fedgpt2.model.gpt2 import initialise
 from fedgpt2.model.state import FlatState
 from fedgpt2.protocol.tensors import PREFIX, blob_digest, model_digest
-from fedgpt2.state.chain import StateChain
 from fedgpt2.state.replica import Replica, StagedState
+from fedgpt2.state.versions import WeightVersions
 from fedgpt2.types import ModelShape
 
 SHAPE = ModelShape(n_layer=1, n_head=1, n_embd=8, block_size=16, vocab_size=64)
@@ -18,19 +18,19 @@ SCHEMA = SHAPE.schema()
 
 
 @pytest.fixture(params=["fp32", "bf16"])
-def chain(request):
-    return StateChain(initialise(SHAPE, 1), codec.get(request.param, "state"))
+def versions(request):
+    return WeightVersions(initialise(SHAPE, 1), codec.get(request.param, "state"))
 
 
-def received(chain):
+def received(versions):
     """What a new miner holds after receiving the weights, and the updates after them."""
-    replica, blobs = Replica(SCHEMA), chain.blobs()
+    replica, blobs = Replica(SCHEMA), versions.blobs()
     whole = [blob.ref.base for blob in blobs].index(None)
-    return replica.swap(chain.digest(), [staged(replica, blob) for blob in blobs[whole:]], FlatState(SCHEMA))
+    return replica.swap(versions.digest(), [staged(replica, blob) for blob in blobs[whole:]], FlatState(SCHEMA))
 
 
 def staged(replica, blob):
-    """A blob of the chain, received by a replica."""
+    """A blob of the weights, received by a replica."""
     update = blob.ref.base is not None
     which = codec.get(blob.ref.codec, "update" if update else "state")
     arrived = StagedState(replica, which, blob.ref.length, update=update)
@@ -38,56 +38,58 @@ def staged(replica, blob):
     return arrived
 
 
-def test_miners_hold_the_broadcast_weights_bit_for_bit(chain):
+def test_miners_hold_the_broadcast_weights_bit_for_bit(versions):
     for _ in range(2):
-        theirs, own = received(chain), chain.weights.flat
-        assert torch.equal(theirs.flat, chain.broadcast().flat)
-        assert torch.equal(theirs.flat, own.bfloat16().float() if chain.blobs()[0].ref.codec == "bf16" else own)
-        assert chain.digest() == model_digest(SCHEMA, theirs.memory())
-        chain.weights.flat.add_(0.125)
-        chain.advance()
+        theirs, own = received(versions), versions.weights.flat
+        assert torch.equal(theirs.flat, versions.broadcast().flat)
+        assert torch.equal(theirs.flat, own.bfloat16().float() if versions.blobs()[0].ref.codec == "bf16" else own)
+        assert versions.digest() == model_digest(SCHEMA, theirs.memory())
+        versions.weights.flat.add_(0.125)
+        versions.advance()
 
 
-def test_a_blob_is_named_by_its_bytes(chain):
-    (blob,) = chain.blobs()
+def test_a_blob_is_named_by_its_bytes(versions):
+    (blob,) = versions.blobs()
     assert blob.ref.digest == blob_digest(blob.body.header, blob.body.data)
     assert blob.ref.length == len(blob.body.header) + blob.body.data.nbytes
 
 
-def test_a_version_is_encoded_once_and_a_new_one_has_another_digest(chain):
-    first, digest = chain.blobs()[0], chain.digest()
-    assert chain.blobs()[0] is first
-    chain.weights.flat.add_(0.125)
-    chain.advance()
-    assert chain.digest() != digest
-    assert chain.blobs()[0].ref != first.ref
+def test_a_version_is_encoded_once_and_a_new_one_has_another_digest(versions):
+    first, digest = versions.blobs()[0], versions.digest()
+    assert versions.blobs()[0] is first
+    versions.weights.flat.add_(0.125)
+    versions.advance()
+    assert versions.digest() != digest
+    assert versions.blobs()[0].ref != first.ref
 
 
-def test_the_optimizers_weights_keep_every_bit(chain):
-    before = chain.weights.flat.clone()
-    chain.digest()
-    assert torch.equal(chain.weights.flat, before)
+def test_the_optimizers_weights_keep_every_bit(versions):
+    before = versions.weights.flat.clone()
+    versions.digest()
+    assert torch.equal(versions.weights.flat, before)
 
 
 def test_fp32_on_a_cpu_takes_no_memory():
     weights = FlatState(SCHEMA)
-    chain = StateChain(weights, codec.get("fp32", "state"))
-    assert chain.broadcast() is chain.on_device() is weights
-    (blob,) = chain.blobs()
+    versions = WeightVersions(weights, codec.get("fp32", "state"))
+    assert versions.broadcast() is versions.on_device() is weights
+    (blob,) = versions.blobs()
     weights.flat[0] = 1.0
     assert bytes(blob.body.data[:4]) == torch.tensor([1.0]).numpy().tobytes()
 
 
 @pytest.fixture(params=["int8", "int4"])
 def updated(request):
-    """A chain that sends updates."""
-    return StateChain(initialise(SHAPE, 1), codec.get("fp32", "state"), codec.get(request.param, "update"))
+    """Versions that are sent as updates."""
+    return WeightVersions(initialise(SHAPE, 1), codec.get("fp32", "state"), codec.get(request.param, "update"))
 
 
-def step(chain, seed):
+def step(versions, seed):
     """Move the optimizer's weights at random."""
-    chain.weights.flat.add_(torch.randn(chain.weights.flat.shape, generator=torch.Generator().manual_seed(seed)) / 100)
-    chain.advance()
+    versions.weights.flat.add_(
+        torch.randn(versions.weights.flat.shape, generator=torch.Generator().manual_seed(seed)) / 100
+    )
+    versions.advance()
 
 
 def test_updates_lead_from_any_earlier_weights_to_the_same_ones(updated):
@@ -145,9 +147,9 @@ def test_what_would_be_sent_is_what_is_sent(updated):
     assert torch.equal(updated.broadcast().flat, after.flat)
 
 
-def test_a_chain_goes_on_from_saved_weights(updated):
+def test_versions_go_on_from_saved_weights(updated):
     step(updated, 1)
-    again = StateChain(updated.weights.clone(), codec.get("fp32", "state"), codec.get("int4", "update"))
+    again = WeightVersions(updated.weights.clone(), codec.get("fp32", "state"), codec.get("int4", "update"))
     again.restore({name: view.clone() for name, view in updated.unsaved().views.items()})
     assert again.digest() == updated.digest()
     assert len(again.blobs()) == 1
@@ -157,6 +159,6 @@ def test_updates_in_another_codec_are_not_offered_after_a_restart(updated):
     step(updated, 1)
     broadcast, saved = updated.unsaved().views, updated.blobs()
     for name in ("int4", "int8"):
-        again = StateChain(updated.weights.clone(), codec.get("fp32", "state"), codec.get(name, "update"))
+        again = WeightVersions(updated.weights.clone(), codec.get("fp32", "state"), codec.get(name, "update"))
         again.restore(broadcast, saved)
         assert (again.blobs() == saved) == (saved[0].ref.codec == name)
