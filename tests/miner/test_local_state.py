@@ -1,17 +1,15 @@
 """What a miner keeps between the rounds of a run: after restarts, repeated rounds, damage, and for other runs."""
 
-from functools import partial
 from pathlib import Path
 
 import msgspec
 import pytest
 import torch
 
-from fedgpt2.config import Optimizer
 from fedgpt2.errors import DiskFullError
 from fedgpt2.miner.local_state import LocalState
 from fedgpt2.model.state import FlatState
-from fedgpt2.optim.server import ServerOptimizer
+from fedgpt2.optim.flat import FlatOptimizer, local_optimizer
 from fedgpt2.protocol.messages import Order, Receipt
 from tests.miner.test_orders import ORDER
 
@@ -38,7 +36,7 @@ def receipt(number: int, weight: float) -> Receipt:
 
 
 def state(folder: Path | None) -> LocalState:
-    return LocalState(folder, CPU, partial(ServerOptimizer, Optimizer()))
+    return LocalState(folder, CPU)
 
 
 def work(kept: LocalState, order: Order) -> tuple[bytes, ...]:
@@ -166,12 +164,10 @@ def test_a_validator_cannot_touch_the_state_for_another(tmp_path: Path, steady: 
 
 
 def test_a_model_that_does_not_fit_harms_no_other_run(tmp_path: Path, steady: dict[int, tuple[bytes, ...]]) -> None:
-    made = partial(ServerOptimizer, Optimizer())
-
-    def new(weights: FlatState) -> ServerOptimizer:
+    def new(weights: FlatState) -> FlatOptimizer:
         if weights.schema["wpe.weight"][0] > ORDER.model.block_size:
             raise RuntimeError("out of memory")
-        return made(weights)
+        return local_optimizer(weights)
 
     kept = LocalState(tmp_path / "small", CPU, new)
     larger = msgspec.structs.replace(ORDER.model, block_size=64)

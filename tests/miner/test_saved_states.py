@@ -2,17 +2,14 @@
 
 import math
 import threading
-from functools import partial
 from pathlib import Path
 
 import msgspec
 import pytest
 import torch
 
-from fedgpt2.config import Optimizer
 from fedgpt2.miner import saved_states
 from fedgpt2.miner.local_state import LocalState
-from fedgpt2.optim.server import ServerOptimizer
 from fedgpt2.storage import checkpoints
 from fedgpt2.storage.budget import WriteBudget
 from tests.miner.test_local_state import CPU, at, contents, receipt, state, work
@@ -26,7 +23,7 @@ def timed(tmp_path):
     made = []
 
     def make(budget):
-        made.append(LocalState(tmp_path / "timed", CPU, partial(ServerOptimizer, Optimizer()), budget))
+        made.append(LocalState(tmp_path / "timed", CPU, budget=budget))
         return made[-1]
 
     yield make

@@ -113,7 +113,7 @@ def test_the_iteration_on_the_gram_matrix_is_as_exact_as_the_plain_one(rank):
 
 @pytest.mark.parametrize(("width", "wanted"), [(128, "fp32"), (256, "bf16")])
 def test_large_matrices_take_the_faster_precision_on_a_cpu(monkeypatch, width, wanted):
-    monkeypatch.setattr("fedgpt2.optim.server.native_precision", lambda _device: "bf16")
+    monkeypatch.setattr("fedgpt2.optim.flat.native_precision", lambda _device: "bf16")
     weights = FlatState({"matrix": (width, width)})
     optimizer = ServerOptimizer(Optimizer(weight_decay=0.0), weights)
     optimizer.prepare(FlatState(weights.schema, torch.eye(width).flatten()))

@@ -1,14 +1,12 @@
 """`fedgpt2 miner`: compute gradients for validators."""
 
 import sys
-from functools import partial
 
 from fedgpt2 import event_loop
-from fedgpt2.config import MinerConfig, Optimizer
+from fedgpt2.config import MinerConfig
 from fedgpt2.gradient.processes import connected
 from fedgpt2.miner.program import assist, run_miner
 from fedgpt2.observe.factory import lines_for
-from fedgpt2.optim.server import ServerOptimizer
 
 __all__ = ["run"]
 
@@ -19,8 +17,7 @@ def run(config: MinerConfig) -> int:
     If torchrun has started several processes, the first one runs the miner, and the others help it to compute.
     """
     say = lines_for(sys.stdout, config.log.format).notice
-    optimizer = partial(ServerOptimizer, Optimizer())
     with connected(config.device) as processes:
         if processes is not None and processes.rank:
             return assist(config, processes)
-        return event_loop.run(lambda stop: run_miner(config, stop, say, optimizer=optimizer, processes=processes))
+        return event_loop.run(lambda stop: run_miner(config, stop, say, processes=processes))

@@ -24,7 +24,7 @@ __all__ = ["LocalOptimizer", "train"]
 
 @runtime_checkable
 class LocalOptimizer(Protocol):
-    """What `train` needs of the optimizer for local steps; `cli.miner` passes the class that validators also use."""
+    """What `train` needs of the optimizer for local steps, such as `optim.flat.FlatOptimizer`."""
 
     @property
     def weights(self) -> FlatState:

@@ -11,54 +11,37 @@ arrived: miners already compute the next round while the validator judges this o
 """
 
 import logging
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from pathlib import Path
-from typing import Protocol, runtime_checkable
 
 import torch
-from torch import Tensor
 
 from fedgpt2.errors import RunDirectoryError
-from fedgpt2.gradient.local import LocalOptimizer
 from fedgpt2.miner.saved_states import RecentStates, SavedStates, run_name
 from fedgpt2.model.state import FlatState
+from fedgpt2.optim.flat import FlatOptimizer, local_optimizer
 from fedgpt2.protocol.messages import Order, Receipt
 from fedgpt2.storage.budget import WriteBudget
 from fedgpt2.storage.checkpoints import Checkpoint
 from fedgpt2.types import ModelShape
 
-__all__ = ["LocalState", "SavedOptimizer"]
+__all__ = ["LocalState"]
 
 _LOGGER = logging.getLogger(__name__)
 _UNDONE = "undone"  # in a saved round: what was added to the residual before the answer, to undo an earlier one
 
 
-@runtime_checkable
-class SavedOptimizer(LocalOptimizer, Protocol):
-    """A local optimizer whose state can be saved."""
-
-    steps: int
-
-    def tensors(self) -> Mapping[str, Tensor]:
-        """Return the state: the optimizer's own tensors, not copies."""
-        ...
-
-    def load(self, tensors: Mapping[str, Tensor], steps: int) -> None:
-        """Continue from a saved state. Raises CheckpointError if it is that of another optimizer."""
-        ...
-
-
 class LocalState:
     """The miner's optimizer and residual for local steps in the current run. Methods may block on disk and device."""
 
-    optimizer: SavedOptimizer
+    optimizer: FlatOptimizer
     residual: FlatState  # what lossy encoding left out of earlier answers; on the device
 
     def __init__(
         self,
         folder: Path | None,
         device: torch.device,
-        optimizer: Callable[[FlatState], SavedOptimizer],
+        optimizer: Callable[[FlatState], FlatOptimizer] = local_optimizer,
         budget: WriteBudget | None = None,
     ) -> None:
         """`folder`: for saved states; None: nothing is saved. `optimizer` makes an optimizer for given weights.

@@ -26,13 +26,12 @@ from fedgpt2.link.reverse import ValidatorAddress, keep_connected
 from fedgpt2.miner.axon import Axon
 from fedgpt2.miner.job import MinerContext
 from fedgpt2.miner.journal import OrderJournal
-from fedgpt2.miner.local_state import LocalState, SavedOptimizer
+from fedgpt2.miner.local_state import LocalState
 from fedgpt2.miner.metrics import MinerMetrics
 from fedgpt2.miner.registration import Registration, public_address
 from fedgpt2.miner.service import Miner
 from fedgpt2.miner.work import AnswerEncoder, HonestEncoder, MinerCorpus, Trainer
 from fedgpt2.model import hardware
-from fedgpt2.model.state import FlatState
 from fedgpt2.observe.text import announced, report_progress
 from fedgpt2.storage.budget import WriteBudget
 from fedgpt2.storage.files import exclusive
@@ -48,13 +47,12 @@ async def run_miner(
     *,
     encoder: AnswerEncoder | None = None,
     strategy: Strategy | None = None,
-    optimizer: Callable[[FlatState], SavedOptimizer] | None = None,
     processes: Processes | None = None,
     subnet: Subnet | None = None,
 ) -> int:
     """Serve until `stop` is set; returns the exit code. `encoder`, `strategy` and `subnet` replace the default ones.
 
-    `optimizer` makes the optimizer for local steps; without it, the miner only sends gradients. `say` prints a line.
+    With an `encoder`, the miner takes no local steps, whose residual the default encoder keeps. `say` prints a line.
     `processes`: the processes that compute the gradients, if there are several; all but this one run `assist`.
     Raises, before the port opens: DeviceError, UsageError (validators, model, strategy or wallet), CorpusError,
     RunDirectoryError, PortInUseError; later DeviceError, DiskFullError or RunDirectoryError.
@@ -80,7 +78,7 @@ async def run_miner(
     signer = Signer(await off_loop(open_hotkey, config.wallet, create=alone, notice=say))
     # One folder per hotkey, so that miners on one machine share nothing.
     folder = path_of("--run.dir", config.run.dir) / signer.hotkey
-    local = None if optimizer is None else LocalState(folder / "runs", device, optimizer, WriteBudget(time.monotonic()))
+    local = None if encoder else LocalState(folder / "runs", device, budget=WriteBudget(time.monotonic()))
     trainer = Trainer(device, strategy, local)
     # on a subnet, strangers may be validators; they could make the miner request addresses of its own network
     downloader = Downloader(config.limits, say, allowed=subnet is None or bool(config.axon.validators))

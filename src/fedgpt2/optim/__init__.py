@@ -1,1 +1,1 @@
-"""The optimizer, for the validator and for miners that take local steps."""
+"""The update rules, the optimizer that applies them, and what only the validator keeps (`server`)."""

@@ -1,143 +1,19 @@
-"""The optimizer of the validator (and of miners with local steps), and the averaged weights."""
-
-import math
-from collections import defaultdict
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+"""The validator's optimizer and its averaged weights. Miners never import this module."""
 
 import torch
 from torch import Tensor
 
 from fedgpt2.config import Optimizer
-from fedgpt2.errors import CheckpointError, Culprit, Reason, Refused
-from fedgpt2.model.hardware import native_precision
 from fedgpt2.model.state import FlatState
-from fedgpt2.optim.optimizers import OPTIMIZERS, WIDE, Muon, Role, Stack
+from fedgpt2.optim.flat import FlatOptimizer, divide
+from fedgpt2.optim.optimizers import OPTIMIZERS
 from fedgpt2.types import Schema
 
 __all__ = ["ServerOptimizer", "add_weights", "state_bytes"]
 
 
-def add_weights(average: FlatState, weights: FlatState, steps: int) -> None:
-    """Add the weights after step `steps`, counted from 1, to their running average.
-
-    The mean age of the averaged weights is a ninth of all steps, so the average covers more steps the longer the
-    training lasts (Karras et al., "Analyzing and Improving the Training Dynamics of Diffusion Models", 2024,
-    https://arxiv.org/abs/2312.02696, section 3.1, with gamma = 7).
-    """
-    average.flat.lerp_(weights.flat, 1.0 - (1.0 - 1.0 / steps) ** 8)
-
-
-_QKV = "attn.c_attn.weight"  # tensor that holds the query, key and value matrices side by side
-_EMBEDDINGS = ("wte.weight", "wpe.weight")
-
-
-@dataclass(frozen=True)
-class Group:
-    """Tensors of the model that have the same role and the same shape."""
-
-    role: Role
-    shape: tuple[int, ...]
-    members: Sequence[tuple[str, int]]  # name of a tensor, and which third of its columns: 0 to 2; -1: all
-
-    @property
-    def name(self) -> str:
-        """The group's name in checkpoints."""
-        return f"{self.role}_{'x'.join(map(str, self.shape))}"
-
-    def read(self, state: FlatState) -> Stack:
-        """Return the group's tensors in `state`, stacked to one tensor; a copy, unless there is only one."""
-        parts = self._views(state)
-        return parts[0][None] if len(parts) == 1 else torch.stack(parts)
-
-    def write(self, values: Stack, state: FlatState) -> None:
-        """Copy `values` into the group's tensors."""
-        for view, value in zip(self._views(state), values, strict=True):
-            view.copy_(value)
-
-    def _views(self, state: FlatState) -> list[Tensor]:
-        return [
-            state.views[name] if third < 0 else state.views[name].chunk(3, dim=1)[third] for name, third in self.members
-        ]
-
-
-def divide(schema: Schema) -> tuple[Group, ...]:
-    """Group the tensors by role and shape.
-
-    The tensor that holds the query, key and value matrices side by side is divided into these three.
-    """
-    found: dict[tuple[Role, tuple[int, ...]], list[tuple[str, int]]] = defaultdict(list)
-    for name, shape in sorted(schema.items()):
-        if name.endswith(_QKV):
-            found["matrix", (shape[0], shape[1] // 3)] += [(name, third) for third in range(3)]
-        else:
-            found[_role(name, shape), shape].append((name, -1))
-    return tuple(Group(role, shape, members) for (role, shape), members in found.items())
-
-
-def _role(name: str, shape: tuple[int, ...]) -> Role:
-    if name in _EMBEDDINGS:
-        return "embedding"
-    return "matrix" if len(shape) == 2 else "vector"
-
-
-class ServerOptimizer:
-    """Updates the weights: `prepare` computes the direction of a step, `preview` tries it, `step` takes it.
-
-    `preview` and `step` take a learning rate, so several rates can be tried for one direction.
-    """
-
-    def __init__(self, config: Optimizer, weights: FlatState) -> None:
-        """Set up the state before the first step. Raises UsageError for an unknown optimizer."""
-        self.config = config
-        self.weights = weights
-        self.steps = 0
-        self._rule = OPTIMIZERS.get(config.name, "--optimizer.name")(config)
-        self._groups = divide(weights.schema)
-        # two buffers for the state, now and after the step: new ones in every round would fragment the memory
-        self._state, self._next = (
-            {group.name: self._rule.init(group.read(weights), group.role) for group in self._groups} for _ in range(2)
-        )
-        self._direction = weights.empty_like()
-        self.precision: str | None = None  # of Muon's Newton-Schulz iteration, bf16 or fp32; the first step chooses it
-
-    def clip(self, gradient: FlatState) -> float:
-        """Limit the norm of `gradient` to `config.clip`, in place; returns the norm before clipping.
-
-        Raises Refused(non_finite) if the norm is NaN or infinite; `gradient` is then unchanged.
-        """
-        norm = gradient.norm()
-        if not math.isfinite(norm):
-            raise Refused(Reason.NON_FINITE, "the gradient is not finite", Culprit.VALIDATOR)
-        if self.config.clip and norm > self.config.clip:
-            gradient.flat.mul_(self.config.clip / norm)
-        return norm
-
-    def prepare(self, gradient: FlatState) -> None:
-        """Compute the direction of the next step; `gradient` must be finite. Weights and state stay as they are."""
-        if isinstance(self._rule, Muon):
-            self._rule.precision = self.precision = self.precision or self._faster_precision()
-        for group in self._groups:
-            weights, state = group.read(self.weights), self._state[group.name]
-            direction, kept = self._rule.update(group.read(gradient), state, weights, group.role, self.steps)
-            group.write(direction, self._direction)
-            for key, tensor in self._next[group.name].items():
-                _copy_without_subnormals(kept[key], tensor)
-
-    def _faster_precision(self) -> str:
-        """Return the faster precision. On a CPU, small matrices get fp32, so that all CPUs train small models alike."""
-        small = all(min(group.shape) < WIDE for group in self._groups if group.role == "matrix")
-        return "fp32" if small and self.weights.device.type == "cpu" else native_precision(self.weights.device)
-
-    def preview(self, lr: float, out: FlatState) -> None:
-        """Write to `out` the weights that `step(lr)` would give, bit for bit; nothing else changes."""
-        torch.add(self.weights.flat, self._direction.flat, alpha=-lr, out=out.flat)
-
-    def step(self, lr: float) -> None:
-        """Take the step that `prepare` computed."""
-        self.preview(lr, self.weights)
-        self._state, self._next = self._next, self._state
-        self.steps += 1
+class ServerOptimizer(FlatOptimizer):
+    """The optimizer of a run. It also gives its momentum, with which the ranking compares the miners' answers."""
 
     @property
     def has_momentum(self) -> bool:
@@ -156,38 +32,15 @@ class ServerOptimizer:
             group.write(self._state[group.name]["momentum"], found)
         return found.flat
 
-    def tensors(self) -> dict[str, Tensor]:
-        """Return the state for a checkpoint, by group and name; these tensors are in use, not copies."""
-        return {f"{group}.{key}": tensor for group, state in self._state.items() for key, tensor in state.items()}
 
-    def load(self, tensors: Mapping[str, Tensor], steps: int) -> None:
-        """Load a state that `tensors()` returned; training then continues bit for bit as without the interruption.
+def add_weights(average: FlatState, weights: FlatState, steps: int) -> None:
+    """Add the weights after step `steps`, counted from 1, to their running average.
 
-        Raises CheckpointError, and changes nothing, if names, shapes or dtypes differ.
-        """
-        if _layout(tensors) != _layout(self.tensors()):
-            raise CheckpointError(
-                f"the checkpoint's optimizer state is not that of --optimizer.name {self.config.name}"
-            )
-        for name, tensor in self.tensors().items():
-            tensor.copy_(tensors[name])
-        self.steps = steps
-
-
-def _copy_without_subnormals(values: Tensor, out: Tensor) -> None:
-    """Copy `values` to `out`, with 0 in place of subnormal numbers, on which many CPUs compute several times slower.
-
-    Where the gradient stays 0, as it does with a lossy codec, the momentum decays to a subnormal number within some
-    hundred steps, and rounding then keeps it there. `torch.set_flush_denormal` would cover only the calling thread.
+    The mean age of the averaged weights is a ninth of all steps, so the average covers more steps the longer the
+    training lasts (Karras et al., "Analyzing and Improving the Training Dynamics of Diffusion Models", 2024,
+    https://arxiv.org/abs/2312.02696, section 3.1, with gamma = 7).
     """
-    if out.dtype == values.dtype == torch.float32:
-        torch.hardshrink(values, torch.finfo(torch.float32).smallest_normal, out=out)
-    else:  # state of a user's own rule
-        out.copy_(values)
-
-
-def _layout(tensors: Mapping[str, Tensor]) -> dict[str, tuple[torch.Size, torch.dtype]]:
-    return {name: (tensor.shape, tensor.dtype) for name, tensor in tensors.items()}
+    average.flat.lerp_(weights.flat, 1.0 - (1.0 - 1.0 / steps) ** 8)
 
 
 def state_bytes(config: Optimizer, schema: Schema) -> int:
