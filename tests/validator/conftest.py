@@ -11,9 +11,9 @@ from bittensor_core import Keypair
 from fedgpt2 import codec
 from fedgpt2.config import Aggregation, Checkpoint, Data, Model, Ranking, ValidatorConfig
 from fedgpt2.config import Run as RunConfig
+from fedgpt2.data.corpus import Corpus
 from fedgpt2.data.sources import open_corpus
 from fedgpt2.errors import MinerFault, NetworkError, Reason
-from fedgpt2.event_loop import until_stopped
 from fedgpt2.identity.signing import Signer
 from fedgpt2.link.base import ConnectedMiner, OrderResult, ReceivedContribution, Traffic
 from fedgpt2.protocol.messages import BlobRef, Contribution, Receipt, decode
@@ -24,7 +24,7 @@ from fedgpt2.validator.collector import Collector
 from fedgpt2.validator.context import RunContext
 from fedgpt2.validator.membership import Suspensions
 from fedgpt2.validator.orders import OrderBook
-from fedgpt2.validator.round import judge_round, take_step, train_round
+from fedgpt2.validator.round import run_whole_round
 from fedgpt2.validator.run_directory import open_run_directory
 from fedgpt2.validator.training import Training
 
@@ -55,6 +55,26 @@ def answer(issued, value=1e-3, **changes):
     )
     traffic = Traffic(bytes_down=100, bytes_up=blob.length, sent=0.1, described=0.3, received=0.4)
     return OrderResult(issued, ReceivedContribution(contribution, layout, data), answered=True, traffic=traffic)
+
+
+def named(issued, result):
+    """The result with the digest that its body now has."""
+    digest = blob_digest(write_header(issued.order.model.schema(), "F32"), result.received.data)
+    blob = msgspec.structs.replace(result.received.contribution.blob, digest=digest)
+    contribution = msgspec.structs.replace(result.received.contribution, blob=blob)
+    return replace(result, received=replace(result.received, contribution=contribution))
+
+
+def noisy(seed, scale=1e-3):
+    """Its own gradient, which no other resembles."""
+
+    def behave(issued):
+        result = answer(issued, 0.0)
+        values = torch.frombuffer(result.received.data, dtype=torch.float32)
+        values.normal_(generator=torch.Generator().manual_seed(seed)).mul_(scale)
+        return named(issued, result)
+
+    return behave
 
 
 def nan(issued):
@@ -142,6 +162,22 @@ def config(tmp_path):
     )
 
 
+class FailingCorpus(Corpus):
+    """The same text as `corpus`. Each use first calls `check` with the number of the round, which may raise."""
+
+    def __init__(self, corpus, check):
+        super().__init__(corpus.source, corpus.manifest)
+        self.cache, self.check = corpus.cache, check
+
+    def assign(self, round, *more):
+        self.check(round)
+        return super().assign(round, *more)
+
+    def score_picks(self, key, round, *more):
+        self.check(round)
+        return super().score_picks(key, round, *more)
+
+
 def order_book(corpus, config, run_id="ab" * 32, signer=SIGNER):
     return OrderBook(config, corpus, signer, run_id)
 
@@ -179,16 +215,9 @@ def running(opened, corpus, short_samples):
     return start
 
 
-async def run_round(ctx, number, attempt=0):
-    """A whole round; returns its record. Raises Stopped if told to stop before its step."""
-    now = await until_stopped(ctx.stop, train_round(ctx, number, attempt))
-    await take_step(ctx, now)
-    return await judge_round(ctx, now)
-
-
 async def run_row(ctx, number, attempt=0):
     """A round; its record as plain values, as a line of rounds.jsonl has them."""
-    return msgspec.to_builtins(await run_round(ctx, number, attempt))
+    return msgspec.to_builtins(await run_whole_round(ctx, number, attempt))
 
 
 def with_settings(config, **groups):

@@ -2,7 +2,6 @@
 
 import math
 from dataclasses import replace
-from types import SimpleNamespace
 
 import pytest
 import torch
@@ -181,10 +180,9 @@ def test_equal_bodies_that_are_no_gradients_are_each_its_senders_fault() -> None
 
 def test_gradients_fill_the_vectors_of_the_device_and_the_others_stay_on_the_host():
     rows = [torch.zeros(D), torch.zeros(D)]
-    training = SimpleNamespace(contributions=SimpleNamespace(row=lambda i: rows[i] if i < len(rows) else None))
     sent = [torch.full((D,), value) for value in (1.0, math.nan, 2.0, 3.0)]
     results = [result(values, hotkey, digest=hotkey) for values, hotkey in zip(sent, "abcd", strict=True)]
-    first, refused, second, third = admit(results, Limits(), MemoryPool().lease, training=training)
+    first, refused, second, third = admit(results, Limits(), MemoryPool().lease, rows=dict(enumerate(rows)).get)
     assert refused.failure.reason is Reason.NON_FINITE
     assert first.gradient.values is rows[0]
     assert second.gradient.values is rows[1]

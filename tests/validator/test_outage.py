@@ -3,21 +3,20 @@
 import json
 import time
 from dataclasses import replace
+from functools import partial
 
 import pytest
+import torch
 
-from fedgpt2.data.corpus import Corpus
 from fedgpt2.errors import CorpusError, EmptyShareError, NetworkError, NoMinersError, Reason, Refused
 from fedgpt2.link.base import OrderResult, Traffic
 from fedgpt2.observe.observer import Observer
-from fedgpt2.validator import outage
-from fedgpt2.validator import round as round_
-from fedgpt2.validator.outage import NoGradientError
-from fedgpt2.validator.scoring import measure
-from fedgpt2.validator.training_loop import run_rounds
+from fedgpt2.validator import training_loop
+from fedgpt2.validator.outage import NoGradientError, Outage
+from fedgpt2.validator.training import Training
 from tests.records import miner_record
 
-from .conftest import MINERS, answer, gone, nan, with_settings
+from .conftest import MINERS, FailingCorpus, answer, gone, nan, noisy, order_book, with_settings
 
 ASLEEP = Refused(Reason.LATE, "no answer by the deadline")
 CLOCK = Refused(Reason.STALE_REQUEST, "request is 60.0 s old; check both clocks")
@@ -27,12 +26,13 @@ OTHER_PIN = Refused(Reason.UNKNOWN_CALLER, "5C is not among the callers of this 
 
 NOW = 1_800_000_000  # Unix time
 
+run_rounds = partial(training_loop.run_rounds, first_pause=1e-4)
+
 
 @pytest.fixture
 def config(config, monkeypatch):
-    """Settings of two quick rounds, with next to no pause before the miners are asked again."""
-    monkeypatch.setattr(outage, "_FIRST_PAUSE", 1e-4)
-    monkeypatch.setattr(outage.time, "time", lambda: float(NOW))
+    """Settings of two quick rounds; the calendar stands still."""
+    monkeypatch.setattr(time, "time", lambda: float(NOW))
     return with_settings(config, rounds=2, ranking={"rule": "off"}, run={"eval_every": 9, "eval_windows": 1})
 
 
@@ -146,17 +146,18 @@ async def test_a_restored_backup_asks_under_a_higher_attempt(running, config):
         assert [len([m for m in r.miners if m.admitted]) for r in run.directory.ledger.records()][2:] == [1, 2]
 
 
-async def test_a_round_that_cannot_be_judged_ends_the_run_and_spoils_no_checkpoint(running, config, monkeypatch):
+async def test_a_round_that_cannot_be_judged_ends_the_run_and_spoils_no_checkpoint(running, config):
     """The miners compute the next round meanwhile, which must not take the failure for an outage of its own."""
 
-    def broken(_ctx, number, *more):
-        if number == 2:
-            raise CorpusError("no page 7")
-        return measure(_ctx, number, *more)
+    class Broken(Training):
+        def gradient_before(self, windows):
+            if self.optimizer.steps == 2:
+                raise CorpusError("no page 7")
+            return super().gradient_before(windows)
 
-    monkeypatch.setattr(round_, "measure", broken)
-    config = with_settings(config, rounds=4, checkpoint={"every": 9})
-    with running(config, {MINERS[0]: answer}) as run:
+    config = with_settings(config, rounds=4, checkpoint={"every": 9}, ranking={"rule": "contribution", "audits": 0})
+    with running(config, {hotkey: noisy(i) for i, hotkey in enumerate(MINERS[:3])}) as run:
+        run = replace(run, training=Broken(config, torch.device("cpu")))
         with pytest.raises(CorpusError, match="no page 7"):
             await run_rounds(run, 0, Notices())
         assert run.directory.ledger.last_round() == 1
@@ -190,13 +191,11 @@ async def test_who_is_suspended_is_asked_where_nobody_else_answers(running, conf
 async def test_an_outage_does_not_end_the_run(running, config, monkeypatch):
     """No miner for a while, then no text: the run waits, and says so once each."""
     tries, said = {"miner": 0, "text": 0}, Notices()
-    assign = Corpus.assign
 
-    def unreachable(corpus, number, *more):
+    def unreachable(number):
         tries["text"] += number == 2
         if number == 2 and tries["text"] < 5:
             raise CorpusError("the hub cannot be reached")
-        return assign(corpus, number, *more)
 
     with running(config, {MINERS[0]: answer}) as run:
         present, link = run.collector.present, running.links[MINERS[0]]
@@ -210,8 +209,7 @@ async def test_an_outage_does_not_end_the_run(running, config, monkeypatch):
             return await present(at_least)
 
         monkeypatch.setattr(run.collector, "present", away)
-        monkeypatch.setattr(Corpus, "assign", unreachable)
-        await run_rounds(run, 0, said)
+        await run_rounds(replace(run, corpus=FailingCorpus(run.corpus, unreachable)), 0, said)
         assert committed(run) == DONE
     assert said.lines == [
         "no miner answered within 0 s (127.0.0.1:9000: away); start miners first; asking again",
@@ -229,11 +227,21 @@ async def test_an_outage_ends_the_run_after_give_up_seconds(running, config):
         assert run.directory.ledger.last_round() == 1
 
 
-async def test_text_that_has_run_out_ends_the_run(running, config, monkeypatch):
-    def empty(*_):
+async def test_text_that_has_run_out_ends_the_run(running, config, corpus):
+    def empty(_round):
         raise EmptyShareError("no windows")
 
-    with running(config, {MINERS[0]: answer}) as run:
-        monkeypatch.setattr(Corpus, "assign", empty)
-        with pytest.raises(EmptyShareError, match=r"lower --data\.span"):
-            await run_rounds(run, 0, Notices())
+    text = FailingCorpus(corpus, empty)
+    with running(config, {MINERS[0]: answer}) as run, pytest.raises(EmptyShareError, match=r"lower --data\.span"):
+        await run_rounds(replace(run, corpus=text, orders=order_book(text, config)), 0, Notices())
+
+
+def test_pauses_double_up_to_four_seconds_and_end_with_the_time_limit(config):
+    said, error, now, pauses = [], NoMinersError("nobody"), 100.0, []
+    outage = Outage(with_settings(config, run={"give_up_seconds": 13}), said.append, began=now, stepped=True)
+    while now < 113.0:
+        pauses.append(outage.pause_after(error, now=now, miners=1))
+        now += pauses[-1]
+    assert (pauses, len(said)) == ([1.0, 2.0, 4.0, 4.0, 2.0], 1)
+    with pytest.raises(NoMinersError):
+        outage.pause_after(error, now=now, miners=1)

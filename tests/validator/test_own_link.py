@@ -29,8 +29,9 @@ from fedgpt2.types import Hotkey
 from fedgpt2.validator.collector import Collector
 from fedgpt2.validator.context import RunContext
 from fedgpt2.validator.discovery import Discovery
+from fedgpt2.validator.round import run_whole_round
 
-from .conftest import SIGNER, order_book, run_round, with_settings
+from .conftest import SIGNER, order_book, with_settings
 
 pytestmark = pytest.mark.usefixtures("steady_clock")
 
@@ -138,7 +139,7 @@ async def test_it_takes_part_in_rounds_next_to_a_dialled_miner(opened, corpus, c
             orders = order_book(corpus, config, directory.run_id)
             report = corpus.report(directory.key, config.run.eval_windows)
             ctx = RunContext(config, directory, training, corpus, orders, collector, report)
-            records = [await run_round(ctx, number, 0) for number in (1, 2)]
+            records = [await run_whole_round(ctx, number, 0) for number in (1, 2)]
             await collector.close()
     for record in records:
         assert [miner.hotkey for miner in record.miners] == [DIALLED.hotkey, POSTED.hotkey]

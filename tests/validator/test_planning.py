@@ -51,7 +51,7 @@ async def train(running, config, miners):
         run, done = replace(run, workload=read_rounds(config, ledger)[1]), ledger.last_round()
         observer = Lines(lines.append)
         observer.started(start_of(run, done))
-        await run_rounds(run, done, observer)
+        await run_rounds(run, done, observer, first_pause=1e-4)
         await run.collector.close()
         return list(run.directory.ledger.records()), lines
 
@@ -110,19 +110,14 @@ async def test_an_order_that_the_text_cannot_fill_gets_a_notice(running, config)
     assert sum("5000 windows" in line and "--data.max_slots" in line for line in lines) == 1
 
 
-async def test_orders_that_no_miner_finishes_become_smaller(running, planned, monkeypatch):
+async def test_orders_that_no_miner_finishes_become_smaller(running, planned):
     def slow(issued):
         if issued.order.n_windows > 2:
             return OrderResult(issued, failure=NetworkError(Reason.LATE, "no answer by the deadline"))
         return answer(issued)
 
-    monkeypatch.setattr("fedgpt2.validator.outage.Outage.wait", lambda *_: _at_once())
     records, _ = await train(running, replace(planned, rounds=1), {MINERS[0]: slow})
     assert orders(records) == [[2]]
-
-
-async def _at_once():
-    return None
 
 
 async def test_waiting_for_a_checkpoint_is_booked_as_that(running, planned, monkeypatch):

@@ -1,16 +1,19 @@
 """What a round measures for the ranking: on which windows, on how many tokens, and when nothing."""
 
+from dataclasses import replace
+
 import numpy as np
 import pytest
 
 from fedgpt2.data.assignment import Pick
-from fedgpt2.data.corpus import Corpus
 from fedgpt2.errors import CorpusError
 from fedgpt2.protocol.round_record import Evidence
 from fedgpt2.ranking.audits import window_shape
+from fedgpt2.validator.round import judge_round, run_whole_round, take_step, train_round
 from fedgpt2.validator.scoring import draw_scoring
+from fedgpt2.validator.seed import RoundSeed
 
-from .conftest import MINERS, answer, run_round, with_settings
+from .conftest import MINERS, FailingCorpus, answer, with_settings
 
 
 def working(value):
@@ -22,12 +25,19 @@ VALUES = ((1e-3, 0.0), (2e-3, 2e-3), (0.0, -1e-3))
 THREE = {hotkey: working(value) for hotkey, value in zip(MINERS[:3], VALUES, strict=True)}
 
 
+async def round_with(ctx, **reference):
+    """Round 1, whose contributions are measured against a reference with these fields replaced."""
+    now = await train_round(ctx, 1, 0)
+    await take_step(ctx, now)
+    now.reference = replace(now.reference, **reference)
+    return await judge_round(ctx, now)
+
+
 async def measured(running, config, behaviours) -> tuple[Evidence, list[tuple[int, int]]]:
     """Evidence of round 1, and the shape of the windows of its scoring gradient and of each audit."""
     with running(config, behaviours) as ctx:
-        shapes, gradient = [], ctx.training.evaluation.gradient
-        ctx.training.evaluation.gradient = lambda at, windows: shapes.append(windows.shape) or gradient(at, windows)
-        record = await run_round(ctx, 1, 0)
+        shapes, gradient = [], ctx.training.gradient_before
+        record = await round_with(ctx, gradient=lambda windows: shapes.append(windows.shape) or gradient(windows))
     return record.evidence, shapes
 
 
@@ -48,10 +58,12 @@ async def test_gradient_and_audits_stay_within_the_budget(running, config, token
 
 async def test_windows_come_from_the_score_pool_those_of_the_gate_first(running, config):
     with running(with_settings(config, ranking={"tokens": 512, "audits": 0}), THREE) as ctx:
-        record = await run_round(ctx, 1, 0)
-        digests = [miner.digest for miner in record.miners]
+        record = await run_whole_round(ctx, 1)
+        digests = tuple(miner.digest for miner in record.miners)
         picks = ctx.corpus.score_picks(ctx.directory.key, 1, digests, 32)
-        gate = draw_scoring(ctx, 1, digests).windows
+        gate = draw_scoring(
+            ctx.corpus, RoundSeed(ctx.directory.key, 1, digests), 2, ctx.training.evaluation.loss
+        ).windows
         assert [Pick(*pair) for pair in record.evidence.picks] == list(picks)
         assert np.array_equal(gate, ctx.corpus.score_tokens(picks[:2]))
 
@@ -67,7 +79,7 @@ async def test_changes_by_local_steps_are_measured_but_not_audited(running, conf
 async def test_few_miners_and_rule_off_are_not_measured(running, config, count, rule):
     wanted = with_settings(config, ranking={"rule": rule})
     with running(wanted, dict(list(THREE.items())[:count])) as ctx:
-        record = await run_round(ctx, 1, 0)
+        record = await run_whole_round(ctx, 1)
     assert (record.evidence.products, record.evidence.audits) == (None, ())
     assert len(record.evidence.picks) == 2  # of the loss gate
     assert [miner.score for miner in record.miners] == [None] * count
@@ -75,17 +87,13 @@ async def test_few_miners_and_rule_off_are_not_measured(running, config, count, 
     assert {miner.verdict for miner in record.miners} == {"own"}
 
 
-async def test_a_round_whose_scoring_text_cannot_be_read_is_committed_without_a_ranking(running, config, monkeypatch):
+async def test_a_round_whose_scoring_text_cannot_be_read_is_committed_without_a_ranking(running, config, corpus):
     """The step is taken by then. The loss gate, before it, reads fewer pages."""
-    read = Corpus.score_tokens
 
-    def unreachable(corpus, picks):
-        if len(picks) > 2:
-            raise CorpusError("the hub cannot be reached")
-        return read(corpus, picks)
+    def unreachable(_round):
+        raise CorpusError("the hub cannot be reached")
 
-    monkeypatch.setattr(Corpus, "score_tokens", unreachable)
     with running(with_settings(config, ranking={"tokens": 512, "audits": 0}), THREE) as ctx:
-        record = await run_round(ctx, 1, 0)
+        record = await round_with(ctx, corpus=FailingCorpus(corpus, unreachable))
         assert ctx.directory.ledger.last_round() == 1
-    assert (record.applied, record.evidence.products) == (True, None)
+    assert (record.applied, record.evidence.products, len(record.evidence.picks)) == (True, None, 2)

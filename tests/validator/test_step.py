@@ -1,43 +1,14 @@
 """From admitted contributions to new weights: by which rule, through which gate, and why not."""
 
-from dataclasses import replace
-
-import msgspec
 import pytest
 import torch
 
 from fedgpt2.aggregation.pipeline import RULES, check_rule, quorum, terms
+from fedgpt2.config import Aggregation
 from fedgpt2.errors import UsageError
-from fedgpt2.protocol.tensors import blob_digest, write_header
-from fedgpt2.validator.evaluation import Evaluation
-from fedgpt2.validator.step import SkipReason
-from fedgpt2.validator.training import Training
+from fedgpt2.validator.step import SkipReason, Step, try_step
 
-from .conftest import MINERS, answer, gone, nan, run_row, with_settings
-
-
-def good(value=1e-3):
-    return lambda issued: answer(issued, value)
-
-
-def named(issued, result):
-    """The result with the digest that its body now has."""
-    digest = blob_digest(write_header(issued.order.model.schema(), "F32"), result.received.data)
-    blob = msgspec.structs.replace(result.received.contribution.blob, digest=digest)
-    contribution = msgspec.structs.replace(result.received.contribution, blob=blob)
-    return replace(result, received=replace(result.received, contribution=contribution))
-
-
-def noisy(seed, scale=1e-3):
-    """Its own gradient, which no other resembles."""
-
-    def behave(issued):
-        result = answer(issued, 0.0)
-        values = torch.frombuffer(result.received.data, dtype=torch.float32)
-        values.normal_(generator=torch.Generator().manual_seed(seed)).mul_(scale)
-        return named(issued, result)
-
-    return behave
+from .conftest import MINERS, gone, named, nan, noisy, run_row, with_settings
 
 
 @pytest.mark.parametrize(
@@ -131,18 +102,6 @@ async def test_by_default_fewer_than_four_have_the_clipped_mean(running, config)
     assert row["norm"] < 1.0  # the long one is no longer than the others
 
 
-@pytest.fixture
-def measured(monkeypatch):
-    """`measured(before, *after)`: what the losses of the round are, instead of measuring them."""
-
-    def stub(before, *after):
-        trials = iter(after)
-        monkeypatch.setattr(Evaluation, "loss", lambda *_: before)
-        monkeypatch.setattr(Training, "trial", lambda *_: next(trials))
-
-    return stub
-
-
 @pytest.mark.parametrize(
     ("after", "share", "reason", "applied"),
     [
@@ -154,18 +113,33 @@ def measured(monkeypatch):
         ((float("nan"), float("inf"), 99.0, float("nan")), 0.0, "loss_gate", False),
     ],
 )
-async def test_the_gate_lets_pass_what_does_no_harm(running, config, measured, after, share, reason, applied):
-    measured(10.0, *after)
-    config = with_settings(config, aggregation={"gate": True, "tolerance": 0.05}, optimizer={"warmup": 0, "lr": 1e-3})
-    with running(config, {MINERS[0]: good()}) as run:
-        row = await run_row(run, 1, 0)
-        moved = run.training.optimizer.steps
-    assert (row["applied"], row["reason"], moved) == (applied, reason, int(applied))
-    assert row["lr"] == pytest.approx(share * config.optimizer.lr)
-    assert (row["gate"]["before"], row["gate"]["share"]) == (10.0, share)
-    assert row["gate"]["after"] == (after[-1] if after[-1] < 99 else None)  # nan is not less
-    assert (row["model"] == row["parent"]) == (not applied)
-    assert [miner["weight"] for miner in row["miners"]] == [1.0 if applied else 0.0]
+def test_the_gate_lets_pass_what_does_no_harm(after, share, reason, applied):
+    losses = dict(zip((8.0, 4.0, 2.0, 1.0), after, strict=False))  # by learning rate; no other may be tried
+    step = try_step(Aggregation(gate=True, tolerance=0.05), losses.pop, lr=8.0, before=10.0)
+    assert not losses
+    assert (step.applied, step.reason, step.lr) == (applied, reason, share * 8.0)
+    assert (step.gate.before, step.gate.share) == (10.0, share)
+    assert step.gate.after == (after[-1] if after[-1] < 99 else None)  # nan is not less
+
+
+def test_without_the_gate_no_step_is_tried():
+    assert try_step(Aggregation(gate=False), pytest.fail, lr=8.0, before=10.0) == Step(applied=True, lr=8.0)
+
+
+async def test_a_step_that_the_gate_reduces_is_the_step_of_a_lower_learning_rate(running, config, tmp_path):
+    async def first_round(lr, tolerance):
+        folder = tmp_path / f"{lr} {tolerance}"
+        folder.mkdir()
+        (folder / "evaluation.key").write_text("ab" * 32)  # so that all runs test on the same windows
+        groups = {"aggregation": {"gate": True, "tolerance": tolerance}, "optimizer": {"warmup": 0, "lr": lr}}
+        with running(with_settings(config, run={"dir": str(folder)}, **groups), {MINERS[0]: noisy(3)}) as run:
+            return await run_row(run, 1, 0)
+
+    lower = await first_round(0.5, 1e9)
+    halved = await first_round(1.0, 1.01 * (lower["gate"]["after"] - lower["gate"]["before"]))
+    assert (halved["applied"], halved["reason"], halved["lr"], halved["gate"]["share"]) == (True, "halved", 0.5, 0.5)
+    assert halved["model"] == lower["model"] != lower["parent"]
+    assert [miner["weight"] for miner in halved["miners"]] == [1.0]
 
 
 async def test_what_the_gate_measures_is_what_the_step_leads_to(running, config):
@@ -186,7 +160,9 @@ async def test_a_step_that_ruins_the_model_is_not_taken(running, config):
         before = {key: tensor.clone() for key, tensor in run.training.optimizer.tensors().items()}
         row = await run_row(run, 1, 0)
         after = run.training.optimizer.tensors()
-    assert (row["applied"], row["reason"]) == (False, "loss_gate")
+    assert (row["applied"], row["reason"], row["lr"], row["gate"]["share"]) == (False, "loss_gate", 0.0, 0.0)
+    assert (row["model"], run.training.optimizer.steps) == (row["parent"], 0)
+    assert [miner["weight"] for miner in row["miners"]] == [0.0]
     assert all(torch.equal(before[key], after[key]) for key in before)
 
 

@@ -26,7 +26,6 @@ from fedgpt2.link.base import IssuedOrder, OrderResult, ReceivedContribution
 from fedgpt2.model.state import FlatState
 from fedgpt2.protocol.round_record import Status
 from fedgpt2.types import Digest, Hotkey, Schema
-from fedgpt2.validator.training import Training
 
 __all__ = ["AdmissionResult", "AdmittedGradient", "admit", "check_values"]
 
@@ -83,13 +82,13 @@ def admit(
     lease: Lease,
     distrusted: Collection[Hotkey] = (),
     *,
-    training: Training | None = None,
+    rows: Callable[[int], Tensor | None] = lambda _index: None,
 ) -> list[AdmissionResult]:
     """Admit or refuse the result of each order. If bodies are equal, only the one whose message came first is admitted.
 
     `distrusted`: miners with bad audits, which come last: they may have computed the gradient of another miner, whose
-    text is no secret. Values are decoded on the device of `training`, as long as it has room; they then stay valid
-    until the next call. For the others, `lease` returns a buffer on the host, given its name and its size in bytes.
+    text is no secret. `rows` returns the vector on the device, fp32 [d], into which a round's gradient with this index
+    is decoded; None if there is no room. Then `lease` returns a buffer on the host, given its name and size in bytes.
     """
     seen: set[Digest] = set()
     order = sorted(
@@ -98,7 +97,7 @@ def admit(
     )
     judged: dict[int, AdmissionResult] = {}
     for i in order:
-        row = training.contributions.row(len(seen)) if training and results[i].received else None
+        row = rows(len(seen)) if results[i].received else None
         judged[i] = _judge(results[i], limits, seen, lease, row)
     return [judged[i] for i in range(len(results))]
 

@@ -1,4 +1,4 @@
-"""The parts of a running validator, built once and passed to every round."""
+"""The parts of a running validator. Only `round` and `training_loop` use them; the steps of a round get values."""
 
 from dataclasses import dataclass, field
 

@@ -1,21 +1,18 @@
 """Handle rounds in which no gradient is admitted: report why, and decide how long to go on asking the miners."""
 
-import asyncio
 import math
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
+from fedgpt2.config import ValidatorConfig
 from fedgpt2.errors import Culprit, EmptyShareError, NoMinersError, Reason, SetupError
-from fedgpt2.event_loop import until_stopped
-from fedgpt2.observe.observer import Observer
 from fedgpt2.observe.text import many
 from fedgpt2.validator.admission import AdmissionResult
-from fedgpt2.validator.context import RunContext
 from fedgpt2.validator.membership import still_receiving
 
-__all__ = ["NoGradientError", "Outage", "attempt_after_refusal"]
+__all__ = ["FIRST_PAUSE", "NoGradientError", "Outage", "attempt_after_refusal"]
 
-_FIRST_PAUSE, _LONGEST_PAUSE = 1.0, 4.0  # seconds before the miners are asked again; the pause doubles each time
+FIRST_PAUSE, _LONGEST_PAUSE = 1.0, 4.0  # seconds before the miners are asked again; the pause doubles each time
 _LASTING = frozenset({Reason.WRONG_MANIFEST, Reason.UNKNOWN_CALLER})  # failures that last until a setting is changed
 _ON_SUBNET = _LASTING - {Reason.UNKNOWN_CALLER}  # on a subnet, miners soon learn of a new validator
 _ADVICE = {
@@ -80,35 +77,45 @@ class Outage:
     This time begins anew while a miner is still receiving the weights: over a slow link, that may take several rounds.
     """
 
-    def __init__(self, ctx: RunContext, observer: Observer, began: float) -> None:
-        """`began`: when the round began, in seconds of `time.monotonic`."""
-        run, started = ctx.config.run, ctx.training.optimizer.steps > 0
-        self._limit = (run.give_up_seconds or math.inf) if started else ctx.config.axons.wait_seconds
-        self._ctx = ctx
-        self._observer = observer
+    def __init__(
+        self,
+        config: ValidatorConfig,
+        notice: Callable[[str], None],
+        *,
+        began: float,
+        stepped: bool,
+        first_pause: float = FIRST_PAUSE,
+    ) -> None:
+        """`began`: when the round began, in seconds; `stepped`: whether the run has taken an optimizer step."""
+        self._limit = (config.run.give_up_seconds or math.inf) if stepped else config.axons.wait_seconds
+        self._lasting = _ON_SUBNET if config.chain.netuid else _LASTING
+        self._notice = notice
         self._began = began
-        self._pause = _FIRST_PAUSE
+        self._first_pause = self._pause = first_pause
         self._told: set[object] = set()
 
-    async def wait(self, error: SetupError) -> None:
-        """Report `error` (each kind once) and wait. Raises `error` instead if waiting cannot help or the time is up."""
-        now, receiving = time.monotonic(), isinstance(error, NoGradientError) and error.receiving
+    def pause_after(self, error: SetupError, *, now: float, miners: int) -> float:
+        """Report `error` (each kind once), and return the seconds to wait before the round is tried again.
+
+        `now`: by the clock of `began`; `miners`: how many the run expects, connected or not. Raises `error` if waiting
+        cannot help or the time is up.
+        """
+        receiving = isinstance(error, NoGradientError) and error.receiving
         # the first time, the round had miners, so the outage begins now
         if receiving or not (self._told or isinstance(error, NoMinersError)):
             self._began = now
         left = self._began + self._limit - now
-        if left < _FIRST_PAUSE or self._lasts(error):
+        if left < self._first_pause or self._lasts(error, miners):
             raise error
         kind = error.reasons if isinstance(error, NoGradientError) else type(error)
         if kind not in self._told:
-            self._observer.notice(f"{error}; asking again")
+            self._notice(f"{error}; asking again")
         self._told.add(kind)
-        await until_stopped(self._ctx.stop, asyncio.sleep(min(self._pause, left)))
-        self._pause = min(2 * self._pause, _LONGEST_PAUSE)
+        pause, self._pause = self._pause, min(2 * self._pause, _LONGEST_PAUSE)
+        return min(pause, left)
 
-    def _lasts(self, error: SetupError) -> bool:
+    def _lasts(self, error: SetupError, miners: int) -> bool:
         """Whether waiting cannot help. It can help if some miners were not asked yet: they may accept the order."""
         if isinstance(error, NoGradientError):
-            lasting = _ON_SUBNET if self._ctx.config.chain.netuid else _LASTING
-            return error.reasons <= lasting and error.asked == self._ctx.collector.expected
+            return error.reasons <= self._lasting and error.asked == miners
         return isinstance(error, EmptyShareError)

@@ -1,9 +1,12 @@
-"""Run a round: the three functions below show all its steps in order.
+"""Run a round: `train_round`, `take_step` and `judge_round` show all its steps in order.
 
 `train_round` prepares the optimizer step and leaves the weights as they are, so it may be cancelled at any await.
 `take_step` takes the step. `judge_round` ranks the miners, evaluates the weights and commits the round to the ledger,
 while the miners already compute the next one. `take_step` and `judge_round` must not be cancelled. Blocking work
 (tensors, text, disk) runs in a thread, through `RoundState.work`.
+
+This module takes values from the parts of the running validator (`RunContext`) and gives them to the steps, which know
+nothing of these parts. So the steps from `admit` on can be repeated without miners, ledger or run directory.
 
 Defences against hostile miners: `admission` lists the checks before a contribution is admitted, `step` those after it.
 
@@ -11,14 +14,13 @@ A round without an admitted gradient ends before the step and is not committed.
 """
 
 from asyncio import Future
-from collections.abc import Awaitable
-from dataclasses import replace
+from collections.abc import Awaitable, Sequence
 from functools import partial
 
-from fedgpt2.aggregation.pipeline import fewest, quorum
 from fedgpt2.event_loop import Stopped, beside, off_loop, until_stopped
 from fedgpt2.ledger.ledger import Admission
-from fedgpt2.link.base import OrderResult
+from fedgpt2.link.base import ConnectedMiner, IssuedOrder, OrderResult
+from fedgpt2.plan.planner import Plan
 from fedgpt2.plan.schedule import Position, evaluation_due, local_steps, server_rate
 from fedgpt2.protocol.round_record import RoundRecord
 from fedgpt2.ranking.table import Table, advance, distrusted, encode_ranks
@@ -27,17 +29,27 @@ from fedgpt2.validator.admission import admit
 from fedgpt2.validator.context import RunContext
 from fedgpt2.validator.membership import Suspensions, assign_slots
 from fedgpt2.validator.outage import NoGradientError
-from fedgpt2.validator.planning import plan_for
+from fedgpt2.validator.planning import encode_plan, plan_for, stored_plan
 from fedgpt2.validator.round_state import RoundState
-from fedgpt2.validator.scoring import draw_scoring, measure
-from fedgpt2.validator.step import aggregate, apply_step, prepare_step, try_step
+from fedgpt2.validator.scoring import Reference, draw_scoring, measure, ranking_rule
+from fedgpt2.validator.seed import RoundSeed
+from fedgpt2.validator.step import Step, aggregate, apply_step, choose_rule, prepare_step, try_step
 from fedgpt2.validator.summary import summary_after
-from fedgpt2.validator.time_limit import WaitLimit
+from fedgpt2.validator.time_limit import wait_limit
 
-__all__ = ["judge_round", "take_step", "train_round"]
+__all__ = ["judge_round", "run_whole_round", "take_step", "train_round"]
 
 Judged = Future[RoundRecord]
 """A running `judge_round`; its result is the record of the round."""
+
+_Chosen = Sequence[tuple[ConnectedMiner, int]]  # the miners that get an order, with their slots
+
+
+async def run_whole_round(ctx: RunContext, number: int, attempt: int = 0) -> RoundRecord:
+    """Run and commit one round, without overlap or retries. Raises Stopped if `ctx.stop` is set before its step."""
+    now = await until_stopped(ctx.stop, train_round(ctx, number, attempt))
+    await take_step(ctx, now)
+    return await judge_round(ctx, now)
 
 
 async def train_round(
@@ -49,62 +61,63 @@ async def train_round(
     are excluded for some rounds because they were late or missing. Raises a SetupError, such as NoMinersError or
     NoGradientError; the round is then not committed.
     """
-    config, training = ctx.config, ctx.training
+    config, training, ledger, loss = ctx.config, ctx.training, ctx.directory.ledger, ctx.training.evaluation.loss
 
     # select miners; each gets a slot, which decides the pages of text that it trains on
     present = await ctx.collector.present(config.round.min_miners)
     now = RoundState(number, attempt)
     suspensions = Suspensions() if everyone else ctx.suspensions
-    miners = await now.work("snapshot", assign_slots, config, ctx.directory.ledger, suspensions, present, number)
+    miners = await now.work("snapshot", assign_slots, config, ledger, suspensions, present, number)
 
     # size each order by the miner's speed; encode the weights once for all miners; write the orders
-    now.plan = await now.work("snapshot", plan_for, ctx, number, miners)
-    planned = Position(number, ctx.workload.tokens, sum(now.plan.windows.values()) * ctx.corpus.manifest.seq_len)
+    now.plan = await now.work("snapshot", _plan, ctx, number, miners)
     now.snapshot = await now.work("snapshot", training.snapshot, lacks_bf16=any(m.lacks_bf16 for m, _ in miners))
-    mirror = await ctx.mirror.publish(now.snapshot.blobs) if ctx.mirror else ""
-    about = (number, attempt, now.snapshot.model, now.snapshot.refs, miners, local_steps(config, planned))
-    orders = await now.work("snapshot", ctx.orders.write, *about, now.plan.windows, mirror)
-    blobs = {Digest(blob.ref.digest): blob for blob in (*now.snapshot.blobs, ctx.orders.manifest)}
+    orders = await _write_orders(ctx, now, miners)
 
     # send all orders at once; collect until enough miners have answered (the quorum) or the time is up (`time_limit`)
-    unsteady = ctx.suspensions.unsteady(present)
-    left_out = unsteady.difference(issued.miner.hotkey for issued in orders)
-    enough = quorum(config.aggregation.rule, len(orders), config.round.quorum, len(left_out))
-    least = partial(fewest, config.aggregation.rule, len(orders) + len(left_out))
-    limit = WaitLimit(config.round.deadline, enough, unsteady, least, now.plan.record.seconds or 0.0)
+    asked, unsteady = [issued.miner.hotkey for issued in orders], ctx.suspensions.unsteady(present)
+    limit = wait_limit(config, asked, unsteady, usual=now.plan.record.seconds or 0.0)
+    blobs = {Digest(blob.ref.digest): blob for blob in (*now.snapshot.blobs, ctx.orders.manifest)}
     received = await _collected(now, ctx.collector.collect(orders, blobs, limit), judged)
 
     # admit contributions; store their digests before the step
-    doubted = distrusted(ctx.ranking.table, [each.issued.miner.hotkey for each in received])
-    lease = ctx.directory.buffers.lease
-    now.results = await now.work("admit", admit, received, config.limits, lease, doubted, training=training)
+    doubted, lease = distrusted(ctx.ranking.table, asked), ctx.directory.buffers.lease
+    rows = training.contributions.row
+    now.results = await now.work("admit", admit, received, config.limits, lease, doubted, rows=rows)
     admitted = [Admission(each.hotkey, each.issued.work_id, each.digest, each.issued.tokens) for each in now.admitted]
-    await now.work("admit", ctx.directory.ledger.admit, number, attempt, admitted)
+    await now.work("admit", ledger.admit, number, attempt, admitted)
 
     # measure the loss on windows of text that nobody could know before the admitted contributions were stored. This is
     # also done if there are none: if the model has diverged, the run ends here, because asking again would not help
-    now.scoring = await now.work("gate", draw_scoring, ctx, number, [each.digest for each in admitted])
-    if not now.admitted:
+    now.seed = RoundSeed(ctx.directory.key, number, tuple(each.digest for each in admitted))
+    now.scoring = await now.work("gate", draw_scoring, ctx.corpus, now.seed, config.run.score_windows, loss)
+    if not admitted:
         raise NoGradientError(number, now.results)
     if number == 1:
-        now.initial_val_loss = await now.work("evaluate", training.evaluation.loss, ctx.report)
+        now.initial_val_loss = await now.work("evaluate", loss, ctx.report)
 
     # aggregate by a rule that tolerates f hostile miners; f is a quarter of all miners, minus those refused for a fault
-    now.combined = await now.work("aggregate", aggregate, ctx, number, now.results, unsteady)
-    now.combined = await now.work("step", prepare_step, ctx, now.combined)
+    rule, out = choose_rule(config.aggregation.rule, now.results, unsteady), training.aggregate.flat
+    combined = await now.work("aggregate", aggregate, rule, now.admitted, training.history, now.seed, out=out)
+    now.combined = await now.work("step", prepare_step, training, combined)
 
     # loss gate: lower the learning rate until the step raises the loss on the drawn windows little or not at all
-    now.position = replace(planned, tokens=sum(each.tokens for each in admitted))
-    now.lr = server_rate(config, now.position)
-    now.gate = await now.work("gate", try_step, ctx, now.lr, now.combined, now.scoring.train_loss, now.scoring.windows)
+    now.position = Position(number, ctx.workload.tokens, sum(each.tokens for each in admitted))
+    if now.combined.reason:
+        now.step = Step(applied=False, reason=now.combined.reason)
+    else:
+        trial, lr = partial(training.trial, windows=now.scoring.windows), server_rate(config, now.position)
+        now.step = await now.work("gate", try_step, config.aggregation, trial, lr=lr, before=now.scoring.train_loss)
     return now
 
 
 async def take_step(ctx: RunContext, now: RoundState) -> None:
-    """Take the optimizer step, or keep the weights and record why."""
-    now.baseline = await now.work("step", ctx.training.keep_start)
-    now.step = await now.work("step", apply_step, ctx, now.lr, now.combined, now.gate)
-    now.model = await now.work("step", ctx.training.versions.digest)
+    """Keep what the ranking needs of the state that the miners had; then take the optimizer step, if there is one."""
+    training = ctx.training
+    baseline = await now.work("step", training.keep_start)
+    now.reference = Reference(ctx.corpus, training.gradient_before, baseline)
+    await now.work("step", apply_step, training, now.step, now.combined.history)
+    now.model = await now.work("step", training.versions.digest)
     miners = now.miners()
     ctx.suspensions.add(now.number, now.step.reason, miners)
     ctx.workload.add(miners, now.clock.seconds())
@@ -112,20 +125,49 @@ async def take_step(ctx: RunContext, now: RoundState) -> None:
 
 async def judge_round(ctx: RunContext, now: RoundState) -> RoundRecord:
     """Measure the contributions, evaluate and save the weights if due, rank the miners, commit, and send receipts."""
-    number, training = now.number, ctx.training
-    measured = (now.admitted, now.combined, now.scoring, now.baseline)
-    now.evidence = await now.work("rank", measure, ctx, number, *measured)
+    training, rule, table = ctx.training, ranking_rule(ctx.config), ctx.ranking.table
+    now.evidence = await now.work(
+        "rank", measure, rule, now.admitted, now.combined, now.reference, table=table, seed=now.seed
+    )
     if now.step.applied:
         await now.work("rank", training.recent.add, training.aggregate)
     now.val_loss, now.sample = await _evaluate(ctx, now)
 
-    due = ctx.directory.checkpoint_due(number, ctx.config.checkpoint.every, training)
-    checkpoint = await now.work("checkpoint", ctx.directory.save, number, now.attempt, training) if due else None
-    table, record = await off_loop(advance, ctx.ranking.table, now.record())
+    due = ctx.directory.checkpoint_due(now.number, ctx.config.checkpoint.every, training)
+    checkpoint = await now.work("checkpoint", ctx.directory.save, now.number, now.attempt, training) if due else None
+    table, record = await off_loop(advance, table, now.record())
     await _commit(ctx, record, checkpoint, table)
     ctx.ranking.table = table
     ctx.collector.deliver()
     return record
+
+
+def _plan(ctx: RunContext, number: int, miners: _Chosen) -> Plan:
+    """Return the stored plan of the round if it is for these miners; else make one and store it. Blocking."""
+    ledger, slots = ctx.directory.ledger, {miner.hotkey: slot for miner, slot in miners}
+    plan = stored_plan(ledger.plan(number), slots)
+    if plan is None:
+        plan = plan_for(ctx.config, ctx.workload, ctx.corpus, number=number, slots=slots, timed=ctx.timed)
+        ledger.store_plan(number, encode_plan(plan))
+    return plan
+
+
+async def _write_orders(ctx: RunContext, now: RoundState, miners: _Chosen) -> list[IssuedOrder]:
+    """Copy the snapshot to the mirror, if there is one, and write the orders of the plan."""
+    mirror = await ctx.mirror.publish(now.snapshot.blobs) if ctx.mirror else ""
+    planned = Position(now.number, ctx.workload.tokens, sum(now.plan.windows.values()) * ctx.corpus.manifest.seq_len)
+    return await now.work(
+        "snapshot",
+        ctx.orders.write,
+        number=now.number,
+        attempt=now.attempt,
+        parent=now.snapshot.model,
+        state=now.snapshot.refs,
+        chosen=miners,
+        local=local_steps(ctx.config, planned),
+        windows=now.plan.windows,
+        mirror=mirror,
+    )
 
 
 async def _collected(
@@ -156,7 +198,7 @@ async def _commit(ctx: RunContext, record: RoundRecord, checkpoint: str | None, 
         keep=ctx.config.checkpoint.keep,
         sender=ctx.orders.signer.hotkey,
         ranking=encode_ranks(table),
-        summary=summary_after(ctx, table),
+        summary=summary_after(table, ctx.suspensions, ctx.workload),
         delivered=delivered,
     )
     outbox.forget(delivered)

@@ -4,24 +4,23 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from typing import ParamSpec, TypeVar
 
-from torch import Tensor
+from msgspec.structs import replace
 
 from fedgpt2.event_loop import Threads
 from fedgpt2.link.base import Traffic
 from fedgpt2.plan.planner import Plan
 from fedgpt2.plan.schedule import Position
 from fedgpt2.protocol.round_record import (
-    BaselineVector,
     Bytes,
     Evidence,
-    GateRecord,
     MinerRecord,
     PhaseSeconds,
     RoundRecord,
 )
 from fedgpt2.types import Digest
 from fedgpt2.validator.admission import AdmissionResult, AdmittedGradient
-from fedgpt2.validator.scoring import Scoring
+from fedgpt2.validator.scoring import Reference, Scoring
+from fedgpt2.validator.seed import RoundSeed
 from fedgpt2.validator.step import Combined, SkipReason, Step
 from fedgpt2.validator.training import Snapshot
 
@@ -100,14 +99,13 @@ class RoundState:
     plan: Plan
     snapshot: Snapshot
     results: list[AdmissionResult]
+    seed: RoundSeed
     scoring: Scoring
     initial_val_loss: float | None = None  # before the first step; only in round 1
     combined: Combined
     position: Position
-    lr: float  # as scheduled; the loss gate may lower it
-    gate: GateRecord | None
-    baseline: Sequence[tuple[BaselineVector, Tensor]]  # vectors that any miner could send without work
     step: Step
+    reference: Reference
     model: Digest  # of the broadcast weights after the step
     evidence: Evidence
     val_loss: float | None
@@ -143,6 +141,7 @@ class RoundState:
     def record(self) -> RoundRecord:
         """Return the record of the finished round, without the ranking."""
         step, miners = self.step, self.miners()
+        picks = max(self.evidence.picks, self.scoring.picks, key=len)  # the shorter one is the beginning of the longer
         return RoundRecord(
             round=self.number,
             attempt=self.attempt,
@@ -158,13 +157,13 @@ class RoundState:
             norm=self.combined.norm,
             rule=self.combined.by.rule,
             f=self.combined.by.f,
-            gate=self.gate,
+            gate=step.gate,
             tokens=sum(miner.tokens for miner in miners if miner.admitted),
             plan=self.plan.record,
             seconds=self.clock.seconds(),
             bytes=Bytes(down=sum(miner.bytes_down for miner in miners), up=sum(miner.bytes_up for miner in miners)),
             miners=miners,
-            evidence=self.evidence,
+            evidence=replace(self.evidence, picks=picks),
         )
 
 

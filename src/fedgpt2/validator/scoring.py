@@ -5,34 +5,36 @@ The ranking is computed only from the `Evidence` that `measure` returns and from
 Letters: n contributions, k baseline vectors (what any miner could send without work), d parameters.
 """
 
-import hmac
 import logging
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
-from functools import partial
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from fedgpt2.data.assignment import Assignment, Pick
+from fedgpt2.config import Ranking, ValidatorConfig
+from fedgpt2.data.assignment import Assignment
+from fedgpt2.data.corpus import Corpus
 from fedgpt2.data.tokens import Tokens
 from fedgpt2.errors import CorpusError, Refused
 from fedgpt2.model.state import blocks, sum_products
+from fedgpt2.protocol.messages import Order
 from fedgpt2.protocol.round_record import Audit, BaselineVector, Evidence, Products
-from fedgpt2.ranking.audits import Budget, Shared, budget, window_shape
+from fedgpt2.ranking.audits import Shared, budget, window_shape
 from fedgpt2.ranking.outcomes import is_zero
-from fedgpt2.ranking.table import REVISION, draw_sample
+from fedgpt2.ranking.table import REVISION, Table, draw_sample
 from fedgpt2.types import Digest, Hotkey
 from fedgpt2.validator.admission import AdmittedGradient
-from fedgpt2.validator.context import RunContext
+from fedgpt2.validator.seed import RoundSeed
 from fedgpt2.validator.step import Combined
 
-__all__ = ["Scoring", "draw_scoring", "inner", "measure", "measure_products"]
+__all__ = ["Reference", "Scoring", "draw_scoring", "inner", "measure", "measure_products", "ranking_rule"]
 
 Float64 = NDArray[np.float64]
+Places = tuple[tuple[int, int], ...]  # page and window of each held-out window, as `Evidence.picks` holds them
 
 _LOGGER = logging.getLogger(__name__)
 _TESTED = 256  # most tokens of a window on which the loss gate tests a step; the miners wait for this test
@@ -44,126 +46,135 @@ _MOST = 0.5  # a contribution with a larger weight in the aggregate is not audit
 class Scoring:
     """Windows of text on which the loss gate tests a step, and the loss on them before the step, in nats per token."""
 
-    picks: tuple[Pick, ...]
+    picks: Places
     windows: Tokens  # uint16 [n, l + 1], where l is seq_len, but at most 256
     train_loss: float
 
 
-def draw_scoring(ctx: RunContext, number: int, digests: Sequence[Digest]) -> Scoring:
-    """Draw the windows on which the loss gate tests the step of round `number`; compute the loss before the step.
+@dataclass(frozen=True)
+class Reference:
+    """What the contributions of a round are compared with: the validator's own gradients, and the baseline vectors."""
 
-    The draw depends on the evaluation key and on `digests`, those of the admitted contributions, so nobody can know the
-    windows before all contributions are in.
+    corpus: Corpus
+    # windows [n, l + 1] -> gradient of their loss at the weights that the miners had, fp32 [d]; a call may overwrite
+    # the result of the one before
+    gradient: Callable[[Tokens], Tensor]
+    baseline: Sequence[tuple[BaselineVector, Tensor]] = ()
+
+
+def draw_scoring(corpus: Corpus, seed: RoundSeed, count: int, loss: Callable[[Tokens], float]) -> Scoring:
+    """Draw the `count` windows on which the loss gate tests a step, and compute their `loss` before the step.
+
+    Raises CorpusError if the text cannot be read.
     """
-    picks = ctx.corpus.score_picks(ctx.directory.key, number, digests, ctx.config.run.score_windows)
-    windows = ctx.corpus.score_tokens(picks)[:, : _TESTED + 1]
-    return Scoring(picks, windows, ctx.training.evaluation.loss(windows))
+    picks, windows = _held_out(corpus, seed, count, _TESTED)
+    return Scoring(picks, windows, loss(windows))
+
+
+def _held_out(corpus: Corpus, seed: RoundSeed, count: int, length: int) -> tuple[Places, Tokens]:
+    """Draw windows of the score pool, cut to `length` tokens. A smaller `count` gives the first of the same windows."""
+    picks = corpus.score_picks(seed.key, seed.round, seed.digests, count)
+    return tuple((pick.page, pick.window) for pick in picks), corpus.score_tokens(picks)[:, : length + 1]
+
+
+def ranking_rule(config: ValidatorConfig) -> Ranking:
+    """Return the rule by which a run's contributions are measured.
+
+    With local steps it has no audits: an audit compares the sizes of gradients, and a change of weights is much larger.
+    """
+    return replace(config.ranking, audits=0) if config.optimizer.local_steps else config.ranking
 
 
 def measure(
-    ctx: RunContext,
-    number: int,
-    admitted: Sequence[AdmittedGradient],
+    rule: Ranking,
+    gradients: Sequence[AdmittedGradient],
     combined: Combined,
-    scoring: Scoring,
-    baseline: Sequence[tuple[BaselineVector, Tensor]],
+    reference: Reference,
+    *,
+    table: Table,
+    seed: RoundSeed,
 ) -> Evidence:
-    """Compare all admitted contributions with the validator's own gradient on held-out text, and audit some of them.
+    """Compare all `gradients` with the validator's own gradient on held-out text, and audit some of them.
 
-    An audit checks that a contribution was computed on the miner's assigned text. The validator computes its gradients
-    at `training.before`, the weights that the miners had.
+    An audit checks that a contribution was computed on the miner's assigned text. `table`: the ranking before this
+    round; miners with uncertain ratings are audited more often. `seed` need not be the one that formed `combined`.
 
     `ranking.audits.budget` limits the tokens used. If this limit is 0, there is no aggregate, or the text cannot be
     read, nothing is measured: the step is already taken, so the round must be committed all the same.
     """
-    rule = ctx.config.ranking
-    if ctx.config.optimizer.local_steps:  # an audit compares the sizes of gradients; a change of weights is much larger
-        rule = replace(rule, audits=0)
-    plan = budget(rule, [each.issued.tokens for each in admitted])
-    unmeasured = Evidence(revision=REVISION, rule=rule, picks=_places(scoring.picks))
-    if combined.norm is None or not plan.gradient:
+    plan, corpus = budget(rule, [each.issued.tokens for each in gradients]), reference.corpus
+    unmeasured = Evidence(revision=REVISION, rule=rule, picks=())
+    if combined.values is None or not plan.gradient:
         return unmeasured
-    count, length = window_shape(plan.gradient, ctx.corpus.manifest.seq_len)
     try:
-        picks = ctx.corpus.score_picks(ctx.directory.key, number, [each.digest for each in admitted], count)
-        windows = ctx.corpus.score_tokens(picks)[:, : length + 1]
+        picks, windows = _held_out(corpus, seed, *window_shape(plan.gradient, corpus.manifest.seq_len))
     except CorpusError as error:
-        _LOGGER.warning("the miners of round %d are not ranked: %s", number, error)
+        _LOGGER.warning("the miners of round %d are not ranked: %s", seed.round, error)
         return unmeasured
-    gradient = ctx.training.evaluation.gradient(ctx.training.before, windows)
-    hotkeys, values = [each.hotkey for each in admitted], [each.values for each in admitted]
-    return Evidence(
-        revision=REVISION,
-        rule=rule,
-        picks=_places(max(picks, scoring.picks, key=len)),  # the shorter one is the beginning of the longer one
-        products=measure_products(hotkeys, values, baseline, gradient),
-        audits=_audits(ctx, number, admitted, combined, plan),
-    )
+    hotkeys, rows = [each.hotkey for each in gradients], [each.values for each in gradients]
+    products = measure_products(hotkeys, rows, reference.baseline, reference.gradient(windows))
+    able = [each for each in gradients if _can_be_audited(each, combined)]
+    drawn = draw_sample(table, [each.hotkey for each in able], plan.audits, seed.for_sample())
+    audits = _audits(drawn, able, combined.values, reference, tokens=plan.audit, seed=seed.for_audits())
+    return Evidence(revision=REVISION, rule=rule, picks=picks, products=products, audits=tuple(audits))
 
 
-def _places(picks: Sequence[Pick]) -> tuple[tuple[int, int], ...]:
-    return tuple((pick.page, pick.window) for pick in picks)
+def _can_be_audited(gradient: AdmittedGradient, combined: Combined) -> bool:
+    """An audit needs the part of a contribution that is orthogonal to the aggregate.
+
+    So a contribution is not audited if its norm is 0 or if it makes up most of the aggregate.
+    """
+    return not is_zero(gradient.norm) and combined.weights.get(gradient.hotkey, 0.0) <= _MOST
 
 
 def _audits(
-    ctx: RunContext, number: int, admitted: Sequence[AdmittedGradient], combined: Combined, plan: Budget
-) -> tuple[Audit, ...]:
-    """Draw miners at random and audit them.
-
-    An audit needs the part of a contribution that is orthogonal to the aggregate. So a contribution is not audited if
-    its norm is 0 or if it makes up most of the aggregate.
-    """
-    able = [each for each in admitted if not is_zero(each.norm) and combined.weights.get(each.hotkey, 0.0) <= _MOST]
-    place = {each.hotkey: i for i, each in enumerate(able)}
-    drawn = draw_sample(ctx.ranking.table, place, plan.audits, _seed(ctx, number, b"sample"))
-    if not drawn:
-        return ()
-    square, *along = inner([ctx.training.aggregate.flat, *(each.values for each in able)], 1)[0].tolist()
-    if not square:
-        return ()
-    norms, tokens = [each.norm for each in able], [float(each.issued.tokens) for each in able]
-    shared = Shared(np.array(norms), np.array(along), square, np.array(tokens))
-    rng = np.random.default_rng(int.from_bytes(_seed(ctx, number, b"audit"), "big"))
-    audits = (
-        _audit(ctx, able[place[hotkey]], partial(shared.trace, place[hotkey]), plan.audit, rng) for hotkey in drawn
-    )
-    return tuple(audit for audit in audits if audit is not None)
-
-
-def _seed(ctx: RunContext, number: int, purpose: bytes) -> bytes:
-    """Derive a seed from the evaluation key, which is secret until the run is over."""
-    return hmac.digest(ctx.directory.key, purpose + number.to_bytes(8, "big"), "sha256")
-
-
-def _audit(
-    ctx: RunContext,
-    admitted: AdmittedGradient,
-    trace_of: Callable[[float, float], float],
+    drawn: Sequence[Hotkey],
+    gradients: Sequence[AdmittedGradient],
+    aggregate: Tensor,
+    reference: Reference,
+    *,
     tokens: int,
-    rng: np.random.Generator,
-) -> Audit | None:
-    """Audit a contribution on `tokens` tokens of its assigned text; None if that is not possible.
+    seed: int,
+) -> Iterator[Audit]:
+    """Audit each of the `drawn` miners on `tokens` tokens of its assigned text, where that is possible.
 
-    `trace_of` computes the audit's result from two inner products with the gradient on this text: that of the
-    contribution, and that of the aggregate.
+    `gradients`: theirs, and those of the other miners, which set the scale of the results.
     """
-    assigned, weights = admitted.issued.order.assignment, ctx.training.before
-    try:
-        windows = ctx.corpus.windows(
-            Assignment(Digest(assigned.manifest), assigned.slot, assigned.pages, assigned.windows)
-        )
-    except (CorpusError, Refused):
-        return None
-    whole = ctx.corpus.manifest.seq_len
+    if not drawn or (shared := _shared(gradients, aggregate)) is None:
+        return
+    place, rng = {each.hotkey: i for i, each in enumerate(gradients)}, np.random.default_rng(seed)
+    for hotkey in drawn:
+        audited = gradients[place[hotkey]]
+        try:
+            numbers, start, windows = _assigned_part(reference.corpus, audited.issued.order, tokens, rng)
+        except (CorpusError, Refused):
+            continue
+        _, slope, shared_slope = inner([reference.gradient(windows), audited.values, aggregate], 1)[0].tolist()
+        trace = shared.trace(place[hotkey], slope, shared_slope)
+        if math.isfinite(trace):
+            yield Audit(hotkey=hotkey, windows=numbers, start=start, trace=trace)
+
+
+def _shared(gradients: Sequence[AdmittedGradient], aggregate: Tensor) -> Shared | None:
+    """Compute what each of the `gradients` shares with the aggregate; None if the aggregate is 0."""
+    square, *along = inner([aggregate, *(each.values for each in gradients)], 1)[0].tolist()
+    norms, tokens = [each.norm for each in gradients], [float(each.issued.tokens) for each in gradients]
+    return Shared(np.array(norms), np.array(along), square, np.array(tokens)) if square else None
+
+
+def _assigned_part(
+    corpus: Corpus, order: Order, tokens: int, rng: np.random.Generator
+) -> tuple[tuple[int, ...], int, Tokens]:
+    """Draw `tokens` tokens of an order's text. Raises CorpusError or Refused if it cannot be read.
+
+    Returns the numbers of the drawn windows, the place in each at which the part starts, and the parts [n, l + 1].
+    """
+    assigned, whole = order.assignment, corpus.manifest.seq_len
+    windows = corpus.windows(Assignment(Digest(assigned.manifest), assigned.slot, assigned.pages, assigned.windows))
     count, length = window_shape(tokens, whole)
-    places = sorted(rng.permutation(len(windows))[:count].tolist())
+    numbers = sorted(rng.permutation(len(windows))[:count].tolist())
     start = int(rng.integers(whole - length + 1))  # random, so that a miner cannot train on the audited part only
-    gradient = ctx.training.evaluation.gradient(weights, windows[places][:, start : start + length + 1])
-    _, slope, shared_slope = inner([gradient, admitted.values, ctx.training.aggregate.flat], 1)[0].tolist()
-    trace = trace_of(slope, shared_slope)
-    if not math.isfinite(trace):
-        return None
-    return Audit(hotkey=admitted.hotkey, windows=tuple(places), start=start, trace=trace)
+    return tuple(numbers), start, windows[numbers][:, start : start + length + 1]
 
 
 def measure_products(

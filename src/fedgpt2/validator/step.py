@@ -8,22 +8,24 @@ What hostile miners could do with admitted contributions, and what stops them:
     raise the loss in spite of all this           the loss gate tests each step on text that nobody knows in advance
 """
 
-import hmac
 import math
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
 
+from torch import Tensor
+
 from fedgpt2.aggregation.history import History, deviating, updated
-from fedgpt2.aggregation.pipeline import Aggregate, Terms, combine, terms
-from fedgpt2.data.tokens import Tokens
+from fedgpt2.aggregation.pipeline import Terms, combine, terms
+from fedgpt2.config import Aggregation
 from fedgpt2.errors import MinerFault, Refused
 from fedgpt2.protocol.round_record import GateRecord
-from fedgpt2.types import Digest, Hotkey
+from fedgpt2.types import Hotkey
 from fedgpt2.validator.admission import AdmissionResult, AdmittedGradient
-from fedgpt2.validator.context import RunContext
+from fedgpt2.validator.seed import RoundSeed
+from fedgpt2.validator.training import Training
 
-__all__ = ["Combined", "SkipReason", "Step", "aggregate", "apply_step", "prepare_step", "try_step"]
+__all__ = ["Combined", "SkipReason", "Step", "aggregate", "apply_step", "choose_rule", "prepare_step", "try_step"]
 
 _SHARES = (1.0, 0.5, 0.25, 0.125)  # fractions of the learning rate that the loss gate (`try_step`) tries in turn
 
@@ -42,111 +44,92 @@ class Combined:
     """The result of aggregation. If there is no aggregate, `reason` says why."""
 
     by: Terms  # the aggregation rule and the number of hostile gradients that it must tolerate
-    reason: SkipReason | None
-    norm: float | None = None  # of the aggregate; None before `prepare_step`
+    history: History  # running means of the miners' gradients, after this round
+    reason: SkipReason | None = None
+    values: Tensor | None = None  # the aggregate, fp32 [d]; `prepare_step` clips it in place
+    norm: float | None = None  # of the aggregate before it is clipped; None before `prepare_step`
     weights: Mapping[Hotkey, float] = field(default_factory=dict)  # of each miner's gradient in the aggregate
     clusters: Mapping[Hotkey, int] = field(default_factory=dict)  # miners with near-identical gradients share a number
-    history: History | None = None  # running means of the miners' gradients, with this round; None: unchanged
 
 
 @dataclass(frozen=True)
 class Step:
-    """Whether there was an optimizer step; `reason`: why there was none, or why `lr` was reduced."""
+    """Whether a round has an optimizer step; `reason`: why it has none, or why `lr` was reduced."""
 
     applied: bool
     reason: SkipReason | None = None
     lr: float = 0.0
+    gate: GateRecord | None = None  # None if the loss gate is off or there is no aggregate
+
+
+def choose_rule(name: str, results: Sequence[AdmissionResult], unsteady: Collection[Hotkey] = ()) -> Terms:
+    """Return the aggregation rule of a round, and the number of its admitted gradients that may be hostile.
+
+    `name`: the rule of the run; `unsteady`: miners that were often late or missing in recent rounds (see `membership`),
+    with or without an order. The result depends on the number of miners (unsteady ones included) and on how many were
+    refused for a fault. A step needs fewer gradients if unsteady miners sent none.
+    """
+    miners = {each.result.issued.miner.hotkey for each in results}.union(unsteady)
+    refused = sum(isinstance(each.failure, MinerFault) for each in results)
+    absent = set(unsteady).difference(each.gradient.hotkey for each in results if each.gradient is not None)
+    return terms(name, len(miners), refused, len(absent))
 
 
 def aggregate(
-    ctx: RunContext, number: int, results: Sequence[AdmissionResult], unsteady: Collection[Hotkey] = ()
+    rule: Terms, gradients: Sequence[AdmittedGradient], history: History, seed: RoundSeed, *, out: Tensor
 ) -> Combined:
-    """Aggregate the admitted gradients.
+    """Write the aggregate of `gradients` to `out`, fp32 [d], unless they are too few. Changes nothing else.
 
-    `unsteady`: miners that were often late or missing in recent rounds (see `membership`), with or without an order.
-    The aggregation rule, and the number of gradients that may be hostile, depend on the number of miners (unsteady ones
-    included) and on how many were refused for a fault. A step needs fewer gradients if unsteady miners sent none.
+    `history`: the running means of the miners' gradients before this round. Only the rule `default` uses and continues
+    it; the other rules are used as published. Raises SetupError if a user's own rule fails.
     """
-    admitted = [each.gradient for each in results if each.gradient is not None]
-    refused = sum(isinstance(each.failure, MinerFault) for each in results)
-    miners = {each.result.issued.miner.hotkey for each in results}.union(unsteady)
-    absent = set(unsteady).difference(each.hotkey for each in admitted)
-    by = terms(ctx.config.aggregation.rule, len(miners), refused, len(absent))
-    if len(admitted) < by.least:
-        return Combined(by, SkipReason.TOO_FEW)
-    history, left_out = _deviating(ctx, by, admitted)
-    formed = _form(ctx, number, by, admitted, left_out)
-    clusters = {admitted[i].hotkey: cluster for cluster, group in enumerate(formed.groups) for i in group}
-    weights = {each.hotkey: weight for each, weight in zip(admitted, formed.weights, strict=True)}
-    return Combined(by, None, weights=weights, clusters=clusters, history=history)
+    if len(gradients) < rule.least:
+        return Combined(rule, history, SkipReason.TOO_FEW)
+    hotkeys, rows = [each.hotkey for each in gradients], [each.values for each in gradients]
+    norms, tokens = [each.norm for each in gradients], [each.issued.tokens for each in gradients]
+    left_out: Collection[int] = ()
+    if rule.rule == "default":
+        history = updated(history, hotkeys, rows, norms, seed.key)
+        left_out = deviating(history, hotkeys, rule.f)
+    formed = combine(rule, rows, norms, tokens, out, seed.for_rule(), left_out)
+    weights = dict(zip(hotkeys, formed.weights, strict=True))
+    clusters = {hotkeys[i]: cluster for cluster, group in enumerate(formed.groups) for i in group}
+    return Combined(rule, history, values=out, weights=weights, clusters=clusters)
 
 
-def prepare_step(ctx: RunContext, combined: Combined) -> Combined:
-    """Compute the direction of the optimizer step; returns `combined` with the aggregate's norm, if it is finite."""
+def prepare_step(training: Training, combined: Combined) -> Combined:
+    """Compute the direction of the optimizer step; returns `combined` with the aggregate's norm, if it is finite.
+
+    The aggregate must have been written to `training.aggregate`.
+    """
     if combined.reason:
         return combined
     try:
-        return replace(combined, norm=ctx.training.prepare())
+        return replace(combined, norm=training.prepare())
     except Refused:
-        return Combined(combined.by, SkipReason.NON_FINITE, history=combined.history)
+        return Combined(combined.by, combined.history, SkipReason.NON_FINITE)
 
 
-def _deviating(
-    ctx: RunContext, by: Terms, admitted: Sequence[AdmittedGradient]
-) -> tuple[History | None, tuple[int, ...]]:
-    """Return each miner's running mean with these gradients added, and the indices of miners that deviate too much.
+def try_step(settings: Aggregation, trial: Callable[[float], float], *, lr: float, before: float) -> Step:
+    """The loss gate: return the step with the largest share of `lr` that raises the loss by at most the tolerance.
 
-    Only the rule `default` uses these means (the history); the other rules are used as published.
+    `trial` computes the loss after a step with a given learning rate; `before`: the loss on the same text before it.
+    If none of `_SHARES` passes, there is no step. If the gate is off, the full step is returned without a trial.
     """
-    if by.rule != "default":
-        return None, ()
-    hotkeys, norms = [each.hotkey for each in admitted], [each.norm for each in admitted]
-    history = updated(ctx.training.history, hotkeys, [each.values for each in admitted], norms, ctx.directory.key)
-    return history, deviating(history, hotkeys, by.f)
-
-
-def _form(
-    ctx: RunContext, number: int, by: Terms, admitted: Sequence[AdmittedGradient], left_out: Collection[int]
-) -> Aggregate:
-    """Write the aggregate of the admitted gradients to `ctx.training.aggregate`."""
-    values, norms = [each.values for each in admitted], [each.norm for each in admitted]
-    tokens = [each.issued.tokens for each in admitted]
-    seed = _seed(ctx.directory.key, number, [each.digest for each in admitted])
-    return combine(by, values, norms, tokens, ctx.training.aggregate.flat, seed, left_out)
-
-
-def _seed(key: bytes, number: int, digests: Sequence[Digest]) -> int:
-    """Return the seed of the rule's random draws: secret until all contributions are in, verifiable after the run."""
-    message = b"aggregate" + number.to_bytes(8, "big") + "".join(sorted(digests)).encode("ascii")
-    return int.from_bytes(hmac.digest(key, message, "sha256")[:8], "big")
-
-
-def try_step(ctx: RunContext, lr: float, combined: Combined, before: float, windows: Tokens) -> GateRecord | None:
-    """Find the largest share of the learning rate `lr` whose step raises the loss by at most `aggregation.tolerance`.
-
-    Tries `_SHARES`; the share is 0 if none of them passes. The loss is measured on `windows`; `before`: its value
-    before the step. Returns None if the loss gate is off or there is no aggregate.
-    """
-    if combined.norm is None or not ctx.config.aggregation.gate:
-        return None
+    if not settings.gate:
+        return Step(applied=True, lr=lr)
     after = math.nan
     for share in _SHARES:
-        after = ctx.training.trial(share * lr, windows)
-        if after <= before + ctx.config.aggregation.tolerance:
-            return GateRecord(before=before, after=after, share=share)
-    return GateRecord(before=before, after=after if math.isfinite(after) else None, share=0.0)
+        after = trial(share * lr)
+        if after <= before + settings.tolerance:
+            gate = GateRecord(before=before, after=after, share=share)
+            return Step(applied=True, reason=SkipReason.HALVED if share < 1.0 else None, lr=share * lr, gate=gate)
+    gate = GateRecord(before=before, after=after if math.isfinite(after) else None, share=0.0)
+    return Step(applied=False, reason=SkipReason.LOSS_GATE, gate=gate)
 
 
-def apply_step(ctx: RunContext, lr: float, combined: Combined, gate: GateRecord | None) -> Step:
-    """Take the optimizer step, with the fraction of the learning rate `lr` that the loss gate accepted.
-
-    If the share is 0, the weights stay as they are. The history of the miners' gradients is updated in any case.
-    """
-    if combined.history is not None:
-        ctx.training.history = combined.history
-    share = gate.share if gate else 1.0
-    if combined.norm is None or share == 0.0:
-        return Step(applied=False, reason=combined.reason or SkipReason.LOSS_GATE)
-    lr *= share
-    ctx.training.step(lr)
-    return Step(applied=True, reason=SkipReason.HALVED if share < 1.0 else None, lr=lr)
+def apply_step(training: Training, step: Step, history: History) -> None:
+    """Take the prepared optimizer step, if the round has one. `history` replaces that of `training` in any case."""
+    training.history = history
+    if step.applied:
+        training.step(step.lr)

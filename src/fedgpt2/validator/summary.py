@@ -14,7 +14,7 @@ from fedgpt2.plan.workload import Workload
 from fedgpt2.ranking.replay import replay
 from fedgpt2.ranking.table import REVISION, Table
 from fedgpt2.types import Hotkey
-from fedgpt2.validator.context import RankingState, RunContext
+from fedgpt2.validator.context import RankingState
 from fedgpt2.validator.membership import History, Suspensions
 
 __all__ = ["read_rounds", "summary_after"]
@@ -32,11 +32,11 @@ class _Summary(msgspec.Struct, frozen=True):
     workload: Workload
 
 
-def summary_after(ctx: RunContext, table: Table) -> str | None:
+def summary_after(table: Table, suspensions: Suspensions, workload: Workload) -> str | None:
     """Return a summary of all rounds if one is due after the round of `table`; else None."""
     if table.round % _EVERY:
         return None
-    summary = _Summary(_VERSION, table, ctx.suspensions.histories, ctx.workload)
+    summary = _Summary(_VERSION, table, suspensions.histories, workload)
     return msgspec.json.encode(summary).decode()
 
 

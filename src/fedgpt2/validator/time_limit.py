@@ -4,13 +4,16 @@ import asyncio
 import time
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
+from functools import partial
 
+from fedgpt2.aggregation.pipeline import fewest, quorum
+from fedgpt2.config import ValidatorConfig
 from fedgpt2.errors import MinerFault
 from fedgpt2.link.base import OrderResult, Traffic
 from fedgpt2.plan.workload import latest
 from fedgpt2.types import Hotkey
 
-__all__ = ["QuorumWait", "WaitLimit"]
+__all__ = ["QuorumWait", "WaitLimit", "wait_limit"]
 
 _LEAST_SECONDS = 20.0  # least time to answer for a miner that is usually in time, however fast the others are
 _TICK = 0.25  # seconds, at most, between two checks whether the time limit has passed
@@ -33,6 +36,20 @@ class WaitLimit:
     unsteady: Collection[Hotkey] = ()
     fewest: Fewest = lambda _refused, _absent: 1
     usual: float = 0.0
+
+
+def wait_limit(
+    config: ValidatorConfig, asked: Collection[Hotkey], unsteady: Collection[Hotkey], *, usual: float
+) -> WaitLimit:
+    """Return the limit of a round in which the miners `asked` have orders; for the other arguments see `WaitLimit`."""
+    rule, left_out = config.aggregation.rule, len(set(unsteady).difference(asked))
+    return WaitLimit(
+        deadline=config.round.deadline,
+        quorum=quorum(rule, len(asked), config.round.quorum, left_out),
+        unsteady=unsteady,
+        fewest=partial(fewest, rule, len(asked) + left_out),
+        usual=usual,
+    )
 
 
 class QuorumWait:

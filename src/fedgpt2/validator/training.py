@@ -144,6 +144,10 @@ class Training:
         self.before.copy_(self.versions.on_device())
         return self.baseline()
 
+    def gradient_before(self, windows: Tokens) -> Tensor:
+        """Compute the gradient on `windows` at the weights that `keep_start` copied; see `Evaluation.gradient`."""
+        return self.evaluation.gradient(self.before, windows)
+
     def step(self, lr: float) -> None:
         """Take the optimizer's step. The caller adds the aggregate to `recent` later, after the ranking."""
         self.optimizer.step(lr)

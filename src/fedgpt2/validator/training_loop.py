@@ -12,18 +12,18 @@ from fedgpt2.plan.schedule import Position, is_over
 from fedgpt2.protocol.round_record import RoundRecord
 from fedgpt2.validator.context import RunContext
 from fedgpt2.validator.notices import Watch, rate_notice
-from fedgpt2.validator.outage import NoGradientError, Outage, attempt_after_refusal
+from fedgpt2.validator.outage import FIRST_PAUSE, NoGradientError, Outage, attempt_after_refusal
 from fedgpt2.validator.round import Judged, judge_round, take_step, train_round
 from fedgpt2.validator.round_state import RoundState
 
 __all__ = ["run_rounds"]
 
 
-async def run_rounds(ctx: RunContext, done: int, observer: Observer) -> int | None:
+async def run_rounds(ctx: RunContext, done: int, observer: Observer, *, first_pause: float = FIRST_PAUSE) -> int | None:
     """Run the rounds after round `done`; returns None once `--rounds` or `--tokens` are done.
 
     If told to stop, it returns the number of the next round. A round in progress is then abandoned, unless its
-    optimizer step was already taken.
+    optimizer step was already taken. `first_pause`: seconds before a round that failed is first tried again.
     """
     attempt = await off_loop(ctx.directory.ledger.attempt)
     over = is_over(ctx.config, Position(done, ctx.workload.tokens))
@@ -31,7 +31,9 @@ async def run_rounds(ctx: RunContext, done: int, observer: Observer) -> int | No
     _announce(ctx, done, observer)
     try:
         while not over:
-            now = await _next_round(ctx, number, attempt, observer, judged)
+            began, stepped = time.monotonic(), ctx.training.optimizer.steps > 0
+            outage = Outage(ctx.config, observer.notice, began=began, stepped=stepped, first_pause=first_pause)
+            now = await _next_round(ctx, number, attempt, judged, outage)
             stale = any(each.reason == Reason.STALE_ORDER for each in now.miners())
             attempt = await _raised(ctx, attempt_after_refusal(now.attempt)) if stale else now.attempt
             judged = asyncio.create_task(_judge(ctx, now, watch))
@@ -50,21 +52,18 @@ async def run_rounds(ctx: RunContext, done: int, observer: Observer) -> int | No
     return None
 
 
-async def _next_round(
-    ctx: RunContext, number: int, attempt: int, observer: Observer, judged: Judged | None
-) -> RoundState:
-    """Run a round, including its step. If text, miners or gradients are missing, try again while `Outage` allows it."""
-    began = time.monotonic()
-    outage: Outage | None = None
+async def _next_round(ctx: RunContext, number: int, attempt: int, judged: Judged | None, outage: Outage) -> RoundState:
+    """Run a round, including its step. If text, miners or gradients are missing, try again while `outage` allows it."""
+    failed = False
     while True:
         try:
-            trained = train_round(ctx, number, attempt, judged, everyone=outage is not None)
-            now = await until_stopped(ctx.stop, trained)
+            now = await until_stopped(ctx.stop, train_round(ctx, number, attempt, judged, everyone=failed))
         except (CorpusError, NoGradientError, NoMinersError) as error:
             if judged is not None and judged.done():
                 judged.result()  # raises if it was the round before that failed, which cannot be repeated
-            outage = outage or Outage(ctx, observer, began)
-            await outage.wait(error)
+            failed = True
+            pause = outage.pause_after(error, now=time.monotonic(), miners=ctx.collector.expected)
+            await until_stopped(ctx.stop, asyncio.sleep(pause))
             if isinstance(error, NoGradientError):
                 attempt = await _raised(ctx, await _next_attempt(ctx, number, attempt, error))
         else:

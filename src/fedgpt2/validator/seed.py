@@ -1,0 +1,32 @@
+"""The secret from which a round draws its random choices: held-out text, audits, and those of the aggregation rule."""
+
+import hmac
+from dataclasses import dataclass, field
+
+from fedgpt2.types import Digest
+
+__all__ = ["RoundSeed"]
+
+
+@dataclass(frozen=True)
+class RoundSeed:
+    """No miner can know what is drawn from it before all contributions are in; anybody can check it after the run."""
+
+    key: bytes = field(repr=False)  # the evaluation key, which is secret until the run is over
+    round: int
+    digests: tuple[Digest, ...]  # of the admitted contributions, in any order
+
+    def for_rule(self) -> int:
+        """Return the seed of the aggregation rule's random draws, 64 bits."""
+        return int.from_bytes(self._derive(b"aggregate", "".join(sorted(self.digests)).encode("ascii"))[:8], "big")
+
+    def for_sample(self) -> bytes:
+        """Return the seed that decides which miners are audited."""
+        return self._derive(b"sample")
+
+    def for_audits(self) -> int:
+        """Return the seed that decides on which parts of their text they are audited, 256 bits."""
+        return int.from_bytes(self._derive(b"audit"), "big")
+
+    def _derive(self, purpose: bytes, more: bytes = b"") -> bytes:
+        return hmac.digest(self.key, purpose + self.round.to_bytes(8, "big") + more, "sha256")
