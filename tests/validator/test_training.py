@@ -70,7 +70,7 @@ def test_the_loss_is_that_of_the_broadcast_weights(training, corpus):
 
 
 def test_a_continuation_is_bit_identical(training):
-    kept = moved(training).capture({"round": 2})
+    kept = moved(training).capture("run", 2, 0)
     copy = Checkpoint(
         {name: tensor.clone() for name, tensor in kept.model.items()},
         {name: tensor.clone() for name, tensor in kept.optimizer.items()},
@@ -88,7 +88,7 @@ def test_a_continuation_is_bit_identical(training):
 def test_the_history_of_the_miners_goes_on(config, tmp_path):
     training = Training(config, CPU)
     training.history = updated({}, ["5Fx", "5Ga"], list(torch.randn(2, 100)), [10.0, 10.0], b"k" * 32)
-    save(tmp_path, 3, training.capture({}))
+    save(tmp_path, 3, training.capture("run", 3, 0))
     again = Training(config, CPU)
     again.restore(load(tmp_path, "round-000003", *again.schemas()))
     assert again.history.keys() == training.history.keys()
@@ -100,7 +100,7 @@ def test_only_without_an_end_are_the_weights_averaged(config, tmp_path):
     endless = with_settings(config, rounds=0)
     training = moved(Training(endless, CPU), 3)
     assert not torch.equal(training.average.flat, training.weights.flat)
-    save(tmp_path, 3, training.capture({}))
+    save(tmp_path, 3, training.capture("run", 3, 0))
     again = Training(endless, CPU)
     again.restore(load(tmp_path, "round-000003", *again.schemas()))
     assert torch.equal(again.average.flat, training.average.flat)
@@ -108,17 +108,25 @@ def test_only_without_an_end_are_the_weights_averaged(config, tmp_path):
 
 def test_an_average_begins_with_the_weights_of_the_checkpoint(config, tmp_path):
     training = moved(Training(with_settings(config, rounds=5), CPU), 3)
-    save(tmp_path, 3, training.capture({}))
+    save(tmp_path, 3, training.capture("run", 3, 0))
     again = Training(with_settings(config, rounds=0), CPU)
     again.restore(load(tmp_path, "round-000003", *again.schemas()))
     assert torch.equal(again.average.flat, training.weights.flat)
 
 
 def test_weights_that_are_not_those_the_state_names_are_refused(training):
-    kept = moved(training).capture({"round": 2})
+    kept = moved(training).capture("run", 2, 0)
     wrong = Checkpoint(kept.model, kept.optimizer, {**kept.state, "model": "0" * 64})
     with pytest.raises(CheckpointError, match="do not match its state"):
         Training(training.config, CPU).restore(wrong)
+
+
+def test_a_state_with_a_missing_or_wrong_value_is_refused_by_its_name(training):
+    kept = training.capture("run", 2, 0)
+    missing = {key: value for key, value in kept.state.items() if key != "optimizer_steps"}
+    for state in (missing, {**missing, "optimizer_steps": "many"}):
+        with pytest.raises(CheckpointError, match=r"state\.json is damaged: .*optimizer_steps"):
+            training.restore(Checkpoint(kept.model, kept.optimizer, state))
 
 
 def test_the_scoring_gradient_is_the_slope_of_the_broadcast_weights_loss_and_moves_nothing(training, corpus):
@@ -140,7 +148,7 @@ def test_the_scoring_gradient_is_the_slope_of_the_broadcast_weights_loss_and_mov
 @pytest.mark.parametrize("state", ["bf16", "int8"])
 def test_a_run_that_sent_rounded_weights_goes_on_from_them_without_rounding(config, tmp_path, state, update):
     training = moved(Training(with_settings(config, codec={"state": state}), CPU))
-    save(tmp_path, 2, training.capture({}))
+    save(tmp_path, 2, training.capture("run", 2, 0))
     again = Training(with_settings(config, codec={"state": "fp32", "update": update}), CPU)
     again.restore(load(tmp_path, "round-000002", *again.schemas()))
     assert again.snapshot().model == training.snapshot().model
@@ -152,7 +160,7 @@ def test_the_optimizer_keeps_its_precision_and_earlier_versions_had_fp32(config,
     monkeypatch.setattr("fedgpt2.validator.training.supports_bf16", lambda _device: True)
     training, again = Training(config, CPU), Training(config, CPU)
     training.optimizer.precision = "bf16"
-    kept = moved(training, 1).capture({})
+    kept = moved(training, 1).capture("run", 1, 0)
     assert not torch.equal(training.weights.flat, moved(again, 1).weights.flat)
     again.restore(kept)
     assert again.optimizer.precision == "bf16"

@@ -26,7 +26,7 @@ from fedgpt2.errors import CheckpointError, DiskFullError, OtherOptimizerError, 
 from fedgpt2.ledger.ledger import Ledger
 from fedgpt2.ledger.receipts import Outbox
 from fedgpt2.ledger.run_info import Identity, RunInfo, package_versions, read_info, write_info
-from fedgpt2.protocol.messages import BlobRef, Receipt
+from fedgpt2.protocol.messages import Receipt
 from fedgpt2.protocol.round_record import RoundRecord, encode_record
 from fedgpt2.settings import plain
 from fedgpt2.state.versions import read_blobs, remove_blobs, save_blobs
@@ -44,6 +44,7 @@ from fedgpt2.storage.files import (
     write_durably,
 )
 from fedgpt2.types import Hotkey, WorkId
+from fedgpt2.validator.checkpoint_state import read_state
 from fedgpt2.validator.run_settings import earlier_schedule, has_checkpoint
 from fedgpt2.validator.training import Training
 
@@ -173,8 +174,7 @@ class RunDirectory:
         if number < last:
             notice(f"checkpoint {lost} is gone; going on from {name}")
         checkpoint = self._read(number, name, training)
-        refs = msgspec.convert(checkpoint.state.get("updates", []), list[BlobRef])
-        training.restore(checkpoint, read_blobs(self.path / "updates", refs))
+        training.restore(checkpoint, read_blobs(self.path / "updates", read_state(checkpoint.state).updates))
         return number
 
     def _there(self) -> set[str]:
@@ -186,9 +186,10 @@ class RunDirectory:
         path = self.checkpoints / name
         try:
             checkpoint = checkpoints.load(self.checkpoints, name, *training.schemas())
-            if (checkpoint.state.get("run_id"), checkpoint.state.get("round")) != (self.run_id, number):
+            state = read_state(checkpoint.state)
+            if (state.run_id, state.round) != (self.run_id, number):
                 raise CheckpointError(f"{path} is of another run or round")
-            if checkpoint.state.get("model") != self.ledger.model_after(number):
+            if state.model != self.ledger.model_after(number):
                 raise CheckpointError(f"{path} is not the ledger's model")
         except CheckpointError as error:
             way_on = f"remove {path} to go on from the checkpoint before it"
@@ -207,10 +208,8 @@ class RunDirectory:
         """Write a checkpoint after round `number`; returns its name, which the caller commits to the ledger."""
         began, blobs = time.monotonic(), training.versions.kept
         save_blobs(self.path / "updates", blobs)
-        refs = [msgspec.to_builtins(blob.ref) for blob in blobs]
-        state = {"run_id": self.run_id, "round": number, "attempt": attempt, "updates": refs}
         self._blobs = {blob.ref.digest for blob in blobs}
-        name = checkpoints.save(self.checkpoints, number, training.capture(state))
+        name = checkpoints.save(self.checkpoints, number, training.capture(self.run_id, number, attempt))
         self._budget.add(time.monotonic() - began, _checkpoint_bytes(training))
         return name
 

@@ -7,13 +7,13 @@ A checkpoint has up to six files:
     broadcast.safetensors  the weights that miners have, if they receive changes instead of complete weights
     optimizer.safetensors  the optimizer's state and the recent aggregates, as vectors
     history.safetensors    running means of each miner's gradients, see aggregation.history
-    state.json             the numbers of steps and of saved aggregates, the digest of the weights that miners have, and
-                           the precisions of the ranking's gradients and of the optimizer, which a restart keeps
+    state.json             counters, and the digest of the weights that miners have, see `checkpoint_state`
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 
+import msgspec
 import torch
 from torch import Tensor
 
@@ -35,6 +35,7 @@ from fedgpt2.ranking.outcomes import RECENT
 from fedgpt2.state.versions import StateBlob, WeightVersions
 from fedgpt2.storage.checkpoints import Checkpoint
 from fedgpt2.types import Digest, Hotkey, Schema
+from fedgpt2.validator.checkpoint_state import CheckpointState, read_state
 from fedgpt2.validator.device_memory import Contributions
 from fedgpt2.validator.evaluation import Evaluation
 
@@ -169,17 +170,25 @@ class Training:
 
     # --- checkpoints ---
 
-    def capture(self, facts: Mapping[str, object]) -> Checkpoint:
-        """Return a checkpoint, with `facts` in state.json. Write it before the next step, which changes its tensors."""
-        counts = {"optimizer_steps": self.optimizer.steps, "aggregates": self.recent.count}
-        precisions = {"precision": self.evaluation.precision, "optimizer_precision": self.optimizer.precision}
-        state = {**facts, "model": self.versions.digest(), **precisions, **counts}
+    def capture(self, run_id: str, number: int, attempt: int) -> Checkpoint:
+        """Return the checkpoint after round `number`. Write it before the next step, which changes its tensors."""
+        state = CheckpointState(
+            run_id=run_id,
+            round=number,
+            attempt=attempt,
+            model=self.versions.digest(),
+            updates=tuple(blob.ref for blob in self.versions.kept),
+            optimizer_steps=self.optimizer.steps,
+            aggregates=self.recent.count,
+            precision=self.evaluation.precision,
+            optimizer_precision=self.optimizer.precision,
+        )
         tensors = {**self.optimizer.tensors(), **self.recent.named()}
         further = {"average": self.average, "broadcast": self.versions.unsaved()}
         return Checkpoint(
             self.weights.views,
             tensors,
-            state,
+            msgspec.to_builtins(state),
             {name: each.views for name, each in further.items() if each is not None},
             {str(hotkey): values for hotkey, values in self.history.items()},
         )
@@ -192,41 +201,42 @@ class Training:
     def restore(self, checkpoint: Checkpoint, kept: Sequence[StateBlob] = ()) -> None:
         """Load the state of a checkpoint; `kept`: what was saved with it for `WeightVersions.restore`.
 
-        Raises CheckpointError if the weights do not match the stored digest.
+        Raises CheckpointError if its state is damaged, or the weights do not match the stored digest.
         """
-        broadcast = checkpoint.further.get("broadcast")
+        state, broadcast = read_state(checkpoint.state), checkpoint.further.get("broadcast")
         saved = broadcast if broadcast and self.config.codec.update == "none" else checkpoint.model
         for name, view in self.weights.views.items():
             view.copy_(saved[name])
             if self.average:
                 self.average.views[name].copy_(checkpoint.further.get("average", checkpoint.model)[name])
         moments = {name: checkpoint.optimizer[name] for name in self.optimizer.tensors()}
-        self.optimizer.load(moments, int(str(checkpoint.state["optimizer_steps"])))
-        self.recent.count = min(int(str(checkpoint.state["aggregates"])), len(self.recent.buffers))
+        self.optimizer.load(moments, state.optimizer_steps)
+        self.recent.count = min(state.aggregates, len(self.recent.buffers))
         for name, aggregate in list(self.recent.named().items())[: self.recent.count]:
             aggregate.copy_(checkpoint.optimizer[name])
         self.history = {Hotkey(name): values.clone() for name, values in checkpoint.history.items()}
-        self.evaluation.precision = self._usable(checkpoint.state.get("precision"))
+        self.evaluation.precision = self._usable(state.precision)
         earlier = "fp32" if self.weights.device.type == "cpu" else None  # of versions that did not save it
-        self.optimizer.precision = self._usable(checkpoint.state.get("optimizer_precision", earlier))
+        precision = state.optimizer_precision
+        self.optimizer.precision = earlier if precision is msgspec.UNSET else self._usable(precision)
         self.versions.restore(broadcast, kept)
-        if self.versions.digest() != checkpoint.state["model"]:
-            self._restore_rounded(checkpoint)
+        if self.versions.digest() != state.model:
+            self._restore_rounded(state.model)
 
-    def _usable(self, precision: object) -> str | None:
+    def _usable(self, precision: str | None) -> str | None:
         """Return a saved precision if this device has it."""
         usable = precision == "fp32" or (precision == "bf16" and supports_bf16(self.weights.device))
-        return str(precision) if usable else None
+        return precision if usable else None
 
-    def _restore_rounded(self, checkpoint: Checkpoint) -> None:
+    def _restore_rounded(self, model: Digest) -> None:
         """Continue from the rounded weights that miners have, if the run had a lossy state codec and now has none.
 
-        The digest in the checkpoint tells which codec that was. With updates, the first one makes up for the rounding.
+        Their digest `model` tells which codec that was. With updates, the first one makes up for the rounding.
         """
         rounded, lossless = self.evaluation.scratch, not self.versions.codec.relative_error
         for name in codec.names("state") if lossless else ():
             codec.round_trip(codec.get(name, "state"), rounded.schema, rounded.copy_(self.weights).flat)
-            if model_digest(rounded.schema, rounded.to("cpu").memory(), threads=2) == checkpoint.state["model"]:
+            if model_digest(rounded.schema, rounded.to("cpu").memory(), threads=2) == model:
                 self.versions.restore(rounded.views)
                 return
         raise CheckpointError("the checkpoint's weights do not match its state")
