@@ -59,6 +59,7 @@ bench: $(TEST_STAMP)
 
 docs: $(RUN_STAMP)
 	$(BIN)/python scripts/write_reference.py
+	$(BIN)/python benchmarks/figures.py
 
 # the documentation as a web site, in site/
 site: $(TEST_STAMP)

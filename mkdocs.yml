@@ -43,10 +43,10 @@ nav:
       - Optimizers: optimizers.md
       - Reliability: reliability.md
       - Threats: threats.md
+  - Results: results.md
   - Reference:
       - Settings: settings.md
       - Failure reasons: reasons.md
       - Metrics: metrics.md
       - Protocol: protocol.md
       - Data: data.md
-      - Dependencies: dependencies.md

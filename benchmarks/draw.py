@@ -1,8 +1,8 @@
-"""Draw the pictures of docs/ from recorded data.
+"""Draw the pictures of studies/ from recorded data.
 
 python -m pip install -r benchmarks/requirements.txt
-.venv/bin/python benchmarks/draw.py robustness [--table FILE]     docs/robustness-attacks.svg, robustness-curves.svg
-.venv/bin/python benchmarks/draw.py optimizers                    docs/optimizers.svg
+.venv/bin/python benchmarks/draw.py robustness [--table FILE]     studies/robustness-attacks.svg, robustness-curves.svg
+.venv/bin/python benchmarks/draw.py optimizers                    studies/optimizers.svg
 """
 
 import argparse
@@ -43,18 +43,18 @@ def main() -> int:
     """Draw what the arguments name."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     kinds = parser.add_subparsers(dest="kind", required=True)
-    robustness = kinds.add_parser("robustness", help="the two pictures of docs/aggregation.md")
+    robustness = kinds.add_parser("robustness", help="the two pictures of studies/aggregation.md")
     robustness.add_argument("--table", type=Path, default=TABLE)
-    kinds.add_parser("optimizers", help="the picture of docs/optimizers.md")
+    kinds.add_parser("optimizers", help="the picture of studies/optimizers.md")
     arguments = parser.parse_args()
     mpl.rcParams.update(STYLE)
     if arguments.kind == "optimizers":
-        draw_optimizers(ROOT / "docs" / "optimizers.svg")
+        draw_optimizers(ROOT / "studies" / "optimizers.svg")
     else:
         results = ResultTable.read(arguments.table).finished(plan(NAMES))
         results = completed(results, plan(NAMES))
-        draw_attacks([row for row in judge(results, NAMES) if row.seeds], ROOT / "docs" / "robustness-attacks.svg")
-        draw_curves(results, ROOT / "docs" / "robustness-curves.svg")
+        draw_attacks([row for row in judge(results, NAMES) if row.seeds], ROOT / "studies" / "robustness-attacks.svg")
+        draw_curves(results, ROOT / "studies" / "robustness-curves.svg")
     return 0
 
 

@@ -8,7 +8,7 @@ the best point (half and twice the learning rate, the next momentum, the other b
 the larger model, only learning rates. The best points are then trained with three seeds, and the best of these also for
 more rounds; the default optimizer also for so few rounds that it must only reach AdamW's last loss. Each finished
 training is a line of the table, so an interruption loses only the running ones. With all trainings finished it writes
-the table of docs/optimizers.md; the exit code is 1 if the default optimizer misses its goal.
+the table of studies/optimizers.md; the exit code is 1 if the default optimizer misses its goal.
 """
 
 import argparse
@@ -29,7 +29,7 @@ from trials.table import Result, ResultTable
 
 ROOT = Path(__file__).resolve().parents[1]
 RESULTS = ROOT / "benchmarks" / "results"
-PAGE = ROOT / "docs" / "optimizers.md"
+PAGE = ROOT / "studies" / "optimizers.md"
 SEEDS = (1, 2, 3)
 MOMENTA, SQUARES = (0.6, 0.7, 0.8, 0.9, 0.95), (0.95, 0.99)
 COMMON = (
@@ -187,7 +187,7 @@ def page(study: Study, table: ResultTable) -> list[str]:
         settings = f"{name.rpartition(':')[2]} | 2^{best.power} | {best.momentum} | {best.beta2}"
         cells = (f"{losses[rounds]:.3f}" if rounds in losses else "" for rounds in study.lengths)
         lines.append(f"| {settings} | {' | '.join(cells)} |")
-    facts = ((row.date[:10], row.commit.removesuffix("-dirty"), row.hardware) for row in table.rows.values())
+    facts = ((row.date[:10], row.commit, row.hardware) for row in table.rows.values())
     dates, commits, machines = (", ".join(sorted(set(each))) for each in zip(*facts, strict=True))
     return [*lines, "", f"{len(table.rows)} trainings; {dates}; commits {commits}; {machines}."]
 

@@ -5,8 +5,8 @@
 
 Trains `nano` on the embedded text by `fedgpt2 simulate`, once a cell (attack, rule, gate, seed); the cells of a seed
 share their first, attack-free rounds. Each finished cell is a line of the table, so an interruption loses only the
-running cells. When all cells are finished it writes the tables of docs/aggregation.md; `benchmarks/draw.py` draws the
-two pictures.
+running cells. When all cells are finished it writes the tables of studies/aggregation.md; `benchmarks/draw.py` draws
+the two pictures.
 
 It holds if, for the default rule with the gate and for every seed, each attack's final held-out loss is within its
 limit of the attack-free loss, that loss is below a unigram model's, and each positive control breaks a plain mean. The
@@ -37,7 +37,7 @@ from trials.twins import completed, differing
 from trials.verdicts import Control, Row, baseline, compared, control, judge
 
 ROOT = Path(__file__).resolve().parents[1]
-PAGE = ROOT / "docs" / "aggregation.md"
+PAGE = ROOT / "studies" / "aggregation.md"
 TABLE = ROOT / "benchmarks" / "results" / "robustness.jsonl"
 SCRATCH = ROOT / "runs" / "robustness"
 BEFORE, ROUNDS = 56, 72  # attack-free rounds, all rounds

@@ -15,6 +15,7 @@ from tests.documents import ROOT, blocks
 from tests.records import miner_record, round_record
 
 PAGES = sorted((ROOT / "docs").glob("*.md"))
+OUTSIDE_THE_SITE = sorted([*ROOT.glob("*.md"), *(ROOT / "studies").glob("*.md"), ROOT / "benchmarks" / "README.md"])
 
 
 @pytest.mark.parametrize("page", [ROOT / "README.md", *PAGES], ids=lambda page: page.stem)
@@ -28,7 +29,7 @@ def test_every_command_has_flags_that_exist(page: Path) -> None:
 
 def test_the_commands_of_a_page_are_found() -> None:
     found = [words[0] for block in blocks(ROOT / "docs" / "tutorial.md") for words in block.commands()]
-    assert found == ["key", "key", "miner", "doctor", "validator", "sample", "export", "miner", "validator"]
+    assert " ".join(found) == "key key miner doctor validator sample export miner validator validator evaluate"
 
 
 def test_the_site_lists_every_page() -> None:
@@ -50,3 +51,21 @@ def test_every_metric_is_described() -> None:
     known = {line.split()[2] for line in text.splitlines() if line.startswith("# TYPE ")}
     described = re.findall(r"^\| `(fedgpt2_\w+)`", (ROOT / "docs" / "metrics.md").read_text(), re.MULTILINE)
     assert sorted(described) == sorted(name for name in known if not name.endswith("_created"))
+
+
+@pytest.mark.parametrize("page", OUTSIDE_THE_SITE, ids=lambda page: str(page.relative_to(ROOT)))
+def test_every_link_has_a_target(page: Path) -> None:
+    """Building the site checks the links of docs/."""
+    for name, anchor in re.findall(r"\]\((?!https?:)([^)#]*)#?([^)]*)\)", page.read_text()):
+        target = page.parent / name if name else page
+        assert target.exists(), name
+        if anchor:
+            headings = re.findall(r"^#+ (.+)$", target.read_text(), re.MULTILINE)
+            assert anchor in {re.sub(r"[^\w -]", "", each).lower().replace(" ", "-") for each in headings}, name
+
+
+def test_the_pages_that_the_code_names_exist() -> None:
+    sources = [path for folder in ("src", "benchmarks", "studies") for path in (ROOT / folder).rglob("*.py")]
+    named = {name for path in sources for name in re.findall(r"\b(?:docs|studies)/[\w-]+\.md", path.read_text())}
+    assert len(named) > 10
+    assert [name for name in named if not (ROOT / name).is_file()] == []

@@ -133,8 +133,9 @@ def test_every_dependency_is_justified() -> None:
     pinned_tests = {_name(line) for line in (ROOT / "requirements-test.txt").read_text().splitlines() if line[0] != "-"}
     assert ranged == pinned
     assert tests == pinned_tests
-    text = (ROOT / "docs" / "dependencies.md").read_text()
-    assert all(re.search(rf"\b{name}\b", text) for name in pinned | tests)
+    extras = {_name(line) for lines in project["optional-dependencies"].values() for line in lines}
+    justified = re.findall(r'"([\w-]+)[<>=][^"]*"[],] # \w', (ROOT / "pyproject.toml").read_text())
+    assert set(justified) == ranged | extras, "say in a comment why the package is needed"
 
 
 def test_what_is_imported_is_asked_for() -> None:

@@ -19,7 +19,7 @@ many = pytest.mark.parametrize("examples", [200, pytest.param(1000, marks=pytest
 INF, NAN = float("inf"), float("nan")
 HOSTILE = (NAN, INF, -INF, 1e30, -1e30, 3.4e38, -3.4e38, 1e19, 1e-45, 0.0, 1e6, -1.0)
 
-# |aggregate| <= C max |honest row| with at most f hostile ones of n >= 3 f + 1, C by rule (docs/aggregation.md)
+# |aggregate| <= C max |honest row| with at most f hostile ones of n >= 3 f + 1, C by rule (studies/aggregation.md)
 BOUNDS = {
     "default": lambda n: 1,
     "clipped_mean": lambda n: 1,

@@ -1,6 +1,6 @@
 """Robustness as a number that must not get worse: kappa and cosine of every rule under every attack.
 
-Rewritten only with FEDGPT2_WRITE_GOLDEN=1; docs/aggregation.md shows the worst of it.
+Rewritten only with FEDGPT2_WRITE_GOLDEN=1; studies/aggregation.md shows the worst of it.
 """
 
 import json
@@ -63,7 +63,7 @@ def test_honest_miners_who_agree_are_not_taken_for_copies(monkeypatch, noise, at
 
 
 def test_the_document_shows_what_was_measured():
-    text = (ROOT / "docs" / "aggregation.md").read_text()
+    text = (ROOT / "studies" / "aggregation.md").read_text()
     assert arena.table(json.loads(GOLDEN.read_text())) in text
 
 

@@ -308,7 +308,7 @@ def test_the_tables_are_written_into_the_page(tmp_path: Path, monkeypatch: pytes
 
 
 def test_the_page_has_its_markers() -> None:
-    text = (BENCHMARKS.parent / "docs" / "aggregation.md").read_text()
+    text = (BENCHMARKS.parent / "studies" / "aggregation.md").read_text()
     assert page.insert(text, "new").count("new") >= 1
 
 

@@ -1,5 +1,7 @@
 """A rule, an optimizer and an attack of a test take part in real rounds: registered, or named by import path."""
 
+import importlib
+import re
 import textwrap
 from pathlib import Path
 
@@ -92,12 +94,19 @@ def test_every_example_trains(small, monkeypatch, changes):
     assert result.val_loss[-1] < result.val_loss[0]
 
 
-def test_the_document_shows_every_example():
-    text = (ROOT / "docs" / "simulation.md").read_text()
-    for name in ("aggregation_rule", "optimizer", "attack"):
-        source = (ROOT / "examples" / f"{name}.py").read_text()
-        body = source[source.index("\n\n\n") + 3 :].rstrip()
-        assert textwrap.indent(body, "    ") in text, name
+def test_the_document_shows_the_example_rule():
+    source = (ROOT / "examples" / "aggregation_rule.py").read_text()
+    body = source[source.index("\n\n\n") + 3 :].rstrip()
+    assert textwrap.indent(body, "    ") in (ROOT / "docs" / "extend.md").read_text()
+
+
+@pytest.mark.parametrize("name", ["aggregation_rule", "optimizer", "attack", "plugin_gradient"])
+def test_the_document_names_every_example_with_its_setting(name):
+    text = (ROOT / "docs" / "extend.md").read_text()
+    ((setting, found),) = re.findall(rf"`(--[^`]+)` \| `examples\.{name}:(\w+)`", text)
+    example = importlib.import_module(f"examples.{name}")
+    assert callable(getattr(example, found))
+    assert f"{setting} examples.{name}:{found}" in example.__doc__
 
 
 def test_an_example_attack_is_admitted_and_has_a_vote(small, monkeypatch):

@@ -492,7 +492,13 @@ def test_the_behaviours_of_the_document_work(small):
     )
     names = {}
     exec(code, names)  # noqa: S102
-    behaviours = {0: names["half"], 1: names["now_and_then"], 2: names["Stale"]()}
+    weights = []
+
+    def stale(task):
+        weights.append(task.weights.clone())
+        return task.gradient(weights[0], task.windows)
+
+    behaviours = {0: names["half"], 1: names["now_and_then"], 2: stale}
     result = simulate(small(miners=6), behaviours=behaviours)
     assert dict(result.board.miners["miner-1"].statuses) == {"admitted": 1, "failed": 1}
     assert dict(result.board.miners["miner-2"].statuses) == {"admitted": 2}

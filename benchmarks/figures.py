@@ -1,0 +1,161 @@
+"""Write docs/results.md and the table in README.md from the records: `python benchmarks/figures.py`.
+
+The words are in `templates/`, as format strings. A field such as `{busy_small[now][share]:.0%}` reads the record
+`results/busy-small-DATE.json`; `figures` adds what has to be computed. A test checks that both pages are current.
+"""
+
+import json
+import re
+from collections.abc import Iterable, Mapping, Sequence
+from pathlib import Path
+from statistics import fmean
+from typing import Any
+
+import optimizers
+from fedgpt2.simulate.attacks.registry import NAMES
+from trials.cells import NONE, REFERENCES, SEEDS, Cell, plan
+from trials.page import insert
+from trials.table import Result, ResultTable
+from trials.twins import completed
+from trials.verdicts import judge, measure
+
+__all__ = ["figures", "main", "pages"]
+
+HERE = Path(__file__).resolve().parent
+ROOT = HERE.parent
+RESULTS = HERE / "results"
+MARKERS = ("<!-- figures: written by benchmarks/figures.py -->", "<!-- /figures -->")  # in README.md
+_SETTLED = 10  # first round that counts for miners of unequal speed; orders grow in the rounds before it
+_DEFAULT_MUON = optimizers.Trial("muon", -6, 24, momentum=0.8, beta2=0.99)  # the defaults for `nano`
+
+Figures = dict[str, Any]
+
+
+def main() -> None:
+    """Write the pages."""
+    for path, text in pages(RESULTS).items():
+        path.write_text(text, encoding="utf-8")
+
+
+def pages(results: Path) -> dict[Path, str]:
+    """Return the text of docs/results.md and of README.md for the records in the folder `results`."""
+    values, readme = figures(results), ROOT / "README.md"
+    return {
+        ROOT / "docs" / "results.md": _filled("results.md", values),
+        readme: insert(readme.read_text(encoding="utf-8"), _filled("headlines.md", values).strip(), MARKERS),
+    }
+
+
+def figures(results: Path) -> Figures:
+    """Return each record by its name, and the figures of the tables of cells.
+
+    Each has a `source`, which names its dates, commits and machines. Raises ValueError if two records have one name.
+    """
+    found = _records(results)
+    found |= {
+        "attacks": _attacks(results / "robustness.jsonl"),
+        "attacks_lan": _attacks(results / "robustness-lan.jsonl"),
+        "attacks_wan": _attacks(results / "robustness-wan.jsonl"),
+        "optimizers": _optimizers(results / "optimizers-nano.jsonl"),
+        "wan_loss": _wan_loss(ROOT / "studies" / "results" / "fewer-bytes.jsonl"),
+    }
+    machines = sorted({machine for each in found.values() for machine in each["machines"]})
+    letters = {machine: chr(ord("A") + index) for index, machine in enumerate(machines)}
+    for each in found.values():
+        each["source"] = (
+            f"{each['date']}, commit {each['commit']}, machine {_listed(map(letters.get, each['machines']))}"
+        )
+    rounds = found["busy_unequal"]["now"]["each_round"]
+    shares = [share for each in rounds if each["round"] >= _SETTLED for share in each["shares"]]
+    found["busy_unequal"] |= {"settled": _SETTLED, "least": min(shares), "most": max(shares)}
+    found["links_small"] |= {name: float(value.partition(",")[0]) for name, value in _measured(found["links_small"])}
+    for name in ("crash", "crash_planned"):
+        found[name]["differences"] = len(found[name]["differences"])
+    return found | {"machines": "\n".join(f"- {letter}: {machine}" for machine, letter in letters.items())}
+
+
+def _records(results: Path) -> Figures:
+    """Read the files NAME-DATE.json. The `rows` of a record become a mapping by their names."""
+    found: Figures = {}
+    for path in sorted(results.glob("*.json")):
+        name, record = re.sub(r"-\d{4}-\d\d-\d\d$", "", path.stem).replace("-", "_"), json.loads(path.read_text())
+        if name in found:
+            raise ValueError(f"{path} supersedes an older record of the same name; remove the older one")
+        rows = {row.get("name") or f"{row['optimizer']} {row['miners']}": row for row in record.get("rows", ())}
+        command = re.sub(r"(?<= )/\S+", "DIR", record["command"]).replace(" --json", "")
+        found[name] = record | {
+            "rows": rows,
+            "command": command,
+            "date": record["date"][:10],
+            "machines": [record["hardware"]],
+        }
+    return found
+
+
+def _measured(record: Mapping[str, Any]) -> list[tuple[str, str]]:
+    """Return the fields of `links.py` that read "MEASURED, calculated EXPECTED"."""
+    return [(name, value) for name, value in record.items() if isinstance(value, str) and ", calculated " in value]
+
+
+def _attacks(path: Path) -> Figures:
+    """Return by which fraction the worst attack raised the final loss: with the gate, without it, and of a mean."""
+    cells, table = plan(NAMES), ResultTable.read(path)
+    results = completed(table.finished(cells), cells)
+    rows = [row for row in judge(results, NAMES) if row.seeds]
+    means = [cell for cell in results if cell.rule == "mean" and cell.attack not in REFERENCES]
+    free = results[Cell("default", True, NONE, SEEDS[0])]
+    *_, before, last = (row["val_loss"] for row in free.rounds if row["val_loss"] is not None)
+    return _origin([*table.rows.values()]) | {
+        "count": len(rows),
+        "worst": max(row.worst for row in rows) - 1,
+        "without_gate": max((row.bare.ratio - 1 for row in rows if row.bare), default=None),
+        "mean": max((measure(results, cell).ratio - 1 for cell in means), default=None),
+        "mean_count": len(means),
+        "last_progress": 1 - last / before,
+    }
+
+
+def _optimizers(path: Path) -> Figures:
+    """Return the losses, as means over the seeds, of Muon with its defaults and of AdamW with its best settings."""
+    table, study = ResultTable.read(path), optimizers.STUDIES["nano"]
+    adamw = optimizers.results(study, table)["adamw"][0]
+    muon_rows, adamw_rows = ([table.rows[each.name] for each in optimizers.seeded(it)] for it in (_DEFAULT_MUON, adamw))
+    return _origin([*muon_rows, *adamw_rows]) | {
+        "muon": optimizers.mean_loss(table, _DEFAULT_MUON),
+        "muon_rounds": _DEFAULT_MUON.rounds,
+        "adamw": optimizers.mean_loss(table, adamw),
+        "adamw_rounds": adamw.rounds,
+        "unigram": fmean(row.unigram_loss or 0.0 for row in adamw_rows),
+    }
+
+
+def _wan_loss(path: Path) -> Figures:
+    """Return the losses with the local steps and codecs of the profile `wan`, by the codec of the updates."""
+    table, same = ResultTable.read(path), "245760 tokens, 2^-6, seed 1"
+    names = {down: f"4 miners, 6 steps, top128 up, {down} down, {same}" for down in ("none", "top512", "top128")}
+    names["gradients"] = f"0 steps, fp32 up, none down, {same}"
+    rows = {key: table.rows[name] for key, name in names.items()}
+    return _origin([*rows.values()]) | {key: row.final_val_loss for key, row in rows.items()}
+
+
+def _origin(rows: Sequence[Result]) -> Figures:
+    """Return the last date, the commits and the machines of these cells. A commit is dirty if it was for any cell."""
+    commits = {row.commit for row in rows}
+    return {
+        "date": max(row.date[:10] for row in rows),
+        "commit": _listed(commit for commit in commits if f"{commit}-dirty" not in commits),
+        "machines": {row.hardware for row in rows},
+    }
+
+
+def _listed(words: Iterable[object]) -> str:
+    return ", ".join(sorted(map(str, words)))
+
+
+def _filled(template: str, values: Figures) -> str:
+    text = (HERE / "templates" / template).read_text(encoding="utf-8").format_map(values)
+    return re.sub(r"(?<=\d)%", " %", text)
+
+
+if __name__ == "__main__":
+    main()

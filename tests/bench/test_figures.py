@@ -1,0 +1,102 @@
+"""The figures of the README, of docs/results.md and of the studies are those of the records."""
+
+import json
+import re
+import shutil
+from pathlib import Path
+
+import pytest
+
+import figures
+import optimizers
+import robustness
+from fedgpt2.simulate.attacks.registry import NAMES
+from trials.cells import plan
+from trials.table import ResultTable
+from trials.twins import completed
+
+README, PAGE = figures.ROOT / "README.md", figures.ROOT / "docs" / "results.md"
+
+
+@pytest.fixture
+def results(tmp_path):
+    return shutil.copytree(figures.RESULTS, tmp_path / "results")
+
+
+def headlines(readme: str) -> str:
+    begin, end = figures.MARKERS
+    return readme.split(begin)[1].split(end)[0]
+
+
+def record(folder: Path, name: str) -> Path:
+    (path,) = folder.glob(f"{name}-2*.json")
+    return path
+
+
+def test_the_pages_are_current():
+    for path, text in figures.pages(figures.RESULTS).items():
+        assert path.read_text(encoding="utf-8") == text, "run `make docs`"
+
+
+def test_the_readme_repeats_only_figures_of_the_page():
+    shown, page = (set(re.findall(r"\d+\.\d+", text)) for text in (headlines(README.read_text()), PAGE.read_text()))
+    assert len(shown) > 15
+    assert shown <= page
+
+
+def test_the_readme_equals_the_records():
+    text = headlines(README.read_text())
+    for name, row, words in (
+        ("transport-small", "fedgpt2", "| {:.2f} s |"),
+        ("transport-small", "tcp", "bare TCP {:.2f} s"),
+        ("transport-small", "aiohttp", "safetensors {:.1f} s"),
+        ("compute-small", "fedgpt2", "| bf16 {:.1f} s"),
+        ("compute-small", "transformers.sdpa.bf16", "transformers: bf16 {:.1f} s"),
+    ):
+        rows = {each["name"]: each for each in json.loads(record(figures.RESULTS, name).read_text())["rows"]}
+        assert words.format(rows[row]["seconds"]["median"]) in text
+    table = ResultTable.read(robustness.TABLE).rows
+    attacked = [
+        row.final_val_loss / min(table[f"default-gate-{free}-{name[-1]}"].final_val_loss for free in ("none", "absent"))
+        for name, row in table.items()
+        if name.startswith("default-gate-")
+    ]
+    assert f"raises the loss by {100 * (max(attacked) - 1):.1f} %" in text
+    assert ("uncommitted changes" in text) == any(row.commit.endswith("-dirty") for row in table.values())
+
+
+def test_a_new_record_changes_both_pages(results):
+    path = record(results, "learns")
+    path.write_text(json.dumps(json.loads(path.read_text()) | {"final_val_loss": 4.321, "commit": "abc1234-dirty"}))
+    pages = figures.pages(results)
+    assert "held-out loss 4.32" in pages[README]
+    assert "a loss of 4.32" in pages[PAGE]
+    assert "commit abc1234-dirty" in pages[PAGE]
+
+
+def test_a_superseded_record_is_refused(results):
+    shutil.copy(record(results, "learns"), results / "learns-2999-01-01.json")
+    with pytest.raises(ValueError, match="remove the older one"):
+        figures.pages(results)
+
+
+def test_every_record_is_on_the_page():
+    page = PAGE.read_text()
+    for path in figures.RESULTS.glob("*.json"):
+        name = path.stem[: -len("-2026-01-01")].replace("-", "_")
+        assert f"{{{name}[source]}}" in (figures.HERE / "templates" / "results.md").read_text(), path.name
+        assert json.loads(path.read_text())["commit"] in page
+
+
+def test_the_study_of_attacks_is_current(tmp_path, monkeypatch):
+    recorded, cells, table = robustness.PAGE.read_text(), plan(NAMES), ResultTable.read(robustness.TABLE)
+    monkeypatch.setattr(robustness, "PAGE", Path(shutil.copy(robustness.PAGE, tmp_path)))
+    found, flags = completed(table.finished(cells), cells), table.flags[: table.flags.index("after")]
+    robustness.write(robustness.summary(found, flags), found, flags)
+    assert robustness.PAGE.read_text() == recorded
+
+
+@pytest.mark.parametrize("name", optimizers.STUDIES)
+def test_the_study_of_optimizers_is_current(name):
+    table = ResultTable.read(figures.RESULTS / f"optimizers-{name}.jsonl")
+    assert "\n".join(optimizers.page(optimizers.STUDIES[name], table)) in optimizers.PAGE.read_text()
