@@ -135,3 +135,9 @@ def test_a_codec_serves_its_roles_only(monkeypatch: pytest.MonkeyPatch) -> None:
         codec.get("sparse", "state")
     with pytest.raises(UsageError, match=r"--codec.state sparse: no such codec; one of fp32, bf16"):
         codec.check("--codec.state", "sparse", "state")
+
+
+def test_only_the_sparse_codecs_need_error_feedback():
+    names = codec.names("gradient")
+    needing = [name for name in names if codec.needs_feedback(codec.get(name, "gradient"))]
+    assert needing == [name for name in names if name.startswith("top")]

@@ -25,13 +25,20 @@ def numpy_miner(federation):
     return started
 
 
-@pytest.mark.parametrize("sent", [pytest.param("fp32", marks=pytest.mark.long), "bf16"])  # it knows only fp32
-def test_the_numpy_miner_is_admitted_every_round_beside_an_ordinary_one(federation, sent):
+@pytest.mark.parametrize(
+    ("codecs", "ratio"),  # it knows only fp32; `ratio`: of its bytes to those of the other miner
+    [
+        pytest.param((), 1, marks=pytest.mark.long),
+        pytest.param(("--codec.state", "bf16", "--codec.gradient", "bf16"), 2, marks=pytest.mark.long),
+        (("--codec.profile", "lan"), 32 / 4.25),
+    ],
+)
+def test_the_numpy_miner_is_admitted_every_round_beside_an_ordinary_one(federation, codecs, ratio):
     federation.source = "sample"
     numpy, ordinary = numpy_miner(federation), federation.miner("N1")
-    codecs = ("--codec.state", sent, "--codec.gradient", sent)
     validator = federation.validator([numpy, ordinary], "--round.min_miners", 2, *codecs, rounds=ROUNDS)
     validator.ended()
+    assert len(validator.lines(f"{numpy.port}: runs numpy_miner")) == 1
     rows = federation.rows()
     assert [row["round"] for row in rows] == list(range(1, ROUNDS + 1))
     assert all(row["applied"] and row["tokens"] == 2 * 4 * 16 for row in rows)
@@ -41,7 +48,7 @@ def test_the_numpy_miner_is_admitted_every_round_beside_an_ordinary_one(federati
         assert max(weights.values()) == pytest.approx(0.5)  # a clipped mean: the longer gradient's is less
         assert min(weights.values()) > 0.25
         sizes = {miner["hotkey"]: miner["bytes_up"] for miner in row["miners"]}
-        assert sizes[numpy.hotkey] / sizes[ordinary.hotkey] == pytest.approx(2 if sent == "bf16" else 1, rel=0.05)
+        assert sizes[numpy.hotkey] / sizes[ordinary.hotkey] == pytest.approx(ratio, rel=0.05)
 
     numpy.wait_for(": receipt ", times=ROUNDS)
     printed = [Envelope(**json.loads(line.partition(" receipt ")[2])) for line in numpy.lines(": receipt ")]

@@ -187,3 +187,13 @@ def test_gradients_fill_the_vectors_of_the_device_and_the_others_stay_on_the_hos
     assert first.gradient.values is rows[0]
     assert second.gradient.values is rows[1]
     assert [each.gradient.values[0] for each in (first, second, third)] == [1.0, 2.0, 3.0]
+
+
+def test_an_answer_in_a_substitute_codec_is_rounded_to_that_of_the_run() -> None:
+    values, int4 = torch.randn(D, generator=torch.Generator().manual_seed(0)), codec.get("int4", "gradient")
+    sent = result(values)
+    sent = replace(sent, issued=replace(sent.issued, order=order(answer_codecs=("int4", "fp32"))))
+    (admitted,) = admit([sent], Limits(), MemoryPool().lease)
+    codec.round_trip(int4, SCHEMA, values)
+    assert torch.equal(admitted.gradient.values, values)
+    assert admitted.gradient.norm == pytest.approx(float(values.norm()))

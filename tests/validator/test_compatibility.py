@@ -34,20 +34,23 @@ def ledger(tmp_path):
 @pytest.mark.parametrize(
     ("says", "why"),
     [
-        ({}, None),
-        ({"versions": (2,)}, "it does not support protocol version 1 (it offers 2)"),
-        ({"strategies": ()}, "it does not support strategy mean_gradient (it offers none)"),
-        ({"state_codecs": ("fp32",)}, None),
-        ({"state_codecs": ("int8",)}, "it does not support state codec bf16 (it offers int8)"),
-        ({"strategies": ("\x1b[2Jx",)}, "it does not support strategy mean_gradient (it offers \ufffd[2Jx)"),
-        ({"gradient_codecs": ("bf16", "int8")}, "it does not support gradient codec fp32 (it offers bf16, int8)"),
-        ({"ext": {"parameters": 811_728}}, None),
-        ({"ext": {"parameters": 9999}}, "it accepts models of up to 9,999 parameters; this one has 811,728"),
+        ({"versions": (2,)}, "runs x, which does not support protocol version 1 (it offers 2): update that miner"),
+        ({"strategies": ()}, "strategy mean_gradient (it offers none)"),
+        ({"state_codecs": ("int8",)}, "weights in bf16 or fp32 (it offers int8)"),
+        ({"strategies": ("\x1b[2Jx",)}, "(it offers \ufffd[2Jx)"),
+        ({"gradient_codecs": ("bf16", "int8")}, "answers in fp32 (it offers bf16, int8)"),
+        ({"ext": {"parameters": 9999}}, "models of up to 9,999 parameters; this one has 811,728"),
     ],
 )
 def test_a_miner_is_not_asked_for_what_it_does_not_offer(config, ledger, says, why):
     config = replace(config, codec=Codec(state="bf16"))
-    assert check_miner(config, ledger, msgspec.structs.replace(INFO, **says), []) == why
+    assert why in check_miner(config, ledger, msgspec.structs.replace(INFO, **says), [])
+
+
+@pytest.mark.parametrize("says", [{}, {"state_codecs": ("fp32",)}, {"ext": {"parameters": 811_728}}, {"package": "0"}])
+def test_a_miner_that_can_do_the_work_takes_part(config, ledger, says):
+    config = replace(config, codec=Codec(state="bf16"))
+    assert check_miner(config, ledger, msgspec.structs.replace(INFO, **says), []) is None
 
 
 def test_a_miner_without_a_slot_is_told_apart_from_one_that_has_one(config, ledger):

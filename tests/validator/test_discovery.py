@@ -5,10 +5,11 @@ import threading
 
 import pytest
 
-from fedgpt2.config import Axons, Limits
+from fedgpt2.config import Axons, Codec, Limits
 from fedgpt2.errors import Culprit, DiskFullError, NetworkError, NoMinersError, Reason, Refused
 from fedgpt2.identity.pins import KeyBook
 from fedgpt2.ledger.receipts import Outbox
+from fedgpt2.link.base import SOFTWARE
 from fedgpt2.link.client import parse
 from fedgpt2.protocol.messages import Info
 from fedgpt2.storage.files import MemoryPool
@@ -32,6 +33,7 @@ class ScriptedClient:
         self.receiver = None
         self.introductions, self.receipts = 0, []
         self.bytes_sent = self.bytes_received = 0
+        self.package = SOFTWARE
         self.failure = None  # raised for an order
 
     async def introduce(self):
@@ -45,7 +47,7 @@ class ScriptedClient:
         return Info(
             hotkey=self.shows,
             versions=(1,),
-            package="x",
+            package=self.package,
             state_codecs=words,
             gradient_codecs=words,
             strategies=("mean_gradient",),
@@ -83,6 +85,8 @@ class Found:
             Limits(),
             KeyBook(dict(recorded)),
             self.collector,
+            codecs=Codec(),
+            notice=self.notices.append,
             record=record or self.records.__setitem__,
             check_miner=check_miner,
         )
@@ -293,3 +297,13 @@ async def test_nobody_displaces_a_miner_by_publishing_its_address(monkeypatch):
             found.follow(*(at(MINERS[i], 1) for i in (*others, 1)))
             assert await found.hotkeys() == [MINERS[1]]
         assert not found.notices
+
+
+async def test_a_miner_with_other_software_is_named_once(monkeypatch, orders):
+    found = Found(MINERS[:2], monkeypatch)
+    found.clients[0].package, found.clients[0].failure = "other 7", REFUSED
+    async with found:
+        issued = orders(await found.collector.present(2))[:1]
+        await found.collector.collect(issued, {}, WaitLimit(0.2, 1))  # it is lost, and comes back
+        assert found.clients[0].introductions > 1
+    assert [line for line in found.notices if "runs" in line] == ["127.0.0.1:9000: runs other 7"]

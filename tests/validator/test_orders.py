@@ -4,7 +4,7 @@ import pytest
 from bittensor_core import Keypair
 
 from fedgpt2.identity.signing import Signer, open_envelope
-from fedgpt2.link.base import ConnectedMiner
+from fedgpt2.link.base import ConnectedMiner, Substitutes
 from fedgpt2.protocol.messages import BlobRef, Order
 
 from .conftest import MINERS, order_book, with_settings
@@ -77,3 +77,21 @@ def test_each_miner_gets_the_windows_of_the_plan(corpus, config):
     orders = order_book(corpus, config).write(3, 0, PARENT, STATE, CHOSEN, windows=windows)
     assert [issued.order.n_windows for issued in orders] == [4, 2, 4]
     assert [issued.tokens for issued in orders] == [64, 32, 64]
+
+
+def test_an_order_names_only_what_its_miner_reads(corpus, config):
+    config = with_settings(config, codec={"gradient": "int4", "update": "int4"})
+    state = (*STATE, BlobRef(digest="5" * 64, length=200, codec="int4", base="1" * 64))
+    complete = BlobRef(digest="6" * 64, length=1000, codec="fp32")
+    miners = [
+        ConnectedMiner(MINERS[0], "a"),
+        ConnectedMiner(MINERS[1], "b", reads_ext=False),
+        ConnectedMiner(MINERS[2], "c", Substitutes("fp32", "bf16")),
+    ]
+    chosen = [(miner, slot) for slot, miner in enumerate(miners)]
+    issued = order_book(corpus, config).write(3, 0, PARENT, state, chosen, mirror="http://m", substitutes=[complete])
+    assert [(each.order.state, each.order.answer_codecs, '"ext"' in each.envelope.payload) for each in issued] == [
+        (state, ("int4",), True),
+        (state, ("int4",), False),
+        ((complete,), ("int4", "bf16"), False),
+    ]

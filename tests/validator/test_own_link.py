@@ -131,6 +131,8 @@ async def test_it_takes_part_in_rounds_next_to_a_dialled_miner(opened, corpus, c
                 config.limits,
                 KeyBook({}),
                 collector,
+                codecs=config.codec,
+                notice=pytest.fail,
                 record=directory.ledger.record_axon,
                 check_miner=lambda *_: None,
             )

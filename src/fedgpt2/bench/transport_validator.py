@@ -86,6 +86,8 @@ async def _collector(config: ValidatorConfig, signer: Signer) -> AsyncIterator[C
             config.limits,
             KeyBook({}),
             collector,
+            codecs=config.codec,
+            notice=lambda line: print(line, file=sys.stderr),
             record=lambda _axon, _hotkey: None,
             check_miner=lambda _info, _connected: None,
         )

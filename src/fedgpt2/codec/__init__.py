@@ -16,13 +16,26 @@ from fedgpt2.codec.base import (
     decoded_bytes,
     get,
     names,
+    needs_feedback,
     round_trip,
 )
 from fedgpt2.codec.blocks import Blocks
 from fedgpt2.codec.dense import Dense
 from fedgpt2.codec.largest import Largest
 
-__all__ = ["CODECS", "Codec", "Payload", "Scratch", "check", "decode", "decoded_bytes", "get", "names", "round_trip"]
+__all__ = [
+    "CODECS",
+    "Codec",
+    "Payload",
+    "Scratch",
+    "check",
+    "decode",
+    "decoded_bytes",
+    "get",
+    "names",
+    "needs_feedback",
+    "round_trip",
+]
 
 CODECS.register("fp32", Dense("fp32", torch.float32, relative_error=0.0))
 CODECS.register("bf16", Dense("bf16", torch.bfloat16, relative_error=2.0**-8))

@@ -37,12 +37,14 @@ __all__ = [
     "get",
     "host_bytes",
     "names",
+    "needs_feedback",
     "round_trip",
 ]
 
 Role = Literal["state", "gradient", "update"]
 """What is encoded: the complete weights ("state"), a gradient, or the change of the weights in a round ("update")."""
 STATE_AND_GRADIENT: Set[Role] = frozenset({"state", "gradient"})
+_MOST_LOST = 0.5  # codecs with a larger relative error leave out most values
 
 
 @dataclass(frozen=True)
@@ -267,6 +269,11 @@ def decode(
     out = room()
     codec.decode_into(layout, data, out)
     return out
+
+
+def needs_feedback(codec: Codec) -> bool:
+    """Whether a codec leaves out so much that its sender must add this to the next values (error feedback)."""
+    return codec.relative_error > _MOST_LOST
 
 
 def round_trip(codec: Codec, schema: Schema, values: Float32[Tensor, " d"]) -> None:

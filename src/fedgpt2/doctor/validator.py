@@ -29,7 +29,7 @@ from fedgpt2.observe.text import many, volume
 from fedgpt2.protocol.round_record import MinerRecord
 from fedgpt2.storage.files import existing
 from fedgpt2.types import Hotkey
-from fedgpt2.validator.discovery import unsupported
+from fedgpt2.validator.agreement import differences, unsupported
 from fedgpt2.validator.payment import miners_on
 from fedgpt2.validator.program import (
     addresses_of,
@@ -141,13 +141,13 @@ async def _check_miners(report: Report, config: ValidatorConfig, signer: Signer,
                 _check_clock(report, name, client.clock_ahead)
 
 
-async def _connect(client: AxonClient, config: ValidatorConfig, book: KeyBook) -> Hotkey:
-    """Connect to a miner; return its hotkey. Raises PeerError, and SetupError if the miner does not support the run."""
+async def _connect(client: AxonClient, config: ValidatorConfig, book: KeyBook) -> str:
+    """Connect to a miner, and describe it. Raises PeerError, and SetupError if the miner does not support the run."""
     info, address = await client.introduce(), client.address
     book.check(str(address), address.hotkey, Hotkey(info.hotkey), accept_new=True)
     if why := unsupported(config, info):
-        raise SetupError(f"{why}; update fedgpt2 on that machine, or choose another --codec.profile")
-    return Hotkey(info.hotkey)
+        raise SetupError(why)
+    return f"{info.hotkey}, {differences(config.codec, info) or 'runs the same version'}"
 
 
 def _check_clock(report: Report, name: str, ahead: float | None) -> None:

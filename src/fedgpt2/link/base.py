@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Protocol
 
-from fedgpt2 import codec
+from fedgpt2 import __version__, codec
 from fedgpt2.errors import Culprit, MinerFault, PeerError, ProtocolError, Reason, Refused
 from fedgpt2.event_loop import off_loop
 from fedgpt2.identity.signing import Verify, open_envelope
@@ -27,6 +27,7 @@ from fedgpt2.protocol.tensors import PREFIX, Layout
 from fedgpt2.types import Digest, Hotkey, WorkId
 
 __all__ = [
+    "SOFTWARE",
     "ConnectedMiner",
     "IssuedOrder",
     "Lease",
@@ -34,21 +35,36 @@ __all__ = [
     "OrderResult",
     "ReceivedContribution",
     "Receiver",
+    "Substitutes",
     "Traffic",
     "check_contribution",
     "culprit",
 ]
 
+SOFTWARE = f"fedgpt2 {__version__}"  # how this program names itself to its peers; only for display
+
 Lease = Callable[[int], memoryview]  # number of bytes -> buffer for a contribution's data; may wait for the disk
 
 
 @dataclass(frozen=True)
+class Substitutes:
+    """The codecs that a miner uses in place of those of the run, which it lacks; None where it has the run's."""
+
+    state: str | None = None  # of the complete weights, which it then gets in every round
+    gradient: str | None = None  # of its answers
+
+
+@dataclass(frozen=True)
 class ConnectedMiner:
-    """A miner that can be reached: its hotkey (public key) and its axon (address)."""
+    """A miner that can be reached: its hotkey (public key), its axon (address), and what its orders may contain.
+
+    A miner that comes back with other software is still the same miner.
+    """
 
     hotkey: Hotkey
     axon: str
-    lacks_bf16: bool = False  # it then gets and sends fp32 where the run has bf16
+    substitutes: Substitutes = field(default=Substitutes(), compare=False)
+    reads_ext: bool = field(default=True, compare=False)  # whether it accepts orders with the field `ext`
 
 
 @dataclass(frozen=True)

@@ -18,6 +18,8 @@ __all__ = [
     "MANIFEST_CODEC",
     "MAX_UPDATES",
     "PROTOCOL_VERSION",
+    "READS_EXT",
+    "REQUIRED_CODEC",
     "STRATEGY",
     "Accepted",
     "Assignment",
@@ -41,6 +43,10 @@ PROTOCOL_VERSION = 1
 STRATEGY = "mean_gradient"  # what an order asks for: the mean gradient over the assigned text
 LOCAL_STEPS = "local_steps"  # what an order with `local` asks for: the change of the weights by local training
 MAX_UPDATES = 63  # maximum number of updates of the weights that an order refers to
+REQUIRED_CODEC = "fp32"  # every miner reads weights and writes gradients in it
+# Beginning of the challenge of a caller that reads `Info.ext`. The miner signs the challenge, so nobody on the way can
+# remove this announcement; TLS 1.3 marks its random value against downgrades in the same way (RFC 8446, 4.1.3).
+READS_EXT = b"read-ext".hex()
 MANIFEST_CODEC = "json"  # a blob with this codec is a JSON document without a safetensors header
 
 # \Z, because $ also matches before a final line feed.

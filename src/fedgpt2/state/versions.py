@@ -45,6 +45,11 @@ class StateBlob:
     ref: BlobRef
     body: Payload
 
+    @property
+    def parts(self) -> tuple[bytes, memoryview]:
+        """Header and data."""
+        return self.body.header, self.body.data
+
 
 class WeightVersions:
     """The versions of the weights of a run; weights or updates are encoded once per round for all miners.
@@ -135,6 +140,11 @@ class WeightVersions:
             source = self.weights if self.codec.relative_error else self.broadcast()
             self._blob = _named(self.codec, self.codec.encode(source.schema, source.flat, scratch=self._scratch))
         return (self._blob,)
+
+    def complete(self, codec: Codec) -> StateBlob:
+        """Encode the broadcast weights in a lossless `codec`; valid until they change. fp32 needs no copy."""
+        weights = self.broadcast()
+        return _named(codec, codec.encode(weights.schema, weights.flat))
 
     def _add_update(self, codec: Codec, spare: FlatState) -> None:
         """Encode `weights` minus the broadcast weights as an update; add the decoded update to the broadcast weights.

@@ -9,6 +9,7 @@ What a hostile miner could send, and what stops it:
     a body that does not match its signed BLAKE3 digest            link.blobs, while receiving
     NaN, Inf, a huge norm                                          check_values
     the same body from two miners                                  admit
+    a copy of another miner's gradient in a finer codec            admit rounds it, so that aggregation sees the copy
     an answer after the deadline                                   collector: the round does not wait for it
 """
 
@@ -86,6 +87,7 @@ def admit(
 ) -> list[AdmissionResult]:
     """Admit or refuse the result of each order. If bodies are equal, only the one whose message came first is admitted.
 
+    Values in a substitute codec are rounded to the run's, the first of the order's `answer_codecs`.
     `distrusted`: miners with bad audits, which come last: they may have computed the gradient of another miner, whose
     text is no secret. `rows` returns the vector on the device, fp32 [d], into which a round's gradient with this index
     is decoded; None if there is no room. Then `lease` returns a buffer on the host, given its name and size in bytes.
@@ -110,6 +112,10 @@ def _judge(result: OrderResult, limits: Limits, seen: set[Digest], lease: Lease,
     try:
         values = _decoded(issued.buffer, received, schema, lease, row)
         norm = check_values(FlatState(schema, values), limits.gradient_norm)
+        if received.contribution.blob.codec != (usual := issued.order.answer_codecs[0]):
+            # The rounding error of int4 is larger than the distance up to which gradients count as copies.
+            codec.round_trip(codec.get(usual, "gradient"), schema, values)
+            norm = check_values(FlatState(schema, values), limits.gradient_norm)
         if digest in seen:
             raise MinerFault(Reason.DUPLICATE, "the same body as another miner's")
     except PeerError as failure:  # the body has the digest that the miner signed

@@ -1,14 +1,14 @@
 """Connect the miners at given addresses, after checking their keys and whether they support this run."""
 
 import asyncio
-import math
 from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass, field
 
 import aiohttp
+from msgspec import UNSET
 
-from fedgpt2.config import Axons, Limits, ValidatorConfig
-from fedgpt2.errors import PeerError, printable
+from fedgpt2.config import Axons, Codec, Limits, ValidatorConfig
+from fedgpt2.errors import PeerError
 from fedgpt2.event_loop import off_loop
 from fedgpt2.identity.pins import KeyBook
 from fedgpt2.identity.signing import Signer
@@ -16,12 +16,12 @@ from fedgpt2.ledger.ledger import Ledger
 from fedgpt2.link.base import ConnectedMiner
 from fedgpt2.link.client import Address, AxonClient
 from fedgpt2.link.dial import DialLink
-from fedgpt2.protocol.messages import LOCAL_STEPS, PROTOCOL_VERSION, STRATEGY, Info
+from fedgpt2.protocol.messages import Info
 from fedgpt2.types import Hotkey
+from fedgpt2.validator.agreement import differences, substitutes, unsupported
 from fedgpt2.validator.collector import Collector
-from fedgpt2.validator.orders import codec_for
 
-__all__ = ["Discovery", "check_miner", "unsupported"]
+__all__ = ["Discovery", "check_miner"]
 
 _PROBE_SECONDS = 1.0  # first pause between two attempts to connect to the same miner
 
@@ -41,30 +41,6 @@ def check_miner(config: ValidatorConfig, ledger: Ledger, info: Info, connected: 
     return None
 
 
-def unsupported(config: ValidatorConfig, info: Info) -> str | None:
-    """Return what this run needs and the miner does not support; None if it supports everything."""
-    needs = (
-        ("protocol version", str(PROTOCOL_VERSION), tuple(map(str, info.versions))),
-        ("strategy", LOCAL_STEPS if config.optimizer.local_steps else STRATEGY, info.strategies),
-        ("state codec", codec_for(config.codec.state, lacks_bf16=_lacks_bf16(info)), info.state_codecs),
-        ("gradient codec", codec_for(config.codec.gradient, lacks_bf16=_lacks_bf16(info)), info.gradient_codecs),
-        ("update codec", config.codec.update, ("none", *info.update_codecs)),
-    )
-    for what, needed, offered in needs:
-        if needed not in offered:
-            return printable(f"it does not support {what} {needed} (it offers {', '.join(offered)[:80] or 'none'})")
-    parameters = sum(math.prod(shape) for shape in config.model.shape.schema().values())
-    if parameters > info.largest_model:
-        return f"it accepts models of up to {info.largest_model:,} parameters; this one has {parameters:,}"
-    return None
-
-
-def _lacks_bf16(info: Info) -> bool:
-    """Whether a miner needs fp32 in place of bf16, and has it."""
-    offers = (info.state_codecs, info.gradient_codecs)
-    return all("fp32" in names for names in offers) and not all("bf16" in names for names in offers)
-
-
 @dataclass(eq=False)
 class _Axon:
     """An address at which a miner is expected."""
@@ -73,6 +49,7 @@ class _Axon:
     pins: frozenset[Hotkey]  # the miner must show one of these hotkeys; empty: see `KeyBook`
     client: AxonClient  # its `receiver` is the hotkey that the miner has shown
     missing: asyncio.Event = field(default_factory=asyncio.Event)  # set while its miner is not connected
+    differences: str | None = None  # the last notice about its software and codecs
 
     def allowed(self, pins: frozenset[Hotkey]) -> bool:
         """Whether the miner's hotkey is one of `pins`, or none is pinned."""
@@ -91,12 +68,15 @@ class Discovery:
         book: KeyBook,
         collector: Collector,
         *,
+        codecs: Codec,
+        notice: Callable[[str], None],
         record: Callable[[str, Hotkey], None],
         check_miner: Callable[[Info, Collection[Hotkey]], str | None],
         longest_pause: float = 0.0,
     ) -> None:
         """`record` stores the hotkey (public key) of the miner at an axon. It and `check_miner` run in a thread.
 
+        `codecs`: those of the run. `notice` prints a line about a miner that has other software or codecs.
         `check_miner`: the miner's `Info`, connected hotkeys -> why the miner cannot take part; None if it can.
         `longest_pause`: the pause after a failed attempt to connect a miner doubles each time, up to so many seconds.
         """
@@ -106,6 +86,8 @@ class Discovery:
         self._limits = limits
         self._book = book
         self._collector = collector
+        self._codecs = codecs
+        self._notice = notice
         self._record = record
         self._check_miner = check_miner
         self._longest_pause = longest_pause
@@ -174,7 +156,10 @@ class Discovery:
             self._book.release(axon.name)
             return why
         axon.missing.clear()
-        miner = ConnectedMiner(hotkey, axon.name, _lacks_bf16(info))
+        told, axon.differences = axon.differences, differences(self._codecs, info)
+        if axon.differences not in (told, None):
+            self._notice(f"{axon.name}: {axon.differences}")
+        miner = ConnectedMiner(hotkey, axon.name, substitutes(self._codecs, info), reads_ext=info.ext is not UNSET)
         self._collector.connect(DialLink(axon.client, miner, self._limits, lambda why: self._lost(axon, why)))
         return None
 

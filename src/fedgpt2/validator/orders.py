@@ -1,8 +1,8 @@
 """Write the orders of a round: signed requests to compute a gradient on assigned text.
 
 An order depends only on the settings, the plan of the round, the round, the attempt number, the model's digest,
-the miner, and its slot (a number that decides its part of the text). So a restarted validator that repeats an attempt
-writes the same orders, with the same work ids, and miners answer with the gradients they have already computed.
+the miner, its codecs, and its slot (a number that decides its part of the text). So a restarted validator that repeats
+an attempt writes the same orders, with the same work ids, and miners answer with the gradients they already have.
 """
 
 from collections.abc import Mapping, Sequence
@@ -30,12 +30,7 @@ from fedgpt2.protocol.messages import (
 from fedgpt2.protocol.tensors import work_id
 from fedgpt2.types import Digest, Hotkey
 
-__all__ = ["OrderBook", "codec_for"]
-
-
-def codec_for(name: str, *, lacks_bf16: bool) -> str:
-    """Return the codec that a miner uses where the run has `name`. fp32 holds every value of bf16."""
-    return "fp32" if name == "bf16" and lacks_bf16 else name
+__all__ = ["OrderBook"]
 
 
 class OrderBook:
@@ -59,12 +54,14 @@ class OrderBook:
         local: LocalSteps | UnsetType = UNSET,
         windows: Mapping[Hotkey, int] | None = None,
         mirror: str = "",
+        substitutes: Sequence[BlobRef] = (),
     ) -> list[IssuedOrder]:
         """Write a signed order for each (miner, slot) in `chosen`, unless the slot has no text in this round.
 
         `parent`: digest of the weights; `state`: references to the encoded weights; `local`: how miners train, UNSET if
         they compute one gradient; `windows`: for each miner, None: `--data.windows` for all; `mirror`: web address of
-        copies of the weights. Raises CorpusError if the text cannot be read, or if no slot has text.
+        copies of `state`; `substitutes`: the complete weights for the miners that cannot read `state`.
+        Raises CorpusError if the text cannot be read, or if no slot has text.
         """
         counts = {slot: self._config.data.windows if windows is None else windows[m.hotkey] for m, slot in chosen}
         shares = [self._share(number, slot, counts[slot]) for _, slot in chosen]
@@ -73,7 +70,13 @@ class OrderBook:
         dealt = [(miner, share) for (miner, _), share in zip(chosen, shares, strict=True) if share is not None]
         if chosen and not dealt:
             raise EmptyShareError(f"round {number}: none of the slots' pages holds text; lower --data.span")
-        return [self._issue(number, attempt, parent, state, miner, share, local, mirror) for miner, share in dealt]
+        orders = []
+        for miner, share in dealt:
+            other = miner.substitutes.state
+            sent = state if other is None else [ref for ref in substitutes if ref.codec == other]
+            copies = mirror if other is None and miner.reads_ext else ""
+            orders.append(self._issue(number, attempt, parent, sent, miner, share, local, copies))
+        return orders
 
     def _share(self, number: int, slot: int, windows: int) -> Share | None:
         try:
@@ -92,10 +95,9 @@ class OrderBook:
         local: LocalSteps | UnsetType,
         mirror: str,
     ) -> IssuedOrder:
-        codecs = self._config.codec
-        sent, answered = (codec_for(name, lacks_bf16=miner.lacks_bf16) for name in (codecs.state, codecs.gradient))
-        answer_codec = codec.get(answered, "gradient")
-        longest = answer_codec.size_bounds(self._shape.schema())[1]
+        names = filter(None, (self._config.codec.gradient, miner.substitutes.gradient))
+        answer_codecs = [codec.get(name, "gradient") for name in names]
+        longest = max(each.size_bounds(self._shape.schema())[1] for each in answer_codecs)
         order = Order(
             run_id=self._run_id,
             round=number,
@@ -104,11 +106,11 @@ class OrderBook:
             receiver=miner.hotkey,
             parent=parent,
             model=self._shape,
-            state=tuple(ref for ref in state if codecs.state != "bf16" or ref.codec == sent),
+            state=tuple(state),
             assignment=self._assignment(share),
             strategy=LOCAL_STEPS if local else STRATEGY,
             local=local,
-            answer_codecs=(answer_codec.name,),
+            answer_codecs=tuple(each.name for each in answer_codecs),
             caps=Caps(answer_bytes=longest + self._config.limits.header_bytes),
             budget_seconds=self._config.round.deadline,
             ext={"mirror": mirror} if mirror else UNSET,

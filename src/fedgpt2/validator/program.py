@@ -63,7 +63,7 @@ __all__ = [
     "run_validator",
 ]
 
-_MOST_LOST = 0.5  # codecs with a larger relative error leave out most values, and work only with local steps
+
 _SMALL_PAGES = 2000  # for texts of up to so many pages, simple models are fitted at the start, which takes about 1 s
 
 
@@ -71,7 +71,7 @@ def check_names(config: ValidatorConfig) -> None:
     """Raise UsageError for an unknown codec, aggregation or ranking rule, and a codec that other settings forbid."""
     codec.check("--codec.state", config.codec.state, "state")
     codec.check("--codec.gradient", config.codec.gradient, "gradient")
-    if codec.get(config.codec.gradient, "gradient").relative_error > _MOST_LOST and not config.optimizer.local_steps:
+    if codec.needs_feedback(codec.get(config.codec.gradient, "gradient")) and not config.optimizer.local_steps:
         raise UsageError(f"--codec.gradient {config.codec.gradient}: needs --optimizer.local_steps")
     if config.codec.update != "none":
         codec.check("--codec.update", config.codec.update, "update")
@@ -306,6 +306,8 @@ async def _collector(
             config.limits,
             KeyBook(await off_loop(ledger.axon_keys)),
             collector,
+            codecs=config.codec,
+            notice=observer.notice,
             record=ledger.record_axon,
             check_miner=partial(check_miner, config, ledger),
             longest_pause=config.chain.poll_seconds if config.chain.netuid else 0.0,  # a subnet has many dead addresses

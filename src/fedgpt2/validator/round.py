@@ -71,13 +71,13 @@ async def train_round(
 
     # size each order by the miner's speed; encode the weights once for all miners; write the orders
     now.plan = await now.work("snapshot", _plan, ctx, number, miners)
-    now.snapshot = await now.work("snapshot", training.snapshot, lacks_bf16=any(m.lacks_bf16 for m, _ in miners))
+    now.snapshot = await now.work("snapshot", training.snapshot, [miner for miner, _ in miners])
     orders = await _write_orders(ctx, now, miners)
 
     # send all orders at once; collect until enough miners have answered (the quorum) or the time is up (`time_limit`)
     asked, unsteady = [issued.miner.hotkey for issued in orders], ctx.suspensions.unsteady(present)
     limit = wait_limit(config, asked, unsteady, usual=now.plan.record.seconds or 0.0)
-    blobs = {Digest(blob.ref.digest): blob for blob in (*now.snapshot.blobs, ctx.orders.manifest)}
+    blobs = {Digest(blob.ref.digest): blob for blob in (*now.snapshot.every_blob, ctx.orders.manifest)}
     received = await _collected(now, ctx.collector.collect(orders, blobs, limit), judged)
 
     # admit contributions; store their digests before the step
@@ -167,6 +167,7 @@ async def _write_orders(ctx: RunContext, now: RoundState, miners: _Chosen) -> li
         local=local_steps(ctx.config, planned),
         windows=now.plan.windows,
         mirror=mirror,
+        substitutes=[blob.ref for blob in now.snapshot.substitutes],
     )
 
 

@@ -10,7 +10,7 @@ A checkpoint has up to six files:
     state.json             counters, and the digest of the weights that miners have, see `checkpoint_state`
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 import msgspec
@@ -22,6 +22,7 @@ from fedgpt2.aggregation.history import History
 from fedgpt2.config import Optimizer, ValidatorConfig
 from fedgpt2.data.tokens import Tokens
 from fedgpt2.errors import CheckpointError
+from fedgpt2.link.base import ConnectedMiner
 from fedgpt2.link.blobs import Blob
 from fedgpt2.model.gpt2 import initialise
 from fedgpt2.model.hardware import supports_bf16
@@ -51,6 +52,12 @@ class Snapshot:
 
     model: Digest
     blobs: tuple[Blob, ...]
+    substitutes: tuple[Blob, ...] = ()  # the complete weights for miners that lack a codec of `blobs`
+
+    @property
+    def every_blob(self) -> tuple[Blob, ...]:
+        """All blobs that an order may name as its state."""
+        return *self.blobs, *self.substitutes
 
     @property
     def refs(self) -> tuple[BlobRef, ...]:
@@ -106,16 +113,12 @@ class Training:
         self._momentum = weights.empty_like() if ranked and self.optimizer.has_momentum else None
         self.contributions = Contributions(config.model.shape, device)
 
-    def snapshot(self, *, lacks_bf16: bool = False) -> Snapshot:
-        """Encode the weights and compute their digest, once for all miners; valid until the next step.
-
-        `lacks_bf16`: whether some miner does. Weights in bf16 are then also encoded in fp32, with the same values.
-        """
-        state = [Blob(each.ref, each.body.header, each.body.data) for each in self.versions.blobs()]
-        if lacks_bf16 and self.versions.codec.name == "bf16":
-            body = codec.get("fp32", "state").encode(self.weights.schema, self.versions.broadcast().flat)
-            state.append(Blob.of("fp32", body.header, body.data, threads=torch.get_num_threads()))
-        return Snapshot(self.versions.digest(), tuple(state))
+    def snapshot(self, miners: Iterable[ConnectedMiner] = ()) -> Snapshot:
+        """Encode the weights for `miners`, once in each codec, and compute their digest; valid until the next step."""
+        state = tuple(Blob(each.ref, *each.parts) for each in self.versions.blobs())
+        names = sorted({miner.substitutes.state for miner in miners if miner.substitutes.state})
+        others = (self.versions.complete(codec.get(name, "state")) for name in names)
+        return Snapshot(self.versions.digest(), state, tuple(Blob(each.ref, *each.parts) for each in others))
 
     @property
     def weights(self) -> FlatState:

@@ -1,0 +1,88 @@
+"""Decide from a miner's info whether it can take part in a run, and in which codecs. No I/O.
+
+A miner that lacks a codec of the run uses a substitute. Substitutes cost bytes, but change no result:
+
+    weights   It gets the complete broadcast weights in fp32 in every round, so it has the same bits as the others.
+    answer    It sends the shortest of its codecs that is at least as precise as the run's. `admission` rounds the
+              values to the run's codec, so that aggregation and ranking compare like with like.
+"""
+
+import math
+from collections.abc import Iterable
+
+from fedgpt2 import codec
+from fedgpt2.config import Codec, ValidatorConfig
+from fedgpt2.errors import printable
+from fedgpt2.link.base import SOFTWARE, Substitutes
+from fedgpt2.protocol.messages import LOCAL_STEPS, PROTOCOL_VERSION, REQUIRED_CODEC, STRATEGY, Info
+
+__all__ = ["differences", "substitutes", "unsupported"]
+
+
+def unsupported(config: ValidatorConfig, info: Info) -> str | None:
+    """Return what this run needs and the miner lacks, with the way out; None if the miner can take part."""
+    if config.optimizer.local_steps and LOCAL_STEPS not in info.strategies:
+        return _lacks(info, "local steps (--optimizer.local_steps)", "begin a run without them")
+    for what, usable, offered in (
+        ("protocol version", [str(PROTOCOL_VERSION)], [str(version) for version in info.versions]),
+        ("strategy", [LOCAL_STEPS if config.optimizer.local_steps else STRATEGY], info.strategies),
+        ("weights in", _state_codecs(config.codec, info), info.state_codecs),
+        ("answers in", _answer_codecs(config.codec), info.gradient_codecs),
+    ):
+        if _first(usable, offered) is None:
+            return _lacks(info, f"{what} {' or '.join(usable)} (it offers {', '.join(offered)[:80] or 'none'})")
+    parameters = sum(math.prod(shape) for shape in config.model.shape.schema().values())
+    if parameters > info.largest_model:
+        return f"it accepts models of up to {info.largest_model:,} parameters; this one has {parameters:,}"
+    return None
+
+
+def substitutes(run: Codec, info: Info) -> Substitutes:
+    """Return the codecs that a miner uses in place of those of the `run`. `unsupported` must have accepted it."""
+    has_state = run.state in info.state_codecs and _has_updates(run, info)
+    answer = _first(_answer_codecs(run), info.gradient_codecs)
+    return Substitutes(None if has_state else REQUIRED_CODEC, None if answer == run.gradient else answer)
+
+
+def differences(run: Codec, info: Info) -> str | None:
+    """Describe a miner's software and substitutes; None if it has this program and the codecs of the `run`."""
+    used = substitutes(run, info)
+    if info.package == SOFTWARE and used == Substitutes():
+        return None
+    usual = run.state if run.update == "none" else f"updates in {run.update}"
+    parts = (
+        f"runs {printable(info.package)}",
+        used.state and f"gets complete weights in {used.state} instead of {usual}",
+        used.gradient and f"answers in {used.gradient} instead of {run.gradient}",
+    )
+    return "; ".join(filter(None, parts))
+
+
+def _state_codecs(run: Codec, info: Info) -> list[str]:
+    """Return the codecs of the complete weights from which this miner would get the broadcast weights bit for bit."""
+    return list(dict.fromkeys([run.state, REQUIRED_CODEC])) if _has_updates(run, info) else [REQUIRED_CODEC]
+
+
+def _has_updates(run: Codec, info: Info) -> bool:
+    return run.update in ("none", *info.update_codecs)
+
+
+def _answer_codecs(run: Codec) -> list[str]:
+    """Return the run's codec for answers, then its substitutes, the least precise (and so the shortest) first.
+
+    A codec that needs error feedback has none: only the miner can keep what that codec leaves out.
+    """
+    own = codec.get(run.gradient, "gradient")
+    errors = {name: codec.get(name, "gradient").relative_error for name in codec.names("gradient") if name != own.name}
+    precise = [] if codec.needs_feedback(own) else [name for name in errors if errors[name] <= own.relative_error]
+    return [own.name, *sorted(precise, key=errors.__getitem__, reverse=True)]
+
+
+def _first(wanted: Iterable[str], offered: Iterable[str]) -> str | None:
+    names = set(offered)
+    return next((name for name in wanted if name in names), None)
+
+
+def _lacks(info: Info, what: str, otherwise: str = "") -> str:
+    advice = f"update that miner{f', or {otherwise}' if otherwise else ''}"
+    return printable(f"it runs {info.package}, which does not support {what}: {advice}")
