@@ -16,9 +16,8 @@ from fedgpt2.errors import PeerError, Reason, Refused
 from fedgpt2.identity.signing import Authenticator, Signer, announced_digest
 from fedgpt2.link.blobs import Blob, Incoming
 from fedgpt2.link.client import Address, AxonClient, open_session
-from fedgpt2.link.http_server import (
+from fedgpt2.link.http_bodies import (
     Handler,
-    Server,
     empty_response,
     hold_body,
     read_message,
@@ -26,6 +25,7 @@ from fedgpt2.link.http_server import (
     refusal_response,
     send_blob,
 )
+from fedgpt2.link.http_server import Server
 from fedgpt2.protocol.messages import Accepted, Envelope, Info, Lack, WorkStatus, decode, encode
 from fedgpt2.protocol.tensors import write_header
 

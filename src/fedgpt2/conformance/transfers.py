@@ -11,7 +11,7 @@ from fedgpt2.errors import PeerError, Reason
 from fedgpt2.event_loop import off_loop
 from fedgpt2.identity.signing import open_envelope
 from fedgpt2.link.base import ReceivedContribution
-from fedgpt2.link.http_server import content_range
+from fedgpt2.link.http_bodies import content_range
 from fedgpt2.model.gpt2 import initialise
 from fedgpt2.protocol.messages import Contribution, Failure, WorkStatus
 from fedgpt2.types import Digest

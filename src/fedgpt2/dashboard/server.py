@@ -33,7 +33,8 @@ from fedgpt2.event_loop import off_loop
 from fedgpt2.identity.pins import is_loopback
 from fedgpt2.ledger.ledger import Ledger
 from fedgpt2.ledger.run_info import read_info
-from fedgpt2.link.http_server import Server, authenticated, reachable
+from fedgpt2.link.http_server import Server, authenticated
+from fedgpt2.link.ports import reachable
 from fedgpt2.observe.reasons import EXPLANATIONS
 from fedgpt2.protocol.round_record import MinerRecord
 from fedgpt2.storage.files import disk_errors, write_durably

@@ -18,7 +18,8 @@ from fedgpt2.event_loop import off_loop
 from fedgpt2.gradient.processes import Processes, connected
 from fedgpt2.identity.pins import is_loopback
 from fedgpt2.identity.signing import Signer
-from fedgpt2.link.http_server import Server, reachable
+from fedgpt2.link.http_server import Server
+from fedgpt2.link.ports import reachable
 from fedgpt2.link.reverse import ValidatorAddress, open_connection
 from fedgpt2.miner.metrics import MinerMetrics
 from fedgpt2.miner.program import assist, check_network, validator_address

@@ -16,7 +16,6 @@ from email.utils import parsedate_to_datetime
 
 import aiohttp
 from aiohttp.abc import AbstractStreamWriter
-from aiohttp.connector import Connection
 from aiohttp.payload import Payload
 from yarl import URL
 
@@ -24,9 +23,10 @@ from fedgpt2.config import PeerLimits
 from fedgpt2.errors import Culprit, NetworkError, PeerError, ProtocolError, Reason, Refused, UsageError
 from fedgpt2.identity.pins import is_loopback
 from fedgpt2.identity.signing import Signer, is_hotkey, open_envelope, parse_hotkey
+from fedgpt2.link.aiohttp_internals import Connector, Request
 from fedgpt2.link.blobs import Blob, Incoming, Progress, progress_timeout, pump
-from fedgpt2.link.http_server import READ_BUFFER, content_range
-from fedgpt2.link.reverse import Connector, ReverseListener
+from fedgpt2.link.http_bodies import READ_BUFFER, content_range
+from fedgpt2.link.reverse import ReverseListener
 from fedgpt2.protocol.messages import Accepted, Envelope, Info, RefusalBody, WorkStatus, decode, encode
 from fedgpt2.types import Hotkey
 
@@ -108,7 +108,7 @@ def open_session(limits: PeerLimits, reverse: ReverseListener | None = None) -> 
     """
     return aiohttp.ClientSession(
         connector=Connector(reverse),
-        request_class=_Request,
+        request_class=Request,
         timeout=aiohttp.ClientTimeout(total=None, sock_connect=min(5.0, limits.request_seconds)),
         cookie_jar=aiohttp.DummyCookieJar(),
         read_bufsize=READ_BUFFER,
@@ -116,15 +116,6 @@ def open_session(limits: PeerLimits, reverse: ReverseListener | None = None) -> 
         trust_env=False,
         skip_auto_headers=("Accept-Encoding", "User-Agent"),
     )
-
-
-class _Request(aiohttp.ClientRequest):
-    """A request whose sending task ignores a broken connection. Otherwise asyncio would log the task's error."""
-
-    async def write_bytes(self, writer: AbstractStreamWriter, conn: Connection, length: int | None = None) -> None:
-        """Write the body. A broken connection raises no error here, but where the response is awaited."""
-        with suppress(ConnectionError):
-            await super().write_bytes(writer, conn, length)
 
 
 class AxonClient:
@@ -297,18 +288,29 @@ class _Upload(Payload):
 
     def __init__(self, blob: Blob, have: int, count: Callable[[int], None]) -> None:
         super().__init__(blob, content_type="application/octet-stream")
-        self._size = blob.ref.length - have
+        self._missing = blob.ref.length - have
+        self._begun = False
         self._slices = blob.slices(have)
         self._count = count
         self.progress: Progress = lambda: None
+
+    @property
+    def size(self) -> int:
+        """Number of bytes to send."""
+        return self._missing
+
+    @property
+    def consumed(self) -> bool:
+        """Whether sending has begun; aiohttp then does not send this body a second time."""
+        return self._begun
 
     def decode(self, encoding: str = "utf-8", errors: str = "strict") -> str:
         """Raise TypeError, because a blob is not text."""
         raise TypeError("a blob is not text")
 
     async def write(self, writer: AbstractStreamWriter) -> None:
-        """Send the slices. `_consumed` tells aiohttp that it cannot send this body a second time."""
-        self._consumed = True
+        """Send the slices."""
+        self._begun = True
         self.progress()
         for part in self._slices:
             await writer.write(part)

@@ -13,27 +13,23 @@ import hashlib
 import socket
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import ExitStack, suppress
-from functools import partial
-from typing import NamedTuple, cast
-
-import aiohttp
-from aiohttp.client_proto import ResponseHandler
-from aiohttp.tracing import Trace
+from typing import NamedTuple
 
 from fedgpt2.errors import NetworkError, PeerError, ProtocolError, Reason, Refused
 from fedgpt2.identity.signing import Authenticator, Signer
-from fedgpt2.link.http_server import OpenConnection, Server, connection_to_close, is_flood, listen, max_strangers
+from fedgpt2.link.floods import connection_to_close, max_strangers
+from fedgpt2.link.http_server import OpenConnection, Server
+from fedgpt2.link.ports import listen
 from fedgpt2.protocol.messages import RefusalBody, decode, encode, http_status
 from fedgpt2.types import Hotkey
 
-__all__ = ["Connector", "ReverseListener", "ValidatorAddress", "keep_connected", "open_connection"]
+__all__ = ["ReverseListener", "ValidatorAddress", "keep_connected", "open_connection"]
 
 _PATH = "/v1/connect"
 _UPGRADE = "Connection: Upgrade\r\nUpgrade: fedgpt2\r\n"
 _CONNECTIONS = 4  # that a miner keeps open
 _SECONDS = 10.0  # time to connect and upgrade
 _HEAD_BYTES = 8192  # maximum size of a request or response, without a body
-_UNREAD_RESPONSES = 4  # of one connection; a request has one response, and perhaps 100 Continue before it
 _PAUSES = (1.0, 2.0, 4.0)  # seconds before a miner tries again; the last one is repeated
 _UNREAD_MS = 60_000  # after this time, the kernel closes a connection whose other side does not respond
 _EMPTY = hashlib.sha256(b"").hexdigest()  # digest of an empty body
@@ -121,40 +117,6 @@ class ReverseListener:
             while waiting.qsize() >= _CONNECTIONS:  # the miner has opened others since, so these may be broken
                 waiting.get_nowait().close()
             waiting.put_nowait(caller)
-
-
-class Connector(aiohttp.TCPConnector):
-    """Opens the validator's connections to miners, or takes those that miners have opened."""
-
-    def __init__(self, reverse: ReverseListener | None) -> None:
-        super().__init__(limit=0, keepalive_timeout=10.0)
-        self._factory = cast("partial[ResponseHandler]", partial(_MinerConnection, loop=self._loop))
-        self._reverse = reverse
-
-    async def _create_connection(
-        self, req: aiohttp.ClientRequest, traces: list[Trace], timeout: aiohttp.ClientTimeout
-    ) -> ResponseHandler:
-        host = (req.url.raw_host or "").lower()
-        if self._reverse is None or not self._reverse.serves(host):
-            return await super()._create_connection(req, traces, timeout)
-        try:
-            async with asyncio.timeout(timeout.sock_connect):
-                opened = await self._reverse.connection(host)
-        except TimeoutError as error:
-            raise aiohttp.ConnectionTimeoutError("the miner has not connected to this validator") from error
-        _, protocol = await self._loop.create_connection(self._factory, sock=opened)
-        return protocol
-
-
-class _MinerConnection(ResponseHandler):
-    """A connection that is aborted if the miner sends responses without requests. aiohttp would store all of them."""
-
-    def data_received(self, data: bytes) -> None:
-        flood = is_flood(data)
-        if not flood:
-            super().data_received(data)
-        if (flood or len(self) > _UNREAD_RESPONSES) and self.transport is not None:
-            self.transport.abort()
 
 
 class ValidatorAddress(NamedTuple):

@@ -22,9 +22,8 @@ from fedgpt2 import __version__, codec
 from fedgpt2.config import MinerLimits
 from fedgpt2.errors import PeerError, ProtocolError, Reason, Refused, SetupError, printable
 from fedgpt2.identity.signing import Authenticator, Signer, announced_digest
-from fedgpt2.link.http_server import (
+from fedgpt2.link.http_bodies import (
     Handler,
-    authenticated,
     empty_response,
     hold_body,
     message_response,
@@ -33,6 +32,7 @@ from fedgpt2.link.http_server import (
     refusal_response,
     send_blob,
 )
+from fedgpt2.link.http_server import authenticated
 from fedgpt2.miner.service import Miner
 from fedgpt2.protocol.messages import LOCAL_STEPS, PROTOCOL_VERSION, STRATEGY, Envelope, Info, decode
 from fedgpt2.types import Hotkey

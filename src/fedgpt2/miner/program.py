@@ -20,8 +20,9 @@ from fedgpt2.identity.pins import is_loopback, require_validators
 from fedgpt2.identity.signing import Authenticator, Signer, parse_hotkey
 from fedgpt2.identity.wallet import open_hotkey
 from fedgpt2.link.client import parse
-from fedgpt2.link.http_server import Server, reachable
+from fedgpt2.link.http_server import Server
 from fedgpt2.link.mirror import Downloader
+from fedgpt2.link.ports import reachable
 from fedgpt2.link.reverse import ValidatorAddress, keep_connected
 from fedgpt2.miner.axon import Axon
 from fedgpt2.miner.job import MinerContext

@@ -11,7 +11,7 @@ from fedgpt2.errors import ChainError, UsageError
 from fedgpt2.identity.pins import is_loopback
 from fedgpt2.identity.signing import Authenticator, Signer
 from fedgpt2.link.client import Address, parse
-from fedgpt2.link.http_server import reachable
+from fedgpt2.link.ports import reachable
 
 __all__ = ["Registration", "public_address"]
 

@@ -27,8 +27,8 @@ from fedgpt2.identity.pins import KeyBook
 from fedgpt2.identity.signing import Signer
 from fedgpt2.identity.wallet import open_hotkey
 from fedgpt2.link.client import Address, open_session, parse, require_pins
-from fedgpt2.link.http_server import reachable
 from fedgpt2.link.mirror import Mirror, open_store
+from fedgpt2.link.ports import reachable
 from fedgpt2.link.reverse import ReverseListener, ValidatorAddress
 from fedgpt2.model.hardware import device_errors, prepare
 from fedgpt2.model.pretrained import initial_weights, sized

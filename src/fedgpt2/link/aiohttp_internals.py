@@ -1,0 +1,90 @@
+"""All uses of aiohttp's undocumented classes and methods; each class says what the public interface lacks.
+
+pyproject.toml allows only the tested releases of aiohttp. To allow another one, run `tests/link` with it:
+`test_aiohttp_internals.py` fails if a name that is used here has changed.
+"""
+
+import asyncio
+import socket
+from contextlib import suppress
+from functools import partial
+from typing import Protocol, cast
+
+import aiohttp
+from aiohttp.abc import AbstractStreamWriter
+from aiohttp.client_proto import ResponseHandler
+from aiohttp.connector import Connection
+from aiohttp.tracing import Trace
+from aiohttp.web import RequestHandler
+
+from fedgpt2.link.floods import is_flood
+
+__all__ = ["Connector", "Request", "ServerProtocol"]
+
+_UNREAD_RESPONSES = 4  # of one connection; a request has one response, and perhaps 100 Continue before it
+
+
+class ServerProtocol(RequestHandler):
+    """The server's side of a connection. It handles two errors that aiohttp raises before any middleware runs."""
+
+    async def start(self) -> None:
+        """Respond to requests; close the connection if the host name in a request's URL is invalid."""
+        try:
+            await super().start()
+        except ValueError:
+            self.force_close()
+        except TypeError:
+            if self.transport is not None:
+                raise
+            # else the connection was lost after its request had arrived, and aiohttp has already removed the handler
+
+
+class Request(aiohttp.ClientRequest):
+    """A request whose sending task ignores a broken connection. Otherwise asyncio would log the task's error."""
+
+    async def write_bytes(self, writer: AbstractStreamWriter, conn: Connection, length: int | None = None) -> None:
+        """Write the body. A broken connection raises no error here, but where the response is awaited."""
+        with suppress(ConnectionError):
+            await super().write_bytes(writer, conn, length)
+
+
+class _Opened(Protocol):
+    """Connections that miners have opened; see `link.reverse.ReverseListener`."""
+
+    def serves(self, host: str) -> bool: ...
+
+    async def connection(self, host: str) -> socket.socket: ...
+
+
+class Connector(aiohttp.TCPConnector):
+    """Opens connections to miners, or takes those that miners have opened, for which aiohttp has no interface."""
+
+    def __init__(self, reverse: _Opened | None) -> None:
+        super().__init__(limit=0, keepalive_timeout=10.0)
+        self._factory = cast("partial[ResponseHandler]", partial(_ClientProtocol, loop=asyncio.get_running_loop()))
+        self._reverse = reverse
+
+    async def _create_connection(
+        self, req: aiohttp.ClientRequest, traces: list[Trace], timeout: aiohttp.ClientTimeout
+    ) -> ResponseHandler:
+        host = (req.url.raw_host or "").lower()
+        if self._reverse is None or not self._reverse.serves(host):
+            return await super()._create_connection(req, traces, timeout)
+        try:
+            async with asyncio.timeout(timeout.sock_connect):
+                opened = await self._reverse.connection(host)
+        except TimeoutError as error:
+            raise aiohttp.ConnectionTimeoutError("the miner has not connected to this validator") from error
+        _, protocol = await asyncio.get_running_loop().create_connection(self._factory, sock=opened)
+        return protocol
+
+
+class _ClientProtocol(ResponseHandler):
+    """A connection that is aborted if the miner sends responses without requests. aiohttp would store all of them."""
+
+    def data_received(self, data: bytes) -> None:
+        flood = is_flood(data)
+        if not flood:
+            super().data_received(data)
+        if (flood or len(self) > _UNREAD_RESPONSES) and self.transport is not None:
+            self.transport.abort()
