@@ -25,6 +25,7 @@ from fedgpt2.bench.codec import transfer_seconds
 from fedgpt2.bench.report import commit, hardware
 from fedgpt2.cli.parsing import parse
 from fedgpt2.config import ValidatorConfig, Wallet
+from fedgpt2.config.profiles import with_profile
 from fedgpt2.identity.wallet import open_hotkey
 
 COMMON = ("--device", "cpu", "--run.threads", "1", "--data.source", "sample", "--wallet.path")
@@ -58,7 +59,7 @@ def main() -> int:
         command = ("validator", *COMMON, f"{folder}/wallets", "--run.dir", f"{folder}/run", *flags, "--axons", *axons)
         open_hotkey(Wallet(path=f"{folder}/wallets"), create=True, notice=lambda _line: None)
         rounds = train(command, Path(folder, "run", "rounds.jsonl"), given.rounds)
-    document = summary(rounds[1:], parse(ValidatorConfig(), command[1:], prog="validator"), given)
+    document = summary(rounds[1:], with_profile(parse(ValidatorConfig(), command[1:], prog="validator")), given)
     print(json.dumps(document, indent=2) if given.json else "\n".join(f"{k:24} {v}" for k, v in document.items()))
     return 0 if document["holds"] else 1
 

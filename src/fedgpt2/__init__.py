@@ -1,5 +1,5 @@
 """Federated GPT2: train one GPT-2 on many machines."""
 
-__all__ = ["__version__"]
+from fedgpt2.version import __version__
 
-__version__ = "0.1.0"
+__all__ = ["__version__"]

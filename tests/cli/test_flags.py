@@ -9,9 +9,9 @@ import pytest
 
 from fedgpt2.cli.commands import COMMANDS
 from fedgpt2.cli.parsing import parse
-from fedgpt2.cli.profiles import PROFILES
 from fedgpt2.config import MinerConfig, SimulationConfig, ValidatorConfig
 from fedgpt2.config.flags import flags_of, variable
+from fedgpt2.config.profiles import PROFILES, with_profile
 from fedgpt2.errors import UsageError
 from fedgpt2.settings import plain
 
@@ -26,7 +26,7 @@ def _bare_environment(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def validator(*argv: str) -> ValidatorConfig:
-    return parse(ValidatorConfig(), argv, prog="fedgpt2 validator", about="")
+    return with_profile(parse(ValidatorConfig(), argv, prog="fedgpt2 validator", about=""))
 
 
 def miner(*argv: str) -> MinerConfig:
@@ -100,7 +100,7 @@ def test_the_links_decide_the_defaults_of_the_codecs(line: str, codecs: tuple[st
 
 @pytest.mark.parametrize("name", PROFILES)
 def test_a_profile_names_settings_that_exist(name: str) -> None:
-    simulated = parse(SimulationConfig(), ["--codec.profile", name], prog="fedgpt2 simulate")
+    simulated = with_profile(parse(SimulationConfig(), ["--codec.profile", name], prog="fedgpt2 simulate"))
     assert {flag.key: flag.default for flag in flags_of(simulated)}.items() >= PROFILES[name].items()
 
 
@@ -283,9 +283,7 @@ def test_a_miner_has_no_settings_of_a_validator() -> None:
     assert {key for key in keys if key.startswith("run.")} == {"run.dir", "run.threads"}
     assert "limits.gradient_norm" not in keys
     assert "limits.model_parameters" not in {flag.key for flag in flags_of(ValidatorConfig())}
-    with pytest.raises(UsageError, match=r"^unknown flag --data\.windows; it is a setting of fedgpt2 validator$"):
-        miner("--data.windows", "3")
-    with pytest.raises(
-        UsageError, match=r"^unknown flag --limits\.model_parameters; it is a setting of fedgpt2 miner$"
-    ):
-        validator("--limits.model_parameters", "3")
+    with pytest.raises(UsageError, match=r"^unknown flag --optimizer\.lr; it is a setting of fedgpt2 validator$"):
+        miner("--optimizer.lr", "3")
+    with pytest.raises(UsageError, match=r"^unknown flag --gradient\.plugin; it is a setting of fedgpt2 miner$"):
+        validator("--gradient.plugin", "3")

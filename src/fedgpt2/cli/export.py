@@ -17,7 +17,6 @@ from collections.abc import Mapping
 from pathlib import PurePath
 from typing import Any
 
-from fedgpt2 import __version__
 from fedgpt2.cli.commands import ExportSettings
 from fedgpt2.cli.runs import StoredRun, find_run, open_model, open_run
 from fedgpt2.config import path_of
@@ -27,6 +26,7 @@ from fedgpt2.observe.board import Board, MinerStats
 from fedgpt2.protocol.tensors import PREFIX, write_header
 from fedgpt2.storage.files import disk_errors, replace_durably, write_durably
 from fedgpt2.types import ModelShape, Schema
+from fedgpt2.version import __version__
 
 __all__ = ["run"]
 

@@ -1,13 +1,12 @@
-"""Make the text of `--help` (common settings) and `--help-all` (all settings, by group), and spelling hints."""
+"""Make the text of `--help` (common settings) and `--help-all` (all settings, by group)."""
 
-import difflib
 import shutil
 import textwrap
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 
 from fedgpt2.config.flags import ENV_PREFIX, Flag
 
-__all__ = ["HELP_ALL", "HELP_FLAGS", "help_text", "suggestion"]
+__all__ = ["HELP_ALL", "HELP_FLAGS", "help_text"]
 
 HELP_ALL = "--help-all"
 HELP_FLAGS = frozenset({"-h", "--help", HELP_ALL})
@@ -36,13 +35,6 @@ _SOURCES = (
     "(--config FILE); flags override the environment, the environment overrides the file. docs/settings.md explains "
     "every setting."
 )
-
-
-def suggestion(name: str, names: Iterable[str]) -> str:
-    """Return the hint `; did you mean NAME?` with the most similar of the names; empty if none is similar."""
-    ordered = sorted(names)
-    near = [full for full in ordered if full.startswith(name)] or difflib.get_close_matches(name, ordered, 1, 0.75)
-    return f"; did you mean {near[0]}?" if near else ""
 
 
 def _by_group(flags: Sequence[Flag]) -> Iterator[str]:

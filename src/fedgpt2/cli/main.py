@@ -6,11 +6,12 @@ import sys
 from collections.abc import Callable, Sequence
 from typing import NoReturn
 
-from fedgpt2 import __version__
 from fedgpt2.cli.commands import COMMANDS
-from fedgpt2.cli.help import HELP_FLAGS, suggestion
+from fedgpt2.cli.help import HELP_FLAGS
+from fedgpt2.config.flags import suggestion
 from fedgpt2.errors import FedGPT2Error, UsageError
 from fedgpt2.launch.process import exit_process, importing, limit_spinning, prepare_streams
+from fedgpt2.version import __version__
 
 __all__ = ["console", "main", "reported"]
 

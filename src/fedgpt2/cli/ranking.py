@@ -3,10 +3,9 @@
 from collections.abc import Sequence
 
 from fedgpt2.cli.commands import RankingSettings
-from fedgpt2.cli.help import suggestion
 from fedgpt2.cli.ranking_report import report
 from fedgpt2.config import Ranking
-from fedgpt2.config.flags import flags_of
+from fedgpt2.config.flags import flags_of, suggestion
 from fedgpt2.errors import UsageError
 
 __all__ = ["changes_of", "run"]

@@ -15,10 +15,9 @@ from rich.console import Console
 from rich.table import Table
 
 from fedgpt2.cli.commands import SimulateSettings
-from fedgpt2.cli.help import suggestion
 from fedgpt2.cli.simulation_files import Labelled, write_files
 from fedgpt2.config import SimulationConfig
-from fedgpt2.config.flags import Flag, flags_of, replace_values
+from fedgpt2.config.flags import Flag, flags_of, replace_values, suggestion
 from fedgpt2.errors import UsageError
 from fedgpt2.event_loop import Stop
 from fedgpt2.launch.process_group import ProcessGroup
@@ -30,7 +29,7 @@ __all__ = ["run_sweep", "variants"]
 
 _INTERRUPTED = 130
 _POLL_SECONDS = 0.1  # between two looks at the running simulations
-_NOT_SWEPT = ("json", "out", "plot", "sweep", "run.dir", "run.threads", "run.scalars", "codec.profile")
+_NOT_SWEPT = ("json", "out", "plot", "sweep", "run.dir", "run.threads", "run.scalars")
 
 
 @dataclass(frozen=True)

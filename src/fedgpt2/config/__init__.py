@@ -1,6 +1,6 @@
 """The settings of miner, validator and simulation, with defaults and help texts; one frozen dataclass per group.
 
-`fedgpt2.cli` reads settings from flags, the environment and files.
+`sources` reads their values; `profiles` and `defaults` give values to those that the user has left to the run.
 """
 
 from fedgpt2.config.data import Data, DataSource
@@ -18,7 +18,7 @@ from fedgpt2.config.network import (
     Wallet,
 )
 from fedgpt2.config.output import Checkpoint, Dashboard, Log, Metrics, MinerRun, Run
-from fedgpt2.config.programs import MinerConfig, SimulationConfig, ValidatorConfig
+from fedgpt2.config.programs import MinerConfig, SimulationConfig, TrainConfig, ValidatorConfig
 from fedgpt2.config.training import Aggregation, Codec, Gradient, Optimizer, Ranking, Round
 from fedgpt2.settings import path_of, setting
 
@@ -52,6 +52,7 @@ __all__ = [
     "Round",
     "Run",
     "SimulationConfig",
+    "TrainConfig",
     "ValidatorConfig",
     "Wallet",
     "path_of",

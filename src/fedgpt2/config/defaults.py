@@ -9,6 +9,7 @@ from dataclasses import replace
 from typing import TypeVar
 
 from fedgpt2.config.model import PRESETS
+from fedgpt2.config.profiles import with_profile
 from fedgpt2.config.programs import ValidatorConfig
 from fedgpt2.settings import Auto, Settings, plain
 from fedgpt2.types import ModelShape
@@ -36,6 +37,7 @@ def resolve(config: ValidatorConfig, version: int = DEFAULTS) -> ValidatorConfig
 
     `config.model` must name the model's size. `version`: that of the defaults with which the run began.
     """
+    config = with_profile(config)
     optimizer = replace(config.optimizer, batch=config.optimizer.batch or _useful_batch(config))
     if version < DEFAULTS:
         return plain(replace(config, optimizer=replace(optimizer, lr=optimizer.lr or _plain_rate(config))))

@@ -1,4 +1,4 @@
-"""Make command line flags from a settings dataclass.
+"""Describe the settings of a dataclass as flags: their names, types and ranges.
 
 A setting is a dataclass field made with `config.setting`. A field that is itself a dataclass is a group:
 `ValidatorConfig.round.deadline` is `--round.deadline`, `FEDGPT2_ROUND__DEADLINE`, and `deadline` under
@@ -6,9 +6,10 @@ A setting is a dataclass field made with `config.setting`. A field that is itsel
 """
 
 import dataclasses
+import difflib
 import math
 import re
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from decimal import Decimal
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -19,7 +20,7 @@ from fedgpt2.settings import Auto, plain
 if TYPE_CHECKING:
     from _typeshed import DataclassInstance
 
-__all__ = ["ENV_PREFIX", "KINDS", "Flag", "flags_of", "replace_values", "variable"]
+__all__ = ["ENV_PREFIX", "KINDS", "Flag", "flags_of", "replace_values", "suggestion", "variable"]
 
 ENV_PREFIX = "FEDGPT2"
 
@@ -40,7 +41,7 @@ class Flag:
     kind: type  # str, int, float or bool
     many: bool  # whether the value is a tuple of strings
     default: Any
-    help: str
+    help: str  # empty for a setting that is accepted but not shown
     common: bool = False  # whether --help shows it; --help-all shows all
     note: str = ""  # more text for docs/settings.md
     least: float | None = None
@@ -103,6 +104,13 @@ class Flag:
         """Return `text` with all its digits if it is a number with a suffix, and this setting allows that."""
         found = re.fullmatch(r"([0-9]{1,15}(?:\.[0-9]{1,12})?)([kmbgt])", text.lower()) if self.suffixes else None
         return f"{(Decimal(found[1]) * _SUFFIXES[found[2]]).normalize():f}" if found else text
+
+
+def suggestion(name: str, names: Iterable[str]) -> str:
+    """Return the hint `; did you mean NAME?` with the most similar of the names; empty if none is similar."""
+    ordered = sorted(names)
+    near = [full for full in ordered if full.startswith(name)] or difflib.get_close_matches(name, ordered, 1, 0.75)
+    return f"; did you mean {near[0]}?" if near else ""
 
 
 def variable(key: str) -> str:

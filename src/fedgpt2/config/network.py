@@ -1,5 +1,6 @@
 """Settings of keys, addresses, and limits on what other programs may send."""
 
+import ipaddress
 from dataclasses import dataclass
 
 from fedgpt2.errors import UsageError
@@ -16,7 +17,18 @@ __all__ = [
     "PeerLimits",
     "ReversePort",
     "Wallet",
+    "is_loopback",
 ]
+
+
+def is_loopback(host: str) -> bool:
+    """Whether `host` is a loopback address: localhost, 127.0.0.0/8 or ::1."""
+    if host == "localhost":
+        return True
+    try:
+        return ipaddress.ip_address(host.strip("[]")).is_loopback
+    except ValueError:
+        return False
 
 
 @dataclass(frozen=True)
@@ -124,7 +136,7 @@ class MinerChain(Chain):
 class PeerLimits(Settings):
     """Limits on the memory and time that another program can cost this one."""
 
-    message_bytes: int = setting(1 << 20, "maximum size of a JSON message, in bytes", least=1 << 20)
+    message_bytes: int = setting(1 << 20, "maximum size of a JSON message, in bytes", least=4096)
     header_bytes: int = setting(1 << 20, "maximum size of a safetensors header, in bytes", least=4096)
     request_seconds: float = setting(10.0, "seconds allowed for a request without weights or gradients", least=0.1)
     progress_seconds: float = setting(30.0, "seconds without progress after which a transfer ends", least=0.1)

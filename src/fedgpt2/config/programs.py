@@ -9,9 +9,9 @@ from fedgpt2.config.model import MinerModel, Model
 from fedgpt2.config.network import Axon, Axons, Chain, Limits, MinerChain, MinerLimits, MirrorStore, ReversePort, Wallet
 from fedgpt2.config.output import Checkpoint, Dashboard, Log, Metrics, MinerRun, Run
 from fedgpt2.config.training import Aggregation, Codec, Gradient, Optimizer, Ranking, Round
-from fedgpt2.settings import Settings, setting
+from fedgpt2.settings import Settings, auto, setting
 
-__all__ = ["MinerConfig", "SimulationConfig", "ValidatorConfig"]
+__all__ = ["MinerConfig", "SimulationConfig", "TrainConfig", "ValidatorConfig"]
 
 _DEVICE = "PyTorch device for computing: cpu, cuda, cuda:N or mps"
 
@@ -75,6 +75,14 @@ class ValidatorConfig(Settings):
 
 
 @dataclass(frozen=True)
+class TrainConfig(ValidatorConfig):
+    """Settings of `fedgpt2 train`: those of a validator, and those of the miners that it starts on this machine."""
+
+    miners: int = setting(0, "number of miners on this machine; 0: one per GPU, or one", common=True, least=0)
+    gradient: Gradient = Gradient()
+
+
+@dataclass(frozen=True)
 class SimulationConfig(Settings):
     """Settings of `fedgpt2 simulate`: those of a validator, without network and wallet, and those of its miners."""
 
@@ -97,7 +105,7 @@ class SimulationConfig(Settings):
         "machine. With the same `--run.threads`, the results are the same.",
     )
     model: Model = Model(preset="nano")
-    data: Data = Data(source="sample", windows=2)
+    data: Data = Data(source="sample", windows=auto(2))
     round: Round = Round()
     gradient: Gradient = Gradient()
     codec: Codec = Codec()

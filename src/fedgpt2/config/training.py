@@ -67,7 +67,7 @@ class Codec(Settings):
         "else fp32.",
     )
     update: str = setting(
-        "none",
+        auto("none"),
         "encoding of weight changes: none (all weights), int8, int4, top512, top128, top64 or top32",
         note="With `none`, every miner receives the complete weights in every round. Otherwise, miners that have the "
         "weights of an earlier round receive only the changes since then; this needs `--codec.state fp32`. "
@@ -91,13 +91,13 @@ class Optimizer(Settings):
         note="`auto` is `muon`; for planned orders of a model below `small`, from random weights, `muon_whitened`.",
     )
     lr: float = setting(
-        0.0,
-        "peak learning rate; 0: by the model's size and the batch, or 1e-5 with --model.init",
+        auto(0.0),
+        "peak learning rate; auto: by the model's size and the batch, or 1e-5 with --model.init",
         common=True,
         note="optimizers.md has the defaults.",
         least=0,
     )
-    min_lr_factor: float = setting(0.1, "learning rate after the cosine decay, as a fraction of `lr`", least=0, most=1)
+    min_lr_factor: float = setting(0.1, "learning rate after the cosine decay, as a fraction of `lr`", least=0)
     warmup: int = setting(
         auto(10),
         "rounds of linear warm-up",
@@ -121,7 +121,7 @@ class Optimizer(Settings):
     )
     eps: float = setting(1e-8, "Adam's epsilon", least=0)
     local_steps: int = setting(
-        0,
+        auto(0),
         "optimizer steps that each miner takes per round; 0: none, miners send gradients",
         note="With local steps, miners send the change of their weights, and the validator adds the aggregate of these "
         "changes to the weights. `--optimizer.lr` is then the miners' learning rate; they choose their own optimizer.",
@@ -161,7 +161,7 @@ class Ranking(Settings):
 
     rule: str = setting("contribution", "contribution: score miners by how much they lower the loss; off: no scores")
     tokens: int = setting(
-        0, "tokens per round for scores and audits; 0: a tenth of those assigned, at most 4,096", least=0
+        auto(0), "tokens per round for scores and audits; auto: a tenth of those assigned, at most 4,096", least=0
     )
     audits: int = setting(4, "miners audited per round, to check that they used their assigned text", least=0)
     tau: float = setting(0.3, "expected change of a miner's quality per round, in units of the rating", least=0)

@@ -26,11 +26,11 @@ from msgspec import Struct
 from prometheus_client import CONTENT_TYPE_LATEST
 
 from fedgpt2.config import Dashboard
+from fedgpt2.config.network import is_loopback
 from fedgpt2.dashboard.history import MinerSeries
 from fedgpt2.dashboard.live import LiveRun
 from fedgpt2.dashboard.metrics import exposition
 from fedgpt2.event_loop import off_loop
-from fedgpt2.identity.pins import is_loopback
 from fedgpt2.ledger.ledger import Ledger
 from fedgpt2.ledger.run_info import read_info
 from fedgpt2.link.http_server import Server, authenticated

@@ -8,6 +8,7 @@ from aiohttp import web
 from fedgpt2 import event_loop
 from fedgpt2.chain.subnet import Neuron, open_subnet, own_neuron
 from fedgpt2.config import Chain, MinerConfig
+from fedgpt2.config.network import is_loopback
 from fedgpt2.data.pages import PageSource, Pool
 from fedgpt2.data.sources import open_source
 from fedgpt2.doctor.gradient import check_gradient
@@ -16,7 +17,6 @@ from fedgpt2.doctor.report import Report, run_checks
 from fedgpt2.doctor.settings import DoctorMinerSettings
 from fedgpt2.event_loop import off_loop
 from fedgpt2.gradient.processes import Processes, connected
-from fedgpt2.identity.pins import is_loopback
 from fedgpt2.identity.signing import Signer
 from fedgpt2.link.http_server import Server
 from fedgpt2.link.ports import reachable

@@ -10,6 +10,7 @@ from functools import partial
 from fedgpt2 import event_loop
 from fedgpt2.chain.subnet import check_permit, open_subnet
 from fedgpt2.config import Chain, MirrorStore, ValidatorConfig, path_of
+from fedgpt2.config.profiles import with_profile
 from fedgpt2.data.pages import Manifest, Pool
 from fedgpt2.doctor.machine import check_device, check_folder, check_wallet
 from fedgpt2.doctor.report import Report, Severity, run_checks
@@ -53,7 +54,7 @@ def run(settings: DoctorValidatorSettings) -> int:
     """Print the findings; return the exit code: 0 if the validator can start, else 1."""
 
     async def run_all(stop: Stop) -> int:
-        checks = partial(_check, settings.config(), stop, trial=settings.trial)
+        checks = partial(_check, with_profile(settings.config()), stop, trial=settings.trial)
         return await run_checks(checks, stop, as_json=settings.json)
 
     return event_loop.run(run_all)

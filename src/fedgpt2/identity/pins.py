@@ -1,12 +1,12 @@
 """Compare the hotkeys (public keys) that miners show with pinned keys and with those shown last time. No I/O."""
 
-import ipaddress
 from collections.abc import Collection, Mapping
 
+from fedgpt2.config.network import is_loopback
 from fedgpt2.errors import Reason, Refused, UsageError
 from fedgpt2.types import Hotkey
 
-__all__ = ["KeyBook", "is_loopback", "require_validators"]
+__all__ = ["KeyBook", "require_validators"]
 
 
 class KeyBook:
@@ -46,16 +46,6 @@ class KeyBook:
     def release(self, address: str) -> None:
         """Disconnect the hotkey at `address`, so that another address may show it; the record for `address` stays."""
         self._connected = {hotkey: holder for hotkey, holder in self._connected.items() if holder != address}
-
-
-def is_loopback(host: str) -> bool:
-    """Whether `host` is a loopback address: localhost, 127.0.0.0/8 or ::1."""
-    if host == "localhost":
-        return True
-    try:
-        return ipaddress.ip_address(host.strip("[]")).is_loopback
-    except ValueError:
-        return False
 
 
 def require_validators(host: str, validators: Collection[str]) -> None:

@@ -10,8 +10,6 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 
-import fedgpt2
-
 __all__ = ["ProcessGroup", "end_with_parent"]
 
 _GRACE_SECONDS = 4.0  # between SIGINT and SIGKILL
@@ -102,7 +100,7 @@ class ProcessGroup:
 def _environment() -> Mapping[str, str]:
     """Return the environment for children: that of this process without FEDGPT2_ settings, with one OpenMP thread."""
     kept = {name: value for name, value in os.environ.items() if not name.startswith("FEDGPT2_")}
-    source = str(Path(fedgpt2.__file__).parents[1])
+    source = str(Path(__file__).parents[2])
     path = os.pathsep.join([source, *filter(None, [kept.get("PYTHONPATH")])])
     return {**kept, "PYTHONPATH": path, "OMP_NUM_THREADS": "1"}
 

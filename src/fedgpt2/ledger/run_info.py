@@ -11,10 +11,10 @@ from pathlib import Path
 import msgspec
 from msgspec import UNSET, Struct, UnsetType
 
-from fedgpt2 import __version__
 from fedgpt2.errors import RunDirectoryError
 from fedgpt2.storage.files import write_durably
 from fedgpt2.types import Digest, ModelShape
+from fedgpt2.version import __version__
 
 __all__ = ["Identity", "RunInfo", "UsedKey", "UsedManifest", "package_versions", "read_info", "write_info"]
 

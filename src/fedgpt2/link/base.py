@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Protocol
 
-from fedgpt2 import __version__, codec
+from fedgpt2 import codec
 from fedgpt2.errors import Culprit, MinerFault, PeerError, ProtocolError, Reason, Refused
 from fedgpt2.event_loop import off_loop
 from fedgpt2.identity.signing import Verify, open_envelope
@@ -25,6 +25,7 @@ from fedgpt2.link.blobs import Blob, Incoming
 from fedgpt2.protocol.messages import BlobRef, Contribution, Envelope, Failure, Order
 from fedgpt2.protocol.tensors import PREFIX, Layout
 from fedgpt2.types import Digest, Hotkey, WorkId
+from fedgpt2.version import __version__
 
 __all__ = [
     "SOFTWARE",

@@ -20,8 +20,8 @@ from aiohttp.payload import Payload
 from yarl import URL
 
 from fedgpt2.config import PeerLimits
+from fedgpt2.config.network import is_loopback
 from fedgpt2.errors import Culprit, NetworkError, PeerError, ProtocolError, Reason, Refused, UsageError
-from fedgpt2.identity.pins import is_loopback
 from fedgpt2.identity.signing import Signer, is_hotkey, open_envelope, parse_hotkey
 from fedgpt2.link.aiohttp_internals import Connector, Request
 from fedgpt2.link.blobs import Blob, Incoming, Progress, progress_timeout, pump
@@ -131,7 +131,7 @@ class AxonClient:
         self._signer = signer
         self._limits = limits
         self._expects = True  # whether to send Expect: 100-continue
-        self._longest = limits.message_bytes  # maximum size of a message that the miner accepts, in bytes
+        self._longest = 1 << 20  # maximum size of a message that the miner accepts, in bytes
         self._dated = ("", 0.0, 0.0)  # of the last short request: the response's Date header, when sent, when answered
 
     @property

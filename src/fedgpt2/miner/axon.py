@@ -18,7 +18,7 @@ from collections.abc import Callable
 
 from aiohttp import web
 
-from fedgpt2 import __version__, codec
+from fedgpt2 import codec
 from fedgpt2.config import MinerLimits
 from fedgpt2.errors import PeerError, ProtocolError, Reason, Refused, SetupError, printable
 from fedgpt2.identity.signing import Authenticator, Signer, announced_digest
@@ -36,6 +36,7 @@ from fedgpt2.link.http_server import authenticated
 from fedgpt2.miner.service import Miner
 from fedgpt2.protocol.messages import LOCAL_STEPS, PROTOCOL_VERSION, STRATEGY, Envelope, Info, decode
 from fedgpt2.types import Hotkey
+from fedgpt2.version import __version__
 
 __all__ = ["Axon"]
 
@@ -88,7 +89,7 @@ class Axon:
             state_codecs=codec.names("state"),
             gradient_codecs=codec.names("gradient"),
             strategies=(STRATEGY, LOCAL_STEPS),
-            message_bytes=self._limits.message_bytes,
+            message_bytes=max(self._limits.message_bytes, 1 << 20),  # the least that an info may state
             challenge=request.query["challenge"],
             ext={"update_codecs": codec.names("update"), "parameters": self._miner.largest_model},
         )

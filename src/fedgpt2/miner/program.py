@@ -9,6 +9,7 @@ from functools import partial
 
 from fedgpt2.chain.subnet import Subnet, open_subnet, poll
 from fedgpt2.config import MinerConfig, path_of
+from fedgpt2.config.network import is_loopback
 from fedgpt2.data.sources import open_source
 from fedgpt2.errors import UsageError
 from fedgpt2.event_loop import Stop, Stopped, off_loop, until_stopped
@@ -16,7 +17,7 @@ from fedgpt2.gradient.distributed import compute_parts
 from fedgpt2.gradient.processes import Processes
 from fedgpt2.gradient.registry import build
 from fedgpt2.gradient.strategy import Strategy
-from fedgpt2.identity.pins import is_loopback, require_validators
+from fedgpt2.identity.pins import require_validators
 from fedgpt2.identity.signing import Authenticator, Signer, parse_hotkey
 from fedgpt2.identity.wallet import open_hotkey
 from fedgpt2.link.client import parse

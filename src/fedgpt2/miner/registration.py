@@ -7,8 +7,8 @@ from ipaddress import ip_address
 
 from fedgpt2.chain.subnet import Neuron, Subnet, own_neuron
 from fedgpt2.config import MinerConfig
+from fedgpt2.config.network import is_loopback
 from fedgpt2.errors import ChainError, UsageError
-from fedgpt2.identity.pins import is_loopback
 from fedgpt2.identity.signing import Authenticator, Signer
 from fedgpt2.link.client import Address, parse
 from fedgpt2.link.ports import reachable

@@ -24,7 +24,7 @@ __all__ = [
     "server_rate",
 ]
 
-_LEAST_RATE = 1e-12  # of miners: messages must state a learning rate above 0
+_LEAST_RATE = 1e-12  # a smaller learning rate counts as 0; miners get this one, as messages must state one above 0
 _RAMP = 50  # the batch has its full size after as many tokens as 50 full batches have
 _EVALUATE = 16  # full batches between two evaluations
 
@@ -88,7 +88,8 @@ def learning_rate(config: ValidatorConfig, at: Position) -> float:
     warm = max(_share(at.round, settings.warmup), _share(at.after, settings.warmup_tokens))
     cosine = math.cos(math.pi * _decayed(config, at)) if decays(config) else 1.0
     factor = settings.min_lr_factor
-    return peak * min(1.0, warm or 1.0) * (factor + 0.5 * (1 - factor) * (1 + cosine))
+    rate = peak * min(1.0, warm or 1.0) * (factor + 0.5 * (1 - factor) * (1 + cosine))
+    return rate if rate >= _LEAST_RATE else 0.0
 
 
 def server_rate(config: ValidatorConfig, at: Position) -> float:

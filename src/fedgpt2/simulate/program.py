@@ -15,6 +15,7 @@ from types import MappingProxyType
 import msgspec
 
 from fedgpt2.config import Axons, Checkpoint, Data, SimulationConfig, ValidatorConfig, path_of
+from fedgpt2.config.profiles import with_profile
 from fedgpt2.data.corpus import Corpus
 from fedgpt2.data.pages import PageSource, Pool, build_manifest
 from fedgpt2.data.sample import SampleSource
@@ -86,7 +87,7 @@ async def run_simulation(
     attack: Callable[[], Attack] | None = None,
 ) -> Result:
     """Do the same as `simulate` inside an event loop. If `stop` is set, return the result of the rounds done so far."""
-    config = replace(config, model=await off_loop(sized, config.model))
+    config = replace(with_profile(config), model=await off_loop(sized, config.model))
     _check(config)
     stop, observer = stop or Stop(), observer or Observer()
     if attack is None and config.attack not in (NONE, ABSENT):

@@ -17,6 +17,7 @@ from fedgpt2.aggregation.pipeline import check_rule
 from fedgpt2.chain.subnet import Subnet, open_subnet, poll
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.config.defaults import most_windows
+from fedgpt2.config.profiles import with_profile
 from fedgpt2.data.corpus import Corpus
 from fedgpt2.data.pages import Manifest, Pool
 from fedgpt2.data.sources import open_corpus
@@ -152,6 +153,7 @@ async def run_validator(
     `subnet` replaces the one that `config.chain` names. Raises a FedGPT2Error with a one-line message if the run cannot
     start or go on.
     """
+    config = with_profile(config)
     device = prepare(config.device, config.run.threads)
     addresses = addresses_of(config)
     check_names(config)

@@ -1,16 +1,15 @@
 """Settings for each kind of network, chosen by `--codec.profile`; docs/communication.md has the measurements."""
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any
+from typing import TypeVar
 
-from fedgpt2.config import Codec, ValidatorConfig
+from fedgpt2.config.flags import flags_of, replace_values
+from fedgpt2.config.network import is_loopback
+from fedgpt2.config.programs import SimulationConfig, ValidatorConfig
 from fedgpt2.errors import UsageError
-from fedgpt2.identity.pins import is_loopback
+from fedgpt2.settings import Auto
 
-if TYPE_CHECKING:
-    from _typeshed import DataclassInstance
-
-__all__ = ["PROFILES", "profile_values"]
+__all__ = ["PROFILES", "with_profile"]
 
 PROFILES: Mapping[str, Mapping[str, str | int]] = {
     "loopback": {},
@@ -24,28 +23,30 @@ PROFILES: Mapping[str, Mapping[str, str | int]] = {
 }
 """For each profile, the settings whose defaults it replaces, with their new values."""
 
+C = TypeVar("C", ValidatorConfig, SimulationConfig)
 
-def profile_values(settings: "DataclassInstance") -> Mapping[str, Any]:
-    """Return the settings whose defaults the chosen profile replaces, such as `codec.gradient`, with their new values.
+
+def with_profile(config: C) -> C:
+    """Return `config` with the values of its profile for the settings that the user has not given.
 
     If no profile is named, a validator uses `loopback` if all its miners are on this machine, else `lan`. These two
     differ only in the encoding of the tensors. If `lan` is chosen in this way and `codec.state` is not fp32,
     `codec.update` keeps its default, because any other value needs fp32. Raises UsageError for an unknown profile.
     """
-    codec = getattr(settings, "codec", None)
-    if not isinstance(codec, Codec):
-        return {}
+    codec = config.codec
     if codec.profile and codec.profile not in PROFILES:
         raise UsageError(f"--codec.profile {codec.profile}: no such profile; one of {', '.join(PROFILES)}")
-    values = PROFILES[codec.profile or _usual(settings)]
-    updates = codec.profile or codec.state == "fp32"
-    return {key: value for key, value in values.items() if key != "codec.update" or updates}
+    left = {flag.key for flag in flags_of(config) if isinstance(flag.default, Auto)}
+    if not codec.profile and codec.state != "fp32":
+        left.discard("codec.update")
+    values = PROFILES[codec.profile or _usual(config)]
+    return replace_values(config, {key: value for key, value in values.items() if key in left})
 
 
-def _usual(settings: "DataclassInstance") -> str:
+def _usual(config: ValidatorConfig | SimulationConfig) -> str:
     """Return the profile that is used if none is named."""
-    if not isinstance(settings, ValidatorConfig):
+    if isinstance(config, SimulationConfig):
         return "loopback"
-    places = [axon.rpartition("@")[2] for axon in settings.axons.addresses]
+    places = [axon.rpartition("@")[2] for axon in config.axons.addresses]
     local = all(place.isdecimal() or is_loopback(place.rpartition(":")[0]) for place in places)
-    return "loopback" if local and not settings.chain.netuid else "lan"
+    return "loopback" if local and not config.chain.netuid else "lan"

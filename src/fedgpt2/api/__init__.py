@@ -1,0 +1,1 @@
+"""The Python interface. `import fedgpt2` offers its names, and the commands call them."""

@@ -1,0 +1,65 @@
+"""Make the settings of a program, in one way for commands and for Python. It imports neither torch nor bittensor.
+
+A value comes from the first of these that gives it: flag or keyword, environment, TOML file, default. The profile and
+the defaults that depend on the model are applied when the run starts (`config.defaults.resolve`).
+"""
+
+import os
+import sys
+from collections.abc import Iterable, Mapping
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from fedgpt2.compat.settings import former_flags, translate
+from fedgpt2.config import MinerConfig, SimulationConfig, TrainConfig
+from fedgpt2.config.flags import Flag, flags_of, replace_values
+from fedgpt2.config.sources import FILE_VARIABLE, from_environment, from_file, from_table
+from fedgpt2.errors import UsageError
+
+if TYPE_CHECKING:
+    from _typeshed import DataclassInstance
+
+__all__ = ["accepted", "configure", "from_python", "warn"]
+
+S = TypeVar("S", bound="DataclassInstance")
+
+_SHARING = (MinerConfig(), TrainConfig(), SimulationConfig())  # programs that may share a file; a validator, too
+
+
+def warn(line: str) -> None:
+    """Print a notice on stderr, where it does not mix with results."""
+    print(line, file=sys.stderr)
+
+
+def accepted(defaults: "DataclassInstance") -> tuple[Flag, ...]:
+    """Return the settings that a program accepts: today's, and those that only a released version had."""
+    flags = flags_of(defaults)
+    return (*flags, *former_flags(flags))
+
+
+def configure(
+    defaults: S, given: Mapping[str, Any], file: str | None = None, sharing: Iterable["DataclassInstance"] = ()
+) -> S:
+    """Return `defaults`, updated by the TOML file, the environment and `given` (`Flag.key` -> value), in this order.
+
+    `sharing`: further programs whose settings the file may have. Raises UsageError.
+    """
+    flags = accepted(defaults)
+    file = os.environ.get(FILE_VARIABLE) if file is None else file
+    others = {key for program in (*_SHARING, *sharing) for flag in accepted(program) for key in flag.keys}
+    sources = ({} if file is None else from_file(file, flags, others), from_environment(flags), given)
+    return replace_values(defaults, translate(defaults, sources, warn))
+
+
+def from_python(defaults: S, config: "S | str | os.PathLike[str] | None", keywords: Mapping[str, object]) -> S:
+    """Return the settings of a call such as `train(config, rounds=5, model={"preset": "nano"})`.
+
+    `config`: a TOML file; or complete settings, which only the keywords change. Raises UsageError.
+    """
+    given = from_table(keywords, accepted(defaults))
+    if config is None or isinstance(config, str | os.PathLike):
+        return configure(defaults, given, None if config is None else os.fspath(config))
+    if not isinstance(config, type(defaults)):
+        raise UsageError(f"config is a {type(config).__name__}: pass a {type(defaults).__name__} or a TOML file")
+    flags = flags_of(config)
+    checked = replace_values(config, from_table({flag.key: flag.default for flag in flags}, flags))
+    return replace_values(checked, translate(checked, [given], warn))

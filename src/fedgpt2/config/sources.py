@@ -1,0 +1,89 @@
+"""Read the values of settings from the environment, a TOML file or Python objects; `Flag.read` checks them all.
+
+Each function returns `Flag.key` -> value, for the settings that its source gives.
+"""
+
+import dataclasses
+import os
+import tomllib
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from numbers import Integral, Real
+from typing import Any
+
+from fedgpt2.config.flags import ENV_PREFIX, KINDS, Flag, flags_of, suggestion, variable
+from fedgpt2.errors import UsageError
+from fedgpt2.settings import Auto, path_of
+
+__all__ = ["FILE_VARIABLE", "from_environment", "from_file", "from_table"]
+
+FILE_VARIABLE = f"{ENV_PREFIX}_CONFIG"  # names a file as `--config` does
+
+
+def from_environment(flags: Sequence[Flag]) -> dict[str, Any]:
+    """Read the variables of these settings, such as FEDGPT2_ROUND__DEADLINE. Raises UsageError for a wrong value."""
+    known = {variable(key): flag for flag in flags for key in flag.keys}
+    return {known[name].key: known[name].read(text, name) for name, text in os.environ.items() if name in known}
+
+
+def from_file(file: str, flags: Sequence[Flag], ignored: Collection[str] = ()) -> dict[str, Any]:
+    """Read a TOML file. `ignored`: the keys of other programs that may share it.
+
+    Raises UsageError if the file cannot be read, is not TOML, or has an unknown setting or a wrong value.
+    """
+    try:
+        table = tomllib.loads(path_of("--config", file).read_text(encoding="utf-8-sig"))
+    except OSError as error:
+        raise UsageError(f"--config {file}: {error.strerror or error}") from error
+    except UnicodeDecodeError as error:
+        raise UsageError(f"--config {file}: not TOML: save it in UTF-8") from error
+    except ValueError as error:
+        raise UsageError(f"--config {file}: not TOML: {error}") from error
+    return from_table(table, flags, f"{file}: ", ignored)
+
+
+def from_table(
+    table: Mapping[str, object], flags: Sequence[Flag], source: str = "", ignored: Collection[str] = ()
+) -> dict[str, Any]:
+    """Read `{"rounds": 5, "round": {"deadline": 30}}`. A group may also be an object, such as `Round(deadline=30)`.
+
+    Raises UsageError for an unknown setting or a wrong value; its message starts with `source`.
+    """
+    known = {key: flag for flag in flags for key in flag.keys}
+    values = {}
+    for key, value in _flatten(table):
+        if key in known:
+            values[known[key].key] = _read(known[key], value, f"{source}{key} =")
+        elif key not in ignored:
+            shown = [key for key, flag in known.items() if flag.help]
+            raise UsageError(f"{source}unknown setting {key}{suggestion(key, [*shown, *ignored])}")
+    return values
+
+
+def _flatten(table: Mapping[str, object], prefix: str = "") -> Iterator[tuple[str, object]]:
+    for name, value in table.items():
+        if isinstance(value, Mapping):
+            yield from _flatten(value, f"{prefix}{name}.")
+        elif dataclasses.is_dataclass(value) and not isinstance(value, type):
+            yield from ((flag.key, flag.default) for flag in flags_of(value, f"{prefix}{name}."))
+        else:
+            yield prefix + name, value
+
+
+def _read(flag: Flag, value: object, source: str) -> object:
+    """Return `value` with the type of the setting. Raises UsageError if it has another type or is out of range."""
+    if isinstance(value, Auto):
+        return value
+    values = value if flag.many and isinstance(value, list | tuple) else [value]
+    for each in values:
+        if not _fits(flag, each):
+            raise UsageError(f"{source} {each}: not {KINDS[flag.kind]}")
+    return flag.read(" ".join(map(str, values)), source)
+
+
+def _fits(flag: Flag, value: object) -> bool:
+    if isinstance(value, bool) or flag.kind is bool:
+        return type(value) is flag.kind
+    if flag.many or flag.suffixes:  # the ports in `axons`; "2.5B"
+        return isinstance(value, str | Integral)
+    kinds = {str: (str, os.PathLike), int: (Integral,), float: (Real,)}[flag.kind]
+    return isinstance(value, kinds) or value == "auto"

@@ -1,0 +1,5 @@
+"""The version of the package. Raise it with every release; CHANGELOG.md has a section for each."""
+
+__all__ = ["__version__"]
+
+__version__ = "0.2.0"
