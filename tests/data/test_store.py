@@ -65,7 +65,6 @@ def test_damaged_files_are_never_used(store: Store, damage: Callable[[bytes], by
     path = store.folder / "k" / "a"
     path.write_bytes(damage(path.read_bytes()))
     assert store.get("k", "a") is None
-    assert files(store) == []
     store.put("k", "a", b"bytes")
     assert store.get("k", "a") == b"bytes"
 

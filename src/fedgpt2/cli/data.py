@@ -156,6 +156,8 @@ def _verify_cache(corpus: Corpus) -> None:
     with _progress() as progress:
         for name in progress.track(names, description="checking the cache"):
             data = store.get(kind, name)
+            if data is None:
+                store.remove(kind, name)
             whole += data is not None
             size += len(data or b"")
     damaged = f"; {len(names) - whole} were damaged and removed" if whole < len(names) else ", all intact"
