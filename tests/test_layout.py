@@ -16,7 +16,8 @@ ROOT = Path(__file__).parents[1]
 SOURCES = sorted((ROOT / "src").rglob("*.py"))
 REQUIREMENTS = ("requirements.txt", "requirements-test.txt", "benchmarks/requirements.txt")
 OURS = {"fedgpt2", "tests"}
-LARGE = {"src/fedgpt2/data/assets/sotu.xz", *(f"tests/released/a612d1d-{name}.tar.xz" for name in ("default", "wan"))}
+RELEASED_RUNS = ("0a6a106-first", "a612d1d-default", "a612d1d-wan")
+LARGE = {"src/fedgpt2/data/assets/sotu.xz", *(f"tests/released/{name}.tar.xz" for name in RELEASED_RUNS)}
 
 
 def tracked() -> list[str]:
@@ -66,7 +67,7 @@ def test_a_source_keeps_the_house_rules(path: Path) -> None:
 
 # Who may take in whatever another raises: `Exception` only to raise a typed failure for somebody else's code, a
 # `BaseException` only to raise it again, or to hand it on whole to whoever waits for the thread.
-BLANKET = {"Exception": {"fedgpt2/registry.py"}, "BaseException": {"data/corpus.py", "ledger/ledger.py"}}
+BLANKET = {"Exception": {"fedgpt2/registry.py"}, "BaseException": {"data/corpus.py", "storage/database.py"}}
 HANDED_ON = {"fedgpt2/event_loop.py"}
 
 

@@ -154,7 +154,7 @@ def test_an_edited_row_is_found_and_named(run: Path, capsys: pytest.CaptureFixtu
     edit(run, 4, lambda row: row["evidence"]["products"]["gradient"].__setitem__(0, 9.0))
     for words in ([], ["--replay"], ["--json"], ["--miner", GOOD]):
         said = asked(run, capsys, *words, code=1)
-        assert "was edited: entry 4 (round 4) does not follow from the chain" in said
+        assert "was edited: entry 4 (round 4) does not follow from the hash chain" in said
         assert said.count("\n") == 1
 
 

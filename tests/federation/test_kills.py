@@ -5,9 +5,6 @@ import time
 
 import pytest
 
-from fedgpt2.ranking.table import REVISION
-from tests.records import edit_entry
-
 ROUND_SECONDS = ("--round.deadline", 60)
 
 
@@ -99,15 +96,6 @@ def test_rounds_after_the_last_checkpoint_run_again_to_the_same_weights(federati
     for name in ("model.safetensors", "optimizer.safetensors"):
         resumed, uninterrupted = federation.checkpoint(6) / name, federation.checkpoint(6, "whole") / name
         assert resumed.read_bytes() == uninterrupted.read_bytes()
-
-
-def test_rounds_of_another_revision_are_ranked_again_and_it_is_said(federation, miners):
-    federation.validator(miners, rounds=1).ended()
-    here = f'"revision":{REVISION}'
-    edit_entry(federation.folder / "run" / "ledger.sqlite", 1, lambda body: body.replace(here, '"revision":1'))
-    second = federation.validator(miners, rounds=2)
-    second.ended()
-    assert second.lines("1 round ranked by another revision of the rule: ranked again by this one")
 
 
 def test_a_round_is_judged_while_the_next_one_is_computed(federation, gate):

@@ -77,7 +77,7 @@ def test_of_a_long_run_one_round_at_a_time_is_held(ledger: Ledger, tmp_path: Pat
 
 def test_the_last_checkpoints_cost_the_same_after_any_number_of_rounds(ledger: Ledger) -> None:
     steps, costs = [0], []
-    ledger._db.set_progress_handler(lambda: steps.append(0), 1)  # of SQLite's machine
+    ledger._db.connection.set_progress_handler(lambda: steps.append(0), 1)  # of SQLite's machine
     for number in range(1, 201):
         commit(ledger, number, checkpoint=f"round-{number:06d}")
         if number in (5, 200):
@@ -139,7 +139,7 @@ def test_the_model_after_a_round_is_that_of_the_round_that_stands(ledger: Ledger
 @pytest.mark.parametrize("body", ["{", "{}", '{"model": 1}'])
 def test_a_round_that_does_not_say_what_it_left_is_one_line(ledger: Ledger, body: str) -> None:
     commit(ledger, 1)
-    ledger._rows("UPDATE entries SET body = ?", body)
+    ledger._db.rows("UPDATE entries SET body = ?", body)
     with pytest.raises(RunDirectoryError, match="round 1 is damaged or was discarded"):
         ledger.model_after(1)
 
@@ -178,7 +178,7 @@ def test_fewer_or_more_slots_than_before(ledger: Ledger) -> None:
 
 
 def admitted(ledger: Ledger) -> list[tuple[object, ...]]:
-    return ledger._rows("SELECT round, attempt, hotkey FROM admissions ORDER BY round, hotkey")
+    return ledger._db.rows("SELECT round, attempt, hotkey FROM admissions ORDER BY round, hotkey")
 
 
 def test_the_admitted_set_stays_until_its_round_is_committed_or_taken_back(ledger: Ledger) -> None:
@@ -198,22 +198,22 @@ def test_the_admitted_set_stays_until_its_round_is_committed_or_taken_back(ledge
 
 def test_a_ledger_of_another_format_is_refused_and_left_as_it_is(ledger: Ledger, tmp_path: Path) -> None:
     commit(ledger, 1, model="1" * 64, checkpoint="round-000001")
-    ledger._rows("DELETE FROM meta WHERE key = 'format'")
-    ledger._rows("DROP TABLE slots")
+    ledger._db.rows("DELETE FROM meta WHERE key = 'format'")
+    ledger._db.rows("DROP TABLE slots")
     ledger.close()
-    with pytest.raises(RunDirectoryError, match=f"has format 1, not {FORMAT}: .*export.*sample.* still read its"):
+    with pytest.raises(RunDirectoryError, match=f"does not have format {FORMAT}: use the version"):
         Ledger(tmp_path / "ledger.sqlite")
     with closing(Ledger(tmp_path / "ledger.sqlite", reading=True)) as reader:
         assert (reader.model_after(1), reader.checkpoints()) == ("1" * 64, [(1, "round-000001")])
-        with pytest.raises(RunDirectoryError, match="has format 1"):
+        with pytest.raises(RunDirectoryError, match="does not have format"):
             next(reader.records())
-        assert reader._rows("SELECT 1 FROM sqlite_master WHERE name = 'slots'") == []
+        assert reader._db.rows("SELECT 1 FROM sqlite_master WHERE name = 'slots'") == []
 
 
 @pytest.mark.parametrize(("body", "why"), [("{", "is damaged"), ('{"round":1,"x":2}', "is damaged"), (b"x", "is dam")])
 def test_a_damaged_record_is_one_line(ledger: Ledger, body: str, why: str) -> None:
     commit(ledger, 1)
-    ledger._rows("UPDATE entries SET body = ?", body)
+    ledger._db.rows("UPDATE entries SET body = ?", body)
     with pytest.raises(RunDirectoryError, match=f"the record of round 1 {why}"):
         list(ledger.records())
 
@@ -243,8 +243,8 @@ def test_a_foreign_file_is_one_clear_line(tmp_path: Path) -> None:
 
 def test_a_full_disk_is_one_clear_line_and_loses_nothing(ledger: Ledger) -> None:
     commit(ledger, 1)
-    ((pages,),) = ledger._rows("PRAGMA page_count")
-    ledger._rows(f"PRAGMA max_page_count = {pages}")
+    ((pages,),) = ledger._db.rows("PRAGMA page_count")
+    ledger._db.rows(f"PRAGMA max_page_count = {pages}")
     with pytest.raises(DiskFullError, match="no space left"):
         commit(ledger, 2, reason="x" * 100_000)
     assert numbers(ledger) == [1]
@@ -288,8 +288,8 @@ def test_rounds_taken_back_have_receipts_all_the_same(ledger: Ledger, tmp_path: 
 
 def test_a_round_there_was_no_room_for_has_no_receipts(ledger: Ledger, tmp_path: Path) -> None:
     commit(ledger, 1, "a")
-    ((pages,),) = ledger._rows("PRAGMA page_count")
-    ledger._rows(f"PRAGMA max_page_count = {pages}")
+    ((pages,),) = ledger._db.rows("PRAGMA page_count")
+    ledger._db.rows(f"PRAGMA max_page_count = {pages}")
     with pytest.raises(DiskFullError):
         commit(ledger, 2, "a", reason="x" * 100_000, delivered=[work_of(1, "a")])
     assert rounds_of(reopened(tmp_path), "a") == [1]  # nothing of the transaction happened
@@ -297,7 +297,7 @@ def test_a_round_there_was_no_room_for_has_no_receipts(ledger: Ledger, tmp_path:
 
 def test_a_receipt_of_another_version_is_left_for_that(ledger: Ledger, tmp_path: Path) -> None:
     commit(ledger, 1, "a", "b")
-    ledger._rows("UPDATE outbox SET receipt = json_set(receipt, '$.later', 1) WHERE receipt LIKE '%\"a\"%'")
+    ledger._db.rows("UPDATE outbox SET receipt = json_set(receipt, '$.later', 1) WHERE receipt LIKE '%\"a\"%'")
     assert (reopened(tmp_path).waiting("a"), rounds_of(reopened(tmp_path), "b")) == ([], [1])
     assert ledger.unreadable_receipts() == 1
 
@@ -322,7 +322,7 @@ def test_a_reader_sees_the_ledger_as_it_was_when_opened(ledger: Ledger, tmp_path
         commit(ledger, 2)
         assert (reader.last_round(), ledger.last_round()) == (1, 2)
         with pytest.raises(RunDirectoryError, match="readonly database"):
-            reader._rows("DELETE FROM entries")
+            reader._db.rows("DELETE FROM entries")
     with closing(Ledger(tmp_path / "ledger.sqlite", reading=True)) as reader:
         assert (reader.last_round(), reader.head) == (2, ledger.head)
 

@@ -10,8 +10,8 @@ import msgspec
 from fedgpt2.cli.ranking_report import Replayed, difference_lines
 from fedgpt2.ledger.ledger import Ledger
 from fedgpt2.protocol.round_record import RoundRecord
-from fedgpt2.ranking.replay import Difference, differences, replay, stored_differences, table_of
-from fedgpt2.ranking.table import Rank, ranks
+from fedgpt2.ranking.replay import Difference, check_stored, differences, replay, stored_differences, table_of
+from fedgpt2.ranking.table import REVISION, Rank, ranks
 from tests.ranking.runs import write_run
 from tests.ranking.worlds import noisy_rounds, refused, rule, with_evidence
 
@@ -78,17 +78,31 @@ def test_another_librarys_last_bit_is_told_from_an_edited_rating(tmp_path: Path)
     assert difference_lines(Replayed(4, [], {}, [], rounding=7))[0].endswith("1e-09: another mathematics library")
 
 
-def test_rounds_of_another_revision_are_named(tmp_path: Path) -> None:
-    rounds = [with_evidence(each, revision=1) for each in noisy_rounds(QUALITY, 2)]
-    write_run(tmp_path, [*rounds, *noisy_rounds(QUALITY, 4)[2:]])
+def test_rounds_of_another_revision_keep_their_ranking_and_later_ones_go_on_from_it(tmp_path: Path) -> None:
+    live = write_run(tmp_path, noisy_rounds(QUALITY, 4))
     records = stored(tmp_path)
-    assert table_of(records)[1] == 2
-    found = replayed_differences([changed(records[0], "a", score=9.0), *records[1:]])
-    line = difference_lines(Replayed(4, [1, 2], {}, found))[1]
-    assert line.startswith("2 rounds from 1 on were ranked by another revision of the rule")
-    assert difference_lines(Replayed(4, [3], {}, found))[1].startswith("round 3 was ranked by another revision")
-    assert difference_lines(Replayed(4, [1], {}, []))[0].endswith("to the bit")
-    assert len(difference_lines(Replayed(4, [], {}, found))) == len(difference_lines(Replayed(4, [1], {}, found))) - 1
+    records[:2] = [with_evidence(each, revision=1) for each in records[:2]]
+    assert table_of(records) == (live, 2)
+    records[1] = changed(records[1], "a", rating=40.0)  # as that revision may have rated it
+    assert {each.round for each in replayed_differences(records)} == {3, 4}
+    *_, (_, third) = replay(records[:3])
+    assert [miner.ranking.rating_before for miner in third.miners if miner.hotkey == "a"] == [40.0]
+    assert 2 in {each.round for each in replayed_differences(records, {"tau": 0.3})}  # --set ranks all rounds again
+
+
+def test_a_later_round_cannot_escape_the_replay_by_naming_an_earlier_revision(tmp_path: Path) -> None:
+    write_run(tmp_path, noisy_rounds(QUALITY, 2))
+    first, second = stored(tmp_path)
+    assert replayed_differences([first, with_evidence(changed(second, "a", rating=40.0), revision=1)])
+
+
+def test_order_and_pay_of_another_revision_are_shown_as_they_were_stored(tmp_path: Path) -> None:
+    first, *others = ranks(write_run(tmp_path, noisy_rounds(QUALITY, 2)))
+    table, _ = table_of(with_evidence(each, revision=1) for each in stored(tmp_path))
+    lines = [dataclasses.replace(first, weight=0.5), *others]
+    assert check_stored(lines, table) == (lines, [])
+    assert check_stored(lines, dataclasses.replace(table, revision=REVISION))[1]
+    assert check_stored([dataclasses.replace(first, rating=99.0), *others], table)[1]
 
 
 def test_a_stored_table_with_other_numbers_differs(tmp_path: Path) -> None:

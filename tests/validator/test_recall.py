@@ -27,7 +27,7 @@ async def test_the_ranking_goes_on_to_the_bit(running, opened, config, corpus):
         live = run.ranking.table
     with opened(config) as (directory, training, _):
         past = build_context(config, directory, training, corpus, SIGNER, None, None, Stop())
-    assert (past.ranking.table, past.ranking.reranked) == (live, 0)
+    assert past.ranking.table == live
     assert past.suspensions.__dict__ == run.suspensions.__dict__
 
 

@@ -120,7 +120,7 @@ async def test_receipts_outlive_a_validator_that_is_killed_before_they_leave(run
         assert run.directory.ledger.last_round() == 1
         await run_row(run, 2, 0)
         await run.collector.close()
-        ((head,),) = run.directory.ledger._rows("SELECT head FROM entries WHERE kind = 'round' AND round = 1")
+        ((head,),) = run.directory.ledger._db.rows("SELECT head FROM entries WHERE kind = 'round' AND round = 1")
     for hotkey in MINERS[:4]:
         first, second = running.links[hotkey].receipts
         assert (first.round, first.ledger_head, second.round) == (1, head, 2)
@@ -152,7 +152,7 @@ async def test_the_admitted_set_is_committed_before_the_step(running, config, mo
         monkeypatch.setattr(Training, "step", killed)
         with pytest.raises(KeyboardInterrupt):
             await run_row(run, 1, 0)
-        admitted = run.directory.ledger._rows("SELECT hotkey FROM admissions WHERE round = 1 ORDER BY hotkey")
+        admitted = run.directory.ledger._db.rows("SELECT hotkey FROM admissions WHERE round = 1 ORDER BY hotkey")
         assert admitted == [(hotkey,) for hotkey in sorted([MINERS[0], MINERS[2]])]
         assert run.directory.ledger.last_round() == 0
         assert not run.directory.outbox

@@ -1,7 +1,8 @@
 """Make the settings of a program, in one way for commands and for Python. It imports neither torch nor bittensor.
 
-A value comes from the first of these that gives it: flag or keyword, environment, TOML file, default. The profile and
-the defaults that depend on the model are applied when the run starts (`config.defaults.resolve`).
+A value comes from the first of these that gives it: flag or keyword, environment, TOML file, the run that is resumed,
+default. The profile and the defaults that depend on the model are applied when the run starts
+(`config.defaults.resolve`).
 """
 
 import os
@@ -10,7 +11,7 @@ from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from fedgpt2.compat.settings import former_flags, translate
-from fedgpt2.config import MinerConfig, SimulationConfig, TrainConfig
+from fedgpt2.config import MinerConfig, SimulationConfig, TrainConfig, ValidatorConfig, path_of
 from fedgpt2.config.flags import Flag, flags_of, replace_values
 from fedgpt2.config.sources import FILE_VARIABLE, from_environment, from_file, from_table
 from fedgpt2.errors import UsageError
@@ -47,7 +48,26 @@ def configure(
     file = os.environ.get(FILE_VARIABLE) if file is None else file
     others = {key for program in (*_SHARING, *sharing) for flag in accepted(program) for key in flag.keys}
     sources = ({} if file is None else from_file(file, flags, others), from_environment(flags), given)
-    return replace_values(defaults, translate(defaults, sources, warn))
+    return _with_kept(defaults, translate(defaults, sources, warn))
+
+
+def _with_kept(defaults: S, given: Mapping[str, Any]) -> S:
+    """Return `defaults`, updated by the training settings of the run that is resumed, if any, and then by `given`."""
+    settings = replace_values(defaults, given)
+    if not isinstance(settings, ValidatorConfig | SimulationConfig) or not settings.run.dir:
+        return settings
+    path = path_of("--run.dir", settings.run.dir)
+    if not os.path.isfile(path / "config.json"):
+        return settings
+    from fedgpt2.compat.runs import run_info
+    from fedgpt2.validator.run_settings import kept_settings, unusual_settings
+
+    found = run_info(path)
+    if found is None or not (kept := kept_settings(path, found, given)):
+        return settings
+    if flags := unusual_settings(found, {flag.key: flag.default for flag in flags_of(settings)}, kept):
+        warn(f"{path} keeps its settings: {' '.join(flags)}")
+    return replace_values(settings, kept)
 
 
 def from_python(defaults: S, config: "S | str | os.PathLike[str] | None", keywords: Mapping[str, object]) -> S:
@@ -62,4 +82,6 @@ def from_python(defaults: S, config: "S | str | os.PathLike[str] | None", keywor
         raise UsageError(f"config is a {type(config).__name__}: pass a {type(defaults).__name__} or a TOML file")
     flags = flags_of(config)
     checked = replace_values(config, from_table({flag.key: flag.default for flag in flags}, flags))
-    return replace_values(checked, translate(checked, [given], warn))
+    usual = {(flag, type(flag.default)) for flag in flags_of(type(checked)())}  # the type tells `auto` from a value
+    own = {flag.key: flag.default for flag in flags_of(checked) if (flag, type(flag.default)) not in usual}
+    return _with_kept(checked, own | translate(checked, [given], warn))

@@ -17,7 +17,7 @@ from fedgpt2.ledger.receipt_file import compare, read_receipts
 from fedgpt2.ledger.receipts import ranked
 from fedgpt2.observe.text import many, short_key
 from fedgpt2.protocol.round_record import RoundRecord
-from fedgpt2.ranking.replay import TOLERANCE, Difference, differences, replay, stored_differences, table_of
+from fedgpt2.ranking.replay import TOLERANCE, Difference, check_stored, differences, replay, table_of
 from fedgpt2.ranking.table import REVISION, Rank, Table, ranks
 
 __all__ = ["Replayed", "difference_lines", "report"]
@@ -47,7 +47,7 @@ def report(settings: RankingSettings, changes: Mapping[str, object]) -> tuple[st
     with closing(Ledger(path, reading=True)) as ledger:
         receipts = read_receipts(settings.receipts, ledger.meta("run_id") or "") if settings.receipts else []
         ledger.verify(receipts)
-        discarded = compare(ledger.records(), receipts)
+        discarded = compare(ledger, receipts)
         if not ledger.last_round():
             raise RunDirectoryError(f"{path} holds no evidence: no round was ranked yet")
         again = _Again(ledger, changes)
@@ -85,16 +85,15 @@ class _Again:
 def _compare(ledger: Ledger, again: _Again) -> Replayed:
     """Compare the ranking in the records and in the stored table with that of `again`."""
     others = [record.round for record in ledger.records() if record.evidence.revision != REVISION]
-    found, stored, number = differences(ledger.records(), again), _stored(ledger), ledger.last_round()
-    found += stored_differences(number, stored, ranks(again.last())) if stored else []
+    found = differences(ledger.records(), again) + check_stored(_stored(ledger), again.last())[1]
     differing = [each for each in found if not each.rounding]
-    return Replayed(number, others, again.changes, differing, len(found) - len(differing))
+    return Replayed(ledger.last_round(), others, again.changes, differing, len(found) - len(differing))
 
 
 def _table_text(ledger: Ledger, again: _Again, replayed: Replayed | None, *, as_json: bool) -> str:
     """Format the table, that of `again` if there was a replay, and the result of the replay."""
     number, head, stored = ledger.last_round(), ledger.head, _stored(ledger)
-    lines = stored if stored and not replayed else ranks(again.last())
+    lines = stored if stored and not replayed else check_stored(stored, again.last())[0]
     if as_json:
         answer = {"round": number, "head": head, "miners": [asdict(line) for line in lines]}
         return json.dumps(answer | ({"replay": asdict(replayed)} if replayed else {}))
@@ -179,15 +178,17 @@ def _history(hotkey: str, rounds: Sequence[Mapping[str, Any]]) -> list[str]:
 
 def difference_lines(replayed: Replayed) -> list[str]:
     """Describe the result of a replay with the recorded settings."""
-    count, found = f"{replayed.rounds} rounds recomputed from the evidence", replayed.differences
+    again, found = replayed.rounds - len(replayed.other_revision), replayed.differences
+    count = f"{again} rounds recomputed from the evidence"
+    kept = f"{many(replayed.rounds - again, 'round')} ranked by another revision of the rule"
+    lines = [kept + ("" if found else ": kept as recorded")] if replayed.other_revision else []
+    if not found and not again:
+        return lines
     if not found:
         exact = "score" if replayed.rounding else "score, rating and pay"
         close = f", ratings and pay within {TOLERANCE:g}: another mathematics library" if replayed.rounding else ""
-        return [f"{count}: every {exact} equals the recorded one, to the bit{close}"]
-    lines = [f"{count}: {many(len(found), 'number')} {'differs' if len(found) == 1 else 'differ'} from the record"]
-    if others := replayed.other_revision:
-        which = f"round {others[0]} was" if len(others) == 1 else f"{len(others)} rounds from {others[0]} on were"
-        lines.append(f"{which} ranked by another revision of the rule, which may rank equal evidence otherwise")
+        return [*lines, f"{count}: every {exact} equals the recorded one, to the bit{close}"]
+    lines += [f"{count}: {many(len(found), 'number')} {'differs' if len(found) == 1 else 'differ'} from the record"]
     lines += [
         f"  round {each.round} {each.hotkey} {each.what}: {each.recorded} recorded, {each.replayed} recomputed"
         for each in found[:_SHOWN]

@@ -12,7 +12,7 @@ from typing import Any
 from fedgpt2 import codec
 from fedgpt2.config import path_of
 from fedgpt2.errors import CheckpointError, RunDirectoryError
-from fedgpt2.ledger.ledger import FORMAT, Ledger
+from fedgpt2.ledger.ledger import Ledger
 from fedgpt2.model.gpt2 import GPT2
 from fedgpt2.protocol.round_record import RoundRecord
 from fedgpt2.protocol.tensors import model_digest
@@ -34,13 +34,9 @@ class StoredRun:
     head: str  # last hash of the ledger's hash chain
 
     def records(self) -> Iterator[RoundRecord]:
-        """Yield the records of the committed rounds; none for a run of an older format.
-
-        Raises RunDirectoryError for a damaged record.
-        """
+        """Yield the records of the committed rounds. Raises RunDirectoryError for a damaged record."""
         with closing(Ledger(self.path / "ledger.sqlite", reading=True)) as ledger:
-            if ledger.format == FORMAT:
-                yield from ledger.records()
+            yield from ledger.records()
 
     def load_model(self, round_: int | None = None) -> tuple[GPT2, int]:
         """Load the weights after a round (None: the newest checkpoint) to the CPU; returns model and round.

@@ -8,7 +8,7 @@ import json
 import logging
 import re
 from collections.abc import Iterable, Mapping
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from enum import StrEnum
 from functools import cached_property
 from typing import NamedTuple, Protocol
@@ -203,6 +203,10 @@ class Manifest:
     def digest(self) -> Digest:
         """BLAKE3 hash of `to_bytes()`, in hex."""
         return self._digest
+
+    def text_digest(self) -> Digest:
+        """The digest with 1 for max_slots, max_pages and span, which may change during a run."""
+        return replace(self, max_slots=1, max_pages=1, span=1).digest()
 
     @cached_property
     def _bytes(self) -> bytes:

@@ -2,60 +2,31 @@
 
 There are three kinds of entries: a round, whose body is the JSON of a RoundRecord; a checkpoint that was written after
 its round was committed; and a resume, which discards the rounds after the checkpoint that was loaded. A round is valid
-unless a later resume discards it. The entries form a hash chain: head_0 = SHA-256(run_id), and entry n has head_n =
-SHA-256(head_{n-1} ‖ body_n), where ‖ joins two texts. Receipts name a head, so that miners can check the ledger.
-Bodies are stored compressed; older ledgers have them as text.
-
-Other tables hold values of the run, such as its id and the ranking after the last round; slots (a miner's slot is the
-number that decides its part of the text); the hotkey of each axon (a miner's address); the contributions admitted to
-the round in progress; the plans of the rounds that a restart may repeat; undelivered receipts; and summaries of all
-rounds up to some rounds, from which a restarted validator goes on without reading the rounds before.
+unless a later resume discards it. The entries form a hash chain (`ledger.hash_chain`); `ledger.tables` lists what else
+the file holds.
 
 Each method that writes does so in one transaction. All methods block on the disk, and may be called from any thread.
 """
 
-import contextlib
-import hashlib
 import sqlite3
-import threading
-import zlib
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from itertools import chain, takewhile
+from itertools import starmap, takewhile
 from pathlib import Path
-from typing import Any
 
 import msgspec
 
 from fedgpt2.errors import ProtocolError, RunDirectoryError
+from fedgpt2.ledger.hash_chain import Entry, conversions_digest, first_broken, next_head, pack, unpack
 from fedgpt2.ledger.receipts import receipts_of
+from fedgpt2.ledger.slots import give_slots
+from fedgpt2.ledger.tables import FORMAT, TABLES
 from fedgpt2.protocol.messages import Receipt, decode, encode
 from fedgpt2.protocol.round_record import RoundRecord, decode_record, encode_record
-from fedgpt2.storage.database import open_database, snapshot
-from fedgpt2.storage.files import disk_full, file_system
+from fedgpt2.storage.database import Database
 from fedgpt2.types import Digest, Hotkey, WorkId
 
 __all__ = ["FORMAT", "Admission", "Ledger"]
-
-_COMPRESSION = 1  # zlib's fastest level; the highest one saves only another twentieth
-FORMAT = "3"  # format of the entries' bodies; raise it with each change that makes older records unreadable
-
-_TABLES = """
-CREATE TABLE IF NOT EXISTS meta (key TEXT PRIMARY KEY, value TEXT NOT NULL) WITHOUT ROWID;
-CREATE TABLE IF NOT EXISTS slots (slot INTEGER PRIMARY KEY, hotkey TEXT NOT NULL UNIQUE, used INTEGER NOT NULL);
-CREATE TABLE IF NOT EXISTS axons (address TEXT PRIMARY KEY, hotkey TEXT NOT NULL) WITHOUT ROWID;
-CREATE TABLE IF NOT EXISTS admissions (
-    round INTEGER NOT NULL, attempt INTEGER NOT NULL, hotkey TEXT NOT NULL,
-    work_id TEXT NOT NULL, digest TEXT NOT NULL, tokens INTEGER NOT NULL,
-    PRIMARY KEY (round, attempt, hotkey)) WITHOUT ROWID;
-CREATE TABLE IF NOT EXISTS entries (
-    seq INTEGER PRIMARY KEY, kind TEXT NOT NULL CHECK (kind IN ('round', 'resume', 'checkpoint')),
-    round INTEGER NOT NULL, attempt INTEGER NOT NULL, checkpoint TEXT, body TEXT NOT NULL, head TEXT NOT NULL);
-CREATE TABLE IF NOT EXISTS outbox (
-    work_id TEXT PRIMARY KEY, seq INTEGER NOT NULL, receipt TEXT NOT NULL) WITHOUT ROWID;
-CREATE TABLE IF NOT EXISTS summaries (round INTEGER PRIMARY KEY, body TEXT NOT NULL);
-CREATE TABLE IF NOT EXISTS plans (round INTEGER PRIMARY KEY, body TEXT NOT NULL);
-"""
 
 
 @dataclass(frozen=True)
@@ -78,9 +49,7 @@ class Ledger:
         format.
         """
         self._path = path
-        self._lock = threading.RLock()
-        with self._errors():
-            self._db = snapshot(path) if reading else open_database(path)
+        self._db = Database(path, reading=reading)
         if not reading:
             self._prepare()
 
@@ -90,61 +59,21 @@ class Ledger:
 
     def close(self) -> None:
         """Close the file."""
-        with self._lock:
-            self._db.close()
+        self._db.close()
 
     def _prepare(self) -> None:
         """Create missing tables. Raises RunDirectoryError for a ledger of another format."""
-        made = self._rows("SELECT 1 FROM sqlite_master WHERE name = 'meta'")
-        if made and self.meta("run_id") is not None:
+        if self._db.has_table("meta") and self.meta("run_id") is not None:
             self._check_format()
-        with self._errors():
-            self._db.executescript(_TABLES)
-
-    @property
-    def format(self) -> str:
-        """Format of the entries' bodies in this file. `records` can read them only if the format is FORMAT."""
-        return self.meta("format") or "1"
+        with self._db.transaction() as db:
+            for table in TABLES:
+                db.execute(table)
 
     def _check_format(self) -> None:
-        if self.format != FORMAT:
+        if self.meta("format") != FORMAT:
             raise RunDirectoryError(
-                f"{self._path} has format {self.format}, not {FORMAT}: this version cannot continue it, choose another "
-                "--run.dir (`fedgpt2 export` and `fedgpt2 sample` still read its checkpoints)"
+                f"{self._path} does not have format {FORMAT}: use the version of fedgpt2 that config.json names"
             )
-
-    @contextlib.contextmanager
-    def _errors(self) -> Iterator[None]:
-        try:
-            with self._lock:
-                yield
-        except sqlite3.Error as error:
-            if "disk is full" in str(error):
-                raise disk_full(self._path) from error
-            where = f" on {file_system(self._path.parent)}" if "disk I/O" in str(error) else ""
-            raise RunDirectoryError(f"{self._path}: {error}{where}") from error
-
-    @contextlib.contextmanager
-    def _transaction(self) -> Iterator[sqlite3.Connection]:
-        with self._errors():
-            self._db.execute("BEGIN IMMEDIATE")
-            try:
-                yield self._db
-            except BaseException:
-                if self._db.in_transaction:  # on a full disk, SQLite has rolled it back already
-                    self._db.execute("ROLLBACK")
-                raise
-            self._db.execute("COMMIT")
-
-    @contextlib.contextmanager
-    def _walk(self, sql: str, *values: object) -> Iterator[sqlite3.Cursor]:
-        """Yield a cursor over the rows that a query returns; only one row is in memory at a time."""
-        with self._errors(), contextlib.closing(self._db.execute(sql, values)) as rows:
-            yield rows
-
-    def _rows(self, sql: str, *values: object) -> list[tuple[Any, ...]]:
-        with self._walk(sql, *values) as rows:
-            return rows.fetchall()
 
     # --- values of the run ---
 
@@ -155,12 +84,12 @@ class Ledger:
 
     def meta(self, key: str) -> str | None:
         """Return the value of the run stored under `key`; None if there is none."""
-        rows = self._rows("SELECT value FROM meta WHERE key = ?", key)
+        rows = self._db.rows("SELECT value FROM meta WHERE key = ?", key)
         return rows[0][0] if rows else None
 
     def set_meta(self, facts: Mapping[str, str]) -> None:
         """Store values of the run, replacing older ones."""
-        with self._transaction() as db:
+        with self._db.transaction() as db:
             db.executemany("INSERT OR REPLACE INTO meta VALUES (?, ?)", facts.items())
 
     # --- slots ---
@@ -168,10 +97,9 @@ class Ledger:
     def lease_slots(self, hotkeys: Sequence[Hotkey], number: int, max_slots: int, lease: int) -> dict[Hotkey, int]:
         """Give miners their slots (the numbers that decide their text) for round `number`, in the order of `hotkeys`.
 
-        A miner gets none if no slot is free. A slot that its miner has not used for `lease` rounds may be given to
-        another miner. New miners first get slots that were never used, then the slot that has been unused longest.
+        A miner gets none if no slot is free. A slot that was unused for `lease` rounds may be given to another miner.
         """
-        with self._transaction() as db:
+        with self._db.transaction() as db:
             given = self._assign(hotkeys, number, max_slots, lease)
             rows = [(slot, hotkey, number) for hotkey, slot in given.items()]
             db.executemany("INSERT OR REPLACE INTO slots VALUES (?, ?, ?)", rows)
@@ -184,53 +112,47 @@ class Ledger:
         return hotkey in self._assign(dict.fromkeys([*connected, hotkey]), number, max_slots, lease)
 
     def _assign(self, hotkeys: Collection[Hotkey], number: int, max_slots: int, lease: int) -> dict[Hotkey, int]:
-        rows = self._rows("SELECT slot, hotkey, used FROM slots ORDER BY used, slot")
-        held = {hotkey: slot for slot, hotkey, _ in rows if slot < max_slots}
-        used, kept = {*held.values()}, {held[hotkey] for hotkey in hotkeys if hotkey in held}
-        new = (slot for slot in range(max_slots) if slot not in used)
-        lapsed = (slot for slot, _, last in rows if slot < max_slots and slot not in kept and last < number - lease)
-        free = chain(new, lapsed)
-        given = {hotkey: held[hotkey] if hotkey in held else next(free, None) for hotkey in hotkeys}
-        return {hotkey: slot for hotkey, slot in given.items() if slot is not None}
+        rows = self._db.rows("SELECT slot, hotkey, used FROM slots ORDER BY used, slot")
+        return give_slots(rows, hotkeys, max_slots, number - lease)
 
     # --- axons ---
 
     def axon_keys(self) -> dict[str, Hotkey]:
         """Return the recorded hotkey of each axon (address)."""
-        return dict(self._rows("SELECT address, hotkey FROM axons"))
+        return dict(self._db.rows("SELECT address, hotkey FROM axons"))
 
     def record_axon(self, address: str, hotkey: Hotkey) -> None:
         """Record the hotkey of the miner at an address."""
-        with self._transaction() as db:
+        with self._db.transaction() as db:
             db.execute("INSERT OR REPLACE INTO axons VALUES (?, ?)", (address, hotkey))
 
     # --- plans ---
 
     def plan(self, number: int) -> str | None:
         """Return the stored plan of round `number`; None if there is none."""
-        rows = self._rows("SELECT body FROM plans WHERE round = ?", number)
+        rows = self._db.rows("SELECT body FROM plans WHERE round = ?", number)
         return rows[0][0] if rows else None
 
     def store_plan(self, number: int, plan: str) -> None:
         """Store the plan of a round, before its orders leave."""
-        with self._transaction() as db:
+        with self._db.transaction() as db:
             db.execute("INSERT OR REPLACE INTO plans VALUES (?, ?)", (number, plan))
 
     def drop_plans(self, first: int = 0, last: int = 1 << 62) -> None:
         """Delete the plans of the rounds from `first` to `last`."""
-        with self._transaction() as db:
+        with self._db.transaction() as db:
             db.execute("DELETE FROM plans WHERE round BETWEEN ? AND ?", (first, last))
 
     # --- committing ---
 
     def _last(self) -> tuple[int, int, Digest]:
         """Return round, attempt and head (hash) of the last entry."""
-        rows = self._rows("SELECT round, attempt, head FROM entries ORDER BY seq DESC LIMIT 1")
-        return rows[0] if rows else (0, 0, _hash(self.meta("run_id") or ""))
+        rows = self._db.rows("SELECT round, attempt, head FROM entries ORDER BY seq DESC LIMIT 1")
+        return rows[0] if rows else (0, 0, next_head(self.meta("run_id") or ""))
 
     @property
     def head(self) -> Digest:
-        """The last hash of the chain."""
+        """The last hash of the hash chain."""
         return self._last()[2]
 
     def last_round(self) -> int:
@@ -246,7 +168,7 @@ class Ledger:
 
         If the validator ends before the commit, it repeats the round, and the new contributions replace these.
         """
-        with self._transaction() as db:
+        with self._db.transaction() as db:
             db.execute("DELETE FROM admissions WHERE round = ? AND attempt = ?", (number, attempt))
             db.executemany(
                 "INSERT INTO admissions VALUES (?, ?, ?, ?, ?, ?)",
@@ -255,7 +177,7 @@ class Ledger:
 
     def admitted(self) -> bool:
         """Whether there are admitted contributions of a round that was not committed."""
-        return bool(self._rows("SELECT 1 FROM admissions LIMIT 1"))
+        return bool(self._db.rows("SELECT 1 FROM admissions LIMIT 1"))
 
     def commit_round(
         self,
@@ -276,7 +198,7 @@ class Ledger:
         if record.round != (last := self.last_round()) + 1:
             raise RunDirectoryError(f"{self._path}: round {record.round} after round {last}")
         body = encode_record(record).decode()
-        with self._transaction() as db:
+        with self._db.transaction() as db:
             seq, head = self._append(db, "round", record.round, record.attempt, checkpoint, body)
             db.execute("DELETE FROM admissions")
             db.execute("INSERT OR REPLACE INTO meta VALUES ('ranking', ?)", (ranking,))
@@ -291,13 +213,14 @@ class Ledger:
     def commit_checkpoint(self, number: int, attempt: int, checkpoint: str) -> None:
         """Add an entry for a checkpoint of the last round, written after that round was committed."""
         body = msgspec.json.encode({"checkpoint": checkpoint, "round": number}).decode()
-        with self._transaction() as db:
+        with self._db.transaction() as db:
             self._append(db, "checkpoint", number, attempt, checkpoint, body)
 
     def commit_resume(self, number: int, attempt: int) -> None:
         """Discard every round after `number`. The rounds that follow have the attempt number `attempt`."""
-        body = msgspec.json.encode({"resumed_after": number, "attempt": attempt}).decode()
-        with self._transaction() as db:
+        sealed = {"conversions": digest} if (digest := self.meta("conversions")) else {}  # now part of the hash chain
+        body = msgspec.json.encode({"resumed_after": number, "attempt": attempt, **sealed}).decode()
+        with self._db.transaction() as db:
             self._append(db, "resume", number, attempt, None, body)
             db.execute("DELETE FROM admissions")
             db.execute("DELETE FROM meta WHERE key = 'ranking'")
@@ -307,10 +230,10 @@ class Ledger:
         self, db: sqlite3.Connection, kind: str, number: int, attempt: int, checkpoint: str | None, body: str
     ) -> tuple[int, Digest]:
         """Add an entry; returns its number and the new head."""
-        head = _hash(self.head + body)
+        head = next_head(self.head, body)
         cursor = db.execute(
             "INSERT INTO entries (kind, round, attempt, checkpoint, body, head) VALUES (?, ?, ?, ?, ?, ?)",
-            (kind, number, attempt, checkpoint, zlib.compress(body.encode(), _COMPRESSION), head),
+            (kind, number, attempt, checkpoint, pack(body), head),
         )
         return cursor.lastrowid or 0, head
 
@@ -325,7 +248,7 @@ class Ledger:
         return sum(receipt is None for receipt in self._waiting())
 
     def _waiting(self) -> Iterator[Receipt | None]:
-        for (text,) in self._rows("SELECT receipt FROM outbox ORDER BY seq, work_id"):
+        for (text,) in self._db.rows("SELECT receipt FROM outbox ORDER BY seq, work_id"):
             try:
                 yield decode(str(text), Receipt)
             except ProtocolError:
@@ -334,14 +257,14 @@ class Ledger:
     def settle(self, delivered: Collection[WorkId]) -> None:
         """Delete delivered receipts now, not with the next round's commit. `delivered`: the ids of their orders."""
         if delivered:
-            with self._transaction() as db:
+            with self._db.transaction() as db:
                 _forget(db, delivered)
 
     # --- reading ---
 
     def summary(self) -> str | None:
         """Return the newest summary that `commit_round` stored; None if there is none."""
-        rows = self._rows("SELECT body FROM summaries ORDER BY round DESC LIMIT 1")
+        rows = self._db.rows("SELECT body FROM summaries ORDER BY round DESC LIMIT 1")
         return rows[0][0] if rows else None
 
     def records(self, after: int = 0) -> Iterator[RoundRecord]:
@@ -352,8 +275,8 @@ class Ledger:
         Raises RunDirectoryError for a damaged record, one with a wrong round number, and a ledger of another format.
         """
         self._check_format()
-        for number, body in enumerate(self.lines(after), after + 1):
-            yield self._record(number, body)
+        for number, seq in enumerate(self._entries_after(after), after + 1):
+            yield self._record(number, seq)
 
     def newest(self) -> Iterator[RoundRecord]:
         """Yield the same records, newest first; the last few are read quickly even in a long run.
@@ -362,28 +285,44 @@ class Ledger:
         """
         self._check_format()
         for number, seq in self._valid():
-            yield self._record(number, self._body(seq))
+            yield self._record(number, seq)
 
-    def _record(self, number: int, body: str) -> RoundRecord:
+    def _record(self, number: int, seq: int) -> RoundRecord:
         """Decode the record of round `number`. Raises RunDirectoryError if it is damaged or of another round."""
         try:
-            record = decode_record(body)
+            record = self._decode(seq)
         except (msgspec.DecodeError, UnicodeError) as error:
             raise RunDirectoryError(f"{self._path}: the record of round {number} is damaged: {error}") from error
         if record.round != number:
             raise RunDirectoryError(f"{self._path}: the record of round {number} is of round {record.round}")
         return record
 
+    def _decode(self, seq: int) -> RoundRecord:
+        """Decode an entry's body, or else its conversion; so a conversion never replaces a readable record."""
+        try:
+            return decode_record(self._body(seq))
+        except msgspec.ValidationError:
+            query = "SELECT body FROM conversions WHERE seq = ?"
+            if not self._db.has_table("conversions") or not (rows := self._db.rows(query, seq)):
+                raise
+        return decode_record(unpack(rows[0][0]))
+
     def lines(self, after: int = 0) -> Iterator[str]:
-        """Yield the same records as `records`, but as unchecked JSON."""
-        entries = [seq for _, seq in takewhile(lambda valid: valid[0] > after, self._valid())]
-        for seq in reversed(entries):
-            yield self._body(seq)
+        """Yield the bodies of the same rounds as `records`, as they were committed: unchecked JSON."""
+        return map(self._body, self._entries_after(after))
+
+    def _entries_after(self, after: int) -> list[int]:
+        return [seq for _, seq in takewhile(lambda valid: valid[0] > after, self._valid())][::-1]
+
+    def heads(self) -> dict[int, Digest]:
+        """Return, by round, the head that the receipts of each valid round quote."""
+        heads = dict(self._db.rows("SELECT seq, head FROM entries WHERE kind = 'round'"))
+        return {number: heads[seq] for number, seq in self._valid()}
 
     def _valid(self) -> Iterator[tuple[int, int]]:
         """Yield number and entry of each round that no resume has discarded, newest first."""
         standing = self.last_round()
-        with self._walk("SELECT kind, round, seq FROM entries ORDER BY seq DESC") as rows:
+        with self._db.walk("SELECT kind, round, seq FROM entries ORDER BY seq DESC") as rows:
             for kind, number, seq in rows:
                 if kind == "resume":
                     standing = min(standing, number)
@@ -392,18 +331,18 @@ class Ledger:
                     yield number, seq
 
     def _body(self, seq: int) -> str:
-        ((body,),) = self._rows("SELECT body FROM entries WHERE seq = ?", seq)
-        return _text(body)
+        ((body,),) = self._db.rows("SELECT body FROM entries WHERE seq = ?", seq)
+        return unpack(body)
 
     def model_after(self, number: int) -> Digest:
-        """Return the digest of the weights that miners receive after round `number`; reads ledgers of any format.
+        """Return the digest of the weights that miners receive after round `number`.
 
         Raises RunDirectoryError if there is no such round or its record is damaged.
         """
         last = "SELECT body FROM entries WHERE kind = 'round' AND round = ? ORDER BY seq DESC LIMIT 1"
-        rows = self._rows(last, number) if number <= self.last_round() else []
+        rows = self._db.rows(last, number) if number <= self.last_round() else []
         try:
-            return msgspec.json.decode(_text(rows[0][0]), type=_ModelOnly).model
+            return msgspec.json.decode(unpack(rows[0][0]), type=_ModelOnly).model
         except (IndexError, msgspec.DecodeError) as error:
             raise RunDirectoryError(f"{self._path}: round {number} is damaged or was discarded") from error
 
@@ -416,7 +355,7 @@ class Ledger:
         """
         found: list[tuple[int, str]] = []
         standing = self.last_round()
-        with self._walk("SELECT kind, round, checkpoint FROM entries ORDER BY seq DESC") as rows:
+        with self._db.walk("SELECT kind, round, checkpoint FROM entries ORDER BY seq DESC") as rows:
             for kind, number, name in rows:
                 if len(found) == most:
                     break
@@ -427,41 +366,29 @@ class Ledger:
                     standing = number - 1
         return found
 
-    def verify(self, receipts: Iterable[Receipt] = ()) -> None:
-        """Check the hash chain, and that it contains the heads that these receipts of the run quote.
+    def verify(self, receipts: Iterable[Receipt] = (), *, head: str = "") -> None:
+        """Check the hash chain, and that it contains `head` (if given) and the heads that these receipts quote.
 
-        An entry's kind and round are not part of the hash, so they are compared with its body. Raises
-        RunDirectoryError, which names the first wrong entry or the first receipt whose head is missing.
+        Raises RunDirectoryError, which names the first wrong entry or the first head that is missing.
         """
-        expected = _hash(self.meta("run_id") or "")
-        heads = set()
-        with self._walk("SELECT seq, kind, round, body, head FROM entries ORDER BY seq") as rows:
-            for place, (seq, kind, number, stored_body, stored) in enumerate(rows, 1):
-                body = _text(stored_body)
-                expected = _hash(expected + body)
-                if (place, expected) != (seq, stored) or _kind_and_round(body) != (kind, number):
-                    raise RunDirectoryError(
-                        f"{self._path} was edited: entry {seq} ({kind} {number}) does not follow from the chain"
-                    )
-                heads.add(expected)
+        conversions = None
+        if self._db.has_table("conversions"):
+            with self._db.walk("SELECT seq, body FROM conversions ORDER BY seq") as rows:
+                conversions = conversions_digest(rows)
+        if conversions != self.meta("conversions"):
+            raise RunDirectoryError(f"{self._path} was edited: its converted rounds are not those of the migration")
+        with self._db.walk("SELECT seq, kind, round, body, head FROM entries ORDER BY seq") as rows:
+            broken = first_broken(self.meta("run_id") or "", starmap(Entry, rows), conversions)
+        if broken:
+            entry = f"entry {broken.seq} ({broken.kind} {broken.round})"
+            raise RunDirectoryError(f"{self._path} was edited: {entry} does not follow from the hash chain")
+        heads = {each for (each,) in self._db.rows("SELECT head FROM entries")}
+        lacks = f"{self._path} was rewritten, or ends too early: it lacks the record whose head"
+        if head and head not in heads:
+            raise RunDirectoryError(f"{lacks} is {head}")
         for receipt in receipts:
             if receipt.ledger_head not in heads:
-                raise RunDirectoryError(
-                    f"{self._path} was rewritten, or ends too early: it lacks the record whose head the receipt for "
-                    f"round {receipt.round} quotes"
-                )
-
-
-def _hash(text: str) -> Digest:
-    return Digest(hashlib.sha256(text.encode()).hexdigest())
-
-
-def _text(body: str | bytes) -> str:
-    """Return the body of an entry as text; empty if it is damaged, which no check accepts."""
-    try:
-        return body if isinstance(body, str) else zlib.decompress(body).decode()
-    except (zlib.error, UnicodeError):
-        return ""
+                raise RunDirectoryError(f"{lacks} the receipt for round {receipt.round} quotes")
 
 
 def _forget(db: sqlite3.Connection, work: Collection[WorkId]) -> None:
@@ -469,25 +396,6 @@ def _forget(db: sqlite3.Connection, work: Collection[WorkId]) -> None:
 
 
 class _ModelOnly(msgspec.Struct, frozen=True):
-    """The field `model` of a round's entry, which exists in all formats of the ledger."""
+    """The field `model` of a round's entry; the rest need not be decoded."""
 
     model: Digest
-
-
-class _EntryBody(msgspec.Struct, frozen=True):
-    """The fields of an entry's body that show its kind: round, resume or checkpoint."""
-
-    round: int | None = None
-    resumed_after: int | None = None
-    checkpoint: str | None = None
-
-
-def _kind_and_round(body: str) -> tuple[str, int | None] | None:
-    """Return kind and round of an entry according to its body; None if the body is damaged."""
-    try:
-        found = msgspec.json.decode(body, type=_EntryBody)
-    except msgspec.DecodeError:
-        return None
-    if found.resumed_after is not None:
-        return "resume", found.resumed_after
-    return "round" if found.checkpoint is None else "checkpoint", found.round

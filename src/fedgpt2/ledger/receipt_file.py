@@ -1,14 +1,16 @@
 """Read the file in which a miner stores its receipts, and compare them with the records of the rounds."""
 
+from collections import defaultdict
 from collections.abc import Iterable
+from itertools import product
 
 from fedgpt2.config import path_of
 from fedgpt2.errors import ProtocolError, Refused, RunDirectoryError, UsageError
 from fedgpt2.identity.signing import open_envelope
+from fedgpt2.ledger.ledger import Ledger
 from fedgpt2.ledger.receipts import receipts_of
 from fedgpt2.protocol.messages import Envelope, Receipt, decode
-from fedgpt2.protocol.round_record import RoundRecord
-from fedgpt2.types import Digest, Hotkey
+from fedgpt2.types import Hotkey
 
 __all__ = ["compare", "read_receipts"]
 
@@ -37,15 +39,26 @@ def read_receipts(file: str, run_id: str) -> list[Receipt]:
     return receipts
 
 
-def compare(records: Iterable[RoundRecord], receipts: Iterable[Receipt]) -> int:
+def compare(ledger: Ledger, receipts: Iterable[Receipt]) -> int:
     """Compare receipts with the records; return how many are of rounds that the validator discarded and ran again.
 
     Raises RunDirectoryError for a receipt that states another result than the record.
     """
-    left = {(receipt.round, receipt.work_id): receipt for receipt in receipts}
-    for record in records if left else ():
-        for made in receipts_of(record, "", Hotkey(""), Digest("")):
-            given = left.pop((made.round, made.work_id), None)
-            if given and any(getattr(given, name) != getattr(made, name) for name in _COMPARED):
-                raise RunDirectoryError(f"the receipt for round {record.round} states another result than the ledger")
-    return len(left)
+    by_round: dict[int, dict[str, Receipt]] = defaultdict(dict)
+    for receipt in receipts:
+        by_round[receipt.round][receipt.work_id] = receipt
+    discarded, heads = sum(map(len, by_round.values())), ledger.heads() if by_round else {}
+    for record in ledger.records() if by_round else ():
+        made = receipts_of(record, "", Hotkey(""), heads[record.round])
+        for one, given in product(made, by_round[record.round].values()):
+            if _same_order(given, one):
+                discarded -= 1
+                if any(getattr(given, name) != getattr(one, name) for name in _COMPARED):
+                    raise RunDirectoryError(f"the receipt for round {one.round} states another result than the ledger")
+    return discarded
+
+
+def _same_order(given: Receipt, made: Receipt) -> bool:
+    if made.work_id:
+        return given.work_id == made.work_id
+    return (given.ledger_head, given.receiver) == (made.ledger_head, made.receiver)  # a migrated round has no work ids

@@ -29,7 +29,7 @@ class Identity(Struct, frozen=True, rename=_FLAGS):
     seed: int
     state_codec: str
     optimizer: str
-    text: str = ""  # digest of the manifest, with 1 for max_slots, max_pages and span, which may change
+    text: str = ""  # `Manifest.text_digest`
     init: str | None = None  # the published model with which the run began; "": random weights; None: not known
 
     def difference(self, other: "Identity") -> str | None:
@@ -117,5 +117,7 @@ def read_info(folder: Path) -> RunInfo | None:
 
 def write_info(folder: Path, info: RunInfo) -> None:
     """Write config.json, its fields sorted by name. Raises DiskFullError or RunDirectoryError."""
-    text = msgspec.json.format(msgspec.json.encode(info, order="sorted"), indent=2)
+    fields = msgspec.to_builtins(info)
+    fields["identity"]["manifest"] = info.manifest_digest  # a second name, which readers of the file rely on
+    text = msgspec.json.format(msgspec.json.encode(fields, order="sorted"), indent=2)
     write_durably(folder / "config.json", text + b"\n")

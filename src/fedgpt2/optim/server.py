@@ -9,7 +9,7 @@ from fedgpt2.optim.flat import FlatOptimizer, divide
 from fedgpt2.optim.optimizers import OPTIMIZERS
 from fedgpt2.types import Schema
 
-__all__ = ["ServerOptimizer", "add_weights", "state_bytes"]
+__all__ = ["ServerOptimizer", "add_weights", "divide", "state_bytes"]
 
 
 class ServerOptimizer(FlatOptimizer):

@@ -15,6 +15,7 @@ import msgspec
 from msgspec import Struct
 
 from fedgpt2.config import Ranking
+from fedgpt2.settings import plain
 from fedgpt2.types import Digest, Hotkey, WorkId
 
 __all__ = [
@@ -116,7 +117,7 @@ class MinerRecord(Record, frozen=True, kw_only=True):
     hotkey: Hotkey
     axon: str
     slot: int  # number that decides which text the miner gets
-    work_id: WorkId
+    work_id: WorkId  # empty if a migrated round did not record it
     status: Status
     fault: str | None = None  # MINER | VALIDATOR | NETWORK; None if admitted
     reason: str | None = None
@@ -168,7 +169,7 @@ class BaselineVector(Record, frozen=True, kw_only=True):
     age: int = 0
 
 
-class Products(Record, frozen=True, kw_only=True):
+class Products(Record, frozen=True, kw_only=True, forbid_unknown_fields=False):
     """Inner products of g (gradient on held-out text), n contributions x and k baseline vectors b (BaselineVector)."""
 
     miners: tuple[Hotkey, ...]  # whose contributions these are, in the order of the rows below
@@ -203,11 +204,12 @@ class Audit(Record, frozen=True, kw_only=True):
         _check_finite(self.hotkey, [self.trace])
 
 
-class Evidence(Record, frozen=True, kw_only=True):
+class Evidence(Record, frozen=True, kw_only=True, forbid_unknown_fields=False):
     """The inputs of a round's ranking, besides the miners' records.
 
     `rule`: the ranking settings of the round; `revision`: the version of the ranking's code (ranking.table.REVISION),
-    because another version may rank differently with the same settings.
+    because another version may rank differently with the same settings. rounds.jsonl adds keys here and to `products`
+    (`validator.round_lines`); decoding ignores them.
     """
 
     revision: int
@@ -218,7 +220,7 @@ class Evidence(Record, frozen=True, kw_only=True):
 
 
 class RoundRecord(Record, frozen=True, kw_only=True):
-    """One committed round; its JSON is the entry of the ledger and the line of rounds.jsonl."""
+    """One committed round; its JSON is the entry of the ledger, and most of a line of rounds.jsonl."""
 
     round: int
     attempt: int
@@ -236,7 +238,7 @@ class RoundRecord(Record, frozen=True, kw_only=True):
     f: int  # number of hostile contributions that the rule tolerates
     gate: GateRecord | None = None
     tokens: int  # number of tokens assigned to the admitted miners
-    plan: PlanRecord | None = None  # older records have none
+    plan: PlanRecord | None = None  # None if the sizes of the orders were not planned
     seconds: PhaseSeconds
     bytes: Bytes
     miners: tuple[MinerRecord, ...]
@@ -254,7 +256,7 @@ class RoundRecord(Record, frozen=True, kw_only=True):
             raise ValueError(f"round {self.round} measures a contribution that was not admitted")
 
 
-_encoder = msgspec.json.Encoder()
+_encoder = msgspec.json.Encoder(enc_hook=plain)  # a ranking setting may still be marked as a default
 _decoder = msgspec.json.Decoder(RoundRecord)
 
 

@@ -30,7 +30,17 @@ from fedgpt2.errors import Reason
 from fedgpt2.protocol.round_record import MinerRecord, Products, RoundRecord
 from fedgpt2.types import Hotkey
 
-__all__ = ["RECENT", "MinerOutcome", "Verdict", "common_failure", "is_zero", "round_outcomes"]
+__all__ = [
+    "RECENT",
+    "REPLAY",
+    "Credit",
+    "MinerOutcome",
+    "Verdict",
+    "common_failure",
+    "credits",
+    "is_zero",
+    "round_outcomes",
+]
 
 Float64 = NDArray[np.float64]
 
@@ -42,7 +52,7 @@ RECENT = 2
 # as part of that span. Inner products have errors of 2e-6 of the lengths, so the rest is mostly rounding error.
 _CUT_OFF = 1e-5
 _LEAST_NORM = 1e-15  # a contribution with a smaller norm counts as zero: its inner products may be rounded to 0
-_REPLAY = 0.01  # a contribution with a smaller |x'| / |x| is a replay: a combination of baseline vectors
+REPLAY = 0.01  # a contribution with a smaller |x'| / |x| is a replay: a combination of baseline vectors
 
 
 @dataclass(frozen=True)
@@ -194,7 +204,7 @@ def keepers(record: RoundRecord, distrusted: Collection[Hotkey] = ()) -> dict[in
 def _admitted(miner: MinerRecord, keeper: Hotkey, credit: Credit | None) -> MinerOutcome:
     if keeper != miner.hotkey:
         return MinerOutcome(Verdict.COPY, credit, keeper)
-    replayed = credit.residual_fraction < _REPLAY if credit else is_zero(miner.norm)
+    replayed = credit.residual_fraction < REPLAY if credit else is_zero(miner.norm)
     return MinerOutcome(Verdict.REPLAY if replayed else Verdict.OWN, credit)
 
 

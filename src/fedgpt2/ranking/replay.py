@@ -13,10 +13,10 @@ from typing import Any
 import msgspec
 
 from fedgpt2.protocol.round_record import RoundRecord
-from fedgpt2.ranking.table import REVISION, Rank, Table, advance
+from fedgpt2.ranking.table import REVISION, Rank, Table, advance, ranks, restore
 from fedgpt2.types import Hotkey
 
-__all__ = ["TOLERANCE", "Difference", "differences", "replay", "stored_differences", "table_of"]
+__all__ = ["TOLERANCE", "Difference", "check_stored", "differences", "replay", "stored_differences", "table_of"]
 
 # Largest difference of ratings and pay that rounding explains; for values above 1, as a fraction of the value. A single
 # rounding error is about 1e-16, and few of them add up.
@@ -52,17 +52,28 @@ def replay(
 
     Each round uses its recorded ranking settings, updated by `changes`. Yields the table after each round, and the
     record with the new ranking. `table`: the table before the first of the `records`; None if that is round 1.
+    Without `changes`, the first rounds of a run keep their recorded ranking if an earlier revision ranked them.
     """
     table = table or Table()
     for record in records:
+        if not changes and _is_earlier(record, table):
+            table = restore(table, record)
+            yield table, record
+            continue
         rule = dataclasses.replace(record.evidence.rule, **(changes or {}))
         evidence = msgspec.structs.replace(record.evidence, rule=rule)
         table, ranked = advance(table, msgspec.structs.replace(record, evidence=evidence))
         yield table, ranked
 
 
+def _is_earlier(record: RoundRecord, table: Table) -> bool:
+    """Whether an earlier revision ranked the round. A run never goes back to one, so no later round escapes a check."""
+    first = table.revision if table.round else 0
+    return first <= record.evidence.revision < REVISION and all(miner.ranking for miner in record.miners)
+
+
 def table_of(records: Iterable[RoundRecord]) -> tuple[Table, int]:
-    """Rank all rounds again; return the last table, and how many rounds another version of the code had ranked."""
+    """Replay all rounds; return the last table, and how many rounds another version of the code had ranked."""
     last, others = Table(), 0
     for table, record in replay(records):
         last, others = table, others + (record.evidence.revision != REVISION)
@@ -77,6 +88,18 @@ def differences(records: Iterable[RoundRecord], ranked: Iterable[RoundRecord]) -
         for one, other in zip(record.miners, again.miners, strict=True)
         for each in _compare(record.round, one.hotkey, one, other, _RECORDED)
     ]
+
+
+def check_stored(stored: Sequence[Rank], table: Table) -> tuple[list[Rank], list[Difference]]:
+    """Return the lines to show after a replay that ended with `table`, and where the `stored` lines differ from it.
+
+    If another revision ranked the last round, its rule for order and pay is not known, so the stored lines are shown.
+    """
+    lines = ranks(table)
+    found = stored_differences(table.round, stored, lines) if stored else []
+    if not stored or table.revision == REVISION:
+        return lines, found
+    return list(stored), [each for each in found if not each.what.endswith(("rank", "weight"))]
 
 
 def stored_differences(number: int, stored: Sequence[Rank], lines: Sequence[Rank]) -> list[Difference]:

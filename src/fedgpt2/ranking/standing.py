@@ -45,8 +45,11 @@ from fedgpt2.ranking.outcomes import MinerOutcome, Verdict
 from fedgpt2.types import Hotkey
 
 __all__ = [
+    "BETA",
+    "CAUTION",
     "INITIAL",
     "MU",
+    "SIGMA",
     "Average",
     "Rating",
     "Standing",

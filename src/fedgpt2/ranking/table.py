@@ -12,11 +12,12 @@ from dataclasses import dataclass, field, replace
 import msgspec
 
 from fedgpt2.config import Ranking
-from fedgpt2.protocol.round_record import MinerRanking, RoundRecord
+from fedgpt2.protocol.round_record import MinerRanking, MinerRecord, RoundRecord
 from fedgpt2.ranking.audits import MEMORY, authenticity, update_audits
-from fedgpt2.ranking.outcomes import MinerOutcome, common_failure, round_outcomes
+from fedgpt2.ranking.outcomes import Credit, MinerOutcome, Verdict, common_failure, round_outcomes
 from fedgpt2.ranking.standing import (
     INITIAL,
+    Rating,
     Standing,
     contribution_shares,
     places,
@@ -26,7 +27,7 @@ from fedgpt2.ranking.standing import (
 )
 from fedgpt2.types import Hotkey
 
-__all__ = ["REVISION", "Rank", "Table", "advance", "distrusted", "draw_sample", "encode_ranks", "ranks"]
+__all__ = ["REVISION", "Rank", "Table", "advance", "distrusted", "draw_sample", "encode_ranks", "ranks", "restore"]
 
 REVISION = 8  # version of the ranking code; raise it if a change ranks the same evidence and settings differently
 U16_MAX = 65535
@@ -42,6 +43,7 @@ class Table:
     round: int = 0
     standings: Mapping[Hotkey, Standing] = field(default_factory=dict)
     rule: Ranking = field(default_factory=Ranking)  # the ranking settings of `round`
+    revision: int = REVISION  # of the code that ranked `round`
 
 
 @dataclass(frozen=True)
@@ -102,6 +104,30 @@ def advance(table: Table, record: RoundRecord) -> tuple[Table, RoundRecord]:
     # R10  pay, computed by `ranks`
     after = Table(record.round, standings, rule)
     return after, _ranked(record, table, after, outcomes, scores, reached)
+
+
+def restore(table: Table, record: RoundRecord) -> Table:
+    """Return the table after a round whose verdicts, ratings and authenticity are taken as they were recorded.
+
+    This is for rounds that another revision has ranked: its miners were told these results, and paid by them.
+    """
+    rule, products = record.evidence.rule, record.evidence.products
+    outcomes = {miner.hotkey: _recorded_outcome(miner) for miner in record.miners}
+    standings = update_conduct(table.standings, outcomes, rule.memory, common_failure=common_failure(record))
+    standings |= update_contributions(standings, outcomes, products.gradient_norm if products else 0.0, rule.memory)
+    standings |= update_audits(standings, outcomes, record.evidence.audits)
+    for miner in record.miners:
+        if miner.ranking and miner.rating is not None and miner.sigma is not None:
+            rating = Rating(miner.rating, miner.sigma)
+            standings[miner.hotkey] = replace(standings[miner.hotkey], rating=rating, trusted=miner.ranking.trusted)
+    return Table(record.round, standings, rule, record.evidence.revision)
+
+
+def _recorded_outcome(miner: MinerRecord) -> MinerOutcome:
+    verdict, parts = Verdict(miner.verdict or Verdict.UNHEARD), miner.ranking
+    if parts is None or parts.raw is None or parts.added is None or parts.own is None:
+        return MinerOutcome(verdict)
+    return MinerOutcome(verdict, Credit(parts.raw, parts.added, parts.own), parts.keeper)
 
 
 def distrusted(table: Table, miners: Iterable[Hotkey]) -> set[Hotkey]:

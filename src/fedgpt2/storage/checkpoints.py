@@ -30,7 +30,7 @@ from fedgpt2.storage.files import disk_errors, fsync_folder, write_parts
 from fedgpt2.storage.pinned import host_buffer
 from fedgpt2.types import Schema
 
-__all__ = ["Checkpoint", "check_complete", "checkpoint_name", "load", "newest", "prune", "save"]
+__all__ = ["Checkpoint", "check_complete", "checkpoint_name", "load", "newest", "prune", "save", "write_tensors"]
 
 _HEADER_LIMIT = 1 << 20
 _PART = 1 << 23  # values copied from a device at a time, so that the host never holds the whole state
@@ -93,6 +93,11 @@ def _write(folder: Path, checkpoint: Checkpoint) -> None:
     sums = {name: _write_file(folder / name, content) for name, content in parts.items()}
     write_parts(folder / "manifest.json", [json.dumps(sums, indent=2, sort_keys=True).encode()])
     fsync_folder(folder)
+
+
+def write_tensors(path: Path, tensors: Mapping[str, Tensor]) -> dict[str, object]:
+    """Write one safetensors file of a checkpoint; returns its entry in the manifest. Raises OSError."""
+    return _write_file(path, _tensor_parts(tensors))
 
 
 def _write_file(path: Path, parts: Iterable[bytes | memoryview]) -> dict[str, object]:

@@ -1,12 +1,18 @@
 """Open an SQLite file for writing, or a snapshot of it for reading, on any file system; copy one that is in use."""
 
 import contextlib
+import os
+import shutil
 import sqlite3
+import threading
+from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 from fedgpt2.errors import RunDirectoryError
+from fedgpt2.storage.files import disk_full, file_system
 
-__all__ = ["copy_database", "open_database", "snapshot"]
+__all__ = ["Database", "copy_database", "open_database", "snapshot"]
 
 # ways to open a file, best first: SQLite's VFS, which decides how the file is locked, and the journal mode
 _WAYS = (("unix", "WAL"), ("unix", "TRUNCATE"), ("unix-none", "TRUNCATE"))
@@ -14,7 +20,73 @@ _PAGE_BYTES = 1024  # with SQLite's default of 4096, the rows of a ledger (2 to 
 # The operating system caches the file anyway. SQLite's default of 2 MB fills over a thousand rounds, and its pages
 # split the free blocks that large tensors would use again, so that the process grows by many times that size.
 _CACHE_KIB = 128
+_INDEX_BYTES = 1 << 15
 _LACKING = ("SQLITE_IOERR", "SQLITE_CANTOPEN")  # errors if the file system lacks shared memory or locks
+
+
+class Database:
+    """An open SQLite file that any thread may use. Its methods raise DiskFullError or RunDirectoryError."""
+
+    def __init__(self, path: Path, *, reading: bool = False) -> None:
+        """Open or create the file; with `reading`, open a snapshot that later writes do not change."""
+        self._path = path
+        self._lock = threading.RLock()
+        with self._exclusive():
+            self.connection = snapshot(path) if reading else open_database(path)
+
+    def close(self) -> None:
+        """Close the file."""
+        with self._lock:
+            self.connection.close()
+
+    @contextlib.contextmanager
+    def transaction(self) -> Iterator[sqlite3.Connection]:
+        """Yield the connection; its writes are committed together, or not at all if the `with` block raises."""
+        with self._exclusive():
+            self.connection.execute("BEGIN IMMEDIATE")
+            try:
+                yield self.connection
+            except BaseException:
+                if self.connection.in_transaction:  # on a full disk, SQLite has rolled it back already
+                    self.connection.execute("ROLLBACK")
+                raise
+            self.connection.execute("COMMIT")
+
+    @contextlib.contextmanager
+    def walk(self, sql: str, *values: object) -> Iterator[sqlite3.Cursor]:
+        """Yield a cursor over the rows that a query returns; only one row is in memory at a time."""
+        with self._exclusive(), contextlib.closing(self.connection.execute(sql, values)) as rows:
+            yield rows
+
+    def rows(self, sql: str, *values: object) -> list[tuple[Any, ...]]:
+        """Return all rows of a query."""
+        with self.walk(sql, *values) as rows:
+            return rows.fetchall()
+
+    def has_table(self, name: str) -> bool:
+        """Whether the file has this table."""
+        return bool(self.rows("SELECT 1 FROM sqlite_master WHERE name = ?", name))
+
+    @contextlib.contextmanager
+    def _exclusive(self) -> Iterator[None]:
+        with self._lock, _errors(self._path):
+            yield
+
+
+@contextlib.contextmanager
+def _errors(path: Path) -> Iterator[None]:
+    try:
+        yield
+    except sqlite3.Error as error:
+        if "disk is full" in str(error) or _is_full(path.parent):
+            raise disk_full(path) from error
+        where = f" on {file_system(path.parent)}" if "disk I/O" in str(error) else ""
+        raise RunDirectoryError(f"{path}: {error}{where}") from error
+
+
+def _is_full(folder: Path) -> bool:
+    """Whether there is no room for the index of a write-ahead log; SQLite then reports other errors."""
+    return os.access(folder, os.W_OK) and shutil.disk_usage(folder).free < _INDEX_BYTES
 
 
 def open_database(path: Path, page_bytes: int = _PAGE_BYTES) -> sqlite3.Connection:
@@ -50,11 +122,14 @@ def _opened(path: Path, page_bytes: int, vfs: str, journal: str) -> sqlite3.Conn
 
 
 def copy_database(source: Path, out: Path) -> None:
-    """Copy the present contents of `source` to the file `out`, while other connections may write to `source`."""
-    with contextlib.closing(snapshot(source)) as now:
-        ((page_bytes,),) = now.execute("PRAGMA page_size")
-        with contextlib.closing(open_database(out, page_bytes)) as copy:
-            now.backup(copy)
+    """Copy the present contents of `source` to the file `out`, while other connections may write to `source`.
+
+    Raises DiskFullError or RunDirectoryError.
+    """
+    with contextlib.closing(Database(source, reading=True)) as now:
+        ((page_bytes,),) = now.rows("PRAGMA page_size")
+        with _errors(out), contextlib.closing(open_database(out, page_bytes)) as copy:
+            now.connection.backup(copy)
 
 
 def snapshot(path: Path) -> sqlite3.Connection:

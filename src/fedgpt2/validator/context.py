@@ -23,7 +23,6 @@ class RankingState:
     """The ranking after the last round; each round replaces `table`."""
 
     table: Table = field(default_factory=Table)
-    reranked: int = 0  # number of rounds ranked again at start-up, because an older or newer version had ranked them
 
 
 @dataclass(frozen=True)

@@ -1,15 +1,13 @@
 """The run directory: create it for a new run, or resume the run that it holds.
 
 A run is resumed only with the same model, text, seed, optimizer and state codec; otherwise the directory is refused.
-`ledger.run_info` defines `config.json`. `rounds.jsonl` is a readable copy of the ledger (the database of all rounds),
-with one line for each round that was not discarded.
+`ledger.run_info` defines `config.json`, `validator.round_lines` defines `rounds.jsonl`.
 """
 
 import contextlib
 import dataclasses
 import hashlib
 import json
-import os
 import re
 import secrets
 import time
@@ -27,25 +25,17 @@ from fedgpt2.ledger.ledger import Ledger
 from fedgpt2.ledger.receipts import Outbox
 from fedgpt2.ledger.run_info import Identity, RunInfo, package_versions, read_info, write_info
 from fedgpt2.protocol.messages import Receipt
-from fedgpt2.protocol.round_record import RoundRecord, encode_record
+from fedgpt2.protocol.round_record import RoundRecord
 from fedgpt2.settings import plain
 from fedgpt2.state.versions import read_blobs, remove_blobs, save_blobs
 from fedgpt2.storage import checkpoints
 from fedgpt2.storage.budget import WriteBudget
 from fedgpt2.storage.checkpoints import Checkpoint
-from fedgpt2.storage.files import (
-    BufferPool,
-    append_line,
-    disk_errors,
-    end_of,
-    exclusive,
-    file_system,
-    replace_durably,
-    write_durably,
-)
+from fedgpt2.storage.files import BufferPool, disk_errors, exclusive, file_system, write_durably
 from fedgpt2.types import Hotkey, WorkId
 from fedgpt2.validator.checkpoint_state import read_state
-from fedgpt2.validator.run_settings import earlier_schedule, has_checkpoint
+from fedgpt2.validator.round_lines import append_round, mend_lines
+from fedgpt2.validator.run_settings import earlier_schedule, has_checkpoint, settings_json
 from fedgpt2.validator.training import Training
 
 __all__ = ["RunDirectory", "check_same_run", "open_run_directory", "scratch_folder"]
@@ -106,27 +96,12 @@ class RunDirectory:
             self.ledger.drop_plans()
         self.ledger.set_meta({"orders": orders})
         self.write_info(config)
-        self._mend_lines()
+        mend_lines(self.path / "rounds.jsonl", self.ledger)
         return number
 
     def earlier_settings(self, config: ValidatorConfig) -> ValidatorConfig | None:
         """Return `config` with the optimizer and the end that the run had before this start; None for a new run."""
         return None if self._found is None else earlier_schedule(config, self._found)
-
-    def _mend_lines(self) -> None:
-        """Make rounds.jsonl equal to the ledger: remove the lines of discarded rounds, and add a missing one.
-
-        After a crash only the end of the file is wrong: it may lack the last round. So the file is written again only
-        if the line of the round before is missing, too.
-        """
-        path, first = self.path / "rounds.jsonl", max(0, self.ledger.last_round() - 2)
-        last = [f"{line}\n".encode() for line in self.ledger.lines(first)]
-        with disk_errors(path):
-            if len(last) == 2 and (end := end_of(last[0], path)):
-                os.truncate(path, end)
-                append_line(path, last[1])
-            else:
-                replace_durably(path, (f"{line}\n".encode() for line in self.ledger.lines()))
 
     def write_info(self, config: ValidatorConfig) -> None:
         """Write config.json: settings, and digests of evaluation key and manifest, as used from the next round on."""
@@ -145,7 +120,7 @@ class RunDirectory:
             max_pages=self._manifest.max_pages,
             span=self._manifest.span,
             evaluation_key_sha256=sha256,
-            settings=dataclasses.asdict(config),
+            settings=settings_json(config),
             defaults=self._defaults,
             model=config.model.shape,
             versions=package_versions(),
@@ -228,9 +203,7 @@ class RunDirectory:
         receipts = self.ledger.commit_round(
             record, sender=sender, checkpoint=checkpoint, ranking=ranking, summary=summary, delivered=delivered
         )
-        lines = self.path / "rounds.jsonl"
-        with disk_errors(lines):
-            append_line(lines, encode_record(record) + b"\n", durable=False)  # `resume` rewrites it from the ledger
+        append_round(self.path / "rounds.jsonl", record)
         if checkpoint is not None:
             self._prune(keep)
         return receipts
@@ -301,8 +274,6 @@ def check_same_run(config: ValidatorConfig, manifest: Manifest, *, started: bool
         begun = msgspec.structs.replace(begun, init=None)
     if begun and (begun.state_codec, config.codec.state) == ("bf16", "fp32"):  # as the profile `lan` needs it
         begun = msgspec.structs.replace(begun, state_codec="fp32")  # the run goes on from the rounded weights
-    if begun and begun.text == dataclasses.replace(manifest, max_slots=1).digest():  # written by an earlier version
-        begun = msgspec.structs.replace(begun, text=_identity(config, manifest).text)
     if begun and (difference := begun.difference(_identity(config, manifest))):
         raise RunDirectoryError(f"{path} holds a run {difference}; choose another --run.dir")
 
@@ -336,7 +307,7 @@ def _identity(config: ValidatorConfig, manifest: Manifest) -> Identity:
         seed=config.run.seed,  # also part of `text`; named here for a clearer error message
         state_codec=plain(config.codec.state),
         optimizer="local steps" if config.optimizer.local_steps else plain(config.optimizer.name),
-        text=dataclasses.replace(manifest, max_slots=1, max_pages=1, span=1).digest(),
+        text=manifest.text_digest(),
         init=_full_path(config.model.init),
     )
 

@@ -1,18 +1,41 @@
-"""The settings that a resumed run takes from its config.json."""
+"""The settings in config.json: how they are written, and which of them a resumed run keeps."""
 
-from dataclasses import replace
+from collections.abc import Mapping
+from dataclasses import asdict, replace
 from pathlib import Path
+from typing import Any
 
 import msgspec
 
 from fedgpt2.config import Optimizer, ValidatorConfig, path_of
-from fedgpt2.config.defaults import MUONS, resolve
+from fedgpt2.config.defaults import DEFAULTS, MUONS, peak_rate, resolve
+from fedgpt2.config.flags import flags_of, replace_values
+from fedgpt2.config.profiles import PROFILES
 from fedgpt2.errors import RunDirectoryError
 from fedgpt2.ledger.run_info import RunInfo, read_info
-from fedgpt2.settings import Auto
+from fedgpt2.ranking.audits import FEWEST
+from fedgpt2.ranking.description import describe_rule
+from fedgpt2.settings import Auto, plain
 from fedgpt2.storage.files import disk_errors
 
-__all__ = ["earlier_schedule", "has_checkpoint", "resolve_for_run"]
+__all__ = [
+    "earlier_schedule",
+    "has_checkpoint",
+    "kept_settings",
+    "resolve_for_run",
+    "settings_json",
+    "unusual_settings",
+]
+
+# The settings of the training. The others are those of the machine, such as device, wallet, miners and folders.
+_KEPT = (
+    *("model.preset", "data.", "codec.", "optimizer.", "aggregation.", "ranking.", "checkpoint."),
+    *("round.deadline", "round.quorum", "run.seed", "run.eval_", "run.score_windows", "limits.gradient_norm"),
+)
+_NOT_KEPT = ("data.cache", "data.cache_gb")
+_END = ("rounds", "tokens")
+# if the user gives one of a pair, the kept value of the other might take its effect away
+_PAIRS = (_END, ("optimizer.warmup", "optimizer.warmup_tokens"), ("ranking.rule", "ranking.tokens"))
 
 
 class _Schedule(msgspec.Struct):
@@ -21,6 +44,59 @@ class _Schedule(msgspec.Struct):
     optimizer: Optimizer
     rounds: int
     tokens: int = 0
+
+
+def settings_json(config: ValidatorConfig) -> dict[str, Any]:
+    """Return resolved settings as JSON values, with values that follow from them and that readers rely on."""
+    config = plain(config)
+    settings, optimizer, rule = asdict(config), config.optimizer, config.ranking
+    least_rate = optimizer.min_lr_factor * peak_rate(config, optimizer.batch)
+    settings["optimizer"] |= {"beta1": optimizer.momentum, "min_lr": least_rate}
+    miners = max(FEWEST, rule.audits)
+    settings["ranking"] = describe_rule(rule, [optimizer.batch // miners] * miners)  # in a round with a full batch
+    settings["run"]["plain"] = config.log.format == "lines"
+    return settings
+
+
+def kept_settings(path: Path, found: RunInfo, given: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the training settings (`Flag.key` -> value) that the run in `path` keeps, as `given` does not name them.
+
+    `found`: its config.json. The end of a run is kept until it is reached. Raises RunDirectoryError if config.json is
+    damaged.
+    """
+    if not has_checkpoint(path) and found.defaults == DEFAULTS:  # it may have failed because of a setting
+        return {}
+    stored, changed = _stored(found, path), {*given}
+    changed.update(*(keys for keys in _PAIRS if given.keys() & keys), _END if found.finished else ())
+    if given.get("codec.profile", stored.get("codec.profile")) != stored.get("codec.profile"):
+        changed.update(PROFILES.get(given["codec.profile"], ()), ("codec.state", "codec.update", "codec.gradient"))
+    if given.get("codec.update", "none") != "none":
+        changed.add("codec.state")  # updates need fp32
+    return {key: value for key, value in stored.items() if key not in changed}
+
+
+def unusual_settings(found: RunInfo, chosen: Mapping[str, Any], kept: Mapping[str, Any]) -> list[str]:
+    """Return, as flags, those `kept` settings that differ from the run's defaults for the `chosen` settings."""
+    trained = {"model.init": found.identity.init, "model.preset": found.identity.preset} if found.identity.init else {}
+    usual, own = (
+        flags_of(resolve(replace_values(ValidatorConfig(), {**chosen, **trained, **values}), found.defaults))
+        for values in ({}, kept)
+    )
+    return [f"{flag.name} {flag.shown_default}" for flag, other in zip(own, usual, strict=True) if flag != other]
+
+
+def _stored(found: RunInfo, path: Path) -> dict[str, Any]:
+    """Return the training settings that config.json has, by `Flag.key`."""
+    values: dict[str, Any] = {}
+    for flag in flags_of(ValidatorConfig()):
+        group = found.settings.get(flag.group) if flag.group else found.settings
+        name, kept = flag.key.rpartition(".")[2], flag.key.startswith((*_KEPT, *_END)) and flag.key not in _NOT_KEPT
+        if kept and isinstance(group, dict) and name in group:
+            try:
+                values[flag.key] = msgspec.convert(group[name], flag.kind)
+            except msgspec.ValidationError as error:
+                raise RunDirectoryError(f"{path / 'config.json'} is damaged: {flag.key}: {error}") from error
+    return values
 
 
 def resolve_for_run(config: ValidatorConfig) -> ValidatorConfig:

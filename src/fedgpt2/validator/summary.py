@@ -53,7 +53,6 @@ def read_rounds(config: ValidatorConfig, ledger: Ledger) -> tuple[Suspensions, W
         suspensions.add(record.round, record.reason, record.miners)
         workload.add(record.miners, record.seconds)
         ranking.table = table
-        ranking.reranked += record.evidence.revision != REVISION
     return suspensions, workload, ranking
 
 

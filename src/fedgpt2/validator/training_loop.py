@@ -7,7 +7,6 @@ from fedgpt2.errors import CorpusError, NoMinersError, Reason
 from fedgpt2.event_loop import Stopped, off_loop, until_stopped
 from fedgpt2.model.hardware import trim_heap_if_due
 from fedgpt2.observe.observer import Observer
-from fedgpt2.observe.text import many
 from fedgpt2.plan.schedule import Position, is_over
 from fedgpt2.protocol.round_record import RoundRecord
 from fedgpt2.validator.context import RunContext
@@ -96,9 +95,7 @@ async def _judge(ctx: RunContext, now: RoundState, watch: Watch) -> RoundRecord:
 
 
 def _announce(ctx: RunContext, done: int, observer: Observer) -> None:
-    """Report rounds that were ranked again, a learning rate that jumps, and whether the run is done or goes on."""
-    if again := ctx.ranking.reranked:
-        observer.notice(f"{many(again, 'round')} ranked by another revision of the rule: ranked again by this one")
+    """Report a learning rate that jumps, and whether the run is done or goes on."""
     config, tokens = ctx.config, ctx.workload.tokens
     if is_over(config, Position(done, tokens)):
         ended = f"{tokens:,} tokens are trained, --tokens is {config.tokens:,}"

@@ -1,0 +1,42 @@
+"""`DIRECTORY STEP`: the migration, which sends itself SIGKILL before its STEP-th step; it prints each step.
+
+A step is a call that opens, makes, renames or removes a file of the run, or an SQL statement that writes.
+"""
+
+import os
+import signal
+import sys
+from itertools import count
+from pathlib import Path
+
+from fedgpt2.compat.runs import upgrade
+from fedgpt2.storage import database
+
+_EVENTS = ("open", "os.mkdir", "os.rename", "os.link", "os.remove", "os.rmdir", "sqlite3.connect")
+
+
+def main(argv):
+    directory, last, steps, connect = argv[0], int(argv[1]), count(1), database._connect
+
+    def step(name):
+        if next(steps) == last:
+            os.kill(os.getpid(), signal.SIGKILL)
+        sys.stdout.write(f"{name}\n")
+
+    def on_event(event, arguments):
+        if event in _EVENTS and directory in str(arguments[0]):
+            step(f"{event} {Path(str(arguments[0])).name}")
+
+    def on_statement(sql):
+        if not sql.startswith(("SELECT", "PRAGMA")):
+            step(" ".join(sql.split()[:3]))
+
+    def traced(*arguments):
+        connection = connect(*arguments)
+        connection.set_trace_callback(on_statement)
+        return connection
+
+    database._connect = traced
+    sys.addaudithook(on_event)
+    upgrade(Path(directory), lambda line: None)
+    return 0

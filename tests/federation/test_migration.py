@@ -1,0 +1,206 @@
+"""The migration of a run of 0a6a106 loses nothing: not by a kill, a full disk, damage, or a validator on the run."""
+
+import fcntl
+import json
+import shutil
+import signal
+import sqlite3
+import subprocess
+import sys
+from contextlib import closing
+
+import pytest
+
+from fedgpt2.compat.runs import readable, upgrade
+from fedgpt2.errors import DiskFullError, RunDirectoryError
+from fedgpt2.ledger.hash_chain import conversions_digest, pack, unpack
+from fedgpt2.ledger.ledger import Ledger
+from fedgpt2.storage import checkpoints
+from fedgpt2.types import ModelShape
+from tests.cli.test_stored_runs import read_only  # noqa: F401  (a fixture)
+from tests.records import edit_entry
+from tests.released.archives import unpack as unpack_archive
+
+from .test_full_disk import small_disk  # noqa: F401  (a fixture)
+
+ROUNDS = 9
+
+
+@pytest.fixture(scope="module")
+def original(tmp_path_factory):
+    """The run as 0a6a106 left it; nobody changes it."""
+    return unpack_archive("first", tmp_path_factory.mktemp("released"))
+
+
+@pytest.fixture(scope="module")
+def migrated(original, tmp_path_factory):
+    """The content of the run after a migration that nothing disturbed."""
+    folder = shutil.copytree(original, tmp_path_factory.mktemp("migrated") / "first")
+    upgrade(folder, print)
+    return content(folder)
+
+
+@pytest.fixture
+def run(original, tmp_path):
+    return shutil.copytree(original, tmp_path / "run", dirs_exist_ok=True)
+
+
+def content(folder):
+    """Path -> bytes of each file; for a ledger, what it holds."""
+    files = [path for path in folder.rglob("*") if path.is_file() and not path.name.endswith(("-wal", "-shm", "lock"))]
+    return {
+        str(file.relative_to(folder)): dump(file) if file.suffix == ".sqlite" else file.read_bytes() for file in files
+    }
+
+
+def dump(ledger):
+    with closing(sqlite3.connect(f"{ledger.as_uri()}?mode=ro", uri=True)) as db:
+        return list(db.iterdump())
+
+
+def models(folder):
+    with readable(folder, print) as path, closing(Ledger(path / "ledger.sqlite", reading=True)) as ledger:
+        ledger.verify()
+        (_, name), shape = *ledger.checkpoints(1), json.loads((path / "config.json").read_text())["model"]
+        weights = checkpoints.load(path / "checkpoints", name, ModelShape(**shape).schema(), None)
+        assert weights.state["model"] == ledger.model_after(ROUNDS)
+        return [record.model for record in ledger.records()]
+
+
+def written_models(folder):
+    return [json.loads(line)["model"] for line in (folder / "rounds.jsonl").read_text().splitlines()]
+
+
+def test_the_old_run_is_kept_whole_and_a_second_call_does_nothing(run, original, migrated):
+    said = []
+    upgrade(run, said.append)
+    assert content(run / "format-1") == content(original)
+    assert (run / "rounds.jsonl").read_bytes() == (original / "rounds.jsonl").read_bytes()
+    assert (run / "format-1" / "evaluation.key").stat().st_mode & 0o077 == 0
+    assert str(run / "format-1") in said[-1]
+    upgrade(run, pytest.fail)
+    assert content(run) == migrated
+    with readable(run, pytest.fail) as path:
+        assert path == run
+
+
+def test_other_folders_are_left_alone_without_loading_torch(tmp_path):
+    folders = [unpack_archive("wan", tmp_path), tmp_path / "missing", tmp_path / "wan.ranking.json", tmp_path]
+    before = content(tmp_path)
+    program = (
+        "import sys, pathlib, fedgpt2.compat.runs as runs\n"
+        "for name in sys.argv[1:]: runs.upgrade(pathlib.Path(name), sys.exit)\n"
+        "assert not {'torch', 'numpy'} & sys.modules.keys()"
+    )
+    subprocess.run([sys.executable, "-c", program, *folders], check=True)
+    assert content(tmp_path) == before
+
+
+@pytest.mark.parametrize("every_step", [False, pytest.param(True, marks=pytest.mark.long)])
+def test_a_kill_loses_nothing(federation, original, migrated, every_step):
+    def killed(step):
+        folder = shutil.copytree(original, federation.folder / f"run-{step}")
+        return folder, federation.start("migration", [folder, step], program="killed_migration:main")
+
+    whole = killed(0)[1]
+    whole.ended()
+    steps, before = whole.out.splitlines(), content(original)
+    commit = steps.index("COMMIT") + 1
+    turning = (commit, commit + 1, steps.index("os.rename manifest.json.new") + 1)
+    for step in range(1, len(steps) + 1) if every_step else turning:
+        folder, program = killed(step)
+        assert program.exit_code(30) == -signal.SIGKILL
+        if step <= commit:  # 0a6a106 could go on
+            shutil.copytree(folder, folder / "seen", ignore=shutil.ignore_patterns(".format-1.tmp", "seen"))
+            assert before.items() <= content(folder / "seen").items(), steps[step - 1]
+            shutil.rmtree(folder / "seen")
+        assert models(folder) == written_models(original), steps[step - 1]
+        upgrade(folder, print)
+        assert content(folder) == migrated, steps[step - 1]
+        shutil.rmtree(folder)
+
+
+def test_a_full_disk_loses_nothing(small_disk, original, migrated):  # noqa: F811
+    """The disk has room for ever more of the migration, until it has room for all of it."""
+    run = shutil.copytree(original, small_disk / "first", ignore=shutil.ignore_patterns("*-shm", "*-wal"))
+    filler, failures = small_disk / "filler", set()
+    with filler.open("wb") as file:
+        file.write(bytes(shutil.disk_usage(small_disk).free))
+    while True:
+        try:
+            upgrade(run, print)
+            break
+        except DiskFullError as error:
+            failures.add(str(error))
+        shutil.copytree(run, seen := small_disk.parent / "seen")  # to read a ledger, SQLite needs room
+        assert content(seen / "format-1" if (seen / "format-1").exists() else seen) == content(original)
+        shutil.rmtree(seen)
+        with filler.open("r+b") as file:
+            file.truncate(filler.stat().st_size - 64_000)
+    assert len(failures) > 1
+    filler.unlink()
+    assert content(run) == migrated
+
+
+def test_a_run_in_use_is_read_but_not_migrated(run, original):
+    with (run / "lock").open("w") as lock, closing(sqlite3.connect(run / "ledger.sqlite")) as writer:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        with pytest.raises(RunDirectoryError, match="in use by a validator of an earlier version; stop it"):
+            upgrade(run, pytest.fail)
+        assert content(run) == content(original)
+        with writer:
+            writer.execute("INSERT INTO axons VALUES ('127.0.0.1:1', 'a')")
+        said = []
+        with readable(run, said.append) as path:
+            shutil.rmtree(run / "checkpoints")  # as the validator does after later rounds
+            assert models(path) == written_models(original)
+        assert f"rounds up to {ROUNDS}" in said[0]
+    assert not path.exists()
+
+
+def test_a_run_that_cannot_be_written_is_read(run, original, read_only):  # noqa: F811
+    read_only(run)
+    assert models(run) == written_models(original)
+    with pytest.raises(RunDirectoryError, match=f"cannot use {run}"):
+        upgrade(run, print)
+
+
+@pytest.mark.parametrize(
+    ("damage", "complaint"),
+    [
+        (lambda run: edit_entry(run / "ledger.sqlite", 2, lambda body: body[:-9]), "record of round 2 is damaged"),
+        (lambda run: (run / "manifest.json").write_text("{}"), "manifest.json is damaged"),
+    ],
+)
+def test_a_damaged_run_is_refused_and_stays_as_it_is(run, damage, complaint):
+    damage(run)
+    before = content(run)
+    for opening in (lambda: upgrade(run, print), lambda: models(run)):
+        with pytest.raises(RunDirectoryError, match=f"^{run}/.*{complaint}"):
+            opening()
+    assert content(run) == before
+
+
+def test_a_damaged_checkpoint_does_not_keep_the_others_from_being_migrated(run, migrated):
+    damaged = shutil.copytree(run / "checkpoints" / "round-000009", run / "checkpoints" / "round-000006")
+    (damaged / "optimizer.safetensors").write_bytes(b"lost")
+    said = []
+    upgrade(run, said.append)
+    assert any(str(damaged) in line for line in said)
+    assert migrated.items() <= content(run).items()
+
+
+@pytest.mark.parametrize("with_digest", [False, True])
+def test_an_edited_conversion_is_found(run, with_digest):
+    upgrade(run, print)
+    with closing(Ledger(run / "ledger.sqlite")) as ledger, closing(sqlite3.connect(run / "ledger.sqlite")) as db:
+        ledger.commit_resume(ROUNDS, 2)  # as a validator does at its start
+        ledger.verify()
+        with db:
+            ((body,),) = db.execute("SELECT body FROM conversions WHERE seq = 1")
+            db.execute("UPDATE conversions SET body = ? WHERE seq = 1", [pack(unpack(body).replace(":128", ":129"))])
+            if with_digest:
+                digest = conversions_digest(db.execute("SELECT seq, body FROM conversions"))
+                db.execute("UPDATE meta SET value = ? WHERE key = 'conversions'", [digest])
+        with pytest.raises(RunDirectoryError, match="was edited"):
+            ledger.verify()

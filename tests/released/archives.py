@@ -1,0 +1,34 @@
+"""The archives of this folder, and the keys with which the run of 0a6a106 was made. README.md describes them."""
+
+import tarfile
+from pathlib import Path
+
+from bittensor import sp_core
+
+HERE = Path(__file__).parent
+ARCHIVES = {"first": "0a6a106-first", "default": "a612d1d-default", "wan": "a612d1d-wan"}
+HONEST = ("R0", "R1", "R2", "R3")
+
+FIRST_FLAGS = (
+    *("--model.preset", "1x1x2x16", "--rounds", 12, "--round.min_miners", 4),
+    *("--data.source", "text:corpus.txt", "--data.max_slots", 5, "--data.max_pages", 2),
+    *("--optimizer.lr", 0.02, "--optimizer.warmup", 4, "--checkpoint.every", 3, "--checkpoint.keep", 1),
+    *("--run.eval_every", 4, "--ranking.tokens", 256),
+)
+"""The flags of the validator of 0a6a106, without those for its machine."""
+
+
+def unpack(name, folder):
+    """Unpack an archive into `folder`; returns its run directory."""
+    with tarfile.open(HERE / f"{ARCHIVES[name]}.tar.xz") as archive:
+        archive.extractall(folder, filter="data")
+    return folder / name
+
+
+def write_hotkey(wallets, wallet, name):
+    """Write the development key `//name`, which everybody can derive; returns its address."""
+    keypair, file = sp_core.Keypair.create_from_uri(f"//{name}"), wallets / wallet / "hotkeys" / name
+    file.parent.mkdir(parents=True, exist_ok=True)
+    file.touch(0o600)
+    file.write_bytes(sp_core.serialized_keypair_to_keyfile_data(keypair))
+    return keypair.ss58_address
