@@ -8,6 +8,7 @@ import asyncio
 import time
 from collections import deque
 from collections.abc import AsyncIterator
+from pathlib import Path
 
 import msgspec
 from msgspec import Struct
@@ -45,8 +46,9 @@ _COLUMNS = {"rounds": RoundRow.__struct_fields__, "miners": MinerRow.__struct_fi
 class LiveRun(Observer):
     """The run that the page shows. Use it on the event loop's thread."""
 
-    def __init__(self, usual: str = "training") -> None:
-        """`usual`: what the page says about the run unless it waits for something."""
+    def __init__(self, usual: str = "training", folder: Path | None = None) -> None:
+        """`usual`: what the page says about the run unless it waits; `folder`: see the property."""
+        self._folder = folder
         self.history = History()
         self.updated: float | None = None  # Unix time at which the last round ended
         self.ended = False
@@ -106,6 +108,11 @@ class LiveRun(Observer):
         self._send("reload", None)
 
     # --- pages ---
+
+    @property
+    def folder(self) -> Path:
+        """Where the ledger and config.json are read: the run directory, unless another folder was given."""
+        return self._folder or Path(self.history.start.run_dir)
 
     @property
     def complete(self) -> bool:

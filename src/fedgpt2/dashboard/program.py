@@ -76,7 +76,7 @@ class _TrainedRun(LiveRun):
 
     def requested(self) -> None:
         if self._unread:
-            self._reading = asyncio.create_task(self._read(Path(self.history.start.run_dir), self._unread))
+            self._reading = asyncio.create_task(self._read(self.folder, self._unread))
             self._unread = 0
 
     async def _read(self, folder: Path, last: int) -> None:
@@ -88,14 +88,21 @@ class _TrainedRun(LiveRun):
 
 
 async def show_run(
-    start: RunStart, config: Dashboard, stop: Stop, opened: Callable[[str], None], simple: Callable[[], RunStart]
+    start: RunStart,
+    config: Dashboard,
+    stop: Stop,
+    opened: Callable[[str], None],
+    simple: Callable[[], RunStart],
+    folder: Path | None = None,
 ) -> None:
     """Serve the page of a run on disk until `stop` is set; `opened` gets the address of the page.
 
     `simple` returns `start` with the losses of simple models; it may take long. Rounds that another process adds to the
     run appear on the page. Raises SetupError if the page cannot be served, and RunDirectoryError for a damaged ledger.
+    `folder`: where the run's files are read, if not in `start.run_dir`.
     """
-    run, folder = LiveRun("from disk"), Path(start.run_dir)
+    folder = folder or Path(start.run_dir)
+    run = LiveRun("from disk", folder)
     run.updated = (folder / "ledger.sqlite").stat().st_mtime
     run.started(start)
     run.begin_reading()

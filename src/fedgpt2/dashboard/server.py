@@ -162,12 +162,11 @@ class _Pages:
         hotkey, history = request.match_info["hotkey"], self._run.history
         if hotkey not in history.miners:
             raise web.HTTPNotFound
-        rounds = await off_loop(_rounds_of, Path(history.start.run_dir), hotkey)
+        rounds = await off_loop(_rounds_of, self._run.folder, hotkey)
         return _json(msgspec.json.encode(MinerData(history.series.get(hotkey, MinerSeries()).columns(), rounds)))
 
     async def _settings(self, _request: web.Request) -> web.Response:
-        folder = self._run.history.start.run_dir
-        info = await off_loop(read_info, Path(folder)) if folder else None
+        info = await off_loop(read_info, self._run.folder) if self._run.history.start.run_dir else None
         groups = {} if info is None else {name: value for name, value in info.settings.items() if name != "wallet"}
         explained = {reason.value: each._asdict() for reason, each in EXPLANATIONS.items()}
         return _json(msgspec.json.encode({"settings": groups, "reasons": explained}))
