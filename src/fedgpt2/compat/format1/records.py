@@ -5,6 +5,7 @@ rounds must be converted in order.
 """
 
 from collections.abc import Mapping
+from statistics import median
 
 from msgspec.structs import asdict, replace
 
@@ -13,7 +14,7 @@ from fedgpt2.compat.format1.rows import Row, RowProducts, RowRule
 from fedgpt2.config import Ranking
 from fedgpt2.protocol.round_record import Audit, Evidence, MinerRanking, MinerRecord, Products, RoundRecord
 from fedgpt2.ranking.outcomes import Credit, credits
-from fedgpt2.ranking.standing import Rating, Standing, places
+from fedgpt2.ranking.standing import Average, Rating, Standing, places
 from fedgpt2.ranking.table import Table, restore
 from fedgpt2.types import Hotkey, WorkId
 
@@ -40,15 +41,14 @@ class Converter:
         self.table = Table()
         self._slots = slots
         self._audits = AuditHistory()
+        self._scores: dict[Hotkey, Average] = {}
 
     def convert(self, row: Row, attempt: int) -> RoundRecord:
         """Return the record of the next round. Raises KeyError or ValueError if the row contradicts itself."""
         record = _unranked(row, attempt, self._slots)
         measured = credits(record)
         audits, trusted = self._audit(row, measured)
-        scores = {miner.hotkey: miner.score for miner in row.miners if miner.score is not None}
-        last = [miner.hotkey for miner in row.miners if miner.verdict in ("fault", "replay")]
-        reached = places(scores, last) if row.evidence.rule.smooth <= 1 else {}
+        reached = self._places(row)
         newcomer = Standing(Rating(row.evidence.rule.mu, row.evidence.rule.sigma))
         miners = []
         for miner in record.miners:
@@ -70,6 +70,17 @@ class Converter:
         record = replace(record, miners=tuple(miners), evidence=replace(record.evidence, audits=audits))
         self.table = restore(self.table, record)
         return replace(record, miners=tuple(_with_averages(miner, self.table) for miner in miners))
+
+    def _places(self, row: Row) -> dict[Hotkey, int]:
+        """Return the places of the round: by the scores or, with `smooth`, by averages of the centred scores."""
+        scores = {miner.hotkey: miner.score for miner in row.miners if miner.score is not None}
+        rounds, products = row.evidence.rule.smooth, row.evidence.products
+        if rounds > 1 and scores:
+            middle, unit = median(scores.values()), (products.gradient_norm if products else 0.0) or 1.0
+            for hotkey, score in scores.items():
+                self._scores[hotkey] = self._scores.get(hotkey, Average()).add((score - middle) / unit, rounds)
+            scores = {hotkey: self._scores[hotkey].value(0.0) for hotkey in scores}
+        return places(scores, [miner.hotkey for miner in row.miners if miner.verdict in ("fault", "replay")])
 
     def _audit(self, row: Row, measured: Mapping[Hotkey, Credit]) -> tuple[tuple[Audit, ...], dict[Hotkey, float]]:
         """Return the audits of the round with their results, and the authenticity of the miners with a score."""

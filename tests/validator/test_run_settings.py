@@ -1,0 +1,78 @@
+"""A resumed run keeps the training settings that the user does not give."""
+
+import json
+from dataclasses import replace
+
+import pytest
+
+from fedgpt2.api.settings import from_python
+from fedgpt2.config import Optimizer, Run, ValidatorConfig
+from fedgpt2.errors import RunDirectoryError
+from fedgpt2.plan.schedule import Position, learning_rate
+from fedgpt2.validator.run_settings import resolve_for_run
+from tests.released.archives import unpack
+
+REMOTE = ["5CSWmaSqJzBDipJYL3ir6rWKA5iS1TsAUmTrdyjJ3uK1h7BK@miner.example:8091"]
+
+
+@pytest.fixture
+def run(tmp_path):
+    """Nine of twelve rounds with AdamW, a learning rate of 0.02 and fp32."""
+    return unpack("first", tmp_path)
+
+
+def resumed(run, **settings):
+    return resolve_for_run(from_python(ValidatorConfig(), None, {"run": {"dir": run}, **settings}))
+
+
+def edit(run, change):
+    info = json.loads((run / "config.json").read_text())
+    change(info)
+    (run / "config.json").write_text(json.dumps(info))
+
+
+def test_it_keeps_the_training_but_not_the_machine_and_says_so(run, capsys):
+    config = resumed(run)
+    assert (config.optimizer.name, config.optimizer.momentum, config.optimizer.beta2) == ("adamw", 0.9, 0.95)
+    assert (config.model.preset, config.data.source, config.rounds) == ("1x1x2x16", "text:corpus.txt", 12)
+    usual = ValidatorConfig()
+    assert (config.device, config.wallet, config.data.cache) == (usual.device, usual.wallet, usual.data.cache)
+    assert "--optimizer.lr 0.02" in capsys.readouterr().err
+
+
+def test_a_given_value_wins_even_if_it_is_the_default(run):
+    config = resumed(run, rounds=0, checkpoint={"keep": 2}, optimizer={"lr": 0.01})
+    assert (config.rounds, config.checkpoint.keep, config.optimizer.lr, config.optimizer.warmup) == (0, 2, 0.01, 4)
+
+
+def test_a_settings_object_gives_what_differs_from_the_defaults(run):
+    given = ValidatorConfig(run=Run(dir=str(run)), optimizer=Optimizer(momentum=0.8))
+    assert from_python(ValidatorConfig(), given, {}).optimizer == replace(resumed(run).optimizer, momentum=0.8, batch=0)
+
+
+def test_its_end_is_kept_only_until_it_is_reached_or_another_is_given(run):
+    assert resumed(run, tokens=10**6).rounds == 0
+    edit(run, lambda info: info.update(evaluation_key="00" * 32))
+    assert resumed(run).rounds == 0
+
+
+def test_only_a_given_profile_changes_its_codecs(run):
+    assert (resumed(run, axons=REMOTE).codec.gradient, resumed(run, axons=REMOTE).codec.update) == ("fp32", "none")
+    assert resumed(run, codec={"profile": "lan"}).codec.update == "int4"
+
+
+@pytest.mark.parametrize(("lr", "least", "rate"), [(5e-5, 1e-4, 7.5e-5), (0.0, 1e-4, 5e-5), (0.0, 0.0, 0.0)])
+def test_unusual_rates_of_0a6a106_keep_their_meaning(run, lr, least, rate):
+    edit(run, lambda info: info["settings"]["optimizer"].update(lr=lr, min_lr=least))
+    assert learning_rate(resumed(run), Position(9)) == pytest.approx(rate, abs=1e-15)  # half of the decay is done
+
+
+def test_sgd_of_0a6a106_gets_no_momentum(run):
+    edit(run, lambda info: info["settings"]["optimizer"].update(name="sgd"))
+    assert resumed(run).optimizer.momentum == 0
+
+
+def test_a_damaged_setting_is_named(run):
+    edit(run, lambda info: info["settings"]["checkpoint"].update(keep="many"))
+    with pytest.raises(RunDirectoryError, match=r"config\.json is damaged: checkpoint\.keep"):
+        resumed(run)
