@@ -45,8 +45,7 @@ class Ledger:
     def __init__(self, path: Path, *, reading: bool = False) -> None:
         """Open or create the file; with `reading`, open a snapshot that later writes do not change.
 
-        Raises RunDirectoryError for a file that is no SQLite database; without `reading`, also for a ledger of another
-        format.
+        Raises RunDirectoryError for a file that is no SQLite database; without `reading`, also for another format.
         """
         self._path = path
         self._db = Database(path, reading=reading)
@@ -271,7 +270,6 @@ class Ledger:
         """Yield the records of the rounds that no resume has discarded, in order, with one in memory at a time.
 
         It begins after round `after`; the time does not depend on the number of rounds before.
-
         Raises RunDirectoryError for a damaged record, one with a wrong round number, and a ledger of another format.
         """
         self._check_format()

@@ -82,7 +82,8 @@ def unusual_settings(found: RunInfo, chosen: Mapping[str, Any], kept: Mapping[st
         flags_of(resolve(replace_values(ValidatorConfig(), {**chosen, **trained, **values}), found.defaults))
         for values in ({}, kept)
     )
-    return [f"{flag.name} {flag.shown_default}" for flag, other in zip(own, usual, strict=True) if flag != other]
+    differing = (flag for flag, other in zip(own, usual, strict=True) if flag != other and flag.key in kept)
+    return [f"{flag.name} {flag.shown_default}" for flag in differing]
 
 
 def _stored(found: RunInfo, path: Path) -> dict[str, Any]:
