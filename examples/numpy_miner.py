@@ -4,7 +4,7 @@
     python examples/numpy_miner.py --port 8095 --assets src/fedgpt2/data/assets --hotkey-file HOTKEY
 
 It listens on 127.0.0.1 and works for any validator on this machine that has the setting `--data.source sample` (the
-embedded corpus) and codec fp32. HOTKEY is an unencrypted Bittensor hotkey file; without it the miner creates a new key.
+embedded corpus), in the codec fp32. HOTKEY is an unencrypted Bittensor hotkey file; without it the miner creates a key.
 It is simpler than the package's miner in two ways, which the protocol allows: it does not check that the assigned
 windows are those of its slot, and if an upload to it breaks off, the validator must send the whole blob again.
 """
@@ -457,12 +457,13 @@ class Axon(BaseHTTPRequestHandler):
         age, digest = (time.time_ns() - int(nonce)) / 1e9, sha256(body)
         require(-2 <= age <= 10, "stale_request", f"the request is {age:.1f} s old")
         signed = ("btauth/1", "sr25519", self.command, self.path, digest.hexdigest(), nonce, sender, receiver)
-        stated, nothing = (f"sha-256=:{b64encode(each.digest()).decode()}:" for each in (digest, sha256(b"")))
+        stated = f"sha-256=:{b64encode(digest.digest()).decode()}:"
         with miner.lock:
             miner.seen = {pair: until for pair, until in miner.seen.items() if until > time.monotonic()}
             require((sender, nonce) not in miner.seen, "replay", "accepted before")
-            announced = self.headers.get("Content-Digest", nothing)
-            require(announced == stated, "bad_signature", "another body than announced")
+            require(
+                self.headers.get("Content-Digest", stated) == stated, "bad_signature", "another body than announced"
+            )
             verify(sender, "\n".join(signed).encode(), signature)
             miner.seen[sender, nonce] = time.monotonic() + 15
         return sender

@@ -3,10 +3,10 @@
 //     npm ci
 //     node miner.js --port 8096 --assets ../../src/fedgpt2/data/assets --hotkey-file HOTKEY
 //
-// It listens on 127.0.0.1 and works for any validator on this machine that has the settings `--data.source sample` (the
-// embedded text) and `--codec.profile loopback` (fp32). HOTKEY is an unencrypted Bittensor hotkey file; without it, the
-// miner creates a new key. It needs the program xz. Like examples/numpy_miner.py, it does not check that the assigned
-// windows are those of its slot, and if an upload to it breaks off, the validator must send the whole blob again.
+// It listens on 127.0.0.1 and works for any validator on this machine that has the setting `--data.source sample` (the
+// embedded text), in the codec fp32. HOTKEY is an unencrypted Bittensor hotkey file; without it, the miner creates a new
+// key. It needs the program xz. Like examples/numpy_miner.py, it does not check that the assigned windows are those of
+// its slot, and if an upload to it breaks off, the validator must send the whole blob again.
 
 import { randomBytes } from "node:crypto";
 import { existsSync, readFileSync, renameSync, writeFileSync } from "node:fs";
@@ -176,13 +176,14 @@ class Miner {
     return this.key.seal("info", { ...about, ...codecs, challenge });
   }
 
-  /** Accept an order or a receipt. Its signature covers Content-Digest, and is checked before the body is read. */
+  /** Accept an order or a receipt. With Content-Digest, the signature is checked before the body is read. */
   async post(kind, request, response) {
     const stated = /^sha-256=:([A-Za-z0-9+/]{43}=):$/.exec(request.headers["content-digest"] ?? "");
-    const announced = stated ? Buffer.from(stated[1], "base64").toString("hex") : messages.sha256("");
-    const caller = this.authenticate(request, announced);
+    const announced = stated && Buffer.from(stated[1], "base64").toString("hex");
+    let caller = announced && this.authenticate(request, announced);
     const body = await read(request, response, MIB);
-    refuseUnless(announced === messages.sha256(body), "bad_signature", "another body than Content-Digest says");
+    refuseUnless(!announced || announced === messages.sha256(body), "bad_signature", "another body than announced");
+    caller ??= this.authenticate(request, messages.sha256(body));
     const envelope = messages.parse(new TextDecoder("utf-8", { fatal: true }).decode(body), "Envelope");
     if (kind === "work") return [202, this.take(envelope, caller)];
     const receipt = this.key.open(envelope, "Receipt", caller);

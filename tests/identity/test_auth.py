@@ -66,7 +66,7 @@ def test_an_announced_digest_is_read(body):
 
 def test_the_signer_announces_the_digest_of_a_body(validator, miner):
     assert announced_digest(validator.headers("POST", PATH, b"body", receiver=miner.hotkey)) == sha(b"body")
-    assert announced_digest(validator.headers("GET", PATH, receiver=miner.hotkey)) == sha(b"")
+    assert announced_digest(validator.headers("GET", PATH, receiver=miner.hotkey)) is None
 
 
 @pytest.mark.parametrize(
@@ -80,7 +80,15 @@ def test_the_signer_announces_the_digest_of_a_body(validator, miner):
     ],
 )
 def test_a_digest_that_cannot_be_read_is_not_announced(headers):
-    assert announced_digest(headers) == sha(b"")
+    assert announced_digest(headers) is None
+
+
+def test_checking_the_headers_uses_up_no_nonce_and_finds_a_replay(authenticator, validator, miner):
+    headers = validator.headers("POST", PATH, b"body", receiver=miner.hotkey)
+    authenticator.check_headers(headers, "POST", PATH)
+    assert authenticator.verify(headers, sha(b"body"), "POST", PATH) == validator.hotkey
+    with pytest.raises(Refused, match="replay"):
+        authenticator.check_headers(headers, "POST", PATH)
 
 
 def test_it_is_plain_btauth(authenticator, validator, miner):

@@ -1,6 +1,7 @@
 """An axon made of `link.http_server` only, a client of it, and a TCP proxy between them that can break."""
 
 import asyncio
+import hashlib
 from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass, field
 from ssl import SSLContext
@@ -120,7 +121,7 @@ class Axon:
         return decode(body, Envelope)
 
     def verify(self, request: web.Request) -> None:
-        digest = announced_digest(request.headers)
+        digest = announced_digest(request.headers) or hashlib.sha256().hexdigest()
         self.authenticator.verify(request.headers, digest, request.method, request.raw_path)
         self.calls.append(f"{request.method} {request.raw_path}")
 

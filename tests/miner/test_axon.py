@@ -33,7 +33,7 @@ async def test_info_names_what_the_miner_speaks(rig):
         assert info.versions == (1,)
         assert info.state_codecs == ("fp32", "bf16", "int8")
         assert info.gradient_codecs == ("fp32", "bf16", "int8", "int4", "top512", "top128", "top64", "top32")
-        assert info.strategies == ("mean_gradient", "local_steps")
+        assert info.strategies == ("mean_gradient",)  # this miner has no state for local steps
         assert info.message_bytes == MinerLimits().message_bytes
 
 
@@ -320,7 +320,7 @@ async def test_a_body_other_than_announced_is_refused_and_its_headers_are_used_u
         assert await request(miner, "POST", "/v1/work", b"{}", headers) == (401, "replay")
 
 
-async def test_a_body_without_a_digest_is_refused_before_it_is_read(rig):
+async def test_a_long_body_without_a_digest_is_refused_before_it_is_read(rig):
     async with rig() as miner:
         headers = miner.signers[1].headers("POST", "/v1/work", b"{}", receiver=miner.signers[0].hotkey)
         del headers["Content-Digest"]

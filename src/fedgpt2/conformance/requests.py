@@ -159,7 +159,8 @@ def _signatures(to: RequestWriter) -> Iterator[Case]:
     yield good
     other = {"Content-Digest": content_digest(b"other")}
     yield to.signed("Another body than Content-Digest says", "bad_signature", "POST /v1/work", "{}", other)
-    yield to.signed("A body without Content-Digest", "bad_signature", "POST /v1/work", "{}", {"Content-Digest": ""})
+    without = {"Content-Digest": ""}
+    yield to.signed("A body without Content-Digest is read", "bad_message", "POST /v1/work", "{}", without)
     yield to.signed("A POST of nothing", "bad_message", "POST /v1/work")
     yield to.signed("A POST without Content-Length", "wrong_length", "POST /v1/work", headers={"Content-Length": ""})
     long = {"Content-Length": str(to.message_bytes + 1)}

@@ -2,7 +2,7 @@
 
 btauth/1 (`bittensor.http_auth`) signs method, request target, SHA-256 of the body, sender, receiver, and a nanosecond
 time stamp that is also the nonce. The receiver accepts a request only once, and only within 10 seconds. The SHA-256 of
-a POST's body is in Content-Digest (RFC 9530), so the signature is verified before the body is read.
+a POST's body is also sent in Content-Digest (RFC 9530), so that the signature can be verified before the body is read.
 """
 
 import base64
@@ -176,12 +176,24 @@ class Authenticator:
             if name.lower() in {"forwarded", "via"} or name.lower().startswith("x-forwarded-"):
                 raise Refused(Reason.FORWARDED, f"request with a {name[:40]} header; this axon declares no proxy")
 
+    def check_headers(self, headers: Mapping[str, str], method: str, path: str) -> None:
+        """Make all checks of `verify` but that of the signature, for a request whose body is not known yet."""
+        self._checked(headers, method, path)
+
     def verify(self, headers: Mapping[str, str], body_digest: str, method: str, path: str) -> Hotkey:
         """Authenticate a request; returns its caller. A second request with the same headers is refused.
 
         `body_digest`: SHA-256 of the body, as hex; `path`: request target with query. Raises Refused: forwarded,
         bad_message, wrong_receiver, unknown_caller, stale_request, replay, bad_signature.
         """
+        sender, nonce, signature = self._checked(headers, method, path)
+        if not verify(sender, _signed(method, path, body_digest, str(nonce), sender, self._hotkey), signature):
+            raise Refused(Reason.BAD_SIGNATURE, f"signature does not verify against {sender}")
+        self._nonces.record(sender, nonce)
+        return Hotkey(sender)
+
+    def _checked(self, headers: Mapping[str, str], method: str, path: str) -> tuple[str, int, bytes]:
+        """Return sender, nonce and signature of a request, if nothing else is wrong with it."""
         self.check_forwarded(headers)
         if not (path.isascii() and method.isascii()):
             raise Refused(Reason.BAD_MESSAGE, "request target is not ASCII")
@@ -196,11 +208,7 @@ class Authenticator:
             raise Refused(Reason.STALE_REQUEST, f"request is {age:.1f} s old; check both clocks")
         if self._nonces.seen(sender, nonce):
             raise Refused(Reason.REPLAY, "request was accepted before")
-        signed = _signed(method, path, body_digest, fields[_NONCE], sender, self._hotkey)
-        if not verify(sender, signed, bytes.fromhex(fields[_SIGNATURE].removeprefix("0x"))):
-            raise Refused(Reason.BAD_SIGNATURE, f"signature does not verify against {sender}")
-        self._nonces.record(sender, nonce)
-        return Hotkey(sender)
+        return sender, nonce, bytes.fromhex(fields[_SIGNATURE].removeprefix("0x"))
 
 
 def _signed(method: str, path: str, body_digest: str, nonce: str, sender: str, receiver: str) -> bytes:
@@ -232,8 +240,8 @@ def content_digest(body: bytes) -> str:
     return f"sha-256=:{base64.b64encode(hashlib.sha256(body).digest()).decode()}:"
 
 
-def announced_digest(headers: Mapping[str, str]) -> str:
-    """Return the body's SHA-256, as hex, from the Content-Digest header; without a valid one, that of an empty body."""
+def announced_digest(headers: Mapping[str, str]) -> str | None:
+    """Return the body's SHA-256, as hex, from the Content-Digest header; None without exactly one valid header."""
     values = [value for name, value in headers.items() if name.lower() == "content-digest"]
     found = _CONTENT_DIGEST.fullmatch(values[0]) if len(values) == 1 else None
-    return base64.b64decode(found[1]).hex() if found else hashlib.sha256(b"").hexdigest()
+    return base64.b64decode(found[1]).hex() if found else None

@@ -29,6 +29,7 @@ from fedgpt2.version import __version__
 
 __all__ = [
     "SOFTWARE",
+    "USER_AGENT",
     "ConnectedMiner",
     "IssuedOrder",
     "Lease",
@@ -43,6 +44,7 @@ __all__ = [
 ]
 
 SOFTWARE = f"fedgpt2 {__version__}"  # how this program names itself to its peers; only for display
+USER_AGENT = SOFTWARE.replace(" ", "/")  # the same in the form of the HTTP header
 
 Lease = Callable[[int], memoryview]  # number of bytes -> buffer for a contribution's data; may wait for the disk
 

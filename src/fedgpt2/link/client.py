@@ -24,10 +24,11 @@ from fedgpt2.config.network import is_loopback
 from fedgpt2.errors import Culprit, NetworkError, PeerError, ProtocolError, Reason, Refused, UsageError
 from fedgpt2.identity.signing import Signer, is_hotkey, open_envelope, parse_hotkey
 from fedgpt2.link.aiohttp_internals import Connector, Request
+from fedgpt2.link.base import USER_AGENT
 from fedgpt2.link.blobs import Blob, Incoming, Progress, progress_timeout, pump
 from fedgpt2.link.http_bodies import READ_BUFFER, content_range
 from fedgpt2.link.reverse import ReverseListener
-from fedgpt2.protocol.messages import Accepted, Envelope, Info, RefusalBody, WorkStatus, decode, encode
+from fedgpt2.protocol.messages import READS_EXT, Accepted, Envelope, Info, RefusalBody, WorkStatus, decode, encode
 from fedgpt2.types import Hotkey
 
 __all__ = ["Address", "AxonClient", "open_session", "parse", "require_pins"]
@@ -114,7 +115,8 @@ def open_session(limits: PeerLimits, reverse: ReverseListener | None = None) -> 
         read_bufsize=READ_BUFFER,
         auto_decompress=False,
         trust_env=False,
-        skip_auto_headers=("Accept-Encoding", "User-Agent"),
+        headers={"User-Agent": USER_AGENT},
+        skip_auto_headers=("Accept-Encoding",),
     )
 
 
@@ -149,7 +151,7 @@ class AxonClient:
 
     async def introduce(self) -> Info:
         """Request the miner's signed Info, with a random challenge. The caller decides whether to accept its hotkey."""
-        challenge = secrets.token_hex(32)
+        challenge = READS_EXT + secrets.token_hex(32)[len(READS_EXT) :]
         data = await self._request("GET", f"/v1/info?challenge={challenge}", signed=False)
         info = open_envelope(decode(data, Envelope), "info", Info, signer=None)
         if info.challenge != challenge:

@@ -145,9 +145,7 @@ class Downloader:
         await blob.finish()
 
     async def _get(self, session: ClientSession, url: str, blob: Incoming) -> None:
-        headers = {"User-Agent": "fedgpt2"}  # some web servers refuse requests without it
-        if blob.have:
-            headers["Range"] = f"bytes={blob.have}-"
+        headers = {"Range": f"bytes={blob.have}-"} if blob.have else {}
         try:
             async with (
                 progress_timeout(self._limits.progress_seconds) as progress,

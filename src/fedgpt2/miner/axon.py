@@ -15,14 +15,16 @@ import hashlib
 import re
 import time
 from collections.abc import Callable
+from functools import lru_cache
 
 from aiohttp import web
 
-from fedgpt2 import codec
 from fedgpt2.config import MinerLimits
 from fedgpt2.errors import PeerError, ProtocolError, Reason, Refused, SetupError, printable
 from fedgpt2.identity.signing import Authenticator, Signer, announced_digest
+from fedgpt2.link.base import USER_AGENT
 from fedgpt2.link.http_bodies import (
+    READ_BUFFER,
     Handler,
     empty_response,
     hold_body,
@@ -32,11 +34,11 @@ from fedgpt2.link.http_bodies import (
     refusal_response,
     send_blob,
 )
-from fedgpt2.link.http_server import authenticated
+from fedgpt2.link.http_server import authenticated, connection_of
+from fedgpt2.miner.info import InfoWriter
 from fedgpt2.miner.service import Miner
-from fedgpt2.protocol.messages import LOCAL_STEPS, PROTOCOL_VERSION, STRATEGY, Envelope, Info, decode
+from fedgpt2.protocol.messages import Envelope, decode
 from fedgpt2.types import Hotkey
-from fedgpt2.version import __version__
 
 __all__ = ["Axon"]
 
@@ -46,6 +48,10 @@ _REQUEST = re.compile(  # the only requests allowed; even one further parameter 
 )
 _MAX_WAIT = 60.0  # maximum seconds of one long poll
 _QUIET_SECONDS = 10.0  # minimum time between two log lines about refusals for the same reason
+_REMEMBERED = 256  # validators whose software was reported
+# Longest body without Content-Digest, which must be read before its signature can be checked. The HTTP parser buffers
+# so much of every request anyway, so a forger gains nothing by leaving the header out.
+_UNANNOUNCED_BYTES = 2 * READ_BUFFER
 _EMPTY = hashlib.sha256(b"").hexdigest()  # digest of an empty body
 
 
@@ -64,7 +70,9 @@ class Axon:
         self._signer = signer
         self._authenticator = authenticator
         self._limits = limits
+        self._infos = InfoWriter(miner)
         self._say = say
+        self._say_once = lru_cache(_REMEMBERED)(say)
         self._said: dict[Reason, float] = {}  # when a refusal for this reason was last logged
 
     def app(self) -> web.Application:
@@ -82,22 +90,16 @@ class Axon:
 
     async def _info(self, request: web.Request) -> web.Response:
         self._authenticator.check_forwarded(request.headers)
-        info = Info(
-            hotkey=self._signer.hotkey,
-            versions=(PROTOCOL_VERSION,),
-            package=f"fedgpt2 {__version__}",
-            state_codecs=codec.names("state"),
-            gradient_codecs=codec.names("gradient"),
-            strategies=(STRATEGY, LOCAL_STEPS),
-            message_bytes=max(self._limits.message_bytes, 1 << 20),  # the least that an info may state
-            challenge=request.query["challenge"],
-            ext={"update_codecs": codec.names("update"), "parameters": self._miner.largest_model},
-        )
+        info = self._infos.write(request.query["challenge"], connection_of(request))
         return message_response(self._signer.seal("info", info))
 
     async def _take(self, request: web.Request) -> web.Response:
         caller, envelope = await self._signed(request)
-        return message_response(await self._miner.take(envelope, caller), status=202)
+        accepted = await self._miner.take(envelope, caller)
+        if (agent := request.headers.get("User-Agent")) != USER_AGENT:
+            software = f"runs {printable(agent[:60])}" if agent else "does not name its version"
+            self._say_once(f"validator {caller[:12]} {software}; this miner runs {USER_AGENT}")
+        return message_response(accepted, status=202)
 
     async def _wait(self, request: web.Request) -> web.Response:
         caller = self._caller(request)
@@ -130,19 +132,27 @@ class Axon:
     async def _signed(self, request: web.Request) -> tuple[Hotkey, Envelope]:
         """Read a signed request; returns its authenticated caller and its message.
 
-        The signature covers the body's digest (header Content-Digest), so it is checked before the body is read.
+        The signature covers the body's digest. With the header Content-Digest, it is checked before the body is read.
         """
         announced = announced_digest(request.headers)
-        caller = self._caller(request, announced)
-        body = await read_message(request, self._limits.message_bytes, seconds=self._limits.request_seconds)
-        if hashlib.sha256(body).hexdigest() != announced:
+        if announced is None and 0 < (request.content_length or 0) <= _UNANNOUNCED_BYTES:
+            self._authenticator.check_headers(request.headers, request.method, request.raw_path)
+            body = await self._read(request)
+            return self._caller(request, hashlib.sha256(body).hexdigest()), decode(body, Envelope)
+        caller = self._caller(request, announced or _EMPTY)
+        body = await self._read(request)
+        if hashlib.sha256(body).hexdigest() != (announced or _EMPTY):
             raise Refused(Reason.BAD_SIGNATURE, "the body is not the one that Content-Digest announced")
         return caller, decode(body, Envelope)
+
+    async def _read(self, request: web.Request) -> bytes:
+        return await read_message(request, self._limits.message_bytes, seconds=self._limits.request_seconds)
 
     def _caller(self, request: web.Request, body_digest: str = _EMPTY) -> Hotkey:
         """Authenticate a request; return its caller. `body_digest`: SHA-256 of the signed body (by default empty)."""
         caller = self._authenticator.verify(request.headers, body_digest, request.method, request.raw_path)
         authenticated(request)
+        self._infos.accepted(connection_of(request))
         return caller
 
     @web.middleware

@@ -22,7 +22,7 @@ from fedgpt2.miner.orders import Plan, check_order, largest_model
 from fedgpt2.miner.workspace import Workspace
 from fedgpt2.model.hardware import physical_memory
 from fedgpt2.observe.text import Phase
-from fedgpt2.protocol.messages import Accepted, Envelope, Order, Receipt, WorkStatus
+from fedgpt2.protocol.messages import LOCAL_STEPS, STRATEGY, Accepted, Envelope, Order, Receipt, WorkStatus
 from fedgpt2.protocol.tensors import work_id
 from fedgpt2.types import Hotkey, ModelShape
 
@@ -72,6 +72,16 @@ class Miner:
     def largest_model(self) -> int:
         """Number of parameters of the largest model that the miner accepts."""
         return largest_model(self._limits, self._memory, self._only)
+
+    @property
+    def strategies(self) -> tuple[str, ...]:
+        """What orders may ask for."""
+        return (STRATEGY,) if self._context.trainer.local is None else (STRATEGY, LOCAL_STEPS)
+
+    @property
+    def message_bytes(self) -> int:
+        """Size of the largest message that the miner accepts."""
+        return self._limits.message_bytes
 
     def phase(self) -> Phase | None:
         """What the miner does for the current order, as text and progress; None if it has nothing to do."""
