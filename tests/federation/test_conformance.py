@@ -24,7 +24,10 @@ def test_the_miner_of_the_package_passes(federation):
     checking.ended()
     *checks, summary = checking.out.splitlines()
     assert summary == "all checks passed"
-    assert all(line.startswith("pass  ") for line in checks)
+    (offers,) = [line for line in checks if not line.startswith("pass  ")]
+    assert offers.endswith("local steps, ext; lacks none")
+    checks.remove(offers)
+    assert 0 < sum("(optional)" in line for line in checks) < len(checks) / 4
     sections = {line.rpartition(" (")[2].removesuffix(")") for line in checks}
     assert sections <= anchors("docs/protocol.md") | anchors("docs/data.md")
 

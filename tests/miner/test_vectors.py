@@ -21,7 +21,8 @@ import pytest
 from bittensor_core import Keypair
 
 from fedgpt2.conformance.orders import Orders
-from fedgpt2.conformance.requests import RequestWriter, requests
+from fedgpt2.conformance.request_writer import RequestWriter
+from fedgpt2.conformance.requests import requests
 from fedgpt2.conformance.sending import reason_of
 from fedgpt2.data.tokens import encode as tokens_of
 from fedgpt2.errors import PeerError

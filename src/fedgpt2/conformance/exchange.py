@@ -5,6 +5,8 @@ import secrets
 from collections.abc import Mapping
 from dataclasses import dataclass
 
+from msgspec import UNSET
+
 from fedgpt2 import codec as codecs
 from fedgpt2.config import Limits
 from fedgpt2.conformance.orders import Orders
@@ -50,7 +52,8 @@ class MinerUnderTest:
         self.signer = signer
         self.info = info
         self.hotkey = Hotkey(info.hotkey)
-        self.orders = Orders(signer, ConnectedMiner(self.hotkey, str(client.address)), secrets.token_hex(32))
+        connected = ConnectedMiner(self.hotkey, str(client.address), reads_ext=info.ext is not UNSET)
+        self.orders = Orders(signer, connected, secrets.token_hex(32))
         self._seconds = seconds
 
     def order(
@@ -65,7 +68,7 @@ class MinerUnderTest:
     ) -> Work:
         """Write an order for a gradient at `weights`. `seconds`: its time limit; 0: the usual one."""
         versions = WeightVersions(weights, codecs.get(state_codec, "state"))
-        state = [Blob(each.ref, each.body.header, each.body.data) for each in versions.blobs()]
+        state = [Blob(each.ref, *each.parts) for each in versions.blobs()]
         issued = self.orders.write(
             preset,
             versions.digest(),

@@ -26,10 +26,14 @@ class Orders:
         """Open the embedded text, to which all orders refer."""
         self.signer = signer
         self.miner = miner
-        self.corpus = open_corpus(_TEXT, _SEQ_LEN, _SEED)
-        self.manifest = Blob.of(MANIFEST_CODEC, b"", memoryview(self.corpus.manifest.to_bytes()))
         self._run_id = run_id
         self._round = 0
+        self.divide_text(_SEED)
+
+    def divide_text(self, seed: int) -> None:
+        """From now on, name the manifest with this `seed`. With a new one, the miner does not have that blob yet."""
+        self.corpus = open_corpus(_TEXT, _SEQ_LEN, seed)
+        self.manifest = Blob.of(MANIFEST_CODEC, b"", memoryview(self.corpus.manifest.to_bytes()))
 
     def write(
         self,

@@ -1,6 +1,7 @@
 """Run all checks of `fedgpt2 conformance` against one miner."""
 
 import asyncio
+import secrets
 import sys
 import time
 from collections.abc import Awaitable, Callable
@@ -8,12 +9,16 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 
-from fedgpt2 import event_loop
+from msgspec import UNSET
+
+from fedgpt2 import codec, event_loop
+from fedgpt2.codec.base import Role
 from fedgpt2.config import Limits
 from fedgpt2.conformance.exchange import MinerUnderTest
 from fedgpt2.conformance.gradients import check_codecs, check_tensors, check_tokens
 from fedgpt2.conformance.report import Report
-from fedgpt2.conformance.requests import RequestWriter, requests
+from fedgpt2.conformance.request_writer import Case, RequestWriter
+from fedgpt2.conformance.requests import requests
 from fedgpt2.conformance.sending import reason_of
 from fedgpt2.conformance.settings import ConformanceSettings
 from fedgpt2.conformance.transfers import check_answer, check_time_limit, check_upload
@@ -22,7 +27,7 @@ from fedgpt2.event_loop import Stop, Stopped, off_loop, until_stopped
 from fedgpt2.identity.signing import Signer
 from fedgpt2.identity.wallet import open_hotkey
 from fedgpt2.link.client import Address, AxonClient, open_session, parse
-from fedgpt2.protocol.messages import PROTOCOL_VERSION, STRATEGY, Info
+from fedgpt2.protocol.messages import LOCAL_STEPS, PROTOCOL_VERSION, REQUIRED_CODEC, STRATEGY, Info
 
 __all__ = ["run"]
 
@@ -41,24 +46,28 @@ class _Part:
 
 async def _check_requests(miner: MinerUnderTest, report: Report) -> None:
     """Send single requests, most of which the miner must refuse."""
+    await off_loop(miner.orders.divide_text, secrets.randbits(32))
     writer = RequestWriter(miner.orders, miner.info.message_bytes, time.time_ns)
     opened = []
     for case in requests(writer):
-        response = asyncio.create_task(_response(miner.client.address, case.request))
+        response = asyncio.create_task(_response(miner.client.address, case))
         opened.append((case, response))
         if case.open:
             await asyncio.sleep(_OPEN_SECONDS)
             continue
         for each, awaited in opened:
-            report.add(each.rule, each.section, each.reason or "accepted", await awaited)
+            got, required = await awaited
+            report.add(each.rule, each.section, each.reason or "accepted", got, required=required)
         opened.clear()
 
 
-async def _response(address: Address, request: str) -> str:
+async def _response(address: Address, case: Case) -> tuple[str, bool]:
+    """Return what the miner did, and whether the protocol requires what was expected."""
     try:
-        return await off_loop(reason_of, address, request) or "accepted"
+        reason = await off_loop(reason_of, address, case.request)
     except PeerError as error:
-        return str(error)
+        return str(error), case.binds(refused=False)
+    return reason or "accepted", case.binds(refused=reason not in (None, case.reason))
 
 
 _PARTS = (
@@ -73,7 +82,7 @@ _PARTS = (
 
 
 def run(settings: ConformanceSettings) -> int:
-    """Print the result of each check; return the exit code: 0 if the miner passed all, else 1."""
+    """Print the result of each check; return the exit code: 0 if the miner passed all required ones, else 1."""
     if not settings.axon:
         raise UsageError("name the miner: --axon PORT or --axon HOST:PORT")
     address = parse(settings.axon, "--axon")
@@ -105,6 +114,7 @@ async def _check(client: AxonClient, signer: Signer, seconds: float, report: Rep
     if client.address.hotkey is not None:
         report.add("The info's hotkey", "docs/protocol.md#trusted-keys", client.address.hotkey, info.hotkey)
     _check_info(info, report)
+    report.describe(info.package, _optional_parts(info))
     miner = await off_loop(MinerUnderTest, client, signer, info, seconds)
     for part in _PARTS:
         try:
@@ -114,12 +124,28 @@ async def _check(client: AxonClient, signer: Signer, seconds: float, report: Rep
 
 
 def _check_info(info: Info, report: Report) -> None:
-    """Check that the miner supports what these checks use."""
+    """Check that the miner supports what every miner must."""
     for name, needed, listed in (
         ("versions", PROTOCOL_VERSION, info.versions),
         ("strategies", STRATEGY, info.strategies),
-        ("state_codecs", "fp32", info.state_codecs),
-        ("gradient_codecs", "fp32", info.gradient_codecs),
+        ("state_codecs", REQUIRED_CODEC, info.state_codecs),
+        ("gradient_codecs", REQUIRED_CODEC, info.gradient_codecs),
     ):
         got = ", ".join(map(str, listed))
         report.add(f"The info's {name}", "docs/protocol.md#info", f"{needed} among them", got, passed=needed in listed)
+
+
+def _optional_parts(info: Info) -> dict[str, bool]:
+    """Return for each optional part of the protocol whether the miner announces it."""
+    roles: tuple[tuple[str, Role, tuple[str, ...]], ...] = (
+        ("weights", "state", info.state_codecs),
+        ("answers", "gradient", info.gradient_codecs),
+        ("updates", "update", info.update_codecs),
+    )
+    codecs = {
+        f"{what} in {name}": name in listed
+        for what, role, listed in roles
+        for name in codec.names(role)
+        if name != REQUIRED_CODEC
+    }
+    return {**codecs, "local steps": LOCAL_STEPS in info.strategies, "ext": info.ext is not UNSET}

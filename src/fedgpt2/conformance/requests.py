@@ -5,105 +5,22 @@ and a fixed time, for authors of miners.
 """
 
 import json
-from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass, replace
-from types import MappingProxyType
-from typing import Any
+import re
+from collections.abc import Callable, Iterator
+from dataclasses import replace
 
-from fedgpt2 import codec
-from fedgpt2.config import Model
-from fedgpt2.conformance.orders import Orders
+from fedgpt2.conformance.request_writer import STATE, Case, RequestWriter, dumps
 from fedgpt2.identity.signing import content_digest
-from fedgpt2.protocol.messages import BlobRef, Kind, encode
 from fedgpt2.protocol.tensors import blob_digest, work_id
-from fedgpt2.types import Digest
 
-__all__ = ["Case", "RequestWriter", "requests"]
-
-Json = dict[str, Any]  # a message that may be wrong, so it is none of `protocol.messages`
+__all__ = ["requests"]
 
 _HEX = "c1" * 32  # a digest or work id that names nothing
-_STATE = "5a" * 32  # digest of weights that are never sent
-_PRESET = "1x1x8x16"
 _INFO = f"/v1/info?challenge={_HEX}"
 _POLL = f"GET /v1/work/{_HEX}"
 _OTHER = "5GrwvaEF5zXb26Fz9rcQpDWS57CtERHpNehXCPcNoHGKutQY"  # an address of neither side
 _PROXY = {"Via": "1.1 proxy"}
 _WRONG_SIGNATURE = "0x" + "ab" * 64
-
-
-@dataclass(frozen=True)
-class Case:
-    """A request and the expected response."""
-
-    rule: str  # what is tested
-    request: str  # as it is sent
-    reason: str | None  # of the refusal, or of the signed failure in the response; None if the response has neither
-    open: bool = False  # whether the response comes only after the next request
-    section: str = ""  # of the document that has the rule
-
-
-class RequestWriter:
-    """Writes requests to one miner, each with a nonce of its own."""
-
-    def __init__(self, orders: Orders, message_bytes: int, clock: Callable[[], int]) -> None:
-        """`message_bytes`: size of the largest message that the miner accepts; `clock`: returns nanoseconds."""
-        self.message_bytes = message_bytes
-        self.manifest = orders.corpus.manifest.to_bytes().decode()
-        self._miner = orders.miner.hotkey
-        self._orders = orders
-        self._signer = orders.signer
-        self._clock = clock
-
-    def raw(
-        self,
-        rule: str,
-        reason: str | None,
-        line: str,
-        headers: Mapping[str, str] = MappingProxyType({}),
-        body: str = "",
-    ) -> Case:
-        """Write a request with only these headers. `line`: method and target."""
-        lines = [f"{line} HTTP/1.1", "Host: miner", *(f"{name}: {value}" for name, value in headers.items())]
-        return Case(rule, "\r\n".join([*lines, "", body]), reason)
-
-    def signed(
-        self,
-        rule: str,
-        reason: str | None,
-        line: str,
-        body: str = "",
-        headers: Mapping[str, str] = MappingProxyType({}),
-        *,
-        age: float = 0,
-    ) -> Case:
-        """Write a signed request that is `age` seconds old.
-
-        `headers` are added or replace others; an empty one removes the other.
-        """
-        method, target = line.split()
-        signed_body, nonce = body.encode() if method == "POST" else b"", self._clock() - int(age * 1e9)
-        own = self._signer.headers(method, target, signed_body, receiver=self._miner, nonce=nonce)
-        if method in ("POST", "PUT"):
-            own["Content-Length"] = str(len(body.encode()))
-        if signed_body:
-            own["Content-Type"] = "application/json"
-        sent = {name: value for name, value in {**own, **headers}.items() if value}
-        return self.raw(rule, reason, line, sent, body)
-
-    def post(self, rule: str, reason: str | None, message: Json | str, route: str = "work", **envelope: str) -> Case:
-        """Write a request that sends a message; `envelope` adds fields to its envelope, or replaces some."""
-        kind: Kind = "order" if route == "work" else "receipt"
-        payload = message if isinstance(message, str) else _dumps(message)
-        sealed = json.loads(encode(self._signer.seal_text(kind, payload))) | envelope
-        return self.signed(rule, reason, f"POST /v1/{route}", _dumps(sealed))
-
-    def order(self) -> Json:
-        """Return an order that is newer than those before."""
-        length = codec.get("fp32", "state").longest_body(Model(_PRESET).shape.schema())
-        state = BlobRef(digest=_STATE, length=length, codec="fp32")
-        order: Json = json.loads(self._orders.write(_PRESET, Digest("d" * 64), [state]).envelope.payload)
-        return order
 
 
 def requests(to: RequestWriter) -> Iterator[Case]:
@@ -116,10 +33,6 @@ def requests(to: RequestWriter) -> Iterator[Case]:
             yield replace(case, section=f"docs/protocol.md#{section}")
 
 
-def _dumps(message: Json) -> str:
-    return json.dumps(message, sort_keys=True, separators=(",", ":"), ensure_ascii=False)
-
-
 def _routes(to: RequestWriter) -> Iterator[Case]:
     yield to.signed("A miner answers without a request for its info before", "unknown_work", _POLL)
     yield to.raw("The info", None, f"GET {_INFO}")
@@ -127,6 +40,9 @@ def _routes(to: RequestWriter) -> Iterator[Case]:
         "Further query parameters": f"GET {_INFO}&x=1",
         "Percent-encoding": f"GET /v1/%69nfo?challenge={_HEX}",
         "A target in absolute form": f"GET http://miner{_INFO}",
+    }.items():
+        yield to.raw(rule, "bad_message", line).only("nothing")
+    for rule, line in {
         "Upper-case hex": f"GET /v1/info?challenge={_HEX.upper()}",
         "HEAD, whose response has no body": f"HEAD {_INFO}",
         "No such route": "GET /v1/nothing",
@@ -139,14 +55,14 @@ def _routes(to: RequestWriter) -> Iterator[Case]:
         "A parameter that the route has not": f"DELETE /v1/work/{_HEX}?wait=0",
         "An upper-case digest": f"GET /v1/blobs/{_HEX.upper()}",
     }.items():
-        yield to.signed(rule, "bad_message", line)
+        yield to.signed(rule, "bad_message", line).only("refusal")
 
 
 def _signatures(to: RequestWriter) -> Iterator[Case]:
     """Requests that break one of the numbered conditions of the section."""
     yield to.raw("A request without a signature", "bad_message", _POLL)
     zero = {"X-Bittensor-Nonce": "01790000000000000000"}
-    yield to.signed("A nonce with a leading zero", "bad_message", _POLL, headers=zero)
+    yield to.signed("A nonce with a leading zero", "bad_message", _POLL, headers=zero).only("refusal")
     yield to.signed("A request through a proxy", "forwarded", _POLL, headers=_PROXY)
     yield to.signed("A request 11 s old", "stale_request", _POLL, age=11)
     yield to.signed("A request 3 s ahead", "stale_request", _POLL, age=-3)
@@ -158,10 +74,14 @@ def _signatures(to: RequestWriter) -> Iterator[Case]:
     yield _forged(good, "A wrong signature", "bad_signature")
     yield good
     other = {"Content-Digest": content_digest(b"other")}
-    yield to.signed("Another body than Content-Digest says", "bad_signature", "POST /v1/work", "{}", other)
+    yield to.signed("Another body than Content-Digest says", "bad_signature", "POST /v1/work", "{}", other).only(
+        "refusal"
+    )
     without = {"Content-Digest": ""}
-    yield to.signed("A body without Content-Digest is read", "bad_message", "POST /v1/work", "{}", without)
-    yield to.signed("A POST of nothing", "bad_message", "POST /v1/work")
+    yield to.signed("A body without Content-Digest is read", "bad_message", "POST /v1/work", "{}", without).only(
+        "refusal"
+    )
+    yield to.signed("A POST of nothing", "bad_message", "POST /v1/work").only("refusal")
     yield to.signed("A POST without Content-Length", "wrong_length", "POST /v1/work", headers={"Content-Length": ""})
     long = {"Content-Length": str(to.message_bytes + 1)}
     yield to.signed("A message over message_bytes", "too_large", "POST /v1/work", headers=long)
@@ -189,16 +109,20 @@ def _messages(to: RequestWriter) -> Iterator[Case]:
     yield to.post("An unknown field in the envelope", "bad_message", whole, x="1")
     yield to.post("An unknown field in an order", "bad_message", whole | {"x": 1})
     for name in ("model", "assignment", "caps"):
-        yield to.post(f"An unknown field in `{name}`", "bad_message", whole | {name: whole[name] | {"x": 1}})
+        yield to.post(f"An unknown field in `{name}`", "bad_message", whole | {name: whole[name] | {"x": 1}}).only(
+            "nothing"
+        )
     (state,) = whole["state"]
-    yield to.post("An unknown field in `state`", "bad_message", whole | {"state": [state | {"x": 1}]})
-    yield to.post("A repeated key", "bad_message", _dumps(whole)[:-1] + ',"round":1}')
+    yield to.post("An unknown field in `state`", "bad_message", whole | {"state": [state | {"x": 1}]}).only("nothing")
+    yield to.post("A repeated key", "bad_message", dumps(whole)[:-1] + ',"round":1}').only("nothing")
     yield to.post("An integer with a fraction", "bad_message", whole | {"round": 1.5})
     yield to.post("A budget of 0 s", "bad_message", whole | {"budget_seconds": 0})
     yield to.post("`ext` that is no object", "bad_message", whole | {"ext": 1})
-    yield to.post("Another version, whatever its fields", "unsupported_version", '{"v":2,"x":1}')
-    loose = json.dumps(to.order() | {"budget_seconds": 600, "ext": {"x": [1]}}, indent=1)
-    yield to.post("White space, keys in any order, 600 for 600.0, an object in `ext`", None, loose)
+    yield to.post("Another version, whatever its fields", "unsupported_version", '{"v":2,"x":1}').only("refusal")
+    loose = json.dumps(to.order() | {"budget_seconds": 600}, indent=1)
+    yield to.post("White space, keys in any order, 600 for 600.0", None, loose)
+    extended = to.post("An object in `ext`", None, to.order() | {"ext": {"x": [1]}})
+    yield extended if to.reads_ext else extended.only("nothing")
     posted = to.post("Any Content-Type", None, to.order())
     yield replace(posted, request=posted.request.replace("application/json", "text/plain"))
 
@@ -228,7 +152,7 @@ def _models(to: RequestWriter) -> Iterator[Case]:
         "Heads that do not divide the width": {"n_head": 3},
         "A vocabulary smaller than the tokeniser's": {"vocab_size": 50256},
     }.items():
-        yield to.post(rule, "bad_message", whole | {"model": model | change})
+        yield to.post(rule, "bad_message", whole | {"model": model | change}).only("refusal")
     huge = {"model": model | {"n_layer": 1000, "n_embd": 1 << 16}, "state": [state | {"length": 1 << 50}]}
     yield to.post("A model that is too large", "unsupported_model", whole | huge)
     odd, short = state | {"codec": "x"}, state | {"length": state["length"] // 2}
@@ -236,7 +160,7 @@ def _models(to: RequestWriter) -> Iterator[Case]:
     yield to.post("Weights in an unknown codec", "unsupported_codec", whole | {"state": [odd]})
     yield to.post("Weights of another length than the model's", "wrong_state", whole | {"state": [short]})
     both = {"model": model | {"n_head": 0}, "state": [odd]}
-    yield to.post("No heads, and weights in an unknown codec", "bad_message", whole | both)
+    yield to.post("No heads, and weights in an unknown codec", "bad_message", whole | both).only("refusal")
 
 
 def _answers(to: RequestWriter) -> Iterator[Case]:
@@ -284,7 +208,7 @@ def _blobs(to: RequestWriter) -> Iterator[Case]:
     yield to.signed("The manifest", None, put, to.manifest)
     yield to.signed("Nothing, for a blob already held", "wrong_length", put)
     yield to.signed("A blob already held", "wrong_length", put, to.manifest)
-    work = work_id(_dumps(order))
+    work = work_id(dumps(order))
     yield replace(
         to.signed("A poll that is open when the order is cancelled", "cancelled", f"GET /v1/work/{work}?wait=30"),
         open=True,
@@ -295,24 +219,25 @@ def _blobs(to: RequestWriter) -> Iterator[Case]:
 
 
 def _manifests(to: RequestWriter) -> Iterator[Case]:
-    order, manifest = to.order() | {"attempt": 3}, to.manifest.replace('"seed":7', '"seed":9007199254740992')
+    order, manifest = to.order() | {"attempt": 3}, re.sub('"seed":[0-9]+', f'"seed":{2**53}', to.manifest)
     digest = blob_digest(manifest.encode())
     order["assignment"] |= {"manifest": digest, "manifest_length": len(manifest)}
     yield to.post("An order with a seed of 2^53 in its manifest", None, order)
     yield to.signed("That manifest", None, f"PUT /v1/blobs/{digest}", manifest)
     rule = "The state, once the manifest is refused: the miner reads no byte of it"
     headers = {"Content-Length": str(order["state"][0]["length"]), "Expect": "100-continue"}
-    yield to.signed(rule, "wrong_manifest", f"PUT /v1/blobs/{_STATE}", headers=headers)
+    yield to.signed(rule, "wrong_manifest", f"PUT /v1/blobs/{STATE}", headers=headers).only("nothing")
 
 
 def _runs(to: RequestWriter) -> Iterator[Case]:
     order = to.order() | {"attempt": 4}
     other = to.order() | {"run_id": blob_digest(order["run_id"].encode())}
     yield to.post("An order", None, order)
-    yield to.post("An order of another run, while the validator waits for the first one", "busy", other)
-    yield to.signed("Cancelling the first one", None, f"DELETE /v1/work/{work_id(_dumps(order))}")
+    rule = "An order of another run, while the validator waits for the first one"
+    yield to.post(rule, "busy", other).only("nothing")
+    yield to.signed("Cancelling the first one", None, f"DELETE /v1/work/{work_id(dumps(order))}").only("nothing")
     yield to.post("The order of the other run again", None, other)
-    yield to.signed("Cancelling it", None, f"DELETE /v1/work/{work_id(_dumps(other))}")
+    yield to.signed("Cancelling it", None, f"DELETE /v1/work/{work_id(dumps(other))}")
 
 
 def _receipts(to: RequestWriter) -> Iterator[Case]:
@@ -321,10 +246,13 @@ def _receipts(to: RequestWriter) -> Iterator[Case]:
     receipt |= {"work_id": _HEX, "status": "admitted", "applied": True, "model": _HEX, "ledger_head": _HEX}
     numbers = ("rating_before", "sigma_before", "rating_after", "sigma_after", "reliability", "share", "weight")
     ranking = {"verdict": "own", **dict.fromkeys(numbers, 1.0)}
+    for rule, change in (
+        ("A weight above 1", {"weight": 1.5}),
+        ("A weight below 0", {"weight": -0.5}),
+        ("An unknown field in `ranking`", {"ranking": ranking | {"x": 1}}),
+    ):
+        yield to.post(rule, "bad_message", receipt | change, "receipts").only("nothing")
     for rule, reason, change in (
-        ("A weight above 1", "bad_message", {"weight": 1.5}),
-        ("A weight below 0", "bad_message", {"weight": -0.5}),
-        ("An unknown field in `ranking`", "bad_message", {"ranking": ranking | {"x": 1}}),
         ("A receipt for another miner", "wrong_receiver", {"receiver": _OTHER}),
         ("A receipt of another sender", "bad_signature", {"sender": _OTHER}),
         ("A receipt for an order that the miner does not have", None, {"ranking": ranking}),
