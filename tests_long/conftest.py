@@ -1,6 +1,8 @@
-"""Debian's Chromium for all tests that need a browser."""
+"""Debian's Chromium for all tests that need a browser, and the JavaScript miner."""
 
 import shutil
+import subprocess
+from pathlib import Path
 
 import pytest
 from playwright.sync_api import sync_playwright
@@ -14,3 +16,16 @@ def browser():
         )
         yield found
         found.close()
+
+
+@pytest.fixture(scope="session")
+def javascript(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A copy of examples/javascript_miner with its packages."""
+    folder = tmp_path_factory.mktemp("javascript") / "miner"
+    shutil.copytree(
+        Path(__file__).parents[1] / "examples" / "javascript_miner",
+        folder,
+        ignore=shutil.ignore_patterns("node_modules"),
+    )
+    subprocess.run(["npm", "ci"], cwd=folder, check=True)
+    return folder

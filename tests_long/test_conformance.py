@@ -3,7 +3,6 @@
 import json
 import os
 import re
-import shutil
 import subprocess
 import sys
 from collections.abc import Callable, Iterator, Sequence
@@ -70,7 +69,9 @@ def failures(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> Failures:
             code = main(["conformance", "--axon", port, "--wallet.path", str(tmp_path / "wallets"), "--json"])
         result = json.loads(capsys.readouterr().out)
         broken = {check["rule"] for check in result["checks"] if not check["passed"]}
-        assert (code, result["passed"]) == (1 if broken else 0, not broken)
+        failed = any(check["required"] for check in result["checks"] if not check["passed"])
+        assert (code, result["passed"]) == (1 if failed else 0, not failed)
+        assert failed == bool(broken)  # each planted fault breaks a required rule
         assert len(result["checks"]) > 100
         return broken
 
@@ -84,15 +85,6 @@ def test_the_miner_of_the_package_passes(failures: Failures) -> None:
 
 def test_the_numpy_miner_passes(failures: Failures) -> None:
     assert failures([sys.executable, ROOT / "examples" / "numpy_miner.py", "--port", "0", "--assets", ASSETS]) == set()
-
-
-@pytest.fixture(scope="session")
-def javascript(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A copy of examples/javascript_miner with its packages."""
-    folder = tmp_path_factory.mktemp("javascript") / "miner"
-    shutil.copytree(ROOT / "examples" / "javascript_miner", folder, ignore=shutil.ignore_patterns("node_modules"))
-    subprocess.run(["npm", "ci"], cwd=folder, check=True)
-    return folder
 
 
 def test_the_javascript_miner_passes(failures: Failures, javascript: Path) -> None:

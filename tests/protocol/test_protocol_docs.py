@@ -5,7 +5,6 @@ import json
 import lzma
 import re
 from pathlib import Path
-from typing import Any, get_args
 
 import msgspec
 import pytest
@@ -52,8 +51,8 @@ def described(type_: inspect.Type) -> str:
         case inspect.UnionType(types=types):
             names = [described(part) for part in types if not isinstance(part, inspect.NoneType)]
             return f"{' or '.join(names)} or null"
-        case inspect.LiteralType(values=values):
-            return f"one of {' '.join(f'`{value}`' for value in values)}"
+        case inspect.LiteralType():
+            return "word"
         case inspect.VarTupleType(item_type=item, min_length=least, max_length=most):
             if least and least == most:
                 return f"list of {least} {described(item)}"
@@ -90,7 +89,7 @@ def _described_number(type_: inspect.Type) -> str:
         case inspect.FloatType(gt=0):
             return "number > 0"
         case inspect.FloatType(ge=0, le=1):
-            return "number 0 to 1"
+            return "share"
         case inspect.FloatType():
             return "number"
     raise AssertionError(f"no word for {type_}")
@@ -99,30 +98,25 @@ def _described_number(type_: inspect.Type) -> str:
 def default(field: inspect.Field) -> str:
     if field.required:
         return ""
-    if field.default is None:
-        return "null"
     if field.default is msgspec.NODEFAULT:
-        return "absent"
-    if field.default == ():
-        return "`[]`"
-    return (
-        '`""`'
-        if field.default == ""
-        else f"`{field.default}`"
-        if isinstance(field.default, str)
-        else f"{field.default:g}"
-    )
+        return " = absent"
+    return f" = {field.default:g}" if isinstance(field.default, float) else f" = {json.dumps(field.default)}"
 
 
-def fields_of(cls: type) -> list[list[str]]:
-    info: Any = inspect.type_info(cls)
-    return [[f"`{field.name}`", described(field.type), default(field)] for field in info.fields]
+def stated_fields(text: str) -> dict[str, str]:
+    """The fields of a list such as "- `a`, `b` (type = default), `c` (type): meaning", each with its parentheses."""
+    heads = (line.partition("): ")[0] + ")" for line in text.splitlines() if line.startswith("- `"))
+    groups = (group for head in heads for group in re.findall(r"((?:`\w+`,? )+)\(([^)]*)\)", head))
+    return {name: type_ for names, type_ in groups for name in re.findall(r"\w+", names)}
 
 
 @pytest.mark.parametrize("cls", [*STRUCTS, ModelShape], ids=lambda cls: cls.__name__)
 def test_protocol_document_states_every_field(cls: type) -> None:
-    assert [row[:3] for row in table(section(cls.__name__))] == fields_of(cls)
-    assert all(row[3] for row in table(section(cls.__name__)))
+    text, fields = section(cls.__name__), inspect.type_info(cls).fields
+    common = stated_fields(section("Messages")) if "The common fields" in text else {}
+    assert common | stated_fields(text) == {field.name: described(field.type) + default(field) for field in fields}
+    for field in fields:
+        assert all(f"`{value}`" in text for value in getattr(field.type, "values", ()))
 
 
 def test_protocol_document_names_no_message_that_is_none() -> None:
@@ -130,25 +124,23 @@ def test_protocol_document_names_no_message_that_is_none() -> None:
     assert set(titles) == {cls.__name__ for cls in STRUCTS} | {"ModelShape"}
 
 
-def test_protocol_document_lists_every_reason() -> None:
-    rows = {row[0].strip("`"): row[1:] for row in table(section("Reasons"))}
-    assert list(rows) == [reason.value for reason in Reason]
-    for reason in Reason:
-        said_by, culprit, status, meaning = rows[reason.value]
-        assert (culprit, status) == (reason.culprit.value, str(http_status(reason))), reason
-        assert set(said_by.split()) <= {"M", "V"}
-        assert said_by
-        assert meaning
-
-
-def test_protocol_document_lists_every_culprit_and_kind() -> None:
+def test_protocol_document_states_every_reason_with_its_status_and_culprit() -> None:
+    reasons = section("Reasons")
+    statuses = {name: int(status) for status, names in table(reasons) for name in re.findall(r"`(\w+)`", names)}
+    assert statuses == {reason.value: http_status(reason) for reason in Reason if http_status(reason) != 400}
+    blamed = re.findall(r"`(\w+)`", reasons.partition("The validator's fault")[2].partition("\n\n")[0])
+    assert set(blamed) == {reason.value for reason in Reason if reason.culprit is Culprit.VALIDATOR}
+    rules = TEXT.replace(reasons, "")
+    assert [reason for reason in Reason if f"`{reason.value}`" not in rules] == []
     assert all(f"`{culprit.value}`" in section("Receipt") for culprit in Culprit)
-    kinds = [row[1] for row in table(section("Envelope")) if row[0] == "`kind`"]
-    assert kinds == [f"one of {' '.join(f'`{kind}`' for kind in sorted(get_args(messages.Kind)))}"]
+
+
+def test_protocol_document_states_how_a_caller_announces_ext() -> None:
+    assert f"`{messages.READS_EXT}`" in section("How the protocol grows")
 
 
 def test_protocol_document_lists_every_route() -> None:
-    axon = Axon(*[None] * 5)  # type: ignore[arg-type]
+    axon = Axon(*[None] * 4, print)  # type: ignore[arg-type]
     served = {
         f"{route.method} {route.resource.canonical}"
         for route in axon.app().router.routes()
@@ -159,28 +151,38 @@ def test_protocol_document_lists_every_route() -> None:
 
 
 def test_protocol_document_lists_every_codec() -> None:
-    rows = {row[0].strip("`"): row[1].strip("`") for row in table(section("Codecs").partition("`json`")[0])}
+    first = table(section("Codecs").partition("The `U8` codecs")[0])
+    rows = {name.strip("`"): row[1].strip("`") for row in first for name in row[0].split()}
+    roles = {"weights": "state", "answers": "gradient", "updates": "update"}
+    for names, _, uses, _ in first:
+        for name in names.split():
+            assert {roles[use] for use in uses.split(", ")} == codec.CODECS[name.strip("`")].roles
     bodies = {name: codec.CODECS[name].encode({"a": (1,)}, torch.ones(1)) for name in codec.CODECS.names}
     assert rows == {name: json.loads(body.header[PREFIX:]).popitem()[1]["dtype"] for name, body in bodies.items()}
 
 
 def test_protocol_document_states_every_tensor() -> None:
-    cells = [cell.strip("`") for row in table(section("Model")) for cell in row]
-    stated = {cell.replace("{l}", "0") for cell in cells if cell.endswith((".weight", ".bias"))}
-    assert stated == set(ModelShape(1, 1, 1, 1).schema())
+    sizes = {"V": 50257, "P": 5, "c": 2, "3c": 6, "4c": 8}
+    stated = {
+        f"{name.strip('`').replace('{l}', '0')}.{part}": tuple(sizes[size] for size in shape.split(", "))
+        for names, *shapes in table(section("Model"))
+        for name in names.split()
+        for part, shape in zip(("weight", "bias"), shapes, strict=True)
+        if shape != "none"
+    }
+    assert stated == ModelShape(n_layer=1, n_head=1, n_embd=2, block_size=5).schema()
 
 
 def test_protocol_document_states_the_limits() -> None:
     stated = {row[0]: row[1] for row in table(section("Times and caps"))}
     limits = config.Limits()
-    assert stated["safetensors header"] == f"{limits.header_bytes >> 20} MiB"
-    assert stated["control body"].startswith(f"{limits.message_bytes >> 20} MiB")
-    assert stated["manifest"] == f"{pages.MANIFEST_BYTES >> 20} MiB"
+    assert f"2 ≤ N ≤ {limits.header_bytes >> 20} MiB" in section("Bodies of tensors")
+    assert stated["message"].startswith(f"{limits.message_bytes >> 20} MiB")
+    assert f"2 bytes to {pages.MANIFEST_BYTES >> 20} MiB" in section("Rules of an order")
     assert stated["gradient norm"] == f"{limits.gradient_norm:g}"
-    assert stated["time of a control request, response included"].startswith(f"{limits.request_seconds:g} s")
-    assert stated["a transfer without progress"].startswith(f"{limits.progress_seconds:g} s")
-    assert config.MinerLimits().model_parameters == 2 * 10**9
-    assert stated["model"].startswith("2,000,000,000 parameters")
+    assert stated["request with messages"].startswith(f"{limits.request_seconds:g} s")
+    assert stated["transfer without progress"].startswith(f"{limits.progress_seconds:g} s")
+    assert stated["model"].startswith(f"{config.MinerLimits().model_parameters:,} parameters")
 
 
 def test_protocol_document_describes_the_vectors() -> None:

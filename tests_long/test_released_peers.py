@@ -1,0 +1,214 @@
+"""Miners and validators of every release work with those of today. The released code is taken from git.
+
+One miner of each run connects itself. It counts as remote, so the validator chooses the profile `lan` without a flag,
+although all traffic stays on this machine.
+"""
+
+import io
+import json
+import os
+import subprocess
+import sys
+import tarfile
+from pathlib import Path
+
+import pytest
+from tests.federation.federation import Federation, free_port
+from tests.federation.program import Spawned, wait_until
+
+from fedgpt2.config import Wallet
+from fedgpt2.identity.wallet import open_hotkey
+
+ROOT = Path(__file__).parents[1]
+ASSETS = ROOT / "src" / "fedgpt2" / "data" / "assets"
+FIRST, SECOND = RELEASES = ("0a6a106", "a612d1d")
+TODAY = "today"
+ROUNDS = 5
+PROFILES = {"lan": (), "wan": ("--codec.profile", "wan")}
+FP32_BYTES = 4 * 811_728  # of the model `tiny`
+
+
+@pytest.fixture(scope="session")
+def sources(tmp_path_factory):
+    """The folder `src` of each release, and that of today."""
+    found = {TODAY: ROOT / "src"}
+    shallow = subprocess.run(["git", "rev-parse", "--is-shallow-repository"], cwd=ROOT, capture_output=True, text=True)
+    if shallow.stdout.strip() != "false":
+        pytest.skip("this checkout has no history, so it lacks the released code; use a full `git clone`")
+    for release in RELEASES:
+        archive = subprocess.run(["git", "archive", release, "src"], cwd=ROOT, stdout=subprocess.PIPE, check=True)
+        folder = tmp_path_factory.mktemp(release)
+        with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as files:
+            files.extractall(folder, filter="data")
+        found[release] = folder / "src"
+    return found
+
+
+class Command(Spawned):
+    """Any program; `argv` is its whole command line."""
+
+    def command(self):
+        return self.argv
+
+
+class Peers(Federation):
+    """Starts the programs of any version, with flags that all versions have."""
+
+    def __init__(self, folder, sources):
+        super().__init__(folder, None)
+        self.source, self._sources, self._port = "sample", sources, free_port()
+        self._validator = self._hotkey("validator")
+
+    def _hotkey(self, name):
+        return open_hotkey(Wallet(name, "default", str(self.wallets)), create=True, notice=str).ss58_address
+
+    def run(self, name, version, *argv):
+        paths = [str(self._sources[version]), *filter(None, [os.environ.get("PYTHONPATH")])]
+        environment = {"PYTHONPATH": os.pathsep.join(paths), "OMP_NUM_THREADS": "1"}
+        unset = ("env", "-u", "FEDGPT2_DASHBOARD__PORT") if version == FIRST else ()  # it refuses unknown settings
+        return self.start(name, [*unset, sys.executable, "-m", "fedgpt2", *argv], kind=Command, environment=environment)
+
+    def miner(self, version, name, *, connects=False):
+        """A miner with `.hotkey`, and with `.axon` for `--axons`."""
+        hotkey = self._hotkey(name)
+        where = ("--validator", f"{self._validator}@127.0.0.1:{self._port}") if connects else ("--axon.port", 0)
+        flags = ("--wallet.name", name, "--gradient.precision", "fp32", "--run.dir", self.folder / name)
+        started = self.run(name, version, "miner", *where, *flags, *self.common())
+        if connects:
+            started.wait_for("--axons")
+            started.axon = started.hotkey = hotkey
+        return started if connects else listening(started)
+
+    def train(self, version, miners, *flags, rounds=ROUNDS, run="run", needed=None):
+        """Run a validator to its end; `needed`: number of miners for which it waits, by default all."""
+        argv = ["--wallet.name", "validator", "--axons", *(miner.axon for miner in miners), "--rounds", rounds]
+        argv += ["--round.min_miners", needed or len(miners), "--run.dir", self.folder / run]
+        argv += ["--model.preset", "tiny", "--data.seq_len", 16, "--data.windows", 6, "--run.eval_windows", 4]
+        if any(miner.axon == miner.hotkey for miner in miners):
+            argv += ["--validator.host", "127.0.0.1", "--validator.port", self._port]
+        validator = self.run("validator", version, "validator", *argv, *self.common(), *flags)
+        validator.ended()
+        return validator
+
+    def all_admitted(self, miners, receipt=": admitted by"):
+        """Check that each miner was admitted in each round and has its receipts; return the miners' last records."""
+        rows = self.rows()
+        assert [(row["round"], row["applied"]) for row in rows] == [(number + 1, True) for number in range(ROUNDS)]
+        for row in rows:
+            assert {each["hotkey"]: each["status"] for each in row["miners"]} == {m.hotkey: "admitted" for m in miners}
+        for miner in miners:
+            wait_until(lambda m=miner: len(m.lines(receipt) + m.lines(": receipt ")) == ROUNDS, "receipts", [miner])
+            assert miner.err == ""
+        records = {each["hotkey"]: each for each in rows[-1]["miners"]}
+        return [records[miner.hotkey] for miner in miners]
+
+
+def listening(miner):
+    *_, place, _, miner.hotkey = miner.wait_for("listening on").split()
+    miner.axon = f"{miner.hotkey}@{place}"
+    return miner
+
+
+def sizes(record):
+    """The bytes of a round to and from a miner, as parts of the weights in fp32."""
+    return record["bytes_down"] / FP32_BYTES, record["bytes_up"] / FP32_BYTES
+
+
+INT4 = pytest.approx((4.25 / 32, 4.25 / 32), abs=0.01)
+SIZES = {"lan": INT4, "wan": pytest.approx((0.028, 0.009), abs=0.003)}
+
+
+@pytest.fixture
+def peers(tmp_path, sources):
+    federation = Peers(tmp_path, sources)
+    yield federation
+    federation.close()
+
+
+@pytest.mark.parametrize(("release", "expected"), [(FIRST, pytest.approx((1, 0.5), abs=0.01)), (SECOND, INT4)])
+def test_a_released_miner_serves_todays_validator(peers, release, expected):
+    miners = [peers.miner(release, "old"), peers.miner(TODAY, "new", connects=True)]
+    validator = peers.train(TODAY, miners)
+    old, new = peers.all_admitted(miners)
+    assert (sizes(old), sizes(new)) == (expected, INT4)
+    (notice,) = validator.lines(": runs ")
+    assert "fedgpt2 0.1.0" in notice
+    assert ("bf16 instead of int4" in notice) == (release == FIRST)
+
+
+@pytest.mark.parametrize("profile", PROFILES)
+def test_miners_of_the_second_release_also_connect_themselves_and_take_local_steps(peers, profile):
+    miners = [peers.miner(SECOND, "old"), peers.miner(SECOND, "nat", connects=True), peers.miner(TODAY, "new")]
+    peers.train(TODAY, miners, *PROFILES[profile])
+    assert [sizes(record) for record in peers.all_admitted(miners)] == [SIZES[profile]] * 3
+
+
+def test_todays_miner_serves_the_first_validator(peers):
+    miners = [peers.miner(TODAY, "new"), peers.miner(FIRST, "old")]
+    peers.train(FIRST, miners)
+    peers.all_admitted(miners)
+
+
+@pytest.mark.parametrize("profile", PROFILES)
+def test_todays_miners_serve_the_second_validator(peers, profile):
+    miners = [peers.miner(TODAY, "new"), peers.miner(TODAY, "nat", connects=True)]
+    peers.train(SECOND, miners, *PROFILES[profile])
+    assert [sizes(record) for record in peers.all_admitted(miners)] == [SIZES[profile]] * 2
+
+
+def test_a_miner_without_local_steps_is_named_and_the_run_goes_on(peers):
+    old, new = peers.miner(FIRST, "old"), peers.miner(TODAY, "new")
+    validator = peers.train(TODAY, [old, new], *PROFILES["wan"], needed=1)
+    peers.all_admitted([new])
+    assert len(validator.lines("does not support local steps")) == 1
+
+
+def test_todays_miner_goes_on_from_the_local_state_of_the_second_release(peers):
+    flags = (*PROFILES["wan"], "--aggregation.gate", "false", "--optimizer.horizon", 4)
+    old = peers.miner(SECOND, "one")
+    peers.train(TODAY, [old], *flags, rounds=4, run="whole")
+    peers.train(TODAY, [old], *flags, rounds=2)
+    old.interrupt()
+    peers.train(TODAY, [peers.miner(TODAY, "one")], *flags, rounds=4)
+    assert [row["model"] for row in peers.rows()] == [row["model"] for row in peers.rows("whole")]
+
+
+def test_the_examples_take_part_in_a_lan_run(tmp_path, javascript):
+    peers = Peers(tmp_path, {TODAY: ROOT / "src"})
+    try:
+        commands = {
+            "numpy": [sys.executable, ROOT / "examples" / "numpy_miner.py"],
+            "js": ["node", javascript / "miner.js"],
+        }
+        miners = [
+            listening(peers.start(name, [*command, "--port", 0, "--assets", ASSETS], kind=Command))
+            for name, command in commands.items()
+        ]
+        miners.append(peers.miner(TODAY, "new", connects=True))
+        peers.train(TODAY, miners)
+        whole = pytest.approx((1, 1), abs=0.01)
+        assert [sizes(record) for record in peers.all_admitted(miners)] == [whole, whole, INT4]
+    finally:
+        peers.close()
+
+
+@pytest.mark.parametrize("release", RELEASES)
+def test_a_released_miner_passes_the_required_checks(peers, release):
+    axon = peers.miner(release, "old").axon
+    checking = peers.run(
+        "conformance",
+        TODAY,
+        "conformance",
+        "--axon",
+        axon,
+        "--wallet.path",
+        peers.wallets,
+        "--json",
+        "--wallet.name",
+        "validator",
+    )
+    checking.ended()
+    result = json.loads(checking.out)
+    assert result["passed"]
+    assert result["offers"]["local steps"] == (release == SECOND)
+    assert any(not check["passed"] for check in result["checks"])
