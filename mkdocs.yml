@@ -32,6 +32,7 @@ nav:
       - Use GPUs: gpus.md
       - Run a subnet: subnet.md
       - Deploy: deploy.md
+      - Use it from Python: python.md
       - Simulate: simulation.md
       - Extend it: extend.md
       - Write a miner: write-a-miner.md
@@ -46,6 +47,7 @@ nav:
   - Results: results.md
   - Reference:
       - Settings: settings.md
+      - Python: python-reference.md
       - Failure reasons: reasons.md
       - Metrics: metrics.md
       - Protocol: protocol.md

@@ -31,8 +31,8 @@ from typing import Any
 
 import numpy as np
 
+from fedgpt2.api.runs import open_model, open_run
 from fedgpt2.bench.report import commit, hardware
-from fedgpt2.cli.runs import open_model, open_run
 from fedgpt2.config import Data, Gradient, Model, ValidatorConfig
 from fedgpt2.config.defaults import resolve
 from fedgpt2.data.pages import Pool

@@ -1,11 +1,17 @@
-"""Write docs/settings.md and docs/reasons.md from the code: `python scripts/write_reference.py`.
+"""Write the pages of docs/ that are made from the code: `python scripts/write_reference.py`.
 
-A test checks that both are current.
+A test checks that they are current.
 """
 
-from collections.abc import Mapping, Sequence
+import ast
+import inspect
+import re
+import textwrap
+from collections.abc import Iterator
+from itertools import pairwise
 from pathlib import Path
 
+import fedgpt2
 from fedgpt2.cli.commands import COMMANDS
 from fedgpt2.config.flags import Flag, flags_of
 from fedgpt2.errors import Culprit, Reason
@@ -13,29 +19,37 @@ from fedgpt2.observe.reasons import EXPLANATIONS
 
 __all__ = ["DOCUMENTS", "main"]
 
-_COMPLETE = ("miner", "validator")  # sections that list all settings; the sections of other programs refer to them
-_FEW = 3  # up to so many settings of another program are listed again; more are only referred to
+_PROGRAMS = {  # the commands whose settings are listed; a setting stands under the first that has it
+    "validator": "",
+    "miner": "It also has the validator's settings for",
+    "train": "It also has all settings of a validator, and a miner's for `gradient`.",
+    "simulate": "It also has the validator's or miner's settings for",
+}
 _NO_BOUND = 2**53 - 1  # the largest integer that JSON represents exactly; such a limit is not printed
 
 _HEAD = """\
 # Settings
 
-All settings of all commands, generated from the code (`make docs`). `fedgpt2 COMMAND --help` lists only
-the settings that are **bold** here, `--help-all` all of them.
+The settings of the programs that train, generated from the code. `--help` lists the **bold** ones, `--help-all` all of
+them, and also those of every other command. No number may be negative.
 
-A setting is read from the first of these that has it: its flag, the environment, the TOML file named by `--config` (or
-`FEDGPT2_CONFIG`), the profile (`--codec.profile`), the default. Names must be written in full; an unknown name is an
-error everywhere. These three are equivalent: `--round.deadline 30`, `FEDGPT2_ROUND__DEADLINE=30` and
+A value comes from the first of these that has it: flag, environment, the TOML file named by `--config` (or
+`FEDGPT2_CONFIG`), the run that is resumed, the profile (`--codec.profile`), the default. An unknown name is an error.
+These three are equivalent: `--round.deadline 30`, `FEDGPT2_ROUND__DEADLINE=30` and
 
     [round]
     deadline = 30
 
-A setting with several values is a list of words on the command line, one string of words in the environment, and a
-list in TOML. A switch needs no value: `--axons.accept_new`. Miner and validator may share a TOML file: each ignores
-the settings of the other. `--axons 8091 8092` is `axons = [8091, 8092]` at the top of the file, or `addresses` under
-`[axons]`; in the environment it is `FEDGPT2_AXONS` or `FEDGPT2_AXONS__ADDRESSES`.
+Several values are words on the command line and in the environment, and a list in TOML: `axons = [8091, 8092]`, or
+`addresses` under `[axons]`. A switch needs no value. Programs may share a file: each ignores the others' settings.
 """
 
+_PYTHON = """\
+# Python reference
+
+The names of `import fedgpt2`, generated from the code. [Python](python.md) explains `config`, `**settings`, `observer`
+and `handle_signals`. A path is a `str` or an `os.PathLike`.
+"""
 
 _REASONS = """\
 # Failure reasons
@@ -72,54 +86,81 @@ def reasons() -> str:
 
 
 def settings() -> str:
-    """Return docs/settings.md: the settings of every command."""
-    listed: dict[Flag, str] = {}  # name of the section that already lists a setting
-    sections = []
-    for name, command in COMMANDS.items():
-        flags = flags_of(command.settings)
-        sections.append(_section(name, flags, {} if name in _COMPLETE else listed))
-        if name in _COMPLETE:
-            listed |= dict.fromkeys(flags, name)
-    return "\n".join([_HEAD, *sections])
-
-
-def _section(name: str, flags: Sequence[Flag], listed: Mapping[Flag, str]) -> str:
-    same = {other: [flag for flag in flags if listed.get(flag) == other] for other in _COMPLETE}
-    elsewhere = {other: found for other, found in same.items() if len(found) > _FEW}
-    new = [flag for flag in flags if not any(flag in found for found in elsewhere.values())]
-    lines = [f"## `fedgpt2 {name}`", "", "| flag | default | what |", "|---|---|---|", *map(_row, new), ""]
-    for other in _COMPLETE:
-        every = set(flags_of(COMMANDS[other].settings))
-        if name != other and every <= set(flags):
-            return "\n".join([*lines, f"Also all settings of [`fedgpt2 {other}`](#fedgpt2-{other}).", ""])
-    for other, found in elsewhere.items():
-        lines += [
-            f"Also, as for [`fedgpt2 {other}`](#fedgpt2-{other}): {', '.join(map(_name, found))}.",
-            "",
-        ]
+    """Return docs/settings.md."""
+    listed: dict[tuple[str, str], Flag] = {}
+    lines = [_HEAD]
+    for name, also in _PROGRAMS.items():
+        flags = flags_of(COMMANDS[name].settings)
+        known = [flag for flag in flags if (flag.key, flag.help) in listed]
+        new = [flag for flag in flags if flag not in known]
+        lines += [f"## `fedgpt2 {name}`", "", "| flag | default | what |", "|---|---|---|", *map(_row, new), ""]
+        if also.endswith("for"):
+            also += f" {', '.join(dict.fromkeys(_shared(flag, flags, listed) for flag in known))}."
+        other = [flag for flag in known if flag.shown_default != listed[flag.key, flag.help].shown_default]
+        if other:
+            also += f" Other defaults: {', '.join(f'`{flag.name} {flag.shown_default}`' for flag in other)}."
+        lines += [textwrap.fill(also, 120), ""] if also else []
+        listed |= {(flag.key, flag.help): flag for flag in new}
     return "\n".join(lines)
+
+
+def _shared(flag: Flag, flags: tuple[Flag, ...], listed: dict[tuple[str, str], Flag]) -> str:
+    """Name a setting that is listed above by its group, if the command has all settings of that group."""
+    above, here = ({each.key for each in some if each.group == flag.group} for some in (listed.values(), flags))
+    return f"`{flag.group}`" if flag.group and above <= here else f"`{flag.name}`"
+
+
+def python() -> str:
+    """Return docs/python-reference.md: signature and docstring of each function, and the members of each class."""
+    lines = [_PYTHON]
+    things = [getattr(fedgpt2, name) for name in fedgpt2.__all__ if name != "__version__"]
+    for thing in sorted(things, key=inspect.isclass):
+        node = ast.parse(inspect.getsource(thing)).body[0]
+        lines += [f"## `{thing.__name__}`", ""]
+        if isinstance(node, ast.FunctionDef):
+            lines += ["```python", _signature(node), "```", ""]
+        lines += [inspect.getdoc(thing) or "", ""]
+        members = [*_members(node)] if isinstance(node, ast.ClassDef) else []
+        lines += [*members, ""] if members else []
+    return "\n".join(lines)
+
+
+def _signature(node: ast.FunctionDef) -> str:
+    """Return the signature without the types of the arguments, which an editor shows."""
+    for argument in ast.walk(node.args):
+        if isinstance(argument, ast.arg):
+            argument.annotation = None
+    arguments = re.sub(r"^self(, )?", "", ast.unparse(node.args))
+    returned = ast.unparse(node.returns) if node.returns else "None"
+    return f"{node.name}({arguments})" + ("" if returned == "None" else f" -> {returned}")
+
+
+def _members(node: ast.ClassDef) -> Iterator[str]:
+    """Yield a list item for each public method, and for each attribute that has a docstring."""
+    for member, following in pairwise([*node.body, None]):
+        if isinstance(member, ast.FunctionDef) and not member.name.startswith("_"):
+            yield f"- `{_signature(member)}`: {(ast.get_docstring(member) or '').splitlines()[0]}"
+        elif isinstance(member, ast.AnnAssign) and isinstance(following, ast.Expr):
+            yield f"- `{ast.unparse(member.target)}`: {ast.literal_eval(following.value)}"
 
 
 def _row(flag: Flag) -> str:
     note = f". {flag.note.removesuffix('.')}" if flag.note else ""
-    return f"| {_name(flag, flag.metavar)} | {flag.shown_default} | {flag.help}{_range(flag)}{note} |".replace(
-        "\n", " "
-    )
+    return f"| {_name(flag)} | {flag.shown_default} | {flag.help}{_range(flag)}{note} |".replace("\n", " ")
 
 
-def _name(flag: Flag, metavar: str = "") -> str:
-    text = f"`{flag.name} {metavar}".rstrip() + "`"
-    return (f"**{text}**" if flag.common else text).replace("|", "\\|")
+def _name(flag: Flag) -> str:
+    return f"**`{flag.name}`**" if flag.common else f"`{flag.name}`"
 
 
 def _range(flag: Flag) -> str:
     most = None if flag.most is None or flag.most >= _NO_BOUND else flag.most
-    if flag.least is None and most is None:
+    if not flag.least and most is None:
         return ""
     return f" (at least {flag.least:.10g})" if most is None else f" ({flag.least:.10g} to {most:.10g})"
 
 
-DOCUMENTS = {"settings.md": settings, "reasons.md": reasons}
+DOCUMENTS = {"settings.md": settings, "python-reference.md": python, "reasons.md": reasons}
 
 if __name__ == "__main__":
     main()

@@ -13,7 +13,7 @@ import threading
 import numpy as np
 from numpy.typing import NDArray
 
-from fedgpt2.cli.runs import open_run
+from fedgpt2.api.runs import open_run
 from fedgpt2.config import Data, Model
 from fedgpt2.data.sources import open_corpus
 from fedgpt2.gradient.strategy import Exact

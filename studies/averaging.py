@@ -11,7 +11,7 @@ import sys
 import tempfile
 from pathlib import Path
 
-from fedgpt2.cli.runs import open_run
+from fedgpt2.api.runs import open_run
 from fedgpt2.config import Data
 from fedgpt2.data.sources import open_corpus
 from fedgpt2.model.gpt2 import GPT2, mean_loss

@@ -1,5 +1,77 @@
-"""Federated GPT2: train one GPT-2 on many machines."""
+"""Federated GPT2: train one GPT-2 on many machines. docs/python.md shows how to use these names.
 
+Each is imported when it is first used, so `import fedgpt2` loads neither torch nor bittensor.
+"""
+
+import importlib
+from typing import TYPE_CHECKING
+
+from fedgpt2.compat.names import install
 from fedgpt2.version import __version__
 
-__all__ = ["__version__"]
+if TYPE_CHECKING:
+    from fedgpt2.api.backup import backup
+    from fedgpt2.api.evaluate import Evaluation, evaluate
+    from fedgpt2.api.export import Export, export
+    from fedgpt2.api.miner import RunningMiner, run_miner, start_miner
+    from fedgpt2.api.runs import StoredRun, open_run
+    from fedgpt2.api.sample import sample
+    from fedgpt2.api.simulation import run_simulation
+    from fedgpt2.api.train import train
+    from fedgpt2.api.validator import run_validator
+    from fedgpt2.errors import FedGPT2Error
+    from fedgpt2.observe.observer import Observer
+
+__all__ = [
+    "Evaluation",
+    "Export",
+    "FedGPT2Error",
+    "Observer",
+    "RunningMiner",
+    "StoredRun",
+    "__version__",
+    "backup",
+    "evaluate",
+    "export",
+    "open_run",
+    "run_miner",
+    "run_simulation",
+    "run_validator",
+    "sample",
+    "start_miner",
+    "train",
+]
+
+_MODULES = {
+    "train": "api.train",
+    "run_validator": "api.validator",
+    "run_miner": "api.miner",
+    "start_miner": "api.miner",
+    "RunningMiner": "api.miner",
+    "run_simulation": "api.simulation",
+    "open_run": "api.runs",
+    "StoredRun": "api.runs",
+    "evaluate": "api.evaluate",
+    "Evaluation": "api.evaluate",
+    "sample": "api.sample",
+    "export": "api.export",
+    "Export": "api.export",
+    "backup": "api.backup",
+    "Observer": "observe.observer",
+    "FedGPT2Error": "errors",
+}
+
+install()
+
+if not TYPE_CHECKING:  # so that type checkers still report a misspelt name
+
+    def __getattr__(name: str) -> object:
+        if name == "config":
+            return importlib.import_module("fedgpt2.config")
+        if name not in _MODULES:
+            raise AttributeError(f"module 'fedgpt2' has no attribute {name!r}")
+        return getattr(importlib.import_module(f"fedgpt2.{_MODULES[name]}"), name)
+
+
+def __dir__() -> list[str]:
+    return sorted({*globals(), *__all__})

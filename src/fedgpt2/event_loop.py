@@ -21,6 +21,7 @@ __all__ = [
     "Threads",
     "beside",
     "entered_off_loop",
+    "new_loop",
     "off_loop",
     "renew_threads",
     "run",
@@ -161,8 +162,8 @@ async def entered_off_loop(manager: contextlib.AbstractContextManager[T]) -> Asy
         await off_loop(manager.__exit__, None, None, None)
 
 
-def run(main: Callable[[Stop], Awaitable[int]]) -> int:
-    """Run `main` on a new event loop (uvloop if installed); return its exit code or raise its exception.
+def run(main: Callable[[Stop], Awaitable[T]]) -> T:
+    """Run `main` on a new event loop; return its result or raise its exception.
 
     SIGINT, SIGTERM and SIGHUP (a closed terminal) set the `Stop` that `main` gets. A SIGINT after that ends the program
     at once, with exit code 130. Under `nohup`, SIGHUP is ignored.
@@ -171,8 +172,7 @@ def run(main: Callable[[Stop], Awaitable[int]]) -> int:
     150 ms.
     """
     gc.freeze()
-    _allow_files()
-    with asyncio.Runner(loop_factory=_loop_factory()) as runner:
+    with asyncio.Runner(loop_factory=new_loop) as runner:
         return runner.run(_with_signals(main))
 
 
@@ -185,16 +185,18 @@ def _allow_files() -> None:
             resource.setrlimit(resource.RLIMIT_NOFILE, (most, hard))
 
 
-def _loop_factory() -> Callable[[], asyncio.AbstractEventLoop] | None:
+def new_loop() -> asyncio.AbstractEventLoop:
+    """Return an event loop for a miner or validator: uvloop's if it is installed."""
+    _allow_files()
     try:
         import uvloop
     except ImportError:
-        return None
-    factory: Callable[[], asyncio.AbstractEventLoop] = uvloop.new_event_loop
-    return factory
+        return asyncio.new_event_loop()
+    loop: asyncio.AbstractEventLoop = uvloop.new_event_loop()
+    return loop
 
 
-async def _with_signals(main: Callable[[Stop], Awaitable[int]]) -> int:
+async def _with_signals(main: Callable[[Stop], Awaitable[T]]) -> T:
     stop = Stop()
 
     def interrupt() -> None:

@@ -90,7 +90,8 @@ class Settings:
 
     def __post_init__(self) -> None:
         for each in fields(self):
-            value, kind = getattr(self, each.name), type(plain(each.default))
+            default = each.default
+            value, kind = getattr(self, each.name), type(plain(default) if isinstance(default, Auto) else default)
             if not isinstance(value, (int, float) if kind is float else kind):
                 wanted = f"not of type {kind.__name__}, such as {each.default!r}"
                 raise UsageError(f"{type(self).__name__}({each.name}={value!r}): {wanted}")

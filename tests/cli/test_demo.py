@@ -18,10 +18,10 @@ import pytest
 import torch
 from msgspec import structs
 
+from fedgpt2.api.evaluate import open_any
+from fedgpt2.api.runs import open_run
 from fedgpt2.cli import main as entry
 from fedgpt2.cli.demo_report import EXPECTED_REFUSALS, faults, unseen
-from fedgpt2.cli.evaluate import open_any
-from fedgpt2.cli.runs import open_run
 from fedgpt2.data.tokens import encode
 from fedgpt2.errors import CheckpointError, RunDirectoryError
 from fedgpt2.launch.local_miners import ADMISSIBLE, CYCLE

@@ -12,8 +12,8 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
+from fedgpt2.api.runs import open_model, open_run
 from fedgpt2.cli import main as entry
-from fedgpt2.cli.runs import open_model, open_run
 from fedgpt2.config import Codec, Data, Model, ValidatorConfig
 from fedgpt2.config import Run as RunConfig
 from fedgpt2.data.sources import open_corpus

@@ -10,11 +10,13 @@ import sys
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from fedgpt2.compat.settings import former_flags, translate
+from fedgpt2.compat.flags import former_flags
+from fedgpt2.compat.settings import translate
 from fedgpt2.config import MinerConfig, SimulationConfig, TrainConfig, ValidatorConfig, path_of
-from fedgpt2.config.flags import Flag, flags_of, replace_values
+from fedgpt2.config.flags import Flag, flags_of, replace_values, values_of
 from fedgpt2.config.sources import FILE_VARIABLE, from_environment, from_file, from_table
 from fedgpt2.errors import UsageError
+from fedgpt2.settings import Auto
 
 if TYPE_CHECKING:
     from _typeshed import DataclassInstance
@@ -46,9 +48,9 @@ def configure(
     """
     flags = accepted(defaults)
     file = os.environ.get(FILE_VARIABLE) if file is None else file
-    others = {key for program in (*_SHARING, *sharing) for flag in accepted(program) for key in flag.keys}
-    sources = ({} if file is None else from_file(file, flags, others), from_environment(flags), given)
-    return _with_kept(defaults, translate(defaults, sources, warn))
+    others = (key for program in (*_SHARING, *sharing) for flag in accepted(program) for key in flag.keys)
+    sources = ({} if file is None else from_file(file, flags, set(others)), from_environment(flags), given)
+    return _with_kept(defaults, translate(values_of(defaults), sources, warn))
 
 
 def _with_kept(defaults: S, given: Mapping[str, Any]) -> S:
@@ -65,7 +67,7 @@ def _with_kept(defaults: S, given: Mapping[str, Any]) -> S:
     found = run_info(path)
     if found is None or not (kept := kept_settings(path, found, given)):
         return settings
-    if flags := unusual_settings(found, {flag.key: flag.default for flag in flags_of(settings)}, kept):
+    if flags := unusual_settings(found, values_of(settings), kept):
         warn(f"{path} keeps its settings: {' '.join(flags)}")
     return replace_values(settings, kept)
 
@@ -80,8 +82,6 @@ def from_python(defaults: S, config: "S | str | os.PathLike[str] | None", keywor
         return configure(defaults, given, None if config is None else os.fspath(config))
     if not isinstance(config, type(defaults)):
         raise UsageError(f"config is a {type(config).__name__}: pass a {type(defaults).__name__} or a TOML file")
-    flags = flags_of(config)
-    checked = replace_values(config, from_table({flag.key: flag.default for flag in flags}, flags))
-    usual = {(flag, type(flag.default)) for flag in flags_of(type(checked)())}  # the type tells `auto` from a value
-    own = {flag.key: flag.default for flag in flags_of(checked) if (flag, type(flag.default)) not in usual}
-    return _with_kept(checked, own | translate(checked, [given], warn))
+    checked = replace_values(config, from_table(values_of(config), flags_of(config)))
+    own = {key: value for key, value in values_of(checked).items() if not isinstance(value, Auto)}
+    return _with_kept(checked, own | translate(values_of(checked), [given], warn))

@@ -6,10 +6,10 @@ from functools import partial
 import msgspec
 
 from fedgpt2 import event_loop
+from fedgpt2.api.evaluate import simple_models
+from fedgpt2.api.runs import StoredRun, open_run
 from fedgpt2.cli.browser import browse
 from fedgpt2.cli.commands import DashboardSettings
-from fedgpt2.cli.evaluate import simple_models
-from fedgpt2.cli.runs import StoredRun, find_run, open_run
 from fedgpt2.dashboard.program import show_run
 from fedgpt2.errors import CorpusError
 from fedgpt2.event_loop import Stop
@@ -21,12 +21,13 @@ __all__ = ["run"]
 
 def run(settings: DashboardSettings) -> int:
     """Serve the page until stopped; return the exit code. Raises RunDirectoryError if there is no such run."""
-    found = open_run(find_run(settings.run_dir))
+    found = open_run(settings.run_dir)
     start = _start(found)
 
     async def serve(stop: Stop) -> int:
         browse = partial(_opened, browser=settings.open)
-        await show_run(start, settings.dashboard, stop, browse, partial(_with_simple_models, start, found))
+        simple = partial(_with_simple_models, start, found)
+        await show_run(start, settings.dashboard, stop, browse, simple, found.folder)
         return 0
 
     return event_loop.run(serve)

@@ -2,16 +2,14 @@
 
 import torch
 
-from fedgpt2.cli.commands import SampleSettings
-from fedgpt2.cli.evaluate import simple_models
-from fedgpt2.cli.runs import open_model, open_run
-from fedgpt2.cli.sample import continuation
+from fedgpt2.api.evaluate import simple_models
+from fedgpt2.api.runs import open_model, open_run
+from fedgpt2.api.sample import continuation
 from fedgpt2.model.gpt2 import GPT2, initialise
 
 __all__ = ["learned"]
 
 _PROMPTS = ("The people of the United States", "I recommend to the Congress", "Our country")
-_SETTINGS = SampleSettings(tokens=30, temperature=0.7)
 
 
 def learned(run_dir: str) -> list[str]:
@@ -32,5 +30,6 @@ def learned(run_dir: str) -> list[str]:
 
 def _text(model: GPT2, prompt: str, generator: torch.Generator) -> str:
     """Return a continuation of the prompt in one line, without control characters."""
-    text = " ".join("".join(continuation(model, _SETTINGS, generator, prompt)).split())
+    pieces = continuation(model, prompt, tokens=30, temperature=0.7, top_k=50, generator=generator)
+    text = " ".join("".join(pieces).split())
     return "".join(character for character in text if character.isprintable())

@@ -33,7 +33,7 @@ def help_text(flags: Sequence[Flag], *, prog: str, about: str, example: str, eve
 _SOURCES = (
     f"Settings may also come from the environment (--run.dir is {ENV_PREFIX}_RUN__DIR) or a TOML file "
     "(--config FILE); flags override the environment, the environment overrides the file. docs/settings.md explains "
-    "every setting."
+    "the settings of a run."
 )
 
 

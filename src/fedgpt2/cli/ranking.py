@@ -2,15 +2,18 @@
 
 from collections.abc import Sequence
 
+from fedgpt2.api.settings import warn
 from fedgpt2.cli.commands import RankingSettings
 from fedgpt2.cli.ranking_report import report
+from fedgpt2.compat.flags import former_flags
+from fedgpt2.compat.settings import translate
 from fedgpt2.config import Ranking
-from fedgpt2.config.flags import flags_of, suggestion
+from fedgpt2.config.flags import flags_of, suggestion, values_of
 from fedgpt2.errors import UsageError
 
 __all__ = ["changes_of", "run"]
 
-_MEASURED = ("rule", "tokens", "audits")  # settings of the measurements in a round, which a replay cannot repeat
+_MEASURED = ("rule", "tokens", "audits", "sample", "audit")  # they decide what a round measures
 
 
 def run(settings: RankingSettings) -> int:
@@ -19,7 +22,7 @@ def run(settings: RankingSettings) -> int:
     Raises UsageError for an unknown setting, RunDirectoryError for a ledger that was edited.
     """
     changes = changes_of(settings.set)
-    if changes and not settings.replay:
+    if settings.set and not settings.replay:
         raise UsageError("--set changes what --replay ranks by; add --replay")
     text, equal = report(settings, changes)
     print(text)
@@ -31,15 +34,17 @@ def changes_of(words: Sequence[str]) -> dict[str, object]:
 
     Raises UsageError for anything but settings of the group `ranking`, and for those in `_MEASURED`.
     """
-    flags = {f"ranking.{flag.key}": flag for flag in flags_of(Ranking())}
+    today = flags_of(Ranking(), "ranking.")
+    flags = {flag.key: flag for flag in (*today, *former_flags(today))}
     changes: dict[str, object] = {}
     for word in words:
         name, equals, text = word.partition("=")
         if name not in flags:
-            raise UsageError(f"--set {word}: not a setting of ranking{suggestion(name, flags)}")
+            raise UsageError(f"--set {word}: not a setting of ranking{suggestion(name, [flag.key for flag in today])}")
         if not equals:
             raise UsageError(f"--set {word}: add a value, as in {name}=VALUE")
-        if flags[name].key in _MEASURED:
+        if name.removeprefix("ranking.") in _MEASURED:
             raise UsageError(f"--set {word}: it decides what is measured in a round; a replay cannot measure again")
-        changes[flags[name].key] = flags[name].read(text, f"--set {name}")
-    return changes
+        changes[name] = flags[name].read(text, f"--set {name}")
+    mapped = translate(values_of(Ranking(), "ranking."), [changes], warn)
+    return {name.removeprefix("ranking."): value for name, value in mapped.items()}

@@ -9,8 +9,8 @@ from typing import Any
 
 import msgspec
 
+from fedgpt2.api.runs import open_run, stored_ranking
 from fedgpt2.cli.commands import RankingSettings
-from fedgpt2.cli.runs import find_run, open_run
 from fedgpt2.errors import RunDirectoryError, UsageError
 from fedgpt2.ledger.ledger import Ledger
 from fedgpt2.ledger.receipt_file import compare, read_receipts
@@ -43,13 +43,13 @@ def report(settings: RankingSettings, changes: Mapping[str, object]) -> tuple[st
     Raises RunDirectoryError for a ledger that was edited or lacks a receipt's round, UsageError for an unknown miner or
     an unusable file of receipts.
     """
-    path = open_run(find_run(settings.run_dir)).path / "ledger.sqlite"
-    with closing(Ledger(path, reading=True)) as ledger:
+    run = open_run(settings.run_dir)
+    with closing(Ledger(run.folder / "ledger.sqlite", reading=True)) as ledger:
         receipts = read_receipts(settings.receipts, ledger.meta("run_id") or "") if settings.receipts else []
-        ledger.verify(receipts)
+        ledger.verify(receipts, head=settings.head)
         discarded = compare(ledger, receipts)
         if not ledger.last_round():
-            raise RunDirectoryError(f"{path} holds no evidence: no round was ranked yet")
+            raise RunDirectoryError(f"{run.path} holds no evidence: no round was ranked yet")
         again = _Again(ledger, changes)
         replayed = _compare(ledger, again) if settings.replay else None
         if settings.miner:
@@ -85,14 +85,14 @@ class _Again:
 def _compare(ledger: Ledger, again: _Again) -> Replayed:
     """Compare the ranking in the records and in the stored table with that of `again`."""
     others = [record.round for record in ledger.records() if record.evidence.revision != REVISION]
-    found = differences(ledger.records(), again) + check_stored(_stored(ledger), again.last())[1]
+    found = differences(ledger.records(), again) + check_stored(stored_ranking(ledger), again.last())[1]
     differing = [each for each in found if not each.rounding]
     return Replayed(ledger.last_round(), others, again.changes, differing, len(found) - len(differing))
 
 
 def _table_text(ledger: Ledger, again: _Again, replayed: Replayed | None, *, as_json: bool) -> str:
     """Format the table, that of `again` if there was a replay, and the result of the replay."""
-    number, head, stored = ledger.last_round(), ledger.head, _stored(ledger)
+    number, head, stored = ledger.last_round(), ledger.head, stored_ranking(ledger)
     lines = stored if stored and not replayed else check_stored(stored, again.last())[0]
     if as_json:
         answer = {"round": number, "head": head, "miners": [asdict(line) for line in lines]}
@@ -103,14 +103,6 @@ def _table_text(ledger: Ledger, again: _Again, replayed: Replayed | None, *, as_
     elif replayed:
         shown += ["", *difference_lines(replayed)]
     return "\n".join(shown + ([f"the hash chain is intact; its head is {head}"] if replayed else []))
-
-
-def _stored(ledger: Ledger) -> list[Rank]:
-    """Return the ranking table stored in the ledger file; empty if there is none."""
-    try:
-        return msgspec.json.decode(ledger.meta("ranking") or "[]", type=list[Rank])
-    except msgspec.DecodeError as error:
-        raise RunDirectoryError(f"the ranking stored beside the ledger is damaged: {error}") from error
 
 
 def _table_lines(lines: Sequence[Rank]) -> list[str]:

@@ -11,20 +11,16 @@ from rich.console import Console
 from rich.table import Table
 
 from fedgpt2 import event_loop
+from fedgpt2.api.simulation import MOST_MINERS, run_simulation
 from fedgpt2.cli.commands import SimulateSettings
 from fedgpt2.cli.simulation_files import Labelled, check_files, write_files
 from fedgpt2.cli.sweep import run_sweep
-from fedgpt2.errors import UsageError
-from fedgpt2.event_loop import Stop
-from fedgpt2.observe.factory import observer_for
 from fedgpt2.observe.text import loss, many, short_key
-from fedgpt2.simulate.program import run_simulation
 from fedgpt2.simulate.result import Miner, Result, RoundResult
 
 __all__ = ["run", "show"]
 
 _INTERRUPTED = 130
-_MOST_MINERS = 24  # with more miners, the live console and the table with a row for each miner are left out
 _MOST_ROUNDS = 12
 _TEXTS = ("", "miner", "weights", "refusals")  # columns with text instead of numbers
 _STATUSES = ("admitted", "refused", "failed")
@@ -33,17 +29,9 @@ _STATUSES = ("admitted", "refused", "failed")
 def run(settings: SimulateSettings) -> int:
     """Run a simulation and print its results; if interrupted, print those so far and return 130."""
     check_files(settings.out, settings.plot)
-    if settings.run.scalars and not settings.run.dir:
-        raise UsageError(f"--run.scalars {settings.run.scalars}: name a folder with --run.dir")
-    return event_loop.run(partial(run_sweep if settings.sweep else _simulate, settings))
-
-
-async def _simulate(settings: SimulateSettings, stop: Stop) -> int:
-    many_miners = settings.miners > _MOST_MINERS and settings.log.format == "auto"
-    with observer_for(sys.stderr, "lines" if many_miners else settings.log.format, settings.run.scalars) as observer:
-        result = await run_simulation(settings.config(), stop, observer)
-        if not result.finished:
-            observer.notice(f"stopped after {len(result.rounds)} of {settings.rounds} rounds")
+    if settings.sweep:
+        return event_loop.run(partial(run_sweep, settings))
+    result = run_simulation(settings.config(), handle_signals=True)
     if settings.json:
         print(json.dumps(result.document(), allow_nan=False))
     else:
@@ -61,7 +49,7 @@ def show(result: Result, out: TextIO) -> None:
         return
     console.print(_rounds(result.rounds))
     console.print(_groups(result))
-    if len(result.miners) <= _MOST_MINERS:
+    if len(result.miners) <= MOST_MINERS:
         console.print(_miners(result))
 
 

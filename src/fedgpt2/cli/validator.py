@@ -1,24 +1,24 @@
-"""`fedgpt2 validator`: train a model with the gradients of miners."""
+"""`fedgpt2 validator` and `fedgpt2 train`: train a model with the gradients of miners."""
 
-import sys
+from contextlib import suppress
 
-from fedgpt2 import event_loop
-from fedgpt2.config import ValidatorConfig
-from fedgpt2.dashboard.program import watched
-from fedgpt2.event_loop import Stop
-from fedgpt2.observe.factory import observer_for
-from fedgpt2.observe.observer import Observer
-from fedgpt2.validator.program import run_validator
+from fedgpt2.api.train import train
+from fedgpt2.api.validator import run_validator
+from fedgpt2.config import TrainConfig, ValidatorConfig
+from fedgpt2.event_loop import Stopped
 
-__all__ = ["run"]
+__all__ = ["run", "run_with_miners"]
 
 
 def run(config: ValidatorConfig) -> int:
-    """Run a validator until `--rounds` are done or it is stopped; return the exit code."""
-    with observer_for(sys.stdout, config.log.format, config.run.scalars) as shown:
-        return event_loop.run(lambda stop: _run(config, stop, shown))
+    """Run a validator until the run is over or it is stopped; return the exit code."""
+    with suppress(Stopped):
+        run_validator(config, handle_signals=True)
+    return 0
 
 
-async def _run(config: ValidatorConfig, stop: Stop, shown: Observer) -> int:
-    async with watched(config.dashboard, shown) as observer:
-        return await run_validator(config, stop, observer)
+def run_with_miners(config: TrainConfig) -> int:
+    """Do the same with miners on this machine."""
+    with suppress(Stopped):
+        train(config, handle_signals=True)
+    return 0

@@ -20,7 +20,7 @@ from fedgpt2.settings import Auto, plain
 if TYPE_CHECKING:
     from _typeshed import DataclassInstance
 
-__all__ = ["ENV_PREFIX", "KINDS", "Flag", "flags_of", "replace_values", "suggestion", "variable"]
+__all__ = ["ENV_PREFIX", "KINDS", "Flag", "flags_of", "replace_values", "suggestion", "values_of", "variable"]
 
 ENV_PREFIX = "FEDGPT2"
 
@@ -130,6 +130,11 @@ def flags_of(settings: "DataclassInstance", prefix: str = "") -> tuple[Flag, ...
             meta = {name: value for name, value in field.metadata.items() if name != "flag"}
             found.append(Flag(key, str if many else type(plain(value)), many, value, **meta))
     return tuple(found)
+
+
+def values_of(settings: "DataclassInstance", prefix: str = "") -> dict[str, Any]:
+    """Return key -> value for each setting of `settings` and its groups."""
+    return {flag.key: flag.default for flag in flags_of(settings, prefix)}
 
 
 def replace_values(settings: S, values: Mapping[str, Any], prefix: str = "") -> S:

@@ -13,7 +13,7 @@ class Checkpoint(Settings):
 
     every: int = setting(
         auto(1),
-        "rounds between checkpoints; auto or 0: by time, in at most 2 % of it",
+        "rounds between checkpoints; auto or 0: by time, in at most 1 % of it",
         note="There is always one at the end. After a crash, the rounds since the last checkpoint are repeated.",
         least=0,
     )

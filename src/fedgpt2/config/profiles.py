@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 from typing import TypeVar
 
-from fedgpt2.config.flags import flags_of, replace_values
+from fedgpt2.config.flags import replace_values, values_of
 from fedgpt2.config.network import is_loopback
 from fedgpt2.config.programs import SimulationConfig, ValidatorConfig
 from fedgpt2.errors import UsageError
@@ -36,7 +36,7 @@ def with_profile(config: C) -> C:
     codec = config.codec
     if codec.profile and codec.profile not in PROFILES:
         raise UsageError(f"--codec.profile {codec.profile}: no such profile; one of {', '.join(PROFILES)}")
-    left = {flag.key for flag in flags_of(config) if isinstance(flag.default, Auto)}
+    left = {key for key, value in values_of(config).items() if isinstance(value, Auto)}
     if not codec.profile and codec.state != "fp32":
         left.discard("codec.update")
     values = PROFILES[codec.profile or _usual(config)]

@@ -10,7 +10,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from numbers import Integral, Real
 from typing import Any
 
-from fedgpt2.config.flags import ENV_PREFIX, KINDS, Flag, flags_of, suggestion, variable
+from fedgpt2.config.flags import ENV_PREFIX, KINDS, Flag, suggestion, values_of, variable
 from fedgpt2.errors import UsageError
 from fedgpt2.settings import Auto, path_of
 
@@ -53,6 +53,8 @@ def from_table(
     for key, value in _flatten(table):
         if key in known:
             values[known[key].key] = _read(known[key], value, f"{source}{key} =")
+        elif not source and (member := next((each for each in known if each.startswith(f"{key}.")), None)):
+            raise UsageError(f"{key} is a group of settings: write {key}={{{member.partition('.')[2]!r}: ...}}")
         elif key not in ignored:
             shown = [key for key, flag in known.items() if flag.help]
             raise UsageError(f"{source}unknown setting {key}{suggestion(key, [*shown, *ignored])}")
@@ -64,7 +66,7 @@ def _flatten(table: Mapping[str, object], prefix: str = "") -> Iterator[tuple[st
         if isinstance(value, Mapping):
             yield from _flatten(value, f"{prefix}{name}.")
         elif dataclasses.is_dataclass(value) and not isinstance(value, type):
-            yield from ((flag.key, flag.default) for flag in flags_of(value, f"{prefix}{name}."))
+            yield from values_of(value, f"{prefix}{name}.").items()
         else:
             yield prefix + name, value
 

@@ -50,25 +50,29 @@ __all__ = ["run"]
 _LEAST_DIFFERENCE = 1.0  # of two clocks, in seconds, that is reported
 
 
-def run(settings: DoctorValidatorSettings) -> int:
-    """Print the findings; return the exit code: 0 if the validator can start, else 1."""
+def run(settings: DoctorValidatorSettings, stored: str) -> int:
+    """Print the findings; return the exit code: 0 if the validator can start, else 1.
+
+    `stored`: the folder from which to read the run that would be resumed.
+    """
 
     async def run_all(stop: Stop) -> int:
-        checks = partial(_check, with_profile(settings.config()), stop, trial=settings.trial)
+        checks = partial(_check, with_profile(settings.config()), stored, stop, trial=settings.trial)
         return await run_checks(checks, stop, as_json=settings.json)
 
     return event_loop.run(run_all)
 
 
-async def _check(config: ValidatorConfig, stop: Stop, report: Report, *, trial: bool) -> None:
+async def _check(config: ValidatorConfig, stored: str, stop: Stop, report: Report, *, trial: bool) -> None:
     device = await check_device(report, config.device, config.run.threads)
     addresses = await report.check("settings", off_loop(_settings, config), lambda found: many(len(found), "miner"))
     model = await report.check("model", off_loop(sized, config.model), lambda model: model.preset)
     if model is not None:
-        config = replace(config, model=model)
+        resumed = replace(config, model=model, run=replace(config.run, dir=stored))
         with suppress(FedGPT2Error):  # the checks of the text and of the folder report it
-            config = await off_loop(resolve_for_run, config)
-        await report.check("text", off_loop(_read_text, config), _describe_text)
+            resumed = await off_loop(resolve_for_run, resumed)
+        await report.check("text", off_loop(_read_text, resumed), _describe_text)
+        config = replace(resumed, run=replace(resumed.run, dir=config.run.dir))
     in_use = "is in use by another validator; choose another --run.dir"
     usable = await check_folder(report, config.run.dir, "", in_use)
     if device and addresses is not None and model and usable:

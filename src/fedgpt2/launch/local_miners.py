@@ -11,7 +11,7 @@ from fedgpt2.errors import UsageError
 from fedgpt2.launch.process_group import ProcessGroup
 from fedgpt2.storage.files import disk_errors
 
-__all__ = ["ADMISSIBLE", "CYCLE", "LOCAL", "free_ports", "miner_flags", "new_folder", "start_miner"]
+__all__ = ["ADMISSIBLE", "CYCLE", "LOCAL", "free_ports", "is_free", "miner_flags", "new_folder", "start_miner"]
 
 CYCLE = ("wrong_shapes", "nan", "stale", "sign_flip", "scale", "scale_bound")
 """Attacks that a hostile miner sends in turn, by their names in `simulate.attacks.registry`."""
@@ -23,11 +23,13 @@ _PORTS = range(10_000, 32_768)  # the system gives higher ones to any program, a
 
 def free_ports(count: int) -> tuple[int, ...]:
     """Return `count` different ports that are free on loopback."""
-    return tuple(islice(filter(_is_free, random.SystemRandom().sample(_PORTS, 100 + count)), count))
+    return tuple(islice(filter(is_free, random.SystemRandom().sample(_PORTS, 100 + count)), count))
 
 
-def _is_free(port: int) -> bool:
+def is_free(port: int) -> bool:
+    """Whether a miner could listen on this port of loopback."""
     with socket.socket() as probe:
+        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # as the miner does
         try:
             probe.bind(("127.0.0.1", port))
         except OSError:

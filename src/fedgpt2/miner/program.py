@@ -51,11 +51,13 @@ async def run_miner(
     strategy: Strategy | None = None,
     processes: Processes | None = None,
     subnet: Subnet | None = None,
+    ready: Callable[[str], None] | None = None,
 ) -> int:
     """Serve until `stop` is set; returns the exit code. `encoder`, `strategy` and `subnet` replace the default ones.
 
     With an `encoder`, the miner takes no local steps, whose residual the default encoder keeps. `say` prints a line.
     `processes`: the processes that compute the gradients, if there are several; all but this one run `assist`.
+    `ready` gets the miner's entry for `--axons` when it accepts orders.
     Raises, before the port opens: DeviceError, UsageError (validators, model, strategy or wallet), CorpusError,
     RunDirectoryError, PortInUseError; later DeviceError, DiskFullError or RunDirectoryError.
     """
@@ -87,7 +89,7 @@ async def run_miner(
     context = MinerContext(signer, MinerCorpus(source), trainer, encoder or HonestEncoder(local), downloader)
     with exclusive(folder, "is in use by another miner with this hotkey; choose another --wallet.hotkey"):
         journal = await off_loop(OrderJournal, folder)
-        return await serve(config, context, journal, stop, say, subnet)
+        return await serve(config, context, journal, stop, say, subnet, ready)
 
 
 def check_network(config: MinerConfig) -> None:
@@ -122,6 +124,7 @@ async def serve(
     stop: Stop,
     say: Callable[[str], None],
     subnet: Subnet | None = None,
+    ready: Callable[[str], None] | None = None,
 ) -> int:
     """Work until `stop` is set, then close `journal`. Raises PortInUseError, DiskFullError, RunDirectoryError."""
     metrics = MinerMetrics()
@@ -141,13 +144,15 @@ async def serve(
 
     spawn(report_progress(miner.phase, say))
     try:
-        await _open(config, server, miner.hotkey, say)
+        address = await _open(config, server, miner.hotkey, say)
         if config.validator:
             spawn(keep_connected(server, context.signer, validator_address(config.validator), say))
         if subnet:
             registration = Registration(config, subnet, context.signer, authenticator, server.port, say)
             spawn(poll(subnet, registration.update, say))
         async with metrics.served(config.metrics):
+            if ready:
+                ready(address)
             with suppress(Stopped):
                 await until_stopped(stop, miner.failed)
     finally:
@@ -160,18 +165,20 @@ async def serve(
     return 0
 
 
-async def _open(config: MinerConfig, server: Server, hotkey: Hotkey, say: Callable[[str], None]) -> None:
-    """Listen on the axon's port, unless the miner itself connects to the validator; say how a validator uses it."""
+async def _open(config: MinerConfig, server: Server, hotkey: Hotkey, say: Callable[[str], None]) -> str:
+    """Listen on the axon's port, unless the miner itself connects to the validator; say and return its address."""
     if config.validator:
         await server.prepare()
         say(f"the validator uses this miner with --axons {hotkey}")
-        return
+        return hotkey
     await server.start()
+    address = f"{hotkey}@{reachable(config.axon.host)}:{server.port}"
     where = f"listening on {config.axon.host}:{server.port}"
     if is_loopback(config.axon.host) or config.chain.netuid:
         say(f"{where} as {hotkey}")
     else:
-        say(f"{where}; a validator uses this miner with --axons {hotkey}@{reachable(config.axon.host)}:{server.port}")
+        say(f"{where}; a validator uses this miner with --axons {address}")
+    return address
 
 
 def _fail(miner: Miner, ended: asyncio.Task[None]) -> None:

@@ -2,15 +2,17 @@
 
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence, Set
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
+from typing import Any
 
-from fedgpt2.config import SimulationConfig
+from fedgpt2.config import MinerLimits, SimulationConfig, ValidatorConfig
 from fedgpt2.observe.board import Board
 from fedgpt2.observe.observer import RunStart
 from fedgpt2.protocol.round_record import RoundRecord
 from fedgpt2.ranking.table import Rank
 from fedgpt2.simulate.participants import Participants
 from fedgpt2.types import Hotkey
+from fedgpt2.validator.run_settings import settings_json
 
 __all__ = ["Miner", "Result", "RoundResult", "summarise"]
 
@@ -73,13 +75,23 @@ class Result:
     def document(self) -> dict[str, object]:
         """Return the result as `fedgpt2 simulate --json` prints it."""
         return {
-            "settings": asdict(self.config),
+            "settings": _settings(self.config),
             "val_loss": self.val_loss,
             "final_val_loss": self.final_val_loss,
             "unigram_loss": self.unigram_loss,
             "miners": [asdict(miner) for miner in self.miners],
             "rounds": [asdict(row) for row in self.rounds],
         }
+
+
+def _settings(config: SimulationConfig) -> dict[str, Any]:
+    """Return the settings as JSON values, with those that follow from them, as in a run's config.json."""
+    tokens = config.miners * config.data.windows * (config.data.seq_len or config.model.shape.block_size)
+    groups = {name: getattr(config, name) for name in ("model", "ranking", "run", "log")}
+    derived = settings_json(ValidatorConfig(optimizer=replace(config.optimizer, batch=tokens), **groups))
+    settings = asdict(config)
+    settings["limits"]["model_parameters"] = MinerLimits().model_parameters  # of the simulated miners
+    return settings | {name: derived[name] | settings[name] for name in ("optimizer", "ranking", "run")}
 
 
 def summarise(

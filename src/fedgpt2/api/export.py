@@ -1,4 +1,4 @@
-"""`fedgpt2 export`: write a folder that transformers can open.
+"""Write a run's model as a folder that transformers can open.
 
 model.safetensors       the weights after the exported round, as miners receive them (their digest is in the ledger);
                         or, if the learning rate does not decay, the average of the weights over the last rounds.
@@ -11,14 +11,15 @@ README.md run.json      model card, and data of the run
 
 import json
 import math
+import os
 import re
 import struct
 from collections.abc import Mapping
-from pathlib import PurePath
+from dataclasses import dataclass
+from pathlib import Path, PurePath
 from typing import Any
 
-from fedgpt2.cli.commands import ExportSettings
-from fedgpt2.cli.runs import StoredRun, find_run, open_model, open_run
+from fedgpt2.api.runs import StoredRun, open_model, open_run
 from fedgpt2.config import path_of
 from fedgpt2.data.tokenizer import EOT, tokenizer_files
 from fedgpt2.errors import UsageError
@@ -28,7 +29,7 @@ from fedgpt2.storage.files import disk_errors, replace_durably, write_durably
 from fedgpt2.types import ModelShape, Schema
 from fedgpt2.version import __version__
 
-__all__ = ["run"]
+__all__ = ["Export", "export"]
 
 _TEXTS: Mapping[str, str] = {
     "sample": "the State of the Union addresses of the presidents of the United States, 1790 to 2021: works of the "
@@ -83,17 +84,32 @@ The tokeniser is GPT-2's (modified MIT licence, OpenAI).
 """
 
 
-def run(settings: ExportSettings) -> int:
-    """Write the folder; return the exit code.
+@dataclass(frozen=True)
+class Export:
+    """A folder that transformers opens. It can be passed wherever its path can."""
 
-    Raises UsageError if --out is not given, or if the folder is not empty and --overwrite is not given.
+    path: Path
+    """The folder."""
+    run: Path
+    """The run directory that it was made from."""
+    round: int
+    """The round after which the run had these weights."""
+
+    def __fspath__(self) -> str:
+        return str(self.path)
+
+
+def export(
+    run: str | os.PathLike[str], out: str | os.PathLike[str], *, round: int | None = None, overwrite: bool = False
+) -> Export:
+    """Write a run's model, tokenizer and model card to the folder `out`, as `fedgpt2 export` does.
+
+    `round`: that of the checkpoint; None: the newest. `overwrite`: write into a folder that is not empty.
     """
-    if not settings.out:
-        raise UsageError("--out is missing: name the folder to write")
-    out = path_of("--out", settings.out)
-    if out.exists() and (not out.is_dir() or any(out.iterdir())) and not settings.overwrite:
+    out = path_of("--out", os.fspath(out))
+    if out.exists() and (not out.is_dir() or any(out.iterdir())) and not overwrite:
         raise UsageError(f"--out {out}: exists and is not empty; --overwrite writes into it")
-    stored, model, number = open_model(open_run(find_run(settings.run_dir)), settings.round or None)
+    stored, model, number = open_model(open_run(run), round)
     facts = _facts(stored, number)
     with disk_errors(out):
         out.mkdir(parents=True, exist_ok=True)
@@ -106,8 +122,7 @@ def run(settings: ExportSettings) -> int:
     }
     for name, text in files.items():
         write_durably(out / name, text.encode())
-    print(f"{out}: round {number} of {stored.path}")
-    return 0
+    return Export(out, stored.path, number)
 
 
 def _facts(run: StoredRun, number: int) -> dict[str, Any]:

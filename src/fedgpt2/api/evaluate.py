@@ -1,19 +1,17 @@
-"""`fedgpt2 evaluate`: measure the loss of a model, of a unigram and of a bigram model on the same held-out text."""
+"""Measure the loss of a model, of a unigram and of a bigram model on the same held-out text."""
 
-import json
 import math
-import sys
-from collections.abc import Mapping
-from dataclasses import replace
+import os
+from contextlib import closing
+from dataclasses import dataclass
 from pathlib import Path
 
 import numpy as np
 from rich.console import Console
 from rich.progress import track
 
-from fedgpt2.cli.commands import EvaluateSettings
-from fedgpt2.cli.runs import StoredRun, find_run, open_model, open_run
-from fedgpt2.config import Data
+from fedgpt2.api.runs import StoredRun, find_run, open_model, open_run
+from fedgpt2.config import Data, DataSource
 from fedgpt2.data.sources import open_corpus
 from fedgpt2.data.tokenizer import EOT, load
 from fedgpt2.data.tokens import Tokens
@@ -21,54 +19,62 @@ from fedgpt2.errors import CorpusError, UsageError
 from fedgpt2.model.gpt2 import GPT2, mean_loss
 from fedgpt2.model.hardware import device_errors, resolve
 from fedgpt2.model.pretrained import find_model, read_shape, read_weights
+from fedgpt2.settings import part_of
 
-__all__ = ["evaluate", "open_any", "run", "simple_models"]
+__all__ = ["Evaluation", "evaluate", "open_any", "simple_models"]
 
 _KEY = bytes(32)  # determines the held-out windows, so that every model gets the same ones
 _MICRO_BATCH = 4
 
 
-def run(settings: EvaluateSettings) -> int:
-    """Print loss, perplexity and bits per byte; return the exit code."""
-    resolve(settings.device)  # so that a missing device is the only line
-    settings = replace(settings, model=find_run(settings.model))
-    print(f"reading {settings.model} and {settings.windows} windows of text; this may take minutes", file=sys.stderr)
-    found = evaluate(settings)
-    if settings.json:
-        print(json.dumps(found))
-        return 0
-    print(f"{settings.model} on {settings.data.source}, {found['tokens']:,} tokens ({found['bytes']:,} bytes)")
-    for name in ("loss", "perplexity", "bits_per_byte"):
-        print(f"{name.replace('_', ' '):14} {found[name]:.4f}")
-    print(f"{'simple models':14} unigram {found['unigram_loss']:.4f}, bigram {found['bigram_loss']:.4f} (loss)")
-    return 0
+@dataclass(frozen=True)
+class Evaluation:
+    """How well a model predicts held-out text. Losses are in nats per token."""
+
+    loss: float
+    """The model's loss."""
+    perplexity: float
+    """e to the power of `loss`."""
+    bits_per_byte: float
+    """The loss per byte of text, which does not depend on the tokenizer."""
+    unigram_loss: float
+    """The loss of a unigram model of the same text."""
+    bigram_loss: float
+    """The loss of a bigram model."""
+    tokens: int
+    """The number of predicted tokens."""
+    bytes: int
+    """Their length."""
 
 
-def evaluate(settings: EvaluateSettings) -> Mapping[str, float]:
-    """Measure the losses of the model, a unigram and a bigram model on the same held-out text, in nats per token.
+def evaluate(
+    model: str | os.PathLike[str],
+    data: str | DataSource = "refinedweb",
+    *,
+    windows: int = 16,
+    seq_len: int | None = None,
+    round: int | None = None,
+    device: str = "cpu",
+) -> Evaluation:
+    """Measure a model on held-out windows of `data`, as `fedgpt2 evaluate` does.
 
-    Raises UsageError if there is no such model or its context is shorter than `--seq_len`, CorpusError if the text
-    cannot be read or is too small, DeviceError if the device is missing or full.
+    `model`: a run, a folder that transformers wrote, or OWNER/NAME on the Hugging Face hub. `seq_len`: tokens per
+    window; None: the model's context. `round`: that of a run's checkpoint; None: the newest.
     """
-    device = resolve(settings.device)
-    model = open_any(settings.model, settings.round or None)
-    seq_len = settings.seq_len or model.shape.block_size
-    if seq_len > model.shape.block_size:
-        raise UsageError(f"--seq_len {seq_len}: the model reads {model.shape.block_size} tokens")
-    corpus = open_corpus(Data(**vars(settings.data), max_slots=1, max_pages=1), seq_len, seed=0)
-    windows = corpus.report(_KEY, settings.windows)
-    with device_errors(device):
-        loss = _loss(model.bind(model.weights.to(device)), windows)
-    tokens, size = windows[:, 1:].size, text_bytes(windows)
-    return {
-        "loss": loss,
-        "perplexity": math.exp(loss),
-        "bits_per_byte": loss * tokens / math.log(2) / size,
-        "unigram_loss": corpus.unigram(windows),
-        "bigram_loss": corpus.bigram(windows),
-        "tokens": tokens,
-        "bytes": size,
-    }
+    if windows < 1:
+        raise UsageError(f"--windows {windows}: at least 1")
+    place, found = resolve(device), open_any(find_run(model), round or None)
+    seq_len = seq_len or found.shape.block_size
+    if seq_len > found.shape.block_size:
+        raise UsageError(f"--seq_len {seq_len}: the model reads {found.shape.block_size} tokens")
+    source = DataSource(data) if isinstance(data, str) else part_of(data, DataSource)
+    with closing(open_corpus(Data(**vars(source), max_slots=1, max_pages=1), seq_len, seed=0)) as corpus:
+        text = corpus.report(_KEY, windows)
+        with device_errors(place):
+            loss = _loss(found.bind(found.weights.to(place)), text)
+        tokens, size = text[:, 1:].size, text_bytes(text)
+        bits = loss * tokens / math.log(2) / size
+        return Evaluation(loss, math.exp(loss), bits, corpus.unigram(text), corpus.bigram(text), tokens, size)
 
 
 def _loss(model: GPT2, windows: Tokens) -> float:

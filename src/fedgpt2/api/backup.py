@@ -1,14 +1,14 @@
-"""`fedgpt2 backup`: copy a run directory, also while a validator uses it."""
+"""Copy a run directory, also while a validator uses it."""
 
 import contextlib
+import os
 import shutil
 import tempfile
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
 
-from fedgpt2.cli.commands import BackupSettings
-from fedgpt2.cli.runs import open_run
+from fedgpt2.api.runs import run_folder
 from fedgpt2.config import path_of
 from fedgpt2.errors import CheckpointError, UsageError
 from fedgpt2.ledger.ledger import Ledger
@@ -16,28 +16,25 @@ from fedgpt2.storage.checkpoints import check_complete
 from fedgpt2.storage.database import copy_database
 from fedgpt2.storage.files import disk_errors
 
-__all__ = ["run"]
+__all__ = ["backup"]
 
 _FILES = ("config.json", "manifest.json", "evaluation.key")
 _ATTEMPTS = 5  # a validator may remove the checkpoint before it is secured
 
 
-def run(settings: BackupSettings) -> int:
-    """Write the copy; return the exit code. A validator can continue the run from it.
+def backup(run: str | os.PathLike[str], out: str | os.PathLike[str], *, round: int | None = None) -> int:
+    """Copy a run to the new folder `out`, also while it goes on, as `fedgpt2 backup` does; return the copy's round.
 
-    Raises UsageError if --out is missing or exists, CheckpointError if the run has no checkpoint to copy.
+    A validator can continue the run from the copy. `round`: go back to the last checkpoint up to this round.
     """
-    if not settings.out:
-        raise UsageError("--out is missing: name the folder to write")
-    out = path_of("--out", settings.out)
+    out = path_of("--out", os.fspath(out))
     if out.exists():
         raise UsageError(f"--out {out}: exists already")
-    source = open_run(settings.run_dir).path
+    source = run_folder(run)
     with disk_errors(out), _beside(out) as copy:
-        number = _copy(source, copy, settings.round)
+        number = _copy(source, copy, round or 0)
         copy.rename(out)
-    print(f"{out}: {source} after round {number}")
-    return 0
+    return number
 
 
 @contextlib.contextmanager

@@ -2,41 +2,64 @@
 
 import json
 import os
-import sys
+import weakref
 from collections.abc import Iterator, Mapping
-from contextlib import closing
-from dataclasses import dataclass
+from contextlib import ExitStack, closing
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+import msgspec
+
 from fedgpt2 import codec
+from fedgpt2.api.settings import warn
+from fedgpt2.compat.runs import readable
 from fedgpt2.config import path_of
 from fedgpt2.errors import CheckpointError, RunDirectoryError
 from fedgpt2.ledger.ledger import Ledger
 from fedgpt2.model.gpt2 import GPT2
 from fedgpt2.protocol.round_record import RoundRecord
 from fedgpt2.protocol.tensors import model_digest
+from fedgpt2.ranking.replay import table_of
+from fedgpt2.ranking.table import Rank, ranks
 from fedgpt2.storage import checkpoints
 from fedgpt2.types import ModelShape
 
-__all__ = ["StoredRun", "find_run", "open_model", "open_run"]
+__all__ = ["StoredRun", "find_run", "holds_run", "open_model", "open_run", "run_folder", "stored_ranking"]
 
 
 @dataclass(frozen=True)
 class StoredRun:
-    """A run on disk, as its config.json and its ledger describe it."""
+    """A run on disk, which may still go on. It can be passed wherever its path can."""
 
     path: Path
-    facts: Mapping[str, Any]  # config.json
+    """The run directory."""
+    facts: Mapping[str, Any] = field(repr=False)
+    """The content of its config.json."""
     shape: ModelShape
-    codec: str  # encoding of the weights sent to miners
-    checkpoints: Mapping[int, str]  # round -> folder name, newest first
-    head: str  # last hash of the ledger's hash chain
+    """The size of its model."""
+    checkpoints: Mapping[int, str]
+    """Round -> folder name of each checkpoint, newest first."""
+    head: str = field(repr=False)  # last hash of the ledger's hash chain
+    codec: str = field(repr=False)  # encoding of the weights sent to miners
+    folder: Path = field(repr=False)  # where its files are read: `path`, or a converted copy of an older format
+
+    def __fspath__(self) -> str:
+        return str(self.path)
 
     def records(self) -> Iterator[RoundRecord]:
-        """Yield the records of the committed rounds. Raises RunDirectoryError for a damaged record."""
-        with closing(Ledger(self.path / "ledger.sqlite", reading=True)) as ledger:
+        """Yield the record of each round, with the fields of rounds.jsonl."""
+        with closing(Ledger(self.folder / "ledger.sqlite", reading=True)) as ledger:
             yield from ledger.records()
+
+    def val_loss(self) -> dict[int, float]:
+        """Return round -> held-out loss after it, in nats per token, for the rounds that measured it."""
+        return {record.round: record.val_loss for record in self.records() if record.val_loss is not None}
+
+    def ranking(self) -> list[Rank]:
+        """Return the miners, best first, with the fields of `fedgpt2 ranking --json`."""
+        with closing(Ledger(self.folder / "ledger.sqlite", reading=True)) as ledger:
+            return stored_ranking(ledger) or list(ranks(table_of(ledger.records())[0]))
 
     def load_model(self, round_: int | None = None) -> tuple[GPT2, int]:
         """Load the weights after a round (None: the newest checkpoint) to the CPU; returns model and round.
@@ -50,13 +73,13 @@ class StoredRun:
         if number not in self.checkpoints:
             kept = ", ".join(map(str, sorted(self.checkpoints)))
             raise CheckpointError(f"{self.path} has no checkpoint of round {number}; kept are those of {kept}")
-        folder, name = self.path / "checkpoints", self.checkpoints[number]
+        folder, name = self.folder / "checkpoints", self.checkpoints[number]
         model = GPT2(self.shape)
         weights = model.weights
         checkpoint = checkpoints.load(folder, name, weights.schema, None)
         for tensor, values in checkpoint.further.get("broadcast", checkpoint.model).items():
             weights.views[tensor].copy_(values)
-        with closing(Ledger(self.path / "ledger.sqlite", reading=True)) as ledger:
+        with closing(Ledger(self.folder / "ledger.sqlite", reading=True)) as ledger:
             named = ledger.model_after(number)
         # encode and decode the weights as for miners; the digests and losses in the ledger are those of decoded weights
         for sent_as in (self.codec, "bf16"):  # a run may have begun with bf16, and gone on with fp32
@@ -70,13 +93,22 @@ class StoredRun:
         return model, number
 
 
-def find_run(name: str) -> str:
-    """Return `name` or, if it is a folder of runs, the one that trained last; says on stderr which one that is."""
+def stored_ranking(ledger: Ledger) -> list[Rank]:
+    """Return the ranking table stored in the ledger file; empty if there is none. Raises RunDirectoryError."""
+    try:
+        return msgspec.json.decode(ledger.meta("ranking") or "[]", type=list[Rank])
+    except msgspec.DecodeError as error:
+        raise RunDirectoryError(f"the ranking stored beside the ledger is damaged: {error}") from error
+
+
+def find_run(path: str | os.PathLike[str]) -> str:
+    """Return `path` or, if it is a folder of runs, the one that trained last; says on stderr which one that is."""
+    name = os.fspath(path)
     folder = Path(os.path.expanduser(name))  # `Path.expanduser` would raise for an unknown home directory
     latest = _latest_run(folder) if name and not (folder / "config.json").exists() else None
     if latest is None:
         return name
-    print(f"using {latest}, the run in {folder} that trained last", file=sys.stderr)
+    warn(f"using {latest}, the run in {folder} that trained last")
     return str(latest)
 
 
@@ -86,22 +118,40 @@ def _latest_run(folder: Path) -> Path | None:
     return max(files, key=os.path.getmtime).parent if files else None
 
 
-def open_run(run_dir: str) -> StoredRun:
-    """Open the run at `--run.dir`. Raises RunDirectoryError if there is none or it is damaged."""
-    path = path_of("--run.dir", run_dir)
-    file = path / "config.json"
-    if not file.is_file() or not (path / "ledger.sqlite").is_file():
+def holds_run(path: Path) -> bool:
+    """Whether a folder is a run directory."""
+    return (path / "config.json").is_file() and (path / "ledger.sqlite").is_file()
+
+
+def run_folder(run_dir: str | os.PathLike[str]) -> Path:
+    """Return the path of a run directory. Raises RunDirectoryError if it holds no run."""
+    path = path_of("--run.dir", os.fspath(run_dir))
+    if not holds_run(path):
         other = _latest_run(path.parent)
         hint = f", such as {other}" if other else ""
         raise RunDirectoryError(f"{path} holds no run; name one with --run.dir{hint}")
+    return path
+
+
+def open_run(run_dir: str | os.PathLike[str]) -> StoredRun:
+    """Open a run of any released version without changing it; in a folder of runs, the one that trained last."""
+    path = run_folder(find_run(run_dir))
+    with ExitStack() as stack:
+        run = _read(path, stack.enter_context(readable(path, warn)))
+        weakref.finalize(run, stack.pop_all().close)  # a converted copy lives as long as the object
+    return run
+
+
+def _read(path: Path, folder: Path) -> StoredRun:
+    file = folder / "config.json"
     try:
         facts = json.loads(file.read_text(encoding="utf-8"))
         shape, state_codec = ModelShape(**facts["model"]), str(facts["identity"]["codec.state"])
     except (ValueError, KeyError, TypeError) as error:
         raise RunDirectoryError(f"{file} is damaged: {error}") from error
-    with closing(Ledger(path / "ledger.sqlite", reading=True)) as ledger:
-        named = {number: name for number, name in ledger.checkpoints() if (path / "checkpoints" / name).is_dir()}
-        return StoredRun(path, facts, shape, state_codec, named, ledger.head)
+    with closing(Ledger(folder / "ledger.sqlite", reading=True)) as ledger:
+        named = {number: name for number, name in ledger.checkpoints() if (folder / "checkpoints" / name).is_dir()}
+        return StoredRun(path, facts, shape, named, ledger.head, state_codec, folder)
 
 
 def open_model(run: StoredRun, round_: int | None = None) -> tuple[StoredRun, GPT2, int]:
@@ -114,7 +164,7 @@ def open_model(run: StoredRun, round_: int | None = None) -> tuple[StoredRun, GP
         try:
             return run, *run.load_model(round_)
         except RunDirectoryError:
-            later = open_run(str(run.path))
+            later = open_run(run)
             if later.checkpoints == run.checkpoints:
                 raise
             run = later

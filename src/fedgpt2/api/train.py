@@ -1,0 +1,114 @@
+"""Train on this machine: a validator in this process, and a miner process for each device."""
+
+import asyncio
+import os
+import sys
+from collections.abc import Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from fedgpt2.api.running import observing, run
+from fedgpt2.api.runs import StoredRun
+from fedgpt2.api.settings import from_python
+from fedgpt2.api.validator import serve_validator, trained_run
+from fedgpt2.compat.runs import run_info
+from fedgpt2.config import Axon, DataSource, MinerConfig, MinerRun, TrainConfig, ValidatorConfig, Wallet, path_of
+from fedgpt2.config.flags import flags_of
+from fedgpt2.errors import SetupError
+from fedgpt2.event_loop import Stop
+from fedgpt2.launch.local_miners import free_ports, is_free
+from fedgpt2.launch.process_group import ProcessGroup
+from fedgpt2.model.hardware import resolve, usable_cores
+from fedgpt2.observe.observer import Observer
+from fedgpt2.settings import part_of
+from fedgpt2.storage.files import exclusive
+
+__all__ = ["train"]
+
+_START_SECONDS = 300.0  # time limit for the start of the miners on a busy machine
+_POLL_SECONDS = 0.2  # between two looks at the miners' processes
+
+
+def train(
+    config: TrainConfig | str | os.PathLike[str] | None = None,
+    *,
+    observer: Observer | None = None,
+    handle_signals: bool = False,
+    **settings: Any,  # noqa: ANN401  (each has the type of its setting)
+) -> StoredRun:
+    """Train with a validator and `miners` miners of this machine, by default one per GPU, as `fedgpt2 train` does.
+
+    Miners in `axons` take part, too. The wallets, receipts and logs of the local miners are in `run.dir`. If one of
+    them ends, so does the run, with its error.
+    """
+    chosen = from_python(TrainConfig(), config, settings)
+    folder = path_of("--run.dir", chosen.run.dir)
+    miners = _miners(chosen, folder)
+    with (
+        exclusive(folder / "logs", "is in use by another run; choose another --run.dir"),
+        ProcessGroup(folder / "logs") as processes,
+        observing(observer, sys.stdout, chosen.log.format, chosen.run.scalars) as shown,
+    ):
+        for number, miner in enumerate(miners, 1):
+            processes.start(f"miner-{number}", "fedgpt2", ("miner", *_flags(miner)))
+        validator = _validator(chosen, miners)
+        run(lambda stop: _supervised(validator, processes, stop, shown), handle_signals=handle_signals)
+    return trained_run(chosen)
+
+
+def _miners(config: TrainConfig, folder: Path) -> list[MinerConfig]:
+    """Return the settings of the local miners. Raises DeviceError if this machine lacks the device."""
+    cuda = resolve(config.device).type == "cuda"
+    devices = [f"cuda:{number}" for number in range(torch.cuda.device_count())] if cuda else [config.device]
+    count = config.miners or len(devices)
+    threads = config.run.threads or max(1, usable_cores() // count)
+    return [
+        MinerConfig(
+            wallet=Wallet("miners", f"M{i + 1}", str(folder / "wallets")),
+            axon=Axon(port),
+            data=part_of(config.data, DataSource),
+            gradient=config.gradient,
+            run=MinerRun(str(folder / "miners"), threads),
+            device=devices[i % len(devices)],
+        )
+        for i, port in enumerate(_ports(config, folder, count))
+    ]
+
+
+def _ports(config: TrainConfig, folder: Path, count: int) -> list[int]:
+    """Return a port for each miner; in a resumed run its earlier one, because the records name a miner by address."""
+    found = run_info(folder)
+    axons = found.settings.get("axons") if found else None
+    earlier = axons.get("addresses", ()) if isinstance(axons, dict) else ()
+    own = [int(axon) for axon in earlier if axon.isdecimal() and axon not in config.axons.addresses]
+    return [own[i] if i < len(own) and is_free(own[i]) else new for i, new in enumerate(free_ports(count))]
+
+
+def _flags(config: MinerConfig) -> list[str]:
+    usual = set(flags_of(MinerConfig()))
+    return [f"{flag.name}={flag.default}" for flag in flags_of(config) if flag not in usual]
+
+
+def _validator(config: TrainConfig, miners: Sequence[MinerConfig]) -> ValidatorConfig:
+    """Return the settings of a validator that waits for all local miners."""
+    addresses = (*(str(miner.axon.port) for miner in miners), *config.axons.addresses)
+    return replace(
+        part_of(config, ValidatorConfig),
+        axons=replace(config.axons, addresses=addresses, wait_seconds=max(config.axons.wait_seconds, _START_SECONDS)),
+        round=replace(config.round, min_miners=max(config.round.min_miners, len(miners))),
+    )
+
+
+async def _supervised(config: ValidatorConfig, miners: ProcessGroup, stop: Stop, shown: Observer) -> None:
+    """Run the validator. If a miner ends, stop it, and raise SetupError with the miner's last words."""
+    validator = asyncio.ensure_future(serve_validator(config, stop, shown))
+    while not (validator.done() or stop.is_set() or miners.ended()):
+        await asyncio.wait([validator], timeout=_POLL_SECONDS)
+    failed = [] if stop.is_set() else miners.ended()
+    stop.set()
+    await validator
+    if failed:
+        raise SetupError(failed[0])

@@ -1,0 +1,46 @@
+"""Run a validator from Python."""
+
+import os
+import sys
+from typing import Any
+
+from fedgpt2.api.running import observing, run
+from fedgpt2.api.runs import StoredRun, holds_run, open_run
+from fedgpt2.api.settings import from_python
+from fedgpt2.compat.runs import upgrade
+from fedgpt2.config import ValidatorConfig, path_of
+from fedgpt2.dashboard.program import watched
+from fedgpt2.event_loop import Stop, Stopped, off_loop
+from fedgpt2.observe.observer import Observer
+from fedgpt2.validator import program
+
+__all__ = ["run_validator", "serve_validator", "trained_run"]
+
+
+def run_validator(
+    config: ValidatorConfig | str | os.PathLike[str] | None = None,
+    *,
+    observer: Observer | None = None,
+    handle_signals: bool = False,
+    **settings: Any,  # noqa: ANN401  (each has the type of its setting)
+) -> StoredRun:
+    """Train with the miners at `axons`, as `fedgpt2 validator` does; a run that exists in `run.dir` is resumed."""
+    chosen = from_python(ValidatorConfig(), config, settings)
+    with observing(observer, sys.stdout, chosen.log.format, chosen.run.scalars) as shown:
+        run(lambda stop: serve_validator(chosen, stop, shown), handle_signals=handle_signals)
+    return trained_run(chosen)
+
+
+async def serve_validator(config: ValidatorConfig, stop: Stop, shown: Observer) -> None:
+    """Train until the run is over or `stop` is set, and serve its live page meanwhile."""
+    await off_loop(upgrade, path_of("--run.dir", config.run.dir), shown.notice)
+    async with watched(config.dashboard, shown) as observer:
+        await program.run_validator(config, stop, observer)
+
+
+def trained_run(config: ValidatorConfig) -> StoredRun:
+    """Open the run of a validator that has ended. Raises Stopped if a signal came before the run was created."""
+    folder = path_of("--run.dir", config.run.dir)
+    if not holds_run(folder):
+        raise Stopped
+    return open_run(folder)
