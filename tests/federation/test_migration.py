@@ -11,6 +11,7 @@ from contextlib import closing
 
 import pytest
 
+from fedgpt2.api.backup import backup
 from fedgpt2.compat.runs import readable, upgrade
 from fedgpt2.errors import DiskFullError, RunDirectoryError
 from fedgpt2.ledger.hash_chain import conversions_digest, pack, unpack
@@ -158,9 +159,12 @@ def test_a_run_in_use_is_read_but_not_migrated(run, original):
     assert not path.exists()
 
 
-def test_a_run_that_cannot_be_written_is_read(run, original, read_only):  # noqa: F811
+def test_a_run_that_cannot_be_written_is_read_and_backed_up(run, original, read_only):  # noqa: F811
     read_only(run)
     assert models(run) == written_models(original)
+    assert backup(run, copy := run.with_name("copy")) == ROUNDS
+    upgrade(copy, print)
+    assert models(copy) == written_models(original)
     with pytest.raises(RunDirectoryError, match=f"cannot use {run}"):
         upgrade(run, print)
 

@@ -1,34 +1,176 @@
-"""Runs that released versions wrote are resumed, ranked and exported.
+"""Runs that released versions wrote are resumed, ranked, shown and exported; tests/released/README.md describes them.
 
-Each archive in tests/released/ has a run directory of four miners, and what the same version then gave for it:
-NAME.ranking.json (`ranking --json`), NAME.export.json (run.json of `export`), and NAME.resumed.jsonl (rounds.jsonl
-after two more rounds). The validator had the flags below, and `--rounds`.
+Every expected value is one that the released version itself wrote.
 """
 
 import json
-import tarfile
-from pathlib import Path
+import urllib.request
+from collections import Counter
 
 import pytest
 from safetensors.torch import load_file
 
-ARCHIVES = Path(__file__).parents[1] / "released"
-FLAGS = ("--model.preset", "1x1x2x16", "--checkpoint.keep", 1, "--round.min_miners", 4)
-PROFILES = {"default": (), "wan": ("--codec.profile", "wan")}
+from tests.released.archives import ARCHIVES, FIRST_FLAGS, HONEST, unpack, write_hotkey
+
+from .federation import Federation, free_port, write_corpus
+from .program import wait_until
+
+_FLAGS = ("--model.preset", "1x1x2x16", "--checkpoint.keep", 1, "--round.min_miners", 4, "--data.source", "sample")
+FLAGS = {
+    "first": FIRST_FLAGS,
+    "default": (*_FLAGS, "--rounds", 14),
+    "wan": (*_FLAGS, "--rounds", 6, "--codec.profile", "wan"),
+}
+"""The flags with which each version went on to write NAME.resumed.jsonl."""
+
+GONE = {
+    # an audit now compares gradients, and measures no losses
+    *(f"rounds.jsonl.evidence.audits.{name}" for name in ("before", "after", "length")),
+    # `trials` is an empty list: no step along a single gradient is tried
+    *(f"rounds.jsonl.evidence.trials.{name}" for name in ("hotkey", "before", "after")),
+    # a limit of miners, which the validator never used
+    "config.json.settings.limits.model_parameters",
+}
+"""The keys of 0a6a106 whose facts no longer exist."""
 
 
-@pytest.fixture(params=PROFILES)
+@pytest.fixture
+def federation(tmp_path, shared):
+    """A federation with the keys, the text and the working directory of the run of 0a6a106."""
+    own = Federation(tmp_path, write_corpus(tmp_path / "corpus.txt").name)
+    write_hotkey(own.wallets, "validator", "V")
+    for name in HONEST:
+        write_hotkey(own.wallets, "miners", name)
+    yield own
+    own.close()
+
+
+@pytest.fixture(params=ARCHIVES)
 def name(request, federation):
     """The name of a run, unpacked in the federation's folder."""
-    with tarfile.open(ARCHIVES / f"a612d1d-{request.param}.tar.xz") as archive:
-        archive.extractall(federation.folder, filter="data")
+    unpack(request.param, federation.folder)
     return request.param
 
 
+first = pytest.mark.parametrize("name", ["first"], indirect=True)
+
+
 def output(federation, *argv):
-    program = federation.start(argv[0], argv)
+    """What a command prints. It leaves no temporary file."""
+    (temporary := federation.folder / "temporary").mkdir(exist_ok=True)
+    program = federation.start(argv[0], argv, environment={"TMPDIR": str(temporary)})
     program.ended()
+    assert not list(temporary.glob("fedgpt2-*"))
     return program.out
+
+
+def ranking(federation, name, *flags):
+    return json.loads(output(federation, "ranking", "--run.dir", name, "--json", *flags))
+
+
+def exported(federation, name):
+    output(federation, "export", "--run.dir", name, "--out", "model")
+    return read(federation, "model/run.json")
+
+
+def read(federation, file):
+    text = (federation.folder / file).read_text()
+    return [json.loads(line) for line in text.splitlines()] if file.endswith(".jsonl") else json.loads(text)
+
+
+def like(now, then):
+    """`now` with only the keys that `then` has, at every depth."""
+    if isinstance(then, dict):
+        return {key: like(now[key], value) for key, value in then.items()}
+    return [like(*pair) for pair in zip(now, then, strict=True)] if isinstance(then, list) else now
+
+
+def keys(value, path):
+    """The paths of all keys in a JSON value."""
+    if isinstance(value, dict) and not path.endswith(".reasons"):  # these keys are data
+        return {path}.union(*(keys(each, f"{path}.{key}") for key, each in value.items()))
+    return {path}.union(*(keys(each, path) for each in value)) if isinstance(value, list) else {path}
+
+
+def test_it_is_ranked_as_before(federation, name):
+    then = read(federation, f"{name}.ranking.json")
+    assert like(ranking(federation, name), then) == then
+    replayed = ranking(federation, name, "--replay")
+    assert like(replayed["miners"], then["miners"]) == then["miners"]
+    assert replayed["replay"]["differences"] == []
+
+
+@first
+def test_each_round_of_a_miner_is_as_before_and_agrees_with_its_receipts(federation, name):
+    for then in read(federation, "first.rounds.json"):
+        receipts = federation.folder / "first.miners" / then["hotkey"] / "receipts.jsonl"
+        assert like(ranking(federation, name, "--miner", then["hotkey"], "--receipts", receipts), then) == then
+    said = output(federation, "ranking", "--run.dir", name, "--receipts", receipts, "--replay")
+    assert "agrees with 10 receipts of this run. 1 of them" in said  # round 4 ran twice
+    assert "kept as recorded" in said
+    assert not (federation.folder / name / "format-1").exists()  # reading migrates nothing
+
+
+def test_it_is_exported_as_before(federation, name):
+    then, now = read(federation, f"{name}.export.json"), exported(federation, name)
+    del then["package"]
+    if name == "first":
+        then["settings"]["data"]["span"] = read(federation, "first/manifest.json")["span"]  # was 0: automatic
+    assert like(now, then) == then
+    (saved,) = (federation.folder / name / "checkpoints").iterdir()
+    weights = load_file(saved / ("broadcast.safetensors" if name == "wan" else "model.safetensors"))
+    tensors = load_file(federation.folder / "model" / "model.safetensors")
+    assert all(tensor.equal(weights[key.removeprefix("transformer.")]) for key, tensor in tensors.items())
+
+
+def test_the_page_shows_its_rounds_and_miners(federation, name):
+    port, rows, then = free_port(), federation.rows(name), read(federation, f"{name}.export.json")
+    page = federation.start("dashboard", ["dashboard", "--run.dir", name, "--dashboard.port", port])
+    page.wait_for("live page")
+
+    def get(route):
+        with urllib.request.urlopen(f"http://127.0.0.1:{port}/{route}", timeout=30) as response:
+            return json.load(response)
+
+    data = wait_until(lambda: (found := get("run"))["complete"] and found, "all rounds", [page])
+    rounds, miners = (
+        [dict(zip(data["columns"][kind], row, strict=True)) for row in data[kind]] for kind in ("rounds", "miners")
+    )
+    facts = [{key: row[key] for key in ("round", "tokens", "train_loss", "val_loss", "lr")} for row in rows]
+    assert like(rounds, facts) == facts
+    assert (data["start"]["run_dir"], data["initial_loss"]) == (name, rows[0]["initial_val_loss"])
+    totals = [{key: value for key, value in miner.items() if key != "reasons"} for miner in then["miners"]]
+    assert like(miners, totals) == totals
+    ratings = {line["hotkey"]: line["rating"] for line in read(federation, f"{name}.ranking.json")["miners"]}
+    assert {miner["hotkey"]: miner["rating"] for miner in miners} == ratings
+    assert len(get(f"miners/{miners[0]['hotkey']}")["rounds"]) == len(rows)
+    assert get("settings")["settings"]["model"]["preset"] == "1x1x2x16"
+
+
+@pytest.mark.long
+def test_its_model_is_sampled_evaluated_and_backed_up(federation, name):
+    assert output(federation, "sample", "--run.dir", name, "--tokens", 3, "--device", "cpu").strip()
+    flags = ("--data.source", "text:corpus.txt", "--windows", 2, "--device", "cpu", "--json")
+    evaluation = federation.start("evaluate", ["evaluate", "--model", name, *flags])
+    assert evaluation.exit_code(60) == 0, evaluation.told()
+    assert json.loads(evaluation.out)["tokens"] == 32
+    output(federation, "backup", "--run.dir", name, "--out", "copy")
+    assert ranking(federation, "copy") == ranking(federation, name)
+    resume(federation, name, "--run.dir", "copy", *FLAGS[name])
+    rows, before = federation.rows("copy"), federation.rows(name)  # a backup has no rounds.jsonl: it is written again
+    assert len(rows) == len(read(federation, f"{name}.resumed.jsonl"))
+    assert like(rows[: len(before)], before) == before
+
+
+def resume(federation, name, *flags):
+    """Go on with a run; the miners of 0a6a106 have their old directories."""
+    federation.source = "text:corpus.txt" if name == "first" else "sample"
+    miners = [federation.miner(hotkey, run=f"{name}.miners") for hotkey in HONEST]
+    machine = ("--wallet.name", "validator", "--wallet.hotkey", "V", "--wallet.path", "wallets", "--device", "cpu")
+    argv = ["validator", *machine, "--run.threads", 1, *flags, "--axons", *(each.port for each in miners)]
+    validator = federation.start("validator", argv)
+    assert validator.exit_code(100) == 0, validator.told()
+    return validator
 
 
 def scheduled(row):
@@ -38,40 +180,67 @@ def scheduled(row):
     return row["round"], sent, row["val_loss"] is not None, row["lr"] / share if share else None
 
 
-def test_it_is_ranked_as_before(federation, name):
-    then = json.loads((federation.folder / f"{name}.ranking.json").read_text())
-    assert json.loads(output(federation, "ranking", "--run.dir", name, "--json")) == then
-    replayed = json.loads(output(federation, "ranking", "--run.dir", name, "--json", "--replay"))
-    assert replayed["miners"] == then["miners"]
+@pytest.mark.parametrize(
+    ("name", "bare"),
+    [
+        *[("first", True), ("default", False), ("wan", False)],
+        *(pytest.param(*case, marks=pytest.mark.long) for case in [("first", False), ("default", True), ("wan", True)]),
+    ],
+    indirect=["name"],
+)
+def test_it_goes_on_as_its_version_did(federation, name, bare):
+    """With the very flags, or with none: then it needs an end only if it has reached its own."""
+    then, before = read(federation, f"{name}.resumed.jsonl"), federation.rows(name)
+    begun = read(federation, f"{name}/config.json")
+    end = () if name == "first" else ("--rounds", len(then))
+    validator = resume(federation, name, "--run.dir", name, *(("--round.min_miners", 4, *end) if bare else FLAGS[name]))
+    assert ("keeps its settings" in validator.err) == (bare or name == "first")
 
-
-def test_it_is_exported_as_before(federation, name):
-    output(federation, "export", "--run.dir", name, "--out", "model")
-    then = json.loads((federation.folder / f"{name}.export.json").read_text())
-    now = json.loads((federation.folder / "model" / "run.json").read_text())
-    assert {key: now[key] for key in then if key != "package"} == {key: then[key] for key in then if key != "package"}
-    (saved,) = (federation.folder / name / "checkpoints").iterdir()
-    weights = load_file(saved / ("broadcast.safetensors" if name == "wan" else "model.safetensors"))
-    exported = load_file(federation.folder / "model" / "model.safetensors")
-    assert all(tensor.equal(weights[key.removeprefix("transformer.")]) for key, tensor in exported.items())
-
-
-def test_it_goes_on_with_its_own_defaults(federation, name):
-    federation.source = "sample"
-    miners = [federation.miner(f"M{number}") for number in range(4)]
-    then = [json.loads(line) for line in (federation.folder / f"{name}.resumed.jsonl").read_text().splitlines()]
-    before, begun = federation.rows(name), json.loads((federation.folder / name / "config.json").read_text())
-    argv = ["validator", "--wallet.name", "validator", "--run.dir", name, "--rounds", len(then), *federation.common()]
-    federation.start("validator", [*argv, *FLAGS, *PROFILES[name], "--axons", *(each.port for each in miners)]).ended()
-
-    rows, info = federation.rows(name), json.loads((federation.folder / name / "config.json").read_text())
+    rows, info = federation.rows(name), read(federation, f"{name}/config.json")
     assert rows[: len(before)] == before
     assert rows[len(before)]["parent"] == before[-1]["model"]
     for now, wanted in zip(map(scheduled, rows), map(scheduled, then), strict=True):
         assert now[:3] == wanted[:3]
         assert None in (now[3], wanted[3]) or now[3] == pytest.approx(wanted[3])  # the loss gate may skip other steps
     assert info["manifest_digest"] == begun["manifest_digest"]
-    for group in ("data", "codec", "checkpoint"):
-        assert info["settings"][group] == begun["settings"][group]
-    assert info["settings"]["optimizer"]["momentum"] == begun["settings"]["optimizer"]["momentum"]
-    assert json.loads(output(federation, "ranking", "--run.dir", name, "--json", "--replay"))["round"] == len(then)
+    kept = {group: begun["settings"][group] for group in ("data", "codec", "checkpoint", "aggregation")}
+    kept["data"] |= {"span": info["settings"]["data"]["span"], "cache": "~/.cache/fedgpt2"} if name == "first" else {}
+    kept["optimizer"] = {key: value for key, value in begun["settings"]["optimizer"].items() if value}  # 0: automatic
+    assert like(info["settings"], kept) == kept
+
+    replayed, facts = ranking(federation, name, "--replay"), exported(federation, name)
+    assert (replayed["round"], replayed["replay"]["differences"]) == (len(then), [])
+    assert facts["tokens"] == sum(row["tokens"] for row in then)
+    released = keys(then, "rounds.jsonl") | keys(begun, "config.json")
+    released |= keys(read(federation, f"{name}.export.json"), "export")
+    released |= keys(read(federation, "first.replay.json" if name == "first" else f"{name}.ranking.json"), "ranking")
+    today = keys(rows[len(before) :], "rounds.jsonl") | keys(info, "config.json")
+    today |= keys(facts, "export") | keys(replayed, "ranking")
+    assert released - today == (GONE if name == "first" else set())
+    if name == "first":
+        check_steps(federation, rows, then, len(before))
+        check_ranking_goes_on(federation, rows, len(before))
+
+
+def check_steps(federation, rows, then, done):
+    """The same text, optimizer state and rates give the losses and weights of 0a6a106, but for rounding."""
+    for now, wanted in zip(rows[done:], then[done:], strict=True):
+        assert now["lr"] == pytest.approx(wanted["lr"], rel=1e-12)
+        assert now["norm"] == pytest.approx(wanted["norm"], rel=1e-4)
+        losses = ([miner["claimed_loss"] for miner in row["miners"]] for row in (now, wanted))
+        assert next(losses) == pytest.approx(next(losses), abs=1e-5)
+    assert rows[-1]["val_loss"] == pytest.approx(then[-1]["val_loss"], abs=1e-5)
+    weights = load_file(federation.checkpoint(len(rows), "first") / "model.safetensors")
+    for tensor, values in read(federation, "first.weights.json").items():
+        assert weights[tensor].flatten()[: len(values)].tolist() == pytest.approx(values, abs=1e-5), tensor
+
+
+def check_ranking_goes_on(federation, rows, done):
+    """The ratings go on from the recorded ones, and a miner's receipts of both versions agree with the ledger."""
+    recorded = {miner["hotkey"]: miner["rating"] for miner in rows[done - 1]["miners"]}
+    for miner in rows[done]["miners"]:
+        assert miner["ranking"]["rating_before"] == recorded[miner["hotkey"]]
+    asked = Counter(miner["hotkey"] for row in rows for miner in row["miners"])
+    assert {line["hotkey"]: line["rounds"] for line in ranking(federation, "first")["miners"]} == asked
+    receipts = federation.folder / "first.miners" / miner["hotkey"] / "receipts.jsonl"
+    assert "agrees with 13 receipts" in output(federation, "ranking", "--run.dir", "first", "--receipts", receipts)

@@ -51,7 +51,7 @@ def _copy(source: Path, out: Path, most: int) -> int:
     for name in _FILES:
         if (source / name).exists():
             shutil.copy2(source / name, out)
-    with _folder_in(source) as secured:
+    with _folder_in(source if os.access(source, os.W_OK) else out.parent) as secured:
         for _ in range(_ATTEMPTS):
             copy_database(source / "ledger.sqlite", out / "ledger.sqlite")
             with contextlib.suppress(FileNotFoundError):
@@ -71,7 +71,7 @@ def _copy(source: Path, out: Path, most: int) -> int:
 
 @contextlib.contextmanager
 def _folder_in(source: Path) -> Iterator[Path]:
-    """Yield a temporary folder on the disk of the run, where files can be linked."""
+    """Yield a temporary folder in `source`; if that is on the disk of the run, files can be linked there."""
     with disk_errors(source):
         folder = tempfile.TemporaryDirectory(prefix=".backup-", dir=source)
     with folder as name:
@@ -107,5 +107,5 @@ def _link(source: Path, target: Path) -> None:
     for file in source.iterdir() if source.exists() else ():
         try:
             (target / file.name).hardlink_to(file)
-        except PermissionError:  # raised by file systems without hard links
+        except OSError:  # another file system, or one without hard links
             shutil.copy2(file, target)
