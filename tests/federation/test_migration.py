@@ -162,7 +162,8 @@ def test_a_run_in_use_is_read_but_not_migrated(run, original):
 def test_a_run_that_cannot_be_written_is_read_and_backed_up(run, original, read_only):  # noqa: F811
     read_only(run)
     assert models(run) == written_models(original)
-    assert backup(run, copy := run.with_name("copy")) == ROUNDS
+    copy = run.with_name("copy")
+    assert backup(run, copy) == ROUNDS
     upgrade(copy, print)
     assert models(copy) == written_models(original)
     with pytest.raises(RunDirectoryError, match=f"cannot use {run}"):

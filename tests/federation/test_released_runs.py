@@ -169,7 +169,7 @@ def resume(federation, name, *flags):
     machine = ("--wallet.name", "validator", "--wallet.hotkey", "V", "--wallet.path", "wallets", "--device", "cpu")
     argv = ["validator", *machine, "--run.threads", 1, *flags, "--axons", *(each.port for each in miners)]
     validator = federation.start("validator", argv)
-    assert validator.exit_code(100) == 0, validator.told()
+    validator.ended()
     return validator
 
 
@@ -194,7 +194,7 @@ def test_it_goes_on_as_its_version_did(federation, name, bare):
     begun = read(federation, f"{name}/config.json")
     end = () if name == "first" else ("--rounds", len(then))
     validator = resume(federation, name, "--run.dir", name, *(("--round.min_miners", 4, *end) if bare else FLAGS[name]))
-    assert ("keeps its settings" in validator.err) == (bare or name == "first")
+    assert "--checkpoint.keep 1" in validator.lines("keeps its settings")[0]
 
     rows, info = federation.rows(name), read(federation, f"{name}/config.json")
     assert rows[: len(before)] == before

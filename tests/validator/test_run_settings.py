@@ -31,13 +31,12 @@ def edit(run, change):
     (run / "config.json").write_text(json.dumps(info))
 
 
-def test_it_keeps_the_training_but_not_the_machine_and_says_so(run, capsys):
+def test_it_keeps_the_training_but_not_the_machine(run):
     config = resumed(run)
     assert (config.optimizer.name, config.optimizer.momentum, config.optimizer.beta2) == ("adamw", 0.9, 0.95)
     assert (config.model.preset, config.data.source, config.rounds) == ("1x1x2x16", "text:corpus.txt", 12)
     usual = ValidatorConfig()
     assert (config.device, config.wallet, config.data.cache) == (usual.device, usual.wallet, usual.data.cache)
-    assert "--optimizer.lr 0.02" in capsys.readouterr().err
 
 
 def test_a_given_value_wins_even_if_it_is_the_default(run):

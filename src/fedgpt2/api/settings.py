@@ -62,14 +62,10 @@ def _with_kept(defaults: S, given: Mapping[str, Any]) -> S:
     if not os.path.isfile(path / "config.json"):
         return settings
     from fedgpt2.compat.runs import run_info
-    from fedgpt2.validator.run_settings import kept_settings, unusual_settings
+    from fedgpt2.validator.run_settings import kept_settings
 
     found = run_info(path)
-    if found is None or not (kept := kept_settings(path, found, given)):
-        return settings
-    if flags := unusual_settings(found, values_of(settings), kept):
-        warn(f"{path} keeps its settings: {' '.join(flags)}")
-    return replace_values(settings, kept)
+    return replace_values(settings, kept_settings(path, found, given)) if found else settings
 
 
 def from_python(defaults: S, config: "S | str | os.PathLike[str] | None", keywords: Mapping[str, object]) -> S:

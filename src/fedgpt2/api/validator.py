@@ -13,6 +13,7 @@ from fedgpt2.dashboard.program import watched
 from fedgpt2.event_loop import Stop, Stopped, off_loop
 from fedgpt2.observe.observer import Observer
 from fedgpt2.validator import program
+from fedgpt2.validator.run_settings import kept_notice
 
 __all__ = ["run_validator", "serve_validator", "trained_run"]
 
@@ -34,6 +35,8 @@ def run_validator(
 async def serve_validator(config: ValidatorConfig, stop: Stop, shown: Observer) -> None:
     """Train until the run is over or `stop` is set, and serve its live page meanwhile."""
     await off_loop(upgrade, path_of("--run.dir", config.run.dir), shown.notice)
+    if line := await off_loop(kept_notice, config):
+        shown.notice(line)
     async with watched(config.dashboard, shown) as observer:
         await program.run_validator(config, stop, observer)
 

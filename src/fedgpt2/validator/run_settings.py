@@ -7,24 +7,24 @@ from typing import Any
 
 import msgspec
 
-from fedgpt2.config import Optimizer, ValidatorConfig, path_of
+from fedgpt2.config import Model, Optimizer, ValidatorConfig, path_of
 from fedgpt2.config.defaults import DEFAULTS, MUONS, peak_rate, resolve
-from fedgpt2.config.flags import flags_of, replace_values
+from fedgpt2.config.flags import flags_of
 from fedgpt2.config.profiles import PROFILES
 from fedgpt2.errors import RunDirectoryError
 from fedgpt2.ledger.run_info import RunInfo, read_info
 from fedgpt2.ranking.audits import FEWEST
 from fedgpt2.ranking.description import describe_rule
-from fedgpt2.settings import Auto, plain
+from fedgpt2.settings import Auto, part_of, plain
 from fedgpt2.storage.files import disk_errors
 
 __all__ = [
     "earlier_schedule",
     "has_checkpoint",
+    "kept_notice",
     "kept_settings",
     "resolve_for_run",
     "settings_json",
-    "unusual_settings",
 ]
 
 # The settings of the training. The others are those of the machine, such as device, wallet, miners and folders.
@@ -75,15 +75,21 @@ def kept_settings(path: Path, found: RunInfo, given: Mapping[str, Any]) -> dict[
     return {key: value for key, value in stored.items() if key not in changed}
 
 
-def unusual_settings(found: RunInfo, chosen: Mapping[str, Any], kept: Mapping[str, Any]) -> list[str]:
-    """Return, as flags, those `kept` settings that differ from the run's defaults for the `chosen` settings."""
-    trained = {"model.init": found.identity.init, "model.preset": found.identity.preset} if found.identity.init else {}
-    usual, own = (
-        flags_of(resolve(replace_values(ValidatorConfig(), {**chosen, **trained, **values}), found.defaults))
-        for values in ({}, kept)
-    )
-    differing = (flag for flag, other in zip(own, usual, strict=True) if flag != other and flag.key in kept)
-    return [f"{flag.name} {flag.shown_default}" for flag in differing]
+def kept_notice(config: ValidatorConfig) -> str | None:
+    """Return a line with the settings that `config` shares with its run and a new run would not have; None if none.
+
+    Blocking. Raises RunDirectoryError if config.json is damaged.
+    """
+    path = path_of("--run.dir", config.run.dir)
+    with disk_errors(path):
+        found = read_info(path) if has_checkpoint(path) else None
+    if found is None:
+        return None
+    stored, model = _stored(found, path), Model(found.identity.preset, found.identity.init or "")
+    usual = flags_of(resolve(ValidatorConfig(model=model)))
+    own = [flag for flag, other in zip(flags_of(part_of(config, ValidatorConfig)), usual, strict=True) if flag != other]
+    flags = [f"{flag.name} {flag.shown_default}" for flag in own if stored.get(flag.key) == flag.default]
+    return f"{path} keeps its settings: {' '.join(flags)}" if flags else None
 
 
 def _stored(found: RunInfo, path: Path) -> dict[str, Any]:
