@@ -11,6 +11,7 @@ from fedgpt2.errors import Culprit, NoMinersError, ProtocolError, Reason, Refuse
 from fedgpt2.event_loop import Stopped
 from fedgpt2.link.base import OrderResult
 from fedgpt2.protocol.messages import Receipt, decode, encode
+from fedgpt2.protocol.round_record import decode_record
 from fedgpt2.protocol.tensors import read_header
 from fedgpt2.validator.evaluation import Evaluation
 from fedgpt2.validator.membership import assign_slots
@@ -44,7 +45,7 @@ async def test_a_round_has_exactly_the_names_of_the_design(running, config):
     with running(config, MIXED) as run:
         rows = [await run_row(run, number, 0) for number in (1, 2, 3)]
         lines = [json.loads(line) for line in (run.directory.path / "rounds.jsonl").read_text().splitlines()]
-    assert json.loads(json.dumps(rows)) == lines
+    assert [decode_record(json.dumps(line)) for line in lines] == [decode_record(json.dumps(row)) for row in rows]
     for number, row in enumerate(lines, 1):
         assert set(row) == ROW
         assert (row["initial_val_loss"] is not None) == (number == 1)

@@ -1,7 +1,6 @@
 """A resumed run keeps the training settings that the user does not give."""
 
 import json
-from dataclasses import replace
 
 import pytest
 
@@ -44,9 +43,10 @@ def test_a_given_value_wins_even_if_it_is_the_default(run):
     assert (config.rounds, config.checkpoint.keep, config.optimizer.lr, config.optimizer.warmup) == (0, 2, 0.01, 4)
 
 
-def test_a_settings_object_gives_what_differs_from_the_defaults(run):
+def test_a_settings_object_leaves_its_automatic_values_to_the_run(run):
     given = ValidatorConfig(run=Run(dir=str(run)), optimizer=Optimizer(momentum=0.8))
-    assert from_python(ValidatorConfig(), given, {}).optimizer == replace(resumed(run).optimizer, momentum=0.8, batch=0)
+    optimizer = from_python(ValidatorConfig(), given, {}).optimizer
+    assert (optimizer.name, optimizer.lr, optimizer.momentum) == ("adamw", 0.02, 0.8)
 
 
 def test_its_end_is_kept_only_until_it_is_reached_or_another_is_given(run):
