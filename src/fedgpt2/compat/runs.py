@@ -35,9 +35,11 @@ _LEDGER = "ledger.sqlite"
 
 
 def run_info(directory: Path) -> RunInfo | None:
-    """Read config.json of any released version in today's form; None if there is none. Raises RunDirectoryError."""
-    with disk_errors(directory):
-        info = read_info(directory)
+    """Read config.json of any released version in today's form; None if there is none that can be read.
+
+    Raises RunDirectoryError for a run of format 1 whose settings or manifest are damaged.
+    """
+    info = _stored_info(directory)
     if info is None or info.identity.text:
         return info
     from fedgpt2.compat.format1.info import converted_info
@@ -93,13 +95,17 @@ def readable(directory: Path, say: Say) -> Iterator[Path]:
             raise
 
 
-def _has_format_1(directory: Path) -> bool:
-    """Whether there is a run whose migration is not over. Those who open a damaged run say what is wrong with it."""
+def _stored_info(directory: Path) -> RunInfo | None:
     try:
-        info = read_info(directory)
-        return info is not None and not info.identity.text and (directory / _LEDGER).stat().st_size > 0
-    except (OSError, RunDirectoryError):
-        return False
+        return read_info(directory)
+    except (OSError, RunDirectoryError):  # the program that opens the directory says what is wrong with it
+        return None
+
+
+def _has_format_1(directory: Path) -> bool:
+    """Whether there is a run whose migration is not over. Without its ledger, there is nothing to migrate."""
+    info, ledger = _stored_info(directory), directory / _LEDGER
+    return info is not None and not info.identity.text and ledger.is_file() and ledger.stat().st_size > 0
 
 
 def _checkpoints(directory: Path) -> list[Path]:
