@@ -246,12 +246,12 @@ def _receipts(to: RequestWriter) -> Iterator[Case]:
     receipt |= {"work_id": _HEX, "status": "admitted", "applied": True, "model": _HEX, "ledger_head": _HEX}
     numbers = ("rating_before", "sigma_before", "rating_after", "sigma_after", "reliability", "share", "weight")
     ranking = {"verdict": "own", **dict.fromkeys(numbers, 1.0)}
-    for rule, change in (
+    for rule, wrong in (
         ("A weight above 1", {"weight": 1.5}),
         ("A weight below 0", {"weight": -0.5}),
         ("An unknown field in `ranking`", {"ranking": ranking | {"x": 1}}),
     ):
-        yield to.post(rule, "bad_message", receipt | change, "receipts").only("nothing")
+        yield to.post(rule, "bad_message", receipt | wrong, "receipts").only("nothing")
     for rule, reason, change in (
         ("A receipt for another miner", "wrong_receiver", {"receiver": _OTHER}),
         ("A receipt of another sender", "bad_signature", {"sender": _OTHER}),
