@@ -41,11 +41,12 @@ _EXTENDED: Mapping[str, str] = {
 
 def install() -> None:
     """Make the old names work from now on."""
-    if not any(isinstance(finder, _Finder) for finder in sys.meta_path):
-        sys.meta_path.insert(0, _Finder())
+    sys.meta_path[:] = [_Finder(), *(finder for finder in sys.meta_path if not hasattr(finder, "of_fedgpt2"))]
 
 
 class _Finder:
+    of_fedgpt2 = True  # a second import of the package, as coverage tools make it, replaces the finder
+
     def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
         package, _, inner = name.partition(".")
         if package != "fedgpt2" or (inner not in MOVED and inner not in _EXTENDED):
