@@ -38,4 +38,4 @@ def test_type_checkers_see_the_names_that_programs_get():
     for name in set(fedgpt2.__all__) - {"__version__"}:
         assert getattr(fedgpt2, name).__module__ == declared[name]
     assert set(fedgpt2.__all__) <= set(dir(fedgpt2))
-    assert not hasattr(fedgpt2, "trian")
+    assert not hasattr(fedgpt2, "no_such_name")

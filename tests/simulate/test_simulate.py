@@ -77,7 +77,9 @@ def test_the_round_is_the_validators_own():
 def test_the_document_has_the_names_of_the_design(small):
     document = simulate(small(byzantine=1)).document()
     assert set(document) == KEYS
-    assert document["settings"] == asdict(small(byzantine=1))
+    for name, given in asdict(small(byzantine=1)).items():  # groups also have the keys of released versions
+        stated = document["settings"][name]
+        assert stated.items() >= given.items() if isinstance(given, dict) else stated == given
     assert [set(row) for row in document["rounds"]] == [ROUND] * 2
     assert [set(miner) for miner in document["miners"]] == [MINER] * 4
     assert sorted(miner["rank"] for miner in document["miners"]) == [1, 2, 3, 4]

@@ -7,6 +7,7 @@ import msgspec
 
 from fedgpt2.observe.observer import Observer
 from fedgpt2.protocol.round_record import RoundRecord
+from fedgpt2.settings import plain
 
 __all__ = ["JsonLines"]
 
@@ -21,7 +22,9 @@ class JsonLines(Observer):
 
     def round_done(self, record: RoundRecord) -> None:
         """Write the record of a round without its miners, but with the number of admitted ones."""
-        data = {name: value for name, value in msgspec.to_builtins(record).items() if name not in _LEFT_OUT}
+        data = {
+            name: value for name, value in msgspec.to_builtins(record, enc_hook=plain).items() if name not in _LEFT_OUT
+        }
         admitted = sum(miner.admitted for miner in record.miners)
         self.event("round_done", data | {"miners": len(record.miners), "admitted": admitted})
 
