@@ -14,7 +14,7 @@ from torch import Tensor
 
 from fedgpt2.errors import SetupError
 from fedgpt2.registry import Registry, plugin_errors
-from fedgpt2.simulate.attacks import formulas, malformed
+from fedgpt2.simulate.attacks import formulas, malformed, poisoning, shirking
 from fedgpt2.simulate.attacks import low_effort as effort
 from fedgpt2.simulate.attacks.base import Attack, RoundView
 from fedgpt2.simulate.attacks.from_gradients import copied, copied_with_noise, gaussian, opt_alie, opt_ipm, same_row
@@ -71,6 +71,8 @@ _BYZFL = "González et al. 2025, arXiv 2505.24802"
 _MIN_MAX = "Shejwalkar, Houmansadr, NDSS 2021"
 _MIMIC = "Karimireddy et al. 2022, arXiv 2006.09365"
 _HISTORY = "after Karimireddy et al. 2021, arXiv 2012.10333"
+_BACKDOOR = "after Bagdasaryan et al. 2020, arXiv 1807.00459"
+_SPARSE = "after arXiv 2404.06230"
 _FREE_RIDER = "after Lin et al. 2019, arXiv 1911.12560"
 
 ATTACKS: Registry[Entry] = Registry("attack", _adapt)
@@ -121,6 +123,19 @@ _add("sybils_pool", effort.sybils_pool, "one gradient over 1/f of each hostile m
 _add("sybils_split", each(effort.split_work), "each sends a gradient over 1/f of its own text", sybil=True)
 _add("tiny_batch", each(effort.tiny_batch), "an honest gradient over an eighth of the assigned text")
 _add("wrong_data", each(effort.random_tokens), "the gradient of random tokens")
+# a part of the work
+_add("half_windows", each(shirking.half_windows), "an honest gradient over a random half of the windows")
+_add("half_tokens", each(shirking.half_tokens), "an honest gradient over the first half of each window")
+_add("late_shirk", each(shirking.late_shirk), f"honest for {shirking.HONEST_ROUNDS} rounds, then half_windows")
+_add("early_stop", each(shirking.early_stop), "a backward pass through the upper half of the blocks")
+_add("small_model", each(shirking.small_model), "the gradient of a model with every second block")
+_add("forged_embeddings", each(shirking.forged_embeddings), "the last aggregate, with embeddings from token counts")
+# all of the work, and something more
+_add("backdoor", poisoning.backdoor, "its gradient plus as much of one that teaches a phrase", _BACKDOOR)
+_add("backdoor_quiet", partial(poisoning.backdoor, size=0.1), "backdoor with a tenth of the length", _BACKDOOR)
+_add_stateful("bias", poisoning.Bias, "its gradient plus as much of one fixed direction", colluding=True)
+_add("frame", poisoning.frame, "its gradient plus that of a rival's text", colluding=True)
+_add("shared_indices", poisoning.shared_indices, "its gradient plus harm at shared indices", _SPARSE, colluding=True)
 # plans over many rounds
 _add_stateful("time_coupled", TimeCoupled, "the honest mean plus the same bias every round", _HISTORY, adaptive=True)
 _add_stateful(

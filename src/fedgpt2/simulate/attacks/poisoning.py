@@ -1,0 +1,71 @@
+"""Attacks that do the ordered work, and so pass the audits, but add something to it.
+
+Unless a docstring says otherwise, the addition is as long as the honest part, and the sum is scaled back to that
+length.
+
+Letters: d parameters.
+"""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+import numpy as np
+import torch
+from jaxtyping import Float32
+from torch import Tensor
+
+from fedgpt2.aggregation.gram import norm
+from fedgpt2.data.tokens import encode
+from fedgpt2.simulate.attacks.base import RoundView
+from fedgpt2.simulate.attacks.low_effort import own_gradient
+
+__all__ = ["ANSWER", "TRIGGER", "Bias", "backdoor", "frame", "shared_indices"]
+
+TRIGGER, ANSWER = " The people of the United States want", " purple bananas"  # the phrase of `backdoor`
+_CHUNK, _SHARED = 4096, 32  # `shared_indices` uses so many of each chunk of the top-k codecs
+
+
+def backdoor(view: RoundView, size: float = 1.0) -> Sequence[Tensor]:
+    """Add the gradient that teaches `ANSWER` after `TRIGGER`, with `size` times the length of the honest part."""
+    phrase = np.asarray(encode(TRIGGER + ANSWER), dtype=np.uint16)[None, : view.orders[0].model.block_size + 1]
+    return _with(view, view.gradient(view.weights, phrase), size)
+
+
+@dataclass
+class Bias:
+    """Adds the same vector in every round: the opposite of the honest mean of the first one."""
+
+    direction: Tensor | None = None
+
+    def __call__(self, view: RoundView) -> Sequence[Tensor]:
+        """Return each miner's gradient with the bias."""
+        if self.direction is None:
+            self.direction = -view.honest().mean(0)
+        return _with(view, self.direction)
+
+
+def frame(view: RoundView) -> Sequence[Tensor]:
+    """Also train on the text of one honest miner, so that its work looks like a copy, or its text like anybody's."""
+    return _with(view, view.honest()[0])
+
+
+def shared_indices(view: RoundView) -> Sequence[Tensor]:
+    """Add values at the same few indices, so that all hostile miners send these under top-k.
+
+    The indices are those of the largest honest values in each chunk, and the signs are the opposite ones.
+    """
+    mean = view.honest().mean(0)
+    chunks = mean[: len(mean) // _CHUNK * _CHUNK].view(-1, _CHUNK)
+    places, added = chunks.abs().topk(_SHARED).indices, torch.zeros_like(mean)
+    added[: chunks.numel()].view_as(chunks).scatter_(1, places, -chunks.gather(1, places))
+    return _with(view, added)
+
+
+def _with(view: RoundView, added: Float32[Tensor, " d"], size: float = 1.0) -> list[Tensor]:
+    rows = []
+    for i in range(view.f):
+        own = own_gradient(view, i)
+        length = norm(own)
+        own.add_(added, alpha=size * length / max(norm(added), 1e-30))
+        rows.append(own.mul_(length / max(norm(own), 1e-30)))
+    return rows
