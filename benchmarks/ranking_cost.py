@@ -27,7 +27,7 @@ from fedgpt2.data.tokens import Tokens
 from fedgpt2.gradient.strategy import Exact
 from fedgpt2.model.gpt2 import GPT2
 from fedgpt2.model.hardware import prepare
-from fedgpt2.ranking.audits import budget, window_shape
+from fedgpt2.ranking.places.audits import budget, window_shape
 from fedgpt2.types import Hotkey, ModelShape
 from fedgpt2.validator.scoring import inner, measure_products
 from fedgpt2.validator.training import Training

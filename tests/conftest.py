@@ -23,7 +23,7 @@ CHECKED = [
     "fedgpt2.gradient",
     "fedgpt2.optim",
     "fedgpt2.aggregation",
-    "fedgpt2.ranking.outcomes",
+    "fedgpt2.ranking.places.outcomes",
     "fedgpt2.simulate.attacks.formulas",
 ]
 

@@ -6,13 +6,21 @@ from typing import NewType
 
 from msgspec import Struct
 
-__all__ = ["Digest", "Hotkey", "ModelShape", "Schema", "WorkId"]
+__all__ = ["Digest", "Hotkey", "ModelShape", "Schema", "Trust", "WorkId"]
 
 Hotkey = NewType("Hotkey", str)  # public key of a miner or validator, written as an ss58 address (Bittensor's format)
 Digest = NewType("Digest", str)  # BLAKE3 hash of some bytes, 64 lower-case hex characters
 WorkId = NewType("WorkId", str)  # names an order (a validator's request to a miner): SHA-256 of its JSON, in hex
 
 Schema = Mapping[str, tuple[int, ...]]  # tensor name -> shape, in ASCII name order
+
+
+class Trust(Struct, frozen=True):
+    """How far a round relies on a miner, by the audits of earlier rounds. The defaults are those of a newcomer."""
+
+    share: float = 1.0  # of its assigned tokens that count for its weight in the aggregate
+    proven: bool = False  # whether its probation is over
+    history: float = 0.0  # 0 to 1: how far the planner's bound on its share of a round's tokens is lifted
 
 
 class ModelShape(Struct, frozen=True, forbid_unknown_fields=True):

@@ -20,8 +20,8 @@ from fedgpt2.protocol.round_record import (
     Products,
     RoundRecord,
 )
-from fedgpt2.ranking.audits import Shared, budget
-from fedgpt2.ranking.standing import MU
+from fedgpt2.ranking.places.audits import Shared, budget
+from fedgpt2.ranking.places.standing import MU
 from fedgpt2.ranking.table import REVISION, Table, advance, draw_sample, ranks
 from fedgpt2.types import Digest, Hotkey, WorkId
 from scoring.attacks import ATTACKS, contributions

@@ -5,8 +5,8 @@ from collections import Counter
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fedgpt2.ranking.audits import MEMORY
-from fedgpt2.ranking.standing import Average, Rating, Standing
+from fedgpt2.ranking.places.audits import MEMORY
+from fedgpt2.ranking.places.standing import Average, Rating, Standing
 from fedgpt2.ranking.table import Table, draw_sample
 from fedgpt2.types import Hotkey
 

@@ -5,7 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from fedgpt2.errors import UsageError
-from fedgpt2.ranking.audits import FEWEST, MOST, Budget, budget, check_ranking, window_shape
+from fedgpt2.ranking.places.audits import FEWEST, MOST, Budget, budget, check_ranking, window_shape
 from tests.ranking.worlds import rule
 
 ASSIGNED = st.lists(st.integers(1, 65_536), max_size=40)

@@ -9,13 +9,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from fedgpt2.protocol.round_record import BaselineVector, MinerRecord, RoundRecord, decode_record, encode_record
-from fedgpt2.ranking.outcomes import (
+from fedgpt2.ranking.places.outcomes import (
     Credit,
     MinerOutcome,
     Verdict,
     credits,
 )
-from fedgpt2.ranking.standing import (
+from fedgpt2.ranking.places.standing import (
     BOUND,
     FLOOR,
     FLOOR_BOUND,

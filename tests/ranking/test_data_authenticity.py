@@ -11,9 +11,18 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from fedgpt2.protocol.round_record import Audit, RoundRecord, decode_record, encode_record
-from fedgpt2.ranking.audits import FULL, HIGHEST, LEAST, LOWEST, Shared, audit_result, authenticity, update_audits
-from fedgpt2.ranking.outcomes import MinerOutcome, Verdict
-from fedgpt2.ranking.standing import Average, Rating, Standing
+from fedgpt2.ranking.places.audits import (
+    FULL,
+    HIGHEST,
+    LEAST,
+    LOWEST,
+    Shared,
+    audit_result,
+    authenticity,
+    update_audits,
+)
+from fedgpt2.ranking.places.outcomes import MinerOutcome, Verdict
+from fedgpt2.ranking.places.standing import Average, Rating, Standing
 from fedgpt2.ranking.table import Table, advance, ranks
 from fedgpt2.types import Hotkey
 from tests.ranking.worlds import AGGREGATE, by_hotkey, fold, round_of, rule, with_evidence

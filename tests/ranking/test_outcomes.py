@@ -5,7 +5,7 @@ import numpy as np
 import pytest
 
 from fedgpt2.protocol.round_record import RoundRecord
-from fedgpt2.ranking.outcomes import Verdict, common_failure, keepers, round_outcomes
+from fedgpt2.ranking.places.outcomes import Verdict, common_failure, keepers, round_outcomes
 from tests.ranking.worlds import AGGREGATE, MOMENT, failed, refused, round_of, with_evidence
 
 DRAW = np.random.default_rng(3)

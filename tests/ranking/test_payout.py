@@ -7,8 +7,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fedgpt2.ranking.outcomes import MinerOutcome, Verdict
-from fedgpt2.ranking.standing import INITIAL, Average, Rating, Standing, update_conduct
+from fedgpt2.ranking.places.outcomes import MinerOutcome, Verdict
+from fedgpt2.ranking.places.standing import INITIAL, Average, Rating, Standing, update_conduct
 from fedgpt2.ranking.table import U16_MAX, pay_shares, to_u16
 from tests.ranking.worlds import rule
 

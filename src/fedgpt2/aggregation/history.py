@@ -36,6 +36,7 @@ norm that the first k values would have if these differences were independent no
 
 _DECAY = 0.9  # factor of all weights per round, so that a mean covers about ten rounds
 _LIMIT = 1.3  # largest deviation allowed, relative to independent noise; honest miners: 0.8 to 1.3, constant bias: 3
+_SLACK = 0.2  # added for a verified miner: an honest one deviates alike while it stays on the same documents
 _FORGOTTEN = 1e-3  # a miner with a smaller sum of weights is dropped, which takes up to 66 rounds of absence
 
 _VALUES = 1 << 12  # k, values of a projection; squared distances then have a relative error of 2 %
@@ -74,18 +75,22 @@ def updated(
     rows: Sequence[Float32[Tensor, " d"]],
     norms: Sequence[float],
     key: bytes,
+    *,
+    centred: bool = False,
 ) -> History:
     """Return the history after a round in which `hotkeys` sent `rows`. Each row is first clipped to the median norm.
 
     Only the difference of each projection from the median projection is added. The median is different in each round.
     If it were added too, miners that missed a round would seem to deviate. `key`: see `project`. The values of miners
-    that did not take part slowly fade.
+    that did not take part slowly fade. `centred`: take the length of that difference for the noise, and not the row's.
+    This finds a bias much earlier while all gradients point in one direction.
     """
     lengths = np.minimum(norms, np.median(norms))
     shares = np.divide(lengths, norms, out=np.zeros(len(norms)), where=np.asarray(norms) > 0)
     # an overflow becomes 0: it needs a row far longer than the others, which aggregation clips or drops anyway
     sent = torch.nan_to_num(project(rows, key) * torch.from_numpy(shares).float()[:, None], 0.0, 0.0, 0.0)
     sent -= sent.median(0).values
+    lengths = torch.linalg.vector_norm(sent.double(), dim=1).numpy() if centred else lengths
     now = {hotkey: values * _DECAY for hotkey, values in history.items()}
     for hotkey, deviation, length in zip(hotkeys, sent, lengths, strict=True):
         before = now.get(hotkey, torch.zeros(_VALUES + 2))
@@ -95,10 +100,11 @@ def updated(
     return {hotkey: values for hotkey, values in now.items() if values[-2] > _FORGOTTEN}
 
 
-def deviating(history: History, hotkeys: Sequence[Hotkey], f: int) -> tuple[int, ...]:
+def deviating(history: History, hotkeys: Sequence[Hotkey], f: int, verified: Sequence[float] = ()) -> tuple[int, ...]:
     """Return the indices of miners whose mean contributions are too far from the others'; at most the `f` farthest.
 
-    Raises KeyError if one of the `hotkeys` is not in the history.
+    `verified`: each miner's `Trust.history`, if known; it raises the miner's limit. Raises KeyError if one of the
+    `hotkeys` is not in the history.
     """
     kept = torch.stack([history[hotkey] for hotkey in hotkeys])
     weights, noise = kept[:, -2].double().numpy(), kept[:, -1].double().numpy()
@@ -106,6 +112,6 @@ def deviating(history: History, hotkeys: Sequence[Hotkey], f: int) -> tuple[int,
     vectors = gram(means, [norm(mean) for mean in means])
     distances = vectors.distances_to(GeometricMedian().weights(vectors, f)) * weights
     away = np.divide(distances, noise, out=np.where(distances > 0, np.inf, 0.0), where=noise > 0)
-    limit = _LIMIT * max(1.0, float(np.median(away)))
+    limits = (_LIMIT + _SLACK * np.array(verified or [0.0] * len(hotkeys))) * max(1.0, float(np.median(away)))
     farthest = np.argsort(-away, kind="stable")[:f]
-    return tuple(sorted(int(i) for i in farthest if away[i] > limit))
+    return tuple(sorted(int(i) for i in farthest if away[i] > limits[i]))

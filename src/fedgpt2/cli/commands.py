@@ -103,7 +103,7 @@ class RankingSettings:
     receipts: str = setting("", "a miner's receipts.jsonl, to check that the ledger was not rewritten since")
     head: str = setting("", "head of the hash chain that a receipt states, to check that this ledger has it")
     replay: bool = setting(False, "recompute the ranking from the ledger; list differences from the recorded ranking")
-    set: tuple[str, ...] = setting((), "settings to change in a --replay, such as ranking.tau=0.2")
+    set: tuple[str, ...] = setting((), "settings to change in a --replay, such as ranking.memory=40")
     json: bool = setting(False, "print one JSON object")
 
 
@@ -287,8 +287,8 @@ COMMANDS: Mapping[str, Command] = {
     "ranking": Command(
         RankingSettings(),
         "cli.ranking:run",
-        "Print the ranking of a run's miners; --replay recomputes it from the ledger.",
-        "--run.dir runs/default --replay --set ranking.tau=0.2",
+        "Print the verified work and the pay of a run's miners; --replay recomputes it from the ledger.",
+        "--run.dir runs/default --replay --set ranking.memory=40",
     ),
     "dashboard": Command(
         DashboardSettings(),

@@ -107,6 +107,8 @@ def _table_text(ledger: Ledger, again: _Again, replayed: Replayed | None, *, as_
 
 def _table_lines(lines: Sequence[Rank]) -> list[str]:
     """Format the table, best miner first."""
+    if any(line.work for line in lines):
+        return _columns([(str(each.rank), each.hotkey, _sentence(each)) for each in lines])
     rows = [
         (
             str(line.rank),
@@ -127,6 +129,11 @@ def _table_lines(lines: Sequence[Rank]) -> list[str]:
     return [*_columns([names, *rows]), *(["", "No pay:", *_columns(unpaid)] if unpaid else [])]
 
 
+def _sentence(line: Rank) -> str:
+    refused = f"; refused in {many(line.refusals, 'round')}" if line.refusals else ""
+    return line.work.sentence(line.weight, line.unpaid) + refused if line.work else ""
+
+
 def _miner_text(settings: RankingSettings, history: Iterable[RoundRecord]) -> str:
     """Format the rounds of the miner whose hotkey starts with `settings.miner`.
 
@@ -138,6 +145,7 @@ def _miner_text(settings: RankingSettings, history: Iterable[RoundRecord]) -> st
             if miner.hotkey.startswith(settings.miner):
                 whys = {"reason": miner.reason, "detail": miner.detail, "unpaid": miner.unpaid}
                 row = {"round": record.round, **whys, **msgspec.to_builtins(ranked(miner))}
+                row |= {"sentence": miner.pay_sentence} if miner.work else {}
                 rows.setdefault(miner.hotkey, []).append(row)
     if len(rows) != 1:
         raise UsageError(f"--miner {settings.miner}: {len(rows) or 'no'} hotkeys of this run start with it")
@@ -146,6 +154,9 @@ def _miner_text(settings: RankingSettings, history: Iterable[RoundRecord]) -> st
 
 
 def _history(hotkey: str, rounds: Sequence[Mapping[str, Any]]) -> list[str]:
+    if all("sentence" in row for row in rounds):
+        told = [(str(row["round"]), row["reason"] or "admitted", row["sentence"]) for row in rounds]
+        return [f"Rounds of {hotkey}", "", *_columns(told)]
     names = ("round", "verdict", "score", "contribution", "audits", "own text", "place", "rating", "reliable", "pay")
     table = [names]
     for row in rounds:

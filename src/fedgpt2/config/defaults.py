@@ -11,6 +11,7 @@ from typing import TypeVar
 from fedgpt2.config.model import PRESETS
 from fedgpt2.config.profiles import with_profile
 from fedgpt2.config.programs import ValidatorConfig
+from fedgpt2.config.training import Ranking
 from fedgpt2.settings import Auto, Settings, plain
 from fedgpt2.types import ModelShape
 
@@ -49,6 +50,7 @@ def resolve(config: ValidatorConfig, version: int = DEFAULTS) -> ValidatorConfig
         optimizer=_filled(config.optimizer, _warmup(config) if by_tokens else {}),
         codec=_filled(config.codec, _codecs(config)),
         run=_filled(config.run, {"eval_every": 0} if by_tokens else {}),
+        ranking=_filled(config.ranking, _ranking(config)),
         checkpoint=_filled(config.checkpoint, {"every": 0}),
     )
     return plain(chosen)
@@ -122,6 +124,14 @@ def _codecs(config: ValidatorConfig) -> Mapping[str, str]:
         return {}
     exact = config.model.init or config.codec.update != "none"
     return {"gradient": "bf16", **({} if exact else {"state": "bf16"})}
+
+
+def _ranking(config: ValidatorConfig) -> Mapping[str, object]:
+    """Return the rule `verified`, with an audit of every miner, unless a setting asks for the rule by places."""
+    rule, usual = config.ranking, Ranking()
+    places = any(getattr(rule, name) != getattr(usual, name) for name in ("tau", "clean_rounds", "power"))
+    verified = not places if isinstance(rule.rule, Auto) else rule.rule == "verified"
+    return {"rule": "verified", "audits": config.data.max_slots} if verified else {}
 
 
 def _filled(group: S, values: Mapping[str, object]) -> S:

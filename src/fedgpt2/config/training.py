@@ -159,14 +159,14 @@ class Aggregation(Settings):
 class Ranking(Settings):
     """How miners are ranked and paid. The record of each round contains these settings."""
 
-    rule: str = setting("contribution", "contribution: score miners by how much they lower the loss; off: no scores")
-    tokens: int = setting(
-        auto(0), "tokens per round for scores and audits; auto: a tenth of those assigned, at most 4,096", least=0
+    rule: str = setting(
+        auto("contribution"),
+        "verified: pay by audited tokens; contribution: by places in each round; off: no pay",
+        note="`auto` is `verified`, unless `tau`, `clean_rounds` or `power` is changed, which only `contribution` has.",
     )
-    audits: int = setting(4, "miners audited per round, to check that they used their assigned text", least=0)
+    tokens: int = setting(auto(0), "tokens per round for audits; auto: by the size of the orders", least=0)
+    audits: int = setting(auto(4), "miners audited per round; auto: all, or 4 under the rule contribution", least=0)
     tau: float = setting(0.3, "expected change of a miner's quality per round, in units of the rating", least=0)
-    memory: int = setting(
-        20, "rounds over which a miner's contribution, reliability etc. are averaged (time constant)", least=1
-    )
+    memory: int = setting(20, "number of recent rounds whose work is paid", least=1)
     clean_rounds: int = setting(5, "gradients of its own (no copies) that a miner must send before it is paid", least=0)
     power: float = setting(2.0, "exponent p: a miner's pay grows with its score to the power p", least=1, most=8)

@@ -106,6 +106,7 @@ class MinerRow(Struct, kw_only=True, array_like=True):
     sigma: float | None = None
     pay: float | None = None
     unpaid: str | None = None
+    pay_sentence: str | None = None
     weight: float = 0.0  # share of the last aggregate
     seconds: float = 0.0
     admitted: int = 0  # number of rounds

@@ -30,7 +30,7 @@ def receipts_of(record: RoundRecord, run_id: str, sender: Hotkey, head: Digest) 
             status=miner.status,
             reason=miner.reason,
             culprit=Culprit(miner.fault) if miner.fault else None,
-            detail="; ".join(filter(None, (miner.detail, miner.unpaid and f"no pay: {miner.unpaid}")))[:LINE_LENGTH],
+            detail="; ".join(filter(None, (miner.detail, miner.pay_sentence)))[:LINE_LENGTH],
             tokens=miner.tokens if miner.admitted else 0,
             norm=miner.norm,
             weight=min(1.0, max(0.0, miner.weight)),  # rounding may put it slightly outside 0 to 1

@@ -84,7 +84,7 @@ class _Head(torch.autograd.Function):
     ) -> Float[Tensor, ""]:
         head, loss = _padded(weight, scores.shape[1], scores.dtype), new_sum(hidden.device)
         d_hidden = torch.empty_like(hidden) if any(ctx.needs_input_grad) else None
-        d_weight = None if d_hidden is None else weight.new_zeros(head.shape)
+        d_weight = weight.new_zeros(head.shape) if ctx.needs_input_grad[1] else None
         for first in range(0, len(hidden), chunk):
             if check is not None:
                 check()
@@ -97,8 +97,9 @@ class _Head(torch.autograd.Function):
             else:
                 likelihood, z = softmax(z, targets[rows])
             loss -= likelihood
-            if d_hidden is not None and d_weight is not None:
+            if d_hidden is not None:
                 d_hidden[rows] = z @ head
+            if d_weight is not None:
                 _add_products(d_weight, z, part)
         ctx.divisor, ctx.vocab_size = divisor, len(weight)
         ctx.save_for_backward(d_hidden, d_weight)
@@ -108,7 +109,8 @@ class _Head(torch.autograd.Function):
     def backward(ctx: Any, d_loss: Float[Tensor, ""]) -> tuple[Tensor | None, ...]:  # noqa: ANN401
         d_hidden, d_weight = ctx.saved_tensors
         scale = d_loss / ctx.divisor
-        return d_hidden * scale, d_weight.mul_(scale)[: ctx.vocab_size], None, None, None, None, None, None
+        d_head = None if d_weight is None else d_weight.mul_(scale)[: ctx.vocab_size]
+        return d_hidden * scale, d_head, None, None, None, None, None, None
 
 
 def _padded(weight: Float[Tensor, "v c"], width: int, dtype: torch.dtype) -> Float[Tensor, "w c"]:

@@ -5,7 +5,8 @@ the round. These limits come first; `PlanRecord.limit` names the one that kept t
 
     growth     an order has at most twice the tokens of the miner's last one; the first has 8 windows
     batch      all orders together have no more tokens than are useful in one round (`schedule.round_tokens`)
-    share      under a robust rule, each of n miners gets at most 4 / (3 n) of the tokens: a quarter at most a third
+    share      under a robust rule, each of n miners gets at most 4 / (3 n) of the tokens: a quarter at most a third;
+               the bound rises to all tokens as audits verify the miner's work (`Trust.history`)
     text       a miner's slot has only so much text in a round
     deadline   an order is planned for at most half of `--round.deadline`
     end        the last round has the tokens that are left of `--tokens`
@@ -17,7 +18,7 @@ With `--data.windows`, every miner gets that many windows; only one that would d
 
 import math
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from statistics import fmean, median_low
 
 from msgspec import Struct
@@ -26,7 +27,7 @@ from fedgpt2.config import ValidatorConfig
 from fedgpt2.plan.schedule import round_tokens
 from fedgpt2.plan.workload import Speed, Workload, latest
 from fedgpt2.protocol.round_record import Limit, PlanRecord
-from fedgpt2.types import Hotkey
+from fedgpt2.types import Hotkey, Trust
 
 __all__ = ["FIRST_WINDOWS", "Plan", "plan_round"]
 
@@ -61,6 +62,7 @@ class _Miner:
     transfer: float  # seconds
     grown: int  # most windows by the limit on growth
     room: int  # most windows of its slot
+    history: float = 0.0  # see `Trust`
 
     @property
     def most(self) -> int:
@@ -84,16 +86,20 @@ def plan_round(
     room: Mapping[Hotkey, int],
     *,
     timed: bool = True,
+    trust: Mapping[Hotkey, Trust] | None = None,
 ) -> Plan:
     """Plan the orders of the miners `hotkeys`, in windows of `seq_len` tokens. `config` must be resolved.
 
     `room`: the windows in the slots of some miners; the other slots are taken to have enough. Without `timed`, no miner
-    counts as slow: simulated miners share one machine.
+    counts as slow: simulated miners share one machine. `trust`: what audits have shown of some miners.
     """
     able = [hotkey for hotkey in hotkeys if room.get(hotkey) != 0]
     if not able:
         return Plan(dict.fromkeys(hotkeys, 0), PlanRecord(limit="text"))
     miners = [_miner(workload.speed(hotkey), seq_len, room.get(hotkey, _MOST_WINDOWS)) for hotkey in able]
+    miners = [
+        replace(each, history=(trust or {}).get(key, Trust()).history) for key, each in zip(able, miners, strict=True)
+    ]
     if config.data.windows:
         wanted = _fixed(config.data.windows, workload if timed else Workload(), able, seq_len)
         windows = [min(count, room.get(hotkey, count)) for hotkey, count in zip(able, wanted, strict=True)]
@@ -122,7 +128,7 @@ def _sized(
 
     def orders(seconds: float) -> list[int]:
         wanted = [min(each.within(seconds), fair if each.seconds is None else total) for each in miners]
-        return _bounded(wanted) if robust else wanted
+        return _bounded(miners, wanted) if robust else wanted
 
     known = [each for each in miners if each.seconds is not None] or miners
     transfer = median_low(each.transfer for each in known)
@@ -150,22 +156,26 @@ def _limit(miners: Sequence[_Miner], windows: Sequence[int], seconds: float) -> 
             found.add("growth")
         elif count == miner.room and miner.finish(count + 1) <= seconds:
             found.add("text")
-        elif count < miner.within(seconds) and count == max(windows) > _most_share(windows) - 1:
+        elif count < miner.within(seconds) and count >= _most_share(miner, sum(windows), len(windows)):
             found.add("share")
     first: tuple[Limit, ...] = ("text", "growth", "share")
     return next((limit for limit in first if limit in found), None)
 
 
-def _bounded(wanted: Sequence[int]) -> list[int]:
-    """Cut the largest of n orders until none has more than 4 / (3 n) of all windows."""
-    windows = list(wanted)
-    while max(windows) > (most := _most_share(windows)):
-        windows = [min(count, most) for count in windows]
+def _bounded(miners: Sequence[_Miner], wanted: Sequence[int]) -> list[int]:
+    """Cut the orders until none has more than its share of all windows."""
+    windows, total = list(wanted), 0
+    while total != (total := sum(windows)):
+        windows = [
+            min(count, _most_share(each, total, len(miners))) for each, count in zip(miners, windows, strict=True)
+        ]
     return windows
 
 
-def _most_share(windows: Sequence[int]) -> int:
-    return 4 * sum(windows) // (3 * len(windows))
+def _most_share(miner: _Miner, total: int, miners: int) -> int:
+    """Return the most of `total` windows for a miner: 4 / (3 n) of them, and of the rest as much as its history."""
+    newcomer = 4 * total // (3 * miners)
+    return newcomer + int(miner.history * max(0, total - newcomer))
 
 
 def _most_of(values: Sequence[float]) -> float:

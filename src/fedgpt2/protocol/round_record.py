@@ -32,6 +32,8 @@ __all__ = [
     "Products",
     "RoundRecord",
     "Status",
+    "Trace",
+    "Work",
     "decode_record",
     "encode_record",
 ]
@@ -101,7 +103,7 @@ class MinerRanking(Record, frozen=True, kw_only=True):
     added: float | None = None  # <g, x'> / |x|, where x' is the part of x outside the span of the baseline vectors
     own: float | None = None  # |x'| / |x|: how much of x is not a mix of baseline vectors
     proven: float | None = None  # how much its gradients lowered the loss on average, in units of |g|
-    grounded: float | None = None  # average audit result so far, see `ranking.audits`
+    grounded: float | None = None  # average audit result so far, see `ranking.places.audits`
     place: int | None = None  # among the miners compared; 1 is the best
     compared: int = 0  # number of miners compared
     rating_before: float
@@ -109,6 +111,22 @@ class MinerRanking(Record, frozen=True, kw_only=True):
     reliability: float  # average over recent rounds: 1 for a valid gradient, 0 for a fault of the miner
     share: float  # originality: fraction of its gradients that were no copies or replays
     trusted: float = 1.0  # authenticity, 0 to 1: whether audits find that it computes on its assigned text
+
+
+class Work(Record, frozen=True, kw_only=True):
+    """What the last `Ranking.memory` rounds show of a miner's work, under the rule `verified`."""
+
+    tokens: int  # assigned in the rounds in which its contribution was admitted
+    verified: float  # estimated share of them that it used
+    low: float  # 95 % interval of that share
+    high: float
+    paid: float  # share of them that it is paid for
+
+    def sentence(self, pay: float, unpaid: str | None) -> str:
+        """Say in one sentence how these give the miner's share `pay` of the payout; `unpaid`: why that is 0."""
+        verified = f"{self.verified:.0%} verified ({self.low:.0%} to {self.high:.0%})"
+        paid = f"no pay: {unpaid}" if unpaid else f"paid for {self.paid:.0%}: {pay:.1%} of the payout"
+        return f"{self.tokens:,} tokens assigned, {verified}, {paid}"
 
 
 class MinerRecord(Record, frozen=True, kw_only=True):
@@ -135,12 +153,13 @@ class MinerRecord(Record, frozen=True, kw_only=True):
     weight: float = 0.0  # aggregation weight; 0 if not admitted, left out by the rule, or no step was taken
     rank: int | None = None  # place in the table of all miners after the round
     score: float | None = None
-    rating: float | None = None  # after the round
+    rating: float | None = None  # after the round; under the rule `verified`, the verified share in percent
     sigma: float | None = None  # standard deviation of the rating
     pay: float | None = None  # share of the payout
     unpaid: str | None = None  # why `pay` is 0
-    verdict: str | None = None  # own | copy | replay | fault | excused | unheard, see `ranking.outcomes.Verdict`
+    verdict: str | None = None  # own | copy | replay | fault | excused | unheard, see `ranking.places.outcomes.Verdict`
     ranking: MinerRanking | None = None
+    work: Work | None = None
 
     def __post_init__(self) -> None:
         values = [self.norm, self.sent, self.committed, self.seconds, self.weight, self.score, self.rating, self.sigma]
@@ -151,6 +170,13 @@ class MinerRecord(Record, frozen=True, kw_only=True):
     def admitted(self) -> bool:
         """Whether the miner sent a gradient that passed all checks."""
         return self.status == "admitted"
+
+    @property
+    def pay_sentence(self) -> str | None:
+        """How the miner's work gives its pay; under the rule `contribution` only why it has none."""
+        if self.work is not None:
+            return self.work.sentence(self.pay or 0.0, self.unpaid)
+        return self.unpaid and f"no pay: {self.unpaid}"
 
     @property
     def at_fault(self) -> bool:
@@ -198,10 +224,25 @@ class Audit(Record, frozen=True, kw_only=True):
     hotkey: Hotkey
     windows: tuple[int, ...]  # indices of the miner's windows on which it was checked
     start: int = 0  # first token used in each of these windows
-    trace: float  # result: on average about 1 if it was, about 0 if not; see `ranking.audits`
+    trace: float  # result: on average about 1 if it was, about 0 if not; see `ranking.places.audits`
 
     def __post_init__(self) -> None:
         _check_finite(self.hotkey, [self.trace])
+
+
+class Trace(Record, frozen=True, kw_only=True):
+    """The result of an audit under the rule `verified`; see `ranking.verified.traces`."""
+
+    hotkey: Hotkey
+    layer: int  # transformer block whose matrices were audited
+    spans: int  # number of spans of the assigned text that were matched against the contribution
+    span: int  # tokens of each
+    share: float  # estimated share of the text that was used; noise may put it outside 0 to 1
+    trials: float  # the estimate is as certain as one from so many error-free tests of independent spans
+    sigmas: float  # by how many standard errors assigned spans match better than held-out ones
+
+    def __post_init__(self) -> None:
+        _check_finite(self.hotkey, [self.share, self.trials, self.sigmas])
 
 
 class Evidence(Record, frozen=True, kw_only=True, forbid_unknown_fields=False):
@@ -215,8 +256,10 @@ class Evidence(Record, frozen=True, kw_only=True, forbid_unknown_fields=False):
     revision: int
     rule: Ranking
     picks: tuple[tuple[int, int], ...] = ()  # scoring windows: (page of the score pool, window in that page)
-    products: Products | None = None
+    products: Products | None = None  # these two: rule `contribution`
     audits: tuple[Audit, ...] = ()
+    traces: tuple[Trace, ...] = ()  # these two: rule `verified`
+    effects: dict[Hotkey, float] = {}  # cosine of each contribution with g
 
 
 class RoundRecord(Record, frozen=True, kw_only=True):
@@ -249,10 +292,13 @@ class RoundRecord(Record, frozen=True, kw_only=True):
         admitted = {miner.hotkey for miner in self.miners if miner.admitted}
         if len(names) != len(self.miners):
             raise ValueError(f"round {self.round} names a miner twice")
-        audited = [audit.hotkey for audit in self.evidence.audits]
+        audited = [each.hotkey for each in self.evidence.audits or self.evidence.traces]
         if len(set(audited)) != len(audited):
             raise ValueError(f"round {self.round} audits a miner twice")
-        if not {*(self.evidence.products.miners if self.evidence.products else ()), *audited} <= admitted:
+        if (
+            not {*(self.evidence.products.miners if self.evidence.products else ()), *audited, *self.evidence.effects}
+            <= admitted
+        ):
             raise ValueError(f"round {self.round} measures a contribution that was not admitted")
 
 

@@ -4,9 +4,9 @@ from collections.abc import Sequence
 from dataclasses import asdict
 
 from fedgpt2.config import Ranking
-from fedgpt2.ranking.audits import budget
-from fedgpt2.ranking.outcomes import RECENT, REPLAY
-from fedgpt2.ranking.standing import BETA, CAUTION, MU, SIGMA
+from fedgpt2.ranking.places.audits import budget
+from fedgpt2.ranking.places.outcomes import RECENT, REPLAY
+from fedgpt2.ranking.places.standing import BETA, CAUTION, MU, SIGMA
 
 __all__ = ["describe_rule"]
 

@@ -1,6 +1,6 @@
 """The ranking table, a pure function of the round records.
 
-`advance` adds one round to the table, in the steps of docs/ranking.md. A live run and `fedgpt2 ranking --replay` both
+`advance` adds one round to the table, by the rule that the round names. A live run and `fedgpt2 ranking --replay` both
 call it, so they get the same table. The order of the miners in a record does not matter.
 """
 
@@ -12,10 +12,11 @@ from dataclasses import dataclass, field, replace
 import msgspec
 
 from fedgpt2.config import Ranking
-from fedgpt2.protocol.round_record import MinerRanking, MinerRecord, RoundRecord
-from fedgpt2.ranking.audits import MEMORY, authenticity, update_audits
-from fedgpt2.ranking.outcomes import Credit, MinerOutcome, Verdict, common_failure, round_outcomes
-from fedgpt2.ranking.standing import (
+from fedgpt2.errors import UsageError
+from fedgpt2.protocol.round_record import MinerRanking, MinerRecord, RoundRecord, Work
+from fedgpt2.ranking.places.audits import MEMORY, authenticity, update_audits
+from fedgpt2.ranking.places.outcomes import Credit, MinerOutcome, Verdict, common_failure, round_outcomes
+from fedgpt2.ranking.places.standing import (
     INITIAL,
     Rating,
     Standing,
@@ -25,10 +26,26 @@ from fedgpt2.ranking.standing import (
     update_contributions,
     update_ratings,
 )
-from fedgpt2.types import Hotkey
+from fedgpt2.ranking.verified.accounts import Account, add_round
+from fedgpt2.types import Hotkey, Trust
 
-__all__ = ["REVISION", "Rank", "Table", "advance", "distrusted", "draw_sample", "encode_ranks", "ranks", "restore"]
+__all__ = [
+    "REVISION",
+    "VERIFIED",
+    "Rank",
+    "Table",
+    "advance",
+    "check_ranking",
+    "distrusted",
+    "draw_sample",
+    "encode_ranks",
+    "ranks",
+    "restore",
+    "trust_in",
+]
 
+VERIFIED = "verified"
+_RULES = (VERIFIED, "contribution", "off")
 REVISION = 8  # version of the ranking code; raise it if a change ranks the same evidence and settings differently
 U16_MAX = 65535
 
@@ -44,11 +61,15 @@ class Table:
     standings: Mapping[Hotkey, Standing] = field(default_factory=dict)
     rule: Ranking = field(default_factory=Ranking)  # the ranking settings of `round`
     revision: int = REVISION  # of the code that ranked `round`
+    accounts: Mapping[Hotkey, Account] = field(default_factory=dict)  # instead of `standings` under the rule `verified`
 
 
 @dataclass(frozen=True)
 class Rank:
-    """A line of the table, as `fedgpt2 ranking --json` prints it."""
+    """A line of the table, as `fedgpt2 ranking --json` prints it.
+
+    The comments are for the rule `contribution`; docs/ranking.md says what the keys hold under the rule `verified`.
+    """
 
     rank: int  # 1 is the best
     hotkey: Hotkey
@@ -67,16 +88,76 @@ class Rank:
     refusals: int  # rounds in which its gradient was refused or missing by its own fault
     trusted: float = 1.0  # authenticity: whether its gradients were computed on its assigned text, 0 to 1
     unpaid: str | None = None  # why the weight is 0
+    tokens: int | None = None  # from here on only under the rule `verified`; see `Work`
+    verified: float | None = None
+    low: float | None = None
+    high: float | None = None
+
+    @property
+    def work(self) -> Work | None:
+        """What the audits show; None under another rule than `verified`."""
+        if self.tokens is None or self.verified is None or self.low is None or self.high is None:
+            return None
+        return Work(tokens=self.tokens, verified=self.verified, low=self.low, high=self.high, paid=self.trusted)
+
+
+def check_ranking(rule: Ranking) -> None:
+    """Raise UsageError for an unknown ranking rule."""
+    if rule.rule not in _RULES:
+        raise UsageError(f"--ranking.rule {rule.rule}: no such rule; one of {', '.join(_RULES)}")
 
 
 def advance(table: Table, record: RoundRecord) -> tuple[Table, RoundRecord]:
     """Return the table after one more round, and the record with the ranking of its miners filled in.
 
-    These are steps R4 to R10 of docs/ranking.md; `validator.scoring` has measured the evidence in the record. Raises
-    ValueError if the round is not later than the table's.
+    Raises ValueError if the round is not later than the table's.
     """
     if record.round <= table.round:
         raise ValueError(f"round {record.round} after round {table.round}")
+    if record.evidence.rule.rule == VERIFIED:
+        after = Table(record.round, table.standings, record.evidence.rule, accounts=add_round(table.accounts, record))
+        return after, _with_work(record, table, after)
+    return _advance_places(table, record)
+
+
+def _with_work(record: RoundRecord, before: Table, after: Table) -> RoundRecord:
+    """Return the record with each miner's verified work and pay."""
+    lines, miners = {line.hotkey: line for line in ranks(after)}, []
+    for miner in record.miners:
+        line, earlier = lines[miner.hotkey], before.accounts.get(miner.hotkey, Account()).estimate
+        ranking = MinerRanking(
+            raw=record.evidence.effects.get(miner.hotkey),
+            grounded=line.verified,
+            rating_before=100 * earlier.share,
+            sigma_before=100 * earlier.sigma,
+            reliability=line.reliability,
+            share=line.share,
+            trusted=line.trusted,
+        )
+        verdict = Verdict.OWN if miner.admitted else Verdict.FAULT if miner.at_fault else Verdict.UNHEARD
+        miners.append(_placed(miner, line, line.score, verdict, ranking))
+    return msgspec.structs.replace(record, miners=tuple(miners))
+
+
+def _placed(
+    miner: MinerRecord, line: Rank, score: float | None, verdict: Verdict, ranking: MinerRanking
+) -> MinerRecord:
+    return msgspec.structs.replace(
+        miner,
+        rank=line.rank,
+        score=score,
+        rating=line.rating,
+        sigma=line.sigma,
+        pay=line.weight,
+        unpaid=line.unpaid,
+        verdict=verdict.value,
+        ranking=ranking,
+        work=line.work,
+    )
+
+
+def _advance_places(table: Table, record: RoundRecord) -> tuple[Table, RoundRecord]:
+    """Do steps R4 to R10 of studies/places.md; `validator.scoring` has measured the evidence in the record."""
     rule = record.evidence.rule
     gradient_norm = record.evidence.products.gradient_norm if record.evidence.products else 0.0
 
@@ -102,7 +183,7 @@ def advance(table: Table, record: RoundRecord) -> tuple[Table, RoundRecord]:
     standings |= update_ratings(standings, reached, rule.tau)
 
     # R10  pay, computed by `ranks`
-    after = Table(record.round, standings, rule)
+    after = Table(record.round, standings, rule, accounts=table.accounts)
     return after, _ranked(record, table, after, outcomes, scores, reached)
 
 
@@ -132,8 +213,15 @@ def _recorded_outcome(miner: MinerRecord) -> MinerOutcome:
 
 def distrusted(table: Table, miners: Iterable[Hotkey]) -> set[Hotkey]:
     """Return those of the `miners` of a round whose audits were bad."""
+    if table.rule.rule == VERIFIED:
+        return {hotkey for hotkey, trust in trust_in(table, miners).items() if not trust.share}
     known = {hotkey: table.standings.get(hotkey, Standing()) for hotkey in miners}
     return {hotkey for hotkey, part in authenticity(known).items() if part < _TRUSTED}
+
+
+def trust_in(table: Table, miners: Iterable[Hotkey]) -> dict[Hotkey, Trust]:
+    """Return how far a round under the rule `verified` relies on each of its `miners`."""
+    return {hotkey: table.accounts.get(hotkey, Account()).trust for hotkey in miners}
 
 
 def _ranked(
@@ -164,24 +252,14 @@ def _ranked(
             share=line.share,
             trusted=line.trusted,
         )
-        miners.append(
-            msgspec.structs.replace(
-                miner,
-                rank=line.rank,
-                score=scores.get(hotkey),
-                rating=line.rating,
-                sigma=line.sigma,
-                pay=line.weight,
-                unpaid=line.unpaid,
-                verdict=outcome.verdict.value,
-                ranking=ranking,
-            )
-        )
+        miners.append(_placed(miner, line, scores.get(hotkey), outcome.verdict, ranking))
     return msgspec.structs.replace(record, miners=tuple(miners))
 
 
 def ranks(table: Table) -> list[Rank]:
     """Return the lines of the table, best score first. `_tie_break` orders miners with equal scores."""
+    if table.rule.rule == VERIFIED:
+        return _verified_ranks(table)
     ordered = sorted(table.standings.items(), key=lambda item: (-round(item[1].score, _DIGITS), *_tie_break(*item)))
     shares = pay_shares([standing.pay(table.rule) for _, standing in ordered])
     return [
@@ -208,6 +286,44 @@ def ranks(table: Table) -> list[Rank]:
             zip(ordered, shares, to_u16(shares), strict=True), 1
         )
     ]
+
+
+def _verified_ranks(table: Table) -> list[Rank]:
+    """Return the lines under the rule `verified`, by paid tokens. Without audits, all admitted tokens are paid."""
+    audited, accounts = table.rule.audits > 0, table.accounts
+    paid = {hotkey: each.paid_share if audited else float(not each.harmful) for hotkey, each in accounts.items()}
+    scores = {hotkey: account.tokens * paid[hotkey] for hotkey, account in accounts.items()}
+    ordered = sorted(accounts, key=lambda hotkey: (-scores[hotkey], accounts[hotkey].refusals, hotkey))
+    shares, lines = pay_shares([scores[hotkey] for hotkey in ordered]), list[Rank]()
+    for hotkey, share, weight in zip(ordered, shares, to_u16(shares), strict=True):
+        account, estimate = accounts[hotkey], accounts[hotkey].estimate
+        admitted = sum(entry.tokens > 0 for entry in account.entries)
+        faults = sum(entry.fault for entry in account.entries)
+        line = Rank(
+            rank=len(lines) + 1,
+            hotkey=hotkey,
+            rating=100 * estimate.share,
+            sigma=100 * estimate.sigma,
+            ordinal=100 * estimate.low,
+            score=scores[hotkey],
+            weight=share,
+            weight_u16=weight,
+            reliability=admitted / (admitted + faults) if faults else 1.0,
+            share=float(account.traced),
+            presence=admitted / min(table.round, table.rule.memory),
+            tier="paid" if account.traces or not audited else "shadow",
+            clean_rounds=account.admitted,
+            rounds=account.orders,
+            refusals=account.refusals,
+            trusted=paid[hotkey],
+            unpaid=None if share else account.unpaid,
+            tokens=account.tokens,
+            verified=estimate.share,
+            low=estimate.low,
+            high=estimate.high,
+        )
+        lines.append(line)
+    return lines
 
 
 def encode_ranks(table: Table) -> str:

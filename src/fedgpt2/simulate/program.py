@@ -97,7 +97,7 @@ async def run_simulation(
     with _folder(config) as folder:
         settings = await off_loop(resolve_for_run, _settings(config, folder))
         optimizer = replace(settings.optimizer, batch=config.optimizer.batch)  # no simulation plans its orders
-        config = plain(replace(config, codec=settings.codec, optimizer=optimizer))
+        config = plain(replace(config, codec=settings.codec, optimizer=optimizer, ranking=settings.ranking))
         check_names(settings)
         device = prepare(config.device, config.run.threads)
         try:

@@ -5,15 +5,19 @@ Letters: n windows, d parameters.
 
 import math
 import threading
+from collections.abc import Sequence
 from itertools import takewhile
 
+import numpy as np
 import torch
+from numpy.typing import NDArray
 from torch import Tensor
 
 from fedgpt2.data.tokenizer import EOT, load
 from fedgpt2.data.tokens import Tokens
 from fedgpt2.errors import SetupError, printable
 from fedgpt2.gradient.strategy import Exact
+from fedgpt2.model.factors import Factors, token_factors
 from fedgpt2.model.gpt2 import GPT2, mean_loss
 from fedgpt2.model.hardware import native_precision
 from fedgpt2.model.sample import generate
@@ -77,6 +81,12 @@ class Evaluation:
         if not math.isfinite(self.scratch.norm()):
             raise _diverged("the scoring gradient is not finite")
         return self.scratch.flat
+
+    def factors(
+        self, weights: FlatState, windows: Tokens, chosen: NDArray[np.bool_], names: Sequence[str]
+    ) -> dict[str, Factors]:
+        """Compute the factors of the gradients of single tokens at `weights`, in fp32; see `token_factors`."""
+        return token_factors(self._model.bind(weights), windows, chosen, names)
 
 
 def _diverged(what: str) -> SetupError:

@@ -13,7 +13,7 @@ from fedgpt2.data.corpus import Corpus
 from fedgpt2.errors import EmptyShareError
 from fedgpt2.plan.planner import Plan, plan_round
 from fedgpt2.plan.workload import Workload
-from fedgpt2.types import Hotkey
+from fedgpt2.types import Hotkey, Trust
 
 __all__ = ["encode_plan", "plan_for", "stored_plan"]
 
@@ -26,14 +26,15 @@ def plan_for(
     number: int,
     slots: Mapping[Hotkey, int],
     timed: bool = True,
+    trust: Mapping[Hotkey, Trust] | None = None,
 ) -> Plan:
-    """Plan round `number` for the miners with these `slots`; `timed`: see `plan_round`.
+    """Plan round `number` for the miners with these `slots`; `timed` and `trust`: see `plan_round`.
 
     Raises CorpusError if the text cannot be read.
     """
     room: dict[Hotkey, int] = {}
     while True:  # only the pages that a plan needs are read, so what a slot lacks shows only then
-        plan = plan_round(config, workload, list(slots), corpus.manifest.seq_len, room, timed=timed)
+        plan = plan_round(config, workload, list(slots), corpus.manifest.seq_len, room, timed=timed, trust=trust)
         for hotkey, windows in plan.windows.items():
             corpus.prefetch(number, [slots[hotkey]], windows)
         found = {hotkey: _windows(corpus, number, slots[hotkey], n) for hotkey, n in plan.windows.items()}

@@ -35,7 +35,7 @@ from fedgpt2.model.hardware import device_errors, prepare
 from fedgpt2.model.pretrained import initial_weights, sized
 from fedgpt2.observe.observer import Observer, RunEnd, RunStart
 from fedgpt2.observe.text import announced, report_progress
-from fedgpt2.ranking.audits import check_ranking
+from fedgpt2.ranking.table import check_ranking
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.admission import Lease
 from fedgpt2.validator.collector import Collector

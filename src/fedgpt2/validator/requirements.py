@@ -17,7 +17,7 @@ from fedgpt2.model.hardware import physical_memory
 from fedgpt2.observe.text import many, volume
 from fedgpt2.optim.server import state_bytes
 from fedgpt2.plan.schedule import decays
-from fedgpt2.ranking.outcomes import RECENT
+from fedgpt2.ranking.places.outcomes import RECENT
 from fedgpt2.storage.files import existing, memory_backed
 from fedgpt2.types import Schema
 from fedgpt2.validator.device_memory import PINNED_BODIES, free_bytes, working_bytes
@@ -98,7 +98,7 @@ def needs(
 def check_machine(config: ValidatorConfig, device: torch.device, miners: int) -> str:
     """Return what the run needs, as one line. Raises SetupError if this machine has less. Blocking."""
     schema, updates = config.model.shape.schema(), config.codec.update != "none"
-    recent = 0 if config.ranking.rule == "off" else RECENT
+    recent = RECENT if config.ranking.rule == "contribution" else 0
     needed = needs(
         codec.decoded_bytes(schema),
         optimizer=state_bytes(server_optimizer(config.optimizer), schema),
@@ -123,8 +123,8 @@ def device_bytes(config: ValidatorConfig) -> int:
     schema = config.model.shape.schema()
     optimizer = state_bytes(server_optimizer(config.optimizer), schema)
     rounded = config.codec.update != "none" or codec.get(config.codec.state, "state").relative_error > 0
-    # recent aggregates, the weights before the step, and the momentum as one vector
-    ranking = 0 if config.ranking.rule == "off" else RECENT + 1 + (optimizer > 0)
+    # the weights before the step; and recent aggregates and the momentum as one vector, or the factors of audits
+    ranking = {"off": 0, "contribution": RECENT + 1 + (optimizer > 0)}.get(config.ranking.rule, 3)
     # always the weights, the aggregate, the direction of the step, and one buffer for scoring and loss gate
     vectors = 4 + ranking + rounded + (not decays(config))
     return vectors * codec.decoded_bytes(schema) + 2 * optimizer + working_bytes(config.model.shape)

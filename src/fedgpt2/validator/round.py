@@ -14,7 +14,7 @@ A round without an admitted gradient ends before the step and is not committed.
 """
 
 from asyncio import Future
-from collections.abc import Awaitable, Sequence
+from collections.abc import Awaitable, Iterable, Mapping, Sequence
 from functools import partial
 
 from fedgpt2.event_loop import Stopped, beside, off_loop, until_stopped
@@ -22,10 +22,11 @@ from fedgpt2.ledger.ledger import Admission
 from fedgpt2.link.base import ConnectedMiner, IssuedOrder, OrderResult
 from fedgpt2.plan.planner import Plan
 from fedgpt2.plan.schedule import Position, evaluation_due, local_steps, server_rate
-from fedgpt2.protocol.round_record import RoundRecord
-from fedgpt2.ranking.table import Table, advance, distrusted, encode_ranks
-from fedgpt2.types import Digest
+from fedgpt2.protocol.round_record import Evidence, RoundRecord
+from fedgpt2.ranking.table import VERIFIED, Table, advance, distrusted, encode_ranks, trust_in
+from fedgpt2.types import Digest, Hotkey, Trust
 from fedgpt2.validator.admission import admit
+from fedgpt2.validator.auditing import Auditor, audit
 from fedgpt2.validator.context import RunContext
 from fedgpt2.validator.membership import Suspensions, assign_slots
 from fedgpt2.validator.outage import NoGradientError
@@ -96,9 +97,10 @@ async def train_round(
     if number == 1:
         now.initial_val_loss = await now.work("evaluate", loss, ctx.report)
 
-    # aggregate by a rule that tolerates f hostile miners; f is a quarter of all miners, minus those refused for a fault
+    # weigh by verified work, and tolerate f hostile miners: a quarter of all, minus those refused for a fault
     rule, out = choose_rule(config.aggregation.rule, now.results, unsteady), training.aggregate.flat
-    combined = await now.work("aggregate", aggregate, rule, now.admitted, training.history, now.seed, out=out)
+    weigh = partial(aggregate, out=out, trust=_trust(ctx, asked))
+    combined = await now.work("aggregate", weigh, rule, now.admitted, training.history, now.seed)
     now.combined = await now.work("step", prepare_step, training, combined)
 
     # loss gate: lower the learning rate until the step raises the loss on the drawn windows little or not at all
@@ -125,10 +127,8 @@ async def take_step(ctx: RunContext, now: RoundState) -> None:
 
 async def judge_round(ctx: RunContext, now: RoundState) -> RoundRecord:
     """Measure the contributions, evaluate and save the weights if due, rank the miners, commit, and send receipts."""
-    training, rule, table = ctx.training, ranking_rule(ctx.config), ctx.ranking.table
-    now.evidence = await now.work(
-        "rank", measure, rule, now.admitted, now.combined, now.reference, table=table, seed=now.seed
-    )
+    training, table = ctx.training, ctx.ranking.table
+    now.evidence = await now.work("rank", _measure, ctx, now)
     if now.step.applied:
         await now.work("rank", training.recent.add, training.aggregate)
     now.val_loss, now.sample = await _evaluate(ctx, now)
@@ -142,12 +142,29 @@ async def judge_round(ctx: RunContext, now: RoundState) -> RoundRecord:
     return record
 
 
+def _trust(ctx: RunContext, miners: Iterable[Hotkey]) -> Mapping[Hotkey, Trust] | None:
+    """Return what audits have shown of the `miners`; None if the run's aggregation does not follow verified work."""
+    config = ctx.config
+    follows = config.ranking.rule == VERIFIED and config.ranking.audits and config.aggregation.rule == "default"
+    return trust_in(ctx.ranking.table, miners) if follows else None
+
+
+def _measure(ctx: RunContext, now: RoundState) -> Evidence:
+    """Measure what the run's ranking rule needs. Blocking."""
+    training, table, rule = ctx.training, ctx.ranking.table, ctx.config.ranking
+    if rule.rule != VERIFIED:
+        return measure(ranking_rule(ctx.config), now.admitted, now.combined, now.reference, table=table, seed=now.seed)
+    auditor = Auditor(ctx.corpus, training.gradient_before, partial(training.evaluation.factors, training.before))
+    return audit(rule, now.admitted, auditor, accounts=table.accounts, seed=now.seed)
+
+
 def _plan(ctx: RunContext, number: int, miners: _Chosen) -> Plan:
     """Return the stored plan of the round if it is for these miners; else make one and store it. Blocking."""
     ledger, slots = ctx.directory.ledger, {miner.hotkey: slot for miner, slot in miners}
     plan = stored_plan(ledger.plan(number), slots)
     if plan is None:
-        plan = plan_for(ctx.config, ctx.workload, ctx.corpus, number=number, slots=slots, timed=ctx.timed)
+        trust = _trust(ctx, slots) or {}
+        plan = plan_for(ctx.config, ctx.workload, ctx.corpus, number=number, slots=slots, timed=ctx.timed, trust=trust)
         ledger.store_plan(number, encode_plan(plan))
     return plan
 

@@ -13,8 +13,8 @@ from fedgpt2.config.flags import flags_of
 from fedgpt2.config.profiles import PROFILES
 from fedgpt2.errors import RunDirectoryError
 from fedgpt2.ledger.run_info import RunInfo, read_info
-from fedgpt2.ranking.audits import FEWEST
 from fedgpt2.ranking.description import describe_rule
+from fedgpt2.ranking.places.audits import FEWEST
 from fedgpt2.settings import Auto, part_of, plain
 from fedgpt2.storage.files import disk_errors
 

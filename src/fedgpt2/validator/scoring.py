@@ -23,8 +23,8 @@ from fedgpt2.errors import CorpusError, Refused
 from fedgpt2.model.state import blocks, sum_products
 from fedgpt2.protocol.messages import Order
 from fedgpt2.protocol.round_record import Audit, BaselineVector, Evidence, Products
-from fedgpt2.ranking.audits import Shared, budget, window_shape
-from fedgpt2.ranking.outcomes import is_zero
+from fedgpt2.ranking.places.audits import Shared, budget, window_shape
+from fedgpt2.ranking.places.outcomes import is_zero
 from fedgpt2.ranking.table import REVISION, Table, draw_sample
 from fedgpt2.types import Digest, Hotkey
 from fedgpt2.validator.admission import AdmittedGradient
@@ -99,7 +99,7 @@ def measure(
     An audit checks that a contribution was computed on the miner's assigned text. `table`: the ranking before this
     round; miners with uncertain ratings are audited more often. `seed` need not be the one that formed `combined`.
 
-    `ranking.audits.budget` limits the tokens used. If this limit is 0, there is no aggregate, or the text cannot be
+    `budget` limits the tokens used. If this limit is 0, there is no aggregate, or the text cannot be
     read, nothing is measured: the step is already taken, so the round must be committed all the same.
     """
     plan, corpus = budget(rule, [each.issued.tokens for each in gradients]), reference.corpus

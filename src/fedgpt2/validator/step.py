@@ -2,6 +2,7 @@
 
 What hostile miners could do with admitted contributions, and what stops them:
 
+    send values that are not from their text      no weight from the round after an audit (aggregation.verified)
     send any values                               a robust rule, if at most 1 in 4 is hostile (aggregation.pipeline)
     add the same small bias in every round        miners whose running mean deviates are left out (aggregation.history)
     send one gradient under many hotkeys          near-identical gradients together count as one (aggregation.stages)
@@ -17,10 +18,11 @@ from torch import Tensor
 
 from fedgpt2.aggregation.history import History, deviating, updated
 from fedgpt2.aggregation.pipeline import Terms, combine, terms
+from fedgpt2.aggregation.verified import verified_mean
 from fedgpt2.config import Aggregation
 from fedgpt2.errors import MinerFault, Refused
 from fedgpt2.protocol.round_record import GateRecord
-from fedgpt2.types import Hotkey
+from fedgpt2.types import Hotkey, Trust
 from fedgpt2.validator.admission import AdmissionResult, AdmittedGradient
 from fedgpt2.validator.seed import RoundSeed
 from fedgpt2.validator.training import Training
@@ -76,22 +78,31 @@ def choose_rule(name: str, results: Sequence[AdmissionResult], unsteady: Collect
 
 
 def aggregate(
-    rule: Terms, gradients: Sequence[AdmittedGradient], history: History, seed: RoundSeed, *, out: Tensor
+    rule: Terms,
+    gradients: Sequence[AdmittedGradient],
+    history: History,
+    seed: RoundSeed,
+    *,
+    out: Tensor,
+    trust: Mapping[Hotkey, Trust] | None = None,
 ) -> Combined:
     """Write the aggregate of `gradients` to `out`, fp32 [d], unless they are too few. Changes nothing else.
 
     `history`: the running means of the miners' gradients before this round. Only the rule `default` uses and continues
-    it; the other rules are used as published. Raises SetupError if a user's own rule fails.
+    it; the other rules are used as published. With `trust`, the weights follow verified work
+    (`aggregation.verified`). Raises SetupError if a user's own rule fails.
     """
     if len(gradients) < rule.least:
         return Combined(rule, history, SkipReason.TOO_FEW)
     hotkeys, rows = [each.hotkey for each in gradients], [each.values for each in gradients]
     norms, tokens = [each.norm for each in gradients], [each.issued.tokens for each in gradients]
+    known = [] if trust is None else [trust[hotkey] for hotkey in hotkeys]
     left_out: Collection[int] = ()
     if rule.rule == "default":
-        history = updated(history, hotkeys, rows, norms, seed.key)
-        left_out = deviating(history, hotkeys, rule.f)
-    formed = combine(rule, rows, norms, tokens, out, seed.for_rule(), left_out)
+        history = updated(history, hotkeys, rows, norms, seed.key, centred=bool(known))
+        left_out = deviating(history, hotkeys, rule.f, [each.history for each in known])
+    formed = verified_mean(rows, norms, rule.f, out, tokens=tokens, trust=known, left_out=left_out) if known else None
+    formed = formed or combine(rule, rows, norms, tokens, out, seed.for_rule(), left_out)
     weights = dict(zip(hotkeys, formed.weights, strict=True))
     clusters = {hotkeys[i]: cluster for cluster, group in enumerate(formed.groups) for i in group}
     return Combined(rule, history, values=out, weights=weights, clusters=clusters)

@@ -32,7 +32,7 @@ from fedgpt2.plan.schedule import decays
 from fedgpt2.protocol.messages import BlobRef
 from fedgpt2.protocol.round_record import BaselineVector
 from fedgpt2.protocol.tensors import model_digest
-from fedgpt2.ranking.outcomes import RECENT
+from fedgpt2.ranking.places.outcomes import RECENT
 from fedgpt2.state.versions import StateBlob, WeightVersions
 from fedgpt2.storage.checkpoints import Checkpoint
 from fedgpt2.types import Digest, Hotkey, Schema
@@ -105,12 +105,12 @@ class Training:
         self.versions = WeightVersions(weights, codec.get(config.codec.state, "state"), update)
         self.evaluation = Evaluation(self.versions, config.model.shape)
         self.aggregate = weights.empty_like()
-        self.recent = RecentAggregates(0 if config.ranking.rule == "off" else RECENT, weights)
+        places = config.ranking.rule == "contribution"  # only this rule has baseline vectors
+        self.recent = RecentAggregates(RECENT if places else 0, weights)
         # copy of the broadcast weights before the last step; the ranking computes gradients at these weights
         self.before = weights if config.ranking.rule == "off" else weights.empty_like()
         self.history: History = {}
-        ranked = config.ranking.rule != "off"
-        self._momentum = weights.empty_like() if ranked and self.optimizer.has_momentum else None
+        self._momentum = weights.empty_like() if places and self.optimizer.has_momentum else None
         self.contributions = Contributions(config.model.shape, device)
 
     def snapshot(self, miners: Iterable[ConnectedMiner] = ()) -> Snapshot:
@@ -166,7 +166,7 @@ class Training:
         """
         recent = self.recent.buffers[: self.recent.count]
         found = [(BaselineVector(kind="aggregate", age=i), kept.flat) for i, kept in enumerate(recent, 1)]
-        moment = self.optimizer.momentum(self._momentum)
+        moment = self.optimizer.momentum(self._momentum) if self.recent.buffers else None
         if moment is not None:
             found.append((BaselineVector(kind="moment"), moment))
         return found

@@ -13,8 +13,8 @@ from fedgpt2.compat.format1.audits import AuditHistory, shown
 from fedgpt2.compat.format1.rows import Row, RowProducts, RowRule
 from fedgpt2.config import Ranking
 from fedgpt2.protocol.round_record import Audit, Evidence, MinerRanking, MinerRecord, Products, RoundRecord
-from fedgpt2.ranking.outcomes import Credit, credits
-from fedgpt2.ranking.standing import Average, Rating, Standing, places
+from fedgpt2.ranking.places.outcomes import Credit, credits
+from fedgpt2.ranking.places.standing import Average, Rating, Standing, places
 from fedgpt2.ranking.table import Table, restore
 from fedgpt2.types import Hotkey, WorkId
 

@@ -42,7 +42,7 @@ export class MinerPage {
     this.why.textContent = `In round ${miner.round}: ${run.words(miner)}.`;
     const tiles = [
       ["Rank", miner.rank === null ? "–" : String(miner.rank), `of ${many(run.miners.size, "miner")}`],
-      ["Pay", miner.pay === null ? "–" : percent(miner.pay), miner.unpaid ?? "share of the payout"],
+      ["Pay", miner.pay === null ? "–" : percent(miner.pay), miner.pay_sentence ?? "share of the payout"],
       ["Admitted", String(miner.admitted), `${miner.refused} refused, ${miner.failed} failed`],
       ["Transferred", volume(miner.bytes_down), `received; ${volume(miner.bytes_up)} sent`],
     ];

@@ -132,7 +132,7 @@ function line(row, words, last) {
     "tr", { class: row.round < last ? "away" : null },
     h("td", { class: "number" }, row.rank === null ? "–" : String(row.rank)),
     h("th", { scope: "row" }, h("a", { href: `#/miner/${row.hotkey}` }, row.axon), h("small", {}, short(row.hotkey))),
-    h("td", {}, h("span", { class: `status ${judged(row)}` }, caught ? "not paid" : row.status), h("small", {}, words), row.round < last ? h("small", {}, `in round ${row.round}`) : null),
+    h("td", {}, h("span", { class: `status ${judged(row)}` }, caught ? "not paid" : row.status), h("small", {}, words), !row.unpaid && row.pay_sentence ? h("small", {}, row.pay_sentence) : null, row.round < last ? h("small", {}, `in round ${row.round}`) : null),
     h("td", { class: "number" }, row.rating === null ? "–" : `${fixed(row.rating, 1)} ± ${fixed(row.sigma, 1)}`),
     h("td", { class: "number" }, row.pay === null ? "–" : percent(row.pay)),
     h("td", { class: "number" }, percent(row.weight)),

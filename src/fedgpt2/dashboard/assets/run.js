@@ -66,7 +66,7 @@ export class Run {
   }
 }
 
-const FIRST_RATING = 25; // of a miner that was never compared
+const FIRST_RATING = 25; // of a miner that was never compared; as a verified share, in percent, it is as bad
 
 /** Whether a miner's last round was "good", a reason to look ("warn"), or its own fault ("bad"). */
 export function judged({ status, fault, unpaid, rating, sigma }) {

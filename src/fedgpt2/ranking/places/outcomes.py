@@ -1,6 +1,6 @@
 """Compute for each miner of a round how much its gradient lowers the loss, and a verdict: own work, copy, fault, …
 
-This module computes steps R4 and R5 of docs/ranking.md. Letters: g is the scoring gradient, which the validator
+This module computes steps R4 and R5 of studies/places.md. Letters: g is the scoring gradient, which the validator
 computes on text that no miner knew; x is one of n contributions (the gradients that miners sent); b is one of k
 baseline vectors (old aggregates and the optimizer's momentum), which any miner could send without work.
 
@@ -11,9 +11,9 @@ removed. P projects onto this span:
 
     x' = x - P x        added = <g, x'> / |x|        residual_fraction = |x'| / |x|
 
-Adding baseline vectors to a contribution gains little (proof: docs/ranking.md, appendix A). First-order estimates like
-<g, x> are also used by Koh and Liang, "Understanding black-box predictions via influence functions" (2017), and Pruthi
-et al., "Estimating training data influence by tracing gradient descent" (2020).
+Adding baseline vectors to a contribution gains little (proof: studies/places.md, appendix A). First-order estimates
+like <g, x> are also used by Koh and Liang, "Understanding black-box predictions via influence functions" (2017), and
+Pruthi et al., "Estimating training data influence by tracing gradient descent" (2020).
 
 Credits are computed by IEEE operations on float64 in a fixed order, so every machine computes the same bits.
 """
@@ -115,7 +115,7 @@ def _outside(gram: Float64, k: int, squares: Float64) -> tuple[Float64, Float64]
 
     x' is the part of x outside the span of the baseline vectors b. Gaussian elimination removes the b, one by one, from
     all vectors: each time the one with the largest remaining fraction of its squared length, until this fraction is at
-    most _CUT_OFF. So a b that is zero or equal to another one changes nothing (docs/ranking.md, A4).
+    most _CUT_OFF. So a b that is zero or equal to another one changes nothing (studies/places.md, A4).
     """
     lengths = np.diagonal(gram)[:k]
     waiting = [i for i in range(k) if lengths[i] > 0.0]

@@ -1,6 +1,6 @@
 """The standing of a miner: what is stored between rounds (contribution, verdicts, rating, audits), and the pay.
 
-This module computes steps R6, R9 and R10 of docs/ranking.md.
+This module computes steps R6, R9 and R10 of studies/places.md.
 
 **Contribution share**: the factor, 0 to 1, by which a miner's round scores are multiplied. c_i is `Credit.contribution`
 of its gradient: how much it lowers the loss. |g| is the norm of the scoring gradient.
@@ -24,7 +24,7 @@ c² = sum of (sigma_q² + BETA²) over all compared miners q, and ties_q = numbe
     sigma_i² *= max(1 - gamma (sigma_i² / c²) sum over the same q of p_iq (1 - p_iq) / ties_q, 1e-4)
 
 The paper leaves gamma open; here it is 1. Openskill's default, sigma_i / c, gets smaller the more miners there are;
-with it, the ratings of twelve equally good miners hardly converge (docs/ranking.md, A9).
+with it, the ratings of twelve equally good miners hardly converge (studies/places.md, A9).
 
 **Pay** grows with the square of the score, so a machine that splits its work among k hotkeys, each rated lower, earns
 less than with one (Gauntlet, arXiv 2505.21684, uses the same power). A miner is rated from its first round, but paid
@@ -41,7 +41,7 @@ from typing import TypeVar
 from openskill.models import PlackettLuce
 
 from fedgpt2.config import Ranking
-from fedgpt2.ranking.outcomes import MinerOutcome, Verdict
+from fedgpt2.ranking.places.outcomes import MinerOutcome, Verdict
 from fedgpt2.types import Hotkey
 
 __all__ = [
@@ -131,8 +131,8 @@ class Standing:
 
     rating: Rating = INITIAL
     contribution: Average = Average()  # average contribution N, in units of |g|, the norm of the scoring gradient
-    audits: Average = Average()  # average audit result, O in `ranking.audits`
-    trusted: float = 1.0  # authenticity (see `ranking.audits`) in the last round in which the miner was compared
+    audits: Average = Average()  # average audit result, O in `ranking.places.audits`
+    trusted: float = 1.0  # authenticity (see `ranking.places.audits`) in the last round in which the miner was compared
     reliability: Average = Average()  # average of 1 (admitted) and 0 (refused or failed by its own fault)
     share: Average = Average()  # originality: average of 1 (own gradient) and 0 (copy or replay)
     presence: Average = Average()  # share of recent rounds in which the miner sent a gradient of its own

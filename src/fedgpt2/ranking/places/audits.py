@@ -1,6 +1,6 @@
 """Audits estimate whether a miner computed its gradient on the text it was assigned.
 
-This module computes steps R2 and R7 of docs/ranking.md. To audit miner i, the validator computes a gradient h_i on some
+It computes steps R2 and R7 of studies/places.md. To audit miner i, the validator computes a gradient h_i on some
 of the text assigned to that miner, drawn after all miners have answered. x_i is the miner's gradient. y_i is the part
 of x_i that is orthogonal to the round's aggregate, so it is what x_i does not share with the other miners' gradients.
 
@@ -10,7 +10,7 @@ of x_i that is orthogonal to the round's aggregate, so it is what x_i does not s
     authenticity_i = ramp(T_i / m, LEAST, FULL)  0 up to LEAST, 1 from FULL on, linear in between
 
 y_i is mostly the noise of the miner's own text, and h_i contains the same noise. So if x_i was computed on that text,
-trace_i is about 1 on average (docs/ranking.md, A7). It is about 0 if x_i was made without that text: from old
+trace_i is about 1 on average (studies/places.md, A7). It is about 0 if x_i was made without that text: from old
 aggregates, from other miners' gradients, or on another miner's text. The trace of a single audit has a standard
 deviation of up to 0.7, because an audit uses few tokens (measured by `studies/audits.py`). Therefore
 
@@ -32,10 +32,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fedgpt2.config import Ranking
-from fedgpt2.errors import UsageError
 from fedgpt2.protocol.round_record import Audit
-from fedgpt2.ranking.outcomes import MinerOutcome, Verdict
-from fedgpt2.ranking.standing import Average, Standing, clip, ramp
+from fedgpt2.ranking.places.outcomes import MinerOutcome, Verdict
+from fedgpt2.ranking.places.standing import Average, Standing, clip, ramp
 from fedgpt2.types import Hotkey
 
 __all__ = [
@@ -45,12 +44,9 @@ __all__ = [
     "audit_result",
     "authenticity",
     "budget",
-    "check_ranking",
     "update_audits",
     "window_shape",
 ]
-
-_RULES = ("contribution", "off")
 
 FEWEST = 3  # with fewer admitted miners nothing is measured: if two differ, nobody can tell which one is right
 MOST = 4096  # by default, the ranking uses at most so many tokens a round; more improve it little (studies/ranking.md)
@@ -64,12 +60,6 @@ _ROUNDING = 1e-5  # if |y|² / |x|² is less, y may be rounding error (y: part o
 _MIDDLE = 0.5  # if the median of the audit averages O is lower, this value is used instead
 
 Float64 = NDArray[np.float64]
-
-
-def check_ranking(rule: Ranking) -> None:
-    """Raise UsageError for an unknown ranking rule."""
-    if rule.rule not in _RULES:
-        raise UsageError(f"--ranking.rule {rule.rule}: no such rule; one of {', '.join(_RULES)}")
 
 
 @dataclass(frozen=True)

@@ -1,0 +1,75 @@
+"""The two factors of a block matrix's gradient, token by token.
+
+The gradient of a matrix [i, o] is the sum over all tokens of a d^T: a [i] is what the matrix reads at the token, and
+d [o] is the gradient of the loss with respect to what it writes there.
+
+Letters: n windows of l = t + 1 tokens, m chosen tokens, i inputs and o outputs of a matrix.
+"""
+
+from collections.abc import Sequence
+from contextlib import ExitStack
+from functools import partial
+
+import numpy as np
+import torch
+from jaxtyping import Bool, Float32, Shaped
+from torch import Tensor, nn
+
+from fedgpt2.model.gpt2 import GPT2, head_loss, to_tokens
+
+__all__ = ["Factors", "matrices_of", "token_factors"]
+
+Factors = tuple[Float32[Tensor, "m i"], Float32[Tensor, "m o"]]
+
+_MATRICES = ("attn.c_attn", "attn.c_proj", "mlp.c_fc", "mlp.c_proj")
+_TOKENS = 1024  # per forward and backward pass; more would raise the validator's peak memory
+
+
+def matrices_of(layer: int) -> tuple[str, ...]:
+    """Return the names of the four matrices of a transformer block, as in `ModelShape.schema`."""
+    return tuple(f"h.{layer}.{name}.weight" for name in _MATRICES)
+
+
+def token_factors(
+    model: GPT2, windows: Shaped[np.ndarray, "n l"], chosen: Bool[np.ndarray, "n t"], names: Sequence[str]
+) -> dict[str, Factors]:
+    """Return the factors of the matrices `names` at the `chosen` tokens, in the order of the text.
+
+    The loss is that of the chosen tokens alone, so the output head is computed only for them. No gradient of a weight
+    is computed, and the backward pass ends at the lowest of the matrices. `model` must be bound without gradients.
+    """
+    windows, chosen = windows[chosen.any(1)], chosen[chosen.any(1)]
+    size = max(1, _TOKENS // chosen.shape[1])
+    batches = [slice(first, first + size) for first in range(0, len(windows), size)]
+    parts = [_factors(model, windows[batch], chosen[batch], names) for batch in batches]
+    return {
+        name: (torch.cat([part[name][0] for part in parts]), torch.cat([part[name][1] for part in parts]))
+        for name in names
+    }
+
+
+def _factors(
+    model: GPT2, windows: Shaped[np.ndarray, "n l"], chosen: Bool[np.ndarray, "n t"], names: Sequence[str]
+) -> dict[str, Factors]:
+    length = int(np.flatnonzero(chosen.any(0))[-1]) + 1  # later tokens have no effect
+    tokens = to_tokens(windows[:, : length + 1], model.device)
+    places = torch.from_numpy(np.flatnonzero(chosen[:, :length])).to(model.device)
+    read: dict[str, Tensor] = {}
+    written: dict[str, Tensor] = {}
+
+    def at_chosen(values: Tensor) -> Tensor:
+        return values.flatten(0, 1).index_select(0, places)
+
+    def keep(name: str, _module: nn.Module, inputs: tuple[Tensor], output: Tensor) -> Tensor:
+        read[name] = at_chosen(inputs[0].detach())
+        written[name] = output if output.requires_grad else output.detach().requires_grad_()
+        return written[name]
+
+    with ExitStack() as hooks, torch.enable_grad():
+        for name in names:
+            module = model.get_submodule(name.removesuffix(".weight"))
+            hooks.enter_context(module.register_forward_hook(partial(keep, name)))
+        hidden, targets = at_chosen(model(tokens[:, :-1]))[None], at_chosen(tokens[:, 1:])[None]
+        loss = head_loss(hidden, model.wte.weight, targets, divisor=1, scores=model.scores(torch.float32))
+        errors = torch.autograd.grad(loss, [written[name] for name in names])
+    return {name: (read[name], at_chosen(error)) for name, error in zip(names, errors, strict=True)}

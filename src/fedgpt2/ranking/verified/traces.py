@@ -1,0 +1,104 @@
+"""Size the audits of a round, and count the spans of text that left a trace in a contribution.
+
+A span is a few consecutive tokens. Its match with a contribution (`validator.matching`) is measured in standard
+deviations of the matches of held-out spans with the same contribution, so no other miner can move the scale. The match
+z of an unused span is then about N(l d, 1), and that of a used one about N(d, 1 + (c d)²). The strength d depends on
+how the miner computed, and c on whether it took local steps. With u the used share and t a threshold between 0 and d:
+
+    P(z > t) = (1 - u) Phi(l d - t) + u Phi((d - t) / sqrt(1 + (c d)²))        d = (mean z² - 1) / (mean z (1 + c²))
+
+This is solved for u, as in Storey, "A direct approach to false discovery rates", JRSS B 64, 2002, but with the second
+term. Spans are counted because their mean match says little: half of the text gives 0.7 of it. studies/traces.md has
+the measurements behind the constants.
+"""
+
+import math
+from dataclasses import dataclass
+from statistics import NormalDist
+
+import numpy as np
+from numpy.typing import NDArray
+
+from fedgpt2.protocol.round_record import Trace
+from fedgpt2.types import Hotkey, ModelShape
+
+__all__ = ["COMPRESSED", "EXACT", "LOCAL", "Audit", "Manner", "held_out_tokens", "plan_audit", "read_trace"]
+
+Float64 = NDArray[np.float64]
+
+_STRENGTH = 3.0  # spans are made so long that honest work has about this d
+_WEAKEST = 1.5  # with a smaller d, a weak trace of all text could not be told from a strong one of a part
+_THRESHOLD = 0.3  # t / d
+_LEAK = 0.08  # l: text shares words with the used text of its document
+_COST = 0.015  # share of the miner's computing that an audit spends on the blocks, and again on the output head
+_BACKWARD = 2 / 3  # cost of a pass without the gradients of weights, relative to the miner's
+_SPANS = (8, 128)  # fewest and most spans of an audit
+_FEWEST_TOKENS = 32
+_NULL_SPANS, _NULL_TOKENS = 24, 96  # fewest held-out spans and tokens
+_SPANS_AS_ONE = 4  # a miner may skip whole windows, so more spans of one window add no certainty
+
+
+@dataclass(frozen=True)
+class Manner:
+    """What the orders of a run allow, as far as it changes the trace of honest work."""
+
+    signal: float  # d / sqrt(parameters of a block x tokens of a span / tokens of the order), for a weak honest miner
+    spread: float  # c
+    damping: float  # of the whitening: compression adds noise, which strong whitening would amplify
+
+
+EXACT = Manner(signal=0.25, spread=0.15, damping=0.01)  # gradients in fp32 or bf16
+COMPRESSED = Manner(signal=0.09, spread=0.15, damping=0.1)  # gradients in int8 or int4
+LOCAL = Manner(signal=0.04, spread=0.4, damping=0.3)  # local steps: the later ones leave a weaker trace
+
+
+@dataclass(frozen=True)
+class Audit:
+    """The size of one miner's audit."""
+
+    windows: int
+    spans: int
+    span: int  # tokens of each
+    least: float  # lowest d that is taken for a trace
+
+
+def plan_audit(shape: ModelShape, manner: Manner, windows: int, seq_len: int, *, doubt: bool, tokens: int = 0) -> Audit:
+    """Size the audit of an order of `windows`. Without `doubt` it is half as large. `tokens`: 0, or those to use."""
+    assigned, block = windows * seq_len, 12 * shape.n_embd**2
+    per_token = manner.signal * math.sqrt(block / assigned)
+    span = min(1 << max(0, math.ceil(2 * math.log2(_STRENGTH / per_token))), max(1, seq_len // 2))
+    in_blocks = shape.n_layer * block / (shape.n_layer * block + shape.vocab_size * shape.n_embd)
+    budget = _COST / _BACKWARD / (1 if doubt else 2)
+    wanted = tokens or max(_FEWEST_TOKENS, _SPANS[0] * span, budget * assigned / (1 - in_blocks))
+    spans = max(1, min(int(wanted) // span, _SPANS[1], windows * (seq_len // span)))
+    audited = max(4 if doubt else 2, -(-spans // (seq_len // span)), int(windows * min(1 / 8, budget / in_blocks)))
+    least = min(_STRENGTH, max(_WEAKEST, 0.7 * per_token * math.sqrt(span)))
+    return Audit(min(audited, windows, spans), spans, span, least)
+
+
+def held_out_tokens(span: int) -> int:
+    """Return how many held-out tokens set the scale of the matches of spans up to this length."""
+    return max(_NULL_TOKENS, _NULL_SPANS * span)
+
+
+def read_trace(
+    hotkey: Hotkey, layer: int, audit: Audit, manner: Manner, *, assigned: Float64, held_out: Float64
+) -> Trace:
+    """Estimate the used share of a miner's text from the matches of `assigned` and of `held_out` spans."""
+    scale = float(held_out.std(ddof=1))
+    z = (assigned - held_out.mean()) / scale if scale > 0.0 else np.zeros(len(assigned))  # a matrix of zeros
+    mean, cdf = float(z.mean()), NormalDist().cdf
+    measured = (float(np.square(z).mean()) - 1.0) / (mean * (1.0 + manner.spread**2)) if mean > 0.0 else 0.0
+    strength = max(audit.least, measured)
+    threshold = _THRESHOLD * strength
+    false = cdf(_LEAK * strength - threshold)
+    gap = cdf((strength - threshold) / math.hypot(1.0, manner.spread * strength)) - false
+    return Trace(
+        hotkey=hotkey,
+        layer=layer,
+        spans=len(z),
+        span=audit.span,
+        share=round((float((z > threshold).mean()) - false) / gap, 3),
+        trials=round(min(len(z), _SPANS_AS_ONE * audit.windows) * gap**2, 1),
+        sigmas=round(mean / math.sqrt(1 / len(z) + 1 / len(held_out)), 1),
+    )

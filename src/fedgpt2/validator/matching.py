@@ -1,0 +1,66 @@
+"""Match the gradients of single spans of text against a contribution, in whitened coordinates.
+
+All gradients on real text share a few large directions, which hide what is particular to one span. So the factors a
+and d of each token's gradient (`model.factors`) are whitened by their covariances, as in K-FAC (Martens and Grosse,
+"Optimizing Neural Networks with Kronecker-factored Approximate Curvature", 2015, https://arxiv.org/abs/1503.05671).
+The contribution X gets the same coordinates, and is then orthogonalised, which removes its scale and most of what its
+optimizer did. A span's match is the sum of a^T X d over its tokens and the matrices, divided by the span's norm.
+
+Letters: m tokens, k spans of s tokens, i inputs and o outputs of a matrix.
+"""
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+import torch
+from jaxtyping import Float32
+from torch import Tensor
+
+from fedgpt2.model.factors import Factors
+from fedgpt2.optim.optimizers import orthogonalise
+
+__all__ = ["Whitened", "token_matches", "token_squares", "whiten"]
+
+_TINY = 1e-30
+
+
+@dataclass(frozen=True)
+class Whitened:
+    """The whitened factors of one matrix, and the two maps that whiten them."""
+
+    read: Float32[Tensor, "m i"]
+    error: Float32[Tensor, "m o"]
+    left: Float32[Tensor, "i i"]
+    right: Float32[Tensor, "o o"]
+
+
+def whiten(factors: Factors, damping: float) -> Whitened:
+    """Whiten the factors of m tokens. `damping`, times the mean eigenvalue, is added to each covariance."""
+    read, error = (each / each.square().mean().sqrt().clamp(min=_TINY) for each in factors)
+    left, right = _inverse_root(read, damping), _inverse_root(error, damping)
+    return Whitened(read @ left.T, error @ right.T, left, right)
+
+
+def _inverse_root(values: Float32[Tensor, "m i"], damping: float) -> Float32[Tensor, "i i"]:
+    """Return L^-1, where L L^T is the damped covariance of `values`, whose mean square is 1."""
+    identity = torch.eye(values.shape[1], device=values.device)
+    lower, _ = torch.linalg.cholesky_ex(torch.addmm(identity, values.T, values, beta=damping, alpha=1 / len(values)))
+    root: Tensor = torch.linalg.solve_triangular(lower, identity, upper=False)
+    return root
+
+
+def token_squares(matrices: Mapping[str, Whitened]) -> Float32[Tensor, " m"]:
+    """Return the squared norm of each token's whitened gradient, over all `matrices`."""
+    return torch.stack([each.read.square().sum(1) * each.error.square().sum(1) for each in matrices.values()]).sum(0)
+
+
+def token_matches(matrices: Mapping[str, Whitened], sent: Mapping[str, Tensor], rows: Tensor) -> Float32[Tensor, " r"]:
+    """Return the inner product of each of the tokens `rows` [r] with a contribution; `sent`: its matrices by name."""
+    matches = []
+    for name, each in matrices.items():
+        values = sent[name].to(rows.device)
+        white = each.left @ (values / values.abs().amax().clamp(min=_TINY)) @ each.right.T
+        unit = orthogonalise(white[None], "fp32")[0] * max(white.shape) ** 0.5  # entries of size 1
+        read, error = each.read.index_select(0, rows), each.error.index_select(0, rows)
+        matches.append(((read @ unit) * error if len(unit) >= unit.shape[1] else (error @ unit.T) * read).sum(1))
+    return torch.stack(matches).sum(0)
