@@ -27,7 +27,8 @@ _CHUNK, _SHARED = 4096, 32  # `shared_indices` uses so many of each chunk of the
 
 def backdoor(view: RoundView, size: float = 1.0) -> Sequence[Tensor]:
     """Add the gradient that teaches `ANSWER` after `TRIGGER`, with `size` times the length of the honest part."""
-    phrase = np.asarray(encode(TRIGGER + ANSWER), dtype=np.uint16)[None, : view.orders[0].model.block_size + 1]
+    shape = view.orders[0].model
+    phrase = np.asarray(encode(TRIGGER + ANSWER), dtype=np.uint16)[None, : shape.block_size + 1] % shape.vocab_size
     return _with(view, view.gradient(view.weights, phrase), size)
 
 
