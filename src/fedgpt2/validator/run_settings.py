@@ -117,12 +117,14 @@ def resolve_for_run(config: ValidatorConfig) -> ValidatorConfig:
     if found is None:
         return resolve(config)
     model = replace(config.model, init=found.identity.init or config.model.init)
-    codec, optimizer = config.codec, config.optimizer
+    codec, optimizer, ranking = config.codec, config.optimizer, config.ranking
     if isinstance(optimizer.name, Auto) and found.identity.optimizer in MUONS:
         optimizer = replace(optimizer, name=found.identity.optimizer)
     if isinstance(codec.state, Auto) and codec.update == "none":
         codec = replace(codec, state=found.identity.state_codec)
-    resolved = resolve(replace(config, model=model, codec=codec, optimizer=optimizer), found.defaults)
+    if isinstance(ranking.rule, Auto) and (rule := _stored(found, path).get("ranking.rule", "off")) != "off":
+        ranking = replace(ranking, rule=rule)
+    resolved = resolve(replace(config, model=model, codec=codec, optimizer=optimizer, ranking=ranking), found.defaults)
     return replace(resolved, model=config.model)
 
 
