@@ -28,4 +28,4 @@ _CONSTANTS = {
 
 def describe_rule(rule: Ranking, assigned: Sequence[int]) -> dict[str, object]:
     """Return settings and constants as JSON values. `assigned`: tokens of each admitted miner, which size an audit."""
-    return {**asdict(rule), "sample": rule.audits, "audit": budget(rule, assigned).audit, **_CONSTANTS}
+    return {**asdict(rule), "sample": int(rule.audits), "audit": budget(rule, assigned).audit, **_CONSTANTS}
