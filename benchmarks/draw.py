@@ -18,10 +18,9 @@ import matplotlib as mpl
 mpl.use("svg")
 import matplotlib.pyplot as plt
 
-from fedgpt2.simulate.attacks.registry import NAMES
 from optimizers import STUDIES
 from optimizers import results as optimizer_results
-from trials.cells import NONE, SEEDS, Cell, plan
+from trials.cells import ATTACKS, NONE, SEEDS, Cell, plan
 from trials.table import Result, ResultTable
 from trials.twins import completed
 from trials.verdicts import LIMIT, LIMIT_ADAPTIVE, Row, judge
@@ -51,9 +50,9 @@ def main() -> int:
     if arguments.kind == "optimizers":
         draw_optimizers(ROOT / "studies" / "optimizers.svg")
     else:
-        results = ResultTable.read(arguments.table).finished(plan(NAMES))
-        results = completed(results, plan(NAMES))
-        draw_attacks([row for row in judge(results, NAMES) if row.seeds], ROOT / "studies" / "robustness-attacks.svg")
+        results = ResultTable.read(arguments.table).finished(plan(ATTACKS))
+        results = completed(results, plan(ATTACKS))
+        draw_attacks([row for row in judge(results, ATTACKS) if row.seeds], ROOT / "studies" / "robustness-attacks.svg")
         draw_curves(results, ROOT / "studies" / "robustness-curves.svg")
     return 0
 

@@ -1,11 +1,11 @@
-"""Rank hostile miners against honest ones, attack by attack, from the first round on.
+"""Rank hostile miners against honest ones by places, attack by attack, from the first round on.
 
     .venv/bin/python benchmarks/ranking_arena.py [--jobs 2] [--seeds 1 2 3] [--only TEXT ...] [--page FILE] [--json]
                                                  [--table FILE] [-- FLAGS of fedgpt2 simulate]
     .venv/bin/python benchmarks/ranking_arena.py --ledgers FOLDER [--again] ...
 
 Trains `nano` on the embedded text for 30 rounds with 12 miners, 3 of them hostile, once an attack and seed, by
-`fedgpt2 simulate` with the package's ranking defaults or FLAGS. Each finished run is a line of the table, so an
+`fedgpt2 simulate --ranking.rule contribution` and FLAGS. Each finished run is a line of the table, so an
 interruption loses only the running ones. When all attacks are finished, --page writes their table between the markers
 of a page. With --ledgers the runs' ledgers are kept; with --again the kept ledgers are ranked by today's rule, in
 seconds, and nothing is trained or written.
@@ -32,8 +32,8 @@ from rich.console import Console
 
 from fedgpt2.bench.report import commit, hardware
 from fedgpt2.errors import FedGPT2Error
-from fedgpt2.simulate.attacks.registry import NAMES, SYBILS
-from trials.cells import BYZANTINE, Cell
+from fedgpt2.simulate.attacks.registry import SYBILS
+from trials.cells import ATTACKS, BYZANTINE, Cell
 from trials.ledgers import KeptLedgers
 from trials.page import insert
 from trials.progress import run_with_progress
@@ -43,6 +43,7 @@ TABLE = Path(__file__).resolve().parent / "results" / "ranking-arena.jsonl"
 BEGIN, END = "<!-- arena: written by benchmarks/ranking_arena.py -->", "<!-- /arena -->"
 SHARED = ("copy", "copy_noise", "mimic_copies")  # several names send an honest miner's gradient
 ROUNDS = 30
+BY_PLACES = ("--ranking.rule", "contribution")  # in every run, so the head of a table does not name it
 COMMON = (
     *("--model.preset", "nano", "--data.source", "sample", "--device", "cpu", "--run.threads", "1"),
     *("--rounds", str(ROUNDS)),
@@ -72,7 +73,7 @@ def main() -> int:
     for each in (signal.SIGINT, signal.SIGTERM):  # a background job of a shell inherits SIGINT ignored
         signal.signal(each, signal.default_int_handler)
     console = Console(stderr=True)
-    cells = [Cell("default", True, attack, seed) for seed in arguments.seeds for attack in NAMES]
+    cells = [Cell("default", True, attack, seed) for seed in arguments.seeds for attack in ATTACKS]
     chosen = [cell for cell in cells if not arguments.only or any(text in cell.name for text in arguments.only)]
     ledgers = KeptLedgers(arguments.ledgers, ROUNDS) if arguments.ledgers else None
     if ledgers is not None and arguments.again:
@@ -80,7 +81,7 @@ def main() -> int:
     flags = (*COMMON, *arguments.flags)
     try:
         table = ResultTable.open(arguments.table, flags, arguments.log)
-        failed = run_with_progress(chosen, flags, table, ledgers, arguments.jobs, console)
+        failed = run_with_progress(chosen, (*BY_PLACES, *flags), table, ledgers, arguments.jobs, console)
     except KeyboardInterrupt:
         console.print("interrupted; start again to go on", highlight=False)
         return 130
@@ -111,7 +112,7 @@ def _report(results: Mapping[Cell, Result], flags: Sequence[str], *, as_json: bo
 
 def judge(results: Mapping[Cell, Result]) -> list[Row]:
     """One row an attack, broken ones first."""
-    rows = [_row(attack, [r for cell, r in results.items() if cell.attack == attack]) for attack in NAMES]
+    rows = [_row(attack, [r for cell, r in results.items() if cell.attack == attack]) for attack in ATTACKS]
     return sorted((row for row in rows if row is not None), key=lambda row: (row.holds, row.best))
 
 

@@ -2,8 +2,8 @@
 
     .venv/bin/python benchmarks/ranking_cost.py [--model nano small] [--miners 1 4 16] [--tokens 2048] [--json]
 
-`ranking` is all that a round computes for its ranking, with the package's defaults, on a validator's own training state
-after two steps and on random contributions: the scoring gradient, inner products and audits; the rating takes
+`ranking` is all that a round computes for its ranking, under the rule `contribution`, on a validator's own training
+state after two steps and on random contributions: the scoring gradient, inner products and audits; the rating takes
 milliseconds and is left out. `miner` is one gradient on the tokens assigned to a miner, computed as the miner program
 does. Both run on one thread and are counted in CPU-seconds, so neither waiting nor spinning nor other programs count.
 
@@ -22,7 +22,7 @@ import torch
 
 from fedgpt2.bench.report import Row, interleave, report
 from fedgpt2.bench.worker import memory
-from fedgpt2.config import Axons, Gradient, Model, ValidatorConfig, Wallet
+from fedgpt2.config import Axons, Gradient, Model, Ranking, ValidatorConfig, Wallet
 from fedgpt2.data.tokens import Tokens
 from fedgpt2.gradient.strategy import Exact
 from fedgpt2.model.gpt2 import GPT2
@@ -41,7 +41,7 @@ class Round:
 
     def __init__(self, model: str, miners: int, tokens: int) -> None:
         wallet, axons = Wallet("validator", "default", "."), Axons(addresses=("127.0.0.1:1",))
-        config = ValidatorConfig(wallet=wallet, axons=axons, model=Model(model))
+        config = ValidatorConfig(wallet=wallet, axons=axons, model=Model(model), ranking=Ranking(rule="contribution"))
         self.shape, self.budget = config.model.shape, budget(config.ranking, [tokens] * miners)
         self.training = Training(config, prepare("cpu", 1))
         d, generator = self.training.weights.flat.numel(), torch.Generator().manual_seed(0)

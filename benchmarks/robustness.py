@@ -27,9 +27,8 @@ from rich.console import Console
 
 from fedgpt2.bench.report import commit, hardware
 from fedgpt2.errors import FedGPT2Error
-from fedgpt2.simulate.attacks.registry import NAMES
 from trials import page
-from trials.cells import ABSENT, CONTROLS, NONE, SEEDS, Cell, plan, quick
+from trials.cells import ATTACKS, ABSENT, CONTROLS, NONE, SEEDS, Cell, plan, quick
 from trials.progress import run_with_progress
 from trials.starts import AttackFreeStarts
 from trials.table import Result, ResultTable
@@ -60,7 +59,7 @@ def main() -> int:
         before, rounds = (2, 4) if arguments.quick else (arguments.before, arguments.before + ROUNDS - BEFORE)
         flags = (*COMMON, *arguments.flags)
         common = (*flags, "--rounds", str(rounds))
-        cells = quick(NAMES) if arguments.quick else plan(NAMES)
+        cells = quick(ATTACKS) if arguments.quick else plan(ATTACKS)
         chosen = [cell for cell in cells if not arguments.only or any(text in cell.name for text in arguments.only)]
         path = arguments.table or (SCRATCH / "quick.jsonl" if arguments.quick else TABLE)
         table = ResultTable.open(path, (*common, "after", str(before)))
@@ -85,7 +84,7 @@ def main() -> int:
         return error.exit_code
     for failure in failed:
         console.print(f"{failure.name}: {failure.error}", style="red", highlight=False)
-    broken = [row for row in judge(results, NAMES) if row.worst > row.limit]  # of the finished ones
+    broken = [row for row in judge(results, ATTACKS) if row.worst > row.limit]  # of the finished ones
     return 1 if failed or broken or (whole and not document["holds"]) else 0
 
 
@@ -117,7 +116,7 @@ def references(results: Mapping[Cell, Result]) -> list[dict[str, Any]]:
 
 def summary(results: Mapping[Cell, Result], common: Sequence[str]) -> dict[str, Any]:
     """All numbers of the page."""
-    rows = judge(results, NAMES)
+    rows = judge(results, ATTACKS)
     held = _controls(results)
     attack_free = references(results)
     judged = [each for each in attack_free if each["rule"] == "default"]
@@ -160,7 +159,7 @@ def _learned(results: Mapping[Cell, Result], reference: Mapping[str, Any]) -> bo
 
 def write(document: Mapping[str, Any], results: Mapping[Cell, Result], common: Sequence[str]) -> None:
     """Write the tables between the markers of the page."""
-    rows = judge(results, NAMES)
+    rows = judge(results, ATTACKS)
     about = {
         "flags": " ".join(common),
         "before": str(BEFORE),
@@ -183,7 +182,7 @@ def _print(
     if arguments.json:
         print(json.dumps(document, indent=2))
         return
-    rows = [row for row in judge(results, NAMES) if row.seeds or row.bare]
+    rows = [row for row in judge(results, ATTACKS) if row.seeds or row.bare]
     lines = [*page.table(rows), "", *page.controls(_controls(results)), "", *page.comparison(compared(results))]
     lines += ["", *page.attack_free(document["references"])]
     print("\n".join(lines))

@@ -4,7 +4,7 @@
 
 Computes the gradients of eight miners for preset `nano` on the embedded text, at random weights or, with RUN_DIR, at
 those of the run's last checkpoint. Audits each with few tokens. Prints mean and standard deviation of the results
-(`Shared.trace` in `ranking.places.audits`) for the miner whose text is audited, and for another miner. Takes some minutes.
+(`Shared.trace` in `ranking.places.audits`) for the miner whose text is audited, and for another miner. Takes minutes.
 """
 
 import sys

@@ -1,4 +1,4 @@
-"""Measure how well the ranking orders miners that do unequal work, with full gradients and with the profile `wan`.
+"""Measure how well the rule `contribution` orders miners that do unequal work, with gradients and with `wan`.
 
     .venv/bin/python studies/ranking_profiles.py [--jobs 2] [--seeds 3]
 
@@ -32,7 +32,7 @@ MINERS, WINDOWS = 6, 6
 PROFILES = ("loopback", "wan")
 COMMON = (
     *("--model.preset", "nano", "--miners", str(MINERS), "--rounds", "25", "--data.windows", str(WINDOWS)),
-    *("--run.threads", "1", "--run.eval_every", "25", "--run.eval_windows", "32"),
+    *("--run.threads", "1", "--run.eval_every", "25", "--run.eval_windows", "32", "--ranking.rule", "contribution"),
 )
 
 

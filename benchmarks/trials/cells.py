@@ -7,8 +7,11 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from itertools import product
 
+from fedgpt2.simulate.attacks.registry import NAMES
+
 __all__ = [
     "ABSENT",
+    "ATTACKS",
     "BYZANTINE",
     "COMPARED",
     "CONTROLS",
@@ -29,6 +32,11 @@ REFERENCES = (NONE, ABSENT)
 CONTROLS = ("sign_flip", "ipm_100", "scale")  # attacks that must break a plain mean
 COMPARED = ("sign_flip", "alie", "ipm_100", "min_max")  # attacks by which rules are compared
 RULES = ("mean", "median", "krum")  # compared with the default rule, without the gate
+_ON_AUDITS = (  # made for the rule `verified`, and measured by benchmarks/pay.py
+    *("half_windows", "half_tokens", "late_shirk", "early_stop", "small_model", "forged_embeddings"),
+    *("backdoor", "backdoor_quiet", "bias", "frame", "shared_indices"),
+)
+ATTACKS = tuple(name for name in NAMES if name not in _ON_AUDITS)  # those of the recorded tables
 
 
 @dataclass(frozen=True)

@@ -119,3 +119,21 @@ def test_a_history_is_never_changed_and_forgets_who_is_gone():
     assert all(torch.equal(first[name], kept[name]) for name in kept)
     assert set(later) == set(MINERS[:6])
     assert np.isfinite(float(later["M0"].norm()))
+
+
+@pytest.mark.parametrize(("centred", "found"), [(False, ()), (True, (0, 1, 2))])
+def test_while_all_gradients_agree_only_a_centred_history_shows_a_bias(centred, found):
+    history, bias = {}, 0.02 * torch.randn(D, generator=torch.Generator().manual_seed(99))
+    for number in range(8):
+        rows = sent(number, scale=0.02)
+        rows[:3] = [row + bias for row in rows[:3]]
+        history = updated(history, MINERS, rows, [float(row.norm()) for row in rows], KEY, centred=centred)
+    assert deviating(history, MINERS, 3) == found
+
+
+def test_a_centred_history_leaves_no_noise_out_however_unequal():
+    history = {}
+    for number in range(20):
+        rows = [COMMON + (row - COMMON) * (1 + i % 4) for i, row in enumerate(sent(number, scale=0.02))]
+        history = updated(history, MINERS, rows, [float(row.norm()) for row in rows], KEY, centred=True)
+        assert deviating(history, MINERS, 3) == ()

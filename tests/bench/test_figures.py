@@ -10,8 +10,7 @@ import pytest
 import figures
 import optimizers
 import robustness
-from fedgpt2.simulate.attacks.registry import NAMES
-from trials.cells import plan
+from trials.cells import ATTACKS, plan
 from trials.table import ResultTable
 from trials.twins import completed
 
@@ -89,7 +88,7 @@ def test_every_record_is_on_the_page():
 
 
 def test_the_study_of_attacks_is_current(tmp_path, monkeypatch):
-    recorded, cells, table = robustness.PAGE.read_text(), plan(NAMES), ResultTable.read(robustness.TABLE)
+    recorded, cells, table = robustness.PAGE.read_text(), plan(ATTACKS), ResultTable.read(robustness.TABLE)
     monkeypatch.setattr(robustness, "PAGE", Path(shutil.copy(robustness.PAGE, tmp_path)))
     found, flags = completed(table.finished(cells), cells), table.flags[: table.flags.index("after")]
     robustness.write(robustness.summary(found, flags), found, flags)

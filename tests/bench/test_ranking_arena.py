@@ -91,5 +91,5 @@ def test_what_a_run_printed_is_read_by_sides() -> None:
 
 
 def test_its_table_goes_between_the_markers_of_the_page() -> None:
-    page = (Path(__file__).parents[2] / "docs" / "ranking.md").read_text()
+    page = (Path(__file__).parents[2] / "studies" / "places.md").read_text()
     assert page.count(ranking_arena.BEGIN) == page.count(ranking_arena.END) == 1

@@ -273,7 +273,7 @@ def test_rounds_without_a_step_count_apart() -> None:
 
 
 def test_the_record_is_json_and_holds_only_with_everything(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(robustness, "NAMES", ATTACKS)
+    monkeypatch.setattr(robustness, "ATTACKS", ATTACKS)
     found = results()
     document = json.loads(json.dumps(robustness.summary(found, ["--rounds", "2"]), allow_nan=False))
     assert document["holds"]
@@ -292,13 +292,13 @@ def test_the_record_is_json_and_holds_only_with_everything(monkeypatch: pytest.M
     ids=["a limit broken", "nothing learned", "a control void"],
 )
 def test_the_record_does_not_hold(worse: dict[Cell, float | None], monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(robustness, "NAMES", ATTACKS)
+    monkeypatch.setattr(robustness, "ATTACKS", ATTACKS)
     found = {**results(), **{cell: result(cell, loss) for cell, loss in worse.items()}}
     assert not json.loads(json.dumps(robustness.summary(found, []), allow_nan=False))["holds"]
 
 
 def test_the_tables_are_written_into_the_page(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(robustness, "NAMES", ATTACKS)
+    monkeypatch.setattr(robustness, "ATTACKS", ATTACKS)
     monkeypatch.setattr(robustness, "PAGE", tmp_path / "aggregation.md")
     robustness.PAGE.write_text(f"above\n{page.BEGIN}\n{page.END}\nbelow\n")
     document = robustness.summary(results(), ["--rounds", "2"])

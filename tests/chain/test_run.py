@@ -174,7 +174,7 @@ def config(tmp_path, words):
         chain=Chain(**POLL),
         model=Model(preset="tiny"),
         data=Data(source=f"text:{words}", cache=str(words.parent), max_slots=12, max_pages=1, windows=2, seq_len=16),
-        ranking=Ranking(tokens=128, audits=1, clean_rounds=2),
+        ranking=Ranking(tokens=128),
         run=Run(dir=str(tmp_path / "run"), eval_every=100, eval_windows=2, score_windows=2),
         device="cpu",
     )

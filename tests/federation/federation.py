@@ -91,14 +91,7 @@ class Federation:
         argv += ["--rounds", rounds, "--run.dir", self.folder / run, "--axons.wait_seconds", 20]
         argv += ["--data.windows", 4, "--data.seq_len", 16, "--data.max_slots", 4, "--data.max_pages", 2]
         argv += ["--data.span", 4, "--run.eval_windows", 4, "--run.score_windows", 2, "--checkpoint.every", 1]
-        argv += [
-            "--ranking.tokens",
-            128,
-            "--ranking.audits",
-            1,
-            "--optimizer.lr",
-            0.02,
-        ]  # so low that no step is halved
+        argv += ["--ranking.tokens", 128, "--optimizer.lr", 0.02]  # so low a rate that no step is halved
         argv += self.common()
         return self.start("validator", [*argv, *flags], **how)
 

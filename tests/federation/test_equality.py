@@ -45,7 +45,8 @@ def _train(federation, precise, setting, optimizer, miners):
     return federation.folder / run
 
 
-@pytest.mark.parametrize("miners", [*(pytest.param(count, marks=pytest.mark.long) for count in (1, 2)), 4])
+@pytest.mark.long  # the next test compares the same way
+@pytest.mark.parametrize("miners", [1, 2, 4])
 def test_sgd_is_the_big_batch_parameter_by_parameter(equality, federation, precise, setting, miners):
     run = _train(federation, precise, setting, equality.SGD, miners)
     found = equality.compare(run, setting, equality.SGD, miners)

@@ -49,6 +49,7 @@ def test_the_numpy_miner_is_admitted_every_round_beside_an_ordinary_one(federati
         assert min(weights.values()) > 0.25
         sizes = {miner["hotkey"]: miner["bytes_up"] for miner in row["miners"]}
         assert sizes[numpy.hotkey] / sizes[ordinary.hotkey] == pytest.approx(ratio, rel=0.05)
+    assert [miner["pay"] for miner in rows[-1]["miners"]] == [0.5, 0.5]
 
     numpy.wait_for(": receipt ", times=ROUNDS)
     printed = [Envelope(**json.loads(line.partition(" receipt ")[2])) for line in numpy.lines(": receipt ")]
@@ -56,4 +57,5 @@ def test_the_numpy_miner_is_admitted_every_round_beside_an_ordinary_one(federati
     assert [receipt.status for receipt in receipts] == ["admitted"] * ROUNDS
     assert {receipt.receiver for receipt in receipts} == {numpy.hotkey}
     assert [receipt.model for receipt in receipts] == [row["model"] for row in rows]
+    assert "verified" in receipts[-1].detail
     assert numpy.err == ""

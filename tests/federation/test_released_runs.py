@@ -183,8 +183,9 @@ def scheduled(row):
 @pytest.mark.parametrize(
     ("name", "bare"),
     [
-        *[("first", True), ("default", False), ("wan", False)],
-        *(pytest.param(*case, marks=pytest.mark.long) for case in [("first", False), ("default", True), ("wan", True)]),
+        *[("first", True), ("default", False)],
+        *(pytest.param(*case, marks=pytest.mark.long) for case in [("first", False), ("default", True)]),
+        *(pytest.param("wan", bare, marks=pytest.mark.long) for bare in (False, True)),
     ],
     indirect=["name"],
 )
@@ -202,6 +203,7 @@ def test_it_goes_on_as_its_version_did(federation, name, bare):
     for now, wanted in zip(map(scheduled, rows), map(scheduled, then), strict=True):
         assert now[:3] == wanted[:3]
         assert None in (now[3], wanted[3]) or now[3] == pytest.approx(wanted[3])  # the loss gate may skip other steps
+    assert {row["evidence"]["rule"]["rule"] for row in rows[len(before) :]} == {"contribution"}
     assert info["manifest_digest"] == begun["manifest_digest"]
     kept = {group: begun["settings"][group] for group in ("data", "codec", "checkpoint", "aggregation")}
     kept["data"] |= {"span": info["settings"]["data"]["span"], "cache": "~/.cache/fedgpt2"} if name == "first" else {}

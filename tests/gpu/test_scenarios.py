@@ -57,7 +57,7 @@ def test_the_commands_of_the_readme(gpus):
         check_miner(miner, (2, 3, 4), most=1)
 
 
-@kinds()
+@kinds("cuda")
 def test_a_run_goes_on_on_the_cpu_and_back_and_the_tools_read_it(gpus):
     miners = [gpus.miner()]
     check_copies(gpus.train(miners, rounds=4), (2, 3), 1)
@@ -75,16 +75,33 @@ def test_a_run_goes_on_on_the_cpu_and_back_and_the_tools_read_it(gpus):
 
 
 @kinds("cuda")
-def test_four_miners_are_ranked_and_audited(gpus):
+def test_four_miners_are_audited_and_paid(gpus):
     miners = [gpus.miner(f"M{number}") for number in range(4)]
     check_copies(gpus.train(miners, rounds=5), (2, 3, 4), 4)
-    assert "trace" in json.dumps(gpus.rows()[1:4]), "nobody was audited"
+    assert [(len(row["evidence"]["traces"]), len(row["evidence"]["effects"])) for row in gpus.rows()] == [(4, 4)] * 5
+    assert [miner["pay"] for miner in gpus.rows()[-1]["miners"]] == [0.25] * 4
+
+
+@pytest.mark.long
+@kinds()
+def test_four_miners_are_ranked_by_places(gpus):
+    miners = [gpus.miner(f"M{number}") for number in range(4)]
+    check_copies(gpus.train(miners, "--ranking.rule", "contribution", "--ranking.audits", 1, rounds=5), (2, 3, 4), 4)
+    assert any(row["evidence"]["audits"] for row in gpus.rows()[1:4]), "nobody was audited"
     assert all(miner["rating"] is not None for miner in gpus.rows()[-1]["miners"])
 
 
-@kinds()
-@pytest.mark.parametrize("profile", ["lan", "wan"])
-def test_a_profile_trains_and_resumes(gpus, profile):
+@kinds("mps")
+def test_the_profile_lan_trains_and_resumes(gpus):
+    check_profile(gpus, "lan")
+
+
+@kinds("cuda")
+def test_the_profile_wan_trains_and_resumes(gpus):
+    check_profile(gpus, "wan")
+
+
+def check_profile(gpus, profile):
     miners, flags = [gpus.miner()], ("--codec.profile", profile, "--data.windows", 6)
     flags += ("--optimizer.local_steps", 2) if profile == "wan" else ()
     check_copies(gpus.train(miners, *flags, rounds=4), (2, 3), 1)
@@ -92,6 +109,7 @@ def test_a_profile_trains_and_resumes(gpus, profile):
     miners = [gpus.miner(port=miners[0].port)]
     gpus.train(miners, *flags, rounds=5)
     assert gpus.rows()[3]["miners"][0]["bytes_up"] < MODEL / 6
+    assert gpus.rows()[-1]["miners"][0]["pay"] == 1.0, "the audits found no trace"
     assert bool(list(gpus.folder.glob("M1/*/runs/*/round-000004"))) is (profile == "wan")
 
 

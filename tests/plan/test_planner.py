@@ -12,6 +12,7 @@ from fedgpt2.config.defaults import resolve
 from fedgpt2.plan.planner import plan_round
 from fedgpt2.plan.workload import Workload
 from fedgpt2.protocol.round_record import PhaseSeconds
+from fedgpt2.types import Trust
 from tests.records import miner_record
 
 SEQ_LEN, A100, AT_ONCE = 1024, 135_000, 1e12
@@ -22,12 +23,13 @@ def small(rule="default", **more):
     return resolve(ValidatorConfig(aggregation=Aggregation(rule=rule), **more))
 
 
-def run(config, speeds, rounds, *, room=None, transfers=None, workload=None):
+def run(config, speeds, rounds, *, room=None, transfers=None, workload=None, trust=None):
     """Each round's plan, and the share of the round in which each miner computes."""
     names, workload = [f"miner {i}" for i in range(len(speeds))], workload or Workload()
     transfers, found = transfers or [TRANSFER] * len(speeds), []
+    rooms, trusts = (dict(zip(names, each or (), strict=False)) for each in (room, trust))
     for _ in range(rounds):
-        plan = plan_round(config, workload, names, SEQ_LEN, dict(zip(names, room or (), strict=False)))
+        plan = plan_round(config, workload, names, SEQ_LEN, rooms, trust=trusts)
         tokens = [plan.windows[name] * SEQ_LEN for name in names]
         computing = [count / speed for count, speed in zip(tokens, speeds, strict=True)]
         rows = [
@@ -66,6 +68,19 @@ def test_fast_miners_get_half_a_million_tokens_a_round_and_later_a_million():
 def test_local_steps_keep_fast_miners_busy():
     plan, shares = run(small(optimizer=Optimizer(local_steps=30)), [A100] * 8, 12)[-1]
     assert (plan.record.limit, min(shares)) == ("time", pytest.approx(0.9, abs=0.01))
+
+
+def test_the_bound_on_a_miners_share_rises_with_its_verified_history():
+    histories = (0.0, 0.25, 0.5, 1.0)
+    plans = [run(small(), [32000, 2000, 2000, 2000], 14, trust=[Trust(history=each)])[-1][0] for each in histories]
+    shares = [windows(plan)[0] / sum(windows(plan)) for plan in plans]
+    assert shares == pytest.approx([1 / 3, 1 / 2, 2 / 3, 32 / 38], abs=0.03)
+    assert [plan.record.limit for plan in plans] == ["share", "share", "share", "time"]
+
+
+def test_the_history_of_others_lifts_no_newcomers_bound():
+    plan, _ = run(small(), [AT_ONCE, 2000, 2000, 2000], 14, trust=[Trust(), *[Trust(history=1.0)] * 3])[-1]
+    assert windows(plan)[0] / sum(windows(plan)) <= 1 / 3
 
 
 def test_three_of_twelve_that_answer_at_once_get_a_third_of_the_tokens():

@@ -29,7 +29,7 @@ def settings(command, line):
 def simulated(tmp_path, name, line):
     """The lines of rounds.jsonl of a short simulation."""
     usual = f"simulate --model.preset tiny --miners 4 --rounds 2 --run.threads 1 --data.cache {tmp_path}/cache"
-    assert main(f"{usual} --run.eval_windows 2 --run.dir {name} {line}".split()) == 0
+    assert main(f"{usual} --data.windows 4 --run.eval_windows 2 --run.dir {name} {line}".split()) == 0
     return [json.loads(each) for each in (tmp_path / name / "rounds.jsonl").read_text().splitlines()]
 
 
@@ -61,7 +61,7 @@ def test_a_rate_of_zero_keeps_the_weights_and_no_tokens_score_nobody(tmp_path, c
     rounds = simulated(tmp_path, "run", "--optimizer.lr 0 --ranking.tokens 0")
     assert {line["lr"] for line in rounds} == {0.0}
     assert len({line[key] for line in rounds for key in ("parent", "model")}) == 1
-    assert not any(line["evidence"]["products"] or line["evidence"]["audits"] for line in rounds)
+    assert not any(line["evidence"][name] for line in rounds for name in ("products", "audits", "traces", "effects"))
     assert "--optimizer.lr auto" in capsys.readouterr().err
 
 
@@ -74,11 +74,14 @@ def test_the_run_chooses_for_auto_and_for_a_zero_beside_a_later_setting(line):
     assert budget(config.ranking, [4096] * 4).gradient > 0
 
 
-def test_a_run_that_began_with_an_automatic_zero_keeps_it(tmp_path):
-    first = simulated(tmp_path, "run", "--optimizer.horizon 9")
+@pytest.mark.parametrize(
+    ("rule", "measured"), [("contribution", "products"), pytest.param("auto", "traces", marks=pytest.mark.long)]
+)
+def test_a_run_that_began_with_an_automatic_zero_keeps_it(tmp_path, rule, measured):
+    first = simulated(tmp_path, "run", f"--optimizer.horizon 9 --ranking.rule {rule}")
     again = simulated(tmp_path, "run", "--optimizer.lr 0 --ranking.tokens 0 --rounds 3")
     assert again[-1]["lr"] > first[-1]["lr"]
-    assert again[-1]["evidence"]["products"]
+    assert again[-1]["evidence"][measured]
 
 
 @pytest.mark.parametrize(

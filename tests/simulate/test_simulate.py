@@ -75,9 +75,10 @@ def test_the_round_is_the_validators_own():
 
 
 def test_the_document_has_the_names_of_the_design(small):
-    document = simulate(small(byzantine=1)).document()
+    config = small(byzantine=1, ranking={"rule": "verified", "audits": 8})  # the document states what `auto` became
+    document = simulate(config).document()
     assert set(document) == KEYS
-    for name, given in asdict(small(byzantine=1)).items():  # groups also have the keys of released versions
+    for name, given in asdict(config).items():  # groups also have the keys of released versions
         stated = document["settings"][name]
         assert stated.items() >= given.items() if isinstance(given, dict) else stated == given
     assert [set(row) for row in document["rounds"]] == [ROUND] * 2
@@ -146,7 +147,7 @@ def _big_batch(config, weights):
     corpus.close()
 
 
-@pytest.mark.parametrize("codec", ["fp32", "bf16"])
+@pytest.mark.parametrize("codec", [pytest.param("fp32", marks=pytest.mark.long), "bf16"])
 def test_both_codecs_learn(small, codec):
     result = simulate(small(rounds=6, codec={"state": codec, "gradient": codec}, optimizer={"warmup": 0, "lr": 1e-2}))
     assert result.val_loss[-1] < result.val_loss[0] - 0.05
@@ -533,13 +534,25 @@ class Records(Observer):
         self.miners += record.miners
 
 
-def test_every_weight_and_pay_of_0_says_why(small):
+@pytest.mark.parametrize(
+    ("changes", "why"),
+    [
+        ({"rounds": 2, "byzantine": 1, "attack": "gaussian"}, "audits find no trace of its assigned text"),
+        pytest.param(
+            {"rounds": 7, "ranking": {"rule": "contribution"}},
+            "new: 1 of 5 rounds with a gradient of its own",
+            marks=pytest.mark.long,
+        ),
+    ],
+    ids=["verified", "contribution"],
+)
+def test_every_weight_and_pay_of_0_says_why(small, changes, why):
     seen = Records()
-    result = simulate(small(miners=5, rounds=7), seen)
+    result = simulate(small(miners=5, **changes), seen)
     assert {miner.status for miner in seen.miners} == {"admitted"}
     assert any(miner.weight == 0.0 for miner in seen.miners)
     assert all((miner.weight == 0.0) == bool(miner.detail) for miner in seen.miners)
-    assert seen.miners[0].unpaid == "new: 1 of 5 rounds with a gradient of its own"
+    assert why in {miner.unpaid for miner in seen.miners[:5]}
     assert all((miner.pay == 0.0) == bool(miner.unpaid) for miner in [*seen.miners, *result.miners])
 
 

@@ -10,13 +10,17 @@ from fedgpt2.aggregation import history
 from fedgpt2.aggregation.gram import norm
 from fedgpt2.aggregation.pipeline import RULES, Pipeline
 from fedgpt2.aggregation.rules import PlainFunction
-from fedgpt2.config import Codec, Model, ValidatorConfig
+from fedgpt2.config import Codec, Model, Ranking, ValidatorConfig
 from fedgpt2.errors import DeviceError
+from fedgpt2.model.factors import matrices_of, token_factors
+from fedgpt2.model.gpt2 import GPT2, initialise
 from fedgpt2.model.hardware import device_errors
 from fedgpt2.model.state import FlatState
+from fedgpt2.ranking.verified.traces import EXACT, held_out_tokens, plan_audit
 from fedgpt2.storage.files import MemoryPool
 from fedgpt2.validator import requirements
 from fedgpt2.validator.device_memory import PINNED_BODIES, Contributions, working_bytes
+from fedgpt2.validator.matching import token_matches, whiten
 from fedgpt2.validator.scoring import inner
 from fedgpt2.validator.training import Training
 from tests.gpu import second_device
@@ -102,7 +106,8 @@ def test_pinned_memory_for_receiving_does_not_grow_with_the_miners():
 def test_the_estimate_covers_what_gpt2_small_takes_on_the_device(codecs):
     second_device.install(numbers=False)
     FlatState.norm = lambda _self: 1.0  # the tensors have no values
-    config, windows = ValidatorConfig(codec=Codec(**codecs)), np.zeros((16, 1025), np.uint16)
+    config = ValidatorConfig(codec=Codec(**codecs), ranking=Ranking(rule="contribution"))
+    windows = np.zeros((16, 1025), np.uint16)
     schema = config.model.shape.schema()
     start = FlatState(schema, torch.empty(sum(map(math.prod, schema.values())), device="cuda:0"))
     training = Training(config, start.device, start)
@@ -111,6 +116,38 @@ def test_the_estimate_covers_what_gpt2_small_takes_on_the_device(codecs):
     training.trial(0.1, windows)
     training.evaluation.gradient(training.before, windows[:2])
     assert 0.85 < second_device.state.peak / requirements.device_bytes(config) <= 0.95  # leaves room for fragmentation
+
+
+@isolated
+def test_the_estimate_covers_the_audits_of_gpt2_small():
+    """Two orders of 524,288 tokens, whose spans are whitened together."""
+    second_device.install(numbers=False)
+    config = ValidatorConfig(ranking=Ranking(rule="verified"))
+    shape, schema = config.model.shape, config.model.shape.schema()
+    start = FlatState(schema, torch.empty(sum(map(math.prod, schema.values())), device="cuda:0"))
+    training, audit = Training(config, start.device, start), plan_audit(shape, EXACT, 512, 1024, doubt=True)
+    chosen = np.zeros((2 * audit.windows, 1024), np.bool_)
+    chosen[:, -((2 * audit.spans * audit.span + held_out_tokens(audit.span)) // len(chosen)) :] = True
+    factors = training.evaluation.factors(start, np.zeros((len(chosen), 1025), np.uint16), chosen, matrices_of(0))
+    white = {name: whiten(each, EXACT.damping) for name, each in factors.items()}
+    token_matches(white, training.aggregate.views, torch.arange(int(chosen.sum()), device="cuda:0"))
+    assert second_device.state.peak <= 0.95 * requirements.device_bytes(config)
+
+
+@kinds
+@isolated
+def test_the_matches_of_an_audit_are_those_of_the_cpu(kind):
+    second_device.install(kind=kind)
+    weights, windows = initialise(TINY.shape, 0), np.random.default_rng(0).integers(0, 50257, (4, 33), np.uint16)
+    chosen, sent = np.arange(128).reshape(4, 32) % 3 > 0, initialise(TINY.shape, 1).views
+
+    def matches(device):
+        state = FlatState(weights.schema, weights.flat.to(device))
+        factors = token_factors(GPT2(TINY.shape, state).bind(state), windows, chosen, matrices_of(0))
+        white = {name: whiten(each, EXACT.damping) for name, each in factors.items()}
+        return token_matches(white, sent, torch.arange(int(chosen.sum()), device=device)).cpu()
+
+    torch.testing.assert_close(matches(kind), matches("cpu"), atol=1e-2, rtol=1e-3)
 
 
 @kinds

@@ -19,8 +19,12 @@ from tests.records import edit_entry
 
 from .conftest import MINERS, SIGNER, answer, gone, run_row, with_settings, wrong_order
 
+RULES = pytest.mark.parametrize("rule", ["verified", "contribution"])
 
-async def test_the_ranking_goes_on_to_the_bit(running, opened, config, corpus):
+
+@RULES
+async def test_the_ranking_goes_on_to_the_bit(running, opened, config, corpus, rule):
+    config = with_settings(config, ranking={"rule": rule})
     with running(config, {MINERS[0]: answer, MINERS[1]: wrong_order, MINERS[2]: gone}) as run:
         for number in (1, 2, 3):
             await run_row(run, number, 0)
@@ -31,7 +35,9 @@ async def test_the_ranking_goes_on_to_the_bit(running, opened, config, corpus):
     assert past.suspensions.__dict__ == run.suspensions.__dict__
 
 
-async def test_a_restart_reads_no_rounds_before_the_newest_summary(running, opened, config, corpus, monkeypatch):
+@RULES
+async def test_a_restart_reads_no_rounds_before_the_newest_summary(running, opened, config, corpus, monkeypatch, rule):
+    config = with_settings(config, ranking={"rule": rule})
     monkeypatch.setattr(summary, "_EVERY", 2)
     with running(config, {MINERS[0]: answer, MINERS[1]: wrong_order, MINERS[2]: gone, MINERS[3]: answer}) as run:
         for number in (1, 2, 3):

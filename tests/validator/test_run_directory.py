@@ -130,10 +130,11 @@ async def test_it_goes_on_after_the_last_checkpoint(train, opened, config):
         assert all(torch.equal(a, b) for a, b in zip(after, now, strict=True))
 
 
-@pytest.mark.parametrize(("rule", "restored", "after"), [("contribution", 2, 2), ("off", 0, 0)])
+@pytest.mark.parametrize(("rule", "restored", "after"), [("contribution", 2, 2), ("verified", 0, 0), ("off", 0, 0)])
 async def test_recent_aggregates_are_restored_where_the_ranking_needs_them(
     rule, restored, after, train, opened, config
 ):
+    config = with_settings(config, ranking={"rule": "contribution"})
     moved = await train(config, 3)
     with opened(config) as (_, training, _):
         before = aggregates(training)

@@ -49,6 +49,15 @@ def test_a_settings_object_leaves_its_automatic_values_to_the_run(run):
     assert (optimizer.name, optimizer.lr, optimizer.momentum) == ("adamw", 0.02, 0.8)
 
 
+@pytest.mark.parametrize("name", ["default", "wan"])
+@pytest.mark.parametrize("given", [{}, {"tokens": 512}, {"audits": 2}, {"memory": 30}])
+def test_a_run_that_began_with_the_rule_by_places_keeps_it_until_another_is_named(tmp_path, name, given):
+    run = unpack(name, tmp_path)
+    assert resumed(run, ranking=given).ranking.rule == "contribution"
+    assert resolve_for_run(ValidatorConfig(run=Run(dir=str(run)))).ranking.rule == "contribution"
+    assert resumed(run, ranking={**given, "rule": "verified"}).ranking.rule == "verified"
+
+
 def test_its_end_is_kept_only_until_it_is_reached_or_another_is_given(run):
     assert resumed(run, tokens=10**6).rounds == 0
     edit(run, lambda info: info.update(evaluation_key="00" * 32))

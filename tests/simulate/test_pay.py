@@ -1,0 +1,140 @@
+"""Whole simulations under the default ranking rule: `tiny` on real text, where audits work well."""
+
+from contextlib import closing
+from dataclasses import replace
+
+import pytest
+import torch
+
+from fedgpt2.config import Ranking
+from fedgpt2.data.corpus import Corpus
+from fedgpt2.ledger.ledger import Ledger
+from fedgpt2.ledger.receipts import receipts_of
+from fedgpt2.observe.observer import Observer
+from fedgpt2.ranking.replay import differences, replay
+from fedgpt2.simulate.program import simulate
+
+LONG = pytest.mark.long
+
+
+class Records(Observer):
+    def __init__(self):
+        self.rounds = []
+
+    def round_done(self, record):
+        self.rounds.append(record)
+
+
+@pytest.fixture
+def run(small):
+    """`run(miners=2, ...)`: the hostile miners' records of the last round, the honest ones', and all rounds."""
+
+    def simulated(behaviours=None, **changes):
+        text = {"source": "sample", "windows": 4, "seq_len": 32}
+        config = small(data=text, ranking=Ranking(), run={"eval_every": 99, "eval_windows": 1, "score_windows": 1})
+        groups = {name: replace(getattr(config, name), **of) for name, of in changes.items() if isinstance(of, dict)}
+        seen = Records()
+        result = simulate(replace(config, **changes | groups), seen, behaviours=behaviours or {})
+        last = {miner.hotkey: miner for miner in seen.rounds[-1].miners}
+        sides = ([last[each.hotkey] for each in result.miners if each.hostile is side] for side in (True, False))
+        return *sides, seen.rounds
+
+    return simulated
+
+
+@pytest.mark.parametrize("miners", [1, 2])
+def test_one_miner_and_two_are_paid_in_full(run, miners):
+    _, honest, _ = run(miners=miners, rounds=2)
+    assert [(miner.pay, miner.work.paid, miner.work.tokens) for miner in honest] == [(1 / miners, 1.0, 256)] * miners
+
+
+@pytest.mark.parametrize("attack", ["half_windows", pytest.param("half_tokens", marks=LONG)])
+def test_half_of_the_work_gets_about_half_of_the_pay_and_less_weight(run, attack):
+    (hostile,), (honest,), _ = run(miners=2, byzantine=1, attack=attack, rounds=6)
+    assert honest.work.paid == 1.0
+    assert hostile.pay / honest.pay == pytest.approx(0.5, abs=0.12)
+    assert hostile.weight < 0.65 * honest.weight
+
+
+@pytest.mark.parametrize(
+    "attack",
+    [
+        "forged_embeddings",
+        "copy_noise",
+        *(pytest.param(name, marks=LONG) for name in ("replay_aggregate", "gaussian", "wrong_data", "copy")),
+    ],
+)
+def test_a_free_rider_gets_neither_pay_nor_weight_and_takes_none_from_others(run, attack):
+    (hostile,), honest, _ = run(miners=3, byzantine=1, attack=attack, rounds=4)
+    assert (hostile.pay, hostile.weight) == (0.0, 0.0)
+    assert hostile.unpaid
+    assert [miner.pay for miner in honest] == [0.5, 0.5]
+
+
+def test_training_on_a_rivals_text_does_not_lower_its_pay(run):
+    (hostile,), (victim,), _ = run(miners=2, byzantine=1, attack="frame", rounds=3)
+    assert victim.work.paid == 1.0
+    assert victim.pay >= hostile.pay
+
+
+def test_a_miners_trace_does_not_depend_on_what_others_send(run, monkeypatch):
+    monkeypatch.setattr("fedgpt2.validator.seed.RoundSeed.for_audits", lambda seed: 5)
+    picks = Corpus.score_picks
+    monkeypatch.setattr(Corpus, "score_picks", lambda self, key, number, _, count: picks(self, key, number, (), count))
+    traces = []
+    for attack in ("none", "frame", "copy_noise"):
+        _, honest, (record,) = run(miners=2, byzantine=1, attack=attack, rounds=1)
+        traces.append({trace.hotkey: trace for trace in record.evidence.traces})
+    victim = honest[0].hotkey
+    assert traces[0][victim] == traces[1][victim] == traces[2][victim]
+    assert traces[0] != traces[1] != traces[2]
+
+
+def test_local_steps_with_top_k_are_audited(run):
+    local = {"codec": {"profile": "wan"}, "optimizer": {"local_steps": 2}}
+    (hostile,), honest, _ = run(miners=2, byzantine=1, attack="wrong_data", rounds=4, **local)
+    assert [miner.work.paid for miner in (hostile, *honest)] == [0.0, 1.0]
+
+
+def test_zero_denormal_and_huge_contributions_are_audited_like_any(run):
+    def filled(value):
+        return lambda task: torch.full_like(task.weights, value)
+
+    behaviours = dict(enumerate(map(filled, (0.0, 1e-42, 1e18))))
+    _, miners, rounds = run(behaviours, miners=5, rounds=2, limits={"gradient_norm": 1e30})
+    assert [miner.status for miner in miners] == ["admitted"] * 5
+    assert [miner.pay for miner in miners] == [0.0, 0.0, 0.0, 0.5, 0.5]
+    assert [len(record.evidence.traces) for record in rounds] == [5, 5]
+
+
+@pytest.mark.parametrize("audits", [0, 1])
+def test_as_many_are_audited_as_asked_and_without_audits_all_are_paid(run, audits):
+    _, miners, (record,) = run(miners=2, rounds=1, ranking={"audits": audits})
+    assert len(record.evidence.traces) == audits
+    assert sorted(miner.pay for miner in miners) == ([0.0, 1.0] if audits else [0.5, 0.5])
+
+
+@pytest.mark.parametrize("tokens", [2, 200])
+def test_audits_use_the_tokens_that_they_are_given(run, tokens):
+    *_, (record,) = run(miners=2, rounds=1, ranking={"tokens": tokens})
+    assert 0.5 * tokens <= sum(trace.spans * trace.span for trace in record.evidence.traces) <= tokens
+
+
+def test_a_setting_of_the_rule_by_places_chooses_it(run):
+    _, miners, (record,) = run(miners=3, rounds=1, ranking={"tau": 0.5})
+    assert (record.evidence.rule.rule, record.evidence.rule.audits) == ("contribution", 4)
+    assert record.evidence.products
+    assert [miner.work for miner in miners] == [None] * 3
+
+
+def test_the_ledger_replays_exactly_and_receipts_explain_the_pay(run, tmp_path):
+    (hostile,), (honest,), live = run(miners=2, byzantine=1, attack="gaussian", rounds=2, run={"dir": str(tmp_path)})
+    with closing(Ledger(tmp_path / "ledger.sqlite", reading=True)) as ledger:
+        records = list(ledger.records())
+        receipts = receipts_of(records[-1], "ab" * 32, honest.hotkey, ledger.head())
+    assert [ranked for _, ranked in replay(records)] == records
+    assert differences(live, records) == []
+    told = {receipt.receiver: receipt.detail for receipt in receipts}
+    for part in ("256 tokens", f"{honest.work.verified:.0%} verified ({honest.work.low:.0%} to ", "100.0% of the pay"):
+        assert part in told[honest.hotkey]
+    assert hostile.unpaid in told[hostile.hotkey]
