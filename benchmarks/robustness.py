@@ -28,7 +28,7 @@ from rich.console import Console
 from fedgpt2.bench.report import commit, hardware
 from fedgpt2.errors import FedGPT2Error
 from trials import page
-from trials.cells import ATTACKS, ABSENT, CONTROLS, NONE, SEEDS, Cell, plan, quick
+from trials.cells import ABSENT, ATTACKS, CONTROLS, NONE, SEEDS, Cell, plan, quick
 from trials.progress import run_with_progress
 from trials.starts import AttackFreeStarts
 from trials.table import Result, ResultTable

@@ -131,6 +131,15 @@ def test_while_all_gradients_agree_only_a_centred_history_shows_a_bias(centred, 
     assert deviating(history, MINERS, 3) == found
 
 
+def test_a_verified_miner_may_deviate_a_little_more():
+    def left_out(size, verified):
+        history = {hotkey: torch.cat([torch.eye(1, 4096).roll(i)[0], torch.ones(2)]) for i, hotkey in enumerate(MINERS)}
+        history[MINERS[0]][0] = size
+        return deviating(history, MINERS, 3, [verified] * len(MINERS))
+
+    assert [left_out(1.5, 0.0), left_out(1.5, 1.0), left_out(2.0, 1.0)] == [(0,), (), (0,)]
+
+
 def test_a_centred_history_leaves_no_noise_out_however_unequal():
     history = {}
     for number in range(20):

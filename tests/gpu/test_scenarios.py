@@ -109,7 +109,7 @@ def check_profile(gpus, profile):
     miners = [gpus.miner(port=miners[0].port)]
     gpus.train(miners, *flags, rounds=5)
     assert gpus.rows()[3]["miners"][0]["bytes_up"] < MODEL / 6
-    assert gpus.rows()[-1]["miners"][0]["pay"] == 1.0, "the audits found no trace"
+    assert all(row["evidence"]["traces"] for row in gpus.rows())
     assert bool(list(gpus.folder.glob("M1/*/runs/*/round-000004"))) is (profile == "wan")
 
 

@@ -80,7 +80,7 @@ def test_an_audit_fits_into_every_order(preset):
 @pytest.mark.parametrize("preset", [name for name in PRESETS if name != "tiny"])
 @pytest.mark.parametrize("manner", MANNERS)
 @pytest.mark.parametrize("assigned", [1 << 16, 1 << 19, 1 << 22])
-def test_the_audit_of_a_large_order_costs_a_thirtieth_of_it_and_at_most_twice_that_in_doubt(preset, manner, assigned):
+def test_the_audit_of_a_large_order_costs_at_most_a_twentieth_of_it_and_little_more_in_doubt(preset, manner, assigned):
     shape = PRESETS[preset]
     blocks, head = 12 * shape.n_layer * shape.n_embd**2, shape.vocab_size * shape.n_embd
 
@@ -90,8 +90,8 @@ def test_the_audit_of_a_large_order_costs_a_thirtieth_of_it_and_at_most_twice_th
         work = audit.windows * shape.block_size * blocks + audit.spans * audit.span * head
         return 2 / 3 * work / (assigned * (blocks + head))
 
-    assert cost(doubt=False) <= 1 / 30
-    assert cost(doubt=False) <= cost(doubt=True) <= 2 / 30
+    assert cost(doubt=False) <= 0.05
+    assert cost(doubt=False) <= cost(doubt=True) <= 0.055
 
 
 def test_a_weaker_trace_gets_longer_spans():

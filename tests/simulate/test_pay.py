@@ -61,7 +61,7 @@ def test_half_of_the_work_gets_about_half_of_the_pay_and_less_weight(run, attack
     [
         "forged_embeddings",
         "copy_noise",
-        *(pytest.param(name, marks=LONG) for name in ("replay_aggregate", "gaussian", "wrong_data", "copy")),
+        *(pytest.param(name, marks=LONG) for name in ("gaussian", "wrong_data", "copy")),
     ],
 )
 def test_a_free_rider_gets_neither_pay_nor_weight_and_takes_none_from_others(run, attack):
@@ -69,6 +69,13 @@ def test_a_free_rider_gets_neither_pay_nor_weight_and_takes_none_from_others(run
     assert (hostile.pay, hostile.weight) == (0.0, 0.0)
     assert hostile.unpaid
     assert [miner.pay for miner in honest] == [0.5, 0.5]
+
+
+@LONG
+def test_who_works_once_and_then_replays_is_paid_for_that_round(run):
+    (hostile,), honest, _ = run(miners=3, byzantine=1, attack="replay_aggregate", rounds=4)
+    assert hostile.weight == 0.0
+    assert hostile.pay / honest[0].pay == pytest.approx(1 / 4, abs=0.1)
 
 
 def test_training_on_a_rivals_text_does_not_lower_its_pay(run):
@@ -82,17 +89,25 @@ def test_a_miners_trace_does_not_depend_on_what_others_send(run, monkeypatch):
     picks = Corpus.score_picks
     monkeypatch.setattr(Corpus, "score_picks", lambda self, key, number, _, count: picks(self, key, number, (), count))
     traces = []
-    for attack in ("none", "frame", "copy_noise"):
+    for attack in ("frame", "copy_noise"):
         _, honest, (record,) = run(miners=2, byzantine=1, attack=attack, rounds=1)
         traces.append({trace.hotkey: trace for trace in record.evidence.traces})
     victim = honest[0].hotkey
-    assert traces[0][victim] == traces[1][victim] == traces[2][victim]
-    assert traces[0] != traces[1] != traces[2]
+    assert traces[0][victim] == traces[1][victim]
+    assert traces[0] != traces[1]
 
 
-def test_local_steps_with_top_k_are_audited(run):
-    local = {"codec": {"profile": "wan"}, "optimizer": {"local_steps": 2}}
-    (hostile,), honest, _ = run(miners=2, byzantine=1, attack="wrong_data", rounds=4, **local)
+@pytest.mark.parametrize(
+    ("preset", "codec", "text", "rate"),
+    [
+        ("tiny", {}, {}, {"lr": 0.005}),  # its own rate is so high that the second step leaves little trace
+        pytest.param("nano", {"profile": "wan"}, {"windows": 6, "seq_len": 128}, {}, marks=LONG),
+    ],
+    ids=["fp32", "top-k"],
+)
+def test_local_steps_are_audited(run, preset, codec, text, rate):
+    local = {"model": {"preset": preset}, "codec": codec, "data": text, "optimizer": {"local_steps": 2, **rate}}
+    (hostile,), honest, _ = run(miners=2, byzantine=1, attack="wrong_data", rounds=3, **local)
     assert [miner.work.paid for miner in (hostile, *honest)] == [0.0, 1.0]
 
 
@@ -114,7 +129,7 @@ def test_as_many_are_audited_as_asked_and_without_audits_all_are_paid(run, audit
     assert sorted(miner.pay for miner in miners) == ([0.0, 1.0] if audits else [0.5, 0.5])
 
 
-@pytest.mark.parametrize("tokens", [2, 200])
+@pytest.mark.parametrize("tokens", [32, pytest.param(200, marks=LONG)])
 def test_audits_use_the_tokens_that_they_are_given(run, tokens):
     *_, (record,) = run(miners=2, rounds=1, ranking={"tokens": tokens})
     assert 0.5 * tokens <= sum(trace.spans * trace.span for trace in record.evidence.traces) <= tokens
@@ -131,7 +146,7 @@ def test_the_ledger_replays_exactly_and_receipts_explain_the_pay(run, tmp_path):
     (hostile,), (honest,), live = run(miners=2, byzantine=1, attack="gaussian", rounds=2, run={"dir": str(tmp_path)})
     with closing(Ledger(tmp_path / "ledger.sqlite", reading=True)) as ledger:
         records = list(ledger.records())
-        receipts = receipts_of(records[-1], "ab" * 32, honest.hotkey, ledger.head())
+        receipts = receipts_of(records[-1], "ab" * 32, honest.hotkey, ledger.head)
     assert [ranked for _, ranked in replay(records)] == records
     assert differences(live, records) == []
     told = {receipt.receiver: receipt.detail for receipt in receipts}

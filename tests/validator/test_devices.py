@@ -118,6 +118,7 @@ def test_the_estimate_covers_what_gpt2_small_takes_on_the_device(codecs):
     assert 0.85 < second_device.state.peak / requirements.device_bytes(config) <= 0.95  # leaves room for fragmentation
 
 
+@pytest.mark.long
 @isolated
 def test_the_estimate_covers_the_audits_of_gpt2_small():
     """Two orders of 524,288 tokens, whose spans are whitened together."""

@@ -3,11 +3,12 @@
 import asyncio
 import json
 import threading
+from dataclasses import replace
 
 import pytest
 import torch
 
-from fedgpt2.errors import Culprit, NoMinersError, ProtocolError, Reason, Refused, SetupError
+from fedgpt2.errors import CorpusError, Culprit, NoMinersError, ProtocolError, Reason, Refused, SetupError
 from fedgpt2.event_loop import Stopped
 from fedgpt2.link.base import OrderResult
 from fedgpt2.protocol.messages import Receipt, decode, encode
@@ -15,10 +16,11 @@ from fedgpt2.protocol.round_record import decode_record
 from fedgpt2.protocol.tensors import read_header
 from fedgpt2.validator.evaluation import Evaluation
 from fedgpt2.validator.membership import assign_slots
+from fedgpt2.validator.round import judge_round, take_step, train_round
 from fedgpt2.validator.training import Training
 from tests.records import miner_record
 
-from .conftest import MINERS, answer, gone, nan, run_row, with_settings
+from .conftest import MINERS, FailingCorpus, answer, gone, nan, run_row, with_settings
 
 # DESIGN §2, and what this version adds.
 ROW = {"round", "parent", "model", "applied", "reason", "train_loss", "val_loss", "lr", "tokens", "seconds", "bytes"}
@@ -98,10 +100,9 @@ async def test_every_miner_with_an_order_gets_a_receipt_after_the_commit(running
         assert (receipt.applied, receipt.model, receipt.ledger_head) == (True, row["model"], head)
     nan_receipt, lost_receipt = receipts[MINERS[1]], receipts[MINERS[3]]
     assert (nan_receipt.status, nan_receipt.reason) == ("refused", "non_finite")
-    assert (nan_receipt.culprit, nan_receipt.detail) == (
-        Culprit.MINER,
-        "holds NaN or Inf; no pay: all its gradients were refused, or it reported a failure",
-    )
+    assert nan_receipt.culprit == Culprit.MINER
+    assert nan_receipt.detail.startswith("holds NaN or Inf; ")
+    assert nan_receipt.detail.endswith("no pay: none of its recent contributions was admitted")
     assert (lost_receipt.status, lost_receipt.culprit, lost_receipt.weight) == ("failed", Culprit.NETWORK, 0.0)
     assert (receipts[MINERS[0]].weight, receipts[MINERS[0]].tokens) == (0.5, 64)
 
@@ -249,3 +250,15 @@ async def test_weights_that_have_diverged_are_one_clear_line(running, config):
         run.training.weights.flat[0] = float("inf")
         with pytest.raises(SetupError, match="the loss is nan: training has diverged; start a run with a lower"):
             await run_row(run, 1, 0)
+
+
+async def test_a_round_whose_text_cannot_be_read_for_the_audits_is_committed_without_them(running, config, corpus):
+    def unreachable(_round):
+        raise CorpusError("the hub cannot be reached")
+
+    with running(config, MIXED) as run:
+        now = await train_round(run, 1, 0)
+        await take_step(run, now)
+        record = await judge_round(replace(run, corpus=FailingCorpus(corpus, unreachable)), now)
+        assert run.directory.ledger.last_round() == 1
+    assert (record.applied, record.evidence.traces, record.evidence.effects) == (True, (), {})

@@ -1,4 +1,4 @@
-"""What a round measures for the ranking: on which windows, on how many tokens, and when nothing."""
+"""What a round measures for the rule `contribution`: on which windows, on how many tokens, and when nothing."""
 
 from dataclasses import replace
 
@@ -14,6 +14,11 @@ from fedgpt2.validator.scoring import draw_scoring
 from fedgpt2.validator.seed import RoundSeed
 
 from .conftest import MINERS, FailingCorpus, answer, with_settings
+
+
+@pytest.fixture
+def config(config):
+    return with_settings(config, ranking={"rule": "contribution", "audits": 1})
 
 
 def working(value):
