@@ -64,6 +64,7 @@ def test_its_rounds_are_those_of_four_honest_miners(shown: Shown) -> None:
                 assert miner["weight"] < 0.01
         assert row["applied"]
     assert rows[-1]["train_loss"] < rows[0]["train_loss"]
+    assert sorted(miner["pay"] for miner in rows[-1]["miners"]) == [0.0, 0.25, 0.25, 0.25, 0.25]
 
 
 def test_it_leaves_nothing_running_and_everything_in_its_folder(shown: Shown) -> None:

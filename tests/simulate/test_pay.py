@@ -78,6 +78,16 @@ def test_who_works_once_and_then_replays_is_paid_for_that_round(run):
     assert hostile.pay / honest[0].pay == pytest.approx(1 / 4, abs=0.1)
 
 
+@LONG
+@pytest.mark.parametrize(
+    "attack", ["early_stop", "small_model", "late_shirk", "backdoor", "backdoor_quiet", "bias", "shared_indices"]
+)
+def test_beside_an_attack_that_does_work_honest_miners_are_paid_in_full(run, attack):
+    (hostile,), honest, _ = run(miners=3, byzantine=1, attack=attack, rounds=2)
+    assert hostile.admitted
+    assert [miner.work.paid for miner in honest] == [1.0, 1.0]
+
+
 def test_training_on_a_rivals_text_does_not_lower_its_pay(run):
     (hostile,), (victim,), _ = run(miners=2, byzantine=1, attack="frame", rounds=3)
     assert victim.work.paid == 1.0
@@ -98,15 +108,15 @@ def test_a_miners_trace_does_not_depend_on_what_others_send(run, monkeypatch):
 
 
 @pytest.mark.parametrize(
-    ("preset", "codec", "text", "rate"),
+    ("preset", "codec", "data", "rate"),
     [
         ("tiny", {}, {}, {"lr": 0.005}),  # its own rate is so high that the second step leaves little trace
         pytest.param("nano", {"profile": "wan"}, {"windows": 6, "seq_len": 128}, {}, marks=LONG),
     ],
     ids=["fp32", "top-k"],
 )
-def test_local_steps_are_audited(run, preset, codec, text, rate):
-    local = {"model": {"preset": preset}, "codec": codec, "data": text, "optimizer": {"local_steps": 2, **rate}}
+def test_local_steps_are_audited(run, preset, codec, data, rate):
+    local = {"model": {"preset": preset}, "codec": codec, "data": data, "optimizer": {"local_steps": 2, **rate}}
     (hostile,), honest, _ = run(miners=2, byzantine=1, attack="wrong_data", rounds=3, **local)
     assert [miner.work.paid for miner in (hostile, *honest)] == [0.0, 1.0]
 
