@@ -12,8 +12,7 @@ from statistics import fmean
 from typing import Any
 
 import optimizers
-from fedgpt2.simulate.attacks.registry import NAMES
-from trials.cells import NONE, REFERENCES, SEEDS, Cell, plan
+from trials.cells import ATTACKS, NONE, REFERENCES, SEEDS, Cell, plan
 from trials.page import insert
 from trials.table import Result, ResultTable
 from trials.twins import completed
@@ -99,9 +98,9 @@ def _measured(record: Mapping[str, Any]) -> list[tuple[str, str]]:
 
 def _attacks(path: Path) -> Figures:
     """Return by which fraction the worst attack raised the final loss: with the gate, without it, and of a mean."""
-    cells, table = plan(NAMES), ResultTable.read(path)
+    cells, table = plan(ATTACKS), ResultTable.read(path)
     results = completed(table.finished(cells), cells)
-    rows = [row for row in judge(results, NAMES) if row.seeds]
+    rows = [row for row in judge(results, ATTACKS) if row.seeds]
     means = [cell for cell in results if cell.rule == "mean" and cell.attack not in REFERENCES]
     free = results[Cell("default", True, NONE, SEEDS[0])]
     *_, before, last = (row["val_loss"] for row in free.rounds if row["val_loss"] is not None)

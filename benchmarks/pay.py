@@ -19,6 +19,7 @@ missing ones are run, two at a time with a thread each. The exit code is 1 if a 
 
 import argparse
 import json
+import math
 import multiprocessing
 import os
 import sys
@@ -189,6 +190,9 @@ def _miner(hotkey: str, attack: str | None, records: Sequence[RoundRecord]) -> R
         "pay": round(own[-1].pay or 0.0, 5),
         "earned": round(sum(miner.pay or 0.0 for miner in own) / len(records), 5),
         "verified": [round(value, 3) for value in (work.low, work.verified, work.high)],
+        "signal": [
+            trace.signal for record in records[-3:] for trace in record.evidence.traces if trace.hotkey == hotkey
+        ],
         "weight": round(fmean(miner.weight for miner in own), 4),
         "left_out": sum(miner.admitted and not miner.weight for miner in own),
     }
@@ -202,7 +206,7 @@ def figures(row: Row, rows: Mapping[str, Row]) -> Iterator[tuple[str, float, boo
     off = max(abs(rate / fmean(rates) - 1) for rate in rates) if any(rates) else 1.0
     yield "honest pay off by", off, off <= 0.1
     key = "pay" if kind == "late" else "earned"
-    usual = fmean(each[key] for each in honest)
+    usual = fmean(each[key] for each in honest) or math.nan
     for name in dict.fromkeys(each["attack"] for each in hostile):
         if computing := COMPUTING.get(name, 1 / 2):
             gain = fmean(each[key] for each in hostile if each["attack"] == name) / usual / computing

@@ -240,9 +240,10 @@ class Trace(Record, frozen=True, kw_only=True):
     share: float  # estimated share of the text that was used; noise may put it outside 0 to 1
     trials: float  # the estimate is as certain as one from so many error-free tests of independent spans
     sigmas: float  # by how many standard errors assigned spans match better than held-out ones
+    signal: float = 0.0  # the same for one span, in the unit of `Manner.signal`
 
     def __post_init__(self) -> None:
-        _check_finite(self.hotkey, [self.share, self.trials, self.sigmas])
+        _check_finite(self.hotkey, [self.share, self.trials, self.sigmas, self.signal])
 
 
 class Evidence(Record, frozen=True, kw_only=True, forbid_unknown_fields=False):

@@ -6,14 +6,14 @@ call it, so they get the same table. The order of the miners in a record does no
 
 import hashlib
 import math
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 
 import msgspec
 
 from fedgpt2.config import Ranking
 from fedgpt2.errors import UsageError
-from fedgpt2.protocol.round_record import MinerRanking, MinerRecord, RoundRecord, Work
+from fedgpt2.protocol.round_record import MinerRanking, MinerRecord, RoundRecord
 from fedgpt2.ranking.places.audits import MEMORY, authenticity, update_audits
 from fedgpt2.ranking.places.outcomes import Credit, MinerOutcome, Verdict, common_failure, round_outcomes
 from fedgpt2.ranking.places.standing import (
@@ -26,7 +26,9 @@ from fedgpt2.ranking.places.standing import (
     update_contributions,
     update_ratings,
 )
+from fedgpt2.ranking.rank import Rank, pay_shares, placed, to_u16
 from fedgpt2.ranking.verified.accounts import Account, add_round
+from fedgpt2.ranking.verified.lines import verified_ranks, with_work
 from fedgpt2.types import Hotkey, Trust
 
 __all__ = [
@@ -47,7 +49,6 @@ __all__ = [
 VERIFIED = "verified"
 _RULES = (VERIFIED, "contribution", "off")
 REVISION = 8  # version of the ranking code; raise it if a change ranks the same evidence and settings differently
-U16_MAX = 65535
 
 _DIGITS = 9  # decimals of a score that count in the order of miners; later ones depend on the mathematics library
 _TRUSTED = 0.5  # a miner with less authenticity gets no credit for a gradient if a trusted miner sent nearly the same
@@ -62,43 +63,6 @@ class Table:
     rule: Ranking = field(default_factory=Ranking)  # the ranking settings of `round`
     revision: int = REVISION  # of the code that ranked `round`
     accounts: Mapping[Hotkey, Account] = field(default_factory=dict)  # instead of `standings` under the rule `verified`
-
-
-@dataclass(frozen=True)
-class Rank:
-    """A line of the table, as `fedgpt2 ranking --json` prints it.
-
-    The comments are for the rule `contribution`; docs/ranking.md says what the keys hold under the rule `verified`.
-    """
-
-    rank: int  # 1 is the best
-    hotkey: Hotkey
-    rating: float  # mean
-    sigma: float  # standard deviation of the rating
-    ordinal: float  # rating minus 3 sigma
-    score: float  # table score: ordinal x reliability x originality x authenticity, at least 0
-    weight: float  # share of the payout
-    weight_u16: int  # `weight` as an integer up to 65535, as blockchains expect it
-    reliability: float  # average of 1 (admitted) and 0 (refused or failed by its own fault)
-    share: float  # originality: average of 1 (own gradient) and 0 (copy or replay)
-    presence: float  # share of recent rounds in which the miner sent a gradient of its own
-    tier: str  # "shadow" until `clean_rounds` suffice for pay, then "paid", even if the weight is 0
-    clean_rounds: int  # rounds with a gradient of its own
-    rounds: int  # rounds in which the miner was asked for a gradient
-    refusals: int  # rounds in which its gradient was refused or missing by its own fault
-    trusted: float = 1.0  # authenticity: whether its gradients were computed on its assigned text, 0 to 1
-    unpaid: str | None = None  # why the weight is 0
-    tokens: int | None = None  # from here on only under the rule `verified`; see `Work`
-    verified: float | None = None
-    low: float | None = None
-    high: float | None = None
-
-    @property
-    def work(self) -> Work | None:
-        """What the audits show; None under another rule than `verified`."""
-        if self.tokens is None or self.verified is None or self.low is None or self.high is None:
-            return None
-        return Work(tokens=self.tokens, verified=self.verified, low=self.low, high=self.high, paid=self.trusted)
 
 
 def check_ranking(rule: Ranking) -> None:
@@ -116,44 +80,8 @@ def advance(table: Table, record: RoundRecord) -> tuple[Table, RoundRecord]:
         raise ValueError(f"round {record.round} after round {table.round}")
     if record.evidence.rule.rule == VERIFIED:
         after = Table(record.round, table.standings, record.evidence.rule, accounts=add_round(table.accounts, record))
-        return after, _with_work(record, table, after)
+        return after, with_work(record, ranks(after), table.accounts)
     return _advance_places(table, record)
-
-
-def _with_work(record: RoundRecord, before: Table, after: Table) -> RoundRecord:
-    """Return the record with each miner's verified work and pay."""
-    lines, miners = {line.hotkey: line for line in ranks(after)}, []
-    for miner in record.miners:
-        line, earlier = lines[miner.hotkey], before.accounts.get(miner.hotkey, Account()).estimate
-        ranking = MinerRanking(
-            raw=record.evidence.effects.get(miner.hotkey),
-            grounded=line.verified,
-            rating_before=100 * earlier.share,
-            sigma_before=100 * earlier.sigma,
-            reliability=line.reliability,
-            share=line.share,
-            trusted=line.trusted,
-        )
-        verdict = Verdict.OWN if miner.admitted else Verdict.FAULT if miner.at_fault else Verdict.UNHEARD
-        miners.append(_placed(miner, line, line.score, verdict, ranking))
-    return msgspec.structs.replace(record, miners=tuple(miners))
-
-
-def _placed(
-    miner: MinerRecord, line: Rank, score: float | None, verdict: Verdict, ranking: MinerRanking
-) -> MinerRecord:
-    return msgspec.structs.replace(
-        miner,
-        rank=line.rank,
-        score=score,
-        rating=line.rating,
-        sigma=line.sigma,
-        pay=line.weight,
-        unpaid=line.unpaid,
-        verdict=verdict.value,
-        ranking=ranking,
-        work=line.work,
-    )
 
 
 def _advance_places(table: Table, record: RoundRecord) -> tuple[Table, RoundRecord]:
@@ -193,6 +121,8 @@ def restore(table: Table, record: RoundRecord) -> Table:
     This is for rounds that another revision has ranked: its miners were told these results, and paid by them.
     """
     rule, products = record.evidence.rule, record.evidence.products
+    if rule.rule == VERIFIED:
+        return replace(advance(table, record)[0], revision=record.evidence.revision)
     outcomes = {miner.hotkey: _recorded_outcome(miner) for miner in record.miners}
     standings = update_conduct(table.standings, outcomes, rule.memory, common_failure=common_failure(record))
     standings |= update_contributions(standings, outcomes, products.gradient_norm if products else 0.0, rule.memory)
@@ -201,7 +131,7 @@ def restore(table: Table, record: RoundRecord) -> Table:
         if miner.ranking and miner.rating is not None and miner.sigma is not None:
             rating = Rating(miner.rating, miner.sigma)
             standings[miner.hotkey] = replace(standings[miner.hotkey], rating=rating, trusted=miner.ranking.trusted)
-    return Table(record.round, standings, rule, record.evidence.revision)
+    return Table(record.round, standings, rule, record.evidence.revision, table.accounts)
 
 
 def _recorded_outcome(miner: MinerRecord) -> MinerOutcome:
@@ -252,14 +182,14 @@ def _ranked(
             share=line.share,
             trusted=line.trusted,
         )
-        miners.append(_placed(miner, line, scores.get(hotkey), outcome.verdict, ranking))
+        miners.append(placed(miner, line, scores.get(hotkey), outcome.verdict, ranking))
     return msgspec.structs.replace(record, miners=tuple(miners))
 
 
 def ranks(table: Table) -> list[Rank]:
     """Return the lines of the table, best score first. `_tie_break` orders miners with equal scores."""
     if table.rule.rule == VERIFIED:
-        return _verified_ranks(table)
+        return verified_ranks(table.accounts, table.rule, table.round)
     ordered = sorted(table.standings.items(), key=lambda item: (-round(item[1].score, _DIGITS), *_tie_break(*item)))
     shares = pay_shares([standing.pay(table.rule) for _, standing in ordered])
     return [
@@ -288,44 +218,6 @@ def ranks(table: Table) -> list[Rank]:
     ]
 
 
-def _verified_ranks(table: Table) -> list[Rank]:
-    """Return the lines under the rule `verified`, by paid tokens. Without audits, all admitted tokens are paid."""
-    audited, accounts = table.rule.audits > 0, table.accounts
-    paid = {hotkey: each.paid_share if audited else float(not each.harmful) for hotkey, each in accounts.items()}
-    scores = {hotkey: account.tokens * paid[hotkey] for hotkey, account in accounts.items()}
-    ordered = sorted(accounts, key=lambda hotkey: (-scores[hotkey], accounts[hotkey].refusals, hotkey))
-    shares, lines = pay_shares([scores[hotkey] for hotkey in ordered]), list[Rank]()
-    for hotkey, share, weight in zip(ordered, shares, to_u16(shares), strict=True):
-        account, estimate = accounts[hotkey], accounts[hotkey].estimate
-        admitted = sum(entry.tokens > 0 for entry in account.entries)
-        faults = sum(entry.fault for entry in account.entries)
-        line = Rank(
-            rank=len(lines) + 1,
-            hotkey=hotkey,
-            rating=100 * estimate.share,
-            sigma=100 * estimate.sigma,
-            ordinal=100 * estimate.low,
-            score=scores[hotkey],
-            weight=share,
-            weight_u16=weight,
-            reliability=admitted / (admitted + faults) if faults else 1.0,
-            share=float(account.traced),
-            presence=admitted / min(table.round, table.rule.memory),
-            tier="paid" if account.traces or not audited else "shadow",
-            clean_rounds=account.admitted,
-            rounds=account.orders,
-            refusals=account.refusals,
-            trusted=paid[hotkey],
-            unpaid=None if share else account.unpaid,
-            tokens=account.tokens,
-            verified=estimate.share,
-            low=estimate.low,
-            high=estimate.high,
-        )
-        lines.append(line)
-    return lines
-
-
 def encode_ranks(table: Table) -> str:
     """Return the lines of the table as JSON, as the ledger stores them."""
     return msgspec.json.encode(ranks(table)).decode()
@@ -338,29 +230,6 @@ def _tie_break(hotkey: Hotkey, standing: Standing) -> tuple[bool, bool, float, H
     """
     sound = standing.reliability.value(1.0) * standing.share.value(1.0) * standing.trusted
     return sound < 0.5, standing.rating == INITIAL, -round(standing.rating.ordinal, _DIGITS), hotkey
-
-
-def pay_shares(pays: Sequence[float]) -> list[float]:
-    """Compute shares of the payout with sum 1; all 0 if nobody is paid.
-
-    Raises ValueError for negative, NaN or infinite pay.
-    """
-    if not all(math.isfinite(each) and each >= 0.0 for each in pays):
-        raise ValueError(f"pay must be finite and not negative, got {list(pays)}")
-    largest = max(pays, default=0.0)
-    if largest == 0.0:
-        return [0.0] * len(pays)
-    total = math.fsum(each / largest for each in pays)
-    return [each / largest / total for each in pays]
-
-
-def to_u16(shares: Sequence[float]) -> list[int]:
-    """Scale the shares to integers as blockchains expect them: the largest becomes 65535, the others are rounded.
-
-    bittensor's `set_weights` computes the same values (but leaves out zeros, and fails if all are 0).
-    """
-    largest = max(shares, default=0.0)
-    return [round(share / largest * U16_MAX) if largest > 0.0 else 0 for share in shares]
 
 
 def draw_sample(table: Table, admitted: Iterable[Hotkey], n: int, seed: bytes) -> tuple[Hotkey, ...]:

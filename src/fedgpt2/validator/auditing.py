@@ -28,13 +28,14 @@ from fedgpt2.model.state import FlatState
 from fedgpt2.protocol.messages import Order
 from fedgpt2.protocol.round_record import Evidence, Trace
 from fedgpt2.ranking.table import REVISION
-from fedgpt2.ranking.verified.accounts import Account
+from fedgpt2.ranking.verified.accounts import Account, usual_signal
 from fedgpt2.ranking.verified.traces import (
     COMPRESSED,
     EXACT,
     LOCAL,
     Audit,
     Manner,
+    adapted,
     held_out_tokens,
     plan_audit,
     read_trace,
@@ -132,10 +133,13 @@ def _samples(
     """Draw the miners to audit, those in doubt with twice the chance, and for each its windows and spans."""
     doubts = [accounts.get(each.hotkey, Account()).doubt for each in gradients]
     drawn = sorted(np.argsort(rng.exponential(1 / (1 + np.array(doubts))), kind="stable")[: rule.audits])
+    signal = usual_signal(accounts)
     assigned, seq_len = sum(gradients[i].issued.tokens for i in drawn), corpus.manifest.seq_len
     for gradient, doubt in ((gradients[i], doubts[i]) for i in drawn):
         order, tokens = gradient.issued.order, -(-rule.tokens * gradient.issued.tokens // assigned)
-        size = plan_audit(order.model, manner_of(order), order.n_windows, seq_len, doubt=doubt, tokens=tokens)
+        size = plan_audit(
+            order.model, adapted(manner_of(order), signal), order.n_windows, seq_len, doubt=doubt, tokens=tokens
+        )
         stated = order.assignment
         try:
             text = corpus.windows(Assignment(Digest(stated.manifest), stated.slot, stated.pages, stated.windows))

@@ -124,7 +124,7 @@ def device_bytes(config: ValidatorConfig) -> int:
     optimizer = state_bytes(server_optimizer(config.optimizer), schema)
     rounded = config.codec.update != "none" or codec.get(config.codec.state, "state").relative_error > 0
     # the weights before the step; and recent aggregates and the momentum as one vector, or the factors of audits
-    ranking = {"off": 0, "contribution": RECENT + 1 + (optimizer > 0)}.get(config.ranking.rule, 3)
+    ranking = {"off": 0, "contribution": RECENT + 1 + (optimizer > 0)}.get(config.ranking.rule, 4)
     # always the weights, the aggregate, the direction of the step, and one buffer for scoring and loss gate
     vectors = 4 + ranking + rounded + (not decays(config))
     return vectors * codec.decoded_bytes(schema) + 2 * optimizer + working_bytes(config.model.shape)

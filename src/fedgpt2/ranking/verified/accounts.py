@@ -12,7 +12,7 @@ from statistics import median_high
 from fedgpt2.protocol.round_record import MinerRecord, RoundRecord, Trace
 from fedgpt2.types import Hotkey, Trust
 
-__all__ = ["Account", "Entry", "Estimate", "add_round"]
+__all__ = ["Account", "Entry", "Estimate", "add_round", "usual_signal"]
 
 _Z = 1.96  # standard deviations on each side of a 95 % interval
 _FULL = 0.95  # an interval that reaches this share agrees with full work
@@ -127,6 +127,12 @@ class Account:
             return Trust()
         share = self.paid_share
         return Trust(share, proven=self.streak >= _PROVEN, history=share * min(1.0, self.streak / _ESTABLISHED))
+
+
+def usual_signal(accounts: Mapping[Hotkey, Account]) -> float | None:
+    """Return the median over the miners of their recent `Trace.signal`, which a minority cannot lower; None if new."""
+    recent = [[trace.signal for _, trace in each.traces[-_PROVEN:]] for each in accounts.values() if each.traces]
+    return median_high(math.fsum(signals) / len(signals) for signals in recent) if recent else None
 
 
 def _surely_negative(values: Sequence[float]) -> bool:

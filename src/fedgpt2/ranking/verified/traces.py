@@ -13,7 +13,7 @@ the measurements behind the constants.
 """
 
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from statistics import NormalDist
 
 import numpy as np
@@ -22,18 +22,20 @@ from numpy.typing import NDArray
 from fedgpt2.protocol.round_record import Trace
 from fedgpt2.types import Hotkey, ModelShape
 
-__all__ = ["COMPRESSED", "EXACT", "LOCAL", "Audit", "Manner", "held_out_tokens", "plan_audit", "read_trace"]
+__all__ = ["COMPRESSED", "EXACT", "LOCAL", "Audit", "Manner", "adapted", "held_out_tokens", "plan_audit", "read_trace"]
 
 Float64 = NDArray[np.float64]
 
 _STRENGTH = 3.0  # spans are made so long that honest work has about this d
 _WEAKEST = 1.5  # with a smaller d, a weak trace of all text could not be told from a strong one of a part
 _THRESHOLD = 0.3  # t / d
+_MARGIN, _WEAKER = 0.7, 8  # a weak honest miner has this share of the usual signal; most factor below `Manner.signal`
 _LEAK = 0.08  # l: text shares words with the used text of its document
 _COST = 0.015  # share of the miner's computing that an audit spends on the blocks, and again on the output head
 _BACKWARD = 2 / 3  # cost of a pass without the gradients of weights, relative to the miner's
 _SPANS = (8, 128)  # fewest and most spans of an audit
 _FEWEST_TOKENS = 32
+_MOST_TOKENS, _LONGEST = 4096, 256  # of an audit and of a span; their factors are in memory at once
 _NULL_SPANS, _NULL_TOKENS = 24, 96  # fewest held-out spans and tokens
 _SPANS_AS_ONE = 4  # a miner may skip whole windows, so more spans of one window add no certainty
 
@@ -60,20 +62,28 @@ class Audit:
     spans: int
     span: int  # tokens of each
     least: float  # lowest d that is taken for a trace
+    scale: float = 1.0  # d of its spans at a `Manner.signal` of 1
+
+
+def adapted(manner: Manner, signal: float | None) -> Manner:
+    """Lower the expected signal, and so lengthen the spans, if most miners of a run have a weak one (`signal`)."""
+    if signal is None:
+        return manner
+    return replace(manner, signal=min(manner.signal, max(_MARGIN * signal, manner.signal / _WEAKER)))
 
 
 def plan_audit(shape: ModelShape, manner: Manner, windows: int, seq_len: int, *, doubt: bool, tokens: int = 0) -> Audit:
     """Size the audit of an order of `windows`. Without `doubt` it is half as large. `tokens`: 0, or those to use."""
     assigned, block = windows * seq_len, 12 * shape.n_embd**2
     per_token = manner.signal * math.sqrt(block / assigned)
-    span = min(1 << max(0, math.ceil(2 * math.log2(_STRENGTH / per_token))), max(1, seq_len // 2))
+    span = min(1 << max(0, math.ceil(2 * math.log2(_STRENGTH / per_token))), max(1, seq_len // 2), _LONGEST)
     in_blocks = shape.n_layer * block / (shape.n_layer * block + shape.vocab_size * shape.n_embd)
     budget = _COST / _BACKWARD / (1 if doubt else 2)
     wanted = tokens or max(_FEWEST_TOKENS, _SPANS[0] * span, budget * assigned / (1 - in_blocks))
-    spans = max(1, min(int(wanted) // span, _SPANS[1], windows * (seq_len // span)))
+    spans = max(1, min(min(int(wanted), _MOST_TOKENS) // span, _SPANS[1], windows * (seq_len // span)))
     audited = max(4 if doubt else 2, -(-spans // (seq_len // span)), int(windows * min(1 / 8, budget / in_blocks)))
     least = min(_STRENGTH, max(_WEAKEST, 0.7 * per_token * math.sqrt(span)))
-    return Audit(min(audited, windows, spans), spans, span, least)
+    return Audit(min(audited, windows, spans), spans, span, least, math.sqrt(block * span / assigned))
 
 
 def held_out_tokens(span: int) -> int:
@@ -101,4 +111,5 @@ def read_trace(
         share=round((float((z > threshold).mean()) - false) / gap, 3),
         trials=round(min(len(z), _SPANS_AS_ONE * audit.windows) * gap**2, 1),
         sigmas=round(mean / math.sqrt(1 / len(z) + 1 / len(held_out)), 1),
+        signal=round(mean / audit.scale, 4),
     )

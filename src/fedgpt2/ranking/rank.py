@@ -1,0 +1,91 @@
+"""A line of the ranking table, and shares of the payout; the same for every rule."""
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+import msgspec
+
+from fedgpt2.protocol.round_record import MinerRanking, MinerRecord, Work
+from fedgpt2.ranking.places.outcomes import Verdict
+from fedgpt2.types import Hotkey
+
+__all__ = ["Rank", "pay_shares", "placed", "to_u16"]
+
+U16_MAX = 65535
+
+
+@dataclass(frozen=True)
+class Rank:
+    """A line of the table, as `fedgpt2 ranking --json` prints it.
+
+    The comments are for the rule `contribution`; docs/ranking.md says what the keys hold under the rule `verified`.
+    """
+
+    rank: int  # 1 is the best
+    hotkey: Hotkey
+    rating: float  # mean
+    sigma: float  # standard deviation of the rating
+    ordinal: float  # rating minus 3 sigma
+    score: float  # table score: ordinal x reliability x originality x authenticity, at least 0
+    weight: float  # share of the payout
+    weight_u16: int  # `weight` as an integer up to 65535, as blockchains expect it
+    reliability: float  # average of 1 (admitted) and 0 (refused or failed by its own fault)
+    share: float  # originality: average of 1 (own gradient) and 0 (copy or replay)
+    presence: float  # share of recent rounds in which the miner sent a gradient of its own
+    tier: str  # "shadow" until `clean_rounds` suffice for pay, then "paid", even if the weight is 0
+    clean_rounds: int  # rounds with a gradient of its own
+    rounds: int  # rounds in which the miner was asked for a gradient
+    refusals: int  # rounds in which its gradient was refused or missing by its own fault
+    trusted: float = 1.0  # authenticity: whether its gradients were computed on its assigned text, 0 to 1
+    unpaid: str | None = None  # why the weight is 0
+    tokens: int | None = None  # from here on only under the rule `verified`; see `Work`
+    verified: float | None = None
+    low: float | None = None
+    high: float | None = None
+
+    @property
+    def work(self) -> Work | None:
+        """What the audits show; None under another rule than `verified`."""
+        if self.tokens is None or self.verified is None or self.low is None or self.high is None:
+            return None
+        return Work(tokens=self.tokens, verified=self.verified, low=self.low, high=self.high, paid=self.trusted)
+
+
+def pay_shares(pays: Sequence[float]) -> list[float]:
+    """Compute shares of the payout with sum 1; all 0 if nobody is paid.
+
+    Raises ValueError for negative, NaN or infinite pay.
+    """
+    if not all(math.isfinite(each) and each >= 0.0 for each in pays):
+        raise ValueError(f"pay must be finite and not negative, got {list(pays)}")
+    largest = max(pays, default=0.0)
+    if largest == 0.0:
+        return [0.0] * len(pays)
+    total = math.fsum(each / largest for each in pays)
+    return [each / largest / total for each in pays]
+
+
+def to_u16(shares: Sequence[float]) -> list[int]:
+    """Scale the shares to integers as blockchains expect them: the largest becomes 65535, the others are rounded.
+
+    bittensor's `set_weights` computes the same values (but leaves out zeros, and fails if all are 0).
+    """
+    largest = max(shares, default=0.0)
+    return [round(share / largest * U16_MAX) if largest > 0.0 else 0 for share in shares]
+
+
+def placed(miner: MinerRecord, line: Rank, score: float | None, verdict: Verdict, ranking: MinerRanking) -> MinerRecord:
+    """Return a miner's record with its line of the table, and what the round added to it."""
+    return msgspec.structs.replace(
+        miner,
+        rank=line.rank,
+        score=score,
+        rating=line.rating,
+        sigma=line.sigma,
+        pay=line.weight,
+        unpaid=line.unpaid,
+        verdict=verdict.value,
+        ranking=ranking,
+        work=line.work,
+    )
