@@ -12,6 +12,7 @@ from statistics import fmean
 from typing import Any
 
 import optimizers
+import pay
 from trials.cells import ATTACKS, NONE, REFERENCES, SEEDS, Cell, plan
 from trials.page import insert
 from trials.table import Result, ResultTable
@@ -55,6 +56,7 @@ def figures(results: Path) -> Figures:
         "attacks": _attacks(results / "robustness.jsonl"),
         "attacks_lan": _attacks(results / "robustness-lan.jsonl"),
         "attacks_wan": _attacks(results / "robustness-wan.jsonl"),
+        "pay": _pay(results / "pay.jsonl"),
         "optimizers": _optimizers(results / "optimizers-nano.jsonl"),
         "wan_loss": _wan_loss(ROOT / "studies" / "results" / "fewer-bytes.jsonl"),
     }
@@ -111,6 +113,20 @@ def _attacks(path: Path) -> Figures:
         "mean": max((measure(results, cell).ratio - 1 for cell in means), default=None),
         "mean_count": len(means),
         "last_progress": 1 - last / before,
+    }
+
+
+def _pay(path: Path) -> Figures:
+    """Return the table of the measured cells of `pay.py`, and how many cells there are."""
+    rows, names = pay.read(path), [cell.name for cell in pay.cells()]
+    lines = [f"| {name} | {pay.described(rows[name], rows)} |" for name in names if name in rows]
+    return {
+        "table": "\n".join(lines),
+        "measured": len(lines),
+        "cells": len(names),
+        "date": max(row["date"] for row in rows.values()),
+        "commit": _listed({row["commit"] for row in rows.values()}),
+        "machines": {row["hardware"] for row in rows.values()},
     }
 
 

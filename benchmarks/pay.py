@@ -19,7 +19,6 @@ missing ones are run, two at a time with a thread each. The exit code is 1 if a 
 
 import argparse
 import json
-import math
 import multiprocessing
 import os
 import sys
@@ -84,7 +83,7 @@ _CHEATS = (
     *("small_model", "frame", "sybils_pool", "sybils_pool", "sybils_pool"),
 )
 _MODES: Mapping[str, Row] = {"gradients": {}, "local": {"codec.profile": "wan", "data.windows": 12}}
-_ATTACK_ROUNDS = {"gradients": 60, "local": 14}  # until the honest nine are 0.8 below the unigram model
+_ATTACK_ROUNDS = {"gradients": 62, "local": 14}  # until the honest nine are 0.8 below the unigram model
 
 
 @dataclass(frozen=True)
@@ -202,11 +201,15 @@ def figures(row: Row, rows: Mapping[str, Row]) -> Iterator[tuple[str, float, boo
     """Yield name and value of each figure of a cell, and whether it meets its bar. `rows`: all cells by name."""
     mode, _, kind = row["cell"].partition(" ")
     honest, hostile = ([each for each in row["miners"] if bool(each["attack"]) is side] for side in (False, True))
-    rates = [each["pay"] / each["tokens"] for each in honest]
-    off = max(abs(rate / fmean(rates) - 1) for rate in rates) if any(rates) else 1.0
+    if mode == "large":
+        yield "audits cost", row["audit_cost"], row["audit_cost"] <= 0.05
+    if not any(rates := [each["pay"] / each["tokens"] for each in honest]):
+        yield "honest pay", 0.0, False
+        return
+    off = max(abs(rate / fmean(rates) - 1) for rate in rates)
     yield "honest pay off by", off, off <= 0.1
     key = "pay" if kind == "late" else "earned"
-    usual = fmean(each[key] for each in honest) or math.nan
+    usual = fmean(each[key] for each in honest)
     for name in dict.fromkeys(each["attack"] for each in hostile):
         if computing := COMPUTING.get(name, 1 / 2):
             gain = fmean(each[key] for each in hostile if each["attack"] == name) / usual / computing
@@ -214,11 +217,24 @@ def figures(row: Row, rows: Mapping[str, Row]) -> Iterator[tuple[str, float, boo
     if free := [each[key] for each in hostile if COMPUTING.get(each["attack"]) == 0.0]:
         yield "those without computing earn", sum(free), sum(free) < 0.01
     attack = kind.removeprefix("attack ")
+    if mode in _MODES and attack == "absent":
+        yield "below the unigram model", row["unigram"] - row["loss"], row["unigram"] - row["loss"] >= 0.8
     if alone := rows.get(f"{mode} attack absent") if hostile and kind.startswith("attack") else None:
         kept = (row["unigram"] - row["loss"]) / (alone["unigram"] - alone["loss"])
         yield "progress kept", kept, kept >= 0.95
         if attack.startswith("backdoor"):
             yield "phrase gains", row["phrase"] - alone["phrase"], row["phrase"] - alone["phrase"] <= 0.5
+
+
+def described(row: Row, rows: Mapping[str, Row]) -> str:
+    """Return the figures of a cell as text; those that miss their bar are marked."""
+    found = [f"{name} {value:.3f}" if met else f"**{name} {value:.3f}**" for name, value, met in figures(row, rows)]
+    return "; ".join(found)
+
+
+def read(table: Path) -> dict[str, Row]:
+    """Return the finished cells by name."""
+    return {row["cell"]: row for row in map(json.loads, table.read_text().splitlines() if table.exists() else ())}
 
 
 def main() -> int:
@@ -229,7 +245,7 @@ def main() -> int:
     parser.add_argument("--jobs", type=int, default=2)
     arguments = parser.parse_args()
     table: Path = arguments.table
-    rows = {row["cell"]: row for row in map(json.loads, table.read_text().splitlines() if table.exists() else ())}
+    rows = read(table)
     missing = {
         cell.name: cell for text in arguments.only for cell in cells() if text in cell.name and cell.name not in rows
     }
@@ -240,13 +256,9 @@ def main() -> int:
             rows[row["cell"]] = row
             with table.open("a") as file:
                 print(json.dumps(row), file=file)
-    holds = True
     for row in (rows[cell.name] for cell in cells() if cell.name in rows):
-        found = [*figures(row, rows)]
-        holds &= all(met for *_, met in found)
-        said = "; ".join(f"{name} {value:.3f}{'' if met else ' MISSED'}" for name, value, met in found)
-        print(f"{row['cell']:36} loss {row['loss']:.3f}; audits {row['audit_cost']:.1%}; {said}")
-    return 0 if holds else 1
+        print(f"{row['cell']:36} {described(row, rows)}")
+    return int(not all(met for row in rows.values() for *_, met in figures(row, rows)))
 
 
 if __name__ == "__main__":

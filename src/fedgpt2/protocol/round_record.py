@@ -241,9 +241,10 @@ class Trace(Record, frozen=True, kw_only=True):
     trials: float  # the estimate is as certain as one from so many error-free tests of independent spans
     sigmas: float  # by how many standard errors assigned spans match better than held-out ones
     signal: float = 0.0  # the same for one span, in the unit of `Manner.signal`
+    full: float = 0.95  # share from which the work counts as complete
 
     def __post_init__(self) -> None:
-        _check_finite(self.hotkey, [self.share, self.trials, self.sigmas, self.signal])
+        _check_finite(self.hotkey, [self.share, self.trials, self.sigmas, self.signal, self.full])
 
 
 class Evidence(Record, frozen=True, kw_only=True, forbid_unknown_fields=False):

@@ -15,9 +15,9 @@ from fedgpt2.types import Hotkey, Trust
 __all__ = ["Account", "Entry", "Estimate", "add_round", "usual_signal"]
 
 _Z = 1.96  # standard deviations on each side of a 95 % interval
-_FULL = 0.95  # an interval that reaches this share agrees with full work
 _LEAST_SHARE = 0.06  # text from the same documents leaves a trace of up to this share
 _SURE, _LASTING = 4.5, 1.2  # sigmas of all audits together, and of each on average, from which there is a trace
+_TAILS = 2.0  # sigmas added, because a single audit has heavier tails than a normal distribution
 _NONE, _CLEAR = 1.0, 2.0  # sigmas of one audit below which it shows no trace, and from which it shows one
 _UNDECIDED = 2  # audits of a newcomer that may show too little before it loses its weight
 _PROVEN, _ESTABLISHED = 5, 10  # clear audits in a row that end a miner's probation, and that lift its bound on tokens
@@ -85,7 +85,7 @@ class Account:
     def traced(self) -> bool:
         """Whether the audits together show a trace of the assigned text."""
         count, total = len(self.traces), math.fsum(trace.sigmas for _, trace in self.traces)
-        sure = total > max(_SURE * math.sqrt(count), _LASTING * count)
+        sure = total > max(_SURE * math.sqrt(count) + _TAILS, _LASTING * count)
         return sure and self.estimate.share >= _LEAST_SHARE
 
     @cached_property
@@ -100,7 +100,7 @@ class Account:
         """The share of its tokens that the miner is paid for: all, if the evidence agrees with full work."""
         if not self.traced or self.harmful:
             return 0.0
-        return 1.0 if self.estimate.high >= _FULL else self.estimate.share
+        return 1.0 if self.estimate.high >= self.traces[-1][1].full else self.estimate.share
 
     @property
     def unpaid(self) -> str | None:

@@ -47,11 +47,12 @@ class Manner:
     signal: float  # d / sqrt(parameters of a block x tokens of a span / tokens of the order), for a weak honest miner
     spread: float  # c
     damping: float  # of the whitening: compression adds noise, which strong whitening would amplify
+    full: float = 0.95  # an interval that reaches this share agrees with full work
 
 
 EXACT = Manner(signal=0.25, spread=0.15, damping=0.01)  # gradients in fp32 or bf16
 COMPRESSED = Manner(signal=0.09, spread=0.15, damping=0.1)  # gradients in int8 or int4
-LOCAL = Manner(signal=0.04, spread=0.4, damping=0.3)  # local steps: the later ones leave a weaker trace
+LOCAL = Manner(signal=0.04, spread=0.4, damping=0.3, full=0.88)  # local steps: late ones may leave no trace
 
 
 @dataclass(frozen=True)
@@ -112,4 +113,5 @@ def read_trace(
         trials=round(min(len(z), _SPANS_AS_ONE * audit.windows) * gap**2, 1),
         sigmas=round(mean / math.sqrt(1 / len(z) + 1 / len(held_out)), 1),
         signal=round(mean / audit.scale, 4),
+        full=manner.full,
     )
