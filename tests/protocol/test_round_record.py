@@ -69,3 +69,8 @@ def test_a_body_of_another_length_than_its_header_means() -> None:
     with pytest.raises(ProtocolError) as refusal:
         fp32.open(write_header(schema, "F32")[8:], schema, 12)
     assert refusal.value.reason is Reason.WRONG_LENGTH
+
+
+def test_a_miner_without_audited_work_is_only_told_why_it_gets_no_pay():
+    assert miner_record("a", pay=0.5).pay_sentence is None
+    assert "new" in miner_record("a", pay=0.0, unpaid="new").pay_sentence

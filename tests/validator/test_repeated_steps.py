@@ -4,12 +4,14 @@ from functools import partial
 
 import torch
 
+from fedgpt2.event_loop import Stop
 from fedgpt2.plan.schedule import Position, server_rate
-from fedgpt2.ranking.table import Table, advance
+from fedgpt2.ranking.table import Table, advance, trust_in
 from fedgpt2.storage.files import MemoryPool
 from fedgpt2.validator.admission import admit
-from fedgpt2.validator.round import run_whole_round
-from fedgpt2.validator.scoring import Reference, draw_scoring, measure, ranking_rule
+from fedgpt2.validator.auditing import Auditor, audit
+from fedgpt2.validator.round import run_round, run_whole_round
+from fedgpt2.validator.scoring import draw_scoring
 from fedgpt2.validator.seed import RoundSeed
 from fedgpt2.validator.step import aggregate, apply_step, choose_rule, prepare_step, try_step
 from fedgpt2.validator.training import Training
@@ -25,23 +27,25 @@ class Follower:
         self.training = Training(config, torch.device("cpu"))
         self.tokens = 0
 
-    def repeat(self, number, received, key):
+    def repeat(self, number, received, key, table):
         """Take the step of a round; returns it, the round's seed, and a function that measures the contributions."""
         config, training = self.config, self.training
         results = admit(received, config.limits, MemoryPool().lease)
         gradients = [each.gradient for each in results if each.gradient]
         seed = RoundSeed(key, number, tuple(each.digest for each in gradients))
         rule = choose_rule(config.aggregation.rule, results)
-        combined = aggregate(rule, gradients, training.history, seed, out=training.aggregate.flat)
+        trust = trust_in(table, [each.hotkey for each in gradients])
+        combined = aggregate(rule, gradients, training.history, seed, out=training.aggregate.flat, trust=trust)
         combined = prepare_step(training, combined)
         scoring = draw_scoring(self.corpus, seed, config.run.score_windows, training.evaluation.loss)
         position = Position(number, self.tokens, sum(each.issued.tokens for each in gradients))
         trial = partial(training.trial, windows=scoring.windows)
         step = try_step(config.aggregation, trial, lr=server_rate(config, position), before=scoring.train_loss)
-        reference = Reference(self.corpus, training.gradient_before, training.keep_start())
+        training.keep_start()
+        auditor = Auditor(self.corpus, training.gradient_before, partial(training.evaluation.factors, training.before))
         apply_step(training, step, combined.history)
         self.tokens = position.after
-        return step, seed, partial(measure, ranking_rule(config), gradients, combined, reference)
+        return step, seed, partial(audit, config.ranking, gradients, auditor, accounts=table.accounts)
 
 
 async def test_the_same_values_give_the_same_weights_and_evidence(running, config, corpus):
@@ -55,19 +59,25 @@ async def test_the_same_values_give_the_same_weights_and_evidence(running, confi
 
     with running(config, {hotkey: partial(miner, i) for i, hotkey in enumerate(MINERS[:4])}) as leader:
         records, key = [await run_whole_round(leader, number) for number in (1, 2)], leader.directory.key
-    assert [(record.f, record.applied, len(record.evidence.audits)) for record in records] == [
-        (1, True, 1),
-        (0, True, 1),
+    assert [(record.f, record.applied, len(record.evidence.traces)) for record in records] == [
+        (1, True, 4),
+        (0, True, 3),
     ]
 
     follower, table = Follower(config, corpus), Table()
     for record in records:
         theirs = [each for each in received if each.issued.order.round == record.round]
-        step, seed, measured = follower.repeat(record.round, theirs, key)
+        step, seed, measured = follower.repeat(record.round, theirs, key, table)
         assert (follower.training.versions.digest(), step.lr, step.gate) == (record.model, record.lr, record.gate)
-        assert measured(table=table, seed=seed) == record.evidence
-        own = measured(table=table, seed=RoundSeed(b"a secret of its own", record.round, seed.digests))
+        assert measured(seed=seed) == record.evidence
+        own = measured(seed=RoundSeed(b"a secret of its own", record.round, seed.digests))
         assert own.picks != record.evidence.picks
-        assert own.products.miners == record.evidence.products.miners
-        follower.training.recent.add(follower.training.aggregate)
+        assert own.effects.keys() == record.evidence.effects.keys()
         table, _ = advance(table, record)
+
+
+async def test_the_released_function_runs_one_round(running, config):
+    with running(config, {hotkey: noisy(i) for i, hotkey in enumerate(MINERS[:2])}) as context:
+        line = await run_round(context, 1, 0, Stop())
+        assert context.directory.ledger.last_round() == line["round"] == 1
+    assert [miner["status"] for miner in line["miners"]] == ["admitted"] * 2
