@@ -214,7 +214,9 @@ def figures(row: Row, rows: Mapping[str, Row]) -> Iterator[tuple[str, float, boo
         if computing := COMPUTING.get(name, 1 / 2):
             gain = fmean(each[key] for each in hostile if each["attack"] == name) / usual / computing
             yield f"{name} earns per computing", gain, gain <= 1.1
-    if free := [each[key] for each in hostile if COMPUTING.get(each["attack"]) == 0.0]:
+    # a replay works in round 1, when there is nothing to replay, and earns that; so its pay at the end counts
+    idle = [each for each in hostile if COMPUTING.get(each["attack"]) == 0.0]
+    if free := [each["pay" if each["attack"] == "replay_aggregate" else key] for each in idle]:
         yield "those without computing earn", sum(free), sum(free) < 0.01
     attack = kind.removeprefix("attack ")
     if mode in _MODES and attack == "absent":
