@@ -23,12 +23,12 @@ from pathlib import Path
 
 import numpy as np
 import torch
-from record import RESULTS
 from transformers import GPT2LMHeadModel, get_linear_schedule_with_warmup
-from tuning_texts import MODEL, WINDOW, Text, divide, shakespeare, speeches
 
 from fedgpt2.bench.report import commit, hardware
 from fedgpt2.model.hardware import prepare
+from record import RESULTS
+from tuning_texts import MODEL, WINDOW, Text, divide, shakespeare, speeches
 
 TABLE = RESULTS / "tuning.jsonl"
 TOKENS = 16_384
