@@ -101,11 +101,11 @@ def test_windows_are_different_and_can_be_all_of_the_pool(make_manifest, make_pa
     assert sorted(picks) == [(page, window) for page in range(6) for window in range(2)]
 
 
-def test_a_pool_with_too_few_windows(make_manifest, make_page):
-    with pytest.raises(CorpusError, match=r"found 12 windows .* in the report pool; --run\.eval_windows requires 13"):
-        report_windows(make_manifest(), KEY, lambda _: make_page(2), 13)
-    with pytest.raises(CorpusError, match=r"--ranking\.tokens or --run\.score_windows requires 99"):
-        score_windows(make_manifest(), KEY, 1, ADMITTED, lambda _: make_page(2), 99)
+def test_a_small_pool_gives_all_its_windows(make_manifest, make_page):
+    assert len(report_windows(make_manifest(), KEY, lambda _: make_page(2), 13)) == 12
+    assert len(score_windows(make_manifest(), KEY, 1, ADMITTED, lambda _: make_page(2), 99)) == 14
+    with pytest.raises(CorpusError, match=r"no window of 4 tokens; .* lower --data\.seq_len"):
+        report_windows(make_manifest(), KEY, lambda _: make_page(0), 13)
 
 
 def test_more_windows_go_on_where_fewer_ended(make_manifest, make_page):

@@ -236,7 +236,7 @@ def test_another_scheme_has_other_pages(store: Store, monkeypatch: pytest.Monkey
     TokenCache(source).get(Pool.ASSIGN, 1)
     TokenCache(source).get(Pool.ASSIGN, 1)
     assert source.reads == {1: 1}
-    monkeypatch.setattr(tokens_module, "SCHEME", tokens_module.SCHEME + 1)
+    monkeypatch.setattr(tokens_module, "TOKENS_VERSION", tokens_module.TOKENS_VERSION + 1)
     TokenCache(source).get(Pool.ASSIGN, 1)
     assert source.reads == {1: 2}
 

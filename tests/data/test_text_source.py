@@ -101,9 +101,7 @@ def test_a_small_text_serves_every_slot(folder: Path, caplog: pytest.LogCaptureF
     assert (corpus.manifest.max_slots, corpus.manifest.max_pages, corpus.manifest.span) == (16, 2, 1)
     shares = [corpus.assign(5, slot, 8) for slot in range(16)]
     assert {share.n_windows for share in shares} == {8}
-    assert caplog.messages == [
-        "small text: 45 pages for 16 slots (--data.max_slots), so a miner gets at most 2 at a time"
-    ]
+    assert caplog.messages == []
 
 
 def test_too_small(tmp_path: Path):

@@ -9,11 +9,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fedgpt2.data.pages import SCHEME, Pool, SourceFile
+from fedgpt2.data.pages import Pool, SourceFile
 from fedgpt2.data.store import Store
 from fedgpt2.data.text import document_spans
 from fedgpt2.data.tokenizer import EOT
-from fedgpt2.data.tokens import TokenCache, encode, pack, page_windows, window_count
+from fedgpt2.data.tokens import TOKENS_VERSION, TokenCache, encode, pack, page_windows, window_count
 
 
 class CountingSource:
@@ -50,7 +50,7 @@ def test_how_text_is_cut_and_tokenised_is_this_scheme():
     raw = (english + "é" * 3000 + "吾輩は猫である。" * 300).encode()
     documents = [raw[start:end].decode() for start, end in document_spans(raw)]
     digest = blake3.blake3(pack(documents).astype("<u2").tobytes()).hexdigest()
-    assert (SCHEME, len(documents), digest[:16]) == (1, 8, "503e974451c5fd84")
+    assert (TOKENS_VERSION, len(documents), digest[:16]) == (1, 8, "503e974451c5fd84")
 
 
 @given(length=st.integers(0, 60), seq_len=st.integers(1, 20))

@@ -7,7 +7,7 @@ another span.
 
 Anybody can compute the windows for training from the public manifest. The windows on which the miners' answers are
 scored depend on a secret key and on the digests of these answers. So a miner cannot know the windows before it answers,
-and the validator cannot choose them. docs/data.md defines both choices, with test vectors.
+and the validator cannot choose them. docs/data-scheme.md defines both choices, with test vectors.
 """
 
 import hashlib
@@ -152,7 +152,7 @@ def _share(
         if missing <= 0:
             return
         page = assigned_page(manifest, round, slot, j)
-        count = window_count(read_page(page), manifest.seq_len)
+        count = window_count(read_page(page), manifest.seq_len, tail=manifest.keeps_tail)
         windows = slice_windows(manifest, round, j, page, count)[:missing]
         missing -= len(windows)
         yield page, windows
@@ -174,11 +174,14 @@ def verify(manifest: Manifest, assignment: Assignment, round: int, read_page: Pa
         raise _wrong(f"the windows are not the slot's windows of round {round}")
 
 
-def gather_windows(read_page: PageTokens, assignment: Assignment, seq_len: int) -> Tokens:
-    """Read the assigned windows, uint16 [n, seq_len + 1]. Raises Refused(WRONG_ASSIGNMENT) if one does not exist."""
+def gather_windows(read_page: PageTokens, assignment: Assignment, seq_len: int, *, tail: bool = False) -> Tokens:
+    """Read the assigned windows, uint16 [n, seq_len + 1]. `tail`: `Manifest.keeps_tail`.
+
+    Raises Refused(WRONG_ASSIGNMENT) if one does not exist.
+    """
     parts = [np.empty((0, seq_len + 1), dtype=np.uint16)]
     for page, chosen in zip(assignment.pages, assignment.windows, strict=True):
-        windows = page_windows(read_page(page), seq_len)
+        windows = page_windows(read_page(page), seq_len, tail=tail)
         if not all(0 <= window < len(windows) for window in chosen):
             raise _wrong(f"page {page} has {len(windows)} windows, not all of {list(chosen)}")
         parts.append(windows[list(chosen)])
@@ -214,8 +217,7 @@ def _label(manifest: Digest, seed: int, use: str, epoch: int, page: int | None =
     return "\n".join(parts if page is None else [*parts, str(page)]).encode("ascii")
 
 
-_TRIES = 64  # maximum number of random draws per wanted window; if they give too few windows, the pool is too small
-_ASKED_BY = {Pool.SCORE: "--ranking.tokens or --run.score_windows", Pool.REPORT: "--run.eval_windows"}
+_TRIES = 64  # maximum number of random draws per wanted window
 
 
 class Pick(NamedTuple):
@@ -233,9 +235,9 @@ def key_digest(key: bytes) -> str:
 def score_windows(
     manifest: Manifest, key: bytes, round: int, admitted: Iterable[Digest], read_page: PageTokens, n: int
 ) -> tuple[Pick, ...]:
-    """Draw the `n` held-out windows on which the contributions (miners' answers) of a round are measured.
+    """Draw the `n` held-out windows, or all of fewer, on which the miners' contributions to a round are measured.
 
-    `key`: the secret key; `admitted`: digests of the accepted contributions. Raises CorpusError for too small a pool.
+    `key`: the secret key; `admitted`: digests of the accepted contributions. Raises CorpusError if there is none.
     """
     contributions = hashlib.sha256("".join(sorted(admitted)).encode("ascii")).digest()
     seed = _hmac(key, round.to_bytes(8, "big") + contributions)
@@ -243,31 +245,31 @@ def score_windows(
 
 
 def report_windows(manifest: Manifest, key: bytes, read_page: PageTokens, n: int) -> tuple[Pick, ...]:
-    """Draw `n` windows for the validation loss, the same in all rounds. Raises CorpusError if there are too few."""
+    """Draw up to `n` windows for the validation loss, the same in all rounds. Raises CorpusError if there is none."""
     return _draw(manifest, Pool.REPORT, _hmac(key, b"report"), read_page, n)
 
 
-def gather_picks(read_page: PageTokens, picks: Iterable[Pick], seq_len: int) -> Tokens:
-    """Read the picked windows, uint16 [n, seq_len + 1]."""
-    rows = [page_windows(read_page(pick.page), seq_len)[pick.window] for pick in picks]
+def gather_picks(read_page: PageTokens, picks: Iterable[Pick], seq_len: int, *, tail: bool = False) -> Tokens:
+    """Read the picked windows, uint16 [n, seq_len + 1]. `tail`: `Manifest.keeps_tail`."""
+    rows = [page_windows(read_page(pick.page), seq_len, tail=tail)[pick.window] for pick in picks]
     return np.stack(rows) if rows else np.empty((0, seq_len + 1), dtype=np.uint16)
 
 
 def _draw(manifest: Manifest, pool: Pool, seed: bytes, read_page: PageTokens, n: int) -> tuple[Pick, ...]:
-    """Return the first `n` different windows of a pseudo-random sequence, which `seed` determines."""
+    """Return up to `n` different windows: the first of a pseudo-random sequence, which `seed` determines."""
     picks: dict[Pick, None] = {}
     for i in range(_TRIES * n):
         if len(picks) == n:
             break
         block = _hmac(seed, i.to_bytes(8, "big"))
         page = int.from_bytes(block[:8], "big") % manifest.pools[pool]
-        count = window_count(read_page(page), manifest.seq_len)
+        count = window_count(read_page(page), manifest.seq_len, tail=manifest.keeps_tail)
         if count:
             picks[Pick(page, int.from_bytes(block[8:16], "big") % count)] = None
-    if len(picks) < n:
+    if n and not picks:
         raise CorpusError(
-            f"corpus too small: found {len(picks)} windows of {manifest.seq_len} tokens in the {pool} pool; "
-            f"{_ASKED_BY[pool]} requires {n}; use more text or a lower --data.seq_len"
+            f"corpus too small: the {pool} pool has no window of {manifest.seq_len} tokens; "
+            "use more text or a lower --data.seq_len"
         )
     return tuple(picks)
 

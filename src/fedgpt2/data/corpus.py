@@ -27,7 +27,7 @@ from fedgpt2.data.assignment import (
     report_windows,
     score_windows,
 )
-from fedgpt2.data.pages import Manifest, PageSource, Pool, check_manifest
+from fedgpt2.data.pages import DOCUMENTS, Manifest, PageSource, Pool, check_manifest
 from fedgpt2.data.tokenizer import VOCAB_SIZE
 from fedgpt2.data.tokens import TokenCache, Tokens
 from fedgpt2.errors import CorpusError, Refused, UsageError
@@ -157,6 +157,7 @@ _AHEAD = 8  # the pages of a span are fetched an eighth of a span before it begi
 _LEAST_AHEAD = 16  # rounds, or a whole span if it is shorter: large orders have short spans and many pages
 _DELAY = 0.5  # seconds; tokenising for later rounds would slow down the transfer of this round's weights
 _MOST_HELD_OUT = 512  # most pages of the score pool to prefetch
+_COUNTED_PAGES = 64  # most pages whose tokens are counted to estimate those of all
 
 
 class Corpus:
@@ -216,10 +217,11 @@ class Corpus:
 
     def windows(self, assignment: Assignment) -> Tokens:
         """Read the assigned windows, uint16 [n, seq_len + 1]. Raises Refused if one does not exist."""
-        return gather_windows(partial(self.tokens, Pool.ASSIGN), assignment, self.manifest.seq_len)
+        pages = partial(self.tokens, Pool.ASSIGN)
+        return gather_windows(pages, assignment, self.manifest.seq_len, tail=self.manifest.keeps_tail)
 
     def score_picks(self, key: bytes, round: int, digests: Iterable[Digest], n: int) -> tuple[Pick, ...]:
-        """Draw the `n` held-out windows on which the miners' contributions to a round are measured.
+        """Draw up to `n` held-out windows on which the miners' contributions to a round are measured.
 
         `key`: the validator's secret evaluation key; `digests`: those of the admitted contributions.
         """
@@ -227,12 +229,22 @@ class Corpus:
 
     def score_tokens(self, picks: Iterable[Pick]) -> Tokens:
         """Read the held-out windows that `score_picks` drew, uint16 [n, seq_len + 1]."""
-        return gather_picks(partial(self.tokens, Pool.SCORE), picks, self.manifest.seq_len)
+        return self._picked(Pool.SCORE, picks)
 
     def report(self, key: bytes, n: int) -> Tokens:
-        """Read the `n` windows on which val_loss is measured throughout the run, uint16 [n, seq_len + 1]."""
-        pages = partial(self.tokens, Pool.REPORT)
-        return gather_picks(pages, report_windows(self.manifest, key, pages, n), self.manifest.seq_len)
+        """Read the windows on which val_loss is measured throughout the run, uint16 [at most n, seq_len + 1]."""
+        return self._picked(Pool.REPORT, report_windows(self.manifest, key, partial(self.tokens, Pool.REPORT), n))
+
+    def training_tokens(self) -> int:
+        """Return the tokens of one pass over the text for training; estimated if it has more than 64 pages.
+
+        Row groups are large and may be remote, so their tokens are estimated from the footers. Raises CorpusError.
+        """
+        pages = self.manifest.pools[Pool.ASSIGN]
+        if self.manifest.page_documents == 0 and self.manifest.source != DOCUMENTS:
+            return pages * self.source.page_tokens
+        read = min(pages, _COUNTED_PAGES)
+        return sum(self.cache.length(Pool.ASSIGN, i * pages // read) for i in range(read)) * pages // read
 
     def unigram(self, windows: Tokens) -> float:
         """Compute the loss of a unigram model on `windows`, uint16 [n, seq_len + 1], in nats per token.
@@ -245,6 +257,9 @@ class Corpus:
         """Compute a bigram model's loss on `windows`, in nats per token; it learns from the same pages as `unigram`."""
         pages = counted_pages(self.manifest, partial(self.tokens, Pool.ASSIGN))
         return BigramModel(pages, self._unigram).loss(windows)
+
+    def _picked(self, pool: Pool, picks: Iterable[Pick]) -> Tokens:
+        return gather_picks(partial(self.tokens, pool), picks, self.manifest.seq_len, tail=self.manifest.keeps_tail)
 
     @cached_property
     def _unigram(self) -> NDArray[np.float64]:

@@ -1,7 +1,7 @@
 """Pages, the units in which text is fetched, and the manifest, which states the text of a run and how it is divided.
 
 The validator's orders name pages by number. With the same manifest, a number means the same tokens to validator and
-miner. docs/data.md defines pages and manifest.
+miner. docs/data-scheme.md defines pages and manifest.
 """
 
 import json
@@ -20,11 +20,13 @@ from fedgpt2.config import Data
 from fedgpt2.data.store import Store
 from fedgpt2.data.tokenizer import VOCAB_SHA256
 from fedgpt2.errors import CorpusError, Reason, Refused
+from fedgpt2.settings import Auto
 from fedgpt2.types import Digest
 
 __all__ = [
+    "DOCUMENTS",
     "MANIFEST_BYTES",
-    "SCHEME",
+    "SCHEMES",
     "Manifest",
     "PageSource",
     "Pool",
@@ -35,6 +37,7 @@ __all__ = [
     "page_number",
     "pool_of",
     "pool_sizes",
+    "usual_page_tokens",
 ]
 
 
@@ -125,7 +128,8 @@ def page_number(pool: Pool, page: int) -> int:
 
 
 VERSION = 1  # version of the manifest's fields
-SCHEME = 1  # version of the rules in docs/data.md: documents, pages, tokens, assignment, held-out windows
+SCHEMES = (1, 2)  # versions of the rules in docs/data-scheme.md: documents, pages, tokens, assignment, held-out windows
+DOCUMENTS = "documents"  # name of the source whose pools are streams of documents; only scheme 2 has it
 
 _SHA256 = re.compile(r"[0-9a-f]{64}")
 _DOCUMENT_TOKENS = 550  # in a document of about 2.5 KB
@@ -135,7 +139,7 @@ MANIFEST_BYTES = 8 << 20  # maximum size of a manifest; a list of RefinedWeb's 5
 _MOST_PAGES = 1 << 32  # most pages of a pool; limits the memory that a miner allocates for a validator's manifest
 _BOUNDS = {
     "version": (VERSION, VERSION),
-    "scheme": (SCHEME, SCHEME),
+    "scheme": (min(SCHEMES), max(SCHEMES)),
     "seq_len": (1, 1 << 20),
     "seed": (0, (1 << 53) - 1),  # every JSON reader represents these integers exactly
     "max_slots": (1, 1 << 20),
@@ -164,14 +168,21 @@ class Manifest:
     page_documents: int  # documents per page; 0 if it varies
     pools: Mapping[Pool, int]  # number of pages in each pool
     version: int = VERSION
-    scheme: int = SCHEME
+    scheme: int = 1  # the lowest that has what the run needs, so that the most miners can take part
 
     def __post_init__(self) -> None:
         for name, (low, high) in _BOUNDS.items():
             if not low <= getattr(self, name) <= high:
                 raise CorpusError(f"manifest: {name} is {getattr(self, name)}, not in {low}..{high}")
+        if self.scheme != _scheme(self.source):
+            raise CorpusError(f"manifest: its fields are not those of scheme {self.scheme}")
         _check_files(self)
         _check_pools(self)
+
+    @property
+    def keeps_tail(self) -> bool:
+        """Whether the tokens after a page's last whole window are used too, in a window that ends with the page."""
+        return self.source == DOCUMENTS
 
     @property
     def span_pages(self) -> int:
@@ -184,7 +195,7 @@ class Manifest:
 
         More than 1 only if pages are row groups of parquet files: neighbours share a footer, which is fetched once.
         """
-        return self.max_pages if self.page_documents == 0 else 1
+        return self.max_pages if self.page_documents == 0 and self.source != DOCUMENTS else 1
 
     @cached_property
     def epoch_blocks(self) -> int:
@@ -238,7 +249,7 @@ def build_manifest(source: PageSource, config: Data, seq_len: int, seed: int, wi
     pages, windows = source.pools[Pool.ASSIGN], windows or config.windows or 1
     wanted = config.max_pages or _needed_pages(source, config, windows * seq_len)
     max_pages = max(1, min(int(wanted), pages // config.max_slots))
-    if max_pages < (config.max_pages or _PAGES):
+    if max_pages < config.max_pages and not isinstance(config.max_pages, Auto):
         _LOGGER.warning(
             "small text: %d pages for %d slots (--data.max_slots), so a miner gets at most %d at a time",
             pages,
@@ -256,15 +267,20 @@ def build_manifest(source: PageSource, config: Data, seq_len: int, seed: int, wi
         span=config.span or _default_span(source, config, windows, seq_len, max_pages),
         page_documents=source.page_documents,
         pools=dict(source.pools),
+        scheme=_scheme(source.name),
     )
     if len(manifest.to_bytes()) > MANIFEST_BYTES:
         raise CorpusError(f"{len(manifest.files):,} files are too many to list them for miners; join them into fewer")
     return manifest
 
 
+def _scheme(source: str) -> int:
+    return 2 if source == DOCUMENTS else 1
+
+
 def _needed_pages(source: PageSource, config: Data, tokens: int) -> int:
     """Return the pages that a slot needs for orders of `tokens` tokens, with a third more for pages below average."""
-    needed = -(-4 * tokens * (config.span or 1) // (3 * _page_tokens(source)))
+    needed = -(-4 * tokens * (config.span or 1) // (3 * usual_page_tokens(source)))
     return min(max(needed, _PAGES if config.windows else _PLANNED_PAGES), _BOUNDS["max_pages"][1])
 
 
@@ -274,16 +290,18 @@ def _default_span(source: PageSource, config: Data, order: int, seq_len: int, ma
     It is the number of rounds for which three quarters of a slot's pages would suffice if all had average size. So a
     miner trains on most of the text that it fetches, an order mixes many pages, and the last quarter is a reserve for
     pages below average size. With a fixed number of windows and pages of a few documents, it is 4, or less if the text
-    is small, or if a round needs more windows than a fourth of the pages have.
+    is small, or if a round needs more windows than a fourth of the pages have. Pages of `DOCUMENTS` are small and
+    cost little to read, so they too last at most 4 rounds.
     """
     if source.page_tokens == 0 and config.windows:
-        windows = max_pages * _page_tokens(source) // seq_len
+        windows = max_pages * usual_page_tokens(source) // seq_len
         return max(1, min(4, 4 * max_pages // (config.max_pages or _PAGES), windows // order))
-    windows = _page_tokens(source) * max(1, max_pages * 3 // 4) // seq_len
-    return min(max(1, windows // order), _BOUNDS["span"][1])
+    windows = usual_page_tokens(source) * max(1, max_pages * 3 // 4) // seq_len
+    return min(max(1, windows // order), 4 if source.name == DOCUMENTS else _BOUNDS["span"][1])
 
 
-def _page_tokens(source: PageSource) -> int:
+def usual_page_tokens(source: PageSource) -> int:
+    """Estimate the tokens of a page without reading one."""
     return source.page_tokens or source.page_documents * _DOCUMENT_TOKENS
 
 
@@ -328,5 +346,5 @@ def _check_pools(manifest: Manifest) -> None:
     if manifest.epoch_spans < 1:
         raise CorpusError(
             f"corpus too small: {pools[Pool.ASSIGN]} pages for {manifest.max_slots} slots of {manifest.max_pages}; "
-            "take more text or lower --data.max_slots"
+            f"take more text or lower --data.max_slots to {max(1, pools[Pool.ASSIGN] // manifest.max_pages)}"
         )

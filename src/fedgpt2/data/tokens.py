@@ -13,14 +13,15 @@ import blake3
 import numpy as np
 from numpy.typing import NDArray
 
-from fedgpt2.data.pages import SCHEME, PageSource, Pool
+from fedgpt2.data.pages import PageSource, Pool
 from fedgpt2.data.store import Store
 from fedgpt2.data.tokenizer import EOT, VOCAB_SHA256, load
 
-__all__ = ["TokenCache", "Tokens", "encode", "identity", "pack", "page_windows", "window_count"]
+__all__ = ["TOKENS_VERSION", "TokenCache", "Tokens", "encode", "identity", "pack", "page_windows", "window_count"]
 
 Tokens = NDArray[np.uint16]
 
+TOKENS_VERSION = 1  # of the rules by which a page becomes tokens; programs of all releases share a cache
 _LONG_SPACE = re.compile(r"[^\S\x1c-\x1f]{100000,}")  # white space as tiktoken defines it
 
 
@@ -42,16 +43,22 @@ def pack(documents: Sequence[str]) -> Tokens:
     return np.concatenate([start[:0], *(part for document in documents for part in (start, encode(document)))])
 
 
-def window_count(tokens: Sized, seq_len: int) -> int:
-    """Return the number of windows of seq_len + 1 tokens in a page; neighbouring windows share one token."""
-    return max(len(tokens) - 1, 0) // seq_len
+def window_count(tokens: Sized, seq_len: int, *, tail: bool = False) -> int:
+    """Return the number of windows of seq_len + 1 tokens in a page; neighbouring windows share one token.
+
+    `tail`: whether tokens left over after at least one window make one more, which ends with the page.
+    """
+    whole, left = divmod(max(len(tokens) - 1, 0), seq_len)
+    return whole + bool(tail and whole and left)
 
 
-def page_windows(tokens: Tokens, seq_len: int) -> Tokens:
-    """Return the windows of a page, uint16 [n, seq_len + 1], as a read-only view; tokens left over are not used."""
+def page_windows(tokens: Tokens, seq_len: int, *, tail: bool = False) -> Tokens:
+    """Return the windows of a page, uint16 [n, seq_len + 1]; without `tail` (see `window_count`), a read-only view."""
     if window_count(tokens, seq_len) == 0:
         return np.empty((0, seq_len + 1), dtype=np.uint16)
-    return np.lib.stride_tricks.sliding_window_view(tokens, seq_len + 1)[::seq_len]
+    every = np.lib.stride_tricks.sliding_window_view(tokens, seq_len + 1)
+    whole = every[::seq_len]
+    return np.concatenate([whole, every[-1:]]) if window_count(tokens, seq_len, tail=tail) > len(whole) else whole
 
 
 @dataclass
@@ -125,5 +132,5 @@ class TokenCache:
 def identity(source: PageSource) -> str:
     """Compute the BLAKE3 hash of everything that determines the tokens of a source's pages."""
     pools = {pool.value: pages for pool, pages in source.pools.items()}
-    facts = [source.name, source.files(), source.page_documents, pools, VOCAB_SHA256, SCHEME]
+    facts = [source.name, source.files(), source.page_documents, pools, VOCAB_SHA256, TOKENS_VERSION]
     return blake3.blake3(json.dumps(facts, sort_keys=True).encode()).hexdigest()

@@ -132,7 +132,7 @@ class MinerCorpus:
 
         try:
             verify(corpus.manifest, assignment, order.round, page)
-            windows = gather_windows(page, assignment, seq_len)
+            windows = gather_windows(page, assignment, seq_len, tail=corpus.manifest.keeps_tail)
         except CorpusError as error:
             raise Refused(Reason.DATA_UNAVAILABLE, str(error)) from error
         corpus.prefetch_next(order.round, [assignment.slot], assignment.n_windows)

@@ -17,9 +17,9 @@ import msgspec
 from fedgpt2.config import Axons, Checkpoint, Data, SimulationConfig, ValidatorConfig, path_of
 from fedgpt2.config.profiles import with_profile
 from fedgpt2.data.corpus import Corpus
-from fedgpt2.data.pages import PageSource, Pool, build_manifest
+from fedgpt2.data.pages import PageSource, Pool
 from fedgpt2.data.sample import SampleSource
-from fedgpt2.data.sources import open_source
+from fedgpt2.data.sources import divide, open_source
 from fedgpt2.errors import NoMinersError, UsageError
 from fedgpt2.event_loop import Stop, Stopped, off_loop, until_stopped
 from fedgpt2.identity.signing import Signer
@@ -45,7 +45,7 @@ from fedgpt2.validator.program import (
     run_end,
     run_start,
 )
-from fedgpt2.validator.run_directory import open_run_directory
+from fedgpt2.validator.run_directory import begun_manifest, open_run_directory
 from fedgpt2.validator.run_settings import resolve_for_run
 from fedgpt2.validator.training import Training
 from fedgpt2.validator.training_loop import run_rounds
@@ -241,8 +241,8 @@ def _settings(config: SimulationConfig, folder: Path) -> ValidatorConfig:
 def _open_corpus(settings: ValidatorConfig) -> Corpus:
     data = settings.data
     source = _enough_pages(open_source(data), data.max_slots * (data.max_pages or Data().max_pages))
-    manifest = build_manifest(source, data, data.seq_len or settings.model.shape.block_size, settings.run.seed)
-    return Corpus(source, manifest)
+    sizes = settings.model.shape.block_size, settings.run.seed
+    return divide(source, data, *sizes, eval_windows=settings.run.eval_windows, begun=begun_manifest(settings))
 
 
 def _enough_pages(source: PageSource, pages: int) -> PageSource:

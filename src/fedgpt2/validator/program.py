@@ -45,7 +45,7 @@ from fedgpt2.validator.orders import OrderBook
 from fedgpt2.validator.outage import NoGradientError
 from fedgpt2.validator.payment import Payment
 from fedgpt2.validator.requirements import check_machine
-from fedgpt2.validator.run_directory import RunDirectory, open_run_directory
+from fedgpt2.validator.run_directory import RunDirectory, begun_manifest, open_run_directory
 from fedgpt2.validator.run_settings import resolve_for_run
 from fedgpt2.validator.summary import read_rounds
 from fedgpt2.validator.training import Training
@@ -92,7 +92,8 @@ def check_sequence(config: ValidatorConfig, manifest: Manifest) -> None:
 
 def open_text(config: ValidatorConfig) -> Corpus:
     """Open the text of a run, divided so that a slot has enough for the largest order; `config` must be resolved."""
-    return open_corpus(config.data, config.model.shape.block_size, config.run.seed, most_windows(config))
+    sizes = config.model.shape.block_size, config.run.seed, most_windows(config)
+    return open_corpus(config.data, *sizes, eval_windows=config.run.eval_windows, begun=begun_manifest(config))
 
 
 def build_context(

@@ -20,7 +20,7 @@ from fedgpt2.config import ValidatorConfig, path_of
 from fedgpt2.config.defaults import DEFAULTS
 from fedgpt2.data.assignment import key_digest
 from fedgpt2.data.pages import Manifest
-from fedgpt2.errors import CheckpointError, DiskFullError, OtherOptimizerError, RunDirectoryError
+from fedgpt2.errors import CheckpointError, CorpusError, DiskFullError, OtherOptimizerError, RunDirectoryError
 from fedgpt2.ledger.ledger import Ledger
 from fedgpt2.ledger.receipts import Outbox
 from fedgpt2.ledger.run_info import Identity, RunInfo, package_versions, read_info, write_info
@@ -38,7 +38,7 @@ from fedgpt2.validator.round_lines import append_round, mend_lines
 from fedgpt2.validator.run_settings import earlier_schedule, has_checkpoint, settings_json
 from fedgpt2.validator.training import Training
 
-__all__ = ["RunDirectory", "check_same_run", "open_run_directory", "scratch_folder"]
+__all__ = ["RunDirectory", "begun_manifest", "check_same_run", "open_run_directory", "scratch_folder"]
 
 _KEY = re.compile(rb"[0-9a-f]{64}")
 
@@ -276,6 +276,18 @@ def check_same_run(config: ValidatorConfig, manifest: Manifest, *, started: bool
         begun = msgspec.structs.replace(begun, state_codec="fp32")  # the run goes on from the rounded weights
     if begun and (difference := begun.difference(_identity(config, manifest))):
         raise RunDirectoryError(f"{path} holds a run {difference}; choose another --run.dir")
+
+
+def begun_manifest(config: ValidatorConfig) -> Manifest | None:
+    """Return the last manifest of the run in `--run.dir`; None if the run begins anew, or has lost the file.
+
+    Without it, a text is read as for a new run, and `check_same_run` tells whether that makes a difference.
+    """
+    path = path_of("--run.dir", config.run.dir)
+    with contextlib.suppress(OSError, ValueError, CorpusError):
+        if checkpoints.newest(path / "checkpoints"):
+            return msgspec.json.decode((path / "manifest.json").read_bytes(), type=Manifest)
+    return None
 
 
 def scratch_folder(config: ValidatorConfig) -> Path:
