@@ -38,11 +38,12 @@ from fedgpt2.identity.signing import Signer
 from fedgpt2.link.blobs import Blob
 from fedgpt2.link.mirror import Downloader
 from fedgpt2.miner import workspace
+from fedgpt2.miner.corpus import MinerCorpus
 from fedgpt2.miner.job import MinerContext
 from fedgpt2.miner.journal import OrderJournal
 from fedgpt2.miner.orders import answer_codec
 from fedgpt2.miner.program import serve
-from fedgpt2.miner.work import ComputeResult, MinerCorpus, Trainer, describe
+from fedgpt2.miner.work import ComputeResult, Trainer, describe
 from fedgpt2.model.gpt2 import GPT2
 from fedgpt2.model.state import FlatState
 from fedgpt2.protocol.messages import Contribution, Order

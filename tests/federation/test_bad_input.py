@@ -271,17 +271,18 @@ def test_a_miner_on_other_text_is_told_of_once_and_in_full(federation):
     validator = federation.validator([there, here], rounds=2)
     validator.ended()
     said = "wrong_manifest: the miner says: source: text in the manifest, sample here"
-    assert validator.lines("the miner says") == [f"127.0.0.1:{here.port}: {said}"]
+    (told,) = validator.lines("the miner says")
+    assert re.fullmatch(f"127.0.0.1:{here.port}: {said}; copy .* --data.source, or .* --data.share", told)
     assert len(validator.lines(f"127.0.0.1:{here.port} failed: wrong_manifest (MINER)")) == 2
 
 
 def test_a_run_whose_only_miner_has_other_text_ends(federation):
     """It used to spend its rounds in seconds, end with 0 and publish the evaluation key."""
     miner = federation.miner("M1", "--data.source", "sample")
-    assert federation.validator([miner], rounds=100).complaint(1, 30) == (
-        "fedgpt2 validator: round 1: no gradient from 1 miner (wrong_manifest: the miner says: source: text in the "
-        "manifest, sample here); start validator and miners with the same --data.source, --data.revision and "
-        "--data.column"
+    assert re.fullmatch(
+        r"fedgpt2 validator: round 1: no gradient from 1 miner \(wrong_manifest: the miner says: source: text in the "
+        r"manifest, sample here; .*\); give each miner a copy of this text and the same --data.source.*",
+        federation.validator([miner], rounds=100).complaint(1, 30),
     )
     assert federation.rows() == []
 

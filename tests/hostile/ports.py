@@ -24,11 +24,12 @@ from fedgpt2.link.http_server import Server
 from fedgpt2.link.mirror import Downloader
 from fedgpt2.link.reverse import ReverseListener, ValidatorAddress, open_connection
 from fedgpt2.miner.axon import Axon
+from fedgpt2.miner.corpus import MinerCorpus
 from fedgpt2.miner.job import MinerContext
 from fedgpt2.miner.journal import OrderJournal
 from fedgpt2.miner.metrics import MinerMetrics
 from fedgpt2.miner.service import Miner
-from fedgpt2.miner.work import HonestEncoder, MinerCorpus, Trainer
+from fedgpt2.miner.work import HonestEncoder, Trainer
 from fedgpt2.observe.observer import RunStart
 
 __all__ = ["OWN", "PEER", "PORTS", "STRANGER", "Port"]

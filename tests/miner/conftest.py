@@ -10,7 +10,7 @@ import torch
 from bittensor_core import Keypair
 
 from fedgpt2 import codec
-from fedgpt2.config import Axon, Data, Gradient, Limits, MinerConfig, MinerLimits
+from fedgpt2.config import Axon, Data, DataSource, Gradient, Limits, MinerConfig, MinerLimits
 from fedgpt2.data.corpus import Corpus
 from fedgpt2.data.pages import build_manifest
 from fedgpt2.data.sample import SampleSource
@@ -20,10 +20,12 @@ from fedgpt2.identity.signing import Signer, open_envelope
 from fedgpt2.link.blobs import Blob, Incoming
 from fedgpt2.link.client import Address, AxonClient, open_session
 from fedgpt2.link.mirror import Downloader
+from fedgpt2.miner.corpus import MinerCorpus
 from fedgpt2.miner.job import MinerContext
 from fedgpt2.miner.journal import OrderJournal
+from fedgpt2.miner.pages import PageCache
 from fedgpt2.miner.program import serve
-from fedgpt2.miner.work import HonestEncoder, MinerCorpus, Trainer
+from fedgpt2.miner.work import HonestEncoder, Trainer
 from fedgpt2.model.gpt2 import initialise
 from fedgpt2.model.state import FlatState
 from fedgpt2.protocol.messages import Assignment, Caps, Contribution, Failure, Order, Receipt
@@ -168,18 +170,17 @@ def rig(tmp_path, source, corpus, signers):
     """`async with rig(...) as running`: starts a miner; the same folder each time, so a second start is a restart."""
 
     @asynccontextmanager
-    async def start(strategy=EXACT, encoder=None, limits=None, validators=()):
+    async def start(strategy=EXACT, encoder=None, limits=None, validators=(), text=source, cache=None):
         config = MinerConfig(axon=Axon(port=0, validators=validators), limits=limits or MinerLimits(), device="cpu")
-        trainer = Trainer(CPU, strategy)
-        tools = MinerContext(
-            signers[0], MinerCorpus(source), trainer, encoder or HonestEncoder(), Downloader(MinerLimits(), print)
-        )
         stop, said, listening = Stop(), [], asyncio.Event()
 
         def say(line):
             said.append(line)
             listening.set()
 
+        pages = PageCache(cache or DataSource(cache=str(tmp_path / "cache")), config.limits.page_bytes, say)
+        trainer, downloader = Trainer(CPU, strategy), Downloader(MinerLimits(), print)
+        tools = MinerContext(signers[0], MinerCorpus(text), trainer, encoder or HonestEncoder(), downloader, pages)
         serving = asyncio.create_task(serve(config, tools, OrderJournal(tmp_path / "miner"), stop, say))
         await asyncio.wait({serving, asyncio.ensure_future(listening.wait())}, return_when="FIRST_COMPLETED")
         port = int(said[0].split(":")[1].split()[0])

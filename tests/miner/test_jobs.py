@@ -21,14 +21,15 @@ from fedgpt2.gradient.strategy import Result
 from fedgpt2.link.blobs import Blob
 from fedgpt2.link.mirror import Downloader
 from fedgpt2.miner import service
+from fedgpt2.miner.corpus import MinerCorpus
 from fedgpt2.miner.job import MinerContext
 from fedgpt2.miner.journal import OrderJournal
 from fedgpt2.miner.metrics import MinerMetrics
 from fedgpt2.miner.service import Miner
-from fedgpt2.miner.work import HonestEncoder, MinerCorpus, Trainer
+from fedgpt2.miner.work import HonestEncoder, Trainer
 from fedgpt2.model.gpt2 import initialise
 from fedgpt2.protocol.messages import Caps, Contribution
-from fedgpt2.types import Digest, ModelShape
+from fedgpt2.types import ModelShape
 
 from .conftest import CPU, DATA, EXACT, SHAPE, Validator
 
@@ -655,21 +656,22 @@ async def test_orders_that_cannot_be_met_are_refused_when_posted(rig):
         assert not any("windows from" in line for line in miner.said)
 
 
-def test_the_manifest_is_read_once(corpus, source):
-    library = MinerCorpus(source)
-    raw = corpus.manifest.to_bytes()
-    assert library._opened(corpus.manifest.digest(), raw) is library._opened(corpus.manifest.digest(), b"")
+def test_the_manifest_is_read_once(corpus, source, signers):
+    library, order = MinerCorpus(source), Validator(signers[1], signers[0], corpus, client=None).order()
+    assert library.check(order, corpus.manifest.to_bytes())
+    assert library.check(order, b"")
 
 
-def test_a_refused_manifest_leaves_the_reading_ahead_as_it_was(corpus, source, tmp_path):
-    library = MinerCorpus(dataclasses.replace(source, store=Store.open(str(tmp_path), 1.0)))
-    digest, raw = corpus.manifest.digest(), corpus.manifest.to_bytes()
-    library._opened(digest, raw)
+def test_a_refused_manifest_leaves_the_reading_ahead_as_it_was(corpus, source, signers, tmp_path):
+    opened = Corpus(dataclasses.replace(source, store=Store.open(str(tmp_path), 1.0)), corpus.manifest)
+    library = MinerCorpus(lambda manifest: opened if manifest == corpus.manifest else Corpus(source, manifest))
+    order = Validator(signers[1], signers[0], corpus, client=None).order()
+    library.check(order, corpus.manifest.to_bytes())
+    other = msgspec.structs.replace(order, assignment=msgspec.structs.replace(order.assignment, manifest="9" * 64))
     for wrong in (b"[]", dataclasses.replace(corpus.manifest, source="another").to_bytes()):
         with pytest.raises(Refused) as refusal:
-            library._opened(Digest("9" * 64), wrong)
+            library.check(other, wrong)
         assert refusal.value.reason is Reason.WRONG_MANIFEST
-    opened = library._opened(digest, raw)
     opened.prefetch_next(0, [0], 4)
     assert opened.prefetcher.wait(30)
     assert opened.source.store.names(opened.cache.kind)

@@ -187,7 +187,7 @@ def test_protocol_document_states_the_limits() -> None:
 
 def test_protocol_document_describes_the_vectors() -> None:
     text = section("Golden vectors")
-    for name in ("protocol.json", "miner.json", "requests.json"):
+    for name in ("protocol.json", "miner.json", "pages.json", "requests.json"):
         assert all(f"`{key}`" in text for key in json.loads((ROOT / "tests" / "golden" / name).read_text("utf-8"))), (
             name
         )

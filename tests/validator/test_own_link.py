@@ -17,10 +17,11 @@ from fedgpt2.identity.signing import Signer, open_envelope
 from fedgpt2.link.base import ConnectedMiner, Receiver
 from fedgpt2.link.client import open_session, parse
 from fedgpt2.link.mirror import Downloader
+from fedgpt2.miner.corpus import MinerCorpus
 from fedgpt2.miner.job import MinerContext
 from fedgpt2.miner.journal import OrderJournal
 from fedgpt2.miner.program import serve
-from fedgpt2.miner.work import ComputeResult, HonestEncoder, MinerCorpus, Trainer
+from fedgpt2.miner.work import ComputeResult, HonestEncoder, Trainer
 from fedgpt2.model.gpt2 import GPT2
 from fedgpt2.model.state import FlatState
 from fedgpt2.protocol.messages import Order

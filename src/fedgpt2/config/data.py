@@ -46,3 +46,8 @@ class Data(DataSource):
     max_pages: int = setting(
         auto(8), "most pages (groups of documents) per miner and round; auto or 0: as needed", least=0, most=4096
     )
+    share: bool = setting(
+        False,
+        "send miners that lack the text their pages of it, so that nobody has to copy files",
+        note="Each miner can read what it trains on. Held-out text is never sent.",
+    )

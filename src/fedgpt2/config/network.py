@@ -147,6 +147,9 @@ class MinerLimits(PeerLimits):
     """Limits on the memory and time that a validator can cost a miner."""
 
     model_parameters: int = setting(2_000_000_000, "maximum number of parameters of a model to accept", least=1)
+    page_bytes: int = setting(
+        1 << 30, "maximum size of the text that a validator sends for an order, in bytes; 0: take none", least=0
+    )
 
 
 @dataclass(frozen=True)

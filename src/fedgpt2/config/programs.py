@@ -24,7 +24,7 @@ class MinerConfig(Settings):
     axon: Axon = Axon()
     chain: MinerChain = MinerChain()
     model: MinerModel = MinerModel()
-    data: DataSource = DataSource()
+    data: DataSource = DataSource(source=auto("refinedweb"))
     gradient: Gradient = Gradient()
     limits: MinerLimits = MinerLimits()
     run: MinerRun = MinerRun()

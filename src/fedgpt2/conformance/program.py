@@ -22,6 +22,7 @@ from fedgpt2.conformance.requests import requests
 from fedgpt2.conformance.sending import reason_of
 from fedgpt2.conformance.settings import ConformanceSettings
 from fedgpt2.conformance.transfers import check_answer, check_time_limit, check_upload
+from fedgpt2.data.pages import SCHEMES
 from fedgpt2.errors import PeerError, UsageError
 from fedgpt2.event_loop import Stop, Stopped, off_loop, until_stopped
 from fedgpt2.identity.signing import Signer
@@ -148,4 +149,5 @@ def _optional_parts(info: Info) -> dict[str, bool]:
         for name in codec.names(role)
         if name != REQUIRED_CODEC
     }
-    return {**codecs, "local steps": LOCAL_STEPS in info.strategies, "ext": info.ext is not UNSET}
+    text = {"pages": info.takes_pages, **{f"data scheme {number}": info.reads_scheme(number) for number in SCHEMES[1:]}}
+    return {**codecs, "local steps": LOCAL_STEPS in info.strategies, "ext": info.ext is not UNSET, **text}

@@ -22,7 +22,7 @@ from fedgpt2.link.http_server import Server
 from fedgpt2.link.ports import reachable
 from fedgpt2.link.reverse import ValidatorAddress, open_connection
 from fedgpt2.miner.metrics import MinerMetrics
-from fedgpt2.miner.program import assist, check_network, validator_address
+from fedgpt2.miner.program import assist, check_network, needs_own_text, validator_address
 from fedgpt2.observe.factory import lines_for
 from fedgpt2.types import Hotkey
 
@@ -44,7 +44,10 @@ async def _check(config: MinerConfig, processes: Processes | None, report: Repor
     if processes is not None:
         report.add("torchrun", processes.describe())
     await report.check("settings", off_loop(_settings, config), str)
-    await report.check("text", off_loop(_read_text, config), _describe_text)
+    if needs_own_text(config):
+        await report.check("text", off_loop(_read_text, config), _describe_text)
+    else:
+        report.add("text", "none is named: the validator must train on refinedweb, or have --data.share")
     alone = is_loopback(config.axon.host) and not config.validator and not config.chain.netuid
     keypair = await check_wallet(report, config.wallet, create=alone)
     if keypair:

@@ -67,11 +67,12 @@ async def _check(config: ValidatorConfig, stored: str, stop: Stop, report: Repor
     device = await check_device(report, config.device, config.run.threads)
     addresses = await report.check("settings", off_loop(_settings, config), lambda found: many(len(found), "miner"))
     model = await report.check("model", off_loop(sized, config.model), lambda model: model.preset)
+    manifest = None
     if model is not None:
         resumed = replace(config, model=model, run=replace(config.run, dir=stored))
         with suppress(FedGPT2Error):  # the checks of the text and of the folder report it
             resumed = await off_loop(resolve_for_run, resumed)
-        await report.check("text", off_loop(_read_text, resumed), _describe_text)
+        manifest = await report.check("text", off_loop(_read_text, resumed), _describe_text)
         config = replace(resumed, run=replace(resumed.run, dir=config.run.dir))
     in_use = "is in use by another validator; choose another --run.dir"
     usable = await check_folder(report, config.run.dir, "", in_use)
@@ -88,7 +89,7 @@ async def _check(config: ValidatorConfig, stored: str, stop: Stop, report: Repor
         addresses = [*addresses, *(listed or ())]
     if keypair and addresses:
         try:
-            await _check_miners(report, config, Signer(keypair), addresses)
+            await _check_miners(report, config, Signer(keypair), addresses, manifest.scheme if manifest else 1)
         except SetupError as error:  # --validator.port is in use
             report.add("port", str(error), Severity.ERROR)
     if trial and not report.errors:
@@ -133,7 +134,9 @@ def _describe_text(manifest: Manifest) -> str:
     return f"{manifest.pools[Pool.ASSIGN]:,} groups of documents to train on"
 
 
-async def _check_miners(report: Report, config: ValidatorConfig, signer: Signer, addresses: Sequence[Address]) -> None:
+async def _check_miners(
+    report: Report, config: ValidatorConfig, signer: Signer, addresses: Sequence[Address], scheme: int
+) -> None:
     reserved = {address.hotkey: str(address) for address in addresses if address.hotkey is not None}
     book = KeyBook({}, reserved)
     async with (
@@ -142,15 +145,15 @@ async def _check_miners(report: Report, config: ValidatorConfig, signer: Signer,
     ):
         for address in addresses:
             name, client = f"miner {address}", AxonClient(session, signer, address, config.limits)
-            if await report.check(name, _connect(client, config, book), "answers as {}".format):
+            if await report.check(name, _connect(client, config, book, scheme), "answers as {}".format):
                 _check_clock(report, name, client.clock_ahead)
 
 
-async def _connect(client: AxonClient, config: ValidatorConfig, book: KeyBook) -> str:
+async def _connect(client: AxonClient, config: ValidatorConfig, book: KeyBook, scheme: int) -> str:
     """Connect to a miner, and describe it. Raises PeerError, and SetupError if the miner does not support the run."""
     info, address = await client.introduce(), client.address
     book.check(str(address), address.hotkey, Hotkey(info.hotkey), accept_new=True)
-    if why := unsupported(config, info):
+    if why := unsupported(config, info, scheme):
         raise SetupError(why)
     return f"{info.hotkey}, {differences(config.codec, info) or 'runs the same version'}"
 

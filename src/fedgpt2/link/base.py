@@ -68,6 +68,7 @@ class ConnectedMiner:
     axon: str
     substitutes: Substitutes = field(default=Substitutes(), compare=False)
     reads_ext: bool = field(default=True, compare=False)  # whether it accepts orders with the field `ext`
+    takes_pages: bool = field(default=False, compare=False)  # whether it can get its text from the validator
 
 
 @dataclass(frozen=True)
@@ -79,6 +80,8 @@ class IssuedOrder:
     envelope: Envelope
     work_id: WorkId
     tokens: int
+    # the pages of text that the order offers, for this miner alone; each function reads one, and blocks
+    pages: Mapping[Digest, Callable[[], Blob]] = field(default_factory=dict, compare=False)
 
     @property
     def buffer(self) -> str:
@@ -144,10 +147,10 @@ class Link(Protocol):
     async def offer(
         self, issued: IssuedOrder, blobs: Mapping[Digest, Blob], traffic: Traffic, lease: Lease
     ) -> ReceivedContribution:
-        """Send the order and the `blobs` that the miner lacks; receive its contribution into a buffer from `lease`.
+        """Send the order and what the miner lacks of `blobs` and `issued.pages`; receive its contribution.
 
-        Updates `traffic` meanwhile. Raises PeerError for every failure of the miner or the network. There is no time
-        limit; the caller cancels the call.
+        `lease` gives the buffer for it. Updates `traffic` meanwhile. Raises PeerError for every failure of the miner or
+        the network. There is no time limit; the caller cancels the call.
         """
         ...
 
@@ -287,7 +290,7 @@ def _failure(failure: Failure, issued: IssuedOrder) -> Refused:
     """
     if failure.work_id != issued.work_id:
         return _another_order(failure.round)
-    detail = f"the miner says: {failure.detail}"[:300]
+    detail = f"the miner says: {failure.detail}"
     diverged = failure.reason == Reason.NON_FINITE and issued.order.local  # by the validator's learning rate
     if failure.reason in _EXCUSED or diverged:
         return Refused(Reason(failure.reason), detail)

@@ -20,7 +20,7 @@ from aiohttp.web import RequestPayloadError
 from blake3 import blake3
 
 from fedgpt2.errors import NetworkError, PeerError, ProtocolError, Reason
-from fedgpt2.protocol.messages import MANIFEST_CODEC, BlobRef
+from fedgpt2.protocol.messages import MANIFEST_CODEC, PAGE_CODEC, BlobRef
 from fedgpt2.protocol.tensors import PREFIX, blob_digest, header_length
 
 __all__ = ["Blob", "Incoming", "progress_timeout", "pump", "receive_directly"]
@@ -38,7 +38,7 @@ Progress = Callable[[], None]
 
 @dataclass(frozen=True)
 class Blob:
-    """A complete blob: its reference, `header` and `data`. A manifest (JSON that describes the text) has no header."""
+    """A complete blob: its reference, `header` and `data`. A manifest or a page of text has no header."""
 
     ref: BlobRef
     header: bytes
@@ -74,7 +74,7 @@ class Blob:
 class Incoming:
     """A blob while it is received. If a connection breaks, the next one sends the rest.
 
-    `open_data` is called with the JSON header (b"" for a manifest) before data is received. It checks the header and
+    `open_data` is called with the JSON header (b"" if there is none) before data is received. It checks the header and
     returns a buffer for the rest of the blob, or raises ProtocolError. It runs on the event loop, so it must not fill
     the buffer with zeros, which takes long. After a wrong header, a wrong digest or too many bytes, all bytes received
     are discarded.
@@ -163,7 +163,7 @@ class Incoming:
 
     def _header_end(self) -> int:
         """Return where the header ends; until its length is known, where the length prefix ends."""
-        if self.ref.codec == MANIFEST_CODEC:
+        if self.ref.codec in (MANIFEST_CODEC, PAGE_CODEC):
             return 0
         if len(self._head) < PREFIX:
             return PREFIX

@@ -28,7 +28,17 @@ from fedgpt2.link.base import USER_AGENT
 from fedgpt2.link.blobs import Blob, Incoming, Progress, progress_timeout, pump
 from fedgpt2.link.http_bodies import READ_BUFFER, content_range
 from fedgpt2.link.reverse import ReverseListener
-from fedgpt2.protocol.messages import READS_EXT, Accepted, Envelope, Info, RefusalBody, WorkStatus, decode, encode
+from fedgpt2.protocol.messages import (
+    PAGE_CODEC,
+    READS_EXT,
+    Accepted,
+    Envelope,
+    Info,
+    RefusalBody,
+    WorkStatus,
+    decode,
+    encode,
+)
 from fedgpt2.types import Hotkey
 
 __all__ = ["Address", "AxonClient", "open_session", "parse", "require_pins"]
@@ -185,7 +195,7 @@ class AxonClient:
             return
         upload, seconds = _Upload(blob, have, self._count_sent), self._limits.progress_seconds
         headers = {"Content-Range": content_range(have, blob.ref.length)} if have else {}
-        if self._expects:
+        if self._expects and blob.ref.codec != PAGE_CODEC:  # pages are many and small; waiting would double their time
             headers["Expect"] = "100-continue"
         try:
             async with self._exchange("PUT", f"/v1/blobs/{blob.ref.digest}", seconds, upload, headers=headers):

@@ -9,14 +9,15 @@ after the same refusal twice in a row, or when the caller cancels.
 import asyncio
 import math
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 
 from fedgpt2.config import Limits
 from fedgpt2.errors import MinerFault, PeerError, ProtocolError, Reason, Refused
+from fedgpt2.event_loop import off_loop
 from fedgpt2.link.base import ConnectedMiner, IssuedOrder, Lease, ReceivedContribution, Receiver, Traffic
 from fedgpt2.link.blobs import Blob
 from fedgpt2.link.client import AxonClient
-from fedgpt2.protocol.messages import Envelope
+from fedgpt2.protocol.messages import Envelope, Lack
 from fedgpt2.types import Digest, WorkId
 
 __all__ = ["DialLink"]
@@ -25,6 +26,7 @@ _BACK_OFF = (0.2, 0.4, 0.8, 1.6)  # seconds before each retry without progress; 
 _POLL_SECONDS = 30.0  # time after which the miner responds "pending" if it has no answer yet
 _POLL_INTERVAL = 1.0  # minimum seconds from one poll to the next, even if the miner responds "pending" at once
 _MAX_SENT = 3.0  # give up if the miner still lacks a blob after 3 times the size of all blobs was sent
+_PAGE_CONNECTIONS = 3  # pages are sent over so many at once; a miner behind NAT has four, and receipts need one
 _LOST = (Reason.UNREACHABLE, Reason.WRONG_RECEIVER)  # nothing, or another hotkey, responds at this address
 
 
@@ -79,9 +81,11 @@ class _Exchange:
         self._client = client
         self._receiver = receiver
         self._blobs = blobs
-        self._lacking = math.inf  # bytes of weights and manifest that the miner lacks, according to its last response
+        self._lacking = math.inf  # bytes of blobs that the miner lacks, according to its last response
         self._advances = 0  # number of polls answered, plus responses to the order that list fewer missing bytes
-        self._max_sent = client.bytes_sent + _MAX_SENT * sum(blob.ref.length for blob in blobs.values())
+        refs = (*(blob.ref for blob in blobs.values()), *receiver.issued.order.pages)
+        self._lengths = {ref.digest: ref.length for ref in refs}
+        self._max_sent = client.bytes_sent + _MAX_SENT * sum(self._lengths.values())
 
     async def run(self) -> ReceivedContribution:
         """Return the contribution. Raises a MinerFault at once, any other PeerError when the retries end."""
@@ -122,23 +126,50 @@ class _Exchange:
         Returns whether the miner is downloading other blobs from the order's mirror. Progress is measured by these
         responses, because bytes that were sent may still be in buffers on the way.
         """
-        accepted = await self._client.post_order(self._receiver.issued.envelope)
-        lacks = {Digest(lack.digest): lack.have for lack in accepted.lacks}
-        if len(lacks) < len(accepted.lacks) or not lacks.keys() <= self._blobs.keys():
-            raise ProtocolError("asks for a blob twice, or for one that the order does not name")
-        lacking = sum(max(0, self._blobs[digest].ref.length - have) for digest, have in lacks.items())
-        self._advances += lacking < self._lacking
-        self._lacking = lacking
-        wanted = {Digest(lack.digest): lack.have for lack in accepted.lacks if not lack.downloading}
-        client, whole = self._client, sum(self._blobs[digest].ref.length for digest in lacks)
-        start = whole - lacking - client.bytes_sent
+        client, issued, lacks = self._client, self._receiver.issued, await self._post()
+        if issued.pages and lacks and lacks[0].digest == issued.order.assignment.manifest:
+            await self._put(lacks[0])  # with the manifest, the miner may find that it has the text itself
+            lacks = await self._post()
+        whole = sum(self._lengths[lack.digest] for lack in lacks)
+        start = whole - int(self._lacking) - client.bytes_sent
         self._receiver.traffic.transfer = lambda: (start + client.bytes_sent, whole)
-        for digest, have in wanted.items():
-            if self._client.bytes_sent >= self._max_sent:
-                raise Refused(Reason.TIMED_OUT, f"was sent {_MAX_SENT:g} times state and manifest and still lacks some")
-            await self._client.put_blob(self._blobs[digest], have)
+        wanted = [lack for lack in lacks if not lack.downloading]
+        await self._put_pages([lack for lack in wanted if lack.digest in issued.pages])
+        await self._put_each(lack for lack in wanted if lack.digest not in issued.pages)
         self._receiver.traffic.transfer = lambda: (0, 0)
         return len(wanted) < len(lacks)
+
+    async def _post(self) -> tuple[Lack, ...]:
+        """Send the order; returns the blobs that the miner lacks."""
+        lacks = (await self._client.post_order(self._receiver.issued.envelope)).lacks
+        named = {lack.digest for lack in lacks}
+        if len(named) < len(lacks) or not named <= self._lengths.keys():
+            raise ProtocolError("asks for a blob twice, or for one that the order does not name")
+        lacking = sum(max(0, self._lengths[lack.digest] - lack.have) for lack in lacks)
+        self._advances += lacking < self._lacking
+        self._lacking = lacking
+        return lacks
+
+    async def _put_pages(self, lacks: Sequence[Lack]) -> None:
+        """Send pages over several connections, because each takes a round trip."""
+        waiting = iter(lacks)
+        try:
+            async with asyncio.TaskGroup() as group:
+                for _ in lacks[:_PAGE_CONNECTIONS]:
+                    group.create_task(self._put_each(waiting))
+        except ExceptionGroup as failures:
+            raise failures.exceptions[0] from None
+
+    async def _put_each(self, lacks: Iterator[Lack]) -> None:
+        for lack in lacks:
+            await self._put(lack)
+
+    async def _put(self, lack: Lack) -> None:
+        if self._client.bytes_sent >= self._max_sent:
+            raise Refused(Reason.TIMED_OUT, f"was sent {_MAX_SENT:g} times state and manifest and still lacks some")
+        read_page = self._receiver.issued.pages.get(Digest(lack.digest))
+        blob = self._blobs[Digest(lack.digest)] if read_page is None else await off_loop(read_page)
+        await self._client.put_blob(blob, lack.have)
 
     async def _answer(self) -> Envelope:
         """Ask the miner repeatedly until it has an answer; returns the signed answer."""

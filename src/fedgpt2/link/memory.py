@@ -9,6 +9,7 @@ from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass
 from typing import Protocol
 
+from fedgpt2.event_loop import off_loop
 from fedgpt2.identity.signing import Verify
 from fedgpt2.identity.signing import verify as verify_signature
 from fedgpt2.link.base import ConnectedMiner, IssuedOrder, Lease, ReceivedContribution, Receiver, Traffic
@@ -57,15 +58,19 @@ class MemoryLink:
         self._header_limit = header_limit
         self._verify = verify
         self._held: str | None = None  # digest of the weights that the miner has
+        self._pages: set[Digest] = set()  # of text that it has
 
     async def offer(
         self, issued: IssuedOrder, blobs: Mapping[Digest, Blob], traffic: Traffic, lease: Lease
     ) -> ReceivedContribution:
-        """Send the order; return the miner's contribution. `traffic` counts weights and gradient, but no messages."""
+        """Send the order; return the miner's contribution. `traffic` counts the blobs, but no messages."""
         receiver = Receiver(issued, self._header_limit, traffic, lease, self._verify)
         traffic.bytes_down += sum(ref.length for ref in issued.order.needed_state(self._held))
         self._held = issued.order.parent
-        async with self._worker.work(encode(issued.envelope), blobs) as answer:
+        pages = {digest: await off_loop(read) for digest, read in issued.pages.items()}
+        traffic.bytes_down += sum(pages[digest].ref.length for digest in pages.keys() - self._pages)
+        self._pages.update(pages)
+        async with self._worker.work(encode(issued.envelope), {**blobs, **pages}) as answer:
             incoming = receiver.answer(decode(answer.envelope, Envelope))
             body = await answer.body()
             for part in body.slices():

@@ -4,7 +4,7 @@
     POST   /v1/work                     send an order (a request for a gradient)
     GET    /v1/work/{id}?wait=SECONDS   get the answer to an order, or "pending" (long poll)
     DELETE /v1/work/{id}                cancel an order
-    PUT    /v1/blobs/{digest}           send a blob of the order: the manifest (which describes the text) or weights
+    PUT    /v1/blobs/{digest}           send a blob of the order: the manifest, a page of text, or weights
     GET    /v1/blobs/{digest}           get the blob that the answer names: the encoded gradient
     POST   /v1/receipts                 send a receipt: the result of the order after the round
 
@@ -165,7 +165,8 @@ class Axon:
                 raise ProtocolError(f"no such request: {request.method} {request.raw_path[:100]}")
             return await handler(request)
         except PeerError as error:
-            self._log(request, error)
+            if error.reason is not Reason.WRONG_MANIFEST:  # the job that failed has said so
+                self._log(request, error)
             return refusal_response(error)
         except web.HTTPException as error:
             response = refusal_response(ProtocolError(f"{request.method} {request.path[:100]}: {error.reason}"))

@@ -10,6 +10,7 @@ from weakref import WeakKeyDictionary
 from msgspec import UNSET
 
 from fedgpt2 import codec
+from fedgpt2.data.pages import SCHEMES
 from fedgpt2.link.base import SOFTWARE
 from fedgpt2.miner.service import Miner
 from fedgpt2.protocol.messages import PROTOCOL_VERSION, READS_EXT, Info
@@ -26,7 +27,12 @@ class InfoWriter:
 
     def write(self, challenge: str, connection: object | None) -> Info:
         """Return the info for a request with this `challenge`, which arrived on `connection` (None: it is closed)."""
-        ext = {"update_codecs": codec.names("update"), "parameters": self._miner.largest_model}
+        ext = {
+            "update_codecs": codec.names("update"),
+            "parameters": self._miner.largest_model,
+            "pages": self._miner.takes_pages,
+            "schemes": SCHEMES,
+        }
         readable = challenge.startswith(READS_EXT) or not self._other_form_due(connection)
         return Info(
             hotkey=self._miner.hotkey,

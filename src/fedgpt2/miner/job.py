@@ -9,6 +9,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from dataclasses import dataclass
+from functools import partial
 from typing import TypeVar
 
 from msgspec import UNSET
@@ -18,8 +19,10 @@ from fedgpt2.event_loop import Threads, off_loop
 from fedgpt2.identity.signing import Signer
 from fedgpt2.link.blobs import Blob, Incoming
 from fedgpt2.link.mirror import Downloader
+from fedgpt2.miner.corpus import MinerCorpus, Windows
 from fedgpt2.miner.orders import Plan
-from fedgpt2.miner.work import AnswerEncoder, MinerCorpus, Trainer, Windows
+from fedgpt2.miner.pages import OrderPages, PageCache
+from fedgpt2.miner.work import AnswerEncoder, Trainer
 from fedgpt2.miner.workspace import Workspace
 from fedgpt2.model.hardware import trim_heap_if_due
 from fedgpt2.model.state import FlatState
@@ -46,6 +49,7 @@ class MinerContext:
     trainer: Trainer
     encoder: AnswerEncoder
     downloader: Downloader
+    pages: PageCache | None = None  # None: the miner takes no text from validators
 
 
 @dataclass(frozen=True)
@@ -67,14 +71,17 @@ class Job:
         context: MinerContext,
         workspace: Workspace,
         blobs: tuple[Incoming, ...],
+        pages: OrderPages | None,
         before_compute: Callable[[], None],
     ) -> None:
         """`blobs` receive what the order needs: first the manifest (it describes the text), then weights or updates.
 
-        `before_compute` is called before the gradient buffer is overwritten.
+        `pages`: the text that the validator offers; None: the miner needs its own. `before_compute` is called before
+        the gradient buffer is overwritten.
         """
         self.plan = plan
-        self.blobs = blobs
+        self._manifest, *self._states = blobs
+        self._pages = pages
         self.touched = time.monotonic()  # time of the last request about this order
         self._context = context
         self._workspace = workspace
@@ -86,6 +93,11 @@ class Job:
             self.downloaded.set_result(None)
         self._connections: set[asyncio.Transport] = set()  # on which the validator waits for the answer or reads it
         self.task = asyncio.create_task(self._run(), name="job")
+
+    @property
+    def blobs(self) -> tuple[Incoming, ...]:
+        """What receives the blobs that the order needs: manifest, pages that are not here yet, weights."""
+        return self._manifest, *(self._pages.incoming.values() if self._pages else ()), *self._states
 
     @property
     def result(self) -> JobResult | None:
@@ -117,17 +129,17 @@ class Job:
 
         Bytes that are still on their way over an old connection no longer count: the validator sends the rest anew.
         """
-        if self.downloaded.done():
-            for incoming in self.blobs:
+        other = [] if self.downloaded.done() else self._states
+        for incoming in self.blobs:
+            if incoming not in other:
                 incoming.claim()
         missing = [incoming for incoming in self.blobs if self.result is None and not incoming.verified.is_set()]
-        other = [] if self.downloaded.done() else self.blobs[1:]  # all but the manifest
         lacks = [Lack(digest=each.ref.digest, have=each.have, downloading=each in other or UNSET) for each in missing]
         return Accepted(work_id=self.plan.work_id, lacks=tuple(lacks))
 
     async def check_text(self) -> None:
         """If the text's manifest has arrived, wait until it is checked: if the check fails, no weights are needed."""
-        if self.blobs[0].verified.is_set():
+        if self._manifest.verified.is_set():
             with suppress(TimeoutError):
                 await asyncio.wait_for(self._text_checked.wait(), _CHECK_SECONDS)
 
@@ -170,21 +182,27 @@ class Job:
             self._text_checked.set()
 
     async def _work(self) -> tuple[Contribution, Blob]:
-        manifest, *states = self.blobs
-        await manifest.verified.wait()
-        text = bytes((await manifest.finish()).data)
-        await _in_thread(self._context.corpus.check, self.plan.order, text)
+        await self._manifest.verified.wait()
+        manifest = bytes((await self._manifest.finish()).data)
+        if await off_loop(partial(self._context.corpus.check, self.plan.order, manifest, offered=bool(self._pages))):
+            self._pages = None  # the miner has the text itself
         self._text_checked.set()
-        download = asyncio.create_task(self._download(states))
+        download = asyncio.create_task(self._download(self._states))
         try:
-            windows = await _in_thread(self._context.corpus.windows, self.plan.order, text)
-            for state in states:
+            windows = await self._windows(manifest)
+            for state in self._states:
                 await state.verified.wait()
         finally:
             download.cancel()
         self._computing = True
         self._before_compute()
         return await _in_thread(self._compute, windows, computing=True)
+
+    async def _windows(self, manifest: bytes) -> Windows:
+        read = self._context.corpus.windows
+        if self._pages and self._context.pages:
+            read = partial(read, received=await self._context.pages.receive(self._pages))
+        return await _in_thread(read, self.plan.order, manifest)
 
     async def _download(self, states: Sequence[Incoming]) -> None:
         """Get the weights from the order's mirror, if it names one; what fails to arrive, the validator sends."""

@@ -1,6 +1,6 @@
 """Check an order before anything is stored or allocated for it. No I/O.
 
-An order is a validator's request for a gradient. What it refers to arrives later: `miner.work` checks the manifest,
+An order is a validator's request for a gradient. What it refers to arrives later: `miner.corpus` checks the manifest,
 which describes the text, and `state.replica` checks the weights.
 """
 
@@ -137,6 +137,9 @@ def _check_assignment(order: Order) -> None:
         raise Refused(Reason.WRONG_ASSIGNMENT, "needs one row of windows per page, and at least one window")
     if any(len(set(row)) != len(row) for row in (assignment.pages, *assignment.windows)):
         raise Refused(Reason.WRONG_ASSIGNMENT, "a page or a window is named twice")
+    pages = order.pages
+    if pages and (len(pages) != len(assignment.pages) or any(ref.length % 2 for ref in pages)):
+        raise Refused(Reason.WRONG_ASSIGNMENT, "ext.pages needs one blob of whole tokens per page")
 
 
 def _unsupported(detail: str) -> Refused:

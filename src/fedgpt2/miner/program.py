@@ -10,8 +10,8 @@ from functools import partial
 from fedgpt2.chain.subnet import Subnet, open_subnet, poll
 from fedgpt2.config import MinerConfig, path_of
 from fedgpt2.config.network import is_loopback
-from fedgpt2.data.sources import open_source
-from fedgpt2.errors import UsageError
+from fedgpt2.data.sources import corpus_for, open_source
+from fedgpt2.errors import CorpusError, UsageError
 from fedgpt2.event_loop import Stop, Stopped, off_loop, until_stopped
 from fedgpt2.gradient.distributed import compute_parts
 from fedgpt2.gradient.processes import Processes
@@ -26,20 +26,23 @@ from fedgpt2.link.mirror import Downloader
 from fedgpt2.link.ports import reachable
 from fedgpt2.link.reverse import ValidatorAddress, keep_connected
 from fedgpt2.miner.axon import Axon
+from fedgpt2.miner.corpus import MinerCorpus, default_source
 from fedgpt2.miner.job import MinerContext
 from fedgpt2.miner.journal import OrderJournal
 from fedgpt2.miner.local_state import LocalState
 from fedgpt2.miner.metrics import MinerMetrics
+from fedgpt2.miner.pages import PageCache
 from fedgpt2.miner.registration import Registration, public_address
 from fedgpt2.miner.service import Miner
-from fedgpt2.miner.work import AnswerEncoder, HonestEncoder, MinerCorpus, Trainer
+from fedgpt2.miner.work import AnswerEncoder, HonestEncoder, Trainer
 from fedgpt2.model import hardware
 from fedgpt2.observe.text import announced, report_progress
+from fedgpt2.settings import Auto
 from fedgpt2.storage.budget import WriteBudget
 from fedgpt2.storage.files import exclusive
 from fedgpt2.types import Hotkey
 
-__all__ = ["assist", "check_network", "run_miner", "serve", "validator_address"]
+__all__ = ["assist", "check_network", "needs_own_text", "run_miner", "serve", "validator_address"]
 
 
 async def run_miner(
@@ -73,11 +76,9 @@ async def run_miner(
         if processes is not None:
             say(processes.describe())
         async with announced("reading the text", say):
-            source = await until_stopped(stop, off_loop(open_source, config.data))
+            corpus = await until_stopped(stop, off_loop(_open_text, config, say))
     except Stopped:
         return 0
-    if source.attribution:
-        say(source.attribution)
     alone = is_loopback(config.axon.host) and not config.validator and subnet is None
     signer = Signer(await off_loop(open_hotkey, config.wallet, create=alone, notice=say))
     # One folder per hotkey, so that miners on one machine share nothing.
@@ -86,10 +87,35 @@ async def run_miner(
     trainer = Trainer(device, strategy, local)
     # on a subnet, strangers may be validators; they could make the miner request addresses of its own network
     downloader = Downloader(config.limits, say, allowed=subnet is None or bool(config.axon.validators))
-    context = MinerContext(signer, MinerCorpus(source), trainer, encoder or HonestEncoder(local), downloader)
+    pages = PageCache(config.data, config.limits.page_bytes, say)
+    context = MinerContext(signer, corpus, trainer, encoder or HonestEncoder(local), downloader, pages)
     with exclusive(folder, "is in use by another miner with this hotkey; choose another --wallet.hotkey"):
         journal = await off_loop(OrderJournal, folder)
         return await serve(config, context, journal, stop, say, subnet, ready)
+
+
+def needs_own_text(config: MinerConfig) -> bool:
+    """Whether the miner must be able to read its text at the start.
+
+    A miner that names its validators, but no text, waits for an order: the validator may send the text with it.
+    """
+    named = config.validator or config.axon.validators or config.chain.netuid
+    return not (named and isinstance(config.data.source, Auto))
+
+
+def _open_text(config: MinerConfig, say: Callable[[str], None]) -> MinerCorpus:
+    """Open the miner's own text, if it needs one. Blocking. Raises CorpusError or UsageError."""
+    if not needs_own_text(config):
+        return MinerCorpus(default_source(config.data, say))
+    try:
+        source = open_source(config.data)
+    except CorpusError as error:
+        if isinstance(config.data.source, Auto):
+            raise CorpusError(f"{error}; for a validator with --data.share, name it in --axon.validators") from error
+        raise
+    if source.attribution:
+        say(source.attribution)
+    return MinerCorpus(partial(corpus_for, config.data))  # the manifest decides by which scheme the text is read
 
 
 def check_network(config: MinerConfig) -> None:

@@ -22,7 +22,7 @@ from fedgpt2.miner.orders import Plan, check_order, largest_model
 from fedgpt2.miner.workspace import Workspace
 from fedgpt2.model.hardware import physical_memory
 from fedgpt2.observe.text import Phase
-from fedgpt2.protocol.messages import LOCAL_STEPS, STRATEGY, Accepted, Envelope, Order, Receipt, WorkStatus
+from fedgpt2.protocol.messages import LOCAL_STEPS, NO_RUN, STRATEGY, Accepted, Envelope, Order, Receipt, WorkStatus
 from fedgpt2.protocol.tensors import work_id
 from fedgpt2.types import Hotkey, ModelShape
 
@@ -79,6 +79,11 @@ class Miner:
         return (STRATEGY,) if self._context.trainer.local is None else (STRATEGY, LOCAL_STEPS)
 
     @property
+    def takes_pages(self) -> bool:
+        """Whether validators may send the miner its text."""
+        return self._context.pages is not None and self._context.pages.most_bytes > 0
+
+    @property
     def message_bytes(self) -> int:
         """Size of the largest message that the miner accepts."""
         return self._limits.message_bytes
@@ -108,7 +113,9 @@ class Miner:
                 await self._make_room(order)
                 job = await self._begin(plan)
             job.touched = time.monotonic()
-            return job.accepted()
+        if order.pages:
+            await job.check_text()  # a miner that has the text itself lacks no pages
+        return job.accepted()
 
     async def wait(self, work: str, caller: Hotkey, seconds: float, connection: asyncio.Transport | None) -> WorkStatus:
         """Return the answer to order `work`, or "pending" after `seconds`. Raises Refused(unknown_work | cut_off)."""
@@ -132,7 +139,7 @@ class Miner:
             await job.check_text()
 
     def incoming(self, digest: str, caller: Hotkey) -> Incoming:
-        """Return the `Incoming` that receives the blob `digest` (weights or manifest) of the current order.
+        """Return the `Incoming` that receives the blob `digest` (manifest, page or weights) of the current order.
 
         Raises Refused(unknown_blob), or, if the order has already failed, Refused with the reason of that failure.
         """
@@ -157,6 +164,9 @@ class Miner:
         receipt = open_envelope(envelope, "receipt", Receipt, signer=caller)
         if receipt.receiver != self.hotkey:
             raise Refused(Reason.WRONG_RECEIVER, f"the receipt is for {receipt.receiver[:60]}")
+        if receipt.run_id == NO_RUN:
+            self._say(printable(f"validator {caller[:12]} has no orders for this miner: {receipt.detail}"))
+            return
         if await off_loop(self._journal.keep_receipt, envelope):  # False if stored before: our response was lost
             why = ": ".join(filter(None, (receipt.reason, receipt.detail)))
             status = printable(f"{receipt.status} by {caller[:12]}{f' ({why})' if why else ''}")
@@ -241,10 +251,11 @@ class Miner:
         if self._workspace is None or self._workspace.replica.schema != plan.schema:
             self._workspace = None  # free the old buffers before new ones are allocated
             self._workspace = await self._allocate(plan)
+        pages = await self._context.pages.expect(plan.order) if self._context.pages else None
         blobs = self._workspace.expect(plan)
         await off_loop(self._journal.record, plan.order, plan.work_id)
         self._check_open()  # `close` may have been called meanwhile
-        job = self._current = Job(plan, self._context, self._workspace, blobs, self._release_previous)
+        job = self._current = Job(plan, self._context, self._workspace, blobs, pages, self._release_previous)
         job.task.add_done_callback(partial(self._report, plan.order.round))
         order = plan.order
         self._say(f"round {order.round}: {order.n_windows} windows from {order.sender[:12]}, run {order.run_id[:8]}")

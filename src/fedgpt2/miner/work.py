@@ -1,4 +1,4 @@
-"""The slow steps of an order: read the text, compute the gradient, encode it. They block the calling thread."""
+"""The slow steps of an order: compute the gradient, and encode it. They block the calling thread."""
 
 import math
 import threading
@@ -8,28 +8,23 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Protocol
 
-import numpy as np
 import torch
-from numpy.typing import NDArray
 
 from fedgpt2.codec import Scratch
-from fedgpt2.data.assignment import Assignment, gather_windows, verify
-from fedgpt2.data.corpus import Corpus
-from fedgpt2.data.pages import Manifest, PageSource, Pool
-from fedgpt2.data.tokens import Tokens
-from fedgpt2.errors import CorpusError, Reason, Refused
+from fedgpt2.errors import Reason, Refused
 from fedgpt2.gradient.local import train
 from fedgpt2.gradient.strategy import Result, Strategy
 from fedgpt2.link.blobs import Blob
+from fedgpt2.miner.corpus import Windows
 from fedgpt2.miner.local_state import LocalState
 from fedgpt2.miner.orders import answer_codec
 from fedgpt2.model.gpt2 import GPT2
 from fedgpt2.model.hardware import check_alive, first_line, select
 from fedgpt2.model.state import FlatState
 from fedgpt2.protocol.messages import BlobRef, Contribution, Order
-from fedgpt2.types import Digest, ModelShape, WorkId
+from fedgpt2.types import ModelShape, WorkId
 
-__all__ = ["AnswerEncoder", "ComputeResult", "HonestEncoder", "MinerCorpus", "Trainer", "describe"]
+__all__ = ["AnswerEncoder", "ComputeResult", "HonestEncoder", "Trainer", "describe"]
 
 
 @dataclass(frozen=True)
@@ -93,71 +88,6 @@ def describe(order: Order, work_id: WorkId, result: ComputeResult, blob: BlobRef
         tokens=result.tokens,
         seconds=result.seconds,
     )
-
-
-Windows = NDArray[np.uint16]
-
-
-class MinerCorpus:
-    """The miner's text, divided into windows as the latest order's manifest (a description of the text) says."""
-
-    def __init__(self, source: PageSource) -> None:
-        self._source = source
-        self._corpus: Corpus | None = None
-        self._lock = threading.Lock()
-
-    def check(self, order: Order, manifest: bytes, _stop: threading.Event) -> None:
-        """Raise Refused(wrong_manifest) unless the order's manifest describes this text."""
-        self._opened(Digest(order.assignment.manifest), manifest)
-
-    def windows(self, order: Order, manifest: bytes, stop: threading.Event) -> Windows:
-        """Check an order's assignment and read its windows, uint16 [n, seq_len + 1].
-
-        `manifest`: the document that the order names. After `stop` is set it raises Refused(cancelled), at the latest
-        before the next page. Also raises Refused: wrong_manifest, wrong_assignment, or data_unavailable if the text
-        cannot be read.
-        """
-        stated, block_size = order.assignment, order.model.block_size
-        assignment = Assignment(Digest(stated.manifest), stated.slot, stated.pages, stated.windows)
-        corpus = self._opened(assignment.manifest, manifest)
-        seq_len = corpus.manifest.seq_len
-        if seq_len > block_size:
-            detail = f"windows of {seq_len} tokens for a model with a context of {block_size}"
-            raise Refused(Reason.WRONG_ASSIGNMENT, detail)
-
-        def page(number: int) -> Tokens:
-            if stop.is_set():
-                raise Refused(Reason.CANCELLED, "the order was cancelled")
-            return corpus.tokens(Pool.ASSIGN, number, stop)
-
-        try:
-            verify(corpus.manifest, assignment, order.round, page)
-            windows = gather_windows(page, assignment, seq_len, tail=corpus.manifest.keeps_tail)
-        except CorpusError as error:
-            raise Refused(Reason.DATA_UNAVAILABLE, str(error)) from error
-        corpus.prefetch_next(order.round, [assignment.slot], assignment.n_windows)
-        return windows
-
-    def close(self) -> None:
-        """Stop prefetching. Call it before the program ends."""
-        with self._lock:
-            if self._corpus is not None:
-                self._corpus.close()
-
-    def _opened(self, digest: Digest, manifest: bytes) -> Corpus:
-        with self._lock:
-            if self._corpus is None or self._corpus.manifest.digest() != digest:
-                corpus = self._open(manifest)  # before closing the current one, which stays if this manifest is refused
-                if self._corpus is not None:
-                    self._corpus.close()
-                self._corpus = corpus
-            return self._corpus
-
-    def _open(self, manifest: bytes) -> Corpus:
-        try:
-            return Corpus(self._source, Manifest.from_bytes(manifest))
-        except CorpusError as error:
-            raise Refused(Reason.WRONG_MANIFEST, str(error)) from error
 
 
 @dataclass

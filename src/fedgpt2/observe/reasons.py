@@ -60,7 +60,7 @@ EXPLANATIONS: Mapping[Reason, Explanation] = {
     ),
     Reason.WRONG_MANIFEST: Explanation(
         "validator and miner have different text",
-        "start both with the same --data.source, --data.revision and --data.column",
+        "copy the text to the miner and give both the same --data.source, or start the validator with --data.share",
     ),
     Reason.WRONG_ASSIGNMENT: Explanation("the order names text that does not belong to this miner", _UPDATE),
     Reason.WRONG_STATE: Explanation("the weights that arrived do not fit the model", _UPDATE),

@@ -17,6 +17,8 @@ __all__ = [
     "LOCAL_STEPS",
     "MANIFEST_CODEC",
     "MAX_UPDATES",
+    "NO_RUN",
+    "PAGE_CODEC",
     "PROTOCOL_VERSION",
     "READS_EXT",
     "REQUIRED_CODEC",
@@ -48,6 +50,9 @@ REQUIRED_CODEC = "fp32"  # every miner reads weights and writes gradients in it
 # remove this announcement; TLS 1.3 marks its random value against downgrades in the same way (RFC 8446, 4.1.3).
 READS_EXT = b"read-ext".hex()
 MANIFEST_CODEC = "json"  # a blob with this codec is a JSON document without a safetensors header
+PAGE_CODEC = "u16"  # a blob with this codec has the tokens of a page of text, little-endian, without a header
+NO_RUN = "0" * 64  # `run_id` of a receipt that only tells a miner why it gets no orders
+_MOST_PAGES = 4096  # of an order
 
 # \Z, because $ also matches before a final line feed.
 Hex64 = Annotated[str, Meta(pattern="^[0-9a-f]{64}\\Z")]
@@ -79,8 +84,8 @@ class Assignment(Message, frozen=True, kw_only=True):
     manifest: Hex64  # digest of the manifest, which describes the whole text
     manifest_length: Natural
     slot: Natural  # the miner's number in the run; decides which pages of text it gets
-    pages: Annotated[tuple[Natural, ...], Meta(max_length=4096)]
-    windows: Annotated[tuple[tuple[Natural, ...], ...], Meta(max_length=4096)]  # window numbers, one row per page
+    pages: Annotated[tuple[Natural, ...], Meta(max_length=_MOST_PAGES)]
+    windows: Annotated[tuple[tuple[Natural, ...], ...], Meta(max_length=_MOST_PAGES)]  # one row per page
 
 
 class Caps(Message, frozen=True, kw_only=True):
@@ -138,8 +143,16 @@ class Order(Message, frozen=True, kw_only=True):
     @property
     def mirror(self) -> str:
         """Web address of copies of the weights: the entry `mirror` of `ext`, empty if there are none."""
-        found = {} if self.ext is UNSET else self.ext
-        return str(found.get("mirror", ""))
+        return str(_entry(self.ext, "mirror", ""))
+
+    @property
+    def pages(self) -> tuple[BlobRef, ...]:
+        """The assigned pages as blobs, if the validator offers them: `pages` of `ext`. Raises ProtocolError."""
+        try:
+            listed = msgspec.convert(_entry(self.ext, "pages", []), list[tuple[Hex64, Natural]])
+        except msgspec.ValidationError as error:
+            raise ProtocolError(f"ext.pages: {error}") from error
+        return tuple(BlobRef(digest=digest, length=length, codec=PAGE_CODEC) for digest, length in listed)
 
     @property
     def n_windows(self) -> int:
@@ -192,16 +205,28 @@ class Info(Message, frozen=True, kw_only=True):
     @property
     def update_codecs(self) -> tuple[str, ...]:
         """Codecs for updates of the weights: the entry `update_codecs` of `ext`, empty if the miner takes none."""
-        found = {} if self.ext is UNSET else self.ext
-        listed = found.get("update_codecs")
+        listed = _entry(self.ext, "update_codecs")
         return tuple(map(str, listed)) if isinstance(listed, list) else ()
 
     @property
     def largest_model(self) -> float:
         """Most parameters of a model that the miner accepts: `parameters` of `ext`; infinite if it does not say."""
-        found = {} if self.ext is UNSET else self.ext
-        most = found.get("parameters")
+        most = _entry(self.ext, "parameters")
         return most if isinstance(most, int) else math.inf
+
+    @property
+    def takes_pages(self) -> bool:
+        """Whether the miner can get its text from the validator: `pages` of `ext`."""
+        return _entry(self.ext, "pages") is True
+
+    def reads_scheme(self, scheme: int) -> bool:
+        """Whether the miner knows this version of the data scheme: `schemes` of `ext`, by default only 1."""
+        listed = _entry(self.ext, "schemes")
+        return scheme in (listed if isinstance(listed, list) else [1])
+
+
+def _entry(ext: Extensions | UnsetType, name: str, default: object = None) -> object:
+    return default if ext is UNSET else ext.get(name, default)
 
 
 Pair = Annotated[tuple[Natural, ...], Meta(min_length=2, max_length=2)]
@@ -308,8 +333,9 @@ def encode(message: Message) -> bytes:
 
 def decode(data: bytes | str, kind: type[M]) -> M:
     """Parse a message of type `kind`. Raises ProtocolError(bad_message | unsupported_version)."""
-    if (data.count("{") if isinstance(data, str) else data.count(b"{")) > _MOST_BRACES:
-        raise ProtocolError(f"not a {kind.__name__.lower()}: it has more than {_MOST_BRACES} objects")
+    most = _MOST_BRACES + (_MOST_PAGES if kind is Accepted else 0)  # a miner may lack every page
+    if (data.count("{") if isinstance(data, str) else data.count(b"{")) > most:
+        raise ProtocolError(f"not a {kind.__name__.lower()}: it has more than {most} objects")
     try:
         _check_version(json.loads(data, object_pairs_hook=_unique))
         return msgspec.json.decode(data, type=kind)

@@ -19,8 +19,13 @@ from fedgpt2.protocol.messages import LOCAL_STEPS, PROTOCOL_VERSION, REQUIRED_CO
 __all__ = ["differences", "substitutes", "unsupported"]
 
 
-def unsupported(config: ValidatorConfig, info: Info) -> str | None:
-    """Return what this run needs and the miner lacks, with the way out; None if the miner can take part."""
+def unsupported(config: ValidatorConfig, info: Info, scheme: int = 1) -> str | None:
+    """Return what this run needs and the miner lacks, with the way out; None if the miner can take part.
+
+    `scheme`: that of the run's text.
+    """
+    if not info.reads_scheme(scheme):
+        return _lacks(info, f"data scheme {scheme}, by which this run's text is read")
     if config.optimizer.local_steps and LOCAL_STEPS not in info.strategies:
         return _lacks(info, "local steps (--optimizer.local_steps)", "begin a run without them")
     for what, usable, offered in (

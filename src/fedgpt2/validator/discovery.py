@@ -1,14 +1,16 @@
 """Connect the miners at given addresses, after checking their keys and whether they support this run."""
 
 import asyncio
+import secrets
 from collections.abc import Callable, Collection, Iterable
+from contextlib import suppress
 from dataclasses import dataclass, field
 
 import aiohttp
 from msgspec import UNSET
 
 from fedgpt2.config import Axons, Codec, Limits, ValidatorConfig
-from fedgpt2.errors import PeerError
+from fedgpt2.errors import PeerError, printable
 from fedgpt2.event_loop import off_loop
 from fedgpt2.identity.pins import KeyBook
 from fedgpt2.identity.signing import Signer
@@ -16,7 +18,7 @@ from fedgpt2.ledger.ledger import Ledger
 from fedgpt2.link.base import ConnectedMiner
 from fedgpt2.link.client import Address, AxonClient
 from fedgpt2.link.dial import DialLink
-from fedgpt2.protocol.messages import Info
+from fedgpt2.protocol.messages import NO_RUN, Info, Receipt
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.agreement import differences, substitutes, unsupported
 from fedgpt2.validator.collector import Collector
@@ -26,14 +28,16 @@ __all__ = ["Discovery", "check_miner"]
 _PROBE_SECONDS = 1.0  # first pause between two attempts to connect to the same miner
 
 
-def check_miner(config: ValidatorConfig, ledger: Ledger, info: Info, connected: Collection[Hotkey]) -> str | None:
+def check_miner(
+    config: ValidatorConfig, ledger: Ledger, info: Info, connected: Collection[Hotkey], scheme: int = 1
+) -> str | None:
     """Return why the miner cannot take part in this run, or None if it can. Blocking: reads the ledger.
 
     `info`: the versions and codecs that the miner supports; `connected`: the miners connected already. These keep their
     slots (a slot is the number that decides a miner's text), so the new miner needs a free one. A miner that does not
-    support the run gets no orders, so it is never blamed for refusing one.
+    support the run gets no orders, so it is never blamed for refusing one. `scheme`: that of the run's text.
     """
-    if why := unsupported(config, info):
+    if why := unsupported(config, info, scheme):
         return why
     slots, lease, number = config.data.max_slots, config.data.lease, ledger.last_round() + 1
     if not ledger.has_slot(Hotkey(info.hotkey), number, slots, lease, connected):
@@ -50,6 +54,7 @@ class _Axon:
     client: AxonClient  # its `receiver` is the hotkey that the miner has shown
     missing: asyncio.Event = field(default_factory=asyncio.Event)  # set while its miner is not connected
     differences: str | None = None  # the last notice about its software and codecs
+    told: str | None = None  # why it gets no orders, as its miner was told
 
     def allowed(self, pins: frozenset[Hotkey]) -> bool:
         """Whether the miner's hotkey is one of `pins`, or none is pinned."""
@@ -140,9 +145,32 @@ class Discovery:
             async with self._one_at_a_time:
                 why = await self._admit(axon, info)
         except PeerError as error:
-            why = str(error)
+            axon.told = None
+            self._collector.disconnect(axon.name, str(error))
+            return
+        told, axon.told = axon.told, why
         if why is not None:
             self._collector.disconnect(axon.name, why)
+            if why != told:
+                await self._tell(axon, info.hotkey, why)
+
+    async def _tell(self, axon: _Axon, miner: str, why: str) -> None:
+        """Tell a miner why it gets no orders, in a receipt: miners of all versions print these."""
+        notice = Receipt(
+            run_id=NO_RUN,
+            round=0,
+            sender=self._signer.hotkey,
+            receiver=miner,
+            work_id=secrets.token_hex(32),  # a miner does not print a receipt that it has stored before
+            status="failed",
+            reason="left_out",
+            detail=printable(why),
+            applied=False,
+            model=NO_RUN,
+            ledger_head=NO_RUN,
+        )
+        with suppress(PeerError):  # the validator's operator has the same line
+            await axon.client.deliver_receipt(self._signer.seal("receipt", notice))
 
     async def _admit(self, axon: _Axon, info: Info) -> str | None:
         """Connect a miner, or return why it cannot take part in this run. Raises PeerError if its key is refused."""
@@ -159,7 +187,8 @@ class Discovery:
         told, axon.differences = axon.differences, differences(self._codecs, info)
         if axon.differences not in (told, None):
             self._notice(f"{axon.name}: {axon.differences}")
-        miner = ConnectedMiner(hotkey, axon.name, substitutes(self._codecs, info), reads_ext=info.ext is not UNSET)
+        used = substitutes(self._codecs, info)
+        miner = ConnectedMiner(hotkey, axon.name, used, reads_ext=info.ext is not UNSET, takes_pages=info.takes_pages)
         self._collector.connect(DialLink(axon.client, miner, self._limits, lambda why: self._lost(axon, why)))
         return None
 

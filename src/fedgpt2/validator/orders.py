@@ -29,6 +29,7 @@ from fedgpt2.protocol.messages import (
 )
 from fedgpt2.protocol.tensors import work_id
 from fedgpt2.types import Digest, Hotkey
+from fedgpt2.validator.pages import SharedPages
 
 __all__ = ["OrderBook"]
 
@@ -41,6 +42,7 @@ class OrderBook:
         self.manifest = Blob.of(MANIFEST_CODEC, b"", memoryview(corpus.manifest.to_bytes()))
         self._config = config
         self._corpus = corpus
+        self._pages = SharedPages(corpus)
         self._run_id = run_id
         self._shape = config.model.shape
 
@@ -98,6 +100,8 @@ class OrderBook:
         names = filter(None, (self._config.codec.gradient, miner.substitutes.gradient))
         answer_codecs = [codec.get(name, "gradient") for name in names]
         longest = max(each.size_bounds(self._shape.schema())[1] for each in answer_codecs)
+        offered = share.pages if self._config.data.share and miner.takes_pages else ()
+        ext = {"mirror": mirror, "pages": [[ref.digest, ref.length] for ref in self._pages.refs(offered)]}
         order = Order(
             run_id=self._run_id,
             round=number,
@@ -113,11 +117,11 @@ class OrderBook:
             answer_codecs=tuple(each.name for each in answer_codecs),
             caps=Caps(answer_bytes=longest + self._config.limits.header_bytes),
             budget_seconds=self._config.round.deadline,
-            ext={"mirror": mirror} if mirror else UNSET,
+            ext={name: entry for name, entry in ext.items() if entry} or UNSET,
         )
         envelope = self.signer.seal("order", order)
         tokens = order.n_windows * self._corpus.manifest.seq_len
-        return IssuedOrder(miner, order, envelope, work_id(envelope.payload), tokens)
+        return IssuedOrder(miner, order, envelope, work_id(envelope.payload), tokens, self._pages.readers(offered))
 
     def _assignment(self, share: Share) -> Assignment:
         return Assignment(

@@ -16,7 +16,10 @@ FIRST_PAUSE, _LONGEST_PAUSE = 1.0, 4.0  # seconds before the miners are asked ag
 _LASTING = frozenset({Reason.WRONG_MANIFEST, Reason.UNKNOWN_CALLER})  # failures that last until a setting is changed
 _ON_SUBNET = _LASTING - {Reason.UNKNOWN_CALLER}  # on a subnet, miners soon learn of a new validator
 _ADVICE = {
-    Reason.WRONG_MANIFEST: "start validator and miners with the same --data.source, --data.revision and --data.column",
+    Reason.WRONG_MANIFEST: (
+        "give each miner a copy of this text and the same --data.source, unless it gets the text by --data.share; "
+        "miners of version 0.1 need an exact copy, or an update"
+    ),
     Reason.UNKNOWN_CALLER: "name this validator's hotkey in the miners' --axon.validators",
     Reason.STALE_REQUEST: "set the clocks of validator and miners",
     Reason.NORM_BOUND: "check --limits.gradient_norm",
@@ -67,7 +70,7 @@ def _receiving(each: AdmissionResult) -> bool:
     """Whether a miner is still receiving the weights."""
     traffic, order = each.result.traffic, each.result.issued.order
     reason = each.failure.reason if each.failure else None
-    return still_receiving(reason, traffic.sent, traffic.bytes_down, mirror=bool(order.ext))
+    return still_receiving(reason, traffic.sent, traffic.bytes_down, mirror=bool(order.mirror))
 
 
 class Outage:

@@ -208,6 +208,8 @@ async def _train_on(
     if any(address.connects_itself for address in addresses):
         own = ValidatorAddress(signer.hotkey, reachable(config.validator.host), config.validator.port)
         observer.notice(f"miners that connect themselves need --validator {own.hotkey}@{own}")
+    if config.data.share:
+        observer.notice(f"--data.share: miners that name this validator, {signer.hotkey}, get their text from it")
     async with entered_off_loop(open_run_directory(config, corpus.manifest)) as directory:
         observer.notice(await off_loop(check_machine, config, device, most_miners(config)))
         config = replace(config, model=replace(config.model, init=directory.init))
@@ -312,7 +314,7 @@ async def _collector(
             codecs=config.codec,
             notice=observer.notice,
             record=ledger.record_axon,
-            check_miner=partial(check_miner, config, ledger),
+            check_miner=partial(check_miner, config, ledger, scheme=directory.manifest.scheme),
             longest_pause=config.chain.poll_seconds if config.chain.netuid else 0.0,  # a subnet has many dead addresses
         )
         discovery.follow(addresses)

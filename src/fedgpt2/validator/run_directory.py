@@ -58,7 +58,7 @@ class RunDirectory:
         self.init = config.model.init if begun is None else begun
         self.buffers = BufferPool(scratch_folder(config))
         self.outbox = Outbox(ledger.waiting_receipts())
-        self._manifest = manifest
+        self.manifest = manifest
         self._blobs: set[str] | None = None  # digests of the blobs saved with the last checkpoint; None until `save`
         self.locked = True  # whether a file lock keeps other validators out
         self._found = found
@@ -84,7 +84,7 @@ class RunDirectory:
         number = self._restore(training, notice)
         if unreadable := self.ledger.unreadable_receipts():
             notice(f"{unreadable} undelivered receipts were written by another version; this one cannot send them")
-        orders = _order_settings(config, self._manifest)
+        orders = _order_settings(config, self.manifest)
         changed = self.ledger.meta("orders") not in (None, orders)
         last = self.ledger.last_round()
         if number < last:
@@ -109,16 +109,16 @@ class RunDirectory:
             self.ledger.last_round(),
             self._found,
             key_digest(self.key),
-            self._manifest.digest(),
+            self.manifest.digest(),
         )
         info = RunInfo(
             run_id=self.run_id,
-            identity=msgspec.structs.replace(_identity(config, self._manifest), init=_full_path(self.init)),
+            identity=msgspec.structs.replace(_identity(config, self.manifest), init=_full_path(self.init)),
             seed=config.run.seed,
             manifest_digest=digest,
-            max_slots=self._manifest.max_slots,
-            max_pages=self._manifest.max_pages,
-            span=self._manifest.span,
+            max_slots=self.manifest.max_slots,
+            max_pages=self.manifest.max_pages,
+            span=self.manifest.span,
             evaluation_key_sha256=sha256,
             settings=settings_json(config),
             defaults=self._defaults,

@@ -1,0 +1,140 @@
+"""Read the windows of an order: from the miner's own text, or from pages that the validator has sent."""
+
+import threading
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from functools import partial
+
+from fedgpt2.config import DataSource
+from fedgpt2.data.assignment import Assignment, PageTokens, gather_windows, verify
+from fedgpt2.data.corpus import Corpus
+from fedgpt2.data.pages import Manifest, PageSource, Pool
+from fedgpt2.data.sources import corpus_for
+from fedgpt2.data.tokens import Tokens
+from fedgpt2.errors import CorpusError, Reason, Refused
+from fedgpt2.protocol.messages import Order
+from fedgpt2.types import Digest
+
+__all__ = ["MinerCorpus", "Windows", "default_source"]
+
+Windows = Tokens  # [n, seq_len + 1]
+
+_SHARE = "start the validator with --data.share"
+_DIFFERENCE = 300  # characters, so that the advice after them still fits into a message
+
+
+@dataclass(frozen=True)
+class _Text:
+    """A run's manifest, and the miner's own copy of its text; None if the validator sends the pages."""
+
+    manifest: Manifest
+    own: Corpus | None
+
+
+def default_source(config: DataSource, say: Callable[[str], None]) -> Callable[[Manifest], Corpus]:
+    """Return a function that opens the default source, but only for a run that trains on it."""
+
+    def open_for(manifest: Manifest) -> Corpus:
+        if manifest.source != config.source:
+            raise Refused(Reason.WRONG_MANIFEST, f"source: {manifest.source} in the manifest, none named here")
+        corpus = corpus_for(config, manifest)
+        say(corpus.source.attribution)
+        return corpus
+
+    return open_for
+
+
+class MinerCorpus:
+    """The text of the latest order, divided into windows as its manifest (a description of the text) says."""
+
+    def __init__(self, source: PageSource | Callable[[Manifest], Corpus]) -> None:
+        """`source`: the miner's own text, or a function that opens it for a manifest (CorpusError, Refused)."""
+        self._open_own = source if callable(source) else partial(Corpus, source)
+        self._text: _Text | None = None
+        self._lock = threading.Lock()
+
+    def check(self, order: Order, manifest: bytes, *, offered: bool = False) -> bool:
+        """Return whether the miner has its own copy of the text; `manifest`: the document that the order names.
+
+        `offered`: whether the miner can get the order's pages from the validator. If it needs them and cannot, this
+        raises Refused: wrong_manifest, or data_unavailable if its own text cannot be read.
+        """
+        return self._opened(order, manifest, offered=offered).own is not None
+
+    def windows(
+        self, order: Order, manifest: bytes, stop: threading.Event, received: Mapping[int, Tokens] | None = None
+    ) -> Windows:
+        """Check an order's assignment and read its windows; `received`: page number -> tokens from the validator.
+
+        After `stop` is set it raises Refused(cancelled), at the latest before the next page. Also raises Refused:
+        wrong_manifest, wrong_assignment, or data_unavailable if the text cannot be read.
+        """
+        text = self._opened(order, manifest, offered=received is not None)
+
+        def page(number: int) -> Tokens:
+            if stop.is_set():
+                raise Refused(Reason.CANCELLED, "the order was cancelled")
+            return (received or {})[number] if text.own is None else text.own.tokens(Pool.ASSIGN, number, stop)
+
+        try:
+            windows = _assigned_windows(order, text.manifest, page)
+        except CorpusError as error:
+            raise Refused(Reason.DATA_UNAVAILABLE, str(error)) from error
+        if text.own is not None:
+            text.own.prefetch_next(order.round, [order.assignment.slot], order.n_windows)
+        return windows
+
+    def close(self) -> None:
+        """Stop prefetching. Call it before the program ends."""
+        with self._lock:
+            self._replace(None)
+
+    def _opened(self, order: Order, manifest: bytes, *, offered: bool) -> _Text:
+        with self._lock:
+            text = self._text
+            if text is None or text.manifest.digest() != order.assignment.manifest or not (text.own or offered):
+                text = self._open(_parse(manifest), offered=offered)  # if it is refused, the current one stays
+                self._replace(text)
+            return text
+
+    def _open(self, manifest: Manifest, *, offered: bool) -> _Text:
+        try:
+            return _Text(manifest, self._open_own(manifest))
+        except (CorpusError, Refused) as error:
+            if offered:
+                return _Text(manifest, None)
+            raise _with_advice(error) from error
+
+    def _replace(self, text: _Text | None) -> None:
+        if self._text is not None and self._text.own is not None:
+            self._text.own.close()
+        self._text = text
+
+
+def _parse(manifest: bytes) -> Manifest:
+    try:
+        return Manifest.from_bytes(manifest)
+    except CorpusError as error:
+        raise Refused(Reason.WRONG_MANIFEST, str(error)) from error
+
+
+def _with_advice(error: CorpusError | Refused) -> Refused:
+    """Return the failure of an order whose text the miner lacks; it names both ways to get the text."""
+    if isinstance(error, CorpusError):
+        return Refused(Reason.DATA_UNAVAILABLE, f"{str(error)[: _DIFFERENCE + 100]}; or {_SHARE}")
+    copy = "copy the validator's text to the miner and name it with --data.source"
+    return Refused(error.reason, f"{error.detail[:_DIFFERENCE]}; {copy}, or {_SHARE}")
+
+
+def _assigned_windows(order: Order, manifest: Manifest, read_page: PageTokens) -> Windows:
+    """Read the windows of an order. Raises Refused(wrong_assignment) unless they fit scheme and model."""
+    stated, model = order.assignment, order.model
+    if manifest.seq_len > model.block_size:
+        detail = f"windows of {manifest.seq_len} tokens for a model with a context of {model.block_size}"
+        raise Refused(Reason.WRONG_ASSIGNMENT, detail)
+    assignment = Assignment(Digest(stated.manifest), stated.slot, stated.pages, stated.windows)
+    verify(manifest, assignment, order.round, read_page)
+    windows = gather_windows(read_page, assignment, manifest.seq_len, tail=manifest.keeps_tail)
+    if (largest := int(windows.max())) >= model.vocab_size:
+        raise Refused(Reason.WRONG_ASSIGNMENT, f"token {largest} for a vocabulary of {model.vocab_size}")
+    return windows

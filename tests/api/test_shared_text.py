@@ -1,0 +1,91 @@
+"""Whole runs in which a miner has no data flag and no hub, and the validator sends it the text."""
+
+from contextlib import contextmanager
+
+import pytest
+
+import fedgpt2
+from fedgpt2.config import Wallet
+from fedgpt2.errors import FedGPT2Error
+from fedgpt2.identity.wallet import open_hotkey
+from tests.federation.federation import free_port
+
+pytestmark = pytest.mark.usefixtures("short_samples")
+
+
+class Lines(fedgpt2.Observer):
+    def __init__(self):
+        self.lines = []
+
+    def notice(self, line):
+        self.lines.append(line)
+
+
+class Pair:
+    """A validator and a miner that share no folder."""
+
+    def __init__(self, folder, text):
+        self.folder, self.text, self.said = folder, text, Lines()
+        self.validator, self.hotkey = (
+            open_hotkey(Wallet(name, "default", str(folder)), create=True, notice=str).ss58_address for name in "vm"
+        )
+
+    @contextmanager
+    def miner(self, **settings):
+        own = {"wallet": {"name": "m", "path": self.folder}, "run": {"dir": self.folder / "miner", "threads": 1}}
+        with fedgpt2.start_miner(device="cpu", observer=self.said, **own, **settings) as running:
+            yield running
+
+    def train(self, axon, rounds, run="run", validator=(), **data):
+        return fedgpt2.run_validator(
+            device="cpu",
+            rounds=rounds,
+            axons=[axon],
+            validator=dict(validator),
+            wallet={"name": "v", "path": self.folder},
+            model={"preset": "1x1x8x16"},
+            codec={"profile": "loopback"},
+            data={"source": self.text, "cache": self.folder / "cache-v", "windows": 2, "max_slots": 2, **data},
+            run={"dir": self.folder / run, "threads": 1, "eval_windows": 2},
+            ranking={"rule": "off"},
+            observer=fedgpt2.Observer(),
+        )
+
+
+@pytest.fixture
+def pair(tmp_path, words, monkeypatch):
+    monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", True)
+    monkeypatch.setenv("FEDGPT2_DATA__CACHE", str(tmp_path / "cache-m"))
+    return Pair(tmp_path, f"text:{words}")
+
+
+def models(run):
+    return [record.model for record in run.records()]
+
+
+def test_both_ways_out_give_the_same_model_and_restarts_lose_nothing(pair):
+    axon = {"port": 0, "validators": [pair.validator]}
+    with pair.miner(axon=axon) as miner:
+        with pytest.raises(FedGPT2Error, match=r"with --data\.source, or start the validator with --data\.share"):
+            pair.train(miner.address, 2)
+        pair.train(miner.address, 1, share=True)
+    with pair.miner(axon=axon) as miner:
+        shared = pair.train(miner.address, 2)  # the run keeps --data.share
+    with pair.miner(axon=axon, data={"source": pair.text}) as miner:
+        pair.train(miner.address, 1, "copied")
+        assert models(pair.train(miner.address, 2, "copied")) == models(shared)
+    assert len(models(shared)) == 2
+
+
+def test_a_miner_behind_a_router_gets_many_pages(pair):
+    port = free_port()
+    with pair.miner(validator=f"{pair.validator}@127.0.0.1:{port}") as miner:
+        listening = {"host": "127.0.0.1", "port": port}
+        (record,) = pair.train(miner.address, 1, validator=listening, share=True, windows=10, span=256).records()
+    assert [each.status for each in record.miners] == ["admitted"]
+    assert len(list(pair.folder.glob("cache-m/text/received/*"))) > 4
+
+
+def test_a_miner_that_names_no_validator_needs_a_text_and_is_told_what_to_name(pair):
+    with pytest.raises(FedGPT2Error, match=r"--data\.source sample.* --axon\.validators"), pair.miner(axon={"port": 0}):
+        pass
