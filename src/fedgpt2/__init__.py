@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from fedgpt2.api.validator import run_validator
     from fedgpt2.errors import FedGPT2Error
     from fedgpt2.observe.observer import Observer
+    from fedgpt2.scores.score import Score
 
 __all__ = [
     "Evaluation",
@@ -28,6 +29,7 @@ __all__ = [
     "FedGPT2Error",
     "Observer",
     "RunningMiner",
+    "Score",
     "StoredRun",
     "__version__",
     "backup",
@@ -53,6 +55,7 @@ _MODULES = {
     "StoredRun": "api.runs",
     "evaluate": "api.evaluate",
     "Evaluation": "api.evaluate",
+    "Score": "scores.score",
     "sample": "api.sample",
     "export": "api.export",
     "Export": "api.export",

@@ -1,12 +1,13 @@
 """Types that all parts of the package use. No torch, no I/O."""
 
 from collections.abc import Mapping
+from dataclasses import dataclass
 from functools import lru_cache
 from typing import NewType
 
 from msgspec import Struct
 
-__all__ = ["Digest", "Hotkey", "ModelShape", "Schema", "Trust", "WorkId"]
+__all__ = ["AddedToken", "Digest", "Hotkey", "ModelShape", "Schema", "Trust", "WorkId"]
 
 Hotkey = NewType("Hotkey", str)  # public key of a miner or validator, written as an ss58 address (Bittensor's format)
 Digest = NewType("Digest", str)  # BLAKE3 hash of some bytes, 64 lower-case hex characters
@@ -21,6 +22,19 @@ class Trust(Struct, frozen=True):
     share: float = 1.0  # of its assigned tokens that count for its weight in the aggregate
     proven: bool = False  # whether its probation is over
     history: float = 0.0  # 0 to 1: how far the planner's bound on its share of a round's tokens is lifted
+
+
+@dataclass(frozen=True)
+class AddedToken:
+    """A string that is always one token, whatever GPT-2's merges make of it. The fields are those of tokenizer.json."""
+
+    id: int
+    content: str
+    lstrip: bool = False  # whether the token includes the white space before it
+    rstrip: bool = False  # and that after it
+    single_word: bool = False  # whether it counts only with no letter or digit next to it
+    normalized: bool = False  # whether it is looked for only in the text that the other added tokens leave
+    special: bool = False  # whether transformers may leave it out of decoded text
 
 
 class ModelShape(Struct, frozen=True, forbid_unknown_fields=True):

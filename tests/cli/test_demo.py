@@ -18,7 +18,7 @@ import pytest
 import torch
 from msgspec import structs
 
-from fedgpt2.api.evaluate import open_any
+from fedgpt2.api.models import open_any
 from fedgpt2.api.runs import open_run
 from fedgpt2.cli import main as entry
 from fedgpt2.cli.demo_report import EXPECTED_REFUSALS, faults, unseen
@@ -144,7 +144,7 @@ def test_an_export_is_read_back_to_the_bit_and_evaluated(
     exported: Path, shown: Shown, capsys: pytest.CaptureFixture[str]
 ) -> None:
     stored, _ = open_run(str(shown.folder)).load_model()
-    assert torch.equal(open_any(str(exported)).weights.flat, stored.weights.flat)
+    assert torch.equal(open_any(exported).network.weights.flat, stored.weights.flat)
     told = []
     for model in (shown.folder, exported):
         words = ["evaluate", "--model", str(model), "--data.source", "sample", "--windows", "4", "--json"]

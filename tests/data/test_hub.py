@@ -329,7 +329,7 @@ def test_an_endpoint_that_is_no_address(client: Hub, monkeypatch: pytest.MonkeyP
         client.listing("data/*.parquet")
 
 
-def test_a_token_is_shown_to_the_hub(client: Hub, hub: LoopbackHub, monkeypatch: pytest.MonkeyPatch):
+def test_a_token_is_shown_to_the_hub_unless_forbidden(client: Hub, hub: LoopbackHub, monkeypatch: pytest.MonkeyPatch):
     seen = []
     monkeypatch.setenv("HF_TOKEN", "hf_secret")
     monkeypatch.setattr(
@@ -338,4 +338,7 @@ def test_a_token_is_shown_to_the_hub(client: Hub, hub: LoopbackHub, monkeypatch:
     )
     with pytest.raises(CorpusError, match="404"):
         client.read(FILE, 0, 10)
-    assert seen == ["Bearer hf_secret"]
+    monkeypatch.setattr("huggingface_hub.constants.HF_HUB_DISABLE_IMPLICIT_TOKEN", True)  # as the variable sets it
+    with pytest.raises(CorpusError, match="404"):
+        client.read(FILE, 0, 10)
+    assert seen == ["Bearer hf_secret", None]

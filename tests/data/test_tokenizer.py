@@ -13,10 +13,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from fedgpt2.data import tokenizer as tokenizer_module
-from fedgpt2.data import tokens as tokens_module
-from fedgpt2.data.tokenizer import EOT, load, merges, tokenizer_files, vocabulary
+from fedgpt2.data.tokenizer import EOT, load, merges, vocabulary
 from fedgpt2.data.tokens import encode
 from fedgpt2.errors import CorpusError
+from fedgpt2.pretrained.tokenizer import tokenizer_files
 
 ENCODER_SHA256 = "196139668be63f3b5d6574427317ae82f612a97c5d1cdaf36ed2256dbf636783"
 TEXTS = [
@@ -89,7 +89,7 @@ def test_a_million_spaces_end_no_run():
 def test_text_cut_in_long_white_space_has_the_same_tokens(text: str):
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(
-            tokens_module, "_LONG_SPACE", re.compile(tokens_module._LONG_SPACE.pattern.replace("100000", "2"))
+            tokenizer_module, "_LONG_SPACE", re.compile(tokenizer_module._LONG_SPACE.pattern.replace("100000", "2"))
         )
         assert encode(text).tolist() == load().encode_ordinary(text)
 

@@ -13,6 +13,7 @@ import torch
 
 from fedgpt2.aggregation.pipeline import Pipeline
 from fedgpt2.aggregation.rules import Mean, Median
+from fedgpt2.api.models import open_any
 from fedgpt2.config import PRESETS, Data
 from fedgpt2.data.sources import open_corpus
 from fedgpt2.errors import NoMinersError, Reason, Refused, SetupError, UsageError
@@ -20,7 +21,6 @@ from fedgpt2.event_loop import Stop
 from fedgpt2.gradient.strategy import Exact
 from fedgpt2.identity.signing import is_hotkey
 from fedgpt2.model.gpt2 import GPT2, initialise
-from fedgpt2.model.pretrained import read_shape, read_weights
 from fedgpt2.model.state import FlatState
 from fedgpt2.observe.observer import Observer
 from fedgpt2.protocol.tensors import model_digest
@@ -577,7 +577,7 @@ def test_a_simulation_starts_from_a_published_model(small, tmp_path):
     transformers = pytest.importorskip("transformers")
     shape = transformers.GPT2Config(n_layer=1, n_head=1, n_embd=8, n_positions=32)
     transformers.GPT2LMHeadModel(shape).save_pretrained(tmp_path / "published")
-    weights = read_weights(tmp_path / "published", read_shape(tmp_path / "published"))
+    weights = open_any(tmp_path / "published").network.weights
     run = {"dir": str(tmp_path / "run")}
     simulate(small(miners=2, rounds=1, model={"init": str(tmp_path / "published")}, run=run))
     first = json.loads((tmp_path / "run" / "rounds.jsonl").read_text().splitlines()[0])

@@ -1,27 +1,29 @@
-"""Measure the loss of a model, of a unigram and of a bigram model on the same held-out text."""
+"""Measure a model: its loss on held-out text, beside those of a unigram and a bigram model, or its scores on tasks."""
 
 import math
 import os
+from collections.abc import Sequence
 from contextlib import closing
 from dataclasses import dataclass
-from pathlib import Path
+from typing import overload
 
-import numpy as np
 from rich.console import Console
 from rich.progress import track
 
-from fedgpt2.api.runs import StoredRun, find_run, open_model, open_run
+from fedgpt2.api.models import LanguageModel, open_any
+from fedgpt2.api.runs import StoredRun
+from fedgpt2.api.tasks import score_tasks
 from fedgpt2.config import Data, DataSource
 from fedgpt2.data.sources import open_corpus
-from fedgpt2.data.tokenizer import EOT, load
+from fedgpt2.data.tokenizer import EOT
 from fedgpt2.data.tokens import Tokens
 from fedgpt2.errors import CorpusError, UsageError
 from fedgpt2.model.gpt2 import GPT2, mean_loss
 from fedgpt2.model.hardware import device_errors, resolve
-from fedgpt2.model.pretrained import find_model, read_shape, read_weights
+from fedgpt2.scores.score import Score
 from fedgpt2.settings import part_of
 
-__all__ = ["Evaluation", "evaluate", "open_any", "simple_models"]
+__all__ = ["Evaluation", "evaluate", "simple_models"]
 
 _KEY = bytes(32)  # determines the held-out windows, so that every model gets the same ones
 _MICRO_BATCH = 4
@@ -47,6 +49,7 @@ class Evaluation:
     """Their length."""
 
 
+@overload
 def evaluate(
     model: str | os.PathLike[str],
     data: str | DataSource = "refinedweb",
@@ -55,24 +58,56 @@ def evaluate(
     seq_len: int | None = None,
     round: int | None = None,
     device: str = "cpu",
-) -> Evaluation:
-    """Measure a model on held-out windows of `data`, as `fedgpt2 evaluate` does.
+) -> Evaluation: ...
+@overload
+def evaluate(
+    model: str | os.PathLike[str],
+    *,
+    tasks: str | Sequence[str],
+    limit: int | None = None,
+    round: int | None = None,
+    device: str = "cpu",
+) -> list[Score]: ...
+def evaluate(
+    model: str | os.PathLike[str],
+    data: str | DataSource = "refinedweb",
+    *,
+    windows: int = 16,
+    seq_len: int | None = None,
+    round: int | None = None,
+    device: str = "cpu",
+    tasks: str | Sequence[str] | None = None,
+    limit: int | None = None,
+) -> Evaluation | list[Score]:
+    """Measure a model on held-out windows of `data` or, if they are given, on `tasks`, as `fedgpt2 evaluate` does.
 
     `model`: a run, a folder that transformers wrote, or OWNER/NAME on the Hugging Face hub. `seq_len`: tokens per
-    window; None: the model's context. `round`: that of a run's checkpoint; None: the newest.
+    window; None: the model's context. `round`: that of a run's checkpoint; None: the newest. `tasks`: those of
+    lm-evaluation-harness, each NAME or NAME=FILE; their scores go into the model card. `limit`: examples per task;
+    None: all.
     """
+    if tasks is not None:
+        return score_tasks(model, tasks, limit, round or None, device)
+    if limit is not None:
+        raise UsageError("--limit counts the examples of --tasks; for held-out text, use --windows")
     if windows < 1:
         raise UsageError(f"--windows {windows}: at least 1")
-    place, found = resolve(device), open_any(find_run(model), round or None)
-    seq_len = seq_len or found.shape.block_size
-    if seq_len > found.shape.block_size:
-        raise UsageError(f"--seq_len {seq_len}: the model reads {found.shape.block_size} tokens")
+    place = resolve(device)
+    return _on_text(open_any(model, round or None).to(place), data, windows, seq_len)
+
+
+def _on_text(model: LanguageModel, data: str | DataSource, windows: int, seq_len: int | None) -> Evaluation:
+    context = model.network.shape.block_size
+    seq_len = seq_len or context
+    if seq_len > context:
+        raise UsageError(f"--seq_len {seq_len}: the model reads {context} tokens")
     source = DataSource(data) if isinstance(data, str) else part_of(data, DataSource)
     with closing(open_corpus(Data(**vars(source), max_slots=1, max_pages=1), seq_len, seed=0)) as corpus:
         text = corpus.report(_KEY, windows)
-        with device_errors(place):
-            loss = _loss(found.bind(found.weights.to(place)), text)
-        tokens, size = text[:, 1:].size, text_bytes(text)
+        with device_errors(model.network.device):
+            loss = _loss(model.network, text)
+        predicted = text[:, 1:]
+        tokens, size = predicted.size, len(model.tokenizer.decode(predicted[predicted != EOT].tolist()))
         bits = loss * tokens / math.log(2) / size
         return Evaluation(loss, math.exp(loss), bits, corpus.unigram(text), corpus.bigram(text), tokens, size)
 
@@ -97,18 +132,3 @@ def simple_models(run: StoredRun) -> tuple[float, float]:
         raise CorpusError("the text has changed since the run")
     windows = corpus.report(key, settings["run"]["eval_windows"])
     return corpus.unigram(windows), corpus.bigram(windows)
-
-
-def open_any(name: str, round_: int | None = None) -> GPT2:
-    """Load a model from a run directory, a folder that transformers wrote, or the hub. Raises UsageError if missing."""
-    if (Path(name).expanduser() / "ledger.sqlite").is_file():
-        return open_model(open_run(name), round_)[1]
-    folder = find_model(name)
-    shape = read_shape(folder)
-    return GPT2(shape, read_weights(folder, shape))
-
-
-def text_bytes(windows: Tokens) -> int:
-    """Count the bytes of the tokens to predict (all but the first of each window); end-of-text tokens have 0 bytes."""
-    predicted = windows[:, 1:]
-    return len(load().decode_bytes(predicted[predicted != EOT].astype(np.int64).tolist()))

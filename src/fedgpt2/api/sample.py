@@ -7,11 +7,8 @@ from itertools import takewhile
 
 import torch
 
-from fedgpt2.api.evaluate import open_any
-from fedgpt2.api.runs import find_run
-from fedgpt2.data.tokenizer import EOT, load
-from fedgpt2.data.tokens import encode
-from fedgpt2.model.gpt2 import GPT2
+from fedgpt2.api.models import LanguageModel, open_any
+from fedgpt2.data.tokenizer import EOT
 from fedgpt2.model.hardware import device_errors, resolve
 from fedgpt2.model.sample import generate
 
@@ -30,21 +27,21 @@ def sample(
     device: str = "cpu",
 ) -> str:
     """Return `prompt` and its continuation by a run or another model (see `evaluate`), as `fedgpt2 sample` prints."""
-    place, found = resolve(device), open_any(find_run(model), round)
-    generator = torch.Generator().manual_seed(seed)
+    place, generator = resolve(device), torch.Generator().manual_seed(seed)
+    found = open_any(model, round).to(place)
     with device_errors(place):
-        found.bind(found.weights.to(place))
         pieces = continuation(found, prompt, tokens=tokens, temperature=temperature, top_k=top_k, generator=generator)
         return prompt + "".join(pieces)
 
 
 def continuation(
-    model: GPT2, prompt: str, *, tokens: int, temperature: float, top_k: int, generator: torch.Generator
+    model: LanguageModel, prompt: str, *, tokens: int, temperature: float, top_k: int, generator: torch.Generator
 ) -> Iterator[str]:
     """Yield the text that continues the prompt, in pieces: up to an end-of-text token or `tokens` tokens."""
-    start = torch.tensor([EOT, *encode(prompt).tolist()])
-    drawn = generate(model, start, tokens, temperature=temperature, top_k=top_k, generator=generator)
+    tokenizer = model.tokenizer
+    start = torch.tensor([EOT, *tokenizer.encode(prompt).tolist()])
+    drawn = generate(model.network, start, tokens, temperature=temperature, top_k=top_k, generator=generator)
     decoder = codecs.getincrementaldecoder("utf-8")("replace")  # a character may be split into several tokens
     for token in takewhile(lambda token: token != EOT, drawn):
-        yield decoder.decode(load().decode_single_token_bytes(token))
+        yield decoder.decode(tokenizer.decode([token]))
     yield decoder.decode(b"", final=True)

@@ -3,6 +3,7 @@
 import torch
 
 from fedgpt2.api.evaluate import simple_models
+from fedgpt2.api.models import LanguageModel, model_of
 from fedgpt2.api.runs import open_model, open_run
 from fedgpt2.api.sample import continuation
 from fedgpt2.model.gpt2 import GPT2, initialise
@@ -14,8 +15,11 @@ _PROMPTS = ("The people of the United States", "I recommend to the Congress", "O
 
 def learned(run_dir: str) -> list[str]:
     """Return the lines to print: losses and sample texts. Raises RunDirectoryError if no checkpoint can be read."""
-    run, trained, _ = open_model(open_run(run_dir))
-    untrained = GPT2(run.shape, initialise(run.shape, run.facts["seed"]))
+    run, network, _ = open_model(open_run(run_dir))
+    trained, untrained = (
+        model_of(run, network),
+        model_of(run, GPT2(run.shape, initialise(run.shape, run.facts["seed"]))),
+    )
     unigram, bigram = simple_models(run)
     generator = torch.Generator().manual_seed(0)
     lines = [f"of simple models of the same text: unigram {unigram:.2f}, bigram {bigram:.2f}", "", "samples:"]
@@ -28,7 +32,7 @@ def learned(run_dir: str) -> list[str]:
     return lines
 
 
-def _text(model: GPT2, prompt: str, generator: torch.Generator) -> str:
+def _text(model: LanguageModel, prompt: str, generator: torch.Generator) -> str:
     """Return a continuation of the prompt in one line, without control characters."""
     pieces = continuation(model, prompt, tokens=30, temperature=0.7, top_k=50, generator=generator)
     text = " ".join("".join(pieces).split())

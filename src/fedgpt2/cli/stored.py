@@ -12,9 +12,11 @@ import torch
 from fedgpt2.api.backup import backup
 from fedgpt2.api.evaluate import evaluate
 from fedgpt2.api.export import export
-from fedgpt2.api.runs import find_run, open_model, open_run
+from fedgpt2.api.models import open_any
+from fedgpt2.api.runs import find_run, run_folder
 from fedgpt2.api.sample import continuation
 from fedgpt2.cli.commands import BackupSettings, EvaluateSettings, ExportSettings, SampleSettings
+from fedgpt2.config import DataSource, path_of
 from fedgpt2.errors import UsageError
 from fedgpt2.model.hardware import device_errors, resolve
 
@@ -43,7 +45,11 @@ def _named(out: str) -> str:
 
 
 def run_evaluate(settings: EvaluateSettings) -> int:
-    """Print loss, perplexity and bits per byte; return the exit code."""
+    """Print loss, perplexity and bits per byte, or the scores on `--tasks`; return the exit code."""
+    if settings.tasks:
+        return _run_tasks(settings)
+    if settings.limit:
+        raise UsageError("--limit counts the examples of --tasks; for held-out text, use --windows")
     resolve(settings.device)  # so that a missing device is the only line
     model = find_run(settings.model)
     print(f"reading {model} and {settings.windows} windows of text; this may take minutes", file=sys.stderr)
@@ -59,14 +65,29 @@ def run_evaluate(settings: EvaluateSettings) -> int:
     return 0
 
 
+def _run_tasks(settings: EvaluateSettings) -> int:
+    if settings.data.source != DataSource().source:
+        print("--tasks does not read --data.source; a task takes a local file as NAME=FILE", file=sys.stderr)
+    choices = {"limit": settings.limit or None, "round": settings.round}
+    scores = evaluate(settings.model, tasks=settings.tasks, device=settings.device, **choices)
+    if settings.json:
+        print(json.dumps({"scores": [asdict(score) for score in scores]}))
+        return 0
+    rows = [(score.task, score.metric, score.shown(), score.scope()) for score in scores]
+    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+    for row in rows:
+        print("  ".join(map(str.ljust, row, widths)).rstrip())
+    return 0
+
+
 def run_sample(settings: SampleSettings) -> int:
     """Continue `--prompt`, or each prompt that the user enters in the terminal; return the exit code."""
     device = resolve(settings.device)
-    _, model, _ = open_model(open_run(settings.run_dir), settings.round or None)
+    model = open_any(settings.model or _run_or_export(settings.run_dir), settings.round or None).to(device)
     with device_errors(device):
         continued = partial(
             continuation,
-            model.bind(model.weights.to(device)),
+            model,
             tokens=settings.tokens,
             temperature=settings.temperature,
             top_k=settings.top_k,
@@ -77,6 +98,12 @@ def run_sample(settings: SampleSettings) -> int:
         else:
             _ask(continued)
     return 0
+
+
+def _run_or_export(folder: str) -> str:
+    """Return the folder that `--run.dir` names. Raises RunDirectoryError if it is neither a run nor a model."""
+    name = find_run(folder)
+    return name if any(path_of("--run.dir", name).glob("*.safetensors")) else str(run_folder(name))
 
 
 def _ask(continued: Callable[[str], Iterator[str]]) -> None:

@@ -126,7 +126,7 @@ def flags_of(settings: "DataclassInstance", prefix: str = "") -> tuple[Flag, ...
         many, is_group = isinstance(value, tuple), dataclasses.is_dataclass(value)
         if is_group:
             found += flags_of(value, f"{key}.")
-        else:
+        elif field.metadata:  # other fields are set by the program
             meta = {name: value for name, value in field.metadata.items() if name != "flag"}
             found.append(Flag(key, str if many else type(plain(value)), many, value, **meta))
     return tuple(found)

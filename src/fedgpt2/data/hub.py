@@ -218,7 +218,7 @@ def _retry(what: str, attempt: Callable[[], T], tries: int) -> T:
 @contextmanager
 def _get(url: str, expected: int, headers: Mapping[str, str] | None = None) -> Iterator[httpx2.Response]:
     """Send a GET request; yields the response before its body is read. Raises _TemporaryError, _PermanentError."""
-    token = get_token()
+    token = None if constants.HF_HUB_DISABLE_IMPLICIT_TOKEN else get_token()
     authorization = {"Authorization": f"Bearer {token}"} if token else {}
     headers = {"User-Agent": f"fedgpt2/{__version__}", **authorization, **(headers or {})}
     timeout = httpx2.Timeout(_SILENCE_SECONDS, connect=_CONNECT_SECONDS)
@@ -241,7 +241,8 @@ def _check_status(answer: httpx2.Response, expected: int) -> None:
     if status == 408 or 500 <= status < 600:
         raise _TemporaryError(f"the hub answers {status}", _asked_wait(answer.headers))
     if status in (401, 403):
-        raise _PermanentError(f"the hub denies access ({status}); HF_TOKEN may help")
+        withheld = ", if you unset HF_HUB_DISABLE_IMPLICIT_TOKEN" if constants.HF_HUB_DISABLE_IMPLICIT_TOKEN else ""
+        raise _PermanentError(f"the hub denies access ({status}); HF_TOKEN may help{withheld}")
     if status != expected:
         raise _PermanentError(f"the hub answers {status}, not {expected}")
 

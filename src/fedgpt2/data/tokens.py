@@ -1,12 +1,10 @@
 """Tokenise pages (groups of documents), cache their tokens, and cut them into windows (training sequences)."""
 
 import json
-import re
 from collections import OrderedDict
 from collections.abc import Sequence, Sized
 from dataclasses import dataclass, field
 from functools import cached_property
-from itertools import chain, pairwise
 from threading import Event, Lock
 
 import blake3
@@ -15,26 +13,18 @@ from numpy.typing import NDArray
 
 from fedgpt2.data.pages import PageSource, Pool
 from fedgpt2.data.store import Store
-from fedgpt2.data.tokenizer import EOT, VOCAB_SHA256, load
+from fedgpt2.data.tokenizer import EOT, VOCAB_SHA256, Tokenizer
 
 __all__ = ["TOKENS_VERSION", "TokenCache", "Tokens", "encode", "identity", "pack", "page_windows", "window_count"]
 
 Tokens = NDArray[np.uint16]
 
 TOKENS_VERSION = 1  # of the rules by which a page becomes tokens; programs of all releases share a cache
-_LONG_SPACE = re.compile(r"[^\S\x1c-\x1f]{100000,}")  # white space as tiktoken defines it
 
 
 def encode(text: str) -> Tokens:
-    """Return the tokens of a text, uint16 [t]; `<|endoftext|>` in it is treated as ordinary text.
-
-    tiktoken fails on a million white-space characters that are followed by any other character. So the text is cut
-    before the last character of a long run of white space. The tokens stay the same, because none spans the cut.
-    """
-    ends = (space.end() for space in _LONG_SPACE.finditer(text))
-    cuts = [0, *(end - 1 for end in ends if end < len(text)), len(text)]
-    parts = (load().encode_ordinary(text[start:end]) for start, end in pairwise(cuts))
-    return np.fromiter(chain.from_iterable(parts), dtype=np.uint16)
+    """Return the tokens of a text, uint16 [t]; `<|endoftext|>` in it is treated as ordinary text."""
+    return Tokenizer().encode(text)
 
 
 def pack(documents: Sequence[str]) -> Tokens:

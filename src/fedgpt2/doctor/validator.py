@@ -21,12 +21,12 @@ from fedgpt2.identity.pins import KeyBook
 from fedgpt2.identity.signing import MAX_AGE, MAX_AHEAD, Signer
 from fedgpt2.link.client import Address, AxonClient, open_session
 from fedgpt2.link.mirror import open_store
-from fedgpt2.model.pretrained import sized
 from fedgpt2.observe.board import Board
 from fedgpt2.observe.factory import lines_for
 from fedgpt2.observe.reasons import EXPLANATIONS
 from fedgpt2.observe.scalars import check_library
 from fedgpt2.observe.text import many, volume
+from fedgpt2.pretrained.folder import sized
 from fedgpt2.protocol.round_record import MinerRecord
 from fedgpt2.storage.files import existing
 from fedgpt2.types import Hotkey

@@ -25,8 +25,8 @@ from fedgpt2.event_loop import Stop, Stopped, off_loop, until_stopped
 from fedgpt2.identity.signing import Signer
 from fedgpt2.ledger.receipts import Outbox
 from fedgpt2.model.hardware import device_errors, prepare
-from fedgpt2.model.pretrained import initial_weights, sized
 from fedgpt2.observe.observer import Observer, RunStart
+from fedgpt2.pretrained.folder import initial_weights, sized
 from fedgpt2.ranking.table import ranks
 from fedgpt2.settings import plain
 from fedgpt2.simulate.attacks.base import Attack
@@ -97,7 +97,8 @@ async def run_simulation(
     with _folder(config) as folder:
         settings = await off_loop(resolve_for_run, _settings(config, folder))
         optimizer = replace(settings.optimizer, batch=config.optimizer.batch)  # no simulation plans its orders
-        config = plain(replace(config, codec=settings.codec, optimizer=optimizer, ranking=settings.ranking))
+        config = replace(config, model=settings.model, codec=settings.codec, ranking=settings.ranking)
+        config = plain(replace(config, optimizer=optimizer))
         check_names(settings)
         device = prepare(config.device, config.run.threads)
         try:

@@ -32,9 +32,9 @@ from fedgpt2.link.mirror import Mirror, open_store
 from fedgpt2.link.ports import reachable
 from fedgpt2.link.reverse import ReverseListener, ValidatorAddress
 from fedgpt2.model.hardware import device_errors, prepare
-from fedgpt2.model.pretrained import initial_weights, sized
 from fedgpt2.observe.observer import Observer, RunEnd, RunStart
 from fedgpt2.observe.text import announced, report_progress
+from fedgpt2.pretrained.folder import initial_weights, sized
 from fedgpt2.ranking.table import check_ranking
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.admission import Lease

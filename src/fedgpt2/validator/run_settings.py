@@ -10,6 +10,7 @@ import msgspec
 from fedgpt2.config import Model, Optimizer, ValidatorConfig, path_of
 from fedgpt2.config.defaults import DEFAULTS, MUONS, peak_rate, resolve
 from fedgpt2.config.flags import flags_of
+from fedgpt2.config.model import preset_of
 from fedgpt2.config.profiles import PROFILES
 from fedgpt2.errors import RunDirectoryError
 from fedgpt2.ledger.run_info import RunInfo, read_info
@@ -17,6 +18,7 @@ from fedgpt2.ranking.description import describe_rule
 from fedgpt2.ranking.places.audits import FEWEST
 from fedgpt2.settings import Auto, part_of, plain
 from fedgpt2.storage.files import disk_errors
+from fedgpt2.types import ModelShape
 
 __all__ = [
     "earlier_schedule",
@@ -25,6 +27,7 @@ __all__ = [
     "kept_settings",
     "resolve_for_run",
     "settings_json",
+    "stored_model",
 ]
 
 # The settings of the training. The others are those of the machine, such as device, wallet, miners and folders.
@@ -116,6 +119,10 @@ def resolve_for_run(config: ValidatorConfig) -> ValidatorConfig:
         found = read_info(path) if has_checkpoint(path) else None
     if found is None:
         return resolve(config)
+    if found.identity.init:  # the run has its own vocabulary, whatever its initial model has by now
+        preset = found.identity.preset if config.model.init else config.model.preset
+        own = replace(stored_model(found.settings, found.model), preset=preset, init=config.model.init)
+        config = replace(config, model=own)
     model = replace(config.model, init=found.identity.init or config.model.init)
     codec, optimizer, ranking = config.codec, config.optimizer, config.ranking
     if isinstance(optimizer.name, Auto) and found.identity.optimizer in MUONS:
@@ -126,6 +133,14 @@ def resolve_for_run(config: ValidatorConfig) -> ValidatorConfig:
         ranking = replace(ranking, rule=rule)
     resolved = resolve(replace(config, model=model, codec=codec, optimizer=optimizer, ranking=ranking), found.defaults)
     return replace(resolved, model=config.model)
+
+
+def stored_model(settings: Mapping[str, Any], shape: ModelShape) -> Model:
+    """Return a run's model, with its added tokens, from its config.json. Raises RunDirectoryError if it is damaged."""
+    try:
+        return replace(msgspec.convert(settings.get("model", {}), Model), preset=preset_of(shape))
+    except msgspec.ValidationError as error:
+        raise RunDirectoryError(f"the run's config.json is damaged: model: {error}") from error
 
 
 def has_checkpoint(path: Path) -> bool:

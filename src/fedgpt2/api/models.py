@@ -1,0 +1,62 @@
+"""Open a model wherever it is: in a run, in a folder that transformers reads, or on the Hugging Face hub."""
+
+import os
+from dataclasses import dataclass
+from pathlib import Path
+
+import torch
+
+from fedgpt2.api.runs import StoredRun, find_run, open_model, open_run
+from fedgpt2.config import Model
+from fedgpt2.data.tokenizer import END_OF_TEXT, Tokenizer
+from fedgpt2.errors import UsageError
+from fedgpt2.model.gpt2 import GPT2
+from fedgpt2.model.hardware import device_errors
+from fedgpt2.pretrained.folder import initial_weights, sized
+from fedgpt2.protocol.tensors import model_digest
+from fedgpt2.types import Digest
+from fedgpt2.validator.run_settings import stored_model
+
+__all__ = ["LanguageModel", "model_of", "open_any"]
+
+
+@dataclass(frozen=True)
+class LanguageModel:
+    """A GPT-2 with its tokeniser."""
+
+    network: GPT2
+    settings: Model  # with its added tokens
+
+    @property
+    def tokenizer(self) -> Tokenizer:
+        """The tokeniser for prompts, in which `<|endoftext|>` is one token, as in transformers."""
+        return Tokenizer((END_OF_TEXT, *self.settings.added_tokens))
+
+    def digest(self) -> Digest:
+        """Compute the digest of the weights, which must be on the CPU."""
+        return model_digest(self.network.weights.schema, self.network.weights.memory())
+
+    def to(self, device: torch.device) -> "LanguageModel":
+        """Move the weights to `device`; returns this model."""
+        with device_errors(device):
+            self.network.bind(self.network.weights.to(device))
+        return self
+
+
+def open_any(model: str | os.PathLike[str], round_: int | None = None) -> LanguageModel:
+    """Load a model to the CPU. `round_`: that of a run's checkpoint; None: the newest. Raises UsageError if missing."""
+    name = find_run(model)
+    if not name:
+        raise UsageError("--model is empty: name a run, a model's folder, or OWNER/NAME on the Hugging Face hub")
+    if Path(os.path.expanduser(name), "ledger.sqlite").is_file():
+        run, network, _ = open_model(open_run(name), round_)
+        return model_of(run, network)
+    if round_:
+        raise UsageError(f"--round {round_}: {name} is no run, so it has no rounds; leave --round out")
+    settings = sized(Model(init=name))
+    return LanguageModel(GPT2(settings.shape, initial_weights(settings)), settings)
+
+
+def model_of(run: StoredRun, network: GPT2) -> LanguageModel:
+    """Return weights of a run together with its tokeniser."""
+    return LanguageModel(network, stored_model(run.facts.get("settings", {}), run.shape))

@@ -1,0 +1,89 @@
+"""config.json, which states a model's sizes and what it computes."""
+
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from fedgpt2.data.tokenizer import EOT
+from fedgpt2.errors import UsageError
+from fedgpt2.pretrained.json_files import read_json, to_json
+from fedgpt2.types import ModelShape
+
+__all__ = ["config_files", "read_config", "stated_shape"]
+
+# settings that change what a GPT-2 computes, with their values in the published models
+_FIXED: Mapping[str, object] = {
+    "model_type": "gpt2",
+    "activation_function": "gelu_new",
+    "layer_norm_epsilon": 1e-5,
+    "scale_attn_weights": True,
+    "scale_attn_by_inverse_layer_idx": False,
+    "add_cross_attention": False,
+}
+_SAME_ACTIVATION = ("gelu_pytorch_tanh", "gelu_fast", "gelu_python_tanh", "gelu_accurate")  # all are gelu_new's formula
+# in the order of `ModelShape`: name, the other name that transformers accepts, default
+_SIZES = (
+    ("n_layer", "num_hidden_layers", 12),
+    ("n_head", "num_attention_heads", 12),
+    ("n_embd", "hidden_size", 768),
+    ("n_positions", "max_position_embeddings", 1024),
+    ("vocab_size", "vocab_size", 50257),
+)
+
+
+def read_config(folder: Path) -> dict[str, Any]:
+    """Read config.json. Raises UsageError unless it describes a GPT-2 that computes what the published ones do."""
+    config = read_json(folder / "config.json", dict[str, Any])
+    if config is None and (folder / "adapter_config.json").is_file():
+        raise UsageError(f"{folder} holds an adapter, not a model; join them with merge_and_unload() of peft, and save")
+    if config is None:
+        raise UsageError(f"{folder} holds no model: config.json is missing; name another folder")
+    stated = {**_FIXED, "model_type": None, **config}
+    if stated["activation_function"] in _SAME_ACTIVATION:
+        stated["activation_function"] = _FIXED["activation_function"]
+    for name, value in _FIXED.items():
+        if stated[name] != value:
+            raise UsageError(f"{folder}: no GPT-2 as published: {name} is {stated[name]!r}, not {value!r}")
+    if config.get("quantization_config"):
+        raise UsageError(f"{folder}: the weights are quantised; name the model from which they were made")
+    return config
+
+
+def stated_shape(folder: Path, config: Mapping[str, Any]) -> ModelShape:
+    """Return the sizes in the config.json of `folder`. Raises UsageError for sizes that no GPT-2 here can have."""
+    sizes = {name: config.get(other, config.get(name, default)) for name, other, default in _SIZES}
+    for name, size in sizes.items():
+        if type(size) is not int or not 0 < size < (1000 if name == "n_layer" else 1 << 20):
+            raise UsageError(f"{folder / 'config.json'}: {name} is {size!r}, which is no size of a model")
+    shape, inner = ModelShape(*sizes.values()), config.get("n_inner")
+    if shape.n_embd % shape.n_head:
+        raise UsageError(f"{folder / 'config.json'}: the width {shape.n_embd} is not a multiple of its heads")
+    if inner not in (None, 4 * shape.n_embd):
+        raise UsageError(f"{folder}: no GPT-2 as published: n_inner is {inner!r}, not {4 * shape.n_embd}")
+    if shape.vocab_size <= EOT:
+        raise UsageError(f"{folder}: vocab_size {shape.vocab_size} is of another tokeniser than GPT-2's")
+    return shape
+
+
+def config_files(shape: ModelShape, roles: Mapping[str, int]) -> dict[str, str]:
+    """Return config.json and generation_config.json (name -> content). `roles`: such as "pad_token" -> its id."""
+    named = {f"{role}_id": roles[role] for role in ("bos_token", "eos_token", "pad_token") if role in roles}
+    ids = {"bos_token_id": EOT, "eos_token_id": EOT} | named
+    config = {
+        **{name: _FIXED[name] for name in ("model_type", "activation_function", "layer_norm_epsilon")},
+        **dict.fromkeys(("attn_pdrop", "embd_pdrop", "resid_pdrop"), 0.0),
+        **ids,
+        "architectures": ["GPT2LMHeadModel"],
+        "dtype": "float32",
+        "initializer_range": 0.02,
+        "n_ctx": shape.block_size,
+        "n_embd": shape.n_embd,
+        "n_head": shape.n_head,
+        "n_layer": shape.n_layer,
+        "n_positions": shape.block_size,
+        "tie_word_embeddings": True,
+        "vocab_size": shape.vocab_size,
+    }
+    # training puts <|endoftext|> between documents, also if the model has an end token of its own
+    ends = {} if ids["eos_token_id"] == EOT else {"eos_token_id": [ids["eos_token_id"], EOT]}
+    return {"config.json": to_json(config), "generation_config.json": to_json({**ids, **ends})}

@@ -1,0 +1,143 @@
+"""A model's weights in safetensors: one file, or shards with an index. The safetensors library checks them."""
+
+import json
+import struct
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import Any
+
+import torch
+from msgspec import Struct
+from safetensors import SafetensorError, safe_open
+from torch import Tensor
+
+from fedgpt2.errors import UsageError
+from fedgpt2.model.state import FlatState
+from fedgpt2.pretrained.json_files import read_json
+from fedgpt2.protocol.tensors import PREFIX, write_header
+from fedgpt2.types import ModelShape, Schema
+
+__all__ = ["INDEX", "SINGLE", "file_header", "only_pickles", "read_weights", "weight_files"]
+
+SINGLE, INDEX = "model.safetensors", "model.safetensors.index.json"
+_EMBEDDING, _HEAD = "wte.weight", "lm_head.weight"  # the two names of the tied matrix
+_WRAPPERS = ("module.", "_orig_mod.", "transformer.")  # of DistributedDataParallel, torch.compile and GPT2LMHeadModel
+_PICKLES = ("pytorch_model.bin", "pytorch_model.bin.index.json")
+
+
+class _Index(Struct):
+    weight_map: dict[str, str]  # tensor -> file
+
+
+def weight_files(folder: Path, config: Mapping[str, Any]) -> list[str]:
+    """Return the names of the files with the weights, chosen as transformers does; they need not exist.
+
+    `config`: the content of config.json. Raises UsageError if the folder names no such file.
+    """
+    entry = str(config.get("transformers_weights") or _entry(folder))
+    index = read_json(folder / entry, _Index) if ".index." in entry else None
+    names = sorted(set(index.weight_map.values())) if index else [entry]
+    if outside := [name for name in names if Path(name).is_absolute() or ".." in Path(name).parts]:
+        raise UsageError(f"{folder}: names the file {outside[0]}, which is outside this folder")
+    return names
+
+
+def _entry(folder: Path) -> str:
+    """Return the file that holds or lists the weights; a variant such as model.fp16.safetensors if it is alone."""
+    variants = [file.name for glob in ("model.*.safetensors", "model.*.index.*.json") for file in folder.glob(glob)]
+    alone = [name for name in variants if "-of-" not in name]
+    found = [name for name in (SINGLE, INDEX) if (folder / name).is_file()] or (alone if len(alone) == 1 else [])
+    if found:
+        return found[0]
+    if any((folder / name).is_file() for name in _PICKLES):
+        raise only_pickles(str(folder), str(folder))
+    raise UsageError(f"{folder} holds no weights: it has neither {SINGLE} nor {INDEX}")
+
+
+def only_pickles(name: str, converted: str) -> UsageError:
+    """Return the error for a model without safetensors, with a way to convert it into the folder `converted`."""
+    return UsageError(
+        f"{name}: no {SINGLE}; other formats are not read, because such files can run programs. If you trust it, "
+        f"convert it: transformers.GPT2LMHeadModel.from_pretrained({name!r}).save_pretrained({converted!r})"
+    )
+
+
+def read_weights(folder: Path, config: Mapping[str, Any], stored: ModelShape, shape: ModelShape) -> FlatState:
+    """Read the weights of a model of the shape `stored` as fp32, on the CPU, for a model of the shape `shape`.
+
+    The two differ at most in their vocabulary. Rows of the embedding beyond it are left out; missing rows are the mean
+    of the others, so that their tokens start as unlikely ones. Raises UsageError if a file is missing or damaged, or a
+    tensor is missing, has another shape or is not finite.
+    """
+    tensors = dict(_tensors(folder, weight_files(folder, config)))
+    if not config.get("tie_word_embeddings", True) and not {_EMBEDDING, _HEAD} <= tensors.keys():
+        raise UsageError(f"{folder}: no GPT-2 as published: tie_word_embeddings is False")
+    _tie(folder, tensors)
+    _check_tensors(folder, tensors, stored.schema())
+    state = FlatState(shape.schema())
+    for name, view in state.views.items():
+        rows = min(len(view), len(tensors[name]))
+        view[:rows] = tensors[name][:rows]
+        if rows < len(view):
+            view[rows:] = view[:rows].mean(0)
+        if not torch.isfinite(view).all():
+            raise UsageError(f"{folder}: {name} holds NaN or Inf")
+    return state
+
+
+def _tensors(folder: Path, files: list[str]) -> Iterator[tuple[str, Tensor]]:
+    """Yield the tensors, mapped from their files, under the names that they have in the published checkpoints."""
+    for file in (folder / name for name in files):
+        if not file.is_file():
+            raise UsageError(f"{file} is missing; copy or download the model again")
+        try:
+            with safe_open(file, "pt") as opened:
+                yield from ((_published_name(name), opened.get_tensor(name)) for name in opened.offset_keys())
+        except (SafetensorError, OSError) as error:
+            raise UsageError(f"{file}: {_damage(file, error)}") from error
+
+
+def _published_name(name: str) -> str:
+    while name.startswith(_WRAPPERS):
+        name = name.partition(".")[2]
+    return name
+
+
+def _damage(file: Path, error: Exception) -> str:
+    with file.open("rb") as opened:
+        pointer = opened.read(64).startswith(b"version https://git-lfs")
+    return (
+        "is a pointer of Git LFS; fetch the file with git lfs pull" if pointer else f"damaged or incomplete ({error})"
+    )
+
+
+def _tie(folder: Path, tensors: dict[str, Tensor]) -> None:
+    """Give the tied matrix the embedding's name. Raises UsageError if the output head is another matrix."""
+    head = tensors.pop(_HEAD, None)
+    if head is None:
+        return
+    embedding = tensors.setdefault(_EMBEDDING, head)
+    if embedding is not head and not torch.equal(embedding.float(), head.float()):
+        raise UsageError(f"{folder}: no GPT-2 as published: {_HEAD} is not tied to {_EMBEDDING}")
+
+
+def _check_tensors(folder: Path, tensors: Mapping[str, Tensor], schema: Schema) -> None:
+    """Check the tensors against config.json. Attention masks and the heads of other tasks may be there, too."""
+    for name, size in schema.items():
+        value = tensors.get(name)
+        if value is None:
+            raise UsageError(f"{folder}: tensor {name} is missing")
+        if value.shape != size or not value.is_floating_point():
+            raise UsageError(f"{folder}: {name} is {value.dtype} {tuple(value.shape)}, not {size} as config.json says")
+    if further := [
+        name for name in tensors if name.startswith("h.") and name.endswith("weight") and name not in schema
+    ]:
+        raise UsageError(f"{folder}: has the tensor {further[0]}, which the model of its config.json lacks")
+
+
+def file_header(schema: Schema) -> bytes:
+    """Return the bytes before the fp32 values in model.safetensors, with the `format` that transformers requires."""
+    entries = json.loads(write_header(schema, "F32")[PREFIX:])
+    text = json.dumps({"__metadata__": {"format": "pt"}, **entries}, separators=(",", ":")).encode()
+    text += b" " * (-(PREFIX + len(text)) % 64)
+    return struct.pack("<Q", len(text)) + text

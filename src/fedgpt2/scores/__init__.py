@@ -1,0 +1,1 @@
+"""Scores of a model on the tasks of lm-evaluation-harness, such as LAMBADA and HellaSwag."""

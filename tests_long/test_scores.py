@@ -1,0 +1,160 @@
+"""`fedgpt2 evaluate --tasks` with the real lm-evaluation-harness, against the harness's own model of transformers."""
+
+import gzip
+import json
+import os
+import random
+import subprocess
+import sys
+
+import pyarrow as pa
+import pyarrow.parquet as pq
+import pytest
+
+import fedgpt2
+from fedgpt2.api.models import open_any
+from fedgpt2.cli.main import main
+from fedgpt2.errors import CorpusError, UsageError
+
+lm_eval = pytest.importorskip("lm_eval")
+pytestmark = pytest.mark.filterwarnings("ignore:::(?!fedgpt2)")
+
+WORDS = ["the", "people", "of", "United", "States", "Congress", "and", "naïve", "war", "peace", "猫", "to", "a"]
+
+
+def text(draw, least, most):
+    return " ".join(draw.choices(WORDS, k=draw.randint(least, most)))
+
+
+def passages():
+    draw = random.Random(0)  # noqa: S311
+    return [{"text": text(draw, 5, 90)} for _ in range(20)]  # some are longer than the model's context
+
+
+def stories():
+    draw = random.Random(1)  # noqa: S311
+    beginning = {"activity_label": "Voting", "ctx_a": "They met.", "ctx_b": "then"}
+    return [{**beginning, "endings": [text(draw, 1, 9) for _ in range(4)], "label": i % 4} for i in range(12)]
+
+
+def lines(rows):
+    return "".join(f"{json.dumps(row, ensure_ascii=False)}\n" for row in rows)
+
+
+@pytest.fixture(scope="module")
+def home(tmp_path_factory):
+    """A folder with a run, its export and two files of examples."""
+    home = tmp_path_factory.mktemp("scores")
+    flags = "--miners 1 --rounds 2 --model.preset tiny --data.source sample --run.eval_windows 2"
+    assert main(["simulate", *flags.split(), "--run.dir", str(home / "run")]) == 0
+    fedgpt2.export(home / "run", home / "export")
+    (home / "lambada.jsonl").write_text(lines(passages()), encoding="utf-8")
+    (home / "hellaswag.jsonl").write_text(lines(stories()), encoding="utf-8")
+    return home
+
+
+def test_every_kind_of_request_is_answered_as_by_the_model_of_the_harness(home):
+    from lm_eval.api.instance import Instance
+    from lm_eval.models.huggingface import HFLM
+
+    from fedgpt2.scores.adapter import HarnessModel
+
+    model, theirs = open_any(home / "export"), HFLM(str(home / "export"), device="cpu")
+    ours = HarnessModel(model.network, model.tokenizer, lambda _: None)
+    texts = [row["text"] for row in passages()]
+
+    def both(kind, arguments):
+        return (getattr(each, kind)([Instance(kind, {}, args, 0) for args in arguments]) for each in (ours, theirs))
+
+    pairs = [(each, " peace to") for each in (*texts, "", "war ", "a<|endoftext|>b")]
+    found, expected = both("loglikelihood", pairs)
+    assert [value for value, _ in found] == pytest.approx([value for value, _ in expected], abs=1e-3)
+    assert [greedy for _, greedy in found] == [greedy for _, greedy in expected]
+    found, expected = both("loglikelihood_rolling", [(each,) for each in texts])
+    assert found == pytest.approx(expected, rel=1e-5)
+    found, expected = both("generate_until", [(each, {"until": ["\n"], "max_gen_toks": 6}) for each in texts[:6]])
+    assert found == expected
+    assert any(found)
+
+
+def test_the_scores_are_those_of_the_harness_alone(home, capsys):
+    files = {"lambada_openai": home / "lambada.jsonl", "hellaswag": home / "hellaswag.jsonl"}
+    tasks = ",".join(f"{name}={file}" for name, file in files.items())
+    assert main(["evaluate", "--model", str(home / "export"), "--tasks", tasks, "--json"]) == 0
+    printed = capsys.readouterr()
+    ours = {(score["task"], score["metric"]): score["value"] for score in json.loads(printed.out)["scores"]}
+
+    import datasets
+
+    def local(name, rows):
+        splits = dict.fromkeys(("train", "validation", "test"), datasets.Dataset.from_list(rows))
+        return {"task": name, "custom_dataset": lambda **_: splits}
+
+    group = {"group": "both", "task": [local("lambada_openai", passages()), local("hellaswag", stories())]}
+    arguments = {"model_args": {"pretrained": str(home / "export")}, "device": "cpu", "bootstrap_iters": 0}
+    theirs = lm_eval.simple_evaluate("hf", tasks=[group], **arguments)["results"]
+    assert len(ours) == 4
+    assert ours == pytest.approx({(task, metric): theirs[task][f"{metric},none"] for task, metric in ours}, rel=1e-4)
+
+
+def test_the_card_gets_the_scores_of_its_own_weights(home, tmp_path):
+    run = tmp_path / "run"
+    fedgpt2.backup(home / "run", run)
+    (score, _) = fedgpt2.evaluate(run, tasks=[f"lambada_openai={home / 'lambada.jsonl'}"], limit=5)
+    card = fedgpt2.export(run, tmp_path / "export").path / "README.md"
+    row = f"| lambada_openai | {score.metric} | {score.shown()} | first 5 of 20 examples in lambada.jsonl |"
+    card.write_text(card.read_text(encoding="utf-8") + "My own words.\n", encoding="utf-8")
+    for _ in range(2):
+        fedgpt2.evaluate(card.parent, tasks=f"hellaswag={home / 'hellaswag.jsonl'}", limit=100)
+    written = card.read_text(encoding="utf-8")
+    assert [written.count(part) for part in (row, "| hellaswag | acc_norm |", "My own words.")] == [1, 1, 1]
+    assert "all 12 examples" in written
+    assert main(["simulate", "--miners", "1", "--rounds", "3", "--run.dir", str(run)]) == 0
+    fedgpt2.export(run, card.parent, overwrite=True)
+    assert "## Scores" not in card.read_text(encoding="utf-8")
+
+
+def test_every_form_of_a_file_gives_the_same_examples(tmp_path):
+    from fedgpt2.scores.examples import read_examples
+
+    rows, file = stories(), tmp_path / "examples"
+    windows = lines(rows).replace("\n", "\r\n\r\n")
+    forms = [json.dumps(rows, indent=2).encode(), gzip.compress(lines(rows).encode())]
+    for form in (*forms, windows.encode("utf-8-sig"), windows.encode("utf-16")):
+        file.write_bytes(form)
+        assert read_examples(file).to_list() == rows
+    pq.write_table(pa.Table.from_pylist(rows), file)
+    assert read_examples(file).to_list() == rows
+
+
+@pytest.mark.parametrize(
+    ("content", "why"),
+    [
+        ("", "it is empty"),
+        ('{"text": "a b"}\n{"text": "a', "line 2"),
+        ("[1, 2]", "no list of objects"),
+        ('{"content": "a b"}', "does not fit the task"),
+        ('{"text": "a b"}\n{"content": "a b"}', "does not fit the task"),
+    ],
+)
+def test_a_wrong_file_is_refused(home, tmp_path, content, why):
+    (tmp_path / "wrong.jsonl").write_text(content)
+    with pytest.raises(CorpusError, match=why):
+        fedgpt2.evaluate(home / "export", tasks=f"lambada_openai={tmp_path / 'wrong.jsonl'}")
+
+
+def test_a_misspelt_task(home):
+    with pytest.raises(UsageError, match="did you mean hellaswag"):
+        fedgpt2.evaluate(home / "export", tasks="helaswag")
+
+
+def test_without_the_hub_one_line_says_how_to_use_a_file(home, tmp_path):
+    def evaluate(tasks):
+        command = [sys.executable, "-m", "fedgpt2", "evaluate", "--model", "run", "--tasks", tasks]
+        offline = {"HF_HUB_OFFLINE": "1", "HF_HOME": str(tmp_path)}
+        return subprocess.run(command, cwd=home, env=os.environ | offline, capture_output=True, text=True, check=False)
+
+    refused = evaluate("hellaswag")
+    assert (refused.returncode, refused.stderr.count("\n")) == (1, 1)
+    followed = evaluate(refused.stderr.split()[-1].replace("FILE", "hellaswag.jsonl"))
+    assert (followed.returncode, followed.stderr, len(followed.stdout.splitlines())) == (0, "", 2)
