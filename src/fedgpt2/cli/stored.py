@@ -18,7 +18,7 @@ from fedgpt2.api.sample import continuation
 from fedgpt2.cli.commands import BackupSettings, EvaluateSettings, ExportSettings, SampleSettings
 from fedgpt2.config import DataSource, path_of
 from fedgpt2.errors import UsageError
-from fedgpt2.model.hardware import device_errors, resolve
+from fedgpt2.model.hardware import device_errors, prepare, resolve
 
 __all__ = ["run_backup", "run_evaluate", "run_export", "run_sample"]
 
@@ -66,6 +66,7 @@ def run_evaluate(settings: EvaluateSettings) -> int:
 
 
 def _run_tasks(settings: EvaluateSettings) -> int:
+    prepare(settings.device, torch.get_num_threads())  # a task takes minutes, so the faster allocator pays
     if settings.data.source != DataSource().source:
         print("--tasks does not read --data.source; a task takes a local file as NAME=FILE", file=sys.stderr)
     choices = {"limit": settings.limit or None, "round": settings.round}
