@@ -4,19 +4,21 @@ Each function returns `Flag.key` -> value, for the settings that its source give
 """
 
 import dataclasses
+import json
 import os
-import tomllib
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from numbers import Integral, Real
 from typing import Any
 
 from fedgpt2.config.flags import ENV_PREFIX, KINDS, Flag, suggestion, values_of, variable
+from fedgpt2.config.toml_file import read_toml
 from fedgpt2.errors import UsageError
 from fedgpt2.settings import Auto, path_of
 
 __all__ = ["FILE_VARIABLE", "from_environment", "from_file", "from_table"]
 
 FILE_VARIABLE = f"{ENV_PREFIX}_CONFIG"  # names a file as `--config` does
+_FREE_TEXT = ("prompt",)  # the settings that may have several lines
 
 
 def from_environment(flags: Sequence[Flag]) -> dict[str, Any]:
@@ -30,15 +32,7 @@ def from_file(file: str, flags: Sequence[Flag], ignored: Collection[str] = ()) -
 
     Raises UsageError if the file cannot be read, is not TOML, or has an unknown setting or a wrong value.
     """
-    try:
-        table = tomllib.loads(path_of("--config", file).read_text(encoding="utf-8-sig"))
-    except OSError as error:
-        raise UsageError(f"--config {file}: {error.strerror or error}") from error
-    except UnicodeDecodeError as error:
-        raise UsageError(f"--config {file}: not TOML: save it in UTF-8") from error
-    except ValueError as error:
-        raise UsageError(f"--config {file}: not TOML: {error}") from error
-    return from_table(table, flags, f"{file}: ", ignored)
+    return from_table(read_toml(path_of("--config", file), f"--config {file}"), flags, f"{file}: ", ignored)
 
 
 def from_table(
@@ -51,14 +45,48 @@ def from_table(
     known = {key: flag for flag in flags for key in flag.keys}
     values = {}
     for key, value in _flatten(table):
+        if source and key in known:
+            _check_entry(known[key], value, f"{source}{key}", repeated=known[key].key in values)
         if key in known:
             values[known[key].key] = _read(known[key], value, f"{source}{key} =")
         elif not source and (member := next((each for each in known if each.startswith(f"{key}.")), None)):
             raise UsageError(f"{key} is a group of settings: write {key}={{{member.partition('.')[2]!r}: ...}}")
         elif key not in ignored:
             shown = [key for key, flag in known.items() if flag.help]
-            raise UsageError(f"{source}unknown setting {key}{suggestion(key, [*shown, *ignored])}")
+            raise UsageError(f"{source}unknown setting {key}{_meant(key, [*shown, *ignored], in_file=bool(source))}")
     return values
+
+
+def _meant(key: str, keys: Collection[str], *, in_file: bool) -> str:
+    """Return a hint at the setting that an unknown `key` may stand for; empty if there is none."""
+    table, _, rest = key.partition(".")
+    if in_file and rest in keys:
+        return f"; if you mean {rest}, move it above the first heading, because [{table}] lasts until the next one"
+    return suggestion(key.lower().lstrip("-"), keys)
+
+
+def _check_entry(flag: Flag, value: object, name: str, *, repeated: bool) -> None:
+    """Raise UsageError for mistakes in a file that are valid TOML, with the corrected value."""
+    if repeated:
+        raise UsageError(f"{name} is given twice; remove one of the two")
+    if flag.many:
+        return
+    if flag.kind is str and isinstance(value, str) and flag.key not in _FREE_TEXT and min(value, default=" ") < " ":
+        path = json.dumps(value, ensure_ascii=False).replace("\\\\", "/").replace("\\", "/")
+        raise UsageError(f"{name} has a control character, since a backslash begins an escape sequence; write: {path}")
+    if not _fits(flag, value) and (corrected := _converted(flag, value)):
+        raise UsageError(f"{name} = {json.dumps(value, default=str)}: not {KINDS[flag.kind]}; write: {corrected}")
+
+
+def _converted(flag: Flag, value: object) -> str:
+    """Return, in TOML, the value of the setting's type that `value` stands for; empty if there is none."""
+    if isinstance(value, list):
+        return ""
+    whole = isinstance(value, float) and value.is_integer() and flag.kind is int
+    try:
+        return json.dumps(flag.read(f"{value:.0f}" if whole else str(value), ""))
+    except UsageError:
+        return ""
 
 
 def _flatten(table: Mapping[str, object], prefix: str = "") -> Iterator[tuple[str, object]]:
