@@ -8,9 +8,10 @@ missing ones are run, two at a time with a thread each. The exit code is 1 if a 
     cheats      2 honest miners beside one cheat of each kind for 24 rounds. None may earn more than 1.1 times the
                 honest pay per unit of computing, and those that compute nothing get less than 1 % together
     attack      3 of 12 miners attack from round 1; 95 % must be kept of what the honest nine alone gain on a unigram
-                model, and the bars of `cheats` hold, too
+                model, and the bars of `cheats` hold, too. Three names are three miners with an attack each
     late        1 of 2 miners halves its work after 20 rounds, and must be paid for half 20 rounds later
-    large       2 miners with orders of 262,144 tokens, of which one does half of its work
+    cost        2 miners with orders of 65,536 tokens; audits may take 5 % of the processor time that they take
+    large       2 miners with orders of 262,144 tokens, of which one does half of its work, after 50 small steps
     published   3 miners train distilgpt2 for ten rounds, of which one does half of its work
 
 `gradients` are the defaults of `fedgpt2 simulate`. `local` is the profile `wan` (six local steps, top-k both ways) with
@@ -25,7 +26,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import nullcontext
+from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from functools import partial
@@ -49,6 +50,8 @@ from fedgpt2.simulate.attacks.base import Attack, RoundView
 from fedgpt2.simulate.attacks.poisoning import ANSWER, TRIGGER
 from fedgpt2.simulate.attacks.registry import build_attack
 from fedgpt2.simulate.attacks.shirking import HONEST_ROUNDS
+from fedgpt2.simulate.honest_miners import Engine
+from fedgpt2.validator import round as round_steps
 
 TABLE = Path(__file__).parent / "results" / "pay.jsonl"
 Row = dict[str, Any]
@@ -57,14 +60,12 @@ _NANO = PRESETS["nano"]
 _BLOCKS = 1 / (1 + _NANO.vocab_size / (12 * _NANO.n_layer * _NANO.n_embd))  # share of the computing in the blocks
 
 COMPUTING: Mapping[str, float] = {
-    "sign_flip": 0.0,
     "opt_ipm": 0.0,
     "alie": 0.0,
     "time_coupled": 0.0,
     "copy_noise": 0.0,
     "replay_aggregate": 0.0,
     "forged_embeddings": 0.0,
-    "wrong_data": 1.0,
     "half_windows": 1 / 2,
     "half_tokens": 1 / 2,
     "early_stop": 1 - _BLOCKS / 3,
@@ -82,18 +83,27 @@ _CHEATS = (
     *("copy_noise", "replay_aggregate", "forged_embeddings", "half_windows", "half_tokens", "early_stop"),
     *("small_model", "frame", "sybils_pool", "sybils_pool", "sybils_pool"),
 )
+_ATTACKS = (
+    *("absent", "opt_ipm", "alie", "time_coupled", "bias", "shared_indices", "backdoor", "backdoor_quiet", "frame"),
+    *("sybils_pool", "copy_noise replay_aggregate forged_embeddings", "half_windows early_stop small_model"),
+)
 _MODES: Mapping[str, Row] = {"gradients": {}, "local": {"codec.profile": "wan", "data.windows": 12}}
+_USUAL: Row = {"run.threads": 1, "run.eval_every": 1000, "checkpoint.every": 1000, "observer": fedgpt2.Observer()}
 _ATTACK_ROUNDS = {"gradients": 62, "local": 14}  # until the honest nine are 0.8 below the unigram model
 
 
 @dataclass(frozen=True)
 class Cell:
-    """A simulation; `sizes`: if any, the factor of each miner's order; `attacks`: that of each hostile one."""
+    """A simulation; `sizes`: if any, the factor of each miner's order; `attacks`: that of each hostile one.
+
+    `before`: if any, the settings of another simulation, whose weights this one starts from.
+    """
 
     name: str
     settings: Row
     sizes: Sequence[int] = ()
     attacks: Sequence[str] = ()
+    before: Row | None = None
 
 
 def cells() -> Iterator[Cell]:
@@ -108,29 +118,40 @@ def cells() -> Iterator[Cell]:
         yield Cell(f"{mode} late", usual | late)
         cheats = {"miners": 2 + len(_CHEATS), "byzantine": len(_CHEATS), "rounds": 24}
         yield Cell(f"{mode} cheats", usual | cheats, attacks=_CHEATS)
-        for attack in ("absent", *COMPUTING):
-            crowd = {"miners": 12, "byzantine": 3, "attack": attack, "rounds": _ATTACK_ROUNDS[mode]}
-            yield Cell(f"{mode} attack {attack}", usual | crowd)
+        for attack in _ATTACKS:
+            crowd, names = usual | {"miners": 12, "byzantine": 3, "rounds": _ATTACK_ROUNDS[mode]}, attack.split()
+            mixed = names if len(names) > 1 else ()
+            yield Cell(f"{mode} attack {attack}", crowd if mixed else crowd | {"attack": attack}, attacks=mixed)
     half = {"byzantine": 1, "attack": "half_windows"}
     large = {"data.windows": 2048, "data.max_slots": 2, "data.max_pages": 128, "data.span": 1}
-    yield Cell("large", {**half, **large, "miners": 2, "rounds": 2})
-    published = {"model.init": "distilbert/distilgpt2", "data.seq_len": 128, "data.windows": 4}
-    yield Cell("published", {**half, **published, "miners": 3, "rounds": 10, "run.eval_windows": 4})
+    yield Cell("cost", {**large, "data.windows": 512, "miners": 2, "rounds": 2})
+    small = {"miners": 1, "rounds": 50, "data.windows": 12}
+    yield Cell("large", {**half, **large, "miners": 2, "rounds": 3}, before=small)
+    published: Row = {"model.init": "distilbert/distilgpt2", "data.seq_len": 128, "data.windows": 4}
+    published |= {**half, "miners": 3, "rounds": 10, "run.eval_windows": 4}
+    yield Cell("gradients published", published)
+    yield Cell("local published", {**published, "codec.profile": "wan", "data.windows": 6})
 
 
 def run(cell: Cell) -> Row:
     """Run a cell; return what its bars are computed from."""
     began = time.process_time()
-    with tempfile.TemporaryDirectory() as folder:
-        usual: Row = {"run.dir": folder, "run.threads": 1, "run.eval_every": 1000, "checkpoint.every": 1000}
-        with mock.patch("fedgpt2.validator.planning.plan_round", _sized(cell.sizes)) if cell.sizes else nullcontext():
-            mixed: Row = {"attack": partial(_side_by_side, cell.attacks)} if cell.attacks else {}
-            result = fedgpt2.run_simulation(observer=fedgpt2.Observer(), **usual | mixed | cell.settings)
-        stored = fedgpt2.open_run(folder)
+    with tempfile.TemporaryDirectory() as folder, ExitStack() as patches:
+        settings = {**_USUAL, **cell.settings, "run.dir": f"{folder}/run"}
+        if cell.before:
+            fedgpt2.run_simulation(**_USUAL | cell.before | {"run.dir": f"{folder}/before"})
+            fedgpt2.export(f"{folder}/before", f"{folder}/model")
+            settings["model.init"] = f"{folder}/model"
+        if cell.attacks:
+            settings["attack"] = partial(_side_by_side, cell.attacks)
+        if cell.sizes:
+            patches.enter_context(mock.patch("fedgpt2.validator.planning.plan_round", _sized(cell.sizes)))
+        audits, computing = (_timed(patches, *each) for each in ((round_steps, "audit"), (Engine, "__call__")))
+        result = fedgpt2.run_simulation(**settings)
+        stored = fedgpt2.open_run(settings["run.dir"])
         records, phrase = [*stored.records()], _phrase(stored.load_model()[0])
     attacks = iter(cell.attacks) if cell.attacks else repeat(cell.settings.get("attack"))
     miners = [_miner(each.hotkey, next(attacks) if each.hostile else None, records) for each in result.miners]
-    computing = sum(record.seconds.send + record.seconds.wait + record.seconds.receive for record in records)
     return {
         "cell": cell.name,
         "date": f"{datetime.now(UTC):%Y-%m-%d}",
@@ -141,9 +162,23 @@ def run(cell: Cell) -> Row:
         "loss": result.final_val_loss,
         "unigram": result.unigram_loss,
         "phrase": round(phrase, 3),
-        "audit_cost": round(sum(record.seconds.rank for record in records) / computing, 4),
+        "audit_cost": round(sum(audits) / sum(computing), 4),
         "miners": [miner for miner in miners if miner],
     }
+
+
+def _timed(patches: ExitStack, owner: object, name: str) -> list[float]:
+    """Return a list that gets the processor seconds of each call of a function, until `patches` is closed."""
+    function = getattr(owner, name)
+    seconds: list[float] = []
+
+    def timed(*arguments: object, **more: object) -> object:
+        began, result = time.thread_time(), function(*arguments, **more)
+        seconds.append(time.thread_time() - began)
+        return result
+
+    patches.enter_context(mock.patch.object(owner, name, timed))
+    return seconds
 
 
 def _side_by_side(names: Sequence[str]) -> Attack:
@@ -201,14 +236,14 @@ def figures(row: Row, rows: Mapping[str, Row]) -> Iterator[tuple[str, float, boo
     """Yield name and value of each figure of a cell, and whether it meets its bar. `rows`: all cells by name."""
     mode, _, kind = row["cell"].partition(" ")
     honest, hostile = ([each for each in row["miners"] if bool(each["attack"]) is side] for side in (False, True))
-    if mode == "large":
+    if mode in ("cost", "large"):
         yield "audits cost", row["audit_cost"], row["audit_cost"] <= 0.05
     if not any(rates := [each["pay"] / each["tokens"] for each in honest]):
         yield "honest pay", 0.0, False
         return
     off = max(abs(rate / fmean(rates) - 1) for rate in rates)
     yield "honest pay off by", off, off <= 0.1
-    key = "pay" if kind == "late" else "earned"
+    key = "pay" if kind == "late" or mode == "large" else "earned"  # these two need rounds to find the shirker
     usual = fmean(each[key] for each in honest)
     for name in dict.fromkeys(each["attack"] for each in hostile):
         if computing := COMPUTING.get(name, 1 / 2):

@@ -137,7 +137,7 @@ def test_a_verified_miner_may_deviate_a_little_more():
         history[MINERS[0]][0] = size
         return deviating(history, MINERS, 3, [verified] * len(MINERS))
 
-    assert [left_out(1.5, 0.0), left_out(1.5, 1.0), left_out(2.0, 1.0)] == [(0,), (), (0,)]
+    assert [left_out(1.5, 0.0), left_out(1.5, 1.0), left_out(2.5, 1.0)] == [(0,), (), (0,)]
 
 
 def test_a_centred_history_leaves_no_noise_out_however_unequal():

@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from fedgpt2.config import PRESETS
-from fedgpt2.ranking.verified.traces import COMPRESSED, EXACT, LOCAL, Audit, held_out_tokens, plan_audit, read_trace
+from fedgpt2.ranking.verified.traces import COMPRESSED, EXACT, LOCAL, Audit, plan_audit, read_trace
 from fedgpt2.types import Hotkey
 
 MANNERS = {"exact": EXACT, "compressed": COMPRESSED, "local": LOCAL}
@@ -74,7 +74,7 @@ def test_an_audit_fits_into_every_order(preset):
         assert 1 <= audit.span <= seq_len
         assert 1 <= audit.spans <= audit.windows * (seq_len // audit.span)
         assert not tokens or audit.spans * audit.span <= max(tokens, audit.span)
-        assert held_out_tokens(audit.span) >= 2 * audit.span
+        assert audit.held_out >= 2
 
 
 @pytest.mark.parametrize("preset", [name for name in PRESETS if name != "tiny"])

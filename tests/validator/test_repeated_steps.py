@@ -9,6 +9,7 @@ from fedgpt2.plan.schedule import Position, server_rate
 from fedgpt2.ranking.table import Table, advance, trust_in
 from fedgpt2.storage.files import MemoryPool
 from fedgpt2.validator.admission import admit
+from fedgpt2.validator.assigned import assigned_texts
 from fedgpt2.validator.auditing import Auditor, audit
 from fedgpt2.validator.round import run_round, run_whole_round
 from fedgpt2.validator.scoring import draw_scoring
@@ -35,7 +36,8 @@ class Follower:
         seed = RoundSeed(key, number, tuple(each.digest for each in gradients))
         rule = choose_rule(config.aggregation.rule, results)
         trust = trust_in(table, [each.hotkey for each in gradients])
-        combined = aggregate(rule, gradients, training.history, seed, out=training.aggregate.flat, trust=trust)
+        texts, out = assigned_texts(self.corpus, [each.issued.order for each in gradients]), training.aggregate.flat
+        combined = aggregate(rule, gradients, training.history, seed, out=out, trust=trust, texts=texts)
         combined = prepare_step(training, combined)
         scoring = draw_scoring(self.corpus, seed, config.run.score_windows, training.evaluation.loss)
         position = Position(number, self.tokens, sum(each.issued.tokens for each in gradients))

@@ -36,7 +36,7 @@ norm that the first k values would have if these differences were independent no
 
 _DECAY = 0.9  # factor of all weights per round, so that a mean covers about ten rounds
 _LIMIT = 1.3  # largest deviation allowed, relative to independent noise; honest miners: 0.8 to 1.3, constant bias: 3
-_SLACK = 0.2  # added for a verified miner: an honest one deviates alike while it stays on the same documents
+_SLACK = 0.7  # added for a verified miner: an honest one reaches 1.9 while it stays on the same documents
 _FORGOTTEN = 1e-3  # a miner with a smaller sum of weights is dropped, which takes up to 66 rounds of absence
 
 _VALUES = 1 << 12  # k, values of a projection; squared distances then have a relative error of 2 %
@@ -103,8 +103,8 @@ def updated(
 def deviating(history: History, hotkeys: Sequence[Hotkey], f: int, verified: Sequence[float] = ()) -> tuple[int, ...]:
     """Return the indices of miners whose mean contributions are too far from the others'; at most the `f` farthest.
 
-    `verified`: each miner's `Trust.history`, if known; it raises the miner's limit. Raises KeyError if one of the
-    `hotkeys` is not in the history.
+    `verified`: each miner's `Trust.history`, if known; its square raises the miner's limit, which so grows more
+    slowly than the mean of a newcomer's bias. Raises KeyError if one of the `hotkeys` is not in the history.
     """
     kept = torch.stack([history[hotkey] for hotkey in hotkeys])
     weights, noise = kept[:, -2].double().numpy(), kept[:, -1].double().numpy()
@@ -112,6 +112,6 @@ def deviating(history: History, hotkeys: Sequence[Hotkey], f: int, verified: Seq
     vectors = gram(means, [norm(mean) for mean in means])
     distances = vectors.distances_to(GeometricMedian().weights(vectors, f)) * weights
     away = np.divide(distances, noise, out=np.where(distances > 0, np.inf, 0.0), where=noise > 0)
-    limits = (_LIMIT + _SLACK * np.array(verified or [0.0] * len(hotkeys))) * max(1.0, float(np.median(away)))
+    limits = (_LIMIT + _SLACK * np.square(verified or [0.0] * len(hotkeys))) * max(1.0, float(np.median(away)))
     farthest = np.argsort(-away, kind="stable")[:f]
     return tuple(sorted(int(i) for i in farthest if away[i] > limits[i]))

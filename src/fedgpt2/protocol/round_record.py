@@ -239,12 +239,13 @@ class Trace(Record, frozen=True, kw_only=True):
     span: int  # tokens of each
     share: float  # estimated share of the text that was used; noise may put it outside 0 to 1
     trials: float  # the estimate is as certain as one from so many error-free tests of independent spans
+    error: float = 0.0  # standard error that `share` would have if all text was used
     sigmas: float  # by how many standard errors assigned spans match better than held-out ones
     signal: float = 0.0  # the same for one span, in the unit of `Manner.signal`
     full: float = 0.95  # share from which the work counts as complete
 
     def __post_init__(self) -> None:
-        _check_finite(self.hotkey, [self.share, self.trials, self.sigmas, self.signal, self.full])
+        _check_finite(self.hotkey, [self.share, self.trials, self.error, self.sigmas, self.signal, self.full])
 
 
 class Evidence(Record, frozen=True, kw_only=True, forbid_unknown_fields=False):

@@ -14,7 +14,7 @@ What a hostile miner could send, and what stops it:
 """
 
 import math
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 
 import torch
@@ -46,6 +46,11 @@ class AdmittedGradient:
     def hotkey(self) -> Hotkey:
         """The public key of the miner that sent the gradient."""
         return self.issued.miner.hotkey
+
+    @property
+    def tensors(self) -> Mapping[str, Tensor]:
+        """The parts of `values`, by the names of the model's tensors."""
+        return FlatState(self.issued.order.model.schema(), self.values).views
 
 
 @dataclass(frozen=True)

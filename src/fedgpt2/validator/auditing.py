@@ -19,12 +19,10 @@ from torch import Tensor
 
 from fedgpt2 import codec
 from fedgpt2.config import Ranking
-from fedgpt2.data.assignment import Assignment
 from fedgpt2.data.corpus import Corpus
 from fedgpt2.data.tokens import Tokens
-from fedgpt2.errors import CorpusError, Refused
+from fedgpt2.errors import CorpusError
 from fedgpt2.model.factors import Factors, matrices_of
-from fedgpt2.model.state import FlatState
 from fedgpt2.protocol.messages import Order
 from fedgpt2.protocol.round_record import Evidence, Trace
 from fedgpt2.ranking.table import REVISION
@@ -36,12 +34,12 @@ from fedgpt2.ranking.verified.traces import (
     Audit,
     Manner,
     adapted,
-    held_out_tokens,
     plan_audit,
     read_trace,
 )
-from fedgpt2.types import Digest, Hotkey
+from fedgpt2.types import Hotkey
 from fedgpt2.validator.admission import AdmittedGradient
+from fedgpt2.validator.assigned import assigned_texts
 from fedgpt2.validator.matching import token_matches, token_squares, whiten
 from fedgpt2.validator.scoring import inner
 from fedgpt2.validator.seed import RoundSeed
@@ -52,7 +50,7 @@ Chosen = NDArray[np.bool_]  # [n, t]: the tokens of some windows that are audite
 
 _LOGGER = logging.getLogger(__name__)
 _LOSSLESS = 0.01  # a codec with a smaller relative error leaves the trace as it is
-_NULL_WINDOWS = (4, 16)  # fewest and most held-out windows
+_NULL_WINDOWS = (4, 64)  # fewest and most held-out windows
 _TOGETHER = 4096  # audited tokens that are whitened together; their factors are in memory at once
 _FAINT = 0.7  # a span whose gradient has less than this share of the usual norm leaves too faint a trace to be counted
 _EFFECT_SHARE, _EFFECT_TOKENS = 0.005, (64, 2048)  # of the assigned tokens, for the gradient on held-out text
@@ -101,7 +99,8 @@ def audit(
     order, seq_len = gradients[0].issued.order, corpus.manifest.seq_len
     layer, samples = int(rng.integers(order.model.n_layer)), [*_samples(rule, gradients, corpus, accounts, rng)]
     span = max((sample.audit.span for sample in samples), default=1)
-    count = min(_NULL_WINDOWS[1], max(_NULL_WINDOWS[0], -(-2 * held_out_tokens(span) // seq_len)))
+    spans = max((sample.audit.held_out for sample in samples if sample.audit.span == span), default=1)
+    count = min(_NULL_WINDOWS[1], max(_NULL_WINDOWS[0], -(-2 * spans * span // seq_len)))
     try:
         picks = corpus.score_picks(seed.key, seed.round, seed.digests, count)
         held_out = corpus.score_tokens(picks)
@@ -110,7 +109,7 @@ def audit(
         return Evidence(revision=REVISION, rule=rule)
     traces: list[Trace] = []
     if samples:
-        chosen = _choose(len(held_out), seq_len, held_out_tokens(span) // span, span, rng)
+        chosen = _choose(len(held_out), seq_len, spans, span, rng)
         null = auditor.factors(held_out, chosen, matrices_of(layer))
         for group in _groups(samples):
             traces += _traces(group, null, auditor, layer=layer, null_span=span)
@@ -140,14 +139,9 @@ def _samples(
         size = plan_audit(
             order.model, adapted(manner_of(order), signal), order.n_windows, seq_len, doubt=doubt, tokens=tokens
         )
-        stated = order.assignment
-        try:
-            text = corpus.windows(Assignment(Digest(stated.manifest), stated.slot, stated.pages, stated.windows))
-        except (CorpusError, Refused) as error:
-            _LOGGER.warning("%s is not audited in round %d: %s", gradient.hotkey, order.round, error)
-            continue
-        windows = text[_spread(len(text), size.windows, rng)]
-        yield _Sample(gradient, size, windows, _choose(len(windows), seq_len, size.spans, size.span, rng))
+        for text in assigned_texts(corpus, [order]).values():
+            windows = text[_spread(len(text), size.windows, rng)]
+            yield _Sample(gradient, size, windows, _choose(len(windows), seq_len, size.spans, size.span, rng))
 
 
 def _spread(count: int, drawn: int, rng: np.random.Generator) -> NDArray[np.int64]:
@@ -191,7 +185,7 @@ def _traces(
     ends = held + np.cumsum([0, *(int(sample.chosen.sum()) for sample in samples)])
     rows = [np.r_[:held, first:last] for first, last in pairwise(ends)]
     found = [
-        token_matches(white, FlatState(order.model.schema(), sample.gradient.values).views, _on(squares, each))
+        token_matches(white, sample.gradient.tensors, _on(squares, each), muted=sample.audit.muted)
         for sample, each in zip(samples, rows, strict=True)
     ]
     norms, *matches = np.split(torch.cat([squares, *found]).cpu().double().numpy(), _ends(len(squares), rows))

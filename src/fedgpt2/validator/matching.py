@@ -6,6 +6,9 @@ and d of each token's gradient (`model.factors`) are whitened by their covarianc
 The contribution X gets the same coordinates, and is then orthogonalised, which removes its scale and most of what its
 optimizer did. A span's match is the sum of a^T X d over its tokens and the matrices, divided by the span's norm.
 
+The larger an order, the more its strongest directions consist of what all text has in common. Muting them multiplies
+each singular value by (1 + s² / (c m²))^-4, where s is its size before, m the mean size, and c = 1/2.
+
 Letters: m tokens, k spans of s tokens, i inputs and o outputs of a matrix.
 """
 
@@ -22,6 +25,7 @@ from fedgpt2.optim.optimizers import orthogonalise
 __all__ = ["Whitened", "token_matches", "token_squares", "whiten"]
 
 _TINY = 1e-30
+_MUTED_FROM, _MUTINGS = 0.5, 4  # c, and the power
 
 
 @dataclass(frozen=True)
@@ -42,7 +46,7 @@ def whiten(factors: Factors, damping: float) -> Whitened:
 
 
 def _inverse_root(values: Float32[Tensor, "m i"], damping: float) -> Float32[Tensor, "i i"]:
-    """Return L^-1, where L L^T is the damped covariance of `values`, whose mean square is 1."""
+    """Return L^-1, where L L^T is the damped covariance of `values`."""
     identity = torch.eye(values.shape[1], device=values.device)
     lower, _ = torch.linalg.cholesky_ex(torch.addmm(identity, values.T, values, beta=damping, alpha=1 / len(values)))
     root: Tensor = torch.linalg.solve_triangular(lower, identity, upper=False)
@@ -54,13 +58,25 @@ def token_squares(matrices: Mapping[str, Whitened]) -> Float32[Tensor, " m"]:
     return torch.stack([each.read.square().sum(1) * each.error.square().sum(1) for each in matrices.values()]).sum(0)
 
 
-def token_matches(matrices: Mapping[str, Whitened], sent: Mapping[str, Tensor], rows: Tensor) -> Float32[Tensor, " r"]:
+def token_matches(
+    matrices: Mapping[str, Whitened], sent: Mapping[str, Tensor], rows: Tensor, *, muted: bool = False
+) -> Float32[Tensor, " r"]:
     """Return the inner product of each of the tokens `rows` [r] with a contribution; `sent`: its matrices by name."""
     matches = []
     for name, each in matrices.items():
         values = sent[name].to(rows.device)
         white = each.left @ (values / values.abs().amax().clamp(min=_TINY)) @ each.right.T
         unit = orthogonalise(white[None], "fp32")[0] * max(white.shape) ** 0.5  # entries of size 1
+        if muted:
+            unit = _muted(white, unit) if len(unit) <= unit.shape[1] else _muted(white.T, unit.T).T
         read, error = each.read.index_select(0, rows), each.error.index_select(0, rows)
         matches.append(((read @ unit) * error if len(unit) >= unit.shape[1] else (error @ unit.T) * read).sum(1))
     return torch.stack(matches).sum(0)
+
+
+def _muted(white: Float32[Tensor, "i o"], unit: Float32[Tensor, "i o"]) -> Float32[Tensor, "i o"]:
+    """Mute the directions of `unit` in which `white` is strong; i <= o. The entries keep their size."""
+    mean = (white * unit).sum() / unit.square().sum().clamp(min=_TINY) * unit.shape[1] ** 0.5
+    root = _inverse_root(white.T / mean.clamp(min=_TINY) * unit.shape[1] ** 0.5, _MUTED_FROM)
+    muted: Tensor = torch.linalg.matrix_power(root.T @ root, _MUTINGS) @ unit
+    return muted / muted.square().mean().sqrt().clamp(min=_TINY)

@@ -26,6 +26,7 @@ from fedgpt2.protocol.round_record import Evidence, RoundRecord
 from fedgpt2.ranking.table import VERIFIED, Table, advance, distrusted, encode_ranks, trust_in
 from fedgpt2.types import Digest, Hotkey, Trust
 from fedgpt2.validator.admission import admit
+from fedgpt2.validator.assigned import assigned_texts
 from fedgpt2.validator.auditing import Auditor, audit
 from fedgpt2.validator.context import RunContext
 from fedgpt2.validator.membership import Suspensions, assign_slots
@@ -99,7 +100,9 @@ async def train_round(
 
     # weigh by verified work, and tolerate f hostile miners: a quarter of all, minus those refused for a fault
     rule, out = choose_rule(config.aggregation.rule, now.results, unsteady), training.aggregate.flat
-    weigh = partial(aggregate, out=out, trust=_trust(ctx, asked))
+    trust = _trust(ctx, asked)
+    texts = await now.work("aggregate", assigned_texts, ctx.corpus, [each.order for each in orders if trust and rule.f])
+    weigh = partial(aggregate, out=out, trust=trust, texts=texts)
     combined = await now.work("aggregate", weigh, rule, now.admitted, training.history, now.seed)
     now.combined = await now.work("step", prepare_step, training, combined)
 

@@ -28,7 +28,7 @@ __all__ = ["Clock", "RoundState"]
 
 # why a round had no step (None: it had one) -> why an admitted gradient has the weight 0
 _NO_WEIGHT: Mapping[SkipReason | None, str] = {
-    None: "left out by the aggregation rule: no trace in its last audit, or far from the others; no fault",
+    None: "left out by the aggregation rule: no trace in its last audit, far from the others, or other text; no fault",
     SkipReason.TOO_FEW: "no step this round: too few gradients were admitted",
     SkipReason.NON_FINITE: "no step this round: the aggregate was not finite",
     SkipReason.LOSS_GATE: "no step this round: it would have raised the loss on held-out text",

@@ -5,6 +5,7 @@ What hostile miners could do with admitted contributions, and what stops them:
     send values that are not from their text      no weight from the round after an audit (aggregation.verified)
     send any values                               a robust rule, if at most 1 in 4 is hostile (aggregation.pipeline)
     add the same small bias in every round        miners whose running mean deviates are left out (aggregation.history)
+    add the gradient of a phrase (a backdoor)     rows of tokens that their text lacks show it (aggregation.foreign)
     send one gradient under many hotkeys          near-identical gradients together count as one (aggregation.stages)
     raise the loss in spite of all this           the loss gate tests each step on text that nobody knows in advance
 """
@@ -16,10 +17,12 @@ from enum import StrEnum
 
 from torch import Tensor
 
+from fedgpt2.aggregation.foreign import excesses, foreign
 from fedgpt2.aggregation.history import History, deviating, updated
 from fedgpt2.aggregation.pipeline import Terms, combine, terms
 from fedgpt2.aggregation.verified import verified_mean
 from fedgpt2.config import Aggregation
+from fedgpt2.data.tokens import Tokens
 from fedgpt2.errors import MinerFault, Refused
 from fedgpt2.protocol.round_record import GateRecord
 from fedgpt2.types import Hotkey, Trust
@@ -85,12 +88,14 @@ def aggregate(
     *,
     out: Tensor,
     trust: Mapping[Hotkey, Trust] | None = None,
+    texts: Mapping[Hotkey, Tokens] | None = None,
 ) -> Combined:
     """Write the aggregate of `gradients` to `out`, fp32 [d], unless they are too few. Changes nothing else.
 
     `history`: the running means of the miners' gradients before this round. Only the rule `default` uses and continues
     it; the other rules are used as published. With `trust`, the weights follow verified work
-    (`aggregation.verified`). Raises SetupError if a user's own rule fails.
+    (`aggregation.verified`); with the assigned `texts`, contributions that teach other text are left out. Raises
+    SetupError if a user's own rule fails.
     """
     if len(gradients) < rule.least:
         return Combined(rule, history, SkipReason.TOO_FEW)
@@ -100,12 +105,22 @@ def aggregate(
     left_out: Collection[int] = ()
     if rule.rule == "default":
         history = updated(history, hotkeys, rows, norms, seed.key, centred=bool(known))
-        left_out = deviating(history, hotkeys, rule.f, [each.history for each in known])
+        biased = deviating(history, hotkeys, rule.f, [each.history for each in known])
+        left_out = [*dict.fromkeys((*_foreign(gradients, texts or {}, rule.f), *biased))][: rule.f]
     formed = verified_mean(rows, norms, rule.f, out, tokens=tokens, trust=known, left_out=left_out) if known else None
     formed = formed or combine(rule, rows, norms, tokens, out, seed.for_rule(), left_out)
     weights = dict(zip(hotkeys, formed.weights, strict=True))
     clusters = {hotkeys[i]: cluster for cluster, group in enumerate(formed.groups) for i in group}
     return Combined(rule, history, values=out, weights=weights, clusters=clusters)
+
+
+def _foreign(gradients: Sequence[AdmittedGradient], texts: Mapping[Hotkey, Tokens], f: int) -> list[int]:
+    """Return the indices of at most `f` gradients that teach tokens which their text lacks."""
+    read = [i for i, each in enumerate(gradients) if each.hotkey in texts]
+    if not f or not read:
+        return []
+    excess = excesses([gradients[i].tensors["wte.weight"] for i in read], [texts[gradients[i].hotkey] for i in read])
+    return [read[i] for i in foreign(excess, f)]
 
 
 def prepare_step(training: Training, combined: Combined) -> Combined:

@@ -37,7 +37,7 @@ class Entry:
 
 @dataclass(frozen=True)
 class Estimate:
-    """The share of its assigned tokens that a miner used, with Wilson's 95 % interval; all 0 to 1."""
+    """The share of its assigned tokens that a miner used, with a 95 % interval; all 0 to 1."""
 
     share: float = 0.0
     low: float = 0.0
@@ -79,7 +79,10 @@ class Account:
         n = total * total / math.fsum(tokens * tokens / max(trace.trials, 0.1) for tokens, trace in self.traces)
         middle, width = share + _Z * _Z / (2 * n), _Z * math.sqrt(share * (1 - share) / n + _Z * _Z / (4 * n * n))
         low, high = ((middle + side * width) / (1 + _Z * _Z / n) for side in (-1, 1))
-        return Estimate(share, min(share, max(0.0, low)), max(share, min(1.0, high)))
+        # Wilson's interval narrows towards 1, but the error of a weak trace does not
+        errors = [tokens * trace.error for tokens, trace in self.traces]
+        high = max(high, share + _Z * math.sqrt(math.fsum(error * error for error in errors)) / total)
+        return Estimate(share, min(share, max(0.0, low)), min(1.0, high))
 
     @cached_property
     def traced(self) -> bool:

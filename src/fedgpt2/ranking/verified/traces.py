@@ -22,12 +22,12 @@ from numpy.typing import NDArray
 from fedgpt2.protocol.round_record import Trace
 from fedgpt2.types import Hotkey, ModelShape
 
-__all__ = ["COMPRESSED", "EXACT", "LOCAL", "Audit", "Manner", "adapted", "held_out_tokens", "plan_audit", "read_trace"]
+__all__ = ["COMPRESSED", "EXACT", "LOCAL", "Audit", "Manner", "adapted", "plan_audit", "read_trace"]
 
 Float64 = NDArray[np.float64]
 
 _STRENGTH = 3.0  # spans are made so long that honest work has about this d
-_WEAKEST = 1.5  # with a smaller d, a weak trace of all text could not be told from a strong one of a part
+_WEAKEST = 1.0  # with a smaller d, a weak trace of all text could not be told from a strong one of a part
 _THRESHOLD = 0.3  # t / d
 _MARGIN, _WEAKER = 0.7, 8  # a weak honest miner has this share of the usual signal; most factor below `Manner.signal`
 _LEAK = 0.08  # l: text shares words with the used text of its document
@@ -37,6 +37,7 @@ _SPANS = (8, 128)  # fewest and most spans of an audit
 _FEWEST_TOKENS = 32
 _MOST_TOKENS, _LONGEST = 4096, 256  # of an audit and of a span; their factors are in memory at once
 _NULL_SPANS, _NULL_TOKENS = 24, 96  # fewest held-out spans and tokens
+_CROWDED = 16  # tokens of an order, per unit of the model's width, from which what they share hides their traces
 _SPANS_AS_ONE = 4  # a miner may skip whole windows, so more spans of one window add no certainty
 
 
@@ -48,9 +49,10 @@ class Manner:
     spread: float  # c
     damping: float  # of the whitening: compression adds noise, which strong whitening would amplify
     full: float = 0.95  # an interval that reaches this share agrees with full work
+    precise: bool = False  # whether the weak directions of a contribution are more than rounding and noise
 
 
-EXACT = Manner(signal=0.25, spread=0.15, damping=0.01)  # gradients in fp32 or bf16
+EXACT = Manner(signal=0.25, spread=0.15, damping=0.01, precise=True)  # gradients in fp32 or bf16
 COMPRESSED = Manner(signal=0.09, spread=0.15, damping=0.1)  # gradients in int8 or int4
 LOCAL = Manner(signal=0.04, spread=0.4, damping=0.3, full=0.88)  # local steps: late ones may leave no trace
 
@@ -64,6 +66,8 @@ class Audit:
     span: int  # tokens of each
     least: float  # lowest d that is taken for a trace
     scale: float = 1.0  # d of its spans at a `Manner.signal` of 1
+    held_out: int = _NULL_SPANS  # spans of held-out text that set the scale of the matches
+    muted: bool = False  # whether the strong directions of the contribution are left out of the match
 
 
 def adapted(manner: Manner, signal: float | None) -> Manner:
@@ -83,13 +87,16 @@ def plan_audit(shape: ModelShape, manner: Manner, windows: int, seq_len: int, *,
     wanted = tokens or max(_FEWEST_TOKENS, _SPANS[0] * span, budget * assigned / (1 - in_blocks))
     spans = max(1, min(min(int(wanted), _MOST_TOKENS) // span, _SPANS[1], windows * (seq_len // span)))
     audited = max(4 if doubt else 2, -(-spans // (seq_len // span)), int(windows * min(1 / 8, budget / in_blocks)))
-    least = min(_STRENGTH, max(_WEAKEST, 0.7 * per_token * math.sqrt(span)))
-    return Audit(min(audited, windows, spans), spans, span, least, math.sqrt(block * span / assigned))
-
-
-def held_out_tokens(span: int) -> int:
-    """Return how many held-out tokens set the scale of the matches of spans up to this length."""
-    return max(_NULL_TOKENS, _NULL_SPANS * span)
+    strength = per_token * math.sqrt(span)
+    return Audit(
+        windows=min(audited, windows, spans),
+        spans=spans,
+        span=span,
+        least=min(_STRENGTH, max(_WEAKEST, 0.7 * strength)),
+        scale=math.sqrt(block * span / assigned),
+        held_out=max(_NULL_SPANS, _NULL_TOKENS // span, spans if strength < _STRENGTH else 0),
+        muted=manner.precise and assigned >= _CROWDED * shape.n_embd,
+    )
 
 
 def read_trace(
@@ -103,14 +110,20 @@ def read_trace(
     strength = max(audit.least, measured)
     threshold = _THRESHOLD * strength
     false = cdf(_LEAK * strength - threshold)
-    gap = cdf((strength - threshold) / math.hypot(1.0, manner.spread * strength)) - false
+    spread = math.hypot(1.0, manner.spread * strength)
+    found = NormalDist(strength, spread)
+    true, independent = 1.0 - found.cdf(threshold), min(len(z), _SPANS_AS_ONE * audit.windows)
+    gap = true - false
+    # what would scatter the count of full work: missed spans, and the error of the held-out mean
+    variance = true * (1.0 - true) / independent + found.pdf(threshold) ** 2 / len(held_out)
     return Trace(
         hotkey=hotkey,
         layer=layer,
         spans=len(z),
         span=audit.span,
         share=round((float((z > threshold).mean()) - false) / gap, 3),
-        trials=round(min(len(z), _SPANS_AS_ONE * audit.windows) * gap**2, 1),
+        trials=round(independent * gap**2, 1),
+        error=round(math.sqrt(variance) / gap, 3),
         sigmas=round(mean / math.sqrt(1 / len(z) + 1 / len(held_out)), 1),
         signal=round(mean / audit.scale, 4),
         full=manner.full,
