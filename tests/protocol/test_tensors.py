@@ -5,6 +5,7 @@ import struct
 from math import prod
 
 import pytest
+import safetensors
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -101,6 +102,28 @@ def test_header_lengths_up_to_the_limit_are_read(length):
 def test_metadata_is_ignored():
     tree = entries_of(SCHEMA) | {"__metadata__": {"format": "pt"}}
     assert read_header(json.dumps(tree).encode(), SCHEMA, "F32").canonical
+
+
+HEADER = b'{"__metadata__":{"k":"v"},"a":{"dtype":"F32","shape":[1,2],"data_offsets":[0,8]}}'
+INSERTS = [
+    *(b"", b" ", b"\n", b"\0", b"\xef\xbb\xbf", b"\xff", b"\xed\xa0\x80", rb"\ud800", rb"\ud83d\ude00", rb"\u0061"),
+    *(b"-", b"0", b".0", b"e0", b"true", b"NaN", b"null", b"[]", b",", b'"x":1,', b'"x":null,', b'"x":"y",', b'"a":1,'),
+    *(b'"dtype":"F32",', b'"__metadata__":{},'),
+]
+
+
+def test_what_the_safetensors_library_refuses_is_refused():
+    spans = [(start, start + length) for start in range(len(HEADER) + 1) for length in (0, 1, 3, 9)]
+    headers = [HEADER[:start] + insert + HEADER[end:] for start, end in spans for insert in INSERTS]
+    accepted = 0
+    for header in (*headers, HEADER.decode().encode("utf-16-le")):
+        try:
+            read_header(header, {"a": (1, 2)}, "F32")
+        except ProtocolError:
+            continue
+        assert safetensors.deserialize(struct.pack("<Q", len(header)) + header + bytes(8)), header
+        accepted += 1
+    assert accepted > 100
 
 
 def test_a_header_tells_its_names_before_there_is_a_schema():

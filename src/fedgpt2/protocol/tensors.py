@@ -1,7 +1,8 @@
 """Digests, and the safetensors layout of encoded weights and gradients, checked before memory is allocated.
 
 A body (encoded tensors) has three parts: the header's length (8 bytes, little-endian), the JSON header, and the
-data. Senders write the canonical header; receivers accept any that describes exactly the expected tensors.
+data. Senders write the canonical header; receivers accept any that describes exactly the expected tensors,
+and that the safetensors library accepts.
 
 Orders are identified by SHA-256, blobs and models by BLAKE3 (O'Connor, Aumasson, Neves, Wilcox-O'Hearn 2020), which
 takes about 0.15 s per gigabyte on one core.
@@ -9,6 +10,7 @@ takes about 0.15 s per gigabyte on one core.
 
 import hashlib
 import json
+import re
 import struct
 from collections.abc import Iterable, Mapping, Set
 from dataclasses import dataclass
@@ -35,6 +37,7 @@ __all__ = [
 
 ITEM_BYTES: Mapping[str, int] = {"F32": 4, "BF16": 2, "U8": 1}  # dtype in safetensors -> bytes of a value
 PREFIX = 8  # bytes before the JSON header; they hold its length
+_SURROGATE = re.compile("[\ud800-\udfff]")  # JSON can escape half a character, which is no text
 _ALIGNMENT = 64  # bytes; the data begins on a cache line, so that views of it are aligned
 
 
@@ -137,13 +140,32 @@ def read_header(text: bytes, schema: Schema, dtype: str) -> Layout:
 
 def _entries(text: bytes) -> dict[str, object]:
     try:
-        header = json.loads(text)
+        header = json.loads(text.decode(), object_pairs_hook=_object, parse_int=_integer)
     except (ValueError, RecursionError) as error:
         raise ProtocolError(f"header is not JSON: {str(error)[:100]}") from error
     if not isinstance(header, dict):
         raise ProtocolError("header is not an object")
-    header.pop("__metadata__", None)
+    metadata = header.pop("__metadata__", None)
+    if metadata is not None and not (
+        isinstance(metadata, dict) and all(map(_is_text, (*metadata, *metadata.values())))
+    ):
+        raise ProtocolError("__metadata__ is not an object of strings")
     return header
+
+
+def _object(pairs: list[tuple[str, object]]) -> dict[str, object]:
+    members = dict(pairs)
+    if len(members) < len(pairs):
+        raise ValueError("a key is repeated")
+    return members
+
+
+def _integer(digits: str) -> int | float:
+    return -0.0 if digits == "-0" else int(digits)  # as the safetensors library reads it
+
+
+def _is_text(value: object) -> bool:
+    return isinstance(value, str) and not _SURROGATE.search(value)
 
 
 def _difference(got: Set[str], wanted: Set[str]) -> str:
@@ -157,7 +179,7 @@ def _span(name: str, entry: object, shape: tuple[int, ...], dtype: str) -> tuple
         raise ProtocolError(f"{name}: not a tensor entry")
     if entry["dtype"] != dtype:
         raise ProtocolError(f"{name}: dtype {str(entry['dtype'])[:20]}, not {dtype}", Reason.WRONG_DTYPE)
-    if entry["shape"] != list(shape):
+    if entry["shape"] != list(shape) or not all(type(size) is int for size in entry["shape"]):  # 2.0 == 2, true == 1
         raise ProtocolError(f"{name}: shape {str(entry['shape'])[:60]}, not {list(shape)}", Reason.WRONG_SHAPE)
     offsets = entry["data_offsets"]
     if not (isinstance(offsets, list) and len(offsets) == 2 and all(type(x) is int and x >= 0 for x in offsets)):
