@@ -28,6 +28,7 @@ nav:
   - How to:
       - Run a validator: run-a-validator.md
       - Run a miner: run-a-miner.md
+      - Load, export and score a model: models.md
       - Plan a run: planning.md
       - Use GPUs: gpus.md
       - Run a subnet: subnet.md

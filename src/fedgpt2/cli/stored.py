@@ -66,7 +66,7 @@ def run_evaluate(settings: EvaluateSettings) -> int:
 
 
 def _run_tasks(settings: EvaluateSettings) -> int:
-    prepare(settings.device, torch.get_num_threads())  # a task takes minutes, so the faster allocator pays
+    prepare(settings.device, torch.get_num_threads())  # a task takes minutes: use the fast kernels of training
     if settings.data.source != DataSource().source:
         print("--tasks does not read --data.source; a task takes a local file as NAME=FILE", file=sys.stderr)
     choices = {"limit": settings.limit or None, "round": settings.round}
