@@ -58,7 +58,7 @@ def test_a_miner_without_a_slot_is_told_apart_from_one_that_has_one(config, ledg
     ledger.lease_slots(MINERS[:2], 1, 2, 100)
     assert check_miner(config, ledger, INFO, []) is None
     why = check_miner(config, ledger, msgspec.structs.replace(INFO, hotkey=MINERS[2]), [])
-    assert why == "all 2 slots are leased to other miners; one is free again after 100 rounds without use"
+    assert why.startswith("all 2 slots are leased to other miners; one is free again after 100 rounds without use")
 
 
 def test_of_two_newcomers_to_the_last_slot_one_is_told(config, ledger):

@@ -84,7 +84,7 @@ async def test_rounds_that_burn(running, config, failure):
 async def test_refusals_that_cannot_clear_end_the_run(running, config, failure, done):
     miner = Miner(failure, range(2 * done, 1000))
     with running(config, {MINERS[0]: miner, MINERS[1]: miner}) as run:
-        with pytest.raises(NoGradientError, match=f"{failure.reason}: .*; (give|name) "):
+        with pytest.raises(NoGradientError, match=f"{failure.reason}: .*; (give|start) "):
             await run_rounds(run, 0, Notices())
         assert run.directory.ledger.last_round() == done
         assert "evaluation_key" not in json.loads((run.directory.path / "config.json").read_text())

@@ -55,7 +55,7 @@ def test_what_just_fits_is_accepted():
 @pytest.mark.parametrize(
     ("changes", "way_out"),
     [
-        ({"memory": NEEDED.memory - 1}, "of memory, this machine has .*: choose a smaller --model.preset"),
+        ({"memory": NEEDED.memory - 1}, "of memory, this machine has .*: .* choose a smaller --model.preset"),
         (
             {"scratch_in_memory": True},
             "of memory with contributions, .* tmpfs, .* a folder on a disk with --run.scratch",

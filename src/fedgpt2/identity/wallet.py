@@ -62,7 +62,8 @@ def _create(wallet: config.Wallet, file: Path) -> bool:
             if public.exists():
                 raise UsageError(
                     f"{public} exists but its secret file {file} does not; "
-                    f"restore it with: {_command('btcli wallet regen-hotkey', _BTCLI, wallet)}"
+                    f"restore it with: {_command('btcli wallet regen-hotkey', _BTCLI, wallet)} --overwrite; "
+                    f"or remove {public} to get a new key"
                 )
             try:
                 Wallet(wallet.name, wallet.hotkey, str(file.parents[2])).create_new_hotkey(suppress=True)

@@ -60,6 +60,7 @@ class Collector:
         self._deadlines = deadlines
         self._links: dict[str, Link | None] = {}  # axon -> link; None: not connected
         self._absent: dict[str, str] = {}  # axon -> why its miner cannot be reached
+        self._running: set[str] = set()  # those of these axons at which a miner answers
         self._changed = asyncio.Event()
         self._delivering: set[Hotkey] = set()  # miners whose receipts are being sent
         self._undelivered: set[Hotkey] = set()  # miners to which a delivery failed since the last call of `deliver`
@@ -104,8 +105,12 @@ class Collector:
         self._changed.set()
         self._send_receipts(link)
 
-    def disconnect(self, axon: str, why: str) -> None:
-        """Mark the miner at `axon` as unreachable; writes a notice, unless the reason `why` is the same as before."""
+    def disconnect(self, axon: str, why: str, *, running: bool = False) -> None:
+        """Mark the miner at `axon` as unusable; writes a notice, unless the reason `why` is the same as before.
+
+        `running`: the miner answers, but cannot take part.
+        """
+        self._running = self._running | {axon} if running else self._running - {axon}
         if self._absent.get(axon) != why:
             self._notice(f"{axon}: {why}; going on without it")
         self._links[axon], self._absent[axon] = None, why
@@ -141,7 +146,8 @@ class Collector:
         if self._error is not None:
             raise self._error
         if len(self.miners) < at_least:
-            raise NoMinersError(f"{self._missing(at_least)}; start miners first")
+            all_run = self._absent and self._absent.keys() <= self._running
+            raise NoMinersError(f"{self._missing(at_least)}{'' if all_run else '; start miners first'}")
         return self.miners
 
     def _all_known(self) -> bool:

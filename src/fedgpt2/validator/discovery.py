@@ -10,7 +10,7 @@ import aiohttp
 from msgspec import UNSET
 
 from fedgpt2.config import Axons, Codec, Limits, ValidatorConfig
-from fedgpt2.errors import PeerError, printable
+from fedgpt2.errors import NetworkError, PeerError, printable
 from fedgpt2.event_loop import off_loop
 from fedgpt2.identity.pins import KeyBook
 from fedgpt2.identity.signing import Signer
@@ -41,7 +41,8 @@ def check_miner(
         return why
     slots, lease, number = config.data.max_slots, config.data.lease, ledger.last_round() + 1
     if not ledger.has_slot(Hotkey(info.hotkey), number, slots, lease, connected):
-        return f"all {slots} slots are leased to other miners; one is free again after {lease} rounds without use"
+        free = f"one is free again after {lease} rounds without use"
+        return f"all {slots} slots are leased to other miners; {free}, or raise --data.max_slots"
     return None
 
 
@@ -146,11 +147,11 @@ class Discovery:
                 why = await self._admit(axon, info)
         except PeerError as error:
             axon.told = None
-            self._collector.disconnect(axon.name, str(error))
+            self._collector.disconnect(axon.name, str(error), running=not isinstance(error, NetworkError))
             return
         told, axon.told = axon.told, why
         if why is not None:
-            self._collector.disconnect(axon.name, why)
+            self._collector.disconnect(axon.name, why, running=True)
             if why != told:
                 await self._tell(axon, info.hotkey, why)
 

@@ -20,7 +20,7 @@ _ADVICE = {
         "give each miner a copy of this text and the same --data.source, unless it gets the text by --data.share; "
         "miners of version 0.1 need an exact copy, or an update"
     ),
-    Reason.UNKNOWN_CALLER: "name this validator's hotkey in the miners' --axon.validators",
+    Reason.UNKNOWN_CALLER: "start the miners with --axon.validators {validator}",
     Reason.STALE_REQUEST: "set the clocks of validator and miners",
     Reason.NORM_BOUND: "check --limits.gradient_norm",
     Reason.STALE_ORDER: "the run directory is older than the miners' journals, a higher attempt follows",
@@ -46,6 +46,7 @@ class NoGradientError(SetupError):
         failures = [each.failure for each in results if each.failure is not None]
         first = {failure.reason: failure for failure in reversed(failures)}
         advice = next((_ADVICE[reason] for reason in first if reason in _ADVICE), "see what the miners print")
+        advice = advice.format(validator=results[0].result.issued.order.sender if results else "")
         whys = "; ".join(map(str, first.values()))
         super().__init__(f"round {number}: no gradient from {many(len(failures), 'miner')} ({whys}); {advice}")
         self.asked = len(failures)

@@ -175,7 +175,7 @@ def check(needed: Needs, machine: Machine) -> None:
     if needed.memory > machine.memory:
         raise SetupError(
             f"this run needs {volume(needed.memory)} of memory, this machine has {volume(machine.memory)}: "
-            "choose a smaller --model.preset"
+            "use a machine with more, or for a new run choose a smaller --model.preset or --model.init"
         )
     beside = needed.contributions if machine.same_disk else 0
     if needed.checkpoints + beside > machine.run_disk:

@@ -168,6 +168,8 @@ class RunDirectory:
                 raise CheckpointError(f"{path} is not the ledger's model")
         except CheckpointError as error:
             way_on = f"remove {path} to go on from the checkpoint before it"
+            if not self.ledger.checkpoints(1, self._there() - {name}):
+                way_on = f"there is no earlier one, so restore {path} from a backup, or choose another --run.dir"
             if isinstance(error, OtherOptimizerError):
                 way_on = f"use the --optimizer settings that {self.path / 'config.json'} lists"
             raise CheckpointError(f"{error}; {way_on}") from error
