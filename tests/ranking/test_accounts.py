@@ -50,6 +50,17 @@ def trust(table, name="a"):
     return trust_in(table, [name])[name]
 
 
+@pytest.mark.parametrize(("error", "paid"), [(0.0, 0.8), (0.2, 1.0)])
+def test_the_error_of_a_weak_trace_does_not_lower_the_pay(error, paid):
+    table = Table()
+    for number in range(1, 5):
+        record = audited(number, {"a": 0.8})
+        traces = tuple(msgspec.structs.replace(trace, error=error) for trace in record.evidence.traces)
+        evidence = msgspec.structs.replace(record.evidence, traces=traces)
+        table, _ = advance(table, msgspec.structs.replace(record, evidence=evidence))
+    assert table.accounts["a"].paid_share == pytest.approx(paid)
+
+
 def test_one_miner_is_paid_from_its_first_audit():
     assert pay(after(1, {"a": 1.0})) == {"a": 1.0}
 

@@ -38,6 +38,13 @@ def test_the_used_share_is_found_on_average(manner, strength, share):
     assert fmean(found) == pytest.approx(share, abs=0.04)
 
 
+@pytest.mark.parametrize("strength", [1.3, 3.0])
+def test_the_stated_error_is_about_the_scatter_of_full_work(strength):
+    rng, audit = np.random.default_rng(0), Audit(windows=128, spans=128, span=64, least=1.0)
+    traces = [read(*matches(rng, 1.0, strength), audit=audit) for _ in range(300)]
+    assert fmean(trace.error for trace in traces) == pytest.approx(np.std([trace.share for trace in traces]), rel=0.4)
+
+
 def test_without_work_the_sigmas_are_standard_normal_and_the_share_is_none():
     rng = np.random.default_rng(0)
     traces = [read(*matches(rng, 0.0, 3.0)) for _ in range(400)]

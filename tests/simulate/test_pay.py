@@ -88,6 +88,12 @@ def test_beside_an_attack_that_does_work_honest_miners_are_paid_in_full(run, att
     assert [miner.work.paid for miner in honest] == [1.0, 1.0]
 
 
+def test_a_quiet_backdoor_has_no_weight_from_the_first_round_on(run):
+    (hostile,), honest, rounds = run(miners=4, byzantine=1, attack="backdoor_quiet", rounds=2)
+    assert not any(miner.weight for record in rounds for miner in record.miners if miner.hotkey == hostile.hotkey)
+    assert all(miner.weight for miner in honest)
+
+
 def test_training_on_a_rivals_text_does_not_lower_its_pay(run):
     (hostile,), (victim,), _ = run(miners=2, byzantine=1, attack="frame", rounds=3)
     assert victim.work.paid == 1.0

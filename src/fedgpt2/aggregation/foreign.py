@@ -27,7 +27,7 @@ from fedgpt2.model.state import device_of
 __all__ = ["excesses", "foreign"]
 
 Embedding = Float32[Tensor, "v c"]
-Text = Shaped[np.ndarray, "windows tokens"]
+Text = Shaped[np.ndarray, "_windows _tokens"]
 
 _ALONG = 0.1  # cosine with m below which a row counts; at random weights, hidden states have little in common
 _ABSENT = 1 / 32
