@@ -78,7 +78,8 @@ def test_the_key_of_a_run_that_goes_on_stays(opened, config):
     assert runs[0] == runs[1]
 
 
-def test_a_finished_run_that_goes_on_draws_a_new_key_and_keeps_the_old_one_checkable(opened, config):
+async def test_a_finished_run_that_goes_on_draws_a_new_key_and_keeps_the_old_one_checkable(train, opened, config):
+    await train(config, 1)
     with opened(config) as (directory, _, _):
         old = directory.key
         directory.reveal_key()
@@ -90,17 +91,18 @@ def test_a_finished_run_that_goes_on_draws_a_new_key_and_keeps_the_old_one_check
     assert "evaluation_key" not in written
     assert written["evaluation_key_sha256"] == hashlib.sha256(new).hexdigest()
     assert written["earlier_keys"] == [
-        {"sha256": hashlib.sha256(old).hexdigest(), "key": old.hex(), "last_round": 0},
+        {"sha256": hashlib.sha256(old).hexdigest(), "key": old.hex(), "last_round": 1},
     ]
 
 
-def test_a_lost_key_shows(opened, config):
+async def test_a_lost_key_shows(train, opened, config):
+    await train(config, 1)
     with opened(config) as (directory, _, _):
         old = directory.key
     (config_path(config) / "evaluation.key").unlink()
     with opened(config):
         assert facts(config)["earlier_keys"] == [
-            {"sha256": hashlib.sha256(old).hexdigest(), "key": None, "last_round": 0}
+            {"sha256": hashlib.sha256(old).hexdigest(), "key": None, "last_round": 1}
         ]
 
 
@@ -290,10 +292,18 @@ OTHERS = {
 
 
 @pytest.mark.parametrize("case", OTHERS)
-def test_another_runs_directory_is_refused_untouched(case, opened, config):
-    changes, text = OTHERS[case]
-    with opened(config):
+async def test_a_start_without_a_round_binds_the_next_one_to_nothing(case, train, opened, config):
+    with opened(with_settings(config, **OTHERS[case][0])):
         pass
+    await train(config, 1)
+    with opened(config) as (_, _, done):
+        assert (done, facts(config)["earlier_manifests"]) == (1, [])
+
+
+@pytest.mark.parametrize("case", OTHERS)
+async def test_another_runs_directory_is_refused_untouched(case, train, opened, config):
+    changes, text = OTHERS[case]
+    await train(config, 1)
     before = {path: path.read_bytes() for path in config_path(config).rglob("*") if path.is_file()}
     with (
         pytest.raises(RunDirectoryError, match=f"holds a run with {text}; choose another --run.dir"),
@@ -303,9 +313,8 @@ def test_another_runs_directory_is_refused_untouched(case, opened, config):
     assert {path: path.read_bytes() for path in config_path(config).rglob("*") if path.is_file()} == before
 
 
-def test_other_text_is_another_run(opened, config, corpus):
-    with opened(config):
-        pass
+async def test_other_text_is_another_run(train, config, corpus):
+    await train(config, 1)
     other = open_corpus(Data(source="sample", max_slots=4, max_pages=2, seq_len=8), 64, 1337)
     other.close()
     with (

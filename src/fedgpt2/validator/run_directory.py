@@ -1,6 +1,7 @@
 """The run directory: create it for a new run, or resume the run that it holds.
 
 A run is resumed only with the same model, text, seed, optimizer and state codec; otherwise the directory is refused.
+A start that finished no round binds the next one to nothing: one of its settings may be why it failed.
 `ledger.run_info` defines `config.json`, `validator.round_lines` defines `rounds.jsonl`.
 """
 
@@ -54,7 +55,7 @@ class RunDirectory:
         self.ledger = ledger
         self.key = key
         self.run_id = ledger.meta("run_id") or ""
-        begun = found.identity.init if found and ledger.last_round() else None
+        begun = found.identity.init if found else None
         self.init = config.model.init if begun is None else begun
         self.buffers = BufferPool(scratch_folder(config))
         self.outbox = Outbox(ledger.waiting_receipts())
@@ -246,6 +247,7 @@ def open_run_directory(
         with contextlib.closing(_open_ledger(path, found)) as ledger:
             check_same_run(config, manifest, started=ledger.last_round() > 0)
             key = _evaluation_key(path, draw, revealed=found is not None and found.finished)
+            found = found if ledger.last_round() else None
             ledger.create(draw(32).hex() if ledger.meta("run_id") is None else "")
             write_durably(path / "manifest.json", msgspec.json.format(manifest.to_bytes(), indent=2) + b"\n")
             directory = RunDirectory(path, config, manifest, ledger, key, found)
@@ -267,13 +269,11 @@ def _checkpoint_bytes(training: Training) -> int:
 def check_same_run(config: ValidatorConfig, manifest: Manifest, *, started: bool) -> None:
     """Raise RunDirectoryError if `--run.dir` holds a run that differs in settings that cannot change.
 
-    `started`: whether it has finished a round. If not, `--model.init` may change, because it may be why the run failed.
+    `started`: whether it has finished a round. If not, all settings may change.
     """
     path = path_of("--run.dir", config.run.dir)
     found = read_info(path)
-    begun = found.identity if found else None
-    if begun and not started:
-        begun = msgspec.structs.replace(begun, init=None)
+    begun = found.identity if found and started else None
     if begun and (begun.state_codec, config.codec.state) == ("bf16", "fp32"):  # as the profile `lan` needs it
         begun = msgspec.structs.replace(begun, state_codec="fp32")  # the run goes on from the rounded weights
     if begun and (difference := begun.difference(_identity(config, manifest))):
