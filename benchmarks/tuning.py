@@ -84,7 +84,8 @@ def measure(cell: str, text: Text, keep: Path | None) -> dict[str, object]:
 
 def open_model(name: str | Path) -> GPT2LMHeadModel:
     """Open a model without dropout, and with torch's faster kernel for the same activation."""
-    return GPT2LMHeadModel.from_pretrained(name, activation_function="gelu_pytorch_tanh", use_cache=False).eval()
+    model = GPT2LMHeadModel.from_pretrained(name, activation_function="gelu_pytorch_tanh", use_cache=False)
+    return model.train(mode=False)
 
 
 def loop(model: GPT2LMHeadModel, windows: np.ndarray, rate: float, batch: int = 1024, warmup: int = 0) -> None:
@@ -93,7 +94,7 @@ def loop(model: GPT2LMHeadModel, windows: np.ndarray, rate: float, batch: int = 
     optimizer = torch.optim.AdamW(model.parameters(), lr=rate, fused=True)
     schedule = get_linear_schedule_with_warmup(optimizer, warmup, len(steps))
     for step in steps:
-        mean_loss(model, step).backward()
+        torch.autograd.backward(mean_loss(model, step))
         torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)
         optimizer.step()
         schedule.step()
@@ -104,7 +105,7 @@ def train(text: Text, folder: Path, flags: list[str]) -> Path:
     """Run `fedgpt2 train` in a new folder; return its export."""
     folder.mkdir(parents=True)
     (folder / "text.txt").write_text(text.training)
-    command = ["train", "--data.source", f"text:{folder}/text.txt", "--model.init", MODEL, "--tokens", str(TOKENS)]
+    command = ["train", "--data.source", f"{folder}/text.txt", "--model.init", MODEL, "--tokens", str(TOKENS)]
     machine = ["--miners", "2", "--device", "cpu", "--run.threads", "1", "--run.dir", str(folder / "run")]
     closed = ["--dashboard.port", "0", "--validator.host", "127.0.0.1"]
     subprocess.run([sys.executable, "-m", "fedgpt2", *command, *machine, *closed, *flags], check=True)

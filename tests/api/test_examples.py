@@ -15,6 +15,7 @@ ROOT = Path(__file__).parents[2]
 
 def python(*words, folder):
     environment = os.environ | {"HOME": str(folder), "PYTHONPATH": str(ROOT / "src"), "FEDGPT2_DASHBOARD__PORT": "0"}
+    environment["FEDGPT2_VALIDATOR__HOST"] = "127.0.0.1"  # `train` would listen for other machines
     return subprocess.run([sys.executable, *words], cwd=folder, env=environment, capture_output=True, text=True)
 
 
@@ -23,6 +24,7 @@ def test_the_examples_of_the_manual_run(tmp_path):
     ran = python("-m", "doctest", "-v", "-o", "ELLIPSIS", str(ROOT / "docs" / "python.md"), folder=tmp_path)
     assert ran.returncode == 0, ran.stdout + ran.stderr
     assert (tmp_path / "my-gpt2" / "model.safetensors").exists()
+    assert (tmp_path / "runs/default/export/model.safetensors").exists()
 
 
 def test_the_import_loads_no_large_library(tmp_path):

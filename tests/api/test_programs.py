@@ -57,7 +57,7 @@ def test_the_error_of_a_local_miner_ends_the_training(small, tmp_path):
     before = psutil.Process().children()
     broken = {"strategy": "plugin", "plugin": "nowhere:gradient"}
     with pytest.raises(SetupError, match="nowhere"):
-        fedgpt2.train(gradient=broken, wallet={"path": tmp_path}, dashboard={"port": 0}, **small)
+        fedgpt2.train(gradient=broken, wallet={"path": tmp_path}, dashboard={"port": 0}, validator={"port": 0}, **small)
     assert set(psutil.Process().children()) <= set(before)
 
 
@@ -74,6 +74,7 @@ except KeyboardInterrupt:
 @pytest.mark.federation
 def test_ctrl_c_ends_the_training_and_the_command_resumes_it(tmp_path):
     environment = os.environ | {"HOME": str(tmp_path), "PYTHONPATH": SOURCE, "FEDGPT2_DASHBOARD__PORT": "0"}
+    environment["FEDGPT2_VALIDATOR__HOST"] = "127.0.0.1"  # `train` would listen for other machines
     how = {"cwd": tmp_path, "env": environment, "text": True, "stdout": subprocess.PIPE}
     with subprocess.Popen([sys.executable, "-u", "-c", TRAINING], **how) as script:
         next(line for line in script.stdout if "train_loss" in line)

@@ -12,7 +12,7 @@ from bittensor_core import Keypair
 from fedgpt2.errors import PeerError, PortInUseError, UsageError
 from fedgpt2.identity.signing import Signer
 from fedgpt2.link.http_server import Server
-from fedgpt2.link.reverse import ReverseListener, ValidatorAddress, open_connection
+from fedgpt2.link.reverse import Invitation, ReverseListener, ValidatorAddress, open_connection
 from fedgpt2.miner.program import validator_address
 
 VALIDATOR, MINER, STRANGER = (Signer(Keypair.create_from_uri(f"//{name}")) for name in ("V", "M", "S"))
@@ -166,3 +166,21 @@ async def test_a_port_in_use_is_named(address):
     other = ReverseListener(VALIDATOR.hotkey, [], proxies=False)
     with pytest.raises(PortInUseError, match=f"port {address.port} of .* choose another with --validator.port"):
         await other.start("127.0.0.1", address.port)
+
+
+async def test_only_the_secret_lets_an_unknown_miner_in(listener, address):
+    joined, third = [], Signer(Keypair.create_from_uri("//T"))
+    listener.invitation = Invitation("s3cret", 1, joined.append)
+    for prefix in ("/s3cret", "/proxy/s3cret"):
+        (await open_connection(STRANGER, address._replace(prefix=prefix))).transport.close()
+    for signer, prefix, reason in [
+        (STRANGER, "", "unknown_caller"),
+        (third, "/s3cre", "unknown_caller"),
+        (third, "/s3crét", "unknown_caller"),
+        (third, "/s3cret", "busy"),
+    ]:
+        with pytest.raises(PeerError) as refusal:
+            await open_connection(signer, address._replace(prefix=prefix))
+        assert refusal.value.reason == reason
+    await answers(listener, address)
+    assert joined == [STRANGER.hotkey]

@@ -18,7 +18,7 @@ from fedgpt2.observe.board import Board
 from fedgpt2.observe.chart import HELD_OUT, TRAIN, UNIGRAM, loss_chart
 from fedgpt2.observe.console import Live, miners_table
 from fedgpt2.observe.factory import observer_for
-from fedgpt2.observe.observer import RunEnd, RunStart
+from fedgpt2.observe.observer import Both, RunEnd, RunStart
 from fedgpt2.observe.text import Lines, count, duration, loss, round_line, short_key, volume
 from fedgpt2.protocol.round_record import MinerRecord, RoundRecord
 from tests.records import miner_record, round_record
@@ -307,3 +307,21 @@ def test_the_chart_never_leaves_its_frame(
 )
 def test_numbers_as_people_read_them(shown: str, expected: str) -> None:
     assert shown == expected
+
+
+def test_an_announced_line_stays_on_the_terminal_unbroken() -> None:
+    screen, line = io.StringIO(), "fedgpt2 miner " + "--flag value " * 12 + "[end]"
+    with Live(Console(file=screen, force_terminal=True, width=40, color_system=None)) as live:
+        Both(live, Board()).announce(line)
+        for number in range(9):
+            live.notice(str(number))
+    assert screen.getvalue().count(line) == 1
+
+
+@pytest.mark.parametrize(("text_tokens", "shown"), [(2000, ["2.50 passes"]), (10**9, []), (0, [])])
+def test_passes_over_the_text_include_earlier_starts(text_tokens: int, shown: list[str]) -> None:
+    written: list[str] = []
+    lines, record = Lines(written.append), row(4)
+    lines.started(msgspec.structs.replace(START, text_tokens=text_tokens, trained=5000 - record.tokens))
+    lines.round_done(record)
+    assert [part for part in written[-1].split("  ") if "passes" in part] == shown

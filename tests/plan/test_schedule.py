@@ -11,7 +11,7 @@ from fedgpt2.cli.parsing import parse
 from fedgpt2.config import Optimizer, ValidatorConfig
 from fedgpt2.config.defaults import resolve
 from fedgpt2.errors import UsageError
-from fedgpt2.plan.schedule import Position, evaluation_due, is_over, learning_rate
+from fedgpt2.plan.schedule import Position, evaluation_due, is_over, learning_rate, round_tokens
 
 BATCH = 1 << 19
 
@@ -79,7 +79,7 @@ def test_copies_of_settings_keep_their_meaning_and_encode_like_plain_values():
 
 def test_small_models_get_the_whitened_optimizer_with_planned_orders():
     names = [flags(f"--model.preset nano {more}").optimizer.name for more in ("", "--data.windows 8", "--model.init x")]
-    assert names == ["muon_whitened", "muon", "muon"]
+    assert names == ["muon_whitened", "muon", "adamw"]
 
 
 def test_a_run_keeps_the_defaults_that_it_began_with():
@@ -126,3 +126,32 @@ def test_the_first_limit_ends_a_run_with_an_evaluation():
     for batch, last in ((BATCH, 20), (8192, 50)):
         assert next(at.round for at in positions(batch, 100) if is_over(config, at)) == last
         assert next(at.round for at in positions(batch, 100) if evaluation_due(config, at)) == last
+
+
+def test_fine_tuning_begins_with_small_steps_of_adamw():
+    config = flags("--model.init x")
+    assert (config.optimizer.name, config.data.seq_len) == ("adamw", 0)
+    assert [round_tokens(config, before) for before in (0, 102_400, 10**8)] == [1024, 2048, 32768]
+    assert flags("--model.init x --device cpu").data.seq_len == 128
+    assert resolve(config) == config
+
+
+def test_what_is_given_for_fine_tuning_keeps_its_meaning():
+    config = flags("--model.init x --device cpu --optimizer.batch 8192 --optimizer.lr 1e-5 --data.seq_len 0")
+    assert (round_tokens(config, 0), config.data.seq_len) == (4096, 0)
+    assert learning_rate(config, Position(50, 10**6, 8192)) == 1e-5
+    assert flags("--model.init x --device cpu --data.windows 8").data.seq_len == 0
+
+
+@pytest.mark.parametrize("version", [1, 2])
+def test_earlier_fine_tuning_keeps_its_defaults(version):
+    config = flags("--model.init x --device cpu", version=version)
+    assert (config.optimizer.name, config.data.seq_len, round_tokens(config, 0)) == ("muon", 0, 16384)
+    assert learning_rate(config, Position(50, 10**6, 8192)) == 1e-5
+
+
+def test_with_patience_a_small_text_is_evaluated_in_every_pass():
+    config = flags("--model.init x --run.patience 3")
+    evaluated = [at.after // 1024 for at in positions(1024, 8192) if evaluation_due(config, at)]
+    assert evaluated[:12] == [4, 8, 12, 16, 20, 24, 28, 32, 40, 48, 56, 64]
+    assert evaluated[-2:] == [8192 - 512, 8192]

@@ -24,6 +24,7 @@ from fedgpt2.ranking.replay import table_of
 from fedgpt2.ranking.table import Rank, ranks
 from fedgpt2.storage import checkpoints
 from fedgpt2.types import ModelShape
+from fedgpt2.validator.checkpoint_state import read_state
 
 __all__ = ["StoredRun", "find_run", "holds_run", "open_model", "open_run", "run_folder", "stored_ranking"]
 
@@ -62,9 +63,10 @@ class StoredRun:
             return stored_ranking(ledger) or list(ranks(table_of(ledger.records())[0]))
 
     def load_model(self, round_: int | None = None) -> tuple[GPT2, int]:
-        """Load the weights after a round (None: the newest checkpoint) to the CPU; returns model and round.
+        """Load the weights after a round to the CPU; returns model and round.
 
         They are the weights that miners received, or their average over the last rounds if the checkpoint has it.
+        Without a round, they are the best ones if the run keeps them (`run.patience`), else the newest checkpoint's.
         Raises CheckpointError if the checkpoint is missing or damaged, or if its digest differs from the ledger.
         """
         if not self.checkpoints:
@@ -88,9 +90,10 @@ class StoredRun:
                 break
         else:
             raise CheckpointError(f"{folder / name} is not the model that the ledger names")
-        for tensor, values in checkpoint.further.get("average", {}).items():
+        best = read_state(checkpoint.state).best if round_ is None and "best" in checkpoint.further else None
+        for tensor, values in checkpoint.further.get("best" if best else "average", {}).items():
             weights.views[tensor].copy_(values)
-        return model, number
+        return model, best.round if best else number
 
 
 def stored_ranking(ledger: Ledger) -> list[Rank]:

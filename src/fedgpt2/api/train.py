@@ -1,29 +1,43 @@
-"""Train on this machine: a validator in this process, and a miner process for each device."""
+"""Train on this machine: a validator in this process, a miner process for each device, and an export at the end."""
 
 import asyncio
+import json
 import os
 import sys
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import torch
 
+from fedgpt2.api.export import export
 from fedgpt2.api.running import observing, run
-from fedgpt2.api.runs import StoredRun
+from fedgpt2.api.runs import StoredRun, holds_run, open_run
 from fedgpt2.api.settings import from_python
 from fedgpt2.api.validator import serve_validator, trained_run
 from fedgpt2.compat.runs import run_info
-from fedgpt2.config import Axon, DataSource, MinerConfig, MinerRun, TrainConfig, ValidatorConfig, Wallet, path_of
-from fedgpt2.config.flags import flags_of
+from fedgpt2.config import (
+    Axon,
+    DataSource,
+    MinerConfig,
+    MinerRun,
+    ReversePort,
+    TrainConfig,
+    ValidatorConfig,
+    Wallet,
+    path_of,
+)
+from fedgpt2.config.flags import changed_flags
 from fedgpt2.errors import SetupError
 from fedgpt2.event_loop import Stop
 from fedgpt2.launch.local_miners import free_ports, is_free
 from fedgpt2.launch.process_group import ProcessGroup
 from fedgpt2.model.hardware import resolve, usable_cores
 from fedgpt2.observe.observer import Observer
-from fedgpt2.settings import part_of
+from fedgpt2.observe.text import many
+from fedgpt2.settings import Auto, part_of
 from fedgpt2.storage.files import exclusive
 
 __all__ = ["train"]
@@ -41,22 +55,54 @@ def train(
 ) -> StoredRun:
     """Train with a validator and `miners` miners of this machine, by default one per GPU, as `fedgpt2 train` does.
 
-    Miners in `axons` take part, too. The wallets, receipts and logs of the local miners are in `run.dir`. If one of
-    them ends, so does the run, with its error.
+    The run ends when the held-out loss stops falling, at `tokens` or `rounds`, or by Ctrl-C. The best weights are then
+    exported to the folder `export` in `run.dir`. Miners in `axons` take part, too, and those that have the printed
+    invitation. The wallets, receipts and logs of the local miners are in `run.dir`. If one of them ends, so does the
+    run, with its error.
     """
     chosen = from_python(TrainConfig(), config, settings)
+    chosen = replace(chosen, device=str(resolve("auto"))) if chosen.device == "auto" else chosen
     folder = path_of("--run.dir", chosen.run.dir)
     miners = _miners(chosen, folder)
     with (
         exclusive(folder / "logs", "is in use by another run; choose another --run.dir"),
-        ProcessGroup(folder / "logs") as processes,
         observing(observer, sys.stdout, chosen.log.format, chosen.run.scalars) as shown,
     ):
-        for number, miner in enumerate(miners, 1):
-            processes.start(f"miner-{number}", "fedgpt2", ("miner", *_flags(miner)))
-        validator = _validator(chosen, miners)
-        run(lambda stop: _supervised(validator, processes, stop, shown), handle_signals=handle_signals)
+        try:
+            _train(_validator(chosen, miners), miners, folder, shown, handle_signals=handle_signals)
+        except KeyboardInterrupt:
+            _export(folder, shown)
+            raise
+        _export(folder, shown)
     return trained_run(chosen)
+
+
+def _train(
+    validator: ValidatorConfig, miners: Sequence[MinerConfig], folder: Path, shown: Observer, *, handle_signals: bool
+) -> None:
+    devices = ", ".join(dict.fromkeys(miner.device for miner in miners))
+    shown.notice(f"the validator computes on {validator.device}, {many(len(miners), 'miner')} on {devices}")
+    with ProcessGroup(folder / "logs") as processes:
+        for number, miner in enumerate(miners, 1):
+            processes.start(f"miner-{number}", "fedgpt2", ("miner", *changed_flags(miner)))
+        run(lambda stop: _supervised(validator, processes, stop, shown), handle_signals=handle_signals)
+
+
+def _export(folder: Path, shown: Observer) -> None:
+    """Export the run if it has weights; an export of the same rounds stays, with the scores that it may have got."""
+    stored, out = open_run(folder) if holds_run(folder) else None, folder / "export"
+    if stored is None or not stored.checkpoints:
+        return
+    if _exported_head(out) != stored.head:
+        export(stored, out, overwrite=True)
+    shown.announce(f"transformers opens the model in {out}")
+
+
+def _exported_head(out: Path) -> object:
+    """Return the last hash of the ledger from which an export was made; None if there is no such export."""
+    with suppress(OSError, ValueError, KeyError):
+        return json.loads((out / "run.json").read_bytes())["ledger_head"]
+    return None
 
 
 def _miners(config: TrainConfig, folder: Path) -> list[MinerConfig]:
@@ -87,19 +133,23 @@ def _ports(config: TrainConfig, folder: Path, count: int) -> list[int]:
     return [own[i] if i < len(own) and is_free(own[i]) else new for i, new in enumerate(free_ports(count))]
 
 
-def _flags(config: MinerConfig) -> list[str]:
-    usual = set(flags_of(MinerConfig()))
-    return [f"{flag.name}={flag.default}" for flag in flags_of(config) if flag not in usual]
-
-
 def _validator(config: TrainConfig, miners: Sequence[MinerConfig]) -> ValidatorConfig:
     """Return the settings of a validator that waits for all local miners."""
-    addresses = (*(str(miner.axon.port) for miner in miners), *config.axons.addresses)
+    ports, axons = tuple(str(miner.axon.port) for miner in miners), config.axons
+    axons = replace(axons, addresses=ports + axons.addresses, own=ports + axons.own)
     return replace(
         part_of(config, ValidatorConfig),
-        axons=replace(config.axons, addresses=addresses, wait_seconds=max(config.axons.wait_seconds, _START_SECONDS)),
+        axons=replace(axons, wait_seconds=max(axons.wait_seconds, _START_SECONDS)),
+        validator=_reverse_port(config),
         round=replace(config.round, min_miners=max(config.round.min_miners, len(miners))),
     )
+
+
+def _reverse_port(config: TrainConfig) -> ReversePort:
+    """Return the port for other machines; if the usual one is taken, such as by a second run, any other."""
+    given = config.validator
+    port = free_ports(1)[0] if isinstance(given.port, Auto) and not is_free(given.port) else given.port
+    return replace(given, port=port, invite=given.invite and bool(port) and not config.chain.netuid)
 
 
 async def _supervised(config: ValidatorConfig, miners: ProcessGroup, stop: Stop, shown: Observer) -> None:

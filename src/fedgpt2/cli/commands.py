@@ -131,7 +131,7 @@ class SampleSettings:
     temperature: float = setting(0.8, "softmax temperature; 0: always the most likely token", least=0)
     top_k: int = setting(50, "number of most likely tokens to draw from; 0: all", least=0)
     seed: int = setting(0, "seed of the random draws", least=0, most=LARGEST_SEED)
-    round: int = setting(0, "round of the checkpoint to use; 0: the newest", least=0)
+    round: int = setting(0, "round of the checkpoint to use; 0: the best or newest", least=0)
     device: str = setting("cpu", _DEVICE_HELP)
 
 
@@ -156,7 +156,7 @@ class EvaluateSettings:
         common=True,
     )
     limit: int = setting(0, "number of examples to score in each of the --tasks; 0: all", common=True, least=0)
-    round: int = setting(0, "round of the run's checkpoint to use; 0: the newest", least=0)
+    round: int = setting(0, "round of the run's checkpoint to use; 0: the best or newest", least=0)
     json: bool = setting(False, "print one JSON object", common=True)
     device: str = setting("cpu", _DEVICE_HELP, common=True)
 
@@ -176,7 +176,7 @@ class ExportSettings:
 
     run_dir: str = setting("runs", _RUN_HELP, flag="run.dir")
     out: str = setting("", "folder for the model (required)")
-    round: int = setting(0, "round of the checkpoint to export; 0: the newest", least=0)
+    round: int = setting(0, "round of the checkpoint to export; 0: the best or newest", least=0)
     overwrite: bool = setting(False, "write into a folder that is not empty")
 
 
@@ -253,8 +253,8 @@ COMMANDS: Mapping[str, Command] = {
     "train": Command(
         TrainConfig(),
         "cli.validator:run_with_miners",
-        "Train a GPT-2 on this machine, with a validator and a miner for each GPU.",
-        "--device cpu --data.source sample --model.preset nano --rounds 20",
+        "Train a GPT-2 on this machine, with a miner for each GPU, and export the best weights.",
+        "--data.source my.txt --model.init distilbert/distilgpt2",
     ),
     "doctor miner": Command(
         DoctorMinerSettings(),

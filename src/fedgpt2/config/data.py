@@ -26,7 +26,12 @@ class DataSource(Settings):
 class Data(DataSource):
     """Training text and how it is split among the miners."""
 
-    seq_len: int = setting(0, "tokens per training window; 0: the context length of the model", least=0)
+    seq_len: int = setting(
+        auto(0),
+        "tokens per training window; 0: the context length of the model",
+        note="`auto` is 128 with `--model.init` on a CPU, unless `--data.windows` is given; else 0.",
+        least=0,
+    )
     windows: int = setting(
         auto(8),
         "windows (token sequences) per miner and round; auto or 0: by each miner's speed",

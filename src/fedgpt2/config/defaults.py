@@ -1,7 +1,7 @@
 """Defaults that depend on the model and on other settings. docs/planning.md has the values and their sources.
 
-A setting whose default is `auto(value)` gets its value here, unless the user has given one. A run that began with the
-first version of the defaults keeps them: each setting is then the plain `value`.
+A setting whose default is `auto(value)` gets its value here, unless the user has given one. A run keeps the version of
+the defaults with which it began: in the first, each setting is the plain `value`; the third added `_tuning`.
 """
 
 from collections.abc import Mapping
@@ -17,13 +17,17 @@ from fedgpt2.types import ModelShape
 
 __all__ = ["DEFAULTS", "MUONS", "PUBLISHED_BATCH", "most_windows", "peak_rate", "resolve"]
 
-DEFAULTS = 2  # version of the defaults; config.json states the one with which a run began
+DEFAULTS = 3  # version of the defaults; config.json states the one with which a run began
 MUONS = ("muon", "muon_whitened")  # the optimizers that a run may choose
 PUBLISHED_BATCH = 1 << 19  # tokens per step in the published recipes for GPT-2 small
 
 _LEAST_BATCH = 1 << 12
 _TUNING_BATCH = 1 << 15  # for a model that is already trained, as in nanoGPT's config/finetune_shakespeare.py
-_TUNING_RATE = 1e-5
+_TUNING_FIRST_BATCH = 1 << 10
+_TUNING_RATE = 1.5e-4  # at the width of GPT-2 small; benchmarks/tuning.py measures it, the first batch and the warm-up
+_TUNING_WARMUP = 3  # rounds
+_TUNING_WINDOW = 128  # on a CPU, where evaluations and audits of whole contexts would take longer than the training
+_FORMER_TUNING_RATE = 1e-5  # of the versions before the third
 _SMALL = PRESETS["small"]
 _RATES = {"muon": 3.6e-3, "adamw": 6e-4}  # for GPT-2 small: modded-nanogpt (its first records with Muon), llm.c
 _MOMENTA = {"muon": 0.95, "adamw": 0.9}
@@ -39,8 +43,9 @@ def resolve(config: ValidatorConfig, version: int = DEFAULTS) -> ValidatorConfig
     `config.model` must name the model's size. `version`: that of the defaults with which the run began.
     """
     config = with_profile(config)
+    config = _tuning(config) if config.model.init and version >= 3 else config
     optimizer = replace(config.optimizer, batch=config.optimizer.batch or _useful_batch(config))
-    if version < DEFAULTS:
+    if version < 2:
         return plain(replace(config, optimizer=replace(optimizer, lr=optimizer.lr or _plain_rate(config))))
     config = replace(config, optimizer=optimizer, data=_filled(config.data, {"windows": 0, "max_pages": 0}))
     by_tokens = bool(config.tokens) or not config.data.windows
@@ -86,7 +91,21 @@ def _has_recipe(config: ValidatorConfig) -> bool:
 
 
 def _plain_rate(config: ValidatorConfig) -> float:
-    return _TUNING_RATE if config.model.init else 2 / config.model.shape.n_embd
+    return _FORMER_TUNING_RATE if config.model.init else 2 / config.model.shape.n_embd
+
+
+def _tuning(config: ValidatorConfig) -> ValidatorConfig:
+    """Fill in the defaults for a model that is already trained: it learns most from many small steps at first."""
+    optimizer, shape = config.optimizer, config.model.shape
+    optimizer = replace(optimizer, lr=optimizer.lr or _TUNING_RATE * _SMALL.n_embd / shape.n_embd)
+    if optimizer.local_steps:  # the miners choose their optimizer, and the rounds must be long
+        return replace(config, optimizer=optimizer)
+    planned = isinstance(config.data.windows, Auto) or not config.data.windows
+    window = {"seq_len": min(_TUNING_WINDOW, shape.block_size)} if planned and config.device == "cpu" else {}
+    batch = {} if optimizer.batch else {"first_batch": _TUNING_FIRST_BATCH}
+    warmup = {"warmup": _TUNING_WARMUP} if isinstance(optimizer.warmup_tokens, Auto) else {}
+    optimizer = _filled(optimizer, {"name": "adamw", **batch, **warmup})
+    return replace(config, optimizer=optimizer, data=_filled(config.data, window))
 
 
 def _useful_batch(config: ValidatorConfig) -> int:

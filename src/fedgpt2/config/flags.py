@@ -20,7 +20,17 @@ from fedgpt2.settings import Auto, plain
 if TYPE_CHECKING:
     from _typeshed import DataclassInstance
 
-__all__ = ["ENV_PREFIX", "KINDS", "Flag", "flags_of", "replace_values", "suggestion", "values_of", "variable"]
+__all__ = [
+    "ENV_PREFIX",
+    "KINDS",
+    "Flag",
+    "changed_flags",
+    "flags_of",
+    "replace_values",
+    "suggestion",
+    "values_of",
+    "variable",
+]
 
 ENV_PREFIX = "FEDGPT2"
 
@@ -130,6 +140,12 @@ def flags_of(settings: "DataclassInstance", prefix: str = "") -> tuple[Flag, ...
             meta = {name: value for name, value in field.metadata.items() if name != "flag"}
             found.append(Flag(key, str if many else type(plain(value)), many, value, **meta))
     return tuple(found)
+
+
+def changed_flags(settings: "DataclassInstance") -> list[str]:
+    """Return `--name=value` for each setting that differs from the default of its class; none may be a list."""
+    usual = set(flags_of(type(settings)()))
+    return [f"{flag.name}={flag.default}" for flag in flags_of(settings) if flag not in usual]
 
 
 def values_of(settings: "DataclassInstance", prefix: str = "") -> dict[str, Any]:

@@ -65,6 +65,11 @@ class Axons(Settings):
         common=True,
         note="A HOTKEY alone stands for a miner that connects itself; this needs `--validator.port`.",
     )
+    own: tuple[str, ...] = setting(
+        (),
+        "those of --axons that you run yourself; a round with no others is not audited",
+        note="On a CPU, the audits of a large model take as long as a small order. `train` adds its own miners.",
+    )
     accept_new: bool = setting(False, "accept a changed hotkey at the address of a known miner")
     wait_seconds: float = setting(
         60.0, "seconds that a new run waits for enough miners and a first gradient before it gives up", least=0
@@ -78,6 +83,11 @@ class ReversePort(Settings):
     port: int = setting(0, "port for miners that connect themselves (--validator); 0: none", least=0, most=65535)
     host: str = setting("0.0.0.0", "address to bind")  # noqa: S104  (such miners are on other machines)
     proxies: bool = setting(False, "accept connections that came through a reverse proxy")
+    invite: bool = setting(
+        False,
+        "print a command with a secret, and accept every miner that is started with it",
+        note="Delete `invitation.key` in the run directory, and the next start has a new secret.",
+    )
 
 
 @dataclass(frozen=True)

@@ -52,6 +52,13 @@ class Run(Settings):
         0.0, "seconds without a gradient after which a run in progress ends; 0: never", least=0
     )
     scalars: str = setting("", "also write the losses for this library: tensorboard (in the run directory) or wandb")
+    patience: int = setting(
+        0,
+        "keep the best weights, and end after so many evaluations without better ones; 0: neither",
+        note="The run ends only if its last third has not lowered the held-out loss either. `export`, `sample` and "
+        "`evaluate` use the best weights.",
+        least=0,
+    )
 
 
 @dataclass(frozen=True)

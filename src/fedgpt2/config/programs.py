@@ -13,7 +13,7 @@ from fedgpt2.settings import Settings, auto, setting
 
 __all__ = ["MinerConfig", "SimulationConfig", "TrainConfig", "ValidatorConfig"]
 
-_DEVICE = "PyTorch device for computing: cpu, cuda, cuda:N or mps"
+_DEVICE = "PyTorch device for computing: cpu, cuda, cuda:N, mps, or auto: cuda if there is one"
 
 
 @dataclass(frozen=True)
@@ -78,6 +78,9 @@ class ValidatorConfig(Settings):
 class TrainConfig(ValidatorConfig):
     """Settings of `fedgpt2 train`: those of a validator, and those of the miners that it starts on this machine."""
 
+    validator: ReversePort = ReversePort(port=auto(8089), invite=True)
+    run: Run = Run(patience=3)
+    device: str = setting("auto", _DEVICE, common=True)
     miners: int = setting(0, "number of miners on this machine; 0: one per GPU, or one", common=True, least=0)
     gradient: Gradient = Gradient()
 

@@ -88,11 +88,12 @@ class Optimizer(Settings):
     name: str = setting(
         auto("muon"),
         "optimizer: muon, muon_whitened, adamw, sgd, or package.module:object",
-        note="`auto` is `muon`; for planned orders of a model below `small`, from random weights, `muon_whitened`.",
+        note="`auto` is `adamw` with `--model.init`; else `muon`, or `muon_whitened` for planned orders of a model "
+        "below `small`.",
     )
     lr: float = setting(
         auto(0.0),
-        "peak learning rate; auto: by the model's size and the batch, or 1e-5 with --model.init",
+        "peak learning rate; auto: by the model's size, the batch and --model.init",
         common=True,
         note="optimizers.md has the defaults.",
         least=0,
@@ -133,7 +134,15 @@ class Optimizer(Settings):
     batch: int = setting(
         0,
         "most tokens per optimizer step, of all miners together; 0: by the model's size",
-        note="A run begins with half as many. With a number for `--data.windows`, it limits nothing.",
+        note="With a number for `--data.windows`, it limits nothing.",
+        least=0,
+        suffixes=True,
+    )
+    first_batch: int = setting(
+        auto(0),
+        "most tokens of the first optimizer step; 0: half of --optimizer.batch",
+        note="Later steps may add a hundredth of the tokens trained so far. `auto` is 1,024 with `--model.init`, "
+        "unless `--optimizer.batch` is given; else 0.",
         least=0,
         suffixes=True,
     )

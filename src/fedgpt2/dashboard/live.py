@@ -85,6 +85,9 @@ class LiveRun(Observer):
         self._notices.append(line)
         self._loop.call_soon_threadsafe(self._send, "notice", line)
 
+    def announce(self, line: str) -> None:
+        """Leave the line out: it is for the operator, and may hold a secret."""
+
     def finished(self, end: RunEnd) -> None:
         """Show that the run is over."""
         self.ended, self.state = True, f"over after round {end.rounds}"

@@ -7,6 +7,8 @@ from functools import partial
 from itertools import takewhile
 from pathlib import Path
 
+from msgspec.structs import replace
+
 from fedgpt2.config import Dashboard
 from fedgpt2.dashboard.history import History
 from fedgpt2.dashboard.live import LiveRun
@@ -37,7 +39,7 @@ async def watched(
         if config.port:
             try:
                 address = await stack.enter_async_context(serve(run, config))
-                run.announce = partial(_announce, address, shown, opened)
+                run.set_up = partial(_announce, address, shown, opened)
                 observer = Both(shown, run)
             except SetupError as error:
                 shown.notice(f"no live page: {error}")
@@ -45,7 +47,7 @@ async def watched(
 
 
 def _announce(address: str, shown: Observer, opened: Callable[[str], None] | None) -> None:
-    shown.notice(f"live page: {address}")
+    shown.announce(f"live page: {address}")
     if opened:
         opened(address)
 
@@ -56,14 +58,14 @@ class _TrainedRun(LiveRun):
     If it is resumed, its rounds are read from the ledger when they are first requested, because there may be many.
     """
 
-    announce: Callable[[], None] | None = None  # called when the run is set up: before that, it may still be refused
+    set_up: Callable[[], None] | None = None  # called when the run is set up: before that, it may still be refused
     _unread = 0  # the last round, if no round is read yet
     _reading: asyncio.Task[None] | None = None
 
     def started(self, start: RunStart) -> None:
         super().started(start)
-        if self.announce:
-            self.announce()
+        if self.set_up:
+            self.set_up()
         if start.resumed_after:
             self.begin_reading()
             self._unread = start.resumed_after
@@ -111,7 +113,7 @@ async def show_run(
         with suppress(Stopped):
             attempt = await off_loop(_attempt, folder)
             run.end_reading(await until_stopped(stop, off_loop(read_rounds, folder)))
-            run.started(await until_stopped(stop, off_loop(simple)))
+            run.started(await until_stopped(stop, off_loop(lambda: _with_size(simple(), folder))))
             while True:  # another process may go on with the run
                 await until_stopped(stop, asyncio.sleep(_POLL_SECONDS))
                 if attempt != (attempt := await off_loop(_attempt, folder)):  # some rounds were discarded
@@ -128,6 +130,12 @@ def read_rounds(folder: Path, last: int = 0) -> History:
         for record in takewhile(lambda record: not last or record.round <= last, ledger.records()):
             history.add(record)
     return history
+
+
+def _with_size(start: RunStart, folder: Path) -> RunStart:
+    """Add the size of the text, if the run has stored it."""
+    with closing(Ledger(folder / "ledger.sqlite", reading=True)) as ledger:
+        return replace(start, text_tokens=int(ledger.meta("text_tokens") or 0))
 
 
 def _attempt(folder: Path) -> int:

@@ -6,10 +6,13 @@ validator had opened it. A miner keeps a few connections open, because the valid
 
 A reverse proxy may stand between the two, if it passes on upgrades. It may also serve the port under a path of its own,
 because the signature covers only /v1/connect, and encrypt the connections with TLS.
+
+A miner whose hotkey the validator does not know may connect if it is invited: its path is then /SECRET/v1/connect.
 """
 
 import asyncio
 import hashlib
+import hmac
 import socket
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import ExitStack, suppress
@@ -23,7 +26,7 @@ from fedgpt2.link.ports import listen
 from fedgpt2.protocol.messages import RefusalBody, decode, encode, http_status
 from fedgpt2.types import Hotkey
 
-__all__ = ["ReverseListener", "ValidatorAddress", "keep_connected", "open_connection"]
+__all__ = ["Invitation", "ReverseListener", "ValidatorAddress", "keep_connected", "open_connection"]
 
 _PATH = "/v1/connect"
 _UPGRADE = "Connection: Upgrade\r\nUpgrade: fedgpt2\r\n"
@@ -35,12 +38,21 @@ _UNREAD_MS = 60_000  # after this time, the kernel closes a connection whose oth
 _EMPTY = hashlib.sha256(b"").hexdigest()  # digest of an empty body
 
 
+class Invitation(NamedTuple):
+    """Lets up to `most` further miners connect if they know the `secret`; `joined` gets the hotkey of each."""
+
+    secret: str
+    most: int
+    joined: Callable[[Hotkey], None]
+
+
 class ReverseListener:
     """The validator's port for miners that open the connections; keeps them until a request needs one."""
 
     def __init__(self, receiver: Hotkey, miners: Iterable[Hotkey], *, proxies: bool) -> None:
         """`receiver`: the validator's hotkey; `miners`: hotkeys that may connect; `proxies`: as in `Authenticator`."""
-        allowed = frozenset(miners)
+        self.invitation: Invitation | None = None
+        self._named = allowed = frozenset(miners)
         self._authenticator = Authenticator(receiver, allowed=allowed, proxies=proxies)
         # by lower-case hotkey, because the host names of URLs have no capitals
         self._idle: dict[str, asyncio.Queue[socket.socket]] = {miner.lower(): asyncio.Queue() for miner in allowed}
@@ -107,7 +119,7 @@ class ReverseListener:
             async with asyncio.timeout(_SECONDS / 2):
                 try:
                     _keep_alive(caller)
-                    hotkey = self._authenticator.verify(_headers(await _request(caller)), _EMPTY, "GET", _PATH)
+                    hotkey = self._authenticate(await _request(caller))
                 except PeerError as error:
                     await loop.sock_sendall(caller, _refusal(error))
                     return
@@ -117,6 +129,20 @@ class ReverseListener:
             while waiting.qsize() >= _CONNECTIONS:  # the miner has opened others since, so these may be broken
                 waiting.get_nowait().close()
             waiting.put_nowait(caller)
+
+    def _authenticate(self, request: bytes) -> Hotkey:
+        """Return the hotkey of a miner that is named or invited. Raises PeerError for any other request."""
+        prefix, headers = _parse(request)
+        invitation, secret = self.invitation, prefix.rpartition("/")[2].encode()
+        invited = invitation is not None and hmac.compare_digest(secret, invitation.secret.encode())
+        self._authenticator.allowed = None if invited else self._named
+        hotkey = self._authenticator.verify(headers, _EMPTY, "GET", _PATH)
+        if invitation and not self.serves(hotkey.lower()):
+            if len(self._idle) >= len(self._named) + invitation.most:
+                raise Refused(Reason.BUSY, f"{invitation.most} miners have used this invitation already")
+            self._idle[hotkey.lower()] = asyncio.Queue()
+            invitation.joined(hotkey)
+        return hotkey
 
 
 class ValidatorAddress(NamedTuple):
@@ -242,8 +268,8 @@ async def _request(caller: socket.socket) -> bytes:
     return data
 
 
-def _headers(request: bytes) -> Mapping[str, str]:
-    """Return the headers of a request, by lower-case name. Raises ProtocolError unless it is GET /v1/connect."""
+def _parse(request: bytes) -> tuple[str, Mapping[str, str]]:
+    """Return the path before /v1/connect, and the headers by lower-case name. Raises ProtocolError for another path."""
     first, *lines = request.decode("latin-1").split("\r\n")[:-2]
     method, target, *_ = [*first.split(" "), ""]
     if method != "GET" or not target.endswith(_PATH):
@@ -252,7 +278,7 @@ def _headers(request: bytes) -> Mapping[str, str]:
     signed = [name for name, _ in pairs if name.startswith("x-bittensor-")]
     if len(set(signed)) < len(signed):
         raise ProtocolError("a signed header more than once")
-    return dict(pairs)
+    return target.removesuffix(_PATH), dict(pairs)
 
 
 def _refusal(error: PeerError) -> bytes:

@@ -80,11 +80,13 @@ def select(device: torch.device) -> None:
 
 
 def resolve(device: str) -> torch.device:
-    """Return the torch device for `--device`: cpu, cuda, cuda:N or mps (the GPU of a Mac).
+    """Return the torch device for `--device`: cpu, cuda, cuda:N, mps (the GPU of a Mac), or auto: cuda, else cpu.
 
     `cuda` is the first GPU; if torchrun has started several processes on this machine, each gets a GPU of its own.
     Raises UsageError for any other name, DeviceError if this machine does not have the device.
     """
+    if device == "auto":
+        return resolve("cuda" if torch.cuda.is_available() else "cpu")
     kind, colon, index = device.partition(":")
     if device == "cpu":
         return torch.device("cpu")

@@ -70,6 +70,10 @@ class Live(Observer):
         with self._lock:
             self.board.notice(line)
 
+    def announce(self, line: str) -> None:
+        """Print the line above the display, where it stays; unbroken, so that it can be copied."""
+        self._console.print(Text(line), soft_wrap=True)
+
     def finished(self, end: RunEnd) -> None:
         """Show the run directory, the peak memory and the mean time of each phase of a round."""
         self._message = closing_line(end, self.board.times)

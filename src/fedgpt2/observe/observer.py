@@ -22,6 +22,7 @@ class RunStart(Struct, frozen=True, kw_only=True):
     aggregation: str = ""
     unigram_loss: float | None = None  # of simple models of the same text, in nats per token; None if not computed
     bigram_loss: float | None = None
+    text_tokens: int = 0  # of one pass over the text for training; 0 if not known
 
 
 class RunEnd(Struct, frozen=True, kw_only=True):
@@ -54,6 +55,10 @@ class Observer:
         """Called when something unusual happened."""
         self.event("notice", line)
 
+    def announce(self, line: str) -> None:
+        """Called with a line that the operator will need later, such as an address; by default it is a notice."""
+        self.notice(line)
+
     def finished(self, end: RunEnd) -> None:
         """Called when the run has ended without an error."""
         self.event("finished", end)
@@ -67,6 +72,10 @@ class Both(Observer):
 
     def __init__(self, first: Observer, second: Observer) -> None:
         self._observers = first, second
+
+    def announce(self, line: str) -> None:
+        """Pass on the line."""
+        self.event("announce", line)
 
     def event(self, name: str, value: object) -> None:
         """Pass on an event."""

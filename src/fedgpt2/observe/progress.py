@@ -33,6 +33,11 @@ class Progress:
         return self.start.trained + self._tokens
 
     @property
+    def passes(self) -> float | None:
+        """The tokens of all rounds, in multiples of the text for training; None if its size is not known."""
+        return self.tokens / self.start.text_tokens if self.start.text_tokens else None
+
+    @property
     def done(self) -> float | None:
         """Share of the run that is done, 0 to 1; None if it has no end."""
         ends = ((self.start.resumed_after + self._rounds, self.start.rounds), (self.tokens, self.start.tokens))

@@ -34,6 +34,7 @@ __all__ = [
 ]
 
 _LEAST = 0.01  # phases that take less than this fraction of a round's time are not listed
+_FEWEST_PASSES = 0.01  # over the text; fewer are not shown
 _MOST_FAULTS = 8  # failures listed one by one; if there are more, they are counted by reason
 _LIMITS = {
     "time": "",
@@ -211,10 +212,11 @@ def round_line(record: RoundRecord, rounds: int = 0, more: Sequence[str] = ()) -
 
 
 def pace(progress: Progress) -> list[str]:
-    """Describe the speed and, if the run has an end, what is left: `243.0k tokens/s`, `2:51:04 left`."""
-    speed, left, end = progress.speed, progress.seconds_left, progress.start.tokens
+    """Describe the passes over the text, the speed and what is left: `1.25 passes`, `2.0k tokens/s`, `51:04 left`."""
+    speed, left, end, passes = progress.speed, progress.seconds_left, progress.start.tokens, progress.passes
     return [
         *([f"{count(progress.tokens)} of {count(end)} tokens"] if end else []),
+        *([f"{passes:.2f} passes"] if passes and passes >= _FEWEST_PASSES else []),
         *([f"{count(round(speed))} tokens/s"] if speed else []),
         *([f"{duration(left)} left"] if left is not None else []),
     ]

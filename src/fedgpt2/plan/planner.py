@@ -121,7 +121,7 @@ def _sized(
 ) -> tuple[list[int], Limit]:
     """Return the windows of each miner, and what limits them."""
     robust = config.aggregation.rule != "mean"
-    useful = round_tokens(config, workload.tokens) // seq_len
+    useful = max(1, round_tokens(config, workload.tokens) // seq_len)
     left = -((workload.tokens - config.tokens) // seq_len) if config.tokens else useful
     total = min(useful, left)
     fair = max(1, total // len(miners))  # the most for a miner whose speed is not known

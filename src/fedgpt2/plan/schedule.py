@@ -25,8 +25,9 @@ __all__ = [
 ]
 
 _LEAST_RATE = 1e-12  # a smaller learning rate counts as 0; miners get this one, as messages must state one above 0
-_RAMP = 50  # the batch has its full size after as many tokens as 50 full batches have
+_RAMP = 100  # the batch grows by this part of the tokens trained
 _EVALUATE = 16  # full batches between two evaluations
+_OFTEN = 4  # for `--run.patience`: evaluations while the tokens double, and fewest first batches between two
 
 
 @dataclass(frozen=True)
@@ -51,24 +52,28 @@ def is_over(config: ValidatorConfig, at: Position) -> bool:
 def round_tokens(config: ValidatorConfig, before: int) -> int:
     """Return the most tokens that are useful in a round after `before` tokens.
 
-    A young model gains more from further steps than from larger ones, so the batch begins at half its size (McCandlish
+    A young model gains more from further steps than from larger ones, so the batch begins small (McCandlish
     et al., "An Empirical Model of Large-Batch Training", 2018, https://arxiv.org/abs/1812.06162).
     """
     full = _full_round(config)
-    return min(full, (full + before // _RAMP) // 2)
+    first = config.optimizer.first_batch * max(1, config.optimizer.local_steps) or full // 2
+    return min(full, first + before // _RAMP)
 
 
 def evaluation_due(config: ValidatorConfig, at: Position) -> bool:
     """Whether the held-out loss is measured after this round.
 
     By tokens, that is every 16 full batches, and before the first 16 whenever the tokens have passed a power of four.
+    A run that keeps its best weights measures more often at first, because a small text is soon learnt by heart.
     """
     if is_over(config, at):
         return True
     if config.run.eval_every:
         return at.round % config.run.eval_every == 0
     every = _EVALUATE * _full_round(config)
-    if at.after < every:
+    if config.run.patience:
+        every = min(every, max(_OFTEN * round_tokens(config, 0), (1 << at.after.bit_length()) // (2 * _OFTEN), 1))
+    elif at.after < every:
         return (at.after.bit_length() + 1) // 2 > (at.before.bit_length() + 1) // 2
     return at.after // every > at.before // every
 

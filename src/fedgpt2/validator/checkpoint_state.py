@@ -9,7 +9,19 @@ from fedgpt2.errors import CheckpointError
 from fedgpt2.protocol.messages import BlobRef
 from fedgpt2.types import Digest
 
-__all__ = ["CheckpointState", "read_state"]
+__all__ = ["Best", "CheckpointState", "read_state"]
+
+
+class Best(Struct, frozen=True, kw_only=True):
+    """The weights with the lowest held-out loss so far (`validator.best`)."""
+
+    round: int  # after which the run had them
+    tokens: int  # trained by then
+    loss: float
+    windows: Digest  # of the held-out tokens on which it was measured
+    averaged: bool = False  # whether they are the average over the last steps
+    later: int = 0  # evaluations since then
+    later_tokens: int = 0  # trained by the last of these
 
 
 class CheckpointState(Struct, frozen=True, kw_only=True):
@@ -25,6 +37,7 @@ class CheckpointState(Struct, frozen=True, kw_only=True):
     # bf16 or fp32, which a restart keeps; None if not chosen yet
     precision: str | None = None  # of the ranking's gradients
     optimizer_precision: str | UnsetType | None = UNSET
+    best: Best | UnsetType = UNSET  # describes best.safetensors, if there is one
 
 
 def read_state(values: Mapping[str, object]) -> CheckpointState:

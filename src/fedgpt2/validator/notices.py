@@ -5,11 +5,12 @@ from collections import Counter
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.errors import Culprit
 from fedgpt2.observe.observer import Observer
-from fedgpt2.observe.text import many
+from fedgpt2.observe.text import loss, many
 from fedgpt2.plan.schedule import Position, learning_rate
 from fedgpt2.protocol.round_record import Limit, RoundRecord
+from fedgpt2.validator.checkpoint_state import Best
 
-__all__ = ["Watch", "rate_notice"]
+__all__ = ["Watch", "best_notice", "rate_notice", "stalled_notice"]
 
 _MAX_COMPLAINTS = 8  # largest number of failures reported after a round; further ones are reported if they happen again
 _SLOW_SECONDS, _SLOW_SHARE = 5.0, 1 / 3  # transfers are slow if they take more than 5 s and a third of the round
@@ -37,6 +38,8 @@ class Watch:
 
     def round_done(self, record: RoundRecord) -> None:
         """Report a round, and write the notices for it."""
+        if self._config.model.init and record.initial_val_loss is not None:
+            self._observer.announce(f"{self._config.model.init} has a held-out loss of {loss(record.initial_val_loss)}")
         self._observer.round_done(record)
         for line in [*self._complaints(record), *self._small_orders(record)]:
             self._observer.notice(line)
@@ -78,6 +81,8 @@ def _advice(config: ValidatorConfig, record: RoundRecord, limit: Limit) -> str |
     """Explain a limit of the orders and how to lift it; None for one that passes by itself, or that the user set."""
     orders = [miner.tokens for miner in record.miners]
     match limit:
+        case "batch" if config.optimizer.first_batch and sum(orders) < config.optimizer.batch // 2:
+            return None
         case "batch":
             steps = "more --optimizer.local_steps" if config.optimizer.local_steps else "a new run with local steps"
             how = "" if config.optimizer.local_steps else " (--optimizer.local_steps, or --codec.profile wan)"
@@ -102,6 +107,20 @@ def _advice(config: ValidatorConfig, record: RoundRecord, limit: Limit) -> str |
                 f"lower --data.max_slots to the number of miners{also}, or use more text"
             )
     return None
+
+
+def best_notice(best: Best) -> str:
+    """Say which weights a run keeps."""
+    which = "averaged weights" if best.averaged else "weights"
+    return f"the {which} after round {best.round} have the lowest held-out loss, {loss(best.loss)}, and are kept"
+
+
+def stalled_notice(best: Best) -> str:
+    """Say that a run ends because it no longer improves, and how to go on."""
+    return (
+        f"the held-out loss has not fallen in {many(best.later, 'evaluation')} since round {best.round}, "
+        f"so the run is over; --run.patience {2 * best.later} continues it"
+    )
 
 
 def rate_notice(config: ValidatorConfig, earlier: ValidatorConfig, at: Position) -> str | None:

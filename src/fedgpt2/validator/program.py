@@ -5,7 +5,7 @@
 
 import contextlib
 import resource
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from functools import partial
@@ -30,7 +30,7 @@ from fedgpt2.identity.wallet import open_hotkey
 from fedgpt2.link.client import Address, open_session, parse, require_pins
 from fedgpt2.link.mirror import Mirror, open_store
 from fedgpt2.link.ports import reachable
-from fedgpt2.link.reverse import ReverseListener, ValidatorAddress
+from fedgpt2.link.reverse import Invitation, ReverseListener, ValidatorAddress
 from fedgpt2.model.hardware import device_errors, prepare
 from fedgpt2.observe.observer import Observer, RunEnd, RunStart
 from fedgpt2.observe.text import announced, report_progress
@@ -41,6 +41,8 @@ from fedgpt2.validator.admission import Lease
 from fedgpt2.validator.collector import Collector
 from fedgpt2.validator.context import RunContext
 from fedgpt2.validator.discovery import Discovery, check_miner
+from fedgpt2.validator.invitation import invitation, secret_of
+from fedgpt2.validator.notices import best_notice
 from fedgpt2.validator.orders import OrderBook
 from fedgpt2.validator.outage import NoGradientError
 from fedgpt2.validator.payment import Payment
@@ -129,6 +131,7 @@ def run_start(ctx: RunContext, axons: Sequence[str], done: int) -> RunStart:
         aggregation=ctx.config.aggregation.rule,
         unigram_loss=ctx.corpus.unigram(ctx.report) if small else None,
         bigram_loss=ctx.corpus.bigram(ctx.report) if small else None,
+        text_tokens=ctx.corpus.training_tokens(),
     )
 
 
@@ -149,13 +152,14 @@ def run_end(ctx: RunContext) -> RunEnd:
 async def run_validator(
     config: ValidatorConfig, stop: Stop, observer: Observer, *, subnet: Subnet | None = None
 ) -> int:
-    """Train until `config.rounds` or `config.tokens` are done or `stop` is set; returns the exit code.
+    """Train until the run is over or `stop` is set; returns the exit code.
 
     `subnet` replaces the one that `config.chain` names. Raises a FedGPT2Error with a one-line message if the run cannot
     start or go on.
     """
     config = with_profile(config)
     device = prepare(config.device, config.run.threads)
+    config = replace(config, device=str(device)) if config.device == "auto" else config
     addresses = addresses_of(config)
     check_names(config)
     if config.mirror.store:
@@ -229,7 +233,9 @@ async def _train_on(
                     store, limit = open_store(config.mirror), config.round.deadline
                     mirror = Mirror(store, config.mirror.url, directory.run_id, limit, observer.notice)
                     ctx = replace(ctx, mirror=mirror)
-                observer.started(await off_loop(run_start, ctx, [str(address) for address in addresses], done))
+                start = await off_loop(run_start, ctx, [str(address) for address in addresses], done)
+                await off_loop(directory.ledger.set_meta, {"text_tokens": str(start.text_tokens)})  # for the page
+                observer.started(start)
                 collector.spawn(report_progress(collector.phase, observer.waiting))
                 if subnet:
                     payment = Payment(subnet, signer, addresses, discovery, ctx.ranking, observer.notice)
@@ -245,6 +251,8 @@ async def _train_on(
         await off_loop(directory.save_last, training, config.checkpoint.keep)
         if unfinished is not None:
             observer.notice(f"stopped before the end of round {unfinished}; start again to go on from there")
+        if training.best and training.best.state:
+            observer.announce(best_notice(training.best.state))
         observer.finished(await off_loop(run_end, ctx))
     return 0
 
@@ -252,13 +260,19 @@ async def _train_on(
 def addresses_of(config: ValidatorConfig) -> list[Address]:
     """Parse `--axons`. Raises UsageError if it names an address twice, or lacks a remote miner's hotkey.
 
-    Also raises UsageError if it is empty, unless the miners are found on a subnet.
+    Also raises UsageError if it is empty, unless the miners are found on a subnet or invited.
     """
     addresses = [parse(text) for text in config.axons.addresses]
-    if not addresses and not config.chain.netuid:
+    if config.validator.invite and config.chain.netuid:
+        raise UsageError("--validator.invite: on a subnet, miners join by registering; leave it out")
+    if config.validator.invite and not config.validator.port:
+        raise UsageError("--validator.invite needs a port for the miners, such as --validator.port 8089")
+    if not addresses and not config.chain.netuid and not config.validator.invite:
         raise UsageError("no miners given; name them with --axons, e.g. --axons 8091 8092")
     if len({str(address) for address in addresses}) < len(addresses):
         raise UsageError("--axons names an address twice")
+    if not {str(parse(text, "--axons.own")) for text in config.axons.own} <= set(map(str, addresses)):
+        raise UsageError("--axons.own names a miner that --axons lacks")
     require_pins(addresses)
     if any(address.connects_itself for address in addresses) and not config.validator.port:
         raise UsageError("--axons names a miner that connects itself; choose a port for it with --validator.port")
@@ -277,7 +291,7 @@ async def open_listener(
 ) -> AsyncIterator[ReverseListener | None]:
     """Listen for the miners that connect themselves, if there are any. Raises PortInUseError or SetupError."""
     miners = [address.hotkey for address in addresses if address.connects_itself and address.hotkey]
-    if not miners:
+    if not miners and not config.validator.invite:
         yield None
         return
     listener = ReverseListener(receiver, miners, proxies=config.validator.proxies)
@@ -286,6 +300,18 @@ async def open_listener(
         yield listener
     finally:
         await listener.close()
+
+
+def _joining(named: Sequence[Address], discovery: Discovery, observer: Observer) -> Callable[[Hotkey], None]:
+    """Return a function that adds an invited miner to those that `discovery` connects."""
+    addresses = [*named]
+
+    def joined(hotkey: Hotkey) -> None:
+        addresses.append(parse(hotkey))
+        discovery.follow(addresses)
+        observer.notice(f"{hotkey} joins by invitation")
+
+    return joined
 
 
 @asynccontextmanager
@@ -319,6 +345,15 @@ async def _collector(
         )
         discovery.follow(addresses)
         try:
+            if listener and config.validator.invite:
+                secret = await off_loop(secret_of, directory.path)
+                listener.invitation = Invitation(
+                    secret, config.data.max_slots, _joining(addresses, discovery, observer)
+                )
+                own = ValidatorAddress(
+                    signer.hotkey, reachable(config.validator.host), config.validator.port, f"/{secret}"
+                )
+                observer.announce(invitation(own, config.data))
             yield collector, discovery
         finally:
             await collector.close()

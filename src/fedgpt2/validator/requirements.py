@@ -102,7 +102,7 @@ def check_machine(config: ValidatorConfig, device: torch.device, miners: int) ->
     needed = needs(
         codec.decoded_bytes(schema),
         optimizer=state_bytes(server_optimizer(config.optimizer), schema),
-        vectors=recent + (not decays(config)) + updates,
+        vectors=recent + (not decays(config)) + updates + bool(config.run.patience),
         # the updates (changes of the weights) that are kept for miners together have fewer bytes than the weights
         state=codec.decoded_bytes(schema) if updates else _encoded(codec.get(config.codec.state, "state"), schema),
         gradient=_encoded(codec.get(config.codec.gradient, "gradient"), schema),

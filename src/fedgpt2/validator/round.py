@@ -20,10 +20,11 @@ from functools import partial
 from fedgpt2.event_loop import Stopped, beside, off_loop, until_stopped
 from fedgpt2.ledger.ledger import Admission
 from fedgpt2.link.base import ConnectedMiner, IssuedOrder, OrderResult
+from fedgpt2.link.client import parse
 from fedgpt2.plan.planner import Plan
 from fedgpt2.plan.schedule import Position, evaluation_due, local_steps, server_rate
 from fedgpt2.protocol.round_record import Evidence, RoundRecord
-from fedgpt2.ranking.table import VERIFIED, Table, advance, distrusted, encode_ranks, trust_in
+from fedgpt2.ranking.table import REVISION, VERIFIED, Table, advance, distrusted, encode_ranks, trust_in
 from fedgpt2.types import Digest, Hotkey, Trust
 from fedgpt2.validator.admission import admit
 from fedgpt2.validator.assigned import assigned_texts
@@ -157,6 +158,8 @@ def _measure(ctx: RunContext, now: RoundState) -> Evidence:
     training, table, rule = ctx.training, ctx.ranking.table, ctx.config.ranking
     if rule.rule != VERIFIED:
         return measure(ranking_rule(ctx.config), now.admitted, now.combined, now.reference, table=table, seed=now.seed)
+    if {each.issued.miner.axon for each in now.admitted} <= {str(parse(axon)) for axon in ctx.config.axons.own}:
+        return Evidence(revision=REVISION, rule=rule)
     auditor = Auditor(ctx.corpus, training.gradient_before, partial(training.evaluation.factors, training.before))
     return audit(rule, now.admitted, auditor, accounts=table.accounts, seed=now.seed)
 
@@ -227,15 +230,18 @@ async def _commit(ctx: RunContext, record: RoundRecord, checkpoint: str | None, 
 
 
 async def _evaluate(ctx: RunContext, now: RoundState) -> tuple[float | None, str | None]:
-    """If it is due, compute the held-out loss and let the model write a text.
+    """If it is due, compute the held-out loss, keep the weights if they are the best, and let the model write a text.
 
     Returns None for both otherwise, or if stopped.
     """
     if not evaluation_due(ctx.config, now.position):
         return None, None
-    evaluation = ctx.training.evaluation
+    evaluation, best = ctx.training.evaluation, ctx.training.best
     try:
         loss = await until_stopped(ctx.stop, now.work("evaluate", evaluation.loss, ctx.report))
+        if best:
+            state = await until_stopped(ctx.stop, now.work("evaluate", best.compare, now.position, ctx.report, loss))
+            await now.work("evaluate", best.keep, state)
         return loss, await now.work("evaluate", evaluation.sample)
     except Stopped:
         return None, None

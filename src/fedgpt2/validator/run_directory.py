@@ -261,7 +261,7 @@ def open_run_directory(
 
 def _checkpoint_bytes(training: Training) -> int:
     """Return the size of a checkpoint, without the miners' histories, which are small."""
-    vectors = 1 + (training.average is not None) + (training.config.codec.update != "none")
+    vectors = 1 + bool(training.average) + bool(training.best) + (training.config.codec.update != "none")
     state = (*training.optimizer.tensors().values(), *training.recent.named().values())
     return vectors * training.weights.flat.nbytes + sum(tensor.nbytes for tensor in state)
 

@@ -7,7 +7,7 @@ from typing import Any
 
 import msgspec
 
-from fedgpt2.config import Model, Optimizer, ValidatorConfig, path_of
+from fedgpt2.config import Model, Optimizer, Run, ValidatorConfig, path_of
 from fedgpt2.config.defaults import DEFAULTS, MUONS, peak_rate, resolve
 from fedgpt2.config.flags import flags_of
 from fedgpt2.config.model import preset_of
@@ -33,7 +33,8 @@ __all__ = [
 # The settings of the training. The others are those of the machine, such as device, wallet, miners and folders.
 _KEPT = (
     *("model.preset", "data.", "codec.", "optimizer.", "aggregation.", "ranking.", "checkpoint."),
-    *("round.deadline", "round.quorum", "run.seed", "run.eval_", "run.score_windows", "limits.gradient_norm"),
+    *("round.deadline", "round.quorum", "run.seed", "run.eval_", "run.score_windows", "run.patience"),
+    "limits.gradient_norm",
 )
 _NOT_KEPT = ("data.cache", "data.cache_gb")
 _END = ("rounds", "tokens")
@@ -89,7 +90,8 @@ def kept_notice(config: ValidatorConfig) -> str | None:
     if found is None:
         return None
     stored, model = _stored(found, path), Model(found.identity.preset, found.identity.init or "")
-    usual = flags_of(resolve(ValidatorConfig(model=model)))
+    run = Run(patience=config.run.patience)  # `train` has a default of its own
+    usual = flags_of(resolve(ValidatorConfig(model=model, run=run, device=config.device)))
     own = [flag for flag, other in zip(flags_of(part_of(config, ValidatorConfig)), usual, strict=True) if flag != other]
     flags = [f"{flag.name} {flag.shown_default}" for flag in own if stored.get(flag.key) == flag.default]
     return f"{path} keeps its settings: {' '.join(flags)}" if flags else None

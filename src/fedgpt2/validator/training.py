@@ -1,9 +1,10 @@
 """The validator's training state: weights, optimizer and the aggregate of the round. Blocking.
 
-A checkpoint has up to six files:
+A checkpoint has up to seven files:
 
     model.safetensors      the weights that the optimizer updates
     average.safetensors    their average over the last steps, if the learning rate does not decay
+    best.safetensors       the weights with the lowest held-out loss, if the run has `--run.patience`
     broadcast.safetensors  the weights that miners have, if they receive changes instead of complete weights
     optimizer.safetensors  the optimizer's state and the recent aggregates, as vectors
     history.safetensors    running means of each miner's gradients, see aggregation.history
@@ -36,6 +37,7 @@ from fedgpt2.ranking.places.outcomes import RECENT
 from fedgpt2.state.versions import StateBlob, WeightVersions
 from fedgpt2.storage.checkpoints import Checkpoint
 from fedgpt2.types import Digest, Hotkey, Schema
+from fedgpt2.validator.best import BestWeights
 from fedgpt2.validator.checkpoint_state import CheckpointState, read_state
 from fedgpt2.validator.device_memory import Contributions
 from fedgpt2.validator.evaluation import Evaluation
@@ -104,6 +106,7 @@ class Training:
         update = None if config.codec.update == "none" else codec.get(config.codec.update, "update")
         self.versions = WeightVersions(weights, codec.get(config.codec.state, "state"), update)
         self.evaluation = Evaluation(self.versions, config.model.shape)
+        self.best = BestWeights(self.versions, self.average, self.evaluation) if config.run.patience else None
         self.aggregate = weights.empty_like()
         places = config.ranking.rule == "contribution"  # only this rule has baseline vectors
         self.recent = RecentAggregates(RECENT if places else 0, weights)
@@ -175,6 +178,7 @@ class Training:
 
     def capture(self, run_id: str, number: int, attempt: int) -> Checkpoint:
         """Return the checkpoint after round `number`. Write it before the next step, which changes its tensors."""
+        best = self.best if self.best and self.best.state else None
         state = CheckpointState(
             run_id=run_id,
             round=number,
@@ -185,9 +189,14 @@ class Training:
             aggregates=self.recent.count,
             precision=self.evaluation.precision,
             optimizer_precision=self.optimizer.precision,
+            best=(best and best.state) or msgspec.UNSET,
         )
         tensors = {**self.optimizer.tensors(), **self.recent.named()}
-        further = {"average": self.average, "broadcast": self.versions.unsaved()}
+        further = {
+            "average": self.average,
+            "broadcast": self.versions.unsaved(),
+            "best": best.weights if best else None,
+        }
         return Checkpoint(
             self.weights.views,
             tensors,
@@ -212,6 +221,8 @@ class Training:
             view.copy_(saved[name])
             if self.average:
                 self.average.views[name].copy_(checkpoint.further.get("average", checkpoint.model)[name])
+        if self.best and state.best is not msgspec.UNSET:
+            self.best.restore(state.best, checkpoint.further["best"])
         moments = {name: checkpoint.optimizer[name] for name in self.optimizer.tensors()}
         self.optimizer.load(moments, state.optimizer_steps)
         self.recent.count = min(state.aggregates, len(self.recent.buffers))

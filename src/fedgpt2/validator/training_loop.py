@@ -1,4 +1,4 @@
-"""Run rounds until `--rounds` or `--tokens` are done or the program is told to stop; report each round."""
+"""Run rounds until the run is over or the program is told to stop; report each round."""
 
 import asyncio
 import time
@@ -7,10 +7,12 @@ from fedgpt2.errors import CorpusError, NoMinersError, Reason
 from fedgpt2.event_loop import Stopped, off_loop, until_stopped
 from fedgpt2.model.hardware import trim_heap_if_due
 from fedgpt2.observe.observer import Observer
-from fedgpt2.plan.schedule import Position, is_over
+from fedgpt2.plan.schedule import Position, evaluation_due, is_over
 from fedgpt2.protocol.round_record import RoundRecord
+from fedgpt2.validator.best import has_stalled
+from fedgpt2.validator.checkpoint_state import Best
 from fedgpt2.validator.context import RunContext
-from fedgpt2.validator.notices import Watch, rate_notice
+from fedgpt2.validator.notices import Watch, rate_notice, stalled_notice
 from fedgpt2.validator.outage import FIRST_PAUSE, NoGradientError, Outage, attempt_after_refusal
 from fedgpt2.validator.round import Judged, judge_round, take_step, train_round
 from fedgpt2.validator.round_state import RoundState
@@ -19,13 +21,13 @@ __all__ = ["run_rounds"]
 
 
 async def run_rounds(ctx: RunContext, done: int, observer: Observer, *, first_pause: float = FIRST_PAUSE) -> int | None:
-    """Run the rounds after round `done`; returns None once `--rounds` or `--tokens` are done.
+    """Run the rounds after round `done`; returns None once `--rounds`, `--tokens` or `--run.patience` end the run.
 
     If told to stop, it returns the number of the next round. A round in progress is then abandoned, unless its
     optimizer step was already taken. `first_pause`: seconds before a round that failed is first tried again.
     """
     attempt = await off_loop(ctx.directory.ledger.attempt)
-    over = is_over(ctx.config, Position(done, ctx.workload.tokens))
+    over = is_over(ctx.config, Position(done, ctx.workload.tokens)) or has_stalled(_best(ctx), ctx.config.run.patience)
     number, watch, judged = done + 1, Watch(ctx.config, observer), None
     _announce(ctx, done, observer)
     try:
@@ -35,10 +37,11 @@ async def run_rounds(ctx: RunContext, done: int, observer: Observer, *, first_pa
             now = await _next_round(ctx, number, attempt, judged, outage)
             stale = any(each.reason == Reason.STALE_ORDER for each in now.miners())
             attempt = await _raised(ctx, attempt_after_refusal(now.attempt)) if stale else now.attempt
+            over, may_stall = is_over(ctx.config, now.position), _may_stall(ctx, now.position)
             judged = asyncio.create_task(_judge(ctx, now, watch))
-            over = is_over(ctx.config, now.position)
-            if not ctx.config.round.overlap or over:
+            if not ctx.config.round.overlap or over or may_stall:
                 await judged
+                over = over or _report_stall(ctx, observer)
             number += 1
             if ctx.stop.is_set() and not over:
                 raise Stopped
@@ -49,6 +52,25 @@ async def run_rounds(ctx: RunContext, done: int, observer: Observer, *, first_pa
             await judged
     await off_loop(ctx.directory.reveal_key)
     return None
+
+
+def _best(ctx: RunContext) -> Best | None:
+    return ctx.training.best.state if ctx.training.best else None
+
+
+def _may_stall(ctx: RunContext, at: Position) -> bool:
+    """Whether the evaluation of a round could end the run, so that no further orders should leave before it."""
+    best = _best(ctx)
+    return best is not None and best.later + 1 >= ctx.config.run.patience and evaluation_due(ctx.config, at)
+
+
+def _report_stall(ctx: RunContext, observer: Observer) -> bool:
+    """If the held-out loss has stopped falling, say so and return True."""
+    best = _best(ctx)
+    if best is None or not has_stalled(best, ctx.config.run.patience):
+        return False
+    observer.announce(stalled_notice(best))
+    return True
 
 
 async def _next_round(ctx: RunContext, number: int, attempt: int, judged: Judged | None, outage: Outage) -> RoundState:
@@ -101,6 +123,8 @@ def _announce(ctx: RunContext, done: int, observer: Observer) -> None:
         ended = f"{tokens:,} tokens are trained, --tokens is {config.tokens:,}"
         ended = f"round {done} is done, --rounds is {config.rounds}" if 0 < config.rounds <= done else ended
         observer.notice(f"nothing to do: {ended}; a higher one continues, another --run.dir starts a new run")
+        return
+    if _report_stall(ctx, observer):
         return
     earlier = ctx.directory.earlier_settings(config) if done else None
     if earlier and (line := rate_notice(config, earlier, Position(done + 1, tokens, tokens // done))):

@@ -30,11 +30,12 @@ class Tiles {
     const ends = [[data.start.rounds, last?.round, recent.length], [data.start.tokens, trained, tokens]];
     const left = Math.min(...ends.filter(([end, , lately]) => end && lately).map(([end, done, lately]) => (Math.max(0, end - done) * total) / lately));
     const until = data.start.rounds ? `of ${data.start.rounds}` : data.start.tokens ? `until ${count(data.start.tokens)} tokens` : "until stopped";
+    const passes = data.start.text_tokens ? trained / data.start.text_tokens : 0;
     const tiles = [
       ["Held-out loss", fixed(loss, 3), below],
       ["Round", last ? String(last.round) : "–", Number.isFinite(left) && left > 0 && !data.ended ? `${until}; ${seconds(left)} left` : until],
       ["Miners", last ? `${last.admitted} of ${last.admitted + last.refused + last.failed}` : "–", last ? `admitted${last.f ? `; ${last.f} of them may be hostile` : ""}` : "none has answered yet"],
-      ["Tokens per second", total ? count(tokens / total) : "–", `${count(trained)} tokens so far`],
+      ["Tokens per second", total ? count(tokens / total) : "–", `${count(trained)} tokens so far${passes >= 0.01 ? `, ${fixed(passes, 2)} passes over the text` : ""}`],
       ["Miners compute", computing === null ? "–" : percent(computing), "of the time; the rest are transfers and waiting"],
     ];
     this.element.replaceChildren(...tiles.map(([name, value, about]) =>

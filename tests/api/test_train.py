@@ -1,0 +1,61 @@
+"""`fedgpt2 train` from the command to the export, with a second machine that follows the printed line."""
+
+import json
+import os
+import signal
+import subprocess
+import sys
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+import fedgpt2
+
+pytestmark = [pytest.mark.long, pytest.mark.federation]
+
+
+@contextmanager
+def started(home, line):
+    """A line in the shell of a machine; Ctrl-C ends it."""
+    home.mkdir(exist_ok=True)
+    paths = {"PYTHONPATH": str(Path(fedgpt2.__file__).parents[1]), "HOME": str(home)}
+    paths["PATH"] = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
+    how = {"cwd": home, "env": os.environ | paths, "text": True, "stdout": subprocess.PIPE, "process_group": 0}
+    with subprocess.Popen(["bash", "-c", line], **how) as process:
+        try:
+            yield process
+        finally:
+            if process.poll() is None:
+                os.killpg(process.pid, signal.SIGINT)
+            process.rest = process.communicate(timeout=60)[0]
+
+
+def line_with(process, words):
+    return next(line for line in process.stdout if words in line)
+
+
+@pytest.mark.parametrize("share", ["", "--data.share"])
+def test_another_machine_joins_by_the_printed_line_and_ctrl_c_leaves_an_export(tmp_path, words, share):
+    here, there = tmp_path / "here", tmp_path / "there"
+    for home in (here,) if share else (here, there):
+        home.mkdir()
+        (home / "my text.txt").write_bytes(words.read_bytes())
+    command = f"fedgpt2 train --data.source 'my text.txt' --model.preset 1x1x4x16 --optimizer.batch 64 {share}"
+    command += " --run.threads 1 --run.patience 1000 --validator.host 127.0.0.1"
+    with started(here, command) as train:
+        joining = line_with(train, "joins with").partition(": ")[2]
+        with started(there, joining):
+            line_with(train, "2/2 admitted")
+            train.send_signal(signal.SIGINT)
+            assert train.wait(60) == 0
+            with started(here, command) as again:  # the other machine comes back by itself
+                line_with(again, "2/2 admitted")
+                line_with(again, "held-out")
+    assert again.returncode == 0
+    run = fedgpt2.open_run(here / "runs" / "default")
+    for record in run.records():  # the run's own miner is audited only beside the other one
+        others = [miner for miner in record.miners if miner.admitted and miner.axon == miner.hotkey]
+        assert bool(record.evidence.effects) == bool(others)
+    assert json.loads((run.path / "export" / "run.json").read_text())["rounds"] == run.load_model()[1]
+    assert "runs/default/export" in again.rest
