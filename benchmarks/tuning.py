@@ -33,7 +33,7 @@ from tuning_texts import MODEL, WINDOW, Text, divide, shakespeare, speeches
 TABLE = RESULTS / "tuning.jsonl"
 TOKENS = 16_384
 TEXTS = ("shakespeare", "speeches")
-RATES = ("1e-4", "2e-4", "4e-4", "8e-4")
+RATES = ("5e-5", "1e-4", "2e-4", "4e-4")
 MARGIN = 0.03
 
 
