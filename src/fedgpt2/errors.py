@@ -174,7 +174,7 @@ class EmptyShareError(CorpusError):
 
 
 class UnreadableTextError(CorpusError):
-    """A parquet file or row group cannot be used: it is damaged or too large, or lacks the text column."""
+    """A file or a part of it cannot be used: it is damaged, too large or not text, or lacks the text column."""
 
 
 class RunDirectoryError(SetupError):

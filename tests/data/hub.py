@@ -17,6 +17,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from urllib.parse import parse_qs, unquote, urlsplit
 
 LISTED_AT_ONCE = 5
+_IN_GIT = (".csv", ".jsonl")  # small files have no LFS pointer, only the id of a git object
 
 
 @dataclass(frozen=True)
@@ -45,6 +46,7 @@ class LoopbackHub:
     requests: list[tuple[str, int, int]] = field(default_factory=list)  # path, first and last byte (-1: no range)
     sent: int = 0  # bytes of files
     url: str = ""
+    branch: str = "main"  # whose commit it is
 
     def __post_init__(self) -> None:
         self._lock = threading.Lock()
@@ -109,7 +111,7 @@ class _Handler(BaseHTTPRequestHandler):
             self._answer(fault.status, b"no", fault.headers)
             return
         repo, commit = self.hub.repo, self.hub.commit
-        if path in (f"/api/datasets/{repo}/revision/{name}" for name in (commit, "main")):
+        if path in (f"/api/datasets/{repo}/revision/{name}" for name in (commit, self.hub.branch)):
             self._answer(200, json.dumps({"id": repo, "sha": commit}).encode())
         elif path.startswith(tree := f"/api/datasets/{repo}/tree/{commit}"):
             self._tree(path.removeprefix(tree).strip("/"), int(parse_qs(url.query).get("cursor", ["0"])[0]))
@@ -133,7 +135,8 @@ class _Handler(BaseHTTPRequestHandler):
         for name in names[cursor : cursor + LISTED_AT_ONCE]:
             data = self.hub.files[name]
             lfs = {"oid": hashlib.sha256(data).hexdigest(), "size": len(data), "pointerSize": 134}
-            entries.append({"type": "file", "path": name, "size": len(data), "oid": "1" * 40, "lfs": lfs})
+            entry = {"type": "file", "path": name, "size": len(data), "oid": lfs["oid"][:40]}
+            entries.append(entry if name.endswith(_IN_GIT) else entry | {"lfs": lfs})
         more = cursor + LISTED_AT_ONCE
         here = f"{self.hub.url}/api/datasets/{self.hub.repo}/tree/{self.hub.commit}/{folder}"
         link = {"Link": f'<{here}?recursive=true&cursor={more}>; rel="next"'} if more < len(names) else {}
@@ -147,6 +150,8 @@ class _Handler(BaseHTTPRequestHandler):
             "X-Linked-Size": str(len(data)),
             "X-Linked-ETag": f'"{hashlib.sha256(data).hexdigest()}"',
         }
+        if name.endswith(_IN_GIT):
+            true["X-Linked-ETag"] = true["X-Linked-ETag"][:41] + '"'
         self._answer(302, b"", {**true, **fault.headers})
 
     def _file(self, data: bytes, first: int, last: int, fault: Fault) -> None:

@@ -17,6 +17,7 @@ import pytest
 
 from fedgpt2.config import Data
 from fedgpt2.data.corpus import Corpus
+from fedgpt2.data.files import Files
 from fedgpt2.data.hub import ADVICE
 from fedgpt2.data.pages import Manifest, Pool, build_manifest
 from fedgpt2.data.parquet import REFINEDWEB_COMMIT, ParquetSource, Place
@@ -57,7 +58,10 @@ def hub(serve) -> LoopbackHub:
 
 
 def opened(folder: Path, **changes: object) -> ParquetSource:
-    source = open_source(config_of(folder, **changes))
+    """Open files by row groups, though theirs are so small that a new run would not."""
+    config = config_of(folder, **changes)
+    named = config.source == "refinedweb"
+    source = open_source(config) if named else Files.of(config, print).row_groups(config.column or "content")
     assert isinstance(source, ParquetSource)
     return source
 
@@ -337,7 +341,7 @@ def test_damaged_text_is_a_page_without_documents(tmp_path: Path, caplog: pytest
     assert all(corpus.assign(round, slot, 4).n_windows for round in range(40) for slot in range(2))
     again = open_corpus(config_of(tmp_path, source=f"parquet:{tmp_path}/x.parquet"), seq_len=8, seed=1)
     assert len(again.tokens(Pool.ASSIGN, 3)) == 0
-    (said,) = caplog.messages
+    (said,) = [message for message in caplog.messages if "counts as empty" in message]
     assert said.startswith("x.parquet: row group 3 cannot be decoded")
     assert said.endswith("page 3 of the assign pool counts as empty")
 

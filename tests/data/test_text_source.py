@@ -104,21 +104,25 @@ def test_a_small_text_serves_every_slot(folder: Path, caplog: pytest.LogCaptureF
     assert caplog.messages == []
 
 
-def test_too_small(tmp_path: Path):
-    write_corpus(tmp_path, files=1, paragraphs=159)
-    with pytest.raises(CorpusError, match=r"too small: 159 documents .* 160 are needed"):
-        open_text(tmp_path / "*" / "*.txt")
-
-
-@pytest.mark.parametrize("pattern", ["*.md", "nowhere/*.txt", "a", "/"])
+@pytest.mark.parametrize("pattern", ["*.md", "nowhere/*.txt", "empty", "none.txt"])
 def test_an_empty_glob_is_named(folder: Path, pattern: str):
+    (folder / "empty").mkdir()
     with pytest.raises(CorpusError, match="names no file"):
         open_text(folder / pattern)
 
 
-def test_a_folder_is_not_its_files(folder: Path):
-    with pytest.raises(CorpusError, match=rf"but a folder; text:{folder}/a/\* names the files in it"):
-        open_text(folder / "a")
+def test_a_folder_is_its_files_and_those_of_its_subfolders(folder: Path):
+    expected = open_text(folder / "**" / "*.txt").files()
+    (folder / "a" / "loop").symlink_to(folder)
+    for name in ("README.md", ".DS_Store", "b/Thumbs.db"):
+        (folder / name).write_bytes(bytes(100))
+    assert open_text(folder).files() == open_source(Data(source=str(folder))).files() == expected
+
+
+def test_a_path_is_no_glob_if_it_exists(folder: Path):
+    write_corpus(folder / "notes [1]", files=1, paragraphs=170)
+    path = (folder / "notes [1]" / "a" / "0.txt").rename(folder / "notes [1]" / "[a].txt")
+    assert open_text(path).files() == open_text(path.parent).files()
 
 
 def test_a_file_that_is_not_utf8_is_named(folder: Path):
@@ -128,10 +132,13 @@ def test_a_file_that_is_not_utf8_is_named(folder: Path):
 
 
 def test_a_file_that_cannot_be_read_is_named(folder: Path, monkeypatch: pytest.MonkeyPatch):
-    def refuse(file: BinaryIO, _: str) -> None:
-        raise PermissionError(13, os.strerror(13), file.name)
+    def refuse(path: Path, *arguments: str) -> BinaryIO:
+        if path.suffix == ".txt":
+            raise PermissionError(13, os.strerror(13), path)
+        return opened(path, *arguments)
 
-    monkeypatch.setattr("hashlib.file_digest", refuse)
+    opened = Path.open
+    monkeypatch.setattr(Path, "open", refuse)
     with pytest.raises(CorpusError, match=r"0\.txt: cannot be read \(Permission denied\)"):
         open_text(folder / "**" / "*.txt")
 
@@ -144,15 +151,11 @@ def test_a_file_name_that_is_not_utf8(folder: Path):
     str(caught.value).encode()
 
 
-def test_a_file_that_changes_or_goes_is_named(folder: Path):
+def test_a_run_keeps_its_text_if_a_file_changes_and_the_next_start_sees_the_change(folder: Path):
     source = open_text(folder / "*" / "*.txt")
-    path = folder / "a" / "0.txt"
-    path.write_bytes(path.read_bytes() + b" more")
-    with pytest.raises(CorpusError, match=r"0\.txt: has changed"):
-        source.documents(Pool.ASSIGN, 0)
-    path.unlink()
-    with pytest.raises(CorpusError, match=r"0\.txt: cannot be read"):
-        source.documents(Pool.ASSIGN, 0)
+    page, path = source.documents(Pool.ASSIGN, 0), folder / "a" / "0.txt"
+    path.write_bytes(path.read_bytes().replace(b"quick", b"quack"))
+    assert source.documents(Pool.ASSIGN, 0) == page != open_text(folder / "*" / "*.txt").documents(Pool.ASSIGN, 0)
 
 
 @pytest.mark.parametrize("page", [-1, 3])

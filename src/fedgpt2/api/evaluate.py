@@ -14,6 +14,7 @@ from fedgpt2.api.models import LanguageModel, open_any
 from fedgpt2.api.runs import StoredRun
 from fedgpt2.api.tasks import score_tasks
 from fedgpt2.config import Data, DataSource
+from fedgpt2.data.pages import read_manifest
 from fedgpt2.data.sources import open_corpus
 from fedgpt2.data.tokenizer import EOT
 from fedgpt2.data.tokens import Tokens
@@ -98,11 +99,11 @@ def evaluate(
 
 def _on_text(model: LanguageModel, data: str | DataSource, windows: int, seq_len: int | None) -> Evaluation:
     context = model.network.shape.block_size
-    seq_len = seq_len or context
-    if seq_len > context:
+    if seq_len and seq_len > context:
         raise UsageError(f"--seq_len {seq_len}: the model reads {context} tokens")
     source = DataSource(data) if isinstance(data, str) else part_of(data, DataSource)
-    with closing(open_corpus(Data(**vars(source), max_slots=1, max_pages=1), seq_len, seed=0)) as corpus:
+    config = Data(**vars(source), seq_len=seq_len or 0, max_slots=1, max_pages=1)
+    with closing(open_corpus(config, context, seed=0, added=model.settings.added_tokens)) as corpus:
         text = corpus.report(_KEY, windows)
         with device_errors(model.network.device):
             loss = _loss(model.network, text)
@@ -127,7 +128,8 @@ def simple_models(run: StoredRun) -> tuple[float, float]:
     """
     settings, key = run.facts["settings"], bytes.fromhex((run.path / "evaluation.key").read_text())
     chosen = {name: run.facts[name] for name in ("max_pages", "span") if run.facts.get(name)}  # as in the manifest
-    corpus = open_corpus(Data(**settings["data"] | chosen), run.shape.block_size, run.facts["seed"])
+    config, begun = Data(**settings["data"] | chosen), read_manifest(run.path)
+    corpus = open_corpus(config, run.shape.block_size, run.facts["seed"], begun=begun)
     if corpus.manifest.digest() != run.facts["manifest_digest"]:
         raise CorpusError("the text has changed since the run")
     windows = corpus.report(key, settings["run"]["eval_windows"])

@@ -23,9 +23,10 @@ from fedgpt2.bench.worker import memory
 from fedgpt2.config import Data, Model
 from fedgpt2.data.assignment import assigned_page
 from fedgpt2.data.corpus import Corpus
+from fedgpt2.data.files import Files
 from fedgpt2.data.pages import Manifest, Pool
 from fedgpt2.data.sample import SampleSource
-from fedgpt2.data.sources import open_corpus
+from fedgpt2.data.sources import divide
 from fedgpt2.data.tokens import Tokens
 
 __all__ = ["run"]
@@ -47,14 +48,14 @@ def run(settings: BenchSettings) -> int:
         config = Data(
             source=f"parquet:{folder}/rows.parquet", cache=str(folder / "cache"), max_slots=1, max_pages=_PAGES, span=1
         )
-        corpus = open_corpus(config, shape.block_size, 1)
+        corpus = _open(config, shape.block_size)
         windows, fetched = _read(corpus)[:_WINDOWS], corpus.cache.fetched
         model, turns = Ours(shape, threads=1), count()
 
         def first_read() -> Tokens:
             """Read pages with an empty cache."""
             cache = str(folder / f"cache-{next(turns)}")
-            return _read(open_corpus(replace(config, cache=cache), shape.block_size, 1))
+            return _read(_open(replace(config, cache=cache), shape.block_size))
 
         candidates: dict[str, Callable[[], object]] = {
             "fedgpt2": first_read,
@@ -71,6 +72,11 @@ def run(settings: BenchSettings) -> int:
         rows.append(Row(name, times, memory()["peak_mb"], {unit: round(median(rates[name]))}))
     report("data", rows, as_json=settings.json, notes=_notes(preset, rates))
     return 0
+
+
+def _open(config: Data, seq_len: int) -> Corpus:
+    """Open the file by row groups, as RefinedWeb is."""
+    return divide(Files.of(config, lambda _: None).row_groups("content"), config, seq_len, seed=1)
 
 
 def _write(path: Path) -> None:

@@ -4,18 +4,29 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from rich.console import Console
-from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
+from rich.progress import (
+    BarColumn,
+    MofNCompleteColumn,
+    Progress,
+    ProgressColumn,
+    TaskProgressColumn,
+    TextColumn,
+    TimeRemainingColumn,
+)
 from rich.table import Table
 
 from fedgpt2.cli.commands import DataSettings, PrefetchSettings, ShowSettings, VerifySettings
 from fedgpt2.config import Model, ValidatorConfig
 from fedgpt2.config.defaults import most_windows, resolve
+from fedgpt2.data.account import Account
 from fedgpt2.data.corpus import Corpus
-from fedgpt2.data.pages import Pool
+from fedgpt2.data.pages import PageSource, Pool
 from fedgpt2.data.parquet import ParquetSource
+from fedgpt2.data.prepared import PreparedSource
+from fedgpt2.data.sample import SampleSource
 from fedgpt2.data.sources import open_corpus
 from fedgpt2.data.tokenizer import EOT, load
-from fedgpt2.data.tokens import window_count
+from fedgpt2.data.tokens import Tokens, window_count
 from fedgpt2.errors import EmptyShareError, UsageError
 from fedgpt2.observe.text import volume
 from fedgpt2.plan.planner import FIRST_WINDOWS
@@ -26,9 +37,11 @@ _EXCERPT = 160  # characters of a window that are shown
 
 
 def verify(settings: VerifySettings) -> int:
-    """Print a description of the text, read `settings.pages` pages of each `Pool`, and check all cached pages."""
+    """Describe the text and account for its documents, read `settings.pages` pages of each pool, check the cache."""
     corpus = _open(settings)
     _describe(corpus)
+    for subject, line in _account(corpus.source).lines().items():
+        _print_line(subject, line)
     _read_pages(corpus, settings.pages)
     _verify_cache(corpus)
     return 0
@@ -74,7 +87,7 @@ def show(settings: ShowSettings, *numbers: str) -> int:
     for column in ("page", "file", "row group", "windows used", "of"):
         table.add_column(column, justify="left" if column in ("file", "windows used") else "right", overflow="fold")
     for page, chosen in zip(share.pages, share.windows, strict=True):
-        total = window_count(corpus.tokens(Pool.ASSIGN, page), corpus.manifest.seq_len)
+        total = _windows(corpus, corpus.tokens(Pool.ASSIGN, page))
         table.add_row(str(page), *_place(corpus, page), " ".join(map(str, chosen)), str(total))
     console = Console()
     console.print(table)
@@ -86,7 +99,10 @@ def show(settings: ShowSettings, *numbers: str) -> int:
 
 def _open(settings: DataSettings) -> Corpus:
     config = _resolved(settings)
-    return open_corpus(config.data, config.model.shape.block_size, settings.seed, most_windows(config))
+    with _progress(TaskProgressColumn()) as progress:
+        task = progress.add_task("reading the text", total=1.0)
+        sizes = config.model.shape.block_size, settings.seed, most_windows(config)
+        return open_corpus(config.data, *sizes, progress=lambda share: progress.update(task, completed=share))
 
 
 def _resolved(settings: DataSettings) -> ValidatorConfig:
@@ -108,10 +124,12 @@ def _describe(corpus: Corpus) -> None:
     if isinstance(source, ParquetSource):
         _describe_files(source)
     else:
-        _print_line("files", f"{len(source.files())}, {volume(sum(file.size for file in source.files()))}")
+        files = sum(source.header.account.readings.values()) if isinstance(source, PreparedSource) else 1
+        _print_line("files", f"{files:,}, {volume(sum(file.size for file in source.files()))}")
     pools = ", ".join(f"{pages:,} {pool}" for pool, pages in manifest.pools.items())
-    usual = f"; about {source.page_tokens:,} tokens a page" if source.page_tokens else ""
+    usual = f"; about {source.page_tokens:,} tokens a page" if isinstance(source, ParquetSource) else ""
     _print_line("pages", f"{pools}{usual}")
+    _print_line("scheme", str(manifest.scheme))
     _print_line(
         "manifest",
         f"{manifest.digest()}, {len(manifest.to_bytes())} bytes: windows of {manifest.seq_len} tokens, a page lasts "
@@ -134,6 +152,14 @@ def _describe_files(source: ParquetSource) -> None:
     )
 
 
+def _account(source: PageSource) -> Account:
+    if isinstance(source, PreparedSource):
+        return source.header.account
+    if isinstance(source, ParquetSource | SampleSource):
+        return source.account()
+    raise TypeError(f"a new run has no source of the type {type(source).__name__}")
+
+
 def _read_pages(corpus: Corpus, count: int) -> None:
     """Read the first `count` pages of each `Pool`; print how many documents, tokens and windows they have."""
     todo = [(pool, page) for pool in Pool for page in range(min(count, corpus.manifest.pools[pool]))]
@@ -143,8 +169,12 @@ def _read_pages(corpus: Corpus, count: int) -> None:
             stream = corpus.tokens(pool, page)
             tokens += len(stream)
             documents += int((stream == EOT).sum())
-            windows += window_count(stream, corpus.manifest.seq_len)
+            windows += _windows(corpus, stream)
     _print_line("read", f"{len(todo)} pages: {documents:,} documents, {tokens:,} tokens, {windows:,} windows")
+
+
+def _windows(corpus: Corpus, tokens: Tokens) -> int:
+    return window_count(tokens, corpus.manifest.seq_len, tail=corpus.manifest.keeps_tail)
 
 
 def _verify_cache(corpus: Corpus) -> None:
@@ -165,8 +195,10 @@ def _verify_cache(corpus: Corpus) -> None:
 
 
 def _place(corpus: Corpus, page: int) -> tuple[str, str]:
-    """Return file name and row group of a page; empty for text without row groups."""
+    """Return file name and row group of a page, as far as it has them."""
     source = corpus.source
+    if isinstance(source, PreparedSource):
+        return source.file_of(page), ""
     if not isinstance(source, ParquetSource):
         return "", ""
     place = source.place(Pool.ASSIGN, page)
@@ -182,8 +214,8 @@ def _print_line(name: str, text: str) -> None:
     print(f"{name:11}{text}", flush=True)
 
 
-def _progress() -> Progress:
+def _progress(done: ProgressColumn | None = None) -> Progress:
     """Make a progress bar on stderr; it shows nothing if stderr is no terminal."""
-    columns = (TextColumn("{task.description}"), BarColumn(), MofNCompleteColumn(), TimeRemainingColumn())
+    columns = (TextColumn("{task.description}"), BarColumn(), done or MofNCompleteColumn(), TimeRemainingColumn())
     console = Console(stderr=True)
     return Progress(*columns, console=console, transient=True, disable=not console.is_terminal)

@@ -1,6 +1,6 @@
 """Settings of the training text."""
 
-from dataclasses import dataclass
+from dataclasses import KW_ONLY, dataclass
 
 from fedgpt2.settings import Settings, auto, setting
 
@@ -12,14 +12,20 @@ class DataSource(Settings):
     """Where the training text comes from and where it is cached."""
 
     source: str = setting(
-        "refinedweb", "training text: refinedweb, sample (small, included), parquet:GLOB or text:GLOB", common=True
+        "refinedweb",
+        "training text: refinedweb, sample, a file, folder or glob, or hf://datasets/OWNER/NAME",
+        common=True,
+        note="data.md lists the formats.",
     )
     revision: str = setting(
         "", "commit of the Hugging Face dataset; empty: a fixed one for refinedweb, else the newest"
     )
-    column: str = setting("content", "name of the text column, for parquet:GLOB")
-    cache: str = setting("~/.cache/fedgpt2", "cache folder for tokenised text")
+    column: str = setting("", "column or key with the text; empty: content, text, or the only one with prose")
+    cache: str = setting("~/.cache/fedgpt2", "cache folder for prepared and tokenised text")
     cache_gb: float = setting(20.0, "size limit of the cache, in GB; least recently used files are deleted", least=0.1)
+    _: KW_ONLY
+    format: str = setting("", "format of the files: text, jsonl, json, csv, tsv or parquet; empty: recognised")
+    encoding: str = setting("", "encoding of files that are neither UTF-8 nor UTF-16, such as cp1252")
 
 
 @dataclass(frozen=True)
@@ -28,7 +34,7 @@ class Data(DataSource):
 
     seq_len: int = setting(
         auto(0),
-        "tokens per training window; 0: the context length of the model",
+        "tokens per training window; 0: the model's context, or fewer for a small text",
         note="`auto` is 128 with `--model.init` on a CPU, unless `--data.windows` is given; else 0.",
         least=0,
     )

@@ -27,8 +27,8 @@ from fedgpt2.data.assignment import (
     report_windows,
     score_windows,
 )
-from fedgpt2.data.pages import DOCUMENTS, Manifest, PageSource, Pool, check_manifest
-from fedgpt2.data.tokenizer import VOCAB_SIZE
+from fedgpt2.data.pages import Manifest, PageSource, Pool, check_manifest, has_row_groups
+from fedgpt2.data.tokenizer import Tokenizer
 from fedgpt2.data.tokens import TokenCache, Tokens
 from fedgpt2.errors import CorpusError, Refused, UsageError
 from fedgpt2.types import Digest
@@ -100,9 +100,9 @@ _UNIGRAM_TOKENS = 4_000_000  # after this many tokens counting stops; the embedd
 
 def unigram_model(manifest: Manifest, read_page: PageTokens) -> NDArray[np.float64]:
     """Compute each token's log-probability, [vocabulary], from counts in `counted_pages` with add-one smoothing."""
-    counts = np.ones(VOCAB_SIZE, dtype=np.int64)
+    counts = np.ones(Tokenizer(manifest.added_tokens).size, dtype=np.int64)
     for tokens in counted_pages(manifest, read_page):
-        counts += np.bincount(tokens, minlength=VOCAB_SIZE)
+        counts += np.bincount(tokens, minlength=len(counts))
     log_probabilities: NDArray[np.float64] = np.log(counts / counts.sum())
     return log_probabilities
 
@@ -131,9 +131,9 @@ class BigramModel:
         """Count the pairs of neighbouring tokens in `pages`; `unigram`: log-probability of each token, [vocabulary]."""
         pairs = np.concatenate([_pairs(tokens) for tokens in pages])
         self._pairs, self._counts = np.unique(pairs, return_counts=True)
-        first = self._pairs // VOCAB_SIZE
-        self._after = np.bincount(first, self._counts, minlength=VOCAB_SIZE)  # c(v)
-        self._different = np.bincount(first, minlength=VOCAB_SIZE)  # t(v)
+        first = self._pairs >> 16
+        self._after = np.bincount(first, self._counts, minlength=len(unigram))  # c(v)
+        self._different = np.bincount(first, minlength=len(unigram))  # t(v)
         self._unigram = unigram
 
     def loss(self, windows: Tokens) -> float:
@@ -150,7 +150,7 @@ class BigramModel:
 def _pairs(tokens: Tokens) -> NDArray[np.int64]:
     """Return a number for each pair of neighbouring tokens, int64 [t - 1]; different pairs have different numbers."""
     wide = tokens.astype(np.int64)
-    return wide[:-1] * VOCAB_SIZE + wide[1:]
+    return (wide[:-1] << 16) + wide[1:]
 
 
 _AHEAD = 8  # the pages of a span are fetched an eighth of a span before it begins
@@ -168,7 +168,7 @@ class Corpus:
         check_manifest(manifest, source)
         self.manifest = manifest
         self.source = source
-        self.cache = TokenCache(source)
+        self.cache = TokenCache(source, tokenizer=Tokenizer(manifest.added_tokens))
         self.prefetcher = Prefetcher()
         self._closed = Event()
 
@@ -241,7 +241,7 @@ class Corpus:
         Row groups are large and may be remote, so their tokens are estimated from the footers. Raises CorpusError.
         """
         pages = self.manifest.pools[Pool.ASSIGN]
-        if self.manifest.page_documents == 0 and self.manifest.source != DOCUMENTS:
+        if has_row_groups(self.manifest.source):
             return pages * self.source.page_tokens
         read = min(pages, _COUNTED_PAGES)
         return sum(self.cache.length(Pool.ASSIGN, i * pages // read) for i in range(read)) * pages // read

@@ -1,25 +1,63 @@
-"""Fit the length of the windows to a small text."""
+"""Fit a run to its text: the length of the windows, and the added tokens that the manifest must list."""
 
-from fedgpt2.data.pages import PageSource, Pool, usual_page_tokens
+from fedgpt2.data.pages import DOCUMENTS, PageSource, Pool, has_row_groups, usual_page_tokens
 from fedgpt2.data.tokens import TokenCache, window_count
+from fedgpt2.errors import CorpusError
+from fedgpt2.types import AddedToken
 
-__all__ = ["fitted_length"]
+__all__ = ["check_length", "fitted_length", "occurring"]
 
 _SHORTEST = 32  # tokens
-_MOST_WANTED = 16  # windows; shorter windows would not be worth a larger number
-_PLENTY = 4  # a pool that seems to have so many times the wanted windows is not read
+_MOST_WANTED = 8  # held-out windows; more would not be worth shorter ones
+_PLENTY = 8  # pages that seem to have so many times the windows that are needed are not read
+_MOST_READ = 64  # pages of a pool
+_MOST_SOUGHT = 16  # added tokens; to search a large text for more takes too long
 
 
 def fitted_length(source: PageSource, longest: int, eval_windows: int) -> int:
-    """Return the tokens per window: `longest`, halved until the report pool has `eval_windows` windows.
+    """Return the tokens per window: `longest`, halved until it fits into a page and the report pool has enough windows.
 
     Raises CorpusError if the text cannot be read.
     """
-    wanted, pages = min(eval_windows, _MOST_WANTED), source.pools[Pool.REPORT]
-    if longest < 2 * _SHORTEST or pages * (usual_page_tokens(source) // longest) >= _PLENTY * wanted:
+    if longest < 2 * _SHORTEST:
         return longest
-    cache, length = TokenCache(source), longest
-    held_out = [cache.get(Pool.REPORT, page) for page in range(min(pages, _PLENTY * wanted))]
-    while length >= 2 * _SHORTEST and sum(window_count(tokens, length) for tokens in held_out) < wanted:
+    wanted, length, room = min(eval_windows, _MOST_WANTED), longest, _room(source, longest)
+    plenty = source.pools[Pool.REPORT] * (usual_page_tokens(source) // longest) >= _PLENTY * wanted
+    held_out = [] if plenty else _lengths(source, Pool.REPORT)
+
+    def fits() -> bool:
+        windows = sum(window_count(range(tokens), length, tail=source.name == DOCUMENTS) for tokens in held_out)
+        return length <= room and (plenty or windows >= wanted)
+
+    while length >= 2 * _SHORTEST and not fits():
         length //= 2
     return length
+
+
+def check_length(source: PageSource, seq_len: int) -> None:
+    """Raise CorpusError if a page for training is too short for a window of `seq_len` tokens."""
+    if (room := _room(source, seq_len)) < seq_len:
+        raise CorpusError(f"text too small for windows of {seq_len} tokens; use more text, or --data.seq_len {room}")
+
+
+def _room(source: PageSource, seq_len: int) -> int:
+    """Return the longest window, up to `seq_len`, that each page for training has. Scheme 1 allows pages without."""
+    if source.name != DOCUMENTS or usual_page_tokens(source) >= _PLENTY * seq_len:
+        return seq_len
+    return min(seq_len, min(_lengths(source, Pool.ASSIGN)) - 1)
+
+
+def _lengths(source: PageSource, pool: Pool) -> list[int]:
+    cache = TokenCache(source)
+    return [cache.length(pool, page) for page in range(min(source.pools[pool], _MOST_READ))]
+
+
+def occurring(source: PageSource, added: tuple[AddedToken, ...]) -> tuple[AddedToken, ...]:
+    """Return a model's `added` tokens; but none if the text is known to have none, as with a token for padding.
+
+    The run can then keep scheme 1. Raises CorpusError if the text cannot be read.
+    """
+    if not added or len(added) > _MOST_SOUGHT or has_row_groups(source.name):
+        return added
+    texts = (text for pool in Pool for page in range(source.pools[pool]) for text in source.documents(pool, page))
+    return added if any(token.content in text for text in texts for token in added) else ()

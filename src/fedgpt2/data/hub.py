@@ -5,6 +5,7 @@ request has a time limit and is retried after temporary failures. If a connectio
 request asks only for the missing bytes.
 """
 
+import hashlib
 import json
 import logging
 import re
@@ -171,8 +172,13 @@ def _matches(path: Sequence[str], pattern: Sequence[str]) -> bool:
 
 
 def _source_file(name: str, entry: Mapping[str, Any]) -> SourceFile:
-    """Parse one file's entry in the hub's listing. Raises CorpusError if it has no LFS pointer (size and SHA-256)."""
+    """Parse one file's entry in the hub's listing. Raises CorpusError for a parquet file without an LFS pointer.
+
+    Small files of other formats have none. They are read whole, and the hash of their git id only tells versions apart.
+    """
     path, lfs = str(entry.get("path")), entry.get("lfs")
+    if lfs is None and "oid" in entry and not path.endswith(".parquet"):
+        lfs = {"size": entry.get("size"), "oid": hashlib.sha256(f"git {entry['oid']!a}".encode()).hexdigest()}
     size, sha256 = (lfs.get("size"), lfs.get("oid")) if isinstance(lfs, dict) else (None, None)
     if not isinstance(size, int) or not isinstance(sha256, str) or not _SHA256.fullmatch(sha256):
         raise CorpusError(f"{name}/{path}: the hub's listing has no size and SHA-256 of it; {ADVICE}")

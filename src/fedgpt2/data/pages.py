@@ -11,6 +11,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import asdict, dataclass, replace
 from enum import StrEnum
 from functools import cached_property
+from pathlib import Path
 from typing import NamedTuple, Protocol
 
 import blake3
@@ -18,10 +19,10 @@ import msgspec
 
 from fedgpt2.config import Data
 from fedgpt2.data.store import Store
-from fedgpt2.data.tokenizer import VOCAB_SHA256
+from fedgpt2.data.tokenizer import EOT, VOCAB_SHA256
 from fedgpt2.errors import CorpusError, Reason, Refused
 from fedgpt2.settings import Auto
-from fedgpt2.types import Digest
+from fedgpt2.types import AddedToken, Digest
 
 __all__ = [
     "DOCUMENTS",
@@ -34,9 +35,12 @@ __all__ = [
     "build_manifest",
     "check_manifest",
     "check_page",
+    "difference",
+    "has_row_groups",
     "page_number",
     "pool_of",
     "pool_sizes",
+    "read_manifest",
     "usual_page_tokens",
 ]
 
@@ -98,7 +102,10 @@ class PageSource(Protocol):
         ...
 
     def documents(self, pool: Pool, page: int) -> list[str]:
-        """Read the documents of a page, in order. Raises CorpusError if it does not exist or cannot be read."""
+        """Read the documents of a page, in order. Raises CorpusError if it does not exist or cannot be read.
+
+        In a source named `DOCUMENTS`, the first is the rest of a document that began in an earlier page, or empty.
+        """
         ...
 
 
@@ -137,6 +144,7 @@ _PAGES = 8  # least pages of a slot, if the text has enough
 _PLANNED_PAGES = 32  # the same if orders vary in size: a small order then uses much of the few pages that it fetches
 MANIFEST_BYTES = 8 << 20  # maximum size of a manifest; a list of RefinedWeb's 5,534 files would take 0.7 MB
 _MOST_PAGES = 1 << 32  # most pages of a pool; limits the memory that a miner allocates for a validator's manifest
+_MOST_TOKENS = 1 << 16  # of a vocabulary: tokens have 16 bits
 _BOUNDS = {
     "version": (VERSION, VERSION),
     "scheme": (min(SCHEMES), max(SCHEMES)),
@@ -169,15 +177,17 @@ class Manifest:
     pools: Mapping[Pool, int]  # number of pages in each pool
     version: int = VERSION
     scheme: int = 1  # the lowest that has what the run needs, so that the most miners can take part
+    added_tokens: tuple[AddedToken, ...] = ()  # that the tokeniser has beside GPT-2's; not in the bytes of scheme 1
 
     def __post_init__(self) -> None:
         for name, (low, high) in _BOUNDS.items():
             if not low <= getattr(self, name) <= high:
                 raise CorpusError(f"manifest: {name} is {getattr(self, name)}, not in {low}..{high}")
-        if self.scheme != _scheme(self.source):
+        if self.scheme != _scheme(self.source, self.added_tokens):
             raise CorpusError(f"manifest: its fields are not those of scheme {self.scheme}")
         _check_files(self)
         _check_pools(self)
+        _check_tokens(self.added_tokens)
 
     @property
     def keeps_tail(self) -> bool:
@@ -208,7 +218,7 @@ class Manifest:
         return self.pools[Pool.ASSIGN] // self.span_pages
 
     def to_bytes(self) -> bytes:
-        """The manifest as canonical JSON: UTF-8, keys sorted, no white space, only strings and integers."""
+        """The manifest as canonical JSON: UTF-8, keys sorted, no white space, no numbers but integers."""
         return self._bytes
 
     def digest(self) -> Digest:
@@ -221,7 +231,8 @@ class Manifest:
 
     @cached_property
     def _bytes(self) -> bytes:
-        text = json.dumps(asdict(self), sort_keys=True, separators=(",", ":"), ensure_ascii=False)
+        fields = {name: value for name, value in asdict(self).items() if name != "added_tokens" or self.scheme > 1}
+        text = json.dumps(fields, sort_keys=True, separators=(",", ":"), ensure_ascii=False)
         return text.encode("utf-8")
 
     @cached_property
@@ -240,7 +251,20 @@ class Manifest:
         return manifest
 
 
-def build_manifest(source: PageSource, config: Data, seq_len: int, seed: int, windows: int = 0) -> Manifest:
+def read_manifest(run: Path) -> Manifest | None:
+    """Return the manifest that a run directory has; None if it is lost or damaged.
+
+    Without it, a text is read as for a new run, and the digests in config.json tell whether that makes a difference.
+    """
+    try:
+        return msgspec.json.decode((run / "manifest.json").read_bytes(), type=Manifest)
+    except (OSError, ValueError, CorpusError):
+        return None
+
+
+def build_manifest(
+    source: PageSource, config: Data, seq_len: int, seed: int, windows: int = 0, added: tuple[AddedToken, ...] = ()
+) -> Manifest:
     """Make the manifest of a run. If there is little text, a miner gets fewer pages than `--data.max_pages`.
 
     `windows`: those of the largest order; 0: `config.windows`. Raises CorpusError if there are fewer pages than slots,
@@ -267,15 +291,21 @@ def build_manifest(source: PageSource, config: Data, seq_len: int, seed: int, wi
         span=config.span or _default_span(source, config, windows, seq_len, max_pages),
         page_documents=source.page_documents,
         pools=dict(source.pools),
-        scheme=_scheme(source.name),
+        scheme=_scheme(source.name, added),
+        added_tokens=added,
     )
     if len(manifest.to_bytes()) > MANIFEST_BYTES:
         raise CorpusError(f"{len(manifest.files):,} files are too many to list them for miners; join them into fewer")
     return manifest
 
 
-def _scheme(source: str) -> int:
-    return 2 if source == DOCUMENTS else 1
+def _scheme(source: str, added: tuple[AddedToken, ...]) -> int:
+    return 2 if source == DOCUMENTS or added else 1
+
+
+def has_row_groups(source: str) -> bool:
+    """Whether the pages of the source with this name are row groups, which are large and may be on the hub."""
+    return source == "refinedweb" or source.startswith("parquet:")
 
 
 def _needed_pages(source: PageSource, config: Data, tokens: int) -> int:
@@ -307,23 +337,31 @@ def usual_page_tokens(source: PageSource) -> int:
 
 def check_manifest(manifest: Manifest, source: PageSource) -> None:
     """Raise Refused(WRONG_MANIFEST), with the first difference, unless the manifest describes this source."""
+    if found := difference(manifest, source):
+        raise Refused(Reason.WRONG_MANIFEST, found)
+
+
+def difference(manifest: Manifest, source: PageSource) -> str | None:
+    """Describe the first fact in which a source differs from what the manifest describes; None if there is none."""
     theirs = _facts(manifest.source, manifest.tokenizer, manifest.page_documents, manifest.files, manifest.pools)
     ours = _facts(source.name, VOCAB_SHA256, source.page_documents, source.files(), source.pools)
     for fact in theirs | ours:
         there, here = theirs.get(fact, "missing"), ours.get(fact, "missing")
         if there != here:
-            raise Refused(Reason.WRONG_MANIFEST, f"{fact}: {there} in the manifest, {here} here")
+            return f"{fact}: {there} in the manifest, {here} here"
+    return None
 
 
 def _facts(
     source: str, tokenizer: str, page_documents: int, files: Iterable[SourceFile], pools: Mapping[Pool, int]
 ) -> dict[str, str]:
     """Describe, for error messages, the values that must agree between a manifest and a source."""
+    entry = "text of the pool" if source == DOCUMENTS else "file"
     return {
         "source": source,
         "tokenizer": tokenizer,
         "documents per page": str(page_documents),
-        **{f"file {file.path}": f"{file.size} bytes with sha256 {file.sha256}" for file in files},
+        **{f"{entry} {file.path}": f"{file.size} bytes with sha256 {file.sha256}" for file in files},
         **{f"{pool} pool": f"{pages} pages" for pool, pages in pools.items()},
     }
 
@@ -334,6 +372,11 @@ def _check_files(manifest: Manifest) -> None:
     paths = [file.path for file in manifest.files]
     if paths != sorted(set(paths)) or any(file.size < 0 for file in manifest.files):
         raise CorpusError("manifest: files are not in path order, or one is repeated or has a negative size")
+
+
+def _check_tokens(added: tuple[AddedToken, ...]) -> None:
+    if not all(0 <= token.id < _MOST_TOKENS and token.id != EOT and token.content for token in added):
+        raise CorpusError(f"manifest: an added token is empty, is the end of text, or has no id below {_MOST_TOKENS}")
 
 
 def _check_pools(manifest: Manifest) -> None:

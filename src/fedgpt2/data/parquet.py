@@ -2,25 +2,25 @@
 
 import io
 import logging
-import re
 from bisect import bisect_right
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import astuple, dataclass
 from functools import lru_cache
 from itertools import accumulate
-from pathlib import PurePosixPath
+from statistics import median
 from typing import Any
 
 import pyarrow
 import pyarrow.parquet as pq
 
 from fedgpt2.config import DataSource
+from fedgpt2.data.account import Account
 from fedgpt2.data.hub import Hub, hub_shards
 from fedgpt2.data.pages import Pool, SourceFile, check_page, page_number, pool_sizes
-from fedgpt2.data.shards import Shards, local_shards
+from fedgpt2.data.shards import Shards
 from fedgpt2.data.store import Store
 from fedgpt2.data.thrift import read_struct
-from fedgpt2.errors import CorpusError, UnreadableTextError, UsageError
+from fedgpt2.errors import CorpusError, UnreadableTextError
 
 __all__ = [
     "REFINEDWEB",
@@ -170,6 +170,10 @@ class _Part(io.BytesIO):
 _EVERY_FOOTER = 64  # with more files, only four footers are read at first, and the manifest has one entry for all files
 _RESERVED_FILES = 20  # with at least this many files, the last two are held out
 _MIN_PAGES = 20
+_GROUP_BYTES = (8 << 10, 32 << 20)  # of text; smaller groups fill few windows, larger ones take long to tokenise
+_UNEVEN = 1.25  # ratio of the sizes of two files that probably differ in their number of row groups
+_MOST_COUNTED = 256  # files whose footers are all read to count the documents
+_BEYOND = "in row groups beyond those that a file is assumed to have"
 _FOOTERS_KEPT = 16  # parsed footers kept in memory
 _BYTES_PER_TOKEN = 4.5  # approximately, for English web text
 
@@ -186,8 +190,8 @@ class Place:
 class ParquetSource:
     """Row groups of parquet files as pages.
 
-    With more than 64 files, only four footers are read at first. docs/data.md defines how many row groups the other
-    files are assumed to have, and which pages are held out. If a file has fewer, the missing pages count as empty.
+    With more than 64 files, only four footers are read at first. docs/data-scheme.md defines how many row groups the
+    other files are assumed to have, and which pages are held out. If a file has fewer, the missing pages are empty.
     """
 
     name: str
@@ -209,7 +213,7 @@ class ParquetSource:
         self._ends = list(accumulate(counts))  # for each file: number of row groups in it and all files before it
         self.pools = self._pools()
         text_bytes = sum(group.text_bytes for of_file in groups for group in of_file)
-        self.page_tokens = max(1, int(text_bytes / sum(map(len, groups)) / _BYTES_PER_TOKEN))
+        self.page_tokens = max(1, int(text_bytes / max(1, sum(map(len, groups))) / _BYTES_PER_TOKEN))
 
     @property
     def probed_footers(self) -> Sequence[Footer]:
@@ -219,6 +223,50 @@ class ParquetSource:
     def files(self) -> list[SourceFile]:
         """The files as the manifest lists them."""
         return list(self.listed)
+
+    def suits_its_files(self) -> bool:
+        """Whether the pages are all row groups of the files, and of a useful size. Reads all footers."""
+        try:
+            groups = [self.footer(number).groups for number in range(len(self._ends))]
+        except UnreadableTextError:
+            return False
+        sizes = [group.text_bytes for of_file in groups for group in of_file]
+        return (
+            list(accumulate(map(len, groups))) == self._ends
+            and self.pools[Pool.ASSIGN] >= _MIN_PAGES - 2
+            and min(self.pools.values()) > 0
+            and median(sizes) >= _GROUP_BYTES[0]
+            and max(sizes) <= _GROUP_BYTES[1]
+        )
+
+    def may_leave_out_rows(self) -> bool:
+        """Whether, by their sizes, files have more row groups than they are assumed to have."""
+        sizes = [entry.size for entry in self.shards.entries]
+        return len(sizes) > _EVERY_FOOTER and max(sizes[:-2]) > _UNEVEN * min(sizes[0], sizes[len(sizes) // 2])
+
+    def rows(self) -> list[tuple[Pool, int]]:
+        """Return pool and rows of every page, in the order of the files. Reads all footers; raises CorpusError."""
+        places = sorted((astuple(self.place(pool, page)), pool) for pool in Pool for page in range(self.pools[pool]))
+        found = ((pool, self.footer(file).groups[group : group + 1]) for (file, group), pool in places)
+        return [(pool, sum(group.rows for group in groups)) for pool, groups in found]
+
+    def account(self) -> Account:
+        """Count the rows by their use; of more than 256 files, estimate them from four. Raises CorpusError."""
+        files = len(self._ends)
+        if files > _MOST_COUNTED:
+            first, middle, *last = ([group.rows for group in footer.groups] for footer in self.probed_footers)
+            pages = self._ends[0]
+            return Account(
+                trained=(files - 2) * sum(first[:pages] + middle[:pages]) // 2,
+                held_out=sum(map(sum, last)),
+                left_out={_BEYOND: (files - 2) * sum(first[pages:] + middle[pages:]) // 2},
+                note=f"the documents are estimated from 4 of {files:,} files",
+            )
+        rows = self.rows()
+        trained = sum(count for pool, count in rows if pool is Pool.ASSIGN)
+        used = sum(count for _, count in rows)
+        there = sum(group.rows for number in range(files) for group in self.footer(number).groups)
+        return Account(trained=trained, held_out=used - trained, left_out={_BEYOND: there - used})
 
     def place(self, pool: Pool, page: int) -> Place:
         """Return file and row group of a page. Raises CorpusError if the pool has no such page."""
@@ -283,10 +331,7 @@ class ParquetSource:
         if len(ends) >= _RESERVED_FILES:
             return {Pool.ASSIGN: ends[-3], Pool.SCORE: ends[-2] - ends[-3], Pool.REPORT: ends[-1] - ends[-2]}
         if ends[-1] < _MIN_PAGES:
-            raise CorpusError(
-                f"{self.shards.name}: {ends[-1]} row groups, at least {_MIN_PAGES} are needed; "
-                "write the files again with smaller row groups (1,000 rows)"
-            )
+            raise UnreadableTextError(f"{self.shards.name}: {ends[-1]} row groups, at least {_MIN_PAGES} are needed")
         return pool_sizes(ends[-1])
 
 
@@ -296,7 +341,6 @@ _REFINEDWEB_ATTRIBUTION = (
     "Contains information from Falcon RefinedWeb (TII, tiiuae/falcon-refinedweb), made available under the Open Data "
     "Commons Attribution License 1.0 (ODC-By); the texts are also under the terms of use of Common Crawl"
 )
-_HUB_GLOB = re.compile(r"hf://datasets/([^/@]+/[^/@]+)(?:@([^/]+))?/(.+)")
 
 
 def open_refinedweb(config: DataSource) -> ParquetSource:
@@ -307,20 +351,10 @@ def open_refinedweb(config: DataSource) -> ParquetSource:
     return ParquetSource("refinedweb", shards, listed, "content", store, _REFINEDWEB_ATTRIBUTION)
 
 
-def open_parquet(config: DataSource) -> ParquetSource:
-    """Open the files, local or on the hub, that `--data.source parquet:GLOB` names; `--data.column` is the text column.
+def open_parquet(shards: Shards, column: str, store: Store, summary: str, *, remote: bool) -> ParquetSource:
+    """Open parquet files with text in `column`. `summary`: the path of the manifest's entry if one stands for all.
 
-    Raises CorpusError, and UsageError for a URL not of the form hf://datasets/OWNER/NAME[@REVISION]/GLOB.
+    Raises UnreadableTextError if they cannot be read by row groups, CorpusError if they cannot be read at all.
     """
-    store, pattern = Store.open(config.cache, config.cache_gb), config.source.partition(":")[2]
-    if "://" not in pattern:
-        shards = local_shards(config.source, store)
-        few = len(shards.entries) <= _EVERY_FOOTER
-        listed = shards.entries if few else [shards.summary(PurePosixPath(pattern).name)]
-    elif found := _HUB_GLOB.fullmatch(pattern):
-        repo, revision, files = found.groups()
-        shards = hub_shards(Hub(repo, revision or config.revision or "main"), files, store)
-        listed = [shards.summary(shards.name)]
-    else:
-        raise UsageError(f"--data.source {config.source}: write hf://datasets/OWNER/NAME[@REVISION]/GLOB")
-    return ParquetSource(f"parquet:{config.column}", shards, listed, config.column, store)
+    listed = [shards.summary(summary)] if remote or len(shards.entries) > _EVERY_FOOTER else shards.entries
+    return ParquetSource(f"parquet:{column}", shards, listed, column, store)

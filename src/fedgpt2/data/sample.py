@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from functools import cache
 from importlib.resources import files
 
+from fedgpt2.data.account import LAST, Account
 from fedgpt2.data.pages import Pool, SourceFile, check_page, pool_of
 from fedgpt2.data.store import Store
 from fedgpt2.errors import CorpusError
@@ -51,6 +52,12 @@ class SampleSource:
     def files(self) -> list[SourceFile]:
         """The file with the speeches; size and SHA-256 are those of the uncompressed text."""
         return [SAMPLE_FILE]
+
+    def account(self) -> Account:
+        """Count the documents by their use."""
+        used = {pool: pages * self.page_documents for pool, pages in self.pools.items()}
+        last = sum(map(len, self.texts.values())) - sum(used.values())
+        return Account(trained=used[Pool.ASSIGN], held_out=used[Pool.SCORE] + used[Pool.REPORT], left_out={LAST: last})
 
     def documents(self, pool: Pool, page: int) -> list[str]:
         """Return the documents of a page. Raises CorpusError if there is no such page."""

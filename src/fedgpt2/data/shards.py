@@ -10,12 +10,11 @@ from pathlib import Path, PurePosixPath
 
 import blake3
 
-from fedgpt2.config import path_of
 from fedgpt2.data.pages import SourceFile
 from fedgpt2.data.store import Store
 from fedgpt2.errors import CorpusError
 
-__all__ = ["Shards", "fixed_folder", "local_shards", "to_json"]
+__all__ = ["Shards", "fixed_folder", "local_shards", "read_range", "to_json"]
 
 
 @dataclass(frozen=True)
@@ -42,30 +41,18 @@ def fixed_folder(pattern: PurePosixPath) -> PurePosixPath:
     return next((folder for folder in pattern.parents if not glob.has_magic(str(folder))), PurePosixPath())
 
 
-def local_shards(source: str, store: Store) -> Shards:
-    """List the local files that `text:GLOB` or `parquet:GLOB` names, in path order by code point.
-
-    Raises CorpusError if there are none or one cannot be read.
-    """
-    pattern = path_of("--data.source", source.partition(":")[2])
-    root = Path(fixed_folder(PurePosixPath(pattern)))
-    found = {Path(name) for name in glob.glob(str(pattern), recursive=True)} if pattern.name else set()
-    paths = {path.relative_to(root).as_posix(): path for path in found if path.is_file()}
-    if not paths:
-        hint = f", but a folder; {source.rstrip('/')}/* names the files in it" if pattern.is_dir() else ""
-        raise CorpusError(f"{source}: names no file{hint}")
-    entries = [_local_file(name, paths[name], store) for name in sorted(paths)]
+def local_shards(source: str, root: Path, names: Sequence[str], store: Store) -> Shards:
+    """Hash the files with these `names` in the folder `root`. Raises CorpusError if one cannot be read."""
 
     def read(file: SourceFile, start: int, stop: int) -> bytes:
-        return _read_range(root / file.path, file.size, start, stop)
+        return read_range(root / file.path, file.size, start, stop)
 
-    return Shards(source, entries, read)
+    return Shards(source, [_local_file(name, root / name, store) for name in names], read)
 
 
 def _local_file(name: str, path: Path, store: Store) -> SourceFile:
     """Return a file with its SHA-256, which is cached until the file's size or modification time changes."""
     try:
-        name.encode("utf-8")
         status = path.stat()
         key = f"{path.resolve()}\n{status.st_size}\n{status.st_mtime_ns}\n{status.st_ino}"
         cached = blake3.blake3(key.encode("utf-8", "surrogateescape")).hexdigest()[:32]
@@ -74,14 +61,13 @@ def _local_file(name: str, path: Path, store: Store) -> SourceFile:
             with path.open("rb") as file:
                 sha256 = hashlib.file_digest(file, "sha256").hexdigest().encode("ascii")
             store.put("hashes", cached, sha256)
-    except UnicodeEncodeError as error:
-        raise CorpusError(f"{path!a}: its name is not UTF-8") from error
     except OSError as error:
         raise CorpusError(f"{path}: cannot be read ({error.strerror})") from error
     return SourceFile(name, status.st_size, sha256.decode("ascii"))
 
 
-def _read_range(path: Path, size: int, start: int, stop: int) -> bytes:
+def read_range(path: Path, size: int, start: int, stop: int) -> bytes:
+    """Read bytes [start, stop) of a file. Raises CorpusError if that fails, or if it no longer has `size` bytes."""
     try:
         with path.open("rb") as file:
             size_now = file.seek(0, os.SEEK_END)

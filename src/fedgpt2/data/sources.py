@@ -1,41 +1,67 @@
 """Open the text that `--data.source` names."""
 
-from dataclasses import replace
-from pathlib import Path
+from collections.abc import Callable, Iterator
+from functools import partial
 
 from fedgpt2.config import Data, DataSource
 from fedgpt2.data.corpus import Corpus
-from fedgpt2.data.fitting import fitted_length
-from fedgpt2.data.pages import Manifest, PageSource, build_manifest
+from fedgpt2.data.files import Files
+from fedgpt2.data.fitting import check_length, fitted_length, occurring
+from fedgpt2.data.pages import DOCUMENTS, Manifest, PageSource, build_manifest, difference
+from fedgpt2.data.prepared import PreparedSource
 from fedgpt2.data.sample import SampleSource
+from fedgpt2.data.spool import Progress
 from fedgpt2.data.text import open_text
-from fedgpt2.errors import UsageError
+from fedgpt2.errors import CorpusError
+from fedgpt2.types import AddedToken
 
-__all__ = ["corpus_for", "divide", "open_corpus", "open_source"]
+__all__ = ["Progress", "corpus_for", "divide", "open_corpus", "open_source"]
 
 
-def open_source(config: DataSource) -> PageSource:
-    """Open the source that `--data.source` names.
+def open_source(config: DataSource, manifest: Manifest | None = None, progress: Progress | None = None) -> PageSource:
+    """Open the source that `--data.source` names; `progress` is called while files are read into the cache.
 
+    The files are read as `manifest` describes them, if they can be: a run keeps the reading with which it began.
     Raises UsageError for an unknown source, CorpusError if its text or the cache cannot be read.
     """
-    match config.source.split(":", 1):
-        case ["sample"]:
-            return SampleSource.load()
-        case ["text", glob] if glob:
-            return open_text(config)
-        case ["refinedweb"]:
-            from fedgpt2.data.parquet import open_refinedweb  # imported here, since importing pyarrow takes 0.5 s
+    if config.source == "sample":
+        return SampleSource.load()
+    if config.source == "refinedweb":
+        from fedgpt2.data.parquet import open_refinedweb  # imported here, since importing pyarrow takes 0.5 s
 
-            return open_refinedweb(config)
-        case ["parquet", glob] if glob:
-            from fedgpt2.data.parquet import open_parquet
+        return open_refinedweb(config)
+    files = Files.of(config, progress or (lambda _: None))
+    return files.open() if manifest is None else _nearest(files, manifest)
 
-            return open_parquet(config)
-    if Path(config.source).is_file():
-        return open_text(replace(config, source=f"text:{config.source}"))
-    known = "refinedweb, sample, parquet:GLOB, text:GLOB"
-    raise UsageError(f"--data.source {config.source}: no such source; one of {known}")
+
+def _nearest(files: Files, manifest: Manifest) -> PageSource:
+    """Return the reading of the files that `manifest` describes; if there is none, the likeliest one."""
+    opened: list[PageSource] = []
+    errors: list[CorpusError] = []
+    for reading in _readings(files, manifest):
+        try:
+            source = reading()
+        except CorpusError as error:
+            errors.append(error)
+            continue
+        opened.append(source.listed_as(manifest.files) if isinstance(source, PreparedSource) else source)
+        if difference(manifest, opened[-1]) is None:
+            return opened[-1]
+    if not opened:
+        raise errors[-1]
+    return min(opened, key=lambda source: source.name != manifest.source)
+
+
+def _readings(files: Files, manifest: Manifest) -> Iterator[Callable[[], PageSource]]:
+    kind, _, column = manifest.source.partition(":")
+    if kind == "parquet" and files.config.column in ("", column):
+        yield partial(files.row_groups, column)
+        yield partial(files.row_groups, column, only_training=True)
+    yield files.open
+    if kind == DOCUMENTS and files.could_be_prepared_otherwise():
+        yield files.as_documents
+    if kind == "text" and [(file.path, file.size) for file in files.listing.files] == [f[:2] for f in manifest.files]:
+        yield lambda: open_text(files.listing.shards(), files.store)
 
 
 def corpus_for(config: DataSource, manifest: Manifest) -> Corpus:
@@ -43,17 +69,23 @@ def corpus_for(config: DataSource, manifest: Manifest) -> Corpus:
 
     Raises Refused(WRONG_MANIFEST), with the first difference, if it is another text; else as `open_source` does.
     """
-    return Corpus(open_source(config), manifest)
+    return Corpus(open_source(config, manifest), manifest)
 
 
 def open_corpus(
-    config: Data, seq_len: int, seed: int, windows: int = 0, *, eval_windows: int = 16, begun: Manifest | None = None
+    config: Data,
+    seq_len: int,
+    seed: int,
+    windows: int = 0,
+    *,
+    added: tuple[AddedToken, ...] = (),
+    eval_windows: int = 16,
+    begun: Manifest | None = None,
+    progress: Progress | None = None,
 ) -> Corpus:
-    """Open the text of a run and `divide` it. `begun`: the manifest of the run, if it is resumed.
-
-    Raises UsageError for an unknown source, CorpusError for one that cannot be read or is too small.
-    """
-    return divide(open_source(config), config, seq_len, seed, windows, eval_windows=eval_windows, begun=begun)
+    """Open the text of a run (`open_source`) and `divide` it. Raises as these do."""
+    source = open_source(config, begun, progress)
+    return divide(source, config, seq_len, seed, windows, added=added, eval_windows=eval_windows, begun=begun)
 
 
 def divide(
@@ -63,16 +95,19 @@ def divide(
     seed: int,
     windows: int = 0,
     *,
+    added: tuple[AddedToken, ...] = (),
     eval_windows: int = 16,
     begun: Manifest | None = None,
 ) -> Corpus:
     """Build the manifest of a run, which states how the text is divided among the miners. Raises CorpusError.
 
-    `seq_len`: most tokens per window; a text with fewer than `eval_windows` held-out windows of this length gets
-    shorter ones. `--data.seq_len` replaces both. `windows`: those of the largest order, if they have `seq_len` tokens;
-    0: `config.windows`.
+    `seq_len`: most tokens per window; a small text gets shorter ones (`fitted_length`), unless `--data.seq_len` sets
+    them. `windows`: those of the largest order, if they have `seq_len` tokens; 0: `config.windows`. `added`: the tokens
+    that the model adds to GPT-2's. `begun`: the manifest of the run, if it is resumed.
     """
+    added = begun.added_tokens if begun else occurring(source, added)
     length = config.seq_len or (begun.seq_len if begun else fitted_length(source, seq_len, eval_windows))
+    check_length(source, length)
     if not config.seq_len and not config.windows:  # a planned order has the same tokens in shorter windows
         windows = windows * seq_len // length
-    return Corpus(source, build_manifest(source, config, length, seed, windows))
+    return Corpus(source, build_manifest(source, config, length, seed, windows, added))

@@ -2,6 +2,7 @@
 
     DIR/KIND/NAME        a file's content, and then its BLAKE3 digest
     DIR/KIND/NAME.b3     if it exists, NAME is the content alone, and this file has its digest and length
+    DIR/prepared/NAME    a large file with digests of its own (`data.prepared`)
     DIR/locks/KIND-NN    lock, held by a process while it fetches a file of this kind
 
 A file is written under a temporary name and then renamed, so killing a process damages no file. After a power cut a
@@ -15,12 +16,15 @@ import fcntl
 import math
 import os
 import secrets
+import tempfile
 import time
 import zlib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from threading import Event, Lock
+from typing import IO, NamedTuple
 
 import blake3
 
@@ -28,7 +32,7 @@ from fedgpt2.config import path_of
 from fedgpt2.errors import CorpusError, Reason, Refused
 from fedgpt2.storage.files import write_parts
 
-__all__ = ["Store"]
+__all__ = ["Draft", "Store"]
 
 _LOCKS = 64  # lock files per kind; names that share a lock file are fetched one after the other
 _LONGEST_WAIT = 60.0  # seconds to wait for a lock; its holder may be suspended, or be waiting for a server
@@ -38,6 +42,14 @@ _DIGEST_BYTES = 32
 _DIGEST_FILE = ".b3"
 _KEPT_SHARE = 0.9  # fraction of the capacity that stays in use after a clean-up
 _NO_SPACE = (errno.ENOSPC, errno.EDQUOT, errno.EROFS)
+
+
+class Draft(NamedTuple):
+    """A file that is being written for the cache."""
+
+    file: IO[bytes]
+    folder: Path | None  # that it is in; None: the system's temporary folder
+    keep: Callable[[], object]  # gives it its name
 
 
 @dataclass
@@ -81,7 +93,7 @@ class Store:
     def put(self, kind: str, name: str, data: bytes) -> None:
         """Store a file, unless the disk is full or read-only. Raises CorpusError for other errors."""
         path = self.folder / kind / name
-        temporary = path.with_name(f".{name}.{secrets.token_hex(8)}.tmp")
+        temporary = _temporary(path)
         with _ignore_full_disk(path):
             path.parent.mkdir(parents=True, exist_ok=True)
             try:
@@ -92,6 +104,34 @@ class Store:
                 temporary.unlink(missing_ok=True)
                 raise
             self._trim_if_due(len(data))
+
+    @contextlib.contextmanager
+    def reading(self, kind: str, name: str) -> Iterator[IO[bytes] | None]:
+        """Open a large file, which checks its own content; yields None if it is missing. Raises CorpusError."""
+        path = self.folder / kind / name
+        with contextlib.ExitStack() as stack:
+            try:
+                file = stack.enter_context(path.open("rb"))
+            except FileNotFoundError:
+                file = None
+            except OSError as error:
+                raise _unusable(path, error) from error
+            with contextlib.suppress(OSError):  # as in `get`
+                os.utime(path)
+            yield file
+
+    @contextlib.contextmanager
+    def writing(self, kind: str, name: str) -> Iterator["Draft"]:
+        """Write a large file, which is removed unless the block keeps it. Raises CorpusError for any OSError.
+
+        If the cache is read-only or full from the start, the file is in the system's temporary folder and never kept.
+        """
+        path = self.folder / kind / name
+        try:
+            with contextlib.ExitStack() as stack:
+                yield _draft(path, stack)
+        except OSError as error:
+            raise _unusable(path.parent, error) from error
 
     def remove(self, kind: str, name: str) -> None:
         """Remove a file, if it exists."""
@@ -152,6 +192,20 @@ class Store:
                     yield status.st_mtime, status.st_size, path
                 elif time.time() - status.st_mtime > _STALE_SECONDS:
                     path.unlink()
+
+
+def _draft(path: Path, stack: contextlib.ExitStack) -> Draft:
+    temporary = _temporary(path)
+    with _ignore_full_disk(path):
+        path.parent.mkdir(parents=True, exist_ok=True)
+        file = stack.enter_context(temporary.open("xb+"))
+        stack.callback(temporary.unlink, missing_ok=True)
+        return Draft(file, path.parent, partial(temporary.replace, path))
+    return Draft(stack.enter_context(tempfile.TemporaryFile()), None, lambda: None)  # type: ignore[unreachable]
+
+
+def _temporary(path: Path) -> Path:
+    return path.with_name(f".{path.name}.{secrets.token_hex(8)}.tmp")
 
 
 def _digest_file(path: Path) -> Path:

@@ -1,4 +1,4 @@
-"""Use UTF-8 text files as a corpus (`--data.source text:GLOB`), cut into documents of about 2.5 KB."""
+"""Cut running text into documents of about 2.5 KB; and read files byte for byte as such text, as scheme 1 does."""
 
 import codecs
 import re
@@ -6,17 +6,16 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from fedgpt2.config import DataSource
 from fedgpt2.data.pages import Pool, SourceFile, check_page, page_number, pool_sizes
-from fedgpt2.data.shards import Shards, local_shards
+from fedgpt2.data.shards import Shards
 from fedgpt2.data.store import Store
 from fedgpt2.errors import CorpusError
 
-__all__ = ["DOCUMENT_BYTES", "TextSource", "document_spans", "open_text"]
+__all__ = ["DOCUMENT_BYTES", "LEAST_DOCUMENTS", "PAGE_DOCUMENTS", "TextSource", "document_spans", "open_text"]
 
 DOCUMENT_BYTES = 2500
-_PAGE_DOCUMENTS = 8
-_MIN_DOCUMENTS = 160
+PAGE_DOCUMENTS = 8
+LEAST_DOCUMENTS = 160
 _CHECKED_BYTES = 1 << 20
 
 # Patterns that match a break between two documents, best first. One document ends where the match starts, the next one
@@ -85,14 +84,14 @@ class TextSource:
     spans: tuple[_Span, ...]
     store: Store
     name: str = "text"
-    page_documents: int = _PAGE_DOCUMENTS
+    page_documents: int = PAGE_DOCUMENTS
     page_tokens: int = 0
     attribution: str = ""
 
     @property
     def pools(self) -> Mapping[Pool, int]:
         """Number of pages for each purpose (`Pool`), such as training."""
-        return pool_sizes(len(self.spans) // _PAGE_DOCUMENTS)
+        return pool_sizes(len(self.spans) // PAGE_DOCUMENTS)
 
     def files(self) -> list[SourceFile]:
         """The text files, in path order."""
@@ -101,27 +100,25 @@ class TextSource:
     def documents(self, pool: Pool, page: int) -> list[str]:
         """Read the documents of a page. Raises CorpusError if there is no such page, or its file has changed."""
         check_page(self, pool, page)
-        first = page_number(pool, page) * _PAGE_DOCUMENTS
-        spans = self.spans[first : first + _PAGE_DOCUMENTS]
+        first = page_number(pool, page) * PAGE_DOCUMENTS
+        spans = self.spans[first : first + PAGE_DOCUMENTS]
         return [_decode(span.file, self.shards.read(*span)) for span in spans]
 
 
-def open_text(config: DataSource) -> TextSource:
-    """Read every file that `--data.source text:GLOB` names, and cut it into documents.
+def open_text(shards: Shards, store: Store) -> TextSource:
+    """Read every file as UTF-8 text, whatever its format and line ends, for a manifest that lists it so.
 
-    Raises CorpusError if there is no file, one cannot be read or is not UTF-8, or there are fewer than 160 documents.
+    Raises CorpusError if one cannot be read or is not UTF-8, or if there are fewer than 160 documents.
     """
-    store = Store.open(config.cache, config.cache_gb)
-    shards = local_shards(config.source, store)
     spans: list[_Span] = []
     for file in shards.entries:
         raw = shards.read(file, 0, file.size)
         _check(file, raw)
         skipped = len(codecs.BOM_UTF8) if raw.startswith(codecs.BOM_UTF8) else 0
         spans += [_Span(file, start + skipped, end + skipped) for start, end in document_spans(raw[skipped:])]
-    if len(spans) < _MIN_DOCUMENTS:
+    if len(spans) < LEAST_DOCUMENTS:
         raise CorpusError(
-            f"{config.source}: too small: {len(spans)} documents of about 2.5 KB, at least {_MIN_DOCUMENTS} are needed"
+            f"{shards.name}: too small: {len(spans)} documents of about 2.5 KB, at least {LEAST_DOCUMENTS} are needed"
         )
     return TextSource(shards, tuple(spans), store)
 

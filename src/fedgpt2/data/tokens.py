@@ -3,7 +3,7 @@
 import json
 from collections import OrderedDict
 from collections.abc import Sequence, Sized
-from dataclasses import dataclass, field
+from dataclasses import astuple, dataclass, field
 from functools import cached_property
 from threading import Event, Lock
 
@@ -11,9 +11,10 @@ import blake3
 import numpy as np
 from numpy.typing import NDArray
 
-from fedgpt2.data.pages import PageSource, Pool
+from fedgpt2.data.pages import DOCUMENTS, PageSource, Pool
 from fedgpt2.data.store import Store
 from fedgpt2.data.tokenizer import EOT, VOCAB_SHA256, Tokenizer
+from fedgpt2.types import AddedToken
 
 __all__ = ["TOKENS_VERSION", "TokenCache", "Tokens", "encode", "identity", "pack", "page_windows", "window_count"]
 
@@ -27,10 +28,10 @@ def encode(text: str) -> Tokens:
     return Tokenizer().encode(text)
 
 
-def pack(documents: Sequence[str]) -> Tokens:
+def pack(documents: Sequence[str], tokenizer: Tokenizer | None = None) -> Tokens:
     """Return the tokens of a page's documents, uint16 [t], with an end-of-text token before each document."""
-    start = np.array([EOT], dtype=np.uint16)
-    return np.concatenate([start[:0], *(part for document in documents for part in (start, encode(document)))])
+    start, tokens_of = np.array([EOT], dtype=np.uint16), (tokenizer or Tokenizer()).encode
+    return np.concatenate([start[:0], *(part for document in documents for part in (start, tokens_of(document)))])
 
 
 def window_count(tokens: Sized, seq_len: int, *, tail: bool = False) -> int:
@@ -60,6 +61,7 @@ class TokenCache:
 
     source: PageSource
     capacity: int = 64 << 20
+    tokenizer: Tokenizer = field(default_factory=Tokenizer)
     fetched: int = 0  # number of tokens read from the source, because they were not cached
     _lengths: dict[tuple[Pool, int], int] = field(default_factory=dict, repr=False)
     _pages: OrderedDict[tuple[Pool, int], Tokens] = field(default_factory=OrderedDict, repr=False)
@@ -90,10 +92,11 @@ class TokenCache:
     @cached_property
     def kind(self) -> str:
         """Folder of this source's pages in the store."""
-        return f"pages/{identity(self.source)[:32]}"
+        return f"pages/{identity(self.source, self.tokenizer.added)[:32]}"
 
     def _fetch(self, pool: Pool, page: int) -> Tokens:
-        tokens = pack(self.source.documents(pool, page))
+        continued = self.source.name == DOCUMENTS  # its first text is no new document
+        tokens = pack(self.source.documents(pool, page), self.tokenizer)[continued:]
         with self._lock:
             self.fetched += len(tokens)
         return tokens
@@ -119,8 +122,16 @@ class TokenCache:
                 self._bytes -= self._pages.popitem(last=False)[1].nbytes
 
 
-def identity(source: PageSource) -> str:
+def identity(source: PageSource, added: Sequence[AddedToken] = ()) -> str:
     """Compute the BLAKE3 hash of everything that determines the tokens of a source's pages."""
     pools = {pool.value: pages for pool, pages in source.pools.items()}
-    facts = [source.name, source.files(), source.page_documents, pools, VOCAB_SHA256, TOKENS_VERSION]
+    facts = [
+        source.name,
+        source.files(),
+        source.page_documents,
+        pools,
+        VOCAB_SHA256,
+        TOKENS_VERSION,
+        *map(astuple, added),
+    ]
     return blake3.blake3(json.dumps(facts, sort_keys=True).encode()).hexdigest()

@@ -75,8 +75,8 @@ async def run_miner(
             strategy = await until_stopped(stop, off_loop(build, config.gradient, device, processes, say))
         if processes is not None:
             say(processes.describe())
-        async with announced("reading the text", say):
-            corpus = await until_stopped(stop, off_loop(_open_text, config, say))
+        async with announced("reading the text", say) as progress:
+            corpus = await until_stopped(stop, off_loop(_open_text, config, say, progress))
     except Stopped:
         return 0
     alone = is_loopback(config.axon.host) and not config.validator and subnet is None
@@ -103,12 +103,12 @@ def needs_own_text(config: MinerConfig) -> bool:
     return not (named and isinstance(config.data.source, Auto))
 
 
-def _open_text(config: MinerConfig, say: Callable[[str], None]) -> MinerCorpus:
+def _open_text(config: MinerConfig, say: Callable[[str], None], progress: Callable[[float], None]) -> MinerCorpus:
     """Open the miner's own text, if it needs one. Blocking. Raises CorpusError or UsageError."""
     if not needs_own_text(config):
         return MinerCorpus(default_source(config.data, say))
     try:
-        source = open_source(config.data)
+        source = open_source(config.data, progress=progress)
     except CorpusError as error:
         if isinstance(config.data.source, Auto):
             raise CorpusError(f"{error}; for a validator with --data.share, name it in --axon.validators") from error

@@ -35,6 +35,7 @@ __all__ = [
 
 _LEAST = 0.01  # phases that take less than this fraction of a round's time are not listed
 _FEWEST_PASSES = 0.01  # over the text; fewer are not shown
+_BAR = 20  # characters of a progress bar
 _MOST_FAULTS = 8  # failures listed one by one; if there are more, they are counted by reason
 _LIMITS = {
     "time": "",
@@ -280,18 +281,25 @@ class Phase(NamedTuple):
 
 
 @contextlib.asynccontextmanager
-async def announced(what: str, say: Callable[[str], None]) -> AsyncIterator[None]:
-    """While the block runs, `say` every 3 seconds what the program does and since when: `reading the text, 0:06`."""
-    began = time.monotonic()
+async def announced(what: str, say: Callable[[str], None]) -> AsyncIterator[Callable[[float], None]]:
+    """While the block runs, `say` every 3 seconds what the program does and since when: `reading the text, 0:06`.
+
+    Yields a function to which any thread may report the share that is done, 0 to 1; the line then has a progress bar.
+    """
+    began, bar = time.monotonic(), ""
+
+    def progress(share: float) -> None:
+        nonlocal bar
+        bar = f" [{'#' * int(share * _BAR):.<{_BAR}}] {int(100 * share)} %"
 
     async def repeat() -> None:
         while True:
             await asyncio.sleep(_PAUSE)
-            say(f"{what}, {duration(time.monotonic() - began)}")
+            say(f"{what}, {duration(time.monotonic() - began)}{bar}")
 
     task = asyncio.create_task(repeat())
     try:
-        yield
+        yield progress
     finally:
         task.cancel()
 

@@ -240,10 +240,10 @@ def _settings(config: SimulationConfig, folder: Path) -> ValidatorConfig:
 
 
 def _open_corpus(settings: ValidatorConfig) -> Corpus:
-    data = settings.data
-    source = _enough_pages(open_source(data), data.max_slots * (data.max_pages or Data().max_pages))
-    sizes = settings.model.shape.block_size, settings.run.seed
-    return divide(source, data, *sizes, eval_windows=settings.run.eval_windows, begun=begun_manifest(settings))
+    data, model, run, begun = settings.data, settings.model, settings.run, begun_manifest(settings)
+    source = _enough_pages(open_source(data, begun), data.max_slots * (data.max_pages or Data().max_pages))
+    sizes = model.shape.block_size, run.seed
+    return divide(source, data, *sizes, added=model.added_tokens, eval_windows=run.eval_windows, begun=begun)
 
 
 def _enough_pages(source: PageSource, pages: int) -> PageSource:

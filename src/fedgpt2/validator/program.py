@@ -19,8 +19,9 @@ from fedgpt2.config import ValidatorConfig
 from fedgpt2.config.defaults import most_windows
 from fedgpt2.config.profiles import with_profile
 from fedgpt2.data.corpus import Corpus
-from fedgpt2.data.pages import Manifest, Pool
-from fedgpt2.data.sources import open_corpus
+from fedgpt2.data.pages import Manifest, Pool, has_row_groups
+from fedgpt2.data.prepared import notices
+from fedgpt2.data.sources import Progress, open_corpus
 from fedgpt2.data.tokens import Tokens
 from fedgpt2.errors import CorpusError, NoMinersError, UsageError
 from fedgpt2.event_loop import Stop, Stopped, entered_off_loop, off_loop, until_stopped
@@ -92,10 +93,18 @@ def check_sequence(config: ValidatorConfig, manifest: Manifest) -> None:
         )
 
 
-def open_text(config: ValidatorConfig) -> Corpus:
+def open_text(config: ValidatorConfig, progress: Progress | None = None) -> Corpus:
     """Open the text of a run, divided so that a slot has enough for the largest order; `config` must be resolved."""
-    sizes = config.model.shape.block_size, config.run.seed, most_windows(config)
-    return open_corpus(config.data, *sizes, eval_windows=config.run.eval_windows, begun=begun_manifest(config))
+    return open_corpus(
+        config.data,
+        config.model.shape.block_size,
+        config.run.seed,
+        most_windows(config),
+        added=config.model.added_tokens,
+        eval_windows=config.run.eval_windows,
+        begun=begun_manifest(config),
+        progress=progress,
+    )
 
 
 def build_context(
@@ -137,7 +146,8 @@ def run_start(ctx: RunContext, axons: Sequence[str], done: int) -> RunStart:
 
 def _small(manifest: Manifest) -> bool:
     """Whether the text is small enough to fit simple models to all of it at start-up."""
-    return manifest.pools[Pool.ASSIGN] <= _SMALL_PAGES and manifest.page_documents > 0
+    pages = _SMALL_PAGES if manifest.page_documents else _SMALL_PAGES // 3  # those of scheme 2 are larger
+    return manifest.pools[Pool.ASSIGN] <= pages and not has_row_groups(manifest.source)
 
 
 def run_end(ctx: RunContext) -> RunEnd:
@@ -184,9 +194,8 @@ async def _train(
     stop: Stop,
     observer: Observer,
 ) -> int:
-    opening = off_loop(open_text, config)
-    async with announced("reading the text", observer.waiting):
-        corpus = await until_stopped(stop, opening)
+    async with announced("reading the text", observer.waiting) as progress:
+        corpus = await until_stopped(stop, off_loop(open_text, config, progress))
     try:
         return await _train_on(corpus, config, device, addresses, subnet, stop, observer)
     finally:
@@ -205,6 +214,8 @@ async def _train_on(
     check_sequence(config, corpus.manifest)
     if corpus.source.attribution:
         observer.notice(corpus.source.attribution)
+    for line in notices(corpus.source):
+        observer.notice(line)
     loopback = all(address.loopback for address in addresses) and subnet is None
     signer = Signer(await off_loop(open_hotkey, config.wallet, create=loopback, notice=observer.notice))
     if not all(address.loopback for address in addresses):

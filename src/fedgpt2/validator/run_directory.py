@@ -20,8 +20,8 @@ import msgspec
 from fedgpt2.config import ValidatorConfig, path_of
 from fedgpt2.config.defaults import DEFAULTS
 from fedgpt2.data.assignment import key_digest
-from fedgpt2.data.pages import Manifest
-from fedgpt2.errors import CheckpointError, CorpusError, DiskFullError, OtherOptimizerError, RunDirectoryError
+from fedgpt2.data.pages import Manifest, read_manifest
+from fedgpt2.errors import CheckpointError, DiskFullError, OtherOptimizerError, RunDirectoryError
 from fedgpt2.ledger.ledger import Ledger
 from fedgpt2.ledger.receipts import Outbox
 from fedgpt2.ledger.run_info import Identity, RunInfo, package_versions, read_info, write_info
@@ -281,15 +281,10 @@ def check_same_run(config: ValidatorConfig, manifest: Manifest, *, started: bool
 
 
 def begun_manifest(config: ValidatorConfig) -> Manifest | None:
-    """Return the last manifest of the run in `--run.dir`; None if the run begins anew, or has lost the file.
-
-    Without it, a text is read as for a new run, and `check_same_run` tells whether that makes a difference.
-    """
+    """Return the last manifest of the run in `--run.dir`; None if the run begins anew, or has lost the file."""
     path = path_of("--run.dir", config.run.dir)
-    with contextlib.suppress(OSError, ValueError, CorpusError):
-        if checkpoints.newest(path / "checkpoints"):
-            return msgspec.json.decode((path / "manifest.json").read_bytes(), type=Manifest)
-    return None
+    with disk_errors(path):
+        return read_manifest(path) if has_checkpoint(path) else None
 
 
 def scratch_folder(config: ValidatorConfig) -> Path:

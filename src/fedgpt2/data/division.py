@@ -1,0 +1,195 @@
+"""Divide the documents of a spool into pools and pages, by scheme 1 or 2. docs/data-scheme.md defines both."""
+
+import os
+import re
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass
+from itertools import pairwise
+
+import numpy as np
+from numpy.typing import NDArray
+
+from fedgpt2.data.account import COPIES, EMPTY, IN_COPIED_FILE, LAST, Account
+from fedgpt2.data.pages import Pool, pool_of
+from fedgpt2.data.splits import Split
+from fedgpt2.data.spool import ENTRY, START, Entries, Spool
+from fedgpt2.data.text import LEAST_DOCUMENTS, PAGE_DOCUMENTS
+from fedgpt2.errors import UnreadableTextError
+
+__all__ = ["Division", "Mask", "in_groups", "in_streams", "trains_on_held_out"]
+
+_LEAST_BYTES = 50_000  # of a text
+_LEAST_MEAN = 1000  # bytes of a document in scheme 1; with shorter ones, most of a page may be in no window
+_HELD_OUT = (16 << 10, 4 << 20)  # least and most bytes
+_HELD_OUT_PART = 10  # one in so many bytes is held out
+_PAGE_BYTES = (4 << 10, 64 << 10)  # in small and in large texts
+_PAGES = (16, 64)  # least pages for training, one for each of the default slots; and most of the small size
+_COPY_BYTES = 4 << 20
+_BREAKS = tuple(map(re.compile, (START, rb"(?<=[!-~])[ \n]", rb"[^\x80-\xbf]")))  # between tokens, if possible
+
+Mask = NDArray[np.bool_]
+Span = tuple[int, int]  # bytes [start, stop) of the spool
+
+
+@dataclass(frozen=True)
+class Division:
+    """Where the pages are in the spool."""
+
+    pages: Mapping[Pool, list[Span]]
+    starts: Mapping[str, int]  # path of each file -> offset at which its documents for training begin
+    account: Account
+
+
+def in_groups(spool: Spool) -> Division | None:
+    """Divide running text as scheme 1 does, into pages of 8 documents; None if that does not suit this text."""
+    pages = spool.documents // PAGE_DOCUMENTS
+    if not all(spool.clean_forms) or spool.held_out_files:
+        return None
+    if not LEAST_DOCUMENTS <= spool.documents <= spool.size // _LEAST_MEAN:
+        return None
+    pools = [pool_of(number) for number in range(pages)]
+    held = np.array([*(pool is not Pool.ASSIGN for pool in pools), False])
+    paths = [forms[0].path for forms in spool.clean_forms]
+    if paths != sorted({*paths}) or trains_on_held_out(spool, lambda numbers: held[numbers // PAGE_DOCUMENTS]):
+        return None
+    starts = [int(offset) for _, entries in spool.entries() for offset in entries["offset"][::PAGE_DOCUMENTS]]
+    spans = list(zip(pools, pairwise([*starts, spool.size]), strict=False))
+    held_out = int(held.sum()) * PAGE_DOCUMENTS
+    account = _account(spool, pages * PAGE_DOCUMENTS - held_out, held_out, {LAST: spool.documents % PAGE_DOCUMENTS})
+    return Division({pool: [span for its, span in spans if its is pool] for pool in Pool}, spool.starts, account)
+
+
+def trains_on_held_out(spool: Spool, is_held_out: Callable[[NDArray[np.int64]], Mask]) -> bool:
+    """Whether a document that `is_held_out` (by its number) has a copy that is not."""
+
+    def hashes(*, held_out: bool) -> Iterator[NDArray[np.uint64]]:
+        for first, entries in spool.entries():
+            chosen = is_held_out(first + np.arange(len(entries))) == held_out
+            yield entries["hash"][chosen & (entries["size"] > 0)]
+
+    barred = np.unique(np.concatenate([*hashes(held_out=True)]))
+    return any(_among(part, barred).any() for part in hashes(held_out=False))
+
+
+def in_streams(spool: Spool, name: str) -> Division:
+    """Divide any text by scheme 2. The spool then has the three pools one after another, and its index is void.
+
+    Raises UnreadableTextError if the text of the source `name` is too small.
+    """
+    if spool.size < _LEAST_BYTES:
+        raise UnreadableTextError(
+            f"{name}: too small: {spool.size:,} bytes of text, at least {_LEAST_BYTES:,} are needed"
+        )
+    chosen, wanted = _choose_held_out(spool)
+    held = b"".join(spool.read(offset, size) for offset, size in chosen[["offset", "size"]].tolist())
+    end = len(held)
+    if end > wanted * 3 // 2:  # a long document, such as a book, gives only its beginning
+        end = _cut(lambda offset, size: held[offset : offset + size], wanted, wanted // 4)
+    rest = START + held[end:] if end < len(held) and chosen["split"][-1] == Split.TRAIN else b""
+    size, starts, account = _keep_training(spool, chosen, cut=bool(rest))
+    if size + len(rest) < _LEAST_BYTES - _HELD_OUT[0] * 3 // 2:
+        raise UnreadableTextError(
+            f"{name}: too small: {size + len(rest):,} bytes are left to train on, beside the held-out text and its "
+            "copies; use more text"
+        )
+    spool.text.truncate(spool.text.seek(size))
+    spool.text.writelines((rest, held[:end]))
+    spool.text.flush()
+    size += len(rest)
+    score, report = _pages(spool, size, size + end, 2)
+    count = max(_PAGES[0], min(_PAGES[1], size // _PAGE_BYTES[0]), size // _PAGE_BYTES[1])
+    pages = {Pool.ASSIGN: _pages(spool, 0, size, count)}
+    for pool, (start, stop) in ((Pool.SCORE, score), (Pool.REPORT, report)):
+        pages[pool] = _pages(spool, start, stop, max(1, (stop - start) // _PAGE_BYTES[1]))
+    return Division(pages, starts, account)
+
+
+def _choose_held_out(spool: Spool) -> tuple[Entries, int]:
+    """Return the documents on which the validator measures, in their order, and the bytes that are wanted of them.
+
+    They are the different documents with the lowest split and hash, so the order of the documents does not matter.
+    Those that are long beside the whole text come last.
+    """
+    long = min(spool.size // _HELD_OUT_PART, _HELD_OUT[1]) // 2
+    best: Entries = np.empty(0, dtype=ENTRY)
+    for _, entries in spool.entries():
+        ranked = np.concatenate([best, entries[entries["size"] > 0]])
+        ranked = ranked[np.lexsort((ranked["hash"], ranked["size"] > long, ranked["split"]))]
+        firsts = np.sort(np.unique(ranked["hash"], return_index=True)[1])
+        best = _first_bytes(ranked[firsts], _HELD_OUT_PART * _HELD_OUT[1])
+    split = best["split"][0]
+    there = int(best["size"][best["split"] == split].sum())
+    wanted = min(max(_HELD_OUT[0], there // _HELD_OUT_PART if split == Split.TRAIN else there), _HELD_OUT[1])
+    return _first_bytes(best, wanted), wanted
+
+
+def _first_bytes(entries: Entries, size: int) -> Entries:
+    """Return the fewest first documents that have `size` bytes together; all if they have less."""
+    return entries[: np.searchsorted(np.cumsum(entries["size"], dtype=np.int64), size) + 1]
+
+
+def _keep_training(spool: Spool, chosen: Entries, *, cut: bool) -> tuple[int, dict[str, int], Account]:
+    """Move the documents for training to the start of the spool; return their bytes, `Division.starts`, the account.
+
+    `cut`: whether the last of the `chosen` documents is held out only in part.
+    """
+    named = [entries["hash"][entries["split"] != Split.TRAIN] for _, entries in spool.entries()]
+    barred = np.unique(np.concatenate([chosen["hash"], *named]))
+    size = trained = empty = candidates = 0
+    before, after = np.array([*spool.starts.values()]), np.zeros(len(spool.starts), dtype=np.int64)
+    for _, entries in spool.entries():
+        training = entries[(entries["size"] > 0) & (entries["split"] == Split.TRAIN)]
+        kept = training[~_among(training["hash"], barred)]
+        after += np.cumsum([0, *kept["size"].tolist()])[np.searchsorted(kept["offset"], before)]
+        size = _move(spool, kept, size)
+        trained, candidates = trained + len(kept), candidates + len(training)
+        empty += int((entries["size"] == 0).sum())
+    copies = candidates - trained - int((chosen["split"] == Split.TRAIN).sum())
+    held_out = spool.documents - empty - trained - copies
+    note = "the beginning of one long document is held out, and its rest is trained on" if cut else ""
+    account = _account(spool, trained + cut, held_out - cut, {EMPTY: empty, COPIES: copies}, note)
+    return size, dict(zip(spool.starts, after.tolist(), strict=True)), account
+
+
+def _move(spool: Spool, entries: Entries, place: int) -> int:
+    """Copy documents to `place`, which is not behind the first; return where they end."""
+    starts, stops = entries["offset"], entries["offset"] + entries["size"]
+    apart = np.flatnonzero(starts[1:] != stops[:-1])  # neighbours are copied together
+    for start, stop in zip([*starts[:1], *starts[apart + 1]], [*stops[apart], *stops[-1:]], strict=True):
+        for offset in range(start, stop, _COPY_BYTES):
+            part = memoryview(spool.read(offset, min(_COPY_BYTES, int(stop) - offset)))
+            while part:
+                written = os.pwrite(spool.text.fileno(), part, place)
+                part, place = part[written:], place + written
+    return place
+
+
+def _pages(spool: Spool, start: int, stop: int, count: int) -> list[Span]:
+    """Cut bytes [start, stop) into `count` pages of about equal size."""
+    size = stop - start
+    cuts = (_cut(spool.read, start + page * size // count, size // count // 4) for page in range(1, count))
+    return list(pairwise([start, *cuts, stop]))
+
+
+def _cut(read: Callable[[int, int], bytes], place: int, reach: int) -> int:
+    """Return the first break of the best kind within `reach` bytes from `place`."""
+    near = read(place, reach)
+    return place + next((found.start() for pattern in _BREAKS if (found := pattern.search(near))), 0)
+
+
+def _among(hashes: NDArray[np.uint64], barred: NDArray[np.uint64]) -> Mask:
+    """Return which `hashes` are in the sorted array `barred`."""
+    found: Mask = np.searchsorted(barred, hashes, "left") < np.searchsorted(barred, hashes, "right")
+    return found
+
+
+def _account(spool: Spool, trained: int, held_out: int, left_out: Mapping[str, int], note: str = "") -> Account:
+    return Account(
+        trained=trained,
+        held_out=held_out,
+        left_out={**left_out, IN_COPIED_FILE: spool.copied},
+        readings=dict(spool.readings),
+        held_out_files=spool.held_out_files,
+        left_out_files=spool.left_out_files,
+        note=note,
+    )

@@ -1,0 +1,25 @@
+"""Read documents from files as people have them. A format is a module of this package and a line in `FORMATS`."""
+
+from fedgpt2.data.formats import delimited, json_lines, json_values, parquet, plain
+from fedgpt2.data.formats.base import Format, OpenFile
+from fedgpt2.registry import Registry
+
+__all__ = ["FORMATS", "format_of"]
+
+FORMATS: Registry[Format] = Registry("format")  # a file has the first format that recognises it
+FORMATS.register("parquet", parquet.FORMAT)
+FORMATS.register("jsonl", json_lines.FORMAT)
+FORMATS.register("json", json_values.FORMAT)
+FORMATS.register("tsv", delimited.TSV)
+FORMATS.register("csv", delimited.CSV)
+FORMATS.register("text", plain.FORMAT)
+
+
+def format_of(file: OpenFile) -> Format:
+    """Return the format that `--data.format` names, or else the one that the file's name and first bytes show.
+
+    Raises UsageError for an unknown name, UnreadableTextError if the file is not text.
+    """
+    named = FORMATS.get(file.config.format, "--data.format") if file.config.format else None
+    recognised = next(FORMATS[name] for name in FORMATS.names if FORMATS[name].recognises(file))
+    return named or recognised

@@ -1,0 +1,124 @@
+"""Turn the bytes of a file into text with LF line ends and without byte order marks, or say why they are not text."""
+
+import codecs
+import re
+from collections.abc import Iterable, Iterator
+
+from fedgpt2.errors import UnreadableTextError, UsageError
+
+__all__ = ["decode", "encoding_of", "with_line_feeds"]
+
+_MARKS = {  # UTF-32 comes first: its little-endian mark begins like that of UTF-16
+    codecs.BOM_UTF32_LE: "utf-32-le",
+    codecs.BOM_UTF32_BE: "utf-32-be",
+    codecs.BOM_UTF16_LE: "utf-16-le",
+    codecs.BOM_UTF16_BE: "utf-16-be",
+    codecs.BOM_UTF8: "utf-8",
+}
+_OTHER_FILES = {
+    rb"%PDF-\d": "a PDF file; extract its text first",
+    rb"\{\\rtf\d": "an RTF file; save it as plain text",
+    rb"PK\x03\x04": "a zip archive or an Office file; unpack it, or save it as plain text or CSV",
+    rb"(?s:.{257})ustar[ \x00]": "a tar archive; unpack it",
+    rb"version https://git-lfs\.": "a pointer of Git LFS; fetch the file with git lfs pull",
+}
+_CONTROL = re.compile("[\x00-\x08\x0e-\x19\x1c-\x1f]")  # without those that logs and old texts have, such as ESC
+_MOST_CONTROL = 0.01  # share of the characters; of random bytes, 0.1 are control characters
+_STRAY_CONTROL = 2  # so many do not count even in a short file
+_WIDE = 0.7  # least share of ASCII characters by which UTF-16 is recognised without a byte order mark
+_END_OF_FILE = "\x1a"  # DOS programs end a text with it
+_OPEN_END = re.compile(r"(\r{0,2}\n|\r{1,2}|\x1a)\Z")  # Windows makes "\r\r\n" of a "\r\n" written in text mode
+_LONGEST_END = 3  # characters
+
+
+def encoding_of(name: str, head: bytes, given: str) -> str:
+    """Return the encoding of the file `name` that begins with `head`. `given`: the value of `--data.encoding`.
+
+    That value yields to a byte order mark, and to evident UTF-8, so that a folder may mix encodings. Raises
+    UnreadableTextError for a known kind of other files, and UsageError for an unknown encoding.
+    """
+    for magic, what in _OTHER_FILES.items():
+        if re.match(magic, head):
+            raise UnreadableTextError(f"{name}: not text, but {what}")
+    given = given and _known(given)
+    if marked := next((encoding for mark, encoding in _MARKS.items() if head.startswith(mark)), None):
+        return marked
+    if wide := _utf16(head):
+        return wide
+    return given if given and (head.isascii() or not _is_utf8(head)) else "utf-8"
+
+
+def decode(name: str, blocks: Iterable[bytes], encoding: str) -> Iterator[str]:
+    """Yield the text of a file in parts. Raises UnreadableTextError at the first block that is not text."""
+    held = ""  # the end of the last part, whose meaning depends on what follows
+    for part in _decoded(name, blocks, encoding):
+        text = held + part
+        end = _OPEN_END.search(text, max(0, len(text) - _LONGEST_END))
+        kept = end.start() if end else len(text)
+        held = text[kept:]
+        yield with_line_feeds(text[:kept])
+    yield with_line_feeds(held.removesuffix(_END_OF_FILE))
+
+
+def with_line_feeds(text: str) -> str:
+    """Return `text` with LF for every line end, and without the byte order marks that joined files leave after one."""
+    if "\r" in text:
+        text = text.replace("\r\r\n", "\n").replace("\r\n", "\n").replace("\r", "\n")
+    return text.replace("\n\ufeff", "\n")
+
+
+def _decoded(name: str, blocks: Iterable[bytes], encoding: str) -> Iterator[str]:
+    decoder, read = codecs.getincrementaldecoder(encoding)(), 0
+    block = b""
+    try:
+        for block in blocks:
+            text = decoder.decode(block)
+            if (not read or "\x00" in text) and _is_binary(text):
+                raise _not_text(name)
+            yield text if read else text.lstrip("\ufeff")
+            read += len(block)
+        block = b""
+        yield decoder.decode(block, final=True)
+    except UnicodeError as error:
+        if encoding == "utf-8" and _is_binary(block.decode("latin-1")):
+            raise _not_text(name) from error
+        back = len(error.object) - error.start if isinstance(error, UnicodeDecodeError) else len(block)
+        raise UnreadableTextError(
+            f"{name}: not {encoding.upper()} text (byte {read + len(block) - back}); "
+            "name its encoding, such as --data.encoding cp1252"
+        ) from error
+
+
+def _is_binary(text: str) -> bool:
+    return len(_CONTROL.findall(text)) > max(_STRAY_CONTROL, _MOST_CONTROL * len(text))
+
+
+def _not_text(name: str) -> UnreadableTextError:
+    return UnreadableTextError(
+        f"{name}: not text, but binary data; if it is text, name its encoding, such as --data.encoding utf-16-le"
+    )
+
+
+def _known(encoding: str) -> str:
+    try:
+        "".encode(encoding)  # unlike `codecs.lookup`, it refuses codecs such as base64
+    except (LookupError, ValueError) as error:
+        raise UsageError(f"--data.encoding {encoding}: no such encoding; examples: cp1252, shift_jis, gbk") from error
+    name = codecs.lookup(encoding).name
+    return f"{name}-le" if name in ("utf-16", "utf-32") else name  # as Windows writes them
+
+
+def _utf16(head: bytes) -> str | None:
+    """Recognise UTF-16 by the zeros that are every second byte of ASCII characters."""
+    even, odd, enough = head[::2].count(0), head[1::2].count(0), max(1, _WIDE * len(head) / 2)
+    if max(even, odd) < enough or min(even, odd) > max(even, odd) / 20:
+        return None
+    return "utf-16-le" if odd > even else "utf-16-be"
+
+
+def _is_utf8(head: bytes) -> bool:
+    try:
+        codecs.getincrementaldecoder("utf-8")().decode(head)
+    except UnicodeDecodeError:
+        return False
+    return True

@@ -1,0 +1,184 @@
+"""CSV and TSV, as programs and spreadsheets write them: with any usual delimiter, with or without a header."""
+
+import csv
+import io
+import re
+from collections import Counter, deque
+from collections.abc import Iterator, Sequence
+from functools import partial
+from itertools import chain, islice
+from typing import NamedTuple
+
+from fedgpt2.data.formats.base import AS_TEXT, LONGEST, Format, OpenFile, too_long
+from fedgpt2.data.formats.columns import SAMPLE_ROWS, USUAL_NAMES, choose_column
+from fedgpt2.errors import UnreadableTextError
+
+__all__ = ["CSV", "TSV"]
+
+_DELIMITERS = ",\t;|"
+_ONE_COLUMN = "\x1f"  # a delimiter that does not occur
+_TITLE_ROWS = 10  # most rows above the header
+_REGULAR = 0.9  # least share of the first rows that have the same number of cells in a table
+_LEAST_ROWS = 3  # of a table that is recognised without a suffix
+_NAME = re.compile(r"(?![\d\s.,+-]+$)(\S{1,40}( \S{1,20}){0,3}(?<![.!?]))?")  # of a column; may be empty
+_BATCH_CHARACTERS = 1 << 20
+
+Row = list[str]
+
+
+class _Table(NamedTuple):
+    """The shape of a file's first rows, if they are split at `delimiter`."""
+
+    delimiter: str
+    width: int
+    first: int  # number of the first row of the table, from 0 and without blank rows; titles may stand above it
+    header: Row  # empty if there is none
+    regular: bool  # whether nearly all rows have `width` cells
+    rows: int
+
+    def names_text(self, column: str) -> bool:
+        """Whether the header has `column`, or if that is empty, a usual name of a text column."""
+        return any(name.strip() == column if column else name.strip().lower() in USUAL_NAMES for name in self.header)
+
+
+def _recognises(delimiters: str, suffixes: Sequence[str], file: OpenFile) -> bool:
+    """Without a suffix (Excel saves TSV as .txt), a table needs a header: with a text column, or of single words."""
+    if file.suffix in suffixes:
+        return True
+    line = file.start.lstrip().partition("\n")[0]
+    tables = [_table(file, delimiter) for delimiter in delimiters if delimiter in line]
+    return any(
+        (table.regular and " " not in line)
+        or (table.names_text(file.config.column) and (table.regular or f"{table.delimiter} " not in line))
+        for table in tables
+        if len(table.header) > 1 and not table.first and table.rows >= _LEAST_ROWS
+    )
+
+
+def _table(file: OpenFile, delimiter: str) -> _Table:
+    csv.field_size_limit(max(csv.field_size_limit(), LONGEST))  # the module has one limit for all its readers
+    reader = csv.reader(io.StringIO(file.start), delimiter=delimiter, skipinitialspace=True)
+    rows = [*islice(filter(_has_text, reader), SAMPLE_ROWS)] or [[]]
+    rows = rows if file.is_short else rows[:-1] or rows  # the last one may be cut
+    widths = Counter(map(len, reversed(rows)))
+    width = widths.most_common(1)[0][0]
+    top = rows[:_TITLE_ROWS]
+    # a title has one cell with text, the first; a header may lack the name of an index
+    first = next((i for i, row in enumerate(top) if len(row) == width and (width == 1 or _has_text(row[1:]))), 0)
+    named = (i for i, row in enumerate(top[: first + 1] if width > 1 else top) if _names_text(file, row))
+    first = next(named, first)
+    header = rows[first] if all(_NAME.fullmatch(name.strip()) for name in rows[first]) else []
+    width = len(header) or width
+    regular = widths[width] >= _REGULAR * (len(rows) - first)
+    return _Table(delimiter, width, first, header, regular, len(rows))
+
+
+def _names_text(file: OpenFile, row: Row) -> bool:
+    wanted = [file.config.column.lower()] if file.config.column else USUAL_NAMES
+    return any(cell.strip().lower() in wanted for cell in row)
+
+
+def _has_text(row: Row) -> bool:
+    return any(map(str.strip, row))
+
+
+def _best_table(file: OpenFile, delimiters: str) -> _Table:
+    """Return the table of the delimiter that explains the first rows best. Raises UnreadableTextError if none does."""
+    tables = [table for delimiter in delimiters if (table := _table(file, delimiter)).width > 1]
+    single = _table(file, _ONE_COLUMN)
+    ranked = chain(
+        (table for table in (*tables, single) if table.names_text(file.config.column)),
+        (table for table in tables if table.header and table.regular),
+        (table for table in tables if table.header and not table.first),
+        [single] if single.header else [],
+        (table for table in tables if table.regular),
+        [] if tables else [single],
+    )
+    if (best := next(ranked, None)) is None:
+        raise UnreadableTextError(f"{file.name}: no table, its rows differ in their number of cells; {AS_TEXT}")
+    return best
+
+
+def _rows(file: OpenFile, table: _Table) -> Iterator[tuple[int, Row]]:
+    """Yield the rows that are not blank lines, each with the number of its first line.
+
+    Many files with tabs or one column are written without quoting. In these, a line whose quotes cannot be those of
+    CSV is taken as it is.
+    """
+    again: deque[str] = deque()  # lines that were read as a part of a row that turned out to end earlier
+    taken: list[str] = []  # the lines of the current row
+    lines, number = file.lines(), 1
+
+    def feed() -> Iterator[str]:
+        while line := again.popleft() if again else next(lines, ""):
+            taken.append(line)
+            yield line
+
+    padded = any(f"{table.delimiter} {name}" in file.start[:4096] for name in table.header[1:] if name)
+    parse = partial(csv.reader, delimiter=table.delimiter, strict=True, skipinitialspace=padded)
+    unquoted, reader = table.delimiter in ("\t", _ONE_COLUMN), parse(feed())
+    while True:
+        try:
+            row = next(reader, None)
+        except csv.Error as error:
+            if not unquoted or "limit" in str(error) or '\\"' in taken[0]:
+                raise _not_csv(file, number, error) from error
+            again.extendleft(reversed(taken[1:]))
+            del taken[1:]
+            row, reader = taken[0].removesuffix("\n").split(table.delimiter), parse(feed())
+        if row is None:
+            return
+        if row:
+            yield number, row
+        number += len(taken)
+        taken.clear()
+
+
+def _not_csv(file: OpenFile, line: int, error: csv.Error) -> UnreadableTextError:
+    if "limit" in str(error):
+        return too_long(file.name, f"the cell that begins in line {line}")
+    return UnreadableTextError(
+        f'{file.name}: the row in line {line} has wrong quotes ({error}); write a quote within a quoted cell as ""'
+    )
+
+
+def _read(delimiters: str, file: OpenFile) -> Iterator[list[str]]:
+    if file.is_short and not file.start.strip():
+        return
+    table = _best_table(file, delimiters)
+    rows = _rows(file, table)
+    above = [*islice((row for _, row in rows if _has_text(row)), table.first + bool(table.header))]
+    yield [""] * table.first
+    header = above[-1] if table.header and above else []
+    names = [name.strip() or str(i) for i, name in enumerate(header or [""] * table.width, 1)]
+    names = [name if names.count(name) == 1 else f"{name}.{i}" for i, name in enumerate(names, 1)]
+    sample = _batch(rows, SAMPLE_ROWS)
+    columns = {name: [row[i] for _, row in sample if i < len(row)] for i, name in enumerate(names)}
+    column = names.index(choose_column(file, columns))
+    for batch in chain([sample], iter(lambda: _batch(rows, _BATCH_CHARACTERS), [])):
+        # joined files repeat the header
+        yield [_cell(file, line, row, column, len(names)) for line, row in batch if row != header]
+
+
+def _batch(rows: Iterator[tuple[int, Row]], most: int) -> list[tuple[int, Row]]:
+    batch, size = [], 0
+    for line, row in islice(rows, most):
+        batch.append((line, row))
+        if (size := size + sum(map(len, row)) + len(row) * 50) > _BATCH_CHARACTERS:  # a cell's object has 50 bytes
+            break
+    return batch
+
+
+def _cell(file: OpenFile, line: int, row: Row, column: int, width: int) -> str:
+    if len(row) == width or (column < len(row) and not _has_text(row[width:])):
+        return row[column]
+    if not _has_text(row):
+        return ""
+    raise UnreadableTextError(
+        f"{file.name}: line {line} has {len(row)} cells, not {width}; "
+        f"put a text with delimiters or line ends into double quotes; if the file is no table, {AS_TEXT}"
+    )
+
+
+TSV = Format("TSV", partial(_recognises, "\t", (".tsv", ".tab")), partial(_read, "\t,;|"))
+CSV = Format("CSV", partial(_recognises, ",;", (".csv",)), partial(_read, _DELIMITERS))

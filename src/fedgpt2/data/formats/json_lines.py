@@ -1,0 +1,45 @@
+"""JSON Lines: each line is an object with a text column, or a string."""
+
+import json
+import re
+from collections.abc import Iterator
+
+import msgspec
+
+from fedgpt2.data.formats.base import AS_TEXT, Format, OpenFile
+from fedgpt2.data.formats.columns import texts_of
+from fedgpt2.errors import UnreadableTextError
+
+__all__ = ["FORMAT"]
+
+_SUFFIXES = (".jsonl", ".ndjson", ".jsonlines")
+_TWO_OBJECTS = re.compile(r'\s*\{\s*".*\}[ \t]*\n\s*\{\s*"')
+_ONE_VALUE = re.compile(r"\s*(\[|\{[ \t]*\n)")  # a list, or an object on many lines
+
+
+def _recognises(file: OpenFile) -> bool:
+    return bool(_TWO_OBJECTS.match(file.start)) or (file.suffix in _SUFFIXES and not _ONE_VALUE.match(file.start))
+
+
+def _read(file: OpenFile) -> Iterator[list[str]]:
+    return texts_of(file, (_records(file, first, text) for first, text in file.whole_lines()))
+
+
+def _records(file: OpenFile, first: int, text: str) -> list[object]:
+    """Parse whole lines; `first`: the number of the first."""
+    try:
+        return msgspec.json.Decoder().decode_lines(text)
+    except (msgspec.DecodeError, RecursionError):  # Python's parser also takes NaN, raw tabs and lone surrogates
+        return [_record(file, number, line) for number, line in enumerate(text.split("\n"), first) if line.strip()]
+
+
+def _record(file: OpenFile, number: int, line: str) -> object:
+    try:
+        return json.loads(line, strict=False)
+    except (ValueError, RecursionError) as error:
+        why = f"{error.msg}, column {error.colno}" if isinstance(error, json.JSONDecodeError) else error
+        advice = "mend or remove it" + (f", or {AS_TEXT}" if number == 1 else "")
+        raise UnreadableTextError(f"{file.name}: line {number} is not JSON ({why}); {advice}") from error
+
+
+FORMAT = Format("JSON Lines", _recognises, _read)

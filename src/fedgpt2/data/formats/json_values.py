@@ -1,0 +1,155 @@
+"""JSON: a list of records, read one at a time; records one after another; or one object that holds a table."""
+
+import json
+import re
+from collections.abc import Iterator, Sequence
+from itertools import chain, islice
+from typing import Any
+
+from fedgpt2.data.formats.base import AS_TEXT, LONGEST, Format, OpenFile
+from fedgpt2.data.formats.columns import SAMPLE_ROWS, USUAL_NAMES, texts_of
+from fedgpt2.errors import UnreadableTextError
+
+__all__ = ["FORMAT"]
+
+_SUFFIXES = (".json", ".jsonl", ".ndjson", ".jsonlines")
+_STRING = r'"(?:[^"\\\n]|\\.)*+"'
+_START = re.compile(rf'\s*(?:(?:\[\s*)?\{{\s*{_STRING}\s*:|\[\s*{_STRING}\s*,\s*")')
+_SPACE = re.compile(r"\s*")
+_DECODER = json.JSONDecoder(strict=False)
+_BATCH_CHARACTERS = 1 << 20
+
+
+class _Values:
+    """Parses the values of a file one at a time, so that only one is in memory."""
+
+    def __init__(self, file: OpenFile) -> None:
+        self.read = 0  # characters of all values
+        self._name, self._parts = file.name, file.text()
+        self._text, self._place, self._line = "", 0, 1  # `_line`: the number of the line in which `_text` begins
+
+    def peek(self) -> str:
+        """Skip white space; return the next character, "" at the end of the file."""
+        while True:
+            space = _SPACE.match(self._text, self._place)
+            self._place = space.end() if space else self._place
+            if self._place < len(self._text) or not self._more():
+                return self._text[self._place : self._place + 1]
+
+    def skip(self, character: str) -> bool:
+        """Skip `character` if it comes next; return whether it did."""
+        found = self.peek() == character
+        self._place += found
+        return found
+
+    def value(self) -> object:
+        """Parse the next value. Raises UnreadableTextError."""
+        self.peek()
+        while True:
+            try:
+                value, end = _DECODER.raw_decode(self._text, self._place)
+            except json.JSONDecodeError as error:
+                cut = error.msg.startswith("Unterminated") or error.pos > len(self._text) - len("-Infinity")
+                if cut and self._more():
+                    continue
+                raise self.error(error.msg, error.pos) from error
+            except (ValueError, RecursionError) as error:
+                raise self.error(str(error), self._place) from error
+            self.read, self._place = self.read + end - self._place, end
+            return value
+
+    def error(self, why: str, place: int | None = None) -> UnreadableTextError:
+        """Return the error for a place in the text, by default the current one."""
+        line = self._line + self._text.count("\n", 0, self._place if place is None else place)
+        return UnreadableTextError(f"{self._name}: line {line} is not JSON ({why}); mend it, or {AS_TEXT}")
+
+    def _more(self) -> bool:
+        if len(self._text) - self._place > LONGEST:
+            raise UnreadableTextError(
+                f"{self._name}: a JSON value has more than {LONGEST:,} characters, the limit; "
+                "write a list of shorter records, or JSON Lines"
+            )
+        part = next(self._parts, None)
+        if part is not None:
+            self._line += self._text.count("\n", 0, self._place)
+            self._text, self._place = self._text[self._place :] + part, 0
+        return part is not None
+
+
+def _recognises(file: OpenFile) -> bool:
+    return file.suffix in _SUFFIXES or bool(_START.match(file.start))
+
+
+def _read(file: OpenFile) -> Iterator[list[str]]:
+    return texts_of(file, _batches(file))
+
+
+def _batches(file: OpenFile) -> Iterator[list[object]]:
+    values = _Values(file)
+    batch: list[object] = []
+    for record in _records(values, file.config.column):
+        batch.append(record)
+        if len(batch) >= SAMPLE_ROWS * 50 or values.read > _BATCH_CHARACTERS:
+            yield batch
+            batch, values.read = [], 0
+    yield batch
+
+
+def _records(values: _Values, column: str) -> Iterator[object]:
+    first = True
+    while values.peek():
+        if values.skip("["):
+            yield from _elements(values)
+        else:
+            value = values.value()
+            alone = first and not values.peek() and isinstance(value, dict)
+            yield from _table(value, column) if alone else [value]
+            values.skip(",")
+        first = False
+
+
+def _elements(values: _Values) -> Iterator[object]:
+    while not values.skip("]"):
+        yield values.value()
+        if not values.skip(",") and values.peek() != "]":
+            raise values.error("the list does not go on or end")
+
+
+def _table(whole: Any, column: str) -> Sequence[object]:  # noqa: ANN401
+    """Return the records of an object that is a whole file: one record, or a table as pandas or an API writes it."""
+    for name, value in whole.items():
+        if name == column or (not column and name.lower() in USUAL_NAMES):
+            return _rows({name: value}) if isinstance(value, list | dict) and _holds(value, str) else _wrapped(whole)
+    if isinstance(whole.get("columns"), list) and _holds(whole.get("data"), list):
+        return [dict(zip(map(str, whole["columns"]), row, strict=False)) for row in whole["data"]]
+    if _holds(whole, dict):  # by column, if the inner keys are the numbers of rows; else by row
+        numbered = all(key.isdecimal() for key in islice(chain.from_iterable(whole.values()), SAMPLE_ROWS))
+        return _rows(whole) if numbered else list(whole.values())
+    return _wrapped(whole)
+
+
+def _wrapped(whole: dict[str, Any]) -> Sequence[object]:
+    """Return the list of records that makes up most of an object; if there is none, the object is the only record."""
+    sizes = {name: len(str(value)) for name, value in whole.items()}
+    largest = whole[max(sizes, key=sizes.__getitem__)] if whole else None
+    if isinstance(largest, list) and _holds(largest, dict):
+        return largest
+    lists = {name: value for name, value in whole.items() if isinstance(value, list)}
+    columns = {name: value for name, value in lists.items() if isinstance(largest, list) and len(value) == len(largest)}
+    return _rows(columns) or [whole]
+
+
+def _rows(columns: dict[str, Any]) -> list[object]:
+    cells = [values.values() if isinstance(values, dict) else values for values in columns.values()]
+    if len({len(values) for values in cells}) != 1:
+        return [columns] if columns else []
+    return [dict(zip(columns, row, strict=True)) for row in zip(*cells, strict=True)]
+
+
+def _holds(values: object, kind: type) -> bool:
+    """Whether `values` is a list or an object whose values, but for nulls, are of this kind."""
+    items = values.values() if isinstance(values, dict) else values if isinstance(values, list) else ()
+    return {type(each) for each in items} - {type(None)} == {kind} and (kind is str or None not in items)
+
+
+FORMAT = Format("JSON", _recognises, _read)

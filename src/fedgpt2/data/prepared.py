@@ -1,0 +1,167 @@
+"""A text that was read once and lies in the cache as one file, from which any page can be read at once.
+
+the pages, as UTF-8 with a byte 0xFF before each document
+for each page of the pools assign, score and report: its start, its size, and its BLAKE3 (`_PAGE`)
+the `Header`, as JSON
+the BLAKE3 of the header, and its size (`_END`)
+"""
+
+import hashlib
+import os
+import struct
+import weakref
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import IO
+
+import blake3
+import msgspec
+
+from fedgpt2.data.account import Account
+from fedgpt2.data.division import Division
+from fedgpt2.data.pages import DOCUMENTS, PageSource, Pool, SourceFile, check_page
+from fedgpt2.data.spool import START, Spool
+from fedgpt2.data.store import Store
+from fedgpt2.data.text import PAGE_DOCUMENTS
+from fedgpt2.errors import CorpusError
+
+__all__ = ["PreparedSource", "finish", "notices"]
+
+_PAGE = struct.Struct("<QQ16s")
+_END = struct.Struct("<16sQ")
+_BYTES_PER_TOKEN = 6  # more than most texts have, so that few pages have fewer tokens than estimated
+
+
+class Header(msgspec.Struct, frozen=True):
+    """What is known of a prepared text."""
+
+    name: str  # of the source in the manifest
+    forms: Sequence[Sequence[SourceFile]]  # for each entry of the manifest, those that stand for the same text
+    pools: Mapping[Pool, int]
+    table: int  # offset of the table of pages
+    starts: Mapping[str, int]  # see `Division`
+    account: Account
+
+
+def finish(spool: Spool, division: Division, name: str) -> None:
+    """Append the table of pages and the header to the text of a spool. `name`: "text" or `DOCUMENTS`."""
+    table, streams = spool.text.seek(0, os.SEEK_END), []
+    for pool in Pool:
+        whole, size = hashlib.sha256(), 0
+        for start, stop in division.pages[pool]:
+            page = spool.read(start, stop - start)
+            spool.text.write(_PAGE.pack(start, len(page), _digest(page)))
+            whole.update(page)
+            size += len(page)
+        streams.append((SourceFile(pool.value, size, whole.hexdigest()),))
+    pools = {pool: len(division.pages[pool]) for pool in Pool}
+    forms = sorted(streams) if name == DOCUMENTS else spool.clean_forms
+    header = msgspec.json.encode(Header(name, forms, pools, table, division.starts, division.account))
+    spool.text.writelines((header, _END.pack(_digest(header), len(header))))
+    spool.text.flush()
+
+
+class _File:
+    """An open file, which stays readable if the cache removes it."""
+
+    def __init__(self, file: IO[bytes], path: Path) -> None:
+        self.path, self._descriptor = path, os.dup(file.fileno())
+        weakref.finalize(self, os.close, self._descriptor)
+        self.size = os.fstat(self._descriptor).st_size
+
+    def read(self, offset: int, size: int) -> bytes:
+        """Read bytes; none if the range is not within the file. Raises CorpusError."""
+        try:
+            return os.pread(self._descriptor, size, offset) if 0 <= offset <= self.size - size else b""
+        except OSError as error:
+            raise CorpusError(f"{self.path}: cannot be read ({error.strerror})") from error
+
+
+@dataclass(frozen=True)
+class PreparedSource:
+    """The pages of a prepared text. In a source of `DOCUMENTS`, a page may begin and end within a document."""
+
+    header: Header
+    listed: Sequence[SourceFile]
+    store: Store
+    _file: _File
+    attribution: str = ""
+
+    @classmethod
+    def open(cls, file: IO[bytes], path: Path, store: Store) -> "PreparedSource | None":
+        """Open the prepared `file`, whose place in the cache is `path`; None if it is damaged. Raises CorpusError."""
+        own = _File(file, path)
+        digest, size = _END.unpack(own.read(own.size - _END.size, _END.size).ljust(_END.size))
+        raw = own.read(own.size - _END.size - size, size)
+        if _digest(raw) != digest:
+            return None
+        header = msgspec.json.decode(raw, type=Header)
+        return cls(header, [forms[0] for forms in header.forms], store, own)
+
+    @property
+    def name(self) -> str:
+        """`DOCUMENTS`, or "text" for pages of scheme 1."""
+        return self.header.name
+
+    @property
+    def pools(self) -> Mapping[Pool, int]:
+        """Number of pages for each purpose (`Pool`), such as training."""
+        return self.header.pools
+
+    @property
+    def page_documents(self) -> int:
+        """Number of documents per page; 0 if it varies."""
+        return 0 if self.name == DOCUMENTS else PAGE_DOCUMENTS
+
+    @property
+    def page_tokens(self) -> int:
+        """A low estimate of the tokens of a page for training, if `page_documents` is 0; otherwise 0."""
+        return 0 if self.page_documents else self.listed[0].size // self.pools[Pool.ASSIGN] // _BYTES_PER_TOKEN
+
+    def files(self) -> list[SourceFile]:
+        """The pools, or in scheme 1 the files as they would be in UTF-8 with LF line ends."""
+        return list(self.listed)
+
+    def listed_as(self, files: Sequence[SourceFile]) -> "PreparedSource":
+        """Return this source with a manifest's `files`, if they are the same text under any names; else unchanged."""
+        same = len(files) == len(self.listed) and all(
+            file[1:] in (form[1:] for form in forms) for file, forms in zip(files, self.header.forms, strict=True)
+        )
+        return replace(self, listed=files) if same and self.name != DOCUMENTS else self
+
+    def file_of(self, page: int) -> str:
+        """Return the path of the file in which a page for training begins."""
+        start = self._place(Pool.ASSIGN, page)[0]
+        return next(path for path, offset in reversed([*self.header.starts.items()]) if offset <= start)
+
+    def documents(self, pool: Pool, page: int) -> list[str]:
+        """Read the documents of a page; of `DOCUMENTS`, the first is the rest of an earlier one, and may be empty.
+
+        Raises CorpusError if there is no such page, or if it is damaged; the file is then removed from the cache.
+        """
+        start, size, digest = self._place(pool, page)
+        raw, path = self._file.read(start, size), self._file.path
+        if _digest(raw) != digest:
+            self.store.remove(path.parent.name, path.name)
+            raise CorpusError(f"{path}: was damaged and is removed; start again, so that the text is read anew")
+        return [document.decode() for document in raw.split(START)[self.name != DOCUMENTS :]]
+
+    def _place(self, pool: Pool, page: int) -> tuple[int, int, bytes]:
+        """Return a page's entry in the table."""
+        check_page(self, pool, page)
+        before = sum(self.pools[other] for other in list(Pool)[: list(Pool).index(pool)])
+        return _PAGE.unpack(self._file.read(self.header.table + (before + page) * _PAGE.size, _PAGE.size))
+
+
+def notices(source: PageSource) -> list[str]:
+    """Return what a user should know of how the files were read; nothing for plain text that is used as it is."""
+    if not isinstance(source, PreparedSource):
+        return []
+    account = source.header.account
+    as_it_is = source.name != DOCUMENTS and not account.left_out_files
+    return [] if as_it_is else [f"{subject}: {line}" for subject, line in account.lines().items()]
+
+
+def _digest(data: bytes) -> bytes:
+    return blake3.blake3(data).digest(16)

@@ -1,0 +1,190 @@
+"""Files as people have them: each gives the right tokens, or is refused with advice that works."""
+
+import gzip
+import json
+import random
+import re
+import shlex
+from itertools import pairwise
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.parquet as pq
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from fedgpt2.data.formats.base import LONGEST
+from fedgpt2.data.formats.decoding import decode
+from fedgpt2.data.pages import Pool
+from fedgpt2.data.tokenizer import EOT, load
+from fedgpt2.errors import CorpusError, UsageError
+
+from .writers import (
+    COMPRESSIONS,
+    ENCODINGS,
+    FORMATS,
+    LINE_ENDS,
+    documents_of,
+    every_text,
+    json_lines,
+    opened,
+    parquet,
+    save,
+    table,
+)
+
+DOCUMENTS = documents_of(0)
+PLAIN = documents_of(0, odd=["café"])
+
+
+def tokens_of(corpus):
+    return np.concatenate([corpus.tokens(pool, page) for pool in Pool for page in range(corpus.manifest.pools[pool])])
+
+
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 25))])
+def test_one_corpus_gives_the_same_tokens_in_every_format_and_variant(tmp_path, monkeypatch, seed):
+    draw, documents = random.Random(seed), [*documents_of(seed), *documents_of(~seed, 2, (1500, 3000))]  # noqa: S311
+    draw.shuffle(documents)
+    monkeypatch.setattr("fedgpt2.data.formats.base._BLOCK_BYTES", draw.randrange(500, 5000))  # more ends of blocks
+    clean = opened(save(tmp_path / "clean.jsonl", json_lines(documents)), tmp_path)
+    tokens = tokens_of(clean)
+    read = [part[1:].tolist() for part in np.split(tokens, np.flatnonzero(tokens == EOT))[1:]]
+    assert sorted(read) == sorted(map(load().encode_ordinary, documents))
+    for name, write in FORMATS.items():
+        variant = draw.choice(LINE_ENDS), draw.choice(ENCODINGS), draw.choice(list(COMPRESSIONS))
+        corpus = opened(save(tmp_path / name, write(documents), *variant), tmp_path)
+        assert corpus.manifest == clean.manifest, (name, variant)
+        assert every_text(corpus.source) == sorted(documents), (name, variant)
+
+
+def test_files_of_any_formats_in_a_folder_are_one_corpus(tmp_path):
+    save(tmp_path / "all" / "1.csv", table(DOCUMENTS[:80]), "\r\n", "utf-16")
+    save(tmp_path / "all" / "2" / "a.parquet", parquet(DOCUMENTS[80:190], "body"))
+    save(tmp_path / "all" / "2" / "empty.jsonl", "")
+    for i, text in enumerate(DOCUMENTS[190:]):
+        save(tmp_path / "all" / "3" / f"{i}.md", text + "\n", compression=".gz" * (i % 2))
+    expected = opened(save(tmp_path / "a.jsonl", json_lines(DOCUMENTS)), tmp_path)
+    assert opened(tmp_path / "all", tmp_path).manifest == expected.manifest
+
+
+@given(st.lists(st.sampled_from(["a", "é", "\r", "\n", "\ufeff"]), max_size=12), st.lists(st.integers(3, 30)))
+def test_line_ends_do_not_depend_on_where_blocks_end(characters, cuts):
+    raw = "".join(["a", *characters]).encode()
+    ends = sorted({0, *cuts, 99})
+    parts = [raw[start:stop] for start, stop in pairwise(ends)]
+    assert "".join(decode("a", parts, "utf-8")) == "".join(decode("a", [raw], "utf-8"))
+
+
+def test_a_tsv_without_quoting_keeps_its_quotes(tmp_path):
+    documents = ['"Hello," he said.', '"It never ends', *PLAIN, 'He said "no".', '"Nor does this']
+    path = save(tmp_path / "a.tsv", "text\tid\n" + "".join(f"{text}\t{i}\n" for i, text in enumerate(documents)))
+    assert every_text(opened(path, tmp_path).source) == sorted(documents)
+
+
+def test_records_without_text_are_counted_and_odd_values_are_read(tmp_path):
+    odd = '{"text": null}\n{"id": 1}\n{"text": NaN}\n{"text": " "}\n{"text": 1984}\n{"text": "cut \\ud83d"}\n\ufeff'
+    source = opened(save(tmp_path / "a.jsonl", odd + json_lines(DOCUMENTS)), tmp_path).source
+    assert every_text(source) == sorted([*DOCUMENTS, "1984", "cut \ufffd"])
+    assert sum(source.header.account.left_out.values()) == 4
+
+
+@pytest.mark.parametrize("first", ["[Chapter 1]", "{Intro}", "Well, then", '"Yes", "no" and', "Dear, text"])
+def test_prose_is_not_taken_for_another_format(tmp_path, first):
+    source = opened(save(tmp_path / "a.txt", "\n".join([first, *PLAIN])), tmp_path).source
+    assert any(text.startswith(first) for text in every_text(source))
+
+
+def follow(error):
+    """Return the settings that an error's advice names last, with their values."""
+    name, value = re.findall(r"--data\.(\w+) ('[^']+'|\S+)", str(error.value))[-1]
+    return {name: shlex.split(value)[0]}
+
+
+ADVISED = {
+    "cp1252.csv": (table(PLAIN).encode("cp1252"), "not UTF-8 text"),
+    "late.txt": (("x" * 70_000 + "<|endoftext|>" + "<|endoftext|>".join(PLAIN)).encode("cp1252"), r"byte 70\d\d\d"),
+    "wide.txt": ("<|endoftext|>".join(["猫の文章 " * 9000, *PLAIN]).encode("utf-16-le"), "binary data"),
+    "list.txt": ("id,text\n" + "\n<|endoftext|>".join(["", *PLAIN]), "line 3 has 1 cells"),
+    "code.txt": ('{"a": 1} is an object.<|endoftext|>' + "<|endoftext|>".join(PLAIN), "line 1 is not JSON"),
+}
+
+
+@pytest.mark.parametrize("name", ADVISED)
+def test_the_advice_for_a_file_works(tmp_path, name):
+    content, said = ADVISED[name]
+    with pytest.raises(CorpusError, match=said) as error:
+        opened(path := save(tmp_path / name, content), tmp_path)
+    assert set(PLAIN) <= {*every_text(opened(path, tmp_path, **follow(error)).source)}
+
+
+def test_a_named_encoding_leaves_utf8_files_beside_it_alone(tmp_path):
+    save(tmp_path / "a" / "1.csv", table(PLAIN[:100]), encoding="cp1252")
+    save(tmp_path / "a" / "2.csv", table(PLAIN[100:]))
+    assert every_text(opened(tmp_path / "a", tmp_path, encoding="windows-1252").source) == sorted(PLAIN)
+
+
+def test_of_two_columns_with_prose_the_user_chooses(tmp_path):
+    rows = [{"question": text[:40], "answer": text} for text in PLAIN]
+    pq.write_table(pa.Table.from_pylist(rows), tmp_path / "a.parquet")
+    for path in (save(tmp_path / "a.json", json.dumps(rows)), tmp_path / "a.parquet"):
+        with pytest.raises(CorpusError, match=r"text in question, answer; .*--data\.column"):
+            opened(path, tmp_path)
+        with pytest.raises(CorpusError, match="no text column Answer, it has question, answer"):
+            opened(path, tmp_path, column="Answer")
+        assert every_text(opened(path, tmp_path, column="answer").source) == sorted(PLAIN)
+
+
+CHAT = json.dumps({"id": "a1", "title": "a talk of some length", "messages": [{"content": PLAIN[0]}]}) + "\n"
+REFUSED = {
+    "a.png": (random.Random(0).randbytes(5000), "not text, but binary"),  # noqa: S311
+    "tokens.bin": (np.arange(50_000, dtype="<u2").tobytes(), "not text, but binary"),
+    "a.pdf": (b"%PDF-1.7\n", "a PDF file"),
+    "a.xlsx": (b"PK\x03\x04", "zip archive"),
+    "lfs.jsonl": (b"version https://git-lfs.github.com/spec/v1\n", "git lfs pull"),
+    "cut.jsonl.gz": (gzip.compress(json_lines(PLAIN).encode())[:-3000], "gzip data is damaged"),
+    "cut.jsonl.zst": (COMPRESSIONS[".zst"](json_lines(PLAIN).encode())[:-3000], "zstd data is damaged"),
+    "cut.parquet": (parquet(PLAIN)[:-9], "not a parquet file, or damaged"),
+    "cut.jsonl": (json_lines(PLAIN)[:-9], "line 200 is not JSON"),
+    "cut.json": (json.dumps(PLAIN, indent=0)[:-2], "line 201 is not JSON"),
+    "chat.jsonl": (CHAT * 300, "no text column, it has id, title, messages"),
+    "lists.jsonl": ('{"text": ["a", "b"]}\n' * 3, "text of record 1 is no string"),
+    "commas.csv": (table(PLAIN) + "7,today,one, two\n", "line 202 has 4 cells, not 3"),
+    "escaped.csv": (table(PLAIN) + '7,today,"a \\"b\\" c"\n', "line 202 has wrong quotes"),
+    "mixed.txt": ("\n".join(PLAIN).encode() + "appended by PowerShell".encode("utf-16-le") * 99, "binary"),
+    "small.txt": ("Too little.", "too small: 12 bytes"),
+    "same.jsonl": (json_lines(PLAIN[:5] * 100), "too small: 0 bytes are left"),
+}
+
+
+@pytest.mark.parametrize("name", REFUSED)
+def test_a_refusal_names_file_and_cause_and_leaves_nothing_in_the_cache(tmp_path, name):
+    content, said = REFUSED[name]
+    with pytest.raises(CorpusError, match=f"{name}.*{said}") as error:
+        opened(save(tmp_path / name, content), tmp_path)
+    assert "\n" not in str(error.value)
+    assert not list(tmp_path.glob(".cache/text/prepared/*"))
+
+
+def test_a_file_that_is_not_text_is_refused_before_any_is_read_and_the_advice_leaves_it_out(tmp_path):
+    save(tmp_path / "all" / "a" / "1.jsonl", json_lines(DOCUMENTS))
+    with save(tmp_path / "all" / "z.bin", b"").open("wb") as file:
+        file.truncate(1 << 40)  # sparse; to read it would take hours
+    with pytest.raises(CorpusError, match=r"z\.bin: not text") as error:
+        opened(tmp_path / "all", tmp_path)
+    assert every_text(opened(follow(error)["source"], tmp_path).source) == sorted(DOCUMENTS)
+
+
+@pytest.mark.parametrize(
+    ("name", "start"), [("a.jsonl", '{"text": "'), ("a.csv", "id,text\n1,"), ("a.txt", "a<|endoftext|>")]
+)
+def test_a_line_or_document_past_the_limit_is_refused_before_its_end(tmp_path, name, start):
+    endless = gzip.compress(start.encode()) + gzip.compress(b"word " * (1 << 20)) * 5 + b"never reached"
+    with pytest.raises(CorpusError, match=f"more than {LONGEST:,} characters"):
+        opened(save(tmp_path / f"{name}.gz", endless), tmp_path)
+
+
+@pytest.mark.parametrize("wrong", [{"format": "xml"}, {"encoding": "klingon"}, {"encoding": "base64"}])
+def test_an_unknown_format_or_encoding_is_a_usage_error(tmp_path, wrong):
+    with pytest.raises(UsageError, match="no such"):
+        opened(save(tmp_path / "a.txt", "text"), tmp_path, **wrong)
