@@ -3,6 +3,8 @@
 import errno
 import hashlib
 import random
+import threading
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import asdict
 from functools import partial
 from pathlib import Path
@@ -14,7 +16,7 @@ from fedgpt2.data.account import COPIES
 from fedgpt2.data.assignment import verify
 from fedgpt2.data.files import Files
 from fedgpt2.data.pages import Manifest, Pool
-from fedgpt2.data.sources import corpus_for, divide, open_corpus
+from fedgpt2.data.sources import corpus_for, divide, open_corpus, open_source
 from fedgpt2.data.splits import Split, splits_of
 from fedgpt2.data.text import open_text
 from fedgpt2.data.tokenizer import EOT, load
@@ -256,3 +258,23 @@ def test_golden(tmp_path, golden):
             ],
         },
     )
+
+
+def test_a_program_that_waits_for_another_to_read_the_text_shows_its_progress(tmp_path):
+    config = config_of(save(tmp_path / "a.jsonl", json_lines(DOCUMENTS * 20)), tmp_path)
+    shown, halfway, seen = [], threading.Event(), threading.Event()
+
+    def slowly(share):
+        if share > 0.4:
+            halfway.set()
+            assert seen.wait(30)
+
+    def watch(share):
+        shown.append(share)
+        seen.set()
+
+    with ThreadPoolExecutor() as pool:
+        first = pool.submit(open_source, config, progress=slowly)
+        assert halfway.wait(30)
+        assert open_source(config, progress=watch).files() == first.result().files()
+    assert 0 < shown[0] <= 0.4

@@ -35,7 +35,7 @@ __all__ = ["Files"]
 _LOGGER = logging.getLogger(__name__)
 
 _VERSION = 1  # of the readers and the prepared file; raise it whenever the same files would give another
-_PREPARED, _CHECKED = "prepared", "checked"  # kinds of files in the cache
+_PREPARED, _CHECKED, _PROGRESS = "prepared", "checked", "progress"  # kinds of files in the cache
 _MOST_CHECKED = 256 << 20  # bytes of parquet files whose rows are read only to see whether scheme 1 suits them
 _EXPANSION = 2  # text is at least so many times as large as its parquet files
 
@@ -149,12 +149,13 @@ class Files:
                 f"fewer files, or the text column of parquet files with --data.column, or set {self._larger_cache}"
             )
         check_files(self.listing, self.config)
-        with self.store.lock(_PREPARED, key):
+        shared = _SharedProgress(self.store, key, self.progress)
+        with self.store.lock(_PREPARED, key, advancing=shared.follow):
             if prepared := self._cached(key):  # another process has prepared them meanwhile
                 return prepared
             with self.store.writing(_PREPARED, key) as draft, tempfile.TemporaryFile(dir=draft.folder) as index:
                 spool = Spool(draft.file, index)
-                spool.fill(self.listing, self.config, self.progress)
+                spool.fill(self.listing, self.config, shared.report)
                 if groups and _is_right(groups, spool):
                     self.store.put(_CHECKED, key, b"")
                     return groups
@@ -164,6 +165,31 @@ class Files:
                 if prepared := PreparedSource.open(draft.file, self.store.folder / _PREPARED / key, self.store):
                     return prepared
         raise CorpusError(f"{self.store.folder}: does not keep what is written; --data.cache names another folder")
+
+
+@dataclass
+class _SharedProgress:
+    """Passes progress through the cache, from the process that reads the files to those that wait for it."""
+
+    store: Store
+    key: str
+    progress: Progress
+    _percent: int = 0
+
+    def report(self, share: float) -> None:
+        """Report the progress of this process."""
+        if self._changes(int(100 * share)):
+            self.store.put(_PROGRESS, self.key, bytes([self._percent]))
+
+    def follow(self) -> bool:
+        """Report the progress of the other process; return whether it has made any."""
+        return self._changes((self.store.get(_PROGRESS, self.key) or b"\0")[0])
+
+    def _changes(self, percent: int) -> bool:
+        changed, self._percent = percent != self._percent, percent
+        if changed:
+            self.progress(percent / 100)
+        return changed
 
 
 def _is_right(groups: "ParquetSource", spool: Spool) -> bool:

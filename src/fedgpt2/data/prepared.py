@@ -155,9 +155,9 @@ class PreparedSource:
 
 
 def notices(source: PageSource) -> list[str]:
-    """Return what a user should know of how the files were read; nothing for plain text that is used as it is."""
+    """Return what a user should know of a text: its licence, or how its files were read, unless that is plain."""
     if not isinstance(source, PreparedSource):
-        return []
+        return [source.attribution] if source.attribution else []
     account = source.header.account
     as_it_is = source.name != DOCUMENTS and not account.left_out_files
     return [] if as_it_is else [f"{subject}: {line}" for subject, line in account.lines().items()]

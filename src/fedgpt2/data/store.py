@@ -145,12 +145,15 @@ class Store:
         return sorted(path.name for path in (self.folder / kind).glob("[!.]*") if path.suffix != _DIGEST_FILE)
 
     @contextlib.contextmanager
-    def lock(self, kind: str, name: str, stop: Event | None = None) -> Iterator[None]:
+    def lock(
+        self, kind: str, name: str, stop: Event | None = None, advancing: Callable[[], bool] = lambda: False
+    ) -> Iterator[None]:
         """Lock a name while its content is fetched, so that other threads and processes wait for the result.
 
         The lock only avoids double work. If it is not free within a minute, or the disk is full, the `with` block runs
         without it. Raises Refused(cancelled) if `stop` is set before the lock is taken. To avoid a deadlock, nested
         locks must be taken in the same order everywhere, such as kind "pages" before "footers".
+        `advancing` is called while this call waits; whenever it returns True, the minute begins anew.
         """
         path = self.folder / "locks" / f"{kind}-{zlib.crc32(name.encode()) % _LOCKS:02d}"
         with contextlib.ExitStack() as held:
@@ -158,7 +161,7 @@ class Store:
                 path.parent.mkdir(parents=True, exist_ok=True)
                 descriptor = os.open(path, os.O_RDWR | os.O_CREAT, 0o600)
                 held.callback(os.close, descriptor)
-                _wait_for_lock(descriptor, stop or Event())
+                _wait_for_lock(descriptor, stop or Event(), advancing)
             yield
 
     def trim(self) -> None:
@@ -212,13 +215,14 @@ def _digest_file(path: Path) -> Path:
     return path.with_name(path.name + _DIGEST_FILE)
 
 
-def _wait_for_lock(descriptor: int, stop: Event) -> None:
+def _wait_for_lock(descriptor: int, stop: Event, advancing: Callable[[], bool]) -> None:
     """Lock a file, or return without the lock after a minute. Raises Refused(cancelled) soon after `stop` is set."""
     end = time.monotonic() + _LONGEST_WAIT
     while not stop.is_set():
         try:
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
+            end = time.monotonic() + _LONGEST_WAIT if advancing() else end
             if time.monotonic() < end:
                 stop.wait(_POLL_SECONDS)
                 continue

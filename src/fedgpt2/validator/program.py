@@ -212,8 +212,6 @@ async def _train_on(
     observer: Observer,
 ) -> int:
     check_sequence(config, corpus.manifest)
-    if corpus.source.attribution:
-        observer.notice(corpus.source.attribution)
     for line in notices(corpus.source):
         observer.notice(line)
     loopback = all(address.loopback for address in addresses) and subnet is None
