@@ -14,6 +14,7 @@ Letters: n contributions, of which f may be hostile; v tokens of the vocabulary,
 """
 
 from collections.abc import Sequence
+from functools import reduce
 
 import numpy as np
 import torch
@@ -40,7 +41,7 @@ def excesses(embeddings: Sequence[Embedding], texts: Sequence[Text]) -> NDArray[
     """Return the excess of each contribution, float64 [n]; `texts`: the windows that were assigned for it."""
     device, size = device_of(embeddings), len(embeddings[0])
     pairs = [*zip(embeddings, texts, strict=True)]
-    frequency = sum(_counts(text, size) for text in texts) / sum(text.size for text in texts)
+    frequency = reduce(np.add, (_counts(text, size) for text in texts)) / sum(text.size for text in texts)
     means = torch.stack([_mean_of_absent(rows, text).to(device) for rows, text in pairs])
     hidden = normalize(means.median(0).values, dim=0)
     found = torch.stack([_excess(rows, text, frequency, hidden.to(rows.device)).to(device) for rows, text in pairs])
