@@ -28,6 +28,7 @@ nav:
   - How to:
       - Run a validator: run-a-validator.md
       - Run a miner: run-a-miner.md
+      - Use your own text: data.md
       - Load, export and score a model: models.md
       - Plan a run: planning.md
       - Use GPUs: gpus.md
@@ -52,4 +53,4 @@ nav:
       - Failure reasons: reasons.md
       - Metrics: metrics.md
       - Protocol: protocol.md
-      - Data: data.md
+      - Data scheme: data-scheme.md

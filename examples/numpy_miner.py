@@ -1,4 +1,4 @@
-"""A whole federated GPT-2 miner in one file of numpy, written from docs/protocol.md and docs/data.md alone.
+"""A whole federated GPT-2 miner in one file of numpy, written from docs/protocol.md and docs/data-scheme.md alone.
 
     pip install -r examples/requirements.txt
     python examples/numpy_miner.py --port 8095 --assets src/fedgpt2/data/assets --hotkey-file HOTKEY

@@ -1,4 +1,4 @@
-// A whole federated GPT-2 miner in JavaScript, written from docs/protocol.md and docs/data.md alone.
+// A whole federated GPT-2 miner in JavaScript, written from docs/protocol.md and docs/data-scheme.md alone.
 //
 //     npm ci
 //     node miner.js --port 8096 --assets ../../src/fedgpt2/data/assets --hotkey-file HOTKEY

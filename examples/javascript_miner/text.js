@@ -1,4 +1,4 @@
-// The embedded text of docs/data.md: its tokens, and the windows of it that an order names.
+// The embedded text of docs/data-scheme.md: its tokens, and the windows of it that an order names.
 
 import { execFileSync } from "node:child_process";
 import { createHash } from "node:crypto";

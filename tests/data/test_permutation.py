@@ -1,4 +1,4 @@
-"""The keyed permutation against a slow reading of docs/data.md."""
+"""The keyed permutation against a slow reading of docs/data-scheme.md."""
 
 from itertools import count
 

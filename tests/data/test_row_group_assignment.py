@@ -56,7 +56,7 @@ def test_golden(small: Manifest, refinedweb: Manifest, golden, uneven_pages):
 
 
 def test_as_documented(small: Manifest):
-    """Pages, step by step as docs/data.md states them."""
+    """Pages, step by step as docs/data-scheme.md states them."""
     z, m, spans = 1337, small.digest(), 50 // 15
 
     def page(epoch: int, counter: int) -> int:

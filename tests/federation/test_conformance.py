@@ -29,7 +29,7 @@ def test_the_miner_of_the_package_passes(federation):
     checks.remove(offers)
     assert 0 < sum("(optional)" in line for line in checks) < len(checks) / 4
     sections = {line.rpartition(" (")[2].removesuffix(")") for line in checks}
-    assert sections <= anchors("docs/protocol.md") | anchors("docs/data.md")
+    assert sections <= anchors("docs/protocol.md") | anchors("docs/data-scheme.md")
 
 
 def test_an_axon_without_a_miner(federation):

@@ -194,9 +194,9 @@ def test_protocol_document_describes_the_vectors() -> None:
 
 
 def test_data_document_describes_the_vectors_and_names_what_to_fetch() -> None:
-    data = (ROOT / "docs" / "data.md").read_text(encoding="utf-8")
+    data = (ROOT / "docs" / "data-scheme.md").read_text(encoding="utf-8")
     vectors = data[data.index("## Test vectors") : data.index("## Cache")]
-    for name in ("manifest.json", "assignment.json", "row_groups.json", "heldout.json"):
+    for name in ("manifest.json", "assignment.json", "row_groups.json", "heldout.json", "scheme2.json"):
         keys = json.loads((ROOT / "tests" / "golden" / name).read_text("utf-8"))
         assert [key for key in keys if f"`{key}`" not in vectors] == []
     corpus = lzma.decompress((ROOT / "src/fedgpt2/data/assets/sotu.xz").read_bytes())
@@ -206,7 +206,7 @@ def test_data_document_describes_the_vectors_and_names_what_to_fetch() -> None:
 
 
 def test_data_document_states_the_patterns_that_divide_text() -> None:
-    data = (ROOT / "docs" / "data.md").read_text(encoding="utf-8")
+    data = (ROOT / "docs" / "data-scheme.md").read_text(encoding="utf-8")
     stated = re.sub(r"\s+", "", data[data.index("blank line   ") : data.index("## Row groups")])
     for pattern in splitting._BREAKS:
         assert re.sub(r'\s+|\\(?=")', "", pattern.pattern.decode()) in stated

@@ -48,7 +48,7 @@ async def check_tokens(miner: MinerUnderTest, report: Report) -> None:
     shown = (f"{load().decode([int(v)])!r} {counts[v]:.0f} times, not {expected[v]}" for v in wrong[:_SHOWN])
     whole = f"{targets.size:,} tokens"
     got = f"{len(wrong):,} tokens with another count, such as {', '.join(shown)}" if len(wrong) else whole
-    report.add("Tokens of the text", "docs/data.md#tokens", whole, got)
+    report.add("Tokens of the text", "docs/data-scheme.md#tokens", whole, got)
 
 
 async def check_tensors(miner: MinerUnderTest, report: Report) -> None:

@@ -72,7 +72,7 @@ async def _response(address: Address, case: Case) -> tuple[str, bool]:
 
 
 _PARTS = (
-    _Part("Tokens of the text", "docs/data.md", check_tokens),
+    _Part("Tokens of the text", "docs/data-scheme.md", check_tokens),
     _Part("Gradient", "docs/protocol.md#gradient", check_tensors),
     _Part("Codecs", "docs/protocol.md#codecs", check_codecs),
     _Part("Weights after a broken connection", "docs/protocol.md#blobs", check_upload),

@@ -79,7 +79,7 @@ class BlobRef(Message, frozen=True, kw_only=True):
 
 
 class Assignment(Message, frozen=True, kw_only=True):
-    """The windows (token sequences) that an order assigns to the miner; docs/data.md says how they are chosen."""
+    """The windows (token sequences) that an order assigns to the miner, chosen as docs/data-scheme.md says."""
 
     manifest: Hex64  # digest of the manifest, which describes the whole text
     manifest_length: Natural
