@@ -2,6 +2,7 @@
 
 import math
 import os
+import sys
 from collections.abc import Sequence
 from contextlib import closing
 from dataclasses import dataclass
@@ -48,6 +49,8 @@ class Evaluation:
     """The number of predicted tokens."""
     bytes: int
     """Their length."""
+    seq_len: int
+    """The number of tokens per window. Losses compare only if it is the same."""
 
 
 @overload
@@ -83,9 +86,9 @@ def evaluate(
     """Measure a model on held-out windows of `data` or, if they are given, on `tasks`, as `fedgpt2 evaluate` does.
 
     `model`: a run, a folder that transformers wrote, or OWNER/NAME on the Hugging Face hub. `seq_len`: tokens per
-    window; None: the model's context. `round`: that of a run's checkpoint; None: the newest. `tasks`: those of
-    lm-evaluation-harness, each NAME or NAME=FILE; their scores go into the model card. `limit`: examples per task;
-    None: all.
+    window; None: the model's context, or less for a small text. `round`: that of a run's checkpoint; None: the newest.
+    `tasks`: those of lm-evaluation-harness, each NAME or NAME=FILE; their scores go into the model card. `limit`:
+    examples per task; None: all.
     """
     if tasks is not None:
         return score_tasks(model, tasks, limit, round or None, device)
@@ -110,13 +113,14 @@ def _on_text(model: LanguageModel, data: str | DataSource, windows: int, seq_len
         predicted = text[:, 1:]
         tokens, size = predicted.size, len(model.tokenizer.decode(predicted[predicted != EOT].tolist()))
         bits = loss * tokens / math.log(2) / size
-        return Evaluation(loss, math.exp(loss), bits, corpus.unigram(text), corpus.bigram(text), tokens, size)
+        simple = corpus.unigram(text), corpus.bigram(text)
+        return Evaluation(loss, math.exp(loss), bits, *simple, tokens, size, corpus.manifest.seq_len)
 
 
 def _loss(model: GPT2, windows: Tokens) -> float:
     """Compute the mean loss, with a progress bar on a terminal."""
     parts = [windows[first : first + _MICRO_BATCH] for first in range(0, len(windows), _MICRO_BATCH)]
-    shown = track(parts, "evaluating", console=Console(stderr=True), transient=True)
+    shown = track(parts, "evaluating", console=Console(stderr=True), transient=True, disable=not sys.stderr.isatty())
     losses = [len(part) * mean_loss(model, part, micro_batch=_MICRO_BATCH, precision="fp32") for part in shown]
     return math.fsum(losses) / len(windows)
 

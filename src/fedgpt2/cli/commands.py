@@ -148,7 +148,9 @@ class EvaluateSettings:
     )
     data: DataSource = DataSource()  # noqa: RUF009  (an immutable default)
     windows: int = setting(16, "number of windows of held-out text", common=True, least=1)
-    seq_len: int = setting(0, "tokens per window; 0: the context length of the model", common=True, least=0)
+    seq_len: int = setting(
+        0, "tokens per window; 0: the model's context, or less for a small text", common=True, least=0
+    )
     tasks: str = setting(
         "",
         "tasks of lm-evaluation-harness to score instead, such as lambada_openai,hellaswag",

@@ -58,7 +58,8 @@ def run_evaluate(settings: EvaluateSettings) -> int:
     if settings.json:
         print(json.dumps(asdict(found)))
         return 0
-    print(f"{model} on {settings.data.source}, {found.tokens:,} tokens ({found.bytes:,} bytes)")
+    amount = f"{found.tokens:,} tokens ({found.bytes:,} bytes) in windows of {found.seq_len:,}"
+    print(f"{model} on {settings.data.source}, {amount}")
     for name in ("loss", "perplexity", "bits_per_byte"):
         print(f"{name.replace('_', ' '):14} {getattr(found, name):.4f}")
     print(f"{'simple models':14} unigram {found.unigram_loss:.4f}, bigram {found.bigram_loss:.4f} (loss)")

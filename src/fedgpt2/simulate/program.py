@@ -145,7 +145,7 @@ async def _train(
         settings = replace(settings, model=replace(settings.model, init=directory.init))
         slots = directory.ledger.lease_slots(participants.hotkeys, 0, data.max_slots, data.lease)
         miners.owners = {slot: hotkey for hotkey, slot in slots.items()}
-        training = await off_loop(_WatchedTraining, settings, miners)
+        training = await off_loop(_WatchedTraining, settings, miners, new=not directory.ledger.checkpoints(1))
         done = await off_loop(directory.resume, settings, training, observer.notice)
         report = await until_stopped(stop, off_loop(corpus.report, directory.key, config.run.eval_windows))
         signer = validator_signer(config.run.seed)
@@ -180,8 +180,8 @@ def _collector(miners: SimulatedMiners, signer: Signer, outbox: Outbox, observer
 class _WatchedTraining(Training):
     """The validator's `Training`, which also passes each aggregate, before clipping, to the simulated miners."""
 
-    def __init__(self, config: ValidatorConfig, miners: SimulatedMiners) -> None:
-        super().__init__(config, miners.device, initial_weights(config.model))
+    def __init__(self, config: ValidatorConfig, miners: SimulatedMiners, *, new: bool) -> None:
+        super().__init__(config, miners.device, initial_weights(config.model) if new else None)
         self._miners = miners
 
     def prepare(self) -> float:

@@ -5,7 +5,7 @@ Letters: n windows, d parameters.
 
 import math
 import threading
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from itertools import takewhile
 
 import numpy as np
@@ -13,7 +13,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from fedgpt2.data.tokenizer import EOT, load
+from fedgpt2.data.tokenizer import EOT, Tokenizer
 from fedgpt2.data.tokens import Tokens
 from fedgpt2.errors import SetupError, printable
 from fedgpt2.gradient.strategy import Exact
@@ -23,7 +23,7 @@ from fedgpt2.model.hardware import native_precision
 from fedgpt2.model.sample import generate
 from fedgpt2.model.state import FlatState
 from fedgpt2.state.versions import WeightVersions
-from fedgpt2.types import ModelShape
+from fedgpt2.types import AddedToken, ModelShape
 
 __all__ = ["Evaluation"]
 
@@ -35,7 +35,8 @@ _GRADIENT_TOKENS = 1024  # tokens per forward and backward pass; more would rais
 class Evaluation:
     """Computes the loss of the broadcast weights (those that miners receive), and loss and gradient of any weights."""
 
-    def __init__(self, versions: WeightVersions, shape: ModelShape) -> None:
+    def __init__(self, versions: WeightVersions, shape: ModelShape, added: Iterable[AddedToken] = ()) -> None:
+        self._tokenizer = Tokenizer(added)
         self.precision: str | None = None  # of `gradient`, bf16 or fp32; None until its first call chooses the faster
         self._versions = versions
         self._model = GPT2(shape, versions.on_device())
@@ -66,7 +67,7 @@ class Evaluation:
         self._model.bind(self._versions.on_device())
         draws = torch.Generator().manual_seed(0)
         tokens = generate(self._model, torch.tensor([EOT]), _SAMPLE_TOKENS, temperature=0.7, top_k=50, generator=draws)
-        text = load().decode(list(takewhile(lambda token: token != EOT, tokens)))
+        text = self._tokenizer.decode(takewhile(lambda token: token != EOT, tokens)).decode(errors="replace")
         return printable(" ".join(text.split()))
 
     def gradient(self, weights: FlatState, windows: Tokens) -> Tensor:

@@ -105,7 +105,7 @@ class Training:
         self.average = None if decays(config) else weights.clone()
         update = None if config.codec.update == "none" else codec.get(config.codec.update, "update")
         self.versions = WeightVersions(weights, codec.get(config.codec.state, "state"), update)
-        self.evaluation = Evaluation(self.versions, config.model.shape)
+        self.evaluation = Evaluation(self.versions, config.model.shape, config.model.added_tokens)
         self.best = BestWeights(self.versions, self.average, self.evaluation) if config.run.patience else None
         self.aggregate = weights.empty_like()
         places = config.ranking.rule == "contribution"  # only this rule has baseline vectors
