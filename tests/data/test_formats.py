@@ -42,7 +42,7 @@ def tokens_of(corpus):
     return np.concatenate([corpus.tokens(pool, page) for pool in Pool for page in range(corpus.manifest.pools[pool])])
 
 
-@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 25))])
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 40))])
 def test_one_corpus_gives_the_same_tokens_in_every_format_and_variant(tmp_path, monkeypatch, seed):
     draw, documents = random.Random(seed), [*documents_of(seed), *documents_of(~seed, 2, (1500, 3000))]  # noqa: S311
     draw.shuffle(documents)
@@ -80,6 +80,12 @@ def test_a_tsv_without_quoting_keeps_its_quotes(tmp_path):
     documents = ['"Hello," he said.', '"It never ends', *PLAIN, 'He said "no".', '"Nor does this']
     path = save(tmp_path / "a.tsv", "text\tid\n" + "".join(f"{text}\t{i}\n" for i, text in enumerate(documents)))
     assert every_text(opened(path, tmp_path).source) == sorted(documents)
+
+
+def test_a_column_may_be_named_by_a_long_title_or_by_its_place(tmp_path):
+    title = "What did you see on the way to the mill, if anything?"
+    for content, column in ((table(PLAIN, title), title), (table(PLAIN, header=False), "3")):
+        assert every_text(opened(save(tmp_path / "a.csv", content), tmp_path, column=column).source) == sorted(PLAIN)
 
 
 def test_records_without_text_are_counted_and_odd_values_are_read(tmp_path):
@@ -149,7 +155,9 @@ REFUSED = {
     "cut.json": (json.dumps(PLAIN, indent=0)[:-2], "line 201 is not JSON"),
     "chat.jsonl": (CHAT * 300, "no text column, it has id, title, messages"),
     "lists.jsonl": ('{"text": ["a", "b"]}\n' * 3, "text of record 1 is no string"),
+    "splits.json": (json.dumps({"train": PLAIN[:150], "test": PLAIN[150:]}), "has the lists train, test"),
     "commas.csv": (table(PLAIN) + "7,today,one, two\n", "line 202 has 4 cells, not 3"),
+    "broken.csv": ("text,id\n" + "a text of some length,1\n" * 20 + "two\nlines,2\n", "line 22 has 1 cells, not 2"),
     "escaped.csv": (table(PLAIN) + '7,today,"a \\"b\\" c"\n', "line 202 has wrong quotes"),
     "mixed.txt": ("\n".join(PLAIN).encode() + "appended by PowerShell".encode("utf-16-le") * 99, "binary"),
     "small.txt": ("Too little.", "too small: 12 bytes"),

@@ -20,7 +20,7 @@ _ONE_COLUMN = "\x1f"  # a delimiter that does not occur
 _TITLE_ROWS = 10  # most rows above the header
 _REGULAR = 0.9  # least share of the first rows that have the same number of cells in a table
 _LEAST_ROWS = 3  # of a table that is recognised without a suffix
-_NAME = re.compile(r"(?![\d\s.,+-]+$)(\S{1,40}( \S{1,20}){0,3}(?<![.!?]))?")  # of a column; may be empty
+_NAME = re.compile(r"(?![\d\s.,+-]+$|.*\x22)(\S{1,40}( \S{1,20}){0,3}(?<![.!?]))?")  # of a column; may be empty
 _BATCH_CHARACTERS = 1 << 20
 
 Row = list[str]
@@ -51,7 +51,7 @@ def _recognises(delimiters: str, suffixes: Sequence[str], file: OpenFile) -> boo
         (table.regular and " " not in line)
         or (table.names_text(file.config.column) and (table.regular or f"{table.delimiter} " not in line))
         for table in tables
-        if len(table.header) > 1 and not table.first and table.rows >= _LEAST_ROWS
+        if len(table.header) > 1 and not table.first and (table.rows >= _LEAST_ROWS or not file.is_short)
     )
 
 
@@ -67,7 +67,8 @@ def _table(file: OpenFile, delimiter: str) -> _Table:
     first = next((i for i, row in enumerate(top) if len(row) == width and (width == 1 or _has_text(row[1:]))), 0)
     named = (i for i, row in enumerate(top[: first + 1] if width > 1 else top) if _names_text(file, row))
     first = next(named, first)
-    header = rows[first] if all(_NAME.fullmatch(name.strip()) for name in rows[first]) else []
+    is_header = _names_text(file, rows[first]) or all(_NAME.fullmatch(name.strip()) for name in rows[first])
+    header = rows[first] if is_header else []
     width = len(header) or width
     regular = widths[width] >= _REGULAR * (len(rows) - first)
     return _Table(delimiter, width, first, header, regular, len(rows))
@@ -75,7 +76,7 @@ def _table(file: OpenFile, delimiter: str) -> _Table:
 
 def _names_text(file: OpenFile, row: Row) -> bool:
     wanted = [file.config.column.lower()] if file.config.column else USUAL_NAMES
-    return any(cell.strip().lower() in wanted for cell in row)
+    return any(cell.strip().lower() in wanted and not cell.isdecimal() for cell in row)  # numbers name places
 
 
 def _has_text(row: Row) -> bool:
@@ -89,9 +90,9 @@ def _best_table(file: OpenFile, delimiters: str) -> _Table:
     ranked = chain(
         (table for table in (*tables, single) if table.names_text(file.config.column)),
         (table for table in tables if table.header and table.regular),
-        (table for table in tables if table.header and not table.first),
-        [single] if single.header else [],
+        [single] if single.header and not {*single.header[0]} & {*delimiters} else [],
         (table for table in tables if table.regular),
+        (table for table in tables if table.header and not table.first),
         [] if tables else [single],
     )
     if (best := next(ranked, None)) is None:
@@ -150,14 +151,15 @@ def _read(delimiters: str, file: OpenFile) -> Iterator[list[str]]:
     above = [*islice((row for _, row in rows if _has_text(row)), table.first + bool(table.header))]
     yield [""] * table.first
     header = above[-1] if table.header and above else []
-    names = [name.strip() or str(i) for i, name in enumerate(header or [""] * table.width, 1)]
+    width = max(i for i, name in enumerate(header, 1) if name.strip()) if header else table.width
+    names = [name.strip() or str(i) for i, name in enumerate((header or [""] * width)[:width], 1)]
     names = [name if names.count(name) == 1 else f"{name}.{i}" for i, name in enumerate(names, 1)]
     sample = _batch(rows, SAMPLE_ROWS)
     columns = {name: [row[i] for _, row in sample if i < len(row)] for i, name in enumerate(names)}
     column = names.index(choose_column(file, columns))
     for batch in chain([sample], iter(lambda: _batch(rows, _BATCH_CHARACTERS), [])):
         # joined files repeat the header
-        yield [_cell(file, line, row, column, len(names)) for line, row in batch if row != header]
+        yield [_cell(file, line, row, column, width) for line, row in batch if row != header]
 
 
 def _batch(rows: Iterator[tuple[int, Row]], most: int) -> list[tuple[int, Row]]:
@@ -170,7 +172,7 @@ def _batch(rows: Iterator[tuple[int, Row]], most: int) -> list[tuple[int, Row]]:
 
 
 def _cell(file: OpenFile, line: int, row: Row, column: int, width: int) -> str:
-    if len(row) == width or (column < len(row) and not _has_text(row[width:])):
+    if len(row) >= width and not _has_text(row[width:]):
         return row[column]
     if not _has_text(row):
         return ""

@@ -87,7 +87,7 @@ def _read(file: OpenFile) -> Iterator[list[str]]:
 def _batches(file: OpenFile) -> Iterator[list[object]]:
     values = _Values(file)
     batch: list[object] = []
-    for record in _records(values, file.config.column):
+    for record in _records(values, file):
         batch.append(record)
         if len(batch) >= SAMPLE_ROWS * 50 or values.read > _BATCH_CHARACTERS:
             yield batch
@@ -95,7 +95,7 @@ def _batches(file: OpenFile) -> Iterator[list[object]]:
     yield batch
 
 
-def _records(values: _Values, column: str) -> Iterator[object]:
+def _records(values: _Values, file: OpenFile) -> Iterator[object]:
     first = True
     while values.peek():
         if values.skip("["):
@@ -103,7 +103,7 @@ def _records(values: _Values, column: str) -> Iterator[object]:
         else:
             value = values.value()
             alone = first and not values.peek() and isinstance(value, dict)
-            yield from _table(value, column) if alone else [value]
+            yield from _table(value, file) if alone else [value]
             values.skip(",")
         first = False
 
@@ -115,28 +115,29 @@ def _elements(values: _Values) -> Iterator[object]:
             raise values.error("the list does not go on or end")
 
 
-def _table(whole: Any, column: str) -> Sequence[object]:  # noqa: ANN401
+def _table(whole: Any, file: OpenFile) -> Sequence[object]:  # noqa: ANN401
     """Return the records of an object that is a whole file: one record, or a table as pandas or an API writes it."""
+    column = file.config.column
     for name, value in whole.items():
-        if name == column or (not column and name.lower() in USUAL_NAMES):
-            return _rows({name: value}) if isinstance(value, list | dict) and _holds(value, str) else _wrapped(whole)
+        named = name == column if column else name.lower() in USUAL_NAMES
+        if named and (isinstance(value, str) or _holds(value, str)):
+            return [whole] if isinstance(value, str) else _rows({name: value})
     if isinstance(whole.get("columns"), list) and _holds(whole.get("data"), list):
         return [dict(zip(map(str, whole["columns"]), row, strict=False)) for row in whole["data"]]
     if _holds(whole, dict):  # by column, if the inner keys are the numbers of rows; else by row
         numbered = all(key.isdecimal() for key in islice(chain.from_iterable(whole.values()), SAMPLE_ROWS))
         return _rows(whole) if numbered else list(whole.values())
-    return _wrapped(whole)
+    return _wrapped(whole, file.name)
 
 
-def _wrapped(whole: dict[str, Any]) -> Sequence[object]:
-    """Return the list of records that makes up most of an object; if there is none, the object is the only record."""
-    sizes = {name: len(str(value)) for name, value in whole.items()}
-    largest = whole[max(sizes, key=sizes.__getitem__)] if whole else None
-    if isinstance(largest, list) and _holds(largest, dict):
-        return largest
-    lists = {name: value for name, value in whole.items() if isinstance(value, list)}
-    columns = {name: value for name, value in lists.items() if isinstance(largest, list) and len(value) == len(largest)}
-    return _rows(columns) or [whole]
+def _wrapped(whole: dict[str, Any], file: str) -> Sequence[object]:
+    """Return the list of records, or the columns, that make up most of an object; else it is the only record."""
+    least = len(str(whole)) / 20
+    lists = {name: value for name, value in whole.items() if isinstance(value, list) and len(str(value)) > least}
+    records = [value for value in lists.values() if _holds(value, dict)]
+    if len(lists) > 1 and (records or len({len(value) for value in lists.values()}) > 1):
+        raise UnreadableTextError(f"{file}: has the lists {', '.join(lists)[:300]}; save each in a file of its own")
+    return records[0] if records else _rows(lists) or [whole]
 
 
 def _rows(columns: dict[str, Any]) -> list[object]:
