@@ -13,7 +13,7 @@ import tarfile
 from pathlib import Path
 
 import pytest
-from tests.federation.federation import Federation, free_port
+from tests.federation.federation import Federation, free_port, write_corpus
 from tests.federation.program import Spawned, wait_until
 
 from fedgpt2.config import Wallet
@@ -68,12 +68,12 @@ class Peers(Federation):
         unset = ("env", "-u", "FEDGPT2_DASHBOARD__PORT") if version == FIRST else ()  # it refuses unknown settings
         return self.start(name, [*unset, sys.executable, "-m", "fedgpt2", *argv], kind=Command, environment=environment)
 
-    def miner(self, version, name, *, connects=False):
+    def miner(self, version, name, *more, connects=False):
         """A miner with `.hotkey`, and with `.axon` for `--axons`."""
         hotkey = self._hotkey(name)
         where = ("--validator", f"{self._validator}@127.0.0.1:{self._port}") if connects else ("--axon.port", 0)
         flags = ("--wallet.name", name, "--gradient.precision", "fp32", "--run.dir", self.folder / name)
-        started = self.run(name, version, "miner", *where, *flags, *self.common())
+        started = self.run(name, version, "miner", *where, *flags, *self.common(), *more)
         if connects:
             started.wait_for("--axons")
             started.axon = started.hotkey = hotkey
@@ -161,6 +161,26 @@ def test_a_miner_without_local_steps_is_named_and_the_run_goes_on(peers):
     validator = peers.train(TODAY, [old, new], *PROFILES["wan"], needed=1)
     peers.all_admitted([new])
     assert len(validator.lines("does not support local steps")) == 1
+
+
+def test_a_released_miner_reads_its_own_text_beside_a_miner_that_is_sent_it(peers):
+    peers.source = f"text:{write_corpus(peers.folder / 'a.txt')}"
+    miners = [peers.miner(SECOND, "old"), peers.miner(TODAY, "new", "--data.source", "sample", connects=True)]
+    peers.train(TODAY, miners, "--data.share", "--data.max_slots", 2)
+    peers.all_admitted(miners)
+    assert len(miners[1].lines("getting the text from validator")) == 1
+
+
+def test_released_miners_and_the_operator_are_told_that_they_lack_the_scheme(peers):
+    text = peers.folder / "a.jsonl"
+    documents = write_corpus(peers.folder / "a.txt").read_text().split("\n\n")
+    text.write_text("".join(json.dumps({"text": each}) + "\n" for each in documents))
+    old, new = [peers.miner(release, release) for release in RELEASES], peers.miner(TODAY, "new")
+    validator = peers.train(TODAY, [*old, new], "--data.source", text, "--data.share", needed=1)
+    peers.all_admitted([new])
+    lacks = "does not support data scheme 2"
+    assert [len(program.lines(lacks)) for program in (validator, *old)] == [2, 1, 1]
+    assert all("update that miner" in miner.lines(lacks)[0] and miner.err == "" for miner in old)
 
 
 def test_todays_miner_goes_on_from_the_local_state_of_the_second_release(peers):

@@ -1,5 +1,6 @@
 """Whole runs in which a miner has no data flag and no hub, and the validator sends it the text."""
 
+import json
 from contextlib import contextmanager
 
 import pytest
@@ -63,6 +64,7 @@ def models(run):
     return [record.model for record in run.records()]
 
 
+@pytest.mark.long
 def test_both_ways_out_give_the_same_model_and_restarts_lose_nothing(pair):
     axon = {"port": 0, "validators": [pair.validator]}
     with pair.miner(axon=axon) as miner:
@@ -77,12 +79,15 @@ def test_both_ways_out_give_the_same_model_and_restarts_lose_nothing(pair):
     assert len(models(shared)) == 2
 
 
-def test_a_miner_behind_a_router_gets_many_pages(pair):
+def test_a_miner_behind_a_router_gets_many_pages_of_a_text_of_the_second_scheme(pair, words):
+    pair.text = pair.folder / "words.jsonl"
+    pair.text.write_text("".join(json.dumps({"text": line}) + "\n" for line in words.read_text().split("\n\n")))
     port = free_port()
     with pair.miner(validator=f"{pair.validator}@127.0.0.1:{port}") as miner:
         listening = {"host": "127.0.0.1", "port": port}
-        (record,) = pair.train(miner.address, 1, validator=listening, share=True, windows=10, span=256).records()
+        (record,) = pair.train(miner.address, 1, validator=listening, share=True, windows=10, span=128).records()
     assert [each.status for each in record.miners] == ["admitted"]
+    assert json.loads((pair.folder / "run" / "manifest.json").read_text())["scheme"] == 2
     assert len(list(pair.folder.glob("cache-m/text/received/*"))) > 4
 
 

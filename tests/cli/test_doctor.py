@@ -81,6 +81,8 @@ def test_an_unreachable_hub(findings: Findings, tmp_path: Path, monkeypatch: pyt
     monkeypatch.setattr("huggingface_hub.constants.ENDPOINT", f"http://127.0.0.1:{closed_port()}")
     hub = ("--data.source", "refinedweb", "--data.cache", str(tmp_path / "cache"))
     assert "use --data.source sample" in findings("miner", *hub)["text"]
+    unnamed = ("--data.source", "auto", "--axon.validators", ALICE, *hub[2:])
+    assert "--data.share" in findings("miner", *unnamed, ready=True)["text"]
 
 
 def test_a_full_disk(findings: Findings, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -22,9 +22,9 @@ from fedgpt2.link.base import ConnectedMiner, Traffic
 from fedgpt2.link.blobs import Blob, Incoming
 from fedgpt2.link.dial import DialLink
 from fedgpt2.link.memory import Answer, MemoryLink
-from fedgpt2.miner.corpus import default_source
+from fedgpt2.miner.corpus import MinerCorpus, default_source
 from fedgpt2.miner.pages import PageCache
-from fedgpt2.protocol.messages import Accepted, BlobRef, Contribution, Envelope, Lack, Order, decode, encode
+from fedgpt2.protocol.messages import NO_RUN, Accepted, BlobRef, Contribution, Envelope, Lack, Order, decode, encode
 from fedgpt2.protocol.tensors import PREFIX
 from fedgpt2.validator.orders import OrderBook
 
@@ -112,6 +112,22 @@ def test_a_miner_that_does_not_announce_pages_gets_the_order_of_a_run_that_share
     validator = Validator(signers[1], signers[0], corpus, client=None)
     issued = issue(validator, takes_pages=False)
     assert (issued.work_id, issued.pages) == (issue(validator, share=False).work_id, {})
+
+
+async def test_a_miner_prints_why_it_gets_no_orders_and_keeps_no_receipt(rig, tmp_path):
+    async with rig() as miner:
+        validator = miner.validator()
+        notice = validator.receipt("1" * 64, validator.order(), run_id=NO_RUN, detail="update that miner")
+        await validator.client.deliver_receipt(notice)
+    assert sum("no orders for this miner: update that miner" in line for line in miner.said) == 1
+    assert not list(tmp_path.rglob("receipts.jsonl"))
+
+
+def test_a_miner_without_a_named_text_opens_the_default_one_for_a_run_on_it(signers, corpus):
+    said, order = [], Validator(signers[1], signers[0], corpus, client=None).order()
+    text = MinerCorpus(default_source(DataSource(source="sample"), said.append))
+    assert text.check(order, corpus.manifest.to_bytes(), offered=True)
+    assert said == [corpus.source.attribution]
 
 
 class Greedy:

@@ -53,6 +53,7 @@ def info(state=DENSE, gradient=DENSE, updates=None, strategies=("mean_gradient",
 )
 def test_a_miner_gets_the_shortest_codecs_that_lose_nothing(run, miner, expected):
     assert unsupported(ValidatorConfig(codec=run), miner) is None
+    assert "data scheme 2" in unsupported(ValidatorConfig(codec=run), miner, scheme=2)
     assert substitutes(run, miner) == expected
 
 

@@ -11,7 +11,7 @@ from fedgpt2.identity.pins import KeyBook
 from fedgpt2.ledger.receipts import Outbox
 from fedgpt2.link.base import SOFTWARE
 from fedgpt2.link.client import parse
-from fedgpt2.protocol.messages import Info
+from fedgpt2.protocol.messages import NO_RUN, Info, Receipt, decode
 from fedgpt2.storage.files import MemoryPool
 from fedgpt2.validator import discovery
 from fedgpt2.validator.collector import Collector
@@ -118,6 +118,8 @@ async def test_an_unusable_miner_is_noticed_once_and_does_not_reserve_its_key(mo
         await asyncio.sleep(0.05)
         lines = [f"127.0.0.1:900{place}: it knows no fp32; going on without it" for place in (1, 2)]
         assert sorted(found.notices) == lines
+        (told,) = (decode(each.payload, Receipt) for each in found.clients[1].receipts)
+        assert (told.run_id, told.receiver, told.detail) == (NO_RUN, MINERS[1], "it knows no fp32")
         unfit.clear()
         assert sorted(await found.hotkeys(2)) == sorted([MINERS[0], MINERS[1]])
 

@@ -13,8 +13,9 @@ from fedgpt2.data.pages import PageSource, Pool
 from fedgpt2.data.sources import open_source
 from fedgpt2.doctor.gradient import check_gradient
 from fedgpt2.doctor.machine import check_device, check_folder, check_wallet
-from fedgpt2.doctor.report import Report, run_checks
+from fedgpt2.doctor.report import Report, Severity, run_checks
 from fedgpt2.doctor.settings import DoctorMinerSettings
+from fedgpt2.errors import CorpusError
 from fedgpt2.event_loop import off_loop
 from fedgpt2.gradient.processes import Processes, connected
 from fedgpt2.identity.signing import Signer
@@ -47,7 +48,7 @@ async def _check(config: MinerConfig, processes: Processes | None, report: Repor
     if needs_own_text(config):
         await report.check("text", off_loop(_read_text, config), _describe_text)
     else:
-        report.add("text", "none is named: the validator must train on refinedweb, or have --data.share")
+        await _check_default_text(report, config)
     alone = is_loopback(config.axon.host) and not config.validator and not config.chain.netuid
     keypair = await check_wallet(report, config.wallet, create=alone)
     if keypair:
@@ -83,6 +84,16 @@ async def _look_up(chain: Chain, hotkey: Hotkey) -> Neuron:
     """Return the miner's neuron. Raises ChainError, or UsageError for an unknown network."""
     subnet = await off_loop(open_subnet, chain)
     return own_neuron(await subnet.neurons() if subnet else (), hotkey)
+
+
+async def _check_default_text(report: Report, config: MinerConfig) -> None:
+    """Check the default text, without which this miner can start."""
+    try:
+        await report.until_stopped(off_loop(_read_text, config))
+    except CorpusError as error:
+        report.add("text", f"only a validator with --data.share can use this miner: {error}", Severity.NOTE)
+    else:
+        report.add("text", f"{config.data.source}, or what a validator with --data.share sends")
 
 
 def _read_text(config: MinerConfig) -> PageSource:

@@ -68,7 +68,7 @@ class Report:
         raises Stopped at once; with `handles_stop`, it waits until `work` has ended by itself.
         """
         try:
-            result = await (work if handles_stop else until_stopped(self._stop, work))
+            result = await (work if handles_stop else self.until_stopped(work))
         except FedGPT2Error as error:
             self.add(name, _explained(error), Severity.ERROR)
             return None
@@ -77,6 +77,10 @@ class Report:
             return None
         self.add(name, describe(result))
         return result
+
+    async def until_stopped(self, work: Awaitable[T]) -> T:
+        """Await `work`. Raises Stopped at once if the user interrupts the program."""
+        return await until_stopped(self._stop, work)
 
     def close(self) -> int:
         """Print the summary, or everything as JSON; return the exit code: 0 ready, 1 with errors, 130 interrupted."""

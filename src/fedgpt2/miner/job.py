@@ -96,7 +96,7 @@ class Job:
 
     @property
     def blobs(self) -> tuple[Incoming, ...]:
-        """What receives the blobs that the order needs: manifest, pages that are not here yet, weights."""
+        """What receives the blobs that the order needs: manifest, pages that were lacking, weights."""
         return self._manifest, *(self._pages.incoming.values() if self._pages else ()), *self._states
 
     @property

@@ -27,7 +27,7 @@ _LEAST_BYTES = 4000  # smaller pages are padded: a file takes a block of the dis
 
 @dataclass(frozen=True)
 class OrderPages:
-    """The pages that an order offers: those that the miner holds, and those that it waits for."""
+    """The pages that an order offers: those that the miner holds, and those that it lacked at first."""
 
     order: Order
     held: dict[BlobRef, memoryview] = field(default_factory=dict)
@@ -63,12 +63,11 @@ class PageCache:
         """Wait for the missing pages, and store each; returns page number -> tokens."""
         order = pages.order
         self._say_once(f"getting the text from validator {order.sender[:12]}; it is kept in {self._config.cache}")
-        for ref, incoming in list(pages.incoming.items()):
+        for ref, incoming in pages.incoming.items():
             await incoming.verified.wait()
             data = (await incoming.finish()).data
             await off_loop(self._store, order.sender, ref, data)
             pages.held[ref] = data
-            del pages.incoming[ref]
         numbered = zip(order.assignment.pages, order.pages, strict=True)
         return {number: np.frombuffer(pages.held[ref], dtype="<u2") for number, ref in numbered}
 
