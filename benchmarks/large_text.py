@@ -33,7 +33,10 @@ from fedgpt2.data.pages import Pool
 from fedgpt2.data.sample import SampleSource
 
 _FEDGPT2 = (sys.executable, "-m", "fedgpt2")
-_RUN = ("--device", "cpu", "--model.preset", "tiny", "--rounds", "1", "--dashboard.port", "0", "--log.format", "lines")
+_RUN = (
+    *("--device", "cpu", "--model.preset", "tiny", "--rounds", "1"),
+    *("--validator.host", "127.0.0.1", "--dashboard.port", "0", "--log.format", "lines"),
+)
 
 
 def main() -> int:

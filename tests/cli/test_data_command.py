@@ -1,6 +1,7 @@
 """`fedgpt2 data`: what it prints, and what it leaves in the cache."""
 
 import os
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -14,6 +15,7 @@ from fedgpt2.data.pages import Pool
 from ..data.conftest import serve  # noqa: F401, TID252  (a fixture)
 from ..data.hub import LoopbackHub  # noqa: TID252
 from ..data.refinedweb import repository  # noqa: TID252
+from ..data.writers import documents_of, json_lines, save, table  # noqa: TID252
 
 SRC = Path(__file__).parents[2] / "src"
 SHAPE = ([40, 7, 25], [1, 60], [12] * 8, [30, 30, 5], [9] * 6)
@@ -170,3 +172,19 @@ def test_training_on_the_embedded_corpus_imports_neither_pyarrow_nor_the_hub():
 def test_ranges_are_readable():
     assert (span_of([3, 3]), span_of([1, 2000])) == ("3", "1 to 2,000")
     assert set(Pool) == {"assign", "score", "report"}
+
+
+def test_verify_accounts_for_every_document_and_show_names_the_files(tmp_path, capsys):
+    documents = documents_of(0, 400)
+    save(tmp_path / "a" / "train.jsonl", json_lines([*documents[:300], "", documents[-1]], "body"), compression=".xz")
+    save(tmp_path / "a" / "train (copy).csv", table([*documents[:300], "", documents[-1]]), "\r\n", "utf-16")
+    save(tmp_path / "a" / "test.csv", table(documents[300:]))
+    save(tmp_path / "a" / "README.md", "# Stories")
+    assert main(["data", "verify", *flags(tmp_path, str(tmp_path / "a")), "--pages", "99"]) == 0
+    said = {line[:11].strip(): line[11:] for line in capsys.readouterr().out.splitlines()}
+    assert re.findall(r"\d+", said["documents"]) == ["704", "300", "100", "304", "1", "1", "302"]
+    assert " 400 documents" in said["read"]
+    assert said["held out"] == "test.csv"
+    assert all(name in said["left out"] for name in ("README.md", "train.jsonl.xz"))
+    assert main(["data", "show", "1", "0", *flags(tmp_path, str(tmp_path / "a"))]) == 0
+    assert "train (copy).csv" in capsys.readouterr().out

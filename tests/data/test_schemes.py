@@ -16,7 +16,7 @@ from fedgpt2.data.account import COPIES
 from fedgpt2.data.assignment import verify
 from fedgpt2.data.files import Files
 from fedgpt2.data.pages import Manifest, Pool
-from fedgpt2.data.sources import corpus_for, divide, open_corpus, open_source
+from fedgpt2.data.sources import check_source, corpus_for, divide, open_corpus, open_source
 from fedgpt2.data.splits import Split, splits_of
 from fedgpt2.data.text import open_text
 from fedgpt2.data.tokenizer import EOT, load
@@ -28,6 +28,7 @@ from .writers import config_of, documents_of, every_text, json_lines, opened, pa
 
 DOCUMENTS = documents_of(1, 400)
 RUNNING = "\n\n".join(documents_of(2, 1100))  # 0.46 MB
+LINES = documents_of(3, 700, odd=[])
 HELD_OUT = (Pool.SCORE, Pool.REPORT)
 
 
@@ -75,6 +76,15 @@ def test_a_run_that_began_with_a_misreading_goes_on_with_it(tmp_path, name, text
         assert corpus.manifest == began.manifest
         assert pages(corpus.source) == pages(began.source)
     assert opened(path, tmp_path).manifest.files != began.manifest.files
+
+
+def test_a_miner_starts_on_files_that_only_such_a_run_can_use(tmp_path, caplog):
+    path = save(tmp_path / "a.csv", "question,answer\n" + "".join(f"{line},{line}\n" for line in LINES))
+    check_source(config := config_of(f"text:{path}", tmp_path))
+    assert "choose one with --data.column" in caplog.text
+    assert corpus_for(config, as_released(path, tmp_path).manifest).source.name == "text"
+    with pytest.raises(CorpusError, match=r"choose one with --data\.column"):
+        check_source(config_of(path, tmp_path))
 
 
 def test_parquet_keeps_scheme_1_only_if_that_reads_it_rightly(tmp_path):

@@ -3,8 +3,8 @@
 import math
 import os
 import sys
-from collections.abc import Sequence
-from contextlib import closing
+from collections.abc import Iterator, Sequence
+from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from typing import overload
 
@@ -106,7 +106,7 @@ def _on_text(model: LanguageModel, data: str | DataSource, windows: int, seq_len
         raise UsageError(f"--seq_len {seq_len}: the model reads {context} tokens")
     source = DataSource(data) if isinstance(data, str) else part_of(data, DataSource)
     config = Data(**vars(source), seq_len=seq_len or 0, max_slots=1, max_pages=1)
-    with closing(open_corpus(config, context, seed=0, added=model.settings.added_tokens)) as corpus:
+    with _own_flags(), closing(open_corpus(config, context, seed=0, added=model.settings.added_tokens)) as corpus:
         text = corpus.report(_KEY, windows)
         with device_errors(model.network.device):
             loss = _loss(model.network, text)
@@ -115,6 +115,15 @@ def _on_text(model: LanguageModel, data: str | DataSource, windows: int, seq_len
         bits = loss * tokens / math.log(2) / size
         simple = corpus.unigram(text), corpus.bigram(text)
         return Evaluation(loss, math.exp(loss), bits, *simple, tokens, size, corpus.manifest.seq_len)
+
+
+@contextmanager
+def _own_flags() -> Iterator[None]:
+    """Let advice about the text name the flag that this command has."""
+    try:
+        yield
+    except CorpusError as error:
+        raise type(error)(str(error).replace("--data.seq_len", "--seq_len")) from error
 
 
 def _loss(model: GPT2, windows: Tokens) -> float:

@@ -1,5 +1,6 @@
 """Open the text that `--data.source` names."""
 
+import logging
 from collections.abc import Callable, Iterator
 from functools import partial
 
@@ -10,12 +11,14 @@ from fedgpt2.data.fitting import check_length, fitted_length, occurring
 from fedgpt2.data.pages import DOCUMENTS, Manifest, PageSource, build_manifest, difference
 from fedgpt2.data.prepared import PreparedSource
 from fedgpt2.data.sample import SampleSource
-from fedgpt2.data.spool import Progress
+from fedgpt2.data.spool import Progress, check_files
 from fedgpt2.data.text import open_text
-from fedgpt2.errors import CorpusError
+from fedgpt2.errors import CorpusError, UnreadableTextError
 from fedgpt2.types import AddedToken
 
-__all__ = ["Progress", "corpus_for", "divide", "open_corpus", "open_source"]
+__all__ = ["Progress", "check_source", "corpus_for", "divide", "open_corpus", "open_source"]
+
+_LOGGER = logging.getLogger(__name__)
 
 
 def open_source(config: DataSource, manifest: Manifest | None = None, progress: Progress | None = None) -> PageSource:
@@ -62,6 +65,26 @@ def _readings(files: Files, manifest: Manifest) -> Iterator[Callable[[], PageSou
         yield files.as_documents
     if kind == "text" and [(file.path, file.size) for file in files.listing.files] == [f[:2] for f in manifest.files]:
         yield lambda: open_text(files.listing.shards(), files.store)
+
+
+def check_source(config: DataSource, progress: Progress | None = None) -> PageSource:
+    """Open a miner's text before any manifest is known, so that faults show at its start. Raises as `open_source` does.
+
+    Files that `text:` names pass if scheme 1 takes them for plain text, as a run that is under way may do.
+    """
+    try:
+        return open_source(config, progress=progress)
+    except UnreadableTextError as error:
+        if not config.source.startswith("text:"):
+            raise
+        files = Files.of(config, lambda _: None)
+        check_files(files.listing, config)
+        try:
+            source = open_text(files.listing.shards(), files.store)
+        except CorpusError:
+            raise error from None
+        _LOGGER.warning("%s; as it is, this text serves only runs that read it as plain text", error)
+        return source
 
 
 def corpus_for(config: DataSource, manifest: Manifest) -> Corpus:

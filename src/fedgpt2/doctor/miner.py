@@ -10,7 +10,7 @@ from fedgpt2.chain.subnet import Neuron, open_subnet, own_neuron
 from fedgpt2.config import Chain, MinerConfig
 from fedgpt2.config.network import is_loopback
 from fedgpt2.data.pages import PageSource, Pool
-from fedgpt2.data.sources import open_source
+from fedgpt2.data.sources import check_source
 from fedgpt2.doctor.gradient import check_gradient
 from fedgpt2.doctor.machine import check_device, check_folder, check_wallet
 from fedgpt2.doctor.report import Report, Severity, run_checks
@@ -98,7 +98,7 @@ async def _check_default_text(report: Report, config: MinerConfig) -> None:
 
 def _read_text(config: MinerConfig) -> PageSource:
     """Open the text and read a page of it. Raises CorpusError or UsageError."""
-    source = open_source(config.data)
+    source = check_source(config.data)
     source.documents(Pool.ASSIGN, 0)
     return source
 

@@ -10,7 +10,7 @@ from functools import partial
 from fedgpt2.chain.subnet import Subnet, open_subnet, poll
 from fedgpt2.config import MinerConfig, path_of
 from fedgpt2.config.network import is_loopback
-from fedgpt2.data.sources import corpus_for, open_source
+from fedgpt2.data.sources import check_source, corpus_for
 from fedgpt2.errors import CorpusError, UsageError
 from fedgpt2.event_loop import Stop, Stopped, off_loop, until_stopped
 from fedgpt2.gradient.distributed import compute_parts
@@ -108,7 +108,7 @@ def _open_text(config: MinerConfig, say: Callable[[str], None], progress: Callab
     if not needs_own_text(config):
         return MinerCorpus(default_source(config.data, say))
     try:
-        source = open_source(config.data, progress=progress)
+        source = check_source(config.data, progress)
     except CorpusError as error:
         if isinstance(config.data.source, Auto):
             raise CorpusError(f"{error}; for a validator with --data.share, name it in --axon.validators") from error
