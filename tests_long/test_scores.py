@@ -148,13 +148,53 @@ def test_a_misspelt_task(home):
         fedgpt2.evaluate(home / "export", tasks="helaswag")
 
 
-def test_without_the_hub_one_line_says_how_to_use_a_file(home, tmp_path):
-    def evaluate(tasks):
-        command = [sys.executable, "-m", "fedgpt2", "evaluate", "--model", "run", "--tasks", tasks]
-        offline = {"HF_HUB_OFFLINE": "1", "HF_HOME": str(tmp_path)}
-        return subprocess.run(command, cwd=home, env=os.environ | offline, capture_output=True, text=True, check=False)
+def offline(home, tasks, *flags):
+    command = [sys.executable, "-m", "fedgpt2", "evaluate", "--model", "run", "--tasks", tasks, *flags]
+    environment = os.environ | {"HF_HUB_OFFLINE": "1", "HF_HOME": str(home / "hub")}
+    return subprocess.run(command, cwd=home, env=environment, capture_output=True, text=True, check=False)
 
-    refused = evaluate("hellaswag")
+
+def test_without_the_hub_one_line_says_how_to_use_a_file(home):
+    refused = offline(home, "hellaswag")
     assert (refused.returncode, refused.stderr.count("\n")) == (1, 1)
-    followed = evaluate(refused.stderr.split()[-1].replace("FILE", "hellaswag.jsonl"))
+    followed = offline(home, refused.stderr.split()[-1].replace("FILE", "hellaswag.jsonl"))
     assert (followed.returncode, followed.stderr, len(followed.stdout.splitlines())) == (0, "", 2)
+
+
+WHOLE_TEXTS = {
+    "task": "whole",
+    "test_split": "test",
+    "output_type": "loglikelihood_rolling",
+    "doc_to_text": "",
+    "doc_to_target": "text",
+    "metric_list": [{"metric": "bits_per_byte"}],
+}
+
+
+def test_a_task_in_a_yaml_file(home):
+    source = {"dataset_path": "json", "dataset_kwargs": {"data_files": {"test": "lambada.jsonl"}}}
+    (home / "mine.yaml").write_text(json.dumps(WHOLE_TEXTS | source))
+    ran = offline(home, "mine.yaml", "--limit", "7", "--json")
+    assert ran.returncode == 0, ran.stderr
+    (score,) = json.loads(ran.stdout)["scores"]
+    assert (score["task"], score["metric"], score["examples"], score["available"]) == ("whole", "bits_per_byte", 7, 20)
+
+
+def test_a_group_counts_the_examples_of_its_tasks(home):
+    from lm_eval.api.group import Group
+    from lm_eval.api.task import ConfigurableTask
+    from lm_eval.config.group import GroupConfig
+    from lm_eval.tasks import TaskManager
+
+    from fedgpt2.scores.examples import read_examples
+    from fedgpt2.scores.harness import run_task
+    from fedgpt2.scores.task import Task
+
+    source = {"custom_dataset": lambda **_: {"test": read_examples(home / "lambada.jsonl")}, "num_fewshot": 0}
+    group = Group.from_config(GroupConfig(group="both", aggregate_metric_list=[{"metric": "bits_per_byte"}]))
+    for name in "ab":
+        group.add(ConfigurableTask(config=WHOLE_TEXTS | source | {"task": name}))
+    loaded, model = TaskManager(include_defaults=False).load([group]), open_any(home / "export")
+    scores = run_task(Task("both"), loaded, model.network, model.tokenizer, 3, lambda _: None)
+    assert [(score.examples, score.available) for score in scores] == [(3, 20), (3, 20), (6, 40)]
+    assert scores[2].value == pytest.approx(scores[0].value)

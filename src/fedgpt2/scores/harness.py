@@ -35,9 +35,10 @@ _RESAMPLES = 1000  # for standard errors that need a bootstrap; the harness's 10
 
 def load_tasks(tasks: Sequence[Task]) -> dict[Task, Loaded]:
     """Load the tasks and their examples. Raises UsageError for an unknown task, CorpusError for unreadable examples."""
-    manager = _manager([task.name for task in tasks])
+    own = {task.name for task in tasks if task.name.endswith((".yaml", ".yml")) and os.path.isfile(task.name)}
+    manager = _manager([task.name for task in tasks if task.name not in own])
     for task in tasks:
-        if task.name not in manager.all_tasks and not (task.name.endswith(".yaml") and os.path.isfile(task.name)):
+        if task.name not in manager.all_tasks and task.name not in own:
             hint = suggestion(task.name, manager.all_tasks) or "; lm-eval ls tasks lists them"
             raise UsageError(f"--tasks {task.name}: no such task{hint}")
         if task.file and task.name not in manager.all_subtasks:

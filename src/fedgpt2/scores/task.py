@@ -14,7 +14,7 @@ __all__ = ["Task", "check_harness", "parse_tasks"]
 class Task(NamedTuple):
     """A task of the harness, and where its examples are."""
 
-    name: str  # of a task, group or tag; or the path of a task's YAML file
+    name: str  # of a task, group or tag; or the path of a single task's YAML file
     file: Path | None = None  # None: the task's own data set
 
 
