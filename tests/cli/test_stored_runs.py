@@ -80,15 +80,19 @@ def test_averaged_weights_are_preferred(write: Write) -> None:
     assert torch.equal(model.weights.flat, torch.full_like(kept.flat, 0.5))
 
 
-def test_an_export_does_not_name_folders_of_the_machine(write: Write, tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    ("source", "shown"),
+    [("text:/home/alice/books/*.txt", "text:*.txt"), ("alice/diary.txt", "diary.txt"), ("hf://datasets/a/b",) * 2],
+)
+def test_an_export_does_not_name_folders_of_the_machine(write: Write, tmp_path: Path, source: str, shown: str) -> None:
     folder, _ = write("fp32")
     facts = json.loads((folder / "config.json").read_text())
-    facts["settings"]["data"]["source"] = "text:/home/alice/books/*.txt"
-    facts["settings"]["model"]["init"] = "/home/alice/mine"
+    facts["settings"]["data"]["source"] = source
+    facts["settings"]["model"]["init"], facts["identity"]["init"] = "alice/mine", "/home/alice/mine"
     (folder / "config.json").write_text(json.dumps(facts))
     assert entry.main(["export", "--run.dir", str(folder), "--out", str(tmp_path / "model")]) == 0
     written = [(tmp_path / "model" / name).read_text() for name in ("README.md", "run.json")]
-    assert all("text:*.txt" in text and "alice" not in text for text in written)
+    assert all(shown in text and "alice" not in text for text in written)
 
 
 def test_a_checkpoint_that_the_ledger_does_not_name_is_not_exported(write: Write, tmp_path: Path) -> None:

@@ -12,7 +12,6 @@ scores.json             the scores of these weights, if `fedgpt2 evaluate --task
 
 import math
 import os
-import re
 from dataclasses import dataclass
 from pathlib import Path, PurePath
 from typing import Any
@@ -79,9 +78,10 @@ def _facts(run: StoredRun, number: int) -> dict[str, Any]:
             board.round_done(record)
     settings = {name: dict(run.facts.get("settings", {}).get(name, {})) for name in _SHAPING}
     settings["data"].pop("cache", None)
-    for group, name in (("data", "source"), ("model", "init")):
-        if name in settings[group]:
-            settings[group][name] = _without_folder(settings[group][name])
+    if source := settings["data"].get("source"):
+        settings["data"]["source"] = source if "hf://" in source else _without_folder(source)
+    if init := run.facts["identity"].get("init") or settings["model"].get("init"):  # there, a folder has its full path
+        settings["model"]["init"] = _without_folder(init) if os.path.isabs(init) else init
     return {
         "package": f"fedgpt2 {__version__}",
         **{name: run.facts.get(name) for name in ("run_id", "seed", "manifest_digest", "model", "versions")},
@@ -100,10 +100,9 @@ def _facts(run: StoredRun, number: int) -> dict[str, Any]:
 
 
 def _without_folder(name: str) -> str:
-    """Shorten `text:/a/b/*.txt` to `text:*.txt`, and `/a/b/gpt2` to `gpt2`. Names on the hub, OWNER/NAME, are kept."""
+    """Shorten `text:/a/b/*.txt` to `text:*.txt`, and `a/gpt2` to `gpt2`."""
     kind, colon, place = name.rpartition(":")
-    hub = "hf://" in name or (not colon and re.fullmatch(r"[\w-][\w.-]*/[\w.-]+", place))
-    return name if hub else f"{kind}{colon}{PurePath(place).name}"
+    return f"{kind}{colon}{PurePath(place).name}"
 
 
 def _miner(stats: MinerStats) -> dict[str, object]:
