@@ -26,6 +26,7 @@ nav:
   - Start: index.md
   - Tutorial: tutorial.md
   - How to:
+      - Fine-tune on your text: fine-tune.md
       - Run a validator: run-a-validator.md
       - Run a miner: run-a-miner.md
       - Use your own text: data.md

@@ -7,7 +7,8 @@ results/tuning.jsonl, and only missing ones are run. All train on 16,384 tokens 
 their final weights on the same 3,072 tokens, which were cut out of the text before.
 
 `loop` has torch's AdamW, steps of 1,024 tokens, clipping at 1 and a linear decay to 0. It has no dropout, which only
-harms so short a training. `train` is the command with two miner processes and its defaults.
+harms so short a training. `train` is the command with two miner processes and its defaults; its last round
+may add a window, so its row states the tokens.
 
 It holds if, on both texts, `train` ends at most 0.03 above the best loop.
 """
@@ -70,11 +71,18 @@ def holds(found: dict[str, float], text: str) -> bool:
 
 def measure(cell: str, text: Text, keep: Path | None) -> dict[str, object]:
     """Train as a cell says, and return its row."""
-    row = {"cell": cell, "date": f"{datetime.now(UTC):%Y-%m-%d}", "commit": commit(), "hardware": hardware()}
+    row: dict[str, object] = {
+        "cell": cell,
+        "date": f"{datetime.now(UTC):%Y-%m-%d}",
+        "commit": commit(),
+        "hardware": hardware(),
+    }
     began, (_, kind, *words) = cpu_seconds(), cell.split()
     with tempfile.TemporaryDirectory() as folder:
         place = (keep or Path(folder)) / cell.replace(" ", "_")
         model = open_model(train(text, place, words) if kind == "train" else MODEL)
+        if kind == "train":
+            row["tokens"] = json.loads((place / "run/export/run.json").read_text())["tokens"]
         if kind == "loop":
             loop(model, text.shuffled(), float(words[0]), *map(int, words[1:]))
         with torch.no_grad():
@@ -107,11 +115,8 @@ def train(text: Text, folder: Path, flags: list[str]) -> Path:
     (folder / "text.txt").write_text(text.training)
     command = ["train", "--data.source", f"{folder}/text.txt", "--model.init", MODEL, "--tokens", str(TOKENS)]
     machine = ["--miners", "2", "--device", "cpu", "--run.threads", "1", "--run.dir", str(folder / "run")]
-    closed = ["--dashboard.port", "0", "--validator.host", "127.0.0.1"]
+    closed = ["--dashboard.port", "0", "--validator.port", "0", "--wallet.path", str(folder / "wallets")]
     subprocess.run([sys.executable, "-m", "fedgpt2", *command, *machine, *closed, *flags], check=True)
-    trained = sum(json.loads(line)["tokens"] for line in (folder / "run/rounds.jsonl").read_text().splitlines())
-    if trained != TOKENS:
-        raise SystemExit(f"{folder}: trained on {trained} tokens, not on {TOKENS}")
     return folder / "run/export"
 
 

@@ -29,7 +29,7 @@ def test_every_command_has_flags_that_exist(page: Path) -> None:
 
 def test_the_commands_of_a_page_are_found() -> None:
     found = [words[0] for block in blocks(ROOT / "docs" / "tutorial.md") for words in block.commands()]
-    assert " ".join(found) == "key key miner doctor validator sample export miner validator validator evaluate"
+    assert " ".join(found) == "key key miner doctor validator sample export train train sample"
 
 
 def test_the_site_lists_every_page() -> None:

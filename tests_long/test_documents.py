@@ -29,8 +29,9 @@ WORDS = {
     "203.0.113.5": "127.0.0.1",
     "theirs": "../validator/copy",
 }
+LOOPBACK = {"FEDGPT2_VALIDATOR__HOST": "127.0.0.1"}  # `train` would listen for other machines
 READY = ("listening on", ": connected", "looking for miners")  # printed by miners and validators that have started
-ENOUGH = 1_000_000  # characters of text, as the tutorial says
+ENOUGH = 100_000  # characters of text, as the tutorial says
 
 
 class Machines:
@@ -93,7 +94,7 @@ class Machines:
 
     def _environment(self, home: Path) -> dict[str, str]:
         path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
-        return {**os.environ, **self._settings, "HOME": str(home), "PATH": path, "BROWSER": "true"}
+        return {**os.environ, **self._settings, "HOME": str(home), "PATH": path, "BROWSER": "true", **LOOPBACK}
 
     def _home(self, name: str) -> Path:
         home = self._folder / name
