@@ -57,6 +57,7 @@ def figures(results: Path) -> Figures:
         "attacks_lan": _attacks(results / "robustness-lan.jsonl"),
         "attacks_wan": _attacks(results / "robustness-wan.jsonl"),
         "pay": _pay(results / "pay.jsonl"),
+        "tuning": _tuning(results / "tuning.jsonl"),
         "optimizers": _optimizers(results / "optimizers-nano.jsonl"),
         "wan_loss": _wan_loss(ROOT / "studies" / "results" / "fewer-bytes.jsonl"),
     }
@@ -127,6 +128,28 @@ def _pay(path: Path) -> Figures:
         "date": max(row["date"] for row in rows.values()),
         "commit": _listed({row["commit"] for row in rows.values()}),
         "machines": {row["hardware"] for row in rows.values()},
+    }
+
+
+def _tuning(path: Path) -> Figures:
+    """Return the table of `tuning.py`, and for each text the loss of the best loop and that of `fedgpt2 train`."""
+    rows = [json.loads(line) for line in path.read_text().splitlines()]
+    losses = {row["cell"]: row["loss"] for row in rows}
+    texts, kinds = (dict.fromkeys(cell.split(" ", 1)[part] for cell in losses) for part in (0, 1))
+    loops = sorted((kind for kind in kinds if kind.startswith("loop")), key=lambda kind: float(kind.split()[1]))
+    names = {"start": "before", **{kind: kind.replace("loop", "loop, rate") for kind in loops}}
+    lines = [
+        [name, *(f"{losses[cell]:.3f}" if (cell := f"{text} {kind}") in losses else "" for text in texts)]
+        for kind, name in (names | {"train": "`fedgpt2 train`"}).items()
+    ]
+    best = {text: min(losses[cell] for cell in losses if cell.startswith(f"{text} loop")) for text in texts}
+    return {
+        "table": "\n".join(f"| {' | '.join(line)} |" for line in lines),
+        **{text: {"loop": best[text], "train": losses.get(f"{text} train")} for text in texts},
+        "tokens": max(row.get("tokens", 0) for row in rows),
+        "date": max(row["date"] for row in rows),
+        "commit": _listed({row["commit"] for row in rows}),
+        "machines": {row["hardware"] for row in rows},
     }
 
 

@@ -4,9 +4,11 @@ import json
 
 import pytest
 
+from fedgpt2.api.runs import open_run
 from fedgpt2.codec import decoded_bytes
 from fedgpt2.config import PRESETS
 from fedgpt2.launch.local_miners import free_ports
+from fedgpt2.protocol.tensors import model_digest
 from tests.gpu.federation import REAL, kinds
 
 MODEL = decoded_bytes(PRESETS["tiny"].schema())  # bytes in fp32
@@ -179,3 +181,14 @@ def test_the_doctor_of_a_validator(gpus):
     doctor = gpus.validator([gpus.miner()], command=("doctor", "validator"))
     doctor.ended(0, 600)
     assert doctor.out.endswith("ready\n")
+
+
+@pytest.mark.long
+@kinds()
+def test_the_best_weights_of_a_gpu_outlast_a_restart(gpus):
+    miners, flags = [gpus.miner()], ("--run.patience", 5, "--run.eval_every", 1)
+    gpus.train(miners, *flags, rounds=2)
+    gpus.train(miners, *flags, rounds=3)
+    model, number = open_run(gpus.folder / "run").load_model()
+    assert model_digest(model.weights.schema, model.weights.memory()) == gpus.rows()[number - 1]["model"]
+    assert (gpus.folder / "run/checkpoints/round-000003/best.safetensors").exists()
