@@ -217,6 +217,14 @@ def test_a_dataset_on_the_hub_is_its_files(serve, tmp_path, branch, url):
     assert (opened(f"hf://datasets/a/b{url}", tmp_path).source.files(), hub.sent) == (source.files(), 0)
 
 
+def test_a_dataset_that_the_cache_cannot_hold_is_not_fetched_until_the_advice_is_followed(serve, tmp_path):
+    hub = serve(LoopbackHub("a/b", "c" * 40, {"a.jsonl": json_lines(DOCUMENTS).encode()}))
+    with pytest.raises(CorpusError, match=r"--data\.cache_gb 1$"):
+        opened("hf://datasets/a/b", tmp_path, cache_gb=1e-4)
+    assert hub.sent == 0
+    assert every_text(opened("hf://datasets/a/b", tmp_path, cache_gb=1).source) == sorted(DOCUMENTS)
+
+
 @pytest.mark.parametrize("place", [0, -1, -100])
 def test_a_damaged_cache_is_noticed_and_made_anew(tmp_path, place):
     expected = pages(opened(path := save(tmp_path / "a.jsonl", json_lines(DOCUMENTS)), tmp_path).source)
