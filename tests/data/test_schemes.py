@@ -102,6 +102,13 @@ def test_parquet_keeps_scheme_1_only_if_that_reads_it_rightly(tmp_path):
         assert corpus_for(config_of(tmp_path / f"{miner}.parquet", tmp_path), manifest).manifest == manifest
 
 
+@pytest.mark.parametrize(("end", "scheme"), [("\n", 1), ("\r\n", 2), ("<|endoftext|>", 2)])
+def test_large_parquet_files_are_judged_by_their_first_row_group(tmp_path, monkeypatch, end, scheme):
+    monkeypatch.setattr("fedgpt2.data.files._MOST_CHECKED", 0)
+    rows = [f"Line {i}.{end}{text}" for i, text in enumerate(documents_of(4, 600))]
+    assert opened(save(tmp_path / "a.parquet", parquet(rows, row_group_size=30)), tmp_path).manifest.scheme == scheme
+
+
 def test_many_parquet_files_of_unequal_sizes_are_used_whole_or_the_loss_is_named(tmp_path, caplog):
     documents = documents_of(5, 1 + 66 * 6, (20, 40))
     for i in range(67):

@@ -17,6 +17,7 @@ import numpy as np
 
 from fedgpt2.config import DataSource
 from fedgpt2.data.division import in_groups, in_streams, trains_on_held_out
+from fedgpt2.data.formats.base import SEPARATOR
 from fedgpt2.data.formats.columns import USUAL_NAMES
 from fedgpt2.data.formats.parquet import SUFFIXES
 from fedgpt2.data.listing import Listing, list_files
@@ -37,6 +38,7 @@ _LOGGER = logging.getLogger(__name__)
 _VERSION = 1  # of the readers and the prepared file; raise it whenever the same files would give another
 _PREPARED, _CHECKED, _PROGRESS = "prepared", "checked", "progress"  # kinds of files in the cache
 _MOST_CHECKED = 256 << 20  # bytes of parquet files whose rows are read only to see whether scheme 1 suits them
+_UNCLEAN = 0.01  # in larger files, this share of the documents may have other line ends or separators
 _EXPANSION = 2  # text is at least so many times as large as its parquet files
 
 
@@ -66,7 +68,9 @@ class Files:
             return groups
         groups = None if self._held_out else self._usual_row_groups()
         suited = groups if groups and groups.suits_its_files() else None
-        if suited and (self.listing.size > _MOST_CHECKED or self.store.get(_CHECKED, self._key) is not None):
+        if suited and self.store.get(_CHECKED, self._key) is not None:
+            return suited
+        if suited and self.listing.size > _MOST_CHECKED and self._looks_clean(suited):
             return suited
         try:
             return self._prepare(self._key, suited)
@@ -128,9 +132,19 @@ class Files:
                 return self.row_groups(column, only_training=only_training)
         return None
 
+    def _looks_clean(self, groups: "ParquetSource") -> bool:
+        """Whether the first row group for training is nearly free of other line ends and of separators."""
+        name = f"{self._key}-first"
+        if (verdict := self.store.get(_CHECKED, name)) is None:  # it is kept for starts without a network
+            documents = groups.documents(Pool.ASSIGN, 0)
+            unclean = sum("\r" in text or SEPARATOR in text for text in documents)
+            self.store.put(_CHECKED, name, verdict := bytes([unclean <= _UNCLEAN * len(documents)]))
+        return any(verdict)
+
     def _warn_of_losses(self, groups: "ParquetSource") -> None:
         losses = [f"{len(self._held_out):,} test or validation files"] * bool(self._held_out)
         losses += ["the last row groups of the larger files"] * groups.may_leave_out_rows()
+        losses += ["the cleaning of line ends and separators"] * (not self._looks_clean(groups))
         if losses:
             _LOGGER.warning(
                 "%s is too large for the cache, so it is read by row groups, and %s are left out; %s uses it whole",
