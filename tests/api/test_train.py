@@ -59,3 +59,16 @@ def test_another_machine_joins_by_the_printed_line_and_ctrl_c_leaves_an_export(t
         assert bool(record.evidence.effects) == bool(others)
     assert json.loads((run.path / "export" / "run.json").read_text())["rounds"] == run.load_model()[1]
     assert "runs/default/export" in again.rest
+
+
+def test_a_second_run_needs_only_the_folder_that_the_refusal_asks_for(tmp_path, words):
+    command = f"fedgpt2 train --data.source {words} --model.preset 1x1x4x16 --optimizer.batch 64 --run.threads 1"
+    command += " --validator.host 127.0.0.1"
+    with started(tmp_path, f"{command} --run.patience 1000") as first:
+        line_with(first, "joins with")
+        with started(tmp_path, f"{command} 2>&1") as refused:
+            line_with(refused, "choose another --run.dir")
+            assert refused.wait(60) == 1
+        with started(tmp_path, f"{command} --run.dir second --rounds 1") as second:
+            line_with(second, "second/export")
+            assert second.wait(60) == 0

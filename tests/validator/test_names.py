@@ -2,10 +2,11 @@
 
 import pytest
 
+from fedgpt2.cli.parsing import parse
 from fedgpt2.config import Aggregation, Axons, Codec, ValidatorConfig
 from fedgpt2.errors import UsageError
 from fedgpt2.event_loop import Stop
-from fedgpt2.validator.program import run_validator
+from fedgpt2.validator.program import addresses_of, run_validator
 
 
 @pytest.mark.parametrize(
@@ -21,3 +22,17 @@ async def test_an_unknown_name_is_one_line(settings, said) -> None:
     with pytest.raises(UsageError, match=said) as caught:
         await run_validator(config, Stop(), None)
     assert caught.value.exit_code == 2
+
+
+@pytest.mark.parametrize(
+    ("mistake", "said", "corrected"),
+    [
+        ("--validator.invite", "such as --validator.port 8089", "--validator.port 8089"),
+        ("--validator.invite --chain.netuid 1 --chain.network test", "leave it out", "--validator.invite false"),
+        ("--axons 8091 --axons.own 8092", "that --axons lacks", "--axons 127.0.0.1:8092"),
+    ],
+)
+def test_settings_for_miners_that_do_not_fit(mistake, said, corrected) -> None:
+    with pytest.raises(UsageError, match=said):
+        addresses_of(parse(ValidatorConfig(), mistake.split(), prog=""))
+    addresses_of(parse(ValidatorConfig(), f"{mistake} {corrected}".split(), prog=""))

@@ -35,6 +35,7 @@ from fedgpt2.event_loop import Stop
 from fedgpt2.launch.local_miners import free_ports, is_free
 from fedgpt2.launch.process_group import ProcessGroup
 from fedgpt2.model.hardware import resolve, usable_cores
+from fedgpt2.observe.factory import lines_for
 from fedgpt2.observe.observer import Observer
 from fedgpt2.observe.text import many
 from fedgpt2.settings import Auto, part_of
@@ -63,17 +64,15 @@ def train(
     chosen = from_python(TrainConfig(), config, settings)
     chosen = replace(chosen, device=str(resolve("auto"))) if chosen.device == "auto" else chosen
     folder = path_of("--run.dir", chosen.run.dir)
-    miners = _miners(chosen, folder)
-    with (
-        exclusive(folder / "logs", "is in use by another run; choose another --run.dir"),
-        observing(observer, sys.stdout, chosen.log.format, chosen.run.scalars) as shown,
-    ):
-        try:
-            _train(_validator(chosen, miners), miners, folder, shown, handle_signals=handle_signals)
+    miners, last = _miners(chosen, folder), observer or lines_for(sys.stdout, chosen.log.format)
+    with exclusive(folder / "logs", "is in use by another run; choose another --run.dir"):
+        try:  # the export comes after the live display has ended, so that its line is the last one
+            with observing(observer, sys.stdout, chosen.log.format, chosen.run.scalars) as shown:
+                _train(_validator(chosen, miners), miners, folder, shown, handle_signals=handle_signals)
         except KeyboardInterrupt:
-            _export(folder, shown)
+            _export(folder, last)
             raise
-        _export(folder, shown)
+        _export(folder, last)
     return trained_run(chosen)
 
 

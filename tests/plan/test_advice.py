@@ -1,0 +1,56 @@
+"""The advice of the notices about small orders is followed, and the orders grow."""
+
+import pytest
+
+from fedgpt2.config import ValidatorConfig
+from fedgpt2.observe.text import Lines
+from fedgpt2.plan.workload import Workload
+from fedgpt2.validator.notices import Watch
+from fedgpt2.validator.planning import plan_for
+from fedgpt2.validator.program import open_text
+from tests.plan.test_planner import A100, run, windows
+from tests.plan.test_schedule import flags
+from tests.records import miner_record, round_record
+
+
+def said(config: ValidatorConfig, plans) -> str:
+    lines = []
+    watch = Watch(config, Lines(lines.append))
+    for number, plan in enumerate(plans, 1):
+        miners = [miner_record(hotkey, tokens=count * 1024) for hotkey, count in plan.windows.items()]
+        watch.round_done(round_record(number, miners, plan=plan.record))
+    return "\n".join(lines)
+
+
+@pytest.mark.parametrize(
+    ("given", "speeds", "advice", "followed"),
+    [
+        ("--optimizer.batch 64k", [A100] * 2, "a new run with local steps", "--optimizer.local_steps 8"),
+        ("--optimizer.batch 16k --optimizer.local_steps 2", [A100] * 2, "more --opt", "--optimizer.local_steps 8"),
+        ("", [1000, 1000, 32000, 32000, 99000], "use --aggregation.rule mean", "--aggregation.rule mean"),
+        ("--round.deadline 3", [A100] * 2, "--round.deadline; raise it", "--round.deadline 30"),
+    ],
+)
+def test_miners_that_wait_get_more_text(given, speeds, advice, followed):
+    before, after = (run(flags(line), speeds, 14) for line in (given, f"{given} {followed}"))
+    assert advice in said(flags(given), [plan for plan, _ in before])
+    assert after[-1][0].record.computing > before[-1][0].record.computing + 0.1
+
+
+def test_fewer_slots_have_more_of_a_small_text(words, tmp_path):
+    def plan(more):
+        config = flags(f"--model.preset tiny --data.source {words} --data.cache {tmp_path} --data.windows 500 {more}")
+        corpus = open_text(config)
+        try:
+            return config, plan_for(config, Workload(), corpus, number=1, slots={"a": 0})
+        finally:
+            corpus.close()
+
+    config, small = plan("")
+    assert "lower --data.max_slots to the number of miners" in said(config, [small])
+    assert windows(plan("--data.max_slots 1")[1]) > windows(small)
+
+
+def test_the_small_first_steps_of_fine_tuning_get_no_advice():
+    config = flags("--model.init x")
+    assert "local steps" not in said(config, [plan for plan, _ in run(config, [A100] * 2, 8)])
