@@ -89,6 +89,7 @@ def test_the_card_shows_the_scores_of_the_exported_weights_only(home, tmp_path):
     assert (card.count(ROW), card.count("hellaswag")) == (1, 0)
     assert "fine-tuned from `initial`" in card
     assert "license: mit" not in card
+    assert "(before training) → " in card
 
 
 def test_scores_are_added_to_a_card_that_its_owner_wrote(tmp_path):

@@ -68,6 +68,7 @@ The tokeniser is GPT-2's (modified MIT licence, OpenAI){added}.
 def card(facts: Mapping[str, Any], scores: Sequence[Score]) -> str:
     """Return the model card in Markdown. `facts`: the content of run.json."""
     losses = [f"{point['loss']:.3f} (round {point['round']})" for point in facts["val_loss"]]
+    losses = [f"{facts['initial_loss']:.3f} (before training)", *losses] if facts["initial_loss"] else losses
     row = "| `{hotkey}` | {admitted} | {refused} | {failed} | {tokens:,} |"
     model, source = facts["settings"]["model"], facts["settings"]["data"].get("source", "unknown")
     init, added = model.get("init"), len(model.get("added_tokens", ()))

@@ -94,6 +94,7 @@ def _facts(run: StoredRun, number: int) -> dict[str, Any]:
         "bytes_down": board.bytes_down,
         "bytes_up": board.bytes_up,
         "train_loss": [loss for _, loss in board.train[:1] + board.train[-1:]],
+        "initial_loss": board.initial,
         "val_loss": [{"round": round_, "loss": loss} for round_, loss in board.held_out],
         "miners": [_miner(stats) for stats in board.miners.values()],
     }
