@@ -137,7 +137,7 @@ def _tuning(path: Path) -> Figures:
     losses = {row["cell"]: row["loss"] for row in rows}
     texts, kinds = (dict.fromkeys(cell.split(" ", 1)[part] for cell in losses) for part in (0, 1))
     loops = sorted((kind for kind in kinds if kind.startswith("loop")), key=lambda kind: float(kind.split()[1]))
-    names = {"start": "before", **{kind: kind.replace("loop", "loop, rate") for kind in loops}}
+    names = {"start": "before", **{kind: _loop_name(*kind.split()[1:]) for kind in loops}}
     lines = [
         [name, *(f"{losses[cell]:.3f}" if (cell := f"{text} {kind}") in losses else "" for text in texts)]
         for kind, name in (names | {"train": "`fedgpt2 train`"}).items()
@@ -145,12 +145,17 @@ def _tuning(path: Path) -> Figures:
     best = {text: min(losses[cell] for cell in losses if cell.startswith(f"{text} loop")) for text in texts}
     return {
         "table": "\n".join(f"| {' | '.join(line)} |" for line in lines),
-        **{text: {"loop": best[text], "train": losses.get(f"{text} train")} for text in texts},
+        **{text: {"loop": best[text], "train": losses[f"{text} train"]} for text in texts},
         "tokens": max(row.get("tokens", 0) for row in rows),
         "date": max(row["date"] for row in rows),
         "commit": _listed({row["commit"] for row in rows}),
         "machines": {row["hardware"] for row in rows},
     }
+
+
+def _loop_name(rate: str, batch: str = "1024", warmup: str = "") -> str:
+    steps = f", steps of {int(batch):,} tokens" if batch != "1024" else ""
+    return f"loop, rate {rate}{steps}{warmup and f', {warmup} steps of warm-up'}"
 
 
 def _optimizers(path: Path) -> Figures:
