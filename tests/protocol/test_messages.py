@@ -302,3 +302,10 @@ def test_a_miner_needs_the_weights_or_the_updates_since_its_own(place: int) -> N
     assert order.needed_state("2" * 64) == updates
     assert order.needed_state("4" * 64) == updates[2:]
     assert order.needed_state(order.parent) == ()
+
+
+@pytest.mark.parametrize("pages", ["a", [["a", 1]], [["0" * 64, -1]], [["0" * 64]]])
+def test_malformed_pages_of_an_order_are_a_protocol_error(pages):
+    order = msgspec.structs.replace(plain_order(), ext={"pages": pages})
+    with pytest.raises(ProtocolError, match="pages"):
+        _ = order.pages

@@ -16,7 +16,7 @@ from fedgpt2.model.factors import matrices_of, token_factors
 from fedgpt2.model.gpt2 import GPT2, initialise
 from fedgpt2.model.hardware import device_errors
 from fedgpt2.model.state import FlatState
-from fedgpt2.ranking.verified.traces import EXACT, held_out_tokens, plan_audit
+from fedgpt2.ranking.verified.traces import EXACT, plan_audit
 from fedgpt2.storage.files import MemoryPool
 from fedgpt2.validator import requirements
 from fedgpt2.validator.device_memory import PINNED_BODIES, Contributions, working_bytes
@@ -128,10 +128,10 @@ def test_the_estimate_covers_the_audits_of_gpt2_small():
     start = FlatState(schema, torch.empty(sum(map(math.prod, schema.values())), device="cuda:0"))
     training, audit = Training(config, start.device, start), plan_audit(shape, EXACT, 512, 1024, doubt=True)
     chosen = np.zeros((2 * audit.windows, 1024), np.bool_)
-    chosen[:, -((2 * audit.spans * audit.span + held_out_tokens(audit.span)) // len(chosen)) :] = True
+    chosen[:, -((2 * audit.spans + audit.held_out) * audit.span // len(chosen)) :] = True
     factors = training.evaluation.factors(start, np.zeros((len(chosen), 1025), np.uint16), chosen, matrices_of(0))
     white = {name: whiten(each, EXACT.damping) for name, each in factors.items()}
-    token_matches(white, training.aggregate.views, torch.arange(int(chosen.sum()), device="cuda:0"))
+    token_matches(white, training.aggregate.views, torch.arange(int(chosen.sum()), device="cuda:0"), muted=True)
     assert second_device.state.peak <= 0.95 * requirements.device_bytes(config)
 
 
@@ -146,7 +146,7 @@ def test_the_matches_of_an_audit_are_those_of_the_cpu(kind):
         state = FlatState(weights.schema, weights.flat.to(device))
         factors = token_factors(GPT2(TINY.shape, state).bind(state), windows, chosen, matrices_of(0))
         white = {name: whiten(each, EXACT.damping) for name, each in factors.items()}
-        return token_matches(white, sent, torch.arange(int(chosen.sum()), device=device)).cpu()
+        return token_matches(white, sent, torch.arange(int(chosen.sum()), device=device), muted=True).cpu()
 
     torch.testing.assert_close(matches(kind), matches("cpu"), atol=1e-2, rtol=1e-3)
 

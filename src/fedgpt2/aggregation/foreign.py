@@ -61,7 +61,7 @@ def _counts(text: Text, size: int) -> NDArray[np.int64]:
 
 def _mean_of_absent(rows: Embedding, text: Text) -> Float32[Tensor, " c"]:
     absent = torch.from_numpy(_counts(text, len(rows))[::_EVERY] == 0).to(rows.device)
-    return normalize(absent.float() @ normalize(rows[::_EVERY], eps=_TINY), dim=0)
+    return normalize((absent[:, None] * normalize(rows[::_EVERY], eps=_TINY)).sum(0), dim=0)
 
 
 def _excess(rows: Embedding, text: Text, frequency: NDArray[np.float64], hidden: Tensor) -> Float32[Tensor, ""]:

@@ -1,7 +1,7 @@
 """Settings of the GPT-2: its size, and a trained model to start from."""
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from fedgpt2.errors import UsageError
 from fedgpt2.settings import Settings, setting
@@ -56,8 +56,8 @@ class Model(ModelSize):
         note="Its size replaces `--model.preset`. See models.md.",
     )
     # These come from the tokeniser of `init`, and have no flags.
-    added_tokens: tuple[AddedToken, ...] = ()
-    token_roles: tuple[tuple[str, str], ...] = ()  # such as ("pad_token", "<|pad|>"); the export needs them
+    added_tokens: tuple[AddedToken, ...] = field(default=(), repr=False)
+    token_roles: tuple[tuple[str, str], ...] = field(default=(), repr=False)  # such as ("pad_token", "<|pad|>")
 
 
 @dataclass(frozen=True)
