@@ -10,6 +10,7 @@ missing ones are run, two at a time with a thread each. The exit code is 1 if a 
     attack      3 of 12 miners attack from round 1; 95 % must be kept of what the honest nine alone gain on a unigram
                 model, and the bars of `cheats` hold, too. Three names are three miners with an attack each
     late        1 of 2 miners halves its work after 20 rounds, and must be paid for half 20 rounds later
+    demo        the orders of `fedgpt2 demo`; audits may take 15 % of the processor time that its 4 honest miners take
     cost        2 miners with orders of 65,536 tokens; audits may take 5 % of the processor time that they take
     large       2 miners with orders of 262,144 tokens, of which one does half of its work, after 50 small steps
     published   3 miners train distilgpt2 for ten rounds, of which one does half of its work
@@ -60,6 +61,7 @@ _NANO = PRESETS["nano"]
 _BLOCKS = 1 / (1 + _NANO.vocab_size / (12 * _NANO.n_layer * _NANO.n_embd))  # share of the computing in the blocks
 
 COMPUTING: Mapping[str, float] = {
+    "sign_flip_1": 0.0,
     "opt_ipm": 0.0,
     "alie": 0.0,
     "time_coupled": 0.0,
@@ -88,6 +90,7 @@ _ATTACKS = (
     *("sybils_pool", "copy_noise replay_aggregate forged_embeddings", "half_windows early_stop small_model"),
 )
 _MODES: Mapping[str, Row] = {"gradients": {}, "local": {"codec.profile": "wan", "data.windows": 12}}
+_MOST_COST = {"demo": 0.15, "cost": 0.05, "large": 0.05}
 _USUAL: Row = {"run.threads": 1, "run.eval_every": 1000, "checkpoint.every": 1000, "observer": fedgpt2.Observer()}
 _ATTACK_ROUNDS = {"gradients": 62, "local": 14}  # until the honest nine are 0.8 below the unigram model
 
@@ -124,6 +127,7 @@ def cells() -> Iterator[Cell]:
             yield Cell(f"{mode} attack {attack}", crowd if mixed else crowd | {"attack": attack}, attacks=mixed)
     half = {"byzantine": 1, "attack": "half_windows"}
     large = {"data.windows": 2048, "data.max_slots": 2, "data.max_pages": 128, "data.span": 1}
+    yield Cell("demo", {"miners": 5, "byzantine": 1, "attack": "sign_flip_1", "data.windows": 7, "rounds": 25})
     yield Cell("cost", {**large, "data.windows": 512, "miners": 2, "rounds": 2})
     small = {"miners": 1, "rounds": 50, "data.windows": 12}
     yield Cell("large", {**half, **large, "miners": 2, "rounds": 3}, before=small)
@@ -236,8 +240,8 @@ def figures(row: Row, rows: Mapping[str, Row]) -> Iterator[tuple[str, float, boo
     """Yield name and value of each figure of a cell, and whether it meets its bar. `rows`: all cells by name."""
     mode, _, kind = row["cell"].partition(" ")
     honest, hostile = ([each for each in row["miners"] if bool(each["attack"]) is side] for side in (False, True))
-    if mode in ("cost", "large"):
-        yield "audits cost", row["audit_cost"], row["audit_cost"] <= 0.05
+    if most := _MOST_COST.get(mode):
+        yield "audits cost", row["audit_cost"], row["audit_cost"] <= most
     if not any(rates := [each["pay"] / each["tokens"] for each in honest]):
         yield "honest pay", 0.0, False
         return
