@@ -34,9 +34,9 @@ _LEAK = 0.08  # l: text shares words with the used text of its document
 _COST = 0.015  # share of the miner's computing that an audit spends on the blocks, and again on the output head
 _BACKWARD = 2 / 3  # cost of a pass without the gradients of weights, relative to the miner's
 _SPANS = (8, 128)  # fewest and most spans of an audit
-_FEWEST_TOKENS = 32
+_FEWEST_TOKENS = 32  # of an audit in doubt
 _MOST_TOKENS, _LONGEST = 4096, 256  # of an audit and of a span; their factors are in memory at once
-_NULL_SPANS, _NULL_TOKENS = 24, 96  # fewest held-out spans and tokens
+_NULL_SPANS, _NULL_TOKENS = 24, 64  # fewest held-out spans and tokens
 _CROWDED = 16  # tokens of an order, per unit of the model's width, from which what they share hides their traces
 _SPANS_AS_ONE = 4  # a miner may skip whole windows, so more spans of one window add no certainty
 
@@ -83,8 +83,8 @@ def plan_audit(shape: ModelShape, manner: Manner, windows: int, seq_len: int, *,
     per_token = manner.signal * math.sqrt(block / assigned)
     span = min(1 << max(0, math.ceil(2 * math.log2(_STRENGTH / per_token))), max(1, seq_len // 2), _LONGEST)
     in_blocks = shape.n_layer * block / (shape.n_layer * block + shape.vocab_size * shape.n_embd)
-    budget = _COST / _BACKWARD / (1 if doubt else 2)
-    wanted = tokens or max(_FEWEST_TOKENS, _SPANS[0] * span, budget * assigned / (1 - in_blocks))
+    budget, fewest = (each / (1 if doubt else 2) for each in (_COST / _BACKWARD, _FEWEST_TOKENS))
+    wanted = tokens or max(fewest, _SPANS[0] * span, budget * assigned / (1 - in_blocks))
     spans = max(1, min(min(int(wanted), _MOST_TOKENS) // span, _SPANS[1], windows * (seq_len // span)))
     audited = max(4 if doubt else 2, -(-spans // (seq_len // span)), int(windows * min(1 / 8, budget / in_blocks)))
     strength = per_token * math.sqrt(span)
