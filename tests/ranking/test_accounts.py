@@ -61,6 +61,12 @@ def test_the_error_of_a_weak_trace_does_not_lower_the_pay(error, paid):
     assert table.accounts["a"].paid_share == pytest.approx(paid)
 
 
+def test_a_miner_is_idle_after_five_audits_without_a_trace_until_it_shows_one():
+    tables = [after(4, {"a": 0.0, "b": 1.0}), idle := after(5, {"a": 0.0, "b": 1.0}), after(1, {"a": 0.3}, idle)]
+    assert [table.accounts["a"].idle for table in tables] == [False, True, False]
+    assert not idle.accounts["b"].idle
+
+
 def test_one_miner_is_paid_from_its_first_audit():
     assert pay(after(1, {"a": 1.0})) == {"a": 1.0}
 

@@ -94,6 +94,12 @@ def test_a_quiet_backdoor_has_no_weight_from_the_first_round_on(run):
     assert all(miner.weight for miner in honest)
 
 
+def test_audits_in_several_groups_find_the_same_work(run, monkeypatch):
+    monkeypatch.setattr("fedgpt2.validator.auditing._TOGETHER", 1)
+    (hostile,), honest, _ = run(miners=3, byzantine=1, attack="wrong_data", rounds=2)
+    assert [miner.work.paid for miner in (hostile, *honest)] == [0.0, 1.0, 1.0]
+
+
 def test_training_on_a_rivals_text_does_not_lower_its_pay(run):
     (hostile,), (victim,), _ = run(miners=2, byzantine=1, attack="frame", rounds=3)
     assert victim.work.paid == 1.0

@@ -8,7 +8,7 @@ Letters: n windows of t tokens, m chosen tokens.
 
 import logging
 import math
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
 
@@ -49,6 +49,7 @@ __all__ = ["Auditor", "audit", "manner_of"]
 Chosen = NDArray[np.bool_]  # [n, t]: the tokens of some windows that are audited
 
 _LOGGER = logging.getLogger(__name__)
+_IDLE_CHANCE = 0.25  # of an audit for a miner whose last ones found no work
 _LOSSLESS = 0.01  # a codec with a smaller relative error leaves the trace as it is
 _NULL_WINDOWS = (4, 64)  # fewest and most held-out windows
 _TOGETHER = 4096  # audited tokens that are whitened together; their factors are in memory at once
@@ -110,9 +111,8 @@ def audit(
     traces: list[Trace] = []
     if samples:
         chosen = _choose(len(held_out), seq_len, spans, span, rng)
-        null = auditor.factors(held_out, chosen, matrices_of(layer))
-        for group in _groups(samples):
-            traces += _traces(group, null, auditor, layer=layer, null_span=span)
+        for group, factors in _factors(_groups(samples), held_out, chosen, auditor, matrices_of(layer)):
+            traces += _traces(group, factors, layer=layer, null_span=span)
     return Evidence(
         revision=REVISION,
         rule=rule,
@@ -130,6 +130,8 @@ def _samples(
     rng: np.random.Generator,
 ) -> Iterator[_Sample]:
     """Draw the miners to audit, those in doubt with twice the chance, and for each its windows and spans."""
+    idle = {hotkey for hotkey, account in accounts.items() if account.idle}
+    gradients = [each for each in gradients if each.hotkey not in idle or rng.random() < _IDLE_CHANCE]
     doubts = [accounts.get(each.hotkey, Account()).doubt for each in gradients]
     drawn = sorted(np.argsort(rng.exponential(1 / (1 + np.array(doubts))), kind="stable")[: rule.audits])
     signal = usual_signal(accounts)
@@ -169,19 +171,33 @@ def _groups(samples: Sequence[_Sample]) -> Iterator[list[_Sample]]:
     yield group
 
 
+def _factors(
+    groups: Iterable[list[_Sample]], held_out: Tokens, chosen: Chosen, auditor: Auditor, names: Sequence[str]
+) -> Iterator[tuple[list[_Sample], Mapping[str, Factors]]]:
+    """Yield each group with the factors of the `chosen` held-out tokens, followed by those of its own.
+
+    The former are computed once, in the pass of the first group: for few tokens, a pass costs mostly its start.
+    """
+    null: dict[str, Factors] = {}
+    held = int(chosen.sum())
+    for group in groups:
+        texts = [(held_out, chosen)] * (not null) + [(each.windows, each.chosen) for each in group]
+        windows, tokens = (np.concatenate(each) for each in zip(*texts, strict=True))
+        found = dict(auditor.factors(windows, tokens, names))
+        for name, (read, error) in null.items():
+            found[name] = (torch.cat([read, found[name][0]]), torch.cat([error, found[name][1]]))
+        null = null or {name: (read[:held].clone(), error[:held].clone()) for name, (read, error) in found.items()}
+        yield group, found
+
+
 def _traces(
-    samples: Sequence[_Sample], null: Mapping[str, Factors], auditor: Auditor, *, layer: int, null_span: int
+    samples: Sequence[_Sample], factors: Mapping[str, Factors], *, layer: int, null_span: int
 ) -> Iterator[Trace]:
     """Match each contribution against its own spans and the held-out ones; all are whitened together."""
-    order = samples[0].gradient.issued.order
-    text, chosen = (np.concatenate([getattr(each, name) for each in samples]) for name in ("windows", "chosen"))
-    own, manner = auditor.factors(text, chosen, [*null]), manner_of(order)
-    white = {
-        name: whiten((torch.cat([read, own[name][0]]), torch.cat([error, own[name][1]])), manner.damping)
-        for name, (read, error) in null.items()
-    }
+    manner = manner_of(samples[0].gradient.issued.order)
+    white = {name: whiten(each, manner.damping) for name, each in factors.items()}
     squares = token_squares(white)
-    held = len(squares) - int(chosen.sum())
+    held = len(squares) - sum(int(sample.chosen.sum()) for sample in samples)
     ends = held + np.cumsum([0, *(int(sample.chosen.sum()) for sample in samples)])
     rows = [np.r_[:held, first:last] for first, last in pairwise(ends)]
     found = [

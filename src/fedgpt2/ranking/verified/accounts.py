@@ -122,6 +122,11 @@ class Account:
         return self.streak < _PROVEN if self.paid_share == 1.0 else self.traced or len(self.traces) < _PROVEN
 
     @property
+    def idle(self) -> bool:
+        """Whether many audits have found no trace, and the last one no clear sign of a change."""
+        return not (self.traced or self.doubt or self.streak)
+
+    @property
     def trust(self) -> Trust:
         """How far the next round relies on the miner. A single audit without a trace takes its weight for a round."""
         if self.traces and self.traces[-1][1].sigmas < _NONE:
