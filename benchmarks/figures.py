@@ -118,10 +118,14 @@ def _attacks(path: Path) -> Figures:
 
 
 def _pay(path: Path) -> Figures:
-    """Return the table of the measured cells of `pay.py`, and how many cells there are."""
+    """Return the table of the measured cells of `pay.py`, how many there are, and the least progress kept."""
     rows, names = pay.read(path), [cell.name for cell in pay.cells()]
     lines = [f"| {name} | {pay.described(rows[name], rows)} |" for name in names if name in rows]
+    attacked = (row for name, row in rows.items() if name.startswith("gradients attack"))
+    kept = [value for row in attacked for figure, value, _ in pay.figures(row, rows) if figure == "progress kept"]
     return {
+        "attacks": len(kept),
+        "kept": min(kept),
         "table": "\n".join(lines),
         "measured": len(lines),
         "cells": len(names),
