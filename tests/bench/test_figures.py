@@ -54,14 +54,23 @@ def test_the_readme_equals_the_records():
     ):
         rows = {each["name"]: each for each in json.loads(record(figures.RESULTS, name).read_text())["rows"]}
         assert words.format(rows[row]["seconds"]["median"]) in text
+    cells = [json.loads(line) for line in (figures.RESULTS / "pay.jsonl").read_text().splitlines()]
+    falls = {row["cell"]: row["unigram"] - row["loss"] for row in cells if row["cell"].startswith("gradients attack")}
+    alone = falls.pop("gradients attack absent")
+    assert f"{len(falls)} attacks, {100 * min(falls.values()) / alone:.0f} % of the progress" in text
+    assert not any(row["commit"].endswith("-dirty") for row in cells)
+
+
+def test_the_attacks_on_the_rule_by_places_equal_their_records():
+    text = (README.parent / "docs" / "results.md").read_text().partition("## Attacks")[2].partition("\n## ")[0]
     table = ResultTable.read(robustness.TABLE).rows
     attacked = [
         row.final_val_loss / min(table[f"default-gate-{free}-{name[-1]}"].final_val_loss for free in ("none", "absent"))
         for name, row in table.items()
         if name.startswith("default-gate-")
     ]
-    assert f"raises the loss by {100 * (max(attacked) - 1):.1f} %" in text
-    assert ("uncommitted changes" in text) == any(row.commit.endswith("-dirty") for row in table.values())
+    assert f"| 3 | {100 * (max(attacked) - 1):.1f} % |" in text
+    assert ("dirty" in text or "uncommitted" in text) == any(row.commit.endswith("-dirty") for row in table.values())
 
 
 def test_a_new_record_changes_both_pages(results):
