@@ -92,7 +92,7 @@ _ATTACKS = (
 _MODES: Mapping[str, Row] = {"gradients": {}, "local": {"codec.profile": "wan", "data.windows": 12}}
 _MOST_COST = {"demo": 0.15, "cost": 0.05, "large": 0.05}
 _USUAL: Row = {"run.threads": 1, "run.eval_every": 1000, "checkpoint.every": 1000, "observer": fedgpt2.Observer()}
-_ATTACK_ROUNDS = {"gradients": 62, "local": 14}  # for 0.8 below the unigram model, local steps would need 48
+_ATTACK_ROUNDS = {"gradients": 62, "local": 46}  # then the honest nine are 0.8 below the unigram model
 
 
 @dataclass(frozen=True)
