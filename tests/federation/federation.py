@@ -95,6 +95,12 @@ class Federation:
         argv += self.common()
         return self.start("validator", [*argv, *flags], **how)
 
+    def same_key(self, *runs):
+        """Give new runs one secret key. It draws the audits and the text of the loss gate, which decide the steps."""
+        for run in runs:
+            (self.folder / run).mkdir()
+            (self.folder / run / "evaluation.key").write_text("ab" * 32)
+
     def common(self):
         """The flags of every miner and validator."""
         return [

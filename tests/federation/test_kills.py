@@ -1,5 +1,6 @@
 """Processes killed mid-round: a miner costs its share, a validator costs nothing."""
 
+import filecmp
 import json
 import time
 
@@ -70,6 +71,7 @@ def test_a_killed_validator_collects_the_answers_already_computed(federation, mi
 def test_rounds_after_the_last_checkpoint_run_again_to_the_same_weights(federation, miners, gate):
     slow, honest = federation.gated_miner(gate), miners[0]
     flags = (*ROUND_SECONDS, "--checkpoint.every", 3)
+    federation.same_key("run", "whole")
     gate.let(4)
     first = federation.validator([honest, slow], *flags, rounds=6)
     gate.wait_for_call(5, first, slow)
@@ -95,7 +97,7 @@ def test_rounds_after_the_last_checkpoint_run_again_to_the_same_weights(federati
     whole.ended()
     for name in ("model.safetensors", "optimizer.safetensors"):
         resumed, uninterrupted = federation.checkpoint(6) / name, federation.checkpoint(6, "whole") / name
-        assert resumed.read_bytes() == uninterrupted.read_bytes()
+        assert filecmp.cmp(resumed, uninterrupted, shallow=False)  # pytest would take minutes to show a difference
 
 
 def test_a_round_is_judged_while_the_next_one_is_computed(federation, gate):

@@ -1,5 +1,7 @@
 """Local steps with codecs that leave out most values: real processes, and one of each killed between the rounds."""
 
+import json
+
 WEIGHTS = 4 * 811_712  # bytes
 SPARSE = (
     *("--optimizer.local_steps", 2, "--codec.gradient", "top64", "--codec.update", "top64"),
@@ -11,8 +13,16 @@ def models(federation, run):
     return [row["model"] for row in federation.rows(run)]
 
 
+def keep_key(config):
+    """Make a finished run look unfinished; else its next start draws another secret key."""
+    facts = json.loads(config.read_text())
+    del facts["evaluation_key"]
+    config.write_text(json.dumps(facts))
+
+
 def test_neither_kills_nor_overlap_change_a_weight(federation):
     first, second = federation.miner("L1", program="unbudgeted_miner:main"), federation.miner("L2")
+    federation.same_key("steady", "broken")
     federation.validator([first, second], *SPARSE, "--round.overlap", "false", rounds=6, run="steady").ended()
     steady = models(federation, "steady")
     assert len(set(steady)) == 6
@@ -20,6 +30,7 @@ def test_neither_kills_nor_overlap_change_a_weight(federation):
         assert max(miner["bytes_up"], miner["bytes_down"]) < WEIGHTS / 100
 
     federation.validator([first, second], *SPARSE, rounds=2, run="broken").ended()
+    keep_key(federation.folder / "broken" / "config.json")
     first.kill()
     second.interrupt()  # it writes its state by time, and now
     first, second = federation.miner("L1", port=first.port), federation.miner("L2", port=second.port)
