@@ -79,6 +79,7 @@ class Reason(StrEnum):
     FORWARDED = "forwarded"
     # about an order (a request for a gradient); the miner states these reasons
     STALE_ORDER = "stale_order"
+    STALE_TERM = "stale_term"
     BUSY = "busy"
     UNSUPPORTED_VERSION = "unsupported_version"
     UNSUPPORTED_STRATEGY = "unsupported_strategy"
@@ -130,6 +131,7 @@ _CULPRITS = {
             Reason.REPLAY,
             Reason.STALE_REQUEST,
             Reason.STALE_ORDER,
+            Reason.STALE_TERM,
             Reason.UNSUPPORTED_VERSION,
             Reason.WRONG_ASSIGNMENT,
             Reason.WRONG_STATE,

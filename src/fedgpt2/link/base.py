@@ -69,6 +69,7 @@ class ConnectedMiner:
     substitutes: Substitutes = field(default=Substitutes(), compare=False)
     reads_ext: bool = field(default=True, compare=False)  # whether it accepts orders with the field `ext`
     takes_pages: bool = field(default=False, compare=False)  # whether it can get its text from the validator
+    knows_terms: bool = field(default=False, compare=False)  # whether it refuses a validator that was replaced
 
 
 @dataclass(frozen=True)

@@ -32,6 +32,7 @@ class InfoWriter:
             "parameters": self._miner.largest_model,
             "pages": self._miner.takes_pages,
             "schemes": SCHEMES,
+            "terms": True,
         }
         readable = challenge.startswith(READS_EXT) or not self._other_form_due(connection)
         return Info(

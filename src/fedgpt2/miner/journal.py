@@ -1,4 +1,4 @@
-"""Store attempt, round and work id of the last order that a miner accepted in each run, and validators' receipts.
+"""Store term, attempt, round and work id of the last order that a miner accepted in each run, and the receipts.
 
 DIR/journal.sqlite     one row per (validator, run_id), written before the miner responds to the order
 DIR/receipts.jsonl     signed receipts (results of orders), one per line; a full file replaces receipts.1.jsonl
@@ -9,12 +9,15 @@ import hashlib
 import os
 import sqlite3
 import threading
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 
+import msgspec
+
 from fedgpt2.errors import DiskFullError, FedGPT2Error, ProtocolError, Reason, Refused, RunDirectoryError
-from fedgpt2.protocol.messages import Envelope, Order, decode, encode
+from fedgpt2.protocol.messages import NO_RUN, Envelope, Order, decode, encode
+from fedgpt2.protocol.terms import NO_TERM, Term
 from fedgpt2.storage.database import open_database
 from fedgpt2.storage.files import append_line, fsync_folder
 from fedgpt2.types import WorkId
@@ -23,6 +26,7 @@ __all__ = ["OrderJournal"]
 
 _RECEIPTS_BYTES = 16 << 20  # maximum size of a file of receipts
 _MAX_RUNS = 10_000
+_MAX_TERMS = 100  # for each validator, so that none can push out the terms of another
 _NO_SPACE = (errno.ENOSPC, errno.EDQUOT)
 _NO_FILES = (errno.EMFILE, errno.ENFILE)  # too many open files; temporary, because connections close
 
@@ -34,6 +38,12 @@ CREATE TABLE IF NOT EXISTS taken (
     round     INTEGER NOT NULL,
     work_id   TEXT NOT NULL,
     PRIMARY KEY (validator, run_id)
+);
+CREATE TABLE IF NOT EXISTS terms (
+    validator TEXT NOT NULL,
+    run_id    TEXT NOT NULL,
+    term      BLOB NOT NULL,
+    PRIMARY KEY (run_id, validator)
 )
 """
 
@@ -49,24 +59,28 @@ class OrderJournal:
         with self._exclusive():
             directory.mkdir(parents=True, exist_ok=True)
             self._database = open_database(directory / "journal.sqlite")
-            self._database.execute(_SCHEMA)
+            self._database.executescript(_SCHEMA)
             self._repair()
             self._stored = self._stored_receipts()
 
     def check_age(self, order: Order, work_id: WorkId) -> None:
-        """Raise Refused(stale_order) unless the order is the last accepted one of its run, or newer."""
+        """Raise Refused(stale_term | stale_order) unless the order is the last accepted one of its run, or newer."""
         with self._exclusive():
+            terms = self._terms(order.run_id)
             newest = self._database.execute(
                 "SELECT attempt, round, work_id FROM taken WHERE validator = ? AND run_id = ?",
                 (order.sender, order.run_id),
             ).fetchone()
-        if newest is not None and order.sequence <= newest[:2] and work_id != newest[2]:
+        _check_term(order.sender, order.term, terms)
+        same_term = order.term.number <= terms.get(order.sender, NO_TERM).number
+        if newest is not None and same_term and order.sequence <= newest[:2] and work_id != newest[2]:
             ages = f"attempt {order.attempt} round {order.round} after attempt {newest[0]} round {newest[1]}"
             raise Refused(Reason.STALE_ORDER, f"{ages} of the same run")
 
     def record(self, order: Order, work_id: WorkId) -> None:
-        """Store attempt, round and id of this order as the newest of its run; they are on disk when this returns."""
+        """Store this order as the newest of its run; it is on disk when this returns. Raises Refused(stale_term)."""
         with self._exclusive():
+            self._enter_term(order)
             self._database.execute(
                 "INSERT OR REPLACE INTO taken (validator, run_id, attempt, round, work_id) VALUES (?, ?, ?, ?, ?)",
                 (order.sender, order.run_id, order.attempt, order.round, work_id),
@@ -76,12 +90,17 @@ class OrderJournal:
                 (_MAX_RUNS,),
             )
 
-    def keep_receipt(self, envelope: Envelope) -> bool:
-        """Append a receipt; return False if it is stored already. A full receipts.jsonl replaces receipts.1.jsonl."""
+    def keep_receipt(self, envelope: Envelope, run_id: str = NO_RUN) -> bool:
+        """Append a receipt; return False if it is stored already. A full receipts.jsonl replaces receipts.1.jsonl.
+
+        Raises Refused(stale_term) if another validator has taken over the run `run_id`; it sends the valid receipts.
+        """
         line, key = encode(envelope) + b"\n", _key(envelope)
         with self._exclusive():
             if key in self._stored:
                 return False
+            terms = self._terms(run_id)
+            _check_term(envelope.signer, terms.get(envelope.signer, NO_TERM), terms)
             new = not self._receipts.exists()
             if not new and self._receipts.stat().st_size + len(line) > _RECEIPTS_BYTES:
                 self._receipts.replace(self._old_receipts)
@@ -96,6 +115,26 @@ class OrderJournal:
         """Close the database."""
         with self._exclusive():
             self._database.close()
+
+    def _terms(self, run_id: str) -> dict[str, Term]:
+        """Return the highest term of each validator that has sent orders of this run."""
+        rows = self._database.execute("SELECT validator, term FROM terms WHERE run_id = ?", (run_id,))
+        return {validator: msgspec.json.decode(term, type=Term) for validator, term in rows}
+
+    def _enter_term(self, order: Order) -> None:
+        """Store the term of an order. It is checked again, because a successor may have come while the order waited."""
+        terms = self._terms(order.run_id)
+        _check_term(order.sender, order.term, terms)
+        known = terms.get(order.sender, NO_TERM)
+        term = Term(max(known.number, order.term.number), order.term.validators)
+        if term != known:
+            row = order.sender, order.run_id, msgspec.json.encode(term)
+            self._database.execute("INSERT OR REPLACE INTO terms VALUES (?, ?, ?)", row)
+            self._database.execute(
+                "DELETE FROM terms WHERE rowid IN "
+                "(SELECT rowid FROM terms WHERE validator = ? ORDER BY rowid DESC LIMIT -1 OFFSET ?)",
+                (order.sender, _MAX_TERMS),
+            )
 
     def _stored_receipts(self) -> set[bytes]:
         """Return the keys (see `_key`) of the receipts in receipts.jsonl and receipts.1.jsonl."""
@@ -130,6 +169,12 @@ class OrderJournal:
         if isinstance(error, OSError) and error.errno in _NO_FILES:
             return Refused(Reason.BUSY, "too many open files; try again")
         return RunDirectoryError(f"{self._directory}: cannot be used as --run.dir ({error})")
+
+
+def _check_term(sender: str, term: Term, terms: Mapping[str, Term]) -> None:
+    """Raise Refused(stale_term) if one of the run's `terms` ends this `term` of `sender`."""
+    if leader := term.ended_by(sender, {hotkey: each.number for hotkey, each in terms.items()}):
+        raise Refused(Reason.STALE_TERM, f"{leader} leads this run in term {terms[leader].number}")
 
 
 def _read(line: bytes) -> Envelope | None:

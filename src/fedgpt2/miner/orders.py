@@ -54,6 +54,7 @@ def check_order(
         raise Refused(Reason.UNSUPPORTED_STRATEGY, f"{order.strategy[:60]!r}; supported: {STRATEGY}, {LOCAL_STEPS}")
     if not isfinite(order.budget_seconds):
         raise Refused(Reason.BAD_MESSAGE, "budget_seconds is not finite")
+    _ = order.term  # raises if it is malformed
     _check_shape(order.model, limits)
     if only is not None and order.model != only:
         raise _unsupported(f"a model of {_parameters(order.model)} parameters, --model.preset has {_parameters(only)}")

@@ -167,7 +167,7 @@ class Miner:
         if receipt.run_id == NO_RUN:
             self._say(printable(f"validator {caller[:12]} has no orders for this miner: {receipt.detail}"))
             return
-        if await off_loop(self._journal.keep_receipt, envelope):  # False if stored before: our response was lost
+        if await off_loop(self._journal.keep_receipt, envelope, receipt.run_id):  # False if it was stored before
             why = ": ".join(filter(None, (receipt.reason, receipt.detail)))
             status = printable(f"{receipt.status} by {caller[:12]}{f' ({why})' if why else ''}")
             self._metrics.count_receipt(receipt)

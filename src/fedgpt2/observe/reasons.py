@@ -45,6 +45,10 @@ EXPLANATIONS: Mapping[Reason, Explanation] = {
     Reason.STALE_ORDER: Explanation(
         "the miner has already seen a newer order of this run", "nothing: the validator sends a newer one"
     ),
+    Reason.STALE_TERM: Explanation(
+        "the miner works for the validator that has taken over this run",
+        "nothing: this validator follows the new leader as soon as it learns of it",
+    ),
     Reason.BUSY: Explanation(
         "the miner works for another run, or its last computation has not ended", "nothing: it is asked again"
     ),

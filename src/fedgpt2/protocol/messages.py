@@ -11,6 +11,7 @@ import msgspec
 from msgspec import UNSET, Meta, Struct, UnsetType
 
 from fedgpt2.errors import LINE_LENGTH, Culprit, ProtocolError, Reason
+from fedgpt2.protocol.terms import NO_TERM, Term
 from fedgpt2.types import ModelShape
 
 __all__ = [
@@ -155,6 +156,19 @@ class Order(Message, frozen=True, kw_only=True):
         return tuple(BlobRef(digest=digest, length=length, codec=PAGE_CODEC) for digest, length in listed)
 
     @property
+    def term(self) -> Term:
+        """The sender's term: `term` of `ext`. Raises ProtocolError."""
+        try:
+            return msgspec.convert(_entry(self.ext, "term", msgspec.to_builtins(NO_TERM)), Term)
+        except msgspec.ValidationError as error:
+            raise ProtocolError(f"ext.term: {error}") from error
+
+    def succeeds(self, other: "Order") -> bool:
+        """Whether the sender has taken over the run of the `other` order. Raises ProtocolError."""
+        term = other.term
+        return self.run_id == other.run_id and self.sender in term.validators and self.term.number > term.number
+
+    @property
     def n_windows(self) -> int:
         """Number of windows assigned."""
         return sum(len(row) for row in self.assignment.windows)
@@ -218,6 +232,11 @@ class Info(Message, frozen=True, kw_only=True):
     def takes_pages(self) -> bool:
         """Whether the miner can get its text from the validator: `pages` of `ext`."""
         return _entry(self.ext, "pages") is True
+
+    @property
+    def knows_terms(self) -> bool:
+        """Whether the miner refuses a validator that another has replaced: `terms` of `ext`."""
+        return _entry(self.ext, "terms") is True
 
     def reads_scheme(self, scheme: int) -> bool:
         """Whether the miner knows this version of the data scheme: `schemes` of `ext`, by default only 1."""
@@ -374,6 +393,7 @@ _STATUS = {
     Reason.UNKNOWN_BLOB: 404,
     Reason.UNKNOWN_WORK: 404,
     Reason.STALE_ORDER: 409,
+    Reason.STALE_TERM: 409,
     Reason.BUSY: 409,
     Reason.WRONG_LENGTH: 411,
     Reason.TOO_LARGE: 413,

@@ -189,7 +189,7 @@ class Discovery:
         if axon.differences not in (told, None):
             self._notice(f"{axon.name}: {axon.differences}")
         used = substitutes(self._codecs, info)
-        miner = ConnectedMiner(hotkey, axon.name, used, reads_ext=info.ext is not UNSET, takes_pages=info.takes_pages)
+        miner = ConnectedMiner(hotkey, axon.name, used, info.ext is not UNSET, info.takes_pages, info.knows_terms)
         self._collector.connect(DialLink(axon.client, miner, self._limits, lambda why: self._lost(axon, why)))
         return None
 

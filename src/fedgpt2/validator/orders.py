@@ -7,7 +7,7 @@ an attempt writes the same orders, with the same work ids, and miners answer wit
 
 from collections.abc import Mapping, Sequence
 
-from msgspec import UNSET, UnsetType
+from msgspec import UNSET, UnsetType, to_builtins
 
 from fedgpt2 import codec
 from fedgpt2.config import ValidatorConfig
@@ -28,6 +28,7 @@ from fedgpt2.protocol.messages import (
     Order,
 )
 from fedgpt2.protocol.tensors import work_id
+from fedgpt2.protocol.terms import NO_TERM, Term
 from fedgpt2.types import Digest, Hotkey
 from fedgpt2.validator.pages import SharedPages
 
@@ -37,8 +38,11 @@ __all__ = ["OrderBook"]
 class OrderBook:
     """Writes the orders of a run. It keeps no state between rounds, so `write` depends only on its arguments."""
 
-    def __init__(self, config: ValidatorConfig, corpus: Corpus, signer: Signer, run_id: str) -> None:
+    def __init__(
+        self, config: ValidatorConfig, corpus: Corpus, signer: Signer, run_id: str, term: Term = NO_TERM
+    ) -> None:
         self.signer = signer
+        self.term = term
         self.manifest = Blob.of(MANIFEST_CODEC, b"", memoryview(corpus.manifest.to_bytes()))
         self._config = config
         self._corpus = corpus
@@ -101,7 +105,11 @@ class OrderBook:
         answer_codecs = [codec.get(name, "gradient") for name in names]
         longest = max(each.size_bounds(self._shape.schema())[1] for each in answer_codecs)
         offered = share.pages if self._config.data.share and miner.takes_pages else ()
-        ext = {"mirror": mirror, "pages": [[ref.digest, ref.length] for ref in self._pages.refs(offered)]}
+        ext = {
+            "mirror": mirror,
+            "pages": [[ref.digest, ref.length] for ref in self._pages.refs(offered)],
+            "term": to_builtins(self.term) if miner.knows_terms and self.term != NO_TERM else None,
+        }
         order = Order(
             run_id=self._run_id,
             round=number,

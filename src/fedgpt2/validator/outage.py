@@ -24,6 +24,7 @@ _ADVICE = {
     Reason.STALE_REQUEST: "set the clocks of validator and miners",
     Reason.NORM_BOUND: "check --limits.gradient_norm",
     Reason.STALE_ORDER: "the run directory is older than the miners' journals, a higher attempt follows",
+    Reason.STALE_TERM: "if that validator is gone, use `fedgpt2 promote` with a higher --term",
     Reason.LATE: "check --round.deadline",
     Reason.NON_FINITE: "lower --optimizer.lr",
 }

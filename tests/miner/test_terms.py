@@ -1,0 +1,65 @@
+"""A miner works for the validator with the highest term, but only a validator's own choice can replace it."""
+
+import pytest
+
+from fedgpt2.errors import Reason, Refused
+
+pytestmark = pytest.mark.usefixtures("steady_clock")
+
+
+def order(validator, number, names, round=1, **changes):
+    term = {"number": number, "validators": [each.signer.hotkey for each in names]}
+    return validator.order(round, ext={"term": term}, **changes)
+
+
+async def refusal(request):
+    with pytest.raises(Refused) as caught:
+        await request
+    return caught.value.reason
+
+
+async def finish(validator, order):
+    """Post an order, and end it with a receipt."""
+    work, _ = await validator.post(order)
+    await validator.client.deliver_receipt(validator.receipt(work, order))
+
+
+async def test_a_replaced_leader_is_refused_also_after_a_restart_until_it_leads_again(rig):
+    async with rig() as miner:
+        both = old, new = miner.validator(1), miner.validator(2)
+        assert (await old.client.introduce()).knows_terms
+        await finish(old, order(old, 1, both, 5, attempt=3))
+        await finish(new, order(new, 2, both, 6))
+    async with rig() as miner:
+        both = old, new = miner.validator(1), miner.validator(2)
+        late = order(old, 1, both, 6, attempt=3)
+        assert await refusal(old.post(late)) is Reason.STALE_TERM
+        assert await refusal(old.client.deliver_receipt(old.receipt("1" * 64, late))) is Reason.STALE_TERM
+        await finish(old, order(old, 3, both, 2))  # a new term outweighs attempt and round
+        assert await refusal(old.post(order(old, 3, both, 1))) is Reason.STALE_ORDER
+        assert await refusal(old.post(order(old, 1, both, 9))) is Reason.STALE_TERM
+        assert await refusal(new.post(order(new, 2, both, 7))) is Reason.STALE_TERM
+
+
+async def test_the_first_of_two_validators_with_the_same_term_wins(rig):
+    async with rig() as miner:
+        both = first, second = miner.validator(1), miner.validator(2)
+        await finish(first, order(first, 2, both))
+        assert await refusal(second.post(order(second, 2, both))) is Reason.STALE_TERM
+        await finish(first, order(first, 2, both, 2))
+
+
+@pytest.mark.parametrize("with_term", [True, False])
+async def test_a_validator_that_the_leader_has_not_named_cannot_replace_it(rig, with_term):
+    async with rig() as miner:
+        both = leader, other = miner.validator(1), miner.validator(2)
+        await finish(other, order(other, 99, both))
+        own = order(leader, 1, [leader]) if with_term else leader.order(1)
+        await finish(leader, own)
+        assert not order(other, 100, both).succeeds(own)
+
+
+async def test_a_malformed_term_is_refused(rig):
+    async with rig() as miner:
+        validator = miner.validator()
+        assert await refusal(validator.post(validator.order(ext={"term": 2}))) is Reason.BAD_MESSAGE
