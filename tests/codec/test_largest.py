@@ -51,6 +51,27 @@ def decoded(which: codec.Codec, header: bytes, data: bytes) -> torch.Tensor:
     return back
 
 
+def listed(which: codec.Codec, header: bytes, data: bytes, schema=SCHEMA) -> tuple[torch.Tensor, torch.Tensor]:
+    layout = which.open(header[PREFIX:], schema, len(data))
+    return codec.sparse(which.name).entries(schema, layout, memoryview(bytearray(data)), torch.device("cpu"))
+
+
+@names
+@settings(max_examples=10)
+@given(seed=st.integers(0, 1000), size=st.sampled_from([1, 20, 4096, 4097, D, 130 * 4096 + 9]))
+def test_the_entries_are_the_decoded_values_in_ascending_order(name: str, seed: int, size: int) -> None:
+    which, values = codec.get(name, "gradient"), torch.randn(size, generator=torch.Generator().manual_seed(seed))
+    body = which.encode({"a": (size,)}, values)
+    positions, sent = listed(which, body.header, bytes(body.data), {"a": (size,)})
+    codec.round_trip(which, {"a": (size,)}, values)
+    assert (positions.diff() > 0).all()
+    assert torch.zeros(size).index_copy_(0, positions, sent).equal(values)
+
+
+def test_only_codecs_that_leave_out_values_list_entries() -> None:
+    assert [codec.sparse(name) is not None for name in ("fp32", "int4", "top64")] == [False, False, True]
+
+
 @names
 @settings(max_examples=10)
 @given(seed=st.integers(0, 1000))
@@ -94,13 +115,14 @@ def test_any_bytes_are_values_or_refused(data: st.DataObject) -> None:
 
 
 @pytest.mark.parametrize(("byte", "why"), [("low", "a position twice"), ("high", "does not have 128 positions")])
-def test_wrong_positions_are_refused(byte: str, why: str) -> None:
+@pytest.mark.parametrize("read", [decoded, listed])
+def test_wrong_positions_are_refused(byte: str, why: str, read) -> None:
     which = codec.get("top128", "gradient")
     body = which.encode(SCHEMA, torch.arange(D, 0, -1, dtype=torch.float32))  # the first 128 of each chunk are sent
     layout, data = which.open(body.header[PREFIX:], SCHEMA, body.data.nbytes), bytearray(body.data)
     data[layout.spans[byte][0]] ^= 1
     with pytest.raises(ProtocolError, match=why):
-        decoded(which, body.header, bytes(data))
+        read(which, body.header, bytes(data))
 
 
 def test_what_is_left_out_is_sent_later() -> None:

@@ -18,6 +18,7 @@ from fedgpt2.codec.base import (
     names,
     needs_feedback,
     round_trip,
+    sparse,
 )
 from fedgpt2.codec.blocks import Blocks
 from fedgpt2.codec.dense import Dense
@@ -35,6 +36,7 @@ __all__ = [
     "names",
     "needs_feedback",
     "round_trip",
+    "sparse",
 ]
 
 CODECS.register("fp32", Dense("fp32", torch.float32, relative_error=0.0))

@@ -3,16 +3,16 @@
 An encoded body has the safetensors layout (`protocol.tensors`): a header, then the data. Its length may depend on the
 values; receivers limit it by `Codec.size_bounds`.
 
-Letters: d is the number of parameters.
+Letters: d is the number of parameters, k the number of values in a sparse body.
 """
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Set
 from dataclasses import dataclass
-from typing import Literal, Protocol
+from typing import Literal, Protocol, runtime_checkable
 
 import torch
-from jaxtyping import Float32, UInt8
+from jaxtyping import Float32, Int, UInt8
 from torch import Tensor
 
 from fedgpt2.errors import ProtocolError, Reason, Refused, UsageError
@@ -26,11 +26,13 @@ __all__ = [
     "STATE_AND_GRADIENT",
     "Codec",
     "DeviceCodec",
+    "Entries",
     "FixedLength",
     "Packed",
     "Payload",
     "Role",
     "Scratch",
+    "SparseCodec",
     "check",
     "decode",
     "decoded_bytes",
@@ -39,6 +41,7 @@ __all__ = [
     "names",
     "needs_feedback",
     "round_trip",
+    "sparse",
 ]
 
 Role = Literal["state", "gradient", "update"]
@@ -133,6 +136,22 @@ class Codec(Protocol):
 
     def decode_into(self, layout: Layout, data: memoryview, out: Float32[Tensor, " d"]) -> None:
         """Decode `data` into `out`. Raises ProtocolError if `data` is invalid."""
+        ...
+
+
+Entries = tuple[Int[Tensor, " k"], Float32[Tensor, " k"]]
+"""Positions, int32 or int64, strictly ascending and below d; and the values there. All other values are zero."""
+
+
+@runtime_checkable
+class SparseCodec(Protocol):
+    """The further method of a `Codec` that sends few of the values. With it, a validator never forms all d of them."""
+
+    def entries(self, schema: Schema, layout: Layout, data: memoryview, device: torch.device) -> Entries:
+        """Return what `decode_into` would write, on `device` or on the CPU; the number k may vary, and may be 0.
+
+        Raises ProtocolError if `data` is invalid.
+        """
         ...
 
 
@@ -306,6 +325,12 @@ def get(name: str, role: Role) -> Codec:
         raise Refused(Reason.UNSUPPORTED_CODEC, f"{role} codec {name[:40]!r}; known here: {', '.join(names(role))}")
     found = CODECS[name]
     return found if isinstance(found, DeviceCodec) else _OnHost(found)
+
+
+def sparse(name: str) -> SparseCodec | None:
+    """Return the registered codec `name` if it can list the entries of a body, otherwise None."""
+    found = CODECS[name]
+    return found if isinstance(found, SparseCodec) else None
 
 
 def check(flag: str, name: str, role: Role) -> None:

@@ -24,8 +24,9 @@ from jaxtyping import BFloat16, Bool, Float32, Int32, Int64, UInt8
 from torch import Tensor
 from torch.nn.functional import pad
 
-from fedgpt2.codec.base import Packed, Role
+from fedgpt2.codec.base import Entries, Packed, Role
 from fedgpt2.errors import ProtocolError
+from fedgpt2.protocol.tensors import Layout
 from fedgpt2.types import Schema
 
 __all__ = ["Largest"]
@@ -33,6 +34,7 @@ __all__ = ["Largest"]
 _CHUNK = 4096
 _AT_A_TIME = 256  # chunks encoded at a time: few, so that their values stay in the CPU's cache
 _ON_DEVICE = 2048  # the same on other devices: many, for fewer kernel launches
+_ENTRIES, _ENTRIES_ON_DEVICE = 1 << 16, 1 << 22  # sent values that `entries` decodes at a time, for the same reasons
 
 
 @dataclass(frozen=True)
@@ -51,7 +53,7 @@ class Largest(Packed):
 
     def tensors(self, schema: Schema) -> Schema:
         """See `FixedLength`."""
-        chunks = -(-sum(math.prod(shape) for shape in schema.values()) // _CHUNK)
+        chunks = -(-_size(schema) // _CHUNK)
         bits = {"codes": 2 * self.kept, "high": 2 * self.kept, "low": self.low_bits * self.kept, "scales": 32}
         return {name: (chunks * size // 8,) for name, size in bits.items()}
 
@@ -73,9 +75,28 @@ class Largest(Packed):
         for rows, record in _parts(out, tensors, write=True):
             where, found = self._read_positions(record)
             faults |= found
-            codes, scales = _separate(record["codes"], 2), record["scales"].clone().view(torch.bfloat16)
-            rows.zero_().scatter_(1, where, _values((codes & 1).bool(), codes > 1, scales))
-        miscounted, unordered = faults.tolist()
+            rows.zero_().scatter_(1, where, _read_values(record))
+        self._check(*faults.tolist())
+
+    def entries(self, schema: Schema, layout: Layout, data: memoryview, device: torch.device) -> Entries:
+        """See `SparseCodec`. Raises ProtocolError as `unpack` does."""
+        size, received = _size(schema), torch.frombuffer(data, dtype=torch.uint8).to(device)
+        starts = torch.arange(0, size, _CHUNK, device=device)[:, None]
+        tensors = {name: received[slice(*span)].view(len(starts), -1) for name, span in layout.spans.items()}
+        positions, values = starts.new_empty(len(starts), self.kept), torch.empty(len(starts), self.kept, device=device)
+        faults = starts.new_zeros(2, dtype=torch.bool)
+        step = (_ENTRIES if device.type == "cpu" else _ENTRIES_ON_DEVICE) // self.kept
+        for part in (slice(first, first + step) for first in range(0, len(starts), step)):
+            record = {name: each[part] for name, each in tensors.items()}
+            where, found = self._read_positions(record)
+            faults |= found
+            positions[part], values[part] = where + starts[part], _read_values(record)
+        miscounted, unordered, padding = torch.cat([faults.long(), (positions[-1] >= size).sum()[None]]).tolist()
+        self._check(bool(miscounted), bool(unordered))
+        count = positions.numel() - padding
+        return positions.view(-1)[:count], values.view(-1)[:count]
+
+    def _check(self, miscounted: bool, unordered: bool) -> None:
         if miscounted:
             raise ProtocolError(f"a chunk does not have {self.kept} positions")
         if unordered:
@@ -101,6 +122,15 @@ class Largest(Packed):
         where = (zeros[:, : self.kept].cumsum(1) << self.low_bits) | _separate(record["low"], self.low_bits)
         unordered = (where[:, 1:] <= where[:, :-1]).any()
         return where.clamp_(max=_CHUNK - 1), torch.stack([miscounted, unordered])
+
+
+def _size(schema: Schema) -> int:
+    return sum(math.prod(shape) for shape in schema.values())
+
+
+def _read_values(record: Mapping[str, UInt8[Tensor, "c b"]]) -> Float32[Tensor, "c k"]:
+    codes, scales = _separate(record["codes"], 2), record["scales"].clone().view(torch.bfloat16)
+    return _values((codes & 1).bool(), codes > 1, scales)
 
 
 def _parts(
