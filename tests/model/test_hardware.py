@@ -4,6 +4,7 @@ import os
 import subprocess
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -181,3 +182,10 @@ def test_physical_memory_is_the_machines_or_the_containers(monkeypatch, tmp_path
     monkeypatch.delattr("os.sysconf")
     limit.write_text("max\n")
     assert hardware.physical_memory() == 1 << 62 > whole
+
+
+@pytest.mark.parametrize(("system", "reported"), [("linux", 3 << 20), ("darwin", 3 << 30)])
+def test_the_peak_of_the_memory_is_in_bytes_on_every_system(monkeypatch, system, reported):
+    monkeypatch.setattr(sys, "platform", system)
+    monkeypatch.setattr(hardware.resource, "getrusage", lambda _who: SimpleNamespace(ru_maxrss=reported))
+    assert hardware.peak_memory() == 3 << 30

@@ -10,7 +10,6 @@ import ctypes
 import gc
 import json
 import os
-import resource
 import subprocess
 import sys
 import tempfile
@@ -95,7 +94,9 @@ def memory(process: int | str = "self") -> dict[str, float]:
         fields = (line.split() for line in status.read_text().splitlines())
         kilobytes |= {field[0][:-1]: int(field[1]) for field in fields if field[0][:-1] in kilobytes}
     elif process == "self":
-        kilobytes = dict.fromkeys(kilobytes, resource.getrusage(resource.RUSAGE_SELF).ru_maxrss)
+        from fedgpt2.model.hardware import peak_memory  # imports torch, which some workers lack
+
+        kilobytes = dict.fromkeys(kilobytes, peak_memory() // 1024)
     return {"resident_mb": kilobytes["VmRSS"] * 1.024e-3, "peak_mb": kilobytes["VmHWM"] * 1.024e-3}
 
 

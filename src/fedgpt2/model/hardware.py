@@ -9,6 +9,7 @@ import ctypes
 import math
 import os
 import re
+import resource
 import sys
 import time
 from collections.abc import Iterator
@@ -29,6 +30,7 @@ __all__ = [
     "keep_freed_memory",
     "native_precision",
     "out_of_memory",
+    "peak_memory",
     "physical_memory",
     "prepare",
     "resolve",
@@ -185,6 +187,11 @@ def _read(path: Path) -> str:
         return path.read_text(errors="replace")
     except OSError:
         return ""
+
+
+def peak_memory() -> int:
+    """Return the most bytes of memory that this process has used so far."""
+    return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * (1 if sys.platform == "darwin" else 1024)
 
 
 def physical_memory() -> int:

@@ -111,6 +111,7 @@ def _opened(path: Path, page_bytes: int, vfs: str, journal: str) -> sqlite3.Conn
         failing.callback(db.close)
         if journal != "WAL":
             db.execute("PRAGMA locking_mode=EXCLUSIVE")  # to read an existing write-ahead log without shared memory
+        db.execute("PRAGMA fullfsync=ON")  # F_FULLFSYNC on macOS, also for checkpoints of the log; elsewhere no effect
         db.execute(f"PRAGMA page_size={page_bytes}")  # changes only a new file
         db.execute(f"PRAGMA journal_mode={journal}")
         db.execute("PRAGMA locking_mode=NORMAL")

@@ -77,6 +77,21 @@ def exclusive(folder: Path, refusal: str) -> Iterator[bool]:
         yield False
 
 
+def _flush(descriptor: int) -> None:
+    """Make a file's content survive a power cut. Raises OSError.
+
+    On macOS, fsync leaves the data in the drive's cache; F_FULLFSYNC empties that too, if the file system supports it.
+    """
+    os.fsync(descriptor)
+    if (full := getattr(fcntl, "F_FULLFSYNC", None)) is None:
+        return
+    try:
+        fcntl.fcntl(descriptor, full)
+    except OSError as error:
+        if error.errno not in (errno.ENOTSUP, errno.EOPNOTSUPP, errno.EINVAL, errno.ENOTTY):
+            raise
+
+
 _WRITE_BACK = 1 << 25  # bytes
 
 
@@ -93,7 +108,7 @@ def write_parts(path: Path, parts: Iterable[bytes | memoryview], mode: int = 0o6
                 os.posix_fadvise(file.fileno(), begun, 0, os.POSIX_FADV_DONTNEED)
                 begun = file.tell()
         if durable:
-            os.fsync(file.fileno())
+            _flush(file.fileno())
 
 
 def write_durably(path: Path, data: bytes, mode: int = 0o644) -> None:
@@ -123,7 +138,7 @@ def append_line(path: Path, line: bytes, mode: int = 0o644, *, durable: bool = T
             os.ftruncate(descriptor, os.fstat(descriptor).st_size - written)
             raise OSError(errno.ENOSPC, "no space for a whole line")
         if durable:
-            os.fsync(descriptor)
+            _flush(descriptor)
     finally:
         os.close(descriptor)
 
@@ -141,7 +156,7 @@ def fsync_folder(folder: Path) -> None:
     """Make renames inside `folder` durable."""
     descriptor = os.open(folder, os.O_RDONLY)
     try:
-        os.fsync(descriptor)
+        _flush(descriptor)
     finally:
         os.close(descriptor)
 
