@@ -1,5 +1,6 @@
 """A subnet in memory, and keys."""
 
+import bittensor_core
 import pytest
 from bittensor_core import Keypair
 
@@ -7,13 +8,26 @@ from fedgpt2.chain.subnet import Subnet
 from fedgpt2.config import Chain
 from fedgpt2.identity.signing import Signer
 
-from .fake_chain import NETUID, FakeChain
+from .fake_chain import NETUID, PLAINTEXTS, FakeChain
 
 
 @pytest.fixture(autouse=True)
 def _home(tmp_path, monkeypatch):
     """bittensor stores the symbols of tokens in the home directory."""
     monkeypatch.setenv("BTCLI_TOKEN_SYMBOLS_CACHE", str(tmp_path / "symbols.json"))
+
+
+@pytest.fixture(autouse=True)
+def _drand(monkeypatch):
+    """The fake chain learns what bittensor encrypts, so that it can reveal it."""
+    encrypt = bittensor_core.get_encrypted_commit_v2
+
+    def watched(**given):
+        commit, reveal_round = encrypt(**given)
+        PLAINTEXTS[bytes(commit)] = given["uids"], given["weights"], given["version_key"]
+        return commit, reveal_round
+
+    monkeypatch.setattr(bittensor_core, "get_encrypted_commit_v2", watched)
 
 
 @pytest.fixture(scope="session")

@@ -1,7 +1,8 @@
 """A subnet in memory that bittensor's client uses instead of a node (`bittensor.Substrate`).
 
-It has the rules of a real subnet on which this package depends: who may publish an address or set weights, and how
-often. It shows nothing about how a real chain encodes its data.
+It has the rules of a real subnet on which this package depends, as https://github.com/opentensor/subtensor had them in
+June 2026 (commit 14bc6f9): who may publish an address, a commitment or weights, and how often; the reveal of committed
+weights; permits, activity and pay at an epoch. It shows nothing about how a real chain encodes its data.
 """
 
 import asyncio
@@ -13,10 +14,14 @@ from dataclasses import dataclass, field
 from bittensor import Balance, ChainError
 from bittensor.result import ExtrinsicResult
 
-__all__ = ["NETUID", "FakeChain", "FakeNeuron"]
+__all__ = ["NETUID", "OWNER", "PLAINTEXTS", "FakeChain", "FakeNeuron"]
 
 NETUID = 7
 BLOCK_SECONDS = 12.0  # of a real chain
+RAO = 10**9
+OWNER = "coldkey of the owner"
+PLAINTEXTS = {}  # encrypted weights -> (uids, weights, version key); a real chain gets the key from drand
+_COMMITMENT_SPACE, _LEAST_SPACE = 3100, 100  # bytes of a hotkey in an epoch, and the least that a commitment takes
 
 
 @dataclass
@@ -25,10 +30,15 @@ class FakeNeuron:
 
     hotkey: str
     permit: bool = False
+    stake: float = 0.0
+    coldkey: str = "coldkey of a stranger"
     ip: int = 0
     port: int = 0
     served: int = 0  # block in which the address was last published
-    updated: int = 0  # block in which the weights were last set
+    updated: int = 0  # block in which weights were last set or committed
+    row: dict = field(default_factory=dict)  # its weights: uid -> u16
+    commitment: dict | None = None
+    space: tuple = (0, 0)  # an epoch, and the bytes of its commitments in it
 
 
 @dataclass
@@ -37,12 +47,19 @@ class FakeChain:
 
     speed: float = 0.0
     block: int = 1000
+    tempo: int = 360  # an epoch begins with each multiple
     weights_rate_limit: int = 100
     serving_rate_limit: int = 50
+    activity_cutoff: int = 5000
+    version_key: int = 0
+    max_weight: float = 1.0
+    max_validators: int = 64
+    least_stake: float = 0.0
+    owner_hotkey: str = "hotkey of the owner"
     commit_reveal: bool = False
     neurons: list = field(default_factory=list)  # by uid
-    weights: list = field(default_factory=list)  # (block, hotkey, {hotkey: u16}) of every accepted call, as it arrived
-    commits: list = field(default_factory=list)  # (block, hotkey, encrypted weights)
+    weights: list = field(default_factory=list)  # (block, hotkey, {hotkey: u16}) of all weights that were stored
+    commits: list = field(default_factory=list)  # (block, hotkey, encrypted weights) that wait for their reveal
     refused: list = field(default_factory=list)  # (name of the call, name of the error)
     hangs: bool = False  # answer nothing
     unblocked: threading.Event = field(default_factory=threading.Event)  # while it is clear, calls block their threads
@@ -51,20 +68,54 @@ class FakeChain:
     token_symbols: dict = field(default_factory=dict)
 
     def __post_init__(self):
-        self._began, self._first = time.monotonic(), self.block
+        self._began, self._first, self._epoch = time.monotonic(), self.block, self.block // self.tempo
+        self._lock = threading.Lock()
         self.unblocked.set()
 
-    def register(self, hotkey, *, permit=False):
-        """Register a hotkey with the next free uid."""
-        self.neurons.append(FakeNeuron(hotkey, permit))
+    def register(self, hotkey, *, permit=False, **more):
+        """Register a hotkey with the next free uid; with a `permit`, it has stake too, so that it keeps it."""
+        self.neurons.append(FakeNeuron(hotkey, permit, **{"stake": 1000.0 * permit, **more}))
 
     def deregister(self, hotkey):
-        """Remove a hotkey. Another one gets its uid, as on a real subnet, which is always full."""
-        self.neuron(hotkey).__init__(f"successor of {hotkey}")
+        """Remove a hotkey and the weights for it. Another one gets its uid, as on a real subnet, which is full."""
+        uid = self._uids()[hotkey]
+        self.neurons[uid] = FakeNeuron(f"successor of {hotkey}", updated=self.block)
+        for neuron in self.neurons:
+            neuron.row = {other: 0 if other == uid else weight for other, weight in neuron.row.items()}
 
     def neuron(self, hotkey):
         """The neuron of a hotkey."""
-        return next(neuron for neuron in self.neurons if neuron.hotkey == hotkey)
+        return self.neurons[self._uids()[hotkey]]
+
+    def pay(self):
+        """The share of the miners' pay that each hotkey would get at an epoch now; the rest is burned."""
+        self._advance()
+        active = [each for each in self.neurons if each.permit and each.updated + self.activity_cutoff >= self.block]
+        earned = {}
+        for uid, miner in enumerate(self.neurons):
+            votes = [(each.row.get(uid, 0) / (sum(each.row.values()) or 1), each.stake) for each in active]
+            earned[miner.hotkey] = sum(min(weight, _consensus(votes)) * stake for weight, stake in votes)
+        paid = [each.hotkey for each in self.neurons if each.coldkey != OWNER and each.hotkey != self.owner_hotkey]
+        return {hotkey: earned[hotkey] / sum(earned.values()) for hotkey in paid if earned[hotkey]}
+
+    def _uids(self):
+        return {neuron.hotkey: uid for uid, neuron in enumerate(self.neurons)}
+
+    def _advance(self):
+        """Go to the present block; at each epoch on the way, reveal the commits of the one before, and give permits."""
+        with self._lock:
+            if self.speed:
+                self.block = self._first + int((time.monotonic() - self._began) * self.speed / BLOCK_SECONDS)
+            while self._epoch < self.block // self.tempo:
+                self._epoch += 1
+                for commit in [each for each in self.commits if each[0] // self.tempo < self._epoch]:
+                    self.commits.remove(commit)
+                    if commit[1] in self._uids():
+                        self._store(self.neuron(commit[1]), *PLAINTEXTS[commit[2]])  # nobody hears of an error
+                staked = [each for each in self.neurons if each.stake and each.stake >= self.least_stake]
+                largest = sorted(staked, key=lambda each: each.stake)[-self.max_validators :]
+                for each in self.neurons:
+                    each.permit = each in largest or each.hotkey == self.owner_hotkey
 
     # --- what bittensor calls ---
 
@@ -79,8 +130,6 @@ class FakeChain:
 
     async def block_number(self):
         await self._reached()
-        if self.speed:
-            self.block = self._first + int((time.monotonic() - self._began) * self.speed / BLOCK_SECONDS)
         return self.block
 
     async def block_hash(self, block=None):
@@ -91,50 +140,59 @@ class FakeChain:
 
     async def query(self, module, item, params=None, block_hash=None):
         await self._reached()
-        uids = {neuron.hotkey: uid for uid, neuron in enumerate(self.neurons)}
         return {
-            "Uids": lambda: uids.get(params[1]),
+            "Uids": lambda: self._uids().get(params[1]),
+            "Weights": lambda: list(self.neurons[params[1]].row.items()),
+            "StakeThreshold": lambda: int(self.least_stake * RAO),
             "CommitRevealWeightsEnabled": lambda: self.commit_reveal,
             "WeightsSetRateLimit": lambda: self.weights_rate_limit,
             "LastUpdate": lambda: [neuron.updated for neuron in self.neurons],
             "MinAllowedWeights": lambda: 1,
-            "MaxWeightsLimit": lambda: 65535,
+            "MaxWeightsLimit": lambda: int(65535 * self.max_weight),
             "SubnetEpochConsensus": lambda: "Yuma",
-            "Tempo": lambda: 360,
+            "Tempo": lambda: self.tempo,
             "RevealPeriodEpochs": lambda: 1,
-            "LastEpochBlock": lambda: self.block - 10,
+            "LastEpochBlock": lambda: self._epoch * self.tempo,
             "PendingEpochAt": lambda: 0,
-            "SubnetEpochIndex": lambda: 5,
-            "BlocksSinceLastStep": lambda: 10,
+            "SubnetEpochIndex": lambda: self._epoch,
+            "BlocksSinceLastStep": lambda: self.block % self.tempo,
         }[item]()
 
     async def query_map(self, module, item, params=None, block_hash=None):
         await self._reached()
-        if item == "TokenSymbol":
-            return []
-        assert item == "Weights"
-        uids = {neuron.hotkey: uid for uid, neuron in enumerate(self.neurons)}
-        latest = {hotkey: values for _, hotkey, values in self.weights}
-        return [(uids[one], [(uids[other], value) for other, value in row.items()]) for one, row in latest.items()]
+        return {
+            "TokenSymbol": list,
+            "RevealedCommitments": list,
+            "CommitmentOf": lambda: [(each.hotkey, each.commitment) for each in self.neurons if each.commitment],
+            "Uids": lambda: list(self._uids().items()),
+            "Weights": lambda: [(uid, list(each.row.items())) for uid, each in enumerate(self.neurons) if each.row],
+        }[item]()
 
     async def runtime_call(self, api, method, params, block_hash=None):
         await self._reached()
         if method != "get_metagraph" or params != [NETUID]:
             return None
-        axons = [{"ip": each.ip, "port": each.port, "ip_type": 4} for each in self.neurons]
         return {
             "netuid": NETUID,
             "block": self.block,
-            "tempo": 360,
-            "last_step": 0,
-            "blocks_since_last_step": 0,
-            "owner_hotkey": "",
-            "owner_coldkey": "",
+            "tempo": self.tempo,
+            "last_step": self._epoch * self.tempo,
+            "blocks_since_last_step": self.block % self.tempo,
+            "owner_hotkey": self.owner_hotkey,
+            "owner_coldkey": OWNER,
             "network_registered_at": 0,
+            "weights_version": self.version_key,
+            "max_weights_limit": int(65535 * self.max_weight),
+            "activity_cutoff": self.activity_cutoff,
+            "max_validators": self.max_validators,
+            "commit_reveal_weights_enabled": self.commit_reveal,
+            "commit_reveal_period": 1,
             "hotkeys": [each.hotkey for each in self.neurons],
-            "coldkeys": [""] * len(self.neurons),
+            "coldkeys": [each.coldkey for each in self.neurons],
             "validator_permit": [each.permit for each in self.neurons],
-            "axons": axons,
+            "last_update": [each.updated for each in self.neurons],
+            "total_stake": [int(each.stake * RAO) for each in self.neurons],
+            "axons": [{"ip": each.ip, "port": each.port, "ip_type": 4} for each in self.neurons],
         }
 
     async def compose(self, call):
@@ -144,7 +202,7 @@ class FakeChain:
         return self.balance(0)
 
     async def submit(self, call, keypair, **_how):
-        await self.block_number()
+        await self._reached()
         signer = next((neuron for neuron in self.neurons if neuron.hotkey == keypair.ss58_address), None)
         error = "HotKeyNotRegisteredInSubNet" if signer is None else getattr(self, f"_{call.function}")(signer, call)
         if error:
@@ -161,25 +219,44 @@ class FakeChain:
         signer.ip, signer.port, signer.served = call.params["ip"], call.params["port"], self.block
         return ""
 
+    def _set_commitment(self, signer, call):
+        (fields,) = call.params["info"]["fields"]
+        size = sum(int(kind.removeprefix("Raw")) for each in fields for kind in each)
+        used = max(size, _LEAST_SPACE) + (signer.space[1] if signer.space[0] == self._epoch else 0)
+        if used > _COMMITMENT_SPACE:
+            return "SpaceLimitExceeded"
+        signer.commitment, signer.space = {"block": self.block, "info": {"fields": fields}}, (self._epoch, used)
+        return ""
+
     def _set_mechanism_weights(self, signer, call):
-        if error := self._update(signer):
+        if self._too_soon(signer):
+            return "SettingWeightsTooFast"
+        if error := self._store(signer, call.params["dests"], call.params["weights"], call.params["version_key"]):
             return error
-        pairs = zip(call.params["dests"], call.params["weights"], strict=True)
-        self.weights.append((self.block, signer.hotkey, {self.neurons[uid].hotkey: value for uid, value in pairs}))
+        signer.updated = self.block
         return ""
 
     def _commit_timelocked_mechanism_weights(self, signer, call):
-        if error := self._update(signer):
-            return error
-        self.commits.append((self.block, signer.hotkey, call.params["commit"]))
+        """Permit, stake and version key are checked only at the reveal; the validator counts as active at once."""
+        if self._too_soon(signer):
+            return "CommittingWeightsTooFast"
+        self.commits.append((self.block, signer.hotkey, bytes(call.params["commit"])))
+        signer.updated = self.block
         return ""
 
-    def _update(self, signer):
-        if not signer.permit:
+    def _too_soon(self, signer):
+        return signer.updated and self.block - signer.updated < self.weights_rate_limit
+
+    def _store(self, signer, uids, values, version_key):
+        owner = signer.hotkey == self.owner_hotkey
+        if signer.stake < self.least_stake and not owner:
+            return "NotEnoughStakeToSetWeights"
+        if version_key < self.version_key:
+            return "IncorrectWeightVersionKey"
+        if not (signer.permit or owner):
             return "NeuronNoValidatorPermit"
-        if signer.updated and self.block - signer.updated < self.weights_rate_limit:
-            return "SettingWeightsTooFast"
-        signer.updated = self.block
+        signer.row = dict(zip(uids, values, strict=True))
+        self.weights.append((self.block, signer.hotkey, {self.neurons[uid].hotkey: signer.row[uid] for uid in uids}))
         return ""
 
     async def _reached(self):
@@ -190,3 +267,10 @@ class FakeChain:
             await asyncio.sleep(0.05)
         if self.failure is not None:
             raise self.failure
+        self._advance()
+
+
+def _consensus(votes):
+    """The largest weight that half of the stake supports; `votes`: (weight, stake) of each validator."""
+    half = sum(stake for _, stake in votes) / 2
+    return max(least for least, _ in votes if sum(stake for weight, stake in votes if weight >= least) >= half)

@@ -10,7 +10,7 @@ from fedgpt2.identity.signing import Authenticator
 from fedgpt2.miner.program import check_network
 from fedgpt2.miner.registration import Registration, public_address
 
-from .fake_chain import NETUID
+from .fake_chain import NETUID, OWNER
 
 CONFIG = MinerConfig(axon=Axon(host="0.0.0.0"), chain=MinerChain(netuid=NETUID, network="test", axon="5.6.7.8:80"))
 
@@ -49,6 +49,14 @@ async def test_named_validators_are_the_only_ones(subnet, signers):
     authenticator.allowed = frozenset(chosen.axon.validators)
     await registered.update(await subnet.neurons())
     assert authenticator.allowed == {signers[3].hotkey}
+
+
+async def test_a_miner_of_the_owner_says_once_that_it_earns_nothing(subnet, chain, signers):
+    chain.neuron(signers[1].hotkey).coldkey, said = OWNER, []
+    registered, _ = registration(CONFIG, subnet, signers[1], said)
+    for _ in range(2):
+        await registered.update(await subnet.neurons())
+    assert sum("earns nothing" in line for line in said) == 1
 
 
 async def test_a_miner_that_is_not_registered(subnet, chain, signers):

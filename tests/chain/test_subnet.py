@@ -7,7 +7,8 @@ import pytest
 from bittensor import Client
 from bittensor.result import RpcConnectionError
 
-from fedgpt2.chain.subnet import Neuron, Subnet, check_permit, open_subnet, poll
+from fedgpt2.chain.neurons import Neuron, check_permit
+from fedgpt2.chain.subnet import Subnet, open_subnet, poll
 from fedgpt2.config import Chain
 from fedgpt2.errors import ChainError, TooEarlyError, UsageError
 
@@ -18,7 +19,7 @@ async def test_a_published_address_is_listed(subnet, chain, signers):
     await subnet.publish(signers[1], "203.0.113.5", 8091)
     listed = await subnet.neurons()
     assert listed[:2] == [
-        Neuron(0, signers[0].hotkey, None, True),
+        Neuron(0, signers[0].hotkey, None, True, stake=1000.0, permit_at=1080),
         Neuron(1, signers[1].hotkey, "203.0.113.5:8091", False),
     ]
     with pytest.raises(TooEarlyError):
@@ -49,6 +50,16 @@ async def test_weights_are_encrypted_if_the_subnet_requires_it(subnet, chain, si
     assert not chain.weights
     (commit,) = chain.commits
     assert len(commit[2]) > 100
+
+
+async def test_a_hotkey_publishes_a_few_texts_in_an_epoch(subnet, chain, signers):
+    await subnet.commit(signers[0], "older")
+    chain.block += 1
+    await subnet.commit(signers[0], "term 2 ü")
+    assert await subnet.commitments() == {signers[0].hotkey: (chain.block, "term 2 ü")}
+    chain.neuron(signers[0].hotkey).space = chain.block // chain.tempo, 3001
+    with pytest.raises(ChainError, match="SpaceLimitExceeded"):
+        await subnet.commit(signers[0], "one too many")
 
 
 async def test_errors_are_one_line(subnet, chain, signers):

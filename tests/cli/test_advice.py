@@ -55,7 +55,7 @@ def check_validator(line):
     check_names(config)
     addresses_of(config)
     if config.mirror.store:
-        open_store(config.mirror)
+        open_store(config.mirror, config.round.deadline)
 
 
 def check_miner(line):

@@ -9,9 +9,10 @@ fails or hangs cannot delay a round, and after an outage no broken connection is
 
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from fedgpt2.chain.neurons import Neuron, neurons_of
+from fedgpt2.chain.weights import ChainWeights, weights_of
 from fedgpt2.config import Chain
 from fedgpt2.errors import ChainError, TooEarlyError, UsageError, printable
 from fedgpt2.event_loop import off_loop
@@ -20,8 +21,9 @@ from fedgpt2.types import Hotkey
 
 if TYPE_CHECKING:  # bittensor is imported only where it is used, because that takes half a second
     from bittensor import Client, Substrate
+    from bittensor.metagraph import Metagraph
 
-__all__ = ["Neuron", "Subnet", "check_permit", "open_subnet", "own_neuron", "poll"]
+__all__ = ["Subnet", "open_subnet", "poll"]
 
 T = TypeVar("T")
 
@@ -29,16 +31,6 @@ _FIRST_PAUSE = 5.0  # seconds; it doubles after each poll, because a new run giv
 
 # raised by bittensor if it cannot read an answer, for example because the chain was upgraded and bittensor was not
 _UNREADABLE = (ArithmeticError, AttributeError, LookupError, RuntimeError, TypeError, ValueError)
-
-
-@dataclass(frozen=True)
-class Neuron:
-    """A hotkey that is registered on a subnet."""
-
-    uid: int  # its number on the subnet; later, another hotkey may get it
-    hotkey: Hotkey
-    axon: str | None  # the published address, IP:PORT
-    permit: bool  # whether it may act as a validator
 
 
 class Subnet:
@@ -56,24 +48,60 @@ class Subnet:
         """Return the neurons of the subnet, by ascending uid."""
 
         async def read(client: "Client") -> Sequence[Neuron]:
-            graph = await client.subnets.metagraph(self.config.netuid, commitments=False)
-            if graph is None:
-                raise ChainError("there is no such subnet")
-            return [Neuron(each.uid, Hotkey(each.hotkey), each.axon, each.validator_permit) for each in graph.neurons]
+            least_stake = await client.query(("SubtensorModule", "StakeThreshold"))
+            return neurons_of(await self._metagraph(client), int(least_stake or 0))
 
         return await self._request(read)
+
+    async def weights(self, uid: int) -> ChainWeights:
+        """Return the weights that the chain holds for the validator `uid`."""
+
+        async def read(client: "Client") -> ChainWeights:
+            graph = await self._metagraph(client)
+            row = await client.query(("SubtensorModule", "Weights"), [self.config.netuid, uid], block=graph.block)
+            return weights_of(graph, uid, {int(miner): int(weight) for miner, weight in row or ()})
+
+        return await self._request(read)
+
+    async def commitments(self) -> Mapping[Hotkey, tuple[int, str]]:
+        """Return the latest text that each registered hotkey has published with `commit`, after its block."""
+
+        async def read(client: "Client") -> Mapping[Hotkey, tuple[int, str]]:
+            found = (await client.subnets.commitments(self.config.netuid)).values()
+            return {Hotkey(each.hotkey): (each.block, each.data) for each in found if each.uid is not None}
+
+        return await self._request(read)
+
+    async def commit(self, signer: Signer, text: str) -> None:
+        """Publish a text of at most 128 bytes for the signer's hotkey; the chain allows about 30 in an epoch."""
+
+        async def submit(client: "Client") -> None:
+            from bittensor import calls
+
+            info = {"fields": [[{f"Raw{len(text.encode())}": f"0x{text.encode().hex()}"}]]}
+            call = calls.Commitments.set_commitment(self.config.netuid, info)
+            result = await client.submit_call(call, signer.keypair, signer="hotkey", wait_for_finalization=False)
+            result.raise_for_failure()
+
+        await self._request(submit)
 
     async def publish(self, signer: Signer, ip: str, port: int) -> None:
         """Publish the address of the signer's axon. Raises TooEarlyError if it was published a short time ago."""
         await self._submit("serve_axon", {"ip": ip, "port": port}, signer)
 
-    async def set_weights(self, signer: Signer, weights: Mapping[int, float]) -> None:
+    async def set_weights(self, signer: Signer, weights: Mapping[int, float], version_key: int = 0) -> None:
         """Set the signer's weights, uid -> weight; only their ratios matter, and not all may be 0.
 
         Bittensor scales them so that the largest becomes 65535, and encrypts them if the subnet requires it. Raises
         TooEarlyError, before anything is signed, if the subnet's rate limit does not allow new weights yet.
         """
-        await self._submit("set_weights", {"weights": dict(weights)}, signer)
+        await self._submit("set_weights", {"weights": dict(weights), "version_key": version_key}, signer)
+
+    async def _metagraph(self, client: "Client") -> "Metagraph":
+        graph = await client.subnets.metagraph(self.config.netuid, commitments=False)
+        if graph is None:
+            raise ChainError("there is no such subnet")
+        return graph
 
     async def _submit(self, operation: str, arguments: Mapping[str, Any], signer: Signer) -> None:
         """Sign and submit an operation of bittensor; return once it is in a block."""
@@ -125,20 +153,6 @@ def open_subnet(config: Chain) -> Subnet | None:
     except ValueError as error:
         raise UsageError(f"--chain.network: {error}") from error
     return Subnet(config)
-
-
-def own_neuron(neurons: Sequence[Neuron], hotkey: Hotkey) -> Neuron:
-    """Return the neuron of `hotkey`. Raises ChainError if it is not registered."""
-    for neuron in neurons:
-        if neuron.hotkey == hotkey:
-            return neuron
-    raise ChainError(f"hotkey {hotkey} is not registered; docs/subnet.md says how, without paying real money")
-
-
-def check_permit(neurons: Sequence[Neuron], hotkey: Hotkey) -> None:
-    """Raise ChainError if `hotkey` is not registered, or may not act as a validator."""
-    if not own_neuron(neurons, hotkey).permit:
-        raise ChainError(f"hotkey {hotkey} has no validator permit, so miners refuse its orders; it needs more stake")
 
 
 async def poll(

@@ -6,7 +6,8 @@ from functools import partial
 from aiohttp import web
 
 from fedgpt2 import event_loop
-from fedgpt2.chain.subnet import Neuron, open_subnet, own_neuron
+from fedgpt2.chain.neurons import BURNED, Neuron, own_neuron
+from fedgpt2.chain.subnet import open_subnet
 from fedgpt2.config import Chain, MinerConfig
 from fedgpt2.config.network import is_loopback
 from fedgpt2.data.pages import PageSource, Pool
@@ -55,8 +56,7 @@ async def _check(config: MinerConfig, processes: Processes | None, report: Repor
         in_use = "is in use by another miner with this hotkey; choose another --wallet.hotkey"
         await check_folder(report, config.run.dir, keypair.ss58_address, in_use)
         if config.chain.netuid:
-            looking_up = _look_up(config.chain, Hotkey(keypair.ss58_address))
-            await report.check("subnet", looking_up, lambda neuron: f"the hotkey is registered with uid {neuron.uid}")
+            await _check_subnet(report, config.chain, Hotkey(keypair.ss58_address))
     port = None
     if config.validator and keypair:
         await report.check("validator", _connect(Signer(keypair), config.validator), "{} accepts this miner".format)
@@ -78,6 +78,12 @@ def _settings(config: MinerConfig) -> str:
         f"the validators of subnet {config.chain.netuid}" if config.chain.netuid else "every validator on this machine"
     )
     return f"accepts {accepted or others}"
+
+
+async def _check_subnet(report: Report, chain: Chain, hotkey: Hotkey) -> None:
+    neuron = await report.check("subnet", _look_up(chain, hotkey), "the hotkey is registered with uid {0.uid}".format)
+    if neuron and neuron.burned:
+        report.add("pay", f"this miner earns nothing: {BURNED}", Severity.NOTE)
 
 
 async def _look_up(chain: Chain, hotkey: Hotkey) -> Neuron:

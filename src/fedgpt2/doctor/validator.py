@@ -8,7 +8,8 @@ from dataclasses import replace
 from functools import partial
 
 from fedgpt2 import event_loop
-from fedgpt2.chain.subnet import check_permit, open_subnet
+from fedgpt2.chain.neurons import BURNED, Neuron, check_permit
+from fedgpt2.chain.subnet import open_subnet
 from fedgpt2.config import Chain, MirrorStore, ValidatorConfig, path_of
 from fedgpt2.config.profiles import with_profile
 from fedgpt2.data.pages import Manifest, Pool
@@ -81,7 +82,7 @@ async def _check(config: ValidatorConfig, stored: str, stop: Stop, report: Repor
     loopback = bool(addresses) and all(address.loopback for address in addresses or ()) and not config.chain.netuid
     keypair = await check_wallet(report, config.wallet, create=loopback)
     if config.chain.netuid and keypair and addresses is not None:
-        looking_up = _look_up(config, Hotkey(keypair.ss58_address), addresses)
+        looking_up = _look_up(report, config, Hotkey(keypair.ss58_address), addresses)
         listed = await report.check("subnet", looking_up, lambda found: f"lists {many(len(found), 'miner')}")
         # from here on, the checks and the trial use these addresses, but not the chain
         given = (*config.axons.addresses, *(f"{address.hotkey}@{address}" for address in listed or ()))
@@ -103,19 +104,25 @@ def _settings(config: ValidatorConfig) -> list[Address]:
     if config.run.scalars:
         check_library(config.run.scalars)
     if config.mirror.store:
-        open_store(config.mirror)
+        open_store(config.mirror, config.round.deadline)
     return addresses_of(config)
 
 
-async def _look_up(config: ValidatorConfig, hotkey: Hotkey, named: Sequence[Address]) -> list[Address]:
+async def _look_up(report: Report, config: ValidatorConfig, hotkey: Hotkey, named: Sequence[Address]) -> list[Address]:
     """Return the addresses of the other miners on the subnet. Raises ChainError, UsageError or NoMinersError."""
     subnet = await off_loop(open_subnet, config.chain)
     neurons = await subnet.neurons() if subnet else ()
     check_permit(neurons, hotkey)
+    _check_pay(report, neurons)
     found = list(miners_on(neurons, hotkey, named))
     if not found and not named:
         raise NoMinersError(f"no miner has published its address on {subnet}; start miners first")
     return found
+
+
+def _check_pay(report: Report, neurons: Sequence[Neuron]) -> None:
+    if uids := [str(each.uid) for each in neurons if each.burned and each.axon and not each.permit]:
+        report.add("pay", f"the miners with uid {', '.join(uids)} earn nothing: {BURNED}", Severity.NOTE)
 
 
 def _read_text(config: ValidatorConfig) -> Manifest:

@@ -7,9 +7,11 @@ the validator sends the blob itself.
 
 import asyncio
 import math
+import os
+import re
 import time
 from collections.abc import Callable, Iterable, Sequence
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, cast
 
 from aiohttp import ClientError, ClientSession
 
@@ -20,13 +22,19 @@ from fedgpt2.link.client import open_session
 from fedgpt2.protocol.messages import Order
 
 if TYPE_CHECKING:
-    from obstore.store import ObjectStore
+    from obstore.store import ClientConfig, ObjectStore
 
 __all__ = ["Downloader", "Mirror", "open_store"]
 
 _PAUSE_SECONDS = 600.0  # after a failure, mirrors are not used for so long
 _RETRIES = 3  # of a request to the store
 _PARTIAL = 206
+_PREFIXES = {"s3": "AWS", "s3a": "AWS", "https": "AWS", "gs": "GOOGLE"}  # of a store's variables; else AZURE
+_CLIENT_OPTIONS = re.compile(
+    r"ALLOW_(HTTP|INVALID_CERTIFICATES)|(CONNECT_|READ_|POOL_IDLE_)?TIMEOUT|PROXY_(URL|CA_CERTIFICATE|EXCLUDES)"
+    r"|HTTP[12]_ONLY|HTTP2_KEEP_ALIVE_(INTERVAL|TIMEOUT|WHILE_IDLE)|POOL_MAX_IDLE_PER_HOST|RANDOMIZE_ADDRESSES"
+    r"|DEFAULT_CONTENT_TYPE|USER_AGENT"
+)
 
 
 class Mirror:
@@ -85,8 +93,12 @@ class Mirror:
         self._held -= old
 
 
-def open_store(config: MirrorStore) -> "ObjectStore":
-    """Open the store that `--mirror.store` names. Raises UsageError if the settings are unusable."""
+def open_store(config: MirrorStore, seconds: float) -> "ObjectStore":
+    """Open the store that `--mirror.store` names. Raises UsageError if the settings are unusable.
+
+    `seconds`: time limit of a request. It must be that of the whole copy, because twelve parts of 5 MB share the link:
+    with obstore's default of 30 s, every upload would fail below 17 Mbit/s.
+    """
     if not config.url.startswith(("http://", "https://")):
         raise UsageError("--mirror.store needs --mirror.url, the http:// or https:// address of the same files")
     try:
@@ -97,9 +109,17 @@ def open_store(config: MirrorStore) -> "ObjectStore":
     try:
         if config.store.startswith("file:"):
             return LocalStore.from_url(config.store, mkdir=True)
-        return from_url(config.store, retry_config={"max_retries": _RETRIES})
+        options = cast("ClientConfig", {"timeout": f"{math.ceil(seconds * 1000)}ms", **_client_options(config.store)})
+        return from_url(config.store, client_options=options, retry_config={"max_retries": _RETRIES})
     except (BaseError, OSError, ValueError) as error:
         raise UsageError(f"--mirror.store {config.store}: {str(error).partition(chr(10))[0]}") from error
+
+
+def _client_options(store: str) -> dict[str, str]:
+    """Return the environment's options for HTTP, such as AWS_ALLOW_HTTP; obstore drops them if it is given any."""
+    prefix = _PREFIXES.get(store.partition(":")[0], "AZURE")
+    named = {name.partition("_")[2]: value for name, value in os.environ.items() if name.startswith(f"{prefix}_")}
+    return {name.lower(): value for name, value in named.items() if _CLIENT_OPTIONS.fullmatch(name)}
 
 
 class Downloader:

@@ -5,7 +5,8 @@ import socket
 from collections.abc import Callable, Sequence
 from ipaddress import ip_address
 
-from fedgpt2.chain.subnet import Neuron, Subnet, own_neuron
+from fedgpt2.chain.neurons import BURNED, Neuron, own_neuron
+from fedgpt2.chain.subnet import Subnet
 from fedgpt2.config import MinerConfig
 from fedgpt2.config.network import is_loopback
 from fedgpt2.errors import ChainError, UsageError
@@ -47,6 +48,7 @@ class Registration:
         self._authenticator = authenticator
         self._port = port
         self._say = say
+        self._burned = False
 
     async def update(self, neurons: Sequence[Neuron]) -> None:
         """Accept the validators among `neurons`; publish the miner's address if it differs from the published one.
@@ -55,9 +57,12 @@ class Registration:
         """
         if not self._config.axon.validators:
             self._authenticator.allowed = frozenset(neuron.hotkey for neuron in neurons if neuron.permit)
-        published = own_neuron(neurons, self._signer.hotkey).axon
+        own = own_neuron(neurons, self._signer.hotkey)
+        if own.burned and not self._burned:
+            self._say(f"{self._subnet}: this miner earns nothing: {BURNED}")
+        self._burned = own.burned
         addresses = await self._addresses()
-        if published not in [str(address) for address in addresses]:
+        if own.axon not in [str(address) for address in addresses]:
             await self._subnet.publish(self._signer, addresses[0].host, addresses[0].port)
             public = ip_address(addresses[0].host).is_global
             hint = "" if public else "; it is a private one: name the public one with --chain.axon"

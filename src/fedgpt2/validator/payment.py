@@ -1,9 +1,12 @@
 """On a subnet: find the miners that are registered there, and set the weights by which the chain pays them."""
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 
-from fedgpt2.chain.subnet import Neuron, Subnet, check_permit
+from fedgpt2.chain.neurons import Neuron, check_permit, own_neuron
+from fedgpt2.chain.subnet import Subnet
+from fedgpt2.chain.weights import ChainWeights
 from fedgpt2.errors import TooEarlyError, UsageError
 from fedgpt2.identity.signing import Signer
 from fedgpt2.link.client import Address, parse
@@ -13,14 +16,11 @@ from fedgpt2.types import Hotkey
 from fedgpt2.validator.context import RankingState
 from fedgpt2.validator.discovery import Discovery
 
-__all__ = ["Payment", "miners_on"]
+__all__ = ["PayWeights", "Payment", "miners_on"]
 
 
 class Payment:
-    """Keeps the addresses of the miners and the validator's weights current.
-
-    It runs beside the rounds, and reads the newest ranking when the subnet's rate limit allows new weights.
-    """
+    """Keeps the addresses of the miners and the validator's weights current. It runs beside the rounds."""
 
     def __init__(
         self,
@@ -32,31 +32,73 @@ class Payment:
         notice: Callable[[str], None],
     ) -> None:
         """`named`: addresses of `--axons`; these miners take part whether they are on the subnet or not."""
-        self._subnet = subnet
-        self._signer = signer
+        self._hotkey = signer.hotkey
         self._named = named
         self._discovery = discovery
-        self._ranking = ranking
-        self._notice = notice
-        self._paid = 0  # last round whose ranking was set as weights
+        self._weights = PayWeights(subnet, signer, ranking, notice)
 
     async def update(self, neurons: Sequence[Neuron]) -> None:
-        """Connect the miners among `neurons`, and set new weights if there are any.
+        """Connect the miners among `neurons`, and set the weights. Raises as `PayWeights.update`."""
+        self._discovery.follow([*self._named, *miners_on(neurons, self._hotkey, self._named)])
+        await self._weights.update(neurons)
+
+
+@dataclass(frozen=True)
+class _Sent:
+    """Weights that the chain has accepted, but does not show yet."""
+
+    round: int
+    weights: Mapping[Hotkey, float]
+    due: int  # block from which they must show
+
+
+class PayWeights:
+    """Sets the pay of the newest ranking as the validator's weights, and reads them back."""
+
+    def __init__(self, subnet: Subnet, signer: Signer, ranking: RankingState, notice: Callable[[str], None]) -> None:
+        self._subnet = subnet
+        self._signer = signer
+        self._ranking = ranking
+        self._notice = notice
+        self._paid = 0  # last round whose ranking was sent
+        self._sent: list[_Sent] = []  # oldest first
+
+    async def update(self, neurons: Sequence[Neuron]) -> None:
+        """Send the weights if they are new, lost or about to expire, and the subnet's rate limit allows it.
 
         Raises ChainError, also if the validator is not registered or has no permit.
         """
-        self._discovery.follow([*self._named, *miners_on(neurons, self._signer.hotkey, self._named)])
         check_permit(neurons, self._signer.hotkey)
-        with suppress(TooEarlyError):
-            await self._set_weights({neuron.hotkey: neuron.uid for neuron in neurons})
-
-    async def _set_weights(self, uids: dict[Hotkey, int]) -> None:
+        uid, uids = own_neuron(neurons, self._signer.hotkey).uid, {each.hotkey: each.uid for each in neurons}
+        held = await self._read_back(uid)
         table = self._ranking.table
-        weights = {uids[line.hotkey]: line.weight for line in ranks(table) if line.weight and line.hotkey in uids}
-        if table.round > self._paid and weights:
-            await self._subnet.set_weights(self._signer, weights)
+        weights = {line.hotkey: line.weight for line in ranks(table) if line.weight and line.hotkey in uids}
+        if not weights or (table.round <= self._paid and not held.aged):
+            return
+        with suppress(TooEarlyError):
+            await self._subnet.set_weights(self._signer, {uids[key]: weights[key] for key in weights}, held.version_key)
             self._paid = table.round
-            self._notice(f"{self._subnet}: set the weights of {many(len(weights), 'miner')} after round {table.round}")
+            self._sent.append(_Sent(table.round, weights, held.block + held.delay))
+            if held.delay:
+                due = f"the chain reveals them by block {self._sent[-1].due}"
+                self._notice(f"{self._subnet}: committed the weights after round {table.round}; {due}")
+            else:
+                await self._read_back(uid)
+
+    async def _read_back(self, uid: int) -> ChainWeights:
+        """Read the validator's weights; report those that have arrived, and those that are lost."""
+        held = await self._subnet.weights(uid)
+        if arrived := [index for index, sent in enumerate(self._sent) if held.shows(sent.weights)]:
+            sent, self._sent = self._sent[arrived[-1]], self._sent[arrived[-1] + 1 :]
+            self._notice(
+                f"{self._subnet}: set the weights of {many(len(sent.weights), 'miner')} after round {sent.round}"
+            )
+        if lost := [sent for sent in self._sent if sent.due <= held.block]:
+            self._sent, self._paid = [sent for sent in self._sent if sent.due > held.block], 0
+            self._notice(
+                f"{self._subnet}: the chain has dropped the weights after round {lost[-1].round}; sending anew"
+            )
+        return held
 
 
 def miners_on(neurons: Sequence[Neuron], validator: Hotkey, named: Sequence[Address]) -> Iterator[Address]:

@@ -4,7 +4,6 @@
 """
 
 import contextlib
-import resource
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import replace
@@ -32,7 +31,7 @@ from fedgpt2.link.client import Address, open_session, parse, require_pins
 from fedgpt2.link.mirror import Mirror, open_store
 from fedgpt2.link.ports import reachable
 from fedgpt2.link.reverse import Invitation, ReverseListener, ValidatorAddress
-from fedgpt2.model.hardware import device_errors, prepare
+from fedgpt2.model.hardware import device_errors, peak_memory, prepare
 from fedgpt2.observe.observer import Observer, RunEnd, RunStart
 from fedgpt2.observe.text import announced, report_progress
 from fedgpt2.pretrained.folder import initial_weights, sized
@@ -155,7 +154,7 @@ def run_end(ctx: RunContext) -> RunEnd:
     return RunEnd(
         run_dir=str(ctx.directory.path),
         rounds=ctx.directory.ledger.last_round(),
-        peak_mb=resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 1024,
+        peak_mb=peak_memory() / 2**20,
     )
 
 
@@ -173,7 +172,7 @@ async def run_validator(
     addresses = addresses_of(config)
     check_names(config)
     if config.mirror.store:
-        open_store(config.mirror)  # raises UsageError before the text is read
+        open_store(config.mirror, config.round.deadline)  # raises UsageError before the text is read
     subnet = subnet or await off_loop(open_subnet, config.chain)
     try:
         async with announced("loading the model", observer.waiting):
@@ -239,7 +238,7 @@ async def _train_on(
                 building = off_loop(build_context, config, directory, training, corpus, signer, collector, report, stop)
                 ctx = await until_stopped(stop, building)
                 if config.mirror.store:
-                    store, limit = open_store(config.mirror), config.round.deadline
+                    store, limit = open_store(config.mirror, config.round.deadline), config.round.deadline
                     mirror = Mirror(store, config.mirror.url, directory.run_id, limit, observer.notice)
                     ctx = replace(ctx, mirror=mirror)
                 start = await off_loop(run_start, ctx, [str(address) for address in addresses], done)
