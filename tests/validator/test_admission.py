@@ -197,3 +197,60 @@ def test_an_answer_in_a_substitute_codec_is_rounded_to_that_of_the_run() -> None
     codec.round_trip(int4, SCHEMA, values)
     assert torch.equal(admitted.gradient.values, values)
     assert admitted.gradient.norm == pytest.approx(float(values.norm()))
+
+
+WIDE = ModelShape(n_layer=1, n_head=1, n_embd=8, block_size=4, vocab_size=1500)
+WIDE_D = codec.decoded_bytes(WIDE.schema()) // 4
+
+
+def encoded(name, seed, scale=1.0, usual=None):
+    """The answer of the miner `seed` in the codec `name`, and the values that it decodes to."""
+    which, schema = codec.get(name, "gradient"), WIDE.schema()
+    values = scale * torch.randn(WIDE_D, generator=torch.Generator().manual_seed(seed))
+    body, sent = which.encode(schema, values.clone()), result(torch.ones(D), f"miner {seed}")
+    blob = BlobRef(digest=f"{seed:064}", length=LENGTH, codec=name)
+    layout = which.open(body.header[8:], schema, body.data.nbytes)
+    issued = replace(sent.issued, order=order(model=WIDE, answer_codecs=(usual or name,)))
+    codec.round_trip(which, schema, values)
+    return replace(
+        sent, issued=issued, received=ReceivedContribution(contribution(blob=blob), layout, body.data)
+    ), values
+
+
+@pytest.mark.parametrize("vectors", [0, 1, 2, 3])
+def test_sparse_gradients_share_the_vectors_of_the_device_and_take_eight_bytes_an_entry_on_the_host(vectors):
+    names = ["top512", "top64", "fp32", "top512", "top512", "top512", "top32"]
+    results, sent = zip(*(encoded(name, seed) for seed, name in enumerate(names)), strict=True)
+    rows, pool, leased = dict(enumerate(torch.zeros(vectors, WIDE_D))), MemoryPool(), []
+    verdicts = admit(results, Limits(), lambda name, size: leased.append(size) or pool.lease(name, size), rows=rows.get)
+    for verdict, values in zip(verdicts, sent, strict=True):
+        gradient, views = verdict.gradient, FlatState(WIDE.schema(), values).views
+        assert gradient.values.to_dense().equal(values)
+        assert gradient.norm == pytest.approx(float(values.norm()))
+        assert (len(gradient.tensors), list(gradient.tensors)) == (len(views), list(views))
+        assert all(gradient.tensors[name].equal(view) for name, view in views.items())
+        assert gradient.matrix("wte.weight")[::3].equal(views["wte.weight"][::3])
+    entries = [int(values.count_nonzero()) for values in sent]
+    on_host = {0: [0, 1, 3, 4, 5, 6], 1: [5, 6], 2: [5, 6], 3: []}[vectors]
+    assert leased == [8 * entries[i] for i in on_host]
+
+
+def test_sparse_gradients_are_refused_for_the_same_reasons():
+    results = [encoded("top64", seed, scale)[0] for seed, scale in ((0, 1.0), (1, math.nan), (2, 1e30), (0, 1.0))]
+    verdicts = admit(results, Limits(), MemoryPool().lease)
+    assert [reason(verdict) for verdict in verdicts] == [None, "non_finite", "norm_bound", "duplicate"]
+    results[0].received.data[:] = bytes(results[0].received.data.nbytes)
+    assert isinstance(admit(results[:1], Limits(), MemoryPool().lease)[0].failure, MinerFault)
+
+
+def test_a_sparse_substitute_is_rounded_too():
+    sent, values = encoded("top512", 0, usual="top32")
+    codec.round_trip(codec.get("top32", "gradient"), WIDE.schema(), values)
+    assert admit([sent], Limits(), MemoryPool().lease)[0].gradient.values.to_dense().equal(values)
+
+
+def test_a_codec_may_send_no_entry(monkeypatch):
+    sent, _ = encoded("top64", 0)
+    monkeypatch.setattr(type(codec.sparse("top64")), "entries", lambda *_: (torch.arange(0), torch.zeros(0)))
+    (verdict,) = admit([sent], Limits(), MemoryPool().lease)
+    assert (verdict.gradient.norm, verdict.gradient.values.to_dense().any()) == (0.0, False)

@@ -7,9 +7,11 @@ import pytest
 import torch
 
 from fedgpt2.aggregation import history
+from fedgpt2.aggregation.foreign import excesses
 from fedgpt2.aggregation.gram import norm
 from fedgpt2.aggregation.pipeline import RULES, Pipeline
 from fedgpt2.aggregation.rules import PlainFunction
+from fedgpt2.aggregation.sparse import matrix
 from fedgpt2.config import Codec, Model, Ranking, ValidatorConfig
 from fedgpt2.errors import DeviceError
 from fedgpt2.model.factors import matrices_of, token_factors
@@ -23,6 +25,7 @@ from fedgpt2.validator.device_memory import PINNED_BODIES, Contributions, workin
 from fedgpt2.validator.matching import token_matches, whiten
 from fedgpt2.validator.scoring import inner
 from fedgpt2.validator.training import Training
+from tests.aggregation.test_sparse import TOKENS, WIDTH, assert_near, drawn
 from tests.gpu import second_device
 from tests.gpu.isolated import isolated
 
@@ -58,6 +61,23 @@ def test_projections_and_inner_products_are_those_of_the_cpu(kind):
     torch.testing.assert_close(history.project(mixed, b"k" * 32), history.project(rows, b"k" * 32))
     assert np.abs(inner(mixed, 2) - inner(rows, 2)).max() < 1e-6 * D
     assert inner([row * 1e25 for row in mixed], 1) == pytest.approx(inner([row * 1e25 for row in rows], 1))
+
+
+@kinds
+@isolated
+def test_sparse_rows_give_the_results_of_the_cpu_wherever_they_are(kind):
+    second_device.install(kind=kind)
+    rng = np.random.default_rng(0)
+    rows = [drawn(rng, count) for count in (3000, 0, 2000, 4000, 2500, 3500)]
+    rows[3], rows[5], size = rows[3].to_dense(), rows[5].to_dense(), len(rows[0])
+    mixed, texts = [*(row.to(kind) for row in rows[:-2]), *rows[-2:]], list(rng.integers(TOKENS, size=(6, 2, 30)))
+    for name in ("default", "mean", "nnm_median"):
+        wanted, found = torch.empty(size), torch.empty(size, device=kind)
+        assert_near(RULES[name](mixed, None, 1, found).weights, RULES[name](rows, None, 1, wanted).weights)
+        assert_near(found.cpu(), wanted)
+    assert_near(history.project(mixed, b"k" * 32), history.project(rows, b"k" * 32))
+    assert_near(inner(mixed, 4), inner(rows, 4))
+    assert_near(*(excesses([matrix(row, WIDTH) for row in each], texts) for each in (mixed, rows)))
 
 
 @kinds

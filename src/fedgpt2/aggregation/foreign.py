@@ -23,11 +23,12 @@ from numpy.typing import NDArray
 from torch import Tensor
 from torch.nn.functional import normalize
 
+from fedgpt2.aggregation.sparse import Matrix, row_norms
 from fedgpt2.model.state import device_of
 
 __all__ = ["excesses", "foreign"]
 
-Embedding = Float32[Tensor, "v c"]
+Embedding = Matrix  # [v, c]
 Text = Shaped[np.ndarray, "_windows _tokens"]
 
 _ALONG = 0.1  # cosine with m below which a row counts; at random weights, hidden states have little in common
@@ -66,7 +67,7 @@ def _mean_of_absent(rows: Embedding, text: Text) -> Float32[Tensor, " c"]:
 
 def _excess(rows: Embedding, text: Text, frequency: NDArray[np.float64], hidden: Tensor) -> Float32[Tensor, ""]:
     allowed = torch.from_numpy((_counts(text, len(rows)) + frequency * text.size + _ABSENT).astype(np.float32))
-    lengths = torch.linalg.vector_norm(rows, dim=1)
+    lengths = row_norms(rows)
     unit = torch.linalg.vector_norm(lengths).clamp(min=_TINY) / text.size**0.5
     excess: Tensor = ((_ALONG * lengths - rows @ hidden) / allowed.to(rows.device)).amax() / unit
     return excess

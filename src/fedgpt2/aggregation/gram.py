@@ -9,16 +9,17 @@ Letters: n contributions, d parameters, m linear combinations of the contributio
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from itertools import product
 
 import numpy as np
 import torch
-from jaxtyping import Float32
 from numpy.typing import NDArray
 from torch import Tensor
 
+from fedgpt2.aggregation.sparse import Row, Sparse, by_form, partial_grams
 from fedgpt2.model.state import blocks, device_norm, device_of, sum_products
 
-__all__ = ["Float64", "Mixtures", "gram", "median", "norm"]
+__all__ = ["Float64", "Mixtures", "gram", "inner_products", "median", "norm"]
 
 Float64 = NDArray[np.float64]
 
@@ -98,15 +99,18 @@ def median(values: Float64) -> Float64:
 _NORM_BLOCK = 1 << 18  # values whose squares `norm` sums in fp32
 _LARGEST = 50  # rows with norms above 2^50 are scaled down, so that squares stay far below fp32's 2^128
 _COMMON = 40  # all rows are scaled if their typical norm is outside 2^-40 to 2^40, so that fp32 squares keep precision
+_DENSE_VALUES = 1 << 25  # of all rows together, where sparse rows are made dense part by part
 _NEAR = 0.1  # if distances are below this fraction of the typical norm, a row becomes the centre r (see `Mixtures`)
 
 
-def norm(row: Float32[Tensor, " d"]) -> float:
+def norm(row: Row) -> float:
     """Compute the Euclidean norm with relative error below 1e-5; NaN or infinite if a value is.
 
     Squares are summed in fp32 within a block and in float64 across blocks. If fp32 overflows or underflows, all is
     computed again in float64.
     """
+    if isinstance(row, Sparse):
+        return row.norm()
     if row.device.type != "cpu":
         return device_norm(row)
     parts = torch.split(row, _NORM_BLOCK)
@@ -116,7 +120,7 @@ def norm(row: Float32[Tensor, " d"]) -> float:
     return float(np.sqrt(total))
 
 
-def gram(rows: Sequence[Float32[Tensor, " d"]], norms: Sequence[float]) -> Mixtures:
+def gram(rows: Sequence[Row], norms: Sequence[float]) -> Mixtures:
     """Compute the inner products of `rows`, given their `norms`. Each row is on the device or on the host.
 
     The first pass uses the origin as centre r (see `Mixtures`). If the rows turn out to be nearly equal, a second pass
@@ -129,12 +133,12 @@ def gram(rows: Sequence[Float32[Tensor, " d"]], norms: Sequence[float]) -> Mixtu
     if not len(rows) or len(rows) != len(lengths) or not np.isfinite(lengths).all():
         raise ValueError(f"need rows and a finite norm of each, got {len(rows)} rows and norms {list(norms)}")
     scales = _scales(lengths)
-    mixtures = _unmixed(_products(rows, scales), scales)
+    mixtures = _unmixed(inner_products(rows, len(rows), scales), scales)
     spread = median(mixtures.distances())
     central = int(np.argmin(spread))
-    if spread[central] >= _NEAR * median(lengths):
+    if len(rows) == 1 or spread[central] >= _NEAR * median(lengths):
         return mixtures
-    return _unmixed(_products(rows, scales, central), scales, central)
+    return _unmixed(_centred_products(rows, scales, central), scales, central)
 
 
 def _scales(norms: Float64) -> Float64:
@@ -148,7 +152,7 @@ def _scales(norms: Float64) -> Float64:
 
 
 def _unmixed(products: Float64, scales: Float64, centre: int | None = None) -> Mixtures:
-    """Return `Mixtures` whose vectors y are the rows themselves; `products`: the result of `_products`."""
+    """Return `Mixtures` whose vectors y are the rows themselves; `products`: about the origin or the `centre`."""
     if not np.isfinite(products).all():
         raise ValueError("a row holds NaN or Inf although its norm is finite")
     inner = np.zeros((len(scales) + 1, len(scales) + 1))
@@ -160,23 +164,54 @@ def _unmixed(products: Float64, scales: Float64, centre: int | None = None) -> M
     return Mixtures(inner, scales, np.diag(1.0 / scales))
 
 
-def _products(rows: Sequence[Tensor], scales: Float64, centre: int | None = None) -> Float64:
-    """Compute Z Z^T, [n, n], the inner products of the scaled rows or, with a `centre`, of their differences from it.
+def inner_products(
+    rows: Sequence[Row], first: int, scales: Float64 | None = None, dtype: torch.dtype = torch.float32
+) -> Float64:
+    """Compute the inner products of `rows[:first]` with all rows, [first, n]; each row is multiplied by its scale.
 
-    Without a `centre`, the rows of Z are x_i = scales[i] rows[i]. With centre c, they are x_i - x_c. Row c would
-    then be zero, so it holds x_c instead. This avoids a further row for x_c (16 rows multiply twice as fast as 17).
-    The rows are read in blocks that fit the cache. Sums across blocks are in float64.
+    Sums are in `dtype` within a block, for two sparse rows always in fp32, and in float64 across blocks.
     """
-    return sum_products(torch.bmm(block, block.mT) for block in _centred(rows, scales, centre))
+    (dense, sparse), found = by_form(rows), np.zeros((first, len(rows)))
+    scales = np.ones(len(rows)) if scales is None else scales
+    sparse = {i: row if scales[i] == 1.0 else row * float(scales[i]) for i, row in sparse.items()}
+    if leading := [i for i in dense if i < first]:
+        scaled = _scaled_blocks([*dense.values()], scales[[*dense]], dtype)
+        products = (torch.bmm(block[:, : len(leading)].contiguous(), block.mT) for block in scaled)
+        found[np.ix_(leading, [*dense])] = sum_products(products)
+    if leading := [i for i in sparse if i < first]:
+        among = sum_products(partial_grams([*sparse.values()], device_of(rows)))
+        found[np.ix_(leading, [*sparse])] = ((among + among.T) / 2)[: len(leading)]
+    for i, j in (pair for pair in product(dense, sparse) if min(pair) < first):
+        pair = _scaled_blocks([sparse[j].opposite(dense[i]), sparse[j].values], np.array([scales[i], 1.0]), dtype)
+        value = sum_products(torch.bmm(block[:, :1], block[:, 1:].mT) for block in pair).item()
+        found[i : i + 1, j] = found[j : j + 1, i] = value  # a slice beyond `first` is empty
+    return found
 
 
-def _centred(rows: Sequence[Tensor], scales: Float64, centre: int | None) -> Iterator[Tensor]:
-    """Yield the blocks of Z; see `_products`."""
-    factors = None if (scales == 1.0).all() else torch.from_numpy(scales).float()[:, None].to(device_of(rows))
-    for block in blocks(rows):
+def _centred_products(rows: Sequence[Row], scales: Float64, centre: int) -> Float64:
+    """Compute Z Z^T, [n, n], the inner products of the differences of the scaled rows x_i from the row c, `centre`.
+
+    The rows of Z are x_i - x_c. Row c would be zero, so it holds x_c instead. This avoids a further row for x_c (16
+    rows multiply twice as fast as 17). Sparse rows are made dense for this, in parts: gradients on different text are
+    never so nearly equal if only their largest values are sent.
+    """
+    size = max(1, _DENSE_VALUES // len(rows)) if by_form(rows)[1] else len(rows[0])
+    parts = ([part.to_dense() for part in each] for each in zip(*(row.split(size) for row in rows), strict=True))
+    centred = (_centred(block, centre) for each in parts for block in _scaled_blocks(each, scales))
+    return sum_products(torch.bmm(block, block.mT) for block in centred)
+
+
+def _centred(block: Tensor, centre: int) -> Tensor:
+    block[:, :centre].sub_(block[:, centre : centre + 1])
+    block[:, centre + 1 :].sub_(block[:, centre : centre + 1])
+    return block
+
+
+def _scaled_blocks(rows: Sequence[Tensor], scales: Float64, dtype: torch.dtype = torch.float32) -> Iterator[Tensor]:
+    """Yield the `blocks` of the rows, which fit the cache, with each row multiplied by its scale."""
+    factors = None if (scales == 1.0).all() else torch.from_numpy(scales).float()[:, None]
+    for block in blocks(rows, dtype):
         if factors is not None:
+            factors = factors.to(block.device)
             block *= factors
-        if centre is not None:
-            block[:, :centre].sub_(block[:, centre : centre + 1])
-            block[:, centre + 1 :].sub_(block[:, centre : centre + 1])
         yield block

@@ -14,6 +14,7 @@ Letters: n contributions, d parameters, k = 4,096 values of a projection.
 
 import math
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from functools import lru_cache
 
 import numpy as np
@@ -24,6 +25,7 @@ from torch import Tensor
 
 from fedgpt2.aggregation.gram import gram, norm
 from fedgpt2.aggregation.rules import GeometricMedian
+from fedgpt2.aggregation.sparse import Row, Sparse, by_form
 from fedgpt2.model.state import device_of
 from fedgpt2.types import Hotkey
 
@@ -44,21 +46,38 @@ _BLOCK = 1 << 16  # parameters projected at a time, so that signs and sums stay 
 _DEVICE_SUMS = 1 << 24  # values of all sums on other devices: many, for fewer kernel launches
 
 
-def project(rows: Sequence[Float32[Tensor, " d"]], key: bytes) -> Float32[Tensor, "n k"]:
+def project(rows: Sequence[Row], key: bytes) -> Float32[Tensor, "n k"]:
     """Project each row to k = 4,096 values; the distances between rows stay nearly the same.
 
     Value j is the sum of the parameters j, j + k, j + 2 k, ..., each with a random sign (Charikar, Chen, Farach-Colton,
     "Finding Frequent Items in Data Streams", 2002, the count sketch). The signs follow from `key`. It must be secret:
     whoever knows it can choose a bias that the projection does not show. The result is on the CPU.
     """
-    device, d = device_of(rows), len(rows[0])
+    (dense, sparse), device, found = by_form(rows), device_of(rows), torch.empty(len(rows), _VALUES)
+    random, table = _random_bits(key, len(rows[0]), device)
+    if dense:
+        found[[*dense]] = _project_dense([*dense.values()], random, table).cpu()
+    if sparse:
+        found[[*sparse]] = torch.stack(
+            [_project_sparse(row.to(device), random, table) for row in sparse.values()]
+        ).cpu()
+    return found
+
+
+def _project_dense(rows: Sequence[Tensor], random: Tensor, table: Tensor) -> Float32[Tensor, "_ k"]:
+    device, d = random.device, len(rows[0])
     size = _BLOCK if device.type == "cpu" else max(1, min(d, _DEVICE_SUMS // len(rows)) // _BLOCK) * _BLOCK
-    sums, (random, table) = torch.zeros(len(rows), size, device=device), _random_bits(key, d, device)
+    sums = torch.zeros(len(rows), size, device=device)
     for bits, *parts in zip(torch.split(random, size // 8), *(torch.split(row, size) for row in rows), strict=True):
         signs = table.index_select(0, bits.int()).view(-1)[: len(parts[0])]
         for total, part in zip(sums, parts, strict=True):
             total[: len(part)].addcmul_(part.to(device), signs)
-    return sums.view(len(rows), -1, _VALUES).sum(1).cpu()
+    return sums.view(len(rows), -1, _VALUES).sum(1)
+
+
+def _project_sparse(row: Sparse, random: Tensor, table: Tensor) -> Float32[Tensor, " k"]:
+    cells = random.index_select(0, row.positions >> 3).int() * 8 + (row.positions & 7)
+    return replace(row, values=row.values * table.view(-1).index_select(0, cells)).folded(_VALUES)
 
 
 @lru_cache(maxsize=1)  # all rounds of a run have the same signs
@@ -72,7 +91,7 @@ def _random_bits(key: bytes, d: int, device: torch.device) -> tuple[UInt8[Tensor
 def updated(
     history: History,
     hotkeys: Sequence[Hotkey],
-    rows: Sequence[Float32[Tensor, " d"]],
+    rows: Sequence[Row],
     norms: Sequence[float],
     key: bytes,
     *,

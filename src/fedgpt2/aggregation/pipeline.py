@@ -4,6 +4,7 @@ A rule is either the mean weighted by tokens or a `Pipeline`: stages that transf
 combines them. A `WeightingRule` reads the contributions once for the weighted sum; a `CoordinatewiseRule` works on them
 block by block. Neither holds an n x d matrix, and contributions may be mapped from files. Only a user's plain function
 gets all values at once. The passes run on the device of the aggregate; a contribution is there, or on the host.
+Sparse contributions (`aggregation.sparse`) stay sparse under a `WeightingRule`; the other rules get dense blocks.
 
 Letters: n contributions, of which f may be hostile; m vectors formed from them; d parameters.
 """
@@ -32,6 +33,7 @@ from fedgpt2.aggregation.rules import (
     token_weights,
     weighted_mean,
 )
+from fedgpt2.aggregation.sparse import Row
 from fedgpt2.aggregation.stages import ARC, NNM, Bucketing, NormClip, Stage, clusters, one_vote
 from fedgpt2.errors import SetupError
 from fedgpt2.registry import Registry, plugin_errors
@@ -78,7 +80,7 @@ class TokenMean:
 
     def __call__(
         self,
-        rows: Sequence[Float32[Tensor, " d"]],
+        rows: Sequence[Row],
         norms: Sequence[float] | None,
         f: int,
         out: Float32[Tensor, " d"],
@@ -101,7 +103,7 @@ class Pipeline:
 
     def __call__(
         self,
-        rows: Sequence[Float32[Tensor, " d"]],
+        rows: Sequence[Row],
         norms: Sequence[float] | None,
         f: int,
         out: Float32[Tensor, " d"],
@@ -138,7 +140,7 @@ class Pipeline:
         members = tuple(tuple(kept[i] for i in group) for group in groups)
         return Aggregate(tuple(float(weight) for weight in weights), members, f)
 
-    def _reduce(self, mixtures: Mixtures, rows: Sequence[Tensor], f: int, out: Tensor) -> Float64:
+    def _reduce(self, mixtures: Mixtures, rows: Sequence[Row], f: int, out: Tensor) -> Float64:
         """Write the aggregate to `out`; return w [n]: w[i] is the weight of the vector rows[i] * mixtures.scales[i]."""
         if isinstance(self.rule, CoordinatewiseRule):
             _reduce_blocks(self.rule, mixtures, rows, f, out)
@@ -149,7 +151,7 @@ class Pipeline:
         return weights
 
 
-def _reduce_blocks(rule: CoordinatewiseRule, mixtures: Mixtures, rows: Sequence[Tensor], f: int, out: Tensor) -> None:
+def _reduce_blocks(rule: CoordinatewiseRule, mixtures: Mixtures, rows: Sequence[Row], f: int, out: Tensor) -> None:
     """Write the rule's result for the vectors of `mixtures` to `out`, in blocks; a `PlainFunction` gets one block.
 
     A user's own rule gets its blocks on the CPU, because it may use NumPy.
@@ -161,9 +163,9 @@ def _reduce_blocks(rule: CoordinatewiseRule, mixtures: Mixtures, rows: Sequence[
         torch.from_numpy(array).float().to(device) for array in (mixtures.mixing, mixtures.scales[:, None])
     )
     size = out.numel() if isinstance(rule, PlainFunction) else max(1, values // len(rows))
-    for parts in zip(*(torch.split(tensor, size) for tensor in (out, *rows)), strict=True):
-        block = torch.stack([part.to(device) for part in parts[1:]])
-        parts[0].copy_(rule.reduce(block if unmixed else mixing @ (block * scales), f))
+    for result, *parts in zip(torch.split(out, size), *(row.split(size) for row in rows), strict=True):
+        block = torch.stack([part.to(device).to_dense() for part in parts])
+        result.copy_(rule.reduce(block if unmixed else mixing @ (block * scales), f))
 
 
 FLAG = "--aggregation.rule"
@@ -273,7 +275,7 @@ def byzantine(miners: int, refused: int) -> int:
 
 def combine(
     by: Terms,
-    rows: Sequence[Float32[Tensor, " d"]],
+    rows: Sequence[Row],
     norms: Sequence[float],
     tokens: Sequence[int],
     out: Float32[Tensor, " d"],

@@ -22,6 +22,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from fedgpt2.aggregation.gram import Float64, Mixtures, median
+from fedgpt2.aggregation.sparse import Row, by_form
 
 __all__ = [
     "CenteredClipping",
@@ -56,7 +57,7 @@ def token_weights(tokens: Sequence[int]) -> list[float]:
 
 
 def weighted_mean(
-    rows: Sequence[Float32[Tensor, " d"]],
+    rows: Sequence[Row],
     weights: Sequence[float],
     out: Float32[Tensor, " d"],
     scales: Sequence[float] | None = None,
@@ -67,11 +68,16 @@ def weighted_mean(
     the product w_i s_i could underflow fp32. Rows of weight 0 are not read; rows on the host are copied to the device
     of `out` block by block.
     """
-    parts = [
-        (row, weight, scale)
-        for row, weight, scale in zip(rows, weights, scales or [1.0] * len(rows), strict=True)
-        if weight != 0.0
-    ]
+    (dense, sparse), scales = by_form(rows), scales or [1.0] * len(rows)
+    _dense_sum([(row, weights[i], scales[i]) for i, row in dense.items() if weights[i] != 0.0], out)
+    for i, row in sparse.items():
+        if weights[i] != 0.0:
+            (row if scales[i] == 1.0 else row * scales[i]).add_to(out, weights[i])
+    return out
+
+
+def _dense_sum(parts: Sequence[tuple[Tensor, float, float]], out: Tensor) -> Tensor:
+    """`weighted_mean` of dense rows; `parts`: each with its weight and scale."""
     if not parts:
         return out.zero_()
     size = _BLOCK if out.device.type == "cpu" else _DEVICE_BLOCK

@@ -19,6 +19,7 @@ from torch import Tensor
 from fedgpt2.aggregation.gram import Float64, gram, median
 from fedgpt2.aggregation.pipeline import Aggregate
 from fedgpt2.aggregation.rules import weighted_mean
+from fedgpt2.aggregation.sparse import Row
 from fedgpt2.aggregation.stages import clusters, shrink
 from fedgpt2.types import Trust
 
@@ -30,7 +31,7 @@ _PASSES = 8  # of the filter; with more doubtful miners, a pass removes several
 
 
 def verified_mean(
-    rows: Sequence[Float32[Tensor, " d"]],
+    rows: Sequence[Row],
     norms: Sequence[float],
     f: int,
     out: Float32[Tensor, " d"],

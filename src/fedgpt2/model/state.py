@@ -9,7 +9,7 @@ Letters in shapes: n vectors of d parameters, divided into c pieces of p values.
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from math import frexp, isfinite, prod
 from types import MappingProxyType
-from typing import Any
+from typing import Any, Protocol, runtime_checkable
 
 import numpy as np
 import torch
@@ -27,7 +27,13 @@ _MIN_PIECES = 2  # fewest pieces of each vector in a block, however many vectors
 _PIECE = 1 << 12  # values per piece; an fp32 dot product of this length has a relative error of about 1e-7
 
 
-def device_of(vectors: Sequence[Tensor]) -> torch.device:
+@runtime_checkable
+class _Placed(Protocol):
+    @property
+    def device(self) -> torch.device: ...
+
+
+def device_of(vectors: Sequence[_Placed]) -> torch.device:
     """Return the device on which to compute with `vectors`: the CPU only if all of them are there."""
     return next((vector.device for vector in vectors if vector.device.type != "cpu"), torch.device("cpu"))
 

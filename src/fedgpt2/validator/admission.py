@@ -14,23 +14,25 @@ What a hostile miner could send, and what stops it:
 """
 
 import math
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
 import torch
 from torch import Tensor
 
 from fedgpt2 import codec
+from fedgpt2.aggregation.sparse import Matrix, Row, Sparse, matrix
 from fedgpt2.config import Limits
 from fedgpt2.errors import MinerFault, PeerError, Reason
 from fedgpt2.link.base import IssuedOrder, OrderResult, ReceivedContribution
 from fedgpt2.model.state import FlatState
 from fedgpt2.protocol.round_record import Status
 from fedgpt2.types import Digest, Hotkey, Schema
+from fedgpt2.validator.device_memory import Lease, RoundMemory
 
-__all__ = ["AdmissionResult", "AdmittedGradient", "admit", "check_values"]
+__all__ = ["AdmissionResult", "AdmittedGradient", "Lease", "admit", "check_values"]
 
-Lease = Callable[[str, int], memoryview]  # the buffer's name and size in bytes -> the buffer
+_MOST_SPARSE = 2**31 - 1  # parameters of a model whose positions fit into int32
 
 
 @dataclass(frozen=True)
@@ -39,7 +41,7 @@ class AdmittedGradient:
 
     issued: IssuedOrder
     digest: Digest  # of the contribution's body
-    values: Tensor  # fp32, one for each parameter; on the validator's device, or on the host if that has no room
+    values: Row  # sparse if its codec is; on the validator's device, or on the host if that has no room
     norm: float
 
     @property
@@ -49,8 +51,34 @@ class AdmittedGradient:
 
     @property
     def tensors(self) -> Mapping[str, Tensor]:
-        """The parts of `values`, by the names of the model's tensors."""
-        return FlatState(self.issued.order.model.schema(), self.values).views
+        """The parts of `values`, by the names of the model's tensors; a sparse one is made dense at each access."""
+        return _Tensors(self.issued.order.model.schema(), self.values)
+
+    def matrix(self, name: str) -> Matrix:
+        """Return the part of `values` for the model's matrix `name`, in the form that they have."""
+        schema = self.issued.order.model.schema()
+        return matrix(self.values[_span(schema, name)], schema[name][-1])
+
+
+class _Tensors(Mapping[str, Tensor]):
+    def __init__(self, schema: Schema, values: Row) -> None:
+        self._schema = schema
+        self._values = values
+
+    def __getitem__(self, name: str) -> Tensor:
+        return self._values[_span(self._schema, name)].to_dense().view(self._schema[name])
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(sorted(self._schema))
+
+    def __len__(self) -> int:
+        return len(self._schema)
+
+
+def _span(schema: Schema, name: str) -> slice:
+    """Return the positions of a tensor among all parameters. Raises KeyError if the model has none of this name."""
+    start = sum(math.prod(shape) for other, shape in schema.items() if other < name)
+    return slice(start, start + math.prod(schema[name]))
 
 
 @dataclass(frozen=True)
@@ -69,7 +97,7 @@ class AdmissionResult:
         return "refused" if self.result.answered else "failed"
 
 
-def check_values(values: FlatState, largest_norm: float) -> float:
+def check_values(values: FlatState | Sparse, largest_norm: float) -> float:
     """Return the norm of a gradient. Raises MinerFault: non_finite for NaN or Inf, norm_bound above `largest_norm`.
 
     The norm is computed so that squares cannot overflow. So it is finite if and only if all values are.
@@ -94,39 +122,50 @@ def admit(
 
     Values in a substitute codec are rounded to the run's, the first of the order's `answer_codecs`.
     `distrusted`: miners with bad audits, which come last: they may have computed the gradient of another miner, whose
-    text is no secret. `rows` returns the vector on the device, fp32 [d], into which a round's gradient with this index
-    is decoded; None if there is no room. Then `lease` returns a buffer on the host, given its name and size in bytes.
+    text is no secret. `rows` and `lease` give the memory for the gradients, see `RoundMemory`.
     """
     seen: set[Digest] = set()
+    memory = RoundMemory(rows, lease)
     order = sorted(
         range(len(results)),
         key=lambda i: (results[i].issued.miner.hotkey in distrusted, results[i].traffic.described),
     )
-    judged: dict[int, AdmissionResult] = {}
-    for i in order:
-        row = rows(len(seen)) if results[i].received else None
-        judged[i] = _judge(results[i], limits, seen, lease, row)
+    judged = {i: _judge(results[i], limits, seen, memory) for i in order}
     return [judged[i] for i in range(len(results))]
 
 
-def _judge(result: OrderResult, limits: Limits, seen: set[Digest], lease: Lease, row: Tensor | None) -> AdmissionResult:
+def _judge(result: OrderResult, limits: Limits, seen: set[Digest], memory: RoundMemory) -> AdmissionResult:
     if result.received is None:
         return AdmissionResult(result, result.failure)
     issued, received = result.issued, result.received
-    schema, digest = issued.order.model.schema(), Digest(received.contribution.blob.digest)
+    digest = Digest(received.contribution.blob.digest)
     try:
-        values = _decoded(issued.buffer, received, schema, lease, row)
-        norm = check_values(FlatState(schema, values), limits.gradient_norm)
-        if received.contribution.blob.codec != (usual := issued.order.answer_codecs[0]):
-            # The rounding error of int4 is larger than the distance up to which gradients count as copies.
-            codec.round_trip(codec.get(usual, "gradient"), schema, values)
-            norm = check_values(FlatState(schema, values), limits.gradient_norm)
+        values, norm = _checked(issued, received, limits.gradient_norm, memory)
         if digest in seen:
             raise MinerFault(Reason.DUPLICATE, "the same body as another miner's")
     except PeerError as failure:  # the body has the digest that the miner signed
         return AdmissionResult(result, MinerFault(failure.reason, failure.detail))
     seen.add(digest)
-    return AdmissionResult(result, gradient=AdmittedGradient(issued, digest, values, norm))
+    return AdmissionResult(result, gradient=AdmittedGradient(issued, digest, memory.keep(values), norm))
+
+
+def _checked(
+    issued: IssuedOrder, received: ReceivedContribution, largest_norm: float, memory: RoundMemory
+) -> tuple[Row, float]:
+    """Decode a gradient and return it with its norm. Raises PeerError if the body is invalid or `check_values` does."""
+    schema, name, usual = issued.order.model.schema(), received.contribution.blob.codec, issued.order.answer_codecs[0]
+    size = codec.decoded_bytes(schema) // 4
+    if name == usual and size <= _MOST_SPARSE and (which := codec.sparse(name)):
+        positions, sent = which.entries(schema, received.layout, received.data, memory.device())
+        sparse = Sparse(positions.int(), sent.contiguous(), size)
+        return sparse, check_values(sparse, largest_norm)
+    values = _decoded(issued.buffer, received, schema, memory.lease, memory.row())
+    norm = check_values(FlatState(schema, values), largest_norm)
+    if name != usual:
+        # The rounding error of int4 is larger than the distance up to which gradients count as copies.
+        codec.round_trip(codec.get(usual, "gradient"), schema, values)
+        norm = check_values(FlatState(schema, values), largest_norm)
+    return values, norm
 
 
 def _decoded(name: str, received: ReceivedContribution, schema: Schema, lease: Lease, row: Tensor | None) -> Tensor:

@@ -9,13 +9,17 @@ import torch
 from torch import Tensor
 
 from fedgpt2 import codec
+from fedgpt2.aggregation.sparse import Row, Sparse
 from fedgpt2.storage.pinned import PinnedPool
-from fedgpt2.types import ModelShape
+from fedgpt2.types import ModelShape, Schema
 
-__all__ = ["PINNED_BODIES", "Contributions", "free_bytes", "working_bytes"]
+__all__ = ["PINNED_BODIES", "Contributions", "Lease", "RoundMemory", "free_bytes", "kept_bytes", "working_bytes"]
+
+Lease = Callable[[str, int], memoryview]  # the buffer's name and size in bytes -> the buffer
 
 PINNED_BODIES = 4  # host memory for receiving: two rounds of two miners in fp32, of four in bf16, of 15 in int4
 
+_GROWTH = 10  # bytes of a sparse gradient in memory for each byte received; 5.6 to 9.1 for the codecs topN
 _TEMPORARY = 3  # bodies for the optimizer's temporary values or, at other times, the activations of a gradient
 _LOGITS = 500_000_000  # bytes for the logits of one chunk of tokens and for their softmax
 
@@ -30,6 +34,13 @@ def free_bytes(device: torch.device) -> int:
 def working_bytes(shape: ModelShape) -> int:
     """Return the bytes that a round needs on a GPU for a short time, besides what is kept from round to round."""
     return _TEMPORARY * codec.decoded_bytes(shape.schema()) + _LOGITS
+
+
+def kept_bytes(name: str, schema: Schema) -> int:
+    """Estimate the bytes that an admitted gradient takes if it was sent in the codec `name`."""
+    if codec.sparse(name) is None:
+        return codec.decoded_bytes(schema)
+    return _GROWTH * codec.get(name, "gradient").size_bounds(schema)[1]
 
 
 class Contributions:
@@ -54,8 +65,53 @@ class Contributions:
                 self.room = len(self._rows)
         return self._rows[index] if index < self.room else None
 
-    def receiving(self, files: Callable[[str, int], memoryview]) -> Callable[[str, int], memoryview]:
+    def receiving(self, files: Lease) -> Lease:
         """Return a function like `files`, which gives a buffer for a name and a size, but prefers pinned memory."""
         if self._device.type == "cpu":
             return files
         return PinnedPool(self._device, PINNED_BODIES * self._body, files).lease
+
+
+class RoundMemory:
+    """Shares out the memory for the gradients of one round: the vectors of the device first, then buffers on the host.
+
+    A dense gradient takes a whole vector. Sparse ones share vectors, and take two values for each entry.
+    """
+
+    def __init__(self, rows: Callable[[int], Tensor | None], lease: Lease) -> None:
+        """`rows` works as `Contributions.row` does; `lease` returns buffers on the host."""
+        self.lease = lease
+        self._rows = rows
+        self._taken = 0  # vectors
+        self._rest = torch.empty(0)  # of the last vector that sparse gradients share
+        self._on_host = 0  # sparse gradients
+
+    def row(self) -> Tensor | None:
+        """Return the next free vector, fp32 [d], which stays free until it is passed to `keep`; None if none is."""
+        return self._rows(self._taken)
+
+    def device(self) -> torch.device:
+        """Return the device of the vectors; the CPU if there are none."""
+        first = self._rows(0)
+        return torch.device("cpu") if first is None else first.device
+
+    def keep(self, values: Row) -> Row:
+        """Return `values` in memory that later gradients leave alone. Dense ones must be in `row`, if there is one."""
+        if not isinstance(values, Sparse):
+            self._taken += 1
+            return values
+        count = len(values.values)
+        room = self._room(2 * count)
+        return Sparse(
+            room[:count].view(torch.int32).copy_(values.positions), room[count:].copy_(values.values), len(values)
+        )
+
+    def _room(self, size: int) -> Tensor:
+        """Take `size` values, fp32."""
+        if size > len(self._rest) and (row := self.row()) is not None and size <= len(row):
+            self._rest, self._taken = row, self._taken + 1
+        if size <= len(self._rest):
+            room, self._rest = self._rest[:size], self._rest[size:]
+            return room
+        self._on_host += 1
+        return torch.frombuffer(self.lease(f"sparse {self._on_host}", 4 * size), dtype=torch.float32)

@@ -20,7 +20,7 @@ from fedgpt2.plan.schedule import decays
 from fedgpt2.ranking.places.outcomes import RECENT
 from fedgpt2.storage.files import existing, memory_backed
 from fedgpt2.types import Schema
-from fedgpt2.validator.device_memory import PINNED_BODIES, free_bytes, working_bytes
+from fedgpt2.validator.device_memory import PINNED_BODIES, free_bytes, kept_bytes, working_bytes
 from fedgpt2.validator.run_directory import scratch_folder
 from fedgpt2.validator.training import server_optimizer
 
@@ -73,13 +73,15 @@ def needs(
     miners: int,
     checkpoints: int,
     on_cpu: bool = True,
+    sparse: int = 0,
 ) -> Needs:
     """Compute what a run needs if its model has `body` bytes.
 
     `optimizer`: bytes of the optimizer's state; `vectors`: number of vectors as large as the model that are kept from
     round to round besides its weights (recent aggregates, averaged weights, the weights that miners have); `state` and
     `gradient`: bytes of the encoded weights and of one encoded gradient, 0 for fp32; `checkpoints`: number of
-    checkpoints kept; `on_cpu`: whether the optimizer runs on the CPU.
+    checkpoints kept; `on_cpu`: whether the optimizer runs on the CPU; `sparse`: bytes of an admitted gradient, if it
+    is kept sparse.
     """
     saved = (1 + vectors) * body + optimizer
     # On a CPU, a run needs besides `saved` five vectors (aggregate, weights before the step, direction of the step, one
@@ -87,10 +89,12 @@ def needs(
     # With a GPU, the host holds the initial weights and the buffers in which contributions are received.
     memory = saved + (5 + _TEMPORARY) * body + optimizer if on_cpu else (1 + PINNED_BODIES) * body
     encoded = body + state if state or not on_cpu else 0  # the weights sent to miners, decoded and encoded
+    # the bodies of two rounds; sparse ones are decoded beside them, dense ones in their place and through one copy
+    contributions = miners * (2 * gradient + sparse) if sparse else 2 * miners * body + gradient
     return Needs(
         memory=_PROGRAM + memory + encoded,
         checkpoints=(checkpoints + 1) * saved,  # one is written before the oldest is removed
-        contributions=2 * miners * body + gradient,  # gradients of two rounds, and a copy of the one being decoded
+        contributions=contributions,
         miners=miners,
     )
 
@@ -109,6 +113,7 @@ def check_machine(config: ValidatorConfig, device: torch.device, miners: int) ->
         miners=miners,
         checkpoints=config.checkpoint.keep,
         on_cpu=device.type == "cpu",
+        sparse=kept_bytes(config.codec.gradient, schema) if codec.sparse(config.codec.gradient) else 0,
     )
     if updates:  # also on disk: the updates, and complete weights for new miners, at times two versions of them
         needed = replace(needed, checkpoints=needed.checkpoints + 3 * codec.decoded_bytes(schema))
@@ -139,9 +144,10 @@ def check_device(config: ValidatorConfig, device: torch.device, miners: int) -> 
             f"this run needs {volume(needed)} of memory on {device}, {volume(free)} are free: use a GPU with more, "
             f"{'--ranking.rule off, ' if unranked else ''}--device cpu, or for a new run a smaller --model.preset"
         )
-    held = min(miners, (free - needed) // body)
+    each = kept_bytes(config.codec.gradient, config.model.shape.schema())
+    held = min(miners, (free - needed) // body * (body // each))
     others = f", and has room there for {held} of the contributions (the others are slower)" if held < miners else ""
-    return f"on {device} it needs {volume(needed + held * body)} of {volume(free)} free{others}"
+    return f"on {device} it needs {volume(needed + -(-held * each // body) * body)} of {volume(free)} free{others}"
 
 
 def _encoded(which: Codec, schema: Schema) -> int:

@@ -15,12 +15,13 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
+from fedgpt2.aggregation.gram import inner_products
+from fedgpt2.aggregation.sparse import Row
 from fedgpt2.config import Ranking, ValidatorConfig
 from fedgpt2.data.assignment import Assignment
 from fedgpt2.data.corpus import Corpus
 from fedgpt2.data.tokens import Tokens
 from fedgpt2.errors import CorpusError, Refused
-from fedgpt2.model.state import blocks, sum_products
 from fedgpt2.protocol.messages import Order
 from fedgpt2.protocol.round_record import Audit, BaselineVector, Evidence, Products
 from fedgpt2.ranking.places.audits import Shared, budget, window_shape
@@ -179,7 +180,7 @@ def _assigned_part(
 
 def measure_products(
     hotkeys: Sequence[Hotkey],
-    contributions: Sequence[Tensor],
+    contributions: Sequence[Row],
     baseline: Sequence[tuple[BaselineVector, Tensor]],
     gradient: Tensor,
 ) -> Products:
@@ -209,18 +210,14 @@ def measure_products(
     )
 
 
-def inner(rows: Sequence[Tensor], first: int) -> Float64:
+def inner(rows: Sequence[Row], first: int) -> Float64:
     """Compute the inner products of `rows[:first]` with all rows, [first, len(rows)].
 
     Sums are in fp32 within a block and in float64 across blocks. If fp32 overflows or underflows, all is computed again
     in float64, on the CPU.
     """
-    products = _products(rows, first, torch.float32)
+    products = inner_products(rows, first)
     squares = np.diagonal(products)
     if np.isfinite(products).all() and ((squares >= _TINY) | (squares == 0.0)).all():
         return products
-    return _products(rows, first, torch.float64)
-
-
-def _products(rows: Sequence[Tensor], first: int, dtype: torch.dtype) -> Float64:
-    return sum_products(torch.bmm(block[:, :first].contiguous(), block.mT) for block in blocks(rows, dtype))
+    return inner_products(rows, first, dtype=torch.float64)
