@@ -9,16 +9,17 @@ from fedgpt2.errors import ChainError, UsageError
 from fedgpt2.identity.signing import Authenticator
 from fedgpt2.miner.program import check_network
 from fedgpt2.miner.registration import Registration, public_address
+from fedgpt2.miner.turns import Turns
 
 from .fake_chain import NETUID, OWNER
 
 CONFIG = MinerConfig(axon=Axon(host="0.0.0.0"), chain=MinerChain(netuid=NETUID, network="test", axon="5.6.7.8:80"))
 
 
-def registration(config, subnet, signer, said):
+def registration(config, subnet, signer, said, turns=None):
     """The registration of a miner, and its list of accepted callers."""
     authenticator = Authenticator(signer.hotkey, allowed=frozenset(), proxies=False)
-    return Registration(config, subnet, signer, authenticator, 8091, said.append), authenticator
+    return Registration(config, subnet, signer, authenticator, turns or Turns(), 8091, said.append), authenticator
 
 
 async def test_an_address_is_published_when_it_differs(subnet, chain, signers):
@@ -41,6 +42,17 @@ async def test_the_subnets_validators_are_accepted_while_they_have_a_permit(subn
     chain.neuron(signers[0].hotkey).permit, chain.neuron(signers[2].hotkey).permit = False, True
     await registered.update(await subnet.neurons())
     assert authenticator.allowed == {signers[2].hotkey}
+
+
+async def test_validators_above_the_floor_share_the_miner_by_stake(subnet, chain, signers):
+    turns, hotkeys = Turns(), [signers[number].hotkey for number in (0, 2, 3)]
+    registered, authenticator = registration(CONFIG, subnet, signers[1], [], turns)
+    for hotkey, stake in zip(hotkeys, (700.0, 291.0, 9.0), strict=True):
+        chain.neuron(hotkey).permit, chain.neuron(hotkey).stake = True, stake
+    chain.neuron(signers[4].hotkey).stake = 5000.0  # without a permit
+    await registered.update(await subnet.neurons())
+    assert turns.stakes == pytest.approx({hotkeys[0]: 0.7, hotkeys[1]: 0.291})
+    assert authenticator.allowed == set(hotkeys[:2])
 
 
 async def test_named_validators_are_the_only_ones(subnet, signers):

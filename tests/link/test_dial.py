@@ -127,6 +127,18 @@ async def test_how_much_of_the_weights_has_arrived_is_known_on_the_way(issued):
     assert traffic.transfer() == (GRADIENT.ref.length, GRADIENT.ref.length)
 
 
+async def test_a_busy_miner_is_asked_until_the_turn_has_come(issued, monkeypatch):
+    monkeypatch.setattr(dial, "_BUSY_PAUSES", (0.0,))
+    client = ScriptedClient(issued, order=[Refused(Reason.BUSY)] * 9)
+    assert (await run(issued, client, monkeypatch)).received is not None
+
+
+async def test_an_order_that_was_too_large_for_its_turn_is_late_so_that_the_next_is_smaller(issued, monkeypatch):
+    client = ScriptedClient(issued, signed_failure(issued, "late"), order=[None, Refused(Reason.BUSY)])
+    assert (await run(issued, client, monkeypatch)).failure.reason is Reason.LATE
+    assert client.calls.count("order") == 2
+
+
 async def test_a_broken_link_is_tried_again_with_the_same_order(issued, monkeypatch):
     client = ScriptedClient(issued, order=[GONE], wait=[CUT])
     result = await run(issued, client, monkeypatch)

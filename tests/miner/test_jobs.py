@@ -36,6 +36,12 @@ from .conftest import CPU, DATA, EXACT, SHAPE, Validator
 pytestmark = pytest.mark.usefixtures("steady_clock")
 
 
+@pytest.fixture(autouse=True)
+def _refused_at_once(monkeypatch):
+    """A repeated order is refused at once, too; test_sharing.py has orders that wait."""
+    monkeypatch.setattr(service, "_WAIT_SECONDS", 0.0)
+
+
 class Slow:
     """Computes until it is told to stop, or let go."""
 
@@ -265,8 +271,7 @@ async def test_an_answer_that_is_being_fetched_keeps_others_out_however_long_it_
         await asyncio.sleep(0.3)
         await refused(second.post(order), Reason.BUSY)
         await reader.readexactly(contribution.blob.length)
-        await refused(second.post(order), Reason.BUSY)  # its receipt may be on its way
-        await asyncio.sleep(0.3)
+        monkeypatch.setattr(service, "_WAIT_SECONDS", 5.0)
         await second.post(order)
         writer.close()
 

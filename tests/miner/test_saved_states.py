@@ -104,6 +104,19 @@ def test_runs_that_take_turns_share_nothing(tmp_path, timed):
     for number in (1, 2, 3):
         wanted = work(steady, at(number))
         assert [work(kept, at(number, run)) for run in "ab"] == [wanted, wanted]
+    assert on_disk(tmp_path) == []  # a change of the run writes nothing
+    kept.close()
+    assert on_disk(tmp_path) == [1, 1, 2, 2, 3, 3]
+
+
+def test_runs_for_which_the_memory_is_too_small_go_on_from_the_disk(tmp_path, timed, monkeypatch):
+    monkeypatch.setattr(saved_states, "physical_memory", lambda: 1000)
+    kept, steady = timed(WriteBudget(NEVER)), state(tmp_path / "steady")
+    for number in (1, 2):
+        wanted = work(steady, at(number))
+        assert [work(kept, at(number, run)) for run in "ab"] == [wanted, wanted]
+    kept.wait()
+    assert on_disk(tmp_path) == [1, 1, 2]
 
 
 def test_a_state_of_another_model_is_left_out(timed, caplog):

@@ -43,6 +43,7 @@ class TimedLink:
     miner: ConnectedMiner
     behaviour: object = answer
     seconds: float = 0.0
+    queued: float = 0.0  # seconds for which an order first waits for its turn
     offers: list = field(default_factory=list)
     cancelled: list = field(default_factory=list)
     receipts: list = field(default_factory=list)
@@ -54,6 +55,10 @@ class TimedLink:
     async def offer(self, issued, blobs, traffic, lease):
         self.offers.append(issued)
         self.leased.append(lease(1 << 20))
+        if self.queued:
+            traffic.queued = True
+            await asyncio.sleep(self.queued)
+            traffic.queued, traffic.waited = False, traffic.elapsed()
         traffic.sent = 0.0 if self.behaviour is unsent else 0.01
         traffic.answered = self.announces
         await asyncio.sleep(self.seconds)
@@ -75,8 +80,8 @@ class TimedLink:
         self.receipts.append(decode(receipt.payload, Receipt))
 
 
-def link(number, behaviour=answer, seconds=0.0):
-    return TimedLink(ConnectedMiner(MINERS[number], f"127.0.0.1:{9000 + number}"), behaviour, seconds)
+def link(number, behaviour=answer, seconds=0.0, queued=0.0):
+    return TimedLink(ConnectedMiner(MINERS[number], f"127.0.0.1:{9000 + number}"), behaviour, seconds, queued)
 
 
 class Miners:
@@ -134,48 +139,28 @@ async def test_all_results_end_a_round_before_its_deadline(collect):
         assert seconds < 2
 
 
-async def test_miners_that_are_all_busy_are_asked_again(monkeypatch, collect):
-    monkeypatch.setattr(module, "_BUSY_SECONDS", 0.05)
-    asked = []
-
-    def busy_at_first(issued):
-        asked.append(issued.miner.hotkey)
-        return fails(Refused(Reason.BUSY))(issued) if len(asked) <= 4 else answer(issued)
-
-    async with Miners(link(0, busy_at_first), link(1, busy_at_first)) as miners:
-        results, _ = await collect(miners)
-        assert [result.received is not None for result in results] == [True, True]
-        assert sorted(asked) == sorted(MINERS[:2] * 3)
-        assert miners.notices == ["all miners are busy; asking again until the deadline"]
-
-
-async def test_a_miner_that_has_time_late_has_the_whole_deadline(monkeypatch, collect):
-    monkeypatch.setattr(module, "_BUSY_SECONDS", 0.2)
-    asked = []
-
-    def busy_at_first(issued):
-        asked.append(issued)
-        return fails(Refused(Reason.BUSY))(issued) if len(asked) == 1 else answer(issued)
-
-    async with Miners(link(0, busy_at_first, 0.3)) as miners:
-        results, seconds = await collect(miners, deadline=0.6)  # less than 0.1 of it is left at the second attempt
+async def test_an_order_that_waited_for_its_turn_has_the_whole_deadline(collect):
+    async with Miners(link(0, seconds=0.4, queued=0.4)) as miners:
+        results, seconds = await collect(miners, deadline=0.6)
         assert results[0].received is not None
         assert seconds > 0.6
 
 
-async def test_busy_miners_are_not_waited_for_where_another_is_present(collect):
-    async with Miners(link(0, fails(Refused(Reason.BUSY))), link(1)) as miners:
-        results, seconds = await collect(miners, most=1)
-        assert [result.failure.reason for result in results] == [Reason.BUSY]
-        assert seconds < 1.5
+async def test_an_order_waits_for_its_turn_until_the_deadline_and_nobody_is_blamed(collect):
+    async with Miners(link(0, seconds=0.5, queued=0.4), link(1, queued=0.8)) as miners:
+        round_ = asyncio.create_task(collect(miners, deadline=0.6))
+        await asyncio.sleep(0.1)
+        assert miners.collector.phase().what == "round 1: waiting for a turn at 2 miners"
+        results, _ = await round_
+        assert results[0].received is not None
+        assert (results[1].failure.reason, results[1].failure.culprit) == (Reason.BUSY, Culprit.NETWORK)
 
 
-async def test_miners_that_are_always_busy_are_asked_until_the_deadline(monkeypatch, collect):
-    monkeypatch.setattr(module, "_BUSY_SECONDS", 0.05)
-    async with Miners(*(link(number, fails(Refused(Reason.BUSY))) for number in range(2))) as miners:
-        results, seconds = await collect(miners, deadline=0.3)
-        assert [result.failure.reason for result in results] == [Reason.BUSY] * 2
-        assert 0.2 <= seconds < 1
+async def test_a_miner_that_is_always_busy_cannot_hold_up_the_others(collect):
+    async with Miners(link(0), link(1), link(2), link(3, queued=60)) as miners:
+        results, seconds = await collect(miners, deadline=60.0, unsteady={MINERS[3]})
+        assert results[3].failure.reason is Reason.BUSY
+        assert seconds < 5
 
 
 async def test_the_deadline_makes_the_rest_late_and_cancels_their_work(collect):

@@ -5,6 +5,7 @@ import pytest
 from fedgpt2.aggregation.pipeline import terms
 from fedgpt2.errors import NetworkError, Reason
 from fedgpt2.link.base import ConnectedMiner, OrderResult
+from fedgpt2.plan.workload import Speed
 from fedgpt2.validator.membership import Suspensions, latest
 from tests.records import miner_record, round_record
 
@@ -51,6 +52,33 @@ def test_whoever_fails_twice_in_six_rounds_is_left_out_whatever_it_does_between(
 @pytest.mark.parametrize("reason", [None, "busy", "cancelled"])
 def test_nothing_else_makes_anybody_sit_out(reason):
     assert at_work([reason] * 9, 9) == list(range(1, 10))
+
+
+@pytest.mark.parametrize(
+    ("behaviour", "unsteady"),
+    [
+        ({"waited": 0.9, "seconds": 1.4}, False),
+        ({"waited": 30.0, "seconds": 30.5}, True),
+        ({"waited": 30.0, "seconds": 30.0, "status": "failed", "reason": "busy"}, True),
+    ],
+)
+def test_waiting_for_a_turn_never_suspends_but_rounds_stop_waiting_for_one_miner(behaviour, unsteady):
+    federation = Federation(4)
+    for number in range(1, 9):
+        federation.round(number, **behaviour)
+        assert federation.suspensions.active(federation.miners, number + 1, 1) == federation.miners
+    assert bool(federation.suspensions.unsteady(federation.miners)) is unsteady
+
+
+def test_a_wait_at_all_miners_changes_neither_their_standing_nor_their_speed():
+    suspensions, speeds = Suspensions(deadline=10.0), []
+    for number, waited in enumerate((0.0, 64.0, 64.0), 1):
+        times = {"waited": waited, "sent": waited + 1, "committed": waited + 3, "seconds": waited + 4}
+        miners = [miner_record(hotkey, **times) for hotkey in MINERS[:4]]
+        suspensions.add(number, None, miners)
+        speeds.append(Speed().after(miners[0]))
+    assert not any(history.unsteady or history.until for history in suspensions.histories.values())
+    assert speeds[0] == speeds[1]
 
 
 class Federation:

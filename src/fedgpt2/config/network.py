@@ -50,7 +50,7 @@ class Axon(Settings):
         (),
         "hotkeys of the validators to work for; empty: any (allowed only on loopback)",
         common=True,
-        note="With `--chain.netuid`, empty means all hotkeys that have a validator permit on the subnet.",
+        note="With `--chain.netuid`, empty means all hotkeys with a validator permit and `--chain.min_stake`.",
     )
     proxies: bool = setting(False, "accept requests that came through a proxy (Forwarded, X-Forwarded-* or Via header)")
 
@@ -140,6 +140,9 @@ class MinerChain(Chain):
         note="Needed if a router or cloud provider gives the machine another public address. If HOST is a name, the "
         "miner publishes its new address whenever it changes.",
     )
+    min_stake: float = setting(
+        0.01, "work only for validators with at least this share of all validators' stake", least=0, most=1
+    )
 
 
 @dataclass(frozen=True)
@@ -159,6 +162,9 @@ class MinerLimits(PeerLimits):
     model_parameters: int = setting(2_000_000_000, "maximum number of parameters of a model to accept", least=1)
     page_bytes: int = setting(
         1 << 30, "maximum size of the text that a validator sends for an order, in bytes; 0: take none", least=0
+    )
+    turn_seconds: float = setting(
+        600.0, "seconds after which an order fails as late if another validator waits", least=0.1
     )
 
 

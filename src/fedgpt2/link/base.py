@@ -110,6 +110,8 @@ class Traffic:
     began: float = field(default_factory=time.monotonic)  # when the orders of the round were sent
     bytes_down: int = 0  # bodies and messages to the miner
     bytes_up: int = 0  # from the miner
+    queued: bool = False  # the order waits for its turn, because the miner works for another run
+    waited: float = 0.0  # until when it did
     sent: float = 0.0  # when the miner had the order and the weights
     described: float = 0.0  # when the miner first named `digest`
     digest: str = ""  # of the body that its latest answer names

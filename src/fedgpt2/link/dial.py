@@ -4,12 +4,15 @@ After a failure that the miner has not signed, the same order is sent again, wit
 transfers continue where they stopped. This includes refusals, because a single bit changed on the way can cause one.
 After progress in either direction, the pauses are short again. The retries end after four in a row without progress,
 after the same refusal twice in a row, or when the caller cancels.
+
+An order that the miner refuses as `busy` waits for its turn: it is repeated until the caller cancels.
 """
 
 import asyncio
 import math
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from itertools import chain, repeat
 
 from fedgpt2.config import Limits
 from fedgpt2.errors import MinerFault, PeerError, ProtocolError, Reason, Refused
@@ -17,7 +20,7 @@ from fedgpt2.event_loop import off_loop
 from fedgpt2.link.base import ConnectedMiner, IssuedOrder, Lease, ReceivedContribution, Receiver, Traffic
 from fedgpt2.link.blobs import Blob
 from fedgpt2.link.client import AxonClient
-from fedgpt2.protocol.messages import Envelope, Lack
+from fedgpt2.protocol.messages import Accepted, Envelope, Lack
 from fedgpt2.types import Digest, WorkId
 
 __all__ = ["DialLink"]
@@ -25,6 +28,7 @@ __all__ = ["DialLink"]
 _BACK_OFF = (0.2, 0.4, 0.8, 1.6)  # seconds before each retry without progress; after the last one the offer fails
 _POLL_SECONDS = 30.0  # time after which the miner responds "pending" if it has no answer yet
 _POLL_INTERVAL = 1.0  # minimum seconds from one poll to the next, even if the miner responds "pending" at once
+_BUSY_PAUSES = (0.0, 0.2, 0.5)  # least seconds between the repetitions of an order that waits; the last one repeats
 _MAX_SENT = 3.0  # give up if the miner still lacks a blob after 3 times the size of all blobs was sent
 _PAGE_CONNECTIONS = 3  # pages are sent over so many at once; a miner behind NAT has four, and receipts need one
 _LOST = (Reason.UNREACHABLE, Reason.WRONG_RECEIVER)  # nothing, or another hotkey, responds at this address
@@ -83,6 +87,7 @@ class _Exchange:
         self._blobs = blobs
         self._lacking = math.inf  # bytes of blobs that the miner lacks, according to its last response
         self._advances = 0  # number of polls answered, plus responses to the order that list fewer missing bytes
+        self._late: PeerError | None = None  # the miner has ended the work on this order before
         refs = (*(blob.ref for blob in blobs.values()), *receiver.issued.order.pages)
         self._lengths = {ref.digest: ref.length for ref in refs}
         self._max_sent = client.bytes_sent + _MAX_SENT * sum(self._lengths.values())
@@ -99,6 +104,7 @@ class _Exchange:
             except PeerError as error:
                 if self._progress() != reached:
                     pauses = iter(_BACK_OFF)
+                self._late = error if error.reason is Reason.LATE else self._late
                 again = isinstance(error, Refused) and error.reason is refused
                 refused = error.reason if isinstance(error, Refused) else None
                 pause = next(pauses, None)
@@ -141,7 +147,7 @@ class _Exchange:
 
     async def _post(self) -> tuple[Lack, ...]:
         """Send the order; returns the blobs that the miner lacks."""
-        lacks = (await self._client.post_order(self._receiver.issued.envelope)).lacks
+        lacks = (await self._accepted()).lacks
         named = {lack.digest for lack in lacks}
         if len(named) < len(lacks) or not named <= self._lengths.keys():
             raise ProtocolError("asks for a blob twice, or for one that the order does not name")
@@ -149,6 +155,25 @@ class _Exchange:
         self._advances += lacking < self._lacking
         self._lacking = lacking
         return lacks
+
+    async def _accepted(self) -> Accepted:
+        """Send the order until its turn has come. One that was too large for a turn does not wait for another."""
+        traffic, pauses = self._receiver.traffic, chain(_BUSY_PAUSES, repeat(_BUSY_PAUSES[-1]))
+        while True:
+            began = time.monotonic()
+            try:
+                accepted = await self._client.post_order(self._receiver.issued.envelope)
+            except PeerError as error:
+                traffic.queued = error.reason is Reason.BUSY and self._late is None
+                if error.reason is not Reason.BUSY:
+                    raise
+                if self._late is not None:
+                    raise self._late from None
+                traffic.waited, traffic.sent = traffic.elapsed(), 0.0
+                await asyncio.sleep(began + next(pauses) - time.monotonic())
+            else:
+                traffic.waited, traffic.queued = traffic.elapsed() if traffic.queued else traffic.waited, False
+                return accepted
 
     async def _put_pages(self, lacks: Sequence[Lack]) -> None:
         """Send pages over several connections, because each takes a round trip."""

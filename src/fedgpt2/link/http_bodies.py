@@ -23,6 +23,7 @@ __all__ = [
     "Handler",
     "content_range",
     "empty_response",
+    "flushed",
     "hold_body",
     "message_response",
     "read_message",
@@ -171,6 +172,14 @@ async def _write(response: web.StreamResponse, blob: Blob, start: int, progress_
             await response.write_eof()
     except ConnectionError as error:
         raise NetworkError(Reason.CUT_OFF, "the receiver closed the connection") from error
+
+
+async def flushed(transport: asyncio.Transport | None, seconds: float) -> None:
+    """Wait at most `seconds` until the kernel has all that was written; until then, the transport may refer to it."""
+    loop = asyncio.get_running_loop()
+    end = loop.time() + seconds
+    while transport and not transport.is_closing() and transport.get_write_buffer_size() and loop.time() < end:  # noqa: ASYNC110
+        await asyncio.sleep(0.01)
 
 
 def content_range(start: int, whole: int) -> str:

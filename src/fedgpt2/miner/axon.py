@@ -27,6 +27,7 @@ from fedgpt2.link.http_bodies import (
     READ_BUFFER,
     Handler,
     empty_response,
+    flushed,
     hold_body,
     message_response,
     read_message,
@@ -95,7 +96,7 @@ class Axon:
 
     async def _take(self, request: web.Request) -> web.Response:
         caller, envelope = await self._signed(request)
-        accepted = await self._miner.take(envelope, caller)
+        accepted = await self._miner.take(envelope, caller, request.transport)
         if (agent := request.headers.get("User-Agent")) != USER_AGENT:
             software = f"runs {printable(agent[:60])}" if agent else "does not name its version"
             self._say_once(f"validator {caller[:12]} {software}; this miner runs {USER_AGENT}")
@@ -122,7 +123,10 @@ class Axon:
         caller = self._caller(request)
         job, blob = self._miner.answered(request.match_info["digest"], caller)
         with job.used_by(request.transport):
-            return await send_blob(request, blob, progress_seconds=self._limits.progress_seconds)
+            response = await send_blob(request, blob, progress_seconds=self._limits.progress_seconds)
+            await flushed(request.transport, self._limits.progress_seconds)  # the next order overwrites the blob
+        self._miner.end_turn(job)
+        return response
 
     async def _receipt(self, request: web.Request) -> web.Response:
         caller, envelope = await self._signed(request)

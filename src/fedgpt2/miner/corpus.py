@@ -1,7 +1,8 @@
 """Read the windows of an order: from the miner's own text, or from pages that the validator has sent."""
 
 import threading
-from collections.abc import Callable, Mapping
+import time
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from functools import partial
 
@@ -12,6 +13,7 @@ from fedgpt2.data.pages import Manifest, PageSource, Pool
 from fedgpt2.data.sources import corpus_for
 from fedgpt2.data.tokens import Tokens
 from fedgpt2.errors import CorpusError, Reason, Refused
+from fedgpt2.miner.retention import Kept, surplus
 from fedgpt2.protocol.messages import Order
 from fedgpt2.types import Digest
 
@@ -20,6 +22,7 @@ __all__ = ["MinerCorpus", "Windows", "default_source"]
 Windows = Tokens  # [n, seq_len + 1]
 
 _SHARE = "start the validator with --data.share"
+_OTHER_TEXTS = 7  # most that stay open beside that of the latest order
 _DIFFERENCE = 300  # characters, so that the advice after them still fits into a message
 
 
@@ -45,12 +48,12 @@ def default_source(config: DataSource, say: Callable[[str], None]) -> Callable[[
 
 
 class MinerCorpus:
-    """The text of the latest order, divided into windows as its manifest (a description of the text) says."""
+    """The texts of the recent runs, divided into windows as their manifests (descriptions of the texts) say."""
 
     def __init__(self, source: PageSource | Callable[[Manifest], Corpus]) -> None:
         """`source`: the miner's own text, or a function that opens it for a manifest (CorpusError, Refused)."""
         self._open_own = source if callable(source) else partial(Corpus, source)
-        self._text: _Text | None = None
+        self._texts: dict[str, tuple[_Text, Kept]] = {}  # by the digest of the manifest
         self._lock = threading.Lock()
 
     def check(self, order: Order, manifest: bytes, *, offered: bool = False) -> bool:
@@ -87,14 +90,17 @@ class MinerCorpus:
     def close(self) -> None:
         """Stop prefetching. Call it before the program ends."""
         with self._lock:
-            self._replace(None)
+            self._drop(list(self._texts))
 
     def _opened(self, order: Order, manifest: bytes, *, offered: bool) -> _Text:
         with self._lock:
-            text = self._text
-            if text is None or text.manifest.digest() != order.assignment.manifest or not (text.own or offered):
-                text = self._open(_parse(manifest), offered=offered)  # if it is refused, the current one stays
-                self._replace(text)
+            name, now = order.assignment.manifest, time.monotonic()
+            text = self._texts[name][0] if name in self._texts else None
+            if text is None or not (text.own or offered):
+                text = self._open(_parse(manifest), offered=offered)  # if it is refused, the others stay
+            others = {digest: kept for digest, (_, kept) in self._texts.items() if digest != name}
+            self._drop(surplus(others, order.sender, now, _OTHER_TEXTS))
+            self._texts[name] = text, Kept(order.sender, 1, now)
             return text
 
     def _open(self, manifest: Manifest, *, offered: bool) -> _Text:
@@ -105,10 +111,10 @@ class MinerCorpus:
                 return _Text(manifest, None)
             raise _with_advice(error) from error
 
-    def _replace(self, text: _Text | None) -> None:
-        if self._text is not None and self._text.own is not None:
-            self._text.own.close()
-        self._text = text
+    def _drop(self, digests: Iterable[str]) -> None:
+        for digest in digests:
+            if (own := self._texts.pop(digest)[0].own) is not None:
+                own.close()
 
 
 def _parse(manifest: bytes) -> Manifest:

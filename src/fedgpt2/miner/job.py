@@ -91,6 +91,7 @@ class Job:
         self.downloaded = asyncio.get_running_loop().create_future()  # done when the download from the mirror has ended
         if not context.downloader.uses(plan.order):
             self.downloaded.set_result(None)
+        self._limit: asyncio.Timeout | None = None  # of the work, while it goes on
         self._connections: set[asyncio.Transport] = set()  # on which the validator waits for the answer or reads it
         self.task = asyncio.create_task(self._run(), name="job")
 
@@ -158,6 +159,11 @@ class Job:
             self._connections.discard(transport)
             self.touched = time.monotonic()
 
+    def expire(self) -> None:
+        """End the work now, as if the order's time were up."""
+        if self._limit is not None and not self._limit.expired():
+            self._limit.reschedule(0.0)
+
     def abort_readers(self) -> None:
         """Close the connections over which the validator reads the gradient, because its memory will be overwritten."""
         for transport in self._connections:
@@ -165,12 +171,13 @@ class Job:
 
     async def _run(self) -> JobResult:
         """Work on the order within its time limit; a failure becomes a signed answer, too."""
-        budget = min(self.plan.order.budget_seconds, _MAX_BUDGET)
+        budget, began = min(self.plan.order.budget_seconds, _MAX_BUDGET), time.monotonic()
         try:
-            async with asyncio.timeout(budget):
+            async with asyncio.timeout(budget) as self._limit:
                 contribution, blob = await self._work()
                 return JobResult(self._context.signer.seal("contribution", contribution), contribution, blob)
         except TimeoutError:
+            budget = min(budget, round(time.monotonic() - began, 1))
             if self._computing:
                 return self._failed(Refused(Reason.LATE, f"not computed within {budget:g} s"))
             return self._failed(Refused(Reason.TIMED_OUT, f"state or text was not here within {budget:g} s"))
@@ -179,6 +186,7 @@ class Job:
         except PeerError as error:
             return self._failed(error)
         finally:
+            self._limit = None
             self._text_checked.set()
 
     async def _work(self) -> tuple[Contribution, Blob]:

@@ -174,7 +174,7 @@ async def serve(
         if config.validator:
             spawn(keep_connected(server, context.signer, validator_address(config.validator), say))
         if subnet:
-            registration = Registration(config, subnet, context.signer, authenticator, server.port, say)
+            registration = Registration(config, subnet, context.signer, authenticator, miner.turns, server.port, say)
             spawn(poll(subnet, registration.update, say))
         async with metrics.served(config.metrics):
             if ready:

@@ -5,7 +5,7 @@ import socket
 from collections.abc import Callable, Sequence
 from ipaddress import ip_address
 
-from fedgpt2.chain.neurons import BURNED, Neuron, own_neuron
+from fedgpt2.chain.neurons import BURNED, Neuron, own_neuron, stake_shares
 from fedgpt2.chain.subnet import Subnet
 from fedgpt2.config import MinerConfig
 from fedgpt2.config.network import is_loopback
@@ -13,8 +13,12 @@ from fedgpt2.errors import ChainError, UsageError
 from fedgpt2.identity.signing import Authenticator, Signer
 from fedgpt2.link.client import Address, parse
 from fedgpt2.link.ports import reachable
+from fedgpt2.miner.turns import Turns
+from fedgpt2.types import Hotkey
 
 __all__ = ["Registration", "public_address"]
+
+_LEAST_SHARE = 1e-3  # of the time, for a validator that is accepted without stake
 
 
 def public_address(config: MinerConfig, port: int) -> Address:
@@ -30,7 +34,7 @@ def public_address(config: MinerConfig, port: int) -> Address:
 
 
 class Registration:
-    """Keeps the published address of a miner and its list of validators current."""
+    """Keeps the published address of a miner and its list of validators and stakes current."""
 
     def __init__(
         self,
@@ -38,6 +42,7 @@ class Registration:
         subnet: Subnet,
         signer: Signer,
         authenticator: Authenticator,
+        turns: Turns,
         port: int,
         say: Callable[[str], None],
     ) -> None:
@@ -46,6 +51,7 @@ class Registration:
         self._subnet = subnet
         self._signer = signer
         self._authenticator = authenticator
+        self._turns = turns
         self._port = port
         self._say = say
         self._burned = False
@@ -55,8 +61,7 @@ class Registration:
 
         Raises ChainError, also if the miner is not registered.
         """
-        if not self._config.axon.validators:
-            self._authenticator.allowed = frozenset(neuron.hotkey for neuron in neurons if neuron.permit)
+        self._accept(neurons)
         own = own_neuron(neurons, self._signer.hotkey)
         if own.burned and not self._burned:
             self._say(f"{self._subnet}: this miner earns nothing: {BURNED}")
@@ -67,6 +72,14 @@ class Registration:
             public = ip_address(addresses[0].host).is_global
             hint = "" if public else "; it is a private one: name the public one with --chain.axon"
             self._say(f"{self._subnet}: published {addresses[0]} as the address of this miner{hint}")
+
+    def _accept(self, neurons: Sequence[Neuron]) -> None:
+        """Accept the named validators, or else all with enough stake; share the miner's time by their stakes."""
+        shares, least = stake_shares(neurons), self._config.chain.min_stake
+        named = [Hotkey(hotkey) for hotkey in self._config.axon.validators]
+        accepted = named or [hotkey for hotkey, share in shares.items() if share >= min(least, max(shares.values()))]
+        self._authenticator.allowed = frozenset(accepted)
+        self._turns.stakes = {hotkey: max(shares.get(hotkey, 0.0), least, _LEAST_SHARE) for hotkey in accepted}
 
     async def _addresses(self) -> Sequence[Address]:
         """Return the addresses under which the miner can be reached, with IP addresses as hosts.

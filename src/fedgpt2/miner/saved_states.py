@@ -5,17 +5,20 @@ keeps the latest states in the host's memory, and writes one only as often as it
 """
 
 import logging
+import math
 import shutil
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
+from dataclasses import dataclass, field
 from pathlib import Path
 
 import torch
 from torch import Tensor
 
 from fedgpt2.errors import CheckpointError, DiskFullError, RunDirectoryError
+from fedgpt2.miner.retention import Kept, surplus
 from fedgpt2.model.hardware import first_line, physical_memory
 from fedgpt2.protocol.messages import Order, Receipt
 from fedgpt2.storage import checkpoints
@@ -81,7 +84,7 @@ class SavedStates:
                 checkpoints.save(folder, number, state)
                 recent = [each for each in SavedStates.rounds(self, run) if each <= newest][-_ROUNDS:]
                 checkpoints.prune(folder, [checkpoint_name(each) for each in recent])
-                self._remove_old_runs(validator=run.partition("-")[2])
+                self._remove_old_runs(validator=_validator(run))
         except (DiskFullError, RunDirectoryError) as error:
             _LOGGER.warning("%s; going on without saving the state for local steps", error)
             shutil.rmtree(folder, ignore_errors=True)  # frees the space for the journal of orders
@@ -93,18 +96,32 @@ class SavedStates:
             shutil.rmtree(old, ignore_errors=True)
 
 
-class RecentStates(SavedStates):
-    """Keeps the latest states of one run in memory. `put` returns at once; other threads copy and write the state.
+@dataclass
+class _Run:
+    """The states of a run that are in memory."""
 
-    It writes the newest state when the budget allows, and the others too when the miner ends or turns to another run.
+    states: dict[int, Checkpoint] = field(default_factory=dict)  # by round, oldest first
+    written: set[int] = field(default_factory=set)  # rounds of `states` that are on disk or on their way there
+    size: int = 0  # of one state, in bytes
+    used: float = 0.0  # time of the last state
+    saved: float = -math.inf  # time of the last write
+
+    def keep(self, numbers: Sequence[int]) -> None:
+        """Forget the states of all other rounds."""
+        self.states = {number: self.states[number] for number in numbers}
+        self.written &= self.states.keys()
+
+
+class RecentStates(SavedStates):
+    """Keeps the latest states of the recent runs in memory. `put` returns at once; other threads copy and write them.
+
+    It writes a run's newest state when the budget allows, and the others too when the miner ends or needs the memory.
     """
 
     def __init__(self, folder: Path, budget: WriteBudget) -> None:
         super().__init__(folder)
         self._budget = budget
-        self._run = ""  # whose states are in memory
-        self._states: dict[int, Checkpoint] = {}  # by round, oldest first
-        self._written: set[int] = set()  # rounds of `_states` that are on disk or on their way there
+        self._runs: dict[str, _Run] = {}
         self._unused: set[tuple[str, int]] = set()
         self._copier, self._writer = ThreadPoolExecutor(1, "copy state"), ThreadPoolExecutor(1, "write state")
         self._copying: Future[None] | None = None
@@ -113,16 +130,16 @@ class RecentStates(SavedStates):
 
     def rounds(self, run: str) -> list[int]:
         """See `SavedStates`."""
-        kept = list(self._states) if run == self._run else []
+        kept = list(self._states(run))
         return [number for number in super().rounds(run) if not kept or number < kept[0]] + kept
 
     def get(self, run: str, number: int, schema: Schema, optimizer: Schema | None) -> Checkpoint:
         """See `SavedStates`."""
-        if run != self._run or number not in self._states:
+        if (state := self._states(run).get(number)) is None:
             return super().get(run, number, schema, optimizer)
-        if _shapes(self._states[number].model) != schema:
+        if _shapes(state.model) != schema:
             raise CheckpointError(f"the state of round {number} is of another model")
-        return self._states[number]
+        return state
 
     def put(self, run: str, number: int, state: Checkpoint) -> None:
         """See `SavedStates`. Call `wait` before any other method but `mark_unused`, and before `state` changes."""
@@ -136,8 +153,7 @@ class RecentStates(SavedStates):
 
     def is_unused(self, run: str, number: int) -> bool:
         """See `SavedStates`."""
-        in_memory = run == self._run and number in self._states
-        return (run, number) in self._unused if in_memory else super().is_unused(run, number)
+        return (run, number) in self._unused if number in self._states(run) else super().is_unused(run, number)
 
     def wait(self) -> None:
         """See `SavedStates`. Raises RuntimeError or MemoryError if the copy has failed."""
@@ -151,38 +167,59 @@ class RecentStates(SavedStates):
             self.wait()
         except (MemoryError, RuntimeError) as error:
             _LOGGER.info("the newest state for local steps is lost: %s", first_line(error))  # older ones are intact
-        self._write_all(time.monotonic() + _CLOSE_SECONDS)
+        self._write_all(list(self._runs), time.monotonic() + _CLOSE_SECONDS)
+
+    def _states(self, run: str) -> Mapping[int, Checkpoint]:
+        return self._runs[run].states if run in self._runs else {}
 
     def _keep(self, run: str, number: int, state: Checkpoint) -> None:
-        """Copy a state to the host, into the memory of one that is no longer needed; start to write it if due."""
-        if run != self._run:
-            self._write_all(time.monotonic() + _CLOSE_SECONDS)
-            self._run, self._states = run, {}
-        size = _size(state)
-        most = max(1, min(_ROUNDS, int(_MEMORY_SHARE * physical_memory() / size)))
-        earlier = [each for each in self._states if each < number]
-        kept = {each: self._states.pop(each) for each in earlier[max(0, len(earlier) + 1 - most) :]}
-        spare = next((each for each in self._states.values() if each is not self._in_writing), Checkpoint({}, {}, {}))
-        self._states, self._written = kept, self._written & kept.keys()
-        self._unused -= {mark for mark in self._unused.copy() if mark[0] != run or mark[1] not in (*kept, number)}
+        """Copy a state to the host, into the memory of one that is no longer needed; start a write if one is due."""
+        own = self._runs.setdefault(run, _Run())
+        own.size, own.used = _size(state), time.monotonic()
+        most = self._make_room(run)
+        earlier = [each for each in own.states if each < number]
+        kept = earlier[max(0, len(earlier) + 1 - most) :]
+        free = (each for key, each in own.states.items() if key not in kept and each is not self._in_writing)
+        spare = next(free, Checkpoint({}, {}, {}))
+        own.keep(kept)
+        self._unused -= {mark for mark in self._unused.copy() if mark[1] not in self._states(mark[0])} - {(run, number)}
         model, optimizer = _copied(state.model, spare.model), _copied(state.optimizer, spare.optimizer)
-        kept[number] = Checkpoint(model, optimizer, state.state, state.further)  # `further` is on the host, and final
-        if self._in_writing is None and self._budget.due(time.monotonic(), size):
-            self._start_write(number)
+        own.states[number] = Checkpoint(model, optimizer, state.state, state.further)  # `further`: on the host, final
+        behind = [name for name, each in self._runs.items() if each.states and max(each.states) not in each.written]
+        oldest = min(behind, key=lambda name: self._runs[name].saved)
+        if self._in_writing is None and self._budget.due(time.monotonic(), self._runs[oldest].size):
+            self._start_write(oldest, max(self._states(oldest)))
 
-    def _write_all(self, end: float) -> None:
-        """Write the newest state, then older ones until the time `end`."""
+    def _make_room(self, run: str) -> int:
+        """Write and drop runs, and forget older states of the others, until `run` fits; return the states per run."""
+        own, memory = self._runs[run], _MEMORY_SHARE * physical_memory()
+        others = {
+            name: Kept(_validator(name), each.size, each.used) for name, each in self._runs.items() if name != run
+        }
+        for name in surplus(others, _validator(run), own.used, memory - own.size):
+            self._write_all([name], time.monotonic() + _CLOSE_SECONDS)
+            del self._runs[name], others[name]
+        most = max(1, min(_ROUNDS, int(memory / sum(each.size for each in self._runs.values()))))
+        for name in others:
+            self._runs[name].keep(list(self._states(name))[-most:])
+        return most
+
+    def _write_all(self, runs: Sequence[str], end: float) -> None:
+        """Write the states of these runs, the newest first: one in any case, the others until the time `end`."""
         self._finish_write()
-        for age, number in enumerate(reversed(self._states)):
-            if number not in self._written and (not age or time.monotonic() + self._budget.last < end):
-                self._start_write(number)
+        ages = sorted((age, run, number) for run in runs for age, number in enumerate(reversed([*self._states(run)])))
+        lacking = [(age, run, number) for age, run, number in ages if number not in self._runs[run].written]
+        for index, (age, run, number) in enumerate(lacking):
+            if not (index or age) or time.monotonic() + self._budget.last < end:
+                self._start_write(run, number)
                 self._finish_write()
 
-    def _start_write(self, number: int) -> None:
+    def _start_write(self, run: str, number: int) -> None:
         self._finish_write()
-        self._written.add(number)
-        self._in_writing = self._states[number]
-        self._writing = self._writer.submit(self._timed_write, self._run, number, self._in_writing, max(self._states))
+        own = self._runs[run]
+        own.written.add(number)
+        own.saved, self._in_writing = time.monotonic(), own.states[number]
+        self._writing = self._writer.submit(self._timed_write, run, number, self._in_writing, max(own.states))
 
     def _finish_write(self) -> None:
         writing, self._writing = self._writing, None
@@ -196,6 +233,10 @@ class RecentStates(SavedStates):
             super().mark_unused(run, number)
         self._budget.add(time.monotonic() - start, _size(state))
         self._in_writing = None
+
+
+def _validator(run: str) -> str:
+    return run.partition("-")[2]
 
 
 def _shapes(tensors: Mapping[str, Tensor]) -> Schema:

@@ -1,13 +1,15 @@
 """Accept and manage a miner's orders; independent of HTTP.
 
 An order is a validator's request for a gradient. A miner works on one order at a time. A newer order of the same run
-replaces it. Orders of other runs are refused meanwhile; if one validator has several runs, the refused run is next. An
-answer is kept until the validator's receipt for it arrives, or until a newer order overwrites the gradient buffer.
+replaces it. Orders of other runs are refused as `busy`, and keep a place in the queue while they are repeated; `turns`
+decides which is next. An answer is kept until the validator's receipt for it arrives, or until a newer order overwrites
+the gradient buffer.
 """
 
 import asyncio
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 
 from fedgpt2.config import MinerLimits
@@ -19,7 +21,9 @@ from fedgpt2.miner.job import Job, JobResult, MinerContext
 from fedgpt2.miner.journal import OrderJournal
 from fedgpt2.miner.metrics import MinerMetrics
 from fedgpt2.miner.orders import Plan, check_order, largest_model
+from fedgpt2.miner.turns import Run, Turns
 from fedgpt2.miner.workspace import Workspace
+from fedgpt2.miner.workspaces import Workspaces
 from fedgpt2.model.hardware import physical_memory
 from fedgpt2.observe.text import Phase
 from fedgpt2.protocol.messages import LOCAL_STEPS, NO_RUN, STRATEGY, Accepted, Envelope, Order, Receipt, WorkStatus
@@ -31,8 +35,11 @@ __all__ = ["Miner"]
 _STOP_SECONDS = 3.0  # longest wait for a cancelled computation; while it still runs, new orders are refused
 
 # Seconds without a request about the current order after which an order of another run may replace it:
-_HOLD_SECONDS = 60.0  # for orders of another validator; but never while the current order is being computed
+_HOLD_SECONDS = 10.0  # for orders of another validator; but never while the current order is being computed
 _TURN_SECONDS = 3.0  # for orders of the same validator; even while the current order is being computed
+
+_WAIT_SECONDS = 5.0  # longest delay of the response to a repeated order that waits; validators allow 10 s
+_TICK = 0.05  # seconds between two checks whether its turn has come
 
 
 class Miner:
@@ -49,17 +56,18 @@ class Miner:
     ) -> None:
         """`say` prints a line for the operator; `only`: the one model size that the miner accepts, None for any."""
         self.failed: asyncio.Future[None] = asyncio.get_running_loop().create_future()  # error that ends the program
+        self.turns = Turns()
         self._context = context
         self._journal = journal
         self._limits = limits
         self._only = only
         self._say = say
         self._metrics = metrics
-        self._workspace: Workspace | None = None
+        self._workspaces = Workspaces(limits.header_bytes, context.trainer.device)
         self._memory = physical_memory()
         self._current: Job | None = None
         self._previous: Job | None = None  # the job before, if its answer is still in the buffer and no receipt came
-        self._next = ("", ""), 0.0  # the last refused (validator, run), and until when the validator's other runs wait
+        self._turn_ended = asyncio.Event()
         self._accepting = asyncio.Lock()
         self._closing = False
 
@@ -102,17 +110,18 @@ class Miner:
         if not self.failed.done():
             self.failed.set_exception(error)
 
-    async def take(self, envelope: Envelope, caller: Hotkey) -> Accepted:
-        """Check an order and start to work on it, unless it is in progress or done. Raises Refused or ProtocolError."""
+    async def take(self, envelope: Envelope, caller: Hotkey, connection: asyncio.Transport | None = None) -> Accepted:
+        """Check an order and start to work on it, unless it is in progress or done. Raises Refused or ProtocolError.
+
+        If it is another run's turn, the order is refused at once. If it comes again, it waits for some seconds, unless
+        its `connection` is closed.
+        """
         order, name = open_envelope(envelope, "order", Order, signer=caller), work_id(envelope.payload)
         plan = check_order(order, name, me=self.hotkey, limits=self._limits, memory=self._memory, only=self._only)
-        async with self._accepting:
-            job = self._current
-            if job is None or job.plan.work_id != name or not job.valid:
-                await off_loop(self._journal.check_age, order, name)
-                await self._make_room(order)
-                job = await self._begin(plan)
-            job.touched = time.monotonic()
+        end = time.monotonic() + (_WAIT_SECONDS if self.turns.waits(_run(order), time.monotonic()) else 0.0)
+        while (job := await self._job_for(plan)) is None:
+            await self._wait_for_turn(order, end, connection)
+        job.touched = time.monotonic()
         if order.pages:
             await job.check_text()  # a miner that has the text itself lacks no pages
         return job.accepted()
@@ -159,6 +168,12 @@ class Miner:
                 return job, job.result.blob
         raise Refused(Reason.UNKNOWN_BLOB, f"no stored answer names {digest}")
 
+    def end_turn(self, job: Job) -> None:
+        """Let the next order begin, if `job` has the turn. Call it when the job's answer has been sent."""
+        if job is self._current:
+            self.turns.end(time.monotonic())
+            self._turn_ended.set()
+
     async def receive_receipt(self, envelope: Envelope, caller: Hotkey) -> None:
         """Store a validator's receipt (the result of an order) and drop the job. Raises Refused or ProtocolError."""
         receipt = open_envelope(envelope, "receipt", Receipt, signer=caller)
@@ -187,7 +202,7 @@ class Miner:
         if self._context.trainer.local is not None:
             await off_loop(self._context.trainer.local.close)
 
-    def _jobs(self, caller: Hotkey) -> list[Job]:
+    def _jobs(self, caller: str) -> list[Job]:
         jobs = (self._current, self._previous)
         return [job for job in jobs if job is not None and job.plan.order.sender == caller]
 
@@ -198,29 +213,58 @@ class Miner:
                 return job
         raise Refused(Reason.UNKNOWN_WORK, f"no current order is {work[:64]}")
 
-    async def _make_room(self, order: Order) -> None:
-        """Free the place of the current job for `order`. Raises Refused(busy) if `order` has to wait.
+    async def _job_for(self, plan: Plan) -> Job | None:
+        """Return the job of an order, which begins if there is none; None if the order has to wait. Raises Refused."""
+        order = plan.order
+        async with self._accepting:
+            own = next((job for job in self._jobs(order.sender) if job.plan.order.run_id == order.run_id), None)
+            if own is not None and own.plan.work_id == plan.work_id and own.valid:
+                return own
+            await off_loop(self._journal.check_age, order, plan.work_id)
+            if (job := self._current) is not None and _replaces(order, job.plan.order):
+                await self._make_room(job)
+                if job.plan.order.sender != order.sender:
+                    self.turns.dismiss(job.plan.order.sender)
+            if not self._is_next(order):
+                return None
+            if self._current is not None:
+                await self._make_room(self._current)
+            return await self._begin(plan)
+
+    async def _wait_for_turn(self, order: Order, end: float, connection: asyncio.Transport | None) -> None:
+        """Wait until it is worth calling `_job_for` again. Raises Refused: busy, at the time `end`; cut_off."""
+        while time.monotonic() < end:
+            self._turn_ended.clear()
+            with suppress(TimeoutError):
+                await asyncio.wait_for(self._turn_ended.wait(), _TICK)
+            self._check_open()
+            if connection is not None and connection.is_closing():
+                break
+            if (self._current is not None and _replaces(order, self._current.plan.order)) or self._is_next(order):
+                return
+        raise Refused(Reason.BUSY, "it is the turn of another run")
+
+    def _is_next(self, order: Order) -> bool:
+        """Keep the order's place in the queue, and end a turn that is unused or too long; whether it may begin."""
+        now, job = time.monotonic(), self._current
+        if job is not None and self.turns.holder is not None:
+            too_long = self.turns.exceeds(self._limits.turn_seconds, now)
+            if too_long and not job.task.done():
+                job.expire()
+            elif too_long or not self._holds(job, order.sender):
+                self.end_turn(job)
+        return self.turns.ask(_run(order), now)
+
+    async def _make_room(self, job: Job) -> None:
+        """Free the place of the current `job`. Raises Refused(busy) if its computation does not end.
 
         Cancel the job or, if it has an answer, move it to `_previous`, where the validator can still fetch the answer.
         """
-        self._check_turn(order)
-        job = self._current
-        if job is None:
-            return
         if job.result is not None and job.result.blob is not None:
+            self.end_turn(job)
             self._previous, self._current = job, None
         elif not await self._drop(job):
             raise Refused(Reason.BUSY, "the previous computation has not ended yet")
-
-    def _check_turn(self, order: Order) -> None:
-        """Raise Refused(busy) if the miner works for another run, or if another run of the same validator is next."""
-        job, run, (waiting, until) = self._current, (order.sender, order.run_id), self._next
-        if waiting[0] == order.sender and waiting != run and time.monotonic() < until:
-            raise Refused(Reason.BUSY, "it is the turn of another run")
-        if job is not None and (job.plan.order.sender, job.plan.order.run_id) != run and self._holds(job, order.sender):
-            self._next = run, time.monotonic() + _TURN_SECONDS
-            raise Refused(Reason.BUSY, f"at work for another run, round {job.plan.order.round}")
-        self._next = run, 0.0
 
     def _holds(self, job: Job, caller: str) -> bool:
         """Whether an order of another run, sent by `caller`, must wait for `job`.
@@ -239,6 +283,7 @@ class Miner:
         await asyncio.wait({job.task}, timeout=_STOP_SECONDS)
         if not job.task.done():
             return False
+        self.end_turn(job)
         if self._current is job:
             self._current = None
         if self._previous is job:
@@ -248,23 +293,22 @@ class Miner:
     async def _begin(self, plan: Plan) -> Job:
         """Record an order on disk and start to work on it."""
         self._check_open()
-        if self._workspace is None or self._workspace.replica.schema != plan.schema:
-            self._workspace = None  # free the old buffers before new ones are allocated
-            self._workspace = await self._allocate(plan)
+        workspace = await self._workspace(plan)
         pages = await self._context.pages.expect(plan.order) if self._context.pages else None
-        blobs = self._workspace.expect(plan)
+        blobs = workspace.expect(plan)
         await off_loop(self._journal.record, plan.order, plan.work_id)
         self._check_open()  # `close` may have been called meanwhile
-        job = self._current = Job(plan, self._context, self._workspace, blobs, pages, self._release_previous)
-        job.task.add_done_callback(partial(self._report, plan.order.round))
+        job = self._current = Job(plan, self._context, workspace, blobs, pages, self._release_previous)
+        self.turns.begin(_run(plan.order), time.monotonic())
+        job.task.add_done_callback(partial(self._report, job))
         order = plan.order
         self._say(f"round {order.round}: {order.n_windows} windows from {order.sender[:12]}, run {order.run_id[:8]}")
         return job
 
-    async def _allocate(self, plan: Plan) -> Workspace:
-        """Allocate the buffers for an order's model. Raises Refused; a failed device also ends the program."""
+    async def _workspace(self, plan: Plan) -> Workspace:
+        """Return the buffers of an order's run. Raises Refused; a failed device also ends the program."""
         try:
-            return await off_loop(Workspace, plan.schema, self._limits.header_bytes, self._context.trainer.device)
+            return await off_loop(self._workspaces.take, plan)
         except DeviceError as error:
             self.fail(error)
             raise Refused(Reason.CUT_OFF, "the miner is about to end") from error
@@ -280,8 +324,9 @@ class Miner:
             self._previous.abort_readers()
             self._previous = None
 
-    def _report(self, number: int, task: asyncio.Task[JobResult]) -> None:
-        """Print how the job of a round ended; an unexpected error ends the program."""
+    def _report(self, job: Job, task: asyncio.Task[JobResult]) -> None:
+        """Print how a job ended; an unexpected error ends the program."""
+        number = job.plan.order.round
         if task.cancelled():
             return
         if (error := task.exception()) is not None:
@@ -295,3 +340,13 @@ class Miner:
             )
         else:
             self._say(f"round {number}: {task.result().failure}")
+            self.end_turn(job)
+
+
+def _run(order: Order) -> Run:
+    return order.sender, order.run_id
+
+
+def _replaces(order: Order, other: Order) -> bool:
+    """Whether `order` is of the same run as the `other` one, or its sender has taken over that run."""
+    return _run(order) == _run(other) or order.succeeds(other)

@@ -1,4 +1,4 @@
-"""The memory that all orders for one model share: weights, gradient, and the blobs that are being received."""
+"""The memory that all orders of one run share: weights, gradient, and the blobs that are being received."""
 
 import threading
 from collections.abc import Iterator, Mapping
@@ -22,18 +22,21 @@ _CHECK_DELAY = 0.25  # seconds; other miners on this machine may still need the 
 
 
 class Workspace:
-    """The buffers for weights and gradient of one model, and the blobs (binary data) sent for the latest order.
+    """The buffers for weights and gradient of one run, and the blobs (binary data) sent for the latest order.
 
     All orders share them. Receiving new weights overwrites the old ones, so no job may be computing at that time.
     """
 
-    def __init__(self, schema: Schema, header_limit: int, device: torch.device = _CPU) -> None:
+    def __init__(
+        self, schema: Schema, header_limit: int, device: torch.device = _CPU, gradient: FlatState | None = None
+    ) -> None:
         """`header_limit`: maximum size of the weights' JSON header in bytes; `device`: that of weights and gradient.
 
+        `gradient`: the buffer of another workspace, to be shared.
         Raises Refused(unsupported_model) if there is not enough memory, DeviceError if the device no longer computes.
         """
         self.replica = Replica(schema, device)
-        self.gradient = allocate(schema, device)
+        self.gradient = allocate(schema, device) if gradient is None else gradient
         self._header_limit = header_limit
         self._checking = ThreadPoolExecutor(1, "digest")
         self._blobs: Mapping[BlobRef, Incoming] = {}

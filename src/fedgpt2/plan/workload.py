@@ -3,7 +3,8 @@
 All times are those of the validator's clock; nothing that a miner claims counts. A miner computes from when it has the
 weights until it announces its gradient. The median of its last three answers counts, because single answers mislead: a
 miner that has just started is slow, and one that gets the same order twice answers the second time at once. If a miner
-did not answer in time, its time is taken as three times the time that the validator waited.
+did not answer in time, its time is taken as three times the time that the validator waited. The time in which an order
+waited for its turn does not count.
 """
 
 from collections.abc import Iterable, Sequence
@@ -52,7 +53,7 @@ class Speed:
         if miner.sent is None or not miner.tokens:
             return now
         computing = max(0.0, (miner.committed or miner.seconds) - miner.sent)
-        pace, transfer = computing / miner.tokens, max(0.0, miner.seconds - computing)
+        pace, transfer = computing / miner.tokens, max(0.0, miner.seconds - miner.waited - computing)
         if miner.admitted:
             return replace(now, paces=_kept(self.paces, pace), transfers=_kept(self.transfers, transfer))
         if miner.reason in _UNFINISHED:

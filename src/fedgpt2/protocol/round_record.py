@@ -143,6 +143,7 @@ class MinerRecord(Record, frozen=True, kw_only=True):
     claimed_loss: float | None = None  # reported by the miner; nothing checks it
     tokens: int  # number of tokens assigned to the miner
     seconds: float  # from the order until the last byte of the gradient, or until the order failed or was given up
+    waited: float = 0.0  # those of these seconds in which the miner worked for other runs
     sent: float | None = None  # seconds from the order until the miner had the weights
     committed: float | None = None  # seconds from the order until the miner announced the digest of its gradient
     bytes_down: int = 0
@@ -163,7 +164,7 @@ class MinerRecord(Record, frozen=True, kw_only=True):
 
     def __post_init__(self) -> None:
         values = [self.norm, self.sent, self.committed, self.seconds, self.weight, self.score, self.rating, self.sigma]
-        values += [self.pay]
+        values += [self.pay, self.waited]
         _check_finite(self.hotkey, [value for value in values if value is not None])
 
     @property

@@ -23,7 +23,6 @@ from fedgpt2.validator.time_limit import QuorumWait, WaitLimit
 
 __all__ = ["Collector"]
 
-_BUSY_SECONDS = 2.0  # pause before the miners are asked again, if all were busy
 _RETURN_SECONDS = 120.0  # time for a miner to come back, for example after a restart, and get its order again
 _RECEIPT_SECONDS = 10.0  # longest time to deliver one receipt
 _CLOSING_SECONDS = 1.0  # longest time to deliver the remaining receipts when the program ends
@@ -173,30 +172,8 @@ class Collector:
     ) -> list[OrderResult]:
         """Send all orders at once, and wait for contributions until `limit`; return one result per order.
 
-        Transfers of `blobs` (the weights and the manifest) have ended when this returns. If all miners say that they
-        are busy, they are asked again until the deadline, each time with as much time to answer, unless a connected
-        miner has no order (`_all_ordered`).
+        Transfers of `blobs` (the weights and the manifest) have ended when this returns.
         """
-        end = time.monotonic() + limit.deadline
-        collect = partial(self._collect, orders, blobs, limit)
-        results = await collect()
-        if _all_busy(results):
-            self._notice("all miners are busy; asking again until the deadline")
-        while _all_busy(results) and self._all_ordered(orders) and time.monotonic() + _BUSY_SECONDS < end:
-            await asyncio.sleep(_BUSY_SECONDS)
-            results = await collect()
-        return results
-
-    def _all_ordered(self, orders: Sequence[IssuedOrder]) -> bool:
-        """Whether every connected miner has an order. If not, `collect` ends; the round restarts with all miners."""
-        return {miner.hotkey for miner in self.miners} <= {issued.miner.hotkey for issued in orders}
-
-    async def _collect(
-        self,
-        orders: Sequence[IssuedOrder],
-        blobs: Mapping[Digest, Blob],
-        limit: WaitLimit,
-    ) -> list[OrderResult]:
         began = time.monotonic()
         traffic = [Traffic(began) for _ in orders]
         tasks = [
@@ -221,6 +198,8 @@ class Collector:
     def phase(self) -> Phase | None:
         """Describe what the round waits for, with the progress of transfers; None if no order is under way."""
         waiting = [traffic for _, task, traffic in self._offers if not task.done()]
+        if queued := sum(traffic.queued for traffic in waiting):
+            return Phase(f"round {self._offers[0][0].order.round}: waiting for a turn at {many(queued, 'miner')}")
         sending = [traffic for traffic in waiting if not traffic.sent]
         what = f"{'sending the weights to' if sending else 'waiting for'} {many(len(sending or waiting), 'miner')}"
         done, whole = (sum(each.transfer()[i] for each in sending or waiting) for i in (0, 1))
@@ -321,14 +300,12 @@ async def _cancel(link: Link, issued: IssuedOrder) -> None:
         await link.cancel(issued.work_id)
 
 
-def _all_busy(results: Sequence[OrderResult]) -> bool:
-    return {result.failure.reason if result.failure else None for result in results} == {Reason.BUSY}
-
-
 def _why_given_up(enough: bool, traffic: Traffic) -> PeerError:
     """Return the failure of an order without an answer; `enough`: the wait ended because the quorum was reached."""
     if enough:
         return Refused(Reason.CANCELLED, "enough other miners have answered")
+    if traffic.queued:
+        return Refused(Reason.BUSY, "the order's turn did not come in time", Culprit.NETWORK)
     if not traffic.sent:
         return NetworkError(Reason.TIMED_OUT, "the state was not there by the deadline")
     return NetworkError(Reason.LATE, "no answer by the deadline", Culprit.NETWORK)  # nothing proves whose fault it is

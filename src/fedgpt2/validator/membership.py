@@ -6,6 +6,10 @@ rounds. If it then harms another round, it gets none for 15 rounds, and each lat
 orders again, but as long as it is unsteady, rounds do not need its answer, nor wait long for it. A pause changes
 neither the miner's reliability in the ranking nor the number of hostile miners that the aggregation tolerates.
 
+Waiting for a turn, while the miner works for other runs, is no harm and never leads to a pause. But anyone can say that
+it is busy. So a miner that keeps a round waiting much longer than most, or whose turn does not come, also becomes
+unsteady.
+
 If the run sends updates of the weights, a miner on a slow connection may need many rounds to receive the complete
 weights. It gets no pause for that, but for at most 63 rounds, and only if it receives at least 8 MiB in each. If there
 is a mirror, it may receive them from there.
@@ -32,7 +36,6 @@ _TOO_OFTEN = 2  # a miner that harmed at least so many of these rounds is unstea
 _LEFT_OUT = (3, 15, 31)  # length of a miner's first, second and each later pause, in rounds
 _FORGIVEN = 62  # a pause that begins more than so many rounds after the last one ended counts as the first again
 _LAST_MOMENT = 0.8  # an answer after this fraction of the time limit is late
-_NO_COST = frozenset({Reason.BUSY, Reason.CANCELLED})  # failures that harm a round only if it had no step
 
 _PROGRESS = 8 << 20  # bytes in a round; a miner that receives fewer may only pretend to (buffers on the way hold some)
 
@@ -50,25 +53,26 @@ class History:
     """How a miner behaved in its last rounds, and its pauses (rounds without an order)."""
 
     costs: tuple[bool, ...] = ()  # for each of its last rounds with an order: whether it harmed the round
+    delays: tuple[bool, ...] = ()  # the same: whether it harmed the round, or kept it waiting for its turn
     times: int = 0  # number of its pauses
     until: int = 0  # last round of its latest pause
     receiving: int = 0  # rounds in which it was still receiving the complete weights, less those with an answer since
 
-    def add(self, number: int, *, cost: bool, receiving: bool = False) -> None:
-        """Add a round in which the miner had an order; `cost`: whether the miner harmed it."""
-        self.costs = (*self.costs, cost)[-_MEMORY:]
+    def add(self, number: int, *, cost: bool, delay: bool = False, receiving: bool = False) -> None:
+        """Add a round in which the miner had an order; `cost`: it harmed the round; `delay`: it kept it waiting."""
+        self.costs, self.delays = (*self.costs, cost)[-_MEMORY:], (*self.delays, cost or delay)[-_MEMORY:]
         self.receiving = self.receiving + 1 if receiving else max(0, self.receiving - (not cost))
         if not cost:
             self.until = min(self.until, number)  # if it got an order in a pause and did no harm, the pause ends
-        elif self.unsteady and not (receiving and self.receiving <= MAX_UPDATES):
+        elif sum(self.costs) >= _TOO_OFTEN and not (receiving and self.receiving <= MAX_UPDATES):
             self.times = 0 if number > self.until + _FORGIVEN else self.times
             self.until = number + _LEFT_OUT[min(self.times, len(_LEFT_OUT) - 1)]
             self.times += 1
 
     @property
     def unsteady(self) -> bool:
-        """Whether the miner harmed too many of its last rounds."""
-        return sum(self.costs) >= _TOO_OFTEN
+        """Whether the miner harmed or delayed too many of its last rounds."""
+        return sum(self.delays) >= _TOO_OFTEN
 
 
 class Suspensions:
@@ -96,22 +100,22 @@ class Suspensions:
 
     def add(self, number: int, reason: str | None, miners: Sequence[MinerRecord]) -> None:
         """Add the record of a round; `reason`: why its optimizer step was skipped or reduced, if it was."""
-        allowed = self._allowed(miners)
+        answered = [miner for miner in miners if miner.admitted]
+        allowed = self._allowed([miner.seconds - miner.waited for miner in answered], len(miners))
+        longest = latest(_usual([miner.seconds for miner in answered], len(miners)))
         for miner in miners:
-            late = miner.admitted and miner.seconds > allowed
+            late = miner.admitted and miner.seconds - miner.waited > allowed
+            delay = miner.reason == Reason.BUSY or (miner.waited > 0.0 and miner.seconds > longest)
             cost = late or _missing(miner, step_lost=reason == "too_few")
             receiving = still_receiving(miner.reason, miner.sent, miner.bytes_down, mirror=self._mirror)
             history = self.histories.setdefault(miner.hotkey, History())
-            history.add(number, cost=cost, receiving=receiving and self._updates)
+            history.add(number, cost=cost, delay=delay, receiving=receiving and self._updates)
 
-    def _allowed(self, miners: Sequence[MinerRecord]) -> float:
-        """Return the seconds after which an answer counts as late in the round of these `miners`."""
+    def _allowed(self, seconds: Sequence[float], orders: int) -> float:
+        """Return the seconds after which an answer counts as late; arguments as for `_usual`."""
         if self._deadline is None:
             return math.inf
-        spent = sorted(miner.seconds for miner in miners if miner.admitted)
-        most = len(miners) - len(miners) // 4
-        usual = spent[most - 1] if most <= len(spent) else math.inf
-        return min(_LAST_MOMENT * self._deadline, latest(usual))
+        return min(_LAST_MOMENT * self._deadline, latest(_usual(seconds, orders)))
 
     def unsteady(self, miners: Sequence[ConnectedMiner]) -> set[Hotkey]:
         """Return the hotkeys of those `miners` that were often late or missing, also if they get no order now."""
@@ -128,9 +132,17 @@ class Suspensions:
         return active if len(active) >= max(majority, at_least) else miners
 
 
+def _usual(seconds: Sequence[float], orders: int) -> float:
+    """Return the time within which three quarters of the `orders` were answered; `seconds`: those of the answers."""
+    most = orders - orders // 4
+    return sorted(seconds)[most - 1] if 0 < most <= len(seconds) else math.inf
+
+
 def _missing(miner: MinerRecord, *, step_lost: bool) -> bool:
     """Whether the miner's contribution was not admitted and this harmed the round."""
-    return not miner.admitted and (step_lost or (miner.status == "failed" and miner.reason not in _NO_COST))
+    if miner.admitted or miner.reason == Reason.BUSY:
+        return False
+    return step_lost or (miner.status == "failed" and miner.reason != Reason.CANCELLED)
 
 
 def assign_slots(

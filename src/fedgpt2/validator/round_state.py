@@ -184,6 +184,7 @@ def _miner_record(result: AdmissionResult, combined: Combined, step: Step) -> Mi
         claimed_loss=received.contribution.claimed_loss if received else None,
         tokens=issued.tokens,
         seconds=round(max(traffic.sent, traffic.described, traffic.received, traffic.given_up), 4),
+        waited=round(traffic.waited, 4),
         sent=round(traffic.sent, 4) or None,
         committed=traffic.described or None,
         bytes_down=traffic.bytes_down,

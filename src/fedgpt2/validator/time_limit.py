@@ -1,4 +1,7 @@
-"""How long a round waits for the miners' contributions: less than its deadline, if few miners are missing."""
+"""How long a round waits for the miners' contributions: less than its deadline, if few miners are missing.
+
+An order may wait for its turn at a miner for as long as the round would wait for its answer. Then its time begins anew.
+"""
 
 import asyncio
 import time
@@ -80,10 +83,20 @@ class QuorumWait:
         """Wait until all tasks have ended, or until the time is up; without `timed`, there is no time limit."""
         if self._tasks and not timed:
             await asyncio.wait(self._tasks)
-        while timed and (left := self._seconds() - self._waited) > 0.0:
+        while timed and (left := self._left()) > 0.0:
             began = time.monotonic()
             await asyncio.wait(self._tasks, timeout=min(left, _TICK))
             self._waited += min(time.monotonic() - began, 2 * _TICK)  # time in suspension does not count
+
+    def _left(self) -> float:
+        """Return the seconds that are left to wait; cancel the orders whose turn has not come in time."""
+        seconds, waits = self._seconds(), [0.0]
+        for task, traffic in self._tasks.items():
+            if traffic.queued and self._waited >= seconds:
+                task.cancel()
+            elif not (traffic.queued or task.done()):
+                waits.append(traffic.waited)
+        return seconds + min(seconds, max(waits)) - self._waited
 
     def _seconds(self) -> float:
         """Return the seconds to wait in all: less than the deadline if few miners are missing and the rest are fast."""
