@@ -86,8 +86,8 @@ class Federation:
 
     def validator(self, axons, *flags, rounds=3, run="run", command=("validator",), **how):
         """A validator over `axons` (miners, ports or addresses); its run directory is `run`."""
-        addresses = [getattr(axon, "port", axon) for axon in axons]
-        argv = [*command, "--wallet.name", "validator", "--axons", *addresses, "--model.preset", "tiny"]
+        named = ["--axons", *(getattr(axon, "port", axon) for axon in axons)] if axons else []
+        argv = [*command, "--wallet.name", "validator", *named, "--model.preset", "tiny"]
         argv += ["--rounds", rounds, "--run.dir", self.folder / run, "--axons.wait_seconds", 20]
         argv += ["--data.windows", 4, "--data.seq_len", 16, "--data.max_slots", 4, "--data.max_pages", 2]
         argv += ["--data.span", 4, "--run.eval_windows", 4, "--run.score_windows", 2, "--checkpoint.every", 1]

@@ -29,7 +29,7 @@ SECONDS = {"total", "send", "wait", "receive", "admit", "rank", "aggregate", "st
 SECONDS |= {"snapshot", "gate", "evaluate", "rank_wait", "checkpoint_wait"}
 MINER = {"hotkey", "axon", "status", "fault", "reason", "claimed_loss", "tokens", "seconds", "bytes_down", "bytes_up"}
 MINER |= {"norm", "score", "rating", "weight"} | {"detail", "cluster", "sigma", "pay", "verdict", "rank"}
-MINER |= {"slot", "work_id", "sent", "committed", "digest", "ranking", "unpaid", "work"}
+MINER |= {"slot", "work_id", "sent", "waited", "committed", "digest", "ranking", "unpaid", "work"}
 
 
 def slots_of(run, present, number):

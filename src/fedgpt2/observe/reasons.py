@@ -50,7 +50,8 @@ EXPLANATIONS: Mapping[Reason, Explanation] = {
         "nothing: this validator follows the new leader as soon as it learns of it",
     ),
     Reason.BUSY: Explanation(
-        "the miner works for another run, or its last computation has not ended", "nothing: it is asked again"
+        "the order's turn did not come in time, because the miner works for other runs",
+        "nothing: it is asked again; on a subnet, more stake gives more turns",
     ),
     Reason.UNSUPPORTED_VERSION: Explanation("the two machines use different versions of the protocol", _UPDATE),
     Reason.UNSUPPORTED_STRATEGY: Explanation("the miner cannot compute what the order asks for", _UPDATE),
