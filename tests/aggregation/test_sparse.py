@@ -44,7 +44,7 @@ def assert_near(found, wanted):
 @pytest.fixture(autouse=True, scope="module")
 def _several_tables():
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(sparse, "_TABLE", 1 << 14)
+        patch.setattr(sparse, "_TABLE", 1 << 12)
         yield
 
 

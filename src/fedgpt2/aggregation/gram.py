@@ -182,8 +182,7 @@ def inner_products(
         among = sum_products(partial_grams([*sparse.values()], device_of(rows)))
         found[np.ix_(leading, [*sparse])] = ((among + among.T) / 2)[: len(leading)]
     for i, j in (pair for pair in product(dense, sparse) if min(pair) < first):
-        pair = _scaled_blocks([sparse[j].opposite(dense[i]), sparse[j].values], np.array([scales[i], 1.0]), dtype)
-        value = sum_products(torch.bmm(block[:, :1], block[:, 1:].mT) for block in pair).item()
+        value = sparse[j].dot(dense[i], float(scales[i]), dtype)
         found[i : i + 1, j] = found[j : j + 1, i] = value  # a slice beyond `first` is empty
     return found
 

@@ -26,6 +26,7 @@ __all__ = ["Matrix", "Row", "Sparse", "SparseMatrix", "by_form", "matrix", "part
 
 _TABLE = 1 << 22  # values of the table in `partial_grams`: 16 MiB, which stay in the CPU's cache
 _DEVICE_TABLE = 1 << 26  # the same on other devices: many, for fewer kernel launches
+_AT_ONCE = 16  # ranges of positions for which a row is cut, and copied if it is on the host, in one call
 _BAG = 256  # most products in one sum of fp32
 
 
@@ -79,9 +80,11 @@ class Sparse:
         """Compute the Euclidean norm; it is finite if and only if all values are."""
         return FlatState({"values": (len(self.values),)}, self.values).norm() if len(self.values) else 0.0
 
-    def opposite(self, dense: Float32[Tensor, " d"]) -> Float32[Tensor, " k"]:
-        """Return the values of `dense` at the positions, on its device."""
-        return dense.index_select(0, self.positions.to(dense.device))
+    def dot(self, dense: Float32[Tensor, " d"], scale: float, dtype: torch.dtype) -> float:
+        """Compute the inner product with `scale` times `dense`, on its device; in float64 on the CPU."""
+        device = torch.device("cpu") if dtype == torch.float64 else dense.device
+        opposite = dense.index_select(0, self.positions.to(dense.device)).to(device).to(dtype)
+        return float(opposite.mul_(scale).mul_(self.values.to(device)).sum())
 
     def add_to(self, out: Float32[Tensor, " d"], weight: float) -> None:
         """Add `weight` times this vector to `out`. No position occurs twice, so the order of additions is fixed."""
@@ -167,17 +170,25 @@ def partial_grams(rows: Sequence[Sparse], device: torch.device) -> Iterator[Floa
     n, size = len(rows), len(rows[0])
     length = min(size, max(1, (_TABLE if device.type == "cpu" else _DEVICE_TABLE) // n))
     table, edges = torch.zeros(length, n, device=device), [*range(0, size, length), size]
-    bounds = np.array([row.entries_before(edges) for row in rows]).T
-    for start, (firsts, lasts) in zip(edges[:-1], pairwise(bounds), strict=True):
-        parts = [*zip(rows, map(slice, firsts.tolist(), lasts.tolist()), strict=True)]
-        lines = torch.cat([row.positions[part].to(device) for row, part in parts]) - start
-        values = torch.cat([row.values[part].to(device) for row, part in parts])
-        counts = torch.from_numpy(lasts - firsts).to(device)
+    bounds = [row.entries_before(edges) for row in rows]
+    positions = _joined([row.positions for row in rows], bounds, device)
+    sent = _joined([row.values for row in rows], bounds, device)
+    for start, sizes, where, values in zip(edges[:-1], np.diff(bounds).T.copy(), positions, sent, strict=True):
+        lines, counts = where - start, torch.from_numpy(sizes).to(device)
         cells = torch.repeat_interleave(counts, output_size=len(lines)).add_(lines, alpha=n)
         table.view(-1).index_copy_(0, cells, values)
-        bags = _bags(counts, 1 + int((lasts - firsts).max()) // _BAG)
+        bags = _bags(counts, 1 + int(sizes.max()) // _BAG)
         yield embedding_bag(lines, table, bags, mode="sum", per_sample_weights=values).view(n, -1, n).transpose(0, 1)
         table.view(-1).index_fill_(0, cells, 0.0)
+
+
+def _joined(tensors: Sequence[Tensor], bounds: Sequence[Sequence[int]], device: torch.device) -> Iterator[Tensor]:
+    """Cut each tensor at its `bounds`; yield the first parts of all as one tensor on `device`, then the second ones."""
+    for first in range(0, len(bounds[0]) - 1, _AT_ONCE):
+        cuts = (each[first : first + _AT_ONCE + 1] for each in bounds)
+        pairs = zip(tensors, cuts, strict=True)
+        parts = [torch.split(tensor[at[0] : at[-1]].to(device), np.diff(at).tolist()) for tensor, at in pairs]
+        yield from map(torch.cat, zip(*parts, strict=True))
 
 
 def _bags(counts: Tensor, each: int) -> Int32[Tensor, " _"]:
