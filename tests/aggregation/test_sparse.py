@@ -12,7 +12,7 @@ from fedgpt2.aggregation.gram import gram, norm
 from fedgpt2.aggregation.history import project
 from fedgpt2.aggregation.pipeline import RULES, Pipeline
 from fedgpt2.aggregation.rules import PlainFunction
-from fedgpt2.aggregation.sparse import Sparse, matrix
+from fedgpt2.aggregation.sparse import Sparse, matrix, parts
 from fedgpt2.aggregation.verified import verified_mean
 from fedgpt2.types import Trust
 from fedgpt2.validator.scoring import inner
@@ -44,7 +44,8 @@ def assert_near(found, wanted):
 @pytest.fixture(autouse=True, scope="module")
 def _several_tables():
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(sparse, "_TABLE", 1 << 12)
+        patch.setattr(sparse, "_TABLE", 1 << 13)
+        patch.setattr(sparse, "_AT_ONCE", 3)
         yield
 
 
@@ -114,10 +115,10 @@ def test_the_excess_of_an_embedding_is_that_of_the_dense_form(seed):
 
 
 @settings(max_examples=12)
-@given(seed=seeds, start=st.integers(0, D), length=st.integers(0, D), size=st.integers(500, 2 * D))
-def test_parts_are_those_of_the_dense_form(seed, start, length, size):
+@given(seed=seeds, edges=st.lists(st.integers(0, D), min_size=2, max_size=4).map(sorted), size=st.integers(500, 2 * D))
+def test_parts_are_those_of_the_dense_form(seed, edges, size):
     row = drawn(np.random.default_rng(seed), 300)
-    assert row[start : start + length].to_dense().equal(row.to_dense()[start : start + length])
+    assert all(parts(row, edges)(i).to_dense().equal(parts(row.to_dense(), edges)(i)) for i in range(len(edges) - 1))
     assert all(a.to_dense().equal(b) for a, b in zip(row.split(size), row.to_dense().split(size), strict=True))
 
 

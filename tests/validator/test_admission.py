@@ -229,7 +229,7 @@ def test_sparse_gradients_share_the_vectors_of_the_device_and_take_eight_bytes_a
         assert gradient.norm == pytest.approx(float(values.norm()))
         assert (len(gradient.tensors), list(gradient.tensors)) == (len(views), list(views))
         assert all(gradient.tensors[name].equal(view) for name, view in views.items())
-        assert gradient.matrix("wte.weight")[::3].equal(views["wte.weight"][::3])
+        assert gradient.tensors.matrix("wte.weight")[::3].equal(views["wte.weight"][::3])
     entries = [int(values.count_nonzero()) for values in sent]
     on_host = {0: [0, 1, 3, 4, 5, 6], 1: [5, 6], 2: [5, 6], 3: []}[vectors]
     assert leased == [8 * entries[i] for i in on_host]

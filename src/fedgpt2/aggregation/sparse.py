@@ -10,9 +10,8 @@ its relatives would use atomic operations on a GPU.
 Letters: n rows of d parameters, k entries; a matrix has r rows and w columns.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
-from itertools import pairwise
 
 import numpy as np
 import torch
@@ -22,11 +21,10 @@ from torch.nn.functional import embedding_bag
 
 from fedgpt2.model.state import FlatState
 
-__all__ = ["Matrix", "Row", "Sparse", "SparseMatrix", "by_form", "matrix", "partial_grams", "row_norms"]
+__all__ = ["Matrix", "Row", "Sparse", "SparseMatrix", "by_form", "matrix", "partial_grams", "parts", "row_norms"]
 
-_TABLE = 1 << 22  # values of the table in `partial_grams`: 16 MiB, which stay in the CPU's cache
-_DEVICE_TABLE = 1 << 26  # the same on other devices: many, for fewer kernel launches
-_AT_ONCE = 16  # ranges of positions for which a row is cut, and copied if it is on the host, in one call
+_TABLE = 1 << 22  # values of the table in `partial_grams`: 16 MiB, which stay in the CPU's cache; elsewhere at least d
+_AT_ONCE = 64  # parts into which a row is cut by one call
 _BAG = 256  # most products in one sum of fp32
 
 
@@ -41,11 +39,6 @@ class Sparse:
     def __len__(self) -> int:
         """Return d."""
         return self.size
-
-    def __getitem__(self, part: slice) -> "Sparse":
-        """Return the values `start:stop`."""
-        start, stop, _ = part.indices(self.size)
-        return self._part(start, stop, slice(*self.entries_before([start, stop])))
 
     def __mul__(self, factor: float) -> "Sparse":
         """Return a multiple."""
@@ -67,8 +60,17 @@ class Sparse:
     def split(self, size: int) -> Iterator["Sparse"]:
         """Yield consecutive parts of `size` values; the last may be shorter."""
         edges = [*range(0, self.size, size), self.size]
-        for (start, stop), entries in zip(pairwise(edges), pairwise(self.entries_before(edges)), strict=True):
-            yield self._part(start, stop, slice(*entries))
+        return map(self.parts(edges), range(len(edges) - 1))
+
+    def parts(self, edges: Sequence[int]) -> Callable[[int], "Sparse"]:
+        """Return a function from i to the values `edges[i]:edges[i + 1]`; it does not wait for the device."""
+        bounds = self.entries_before(edges)
+
+        def part(i: int) -> Sparse:
+            entries = slice(bounds[i], bounds[i + 1])
+            return Sparse(self.positions[entries] - edges[i], self.values[entries], edges[i + 1] - edges[i])
+
+        return part
 
     def entries_before(self, edges: Sequence[int]) -> list[int]:
         """Count the entries before each of the positions `edges`."""
@@ -95,9 +97,6 @@ class Sparse:
         columns, order = (self.positions % width).short().sort(stable=True)
         firsts = torch.searchsorted(columns, torch.arange(width, dtype=torch.int16, device=self.device))
         return embedding_bag(order, self.values[:, None], firsts, mode="sum")[:, 0]
-
-    def _part(self, start: int, stop: int, entries: slice) -> "Sparse":
-        return Sparse(self.positions[entries] - start, self.values[entries], stop - start)
 
 
 @dataclass(frozen=True, eq=False)
@@ -147,6 +146,11 @@ def by_form(rows: Sequence[Row]) -> tuple[dict[int, Tensor], dict[int, Sparse]]:
     return dense, {i: row for i, row in enumerate(rows) if isinstance(row, Sparse)}
 
 
+def parts(values: Row, edges: Sequence[int]) -> Callable[[int], Row]:
+    """Return a function from i to `values[edges[i]:edges[i + 1]]`."""
+    return values.parts(edges) if isinstance(values, Sparse) else lambda i: values[edges[i] : edges[i + 1]]
+
+
 def matrix(values: Row, width: int) -> Matrix:
     """View `values` as a matrix with `width` columns."""
     return SparseMatrix(values, width) if isinstance(values, Sparse) else values.view(-1, width)
@@ -168,13 +172,13 @@ def partial_grams(rows: Sequence[Sparse], device: torch.device) -> Iterator[Floa
     takes one operation on n values, wherever the entries of the other rows are.
     """
     n, size = len(rows), len(rows[0])
-    length = min(size, max(1, (_TABLE if device.type == "cpu" else _DEVICE_TABLE) // n))
+    length = min(size, max(1, (_TABLE if device.type == "cpu" else max(_TABLE, size)) // n))
     table, edges = torch.zeros(length, n, device=device), [*range(0, size, length), size]
     bounds = [row.entries_before(edges) for row in rows]
-    positions = _joined([row.positions for row in rows], bounds, device)
-    sent = _joined([row.values for row in rows], bounds, device)
-    for start, sizes, where, values in zip(edges[:-1], np.diff(bounds).T.copy(), positions, sent, strict=True):
-        lines, counts = where - start, torch.from_numpy(sizes).to(device)
+    positions = zip(*(_parts(row.positions, cuts, device) for row, cuts in zip(rows, bounds, strict=True)), strict=True)
+    sent = zip(*(_parts(row.values, cuts, device) for row, cuts in zip(rows, bounds, strict=True)), strict=True)
+    for start, sizes, where, what in zip(edges[:-1], np.diff(bounds).T.copy(), positions, sent, strict=True):
+        lines, values, counts = torch.cat(where).sub_(start), torch.cat(what), torch.from_numpy(sizes).to(device)
         cells = torch.repeat_interleave(counts, output_size=len(lines)).add_(lines, alpha=n)
         table.view(-1).index_copy_(0, cells, values)
         bags = _bags(counts, 1 + int(sizes.max()) // _BAG)
@@ -182,13 +186,12 @@ def partial_grams(rows: Sequence[Sparse], device: torch.device) -> Iterator[Floa
         table.view(-1).index_fill_(0, cells, 0.0)
 
 
-def _joined(tensors: Sequence[Tensor], bounds: Sequence[Sequence[int]], device: torch.device) -> Iterator[Tensor]:
-    """Cut each tensor at its `bounds`; yield the first parts of all as one tensor on `device`, then the second ones."""
-    for first in range(0, len(bounds[0]) - 1, _AT_ONCE):
-        cuts = (each[first : first + _AT_ONCE + 1] for each in bounds)
-        pairs = zip(tensors, cuts, strict=True)
-        parts = [torch.split(tensor[at[0] : at[-1]].to(device), np.diff(at).tolist()) for tensor, at in pairs]
-        yield from map(torch.cat, zip(*parts, strict=True))
+def _parts(tensor: Tensor, bounds: Sequence[int], device: torch.device) -> Iterator[Tensor]:
+    """Yield the parts of `tensor` between its `bounds`, each on `device`."""
+    for first in range(0, len(bounds) - 1, _AT_ONCE):
+        cuts = bounds[first : first + _AT_ONCE + 1]
+        parts = torch.split(tensor[cuts[0] : cuts[-1]], np.diff(cuts).tolist())
+        yield from parts if tensor.device == device else (part.to(device) for part in parts)
 
 
 def _bags(counts: Tensor, each: int) -> Int32[Tensor, " _"]:

@@ -16,12 +16,14 @@ What a hostile miner could send, and what stops it:
 import math
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from functools import cached_property
+from itertools import accumulate
 
 import torch
 from torch import Tensor
 
 from fedgpt2 import codec
-from fedgpt2.aggregation.sparse import Matrix, Row, Sparse, matrix
+from fedgpt2.aggregation.sparse import Matrix, Row, Sparse, matrix, parts
 from fedgpt2.config import Limits
 from fedgpt2.errors import MinerFault, PeerError, Reason
 from fedgpt2.link.base import IssuedOrder, OrderResult, ReceivedContribution
@@ -30,9 +32,34 @@ from fedgpt2.protocol.round_record import Status
 from fedgpt2.types import Digest, Hotkey, Schema
 from fedgpt2.validator.device_memory import Lease, RoundMemory
 
-__all__ = ["AdmissionResult", "AdmittedGradient", "Lease", "admit", "check_values"]
+__all__ = ["AdmissionResult", "AdmittedGradient", "Lease", "Tensors", "admit", "check_values"]
 
 _MOST_SPARSE = 2**31 - 1  # parameters of a model whose positions fit into int32
+
+
+class Tensors(Mapping[str, Tensor]):
+    """The tensors of a gradient by name. Those of a sparse gradient are made dense at each access."""
+
+    def __init__(self, schema: Schema, values: Row) -> None:
+        self._schema = schema
+        self._index = {name: i for i, name in enumerate(sorted(schema))}
+        self._part = parts(values, [0, *accumulate(math.prod(schema[name]) for name in self._index)])
+
+    def __getitem__(self, name: str) -> Tensor:
+        """Return a tensor in its shape."""
+        return self._part(self._index[name]).to_dense().view(self._schema[name])
+
+    def __iter__(self) -> Iterator[str]:
+        """Yield the names in ASCII order."""
+        return iter(self._index)
+
+    def __len__(self) -> int:
+        """Return the number of tensors."""
+        return len(self._index)
+
+    def matrix(self, name: str) -> Matrix:
+        """Return a matrix in the form that the gradient has."""
+        return matrix(self._part(self._index[name]), self._schema[name][-1])
 
 
 @dataclass(frozen=True)
@@ -49,36 +76,10 @@ class AdmittedGradient:
         """The public key of the miner that sent the gradient."""
         return self.issued.miner.hotkey
 
-    @property
-    def tensors(self) -> Mapping[str, Tensor]:
-        """The parts of `values`, by the names of the model's tensors; a sparse one is made dense at each access."""
-        return _Tensors(self.issued.order.model.schema(), self.values)
-
-    def matrix(self, name: str) -> Matrix:
-        """Return the part of `values` for the model's matrix `name`, in the form that they have."""
-        schema = self.issued.order.model.schema()
-        return matrix(self.values[_span(schema, name)], schema[name][-1])
-
-
-class _Tensors(Mapping[str, Tensor]):
-    def __init__(self, schema: Schema, values: Row) -> None:
-        self._schema = schema
-        self._values = values
-
-    def __getitem__(self, name: str) -> Tensor:
-        return self._values[_span(self._schema, name)].to_dense().view(self._schema[name])
-
-    def __iter__(self) -> Iterator[str]:
-        return iter(sorted(self._schema))
-
-    def __len__(self) -> int:
-        return len(self._schema)
-
-
-def _span(schema: Schema, name: str) -> slice:
-    """Return the positions of a tensor among all parameters. Raises KeyError if the model has none of this name."""
-    start = sum(math.prod(shape) for other, shape in schema.items() if other < name)
-    return slice(start, start + math.prod(schema[name]))
+    @cached_property
+    def tensors(self) -> Tensors:
+        """The parts of `values`, by the names of the model's tensors."""
+        return Tensors(self.issued.order.model.schema(), self.values)
 
 
 @dataclass(frozen=True)

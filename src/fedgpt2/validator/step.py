@@ -119,7 +119,9 @@ def _foreign(gradients: Sequence[AdmittedGradient], texts: Mapping[Hotkey, Token
     read = [i for i, each in enumerate(gradients) if each.hotkey in texts]
     if not f or not read:
         return []
-    excess = excesses([gradients[i].matrix("wte.weight") for i in read], [texts[gradients[i].hotkey] for i in read])
+    excess = excesses(
+        [gradients[i].tensors.matrix("wte.weight") for i in read], [texts[gradients[i].hotkey] for i in read]
+    )
     return [read[i] for i in foreign(excess, f)]
 
 
