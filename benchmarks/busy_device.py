@@ -3,13 +3,15 @@
 It is the emulator of the tests, with tensors that have only shapes. Two things are added, so that the programs behave
 as with real numbers. Every copy carries the first value of its source, so that the weights have a new digest in each
 round and no two gradients are equal; all other values are zeros. And small results that the host reads, such as norms
-and inner products, are made up.
+and inner products, are made up: a codec finds no fault, and the entries of a sparse gradient are evenly spread.
 """
 
 import threading
 import time
 from collections import Counter
 from collections.abc import Callable, Hashable, Mapping
+from importlib import import_module
+from importlib.util import find_spec
 from typing import Any
 
 import torch
@@ -31,7 +33,7 @@ _PER_SECOND = {
     "d2h_bytes": 24e9,
     "pageable_bytes": 12e9,  # in addition, so 8 GB/s without pinned memory
 }
-_RESULT = 1 << 18  # a copy to the host with fewer values is a result, not a part of the weights or of a gradient
+_RESULT = 1 << 18  # a copy to the host with no more values is a result, not a part of the weights or of a gradient
 
 _firsts: dict[tuple[int, int], float] = {}  # (storage, offset) -> the value there, if it is not 0
 _results: dict[Hashable, Any] = {}  # operation and arguments -> description of its result
@@ -69,15 +71,15 @@ def _place(tensor: Any) -> tuple[int, int]:  # noqa: ANN401
     return tensor.inner.untyped_storage()._cdata, tensor.inner.storage_offset()
 
 
-def install() -> None:
-    """Give this process emulated CUDA devices; it cannot be undone."""
+def install(clock: Callable[[], float] = time.perf_counter) -> None:
+    """Give this process emulated CUDA devices; it cannot be undone. `clock` measures the emulator's own time."""
     second_device.install(memory=40 << 30, numbers=False)
     copy, dispatch, pin = second_device._copy, second_device._dispatch, second_device._pin
 
     def carrying(target: Tensor, source: Tensor, non_blocking: bool = False) -> Tensor:
         copy(target, source, non_blocking)
-        if target.device.type == "cpu" and target.numel() < _RESULT:
-            target.copy_(torch.eye(*target.shape[1:]) if target.ndim == 3 else torch.ones(()))
+        if target.device.type == "cpu" and (target.ndim == 3 or target.numel() <= _RESULT):
+            target.copy_(torch.eye(*target.shape[1:]) if target.ndim == 3 else torch.tensor(target.is_floating_point()))
         elif target.ndim == source.ndim == 1 and target.numel():
             set_first_value(target, first_value(source))
         return target
@@ -88,20 +90,41 @@ def install() -> None:
             set_first_value(result, first_value(args[0]))
         return result
 
-    second_device._copy, second_device._dispatch = _timed(carrying), _timed(converting)
+    second_device._copy, second_device._dispatch = _timed(carrying, clock), _timed(converting, clock)
+    for name in second_device._FACTORIES:
+        setattr(torch, name, _timed(getattr(torch, name), clock, only="device"))
     second_device._pin = lambda tensor: pin(tensor.zero_())
+    _spread_entries()
 
 
-def _timed(function: Callable[..., Any]) -> Callable[..., Any]:
+def _spread_entries() -> None:
+    """Make up where the entries of sparse gradients are, if this checkout has such."""
+    if not find_spec("fedgpt2.aggregation.sparse"):
+        return
+    sparse = import_module("fedgpt2.aggregation.sparse").Sparse
+    count = sparse.entries_before
+
+    def evenly(self: Any, edges: list[int]) -> list[int]:  # noqa: ANN401
+        count(self, edges)
+        return [edge * len(self.values) // len(self) for edge in edges]
+
+    sparse.entries_before = evenly
+
+
+def _timed(function: Callable[..., Any], clock: Callable[[], float], only: str = "") -> Callable[..., Any]:
+    """Count the time of calls as the emulator's; `only`: of those in which this argument names the emulated GPU."""
+
     def timed(*args: object, **kwargs: object) -> object:
-        if getattr(_inside, "emulator", False):
+        if getattr(_inside, "emulator", False) or (only and second_device._device_index(kwargs.get(only)) is None):
             return function(*args, **kwargs)
-        _inside.emulator, began = True, time.perf_counter()
+        _inside.emulator, began = True, clock()
         try:
             return function(*args, **kwargs)
         finally:
             _inside.emulator = False
-            second_device._count(overhead=time.perf_counter() - began)
+            with second_device._lock:
+                counts = second_device.counts[second_device._label()]
+                counts["overhead"] += clock() - began
 
     return timed
 

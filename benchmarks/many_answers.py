@@ -8,7 +8,8 @@ short order, and an update in `top512`. Times are the CPU time of the validator'
 
 `gpu`: on the emulated GPU of `busy.py`, the median of the rounds after the first. Host seconds are without the
 emulator; device seconds are a projection for an A100. `cpu`: all work is done by one thread; only round 1, since it
-takes minutes. Disk is the run directory with one checkpoint, plus the scratch files.
+takes minutes. Network seconds are the event loop's part of either. Disk is the run directory with one checkpoint, plus
+the scratch files.
 
 It holds if, with the most miners, host seconds and disk are at most 4 times those with the fewest. Needs Linux, and for
 `small` 8 GB of memory and 5 GB of disk.
@@ -100,6 +101,7 @@ def summary(events: Sequence[Mapping[str, float]], record: Mapping[str, Any], st
     if events[-1]["device"]:
         host = median(each["cpu"] - each["emulator"] for each in used)
         seconds = {"host_seconds": host, "device_seconds": median(each["device"] for each in used)}
+    seconds["network_seconds"] = median(each["loop"] for each in used)
     sizes = {
         "received_mb": record["bytes"]["up"],
         "disk_mb": stored + events[-1]["scratch"],

@@ -14,6 +14,7 @@ import os
 import re
 import signal
 import sys
+import threading
 import time
 from collections import Counter
 from collections.abc import Iterator
@@ -139,11 +140,13 @@ def validate(rounds: int, flags: list[str]) -> int:
         move_weights()
     find_traces()
     begin, commit, work = RoundState.__init__, RunDirectory.commit, Counter[str]()
+    loop = time.pthread_getcpuclockid(threading.get_ident())
 
     def write() -> None:
         work.update(busy_device.take_counts("other"))
         written = int(re.findall(r"^write_bytes: (\d+)", Path("/proc/self/io").read_text(), re.MULTILINE)[0])
         times = {"cpu": time.process_time(), "emulator": work["overhead"], "device": busy_device.seconds_on_a100(work)}
+        times["loop"] = time.clock_gettime(loop)
         with Path("events.jsonl").open("a") as file:
             print(json.dumps({**times, "written": written, "scratch": scratch_bytes()}), file=file)
 
