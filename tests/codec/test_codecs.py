@@ -12,14 +12,15 @@ from safetensors.torch import load as safetensors_load
 
 from fedgpt2 import codec
 from fedgpt2.codec.dense import Dense
-from fedgpt2.codec.largest import Largest
 from fedgpt2.errors import ProtocolError, Reason, Refused, UsageError
 from fedgpt2.protocol.tensors import PREFIX, Layout
 
 SCHEMA = {"b.bias": (3,), "a.weight": (2, 3), "c": ()}
 D = 10
-ALL = [codec.CODECS[name] for name in codec.CODECS.names]
-codecs = pytest.mark.parametrize("which", ALL, ids=codec.CODECS.names)
+# the sparse codecs are all the same for so few values
+NAMES = [name for name in codec.CODECS.names if not name.startswith("sparse") or name == "sparse16"]
+ALL = [codec.CODECS[name] for name in NAMES]
+codecs = pytest.mark.parametrize("which", ALL, ids=NAMES)
 dense = pytest.mark.parametrize("which", [codec.CODECS[name] for name in ("fp32", "bf16")], ids=["fp32", "bf16"])
 values = arrays(np.float32, D, elements=st.floats(-(2.0**100), 2.0**100, width=32, allow_subnormal=False))
 near = arrays(np.float32, D, elements=st.floats(-1e3, 1e3, width=32, allow_subnormal=False))
@@ -64,7 +65,7 @@ def test_the_residual_is_what_decoding_does_not_give_back(array: np.ndarray, err
         flat, residual = torch.from_numpy(array.copy()), torch.from_numpy(error.copy())
         total = flat + residual
         back = decoded(which, which.encode(SCHEMA, flat, residual))
-        rounding = 1e-6 * float(total.abs().max()) if isinstance(which, Largest) else 0.0
+        rounding = 1e-6 * float(total.abs().max()) if codec.needs_feedback(which) else 0.0
         torch.testing.assert_close(back + residual, total, rtol=0, atol=rounding)
         assert residual.double().norm() <= which.relative_error * total.double().norm() + 1e-36, which.name
         assert torch.equal(flat, torch.from_numpy(array))
@@ -92,8 +93,8 @@ def test_tensors_in_another_order_are_put_right(which: Dense) -> None:
 @codecs
 def test_a_data_region_of_another_length_is_refused(which: codec.Codec) -> None:
     body = which.encode(SCHEMA, torch.ones(D))
-    with pytest.raises(ProtocolError, match="its header means") as caught:
-        which.open(body.header[PREFIX:], SCHEMA, body.data.nbytes + 1)
+    with pytest.raises(ProtocolError) as caught:
+        which.open(body.header[PREFIX:], SCHEMA, which.size_bounds(SCHEMA)[1] + 1)
     assert caught.value.reason is Reason.WRONG_LENGTH
 
 
@@ -140,4 +141,4 @@ def test_a_codec_serves_its_roles_only(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_only_the_sparse_codecs_need_error_feedback():
     names = codec.names("gradient")
     needing = [name for name in names if codec.needs_feedback(codec.get(name, "gradient"))]
-    assert needing == [name for name in names if name.startswith("top")]
+    assert needing == [name for name in names if name.startswith(("top", "sparse"))]

@@ -5,6 +5,7 @@ import torch
 
 from fedgpt2 import codec
 from fedgpt2.codec import largest
+from fedgpt2.codec.base import FixedLength
 from fedgpt2.protocol.tensors import PREFIX
 from tests.gpu import second_device
 from tests.gpu.isolated import isolated
@@ -52,7 +53,7 @@ def test_every_codec_gives_the_bytes_and_values_of_the_cpu(kind):
 @isolated
 def test_only_encoded_bytes_cross_through_one_pinned_buffer():
     second_device.install()
-    for name in codec.names("gradient"):
+    for name in (name for name in codec.names("gradient") if isinstance(codec.CODECS[name], FixedLength)):
         which, scratch, values = codec.get(name, "gradient"), codec.Scratch(), drawn(0).to("cuda")
         with second_device.label(name):
             for _ in range(2):
@@ -62,6 +63,16 @@ def test_only_encoded_bytes_cross_through_one_pinned_buffer():
         assert (counts["h2d_bytes"], counts["pinned_bytes"]) == (2 * size, size)
         assert counts["d2h_bytes"] - counts["pageable_bytes"] == 2 * size
         assert counts["pageable_bytes"] <= 6  # whether the positions were valid
+
+
+@isolated
+def test_a_sparse_codec_copies_a_sample_and_its_entries_to_the_host():
+    second_device.install()
+    schema, which = {"a": (4096, 2048)}, codec.get("sparse64", "gradient")
+    values = torch.randn(4096 * 2048, generator=torch.Generator().manual_seed(0)).to("cuda")
+    with second_device.label("encode"):
+        which.encode(schema, values)
+    assert second_device.counts["encode"]["d2h_bytes"] < 4 * len(values) / 4
 
 
 def test_a_users_lossy_codec_gets_values_on_the_cpu(monkeypatch):

@@ -134,6 +134,7 @@ async def _port(name: str, stack: AsyncExitStack) -> Callable[[bytes], Coroutine
     return partial(_send, (await stack.enter_async_context(PORTS[name]())).number)
 
 
+_ALIKE = [name for name in codec.CODECS.names if name.startswith("sparse")][1:]  # they have one decoder
 _FUNCTIONS: dict[str, Callable[[bytes], object]] = {
     "messages": _message,
     "orders": _order,
@@ -143,7 +144,7 @@ _FUNCTIONS: dict[str, Callable[[bytes], object]] = {
     "manifests": Manifest.from_bytes,
     "parquet": _parquet,
     "blobs": lambda data: asyncio.run(_blob(data)),
-    **{name: partial(_body, codec.CODECS[name]) for name in codec.CODECS.names},
+    **{name: partial(_body, codec.CODECS[name]) for name in codec.CODECS.names if name not in _ALIKE},
 }
 _COROUTINES = {"responses": _client, **{name: partial(_port, name) for name in PORTS}}
 PARSERS = [*_FUNCTIONS, *_COROUTINES]

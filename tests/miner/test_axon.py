@@ -32,7 +32,8 @@ async def test_info_names_what_the_miner_speaks(rig):
         info = await miner.validator().client.introduce()
         assert info.versions == (1,)
         assert info.state_codecs == ("fp32", "bf16", "int8")
-        assert info.gradient_codecs == ("fp32", "bf16", "int8", "int4", "top512", "top128", "top64", "top32")
+        assert info.gradient_codecs[:8] == ("fp32", "bf16", "int8", "int4", "top512", "top128", "top64", "top32")
+        assert info.gradient_codecs[8:] == tuple(f"sparse{2**power}" for power in range(4, 12))
         assert info.strategies == ("mean_gradient",)  # this miner has no state for local steps
         assert info.message_bytes == MinerLimits().message_bytes
 

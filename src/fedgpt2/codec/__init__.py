@@ -21,6 +21,7 @@ from fedgpt2.codec.base import (
     sparse,
 )
 from fedgpt2.codec.blocks import Blocks
+from fedgpt2.codec.deadzone import DeadZone
 from fedgpt2.codec.dense import Dense
 from fedgpt2.codec.largest import Largest
 
@@ -45,3 +46,5 @@ CODECS.register("int8", Blocks("int8", 8, STATE_AND_GRADIENT | {"update"}))
 CODECS.register("int4", Blocks("int4", 4, frozenset({"gradient", "update"})))
 for _kept in (512, 128, 64, 32):
     CODECS.register(f"top{_kept}", Largest(f"top{_kept}", _kept))
+for _ratio in (16, 32, 64, 128, 256, 512, 1024, 2048):
+    CODECS.register(f"sparse{_ratio}", DeadZone(f"sparse{_ratio}", _ratio))

@@ -188,7 +188,7 @@ class FixedLength(ABC):
         return None
 
 
-class DeviceCodec(FixedLength):
+class DeviceCodec(ABC):
     """Base class of codecs that compute on the device of the values, so that only encoded bytes cross to the host."""
 
     @abstractmethod
@@ -196,7 +196,7 @@ class DeviceCodec(FixedLength):
         """Replace `values` by what a receiver would decode, without a copy to the host."""
 
 
-class Packed(DeviceCodec):
+class Packed(FixedLength, DeviceCodec):
     """Base class of codecs whose tensors are vectors of bytes; a subclass writes and reads these on any device."""
 
     @abstractmethod

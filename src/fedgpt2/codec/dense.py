@@ -10,7 +10,7 @@ import torch
 from jaxtyping import Float32
 from torch import Tensor
 
-from fedgpt2.codec.base import STATE_AND_GRADIENT, DeviceCodec, Payload, Role, Scratch, host_bytes
+from fedgpt2.codec.base import STATE_AND_GRADIENT, DeviceCodec, FixedLength, Payload, Role, Scratch, host_bytes
 from fedgpt2.protocol.tensors import ITEM_BYTES, Layout, data_bytes, write_header
 from fedgpt2.types import Schema
 
@@ -20,7 +20,7 @@ _AT_A_TIME = 1 << 24  # values converted at a time, so that no second vector of 
 
 
 @dataclass(frozen=True)
-class Dense(DeviceCodec):
+class Dense(FixedLength, DeviceCodec):
     """A `Codec` that sends the model's tensors in fp32 or bf16."""
 
     name: str

@@ -68,7 +68,7 @@ class Codec(Settings):
     )
     update: str = setting(
         auto("none"),
-        "encoding of weight changes: none (all weights), int8, int4, top512, top128, top64 or top32",
+        "encoding of weight changes: none (all weights), int8, int4, sparse16 to sparse2048, top512 to top32",
         note="With `none`, every miner receives the complete weights in every round. Otherwise, miners that have the "
         "weights of an earlier round receive only the changes since then; this needs `--codec.state fp32`. "
         "`--codec.profile lan` changes the default to int4.",
@@ -77,7 +77,7 @@ class Codec(Settings):
         auto("fp32"),
         "encoding of the gradients sent back: fp32, bf16, int8 or int4",
         note="`auto` is bf16 for `small` and larger, else fp32. `--codec.profile lan` changes the default to int4. "
-        "With `--optimizer.local_steps` also top512, top128, top64 or top32: docs/communication.md.",
+        "With `--optimizer.local_steps` also sparse16 to sparse2048, and top512 to top32: docs/communication.md.",
     )
 
 
