@@ -62,3 +62,11 @@ class Data(DataSource):
         "send miners that lack the text their pages of it, so that nobody has to copy files",
         note="Each miner can read what it trains on. Held-out text is never sent.",
     )
+    trial_share: float = setting(
+        auto(0.0),
+        "share of the slots that further miners get in turn; 0: miners keep their slots",
+        note="`auto` is 0.25 on a subnet, else 0. The other slots follow verified work, and `--data.lease` has no "
+        "effect. See subnet.md.",
+        least=0,
+        most=0.5,
+    )

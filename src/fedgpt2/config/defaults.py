@@ -1,7 +1,8 @@
 """Defaults that depend on the model and on other settings. docs/planning.md has the values and their sources.
 
 A setting whose default is `auto(value)` gets its value here, unless the user has given one. A run keeps the version of
-the defaults with which it began: in the first, each setting is the plain `value`; the third added `_tuning`.
+the defaults with which it began: in the first, each setting is the plain `value`; the third added `_tuning`
+and trials.
 """
 
 from collections.abc import Mapping
@@ -21,6 +22,7 @@ DEFAULTS = 3  # version of the defaults; config.json states the one with which a
 MUONS = ("muon", "muon_whitened")  # the optimizers that a run may choose
 PUBLISHED_BATCH = 1 << 19  # tokens per step in the published recipes for GPT-2 small
 
+_TRIAL_SHARE = 0.25  # as many as the aggregation tolerates to be hostile
 _LEAST_BATCH = 1 << 12
 _TUNING_BATCH = 1 << 15  # for a model that is already trained, as in nanoGPT's config/finetune_shakespeare.py
 _TUNING_FIRST_BATCH = 1 << 10
@@ -44,6 +46,8 @@ def resolve(config: ValidatorConfig, version: int = DEFAULTS) -> ValidatorConfig
     """
     config = with_profile(config)
     config = _tuning(config) if config.model.init and version >= 3 else config
+    if config.chain.netuid and version >= 3:
+        config = replace(config, data=_filled(config.data, {"trial_share": _TRIAL_SHARE}))
     optimizer = replace(config.optimizer, batch=config.optimizer.batch or _useful_batch(config))
     if version < 2:
         return plain(replace(config, optimizer=replace(optimizer, lr=optimizer.lr or _plain_rate(config))))

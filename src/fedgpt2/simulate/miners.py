@@ -88,7 +88,7 @@ class SimulatedMiners:
         self._before: Tensor | None = None  # model weights of the previous round
         self._held: str | None = None  # their digest
         self._aggregate: Tensor | None = None  # the last aggregate
-        self.owners: Mapping[int, Hotkey] = {}  # slot -> miner
+        self._owners: dict[int, Hotkey] = {}  # slot -> miner of its last order
         self.cosines: dict[int, float | None] = {}  # round -> cosine of aggregate and mean honest gradient
         self.links = [
             MemoryLink(self, ConnectedMiner(hotkey, f"{_AXON}{i}"), config.limits.header_bytes, verify=unsigned)
@@ -106,7 +106,7 @@ class SimulatedMiners:
         For an honest fp32 gradient this is the memory that already holds it, so nothing is copied.
         """
         slot = name.partition(" ")[0]
-        place = self._places.get(self.owners[int(slot)])
+        place = self._places.get(self._owners[int(slot)])
         own = None if place is None else self._honest.body(place)
         return own if own is not None and own.nbytes == size else self._buffers.lease(slot, size)
 
@@ -119,7 +119,9 @@ class SimulatedMiners:
             self._task = asyncio.create_task(self._work(self._round))  # starts after the last order has arrived
             self._task.add_done_callback(self._round.finished)
         payload = decode(order, Envelope).payload
-        return self._round.answer(decode(payload, Order), work_id(payload))
+        asked = decode(payload, Order)
+        self._owners[asked.assignment.slot] = Hotkey(asked.receiver)
+        return self._round.answer(asked, work_id(payload))
 
     def take_receipt(self, receipt: bytes) -> None:
         """Store the weight that the miner's gradient had in the last aggregate; hostile miners use it."""

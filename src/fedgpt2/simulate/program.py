@@ -143,8 +143,7 @@ async def _train(
     shown = config.run.dir or "a temporary folder"
     with open_run_directory(settings, corpus.manifest, seeded_bytes(config.run.seed)) as directory:
         settings = replace(settings, model=replace(settings.model, init=directory.init))
-        slots = directory.ledger.lease_slots(participants.hotkeys, 0, data.max_slots, data.lease)
-        miners.owners = {slot: hotkey for hotkey, slot in slots.items()}
+        directory.ledger.lease_slots(participants.hotkeys, 0, data.max_slots, data.lease)  # absent miners keep theirs
         training = await off_loop(_WatchedTraining, settings, miners, new=not directory.ledger.checkpoints(1))
         done = await off_loop(directory.resume, settings, training, observer.notice)
         report = await until_stopped(stop, off_loop(corpus.report, directory.key, config.run.eval_windows))
@@ -225,14 +224,13 @@ def _resumable(folder: Path, config: SimulationConfig) -> bool:
 
 
 def _settings(config: SimulationConfig, folder: Path) -> ValidatorConfig:
-    """Return the validator's settings: text for every miner, and no checkpoints if the folder is temporary."""
+    """Return the validator's settings: without trials a slot for every miner; no checkpoints in a temporary folder."""
+    slots = config.data.max_slots if config.data.trial_share else max(config.data.max_slots, config.miners)
     shared = {field.name for field in fields(ValidatorConfig)} & {field.name for field in fields(SimulationConfig)}
     return replace(
         ValidatorConfig(**{name: getattr(config, name) for name in shared}),
         axons=Axons(wait_seconds=0),  # waiting is useless: no miner can join a simulation
-        data=replace(
-            config.data, max_slots=max(config.data.max_slots, config.miners), windows=int(config.data.windows)
-        ),
+        data=replace(config.data, max_slots=slots, windows=int(config.data.windows)),
         checkpoint=config.checkpoint if config.run.dir else Checkpoint(every=_NEVER),
         round=replace(config.round, overlap=False),  # the ranking reads the buffers in which miners compute
         run=replace(config.run, dir=str(folder), give_up_seconds=_AT_ONCE),

@@ -33,16 +33,17 @@ def check_miner(
 ) -> str | None:
     """Return why the miner cannot take part in this run, or None if it can. Blocking: reads the ledger.
 
-    `info`: the versions and codecs that the miner supports; `connected`: the miners connected already. These keep their
-    slots (a slot is the number that decides a miner's text), so the new miner needs a free one. A miner that does not
-    support the run gets no orders, so it is never blamed for refusing one. `scheme`: that of the run's text.
+    `info`: the versions and codecs that the miner supports; `connected`: the miners connected already. Without trials
+    (`rotation`), these keep their slots (a slot is the number that decides a miner's text), so the new miner needs a
+    free one. A miner that does not support the run gets no orders, so it is never blamed for refusing one. `scheme`:
+    that of the run's text.
     """
     if why := unsupported(config, info, scheme):
         return why
     slots, lease, number = config.data.max_slots, config.data.lease, ledger.last_round() + 1
-    if not ledger.has_slot(Hotkey(info.hotkey), number, slots, lease, connected):
+    if not config.data.trial_share and not ledger.has_slot(Hotkey(info.hotkey), number, slots, lease, connected):
         free = f"one is free again after {lease} rounds without use"
-        return f"all {slots} slots are leased to other miners; {free}, or raise --data.max_slots"
+        return f"all {slots} slots are leased to other miners; {free}, or raise --data.max_slots or --data.trial_share"
     return None
 
 

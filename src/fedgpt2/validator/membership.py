@@ -16,20 +16,23 @@ is a mirror, it may receive them from there.
 """
 
 import math
-from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
 
 from fedgpt2.aggregation.pipeline import SMALLEST
-from fedgpt2.config import ValidatorConfig
+from fedgpt2.config import Data, ValidatorConfig
 from fedgpt2.errors import NoMinersError, Reason
 from fedgpt2.ledger.ledger import Ledger
 from fedgpt2.link.base import ConnectedMiner
 from fedgpt2.plan.workload import latest
 from fedgpt2.protocol.messages import MAX_UPDATES
 from fedgpt2.protocol.round_record import MinerRecord, RoundRecord
+from fedgpt2.ranking.table import Table, distrusted, ranks
 from fedgpt2.types import Hotkey
+from fedgpt2.validator.planning import planned_miners
+from fedgpt2.validator.rotation import Stay, choose_seats, choose_trials, slots_for
 
-__all__ = ["History", "Suspensions", "assign_slots"]
+__all__ = ["History", "Suspensions", "assign_slots", "choose_miners"]
 
 _MEMORY = 6  # a miner is judged by its last 6 rounds with an order
 _TOO_OFTEN = 2  # a miner that harmed at least so many of these rounds is unsteady
@@ -57,6 +60,7 @@ class History:
     times: int = 0  # number of its pauses
     until: int = 0  # last round of its latest pause
     receiving: int = 0  # rounds in which it was still receiving the complete weights, less those with an answer since
+    stay: Stay = field(default_factory=Stay)
 
     def add(self, number: int, *, cost: bool, delay: bool = False, receiving: bool = False) -> None:
         """Add a round in which the miner had an order; `cost`: it harmed the round; `delay`: it kept it waiting."""
@@ -110,6 +114,7 @@ class Suspensions:
             receiving = still_receiving(miner.reason, miner.sent, miner.bytes_down, mirror=self._mirror)
             history = self.histories.setdefault(miner.hotkey, History())
             history.add(number, cost=cost, delay=delay, receiving=receiving and self._updates)
+            history.stay = history.stay.after(number, miner)
 
     def _allowed(self, seconds: Sequence[float], orders: int) -> float:
         """Return the seconds after which an answer counts as late; arguments as for `_usual`."""
@@ -143,6 +148,47 @@ def _missing(miner: MinerRecord, *, step_lost: bool) -> bool:
     if miner.admitted or miner.reason == Reason.BUSY:
         return False
     return step_lost or (miner.status == "failed" and miner.reason != Reason.CANCELLED)
+
+
+def choose_miners(
+    config: ValidatorConfig,
+    ledger: Ledger,
+    suspensions: Suspensions,
+    table: Table,
+    connected: Sequence[ConnectedMiner],
+    number: int,
+    *,
+    everyone: bool = False,
+) -> tuple[list[tuple[ConnectedMiner, int]], set[Hotkey]]:
+    """Return the miners of round `number` as `assign_slots` does, and those that the round does not rely on.
+
+    These are the unsteady miners and those on trial (`rotation`). `everyone`: the round has failed, so ignore pauses.
+    """
+    pauses, data = Suspensions() if everyone else suspensions, config.data
+    if not data.trial_share:
+        return assign_slots(config, ledger, pauses, connected, number), suspensions.unsteady(connected)
+    known = {hotkey: history.stay for hotkey, history in suspensions.histories.items()}
+    active = {miner.hotkey: miner for miner in pauses.active(connected, number, config.round.min_miners)}
+    chosen, unsteady = list(active), suspensions.unsteady(connected)
+    if len(connected) > data.max_slots:
+        # the ranking may be a round behind, so a repeated round takes the miners that it had, if they are there
+        planned = set() if everyone else planned_miners(ledger.plan(number))
+        stays = {hotkey: known.get(hotkey, Stay()) for hotkey in (planned if set() < planned <= {*active} else active)}
+        seats, trials = _rotate(data, stays, table, number, drawn=everyone)
+        chosen, unsteady = [*seats, *trials], unsteady.intersection(seats).union(trials)
+    slots = slots_for(chosen, known, number, data.max_slots)
+    return [(active[hotkey], slots[hotkey]) for hotkey in sorted(slots, key=slots.__getitem__)], unsteady
+
+
+def _rotate(
+    data: Data, stays: Mapping[Hotkey, Stay], table: Table, number: int, *, drawn: bool
+) -> tuple[list[Hotkey], list[Hotkey]]:
+    """Return those of the miners with these `stays` that get a seat, and those that get a trial slot."""
+    trials = max(1, int(data.trial_share * data.max_slots))
+    paid = {line.hotkey: line.trusted for line in ranks(table) if line.weight}
+    seats = choose_seats(stays, paid, number, data.max_slots - trials)
+    others = {hotkey: stay for hotkey, stay in stays.items() if hotkey not in seats}
+    return seats, choose_trials(others, distrusted(table, others), number, trials, drawn=drawn)
 
 
 def assign_slots(

@@ -15,7 +15,7 @@ from fedgpt2.plan.planner import Plan, plan_round
 from fedgpt2.plan.workload import Workload
 from fedgpt2.types import Hotkey, Trust
 
-__all__ = ["encode_plan", "plan_for", "stored_plan"]
+__all__ = ["encode_plan", "plan_for", "planned_miners", "stored_plan"]
 
 
 def plan_for(
@@ -52,6 +52,11 @@ def stored_plan(text: str | None, miners: Collection[Hotkey]) -> Plan | None:
     """Return the plan that is stored as `text`; None if there is none, or if it is not for exactly these `miners`."""
     plan = msgspec.json.decode(text or "null", type=Plan | None)
     return plan if plan is not None and set(plan.windows) == set(miners) else None
+
+
+def planned_miners(text: str | None) -> set[Hotkey]:
+    """Return the miners of the plan that is stored as `text`; none if there is no plan."""
+    return set(msgspec.json.decode(text, type=Plan).windows) if text else set()
 
 
 def _windows(corpus: Corpus, number: int, slot: int, wanted: int) -> int:

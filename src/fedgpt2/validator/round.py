@@ -30,7 +30,7 @@ from fedgpt2.validator.admission import admit
 from fedgpt2.validator.assigned import assigned_texts
 from fedgpt2.validator.auditing import Auditor, audit
 from fedgpt2.validator.context import RunContext
-from fedgpt2.validator.membership import Suspensions, assign_slots
+from fedgpt2.validator.membership import choose_miners
 from fedgpt2.validator.outage import NoGradientError
 from fedgpt2.validator.planning import encode_plan, plan_for, stored_plan
 from fedgpt2.validator.round_state import RoundState
@@ -69,8 +69,8 @@ async def train_round(
     # select miners; each gets a slot, which decides the pages of text that it trains on
     present = await ctx.collector.present(config.round.min_miners)
     now = RoundState(number, attempt)
-    suspensions = Suspensions() if everyone else ctx.suspensions
-    miners = await now.work("snapshot", assign_slots, config, ledger, suspensions, present, number)
+    choose = partial(choose_miners, config, ledger, ctx.suspensions, ctx.ranking.table, everyone=everyone)
+    miners, unsteady = await now.work("snapshot", choose, present, number)
 
     # size each order by the miner's speed; encode the weights once for all miners; write the orders
     now.plan = await now.work("snapshot", _plan, ctx, number, miners)
@@ -78,7 +78,7 @@ async def train_round(
     orders = await _write_orders(ctx, now, miners)
 
     # send all orders at once; collect until enough miners have answered (the quorum) or the time is up (`time_limit`)
-    asked, unsteady = [issued.miner.hotkey for issued in orders], ctx.suspensions.unsteady(present)
+    asked = [issued.miner.hotkey for issued in orders]
     limit = wait_limit(config, asked, unsteady, usual=now.plan.record.seconds or 0.0)
     blobs = {Digest(blob.ref.digest): blob for blob in (*now.snapshot.every_blob, ctx.orders.manifest)}
     received = await _collected(now, ctx.collector.collect(orders, blobs, limit), judged)

@@ -20,7 +20,7 @@ from fedgpt2.validator.membership import History, Suspensions
 __all__ = ["read_rounds", "summary_after"]
 
 _EVERY = 100  # rounds between summaries
-_VERSION = (3, REVISION)  # raise the first number if `Suspensions` or `Workload` judge the same rounds differently
+_VERSION = (4, REVISION)  # raise the first number if `Suspensions` or `Workload` judge the same rounds differently
 
 
 class _Summary(msgspec.Struct, frozen=True):
