@@ -10,6 +10,7 @@ from fedgpt2.identity.signing import Authenticator
 from fedgpt2.miner.program import check_network
 from fedgpt2.miner.registration import Registration, public_address
 from fedgpt2.miner.turns import Turns
+from fedgpt2.validator.payment import too_little_stake
 
 from .fake_chain import NETUID, OWNER
 
@@ -53,6 +54,11 @@ async def test_validators_above_the_floor_share_the_miner_by_stake(subnet, chain
     await registered.update(await subnet.neurons())
     assert turns.stakes == pytest.approx({hotkeys[0]: 0.7, hotkeys[1]: 0.291})
     assert authenticator.allowed == set(hotkeys[:2])
+    assert "add stake" in too_little_stake(await subnet.neurons(), hotkeys[2])
+    chain.neuron(hotkeys[2]).stake = 11.0
+    await registered.update(await subnet.neurons())
+    assert authenticator.allowed == set(hotkeys)
+    assert too_little_stake(await subnet.neurons(), hotkeys[2]) is None
 
 
 async def test_named_validators_are_the_only_ones(subnet, signers):

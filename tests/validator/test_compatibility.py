@@ -59,6 +59,9 @@ def test_a_miner_without_a_slot_is_told_apart_from_one_that_has_one(config, ledg
     assert check_miner(config, ledger, INFO, []) is None
     why = check_miner(config, ledger, msgspec.structs.replace(INFO, hotkey=MINERS[2]), [])
     assert why.startswith("all 2 slots are leased to other miners; one is free again after 100 rounds without use")
+    assert "--data.trial_share" in why
+    config = replace(config, data=Data(max_slots=2, trial_share=0.25))
+    assert check_miner(config, ledger, msgspec.structs.replace(INFO, hotkey=MINERS[2]), []) is None
 
 
 def test_of_two_newcomers_to_the_last_slot_one_is_told(config, ledger):

@@ -3,7 +3,7 @@
 The rules are those of https://github.com/opentensor/subtensor, `epoch/run_epoch.rs` and `coinbase/run_coinbase.rs`.
 """
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
@@ -13,7 +13,7 @@ from fedgpt2.types import Hotkey
 if TYPE_CHECKING:
     from bittensor.metagraph import Metagraph
 
-__all__ = ["BURNED", "Neuron", "check_permit", "neurons_of", "own_neuron", "stake_shares"]
+__all__ = ["BURNED", "Neuron", "above_floor", "check_permit", "neurons_of", "own_neuron", "stake_shares"]
 
 BURNED = "the chain burns the pay of the subnet owner's hotkeys; register a miner's hotkey with another coldkey"
 
@@ -74,3 +74,8 @@ def stake_shares(neurons: Sequence[Neuron]) -> dict[Hotkey, float]:
     stakes = {neuron.hotkey: neuron.stake for neuron in neurons if neuron.permit}
     total = sum(stakes.values())
     return {hotkey: stake / total if total else 1 / len(stakes) for hotkey, stake in stakes.items()}
+
+
+def above_floor(shares: Mapping[Hotkey, float], least: float) -> list[Hotkey]:
+    """Return the validators with at least the share `least` of the stake; if there is none, the largest."""
+    return [hotkey for hotkey, share in shares.items() if share >= min(least, max(shares.values()))]

@@ -32,7 +32,7 @@ from fedgpt2.protocol.round_record import MinerRecord
 from fedgpt2.storage.files import existing
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.agreement import differences, unsupported
-from fedgpt2.validator.payment import miners_on
+from fedgpt2.validator.payment import miners_on, too_little_stake
 from fedgpt2.validator.program import (
     addresses_of,
     check_names,
@@ -113,6 +113,8 @@ async def _look_up(report: Report, config: ValidatorConfig, hotkey: Hotkey, name
     subnet = await off_loop(open_subnet, config.chain)
     neurons = await subnet.neurons() if subnet else ()
     check_permit(neurons, hotkey)
+    if advice := too_little_stake(neurons, hotkey):
+        report.add("stake", advice, Severity.NOTE)
     _check_pay(report, neurons)
     found = list(miners_on(neurons, hotkey, named))
     if not found and not named:

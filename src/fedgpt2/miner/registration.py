@@ -5,7 +5,7 @@ import socket
 from collections.abc import Callable, Sequence
 from ipaddress import ip_address
 
-from fedgpt2.chain.neurons import BURNED, Neuron, own_neuron, stake_shares
+from fedgpt2.chain.neurons import BURNED, Neuron, above_floor, own_neuron, stake_shares
 from fedgpt2.chain.subnet import Subnet
 from fedgpt2.config import MinerConfig
 from fedgpt2.config.network import is_loopback
@@ -77,7 +77,7 @@ class Registration:
         """Accept the named validators, or else all with enough stake; share the miner's time by their stakes."""
         shares, least = stake_shares(neurons), self._config.chain.min_stake
         named = [Hotkey(hotkey) for hotkey in self._config.axon.validators]
-        accepted = named or [hotkey for hotkey, share in shares.items() if share >= min(least, max(shares.values()))]
+        accepted = named or above_floor(shares, least)
         self._authenticator.allowed = frozenset(accepted)
         self._turns.stakes = {hotkey: max(shares.get(hotkey, 0.0), least, _LEAST_SHARE) for hotkey in accepted}
 

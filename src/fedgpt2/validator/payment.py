@@ -3,10 +3,12 @@
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import cache
 
-from fedgpt2.chain.neurons import Neuron, check_permit, own_neuron
+from fedgpt2.chain.neurons import Neuron, above_floor, check_permit, own_neuron, stake_shares
 from fedgpt2.chain.subnet import Subnet
 from fedgpt2.chain.weights import ChainWeights
+from fedgpt2.config import MinerChain
 from fedgpt2.errors import TooEarlyError, UsageError
 from fedgpt2.identity.signing import Signer
 from fedgpt2.link.client import Address, parse
@@ -16,7 +18,7 @@ from fedgpt2.types import Hotkey
 from fedgpt2.validator.context import RankingState
 from fedgpt2.validator.discovery import Discovery
 
-__all__ = ["PayWeights", "Payment", "miners_on"]
+__all__ = ["PayWeights", "Payment", "miners_on", "too_little_stake"]
 
 
 class Payment:
@@ -35,11 +37,14 @@ class Payment:
         self._hotkey = signer.hotkey
         self._named = named
         self._discovery = discovery
+        self._say_once = cache(notice)
         self._weights = PayWeights(subnet, signer, ranking, notice)
 
     async def update(self, neurons: Sequence[Neuron]) -> None:
         """Connect the miners among `neurons`, and set the weights. Raises as `PayWeights.update`."""
         self._discovery.follow([*self._named, *miners_on(neurons, self._hotkey, self._named)])
+        if advice := too_little_stake(neurons, self._hotkey):
+            self._say_once(advice)
         await self._weights.update(neurons)
 
 
@@ -99,6 +104,16 @@ class PayWeights:
                 f"{self._subnet}: the chain has dropped the weights after round {lost[-1].round}; sending anew"
             )
         return held
+
+
+def too_little_stake(neurons: Sequence[Neuron], validator: Hotkey) -> str | None:
+    """Return a line if a validator has a permit, but miners with the default `--chain.min_stake` refuse it."""
+    shares, least = stake_shares(neurons), MinerChain().min_stake
+    if validator not in shares or validator in above_floor(shares, least):
+        return None
+    return (
+        f"miners refuse this validator by default, as it has less than {least:.0%} of the validators' stake; add stake"
+    )
 
 
 def miners_on(neurons: Sequence[Neuron], validator: Hotkey, named: Sequence[Address]) -> Iterator[Address]:
