@@ -130,7 +130,7 @@ def test_environment_lists_and_booleans(monkeypatch: pytest.MonkeyPatch) -> None
 
 
 BAD_FLAGS = {
-    "--foo 3": "unknown flag --foo",
+    "--qux 3": "unknown flag --qux",
     "--dev cpu": "unknown flag --dev; did you mean --device?",
     "--wallet.h x": "unknown flag --wallet.h; did you mean --wallet.hotkey?",
     "--axon 8091": "unknown flag --axon; did you mean --axons?",

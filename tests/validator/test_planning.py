@@ -59,7 +59,7 @@ async def train(running, config, miners):
 def start_of(run, done):
     """The start of a run, without the time that fitting simple models takes."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("fedgpt2.validator.program._SMALL_PAGES", 0)
+        patch.setattr("fedgpt2.validator.parts._SMALL_PAGES", 0)
         return run_start(run, (), done)
 
 

@@ -4,6 +4,7 @@
 """
 
 from fedgpt2.config.data import Data, DataSource
+from fedgpt2.config.following import Followers
 from fedgpt2.config.model import PRESETS, MinerModel, Model, ModelSize
 from fedgpt2.config.network import (
     Axon,
@@ -33,6 +34,7 @@ __all__ = [
     "Dashboard",
     "Data",
     "DataSource",
+    "Followers",
     "Gradient",
     "Limits",
     "Log",

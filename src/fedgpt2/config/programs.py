@@ -5,6 +5,7 @@
 from dataclasses import dataclass
 
 from fedgpt2.config.data import Data, DataSource
+from fedgpt2.config.following import Followers
 from fedgpt2.config.model import MinerModel, Model
 from fedgpt2.config.network import Axon, Axons, Chain, Limits, MinerChain, MinerLimits, MirrorStore, ReversePort, Wallet
 from fedgpt2.config.output import Checkpoint, Dashboard, Log, Metrics, MinerRun, Run
@@ -72,6 +73,12 @@ class ValidatorConfig(Settings):
         least=0,
         suffixes=True,
     )
+    follow: str = setting(
+        "",
+        "check the run that this validator leads, HOTKEY@HOST:PORT, and order no work",
+        note="PORT is the leader's `--followers.port`. The training settings are then the leader's. See followers.md.",
+    )
+    followers: Followers = Followers()
 
 
 @dataclass(frozen=True)

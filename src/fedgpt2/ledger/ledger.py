@@ -20,6 +20,7 @@ from fedgpt2.errors import ProtocolError, RunDirectoryError
 from fedgpt2.ledger.hash_chain import Entry, conversions_digest, first_broken, next_head, pack, unpack
 from fedgpt2.ledger.receipts import receipts_of
 from fedgpt2.ledger.slots import give_slots
+from fedgpt2.ledger.statements import Signed, Statements
 from fedgpt2.ledger.tables import FORMAT, TABLES
 from fedgpt2.protocol.messages import Receipt, decode, encode
 from fedgpt2.protocol.round_record import RoundRecord, decode_record, encode_record
@@ -49,6 +50,7 @@ class Ledger:
         """
         self._path = path
         self._db = Database(path, reading=reading)
+        self.statements = Statements(self._db)
         if not reading:
             self._prepare()
 
@@ -103,6 +105,12 @@ class Ledger:
             rows = [(slot, hotkey, number) for hotkey, slot in given.items()]
             db.executemany("INSERT OR REPLACE INTO slots VALUES (?, ?, ?)", rows)
         return given
+
+    def take_slots(self, record: RoundRecord) -> None:
+        """Give the miners the slots that they had in another validator's round."""
+        rows = [(miner.slot, miner.hotkey, record.round) for miner in record.miners]
+        with self._db.transaction() as db:
+            db.executemany("INSERT OR REPLACE INTO slots VALUES (?, ?, ?)", rows)
 
     def has_slot(
         self, hotkey: Hotkey, number: int, max_slots: int, lease: int, connected: Collection[Hotkey] = ()
@@ -182,16 +190,17 @@ class Ledger:
         self,
         record: RoundRecord,
         *,
-        sender: Hotkey,
+        sender: Hotkey | None,
         checkpoint: str | None = None,
         ranking: str = "",
         summary: str | None = None,
         delivered: Collection[WorkId] = (),
+        signed: Signed | None = None,
     ) -> list[Receipt]:
-        """Commit a round and its receipts; returns the receipts. `sender`: the validator's hotkey.
+        """Commit a round and its receipts; returns the receipts. `sender`: the validator's hotkey; None: no receipts.
 
         `ranking`: the ranking table after the round, as JSON. `summary`: a summary of all rounds so far, for `summary`.
-        `delivered`: ids of orders whose receipts can be deleted.
+        `delivered`: ids of orders whose receipts can be deleted. `signed`: by the leader, in a run with followers.
         Raises RunDirectoryError unless the round follows the last valid one.
         """
         if record.round != (last := self.last_round()) + 1:
@@ -203,7 +212,9 @@ class Ledger:
             db.execute("INSERT OR REPLACE INTO meta VALUES ('ranking', ?)", (ranking,))
             if summary is not None:
                 db.execute("INSERT OR REPLACE INTO summaries VALUES (?, ?)", (record.round, summary))
-            receipts = receipts_of(record, self.meta("run_id") or "", sender, head)
+            if signed is not None:
+                self.statements.add(db, seq, signed)
+            receipts = receipts_of(record, self.meta("run_id") or "", sender, head) if sender else []
             waiting = [(receipt.work_id, seq, encode(receipt).decode()) for receipt in receipts]
             _forget(db, delivered)
             db.executemany("INSERT OR REPLACE INTO outbox VALUES (?, ?, ?)", waiting)
@@ -380,7 +391,7 @@ class Ledger:
         if broken:
             entry = f"entry {broken.seq} ({broken.kind} {broken.round})"
             raise RunDirectoryError(f"{self._path} was edited: {entry} does not follow from the hash chain")
-        heads = {each for (each,) in self._db.rows("SELECT head FROM entries")}
+        heads = {each for (each,) in self._db.rows("SELECT head FROM entries")} | self.statements.heads()
         lacks = f"{self._path} was rewritten, or ends too early: it lacks the record whose head"
         if head and head not in heads:
             raise RunDirectoryError(f"{lacks} is {head}")

@@ -3,6 +3,7 @@
 meta          values of the run, such as its id and the ranking after the last round
 entries       rounds, checkpoints and resumes; see `ledger.ledger` and `ledger.hash_chain`
 conversions   for a round that a migration has converted: its RoundRecord. The entry keeps its body, and so its head
+statements    for a round of a run with followers: what its leader has signed, see `ledger.statements`
 slots         the slot of each miner, see `ledger.slots`
 axons         the hotkey at each miner's address
 admissions    the contributions admitted to the round in progress
@@ -21,6 +22,8 @@ TABLES = (
     seq INTEGER PRIMARY KEY, kind TEXT NOT NULL CHECK (kind IN ('round', 'resume', 'checkpoint')),
     round INTEGER NOT NULL, attempt INTEGER NOT NULL, checkpoint TEXT, body TEXT NOT NULL, head TEXT NOT NULL)""",
     "CREATE TABLE IF NOT EXISTS conversions (seq INTEGER PRIMARY KEY, body TEXT NOT NULL)",
+    """CREATE TABLE IF NOT EXISTS statements (
+    seq INTEGER PRIMARY KEY, term INTEGER NOT NULL, head TEXT NOT NULL, statement TEXT)""",
     """CREATE TABLE IF NOT EXISTS slots (
     slot INTEGER PRIMARY KEY, hotkey TEXT NOT NULL UNIQUE, used INTEGER NOT NULL)""",
     "CREATE TABLE IF NOT EXISTS axons (address TEXT PRIMARY KEY, hotkey TEXT NOT NULL) WITHOUT ROWID",

@@ -101,6 +101,7 @@ class ReceivedContribution:
     contribution: Contribution
     layout: Layout
     data: memoryview
+    header: bytes = b""  # the part of the body before `data`
 
 
 @dataclass
@@ -108,6 +109,7 @@ class Traffic:
     """Bytes transferred for one order, and its times, in seconds since `began` by the validator's clock."""
 
     began: float = field(default_factory=time.monotonic)  # when the orders of the round were sent
+    began_at: int = field(default_factory=time.time_ns)  # the same in nanoseconds since 1970
     bytes_down: int = 0  # bodies and messages to the miner
     bytes_up: int = 0  # from the miner
     queued: bool = False  # the order waits for its turn, because the miner works for another run
@@ -118,6 +120,7 @@ class Traffic:
     received: float = 0.0  # when the body was complete
     given_up: float = 0.0  # when the order failed, or the validator stopped waiting
     answered: bool = False  # a signed contribution arrived
+    answer: Envelope | None = None  # the latest contribution or failure that the miner has signed for this order
     away: PeerError | None = None  # why the miner cannot be reached, while the validator waits for it to come back
     transfer: Callable[[], tuple[int, int]] = lambda: (0, 0)  # -> bytes moved and total bytes of the current transfer
 
@@ -241,15 +244,17 @@ class Receiver:
         if self._contribution is None or self._layout is None:
             raise ProtocolError("body without a header")
         self.traffic.received = self.traffic.elapsed()
-        return ReceivedContribution(self._contribution, self._layout, body.data)
+        return ReceivedContribution(self._contribution, self._layout, body.data, body.header)
 
     def _open(self, envelope: Envelope) -> Contribution:
         issued, miner = self.issued, self.issued.miner.hotkey
         if envelope.kind == "failure":
             failure = open_envelope(envelope, "failure", Failure, signer=miner, verify=self._verify)
+            self.traffic.answer = envelope if failure.work_id == issued.work_id else self.traffic.answer
             raise _failure(failure, issued)
         contribution = open_envelope(envelope, "contribution", Contribution, signer=miner, verify=self._verify)
         self.traffic.answered = True
+        self.traffic.answer = envelope if contribution.work_id == issued.work_id else self.traffic.answer
         check_contribution(issued.order, issued.work_id, contribution, self._header_limit)
         return contribution
 

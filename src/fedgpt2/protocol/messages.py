@@ -63,7 +63,19 @@ Line = Annotated[str, Meta(max_length=LINE_LENGTH)]
 Share = Annotated[float, Meta(ge=0, le=1)]
 MessageBytes = Annotated[int, Meta(ge=1 << 20, le=2**53 - 1)]  # every miner accepts messages of 1 MiB
 Extensions = dict[str, object]  # further entries; readers ignore those that they do not know
-Kind = Literal["info", "order", "contribution", "failure", "receipt"]
+Kind = Literal[
+    "info",
+    "order",
+    "contribution",
+    "failure",
+    "receipt",
+    "run",
+    "round",
+    "checkpoint",
+    "history",
+    "testimony",
+    "report",
+]  # from "run" on, see `protocol.following`
 
 
 class Message(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):

@@ -12,7 +12,7 @@ from collections.abc import Iterable
 from typing import Literal
 
 import msgspec
-from msgspec import Struct
+from msgspec import UNSET, Struct, UnsetType
 
 from fedgpt2.config import Ranking
 from fedgpt2.settings import plain
@@ -271,6 +271,7 @@ class RoundRecord(Record, frozen=True, kw_only=True):
 
     round: int
     attempt: int
+    term: int | UnsetType = UNSET  # of the leader, if the run has several validators
     parent: Digest  # digest of the weights before the round
     model: Digest  # digest of the weights after the round
     applied: bool

@@ -76,7 +76,30 @@ class WeightVersions:
         """Update the broadcast weights after a change of `weights`; `spare`: memory on their device to compute in."""
         if self._update is not None:
             self._add_update(self._update, spare or self.weights.empty_like())
+        else:
+            self.kept = ()
         self._forget()
+
+    @property
+    def exact(self) -> bool:
+        """Whether the broadcast weights are `weights` themselves."""
+        return self._broadcast is self.weights
+
+    def adopt(self, broadcast: FlatState, blob: StateBlob, digest: Digest) -> None:
+        """Instead of `advance`, take the broadcast weights of another validator, whose `weights` differ by rounding.
+
+        `blob`: the update or the complete weights that it has sent; `digest`: that of `broadcast`.
+        """
+        if self._update is None:  # encoding `weights` might give other values, so the blob is saved with them
+            self.kept = (blob,) if self.codec.relative_error else ()
+        elif blob.ref.base is not None:
+            self._keep(blob)
+        elif digest != self.digest():
+            self.kept = ()
+        self._broadcast.copy_(broadcast)
+        self._forget()
+        self._rounded, self._digest = True, digest
+        self._blob = blob if self._update is None and self.codec.relative_error else None
 
     def _forget(self) -> None:
         self._rounded = self._fetched = False
@@ -93,6 +116,11 @@ class WeightVersions:
         for name, view in self._broadcast.views.items():
             view.copy_((broadcast or self.weights.views)[name])
         self._forget()
+        if self.codec.relative_error and [each.ref.codec for each in kept] == [self.codec.name]:  # see `adopt`
+            header, data = kept[0].parts
+            layout = self.codec.open(header[PREFIX:], self.weights.schema, data.nbytes)
+            self.codec.decode_into(layout, data, self._broadcast.flat)
+            self.kept, self._blob, self._rounded = (kept[0],), kept[0], True
 
     def unsaved(self) -> FlatState | None:
         """Return the broadcast weights if a checkpoint needs them, since `weights` do not determine them; else None."""
@@ -125,9 +153,13 @@ class WeightVersions:
     def digest(self) -> Digest:
         """Digest of the broadcast weights; orders and miners' answers state it as `parent`."""
         if self._digest is None:
-            weights = self.broadcast()
-            self._digest = model_digest(weights.schema, weights.memory(), threads=_threads())
+            self._digest = self.digest_of(self.broadcast())
         return self._digest
+
+    @staticmethod
+    def digest_of(weights: FlatState) -> Digest:
+        """Compute the digest of any weights, on any device."""
+        return model_digest(weights.schema, weights.to("cpu").memory(), threads=_threads())
 
     def blobs(self) -> tuple[StateBlob, ...]:
         """Return the encoded weights; with updates: what miners with older weights or none need, oldest first."""
@@ -147,16 +179,17 @@ class WeightVersions:
         return _named(codec, codec.encode(weights.schema, weights.flat))
 
     def _add_update(self, codec: Codec, spare: FlatState) -> None:
-        """Encode `weights` minus the broadcast weights as an update; add the decoded update to the broadcast weights.
-
-        What is oldest is dropped while there are more than 63 updates, or updates with as many bytes as the weights.
-        """
+        """Encode `weights` minus the broadcast weights as an update; add it, decoded, to the broadcast weights."""
         base, held = self.digest(), self._broadcast
         change = torch.sub(self.weights.flat, held.flat, out=spare.flat)
         body = codec.encode(held.schema, change)
         codec.decode_into(codec.open(body.header[PREFIX:], held.schema, body.data.nbytes), body.data, change)
         held.flat.add_(change)
-        kept, whole = (*self.kept, _named(codec, body, base)), codecs.decoded_bytes(held.schema)
+        self._keep(_named(codec, body, base))
+
+    def _keep(self, update: StateBlob) -> None:
+        """Keep an update; drop the oldest while there are more than 63, or they have as many bytes as the weights."""
+        kept, whole = (*self.kept, update), codecs.decoded_bytes(self.weights.schema)
         lengths = [each.ref.length if each.ref.base else 0 for each in kept]
         while len(lengths) - lengths.count(0) > MAX_UPDATES or sum(lengths) >= whole:
             del lengths[0]

@@ -10,6 +10,7 @@ from fedgpt2.link.mirror import Mirror
 from fedgpt2.plan.workload import Workload
 from fedgpt2.ranking.table import Table
 from fedgpt2.validator.collector import Collector
+from fedgpt2.validator.follow.publisher import Publisher
 from fedgpt2.validator.membership import Suspensions
 from fedgpt2.validator.orders import OrderBook
 from fedgpt2.validator.run_directory import RunDirectory
@@ -42,3 +43,4 @@ class RunContext:
     ranking: RankingState = field(default_factory=RankingState)
     mirror: Mirror | None = None  # copies of the weights for the miners
     timed: bool = True  # whether the miners' times count; simulated miners share one machine
+    publisher: Publisher | None = None  # of the rounds, for followers

@@ -3,7 +3,6 @@
 `fedgpt2.simulate` builds its runs from the same parts, with miners in its own process.
 """
 
-import contextlib
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import replace
@@ -11,17 +10,13 @@ from functools import partial
 
 import torch
 
-from fedgpt2 import codec
-from fedgpt2.aggregation.pipeline import check_rule
 from fedgpt2.chain.subnet import Subnet, open_subnet, poll
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.config.defaults import most_windows
 from fedgpt2.config.profiles import with_profile
 from fedgpt2.data.corpus import Corpus
-from fedgpt2.data.pages import Manifest, Pool, has_row_groups
 from fedgpt2.data.prepared import notices
 from fedgpt2.data.sources import Progress, open_corpus
-from fedgpt2.data.tokens import Tokens
 from fedgpt2.errors import CorpusError, NoMinersError, UsageError
 from fedgpt2.event_loop import Stop, Stopped, entered_off_loop, off_loop, until_stopped
 from fedgpt2.identity.pins import KeyBook
@@ -31,25 +26,24 @@ from fedgpt2.link.client import Address, open_session, parse, require_pins
 from fedgpt2.link.mirror import Mirror, open_store
 from fedgpt2.link.ports import reachable
 from fedgpt2.link.reverse import Invitation, ReverseListener, ValidatorAddress
-from fedgpt2.model.hardware import device_errors, peak_memory, prepare
-from fedgpt2.observe.observer import Observer, RunEnd, RunStart
+from fedgpt2.model.hardware import device_errors, prepare
+from fedgpt2.observe.observer import Observer
 from fedgpt2.observe.text import announced, report_progress
 from fedgpt2.pretrained.folder import initial_weights, sized
-from fedgpt2.ranking.table import check_ranking
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.admission import Lease
 from fedgpt2.validator.collector import Collector
-from fedgpt2.validator.context import RunContext
 from fedgpt2.validator.discovery import Discovery, check_miner
+from fedgpt2.validator.follow.leading import leading, open_port
+from fedgpt2.validator.follow.program import follow, leader_of
 from fedgpt2.validator.invitation import invitation, secret_of
 from fedgpt2.validator.notices import best_notice
-from fedgpt2.validator.orders import OrderBook
 from fedgpt2.validator.outage import NoGradientError
+from fedgpt2.validator.parts import build_context, check_names, check_sequence, most_miners, run_end, run_start
 from fedgpt2.validator.payment import Payment
 from fedgpt2.validator.requirements import check_machine
 from fedgpt2.validator.run_directory import RunDirectory, begun_manifest, open_run_directory
 from fedgpt2.validator.run_settings import resolve_for_run
-from fedgpt2.validator.summary import read_rounds
 from fedgpt2.validator.training import Training
 from fedgpt2.validator.training_loop import run_rounds
 
@@ -67,31 +61,6 @@ __all__ = [
 ]
 
 
-_SMALL_PAGES = 2000  # for texts of up to so many pages, simple models are fitted at the start, which takes about 1 s
-
-
-def check_names(config: ValidatorConfig) -> None:
-    """Raise UsageError for an unknown codec, aggregation or ranking rule, and a codec that other settings forbid."""
-    codec.check("--codec.state", config.codec.state, "state")
-    codec.check("--codec.gradient", config.codec.gradient, "gradient")
-    if codec.needs_feedback(codec.get(config.codec.gradient, "gradient")) and not config.optimizer.local_steps:
-        raise UsageError(f"--codec.gradient {config.codec.gradient}: needs --optimizer.local_steps")
-    if config.codec.update != "none":
-        codec.check("--codec.update", config.codec.update, "update")
-        if codec.get(config.codec.state, "state").relative_error:
-            raise UsageError(f"--codec.update {config.codec.update}: needs --codec.state fp32")
-    check_rule(config.aggregation.rule)
-    check_ranking(config.ranking)
-
-
-def check_sequence(config: ValidatorConfig, manifest: Manifest) -> None:
-    """Raise UsageError if the windows are longer than the model's context."""
-    if manifest.seq_len > config.model.shape.block_size:
-        raise UsageError(
-            f"--data.seq_len {manifest.seq_len}: {config.model.preset} reads {config.model.shape.block_size} tokens"
-        )
-
-
 def open_text(config: ValidatorConfig, progress: Progress | None = None) -> Corpus:
     """Open the text of a run, divided so that a slot has enough for the largest order; `config` must be resolved."""
     return open_corpus(
@@ -106,58 +75,6 @@ def open_text(config: ValidatorConfig, progress: Progress | None = None) -> Corp
     )
 
 
-def build_context(
-    config: ValidatorConfig,
-    directory: RunDirectory,
-    training: Training,
-    corpus: Corpus,
-    signer: Signer,
-    collector: Collector,
-    report: Tokens,
-    stop: Stop,
-) -> RunContext:
-    """Build the `RunContext`, the parts that all rounds use. Blocking: it reads the last rounds of a resumed run."""
-    orders = OrderBook(config, corpus, signer, directory.run_id)
-    with contextlib.closing(directory.ledger.reader()) as ledger:
-        known = read_rounds(config, ledger)
-    return RunContext(config, directory, training, corpus, orders, collector, report, stop, *known)
-
-
-def run_start(ctx: RunContext, axons: Sequence[str], done: int) -> RunStart:
-    """Return the data for observers at the start; `done`: last finished round. Blocking: it may fit simple models."""
-    small = _small(ctx.corpus.manifest)
-    return RunStart(
-        run_dir=str(ctx.directory.path),
-        model=ctx.config.model.preset,
-        parameters=ctx.training.weights.flat.numel(),
-        source=ctx.config.data.source,
-        axons=tuple(axons),
-        rounds=ctx.config.rounds,
-        tokens=ctx.config.tokens,
-        resumed_after=done,
-        trained=ctx.workload.tokens,
-        aggregation=ctx.config.aggregation.rule,
-        unigram_loss=ctx.corpus.unigram(ctx.report) if small else None,
-        bigram_loss=ctx.corpus.bigram(ctx.report) if small else None,
-        text_tokens=ctx.corpus.training_tokens(),
-    )
-
-
-def _small(manifest: Manifest) -> bool:
-    """Whether the text is small enough to fit simple models to all of it at start-up."""
-    pages = _SMALL_PAGES if manifest.page_documents else _SMALL_PAGES // 3  # those of scheme 2 are larger
-    return manifest.pools[Pool.ASSIGN] <= pages and not has_row_groups(manifest.source)
-
-
-def run_end(ctx: RunContext) -> RunEnd:
-    """Return the data for observers, such as the console, at the end of the run."""
-    return RunEnd(
-        run_dir=str(ctx.directory.path),
-        rounds=ctx.directory.ledger.last_round(),
-        peak_mb=peak_memory() / 2**20,
-    )
-
-
 async def run_validator(
     config: ValidatorConfig, stop: Stop, observer: Observer, *, subnet: Subnet | None = None
 ) -> int:
@@ -166,6 +83,8 @@ async def run_validator(
     `subnet` replaces the one that `config.chain` names. Raises a FedGPT2Error with a one-line message if the run cannot
     start or go on.
     """
+    if config.follow:
+        return await _follow(config, stop, observer, subnet)
     config = with_profile(config)
     device = prepare(config.device, config.run.threads)
     config = replace(config, device=str(device)) if config.device == "auto" else config
@@ -183,6 +102,17 @@ async def run_validator(
     except Stopped:
         observer.notice("stopped before the first round")
         return 0
+
+
+async def _follow(config: ValidatorConfig, stop: Stop, observer: Observer, subnet: Subnet | None) -> int:
+    leader, device = leader_of(config), prepare(config.device, config.run.threads)
+    config, subnet = replace(config, device=str(device)), subnet or await off_loop(open_subnet, config.chain)
+    create = leader.loopback and subnet is None
+    signer = Signer(await off_loop(open_hotkey, config.wallet, create=create, notice=observer.notice))
+    async with open_port(config, signer, subnet, observer.notice) as port:
+        with device_errors(device):
+            await follow(config, leader, signer, device, stop, observer, subnet=subnet, port=port)
+    return 0
 
 
 async def _train(
@@ -215,13 +145,7 @@ async def _train_on(
         observer.notice(line)
     loopback = all(address.loopback for address in addresses) and subnet is None
     signer = Signer(await off_loop(open_hotkey, config.wallet, create=loopback, notice=observer.notice))
-    if not all(address.loopback for address in addresses):
-        observer.notice(f"miners accept this validator with --axon.validators {signer.hotkey}")
-    if any(address.connects_itself for address in addresses):
-        own = ValidatorAddress(signer.hotkey, reachable(config.validator.host), config.validator.port)
-        observer.notice(f"miners that connect themselves need --validator {own.hotkey}@{own}")
-    if config.data.share:
-        observer.notice(f"--data.share: miners that name this validator, {signer.hotkey}, get their text from it")
+    _say_addresses(config, addresses, signer, observer)
     async with entered_off_loop(open_run_directory(config, corpus.manifest)) as directory:
         observer.notice(await off_loop(check_machine, config, device, most_miners(config)))
         config = replace(config, model=replace(config.model, init=directory.init))
@@ -248,7 +172,11 @@ async def _train_on(
                 if subnet:
                     payment = Payment(subnet, signer, addresses, discovery, ctx.ranking, observer.notice)
                     collector.spawn(poll(subnet, payment.update, observer.notice))
-                unfinished = await run_rounds(ctx, done, observer)
+                async with (
+                    open_port(config, signer, subnet, observer.notice) as port,
+                    leading(ctx, port, observer.notice) as ctx,
+                ):
+                    unfinished = await run_rounds(ctx, done, observer)
         except (
             CorpusError,
             NoGradientError,
@@ -263,6 +191,20 @@ async def _train_on(
             observer.announce(best_notice(training.best.state))
         observer.finished(await off_loop(run_end, ctx))
     return 0
+
+
+def _say_addresses(config: ValidatorConfig, addresses: Sequence[Address], signer: Signer, observer: Observer) -> None:
+    """Say what miners and followers must know of this validator."""
+    if not all(address.loopback for address in addresses):
+        observer.notice(f"miners accept this validator with --axon.validators {signer.hotkey}")
+    if any(address.connects_itself for address in addresses):
+        own = ValidatorAddress(signer.hotkey, reachable(config.validator.host), config.validator.port)
+        observer.notice(f"miners that connect themselves need --validator {own.hotkey}@{own}")
+    if config.followers.port:
+        place = Address(reachable(config.followers.host), config.followers.port)
+        observer.notice(f"followers join with --follow {signer.hotkey}@{place}")
+    if config.data.share:
+        observer.notice(f"--data.share: miners that name this validator, {signer.hotkey}, get their text from it")
 
 
 def addresses_of(config: ValidatorConfig) -> list[Address]:
@@ -285,12 +227,6 @@ def addresses_of(config: ValidatorConfig) -> list[Address]:
     if any(address.connects_itself for address in addresses) and not config.validator.port:
         raise UsageError("--axons names a miner that connects itself; choose a port for it with --validator.port")
     return addresses
-
-
-def most_miners(config: ValidatorConfig) -> int:
-    """Return the largest number of miners that can take part at the same time."""
-    slots = config.data.max_slots
-    return slots if config.chain.netuid else min(len(config.axons.addresses), slots)
 
 
 @asynccontextmanager

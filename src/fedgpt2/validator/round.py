@@ -23,6 +23,7 @@ from fedgpt2.link.base import ConnectedMiner, IssuedOrder, OrderResult
 from fedgpt2.link.client import parse
 from fedgpt2.plan.planner import Plan
 from fedgpt2.plan.schedule import Position, evaluation_due, local_steps, server_rate
+from fedgpt2.protocol.messages import Receipt
 from fedgpt2.protocol.round_record import Evidence, RoundRecord
 from fedgpt2.ranking.table import REVISION, VERIFIED, Table, advance, distrusted, encode_ranks, trust_in
 from fedgpt2.types import Digest, Hotkey, Trust
@@ -40,7 +41,7 @@ from fedgpt2.validator.step import Step, aggregate, apply_step, choose_rule, pre
 from fedgpt2.validator.summary import summary_after
 from fedgpt2.validator.time_limit import wait_limit
 
-__all__ = ["judge_round", "run_whole_round", "take_step", "train_round"]
+__all__ = ["evaluate_round", "judge_round", "measure_round", "run_whole_round", "take_step", "train_round", "trust_of"]
 
 Judged = Future[RoundRecord]
 """A running `judge_round`; its result is the record of the round."""
@@ -68,7 +69,7 @@ async def train_round(
 
     # select miners; each gets a slot, which decides the pages of text that it trains on
     present = await ctx.collector.present(config.round.min_miners)
-    now = RoundState(number, attempt)
+    now = RoundState(number, attempt, ctx.orders.term.number)
     choose = partial(choose_miners, config, ledger, ctx.suspensions, ctx.ranking.table, everyone=everyone)
     miners, unsteady = await now.work("snapshot", choose, present, number)
 
@@ -83,7 +84,9 @@ async def train_round(
     blobs = {Digest(blob.ref.digest): blob for blob in (*now.snapshot.every_blob, ctx.orders.manifest)}
     received = await _collected(now, ctx.collector.collect(orders, blobs, limit), judged)
 
-    # admit contributions; store their digests before the step
+    # admit contributions; store their digests before the step, and their bodies if there are followers
+    if ctx.publisher:
+        await now.work("admit", ctx.publisher.keep_answers, received)
     doubted, lease = distrusted(ctx.ranking.table, asked), ctx.directory.buffers.lease
     rows = training.contributions.row
     now.results = await now.work("admit", admit, received, config.limits, lease, doubted, rows=rows)
@@ -101,7 +104,7 @@ async def train_round(
 
     # weigh by verified work, and tolerate f hostile miners: a quarter of all, minus those refused for a fault
     rule, out = choose_rule(config.aggregation.rule, now.results, unsteady), training.aggregate.flat
-    trust = _trust(ctx, asked)
+    trust = trust_of(ctx, asked)
     texts = await now.work("aggregate", assigned_texts, ctx.corpus, [each.order for each in orders if trust and rule.f])
     weigh = partial(aggregate, out=out, trust=trust, texts=texts)
     combined = await now.work("aggregate", weigh, rule, now.admitted, training.history, now.seed)
@@ -124,6 +127,7 @@ async def take_step(ctx: RunContext, now: RoundState) -> None:
     now.reference = Reference(ctx.corpus, training.gradient_before, baseline)
     await now.work("step", apply_step, training, now.step, now.combined.history)
     now.model = await now.work("step", training.versions.digest)
+    now.encoded = await now.work("step", training.versions.blobs) if ctx.publisher else ()
     miners = now.miners()
     ctx.suspensions.add(now.number, now.step.reason, miners)
     ctx.workload.add(miners, now.clock.seconds())
@@ -132,28 +136,31 @@ async def take_step(ctx: RunContext, now: RoundState) -> None:
 async def judge_round(ctx: RunContext, now: RoundState) -> RoundRecord:
     """Measure the contributions, evaluate and save the weights if due, rank the miners, commit, and send receipts."""
     training, table = ctx.training, ctx.ranking.table
-    now.evidence = await now.work("rank", _measure, ctx, now)
+    now.evidence = await now.work("rank", measure_round, ctx, now)
     if now.step.applied:
         await now.work("rank", training.recent.add, training.aggregate)
-    now.val_loss, now.sample = await _evaluate(ctx, now)
+    now.val_loss, now.sample = await evaluate_round(ctx, now)
 
     due = ctx.directory.checkpoint_due(now.number, ctx.config.checkpoint.every, training)
     checkpoint = await now.work("checkpoint", ctx.directory.save, now.number, now.attempt, training) if due else None
     table, record = await off_loop(advance, table, now.record())
-    await _commit(ctx, record, checkpoint, table)
+    receipts = await _commit(ctx, now, record, checkpoint, table)
     ctx.ranking.table = table
-    ctx.collector.deliver()
+    if ctx.publisher:  # the receipts wait until the followers have the round
+        await ctx.publisher.publish(now, partial(_deliver, ctx, receipts))
+    else:
+        _deliver(ctx, receipts)
     return record
 
 
-def _trust(ctx: RunContext, miners: Iterable[Hotkey]) -> Mapping[Hotkey, Trust] | None:
+def trust_of(ctx: RunContext, miners: Iterable[Hotkey]) -> Mapping[Hotkey, Trust] | None:
     """Return what audits have shown of the `miners`; None if the run's aggregation does not follow verified work."""
     config = ctx.config
     follows = config.ranking.rule == VERIFIED and config.ranking.audits and config.aggregation.rule == "default"
     return trust_in(ctx.ranking.table, miners) if follows else None
 
 
-def _measure(ctx: RunContext, now: RoundState) -> Evidence:
+def measure_round(ctx: RunContext, now: RoundState) -> Evidence:
     """Measure what the run's ranking rule needs. Blocking."""
     training, table, rule = ctx.training, ctx.ranking.table, ctx.config.ranking
     if rule.rule != VERIFIED:
@@ -169,7 +176,7 @@ def _plan(ctx: RunContext, number: int, miners: _Chosen) -> Plan:
     ledger, slots = ctx.directory.ledger, {miner.hotkey: slot for miner, slot in miners}
     plan = stored_plan(ledger.plan(number), slots)
     if plan is None:
-        trust = _trust(ctx, slots) or {}
+        trust = trust_of(ctx, slots) or {}
         plan = plan_for(ctx.config, ctx.workload, ctx.corpus, number=number, slots=slots, timed=ctx.timed, trust=trust)
         ledger.store_plan(number, encode_plan(plan))
     return plan
@@ -211,10 +218,13 @@ async def _collected(
     return received
 
 
-async def _commit(ctx: RunContext, record: RoundRecord, checkpoint: str | None, table: Table) -> None:
+async def _commit(
+    ctx: RunContext, now: RoundState, record: RoundRecord, checkpoint: str | None, table: Table
+) -> list[Receipt]:
     """Commit the record, the ranking and new receipts, and remove delivered receipts, all in one transaction."""
     outbox = ctx.directory.outbox
     delivered = outbox.delivered()
+    signed = await off_loop(ctx.publisher.sign, now, record, delivered) if ctx.publisher else None
     receipts = await off_loop(
         ctx.directory.commit,
         record,
@@ -224,12 +234,18 @@ async def _commit(ctx: RunContext, record: RoundRecord, checkpoint: str | None, 
         ranking=encode_ranks(table),
         summary=summary_after(table, ctx.suspensions, ctx.workload),
         delivered=delivered,
+        signed=signed,
     )
     outbox.forget(delivered)
-    outbox.add(receipts)
+    return receipts
 
 
-async def _evaluate(ctx: RunContext, now: RoundState) -> tuple[float | None, str | None]:
+def _deliver(ctx: RunContext, receipts: Sequence[Receipt]) -> None:
+    ctx.directory.outbox.add(receipts)
+    ctx.collector.deliver()
+
+
+async def evaluate_round(ctx: RunContext, now: RoundState) -> tuple[float | None, str | None]:
     """If it is due, compute the held-out loss, keep the weights if they are the best, and let the model write a text.
 
     Returns None for both otherwise, or if stopped.

@@ -4,6 +4,7 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from typing import ParamSpec, TypeVar
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from fedgpt2.event_loop import Threads
@@ -17,6 +18,7 @@ from fedgpt2.protocol.round_record import (
     PhaseSeconds,
     RoundRecord,
 )
+from fedgpt2.state.versions import StateBlob
 from fedgpt2.types import Digest
 from fedgpt2.validator.admission import AdmissionResult, AdmittedGradient
 from fedgpt2.validator.scoring import Reference, Scoring
@@ -107,13 +109,15 @@ class RoundState:
     step: Step
     reference: Reference
     model: Digest  # of the broadcast weights after the step
+    encoded: tuple[StateBlob, ...] = ()  # these weights as miners get them; only for followers
     evidence: Evidence
     val_loss: float | None
     sample: str | None  # text that the model wrote after the step
 
-    def __init__(self, number: int, attempt: int) -> None:
+    def __init__(self, number: int, attempt: int, term: int = 0) -> None:
         self.number = number
         self.attempt = attempt
+        self.term = term
         self.clock = Clock()
         self._threads = _TRAINING
 
@@ -145,6 +149,7 @@ class RoundState:
         return RoundRecord(
             round=self.number,
             attempt=self.attempt,
+            term=self.term or UNSET,
             parent=self.snapshot.model,
             model=self.model,
             applied=step.applied,

@@ -22,9 +22,11 @@ from fedgpt2.config.defaults import DEFAULTS
 from fedgpt2.data.assignment import key_digest
 from fedgpt2.data.pages import Manifest, read_manifest
 from fedgpt2.errors import CheckpointError, DiskFullError, OtherOptimizerError, RunDirectoryError
+from fedgpt2.ledger.hash_chain import next_head
 from fedgpt2.ledger.ledger import Ledger
 from fedgpt2.ledger.receipts import Outbox
 from fedgpt2.ledger.run_info import Identity, RunInfo, package_versions, read_info, write_info
+from fedgpt2.ledger.statements import Signed
 from fedgpt2.protocol.messages import Receipt
 from fedgpt2.protocol.round_record import RoundRecord
 from fedgpt2.settings import plain
@@ -63,7 +65,7 @@ class RunDirectory:
         self._blobs: set[str] | None = None  # digests of the blobs saved with the last checkpoint; None until `save`
         self.locked = True  # whether a file lock keeps other validators out
         self._found = found
-        self._defaults = found.defaults if found and has_checkpoint(path) else DEFAULTS
+        self.defaults = found.defaults if found and has_checkpoint(path) else DEFAULTS  # see `RunInfo.defaults`
         self._budget = WriteBudget(time.monotonic())
 
     @property
@@ -82,7 +84,7 @@ class RunDirectory:
         """
         if not self.locked:
             notice(f"{self.path} is on {file_system(self.path)} without file locks: start no other validator on it")
-        number = self._restore(training, notice)
+        number = self.restore(training, notice)
         if unreadable := self.ledger.unreadable_receipts():
             notice(f"{unreadable} undelivered receipts were written by another version; this one cannot send them")
         orders = _order_settings(config, self.manifest)
@@ -99,6 +101,18 @@ class RunDirectory:
         self.write_info(config)
         mend_lines(self.path / "rounds.jsonl", self.ledger)
         return number
+
+    def rewind(self, number: int, config: ValidatorConfig) -> None:
+        """Prepare to follow a leader that shares the rounds up to `number`: discard later ones, plans and receipts."""
+        if number < self.ledger.last_round():
+            earlier = [name for at, name in self.ledger.checkpoints(None, self._there()) if at <= number]
+            checkpoints.prune(self.checkpoints, earlier)  # first, as in `resume`
+            self.ledger.commit_resume(number, self.ledger.attempt())
+        self.ledger.set_meta({"attempt": str(self.ledger.attempt())})
+        self.ledger.drop_plans()
+        self.ledger.settle([WorkId(receipt.work_id) for receipt in self.ledger.waiting_receipts()])
+        self.write_info(config)
+        mend_lines(self.path / "rounds.jsonl", self.ledger)
 
     def earlier_settings(self, config: ValidatorConfig) -> ValidatorConfig | None:
         """Return `config` with the optimizer and the end that the run had before this start; None for a new run."""
@@ -122,7 +136,7 @@ class RunDirectory:
             span=self.manifest.span,
             evaluation_key_sha256=sha256,
             settings=settings_json(config),
-            defaults=self._defaults,
+            defaults=self.defaults,
             model=config.model.shape,
             versions=package_versions(),
             earlier_keys=found.keys_before(sha256, last) if found else (),
@@ -135,7 +149,8 @@ class RunDirectory:
         if (info := read_info(self.path)) is not None:
             write_info(self.path, msgspec.structs.replace(info, evaluation_key=self.key.hex()))
 
-    def _restore(self, training: Training, notice: Callable[[str], None]) -> int:
+    def restore(self, training: Training, notice: Callable[[str], None]) -> int:
+        """Load the newest checkpoint, and return its round; 0 if there is none. Raises CheckpointError."""
         newest = self.ledger.checkpoints(1)
         if not newest:
             return 0
@@ -197,14 +212,21 @@ class RunDirectory:
         checkpoint: str | None,
         *,
         keep: int,
-        sender: Hotkey,
+        sender: Hotkey | None,
         ranking: str,
         summary: str | None,
         delivered: tuple[WorkId, ...],
+        signed: Signed | None = None,
     ) -> list[Receipt]:
         """Commit a round and its receipts to the ledger, and append it to rounds.jsonl. Returns the receipts."""
         receipts = self.ledger.commit_round(
-            record, sender=sender, checkpoint=checkpoint, ranking=ranking, summary=summary, delivered=delivered
+            record,
+            sender=sender,
+            checkpoint=checkpoint,
+            ranking=ranking,
+            summary=summary,
+            delivered=delivered,
+            signed=signed,
         )
         append_round(self.path / "rounds.jsonl", record)
         if checkpoint is not None:
@@ -233,11 +255,16 @@ class RunDirectory:
 
 @contextlib.contextmanager
 def open_run_directory(
-    config: ValidatorConfig, manifest: Manifest, draw: Callable[[int], bytes] = secrets.token_bytes
+    config: ValidatorConfig,
+    manifest: Manifest,
+    draw: Callable[[int], bytes] = secrets.token_bytes,
+    *,
+    followed: tuple[str, int] | None = None,
 ) -> Iterator[RunDirectory]:
     """Create or open `--run.dir`. Raises RunDirectoryError if it holds another run or is in use.
 
     `draw` (size -> random bytes) gives a new run its id and evaluation key; only simulations use predictable bytes.
+    `followed`: for a follower, the id of the leader's run and the version of its defaults.
     """
     path = path_of("--run.dir", config.run.dir)
     with disk_errors(path):
@@ -245,6 +272,8 @@ def open_run_directory(
     with exclusive(path, "is in use by another validator; choose another --run.dir") as locked:
         found = read_info(path)
         with contextlib.closing(_open_ledger(path, found)) as ledger:
+            if followed:
+                _join_run(path, ledger, followed[0])
             check_same_run(config, manifest, started=ledger.last_round() > 0)
             key = _evaluation_key(path, draw, revealed=found is not None and found.finished)
             found = found if ledger.last_round() else None
@@ -252,11 +281,20 @@ def open_run_directory(
             write_durably(path / "manifest.json", msgspec.json.format(manifest.to_bytes(), indent=2) + b"\n")
             directory = RunDirectory(path, config, manifest, ledger, key, found)
             directory.locked = locked
+            directory.defaults = followed[1] if followed else directory.defaults
             if found is None:  # `resume` rewrites an existing config.json
                 directory.write_info(config)
             yield directory
             with contextlib.suppress(DiskFullError):  # harmless: the next start then sends these receipts once more
                 ledger.settle(directory.outbox.delivered())
+
+
+def _join_run(path: Path, ledger: Ledger, run_id: str) -> None:
+    """Give a ledger without entries the id of the run to follow. Raises RunDirectoryError if it holds another run."""
+    if (own := ledger.meta("run_id")) not in (None, run_id) and ledger.head != next_head(own or ""):
+        raise RunDirectoryError(f"{path} holds another run than the leader's; choose another --run.dir")
+    ledger.create(run_id)
+    ledger.set_meta({"run_id": run_id})
 
 
 def _checkpoint_bytes(training: Training) -> int:

@@ -23,6 +23,7 @@ from fedgpt2.types import ModelShape
 __all__ = [
     "earlier_schedule",
     "has_checkpoint",
+    "is_kept",
     "kept_notice",
     "kept_settings",
     "resolve_for_run",
@@ -97,13 +98,18 @@ def kept_notice(config: ValidatorConfig) -> str | None:
     return f"{path} keeps its settings: {' '.join(flags)}" if flags else None
 
 
+def is_kept(key: str) -> bool:
+    """Whether the setting with this `Flag.key` is one of the training, and not of the machine."""
+    return key.startswith((*_KEPT, *_END)) and key not in _NOT_KEPT
+
+
 def _stored(found: RunInfo, path: Path) -> dict[str, Any]:
     """Return the training settings that config.json has, by `Flag.key`."""
     values: dict[str, Any] = {}
     for flag in flags_of(ValidatorConfig()):
         group = found.settings.get(flag.group) if flag.group else found.settings
-        name, kept = flag.key.rpartition(".")[2], flag.key.startswith((*_KEPT, *_END)) and flag.key not in _NOT_KEPT
-        if kept and isinstance(group, dict) and name in group:
+        name = flag.key.rpartition(".")[2]
+        if is_kept(flag.key) and isinstance(group, dict) and name in group:
             try:
                 values[flag.key] = msgspec.convert(group[name], flag.kind)
             except msgspec.ValidationError as error:

@@ -30,9 +30,19 @@ from fedgpt2.validator.admission import AdmissionResult, AdmittedGradient
 from fedgpt2.validator.seed import RoundSeed
 from fedgpt2.validator.training import Training
 
-__all__ = ["Combined", "SkipReason", "Step", "aggregate", "apply_step", "choose_rule", "prepare_step", "try_step"]
+__all__ = [
+    "SHARES",
+    "Combined",
+    "SkipReason",
+    "Step",
+    "aggregate",
+    "apply_step",
+    "choose_rule",
+    "prepare_step",
+    "try_step",
+]
 
-_SHARES = (1.0, 0.5, 0.25, 0.125)  # fractions of the learning rate that the loss gate (`try_step`) tries in turn
+SHARES = (1.0, 0.5, 0.25, 0.125)  # fractions of the learning rate that the loss gate (`try_step`) tries in turn
 
 
 class SkipReason(StrEnum):
@@ -142,12 +152,12 @@ def try_step(settings: Aggregation, trial: Callable[[float], float], *, lr: floa
     """The loss gate: return the step with the largest share of `lr` that raises the loss by at most the tolerance.
 
     `trial` computes the loss after a step with a given learning rate; `before`: the loss on the same text before it.
-    If none of `_SHARES` passes, there is no step. If the gate is off, the full step is returned without a trial.
+    If none of `SHARES` passes, there is no step. If the gate is off, the full step is returned without a trial.
     """
     if not settings.gate:
         return Step(applied=True, lr=lr)
     after = math.nan
-    for share in _SHARES:
+    for share in SHARES:
         after = trial(share * lr)
         if after <= before + settings.tolerance:
             gate = GateRecord(before=before, after=after, share=share)

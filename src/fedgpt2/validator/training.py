@@ -157,10 +157,14 @@ class Training:
 
     def step(self, lr: float) -> None:
         """Take the optimizer's step. The caller adds the aggregate to `recent` later, after the ranking."""
+        self.move(lr)
+        self.versions.advance(self.evaluation.scratch)
+
+    def move(self, lr: float) -> None:
+        """Take the step without computing new broadcast weights; a follower adopts those of its leader."""
         self.optimizer.step(lr)
         if self.average:
             add_weights(self.average, self.weights, self.optimizer.steps)
-        self.versions.advance(self.evaluation.scratch)
 
     def baseline(self) -> list[tuple[BaselineVector, Tensor]]:
         """Vectors that any miner could send without work: recent aggregates and the optimizer's momentum.

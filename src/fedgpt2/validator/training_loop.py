@@ -2,6 +2,7 @@
 
 import asyncio
 import time
+from contextlib import suppress
 
 from fedgpt2.errors import CorpusError, NoMinersError, Reason
 from fedgpt2.event_loop import Stopped, off_loop, until_stopped
@@ -50,6 +51,9 @@ async def run_rounds(ctx: RunContext, done: int, observer: Observer, *, first_pa
     finally:
         if judged is not None:
             await judged
+    if ctx.publisher:
+        with suppress(Stopped):
+            await until_stopped(ctx.stop, ctx.publisher.finish())
     await off_loop(ctx.directory.reveal_key)
     return None
 

@@ -1,0 +1,34 @@
+"""Settings of the validators that follow a run's leader."""
+
+from dataclasses import dataclass
+
+from fedgpt2.errors import UsageError
+from fedgpt2.settings import Settings, setting
+
+__all__ = ["Followers"]
+
+
+@dataclass(frozen=True)
+class Followers(Settings):
+    """The other validators of a run, which check its leader."""
+
+    port: int = setting(
+        0, "port on which followers fetch the rounds; 0: none", note="See followers.md.", least=0, most=65535
+    )
+    host: str = setting("0.0.0.0", "address to bind")  # noqa: S104  (followers are on other machines)
+    hotkeys: tuple[str, ...] = setting(
+        (),
+        "validators that may use this port: HOTKEY or HOTKEY@HOST:PORT",
+        note="On a subnet, so may all hotkeys with a validator permit. A follower compares the leader's records with "
+        "those of the validators that have an address here.",
+    )
+    wait_seconds: float = setting(
+        60.0, "most seconds that the miners' receipts wait until the followers have their round", least=0
+    )
+    keep_gb: float = setting(16.0, "most GB of recent rounds that the leader keeps for slow followers", least=0)
+
+    def __post_init__(self) -> None:
+        """Raise UsageError if followers are named, but could not connect."""
+        super().__post_init__()
+        if any("@" not in text for text in self.hotkeys) and not self.port:
+            raise UsageError("--followers.hotkeys needs a port for the followers, such as --followers.port 8088")

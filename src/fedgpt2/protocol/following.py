@@ -1,0 +1,161 @@
+"""The messages between a run's leader and its followers; docs/protocol.md has the routes.
+
+A statement is a short message that the leader signs. It names by their digests the larger data that belongs to it, so
+that a statement and these blobs prove to anyone what the leader did.
+"""
+
+import hashlib
+from typing import Annotated, Literal
+
+import msgspec
+from msgspec import Meta
+
+from fedgpt2.errors import ProtocolError
+from fedgpt2.protocol.messages import PROTOCOL_VERSION, BlobRef, Envelope, Hex64, Line, Message, Natural, Word
+from fedgpt2.types import Digest
+
+__all__ = [
+    "Charge",
+    "CheckpointStatement",
+    "Exchange",
+    "History",
+    "PastRound",
+    "Report",
+    "RoundDetails",
+    "RoundStatement",
+    "RunStatement",
+    "Served",
+    "decode_details",
+    "statement_digest",
+]
+
+Charge = Literal["wrong_step", "two_records", "left_out", "unfair_weights"]
+
+
+class RunStatement(Message, frozen=True, kw_only=True):
+    """How a leader trains: all that a follower must set in the same way."""
+
+    v: int = PROTOCOL_VERSION
+    run_id: Hex64
+    term: Natural
+    sender: Word
+    package: Word  # version of the leader's software
+    defaults: Natural  # see `RunInfo.defaults`
+    settings: dict[str, str | int | float | bool]  # by the keys of their flags, such as "optimizer.lr"
+    model: dict[str, object]  # the fields of `config.Model`
+    manifest: BlobRef
+    seq_len: Natural  # as in the manifest
+
+
+class RoundStatement(Message, frozen=True, kw_only=True):
+    """The leader's signed record of a round. An honest leader signs only one for each `place`."""
+
+    v: int = PROTOCOL_VERSION
+    run_id: Hex64
+    term: Natural
+    attempt: Natural
+    round: Natural
+    sender: Word
+    run: Hex64  # digest of the `RunStatement`
+    previous: Hex64 | None  # digest of the statement of the round before; None if that has none
+    model: Hex64  # digest of the weights after the round
+    ledger_head: Hex64  # as the round's receipts state it
+    details: BlobRef  # a `RoundDetails`
+
+    @property
+    def place(self) -> tuple[str, str, int, int, int]:
+        """Leader, run, term, attempt and round. A leader that repeats a round after a crash raises the attempt."""
+        return self.sender, self.run_id, self.term, self.attempt, self.round
+
+
+class Exchange(Message, frozen=True, kw_only=True):
+    """The leader's order to one miner, and the last answer that the miner signed for it."""
+
+    order: Envelope
+    answer: Envelope | None = None
+    received: bool = False  # whether the body that the answer names has arrived; the leader then serves it
+
+
+class RoundDetails(Message, frozen=True, kw_only=True):
+    """All that a follower needs to repeat a round, or the references to it."""
+
+    record: str  # JSON of the `RoundRecord`, as the leader's ledger has it
+    head_before: Hex64  # of that ledger; with `record`, it gives `RoundStatement.ledger_head`
+    exchanges: tuple[Exchange, ...]  # one for each miner of the record, in the same order
+    weights: BlobRef | None  # after the step, or their update, as miners get them; None without a step
+    precision: Literal["fp32", "bf16"]  # of the optimizer's Newton-Schulz iteration
+    rule_seed: Annotated[str, Meta(pattern="^[0-9a-f]{16}\\Z")]  # of the aggregation rule's random draws
+    began: Annotated[int, Meta(ge=0)]  # nanoseconds since 1970 at which the orders left, by the leader's clock
+    delivered: tuple[Hex64, ...] = ()  # orders of earlier rounds whose receipts the leader has delivered
+
+
+class CheckpointStatement(Message, frozen=True, kw_only=True):
+    """The leader's training state after a round, without anything that depends on its secret key."""
+
+    v: int = PROTOCOL_VERSION
+    run_id: Hex64
+    round: Natural
+    sender: Word
+    run: Hex64  # digest of the `RunStatement`
+    statement: Hex64 | None  # digest of the round's statement; None if it has none
+    model: Hex64
+    tokens: Natural  # trained so far
+    steps: Natural  # of the optimizer
+    broadcast: BlobRef  # the complete weights that miners have
+    weights: BlobRef  # those that the optimizer updates; this and the following are fp32
+    average: BlobRef | None
+    optimizer: dict[str, BlobRef]  # each tensor of its state
+
+
+class PastRound(Message, frozen=True, kw_only=True):
+    """A round of the leader's ledger."""
+
+    record: bytes  # JSON of the `RoundRecord`
+    ledger_head: Hex64  # as its receipts state it
+    statement: bytes | None  # JSON of the envelope, which an earlier leader may have signed
+
+
+class History(Message, frozen=True, kw_only=True):
+    """Successive rounds of the leader's ledger, for a follower that joins."""
+
+    v: int = PROTOCOL_VERSION
+    run_id: Hex64
+    sender: Word
+    last: Natural  # the last round of the ledger
+    rounds: tuple[PastRound, ...]
+
+
+class Served(Message, frozen=True, kw_only=True):
+    """Response to a request for a round or a checkpoint; one that is None does not exist yet, or no longer."""
+
+    last: Natural  # the last round that the leader has offered
+    statement: Envelope | None = None
+    checkpoint: Envelope | None = None
+    over: bool = False  # whether the run has ended with round `last`
+
+
+class Report(Message, frozen=True, kw_only=True):
+    """A follower's accusation of a leader, with the signed messages on which it rests."""
+
+    v: int = PROTOCOL_VERSION
+    run_id: Hex64
+    round: Natural
+    sender: Word
+    leader: Word
+    charge: Charge
+    detail: Line
+    proof: bool  # whether the leader's own signatures show it; else it rests on the word of a miner or the follower
+    messages: tuple[Envelope, ...]
+
+
+def statement_digest(envelope: Envelope) -> Digest:
+    """Return the SHA-256 of a signed message, without its signature, which differs each time."""
+    return Digest(hashlib.sha256(envelope.payload.encode()).hexdigest())
+
+
+def decode_details(data: bytes | memoryview) -> RoundDetails:
+    """Parse the details of a round, which may be far longer than a message. Raises ProtocolError."""
+    try:
+        return msgspec.json.decode(data, type=RoundDetails)
+    except (msgspec.DecodeError, UnicodeError, RecursionError) as error:
+        raise ProtocolError(f"not the details of a round: {str(error)[:200]}") from error

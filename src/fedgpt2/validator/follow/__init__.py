@@ -1,0 +1,8 @@
+"""Several validators of one run: the leader publishes its rounds, and followers repeat and check them.
+
+publisher, server     the leader signs each round, keeps it for a while, and serves it
+client, joining       a follower fetches the rounds, and brings its ledger to the leader's
+replay, tolerance     it repeats the step; the same code checks evidence
+follower, program     it audits, commits, and sets its own weights on the chain
+evidence              it reports a leader that cheats
+"""

@@ -1,0 +1,107 @@
+"""Check the settings of a validator, and build the parts that leaders, followers and simulations all have."""
+
+import contextlib
+from collections.abc import Sequence
+
+from fedgpt2 import codec
+from fedgpt2.aggregation.pipeline import check_rule
+from fedgpt2.config import ValidatorConfig
+from fedgpt2.data.corpus import Corpus
+from fedgpt2.data.pages import Manifest, Pool, has_row_groups
+from fedgpt2.data.tokens import Tokens
+from fedgpt2.errors import UsageError
+from fedgpt2.event_loop import Stop
+from fedgpt2.identity.signing import Signer
+from fedgpt2.model.hardware import peak_memory
+from fedgpt2.observe.observer import RunEnd, RunStart
+from fedgpt2.ranking.table import check_ranking
+from fedgpt2.validator.collector import Collector
+from fedgpt2.validator.context import RunContext
+from fedgpt2.validator.orders import OrderBook
+from fedgpt2.validator.run_directory import RunDirectory
+from fedgpt2.validator.summary import read_rounds
+from fedgpt2.validator.training import Training
+
+__all__ = ["build_context", "check_names", "check_sequence", "most_miners", "run_end", "run_start"]
+
+_SMALL_PAGES = 2000  # for texts of up to so many pages, simple models are fitted at the start, which takes about 1 s
+
+
+def check_names(config: ValidatorConfig) -> None:
+    """Raise UsageError for an unknown codec, aggregation or ranking rule, and a codec that other settings forbid."""
+    codec.check("--codec.state", config.codec.state, "state")
+    codec.check("--codec.gradient", config.codec.gradient, "gradient")
+    if codec.needs_feedback(codec.get(config.codec.gradient, "gradient")) and not config.optimizer.local_steps:
+        raise UsageError(f"--codec.gradient {config.codec.gradient}: needs --optimizer.local_steps")
+    if config.codec.update != "none":
+        codec.check("--codec.update", config.codec.update, "update")
+        if codec.get(config.codec.state, "state").relative_error:
+            raise UsageError(f"--codec.update {config.codec.update}: needs --codec.state fp32")
+    check_rule(config.aggregation.rule)
+    check_ranking(config.ranking)
+
+
+def check_sequence(config: ValidatorConfig, manifest: Manifest) -> None:
+    """Raise UsageError if the windows are longer than the model's context."""
+    if manifest.seq_len > config.model.shape.block_size:
+        raise UsageError(
+            f"--data.seq_len {manifest.seq_len}: {config.model.preset} reads {config.model.shape.block_size} tokens"
+        )
+
+
+def most_miners(config: ValidatorConfig) -> int:
+    """Return the largest number of miners that can take part at the same time."""
+    slots = config.data.max_slots
+    return slots if config.chain.netuid else min(len(config.axons.addresses), slots)
+
+
+def build_context(
+    config: ValidatorConfig,
+    directory: RunDirectory,
+    training: Training,
+    corpus: Corpus,
+    signer: Signer,
+    collector: Collector,
+    report: Tokens,
+    stop: Stop,
+) -> RunContext:
+    """Build the `RunContext`, the parts that all rounds use. Blocking: it reads the last rounds of a resumed run."""
+    orders = OrderBook(config, corpus, signer, directory.run_id)
+    with contextlib.closing(directory.ledger.reader()) as ledger:
+        known = read_rounds(config, ledger)
+    return RunContext(config, directory, training, corpus, orders, collector, report, stop, *known)
+
+
+def run_start(ctx: RunContext, axons: Sequence[str], done: int) -> RunStart:
+    """Return the data for observers at the start; `done`: last finished round. Blocking: it may fit simple models."""
+    small = _small(ctx.corpus.manifest)
+    return RunStart(
+        run_dir=str(ctx.directory.path),
+        model=ctx.config.model.preset,
+        parameters=ctx.training.weights.flat.numel(),
+        source=ctx.config.data.source,
+        axons=tuple(axons),
+        rounds=ctx.config.rounds,
+        tokens=ctx.config.tokens,
+        resumed_after=done,
+        trained=ctx.workload.tokens,
+        aggregation=ctx.config.aggregation.rule,
+        unigram_loss=ctx.corpus.unigram(ctx.report) if small else None,
+        bigram_loss=ctx.corpus.bigram(ctx.report) if small else None,
+        text_tokens=ctx.corpus.training_tokens(),
+    )
+
+
+def _small(manifest: Manifest) -> bool:
+    """Whether the text is small enough to fit simple models to all of it at start-up."""
+    pages = _SMALL_PAGES if manifest.page_documents else _SMALL_PAGES // 3  # those of scheme 2 are larger
+    return manifest.pools[Pool.ASSIGN] <= pages and not has_row_groups(manifest.source)
+
+
+def run_end(ctx: RunContext) -> RunEnd:
+    """Return the data for observers, such as the console, at the end of the run."""
+    return RunEnd(
+        run_dir=str(ctx.directory.path),
+        rounds=ctx.directory.ledger.last_round(),
+        peak_mb=peak_memory() / 2**20,
+    )
