@@ -10,14 +10,15 @@ from fedgpt2.errors import DiskFullError
 from fedgpt2.miner.local_state import LocalState
 from fedgpt2.model.state import FlatState
 from fedgpt2.optim.flat import FlatOptimizer, local_optimizer
-from fedgpt2.protocol.messages import Order, Receipt
+from fedgpt2.protocol.messages import LocalSteps, Order, Receipt
 from tests.miner.test_orders import ORDER
 
 CPU = torch.device("cpu")
 
 
 def at(number: int, run: str = "a", sender: str = ORDER.sender) -> Order:
-    return msgspec.structs.replace(ORDER, round=number, run_id=run * 64, sender=sender)
+    local = LocalSteps(steps=1, lr=0.1)
+    return msgspec.structs.replace(ORDER, round=number, run_id=run * 64, sender=sender, local=local)
 
 
 def receipt(number: int, weight: float) -> Receipt:

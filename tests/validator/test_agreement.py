@@ -44,6 +44,8 @@ def info(state=DENSE, gradient=DENSE, updates=None, strategies=("mean_gradient",
     ("run", "miner", "expected"),
     [
         (LAN, info(), Substitutes("fp32", "bf16")),
+        (Codec(gradient="sparse256"), info(gradient=["top512", "fp32", "int4"]), Substitutes(None, "int4")),
+        (Codec(gradient="sparse256", update="sparse64"), info(["fp32"], ["fp32"]), Substitutes("fp32", "fp32")),
         (LAN, info(["fp32"], ["fp32"]), Substitutes("fp32", "fp32")),
         (LAN, info(gradient=["top64", "fp32", "int8"], updates=["int4"]), Substitutes(None, "int8")),
         (LAN, info(gradient=["int4"], updates=["int8"]), Substitutes("fp32", None)),
@@ -74,7 +76,7 @@ def offers(role):
 def test_a_miner_is_asked_only_for_what_it_offers_and_fp32_is_enough(run, miner):
     exact = codec.get(run.gradient, "gradient")
     if unsupported(ValidatorConfig(codec=run), miner):
-        assert not {"fp32"} <= {*miner.state_codecs} & {*miner.gradient_codecs} or codec.needs_feedback(exact)
+        assert not {"fp32"} <= {*miner.state_codecs} & {*miner.gradient_codecs}
         return
     used = substitutes(run, miner)
     assert (used.state or run.state) in miner.state_codecs

@@ -75,9 +75,8 @@ class Codec(Settings):
     )
     gradient: str = setting(
         auto("fp32"),
-        "encoding of the gradients sent back: fp32, bf16, int8 or int4",
-        note="`auto` is bf16 for `small` and larger, else fp32. `--codec.profile lan` changes the default to int4. "
-        "With `--optimizer.local_steps` also sparse16 to sparse2048, and top512 to top32: docs/communication.md.",
+        "encoding of the answers: fp32, bf16, int8, int4, sparse16 to sparse2048, top512 to top32",
+        note="`auto` is bf16 for `small` and larger, else fp32. `--codec.profile lan` changes the default to int4.",
     )
 
 

@@ -1,16 +1,18 @@
-"""The state that a miner keeps between the rounds of a run, if the run uses local steps.
+"""The state that a miner keeps between the rounds of a run, if the run uses local steps or sparse gradients.
 
-With local steps, a miner trains on its text and sends the change of its weights. The state has two parts: that of its
-optimizer, and the residual, which is what lossy encoding left out of earlier answers and is added to the next answer
-(error feedback). Both are kept after each answer (`saved_states`). If a round is repeated, or after a restart, the
-miner goes back to the state before that round, or to the closest one that it still has.
+The residual is what lossy encoding left out of earlier answers; it is added to the next answer (error feedback). With
+local steps, the miner also has an optimizer. Both are kept after each answer (`saved_states`). If a round is repeated,
+or after a restart, the miner goes back to the state before that round, or to the closest one that it still has.
 
-If a receipt says that an answer was not used, its effect on the residual is undone. Otherwise the values that earlier
-rounds had left for this answer would be lost. This happens before the round after the next one, when the receipt has
-arrived: miners already compute the next round while the validator judges this one.
+A residual of gradients decays with every round, because the weights move away from where these gradients were taken.
+
+With local steps, it does not. So if a receipt says that an answer was not used, its effect on the residual is undone.
+Otherwise the values that earlier rounds had left for this answer would be lost. This happens before the round after the
+next one, when the receipt has arrived: miners already compute the next round while the validator judges this one.
 """
 
 import logging
+import math
 from collections.abc import Callable
 from pathlib import Path
 
@@ -28,13 +30,15 @@ from fedgpt2.types import ModelShape
 __all__ = ["LocalState"]
 
 _LOGGER = logging.getLogger(__name__)
+_DECAY = 0.8  # of a residual of gradients, per round
+_REMEMBERED = 30  # rounds after which such a residual counts as 0
 _UNDONE = "undone"  # in a saved round: what was added to the residual before the answer, to undo an earlier one
 
 
 class LocalState:
-    """The miner's optimizer and residual for local steps in the current run. Methods may block on disk and device."""
+    """The miner's residual and optimizer in the current run. Methods may block on disk and device."""
 
-    optimizer: FlatOptimizer
+    optimizer: FlatOptimizer  # only with local steps
     residual: FlatState  # what lossy encoding left out of earlier answers; on the device
 
     def __init__(
@@ -55,6 +59,7 @@ class LocalState:
         self._new_optimizer = optimizer
         self.run: tuple[str, str, ModelShape] | None = None  # whose state is in memory
         self._round = 0
+        self._trains = False  # whether it is a state for local steps
         self._answers = 0  # number of answers in the run that the state in memory follows
         self._undone = 0  # round of the last answer whose effect on the residual in memory was undone
         self._change: FlatState | None = None  # what was added for that, until the next answer is saved
@@ -63,13 +68,17 @@ class LocalState:
         """Bring `optimizer` and `residual` to the state before the order's round: keep, load or create them."""
         self.wait()
         run = order.sender, order.run_id, order.model
-        if run != self.run or order.round <= self._round:
+        if run != self.run or order.round <= self._round or bool(order.local) != self._trains:
             self.release()
-            self.residual = FlatState(order.model.schema()).to(self._device)
-            self.optimizer = self._new_optimizer(self.residual.clone())
-            self._answers, self._undone, self._change = 0, 0, None
+            self.residual, self._trains = FlatState(order.model.schema()).to(self._device), bool(order.local)
+            if self._trains:
+                self.optimizer = self._new_optimizer(self.residual.clone())
+            self._round, self._answers, self._undone, self._change = 0, 0, 0, None
             self._load(order)
-        self._undo_unused(order)
+        if self._trains:
+            self._undo_unused(order)
+        else:
+            self._decay(abs(order.round - self._round))
         self.run, self._round = run, order.round
 
     def wait(self) -> None:
@@ -82,6 +91,11 @@ class LocalState:
         self.run = None
         for name in ("optimizer", "residual"):
             self.__dict__.pop(name, None)
+
+    def release_optimizer(self) -> None:
+        """Free the memory of a state for local steps."""
+        if self._trains:
+            self.release()
 
     def close(self) -> None:
         """Write the states that are only in memory. Call it before the program ends."""
@@ -98,30 +112,39 @@ class LocalState:
         self._answers += 1
         if self._saved is None:
             return
-        counts = {"steps": self.optimizer.steps, "answers": self._answers}
+        steps, moments = (self.optimizer.steps, self.optimizer.tensors()) if self._trains else (0, {})
         further = {} if self._change is None else {_UNDONE: self._change.views}
-        state = Checkpoint(self.residual.views, self.optimizer.tensors(), counts, further)
+        state = Checkpoint(self.residual.views, moments, {"steps": steps, "answers": self._answers}, further)
         self._saved.put(run_name(order), order.round, state)
         self._change = None
+
+    def _decay(self, rounds: int) -> None:
+        """Let the residual decay. One gradient that was not finite must not spoil all later answers."""
+        values = self.residual.flat
+        if rounds <= _REMEMBERED and math.isfinite(values.sum()):
+            values.mul_(_DECAY**rounds)
+        else:
+            values.zero_()
 
     def _load(self, order: Order) -> None:
         if self._saved is None:
             return
-        run, optimizer = run_name(order), self.optimizer
-        shapes = {name: tuple(tensor.shape) for name, tensor in optimizer.tensors().items()}
+        run = run_name(order)
+        shapes = {name: tuple(each.shape) for name, each in self.optimizer.tensors().items()} if self._trains else None
         # the newest state before this round; if the run went back further than that, the oldest one after it
         for number in sorted(self._saved.rounds(run), key=lambda each: (each >= order.round, abs(order.round - each))):
             try:
                 found = self._saved.get(run, number, self.residual.schema, shapes)
                 if number >= order.round and _answers(found) == 1:
                     return  # the run begins again, with an empty state
-                optimizer.load(found.optimizer, int(str(found.state["steps"])))
+                if self._trains:
+                    self.optimizer.load(found.optimizer, int(str(found.state["steps"])))
             except RunDirectoryError as error:
                 _LOGGER.warning("%s; going on without it", error)
                 continue
             for name, view in self.residual.views.items():
                 view.copy_(found.model[name])
-            self._answers = _answers(found)
+            self._round, self._answers = number, _answers(found)
             return
 
     def _undo_unused(self, order: Order) -> None:

@@ -114,7 +114,8 @@ def _parameters(shape: ModelShape) -> int:
 
 def _check_memory(order: Order, schema: Schema, memory: int) -> None:
     """Check that the buffers for an order fit into memory. fp32 weights are received in place, without a buffer."""
-    bodies = 2 + (_LOCAL_BODIES if order.local else 0)
+    sparse = order.answer_codecs[0] in codec.names("gradient") and codec.sparse(order.answer_codecs[0]) is not None
+    bodies = 2 + (_LOCAL_BODIES if order.local else sparse)  # a sparse gradient leaves a residual
     needed = bodies * codec.decoded_bytes(schema) + sum(ref.length for ref in order.state if ref.codec != "fp32")
     if needed > memory:
         raise _unsupported(f"{needed} bytes for weights and gradient, this machine has {memory}")

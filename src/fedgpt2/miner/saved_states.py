@@ -1,6 +1,6 @@
-"""Keep a miner's state for local steps (`local_state`) after each of its latest answers, on disk or in memory.
+"""Keep a miner's residual and optimizer (`local_state`) after each of its latest answers, on disk or in memory.
 
-A state of GPT-2 small has 1.15 GB. Writing one per round would delay every answer and wear out the disk. So a miner
+A state of GPT-2 small has up to 1.15 GB. Writing one per round would delay every answer and wear out the disk. A miner
 keeps the latest states in the host's memory, and writes one only as often as its `WriteBudget` allows.
 """
 

@@ -10,7 +10,7 @@ from typing import Protocol
 
 import torch
 
-from fedgpt2.codec import Scratch
+from fedgpt2.codec import Codec, Scratch, needs_feedback
 from fedgpt2.errors import Reason, Refused
 from fedgpt2.gradient.local import train
 from fedgpt2.gradient.strategy import Result, Strategy
@@ -53,7 +53,7 @@ class HonestEncoder:
     """Encodes the gradient on its device, with the order's codec. On a CPU, fp32 is sent without a copy."""
 
     def __init__(self, local: LocalState | None = None) -> None:
-        """`local`: the state for local steps; pass the same object to `Trainer`."""
+        """`local`: the state with the residual; pass the same object to `Trainer`."""
         self._scratch = Scratch()
         self._local = local
 
@@ -61,7 +61,8 @@ class HonestEncoder:
         self, order: Order, work_id: WorkId, result: ComputeResult, gradient: FlatState
     ) -> tuple[Contribution, Blob]:
         """See `AnswerEncoder`."""
-        codec, local = answer_codec(order, gradient.schema), self._local if order.local else None
+        codec = answer_codec(order, gradient.schema)
+        local = self._state_for(order, codec)
         residual = local.residual.flat if local and codec.relative_error else None
         if local and not codec.relative_error:  # the run may have had another codec, which left something out
             gradient.flat.add_(local.residual.flat.to(gradient.device))
@@ -72,6 +73,15 @@ class HonestEncoder:
         if local:
             local.save(order)
         return describe(order, work_id, result, blob.ref), blob
+
+    def _state_for(self, order: Order, codec: Codec) -> LocalState | None:
+        """Return the state before the order's round; None if the answer needs no error feedback."""
+        if self._local is None or order.local:
+            return self._local  # local steps have begun with it
+        if not needs_feedback(codec):
+            return None
+        self._local.begin(order)
+        return self._local
 
 
 def describe(order: Order, work_id: WorkId, result: ComputeResult, blob: BlobRef) -> Contribution:
@@ -139,8 +149,8 @@ class Trainer:
         self, order: Order, model: GPT2, windows: Windows, gradient: FlatState, stop: threading.Event
     ) -> Result:
         if not order.local:
-            if self.local is not None and self.local.run is not None:
-                self.local.release()  # the gradient may need the memory
+            if self.local is not None:
+                self.local.release_optimizer()  # the gradient may need the memory
             return self.strategy(model, windows, out=gradient, stop=stop)
         if self.local is None:
             raise Refused(Reason.UNSUPPORTED_STRATEGY, "no optimizer for local steps")

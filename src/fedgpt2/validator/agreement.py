@@ -3,8 +3,11 @@
 A miner that lacks a codec of the run uses a substitute. Substitutes cost bytes, but change no result:
 
     weights   It gets the complete broadcast weights in fp32 in every round, so it has the same bits as the others.
-    answer    It sends the shortest of its codecs that is at least as precise as the run's. `admission` rounds the
+    answer    It sends the shortest of its dense codecs that is at least as precise as the run's. `admission` rounds the
               values to the run's codec, so that aggregation and ranking compare like with like.
+
+A sparse codec is the exception: what this rounding leaves out is lost, whereas a miner would send it later. That costs
+little with gradients. With local steps it would lose most of the training, so there is no substitute.
 """
 
 import math
@@ -32,7 +35,7 @@ def unsupported(config: ValidatorConfig, info: Info, scheme: int = 1) -> str | N
         ("protocol version", [str(PROTOCOL_VERSION)], [str(version) for version in info.versions]),
         ("strategy", [LOCAL_STEPS if config.optimizer.local_steps else STRATEGY], info.strategies),
         ("weights in", _state_codecs(config.codec, info), info.state_codecs),
-        ("answers in", _answer_codecs(config.codec), info.gradient_codecs),
+        ("answers in", _answer_codecs(config.codec, local=bool(config.optimizer.local_steps)), info.gradient_codecs),
     ):
         if _first(usable, offered) is None:
             return _lacks(info, f"{what} {' or '.join(usable)} (it offers {', '.join(offered)[:80] or 'none'})")
@@ -72,14 +75,14 @@ def _has_updates(run: Codec, info: Info) -> bool:
     return run.update in ("none", *info.update_codecs)
 
 
-def _answer_codecs(run: Codec) -> list[str]:
-    """Return the run's codec for answers, then its substitutes, the least precise (and so the shortest) first.
-
-    A codec that needs error feedback has none: only the miner can keep what that codec leaves out.
-    """
+def _answer_codecs(run: Codec, *, local: bool = False) -> list[str]:
+    """Return the run's codec for answers, then its substitutes, the shortest first. `local`: with local steps."""
     own = codec.get(run.gradient, "gradient")
-    errors = {name: codec.get(name, "gradient").relative_error for name in codec.names("gradient") if name != own.name}
-    precise = [] if codec.needs_feedback(own) else [name for name in errors if errors[name] <= own.relative_error]
+    if local and codec.needs_feedback(own):
+        return [own.name]
+    others = (codec.get(name, "gradient") for name in codec.names("gradient") if name != own.name)
+    errors = {each.name: each.relative_error for each in others if not codec.needs_feedback(each)}
+    precise = [name for name in errors if errors[name] <= own.relative_error]
     return [own.name, *sorted(precise, key=errors.__getitem__, reverse=True)]
 
 

@@ -31,8 +31,6 @@ def check_names(config: ValidatorConfig) -> None:
     """Raise UsageError for an unknown codec, aggregation or ranking rule, and a codec that other settings forbid."""
     codec.check("--codec.state", config.codec.state, "state")
     codec.check("--codec.gradient", config.codec.gradient, "gradient")
-    if codec.needs_feedback(codec.get(config.codec.gradient, "gradient")) and not config.optimizer.local_steps:
-        raise UsageError(f"--codec.gradient {config.codec.gradient}: needs --optimizer.local_steps")
     if config.codec.update != "none":
         codec.check("--codec.update", config.codec.update, "update")
         if codec.get(config.codec.state, "state").relative_error:
