@@ -34,6 +34,7 @@ nav:
       - Plan a run: planning.md
       - Use GPUs: gpus.md
       - Run a subnet: subnet.md
+      - Let a follower take over: takeover.md
       - Deploy: deploy.md
       - Use it from Python: python.md
       - Simulate: simulation.md

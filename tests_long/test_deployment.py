@@ -12,6 +12,7 @@ from pathlib import Path
 import kubernetes_validate
 import yaml
 from tests.documents import ROOT
+from tests.federation.program import wait_until
 
 DEPLOY = ROOT / "deploy"
 SMALL = {
@@ -56,6 +57,30 @@ def test_compose(tmp_path: Path) -> None:
     commands = [each["command"].split() for each in services.values() if each["image"] == "fedgpt2"]
     validator, *miners = [(tmp_path, words) for words in commands]
     train(validator, miners, services["validator"]["environment"])
+
+
+def test_compose_with_a_follower(tmp_path: Path) -> None:
+    """The second validator goes on after the first is killed."""
+    services = yaml.safe_load((DEPLOY / "compose-follower.yaml").read_text())["services"]
+    etcd, writer = services.pop("etcd"), services.pop("settings")
+    environment = {**os.environ, "HOME": str(tmp_path), "PATH": f"{sys.prefix}/bin:{os.environ['PATH']}"}
+    script = writer["command"][0].replace("$$", "$")
+    subprocess.run([*writer["entrypoint"], script], cwd=tmp_path, env=environment, check=True)
+    settings = {**services["first"]["environment"], "FEDGPT2_ROUNDS": "0", "FEDGPT2_MODEL__PRESET": "tiny"}
+    settings |= {"FEDGPT2_DASHBOARD__HOST": "127.0.0.1", "FEDGPT2_FOLLOWERS__HOST": "127.0.0.1"}
+    lines = tmp_path / "runs" / "second" / "rounds.jsonl"
+
+    def has_term(term: int) -> bool:
+        return lines.exists() and any(json.loads(line)["term"] == term for line in lines.read_text().split("\n")[:-1])
+
+    with ExitStack() as stack:
+        programs = {"etcd": subprocess.Popen(etcd["command"].replace("/data", str(tmp_path)).split())}
+        programs |= {name: start((tmp_path, each["command"].split()), settings) for name, each in services.items()}
+        for process in programs.values():
+            stack.callback(stack.enter_context(process).kill)
+        wait_until(lambda: has_term(1), "followed round", seconds=200)
+        programs["first"].kill()
+        wait_until(lambda: has_term(2), "round of the second validator", seconds=200)
 
 
 def test_kubernetes(tmp_path: Path) -> None:

@@ -1,8 +1,13 @@
 """A miner works for the validator with the highest term, but only a validator's own choice can replace it."""
 
+import asyncio
+import threading
+
 import pytest
 
 from fedgpt2.errors import Reason, Refused
+
+from .conftest import EXACT
 
 pytestmark = pytest.mark.usefixtures("steady_clock")
 
@@ -63,3 +68,36 @@ async def test_a_malformed_term_is_refused(rig):
     async with rig() as miner:
         validator = miner.validator()
         assert await refusal(validator.post(validator.order(ext={"term": 2}))) is Reason.BAD_MESSAGE
+
+
+class Gated:
+    """Computes true gradients, but only while `gate` is set."""
+
+    def __init__(self):
+        self.gate, self.begun, self.calls = threading.Event(), threading.Event(), 0
+
+    def __call__(self, *arguments, **more):
+        self.calls += 1
+        self.begun.set()
+        assert self.gate.wait(30)
+        return EXACT(*arguments, **more)
+
+
+@pytest.mark.parametrize("finished", [False, True])
+async def test_a_successor_that_orders_the_same_work_gets_it_without_a_second_computation(rig, finished):
+    strategy = Gated()
+    async with rig(strategy) as miner:
+        both = old, new = miner.validator(1), miner.validator(2)
+        first = await old.ask(order(old, 1, both))
+        assert await asyncio.to_thread(strategy.begun.wait, 30)
+        if finished:
+            strategy.gate.set()
+            await old.answer(first)
+        work, accepted = await new.post(order(new, 2, both, attempt=1))
+        strategy.gate.set()
+        answer = await new.answer(work)
+        assert (accepted.lacks, answer.work_id, answer.receiver, strategy.calls) == ((), work, new.signer.hotkey, 1)
+        assert (await new.fetch(answer)).any()
+        assert await refusal(old.client.wait(first, 0)) is Reason.UNKNOWN_WORK
+        other = await old.answer(await old.ask(order(old, 3, both, slot=1)))
+        assert (other.blob != answer.blob, strategy.calls) == (True, 2)

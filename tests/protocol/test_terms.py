@@ -7,6 +7,7 @@ from hypothesis import strategies as st
 
 from fedgpt2.errors import ProtocolError
 from fedgpt2.protocol.messages import Info, Order, decode, encode
+from fedgpt2.protocol.standing import Mandate, Progress, Standing
 from fedgpt2.protocol.terms import NO_TERM, Term
 from tests.miner.test_orders import ORDER
 
@@ -48,3 +49,12 @@ def test_accepted_terms_never_fall_and_each_has_one_leader(orders):
             accepted.append((number, leader))
     assert accepted == sorted(accepted)
     assert len(set(accepted)) == len(dict(accepted))
+
+
+def test_golden_standing():
+    data = (
+        b'{"candidate":true,"challenge":"' + b"0" * 64 + b'","followers_port":8087,"hears_leader":true,"leading":false,'
+        b'"mandate":{"leader":"a","term":2},"progress":{"round":9,"term":1},"sender":"b","v":1}'
+    )
+    standing = decode(data, Standing)
+    assert (encode(standing), standing.mandate, standing.progress) == (data, Mandate(2, "a"), Progress(1, 9))

@@ -42,9 +42,10 @@ async def _unchanged(data: bytes) -> bytes:
 class Relay:
     """Passes each connection to `port` on to another port of this machine."""
 
-    def __init__(self, port: int, target: int, *, miner_connects: bool = False) -> None:
-        """`miner_connects`: whether the miner opens the connections; otherwise the validator does."""
+    def __init__(self, port: int, target: int, *, miner_connects: bool = False, host: str = _HOST) -> None:
+        """`miner_connects`: whether the miner opens the connections; otherwise the validator does. `host`: to bind."""
         self.port = port
+        self._host = host
         self._target = target
         self._directions: tuple[Direction, Direction] = ("up", "down") if miner_connects else ("down", "up")
         self._alter: dict[Direction, Alter] = dict.fromkeys(BOTH, _unchanged)
@@ -54,10 +55,15 @@ class Relay:
     async def listen(self, wanted: bool) -> None:
         """Start or stop to listen; does nothing if that is already so. Open connections stay open."""
         if wanted and self._server is None:
-            self._server = await asyncio.start_server(self._accept, _HOST, self.port, limit=_READ_BYTES)
+            self._server = await asyncio.start_server(self._accept, self._host, self.port, limit=_READ_BYTES)
         elif not wanted and self._server is not None:
             self._server.close()
             self._server = None
+
+    async def close(self) -> None:
+        """Stop to listen, and close all connections."""
+        await self.listen(False)
+        self.cut()
 
     @contextmanager
     def altered(self, alter: Alter, directions: Collection[Direction] = BOTH) -> Iterator[None]:

@@ -16,6 +16,7 @@ from fedgpt2.config import (
     Log,
     MinerConfig,
     ModelSize,
+    PromoteSettings,
     SimulationConfig,
     TrainConfig,
     ValidatorConfig,
@@ -257,6 +258,12 @@ COMMANDS: Mapping[str, Command] = {
         "cli.validator:run_with_miners",
         "Train a GPT-2 on this machine, with a miner for each GPU, and export the best weights.",
         "--data.source my.txt --model.init distilbert/distilgpt2",
+    ),
+    "promote": Command(
+        PromoteSettings(),
+        "cli.promote:run",
+        "Make a running validator the leader of a run that has several (--takeover.validators).",
+        "--validator 8087 --wallet.name validator",
     ),
     "doctor miner": Command(
         DoctorMinerSettings(),

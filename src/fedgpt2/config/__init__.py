@@ -20,6 +20,7 @@ from fedgpt2.config.network import (
 )
 from fedgpt2.config.output import Checkpoint, Dashboard, Log, Metrics, MinerRun, Run
 from fedgpt2.config.programs import MinerConfig, SimulationConfig, TrainConfig, ValidatorConfig
+from fedgpt2.config.takeover import PromoteSettings, Takeover
 from fedgpt2.config.training import Aggregation, Codec, Gradient, Optimizer, Ranking, Round
 from fedgpt2.settings import path_of, setting
 
@@ -49,11 +50,13 @@ __all__ = [
     "ModelSize",
     "Optimizer",
     "PeerLimits",
+    "PromoteSettings",
     "Ranking",
     "ReversePort",
     "Round",
     "Run",
     "SimulationConfig",
+    "Takeover",
     "TrainConfig",
     "ValidatorConfig",
     "Wallet",

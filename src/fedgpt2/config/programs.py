@@ -9,6 +9,7 @@ from fedgpt2.config.following import Followers
 from fedgpt2.config.model import MinerModel, Model
 from fedgpt2.config.network import Axon, Axons, Chain, Limits, MinerChain, MinerLimits, MirrorStore, ReversePort, Wallet
 from fedgpt2.config.output import Checkpoint, Dashboard, Log, Metrics, MinerRun, Run
+from fedgpt2.config.takeover import Takeover
 from fedgpt2.config.training import Aggregation, Codec, Gradient, Optimizer, Ranking, Round
 from fedgpt2.settings import Settings, auto, setting
 
@@ -37,7 +38,7 @@ class MinerConfig(Settings):
         common=True,
         note="PORT is the validator's `--validator.port`. The miner then opens no port of its own. If a reverse proxy "
         "serves the port under a path, add it: HOTKEY@HOST:PORT/PATH. If it encrypts connections: "
-        "HOTKEY@https://HOST/PATH.",
+        "HOTKEY@https://HOST/PATH. Separate the validators of a run that has several by commas.",
     )
     device: str = setting("cuda", _DEVICE, common=True)
 
@@ -79,6 +80,7 @@ class ValidatorConfig(Settings):
         note="PORT is the leader's `--followers.port`. The training settings are then the leader's. See followers.md.",
     )
     followers: Followers = Followers()
+    takeover: Takeover = Takeover()
 
 
 @dataclass(frozen=True)

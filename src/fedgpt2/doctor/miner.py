@@ -1,6 +1,7 @@
 """`fedgpt2 doctor miner`: check what a miner needs, and measure how fast this machine computes a gradient."""
 
 import sys
+from contextlib import suppress
 from functools import partial
 
 from aiohttp import web
@@ -16,7 +17,7 @@ from fedgpt2.doctor.gradient import check_gradient
 from fedgpt2.doctor.machine import check_device, check_folder, check_wallet
 from fedgpt2.doctor.report import Report, Severity, run_checks
 from fedgpt2.doctor.settings import DoctorMinerSettings
-from fedgpt2.errors import CorpusError
+from fedgpt2.errors import CorpusError, UsageError
 from fedgpt2.event_loop import off_loop
 from fedgpt2.gradient.processes import Processes, connected
 from fedgpt2.identity.signing import Signer
@@ -24,7 +25,7 @@ from fedgpt2.link.http_server import Server
 from fedgpt2.link.ports import reachable
 from fedgpt2.link.reverse import ValidatorAddress, open_connection
 from fedgpt2.miner.metrics import MinerMetrics
-from fedgpt2.miner.program import assist, check_network, needs_own_text, validator_address
+from fedgpt2.miner.program import assist, check_network, needs_own_text, validator_addresses
 from fedgpt2.observe.factory import lines_for
 from fedgpt2.types import Hotkey
 
@@ -59,7 +60,7 @@ async def _check(config: MinerConfig, processes: Processes | None, report: Repor
             await _check_subnet(report, config.chain, Hotkey(keypair.ss58_address))
     port = None
     if config.validator and keypair:
-        await report.check("validator", _connect(Signer(keypair), config.validator), "{} accepts this miner".format)
+        await _check_validators(report, Signer(keypair), config.validator)
     elif not config.validator:
         port = await report.check("port", _listen(config), lambda port: f"{config.axon.host}:{port} is free")
     if device:
@@ -113,9 +114,14 @@ def _describe_text(source: PageSource) -> str:
     return f"{source.name}, {source.pools[Pool.ASSIGN]:,} groups of documents to train on"
 
 
-async def _connect(signer: Signer, validator: str) -> ValidatorAddress:
-    """Connect once as a miner that the validator cannot reach. Raises UsageError, OSError, or PeerError if refused."""
-    address = validator_address(validator)
+async def _check_validators(report: Report, signer: Signer, validators: str) -> None:
+    with suppress(UsageError):  # reported with the settings
+        for address in validator_addresses(validators):
+            await report.check("validator", _connect(signer, address), "{} accepts this miner".format)
+
+
+async def _connect(signer: Signer, address: ValidatorAddress) -> ValidatorAddress:
+    """Connect once as a miner that the validator cannot reach. Raises OSError, or PeerError if refused."""
     (await open_connection(signer, address)).transport.close()
     return address
 

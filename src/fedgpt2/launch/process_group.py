@@ -34,9 +34,13 @@ class ProcessGroup:
 
     def start(self, name: str, module: str, flags: Sequence[str]) -> None:
         """Start `python -m module flags` as the child `name`."""
+        self.start_program(name, [sys.executable, "-m", module, *flags])
+
+    def start_program(self, name: str, command: Sequence[str]) -> None:
+        """Start any program as the child `name`."""
         with self.log(name).open("wb") as output, self.errors(name).open("wb") as errors, _signals_blocked():
-            self._children[name] = subprocess.Popen(  # noqa: S603  (our own interpreter, our own module)
-                [sys.executable, "-m", module, *flags],
+            self._children[name] = subprocess.Popen(  # noqa: S603  (the commands are this package's own)
+                command,
                 stdin=subprocess.DEVNULL,
                 stdout=output,
                 stderr=errors,

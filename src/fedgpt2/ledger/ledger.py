@@ -214,6 +214,7 @@ class Ledger:
                 db.execute("INSERT OR REPLACE INTO summaries VALUES (?, ?)", (record.round, summary))
             if signed is not None:
                 self.statements.add(db, seq, signed)
+                head = Digest(signed.head)  # the leader's, which the ledgers of all validators know
             receipts = receipts_of(record, self.meta("run_id") or "", sender, head) if sender else []
             waiting = [(receipt.work_id, seq, encode(receipt).decode()) for receipt in receipts]
             _forget(db, delivered)

@@ -13,6 +13,7 @@ from functools import partial
 from typing import TypeVar
 
 from msgspec import UNSET
+from msgspec.structs import replace
 
 from fedgpt2.errors import PeerError, Reason, Refused
 from fedgpt2.event_loop import Threads, off_loop
@@ -37,6 +38,8 @@ _MAX_BUDGET = 86400.0  # maximum time for an order, in seconds
 _CHECK_SECONDS = 3.0  # limit for `Job.check_text`, which delays 100 Continue; the validator waits 5 s for that
 # If an order failed for one of these reasons and is sent again, work on it starts anew.
 _RETRYABLE = frozenset({Reason.CANCELLED, Reason.TIMED_OUT, Reason.LATE, Reason.DATA_UNAVAILABLE})
+# the fields of an order that decide its answer
+_WORK = ("round", "parent", "model", "assignment", "strategy", "local", "answer_codecs", "caps")
 _COMPUTING = Threads()
 
 
@@ -79,7 +82,8 @@ class Job:
         `pages`: the text that the validator offers; None: the miner needs its own. `before_compute` is called before
         the gradient buffer is overwritten.
         """
-        self.plan = plan
+        self.plan = self._first_plan = plan
+        self._handed_over: JobResult | None = None  # the answer, signed again for the validator that has taken over
         self._manifest, *self._states = blobs
         self._pages = pages
         self.touched = time.monotonic()  # time of the last request about this order
@@ -104,7 +108,7 @@ class Job:
     def result(self) -> JobResult | None:
         """The result; None before the job has ended."""
         ended = self.task.done() and not self.task.cancelled() and self.task.exception() is None
-        return self.task.result() if ended else None
+        return self._handed_over or (self.task.result() if ended else None)
 
     @property
     def valid(self) -> bool:
@@ -159,6 +163,20 @@ class Job:
             self._connections.discard(transport)
             self.touched = time.monotonic()
 
+    def answers(self, plan: Plan) -> bool:
+        """Whether this job computes, or has computed, what `plan` asks for."""
+        under_way = self.computing and self.valid if self.result is None else self.result.blob is not None
+        return under_way and all(getattr(plan.order, name) == getattr(self.plan.order, name) for name in _WORK)
+
+    def hand_over(self, plan: Plan) -> None:
+        """Give the answer to the order `plan` instead, for which `answers` must be true."""
+        self.plan = plan
+        self.abort_readers()
+        if self._limit is not None and not self._limit.expired():
+            self._limit.reschedule(asyncio.get_running_loop().time() + min(plan.order.budget_seconds, _MAX_BUDGET))
+        if (result := self.result) is not None and result.contribution is not None and result.blob is not None:
+            self._handed_over = self._signed(result.contribution, result.blob)
+
     def expire(self) -> None:
         """End the work now, as if the order's time were up."""
         if self._limit is not None and not self._limit.expired():
@@ -174,8 +192,7 @@ class Job:
         budget, began = min(self.plan.order.budget_seconds, _MAX_BUDGET), time.monotonic()
         try:
             async with asyncio.timeout(budget) as self._limit:
-                contribution, blob = await self._work()
-                return JobResult(self._context.signer.seal("contribution", contribution), contribution, blob)
+                return self._signed(*await self._work())
         except TimeoutError:
             budget = min(budget, round(time.monotonic() - began, 1))
             if self._computing:
@@ -243,6 +260,11 @@ class Job:
         if order.local or self._context.trainer.device.type == "cpu":
             return nullcontext(self._workspace.weights(Digest(order.parent)))
         return self._workspace.checked_beside(Digest(order.parent), stop)
+
+    def _signed(self, contribution: Contribution, blob: Blob) -> JobResult:
+        if self.plan is not self._first_plan:
+            contribution = replace(contribution, work_id=self.plan.work_id, receiver=self.plan.order.sender)
+        return JobResult(self._context.signer.seal("contribution", contribution), contribution, blob)
 
     def _failed(self, error: PeerError) -> JobResult:
         order = self.plan.order

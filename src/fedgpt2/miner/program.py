@@ -1,6 +1,7 @@
 """Run `fedgpt2 miner`: check all settings, then open the port, work until told to stop, and return the exit code."""
 
 import asyncio
+import re
 import signal
 import time
 from collections.abc import Callable, Coroutine
@@ -42,7 +43,15 @@ from fedgpt2.storage.budget import WriteBudget
 from fedgpt2.storage.files import exclusive
 from fedgpt2.types import Hotkey
 
-__all__ = ["assist", "check_network", "needs_own_text", "run_miner", "serve", "validator_address"]
+__all__ = [
+    "assist",
+    "check_network",
+    "needs_own_text",
+    "run_miner",
+    "serve",
+    "validator_address",
+    "validator_addresses",
+]
 
 
 async def run_miner(
@@ -121,7 +130,7 @@ def _open_text(config: MinerConfig, say: Callable[[str], None], progress: Callab
 def check_network(config: MinerConfig) -> None:
     """Raise UsageError if validators could not reach the miner, or if it would accept strangers on other machines."""
     if config.validator:
-        _ = validator_address(config.validator)
+        _ = validator_addresses(config.validator)
         if config.chain.netuid:
             raise UsageError("--validator: a miner that publishes its address with --chain.netuid cannot use it")
     elif config.chain.netuid:
@@ -155,9 +164,11 @@ async def serve(
     """Work until `stop` is set, then close `journal`. Raises PortInUseError, DiskFullError, RunDirectoryError."""
     metrics = MinerMetrics()
     miner = Miner(context, journal, config.limits, say, metrics, config.model.shape)
-    own = [validator_address(config.validator).hotkey] if config.validator else []
+    called = validator_addresses(config.validator) if config.validator else []
     # on a subnet, nobody is accepted until the chain has named its validators
-    allowed = frozenset((*config.axon.validators, *own)) or (frozenset() if subnet else None)
+    allowed = frozenset((*config.axon.validators, *(each.hotkey for each in called))) or (
+        frozenset() if subnet else None
+    )
     authenticator = Authenticator(miner.hotkey, allowed=allowed, proxies=config.axon.proxies)
     axon = Axon(miner, context.signer, authenticator, config.limits, say)
     server = Server(axon.app(), config.axon.host, config.axon.port)
@@ -171,8 +182,8 @@ async def serve(
     spawn(report_progress(miner.phase, say))
     try:
         address = await _open(config, server, miner.hotkey, say)
-        if config.validator:
-            spawn(keep_connected(server, context.signer, validator_address(config.validator), say))
+        for validator in called:
+            spawn(keep_connected(server, context.signer, validator, say))
         if subnet:
             registration = Registration(config, subnet, context.signer, authenticator, miner.turns, server.port, say)
             spawn(poll(subnet, registration.update, say))
@@ -212,8 +223,14 @@ def _fail(miner: Miner, ended: asyncio.Task[None]) -> None:
         miner.fail(error)
 
 
+def validator_addresses(text: str) -> list[ValidatorAddress]:
+    """Parse the value of `--validator`: addresses, separated by commas or spaces. Raises UsageError."""
+    parts = re.split(r"[,\s]+(?=\w+@)", text.strip(", "))  # a path may have commas, too
+    return [validator_address(part) for part in dict.fromkeys(parts)]
+
+
 def validator_address(text: str) -> ValidatorAddress:
-    """Parse the value of `--validator`: `HOTKEY@HOST:PORT`, `HOTKEY@HOST:PORT/PATH` or `HOTKEY@https://HOST/PATH`.
+    """Parse one address of `--validator`: `HOTKEY@HOST:PORT`, the same with `/PATH`, or `HOTKEY@https://HOST/PATH`.
 
     Raises UsageError.
     """

@@ -222,6 +222,8 @@ class Miner:
                 return own
             await off_loop(self._journal.check_age, order, plan.work_id)
             if (job := self._current) is not None and _replaces(order, job.plan.order):
+                if order.succeeds(job.plan.order) and await self._hand_over(job, plan):
+                    return job
                 await self._make_room(job)
                 if job.plan.order.sender != order.sender:
                     self.turns.dismiss(job.plan.order.sender)
@@ -230,6 +232,19 @@ class Miner:
             if self._current is not None:
                 await self._make_room(self._current)
             return await self._begin(plan)
+
+    async def _hand_over(self, job: Job, plan: Plan) -> bool:
+        """If a validator that has taken over orders the same work again, give it the job; returns whether it did."""
+        if job.answers(plan):
+            await off_loop(self._journal.record, plan.order, plan.work_id)
+        if job is not self._current or not job.answers(plan):  # also if it has failed meanwhile
+            return False
+        self.end_turn(job)
+        self.turns.dismiss(job.plan.order.sender)
+        self.turns.begin(_run(plan.order), time.monotonic())
+        job.hand_over(plan)
+        self._say(f"round {plan.order.round}: {plan.order.sender[:12]} has taken over, and gets the same answer")
+        return True
 
     async def _wait_for_turn(self, order: Order, end: float, connection: asyncio.Transport | None) -> None:
         """Wait until it is worth calling `_job_for` again. Raises Refused: busy, at the time `end`; cut_off."""

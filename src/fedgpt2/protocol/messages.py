@@ -69,6 +69,7 @@ Kind = Literal[
     "contribution",
     "failure",
     "receipt",
+    "standing",
     "run",
     "round",
     "checkpoint",

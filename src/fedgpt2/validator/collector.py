@@ -19,6 +19,7 @@ from fedgpt2.link.blobs import Blob
 from fedgpt2.observe.text import Phase, many
 from fedgpt2.protocol.messages import Receipt
 from fedgpt2.types import Digest, Hotkey
+from fedgpt2.validator.tenure import ALONE, Tenure
 from fedgpt2.validator.time_limit import QuorumWait, WaitLimit
 
 __all__ = ["Collector"]
@@ -45,11 +46,12 @@ class Collector:
         *,
         wait_seconds: float = 0.0,
         deadlines: bool = True,
+        tenure: Tenure = ALONE,
     ) -> None:
         """`lease` returns a buffer for a contribution, given the buffer's name (`IssuedOrder.buffer`) and its size.
 
         `wait_seconds`: how long `present` waits for miners. `deadlines`: false for simulated miners, which compute
-        one after the other; rounds then have no time limit.
+        one after the other; rounds then have no time limit. Receipts leave only while the `tenure` is valid.
         """
         self._signer = signer
         self._outbox = outbox
@@ -57,6 +59,7 @@ class Collector:
         self._notice = notice
         self._wait_seconds = wait_seconds
         self._deadlines = deadlines
+        self._tenure = tenure
         self._links: dict[str, Link | None] = {}  # axon -> link; None: not connected
         self._absent: dict[str, str] = {}  # axon -> why its miner cannot be reached
         self._running: set[str] = set()  # those of these axons at which a miner answers
@@ -145,6 +148,7 @@ class Collector:
         if self._error is not None:
             raise self._error
         if len(self.miners) < at_least:
+            self._tenure.give_way("too few miners answer")
             all_run = self._absent and self._absent.keys() <= self._running
             raise NoMinersError(f"{self._missing(at_least)}{'' if all_run else '; start miners first'}")
         return self.miners
@@ -190,10 +194,14 @@ class Collector:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
             self._offers = []  # frees the contributions' buffers, to which the tasks refer
-        return [
+        results = [
             self._given_up(issued, spent, wait.reached) if task.cancelled() else task.result()
             for issued, task, spent in zip(orders, tasks, traffic, strict=True)
         ]
+        reasons = {result.failure.reason if result.failure else None for result in results}
+        if Reason.STALE_REQUEST in reasons and None not in reasons:
+            self._tenure.give_way("the miners refuse this machine's clock")
+        return results
 
     def phase(self) -> Phase | None:
         """Describe what the round waits for, with the progress of transfers; None if no order is under way."""
@@ -270,7 +278,7 @@ class Collector:
         """Send the receipts of one miner, oldest first, until one fails or the miner disconnects."""
         hotkey = link.miner.hotkey
         try:
-            while self._link(link.miner) is link and (waiting := self._waiting(link)):
+            while self._tenure.valid() and self._link(link.miner) is link and (waiting := self._waiting(link)):
                 if not await self._arrives(link, waiting[0]):
                     self._undelivered.add(hotkey)
                     break
@@ -285,6 +293,8 @@ class Collector:
             async with asyncio.timeout(_RECEIPT_SECONDS):
                 await link.deliver(self._signer.seal("receipt", receipt))
         except (PeerError, TimeoutError) as error:
+            if isinstance(error, Refused) and error.reason is Reason.STALE_TERM:
+                return False  # the miner learns of this validator's new term with the next order
             unreadable = isinstance(error, Refused) and error.reason in _UNREADABLE and error.culprit != Culprit.MINER
             if unreadable:
                 self._outbox.remove(receipt)

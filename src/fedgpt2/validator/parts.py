@@ -14,6 +14,7 @@ from fedgpt2.event_loop import Stop
 from fedgpt2.identity.signing import Signer
 from fedgpt2.model.hardware import peak_memory
 from fedgpt2.observe.observer import RunEnd, RunStart
+from fedgpt2.protocol.terms import NO_TERM, Term
 from fedgpt2.ranking.table import check_ranking
 from fedgpt2.validator.collector import Collector
 from fedgpt2.validator.context import RunContext
@@ -62,9 +63,10 @@ def build_context(
     collector: Collector,
     report: Tokens,
     stop: Stop,
+    term: Term = NO_TERM,
 ) -> RunContext:
     """Build the `RunContext`, the parts that all rounds use. Blocking: it reads the last rounds of a resumed run."""
-    orders = OrderBook(config, corpus, signer, directory.run_id)
+    orders = OrderBook(config, corpus, signer, directory.run_id, term)
     with contextlib.closing(directory.ledger.reader()) as ledger:
         known = read_rounds(config, ledger)
     return RunContext(config, directory, training, corpus, orders, collector, report, stop, *known)

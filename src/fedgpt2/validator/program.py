@@ -4,7 +4,7 @@
 """
 
 from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
 from dataclasses import replace
 from functools import partial
 
@@ -17,12 +17,12 @@ from fedgpt2.config.profiles import with_profile
 from fedgpt2.data.corpus import Corpus
 from fedgpt2.data.prepared import notices
 from fedgpt2.data.sources import Progress, open_corpus
-from fedgpt2.errors import CorpusError, NoMinersError, UsageError
+from fedgpt2.errors import CorpusError, NoMinersError
 from fedgpt2.event_loop import Stop, Stopped, entered_off_loop, off_loop, until_stopped
 from fedgpt2.identity.pins import KeyBook
 from fedgpt2.identity.signing import Signer
 from fedgpt2.identity.wallet import open_hotkey
-from fedgpt2.link.client import Address, open_session, parse, require_pins
+from fedgpt2.link.client import Address, open_session, parse
 from fedgpt2.link.mirror import Mirror, open_store
 from fedgpt2.link.ports import reachable
 from fedgpt2.link.reverse import Invitation, ReverseListener, ValidatorAddress
@@ -41,9 +41,12 @@ from fedgpt2.validator.notices import best_notice
 from fedgpt2.validator.outage import NoGradientError
 from fedgpt2.validator.parts import build_context, check_names, check_sequence, most_miners, run_end, run_start
 from fedgpt2.validator.payment import Payment
+from fedgpt2.validator.ports import Ports, addresses_of, open_listener, open_ports
 from fedgpt2.validator.requirements import check_machine
 from fedgpt2.validator.run_directory import RunDirectory, begun_manifest, open_run_directory
 from fedgpt2.validator.run_settings import resolve_for_run
+from fedgpt2.validator.switching import switch_roles
+from fedgpt2.validator.tenure import ALONE, Tenure
 from fedgpt2.validator.training import Training
 from fedgpt2.validator.training_loop import run_rounds
 
@@ -83,8 +86,19 @@ async def run_validator(
     `subnet` replaces the one that `config.chain` names. Raises a FedGPT2Error with a one-line message if the run cannot
     start or go on.
     """
-    if config.follow:
-        return await _follow(config, stop, observer, subnet)
+    if config.takeover.validators or config.takeover.etcd:
+        await switch_roles(config, stop, observer, subnet, _lead)
+    elif config.follow:
+        await _follow(config, stop, observer, subnet)
+    else:
+        await _lead(config, stop, observer, subnet, ALONE, None)
+    return 0
+
+
+async def _lead(
+    config: ValidatorConfig, stop: Stop, observer: Observer, subnet: Subnet | None, tenure: Tenure, ports: Ports | None
+) -> bool:
+    """Train; returns whether the run is over. `ports`: those that the caller keeps open, None if there are none."""
     config = with_profile(config)
     device = prepare(config.device, config.run.threads)
     config = replace(config, device=str(device)) if config.device == "auto" else config
@@ -98,13 +112,13 @@ async def run_validator(
             config = replace(config, model=await until_stopped(stop, off_loop(sized, config.model)))
         config = await off_loop(resolve_for_run, config)
         with device_errors(device):
-            return await _train(config, device, addresses, subnet, stop, observer)
+            return await _train(config, device, addresses, subnet, stop, observer, tenure, ports)
     except Stopped:
         observer.notice("stopped before the first round")
-        return 0
+        return False
 
 
-async def _follow(config: ValidatorConfig, stop: Stop, observer: Observer, subnet: Subnet | None) -> int:
+async def _follow(config: ValidatorConfig, stop: Stop, observer: Observer, subnet: Subnet | None) -> None:
     leader, device = leader_of(config), prepare(config.device, config.run.threads)
     config, subnet = replace(config, device=str(device)), subnet or await off_loop(open_subnet, config.chain)
     create = leader.loopback and subnet is None
@@ -112,7 +126,6 @@ async def _follow(config: ValidatorConfig, stop: Stop, observer: Observer, subne
     async with open_port(config, signer, subnet, observer.notice) as port:
         with device_errors(device):
             await follow(config, leader, signer, device, stop, observer, subnet=subnet, port=port)
-    return 0
 
 
 async def _train(
@@ -122,11 +135,13 @@ async def _train(
     subnet: Subnet | None,
     stop: Stop,
     observer: Observer,
-) -> int:
+    tenure: Tenure,
+    ports: Ports | None,
+) -> bool:
     async with announced("reading the text", observer.waiting) as progress:
         corpus = await until_stopped(stop, off_loop(open_text, config, progress))
     try:
-        return await _train_on(corpus, config, device, addresses, subnet, stop, observer)
+        return await _train_on(corpus, config, device, addresses, subnet, stop, observer, tenure, ports)
     finally:
         await off_loop(corpus.close)
 
@@ -139,7 +154,9 @@ async def _train_on(
     subnet: Subnet | None,
     stop: Stop,
     observer: Observer,
-) -> int:
+    tenure: Tenure,
+    ports: Ports | None,
+) -> bool:
     check_sequence(config, corpus.manifest)
     for line in notices(corpus.source):
         observer.notice(line)
@@ -157,10 +174,14 @@ async def _train_on(
             report = await until_stopped(stop, off_loop(corpus.report, directory.key, config.run.eval_windows))
         corpus.prefetch_held_out()
         lease = training.contributions.receiving(directory.buffers.lease)
+        opening = nullcontext(ports) if ports else open_ports(config, signer, subnet, observer.notice)
         try:
-            async with _collector(config, addresses, signer, directory, lease, observer) as (collector, discovery):
-                building = off_loop(build_context, config, directory, training, corpus, signer, collector, report, stop)
-                ctx = await until_stopped(stop, building)
+            async with (
+                opening as (listener, port),
+                _collector(config, listener, signer, directory, lease, observer, tenure) as (collector, discovery),
+            ):
+                parts = config, directory, training, corpus, signer, collector, report, stop, tenure.term
+                ctx = await until_stopped(stop, off_loop(build_context, *parts))
                 if config.mirror.store:
                     store, limit = open_store(config.mirror, config.round.deadline), config.round.deadline
                     mirror = Mirror(store, config.mirror.url, directory.run_id, limit, observer.notice)
@@ -172,10 +193,7 @@ async def _train_on(
                 if subnet:
                     payment = Payment(subnet, signer, addresses, discovery, ctx.ranking, observer.notice)
                     collector.spawn(poll(subnet, payment.update, observer.notice))
-                async with (
-                    open_port(config, signer, subnet, observer.notice) as port,
-                    leading(ctx, port, observer.notice) as ctx,
-                ):
+                async with leading(ctx, port, observer.notice, tenure.is_successor) as ctx:
                     unfinished = await run_rounds(ctx, done, observer)
         except (
             CorpusError,
@@ -185,12 +203,14 @@ async def _train_on(
             await off_loop(directory.save_last, training, config.checkpoint.keep)
             raise
         await off_loop(directory.save_last, training, config.checkpoint.keep)
+        if unfinished is not None and not tenure.valid():
+            return False  # this validator goes on as a follower
         if unfinished is not None:
             observer.notice(f"stopped before the end of round {unfinished}; start again to go on from there")
         if training.best and training.best.state:
             observer.announce(best_notice(training.best.state))
         observer.finished(await off_loop(run_end, ctx))
-    return 0
+    return unfinished is None
 
 
 def _say_addresses(config: ValidatorConfig, addresses: Sequence[Address], signer: Signer, observer: Observer) -> None:
@@ -205,45 +225,6 @@ def _say_addresses(config: ValidatorConfig, addresses: Sequence[Address], signer
         observer.notice(f"followers join with --follow {signer.hotkey}@{place}")
     if config.data.share:
         observer.notice(f"--data.share: miners that name this validator, {signer.hotkey}, get their text from it")
-
-
-def addresses_of(config: ValidatorConfig) -> list[Address]:
-    """Parse `--axons`. Raises UsageError if it names an address twice, or lacks a remote miner's hotkey.
-
-    Also raises UsageError if it is empty, unless the miners are found on a subnet or invited.
-    """
-    addresses = [parse(text) for text in config.axons.addresses]
-    if config.validator.invite and config.chain.netuid:
-        raise UsageError("--validator.invite: on a subnet, miners join by registering; leave it out")
-    if config.validator.invite and not config.validator.port:
-        raise UsageError("--validator.invite needs a port for the miners, such as --validator.port 8089")
-    if not addresses and not config.chain.netuid and not config.validator.invite:
-        raise UsageError("no miners given; name them with --axons, e.g. --axons 8091 8092")
-    if len({str(address) for address in addresses}) < len(addresses):
-        raise UsageError("--axons names an address twice")
-    if not {str(parse(text, "--axons.own")) for text in config.axons.own} <= set(map(str, addresses)):
-        raise UsageError("--axons.own names a miner that --axons lacks")
-    require_pins(addresses)
-    if any(address.connects_itself for address in addresses) and not config.validator.port:
-        raise UsageError("--axons names a miner that connects itself; choose a port for it with --validator.port")
-    return addresses
-
-
-@asynccontextmanager
-async def open_listener(
-    config: ValidatorConfig, addresses: Sequence[Address], receiver: Hotkey
-) -> AsyncIterator[ReverseListener | None]:
-    """Listen for the miners that connect themselves, if there are any. Raises PortInUseError or SetupError."""
-    miners = [address.hotkey for address in addresses if address.connects_itself and address.hotkey]
-    if not miners and not config.validator.invite:
-        yield None
-        return
-    listener = ReverseListener(receiver, miners, proxies=config.validator.proxies)
-    await listener.start(config.validator.host, config.validator.port)
-    try:
-        yield listener
-    finally:
-        await listener.close()
 
 
 def _joining(named: Sequence[Address], discovery: Discovery, observer: Observer) -> Callable[[Hotkey], None]:
@@ -261,19 +242,17 @@ def _joining(named: Sequence[Address], discovery: Discovery, observer: Observer)
 @asynccontextmanager
 async def _collector(
     config: ValidatorConfig,
-    addresses: list[Address],
+    listener: ReverseListener | None,
     signer: Signer,
     directory: RunDirectory,
     lease: Lease,
     observer: Observer,
+    tenure: Tenure,
 ) -> AsyncIterator[tuple[Collector, Discovery]]:
-    """Yield a `Collector`, which sends orders to miners, and a `Discovery`, which connects those at `addresses`."""
-    ledger = directory.ledger
-    collector = Collector(signer, directory.outbox, lease, observer.notice, wait_seconds=config.axons.wait_seconds)
-    async with (
-        open_listener(config, addresses, signer.hotkey) as listener,
-        open_session(config.limits, listener) as session,
-    ):
+    """Yield a `Collector`, which sends orders to miners, and a `Discovery`, which connects those of `--axons`."""
+    ledger, addresses, wait = directory.ledger, addresses_of(config), config.axons.wait_seconds
+    collector = Collector(signer, directory.outbox, lease, observer.notice, wait_seconds=wait, tenure=tenure)
+    async with open_session(config.limits, listener) as session:
         discovery = Discovery(
             session,
             signer,

@@ -117,6 +117,8 @@ async def train_round(
     else:
         trial, lr = partial(training.trial, windows=now.scoring.windows), server_rate(config, now.position)
         now.step = await now.work("gate", try_step, config.aggregation, trial, lr=lr, before=now.scoring.train_loss)
+    if ctx.publisher:
+        await ctx.publisher.keep_pace()
     return now
 
 

@@ -12,6 +12,7 @@ from fedgpt2.identity.signing import Signer
 from fedgpt2.validator.context import RunContext
 from fedgpt2.validator.follow.publisher import Publisher
 from fedgpt2.validator.follow.server import FollowerPort, named_validators, serving
+from fedgpt2.validator.tenure import ALONE
 
 __all__ = ["leading", "open_port"]
 
@@ -32,13 +33,16 @@ async def open_port(
 
 @asynccontextmanager
 async def leading(
-    ctx: RunContext, port: FollowerPort | None, notice: Callable[[str], None]
+    ctx: RunContext,
+    port: FollowerPort | None,
+    notice: Callable[[str], None],
+    is_successor: Callable[[str], bool] = ALONE.is_successor,
 ) -> AsyncIterator[RunContext]:
-    """Yield `ctx` with a publisher whose rounds `port` serves; without a port, as it is."""
+    """Yield `ctx` with a publisher whose rounds `port` serves; without a port, as it is. See also `Tenure`."""
     if port is None:
         yield ctx
         return
-    publisher = await off_loop(Publisher, ctx.config, ctx.directory, ctx.training, ctx.orders, notice)
+    publisher = await off_loop(Publisher, ctx.config, ctx.directory, ctx.training, ctx.orders, notice, is_successor)
     await publisher.start(ctx.workload.tokens)
     port.publisher, port.ledger = publisher, ctx.directory.ledger
     try:

@@ -1,7 +1,7 @@
 """The leader's side: sign each round, keep its blobs while followers need them, and know what the followers have.
 
-Rounds never wait for a follower. Only their receipts do, and for a limited time: so a follower that takes over has
-every round of which a miner holds a receipt.
+Receipts wait for the followers, for a limited time: so one that takes over has every round of which a miner holds a
+receipt. Rounds wait only for a follower that may take over (`keep_pace`).
 """
 
 import asyncio
@@ -47,6 +47,7 @@ _LOGGER = logging.getLogger(__name__)
 _ALWAYS_KEPT = 4  # rounds; as many are kept after a start, for followers that start at the same time
 _ASKING_ROUNDS = 8  # a follower may ask for a checkpoint once in so many rounds
 _CLOSING_SECONDS = 2.0  # for which a leader that is stopped lets its followers fetch the last round
+_PACE_SECONDS = 0.2  # between two checks whether a successor for which the leader waits is still there
 _SILENT_SECONDS = 15.0  # a follower is gone after so long without a request, or after `wait_seconds` if that is more
 
 
@@ -89,8 +90,9 @@ class Publisher:
         training: Training,
         orders: OrderBook,
         notice: Callable[[str], None],
+        is_successor: Callable[[str], bool],
     ) -> None:
-        """Blocking."""
+        """Blocking. `is_successor`: whether the follower with this hotkey could take over."""
         self.ledger = directory.ledger
         self.folder = BlobFolder(directory.path / "published")
         self.folder.clear()
@@ -102,6 +104,7 @@ class Publisher:
         self._signer = orders.signer
         self._training = training
         self._notice = notice
+        self._is_successor = is_successor
         self._wait_seconds = config.followers.wait_seconds
         self._most_bytes = min(1e9 * config.followers.keep_gb, shutil.disk_usage(directory.path).free / 2)
         self._followers: dict[Hotkey, _Follower] = {}
@@ -125,6 +128,18 @@ class Publisher:
         """Store the bodies of a round's contributions, before admission decodes them in place. Blocking."""
         self._blobs = [] if self._connected() or self.last < self._started + _ALWAYS_KEPT else None
         self._store(Blob(got.contribution.blob, got.header, got.data) for each in received if (got := each.received))
+
+    async def keep_pace(self) -> None:
+        """Wait until a successor, if any follows, has the last round; so a takeover repeats at most the next one."""
+
+        def lagging() -> bool:
+            following = [each for hotkey, each in self._followers.items() if self._is_successor(hotkey)]
+            rounds = [each.has for each in following if each.has is not None and each in self._connected()]
+            return max(rounds, default=self.last) < self.last
+
+        end = time.monotonic() + self._wait_seconds
+        while lagging() and time.monotonic() < end:
+            await self._until(lambda: not lagging(), _PACE_SECONDS)
 
     def sign(self, now: RoundState, record: RoundRecord, delivered: Sequence[WorkId]) -> Signed:
         """Return the statement of a round that is about to be committed, and store its blobs. Blocking."""

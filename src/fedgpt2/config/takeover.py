@@ -1,0 +1,40 @@
+"""Settings by which several validators lead one run in turn."""
+
+from dataclasses import dataclass
+
+from fedgpt2.config.network import Wallet
+from fedgpt2.settings import Settings, setting
+
+__all__ = ["PromoteSettings", "Takeover"]
+
+
+@dataclass(frozen=True)
+class Takeover(Settings):
+    """The validators of which one leads the run, and how that one is chosen."""
+
+    validators: tuple[str, ...] = setting(
+        (),
+        "all validators that may lead this run, this one included: HOTKEY@HOST:PORT",
+        note="Give each the same list. Each listens on its PORT, and serves followers on the next port unless "
+        "`--followers.port` is set. See docs/takeover.md.",
+    )
+    etcd: tuple[str, ...] = setting(
+        (),
+        "addresses of an etcd cluster that chooses the leader: http(s)://HOST:PORT",
+        note="This needs `pip install etcd3gw`. Without it, the subnet's chain chooses, or else `fedgpt2 promote`.",
+    )
+    etcd_tls: str = setting("", "folder with ca.crt for an https etcd, and tls.crt and tls.key if it checks clients")
+    name: str = setting("default", "name of the run in etcd or on the chain; runs that share an etcd need other names")
+    lease: int = setting(10, "seconds without a sign of life after which the leader is replaced", least=2, most=3600)
+
+
+@dataclass(frozen=True)
+class PromoteSettings:
+    """Settings of `fedgpt2 promote`."""
+
+    validator: str = setting(
+        "", "the validator that is to lead: its PORT or HOST:PORT in --takeover.validators (required)", common=True
+    )
+    wallet: Wallet = Wallet()  # noqa: RUF009  (an immutable default)
+    term: int = setting(0, "least number of the new term; 0: one more than the last", least=0, most=2**52)
+    force: bool = setting(False, "promote it even if it lacks rounds that another validator has", common=True)

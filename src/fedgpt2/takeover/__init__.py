@@ -1,0 +1,1 @@
+"""Decide which of the validators of a run leads, and let this process lead or follow accordingly."""

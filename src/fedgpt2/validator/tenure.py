@@ -1,0 +1,26 @@
+"""A validator's right to lead its run."""
+
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from fedgpt2.protocol.terms import NO_TERM, Term
+
+__all__ = ["ALONE", "Tenure"]
+
+
+@dataclass(frozen=True)
+class Tenure:
+    """The term in which a validator leads.
+
+    `valid` tells whether the term still lasts. `give_way` gets a problem that another validator may not have, and ends
+    the term if one can take over. `is_successor` tells whether the validator with this hotkey could do so now.
+    """
+
+    term: Term
+    valid: Callable[[], bool]
+    give_way: Callable[[str], None]
+    is_successor: Callable[[str], bool]
+
+
+ALONE = Tenure(NO_TERM, lambda: True, lambda _why: None, lambda _hotkey: False)
+"""The tenure of a run's only validator."""
