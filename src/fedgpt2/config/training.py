@@ -68,7 +68,7 @@ class Codec(Settings):
     )
     update: str = setting(
         auto("none"),
-        "encoding of weight changes: none (all weights), int8, int4, sparse16 to sparse2048, top512 to top32",
+        "encoding of weight changes: none (all weights), int8, int4, sparse16..2048 or top512..32",
         note="With `none`, every miner receives the complete weights in every round. Otherwise, miners that have the "
         "weights of an earlier round receive only the changes since then; this needs `--codec.state fp32`. "
         "`--codec.profile lan` changes the default to int4.",

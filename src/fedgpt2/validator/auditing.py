@@ -27,16 +27,7 @@ from fedgpt2.protocol.messages import Order
 from fedgpt2.protocol.round_record import Evidence, Trace
 from fedgpt2.ranking.table import REVISION
 from fedgpt2.ranking.verified.accounts import Account, usual_signal
-from fedgpt2.ranking.verified.traces import (
-    COMPRESSED,
-    EXACT,
-    LOCAL,
-    Audit,
-    Manner,
-    adapted,
-    plan_audit,
-    read_trace,
-)
+from fedgpt2.ranking.verified.traces import EXACT, LOCAL, Audit, Manner, adapted, plan_audit, read_trace, thinned
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.admission import AdmittedGradient
 from fedgpt2.validator.assigned import assigned_texts
@@ -71,6 +62,7 @@ class _Sample:
     """The text on which one contribution is audited."""
 
     gradient: AdmittedGradient
+    manner: Manner
     audit: Audit
     windows: Tokens
     chosen: Chosen
@@ -80,7 +72,10 @@ def manner_of(order: Order) -> Manner:
     """Return what an order allows. The miner's own choices do not count: it could choose to hide its trace."""
     if order.local:
         return LOCAL
-    return EXACT if codec.get(order.answer_codecs[0], "gradient").relative_error < _LOSSLESS else COMPRESSED
+    which, schema = codec.get(order.answer_codecs[0], "gradient"), order.model.schema()
+    if which.relative_error < _LOSSLESS:
+        return EXACT
+    return thinned(codec.decoded_bytes(schema) / which.size_bounds(schema)[1])
 
 
 def audit(
@@ -138,12 +133,11 @@ def _samples(
     assigned, seq_len = sum(gradients[i].issued.tokens for i in drawn), corpus.manifest.seq_len
     for gradient, doubt in ((gradients[i], doubts[i]) for i in drawn):
         order, tokens = gradient.issued.order, -(-rule.tokens * gradient.issued.tokens // assigned)
-        size = plan_audit(
-            order.model, adapted(manner_of(order), signal), order.n_windows, seq_len, doubt=doubt, tokens=tokens
-        )
+        manner = adapted(manner_of(order), signal)
+        size = plan_audit(order.model, manner, order.n_windows, seq_len, doubt=doubt, tokens=tokens)
         for text in assigned_texts(corpus, [order]).values():
             windows = text[_spread(len(text), size.windows, rng)]
-            yield _Sample(gradient, size, windows, _choose(len(windows), seq_len, size.spans, size.span, rng))
+            yield _Sample(gradient, manner, size, windows, _choose(len(windows), seq_len, size.spans, size.span, rng))
 
 
 def _spread(count: int, drawn: int, rng: np.random.Generator) -> NDArray[np.int64]:
@@ -194,8 +188,8 @@ def _traces(
     samples: Sequence[_Sample], factors: Mapping[str, Factors], *, layer: int, null_span: int
 ) -> Iterator[Trace]:
     """Match each contribution against its own spans and the held-out ones; all are whitened together."""
-    manner = manner_of(samples[0].gradient.issued.order)
-    white = {name: whiten(each, manner.damping) for name, each in factors.items()}
+    damping = max(sample.manner.damping for sample in samples)
+    white = {name: whiten(each, damping) for name, each in factors.items()}
     squares = token_squares(white)
     held = len(squares) - sum(int(sample.chosen.sum()) for sample in samples)
     ends = held + np.cumsum([0, *(int(sample.chosen.sum()) for sample in samples)])
@@ -210,7 +204,8 @@ def _traces(
         blocks = tokens[:, :held].reshape(2, -1, null_span)[..., : null_span // span * span]
         assigned, held_out = _span_matches(_sums(tokens[:, held:], span), _sums(blocks, span))
         if len(assigned) and len(held_out) > 1 and np.isfinite(values).all():
-            yield read_trace(sample.gradient.hotkey, layer, sample.audit, manner, assigned=assigned, held_out=held_out)
+            hotkey = sample.gradient.hotkey
+            yield read_trace(hotkey, layer, sample.audit, sample.manner, assigned=assigned, held_out=held_out)
 
 
 def _on(like: Tensor, rows: NDArray[np.int64]) -> Tensor:

@@ -22,7 +22,7 @@ from numpy.typing import NDArray
 from fedgpt2.protocol.round_record import Trace
 from fedgpt2.types import Hotkey, ModelShape
 
-__all__ = ["COMPRESSED", "EXACT", "LOCAL", "Audit", "Manner", "adapted", "plan_audit", "read_trace"]
+__all__ = ["COMPRESSED", "EXACT", "LOCAL", "Audit", "Manner", "adapted", "plan_audit", "read_trace", "thinned"]
 
 Float64 = NDArray[np.float64]
 
@@ -38,6 +38,7 @@ _FEWEST_TOKENS = 32  # of an audit in doubt
 _MOST_TOKENS, _LONGEST = 4096, 256  # of an audit and of a span; their factors are in memory at once
 _NULL_SPANS, _NULL_TOKENS = 24, 64  # fewest held-out spans and tokens
 _CROWDED = 16  # tokens of an order, per unit of the model's width, from which what they share hides their traces
+_WHOLE, _FADING = 48, 0.8  # up to this compression of fp32, a trace stays whole; beyond, it falls with this power
 _SPANS_AS_ONE = 4  # a miner may skip whole windows, so more spans of one window add no certainty
 
 
@@ -50,6 +51,7 @@ class Manner:
     damping: float  # of the whitening: compression adds noise, which strong whitening would amplify
     full: float = 0.95  # an interval that reaches this share agrees with full work
     precise: bool = False  # whether the weak directions of a contribution are more than rounding and noise
+    kept: float = 1.0  # share of `signal` that the codec leaves
 
 
 EXACT = Manner(signal=0.25, spread=0.15, damping=0.01, precise=True)  # gradients in fp32 or bf16
@@ -70,6 +72,11 @@ class Audit:
     muted: bool = False  # whether the strong directions of the contribution are left out of the match
 
 
+def thinned(ratio: float) -> Manner:
+    """Return the manner of gradients in a lossy codec that has 1 / `ratio` of the bytes of fp32."""
+    return replace(COMPRESSED, kept=min(1.0, _WHOLE / ratio) ** _FADING)
+
+
 def adapted(manner: Manner, signal: float | None) -> Manner:
     """Lower the expected signal, and so lengthen the spans, if most miners of a run have a weak one (`signal`)."""
     if signal is None:
@@ -80,7 +87,7 @@ def adapted(manner: Manner, signal: float | None) -> Manner:
 def plan_audit(shape: ModelShape, manner: Manner, windows: int, seq_len: int, *, doubt: bool, tokens: int = 0) -> Audit:
     """Size the audit of an order of `windows`. Without `doubt` it is half as large. `tokens`: 0, or those to use."""
     assigned, block = windows * seq_len, 12 * shape.n_embd**2
-    per_token = manner.signal * math.sqrt(block / assigned)
+    per_token = manner.signal * manner.kept * math.sqrt(block / assigned)
     span = min(1 << max(0, math.ceil(2 * math.log2(_STRENGTH / per_token))), max(1, seq_len // 2), _LONGEST)
     in_blocks = shape.n_layer * block / (shape.n_layer * block + shape.vocab_size * shape.n_embd)
     budget, fewest = (each / (1 if doubt else 2) for each in (_COST / _BACKWARD, _FEWEST_TOKENS))
@@ -93,7 +100,7 @@ def plan_audit(shape: ModelShape, manner: Manner, windows: int, seq_len: int, *,
         spans=spans,
         span=span,
         least=min(_STRENGTH, max(_WEAKEST, 0.7 * strength)),
-        scale=math.sqrt(block * span / assigned),
+        scale=manner.kept * math.sqrt(block * span / assigned),
         held_out=max(_NULL_SPANS, _NULL_TOKENS // span, spans if strength < _STRENGTH else 0),
         muted=manner.precise and assigned >= _CROWDED * shape.n_embd,
     )
