@@ -12,6 +12,7 @@ from fedgpt2.chain.subnet import Subnet
 from fedgpt2.config import (
     Axon,
     Chain,
+    Codec,
     Data,
     DataSource,
     Gradient,
@@ -228,3 +229,18 @@ async def test_miners_come_and_go_and_the_chain_hangs_in_the_middle_of_a_run(cha
     assert dict(zip([line.hotkey for line in paid], expected, strict=True)) in [sent for _, _, sent in chain.weights]
     assert len(paid) >= 2
     assert max(expected) == 65535
+
+
+@pytest.mark.long
+@pytest.mark.usefixtures("_one_process")
+async def test_eight_miners_on_four_slots_all_get_work_and_pay(chain, keys, config, words, tmp_path):
+    miners, subnet, stop = Miners(chain, words, tmp_path), CountedSubnet(config.chain, chain), Stop()
+    seen, config = Watcher(subnet), replace(config, data=replace(config.data, max_slots=4), codec=Codec(update="int4"))
+    for name in keys:
+        miners.start(name)
+    running = asyncio.create_task(validator_program.run_validator(config, stop, seen, subnet=subnet))
+    await seen.until(lambda: {hotkey for _, _, row in chain.weights for hotkey in row} == set(keys.values()), 120)
+    stop.set()
+    assert await running == 0
+    await miners.stop(*miners.names)
+    assert all(len(record.miners) <= 4 and not any(each.at_fault for each in record.miners) for record in seen.records)

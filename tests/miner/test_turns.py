@@ -65,6 +65,15 @@ def test_the_time_that_a_miner_waits_for_a_validator_is_that_validators():
     assert next(now for now in range(2, 60) if turns.ask(B, float(now))) == 11  # nine times its own turn later
 
 
+def test_a_turn_that_is_handed_over_does_not_begin_anew():
+    turns = Turns()
+    turns.begin(A, 0.0)
+    turns.hand_over(B, 9.0)
+    assert not turns.exceeds(10.0, 11.0)  # nobody waits
+    assert not turns.ask(C, 11.0)
+    assert turns.exceeds(10.0, 11.0)
+
+
 def test_a_late_validator_has_saved_nothing_up():
     _, late = share({}, {A: 2.0, B: 2.0}, begins={B: 500.0})
     assert late == pytest.approx(25, abs=2)

@@ -239,9 +239,8 @@ class Miner:
             await off_loop(self._journal.record, plan.order, plan.work_id)
         if job is not self._current or not job.answers(plan):  # also if it has failed meanwhile
             return False
-        self.end_turn(job)
+        self.turns.hand_over(_run(plan.order), time.monotonic())
         self.turns.dismiss(job.plan.order.sender)
-        self.turns.begin(_run(plan.order), time.monotonic())
         job.hand_over(plan)
         self._say(f"round {plan.order.round}: {plan.order.sender[:12]} has taken over, and gets the same answer")
         return True

@@ -66,6 +66,13 @@ class Turns:
             self._charge(now)
             self.holder = None
 
+    def hand_over(self, run: Run, now: float) -> None:
+        """Let `run` go on with the latest turn, whose length still counts from its beginning."""
+        began = self._began
+        self.end(now)
+        self.begin(run, now)
+        self._began = began
+
     def dismiss(self, validator: str) -> None:
         """Expect no further order of a validator."""
         if validator in self._accounts:
