@@ -10,6 +10,7 @@ FAULTS = 15
 
 def test_faults_break_no_promise(tmp_path):
     flags = ["--miners", "3", "--minutes", "1", "--interval", "2", "--run.dir", str(tmp_path / "run"), "--json"]
+    flags += ["--followers", "0"]
     command = [sys.executable, "-m", "fedgpt2", "chaos", *flags]
     events = []
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as program:
@@ -24,3 +25,16 @@ def test_faults_break_no_promise(tmp_path):
     assert [promise for promise in others if promise["violations"]] == []
     assert report["tokens"] > 0
     assert program.returncode == (1 if kept["violations"] else 0)
+
+
+def test_the_run_outlives_its_leader(tmp_path):
+    flags = ["--miners", "5", "--minutes", "0.5", "--interval", "10", "--pace", "1", "--run.dir", str(tmp_path / "run")]
+    printed = subprocess.run(
+        [sys.executable, "-m", "fedgpt2", "chaos", *flags, "--json"], stdout=subprocess.PIPE
+    ).stdout
+    *before, report = map(json.loads, printed.splitlines())
+    assert "death for good" in [event.get("fault") for event in before]
+    assert report["takeovers"] >= 1
+    assert report["share"] > 0.5
+    assert [promise for promise in report["promises"][1:-1] if promise["violations"]] == []
+    assert (tmp_path / "run" / "ledger.sqlite").exists()

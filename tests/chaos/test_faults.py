@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fedgpt2.chaos.faults import LINK, MACHINE, schedule
+from fedgpt2.chaos.faults import DEATH, LINK, MACHINE, schedule, with_deaths
 from fedgpt2.chaos.machine import CLOCK, DISK, disturb, shared_numbers
 
 MEMBERS = ["validator", "miner-1", "miner-2", "miner-3"]
@@ -31,6 +31,16 @@ def test_faults_follow_one_another(seed: int, seconds: float, interval: float) -
 def test_each_fault_happens_equally_often(seed: int) -> None:
     found = Counter(fault.fault for fault in schedule(seed, MEMBERS, 3 * ALL, 1))
     assert found == {**dict.fromkeys(LINK, 3), **dict.fromkeys(MACHINE, 6)}
+
+
+@given(st.integers(0, 2**53 - 1))
+def test_deaths_of_the_leader_come_on_top_of_the_other_faults(seed: int) -> None:
+    planned = schedule(seed, MEMBERS, 3 * ALL * 25, 25)
+    found = with_deaths(planned, seed, 25)
+    assert [fault for fault in found if fault.fault != DEATH] == planned
+    deaths = [index for index, fault in enumerate(found) if fault.fault == DEATH]
+    assert len(deaths) == 3
+    assert all("validator" not in (found[index - 1].member, found[index + 1].member) for index in deaths)
 
 
 def test_half_an_hour_has_sixty_faults() -> None:

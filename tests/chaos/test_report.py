@@ -64,6 +64,14 @@ def test_a_machine_that_becomes_slower_is_no_loss_by_faults(seconds: float, viol
     assert (broken(report), report.rounds) == (violations, 4)
 
 
+@pytest.mark.parametrize(("takeovers", "violations"), [(None, []), (1, ["80.0%"])])
+def test_the_whole_time_includes_downtime(takeovers: int | None, violations: list[str]) -> None:
+    periods = {"calm": [Period(1, 2, 2.0, 2.0)], "disturbed": [Period(3, 6, 4.0, 5.0)]}
+    report = make_report(replace(KEPT, takeovers=takeovers, **periods), run(), [], MINERS)
+    assert (broken(report), report.share, report.tokens_without_faults) == (violations, 0.8, 8192)
+    assert str(report).startswith("80.0%")
+
+
 def test_nothing_is_proven_without_a_round_to_compare_with() -> None:
     report = make_report(replace(KEPT, calm=[Period(1, 0, 0.0)]), run(), [], MINERS)
     assert broken(report) == ["0.0%"]

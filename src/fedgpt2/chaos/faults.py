@@ -10,20 +10,21 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
 from functools import partial
-from itertools import cycle
+from itertools import cycle, pairwise
 from random import Random
 
-from fedgpt2.chaos.federation import Member
+from fedgpt2.chaos.federation import VALIDATOR, Member
 from fedgpt2.chaos.machine import CLOCK, DISK
 from fedgpt2.chaos.relay import BOTH, DOWN, UP, Direction, Relay
 
-__all__ = ["LINK", "MACHINE", "PlannedFault", "schedule"]
+__all__ = ["DEATH", "LINK", "MACHINE", "PlannedFault", "death", "schedule", "with_deaths"]
 
 _DELAY = 0.5  # seconds
 _RATE = 100_000  # bytes a second in each connection
 _WRONG_CLOCK = 60.0  # seconds; the protocol allows 10
 _FLUSH_SECONDS = 0.1
 _SHORTEST, _LONGEST = 0.1, 0.6  # length of a fault, as a fraction of the time until the next one
+_DEATH_AFTER = 0.65  # the same fraction, after which the leader dies
 _SOMETIMES = cycle((True, False, False, False))
 
 
@@ -131,7 +132,19 @@ MACHINE: Mapping[str, Callable[[Member], AbstractContextManager[None]]] = {
     "full disk": _full_disk,
     "slow disk": _slow_disk,
 }
-"""Faults of the machine of a miner or of the validator."""
+"""Faults of the machine of a miner or of the validator that leads."""
+
+DEATH = "death for good"
+"""The leader is killed and its run directory deleted; at the end of the fault, it starts again with nothing."""
+
+
+@contextmanager
+def death(member: Member) -> Iterator[None]:
+    """The fault `DEATH`."""
+    with member.hold():
+        member.signal(signal.SIGKILL)
+        member.lose_disk()
+        yield
 
 
 @dataclass(frozen=True)
@@ -165,3 +178,18 @@ def schedule(seed: int, members: Sequence[str], seconds: float, interval: float)
         length = interval * random.uniform(_SHORTEST, _LONGEST)
         planned.append(PlannedFault(number * interval, length, fault, member))
     return planned
+
+
+def with_deaths(planned: Sequence[PlannedFault], seed: int, interval: float) -> Sequence[PlannedFault]:
+    """Add a `DEATH` of the validator for each time that the `planned` faults go through all kinds.
+
+    It happens between two faults of miners, so that there is a follower, and takes no other fault's place.
+    """
+    random, kinds = Random(seed), len(LINK) + 2 * len(MACHINE)  # noqa: S311  (not a secret)
+    deaths = []
+    for first in range(0, len(planned), kinds):
+        pairs = pairwise(planned[first : first + kinds])
+        if gaps := [one.second for one, other in pairs if VALIDATOR not in (one.member, other.member)]:
+            second, length = random.choice(gaps) + _DEATH_AFTER * interval, random.uniform(_SHORTEST, _LONGEST)
+            deaths.append(PlannedFault(second, length * interval, DEATH, VALIDATOR))
+    return sorted([*planned, *deaths], key=lambda fault: fault.second)

@@ -1,13 +1,14 @@
-"""The programs of a federation on this machine: a validator, and a relay and a miner for each of its connections.
+"""The programs of a federation on this machine: validators, miners, and relays for the connections between them.
 
-Every second miner connects to the validator, the others wait for it. If there are at least three, the last one is a
-pair of processes that torchrun starts.
+Every second miner connects to the validators, the others wait for them. If there are at least three, the last one is
+a pair of processes that torchrun starts.
 """
 
 import os
 import resource
+import shutil
 import signal
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -18,22 +19,38 @@ from fedgpt2.chaos.settings import ChaosSettings
 from fedgpt2.config import Data, Wallet
 from fedgpt2.config.flags import flags_of
 from fedgpt2.identity.wallet import open_hotkey
+from fedgpt2.launch.local_etcd import start_etcd
 from fedgpt2.launch.local_miners import LOCAL, free_ports, miner_flags
 from fedgpt2.launch.process_group import ProcessGroup
+from fedgpt2.link.client import Address
 from fedgpt2.types import Hotkey
 
-__all__ = ["Federation", "Member", "Miner", "create_federation"]
+__all__ = ["VALIDATOR", "Federation", "Member", "Miner", "create_federation"]
 
+VALIDATOR = "validator"
+"""In a schedule, the name of the validator that leads at the time of a fault."""
+
+_DYING_SECONDS = 10.0
+_HOST = "127.0.0.1"
 _READY = ("looking for miners", "listening on", "uses this miner with")  # printed by a program that has started
 
 
 class Member:
-    """The validator or a miner: a program that can be started again and again."""
+    """A validator or a miner: a program that can be started again and again."""
 
-    def __init__(self, processes: ProcessGroup, folder: Path, name: str, flags: Sequence[str], port: int = 0) -> None:
+    def __init__(
+        self,
+        processes: ProcessGroup,
+        folder: Path,
+        name: str,
+        flags: Sequence[str],
+        port: int = 0,
+        run_dir: Path | None = None,
+    ) -> None:
         """`flags`: command and flags of `fedgpt2`; `port`: if not 0, torchrun uses it to start two such processes."""
         self.name = name
         self.flags = [*flags]
+        self.run_dir = run_dir or folder
         self.held = False  # whether a fault keeps the program from working
         self.start_seconds: list[float] = []  # CPU time of each start
         self.numbers = machine.shared_numbers(folder / f"{name}.machine")
@@ -88,6 +105,11 @@ class Member:
             with suppress(ProcessLookupError):
                 os.kill(pid, number)
 
+    def lose_disk(self) -> None:
+        """Delete the run directory of a program that was killed."""
+        self._processes.wait(self._process, _DYING_SECONDS)
+        shutil.rmtree(self.run_dir)
+
     def fill_disk(self) -> None:
         """Let every write to a file fail, as on a full disk, until the program ends."""
         for pid in self._pids():
@@ -111,63 +133,96 @@ class Member:
 
 @dataclass(frozen=True)
 class Miner:
-    """A miner, and the relay between it and the validator."""
+    """A miner, and the relays between it and the validators."""
 
     member: Member
     hotkey: Hotkey
-    relay: Relay
-    connects: bool  # whether the miner connects to the validator
+    relays: Sequence[Relay]  # one for each validator if the miner connects to them, else one for all
+    connects: bool
 
     @property
     def axon(self) -> str:
-        """What `--axons` of the validator says for this miner."""
-        return self.hotkey if self.connects else str(self.relay.port)
+        """What `--axons` of a validator says for this miner."""
+        return self.hotkey if self.connects else str(self.relays[0].port)
 
 
 @dataclass(frozen=True)
 class Federation:
-    """A validator and its miners."""
+    """The validators and their miners."""
 
-    validator: Member
+    validators: Sequence[Member]
     miners: Sequence[Miner]
+    addresses: Sequence[Address]  # at which the validators say who leads; empty if there is only one
 
     @property
     def members(self) -> Sequence[Member]:
-        """All programs, the validator first."""
-        return [self.validator, *(miner.member for miner in self.miners)]
+        """All programs, the validators first."""
+        return [*self.validators, *(miner.member for miner in self.miners)]
 
     async def open_relays(self) -> None:
         """Let each relay listen; one before the port of a miner only while that miner listens, too."""
         for miner in self.miners:
-            await miner.relay.listen(miner.connects or miner.member.ready())
+            for relay in miner.relays:
+                await relay.listen(miner.connects or miner.member.ready())
 
 
 def create_federation(settings: ChaosSettings, folder: Path, processes: ProcessGroup) -> Federation:
-    """Create the wallets and choose the ports; the caller starts the programs."""
-    port, torchrun, *ports = free_ports(2 + 2 * settings.miners)
-    own = _hotkey(folder, "validator", "default")
+    """Create the wallets and choose the ports; the caller starts the programs, except etcd.
 
-    def miner(number: int) -> Miner:
-        axon, relayed = ports[2 * number - 2 : 2 * number]
-        connects, pair = number % 2 == 0, number == settings.miners >= 3
-        flags = ["miner", *miner_flags(folder, number, axon), "--run.threads", "1"]
-        if connects:
-            flags += ["--validator", f"{own}@127.0.0.1:{relayed}"]
-        member = Member(processes, folder, f"miner-{number}", flags, torchrun if pair else 0)
-        relay = Relay(relayed, port if connects else axon, miner_connects=connects)
-        return Miner(member, _hotkey(folder, "miners", f"M{number}"), relay, connects)
+    Raises SetupError if there are followers, but no etcd.
+    """
+    count = 1 + settings.followers
+    ports = iter(free_ports(3 + 3 * count + (1 + count) * settings.miners))
+    names = [f"{VALIDATOR}-{number}" for number in range(1, count + 1)] if settings.followers else [VALIDATOR]
+    hotkeys = [_hotkey(folder, name, "default") for name in names]
+    reverse = {hotkey: next(ports) for hotkey in hotkeys}
+    miners = [_miner(settings, folder, processes, number, reverse, ports) for number in range(1, settings.miners + 1)]
+    addresses = [Address(_HOST, next(ports), hotkey) for hotkey in hotkeys if settings.followers]
+    flags = [*_validator_flags(settings, folder), "--axons", *(miner.axon for miner in miners)]
+    if addresses:
+        etcd = start_etcd(processes, folder / "etcd", (next(ports), next(ports)))
+        flags += ["--takeover.validators", *(f"{address.hotkey}@{address}" for address in addresses)]
+        flags += ["--takeover.etcd", etcd, "--takeover.lease", str(settings.lease), "--followers.host", _HOST]
+    validators = []
+    for name, port in zip(names, reverse.values(), strict=True):
+        run_dir = folder / name if addresses else folder
+        own = ["--wallet.name", name, "--validator.port", str(port), "--run.dir", str(run_dir)]
+        own += ["--followers.port", str(next(ports))] if addresses else []
+        validators.append(Member(processes, folder, name, [*flags, *own], run_dir=run_dir))
+    return Federation(validators, miners, addresses)
 
-    miners = [miner(number) for number in range(1, settings.miners + 1)]
-    flags = ["validator", *LOCAL, "--wallet.path", str(folder / "wallets"), "--wallet.name", "validator"]
-    flags += ["--validator.port", str(port), "--validator.host", "127.0.0.1", "--dashboard.port", "0"]
-    flags += ["--run.dir", str(folder), "--run.seed", str(settings.seed), "--run.threads", "1"]
+
+def _miner(
+    settings: ChaosSettings,
+    folder: Path,
+    processes: ProcessGroup,
+    number: int,
+    validators: Mapping[Hotkey, int],
+    ports: Iterator[int],
+) -> Miner:
+    """`validators`: their ports for miners that connect themselves; `ports`: free ones."""
+    axon, connects, pair = next(ports), number % 2 == 0, number == settings.miners >= 3
+    flags = ["miner", *miner_flags(folder, number, axon), "--run.threads", "1"]
+    targets = [*validators.values()] if connects else [axon]
+    relays = [Relay(next(ports), target, miner_connects=connects) for target in targets]
+    if connects:
+        called = (f"{hotkey}@{_HOST}:{relay.port}" for hotkey, relay in zip(validators, relays, strict=True))
+        flags += ["--validator", ",".join(called)]
+    member = Member(processes, folder, f"miner-{number}", flags, next(ports) if pair else 0)
+    member.numbers[machine.PACE] = settings.pace
+    return Miner(member, _hotkey(folder, "miners", f"M{number}"), relays, connects)
+
+
+def _validator_flags(settings: ChaosSettings, folder: Path) -> list[str]:
+    flags = ["validator", *LOCAL, "--wallet.path", str(folder / "wallets"), "--validator.host", _HOST]
+    flags += ["--dashboard.port", "0", "--run.seed", str(settings.seed), "--run.threads", "1"]
     flags += ["--optimizer.lr", "0.02"]  # with the default, later steps of `tiny` are often halved, which takes time
-    flags += ["--data.windows", "8", "--checkpoint.every", "1"]  # equal orders, and no round is taken back
+    flags += ["--checkpoint.every", "1"]  # no round is taken back
+    flags += ["--data.windows", "1", "--ranking.audits", "2"] if settings.pace else ["--data.windows", "8"]
     flags += ["--codec.profile", "lan", "--data.max_slots", str(max(Data().max_slots, settings.miners))]
     for flag in (*flags_of(settings.model, "model."), *flags_of(settings.round, "round.")):
         flags += [flag.name, flag.shown_default]
-    flags += ["--axons", *(miner.axon for miner in miners)]
-    return Federation(Member(processes, folder, "validator", flags), miners)
+    return flags
 
 
 def _hotkey(folder: Path, name: str, hotkey: str) -> Hotkey:

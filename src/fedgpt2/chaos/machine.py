@@ -1,26 +1,28 @@
 """`python -m fedgpt2.chaos.machine FILE COMMAND …`: run `fedgpt2 COMMAND …` with a bad clock and a slow disk.
 
-FILE holds two numbers, which `fedgpt2 chaos` changes while the program runs: by how many seconds the clock is ahead,
-and how many seconds longer it takes to flush a file to the disk.
+FILE holds three numbers. `fedgpt2 chaos` changes two while the program runs: by how many seconds the clock is ahead,
+and how many seconds longer it takes to flush a file to the disk. The third is a miner's least time for an order.
 """
 
 import mmap
 import os
 import runpy
 import sys
+import threading
 import time
 from pathlib import Path
+from typing import Any
 
 from fedgpt2.launch.process_group import end_with_parent
 
-__all__ = ["CLOCK", "DISK", "disturb", "shared_numbers"]
+__all__ = ["CLOCK", "DISK", "PACE", "disturb", "pace", "shared_numbers"]
 
-CLOCK, DISK = 0, 1  # places of the two numbers
-_BYTES = 16
+CLOCK, DISK, PACE = range(3)  # places of the numbers
+_BYTES = 24
 
 
 def shared_numbers(file: Path) -> "memoryview[float]":
-    """Return the two numbers in `file` as a writable view, which all processes share; a new file has zeros."""
+    """Return the numbers in `file` as a writable view, which all processes share; a new file has zeros."""
     with file.open("a+b") as opened:
         opened.truncate(_BYTES)
         return memoryview(mmap.mmap(opened.fileno(), _BYTES)).cast("d")
@@ -42,7 +44,24 @@ def disturb(numbers: "memoryview[float]") -> None:
         setattr(module, name, function)
 
 
+def pace(seconds: float) -> None:
+    """Let each computation of this miner take at least `seconds`, unless it is cancelled."""
+    from fedgpt2.miner.work import Trainer
+
+    compute = Trainer.compute
+
+    def paced(*arguments: Any) -> object:  # noqa: ANN401
+        end, result = time.monotonic() + seconds, compute(*arguments)
+        stop = next(each for each in arguments if isinstance(each, threading.Event))
+        stop.wait(end - time.monotonic())
+        return result
+
+    setattr(Trainer, "compute", paced)  # noqa: B010  (mypy refuses to assign to a method)
+
+
 if __name__ == "__main__":
     end_with_parent()  # torchrun does not end its processes when it is killed
-    disturb(shared_numbers(Path(sys.argv.pop(1))))
+    disturb(shared := shared_numbers(Path(sys.argv.pop(1))))
+    if shared[PACE]:
+        pace(shared[PACE])
     runpy.run_module("fedgpt2", run_name="__main__")

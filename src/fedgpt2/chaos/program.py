@@ -3,25 +3,30 @@
 import asyncio
 import sys
 import time
-from collections.abc import Awaitable, Callable, Sequence
-from contextlib import AbstractContextManager, closing, suppress
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import ExitStack, closing, contextmanager, suppress
+from dataclasses import replace
 from functools import partial
+from importlib.util import find_spec
 from itertools import pairwise
 from pathlib import Path
 
 from fedgpt2 import event_loop
-from fedgpt2.chaos.faults import LINK, MACHINE, PlannedFault, schedule
-from fedgpt2.chaos.federation import Federation, create_federation
+from fedgpt2.chaos.faults import DEATH, LINK, MACHINE, PlannedFault, death, schedule, with_deaths
+from fedgpt2.chaos.federation import VALIDATOR, Federation, create_federation
+from fedgpt2.chaos.leadership import Leadership, watch_leadership
 from fedgpt2.chaos.report import Fault, Observed, Period, make_report
 from fedgpt2.chaos.settings import ChaosSettings
 from fedgpt2.errors import SetupError
 from fedgpt2.event_loop import Stop
+from fedgpt2.launch.local_etcd import has_etcd
 from fedgpt2.launch.local_miners import new_folder
 from fedgpt2.launch.process_group import ProcessGroup
 from fedgpt2.ledger.ledger import Ledger
 from fedgpt2.ledger.receipt_file import read_receipts
 from fedgpt2.observe.json_lines import JsonLines
 from fedgpt2.observe.text import many
+from fedgpt2.settings import Auto
 
 __all__ = ["run"]
 
@@ -42,6 +47,9 @@ def run(settings: ChaosSettings) -> int:
     """Print each fault and a report; return 0, or 1 if a promise in the report was broken, or 130 if interrupted."""
     if sys.platform != "linux":
         raise SetupError("fedgpt2 chaos needs Linux, which can limit the files of a running program")
+    if isinstance(settings.followers, Auto) and not (has_etcd() and find_spec("etcd3gw")):
+        print("there is no follower: it needs the program etcd, and `pip install etcd3gw`", file=sys.stderr)
+        settings = replace(settings, followers=0)
     return event_loop.run(partial(_run, settings))
 
 
@@ -49,10 +57,14 @@ async def _run(settings: ChaosSettings, stop: Stop) -> int:
     folder = new_folder(settings.run_dir, "chaos")
     with ProcessGroup(folder / "logs") as processes:
         federation = create_federation(settings, folder, processes)
-        chaos = _Chaos(settings, folder, federation, stop)
-        if not await chaos.start():
-            return _INTERRUPTED
-        observed = await chaos.observe()
+        async with watch_leadership(federation, settings.lease) as leadership:
+            chaos = _Chaos(settings, folder, federation, leadership, stop)
+            if not await chaos.start():
+                return _INTERRUPTED
+            observed = await chaos.observe()
+    if leadership.leader.run_dir != folder:  # so that other commands find the run
+        for path in [*leadership.leader.run_dir.iterdir()]:
+            path.rename(folder / path.name)
     if stop.is_set() and not observed.faults:
         return _INTERRUPTED
     with closing(Ledger(folder / "ledger.sqlite", reading=True)) as ledger:
@@ -68,13 +80,18 @@ async def _run(settings: ChaosSettings, stop: Stop) -> int:
 class _Chaos:
     """Looks after the programs of a federation, measures its rounds, and causes faults."""
 
-    def __init__(self, settings: ChaosSettings, folder: Path, federation: Federation, stop: Stop) -> None:
+    def __init__(
+        self, settings: ChaosSettings, folder: Path, federation: Federation, leadership: Leadership, stop: Stop
+    ) -> None:
         self._settings = settings
         self._folder = folder
         self._federation = federation
+        self._leadership = leadership
         self._stop = stop
         self._rounds = 0  # committed so far
-        self._ran = 0.0  # seconds for which the validator ran
+        self._commit = 0.0  # when the last of them was committed
+        self._term = 0
+        self._ran = 0.0  # seconds for which a validator ran and led
         self._waited = 0.0  # those since the last commit, or since the validator was started again
         self._faults: list[Fault] = []
         self._late: list[str] = []
@@ -88,17 +105,20 @@ class _Chaos:
             print(value, flush=True)
 
     async def start(self) -> bool:
-        """Start the miners, then the validator, and wait for the first rounds; returns False if interrupted.
+        """Start the miners, then the validators, and wait for the first rounds; returns False if interrupted.
 
         Raises SetupError if a program ends, or if this takes too long.
         """
-        miners, validator = [miner.member for miner in self._federation.miners], self._federation.validator
-        self.say("notice", f"starting {many(len(miners), 'miner')} and a validator; they write to {self._folder}/logs")
+        miners, validators = [miner.member for miner in self._federation.miners], self._federation.validators
+        programs = f"{many(len(miners), 'miner')} and {many(len(validators), 'validator')}"
+        self.say("notice", f"starting {programs}; they write to {self._folder}/logs")
         for miner in miners:
             miner.start()
         await self._wait_for(lambda: all(miner.ready() for miner in miners))
-        validator.start()
-        await self._wait_for(lambda: self._rounds >= _FIRST_ROUNDS)
+        for validator in validators:
+            validator.start()
+        await self._wait_for(lambda: self._rounds >= _FIRST_ROUNDS and self._leadership.in_step())
+        self._late.clear()
         return not self._stop.is_set()
 
     async def _wait_for(self, started: Callable[[], bool]) -> None:
@@ -109,8 +129,10 @@ class _Chaos:
 
     async def observe(self) -> Observed:
         """Run without and with faults in turn, until the end or Ctrl-C; then run some last rounds without."""
-        seconds, members = 60.0 * self._settings.minutes, [member.name for member in self._federation.members]
-        planned = schedule(self._settings.seed, members, seconds, self._settings.interval)
+        settings, miners = self._settings, [miner.member.name for miner in self._federation.miners]
+        seconds, first_term = 60.0 * settings.minutes, self._term
+        planned = schedule(settings.seed, [VALIDATOR, *miners], seconds, settings.interval)
+        planned = with_deaths(planned, settings.seed, settings.interval) if settings.followers else planned
         parts = max(1, round(seconds / _PART_SECONDS))
         calm, disturbed = [], []
         for start, end in pairwise(seconds * part / parts for part in range(parts + 1)):
@@ -118,14 +140,15 @@ class _Chaos:
             disturbed.append(await self._period(self._disturb(planned, start, end)))
         self._check_time(self._rounds + 1)
         restarts = [spent for member in self._federation.members for spent in member.start_seconds[1:]]
+        takeovers = self._term - first_term if settings.followers else None
         last = await self._finish()
-        return Observed(calm, disturbed, last, self._faults, self._late, self._crashes, restarts)
+        return Observed(calm, disturbed, last, self._faults, self._late, self._crashes, restarts, takeovers)
 
     async def _period(self, work: Awaitable[None]) -> Period:
         """Await `work`; return the rounds committed meanwhile, with the time between the commits."""
-        first, before = self._rounds + 1, self._ran - self._waited
+        first, before, began = self._rounds + 1, self._ran - self._waited, self._commit
         await work
-        return Period(first, self._rounds, self._ran - self._waited - before)
+        return Period(first, self._rounds, self._ran - self._waited - before, self._commit - began)
 
     async def _disturb(self, planned: Sequence[PlannedFault], start: float, end: float) -> None:
         """Cause the faults from second `start` to `end` of the schedule, and wait until the run has recovered."""
@@ -142,6 +165,12 @@ class _Chaos:
     async def _cause(self, planned: PlannedFault, began: float) -> None:
         """Cause a fault at its time, unless interrupted before."""
         await self._pause(began + planned.second - time.monotonic())
+        end = time.monotonic() + _END_SECONDS
+        while planned.fault == DEATH and not self._leadership.in_step() and not self._stop.is_set():
+            if time.monotonic() > end:
+                self._late.append(f"no follower was in step {_END_SECONDS:g} s after second {planned.second:.0f}")
+                return
+            await self._pause(_TICK)
         if self._stop.is_set():
             return
         self.say("fault", planned)
@@ -151,12 +180,17 @@ class _Chaos:
         # one round may wait for its commit, while the next one has begun
         self._faults.append(Fault(planned, Period(first, self._rounds + 2, planned.seconds)))
 
-    def _fault(self, planned: PlannedFault) -> AbstractContextManager[None]:
-        if planned.fault in LINK:
-            relays = {miner.member.name: miner.relay for miner in self._federation.miners}
-            return LINK[planned.fault](relays[planned.member])
-        members = {member.name: member for member in self._federation.members}
-        return MACHINE[planned.fault](members[planned.member])
+    @contextmanager
+    def _fault(self, planned: PlannedFault) -> Iterator[None]:
+        miner = next((each for each in self._federation.miners if each.member.name == planned.member), None)
+        with ExitStack() as stack:
+            if miner and planned.fault in LINK:
+                for relay in miner.relays:
+                    stack.enter_context(LINK[planned.fault](relay))
+            else:
+                fault = death if planned.fault == DEATH else MACHINE[planned.fault]
+                stack.enter_context(fault(miner.member if miner else self._leadership.leader))
+            yield
 
     async def _pause(self, seconds: float) -> None:
         """Wait; end early if interrupted."""
@@ -165,12 +199,13 @@ class _Chaos:
                 await self._stop.wait()
 
     async def _finish(self) -> Period:
-        """Continue the run for some rounds, each with all miners."""
-        validator, miners = self._federation.validator, len(self._federation.miners)
-        validator.held = True  # it ends by itself
-        validator.interrupt()
-        await self._follow(_END_SECONDS, validator.ended)
-        first = self._committed() + 1
+        """Continue the run for some rounds, each with all miners, and with the leader alone."""
+        validator, miners = self._leadership.leader, len(self._federation.miners)
+        for each in sorted(self._federation.validators, key=lambda each: each is validator):  # so none takes over
+            each.held = True  # it ends by itself
+            each.interrupt()
+            await self._follow(_END_SECONDS, each.ended)
+        first = self._leadership.committed() + 1
         last = first + _LAST_ROUNDS - 1
         validator.flags += ["--rounds", str(last), "--round.min_miners", str(miners), "--round.quorum", "1"]
         validator.start()
@@ -199,23 +234,18 @@ class _Chaos:
                     self._crashes.append(crash)
                 member.start()
         await self._federation.open_relays()
-        validator = self._federation.validator
-        if not validator.ready():
-            self._waited = 0.0  # when it has started again, it repeats the round
+        validator, term = self._leadership.look()
+        if term != self._term or not validator.ready():
+            self._term, self._waited = term, 0.0  # the round is repeated
             return
         if not validator.held:
             self._ran += passed
             self._waited += passed
-        if (rounds := self._committed()) > self._rounds:
+        if (rounds := self._leadership.committed()) > self._rounds:
             self._check_time(rounds)
-            self._rounds, self._waited = rounds, 0.0
+            self._rounds, self._waited, self._commit = rounds, 0.0, time.monotonic()
 
     def _check_time(self, number: int) -> None:
         """Note a round that takes too long."""
         if self._waited > self._settings.round.deadline + _LATE:
             self._late.append(f"round {number}: {self._waited:.1f} s")
-
-    def _committed(self) -> int:
-        """Return the number of the last committed round."""
-        with closing(Ledger(self._folder / "ledger.sqlite", reading=True)) as ledger:
-            return ledger.last_round()

@@ -1,5 +1,6 @@
 """What a federation must keep during faults, checked by the records of its rounds and its miners' receipts."""
 
+import math
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
@@ -23,6 +24,7 @@ class Period:
     first: int
     last: int
     seconds: float
+    whole: float = 0.0  # seconds, including those in which no validator ran
 
     def __contains__(self, number: int) -> bool:
         return self.first <= number <= self.last
@@ -47,6 +49,7 @@ class Observed:
     late: Sequence[str]  # rounds that took too long
     crashes: Sequence[str]  # programs that ended though no fault had hit their machine
     restarts: Sequence[float]  # CPU seconds of each
+    takeovers: int | None = None  # None: there was no follower
 
 
 @dataclass(frozen=True)
@@ -66,11 +69,14 @@ class Promise:
 class Report:
     """The result of a run."""
 
+    share: float  # of the fault-free tokens that were admitted over the whole time, downtime included
+    seconds: float  # the whole time in which faults happened
+    takeovers: int
     faults: int
     rounds: int  # committed while faults happened
     rounds_lost: int  # of these, rounds without an optimizer step, because too few contributions were admitted
     tokens: int  # admitted while faults happened
-    tokens_without_faults: int  # that would have been admitted in the same time
+    tokens_without_faults: int  # expected while a validator ran, less the time of restarts
     validator_seconds: float  # for which the validator ran while faults happened
     restarts: int
     restart_seconds: float  # CPU time of the restarts
@@ -80,9 +86,11 @@ class Report:
     def __str__(self) -> str:
         return "\n".join(
             [
-                f"{many(self.faults, 'fault')}; the validator ran for {self.validator_seconds:.0f} s meanwhile",
+                f"{self.share:.1%} as many tokens as without faults over the whole time, {self.seconds:.0f} s",
+                f"{many(self.faults, 'fault')}, {many(self.takeovers, 'takeover')}; "
+                f"a validator led for {self.validator_seconds:.0f} s meanwhile",
                 f"{many(self.rounds, 'round')}, {self.rounds_lost} of them without a step for lack of contributions",
-                f"{self.tokens:,} tokens admitted; without faults: {self.tokens_without_faults:,}",
+                f"{self.tokens:,} tokens admitted; without faults in that time: {self.tokens_without_faults:,}",
                 f"{many(self.restarts, 'restart')} took {self.restart_seconds:.0f} s of CPU time",
                 *map(str, self.promises),
             ]
@@ -98,7 +106,7 @@ def make_report(
     seconds = _seconds(disturbed) - restart_seconds / usable_cores()
     tokens, expected = _tokens(disturbed, records), _tokens(calm, records) * seconds / max(_seconds(calm), 1.0)
     share = tokens / expected if expected > 0 else 0.0
-    promises = (
+    promises = [
         Promise(
             f"at least {_LEAST_SHARE:.0%} as many tokens were admitted as without faults",
             [f"{share:.1%}"] if share < _LEAST_SHARE else [],
@@ -108,9 +116,16 @@ def make_report(
         Promise("no miner was blamed for its link or for the validator", [*_blamed(observed, records, miners)]),
         Promise("at the end, all miners had the weights of the validator", [*_behind(observed, records, miners)]),
         Promise("no program ended by itself", observed.crashes),
-    )
+    ]
+    whole = _rate(disturbed, records) / (_rate(calm, records) or math.inf)
+    if observed.takeovers is not None:
+        kept = f"over the whole time, at least {_LEAST_SHARE:.0%} as many tokens were admitted as without faults"
+        promises.append(Promise(kept, [f"{whole:.1%}"] if whole < _LEAST_SHARE else []))
     reasons = [record.reason for record in records if any(record.round in period for period in disturbed)]
     return Report(
+        share=round(whole, 4),
+        seconds=round(sum(period.whole for period in disturbed), 1),
+        takeovers=observed.takeovers or 0,
         faults=len(observed.faults),
         rounds=len(reasons),
         rounds_lost=reasons.count("too_few"),
@@ -126,6 +141,11 @@ def make_report(
 
 def _seconds(periods: Sequence[Period]) -> float:
     return sum(period.seconds for period in periods)
+
+
+def _rate(periods: Sequence[Period], records: Sequence[RoundRecord]) -> float:
+    """Return the admitted tokens per second of the whole time."""
+    return _tokens(periods, records) / max(sum(period.whole for period in periods), 1.0)
 
 
 def _tokens(periods: Sequence[Period], records: Sequence[RoundRecord]) -> int:

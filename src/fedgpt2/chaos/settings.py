@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 
 from fedgpt2.config import ModelSize, Round
-from fedgpt2.settings import LARGEST_SEED, setting
+from fedgpt2.settings import LARGEST_SEED, auto, setting
 
 __all__ = ["ChaosSettings"]
 
@@ -13,8 +13,19 @@ class ChaosSettings:
     """Settings of `fedgpt2 chaos`."""
 
     miners: int = setting(5, "number of miners; the last one has two processes", common=True, least=1)
+    followers: int = setting(
+        auto(1), "number of validators that can take over; auto: 1 if etcd is installed", common=True, least=0, most=4
+    )
     minutes: float = setting(5.0, "how many minutes faults happen", common=True, least=0.1)
     interval: float = setting(25.0, "seconds from one fault to the next", common=True, least=1)
+    pace: float = setting(
+        0.0,
+        "seconds that each miner takes for an order, as on a machine of its own; 0: no waiting",
+        common=True,
+        note="To save CPU time, orders then have one window, not eight, and two miners a round are audited.",
+        least=0,
+    )
+    lease: int = setting(2, "the validators' --takeover.lease, in seconds", least=2)
     seed: int = setting(1, "seed of the run; also decides which faults happen", common=True, least=0, most=LARGEST_SEED)
     run_dir: str = setting("", "run directory to create; empty: runs/chaos-DATE-TIME", common=True, flag="run.dir")
     json: bool = setting(False, "print JSON instead of lines", common=True)

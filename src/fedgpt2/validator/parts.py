@@ -26,6 +26,7 @@ from fedgpt2.validator.training import Training
 __all__ = ["build_context", "check_names", "check_sequence", "most_miners", "run_end", "run_start"]
 
 _SMALL_PAGES = 2000  # for texts of up to so many pages, simple models are fitted at the start, which takes about 1 s
+_LAST_FITTED: dict[tuple[str, bytes], tuple[float, float]] = {}  # their losses, by manifest and held-out windows
 
 
 def check_names(config: ValidatorConfig) -> None:
@@ -74,7 +75,7 @@ def build_context(
 
 def run_start(ctx: RunContext, axons: Sequence[str], done: int) -> RunStart:
     """Return the data for observers at the start; `done`: last finished round. Blocking: it may fit simple models."""
-    small = _small(ctx.corpus.manifest)
+    unigram, bigram = _simple_losses(ctx) if _small(ctx.corpus.manifest) else (None, None)
     return RunStart(
         run_dir=str(ctx.directory.path),
         model=ctx.config.model.preset,
@@ -86,10 +87,20 @@ def run_start(ctx: RunContext, axons: Sequence[str], done: int) -> RunStart:
         resumed_after=done,
         trained=ctx.workload.tokens,
         aggregation=ctx.config.aggregation.rule,
-        unigram_loss=ctx.corpus.unigram(ctx.report) if small else None,
-        bigram_loss=ctx.corpus.bigram(ctx.report) if small else None,
+        unigram_loss=unigram,
+        bigram_loss=bigram,
         text_tokens=ctx.corpus.training_tokens(),
     )
+
+
+def _simple_losses(ctx: RunContext) -> tuple[float, float]:
+    """Return the held-out losses of a unigram and a bigram model. They are kept, so that no takeover waits for them."""
+    key = ctx.corpus.manifest.digest(), ctx.report.tobytes()
+    if (losses := _LAST_FITTED.get(key)) is None:
+        losses = ctx.corpus.unigram(ctx.report), ctx.corpus.bigram(ctx.report)
+        _LAST_FITTED.clear()
+        _LAST_FITTED[key] = losses
+    return losses
 
 
 def _small(manifest: Manifest) -> bool:

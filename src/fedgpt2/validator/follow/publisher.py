@@ -6,6 +6,7 @@ receipt. Rounds wait only for a follower that may take over (`keep_pace`).
 
 import asyncio
 import logging
+import math
 import shutil
 import time
 from collections import deque
@@ -70,6 +71,11 @@ class _Follower:
     has: int | None = None  # the last round in its ledger; None while it joins
     asked: int = -_ASKING_ROUNDS  # the round in which it last asked for a checkpoint
     knows_end: bool = False
+    slack: float = math.inf  # rounds by which it may lag before the leader waits, if it is a successor
+
+    def lag(self, last: int) -> int:
+        """Return how many rounds up to `last` it lacks, not counting one that it has fetched and still checks."""
+        return last - min(self.needs - 1, (self.has or 0) + 1)
 
 
 class _Held(NamedTuple):
@@ -105,6 +111,7 @@ class Publisher:
         self._training = training
         self._notice = notice
         self._is_successor = is_successor
+        self._expected = len(orders.term.validators) > 1  # so that a successor that returns can join at once
         self._wait_seconds = config.followers.wait_seconds
         self._most_bytes = min(1e9 * config.followers.keep_gb, shutil.disk_usage(directory.path).free / 2)
         self._followers: dict[Hotkey, _Follower] = {}
@@ -126,20 +133,29 @@ class Publisher:
 
     def keep_answers(self, received: Sequence[OrderResult]) -> None:
         """Store the bodies of a round's contributions, before admission decodes them in place. Blocking."""
-        self._blobs = [] if self._connected() or self.last < self._started + _ALWAYS_KEPT else None
+        wanted = self._expected or self._connected() or self.last < self._started + _ALWAYS_KEPT
+        self._blobs = [] if wanted else None
         self._store(Blob(got.contribution.blob, got.header, got.data) for each in received if (got := each.received))
 
     async def keep_pace(self) -> None:
-        """Wait until a successor, if any follows, has the last round; so a takeover repeats at most the next one."""
+        """Wait until the fastest successor has fetched the last round, so that a takeover repeats only the next one.
 
-        def lagging() -> bool:
-            following = [each for hotkey, each in self._followers.items() if self._is_successor(hotkey)]
-            rounds = [each.has for each in following if each.has is not None and each in self._connected()]
-            return max(rounds, default=self.last) < self.last
+        One that has just joined may lag behind, but in each round by one less.
+        """
+        for each in self._successors():
+            each.slack = max(0, min(each.lag(self.last), each.slack - 1))
+
+        def ready() -> bool:
+            best = min(self._successors(), key=lambda each: (each.slack, each.lag(self.last)), default=None)
+            return best is None or best.lag(self.last) <= best.slack
 
         end = time.monotonic() + self._wait_seconds
-        while lagging() and time.monotonic() < end:
-            await self._until(lambda: not lagging(), _PACE_SECONDS)
+        while not ready() and time.monotonic() < end:
+            await self._until(ready, _PACE_SECONDS)
+
+    def _successors(self) -> list[_Follower]:
+        following = [each for each in self._connected() if each.has is not None]
+        return [each for hotkey, each in self._followers.items() if each in following and self._is_successor(hotkey)]
 
     def sign(self, now: RoundState, record: RoundRecord, delivered: Sequence[WorkId]) -> Signed:
         """Return the statement of a round that is about to be committed, and store its blobs. Blocking."""
@@ -275,6 +291,7 @@ class Publisher:
         """Return round `number`; if it is the next one, wait up to `seconds` for it."""
         follower = self._heard(hotkey)
         follower.needs = number
+        self._wake()
         await self._until(lambda: number != self.last + 1 or self._over, seconds)
         follower.knows_end = self._over and number >= self.last
         self._wake()
@@ -284,7 +301,7 @@ class Publisher:
     async def checkpoint(self, hotkey: Hotkey, least: int, seconds: float) -> Served:
         """Return the newest checkpoint, unless it is before round `least`; then wait up to `seconds` for another."""
         follower = self._heard(hotkey)
-        follower.has = None
+        follower.has, follower.slack = None, math.inf
 
         def usable() -> list[_Offered]:
             return [each for each in self._offered if each.checkpoint and each.number >= least]
