@@ -34,6 +34,7 @@ nav:
       - Plan a run: planning.md
       - Use GPUs: gpus.md
       - Run a subnet: subnet.md
+      - Follow a leader: followers.md
       - Let a follower take over: takeover.md
       - Deploy: deploy.md
       - Use it from Python: python.md
@@ -55,4 +56,5 @@ nav:
       - Failure reasons: reasons.md
       - Metrics: metrics.md
       - Protocol: protocol.md
+      - Protocol between validators: protocol-followers.md
       - Data scheme: data-scheme.md

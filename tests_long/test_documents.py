@@ -15,7 +15,7 @@ from fedgpt2.data.pages import Pool
 from fedgpt2.data.sample import SampleSource
 
 PAGES = ("../README", "run-a-validator", "run-a-miner", "simulation", "extend")
-COMPLETE = ("tutorial", "write-a-miner")  # pages whose commands have all their settings
+COMPLETE = ("tutorial", "write-a-miner", "followers")  # pages whose commands have all their settings
 SMALL = {  # settings that the commands of the guides leave out
     "FEDGPT2_DEVICE": "cpu",
     "FEDGPT2_DATA__SOURCE": "sample",
@@ -29,8 +29,8 @@ WORDS = {
     "203.0.113.5": "127.0.0.1",
     "theirs": "../validator/copy",
 }
-LOOPBACK = {"FEDGPT2_VALIDATOR__HOST": "127.0.0.1"}  # `train` would listen for other machines
-READY = ("listening on", ": connected", "looking for miners")  # printed by miners and validators that have started
+LOOPBACK = {f"FEDGPT2_{group}__HOST": "127.0.0.1" for group in ("VALIDATOR", "FOLLOWERS")}  # not for other machines
+READY = ("listening on", ": connected", "looking for")  # printed by miners and validators that have started
 ENOUGH = 100_000  # characters of text, as the tutorial says
 
 

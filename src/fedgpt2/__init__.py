@@ -12,6 +12,7 @@ from fedgpt2.version import __version__
 if TYPE_CHECKING:
     from fedgpt2.api.backup import backup
     from fedgpt2.api.evaluate import Evaluation, evaluate
+    from fedgpt2.api.evidence import Verdict, check_evidence
     from fedgpt2.api.export import Export, export
     from fedgpt2.api.miner import RunningMiner, run_miner, start_miner
     from fedgpt2.api.runs import StoredRun, open_run
@@ -31,8 +32,10 @@ __all__ = [
     "RunningMiner",
     "Score",
     "StoredRun",
+    "Verdict",
     "__version__",
     "backup",
+    "check_evidence",
     "evaluate",
     "export",
     "open_run",
@@ -60,6 +63,8 @@ _MODULES = {
     "export": "api.export",
     "Export": "api.export",
     "backup": "api.backup",
+    "check_evidence": "api.evidence",
+    "Verdict": "api.evidence",
     "Observer": "observe.observer",
     "FedGPT2Error": "errors",
 }

@@ -2,17 +2,15 @@
 
 import shutil
 
-from fedgpt2.config import Wallet
-from fedgpt2.identity.wallet import open_hotkey
+import pytest
+
+import fedgpt2
 
 from .federation import free_port
+from .followed import followed_run, hotkey_of, reported
 
 
-def hotkey_of(federation, name):
-    wallet = Wallet("validator", name, str(federation.wallets))
-    return open_hotkey(wallet, create=True, notice=print).ss58_address
-
-
+@pytest.mark.long
 def test_a_follower_ends_with_the_run_and_its_folder_leads_on(federation, miners):
     port, leading, following = free_port(), hotkey_of(federation, "default"), hotkey_of(federation, "follower")
     own = ["validator", "--wallet.name", "validator", "--wallet.hotkey", "follower", *federation.common()]
@@ -32,3 +30,22 @@ def test_a_follower_ends_with_the_run_and_its_folder_leads_on(federation, miners
     federation.start("successor", [*own, "--rounds", 5]).ended()
     last = federation.rows("copy")[-1]
     assert (last["round"], last["parent"], last["tokens"]) == (5, rows[-1]["model"], rows[-1]["tokens"])
+
+
+async def test_miners_and_the_other_follower_expose_a_leader(federation, miners, short_samples):
+    cheats = {"hidden_order": 1, "false_delay": 2, "two_records": 4}
+    flags = "--followers.wait_seconds", 1, "--aggregation.gate", "false", "--model.preset", "1x1x8x16"
+    told, deceived = await followed_run(federation, miners, cheats, *flags, followers=2, rounds=5)
+    for found in (told, deceived):
+        assert {(1, "left_out", False), (3, "left_out", False)} <= {each[:3] for each in reported(*found)}
+    assert "two_records" in {report.charge for followed, _ in (told, deceived) for report in followed.reports}
+    for folder in federation.folder.glob("follower*/evidence/*"):
+        assert fedgpt2.check_evidence(folder).result == ("proven" if "two_records" in folder.name else "suspected")
+
+
+@pytest.mark.long
+async def test_a_leader_in_bf16_with_more_threads_is_not_accused(federation, miners):
+    flags = "--run.threads", 2, "--codec.profile", "lan"
+    ((followed, seen),) = await followed_run(federation, miners, {"bf16": 0}, *flags, rounds=12)
+    assert (followed.reports, len(seen.records)) == ([], 12)
+    assert 0 < followed.closest < 1

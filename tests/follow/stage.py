@@ -62,6 +62,7 @@ class Seen(Observer):
 
     def __init__(self):
         self.records, self.lines, self._news = [], [], asyncio.Event()
+        self.when = {}  # line -> the last round that was done before it
 
     def round_done(self, record):
         self.records.append(record)
@@ -69,6 +70,7 @@ class Seen(Observer):
 
     def notice(self, line):
         self.lines.append(line)
+        self.when[line] = self.records[-1].round if self.records else 0
         self._news.set()
 
     async def until(self, holds):

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from fedgpt2.chain.neurons import Neuron
 from fedgpt2.config import Followers
 from fedgpt2.errors import CorpusError, RunDirectoryError, SetupError, UsageError
+from fedgpt2.ledger.receipt_file import compare, of_other_ledgers
 from fedgpt2.ranking.replay import differences, replay
 from fedgpt2.validator.follow.program import leader_of
 from fedgpt2.validator.follow.server import named_validators
@@ -23,7 +24,8 @@ WAN = {"optimizer.local_steps": 2, "codec.gradient": "top128", "codec.update": "
 KINDS = [
     pytest.param({"codec.gradient": "int4", "codec.update": "int4"}, id="lan"),
     pytest.param(WAN, id="wan", marks=LONG),
-    pytest.param({"codec.state": "int8", "optimizer.name": "adamw"}, id="int8"),
+    pytest.param({"codec.state": "int8", "optimizer.name": "adamw"}, id="int8", marks=LONG),
+    pytest.param({"codec.gradient": "sparse64", "codec.update": "sparse64"}, id="sparse", marks=LONG),
     pytest.param({"aggregation.gate": True, "optimizer.name": "muon_whitened"}, id="fp32", marks=LONG),
     pytest.param({"codec.state": "bf16", "codec.gradient": "bf16", "rounds": 9}, id="bf16", marks=LONG),
     pytest.param({"aggregation.rule": "nnm_median", "optimizer.name": "sgd"}, id="median", marks=LONG),
@@ -48,7 +50,9 @@ async def test_a_follower_that_joins_late_leads_on_from_the_same_state(tmp_path,
     assert own.effects.keys() == last.evidence.effects.keys()
     assert own.picks != last.evidence.picks
     with ledger_of(tmp_path / "b") as ledger:
-        ledger.verify(first.miners[0].receipts)
+        receipts = first.miners[0].receipts
+        ledger.verify(receipts)
+        assert (compare(ledger, receipts), of_other_ledgers(ledger, receipts)) == (0, len(receipts))
         assert not any(record.evidence.effects for record in list(ledger.records())[:2])
         assert not differences(list(ledger.records()), (record for _, record in replay(ledger.records())))
 

@@ -38,6 +38,7 @@ __all__ = [
     "DataSettings",
     "DemoSettings",
     "EvaluateSettings",
+    "EvidenceSettings",
     "ExportSettings",
     "KeySettings",
     "PrefetchSettings",
@@ -162,6 +163,16 @@ class EvaluateSettings:
     round: int = setting(0, "round of the run's checkpoint to use; 0: the best or newest", least=0)
     json: bool = setting(False, "print one JSON object", common=True)
     device: str = setting("cpu", _DEVICE_HELP, common=True)
+
+
+@dataclass(frozen=True)
+class EvidenceSettings:
+    """Settings of `fedgpt2 evidence`."""
+
+    device: str = setting("cpu", _DEVICE_HELP)
+    optimizer: str = setting("", "package.module:object of the run, if it may be imported", flag="optimizer.name")
+    rule: str = setting("", "package.module:object of the run, if it may be imported", flag="aggregation.rule")
+    json: bool = setting(False, "print one JSON object")
 
 
 @dataclass(frozen=True)
@@ -324,6 +335,13 @@ COMMANDS: Mapping[str, Command] = {
         "cli.stored:run_evaluate",
         "Measure a model's loss on held-out text, or its scores on tasks such as LAMBADA and HellaSwag.",
         "--model openai-community/gpt2 --data.source sample",
+    ),
+    "evidence": Command(
+        EvidenceSettings(),
+        "cli.evidence:run",
+        "Check a follower's evidence that a leader cheats; it needs neither the run nor a network.",
+        "runs/default/evidence/round-000012-wrong_step --json",
+        "FOLDER",
     ),
     "backup": Command(
         BackupSettings(),

@@ -13,7 +13,7 @@ from fedgpt2.api.runs import open_run, stored_ranking
 from fedgpt2.cli.commands import RankingSettings
 from fedgpt2.errors import RunDirectoryError, UsageError
 from fedgpt2.ledger.ledger import Ledger
-from fedgpt2.ledger.receipt_file import compare, read_receipts
+from fedgpt2.ledger.receipt_file import compare, of_other_ledgers, read_receipts
 from fedgpt2.ledger.receipts import ranked
 from fedgpt2.observe.text import many, short_key
 from fedgpt2.protocol.round_record import RoundRecord
@@ -47,7 +47,7 @@ def report(settings: RankingSettings, changes: Mapping[str, object]) -> tuple[st
     with closing(Ledger(run.folder / "ledger.sqlite", reading=True)) as ledger:
         receipts = read_receipts(settings.receipts, ledger.meta("run_id") or "") if settings.receipts else []
         ledger.verify(receipts, head=settings.head)
-        discarded = compare(ledger, receipts)
+        discarded, followed = compare(ledger, receipts), of_other_ledgers(ledger, receipts)
         if not ledger.last_round():
             raise RunDirectoryError(f"{run.path} holds no evidence: no round was ranked yet")
         again = _Again(ledger, changes)
@@ -59,6 +59,7 @@ def report(settings: RankingSettings, changes: Mapping[str, object]) -> tuple[st
     if receipts and not settings.json:
         text += f"\n\nThe ledger agrees with {many(len(receipts), 'receipt')} of this run."
         text += f" {discarded} of them are for rounds that were discarded and run again." if discarded else ""
+        text += f" {followed} quote another validator's ledger: their ratings were not compared." if followed else ""
     return text, not (replayed and replayed.differences and not changes)
 
 

@@ -24,6 +24,7 @@ from fedgpt2.types import Schema
 __all__ = [
     "CODECS",
     "STATE_AND_GRADIENT",
+    "AdaptiveCodec",
     "Codec",
     "DeviceCodec",
     "Entries",
@@ -153,6 +154,17 @@ class SparseCodec(Protocol):
         Raises ProtocolError if `data` is invalid.
         """
         ...
+
+
+@runtime_checkable
+class AdaptiveCodec(Protocol):
+    """A codec whose encoder searches for its levels, so that nearly equal values may get very different bodies.
+
+    A follower cannot check such a body by encoding its own values; it needs this method.
+    """
+
+    def nearest(self, schema: Schema, data: memoryview, values: Float32[Tensor, " d"]) -> None:
+        """Replace `values` by the nearest ones that the levels of `data` would round to what `data` holds."""
 
 
 class FixedLength(ABC):

@@ -111,6 +111,17 @@ class DeadZone(DeviceCodec):
         positions, values = _read(data, len(out), out.device)
         out.zero_().index_copy_(0, positions, values)
 
+    def nearest(self, schema: Schema, data: memoryview, values: Float32[Tensor, " d"]) -> None:
+        """See `AdaptiveCodec`."""
+        (ends, steps), (positions, sent) = _segments(data, len(values)), _read(data, len(values), values.device)
+        step, signs = _of_segments(steps, positions, ends).abs(), sent.sign()
+        bounds = torch.cat([_MAGNITUDES - _UP, torch.tensor([math.inf])]).to(values.device)  # where each level begins
+        levels = torch.bucketize(sent.abs() / step, bounds).clamp_(1, len(_MAGNITUDES))
+        sizes = (values.index_select(0, positions) * signs).clamp_(bounds[levels - 1] * step, bounds[levels] * step)
+        for part, least in zip(values.tensor_split(ends[:-1].tolist()), steps.abs() * (1 - _UP), strict=True):
+            part.clamp_(-float(least), float(least))
+        values.index_copy_(0, positions, sizes * signs)
+
     def _allowed(self, schema: Schema) -> int:
         return max(_LEAST_CODE, decoded_bytes(schema) // self.ratio)
 
@@ -223,17 +234,22 @@ def _written(
     return entries, bytearray(_COUNTS.pack(len(ends), gaps) + segments + code)
 
 
-def _read(data: memoryview, size: int, device: torch.device) -> Entries:
-    """Decode the data of a model with `size` parameters. Raises ProtocolError if it is invalid."""
-    count, split = _COUNTS.unpack_from(data)
-    start = _COUNTS.size + _SEGMENT * count
-    if not count or start > len(data):
+def _segments(data: memoryview, size: int) -> tuple[Int64[Tensor, " s"], Float32[Tensor, " s"]]:
+    """Return the ends and the steps of the segments. Raises ProtocolError if they are invalid."""
+    count, _ = _COUNTS.unpack_from(data)
+    if not count or _COUNTS.size + _SEGMENT * count > len(data):
         raise ProtocolError(f"{count} segments in {len(data)} bytes")
     ends = torch.from_numpy(np.frombuffer(data, "<u4", count, _COUNTS.size).astype(np.int64))
     steps = torch.from_numpy(np.frombuffer(data, "<f4", count, _COUNTS.size + 4 * count).astype(np.float32))
     if ends[-1] != size or (ends.diff() < 0).any():
         raise ProtocolError(f"the segments do not divide the {size} values")
-    symbols = torch.from_numpy(_inflated(data[start:])).to(device)
+    return ends, steps
+
+
+def _read(data: memoryview, size: int, device: torch.device) -> Entries:
+    """Decode the data of a model with `size` parameters. Raises ProtocolError if it is invalid."""
+    (ends, steps), (_, split) = _segments(data, size), _COUNTS.unpack_from(data)
+    symbols = torch.from_numpy(_inflated(data[_COUNTS.size + _SEGMENT * len(ends) :])).to(device)
     gaps, levels = symbols[:split], symbols[split:]
     sent = gaps != _SKIP
     positions = (gaps.long() + sent).cumsum(0).index_select(0, _nonzero(sent)) - 1

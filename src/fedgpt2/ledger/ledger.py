@@ -392,7 +392,7 @@ class Ledger:
         if broken:
             entry = f"entry {broken.seq} ({broken.kind} {broken.round})"
             raise RunDirectoryError(f"{self._path} was edited: {entry} does not follow from the hash chain")
-        heads = {each for (each,) in self._db.rows("SELECT head FROM entries")} | self.statements.heads()
+        heads = {each for (each,) in self._db.rows("SELECT head FROM entries")} | self.statements.foreign_heads()
         lacks = f"{self._path} was rewritten, or ends too early: it lacks the record whose head"
         if head and head not in heads:
             raise RunDirectoryError(f"{lacks} is {head}")

@@ -12,9 +12,10 @@ from fedgpt2.ledger.receipts import receipts_of
 from fedgpt2.protocol.messages import Envelope, Receipt, decode
 from fedgpt2.types import Hotkey
 
-__all__ = ["compare", "read_receipts"]
+__all__ = ["compare", "of_other_ledgers", "read_receipts"]
 
-_COMPARED = ("status", "tokens", "weight", "score", "rating")
+_OF_ROUND = ("status", "tokens", "weight")
+_OF_RANKING = ("score", "rating")  # each validator of a run has its own
 
 
 def read_receipts(file: str, run_id: str) -> list[Receipt]:
@@ -48,14 +49,22 @@ def compare(ledger: Ledger, receipts: Iterable[Receipt]) -> int:
     for receipt in receipts:
         by_round[receipt.round][receipt.work_id] = receipt
     discarded, heads = sum(map(len, by_round.values())), ledger.heads() if by_round else {}
+    others = ledger.statements.foreign_heads() if by_round else set()
     for record in ledger.records() if by_round else ():
         made = receipts_of(record, "", Hotkey(""), heads[record.round])
         for one, given in product(made, by_round[record.round].values()):
             if _same_order(given, one):
                 discarded -= 1
-                if any(getattr(given, name) != getattr(one, name) for name in _COMPARED):
+                own = given.ledger_head not in others
+                if any(getattr(given, name) != getattr(one, name) for name in (*_OF_ROUND, *_OF_RANKING * own)):
                     raise RunDirectoryError(f"the receipt for round {one.round} states another result than the ledger")
     return discarded
+
+
+def of_other_ledgers(ledger: Ledger, receipts: Iterable[Receipt]) -> int:
+    """Count the receipts whose head is not in this ledger's hash chain, but one that it has noted as a leader's."""
+    others = ledger.statements.foreign_heads()
+    return sum(receipt.ledger_head in others for receipt in receipts)
 
 
 def _same_order(given: Receipt, made: Receipt) -> bool:

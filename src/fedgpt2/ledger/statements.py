@@ -47,7 +47,8 @@ class Statements:
         """Return the highest term of any round."""
         return int(self._db.rows("SELECT coalesce(max(term), 0) FROM statements")[0][0])
 
-    def heads(self) -> set[str]:
-        """Return the heads of the leaders' ledgers after all rounds, discarded ones included."""
+    def foreign_heads(self) -> set[str]:
+        """Return the heads of other validators' ledgers after the rounds that they led, discarded ones included."""
+        query = "SELECT head FROM statements EXCEPT SELECT head FROM entries"
         exists = self._db.has_table("statements")  # a snapshot of an earlier version's ledger lacks it
-        return {head for (head,) in self._db.rows("SELECT head FROM statements")} if exists else set()
+        return {head for (head,) in self._db.rows(query)} if exists else set()

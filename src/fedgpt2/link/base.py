@@ -109,7 +109,6 @@ class Traffic:
     """Bytes transferred for one order, and its times, in seconds since `began` by the validator's clock."""
 
     began: float = field(default_factory=time.monotonic)  # when the orders of the round were sent
-    began_at: int = field(default_factory=time.time_ns)  # the same in nanoseconds since 1970
     bytes_down: int = 0  # bodies and messages to the miner
     bytes_up: int = 0  # from the miner
     queued: bool = False  # the order waits for its turn, because the miner works for another run

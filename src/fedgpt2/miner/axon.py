@@ -7,6 +7,7 @@
     PUT    /v1/blobs/{digest}           send a blob of the order: the manifest, a page of text, or weights
     GET    /v1/blobs/{digest}           get the blob that the answer names: the encoded gradient
     POST   /v1/receipts                 send a receipt: the result of the order after the round
+    GET    /v1/testimony/{leader}/{run}/{round}    for followers: what became of another validator's order
 
 Validators sign all other requests. Everything that can be checked in the headers is checked before the body is read.
 """
@@ -45,6 +46,7 @@ __all__ = ["Axon"]
 
 _REQUEST = re.compile(  # the only requests allowed; even one further parameter is refused
     r"GET /v1/info\?challenge=HEX64|(GET|DELETE) /v1/work/HEX64|GET /v1/work/HEX64\?wait=[0-9]{1,4}"
+    r"|GET /v1/testimony/[0-9A-Za-z]{1,64}/HEX64/[0-9]{1,15}"
     r"|(GET|PUT) /v1/blobs/HEX64|POST /v1/(work|receipts)".replace("HEX64", "[0-9a-f]{64}")
 )
 _MAX_WAIT = 60.0  # maximum seconds of one long poll
@@ -87,6 +89,7 @@ class Axon:
         route("PUT", "/v1/blobs/{digest}", self._put, expect_handler=hold_body)
         route("GET", "/v1/blobs/{digest}", self._get)
         route("POST", "/v1/receipts", self._receipt, expect_handler=hold_body)
+        route("GET", "/v1/testimony/{leader}/{run}/{round}", self._testify)
         return app
 
     async def _info(self, request: web.Request) -> web.Response:
@@ -126,12 +129,20 @@ class Axon:
             response = await send_blob(request, blob, progress_seconds=self._limits.progress_seconds)
             await flushed(request.transport, self._limits.progress_seconds)  # the next order overwrites the blob
         self._miner.end_turn(job)
+        self._miner.testimonies.sent(job.plan.work_id)
         return response
 
     async def _receipt(self, request: web.Request) -> web.Response:
         caller, envelope = await self._signed(request)
         await self._miner.receive_receipt(envelope, caller)
+        self._miner.testimonies.receipted(envelope)
         return empty_response()
+
+    async def _testify(self, request: web.Request) -> web.Response:
+        self._caller(request)
+        leader, run, number = (request.match_info[name] for name in ("leader", "run", "round"))
+        testimony = self._miner.testimonies.of(leader, run, int(number))
+        return message_response(self._signer.seal("testimony", testimony))
 
     async def _signed(self, request: web.Request) -> tuple[Hotkey, Envelope]:
         """Read a signed request; returns its authenticated caller and its message.
@@ -169,7 +180,9 @@ class Axon:
                 raise ProtocolError(f"no such request: {request.method} {request.raw_path[:100]}")
             return await handler(request)
         except PeerError as error:
-            if error.reason is not Reason.WRONG_MANIFEST:  # the job that failed has said so
+            # a job that failed has said so, and followers also ask about rounds in which this miner had no order
+            idle = error.reason is Reason.UNKNOWN_WORK and request.path.startswith("/v1/testimony")
+            if error.reason is not Reason.WRONG_MANIFEST and not idle:
                 self._log(request, error)
             return refusal_response(error)
         except web.HTTPException as error:

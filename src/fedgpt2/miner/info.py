@@ -33,6 +33,7 @@ class InfoWriter:
             "pages": self._miner.takes_pages,
             "schemes": SCHEMES,
             "terms": True,
+            "testimony": True,
         }
         readable = challenge.startswith(READS_EXT) or not self._other_form_due(connection)
         return Info(

@@ -21,6 +21,7 @@ from fedgpt2.miner.job import Job, JobResult, MinerContext
 from fedgpt2.miner.journal import OrderJournal
 from fedgpt2.miner.metrics import MinerMetrics
 from fedgpt2.miner.orders import Plan, check_order, largest_model
+from fedgpt2.miner.testimony import Testimonies
 from fedgpt2.miner.turns import Run, Turns
 from fedgpt2.miner.workspace import Workspace
 from fedgpt2.miner.workspaces import Workspaces
@@ -57,6 +58,7 @@ class Miner:
         """`say` prints a line for the operator; `only`: the one model size that the miner accepts, None for any."""
         self.failed: asyncio.Future[None] = asyncio.get_running_loop().create_future()  # error that ends the program
         self.turns = Turns()
+        self.testimonies = Testimonies()
         self._context = context
         self._journal = journal
         self._limits = limits
@@ -118,6 +120,7 @@ class Miner:
         """
         order, name = open_envelope(envelope, "order", Order, signer=caller), work_id(envelope.payload)
         plan = check_order(order, name, me=self.hotkey, limits=self._limits, memory=self._memory, only=self._only)
+        self.testimonies.ordered(envelope, order)
         end = time.monotonic() + (_WAIT_SECONDS if self.turns.waits(_run(order), time.monotonic()) else 0.0)
         while (job := await self._job_for(plan)) is None:
             await self._wait_for_turn(order, end, connection)
@@ -347,6 +350,7 @@ class Miner:
             self.fail(error)
             return
         self._metrics.count_result(task.result())
+        self.testimonies.answered(job.plan.work_id, task.result().envelope)
         if (made := task.result().contribution) is not None:
             self._say(
                 f"round {number}: answered in {made.seconds:.1f} s, {made.tokens} tokens, "

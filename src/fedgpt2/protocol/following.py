@@ -25,6 +25,7 @@ __all__ = [
     "RoundStatement",
     "RunStatement",
     "Served",
+    "Testimony",
     "decode_details",
     "statement_digest",
 ]
@@ -57,7 +58,7 @@ class RoundStatement(Message, frozen=True, kw_only=True):
     round: Natural
     sender: Word
     run: Hex64  # digest of the `RunStatement`
-    previous: Hex64 | None  # digest of the statement of the round before; None if that has none
+    previous: Hex64 | None  # digest of the statement of the round before; without one, of the checkpoint after it
     model: Hex64  # digest of the weights after the round
     ledger_head: Hex64  # as the round's receipts state it
     details: BlobRef  # a `RoundDetails`
@@ -85,7 +86,6 @@ class RoundDetails(Message, frozen=True, kw_only=True):
     weights: BlobRef | None  # after the step, or their update, as miners get them; None without a step
     precision: Literal["fp32", "bf16"]  # of the optimizer's Newton-Schulz iteration
     rule_seed: Annotated[str, Meta(pattern="^[0-9a-f]{16}\\Z")]  # of the aggregation rule's random draws
-    began: Annotated[int, Meta(ge=0)]  # nanoseconds since 1970 at which the orders left, by the leader's clock
     delivered: tuple[Hex64, ...] = ()  # orders of earlier rounds whose receipts the leader has delivered
 
 
@@ -132,6 +132,20 @@ class Served(Message, frozen=True, kw_only=True):
     statement: Envelope | None = None
     checkpoint: Envelope | None = None
     over: bool = False  # whether the run has ended with round `last`
+
+
+class Testimony(Message, frozen=True, kw_only=True):
+    """A miner's account of one order, for the followers of the validator that sent it."""
+
+    v: int = PROTOCOL_VERSION
+    run_id: Hex64
+    round: Natural
+    sender: Word
+    order: Envelope
+    answer: Envelope | None = None
+    seconds: float = 0.0  # from the arrival of the order until the answer was ready
+    sent: bool = False  # whether the validator has fetched the answer's body to its end
+    receipt: Envelope | None = None
 
 
 class Report(Message, frozen=True, kw_only=True):

@@ -251,6 +251,11 @@ class Info(Message, frozen=True, kw_only=True):
         """Whether the miner refuses a validator that another has replaced: `terms` of `ext`."""
         return _entry(self.ext, "terms") is True
 
+    @property
+    def testifies(self) -> bool:
+        """Whether the miner tells followers what became of an order: `testimony` of `ext`."""
+        return _entry(self.ext, "testimony") is True
+
     def reads_scheme(self, scheme: int) -> bool:
         """Whether the miner knows this version of the data scheme: `schemes` of `ext`, by default only 1."""
         listed = _entry(self.ext, "schemes")

@@ -107,7 +107,7 @@ class RunDirectory:
         if number < self.ledger.last_round():
             earlier = [name for at, name in self.ledger.checkpoints(None, self._there()) if at <= number]
             checkpoints.prune(self.checkpoints, earlier)  # first, as in `resume`
-            self.ledger.commit_resume(number, self.ledger.attempt())
+            self.ledger.commit_resume(number, self.ledger.attempt() + 1)
         self.ledger.set_meta({"attempt": str(self.ledger.attempt())})
         self.ledger.drop_plans()
         self.ledger.settle([WorkId(receipt.work_id) for receipt in self.ledger.waiting_receipts()])

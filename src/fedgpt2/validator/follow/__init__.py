@@ -4,5 +4,6 @@ publisher, server     the leader signs each round, keeps it for a while, and ser
 client, joining       a follower fetches the rounds, and brings its ledger to the leader's
 replay, tolerance     it repeats the step; the same code checks evidence
 follower, program     it audits, commits, and sets its own weights on the chain
-evidence              it reports a leader that cheats
+witnesses             it asks miners and other followers what the leader has told them
+reports, evidence     it reports a leader that cheats, and anyone can check that
 """

@@ -1,4 +1,4 @@
-"""The requests of a follower to its leader, and to other followers; `server` lists them."""
+"""The requests of a follower to its leader and to other followers, which `server` lists, and to miners."""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
@@ -9,7 +9,7 @@ from fedgpt2.event_loop import off_loop
 from fedgpt2.identity.signing import open_envelope
 from fedgpt2.link.blobs import Blob, Incoming
 from fedgpt2.link.client import AxonClient
-from fedgpt2.protocol.following import History, RunStatement, Served
+from fedgpt2.protocol.following import History, RunStatement, Served, Testimony
 from fedgpt2.protocol.messages import MANIFEST_CODEC, BlobRef, Envelope, decode
 from fedgpt2.validator.admission import Lease
 from fedgpt2.validator.follow.blob_folder import BlobFolder
@@ -29,7 +29,7 @@ class OutOfStepError(Exception):
 
 
 class ValidatorClient(AxonClient):
-    """Sends signed requests to the `--followers.port` of one validator. Every method raises PeerError."""
+    """Sends signed requests to a validator's `--followers.port`, or to a miner. Every method raises PeerError."""
 
     async def get(self, target: str, seconds: int = 0) -> bytes:
         """Return the response to a GET; `seconds`: how long the other side may wait before it responds."""
@@ -38,6 +38,11 @@ class ValidatorClient(AxonClient):
     async def statement(self, number: int) -> Envelope | None:
         """Return the statement that the validator has of round `number`, or of its last round if that is earlier."""
         return decode(await self.get(f"/v1/statements/{number}"), Served).statement
+
+    async def testimony(self, leader: str, run_id: str, number: int) -> tuple[Envelope, Testimony]:
+        """Return a miner's account of its order of round `number`."""
+        envelope = decode(await self.get(f"/v1/testimony/{leader}/{run_id}/{number}"), Envelope)
+        return envelope, open_envelope(envelope, "testimony", Testimony, signer=self.receiver)
 
 
 class Leader:

@@ -15,7 +15,7 @@ from fedgpt2.ledger.statements import Signed
 from fedgpt2.model.hardware import trim_heap_if_due
 from fedgpt2.observe.observer import Observer
 from fedgpt2.plan.schedule import Position
-from fedgpt2.protocol.following import RunStatement
+from fedgpt2.protocol.following import RunStatement, statement_digest
 from fedgpt2.protocol.messages import Envelope
 from fedgpt2.protocol.round_record import RoundRecord
 from fedgpt2.types import WorkId
@@ -76,7 +76,8 @@ class Follower:
         if (start := await self._join()) is None:
             return
         queue: asyncio.Queue[Fetched] = asyncio.Queue()
-        rounds = self._fetcher.rounds(start.statement.round, start.statement.statement, queue)
+        previous = start.statement.statement or statement_digest(start.envelope)
+        rounds = self._fetcher.rounds(start.statement.round, previous, queue)
         fetching = asyncio.create_task(self._asked(rounds))
         trail = Trail(start.envelope, start.statement)
         try:
@@ -144,15 +145,15 @@ class Follower:
         try:
             findings = await now.work("step", self._repeat, now, signed)
         except InvalidRoundError as error:
-            await self._report(number, [Finding("wrong_step", printable(str(error)))], trail)
+            await self._report(signed, [Finding("wrong_step", printable(str(error)))], trail)
             self._least = number
             raise OutOfStepError(f"its round {number} cannot be repeated") from error
-        await self._report(number, findings, trail)
+        await self._report(signed, findings, trail)
         evidence = await now.work("rank", measure_round, ctx, now)
         if signed.record.applied:
             await now.work("rank", ctx.training.recent.add, ctx.training.aggregate)
         if fetched.checkpoint:
-            trail = await self._checkpoint(fetched.checkpoint, trail)
+            trail = await self._checkpoint(signed, fetched.checkpoint, trail)
         val_loss, sample = await evaluate_round(ctx, now)
         own = msgspec.structs.replace(signed.record, evidence=evidence, val_loss=val_loss, sample=sample)
         record = await now.work("checkpoint", self._commit, own, signed, newest=newest)
@@ -169,8 +170,6 @@ class Follower:
         ctx, record, training = self.ctx, signed.record, self.ctx.training
         try:
             now.results, findings = self.replay.admit(signed)
-            if not now.admitted:
-                raise InvalidRoundError("no contribution is admitted")
             now.seed = RoundSeed(ctx.directory.key, record.round, tuple(each.digest for each in now.admitted))
             now.position = Position(record.round, ctx.workload.tokens, sum(each.issued.tokens for each in now.admitted))
             own = self._weigh(now, record)
@@ -197,13 +196,13 @@ class Follower:
         weigh = partial(aggregate, out=self.replay.spare.flat, trust=trust, texts=texts)
         return weigh(rule, now.admitted, ctx.training.history, now.seed)
 
-    async def _checkpoint(self, checkpoint: SignedCheckpoint, trail: Trail) -> Trail:
+    async def _checkpoint(self, signed: SignedRound, checkpoint: SignedCheckpoint, trail: Trail) -> Trail:
         """Compare the state with the leader's and go on from that; returns the trail that begins there."""
         stated = checkpoint.statement
         with suppress(PeerError):  # `_load` raises it again
             findings = await off_loop(list, self.replay.compare(stated))
             trail.add(checkpoint.envelope, list(blobs_of(stated)))
-            await self._report(stated.round, findings, trail)
+            await self._report(signed, findings, trail)
         await self._load(checkpoint)
         return Trail(checkpoint.envelope, stated)
 
@@ -216,12 +215,13 @@ class Follower:
         stated = Signed(statement.term, statement.ledger_head, signed.envelope)
         return commit_followed(ctx, record, stated, checkpoint, delivered)
 
-    async def _report(self, number: int, findings: Sequence[Finding], trail: Trail) -> None:
+    async def _report(self, signed: SignedRound, findings: Sequence[Finding], trail: Trail) -> None:
+        number = signed.record.round
         for finding in findings:
             if finding.proof and trail.messages:
                 await self._reporter.report(number, finding, [self._run, *trail.messages], trail.blobs)
             else:
-                await self._reporter.report(number, finding._replace(proof=False), [self._run, *trail.messages[-1:]])
+                await self._reporter.report(number, finding._replace(proof=False), [signed.envelope])
 
 
 async def _next(queue: asyncio.Queue[Fetched], fetching: asyncio.Task[None]) -> Fetched | None:

@@ -9,6 +9,7 @@ from dataclasses import dataclass, field, replace
 import aiohttp
 import torch
 
+from fedgpt2.chain.neurons import Neuron
 from fedgpt2.chain.subnet import Subnet, poll
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.data.corpus import Corpus
@@ -34,7 +35,7 @@ from fedgpt2.validator.follow.server import FollowerPort, named_validators
 from fedgpt2.validator.follow.shared_settings import settings_for
 from fedgpt2.validator.follow.witnesses import Witnesses
 from fedgpt2.validator.parts import build_context, check_names, check_sequence, most_miners, run_end, run_start
-from fedgpt2.validator.payment import PayWeights
+from fedgpt2.validator.payment import PayWeights, miners_on
 from fedgpt2.validator.requirements import check_machine
 from fedgpt2.validator.run_directory import open_run_directory
 from fedgpt2.validator.training import Training
@@ -86,9 +87,12 @@ async def follow(
     """
     if address.hotkey == signer.hotkey:
         raise UsageError("--follow names this validator's own hotkey; choose another with --wallet.hotkey")
+    miners = [each for each in map(parse, config.axons.addresses) if listener or not each.connects_itself]
+    if not miners and subnet is None:
+        observer.notice("name the miners with --axons, so that they can say if the leader leaves them out")
     async with open_session(config.limits, listener) as session:
         leader = Leader(ValidatorClient(session, signer, address, config.limits), signer.hotkey, observer.notice)
-        program = _Program(Followed(config), leader, signer, device, stop, observer, session, subnet, port)
+        program = _Program(Followed(config), leader, signer, device, stop, observer, session, subnet, port, miners)
         observer.waiting(f"looking for the leader at {address}")
         with suppress(Stopped):
             while not program.result.over:
@@ -109,6 +113,7 @@ class _Program:
     session: aiohttp.ClientSession
     subnet: Subnet | None
     port: FollowerPort | None
+    miners: Sequence[Address]  # of `--axons`
 
     async def follow_run(self, own: ValidatorConfig) -> None:
         """Follow until the run is over or the leader's settings change. Raises Stopped."""
@@ -119,13 +124,14 @@ class _Program:
             corpus = await until_stopped(self.stop, self._text(config, run[1]))
             stack.push_async_callback(off_loop, corpus.close)
             ctx = await stack.enter_async_context(self._opened(config, corpus, run[1]))
-            folder, ledger = BlobFolder(ctx.directory.path / "followed"), ctx.directory.ledger
+            folder = BlobFolder(ctx.directory.path / "followed")
             await off_loop(folder.clear)
             stack.push_async_callback(off_loop, shutil.rmtree, folder.path, ignore_errors=True)
             reporter = Reporter(ctx.directory.path, run[1], self.signer, folder, self.observer.announce)
-            witnesses = Witnesses(self.leader.hotkey, ledger, self._peers(config), reporter)
+            witnesses = Witnesses(ctx, self.leader.hotkey, self._client, self._peers(config), reporter)
+            witnesses.know(self.miners)
             follower = Follower(ctx, self.leader, run, folder, reporter, witnesses, self.observer)
-            beside_rounds = [follower.progress.keep_telling(), witnesses.keep_asking(), *self._paying(ctx)]
+            beside_rounds = [follower.progress.keep_telling(), witnesses.watch(), *self._on_subnet(ctx, witnesses)]
             try:
                 await _with(beside_rounds, self._keep_following(follower, run))
             finally:
@@ -209,16 +215,24 @@ class _Program:
         if self.port:
             self.port.ledger = ledger
 
-    def _peers(self, config: ValidatorConfig) -> list[ValidatorClient]:
+    def _peers(self, config: ValidatorConfig) -> list[Address]:
         others = (each for each in named_validators(config.followers) if each.host)
-        chosen = (each for each in others if each.hotkey not in (self.leader.hotkey, self.signer.hotkey))
-        return [ValidatorClient(self.session, self.signer, address, config.limits) for address in chosen]
+        return [each for each in others if each.hotkey not in (self.leader.hotkey, self.signer.hotkey)]
 
-    def _paying(self, ctx: RunContext) -> list[Coroutine[None, None, None]]:
+    def _client(self, address: Address) -> ValidatorClient:
+        return ValidatorClient(self.session, self.signer, address, self.result.config.limits)
+
+    def _on_subnet(self, ctx: RunContext, witnesses: Witnesses) -> list[Coroutine[None, None, None]]:
+        """Return the work of finding the miners and setting the weights; none without a subnet."""
         if self.subnet is None:
             return []
         weights = PayWeights(self.subnet, self.signer, ctx.ranking, self.observer.notice)
-        return [poll(self.subnet, weights.update, self.observer.notice)]
+
+        async def update(neurons: Sequence[Neuron]) -> None:
+            witnesses.know([*self.miners, *miners_on(neurons, self.signer.hotkey, self.miners)])
+            await weights.update(neurons)
+
+        return [poll(self.subnet, update, self.observer.notice)]
 
 
 async def _with(endless: Sequence[Coroutine[None, None, None]], work: Coroutine[None, None, None]) -> None:

@@ -118,6 +118,7 @@ class Publisher:
         self._offered: deque[_Offered] = deque()  # successive rounds, up to `last`
         self._blobs: list[BlobRef] | None = None  # of the round in progress; None if it will not be offered
         self._checkpoint: CheckpointStatement | None = None  # the newest
+        self._beginning: Digest | None = None  # of the first
         self._bytes = 0  # of the rounds since then
         self._wanted = self._over = False
         self._held: deque[_Held] = deque()  # oldest first
@@ -129,7 +130,8 @@ class Publisher:
         """Offer the state with which the leader starts; `tokens`: trained so far."""
         self._blobs = []
         weights = await off_loop(self._training.versions.blobs)
-        await self._offer(_Offered(self.last, None), tokens, weights)
+        await self._offer(start := _Offered(self.last, None), tokens, weights)
+        self._beginning = statement_digest(start.checkpoint) if start.checkpoint else None
 
     def keep_answers(self, received: Sequence[OrderResult]) -> None:
         """Store the bodies of a round's contributions, before admission decodes them in place. Blocking."""
@@ -172,7 +174,6 @@ class Publisher:
             weights=sent.ref if sent else None,
             precision="bf16" if self._training.optimizer.precision == "bf16" else "fp32",
             rule_seed=f"{now.seed.for_rule():016x}",
-            began=min(each.traffic.began_at for each in results),
             delivered=tuple(sorted(delivered)),
         )
         document = Blob.of(MANIFEST_CODEC, b"", memoryview(encode(details)))
@@ -184,7 +185,7 @@ class Publisher:
             round=record.round,
             sender=self._signer.hotkey,
             run=statement_digest(self.run),
-            previous=self._digest_of(record.round - 1),
+            previous=self._digest_of(record.round - 1) or self._beginning,
             model=record.model,
             ledger_head=next_head(details.head_before, body),
             details=document.ref,

@@ -16,10 +16,8 @@ import math
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
-from fedgpt2 import codec
 from fedgpt2.aggregation.pipeline import FLAG, RULES, Pipeline, Terms, combine
 from fedgpt2.aggregation.rules import CoordinatewiseRule, token_weights, weighted_mean
-from fedgpt2.config.defaults import MUONS
 from fedgpt2.errors import PeerError, Reason, Refused
 from fedgpt2.link.blobs import Blob
 from fedgpt2.plan.schedule import Position, server_rate
@@ -81,7 +79,7 @@ class Replay:
         load_moments(training, self._folder, checkpoint)
         self._prepare()
         training.optimizer.preview(1.0, theirs)
-        allowed = tolerance.allowance_of(training.weights, ours)
+        allowed = tolerance.allowance_of(training.weights, ours, training.optimizer.config)
         yield from self._beyond(tolerance.distances(ours, theirs), allowed, "in its optimizer's state, ")
 
     # --- rounds ---
@@ -91,6 +89,9 @@ class Replay:
         training, limits = self._training, self._training.config.limits
         if signed.record.parent != training.versions.digest():
             raise InvalidRoundError("the round does not begin with the weights of the round before")
+        if not any(miner.admitted for miner in signed.record.miners):
+            raise InvalidRoundError("no contribution is admitted")
+        terms_of(signed.record, training.config.aggregation.rule)
         received = list(signed.results(training.config.model.shape, self._run.seq_len, self._folder, self._lease))
         lenient = replace(limits, gradient_norm=limits.gradient_norm * (1 + _ROUNDING))
         results: list[AdmissionResult] = []
@@ -119,13 +120,12 @@ class Replay:
             if record.model != record.parent:
                 raise InvalidRoundError("the weights have changed without a step")
             return []
-        if signed.details.weights is None or not gradients:
-            raise InvalidRoundError("the step lacks its contributions or its result")
+        if signed.details.weights is None:
+            raise InvalidRoundError("the step lacks its result")
         blob = self._decode(signed.details.weights, record)
         findings = list(self._stated_wrongly(record, gradients, position))
         same_rule = self._aggregate(signed, gradients)
-        bf16 = signed.details.precision == "bf16" and training.optimizer.config.name in MUONS
-        for finding in self._take_step(blob.ref, record.lr, bf16=bf16):
+        for finding in self._take_step(blob, record.lr, bf16=signed.details.precision == "bf16"):
             # near a tie, the rule may mix other contributions than on the leader's machine
             findings.append(finding if same_rule else finding._replace(proof=False))
             self.in_step = False
@@ -173,7 +173,7 @@ class Replay:
         norms, tokens = [each.norm for each in gradients], [each.issued.tokens for each in gradients]
         return _alike(stated, combine(terms, rows, norms, tokens, out, int(signed.details.rule_seed, 16)).weights)
 
-    def _take_step(self, sent: BlobRef, lr: float, *, bf16: bool) -> list[Finding]:
+    def _take_step(self, sent: Blob, lr: float, *, bf16: bool) -> list[Finding]:
         """Step with the aggregate, and compare what miners would get of it with the leader's weights in `spare`."""
         training, ours = self._training, self._training.evaluation.scratch
         try:
@@ -182,16 +182,11 @@ class Replay:
             raise InvalidRoundError("the aggregate of the step is not finite") from error
         self._prepare()
         training.optimizer.preview(lr, ours)
-        step = tolerance.allowance_of(training.weights, ours, lr if bf16 else 0.0)
-        allowed, held = tolerance.added(self._allowed, step), training.versions.on_device().flat
+        step = tolerance.allowance_of(training.weights, ours, training.optimizer.config, lr if bf16 else 0.0)
+        allowed, held = tolerance.added(self._allowed, step), training.versions.on_device()
         training.move(lr)
-        if sent.base is not None:
-            ours.flat.sub_(held)
-        codec.round_trip(codec_of(sent), ours.schema, ours.flat)
-        if sent.base is not None:
-            ours.flat.add_(held)
         self._allowed = {} if training.versions.exact else allowed
-        found = tolerance.encoded_distances(training.weights, ours, self.spare)
+        found = tolerance.sent_distances(training.weights, held, sent, self.spare, ours)
         return list(self._beyond(found, allowed, "after its step, ")) if self.in_step else []
 
     def _prepare(self) -> None:

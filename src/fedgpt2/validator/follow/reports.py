@@ -5,7 +5,7 @@ RUN_DIR/evidence/round-000012-wrong_step/report.json     the signed `Report`, wi
 """
 
 import shutil
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 
 from fedgpt2.errors import LINE_LENGTH
@@ -19,13 +19,13 @@ from fedgpt2.validator.follow.signed_round import Finding
 
 __all__ = ["CHARGES", "Reporter"]
 
-CHARGES = {
+CHARGES: Mapping[str, str] = {
     "wrong_step": "took a wrong step",
     "two_records": "signed two records",
     "left_out": "left out a contribution",
     "unfair_weights": "weighs contributions unfairly",
 }
-_MOST_FOLDERS = 3  # of one charge; each may be several times as large as a checkpoint
+_MOST_LARGE, _MOST_SMALL = 3, 100  # folders of one charge; a large one holds a checkpoint and several rounds
 
 
 class Reporter:
@@ -42,9 +42,14 @@ class Reporter:
         self._say = say
 
     async def report(
-        self, number: int, finding: Finding, messages: Sequence[Envelope], blobs: Iterable[BlobRef] = ()
+        self,
+        number: int,
+        finding: Finding,
+        messages: Sequence[Envelope],
+        blobs: Iterable[BlobRef] = (),
+        document: bytes = b"",
     ) -> None:
-        """Report what the leader did in round `number`, unless it is reported already."""
+        """Report what the leader did in round `number`, unless it is reported already; `document`: one more blob."""
         if any(
             (each.round, each.charge) == (number, finding.charge) and each.proof >= finding.proof
             for each in self.reports
@@ -61,20 +66,24 @@ class Reporter:
             messages=tuple(messages),
         )
         self.reports = [*self.reports[-999:], report]
-        folder = await off_loop(self._write, report, [ref.digest for ref in blobs])
+        folder = await off_loop(self._write, report, [ref.digest for ref in blobs], document)
         check = f"check it with: fedgpt2 evidence {folder}" if folder else f"{self._path} has earlier reports of this"
         kind = "PROOF: the leader" if report.proof else "suspicion: the leader"
         self._say(f"{kind} {CHARGES[report.charge]} in round {number}: {report.detail}; {check}")
 
-    def _write(self, report: Report, digests: Sequence[str]) -> Path | None:
+    def _write(self, report: Report, digests: Sequence[str], document: bytes) -> Path | None:
         kind = f"{report.charge}{'' if report.proof else '-suspected'}"
         folder, temporary = self._path / f"round-{report.round:06d}-{kind}", self._path / f".{report.round}-{kind}"
-        if folder.exists() or len(list(self._path.glob(f"round-*-{kind}"))) >= _MOST_FOLDERS:
+        if folder.exists() or len(list(self._path.glob(f"round-*-{kind}"))) >= (
+            _MOST_LARGE if digests else _MOST_SMALL
+        ):
             return None
         shutil.rmtree(temporary, ignore_errors=True)
         blobs = BlobFolder(temporary / "blobs")
         blobs.clear()
         self._blobs.share(digests, blobs)
+        if document:
+            blobs.add_json(document)
         write_durably(temporary / "report.json", encode(self._signer.seal("report", report)) + b"\n")
         with disk_errors(folder):
             return temporary.rename(folder)

@@ -89,7 +89,9 @@ class FollowerPort:
         return self.publisher, caller
 
     async def _run(self, request: web.Request) -> web.Response:
-        return message_response(self._leader(request)[0].run)
+        publisher, caller = self._leader(request)
+        await publisher.acknowledge(caller, None, "")  # so that the rounds are kept while it opens its text
+        return message_response(publisher.run)
 
     async def _history(self, request: web.Request) -> web.Response:
         publisher, _ = self._leader(request)

@@ -54,6 +54,7 @@ class SignedRound:
 
     envelope: Envelope
     statement: RoundStatement
+    document: bytes  # `details` as the leader has encoded them
     details: RoundDetails
     record: RoundRecord
 
@@ -110,10 +111,10 @@ def read_round(envelope: Envelope, leader: str, folder: BlobFolder) -> SignedRou
     Raises PeerError if `leader` has not signed it; SetupError if this version cannot read the details.
     """
     statement = open_envelope(envelope, "round", RoundStatement, signer=leader)
-    data = folder.data(statement.details.digest)
+    data = bytes(folder.data(statement.details.digest))
     try:
         details = decode_details(data)
-        return SignedRound(envelope, statement, details, decode_record(details.record))
+        return SignedRound(envelope, statement, data, details, decode_record(details.record))
     except (PeerError, msgspec.DecodeError) as error:
         unreadable = printable(f"the leader's round {statement.round} cannot be read ({error})")
         raise SetupError(f"{unreadable}; use the same version of fedgpt2 as the leader") from error
