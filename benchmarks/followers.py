@@ -195,7 +195,7 @@ async def honest(folder: Path, rounds: int = 200) -> Figures:
 
 
 async def memory(folder: Path, rounds: int = 3, model: str = "small") -> Figures:
-    """Follow a run with int4 in both directions; the peak of memory that is no mapped file must not grow."""
+    """Follow a run with int4 and plain SGD; the peak of the memory that is no mapped file must not grow."""
     import psutil
     from tests.federation.federation import free_port
     from tests.federation.followed import hotkey_of
@@ -206,7 +206,7 @@ async def memory(folder: Path, rounds: int = 3, model: str = "small") -> Figures
         own += ["--run.dir", folder / "copy", "--follow", f"{hotkey_of(federation, 'default')}@127.0.0.1:{port}"]
         flags = ["--followers.port", port, "--followers.host", "127.0.0.1", "--followers.wait_seconds", 600]
         flags += ["--followers.hotkeys", hotkey_of(federation, "follower"), "--codec.profile", "lan"]
-        flags += ["--model.preset", model, "--optimizer.name", "adamw", "--optimizer.lr", 1e-4, "--data.windows", 1]
+        flags += ["--model.preset", model, "--optimizer.name", "sgd", "--optimizer.momentum", 0, "--data.windows", 1]
         flags += ["--checkpoint.every", rounds, "--run.eval_windows", 1, "--aggregation.gate", "false"]
         programs = {
             "copy": federation.start("follower", own),

@@ -12,7 +12,7 @@ from fedgpt2.version import __version__
 if TYPE_CHECKING:
     from fedgpt2.api.backup import backup
     from fedgpt2.api.evaluate import Evaluation, evaluate
-    from fedgpt2.api.evidence import Verdict, check_evidence
+    from fedgpt2.api.evidence import CheckedEvidence, check_evidence
     from fedgpt2.api.export import Export, export
     from fedgpt2.api.miner import RunningMiner, run_miner, start_miner
     from fedgpt2.api.runs import StoredRun, open_run
@@ -25,6 +25,7 @@ if TYPE_CHECKING:
     from fedgpt2.scores.score import Score
 
 __all__ = [
+    "CheckedEvidence",
     "Evaluation",
     "Export",
     "FedGPT2Error",
@@ -32,7 +33,6 @@ __all__ = [
     "RunningMiner",
     "Score",
     "StoredRun",
-    "Verdict",
     "__version__",
     "backup",
     "check_evidence",
@@ -64,7 +64,7 @@ _MODULES = {
     "Export": "api.export",
     "backup": "api.backup",
     "check_evidence": "api.evidence",
-    "Verdict": "api.evidence",
+    "CheckedEvidence": "api.evidence",
     "Observer": "observe.observer",
     "FedGPT2Error": "errors",
 }

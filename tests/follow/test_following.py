@@ -70,6 +70,7 @@ async def test_a_follower_that_joins_late_leads_on_from_the_same_state(tmp_path,
     assert {receipt.round for receipt in successor.miners[0].receipts} <= {3, 4, 5}
 
 
+@LONG
 async def test_a_former_leader_that_is_ahead_follows_its_successor_and_no_lower_term(tmp_path):
     former = settings(tmp_path / "a", **SMALL, **{"checkpoint.every": 1, "followers.wait_seconds": 0})
     async with leader(former) as first:

@@ -24,7 +24,7 @@ from fedgpt2.link.base import check_contribution
 from fedgpt2.link.blobs import Incoming
 from fedgpt2.link.client import Address, AxonClient, open_session
 from fedgpt2.miner.orders import check_order
-from fedgpt2.protocol import messages
+from fedgpt2.protocol import following, messages
 from fedgpt2.protocol.messages import BlobRef, Contribution, Order, decode
 from fedgpt2.protocol.tensors import PREFIX, read_header
 from fedgpt2.types import WorkId
@@ -37,12 +37,21 @@ __all__ = ["PARSERS", "opened"]
 SCHEMA = {"a": (2, 3), "b": (4,)}
 VALUES = 10
 KINDS = [getattr(messages, name) for name in ("Accepted", "Envelope", "Info", "Receipt", "RefusalBody", "WorkStatus")]
+FOLLOWING = [each for name in following.__all__ if isinstance(each := getattr(following, name), type)]
 ISSUED = issue()
 
 
 def _message(data: bytes) -> None:
     """The first byte chooses the type of the message."""
     decode(data[1:], KINDS[int.from_bytes(data[:1], "little") % len(KINDS)])
+
+
+def _following(data: bytes) -> None:
+    """What followers read; it is tried as each type."""
+    for kind in FOLLOWING:
+        with suppress(PeerError):
+            decode(data, kind)
+    following.decode_details(data)
 
 
 def _order(data: bytes) -> None:
@@ -137,6 +146,7 @@ async def _port(name: str, stack: AsyncExitStack) -> Callable[[bytes], Coroutine
 _ALIKE = [name for name in codec.CODECS.names if name.startswith("sparse")][1:]  # they have one decoder
 _FUNCTIONS: dict[str, Callable[[bytes], object]] = {
     "messages": _message,
+    "following": _following,
     "orders": _order,
     "contributions": _contribution,
     "headers": _header,

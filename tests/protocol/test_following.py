@@ -37,7 +37,7 @@ MESSAGES = [
         **AFTER, statement=None, tokens=9, steps=6, broadcast=FP32, weights=FP32, average=None, optimizer={"m": FP32}
     ),
     PAST,
-    following.History(**RUN, last=7, rounds=(PAST,)),
+    following.PastRounds(**RUN, last=7, rounds=(PAST,)),
     following.Served(last=7, statement=SIGNED),
     following.Testimony(**RUN, round=7, order=SIGNED, seconds=1.5, sent=True),
     following.Report(**RUN, round=7, leader=OTHER, charge="left_out", detail="", proof=False, messages=(SIGNED,)),

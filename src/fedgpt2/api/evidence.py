@@ -5,14 +5,14 @@ import os
 from fedgpt2.config import Aggregation, Optimizer, ValidatorConfig, path_of
 from fedgpt2.model.hardware import device_errors, resolve
 from fedgpt2.validator.follow import evidence
-from fedgpt2.validator.follow.evidence import Verdict
+from fedgpt2.validator.follow.evidence import CheckedEvidence
 
-__all__ = ["Verdict", "check_evidence"]
+__all__ = ["CheckedEvidence", "check_evidence"]
 
 
 def check_evidence(
     folder: str | os.PathLike[str], *, device: str = "cpu", optimizer: str = "", rule: str = ""
-) -> Verdict:
+) -> CheckedEvidence:
     """Check a folder that a follower has written, offline, as `fedgpt2 evidence` does.
 
     `optimizer`, `rule`: `package.module:object`, if the run has code of its own, which may then be imported.

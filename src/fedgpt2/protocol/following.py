@@ -18,8 +18,8 @@ __all__ = [
     "Charge",
     "CheckpointStatement",
     "Exchange",
-    "History",
     "PastRound",
+    "PastRounds",
     "Report",
     "RoundDetails",
     "RoundStatement",
@@ -75,6 +75,7 @@ class Exchange(Message, frozen=True, kw_only=True):
     order: Envelope
     answer: Envelope | None = None
     received: bool = False  # whether the body that the answer names has arrived; the leader then serves it
+    rounded: BlobRef | None = None  # the admitted values, if the leader has rounded a substitute to an adaptive codec
 
 
 class RoundDetails(Message, frozen=True, kw_only=True):
@@ -115,7 +116,7 @@ class PastRound(Message, frozen=True, kw_only=True):
     statement: bytes | None  # JSON of the envelope, which an earlier leader may have signed
 
 
-class History(Message, frozen=True, kw_only=True):
+class PastRounds(Message, frozen=True, kw_only=True):
     """Successive rounds of the leader's ledger, for a follower that joins."""
 
     v: int = PROTOCOL_VERSION

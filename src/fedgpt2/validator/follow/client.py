@@ -9,7 +9,7 @@ from fedgpt2.event_loop import off_loop
 from fedgpt2.identity.signing import open_envelope
 from fedgpt2.link.blobs import Blob, Incoming
 from fedgpt2.link.client import AxonClient
-from fedgpt2.protocol.following import History, RunStatement, Served, Testimony
+from fedgpt2.protocol.following import PastRounds, RunStatement, Served, Testimony
 from fedgpt2.protocol.messages import MANIFEST_CODEC, BlobRef, Envelope, decode
 from fedgpt2.validator.admission import Lease
 from fedgpt2.validator.follow.blob_folder import BlobFolder
@@ -18,7 +18,7 @@ __all__ = ["DOCUMENT_BYTES", "Leader", "OutOfStepError", "ValidatorClient"]
 
 T = TypeVar("T")
 
-DOCUMENT_BYTES = 1 << 26  # most bytes of a manifest, or of the details of a round
+DOCUMENT_BYTES = 1 << 26  # most bytes of a manifest, or of a round's record
 _POLL_SECONDS = 10
 _PAUSES = (0.1, 0.2, 0.5)  # seconds before each retry; the last one is repeated
 _QUIET_RETRIES = 4  # before the operator is told
@@ -65,12 +65,12 @@ class Leader:
 
         return await self._retried(fetch)
 
-    async def history(self, after: int, most: int) -> History:
+    async def history(self, after: int, most: int) -> PastRounds:
         """Fetch up to `most` rounds after round `after`."""
 
-        async def fetch() -> History:
+        async def fetch() -> PastRounds:
             envelope = decode(await self._client.get(f"/v1/history?after={after}&most={most}"), Envelope)
-            return open_envelope(envelope, "history", History, signer=self.hotkey)
+            return open_envelope(envelope, "history", PastRounds, signer=self.hotkey)
 
         return await self._retried(fetch)
 

@@ -33,11 +33,11 @@ from fedgpt2.validator.parts import check_names
 from fedgpt2.validator.training import Training
 from fedgpt2.version import __version__
 
-__all__ = ["Verdict", "check_evidence"]
+__all__ = ["CheckedEvidence", "check_evidence"]
 
 
 @dataclass(frozen=True)
-class Verdict:
+class CheckedEvidence:
     """What a folder of evidence shows.
 
     `result` is `proven`: the leader's own signatures show the charge; `suspected`: the signatures are valid, but the
@@ -53,7 +53,7 @@ class Verdict:
     round: int
 
 
-def check_evidence(folder: Path, own: ValidatorConfig, device: torch.device) -> Verdict:
+def check_evidence(folder: Path, own: ValidatorConfig, device: torch.device) -> CheckedEvidence:
     """Check a folder; `own` may name the code of a user's own optimizer or rule. Raises UsageError if it is none."""
     report, blobs = _read_report(folder), BlobFolder(folder / "blobs")
     try:
@@ -65,7 +65,9 @@ def check_evidence(folder: Path, own: ValidatorConfig, device: torch.device) -> 
     except PeerError as error:
         result, detail = "unfounded", f"the evidence is incomplete or forged: {error.detail}"
     detail = printable(detail or "what the leader has signed here is in order")
-    return Verdict(result, report.charge, detail, printable(report.leader), report.sender, report.run_id, report.round)
+    return CheckedEvidence(
+        result, report.charge, detail, printable(report.leader), report.sender, report.run_id, report.round
+    )
 
 
 def _read_report(folder: Path) -> Report:

@@ -54,6 +54,7 @@ class Fetcher:
         self._lease = lease
         self._slots = config.data.max_slots
         self._blob_bytes = codec.decoded_bytes(config.model.shape.schema()) + config.limits.header_bytes
+        self._details_bytes = DOCUMENT_BYTES + 2 * self._slots * config.limits.message_bytes  # miners may pad answers
         self._most_bytes = 1e9 * config.followers.keep_gb
         self._released = asyncio.Event()
         self._pruning = asyncio.Lock()
@@ -101,12 +102,12 @@ class Fetcher:
             statement = open_envelope(envelope, "round", RoundStatement, signer=self._leader.hotkey)
             if (statement.run, statement.round, statement.previous) != (self._run, number, previous):
                 raise OutOfStepError(f"its round {number} continues another history, or has other settings")
-            await self._download(number, [statement.details], DOCUMENT_BYTES)
+            await self._download(number, [statement.details], self._details_bytes)
             signed = await off_loop(read_round, envelope, self._leader.hotkey, self._folder)
             blobs = signed.blobs
         except PeerError as error:
             raise OutOfStepError(f"its round {number} is invalid: {error}") from error
-        if any(not 0 <= miner.slot < self._slots for miner in signed.record.miners) or len(blobs) > self._slots + 2:
+        if any(not 0 <= miner.slot < self._slots for miner in signed.record.miners) or len(blobs) > 2 * self._slots + 2:
             raise OutOfStepError(f"its round {number} has more miners than slots")
         await self._download(number, blobs, self._blob_bytes)
         checkpoint = await self._checkpoint(after) if after else None

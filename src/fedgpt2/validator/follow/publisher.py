@@ -15,6 +15,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from fedgpt2 import codec
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.errors import DiskFullError
 from fedgpt2.event_loop import off_loop
@@ -34,9 +35,11 @@ from fedgpt2.protocol.messages import MANIFEST_CODEC, BlobRef, Envelope, encode
 from fedgpt2.protocol.round_record import RoundRecord, encode_record
 from fedgpt2.state.versions import StateBlob
 from fedgpt2.types import Digest, Hotkey, WorkId
+from fedgpt2.validator.admission import AdmissionResult
 from fedgpt2.validator.follow.blob_folder import BlobFolder
 from fedgpt2.validator.follow.handover import blobs_of, is_due, write_state
 from fedgpt2.validator.follow.shared_settings import describe_run
+from fedgpt2.validator.follow.signed_round import is_rounded_by_search
 from fedgpt2.validator.orders import OrderBook
 from fedgpt2.validator.round_state import RoundState
 from fedgpt2.validator.run_directory import RunDirectory
@@ -161,16 +164,13 @@ class Publisher:
 
     def sign(self, now: RoundState, record: RoundRecord, delivered: Sequence[WorkId]) -> Signed:
         """Return the statement of a round that is about to be committed, and store its blobs. Blocking."""
-        results, body = [each.result for each in now.results], encode_record(record).decode()
+        body = encode_record(record).decode()
         update = next((each for each in now.encoded if each.ref.base == record.parent), None)
         sent = (update or now.encoded[0]) if record.applied else None
         details = RoundDetails(
             record=body,
             head_before=self.ledger.head,
-            exchanges=tuple(
-                Exchange(order=each.issued.envelope, answer=each.traffic.answer, received=bool(each.received))
-                for each in results
-            ),
+            exchanges=tuple(map(self._exchange, now.results)),
             weights=sent.ref if sent else None,
             precision="bf16" if self._training.optimizer.precision == "bf16" else "fp32",
             rule_seed=f"{now.seed.for_rule():016x}",
@@ -240,6 +240,15 @@ class Publisher:
         self._drop_old()
         self._wake()
         await off_loop(self.folder.keep_only, {ref.digest for ref in (self._manifest, *self._kept())})
+
+    def _exchange(self, admission: AdmissionResult) -> Exchange:
+        result, gradient, rounded = admission.result, admission.gradient, None
+        if gradient and is_rounded_by_search(result):
+            body = codec.get("fp32", "state").encode(result.issued.order.model.schema(), gradient.values.to_dense())
+            self._store([blob := Blob.of("fp32", body.header, body.data)])
+            rounded = blob.ref
+        answer, received = result.traffic.answer, bool(result.received)
+        return Exchange(order=result.issued.envelope, answer=answer, received=received, rounded=rounded)
 
     def _store(self, blobs: Iterable[Blob]) -> None:
         if self._blobs is not None:

@@ -16,25 +16,33 @@ import math
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
+import torch
+from torch import Tensor
+
+from fedgpt2 import codec
 from fedgpt2.aggregation.pipeline import FLAG, RULES, Pipeline, Terms, combine
 from fedgpt2.aggregation.rules import CoordinatewiseRule, token_weights, weighted_mean
 from fedgpt2.errors import PeerError, Reason, Refused
+from fedgpt2.link.base import OrderResult
 from fedgpt2.link.blobs import Blob
+from fedgpt2.model.state import FlatState
 from fedgpt2.plan.schedule import Position, server_rate
-from fedgpt2.protocol.following import CheckpointStatement, RunStatement
+from fedgpt2.protocol.following import CheckpointStatement, Exchange, RunStatement
 from fedgpt2.protocol.messages import BlobRef
-from fedgpt2.protocol.round_record import RoundRecord
+from fedgpt2.protocol.round_record import MinerRecord, RoundRecord
 from fedgpt2.validator.admission import AdmissionResult, AdmittedGradient, Lease, admit
 from fedgpt2.validator.follow import tolerance
-from fedgpt2.validator.follow.blob_folder import BlobFolder, codec_of
+from fedgpt2.validator.follow.blob_folder import BlobFolder
 from fedgpt2.validator.follow.handover import as_state_blob, load_moments, load_state
-from fedgpt2.validator.follow.signed_round import Finding, InvalidRoundError, SignedRound
+from fedgpt2.validator.follow.signed_round import Finding, InvalidRoundError, SignedRound, is_rounded_by_search
 from fedgpt2.validator.step import SHARES
 from fedgpt2.validator.training import Training
 
 __all__ = ["Replay", "terms_of"]
 
 _ROUNDING = 1e-4  # relative error of a norm or a weight
+_ROUNDED_UP = 1.26  # most that a sparse codec enlarges a value
+_AT_A_TIME = 1 << 22  # values compared at a time
 _BY_VALUES = (Reason.NON_FINITE, Reason.NORM_BOUND, Reason.DUPLICATE)  # refusals for which the leader had the body
 
 
@@ -94,22 +102,42 @@ class Replay:
         terms_of(signed.record, training.config.aggregation.rule)
         received = list(signed.results(training.config.model.shape, self._run.seq_len, self._folder, self._lease))
         lenient = replace(limits, gradient_norm=limits.gradient_norm * (1 + _ROUNDING))
-        results: list[AdmissionResult] = []
-        findings = []
-        for miner, result in zip(
-            signed.record.miners, admit(received, lenient, self._lease, rows=training.contributions.row), strict=True
-        ):
-            if miner.admitted and result.gradient is None:
+        checked = admit(received, lenient, self._lease, rows=training.contributions.row)
+        results, findings = list[AdmissionResult](), list[Finding]()
+        for miner, exchange, result in zip(signed.record.miners, signed.details.exchanges, checked, strict=True):
+            if not miner.admitted:
+                findings += _refused_wrongly(miner, exchange, result, limits.gradient_norm)
+                results.append(replace(result, gradient=None))
+            elif result.gradient is None:
                 raise InvalidRoundError(f"{miner.hotkey} is admitted without a valid contribution")
-            valid = result.gradient is not None and result.gradient.norm < limits.gradient_norm * (1 - _ROUNDING)
-            withheld = miner.status == "refused" and miner.reason in _BY_VALUES and not result.result.received
-            answer = signed.details.exchanges[len(results)].answer
-            if not miner.admitted and valid:
-                findings.append(Finding("left_out", f"it has the valid contribution of {miner.hotkey}, and ignores it"))
-            elif withheld and (answer is None or answer.kind != "failure"):
-                findings.append(Finding("left_out", f"it blames the values of {miner.hotkey}, and does not show them"))
-            results.append(result if miner.admitted else replace(result, gradient=None))
+            else:
+                results.append(replace(result, gradient=self._as_rounded(result.gradient, result.result, exchange)))
         return results, findings
+
+    def _as_rounded(self, gradient: AdmittedGradient, result: OrderResult, exchange: Exchange) -> AdmittedGradient:
+        """Return the gradient with the leader's rounding, if that cannot be repeated. Raises InvalidRoundError."""
+        if result.received is None or not is_rounded_by_search(result):
+            return gradient
+        schema, sent, values = self.spare.schema, self.spare.flat, gradient.values.to_dense()
+        if exchange.rounded is None:
+            raise InvalidRoundError(f"the rounded values of {gradient.hotkey} are missing")
+        self._read(exchange.rounded, values)
+        body = self._folder.read(result.received.contribution.blob)
+        codec.get(body.ref.codec, "gradient").decode_into(result.received.layout, body.data, sent)
+        for part, exact in zip(torch.split(values, _AT_A_TIME), torch.split(sent, _AT_A_TIME), strict=True):
+            size = part.to(exact.device) * exact.sign()
+            if not ((part == 0).to(exact.device) | ((size > 0) & (size <= _ROUNDED_UP * exact.abs()))).all():
+                raise InvalidRoundError(f"the rounded values of {gradient.hotkey} are not those of its answer")
+        return replace(gradient, values=values, norm=FlatState(schema, values).norm())
+
+    def _read(self, ref: BlobRef, out: Tensor) -> Blob:
+        """Decode what the leader has encoded. Raises InvalidRoundError; Refused for a missing blob or codec."""
+        try:
+            return self._folder.decode(ref, self.spare.schema, out)
+        except PeerError as error:
+            if error.reason in (Reason.UNKNOWN_BLOB, Reason.UNSUPPORTED_CODEC):  # no fault of the leader
+                raise
+            raise InvalidRoundError(f"blob {ref.digest[:16]} cannot be decoded: {error}") from error
 
     def step(self, signed: SignedRound, gradients: Sequence[AdmittedGradient]) -> list[Finding]:
         """Repeat the step, and take over the weights that miners got. Raises InvalidRoundError if there are none."""
@@ -134,14 +162,7 @@ class Replay:
 
     def _decode(self, ref: BlobRef, record: RoundRecord) -> Blob:
         """Write the weights after the step to `spare`."""
-        versions = self._training.versions
-        codec_of(ref)  # an unknown one is no fault of the leader
-        try:
-            blob = self._folder.decode(ref, self.spare.schema, self.spare.flat)
-        except PeerError as error:
-            if error.reason is Reason.UNKNOWN_BLOB:
-                raise
-            raise InvalidRoundError(f"the new weights cannot be decoded: {error}") from error
+        versions, blob = self._training.versions, self._read(ref, self.spare.flat)
         if ref.base is not None:
             self.spare.flat.add_(versions.on_device().flat)
         if ref.base not in (None, record.parent) or versions.digest_of(self.spare) != record.model:
@@ -201,6 +222,18 @@ class Replay:
         self.closest = max(self.closest, excess.ratio)
         if excess.ratio > 1.0:
             yield Finding("wrong_step", f"{where}{excess}")
+
+
+def _refused_wrongly(
+    miner: MinerRecord, exchange: Exchange, result: AdmissionResult, bound: float
+) -> Iterator[Finding]:
+    """Check why a miner is not admitted; `result`: the follower's own admission; `bound`: of a gradient's norm."""
+    margin = _ROUNDED_UP**-2 if is_rounded_by_search(result.result) else 1 - _ROUNDING
+    has_failed = exchange.answer is not None and exchange.answer.kind == "failure"
+    if result.gradient is not None and result.gradient.norm < margin * bound:
+        yield Finding("left_out", f"it has the valid contribution of {miner.hotkey}, and ignores it")
+    elif miner.status == "refused" and miner.reason in _BY_VALUES and not (exchange.received or has_failed):
+        yield Finding("left_out", f"it blames the values of {miner.hotkey}, and does not show them")
 
 
 def terms_of(record: RoundRecord, rule: str) -> Terms:

@@ -29,7 +29,7 @@ from fedgpt2.link.blobs import Blob
 from fedgpt2.link.client import Address, parse
 from fedgpt2.link.http_bodies import Handler, empty_response, message_response, refusal_response, send_blob
 from fedgpt2.link.http_server import Server, authenticated
-from fedgpt2.protocol.following import History, PastRound, Served
+from fedgpt2.protocol.following import PastRound, PastRounds, Served
 from fedgpt2.protocol.messages import MANIFEST_CODEC, BlobRef, encode
 from fedgpt2.protocol.round_record import encode_record
 from fedgpt2.types import Hotkey
@@ -97,7 +97,7 @@ class FollowerPort:
         publisher, _ = self._leader(request)
         rounds = await off_loop(_past, publisher.ledger, _number(request, "after"), _number(request, "most"))
         stated = publisher.stated
-        history = History(run_id=stated.run_id, sender=stated.sender, last=publisher.last, rounds=rounds)
+        history = PastRounds(run_id=stated.run_id, sender=stated.sender, last=publisher.last, rounds=rounds)
         return message_response(self._signer.seal("history", history))
 
     async def _checkpoint(self, request: web.Request) -> web.Response:

@@ -7,6 +7,7 @@ from typing import NamedTuple
 import msgspec
 
 from fedgpt2 import codec
+from fedgpt2.codec.base import AdaptiveCodec
 from fedgpt2.errors import PeerError, Reason, SetupError, printable
 from fedgpt2.identity.signing import open_envelope
 from fedgpt2.ledger.hash_chain import next_head
@@ -26,7 +27,7 @@ from fedgpt2.types import ModelShape
 from fedgpt2.validator.admission import Lease
 from fedgpt2.validator.follow.blob_folder import BlobFolder
 
-__all__ = ["Finding", "InvalidRoundError", "SignedRound", "read_round"]
+__all__ = ["Finding", "InvalidRoundError", "SignedRound", "is_rounded_by_search", "read_round"]
 
 
 class Finding(NamedTuple):
@@ -63,7 +64,8 @@ class SignedRound:
         """All blobs of the round. Raises ProtocolError for an answer that cannot be read."""
         answers = (each.answer for each in self.details.exchanges if each.received and each.answer)
         bodies = [decode(answer.payload, Contribution).blob for answer in answers]
-        return [self.statement.details, *bodies, *filter(None, [self.details.weights])]
+        others = [*(each.rounded for each in self.details.exchanges), self.details.weights]
+        return [self.statement.details, *bodies, *filter(None, others)]
 
     def results(self, shape: ModelShape, seq_len: int, folder: BlobFolder, lease: Lease) -> Iterator[OrderResult]:
         """Yield the result of each order, as `admit` takes it. Raises InvalidRoundError, or Refused(unknown_blob)."""
@@ -103,6 +105,13 @@ class SignedRound:
         ):
             raise InvalidRoundError(f"the record does not state the order of {miner.hotkey}")
         return _Order(ConnectedMiner(miner.hotkey, miner.axon), order, exchange.order, name, tokens)
+
+
+def is_rounded_by_search(result: OrderResult) -> bool:
+    """Whether admission rounds a contribution in a way that another machine cannot repeat (`AdaptiveCodec`)."""
+    usual = result.issued.order.answer_codecs[0]
+    substitute = result.received is not None and result.received.contribution.blob.codec != usual
+    return substitute and isinstance(codec.get(usual, "gradient"), AdaptiveCodec)
 
 
 def read_round(envelope: Envelope, leader: str, folder: BlobFolder) -> SignedRound:
