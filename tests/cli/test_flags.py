@@ -84,7 +84,7 @@ def test_flag_beats_environment_beats_file_beats_default(tmp_path: Path, monkeyp
     ("line", "codecs", "steps"),
     [
         ("--axons 8091 KEY@[::1]:8092", ("fp32", "none"), 0),
-        ("--axons 8091 KEY@192.168.0.7:8092", ("int4", "int4"), 0),
+        ("--axons 8091 KEY@192.168.0.7:8092", ("planned", "planned"), 0),
         ("--codec.profile wan", ("top128", "top512"), 6),
         ("--codec.profile wan --optimizer.local_steps 3 --codec.gradient top64", ("top64", "top512"), 3),
         ("--codec.state bf16 --axons KEY@h:8092", ("int4", "none"), 0),
@@ -171,7 +171,7 @@ BAD_FILES = {
     "rounds = true": "rounds = True: not a whole number",
     "device = 3": "device = 3: not text",
     "[round]\ndeadlin = 3": "unknown setting round.deadlin; did you mean round.deadline?",
-    "round = 3": "unknown setting round; did you mean round.deadline?",
+    "round = 3": "unknown setting round; did you mean round.ahead?",
     "axons = [2.5]": "axons = 2.5: not text",
     "rounds = -3": "rounds = -3: at least 0",
     "rounds = [": "not TOML",

@@ -21,7 +21,7 @@ from fedgpt2.config.network import (
 from fedgpt2.config.output import Checkpoint, Dashboard, Log, Metrics, MinerRun, Run
 from fedgpt2.config.programs import MinerConfig, SimulationConfig, TrainConfig, ValidatorConfig
 from fedgpt2.config.takeover import PromoteSettings, Takeover
-from fedgpt2.config.training import Aggregation, Codec, Gradient, Optimizer, Ranking, Round
+from fedgpt2.config.training import Aggregation, Codec, Emulation, Gradient, Optimizer, Ranking, Round
 from fedgpt2.settings import path_of, setting
 
 __all__ = [
@@ -35,6 +35,7 @@ __all__ = [
     "Dashboard",
     "Data",
     "DataSource",
+    "Emulation",
     "Followers",
     "Gradient",
     "Limits",

@@ -1,8 +1,8 @@
 """Defaults that depend on the model and on other settings. docs/planning.md has the values and their sources.
 
 A setting whose default is `auto(value)` gets its value here, unless the user has given one. A run keeps the version of
-the defaults with which it began: in the first, each setting is the plain `value`; the third added `_tuning`
-and trials.
+the defaults with which it began: in the first, each setting is the plain `value`; the third added `_tuning`,
+trials and planned codecs.
 """
 
 from collections.abc import Mapping
@@ -12,7 +12,7 @@ from typing import TypeVar
 from fedgpt2.config.model import PRESETS
 from fedgpt2.config.profiles import with_profile
 from fedgpt2.config.programs import ValidatorConfig
-from fedgpt2.config.training import Ranking
+from fedgpt2.config.training import PLANNED, Ranking
 from fedgpt2.settings import Auto, Settings, plain
 from fedgpt2.types import ModelShape
 
@@ -45,6 +45,9 @@ def resolve(config: ValidatorConfig, version: int = DEFAULTS) -> ValidatorConfig
     `config.model` must name the model's size. `version`: that of the defaults with which the run began.
     """
     config = with_profile(config)
+    if isinstance(config.codec.update, Auto) and config.codec.update == PLANNED:
+        chosen = config.codec if version >= 3 else config.codec.finest
+        config = replace(config, codec=replace(chosen, update=plain(chosen.update), gradient=plain(chosen.gradient)))
     config = _tuning(config) if config.model.init and version >= 3 else config
     if config.chain.netuid and version >= 3:
         config = replace(config, data=_filled(config.data, {"trial_share": _TRIAL_SHARE}))
@@ -54,7 +57,7 @@ def resolve(config: ValidatorConfig, version: int = DEFAULTS) -> ValidatorConfig
     config = replace(config, optimizer=optimizer, data=_filled(config.data, {"windows": 0, "max_pages": 0}))
     by_tokens = bool(config.tokens) or not config.data.windows
     config = replace(config, optimizer=_filled(optimizer, _optimizer(config)))
-    chosen = replace(
+    resolved = replace(
         config,
         optimizer=_filled(config.optimizer, _warmup(config) if by_tokens else {}),
         codec=_filled(config.codec, _codecs(config)),
@@ -62,7 +65,7 @@ def resolve(config: ValidatorConfig, version: int = DEFAULTS) -> ValidatorConfig
         ranking=_filled(config.ranking, _ranking(config)),
         checkpoint=_filled(config.checkpoint, {"every": 0}),
     )
-    return plain(chosen)
+    return plain(resolved)
 
 
 def most_windows(config: ValidatorConfig) -> int:

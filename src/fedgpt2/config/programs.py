@@ -10,7 +10,7 @@ from fedgpt2.config.model import MinerModel, Model
 from fedgpt2.config.network import Axon, Axons, Chain, Limits, MinerChain, MinerLimits, MirrorStore, ReversePort, Wallet
 from fedgpt2.config.output import Checkpoint, Dashboard, Log, Metrics, MinerRun, Run
 from fedgpt2.config.takeover import Takeover
-from fedgpt2.config.training import Aggregation, Codec, Gradient, Optimizer, Ranking, Round
+from fedgpt2.config.training import Aggregation, Codec, Emulation, Gradient, Optimizer, Ranking, Round
 from fedgpt2.settings import Settings, auto, setting
 
 __all__ = ["MinerConfig", "SimulationConfig", "TrainConfig", "ValidatorConfig"]
@@ -128,3 +128,4 @@ class SimulationConfig(Settings):
     limits: Limits = Limits()
     run: Run = Run(dir="", eval_every=5, eval_windows=32)
     log: Log = Log()
+    emulate: Emulation = Emulation()

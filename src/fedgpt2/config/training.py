@@ -1,10 +1,23 @@
 """Settings of a round: time limits, gradients, encodings, aggregation, optimizer and ranking."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from fedgpt2.settings import Settings, auto, setting
 
-__all__ = ["Aggregation", "Codec", "Gradient", "Optimizer", "Ranking", "Round"]
+__all__ = [
+    "PLANNED",
+    "PLANNED_CODECS",
+    "Aggregation",
+    "Codec",
+    "Emulation",
+    "Gradient",
+    "Optimizer",
+    "Ranking",
+    "Round",
+]
+
+PLANNED = "planned"  # in place of a codec: the planner chooses one of `PLANNED_CODECS` for each round
+PLANNED_CODECS = ("int4", *(f"sparse{16 << halved}" for halved in range(8)))  # each has half the bytes of the last
 
 
 @dataclass(frozen=True)
@@ -31,6 +44,30 @@ class Round(Settings):
         "rank, evaluate and save while the miners compute the next round",
         note="The trained weights are the same either way. A simulation always does one after the other.",
     )
+    ahead: float = setting(
+        0.0,
+        "most of an order that miners compute during the transfers before it; 0: as planned",
+        note="These windows are computed with the weights of the round before. With 0, the planner decides if it "
+        "chooses codecs; otherwise nothing is computed ahead. See planning.md.",
+        least=0,
+        most=0.95,
+    )
+
+
+@dataclass(frozen=True)
+class Emulation(Settings):
+    """The speed and the link of simulated miners. Their times are calculated; nobody waits."""
+
+    speed: float = setting(
+        0.0,
+        "tokens a second of each miner; with it, the planner sizes orders and chooses codecs",
+        note="`--data.windows` and codecs that you give stay as they are.",
+        least=0,
+    )
+    down: float = setting(0.0, "Mbit/s to each miner; 0: no limit", least=0)
+    up: float = setting(0.0, "Mbit/s from each miner; 0: no limit", least=0)
+    delay: float = setting(0.0, "round-trip time in ms", least=0)
+    pause: float = setting(0.5, "seconds of the validator between two rounds", least=0)
 
 
 @dataclass(frozen=True)
@@ -54,7 +91,7 @@ class Codec(Settings):
 
     profile: str = setting(
         "",
-        "set of encodings: loopback, lan or wan; empty: loopback if all miners are local, else lan",
+        "set of encodings: loopback, lan or wan; empty: chosen by the miners' addresses and links",
         common=True,
         note="`lan` sends an eighth of the bytes of `loopback`. `wan` is for home internet connections and sends far "
         "fewer, but changes how miners train (`--optimizer.local_steps`), so it is never chosen automatically. "
@@ -68,16 +105,28 @@ class Codec(Settings):
     )
     update: str = setting(
         auto("none"),
-        "encoding of weight changes: none (all weights), int8, int4, sparse16..2048 or top512..32",
+        "encoding of weight changes: planned, none, int8, int4, sparse16..2048 or top512..32",
         note="With `none`, every miner receives the complete weights in every round. Otherwise, miners that have the "
         "weights of an earlier round receive only the changes since then; this needs `--codec.state fp32`. "
-        "`--codec.profile lan` changes the default to int4.",
+        "With a miner on another machine, `auto` is `planned`: see planning.md.",
     )
     gradient: str = setting(
         auto("fp32"),
-        "encoding of the answers: fp32, bf16, int8, int4, sparse16 to sparse2048, top512 to top32",
-        note="`auto` is bf16 for `small` and larger, else fp32. `--codec.profile lan` changes the default to int4.",
+        "encoding of the answers: planned, fp32, bf16, int8, int4, sparse16..2048 or top512..32",
+        note="`auto` is bf16 for `small` and larger, else fp32. With a miner on another machine, it is `planned`: "
+        "see planning.md.",
     )
+
+    @property
+    def planned(self) -> bool:
+        """Whether the planner chooses a codec."""
+        return PLANNED in (self.update, self.gradient)
+
+    @property
+    def finest(self) -> "Codec":
+        """These settings with the finest of the planner's codecs, with which a run begins."""
+        planned = [name for name in ("update", "gradient") if getattr(self, name) == PLANNED]
+        return replace(self, **dict.fromkeys(planned, PLANNED_CODECS[0]))
 
 
 @dataclass(frozen=True)

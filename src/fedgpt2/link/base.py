@@ -70,6 +70,8 @@ class ConnectedMiner:
     reads_ext: bool = field(default=True, compare=False)  # whether it accepts orders with the field `ext`
     takes_pages: bool = field(default=False, compare=False)  # whether it can get its text from the validator
     knows_terms: bool = field(default=False, compare=False)  # whether it refuses a validator that was replaced
+    computes_ahead: bool = field(default=False, compare=False)
+    lacks: frozenset[str] = field(default=frozenset(), compare=False)  # of the codecs that a run may change to
 
 
 @dataclass(frozen=True)
@@ -113,6 +115,7 @@ class Traffic:
     bytes_up: int = 0  # from the miner
     queued: bool = False  # the order waits for its turn, because the miner works for another run
     waited: float = 0.0  # until when it did
+    round_trip: float = 0.0  # seconds in which the miner first accepted the order, unless it had to wait for its turn
     sent: float = 0.0  # when the miner had the order and the weights
     described: float = 0.0  # when the miner first named `digest`
     digest: str = ""  # of the body that its latest answer names

@@ -88,7 +88,7 @@ class _Exchange:
         self._lacking = math.inf  # bytes of blobs that the miner lacks, according to its last response
         self._advances = 0  # number of polls answered, plus responses to the order that list fewer missing bytes
         self._late: PeerError | None = None  # the miner has ended the work on this order before
-        refs = (*(blob.ref for blob in blobs.values()), *receiver.issued.order.pages)
+        refs = (*(blob.ref for blob in blobs.values()), *receiver.issued.order.every_page)
         self._lengths = {ref.digest: ref.length for ref in refs}
         self._max_sent = client.bytes_sent + _MAX_SENT * sum(self._lengths.values())
 
@@ -172,6 +172,7 @@ class _Exchange:
                 traffic.waited, traffic.sent = traffic.elapsed(), 0.0
                 await asyncio.sleep(began + next(pauses) - time.monotonic())
             else:
+                traffic.round_trip = traffic.round_trip or (0.0 if traffic.queued else time.monotonic() - began)
                 traffic.waited, traffic.queued = traffic.elapsed() if traffic.queued else traffic.waited, False
                 return accepted
 

@@ -77,7 +77,11 @@ class MinerCorpus:
         def page(number: int) -> Tokens:
             if stop.is_set():
                 raise Refused(Reason.CANCELLED, "the order was cancelled")
-            return (received or {})[number] if text.own is None else text.own.tokens(Pool.ASSIGN, number, stop)
+            if text.own is not None:
+                return text.own.tokens(Pool.ASSIGN, number, stop)
+            if not received or number not in received:
+                raise Refused(Reason.DATA_UNAVAILABLE, f"the order does not offer page {number}")
+            return received[number]
 
         try:
             windows = _assigned_windows(order, text.manifest, page)

@@ -34,6 +34,7 @@ class InfoWriter:
             "schemes": SCHEMES,
             "terms": True,
             "testimony": True,
+            "ahead": True,
         }
         readable = challenge.startswith(READS_EXT) or not self._other_form_due(connection)
         return Info(

@@ -7,8 +7,8 @@ import asyncio
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
-from dataclasses import dataclass
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
+from dataclasses import dataclass, field
 from functools import partial
 from typing import TypeVar
 
@@ -20,14 +20,15 @@ from fedgpt2.event_loop import Threads, off_loop
 from fedgpt2.identity.signing import Signer
 from fedgpt2.link.blobs import Blob, Incoming
 from fedgpt2.link.mirror import Downloader
+from fedgpt2.miner.ahead import HeadStart, WorkAhead
 from fedgpt2.miner.corpus import MinerCorpus, Windows
-from fedgpt2.miner.orders import Plan
+from fedgpt2.miner.orders import Plan, answer_codec
 from fedgpt2.miner.pages import OrderPages, PageCache
 from fedgpt2.miner.work import AnswerEncoder, Trainer
 from fedgpt2.miner.workspace import Workspace
 from fedgpt2.model.hardware import trim_heap_if_due
 from fedgpt2.model.state import FlatState
-from fedgpt2.protocol.messages import Accepted, Contribution, Envelope, Failure, Lack
+from fedgpt2.protocol.messages import Accepted, Contribution, Envelope, Failure, Lack, Order
 from fedgpt2.types import Digest
 
 __all__ = ["Job", "JobResult", "MinerContext"]
@@ -53,6 +54,7 @@ class MinerContext:
     encoder: AnswerEncoder
     downloader: Downloader
     pages: PageCache | None = None  # None: the miner takes no text from validators
+    ahead: WorkAhead = field(default_factory=WorkAhead)
 
 
 @dataclass(frozen=True)
@@ -214,20 +216,40 @@ class Job:
         self._text_checked.set()
         download = asyncio.create_task(self._download(self._states))
         try:
-            windows = await self._windows(manifest)
+            read = await self._reader(manifest)
+            windows = await _in_thread(read, self.plan.order)
             for state in self._states:
                 await state.verified.wait()
         finally:
             download.cancel()
         self._computing = True
         self._before_compute()
-        return await _in_thread(self._compute, windows, computing=True)
+        return await self._answer(windows, read)
 
-    async def _windows(self, manifest: bytes) -> Windows:
-        read = self._context.corpus.windows
-        if self._pages and self._context.pages:
-            read = partial(read, received=await self._context.pages.receive(self._pages))
-        return await _in_thread(read, self.plan.order, manifest)
+    async def _reader(self, manifest: bytes) -> Callable[[Order, threading.Event], Windows]:
+        """Wait for the pages that the validator sends; return a function that reads the windows of an order."""
+        pages = self._context.pages
+        received = await pages.receive(self._pages) if self._pages and pages else None
+        return lambda order, stop: self._context.corpus.windows(order, manifest, stop, received)
+
+    async def _answer(
+        self, windows: Windows, read: Callable[[Order, threading.Event], Windows]
+    ) -> tuple[Contribution, Blob]:
+        """Compute what was not computed ahead; then begin with the next round, if the order names its first windows."""
+        order, context = self.plan.order, self._context
+        done, following = await context.ahead.finish(order), order.ahead
+        # a lossless answer may be sent from the gradient's buffer, which further work would overwrite
+        if following is None or order.local or not answer_codec(order, self.plan.schema).relative_error:
+            return (await _in_thread(self._compute, windows, done, computing=True))[0]
+        reading = asyncio.create_task(_in_thread(read, following))
+        reading.add_done_callback(_read_error)
+        with ExitStack() as unless_answered:
+            unless_answered.callback(reading.cancel)
+            answer, weights = await _in_thread(self._compute, windows, done, computing=True)
+            unless_answered.pop_all()
+        head = HeadStart(following, weights, self._workspace.gradient, most=following.n_windows)
+        context.ahead.start(head, reading, partial(_in_thread, head.compute, context.trainer, computing=True))
+        return answer
 
     async def _download(self, states: Sequence[Incoming]) -> None:
         """Get the weights from the order's mirror, if it names one; what fails to arrive, the validator sends."""
@@ -238,17 +260,21 @@ class Job:
         finally:
             self.downloaded.set_result(None)
 
-    def _compute(self, windows: Windows, stop: threading.Event) -> tuple[Contribution, Blob]:
-        """Compute and encode the gradient; runs in a thread."""
+    def _compute(
+        self, windows: Windows, done: HeadStart | None, stop: threading.Event
+    ) -> tuple[tuple[Contribution, Blob], FlatState]:
+        """Compute and encode the gradient; returns the answer and its weights. Runs in a thread."""
         order, gradient = self.plan.order, self._workspace.gradient
         with self._context.trainer.using_device():
             with self._weights(stop) as weights:
-                result = self._context.trainer.compute(order, weights, windows, gradient, stop)
+                rest = windows[done.windows :] if done else windows
+                result = self._context.trainer.compute(order, weights, rest, gradient, stop)
+            result = done.join(result, gradient, len(windows)) if done else result
             if stop.is_set():
                 raise Refused(Reason.CANCELLED, "the order was cancelled")
             answer = self._context.encoder.encode(order, self.plan.work_id, result, gradient)
         trim_heap_if_due(order.round)
-        return answer
+        return answer, weights
 
     def _weights(self, stop: threading.Event) -> AbstractContextManager[FlatState]:
         """Return a context with the order's weights. Their digest is checked at the latest when it ends.
@@ -281,6 +307,12 @@ class Job:
         return JobResult(self._context.signer.seal("failure", failure), failure=error)
 
 
+def _read_error(ended: asyncio.Future[T]) -> None:
+    """Mark the error of a task that nobody may await as read, or asyncio would log it."""
+    if not ended.cancelled():
+        ended.exception()
+
+
 async def _in_thread(function: Callable[..., T], *args: object, computing: bool = False) -> T:
     """Run `function(*args, stop)` in a thread and return its result; a cancellation sets the event `stop`.
 
@@ -291,7 +323,7 @@ async def _in_thread(function: Callable[..., T], *args: object, computing: bool 
     stop = threading.Event()
     run = _COMPUTING.run if computing else off_loop
     thread = asyncio.ensure_future(run(function, *args, stop))
-    thread.add_done_callback(lambda ended: ended.cancelled() or ended.exception())  # else asyncio logs unread errors
+    thread.add_done_callback(_read_error)
     try:
         return await asyncio.shield(thread)
     finally:

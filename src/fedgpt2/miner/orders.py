@@ -61,7 +61,8 @@ def check_order(
     schema = order.model.schema()
     _check_state(order, schema, limits)
     _check_memory(order, schema, memory)
-    _check_assignment(order)
+    for part in filter(None, (order, order.ahead)):
+        _check_assignment(part)
     answer_codec(order, schema)
     return Plan(order, work_id, schema)
 
@@ -116,6 +117,7 @@ def _check_memory(order: Order, schema: Schema, memory: int) -> None:
     """Check that the buffers for an order fit into memory. fp32 weights are received in place, without a buffer."""
     sparse = order.answer_codecs[0] in codec.names("gradient") and codec.sparse(order.answer_codecs[0]) is not None
     bodies = 2 + (_LOCAL_BODIES if order.local else sparse)  # a sparse gradient leaves a residual
+    bodies += order.ahead is not None
     needed = bodies * codec.decoded_bytes(schema) + sum(ref.length for ref in order.state if ref.codec != "fp32")
     if needed > memory:
         raise _unsupported(f"{needed} bytes for weights and gradient, this machine has {memory}")

@@ -50,17 +50,17 @@ class PageCache:
         before, self._latest = self._latest, None
         if before is None or before.order.sender != order.sender:
             before = OrderPages(order)
-        refs = set(order.pages)
+        refs = set(order.every_page)
         if not refs or not self._fit(refs):
             return None
         held = {ref: data for ref, data in before.held.items() if ref in refs}
         held |= await off_loop(self._load, order.sender, refs - held.keys() - before.incoming.keys())
-        incoming = {ref: before.incoming.get(ref) or _incoming(ref) for ref in order.pages if ref not in held}
+        incoming = {ref: before.incoming.get(ref) or _incoming(ref) for ref in order.every_page if ref not in held}
         self._latest = OrderPages(order, held, incoming)
         return self._latest
 
     async def receive(self, pages: OrderPages) -> dict[int, Tokens]:
-        """Wait for the missing pages, and store each; returns page number -> tokens."""
+        """Wait for the missing pages, and store each; returns page number -> tokens, also for `Order.ahead`."""
         order = pages.order
         self._say_once(f"getting the text from validator {order.sender[:12]}; it is kept in {self._config.cache}")
         for ref, incoming in pages.incoming.items():
@@ -68,7 +68,8 @@ class PageCache:
             data = (await incoming.finish()).data
             await off_loop(self._store, order.sender, ref, data)
             pages.held[ref] = data
-        numbered = zip(order.assignment.pages, order.pages, strict=True)
+        parts = filter(None, (order.ahead, order))
+        numbered = (each for part in parts for each in zip(part.assignment.pages, part.pages, strict=False))
         return {number: np.frombuffer(pages.held[ref], dtype="<u2") for number, ref in numbered}
 
     def _fit(self, refs: set[BlobRef]) -> bool:

@@ -199,6 +199,7 @@ class Miner:
     async def close(self) -> None:
         """Refuse new orders, cancel the current job and wait a few seconds for it; save the state for local steps."""
         self._closing = True
+        self._context.ahead.abandon()
         if self._current is not None:
             self._current.task.cancel()
             await asyncio.wait({self._current.task}, timeout=_STOP_SECONDS)
@@ -310,6 +311,7 @@ class Miner:
     async def _begin(self, plan: Plan) -> Job:
         """Record an order on disk and start to work on it."""
         self._check_open()
+        self._context.ahead.expect(plan.order)
         workspace = await self._workspace(plan)
         pages = await self._context.pages.expect(plan.order) if self._context.pages else None
         blobs = workspace.expect(plan)

@@ -13,6 +13,9 @@ the round. These limits come first; `PlanRecord.limit` names the one that kept t
 
 `growth` and `share` limit what a miner gains by answering at once with junk, which looks infinitely fast.
 
+With `offers`, `transfers` chooses the codecs first, and may raise the batch. What a miner has computed ahead then
+counts towards its order.
+
 With `--data.windows`, every miner gets that many windows; only one that would delay the round gets fewer.
 """
 
@@ -21,22 +24,24 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from statistics import fmean, median_low
 
-from msgspec import Struct
+from msgspec import Struct, structs
 
 from fedgpt2.config import ValidatorConfig
-from fedgpt2.plan.schedule import round_tokens
+from fedgpt2.plan.schedule import largest_round, round_tokens
+from fedgpt2.plan.transfers import COMPUTING, Offer, Transfers, plan_transfers
 from fedgpt2.plan.workload import Speed, Workload, latest
-from fedgpt2.protocol.round_record import Limit, PlanRecord
+from fedgpt2.protocol.round_record import Limit, PlanRecord, TransferRecord
 from fedgpt2.types import Hotkey, Trust
 
 __all__ = ["FIRST_WINDOWS", "Plan", "plan_round"]
 
 FIRST_WINDOWS = 8  # of a miner whose speed is not known
-_COMPUTING = 0.9  # share of a round in which miners should compute
 _DEADLINE = 0.5  # share of the deadline for which orders are planned
 _MOST_WINDOWS = 1 << 16  # an order lists its windows, and must fit into a message
 _FASTEST = 1e-9  # seconds per token of a miner that answered at once
 _BISECTIONS = 40
+_LONG = 1e5  # seconds in which every miner computes many windows
+_WORTH_AHEAD = 0.5  # computing ahead gains too little if an order takes less than this share of the time between two
 _ROUNDING = 1e-6  # windows; a number that floats miss by less counts as reached
 
 # for --data.windows
@@ -48,7 +53,7 @@ _LEAST = 0.5  # least fraction of the windows if miners are ranked; with less, a
 
 
 class Plan(Struct, frozen=True):
-    """The orders of a round: the number of windows for each miner, 0 if its slot has no text."""
+    """The orders of a round: the number of windows for each miner, 0 if it has no text or is left out."""
 
     windows: dict[Hotkey, int]
     record: PlanRecord
@@ -63,6 +68,7 @@ class _Miner:
     grown: int  # most windows by the limit on growth
     room: int  # most windows of its slot
     history: float = 0.0  # see `Trust`
+    head: float = 0.0  # windows that it has computed ahead
 
     @property
     def most(self) -> int:
@@ -70,12 +76,13 @@ class _Miner:
 
     def finish(self, windows: int) -> float:
         """Return the seconds from the order to the end of the answer."""
-        return self.transfer + windows * (self.seconds or 0.0)
+        return self.transfer + max(0.0, windows - self.head) * (self.seconds or 0.0)
 
     def within(self, seconds: float) -> int:
         """Return the windows of an order that ends after `seconds`; at least one."""
-        able = self.most if self.seconds is None else int((seconds - self.transfer) / self.seconds + _ROUNDING)
-        return max(1, min(able, self.most))
+        if self.seconds is None:
+            return max(1, self.most)
+        return max(1, min(int(self.head + (seconds - self.transfer) / self.seconds + _ROUNDING), self.most))
 
 
 def plan_round(
@@ -87,11 +94,13 @@ def plan_round(
     *,
     timed: bool = True,
     trust: Mapping[Hotkey, Trust] | None = None,
+    offers: Mapping[Hotkey, Offer] | None = None,
 ) -> Plan:
     """Plan the orders of the miners `hotkeys`, in windows of `seq_len` tokens. `config` must be resolved.
 
     `room`: the windows in the slots of some miners; the other slots are taken to have enough. Without `timed`, no miner
-    counts as slow: simulated miners share one machine. `trust`: what audits have shown of some miners.
+    counts as slow: simulated miners share one machine. `trust`: what audits have shown of some miners. `offers`:
+    one for each miner, if transfers are planned.
     """
     able = [hotkey for hotkey in hotkeys if room.get(hotkey) != 0]
     if not able:
@@ -100,12 +109,49 @@ def plan_round(
     miners = [
         replace(each, history=(trust or {}).get(key, Trust()).history) for key, each in zip(able, miners, strict=True)
     ]
+    by_key = dict(zip(able, miners, strict=True))
+    if not offers:
+        return _planned(config, workload, hotkeys, by_key, seq_len, room, timed=timed)
+    chosen = plan_transfers(config, workload, offers, _batch_seconds(config, workload, miners, seq_len))
+    by_key = {key: _linked(each, key, chosen, workload, seq_len) for key, each in by_key.items()}
+    taking_part = {key: each for key, each in by_key.items() if key not in chosen.too_slow} or by_key
+    batch = int(chosen.seconds * _rate(config, [*taking_part.values()]) + _ROUNDING)
+    plan = _planned(config, workload, hotkeys, taking_part, seq_len, room, timed=timed, batch=batch)
+    ahead = {
+        key: _ahead(config, each, plan.windows[key], chosen.ahead, workload.pause) for key, each in taking_part.items()
+    }
+    transfers = TransferRecord(
+        update=chosen.update,
+        update_bytes=min(offer.updates[chosen.update] for offer in offers.values()),
+        gradients={key: chosen.gradients[key] for key in taking_part},
+        ahead={key: n * seq_len for key, n in ahead.items() if n and offers[key].ahead and plan.record.limit != "end"},
+        seconds=round(chosen.seconds, 3),
+        down=chosen.down and round(8e-6 / chosen.down, 3),
+        up=chosen.up and round(8e-6 / chosen.up, 3),
+        left_out={key: why for key, why in chosen.too_slow.items() if key not in taking_part},
+    )
+    return Plan(plan.windows, structs.replace(plan.record, transfers=transfers))
+
+
+def _planned(
+    config: ValidatorConfig,
+    workload: Workload,
+    hotkeys: Sequence[Hotkey],
+    by_key: Mapping[Hotkey, _Miner],
+    seq_len: int,
+    room: Mapping[Hotkey, int],
+    *,
+    timed: bool,
+    batch: int = 0,
+) -> Plan:
+    """Size the orders of the miners `by_key`; the other `hotkeys` get none. `batch`: windows that the links ask for."""
+    able, miners = [*by_key], [*by_key.values()]
     if config.data.windows:
         wanted = _fixed(config.data.windows, workload if timed else Workload(), able, seq_len)
         windows = [min(count, room.get(hotkey, count)) for hotkey, count in zip(able, wanted, strict=True)]
-        limit: Limit = "fixed" if windows == wanted and len(able) == len(hotkeys) else "text"
+        limit: Limit = "fixed" if windows == wanted and 0 not in room.values() else "text"
     else:
-        windows, limit = _sized(config, workload, miners, seq_len)
+        windows, limit = _sized(config, workload, miners, seq_len, batch)
     given = dict(zip(able, windows, strict=True))
     return Plan({hotkey: given.get(hotkey, 0) for hotkey in hotkeys}, _record(miners, windows, workload.pause, limit))
 
@@ -116,12 +162,48 @@ def _miner(speed: Speed, seq_len: int, room: int) -> _Miner:
     return _Miner(seconds, speed.transfer, grown, min(room, _MOST_WINDOWS))
 
 
-def _sized(
+def _linked(miner: _Miner, hotkey: Hotkey, chosen: Transfers, workload: Workload, seq_len: int) -> _Miner:
+    """Return a miner with the transfers that are `chosen`, and with what it will have computed when they end."""
+    receiving, sending = chosen.times.get(hotkey, (miner.transfer, 0.0))
+    lead = workload.ahead.get(hotkey)
+    head = min(lead.tokens / seq_len, (lead.seconds + receiving) / miner.seconds) if lead and miner.seconds else 0.0
+    return replace(miner, transfer=receiving + sending, head=head)
+
+
+def _rate(config: ValidatorConfig, miners: Sequence[_Miner]) -> float:
+    """Return the windows a second of the miners whose speed is known, as far as the bound on shares lets them work."""
+    known = [each for each in miners if each.seconds is not None]
+    windows = [math.ceil(_LONG / (each.seconds or _LONG)) for each in known]
+    return sum(windows if config.aggregation.rule == "mean" else _bounded(known, windows)) / _LONG
+
+
+def _batch_seconds(
     config: ValidatorConfig, workload: Workload, miners: Sequence[_Miner], seq_len: int
+) -> tuple[float, float] | None:
+    """Return the seconds of computing the scheduled and the largest batch; None if no speed is known."""
+    if not (rate := _rate(config, miners)):
+        return None
+    fixed, room = config.data.windows * len(miners), sum(each.room for each in miners)
+    batches = round_tokens(config, workload.tokens), largest_round(config, workload.tokens)
+    least, most = (
+        min(min(fixed or each / seq_len, room) / rate, _DEADLINE * config.round.deadline) for each in batches
+    )
+    return least, most
+
+
+def _ahead(config: ValidatorConfig, miner: _Miner, windows: int, share: float, pause: float) -> int:
+    """Return the most windows of its next order that a miner with an order of so many `windows` computes ahead."""
+    brief = windows * (miner.seconds or 0.0) < _WORTH_AHEAD * (miner.transfer + pause)
+    return 0 if brief and not config.round.ahead else int(share * windows + _ROUNDING)
+
+
+def _sized(
+    config: ValidatorConfig, workload: Workload, miners: Sequence[_Miner], seq_len: int, batch: int
 ) -> tuple[list[int], Limit]:
     """Return the windows of each miner, and what limits them."""
     robust = config.aggregation.rule != "mean"
-    useful = max(1, round_tokens(config, workload.tokens) // seq_len)
+    largest = largest_round(config, workload.tokens) // seq_len
+    useful = max(1, round_tokens(config, workload.tokens) // seq_len, min(batch, largest))
     left = -((workload.tokens - config.tokens) // seq_len) if config.tokens else useful
     total = min(useful, left)
     fair = max(1, total // len(miners))  # the most for a miner whose speed is not known
@@ -132,12 +214,12 @@ def _sized(
 
     known = [each for each in miners if each.seconds is not None] or miners
     transfer = median_low(each.transfer for each in known)
-    goal = transfer + (transfer + workload.pause) * _COMPUTING / (1 - _COMPUTING)
+    goal = transfer + (transfer + workload.pause) * COMPUTING / (1 - COMPUTING)
     goal = max(goal, _most_of([each.finish(1) for each in known]))
     # the last quarter of the miners must not be late for a round in which the others could get no more text
     longest = min(goal, _DEADLINE * config.round.deadline, _most_of([each.finish(each.most) for each in known]))
     if sum(orders(longest)) > total:
-        low, high = 0.0, longest
+        low, high = -max(each.head * (each.seconds or 0.0) for each in miners), longest
         for _ in range(_BISECTIONS):
             middle = (low + high) / 2
             low, high = (middle, high) if sum(orders(middle)) <= total else (low, middle)
@@ -203,6 +285,9 @@ def _record(miners: Sequence[_Miner], windows: Sequence[int], pause: float, limi
     known = [(each, count) for each, count in zip(miners, windows, strict=True) if each.seconds is not None]
     if not known:
         return PlanRecord(limit=limit)
-    computing = [each.finish(count) - each.transfer for each, count in known]
+    waited_for = [each.finish(count) - each.transfer for each, count in known]
+    computing = fmean(count * (each.seconds or 0.0) for each, count in known)
     whole = max(each.finish(count) for each, count in known) + pause
-    return PlanRecord(limit=limit, seconds=round(_most_of(computing), 4), computing=round(fmean(computing) / whole, 3))
+    return PlanRecord(
+        limit=limit, seconds=round(_most_of(waited_for), 4), computing=round(min(1.0, computing / whole), 3)
+    )

@@ -18,6 +18,7 @@ __all__ = [
     "decays",
     "evaluation_due",
     "is_over",
+    "largest_round",
     "learning_rate",
     "local_steps",
     "round_tokens",
@@ -58,6 +59,11 @@ def round_tokens(config: ValidatorConfig, before: int) -> int:
     full = _full_round(config)
     first = config.optimizer.first_batch * max(1, config.optimizer.local_steps) or full // 2
     return min(full, first + before // _RAMP)
+
+
+def largest_round(config: ValidatorConfig, before: int) -> int:
+    """Return the most tokens to which slow links may raise a round: the full batch, unless a first one is set."""
+    return round_tokens(config, before) if config.optimizer.first_batch else _full_round(config)
 
 
 def evaluation_due(config: ValidatorConfig, at: Position) -> bool:

@@ -5,6 +5,9 @@ weights until it announces its gradient. The median of its last three answers co
 miner that has just started is slow, and one that gets the same order twice answers the second time at once. If a miner
 did not answer in time, its time is taken as three times the time that the validator waited. The time in which an order
 waited for its turn does not count.
+
+A miner that may compute ahead either did all of that, or computed without a break since its last answer. The true time
+per token is the lower of the two that follow from these.
 """
 
 from collections.abc import Iterable, Sequence
@@ -12,21 +15,37 @@ from dataclasses import dataclass, field, replace
 from statistics import median_low
 
 from fedgpt2.errors import Reason
-from fedgpt2.protocol.round_record import MinerRecord, PhaseSeconds
+from fedgpt2.plan.link import Link
+from fedgpt2.protocol.round_record import MinerRecord, PhaseSeconds, PlanRecord, TransferRecord
 from fedgpt2.types import Hotkey
 
-__all__ = ["Speed", "Workload", "latest"]
+__all__ = ["Lead", "Speed", "Workload", "exceptions", "latest"]
 
 _REMEMBERED = 3  # number of rounds whose times are kept
 _SLOWER = 3.0  # the time of a miner that did not answer in time is multiplied by this
 _GROWTH = 2  # an order has at most this many times the tokens of the miner's last one
 _SHRINK = 4  # if no miner answered in time, their orders are divided by this
+_CHOICES = 8  # number of rounds whose codecs are kept
+_LEFT_OUT = 32  # rounds after which a miner whose link was too slow is measured anew
 _UNFINISHED = frozenset({Reason.LATE, Reason.CANCELLED})  # failures of miners that were not finished in time
 
 
 def latest(usual: float) -> float:
     """Seconds after which an answer is late. `usual`: seconds that the other miners, or most of them, needed."""
     return 2.0 * usual + 1.0
+
+
+def exceptions(miners: int) -> int:
+    """Return how many of so many miners a run need not adapt to: a quarter, or one of three."""
+    return max(miners // 4, miners >= 3)
+
+
+@dataclass(frozen=True)
+class Lead:
+    """What a miner could compute of its next order before that is sent."""
+
+    tokens: int = 0  # at most
+    seconds: float = 0.0  # since its last answer
 
 
 @dataclass(frozen=True)
@@ -36,6 +55,8 @@ class Speed:
     paces: tuple[float, ...] = ()  # seconds of computing per token
     transfers: tuple[float, ...] = ()  # seconds for receiving the weights and sending the answer
     most: int | None = None  # tokens that its next order may have; None before its first
+    link: Link = field(default_factory=Link)
+    codecs: tuple[str, ...] = ()  # that the planner chose for its answers
 
     @property
     def pace(self) -> float | None:
@@ -47,13 +68,16 @@ class Speed:
         """Seconds of a round in which the miner receives or sends; 0 if no answer is known."""
         return median_low(self.transfers or [0.0])
 
-    def after(self, miner: MinerRecord) -> "Speed":
+    def after(self, miner: MinerRecord, lead: Lead | None = None) -> "Speed":
         """Return the speed with one more order. Only an admitted answer lets the next order grow."""
         now = replace(self, most=miner.tokens * (_GROWTH if miner.admitted else 1))
         if miner.sent is None or not miner.tokens:
             return now
         computing = max(0.0, (miner.committed or miner.seconds) - miner.sent)
         pace, transfer = computing / miner.tokens, max(0.0, miner.seconds - miner.waited - computing)
+        if lead is not None and miner.admitted:
+            unbroken = (lead.seconds + miner.sent + computing) / miner.tokens
+            pace = min(unbroken, computing / max(1, miner.tokens - lead.tokens))
         if miner.admitted:
             return replace(now, paces=_kept(self.paces, pace), transfers=_kept(self.transfers, transfer))
         if miner.reason in _UNFINISHED:
@@ -69,14 +93,41 @@ class Workload:
     speeds: dict[Hotkey, Speed] = field(default_factory=dict)
     asked: tuple[Hotkey, ...] = ()  # the miners of the last round
     pauses: tuple[float, ...] = ()  # seconds of the last rounds in which all miners waited for the validator
+    stated_pause: float | None = None  # replaces the measured one, in a simulation
+    current: tuple[Hotkey, ...] = ()  # the miners that got the weights of the last round
+    ahead: dict[Hotkey, Lead] = field(default_factory=dict)
+    updates: tuple[str, ...] = ()  # codecs that the planner chose, oldest first
+    update_bytes: int = 0  # of the last one, at most
+    left_out: dict[Hotkey, int] = field(default_factory=dict)  # miners with too slow links -> rounds without orders
 
-    def add(self, miners: Sequence[MinerRecord], seconds: PhaseSeconds) -> None:
+    def add(self, miners: Sequence[MinerRecord], seconds: PhaseSeconds, plan: PlanRecord | None = None) -> None:
         """Add a round, whose step must be taken. Ranking, evaluation and checkpoint need not have ended."""
         self.tokens += sum(miner.tokens for miner in miners if miner.admitted)
-        self.speeds |= {miner.hotkey: self.speed(miner.hotkey).after(miner) for miner in miners}
+        self.speeds |= {
+            each.hotkey: self.speed(each.hotkey).after(each, self.ahead.get(each.hotkey)) for each in miners
+        }
         self.asked = tuple(miner.hotkey for miner in miners)
         own = seconds.snapshot + seconds.admit + seconds.aggregate + seconds.gate + seconds.step
         self.pauses = _kept(self.pauses, own + seconds.rank_wait)
+        self.ahead, self.left_out = {}, {hotkey: rounds - 1 for hotkey, rounds in self.left_out.items() if rounds > 1}
+        if plan is not None and plan.transfers:
+            pause = self.pauses[-1] + seconds.checkpoint_wait if self.stated_pause is None else self.stated_pause
+            self._add_transfers(miners, plan.transfers, max((miner.seconds for miner in miners), default=0.0) + pause)
+        self.current = tuple(miner.hotkey for miner in miners if miner.sent is not None or miner.admitted)
+
+    def _add_transfers(self, miners: Sequence[MinerRecord], chosen: TransferRecord, seconds: float) -> None:
+        """Add what a round of `seconds` shows of the links, and what was `chosen` for it."""
+        for miner in miners:
+            hotkey, speed = miner.hotkey, self.speed(miner.hotkey)
+            link = speed.link.after(miner, self.update_bytes if hotkey in self.current else 0)
+            self.speeds[hotkey] = replace(
+                speed, link=link, codecs=(*speed.codecs, chosen.gradients.get(hotkey, ""))[-_CHOICES:]
+            )
+            if miner.committed is not None and hotkey in chosen.ahead:
+                self.ahead[hotkey] = Lead(chosen.ahead[hotkey], max(0.0, seconds - miner.committed))
+        for hotkey in chosen.left_out:
+            self.speeds[hotkey], self.left_out[hotkey] = Speed(), _LEFT_OUT
+        self.updates, self.update_bytes = (*self.updates, chosen.update)[-_CHOICES:], chosen.update_bytes
 
     def shrink(self, late: Iterable[tuple[Hotkey, int]]) -> None:
         """Make the next orders smaller after a round without any gradient; `late`: miners, and their tokens."""
@@ -89,7 +140,7 @@ class Workload:
     @property
     def pause(self) -> float:
         """Seconds from the last answer of a round to the orders of the next; 0 before the first round."""
-        return median_low(self.pauses or [0.0])
+        return median_low(self.pauses or [0.0]) if self.stated_pause is None else self.stated_pause
 
 
 def _kept(times: tuple[float, ...], new: float) -> tuple[float, ...]:

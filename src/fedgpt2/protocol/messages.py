@@ -115,6 +115,14 @@ class LocalSteps(Message, frozen=True, kw_only=True):
     lr: Annotated[float, Meta(gt=0)]
 
 
+class _Ahead(Struct, frozen=True):
+    """The entry `ahead` of an order's `ext`."""
+
+    pages: Annotated[tuple[Natural, ...], Meta(max_length=_MOST_PAGES)]
+    windows: Annotated[tuple[tuple[Natural, ...], ...], Meta(max_length=_MOST_PAGES)]
+    blobs: tuple[tuple[Hex64, Natural], ...] = ()  # as `pages` of `ext`
+
+
 class Order(Message, frozen=True, kw_only=True):
     """A validator's request to one miner: compute the gradient at given weights on assigned text.
 
@@ -167,6 +175,23 @@ class Order(Message, frozen=True, kw_only=True):
         except msgspec.ValidationError as error:
             raise ProtocolError(f"ext.pages: {error}") from error
         return tuple(BlobRef(digest=digest, length=length, codec=PAGE_CODEC) for digest, length in listed)
+
+    @property
+    def ahead(self) -> "Order | None":
+        """The first windows of the next round, as an order at these weights: `ahead` of `ext`. Raises ProtocolError."""
+        try:
+            part = msgspec.convert(_entry(self.ext, "ahead"), _Ahead | None)
+        except msgspec.ValidationError as error:
+            raise ProtocolError(f"ext.ahead: {error}") from error
+        if part is None:
+            return None
+        text = msgspec.structs.replace(self.assignment, pages=part.pages, windows=part.windows)
+        return msgspec.structs.replace(self, round=self.round + 1, assignment=text, ext={"pages": part.blobs})
+
+    @property
+    def every_page(self) -> tuple[BlobRef, ...]:
+        """`pages`, and those of `ahead`. Raises ProtocolError."""
+        return self.pages + (ahead.pages if (ahead := self.ahead) else ())
 
     @property
     def term(self) -> Term:
@@ -255,6 +280,11 @@ class Info(Message, frozen=True, kw_only=True):
     def testifies(self) -> bool:
         """Whether the miner tells followers what became of an order: `testimony` of `ext`."""
         return _entry(self.ext, "testimony") is True
+
+    @property
+    def computes_ahead(self) -> bool:
+        """Whether the miner reads `ahead` in an order: `ahead` of `ext`."""
+        return _entry(self.ext, "ahead") is True
 
     def reads_scheme(self, scheme: int) -> bool:
         """Whether the miner knows this version of the data scheme: `schemes` of `ext`, by default only 1."""
@@ -370,7 +400,7 @@ def encode(message: Message) -> bytes:
 
 def decode(data: bytes | str, kind: type[M]) -> M:
     """Parse a message of type `kind`. Raises ProtocolError(bad_message | unsupported_version)."""
-    most = _MOST_BRACES + (_MOST_PAGES if kind is Accepted else 0)  # a miner may lack every page
+    most = _MOST_BRACES + (2 * _MOST_PAGES if kind is Accepted else 0)  # it may lack every page of two rounds
     if (data.count("{") if isinstance(data, str) else data.count(b"{")) > most:
         raise ProtocolError(f"not a {kind.__name__.lower()}: it has more than {most} objects")
     try:

@@ -33,6 +33,7 @@ __all__ = [
     "RoundRecord",
     "Status",
     "Trace",
+    "TransferRecord",
     "Work",
     "decode_record",
     "encode_record",
@@ -76,12 +77,26 @@ class PhaseSeconds(Record, frozen=True, kw_only=True):
     checkpoint_wait: float = 0.0
 
 
+class TransferRecord(Record, frozen=True, kw_only=True):
+    """The codecs of a round, what the miners may compute ahead, and what these choices rest on (`plan.transfers`)."""
+
+    update: str  # codec of the update after this round
+    update_bytes: int  # its most bytes
+    gradients: dict[Hotkey, str]  # codec of each miner's answer
+    ahead: dict[Hotkey, int] = {}  # most tokens of the next round that a miner computes at the weights of this one
+    seconds: float = 0.0  # of computing in a round, once the orders have grown; 0 if no link was measured yet
+    down: float | None = None  # Mbit/s of the usual link
+    up: float | None = None
+    left_out: dict[Hotkey, str] = {}  # why these miners get no orders for some rounds
+
+
 class PlanRecord(Record, frozen=True, kw_only=True):
     """Why the orders of a round have their sizes (`MinerRecord.tokens`), and what the planner expected of them."""
 
     limit: Limit  # time: none, the miners are busy; fixed: --data.windows; for the others see `plan.planner`
     seconds: float | None = None  # of computing, for most miners; None if no speed was known
     computing: float | None = None  # mean share of the round in which the miners compute
+    transfers: TransferRecord | UnsetType = UNSET  # if the planner chooses codecs, or miners compute ahead
 
 
 class GateRecord(Record, frozen=True, kw_only=True):
@@ -144,6 +159,7 @@ class MinerRecord(Record, frozen=True, kw_only=True):
     tokens: int  # number of tokens assigned to the miner
     seconds: float  # from the order until the last byte of the gradient, or until the order failed or was given up
     waited: float = 0.0  # those of these seconds in which the miner worked for other runs
+    round_trip: float | UnsetType = UNSET  # seconds in which the miner accepted the order
     sent: float | None = None  # seconds from the order until the miner had the weights
     committed: float | None = None  # seconds from the order until the miner announced the digest of its gradient
     bytes_down: int = 0
@@ -164,7 +180,7 @@ class MinerRecord(Record, frozen=True, kw_only=True):
 
     def __post_init__(self) -> None:
         values = [self.norm, self.sent, self.committed, self.seconds, self.weight, self.score, self.rating, self.sigma]
-        values += [self.pay, self.waited]
+        values += [self.pay, self.waited, self.round_trip or 0.0]
         _check_finite(self.hotkey, [value for value in values if value is not None])
 
     @property

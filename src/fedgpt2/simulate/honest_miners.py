@@ -127,13 +127,21 @@ class HonestMiners:
         windows: Tokens,
         rng: torch.Generator,
         stop: threading.Event,
+        ahead: tuple[Float32[Tensor, " d"], int] | None = None,
     ) -> tuple[Contribution, Blob]:
-        """Compute the answer of the miner in row `place` to its order. Raises PeerError if it sends none."""
+        """Compute the answer of the miner in row `place` to its order. Raises PeerError if it sends none.
+
+        `ahead`: the weights of the round before, and how many of the `windows` the miner has computed with them.
+        """
         losses, local = [0.0], self._states[place]
         how = training(order, local)
 
         def gradient(at: Tensor, on: Tokens) -> Tensor:
-            row, loss = self._engine(at, on, stop, how)
+            before, early = ahead if ahead and at is weights and on is windows else (at, 0)
+            row, loss = self._engine(at, on[early:], stop, how)
+            if early:
+                first, first_loss = self._engine(before, on[:early], stop, how)
+                row, loss = row.lerp_(first, early / len(on)), loss + (first_loss - loss) * early / len(on)
             losses.append(loss)
             return row
 

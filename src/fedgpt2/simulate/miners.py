@@ -39,6 +39,7 @@ from fedgpt2.protocol.messages import Envelope, Order, Receipt, decode
 from fedgpt2.protocol.tensors import PREFIX, work_id
 from fedgpt2.simulate.attacks.base import Attack, RoundView, answer, submissions
 from fedgpt2.simulate.attacks.noise import NoisePool
+from fedgpt2.simulate.emulation import EmulatedLink, Timetable
 from fedgpt2.simulate.honest_miners import Behaviour, Engine, HonestMiners, as_asked, training
 from fedgpt2.simulate.participants import Participants, derive_seed
 from fedgpt2.simulate.pending_orders import Outcome, PendingOrder, RoundOrders
@@ -90,11 +91,16 @@ class SimulatedMiners:
         self._aggregate: Tensor | None = None  # the last aggregate
         self._owners: dict[int, Hotkey] = {}  # slot -> miner of its last order
         self.cosines: dict[int, float | None] = {}  # round -> cosine of aggregate and mean honest gradient
+        self._timetable = Timetable(config.emulate, corpus.manifest.seq_len)
         self.links = [
-            MemoryLink(self, ConnectedMiner(hotkey, f"{_AXON}{i}"), config.limits.header_bytes, verify=unsigned)
+            self._link(ConnectedMiner(hotkey, f"{_AXON}{i}", computes_ahead=True))
             for i, hotkey in enumerate(participants.hotkeys)
             if attack is not None or hotkey in self._places
         ]
+
+    def _link(self, miner: ConnectedMiner) -> EmulatedLink:
+        link = MemoryLink(self, miner, self.config.limits.header_bytes, verify=unsigned)
+        return EmulatedLink(link, self._timetable, hostile=miner.hotkey not in self._places)
 
     def _state(self, owner: str) -> LocalState:
         folder = Path(self.config.run.dir) / "miners" / owner if self.config.run.dir else None
@@ -153,6 +159,7 @@ class SimulatedMiners:
         """Compute each miner's answer, honest miners first; stops early if `round_.halt` is set. Blocking."""
         order, halt = round_.orders[0].order, round_.halt
         self._number = order.round
+        self._timetable.begin()
         self._honest.answered.clear()
         weights = self._weights(order, round_.blobs)
         honest = [pending for pending in round_.orders if pending.order.receiver in self._places]
@@ -183,8 +190,10 @@ class SimulatedMiners:
     def _honest_answer(self, pending: PendingOrder, weights: Tensor, halt: threading.Event) -> Outcome:
         place, order = self._places[Hotkey(pending.order.receiver)], pending.order
         rng = self._rng("honest", place, order.round)
+        early = self._timetable.head_start(order)
+        late = (self._before, early) if early and self._before is not None else None
         try:
-            return self._honest.answer(place, order, pending.work_id, weights, self._windows(order), rng, halt)
+            return self._honest.answer(place, order, pending.work_id, weights, self._windows(order), rng, halt, late)
         except PeerError as failure:
             return failure
 

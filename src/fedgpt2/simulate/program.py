@@ -14,7 +14,8 @@ from types import MappingProxyType
 
 import msgspec
 
-from fedgpt2.config import Axons, Checkpoint, Data, SimulationConfig, ValidatorConfig, path_of
+from fedgpt2.config import Axons, Checkpoint, Data, Emulation, SimulationConfig, ValidatorConfig, path_of
+from fedgpt2.config.defaults import most_windows
 from fedgpt2.config.profiles import with_profile
 from fedgpt2.data.corpus import Corpus
 from fedgpt2.data.pages import PageSource, Pool
@@ -96,7 +97,7 @@ async def run_simulation(
     participants = draw_participants(config.miners, hostile, config.run.seed)
     with _folder(config) as folder:
         settings = await off_loop(resolve_for_run, _settings(config, folder))
-        optimizer = replace(settings.optimizer, batch=config.optimizer.batch)  # no simulation plans its orders
+        optimizer = replace(settings.optimizer, batch=config.optimizer.batch)
         config = replace(config, model=settings.model, codec=settings.codec, ranking=settings.ranking)
         config = plain(replace(config, optimizer=optimizer))
         check_names(settings)
@@ -123,8 +124,12 @@ def _check(config: SimulationConfig) -> None:
         raise UsageError(f"--engine {config.engine}: no such engine; one of local, ray")
     if config.engine == "ray" and config.optimizer.local_steps:
         raise UsageError("--engine ray: works only without --optimizer.local_steps")
-    if not config.data.windows:
-        raise UsageError("--data.windows 0: simulated miners have no speed of their own to plan by; give a number")
+    if not config.data.windows and not config.emulate.speed:
+        raise UsageError(
+            "--data.windows 0: simulated miners have no speed to plan by; give a number or --emulate.speed"
+        )
+    if not config.emulate.speed and (config.emulate != Emulation() or config.codec.planned):
+        raise UsageError("an emulated link and planned codecs need the miners' speed: add --emulate.speed")
     if config.byzantine >= config.miners:
         raise UsageError(f"--byzantine {config.byzantine}: at most {config.miners - 1}, one miner must be honest")
     if config.attack != NONE and not config.byzantine:
@@ -155,6 +160,7 @@ async def _train(
             # no miner is suspended or gets less text for being slow: all share this machine
             suspensions = await off_loop(Suspensions, directory.ledger.records())
             ctx = replace(ctx, suspensions=suspensions, timed=False)
+            ctx.workload.stated_pause = config.emulate.pause if config.emulate.speed else None
             start = await off_loop(run_start, ctx, [miner.axon for miner in collector.miners], done)
             start = msgspec.structs.replace(start, run_dir=shown)
             observer.started(start)
@@ -240,7 +246,7 @@ def _settings(config: SimulationConfig, folder: Path) -> ValidatorConfig:
 def _open_corpus(settings: ValidatorConfig) -> Corpus:
     data, model, run, begun = settings.data, settings.model, settings.run, begun_manifest(settings)
     source = _enough_pages(open_source(data, begun), data.max_slots * (data.max_pages or Data().max_pages))
-    sizes = model.shape.block_size, run.seed
+    sizes = model.shape.block_size, run.seed, most_windows(settings)
     return divide(source, data, *sizes, added=model.added_tokens, eval_windows=run.eval_windows, begun=begun)
 
 

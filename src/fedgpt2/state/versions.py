@@ -59,8 +59,14 @@ class WeightVersions:
     with a lossless codec and no updates, the broadcast weights and an encoded fp32 body share the memory of `weights`.
     """
 
-    def __init__(self, weights: FlatState, codec: Codec, update: Codec | None = None) -> None:
-        """`codec`: for complete weights; `update`: for updates, or None. With updates, `codec` must be lossless."""
+    def __init__(
+        self, weights: FlatState, codec: Codec, update: Codec | None = None, others: Collection[str] = ()
+    ) -> None:
+        """`codec`: for complete weights; `update`: for updates, or None. With updates, `codec` must be lossless.
+
+        `others`: the codecs that may replace `update`.
+        """
+        self._usable = {*others, update.name} if update else set()
         self.weights = weights
         self.codec = codec
         self._update = update
@@ -79,6 +85,10 @@ class WeightVersions:
         else:
             self.kept = ()
         self._forget()
+
+    def change_codec(self, update: Codec) -> None:
+        """Encode the next updates in one of the `others`."""
+        self._update = update
 
     @property
     def exact(self) -> bool:
@@ -110,8 +120,7 @@ class WeightVersions:
 
         If the updates are in another codec, nothing of `kept` is used: miners may not know that codec.
         """
-        codec = self._update.name if self._update else None
-        same = all(each.ref.codec == codec for each in kept if each.ref.base)
+        same = all(each.ref.codec in self._usable for each in kept if each.ref.base)
         self.kept = tuple(kept) if self._update is not None and same else ()
         for name, view in self._broadcast.views.items():
             view.copy_((broadcast or self.weights.views)[name])

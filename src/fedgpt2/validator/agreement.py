@@ -11,15 +11,17 @@ little with gradients. With local steps it would lose most of the training, so t
 """
 
 import math
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
+from itertools import takewhile
 
 from fedgpt2 import codec
 from fedgpt2.config import Codec, ValidatorConfig
+from fedgpt2.config.training import PLANNED_CODECS
 from fedgpt2.errors import printable
-from fedgpt2.link.base import SOFTWARE, Substitutes
-from fedgpt2.protocol.messages import LOCAL_STEPS, PROTOCOL_VERSION, REQUIRED_CODEC, STRATEGY, Info
+from fedgpt2.link.base import SOFTWARE, ConnectedMiner, Substitutes
+from fedgpt2.protocol.messages import LOCAL_STEPS, PROTOCOL_VERSION, REQUIRED_CODEC, STRATEGY, BlobRef, Info
 
-__all__ = ["differences", "substitutes", "unsupported"]
+__all__ = ["differences", "lacking", "state_for", "substitute_for", "substitutes", "unsupported"]
 
 
 def unsupported(config: ValidatorConfig, info: Info, scheme: int = 1) -> str | None:
@@ -34,8 +36,12 @@ def unsupported(config: ValidatorConfig, info: Info, scheme: int = 1) -> str | N
     for what, usable, offered in (
         ("protocol version", [str(PROTOCOL_VERSION)], [str(version) for version in info.versions]),
         ("strategy", [LOCAL_STEPS if config.optimizer.local_steps else STRATEGY], info.strategies),
-        ("weights in", _state_codecs(config.codec, info), info.state_codecs),
-        ("answers in", _answer_codecs(config.codec, local=bool(config.optimizer.local_steps)), info.gradient_codecs),
+        ("weights in", _state_codecs(config.codec.finest, info), info.state_codecs),
+        (
+            "answers in",
+            _answer_codecs(config.codec.finest, local=bool(config.optimizer.local_steps)),
+            info.gradient_codecs,
+        ),
     ):
         if _first(usable, offered) is None:
             return _lacks(info, f"{what} {' or '.join(usable)} (it offers {', '.join(offered)[:80] or 'none'})")
@@ -47,14 +53,40 @@ def unsupported(config: ValidatorConfig, info: Info, scheme: int = 1) -> str | N
 
 def substitutes(run: Codec, info: Info) -> Substitutes:
     """Return the codecs that a miner uses in place of those of the `run`. `unsupported` must have accepted it."""
+    run = run.finest
     has_state = run.state in info.state_codecs and _has_updates(run, info)
     answer = _first(_answer_codecs(run), info.gradient_codecs)
     return Substitutes(None if has_state else REQUIRED_CODEC, None if answer == run.gradient else answer)
 
 
+def lacking(run: Codec, info: Info) -> frozenset[str]:
+    """Return the codecs to which the `run` may change, and which the miner lacks."""
+    both = {*info.update_codecs} & {*info.gradient_codecs}
+    return frozenset({*PLANNED_CODECS[1:]} - both - {run.update})
+
+
+def substitute_for(miner: ConnectedMiner, state: Sequence[BlobRef]) -> str | None:
+    """Return the codec in which a miner needs the current weights, if it cannot get them from `state`."""
+    whole = any(ref.base is None for ref in _readable(miner, state))
+    return miner.substitutes.state or (None if whole else REQUIRED_CODEC)
+
+
+def state_for(miner: ConnectedMiner, state: Sequence[BlobRef], others: Sequence[BlobRef]) -> list[BlobRef]:
+    """Return the `state` of a miner's order; `others`: the current weights in the codecs of `substitute_for`."""
+    name = substitute_for(miner, state)
+    return [*_readable(miner, state), *(ref for ref in others if ref.codec == name)]
+
+
+def _readable(miner: ConnectedMiner, state: Sequence[BlobRef]) -> list[BlobRef]:
+    """Return the blobs after the last one that the miner cannot decode."""
+    if miner.substitutes.state:
+        return []
+    return [*takewhile(lambda ref: ref.codec not in miner.lacks, reversed(state))][::-1]
+
+
 def differences(run: Codec, info: Info) -> str | None:
     """Describe a miner's software and substitutes; None if it has this program and the codecs of the `run`."""
-    used = substitutes(run, info)
+    used, run = substitutes(run, info), run.finest
     if info.package == SOFTWARE and used == Substitutes():
         return None
     usual = run.state if run.update == "none" else f"updates in {run.update}"

@@ -17,8 +17,9 @@ from fedgpt2.ledger.receipts import MAX_WAITING, Outbox
 from fedgpt2.link.base import ConnectedMiner, IssuedOrder, Link, OrderResult, Traffic, culprit
 from fedgpt2.link.blobs import Blob
 from fedgpt2.observe.text import Phase, many
-from fedgpt2.protocol.messages import Receipt
+from fedgpt2.protocol.messages import Envelope, Receipt
 from fedgpt2.types import Digest, Hotkey
+from fedgpt2.validator.left_out import left_out_receipt
 from fedgpt2.validator.tenure import ALONE, Tenure
 from fedgpt2.validator.time_limit import QuorumWait, WaitLimit
 
@@ -186,7 +187,8 @@ class Collector:
         ]
         self._offers = list(zip(orders, tasks, traffic, strict=True))
         steady = {task for task, each in zip(tasks, orders, strict=True) if each.miner.hotkey not in limit.unsteady}
-        wait = QuorumWait(dict(zip(tasks, traffic, strict=True)), steady, limit)
+        joining = {task for task, each in zip(tasks, orders, strict=True) if each.miner.hotkey in limit.joining}
+        wait = QuorumWait(dict(zip(tasks, traffic, strict=True)), steady, limit, joining)
         try:
             await wait.end(timed=self._deadlines)
         finally:
@@ -263,6 +265,11 @@ class Collector:
             if link is not None:
                 self._send_receipts(link)
 
+    def tell(self, miner: ConnectedMiner, why: str) -> None:
+        """Tell a miner why it gets no orders, in the background, if it can be reached."""
+        if (link := self._link(miner)) is not None:
+            self.spawn(_tell(link, left_out_receipt(self._signer, miner.hotkey, why)))
+
     def _send_receipts(self, link: Link) -> None:
         """Start to deliver a miner's receipts, unless a delivery is running or has failed since the last round."""
         hotkey = link.miner.hotkey
@@ -303,6 +310,11 @@ class Collector:
             self._notice(f"{link.miner.axon}: receipt of round {receipt.round} not delivered ({why}); {again}")
             return False
         return True
+
+
+async def _tell(link: Link, receipt: Envelope) -> None:
+    with suppress(PeerError):  # the validator's operator has the same line
+        await link.deliver(receipt)
 
 
 async def _cancel(link: Link, issued: IssuedOrder) -> None:

@@ -1,7 +1,6 @@
 """Connect the miners at given addresses, after checking their keys and whether they support this run."""
 
 import asyncio
-import secrets
 from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -10,7 +9,7 @@ import aiohttp
 from msgspec import UNSET
 
 from fedgpt2.config import Axons, Codec, Limits, ValidatorConfig
-from fedgpt2.errors import NetworkError, PeerError, printable
+from fedgpt2.errors import NetworkError, PeerError
 from fedgpt2.event_loop import off_loop
 from fedgpt2.identity.pins import KeyBook
 from fedgpt2.identity.signing import Signer
@@ -18,10 +17,11 @@ from fedgpt2.ledger.ledger import Ledger
 from fedgpt2.link.base import ConnectedMiner
 from fedgpt2.link.client import Address, AxonClient
 from fedgpt2.link.dial import DialLink
-from fedgpt2.protocol.messages import NO_RUN, Info, Receipt
+from fedgpt2.protocol.messages import Info
 from fedgpt2.types import Hotkey
-from fedgpt2.validator.agreement import differences, substitutes, unsupported
+from fedgpt2.validator.agreement import differences, lacking, substitutes, unsupported
 from fedgpt2.validator.collector import Collector
+from fedgpt2.validator.left_out import left_out_receipt
 
 __all__ = ["Discovery", "check_miner"]
 
@@ -157,22 +157,8 @@ class Discovery:
                 await self._tell(axon, info.hotkey, why)
 
     async def _tell(self, axon: _Axon, miner: str, why: str) -> None:
-        """Tell a miner why it gets no orders, in a receipt: miners of all versions print these."""
-        notice = Receipt(
-            run_id=NO_RUN,
-            round=0,
-            sender=self._signer.hotkey,
-            receiver=miner,
-            work_id=secrets.token_hex(32),  # a miner does not print a receipt that it has stored before
-            status="failed",
-            reason="left_out",
-            detail=printable(why),
-            applied=False,
-            model=NO_RUN,
-            ledger_head=NO_RUN,
-        )
         with suppress(PeerError):  # the validator's operator has the same line
-            await axon.client.deliver_receipt(self._signer.seal("receipt", notice))
+            await axon.client.deliver_receipt(left_out_receipt(self._signer, miner, why))
 
     async def _admit(self, axon: _Axon, info: Info) -> str | None:
         """Connect a miner, or return why it cannot take part in this run. Raises PeerError if its key is refused."""
@@ -189,8 +175,10 @@ class Discovery:
         told, axon.differences = axon.differences, differences(self._codecs, info)
         if axon.differences not in (told, None):
             self._notice(f"{axon.name}: {axon.differences}")
-        used = substitutes(self._codecs, info)
-        miner = ConnectedMiner(hotkey, axon.name, used, info.ext is not UNSET, info.takes_pages, info.knows_terms)
+        abilities = info.ext is not UNSET, info.takes_pages, info.knows_terms, info.computes_ahead
+        miner = ConnectedMiner(
+            hotkey, axon.name, substitutes(self._codecs, info), *abilities, lacking(self._codecs, info)
+        )
         self._collector.connect(DialLink(axon.client, miner, self._limits, lambda why: self._lost(axon, why)))
         return None
 

@@ -12,7 +12,8 @@ unsteady.
 
 If the run sends updates of the weights, a miner on a slow connection may need many rounds to receive the complete
 weights. It gets no pause for that, but for at most 63 rounds, and only if it receives at least 8 MiB in each. If there
-is a mirror, it may receive them from there.
+is a mirror, it may receive them from there. With planned codecs, rounds do not wait for such a miner, so 1 MiB is
+enough, and it has twice the rounds: the weights that it began with may have been replaced.
 """
 
 import math
@@ -41,14 +42,17 @@ _FORGIVEN = 62  # a pause that begins more than so many rounds after the last on
 _LAST_MOMENT = 0.8  # an answer after this fraction of the time limit is late
 
 _PROGRESS = 8 << 20  # bytes in a round; a miner that receives fewer may only pretend to (buffers on the way hold some)
+_PLANNED_PROGRESS = 1 << 20
 
 
-def still_receiving(reason: str | None, sent: float | None, bytes_down: int, *, mirror: bool = False) -> bool:
-    """Whether a miner failed because it needs longer than a round to receive the weights, and received many bytes.
+def still_receiving(
+    reason: str | None, sent: float | None, bytes_down: int, *, mirror: bool = False, least: int = _PROGRESS
+) -> bool:
+    """Whether a miner failed because it needs longer than a round to receive the weights, and received `least` bytes.
 
     `mirror`: whether it could get them from a mirror; then only the miner knows how many it received.
     """
-    return reason == Reason.TIMED_OUT and not sent and (mirror or bytes_down >= _PROGRESS)
+    return reason == Reason.TIMED_OUT and not sent and (mirror or bytes_down >= least)
 
 
 @dataclass
@@ -62,13 +66,18 @@ class History:
     receiving: int = 0  # rounds in which it was still receiving the complete weights, less those with an answer since
     stay: Stay = field(default_factory=Stay)
 
-    def add(self, number: int, *, cost: bool, delay: bool = False, receiving: bool = False) -> None:
-        """Add a round in which the miner had an order; `cost`: it harmed the round; `delay`: it kept it waiting."""
+    def add(
+        self, number: int, *, cost: bool, delay: bool = False, receiving: bool = False, patience: int = MAX_UPDATES
+    ) -> None:
+        """Add a round in which the miner had an order; `cost`: it harmed the round; `delay`: it kept it waiting.
+
+        `patience`: the most rounds for `receiving` the complete weights.
+        """
         self.costs, self.delays = (*self.costs, cost)[-_MEMORY:], (*self.delays, cost or delay)[-_MEMORY:]
         self.receiving = self.receiving + 1 if receiving else max(0, self.receiving - (not cost))
         if not cost:
             self.until = min(self.until, number)  # if it got an order in a pause and did no harm, the pause ends
-        elif sum(self.costs) >= _TOO_OFTEN and not (receiving and self.receiving <= MAX_UPDATES):
+        elif sum(self.costs) >= _TOO_OFTEN and not (receiving and self.receiving <= patience):
             self.times = 0 if number > self.until + _FORGIVEN else self.times
             self.until = number + _LEFT_OUT[min(self.times, len(_LEFT_OUT) - 1)]
             self.times += 1
@@ -89,15 +98,17 @@ class Suspensions:
         *,
         updates: bool = False,
         mirror: bool = False,
+        planned: bool = False,
     ) -> None:
         """`deadline`: time limit of a round in seconds; None: answers never count as late, as in simulations.
 
         `updates`: whether the run sends updates, so that the complete weights can be received over several rounds;
-        `mirror`: whether miners can get them from a mirror.
+        `mirror`: whether miners can get them from a mirror; `planned`: whether the planner chooses codecs.
         """
         self._deadline = deadline
         self._updates = updates
         self._mirror = mirror
+        self._least, self._patience = (_PLANNED_PROGRESS, 2 * MAX_UPDATES) if planned else (_PROGRESS, MAX_UPDATES)
         self.histories: dict[Hotkey, History] = {}
         for record in records:
             self.add(record.round, record.reason, record.miners)
@@ -111,9 +122,11 @@ class Suspensions:
             late = miner.admitted and miner.seconds - miner.waited > allowed
             delay = miner.reason == Reason.BUSY or (miner.waited > 0.0 and miner.seconds > longest)
             cost = late or _missing(miner, step_lost=reason == "too_few")
-            receiving = still_receiving(miner.reason, miner.sent, miner.bytes_down, mirror=self._mirror)
+            receiving = still_receiving(
+                miner.reason, miner.sent, miner.bytes_down, mirror=self._mirror, least=self._least
+            )
             history = self.histories.setdefault(miner.hotkey, History())
-            history.add(number, cost=cost, delay=delay, receiving=receiving and self._updates)
+            history.add(number, cost=cost, delay=delay, receiving=receiving and self._updates, patience=self._patience)
             history.stay = history.stay.after(number, miner)
 
     def _allowed(self, seconds: Sequence[float], orders: int) -> float:

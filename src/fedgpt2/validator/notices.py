@@ -7,7 +7,7 @@ from fedgpt2.errors import Culprit
 from fedgpt2.observe.observer import Observer
 from fedgpt2.observe.text import loss, many
 from fedgpt2.plan.schedule import Position, learning_rate
-from fedgpt2.protocol.round_record import Limit, RoundRecord
+from fedgpt2.protocol.round_record import Limit, RoundRecord, TransferRecord
 from fedgpt2.validator.checkpoint_state import Best
 
 __all__ = ["Watch", "best_notice", "rate_notice", "stalled_notice"]
@@ -25,7 +25,8 @@ class Watch:
     """Reports each round, and writes notices.
 
     A notice says that the aggregation rule has changed, why a miner's work failed (each reason once for each miner),
-    what keeps the orders too small (each limit once), or that transfers are slow (once).
+    what keeps the orders too small (each limit once), that transfers are slow (once), or why the planner has chosen
+    other codecs.
     """
 
     def __init__(self, config: ValidatorConfig, observer: Observer) -> None:
@@ -35,13 +36,14 @@ class Watch:
         self._observer = observer
         self._told: set[tuple[str, str]] = set()
         self._limits: Counter[Limit] = Counter()
+        self._choices: str | None = None
 
     def round_done(self, record: RoundRecord) -> None:
         """Report a round, and write the notices for it."""
         if self._config.model.init and record.initial_val_loss is not None:
             self._observer.announce(f"{self._config.model.init} has a held-out loss of {loss(record.initial_val_loss)}")
         self._observer.round_done(record)
-        for line in [*self._complaints(record), *self._small_orders(record)]:
+        for line in [*self._complaints(record), *self._small_orders(record), *self._transfers(record)]:
             self._observer.notice(line)
         if record.rule != self._rule:
             self._rule = record.rule
@@ -65,6 +67,19 @@ class Watch:
         self._told.update(shown)
         return [lines[key] for key in shown]
 
+    def _transfers(self, record: RoundRecord) -> list[str]:
+        chosen = record.plan.transfers if record.plan else None
+        if not chosen or chosen.down is None or chosen.up is None:
+            return []
+        lines = [f"{hotkey}: {why}; it is tried again later" for hotkey, why in chosen.left_out.items()]
+        before, self._choices = self._choices, _choices(chosen)
+        if self._choices != before:
+            links = f"most links have at least {chosen.down:,.0f} Mbit/s down and {chosen.up:,.0f} up"
+            lines.append(
+                f"round {record.round}: {self._choices}, because {links} and a batch takes {chosen.seconds:.1f} s"
+            )
+        return lines
+
     def _small_orders(self, record: RoundRecord) -> list[str]:
         plan = record.plan
         if plan is None or (plan.limit != "text" and (plan.computing is None or plan.computing >= _IDLE)):
@@ -75,6 +90,13 @@ class Watch:
         advice = _advice(self._config, record, plan.limit)
         idle = "" if plan.limit == "text" else f"miners compute {plan.computing:.0%} of the time: "
         return [idle + advice] if advice else []
+
+
+def _choices(chosen: TransferRecord) -> str:
+    counts = Counter(sorted(chosen.gradients.values())).most_common()
+    others = "".join(f", for {many(count, 'miner')} in {name}" for name, count in counts[1:])
+    ahead = ", computing ahead" if chosen.ahead else ""
+    return f"updates in {chosen.update}, gradients in {counts[0][0]}{others}{ahead}"
 
 
 def _advice(config: ValidatorConfig, record: RoundRecord, limit: Limit) -> str | None:

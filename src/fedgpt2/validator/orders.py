@@ -27,9 +27,11 @@ from fedgpt2.protocol.messages import (
     LocalSteps,
     Order,
 )
+from fedgpt2.protocol.round_record import TransferRecord
 from fedgpt2.protocol.tensors import work_id
 from fedgpt2.protocol.terms import NO_TERM, Term
 from fedgpt2.types import Digest, Hotkey
+from fedgpt2.validator.agreement import state_for
 from fedgpt2.validator.pages import SharedPages
 
 __all__ = ["OrderBook"]
@@ -61,12 +63,14 @@ class OrderBook:
         windows: Mapping[Hotkey, int] | None = None,
         mirror: str = "",
         substitutes: Sequence[BlobRef] = (),
+        transfers: TransferRecord | None = None,
     ) -> list[IssuedOrder]:
         """Write a signed order for each (miner, slot) in `chosen`, unless the slot has no text in this round.
 
         `parent`: digest of the weights; `state`: references to the encoded weights; `local`: how miners train, UNSET if
         they compute one gradient; `windows`: for each miner, None: `--data.windows` for all; `mirror`: web address of
-        copies of `state`; `substitutes`: the complete weights for the miners that cannot read `state`.
+        copies of `state`; `substitutes`: the complete weights for the miners that cannot read `state`;
+        `transfers`: the planned codecs, and what miners may compute ahead.
         Raises CorpusError if the text cannot be read, or if no slot has text.
         """
         counts = {slot: self._config.data.windows if windows is None else windows[m.hotkey] for m, slot in chosen}
@@ -78,15 +82,14 @@ class OrderBook:
             raise EmptyShareError(f"round {number}: none of the slots' pages holds text; lower --data.span")
         orders = []
         for miner, share in dealt:
-            other = miner.substitutes.state
-            sent = state if other is None else [ref for ref in substitutes if ref.codec == other]
-            copies = mirror if other is None and miner.reads_ext else ""
-            orders.append(self._issue(number, attempt, parent, sent, miner, share, local, copies))
+            sent = state_for(miner, state, substitutes)
+            copies = mirror if {*sent} <= {*state} and miner.reads_ext and not miner.substitutes.state else ""
+            orders.append(self._issue(number, attempt, parent, sent, miner, share, local, copies, transfers))
         return orders
 
     def _share(self, number: int, slot: int, windows: int) -> Share | None:
         try:
-            return self._corpus.assign(number, slot, windows)
+            return self._corpus.assign(number, slot, windows) if windows else None
         except EmptyShareError:
             return None
 
@@ -100,14 +103,17 @@ class OrderBook:
         share: Share,
         local: LocalSteps | UnsetType,
         mirror: str,
+        transfers: TransferRecord | None,
     ) -> IssuedOrder:
-        names = filter(None, (self._config.codec.gradient, miner.substitutes.gradient))
-        answer_codecs = [codec.get(name, "gradient") for name in names]
+        answer_codecs = [codec.get(name, "gradient") for name in self._answer_codecs(miner, transfers)]
         longest = max(each.size_bounds(self._shape.schema())[1] for each in answer_codecs)
-        offered = share.pages if self._config.data.share and miner.takes_pages else ()
+        tokens = transfers.ahead.get(miner.hotkey, 0) if transfers and miner.computes_ahead else 0
+        ahead = self._share(number + 1, share.slot, tokens // self._corpus.manifest.seq_len)
+        offered, later = self._offered(miner, share), self._offered(miner, ahead)
         ext = {
             "mirror": mirror,
-            "pages": [[ref.digest, ref.length] for ref in self._pages.refs(offered)],
+            "pages": self._listed(offered),
+            "ahead": ahead and {"pages": ahead.pages, "windows": ahead.windows, "blobs": self._listed(later)},
             "term": to_builtins(self.term) if miner.knows_terms and self.term != NO_TERM else None,
         }
         order = Order(
@@ -129,7 +135,23 @@ class OrderBook:
         )
         envelope = self.signer.seal("order", order)
         tokens = order.n_windows * self._corpus.manifest.seq_len
-        return IssuedOrder(miner, order, envelope, work_id(envelope.payload), tokens, self._pages.readers(offered))
+        return IssuedOrder(
+            miner, order, envelope, work_id(envelope.payload), tokens, self._pages.readers(offered + later)
+        )
+
+    def _answer_codecs(self, miner: ConnectedMiner, transfers: TransferRecord | None) -> list[str]:
+        """Return the codec that the miner should answer in and, if it lacks that, its substitute."""
+        finest, other = self._config.codec.finest.gradient, miner.substitutes.gradient
+        if other:
+            return [finest, other]
+        planned = transfers.gradients[miner.hotkey] if transfers else finest
+        return [finest if planned in miner.lacks else planned]
+
+    def _offered(self, miner: ConnectedMiner, share: Share | None) -> tuple[int, ...]:
+        return share.pages if share and self._config.data.share and miner.takes_pages else ()
+
+    def _listed(self, pages: Sequence[int]) -> list[list[str | int]]:
+        return [[ref.digest, ref.length] for ref in self._pages.refs(pages)]
 
     def _assignment(self, share: Share) -> Assignment:
         return Assignment(

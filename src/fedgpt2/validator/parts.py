@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from fedgpt2 import codec
 from fedgpt2.aggregation.pipeline import check_rule
 from fedgpt2.config import ValidatorConfig
+from fedgpt2.config.training import PLANNED
 from fedgpt2.data.corpus import Corpus
 from fedgpt2.data.pages import Manifest, Pool, has_row_groups
 from fedgpt2.data.tokens import Tokens
@@ -32,11 +33,16 @@ _LAST_FITTED: dict[tuple[str, bytes], tuple[float, float]] = {}  # their losses,
 def check_names(config: ValidatorConfig) -> None:
     """Raise UsageError for an unknown codec, aggregation or ranking rule, and a codec that other settings forbid."""
     codec.check("--codec.state", config.codec.state, "state")
-    codec.check("--codec.gradient", config.codec.gradient, "gradient")
+    codec.check("--codec.gradient", config.codec.finest.gradient, "gradient")
     if config.codec.update != "none":
-        codec.check("--codec.update", config.codec.update, "update")
+        codec.check("--codec.update", config.codec.finest.update, "update")
         if codec.get(config.codec.state, "state").relative_error:
             raise UsageError(f"--codec.update {config.codec.update}: needs --codec.state fp32")
+    if config.optimizer.local_steps and (config.codec.planned or config.round.ahead):
+        what = "--round.ahead" if config.round.ahead else f"the codec {PLANNED}"
+        raise UsageError(f"{what} is for gradients: leave it out, or --optimizer.local_steps")
+    if config.round.ahead and (config.codec.update == "none" or config.codec.gradient == "fp32"):
+        raise UsageError("--round.ahead needs updates and lossy gradients, as with --codec.profile lan")
     check_rule(config.aggregation.rule)
     check_ranking(config.ranking)
 

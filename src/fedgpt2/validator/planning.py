@@ -5,17 +5,24 @@ other times. So it follows the stored plans, as long as the same miners take par
 """
 
 from collections.abc import Collection, Mapping
+from functools import cache
 
 import msgspec
 
+from fedgpt2 import codec
+from fedgpt2.codec.base import Role
 from fedgpt2.config import ValidatorConfig
+from fedgpt2.config.training import PLANNED, PLANNED_CODECS
 from fedgpt2.data.corpus import Corpus
 from fedgpt2.errors import EmptyShareError
+from fedgpt2.link.base import ConnectedMiner
 from fedgpt2.plan.planner import Plan, plan_round
+from fedgpt2.plan.transfers import Offer
 from fedgpt2.plan.workload import Workload
-from fedgpt2.types import Hotkey, Trust
+from fedgpt2.protocol.messages import REQUIRED_CODEC
+from fedgpt2.types import Hotkey, ModelShape, Trust
 
-__all__ = ["encode_plan", "plan_for", "planned_miners", "stored_plan"]
+__all__ = ["encode_plan", "offers_of", "plan_for", "planned_miners", "stored_plan"]
 
 
 def plan_for(
@@ -27,20 +34,52 @@ def plan_for(
     slots: Mapping[Hotkey, int],
     timed: bool = True,
     trust: Mapping[Hotkey, Trust] | None = None,
+    offers: Mapping[Hotkey, Offer] | None = None,
 ) -> Plan:
-    """Plan round `number` for the miners with these `slots`; `timed` and `trust`: see `plan_round`.
+    """Plan round `number` for the miners with these `slots`; for the further arguments see `plan_round`.
 
     Raises CorpusError if the text cannot be read.
     """
     room: dict[Hotkey, int] = {}
+    seq_len = corpus.manifest.seq_len
     while True:  # only the pages that a plan needs are read, so what a slot lacks shows only then
-        plan = plan_round(config, workload, list(slots), corpus.manifest.seq_len, room, timed=timed, trust=trust)
+        plan = plan_round(config, workload, [*slots], seq_len, room, timed=timed, trust=trust, offers=offers)
         for hotkey, windows in plan.windows.items():
             corpus.prefetch(number, [slots[hotkey]], windows)
         found = {hotkey: _windows(corpus, number, slots[hotkey], n) for hotkey, n in plan.windows.items()}
         if found == plan.windows:
             return plan
         room |= {hotkey: windows for hotkey, windows in found.items() if windows < plan.windows[hotkey]}
+
+
+def offers_of(config: ValidatorConfig, miners: Collection[ConnectedMiner]) -> dict[Hotkey, Offer]:
+    """Return the bytes that each miner would move with each possible codec; none if no transfers are planned."""
+    planned = config.codec.planned or config.round.ahead
+    return {miner.hotkey: _offer(config, miner) for miner in miners} if planned else {}
+
+
+def _offer(config: ValidatorConfig, miner: ConnectedMiner) -> Offer:
+    run, shape, other = config.codec, config.model.shape, miner.substitutes
+
+    def answer(name: str) -> int:
+        return _bytes(shape, other.gradient or run.finest.gradient if name in miner.lacks or other.gradient else name)
+
+    def update(name: str) -> int:
+        if name in miner.lacks or other.state:
+            return _bytes(shape, REQUIRED_CODEC)
+        return _bytes(shape, run.state, "state") if name == "none" else _bytes(shape, name, "update")
+
+    return Offer(
+        answers={name: answer(name) for name in (PLANNED_CODECS if run.gradient == PLANNED else [run.gradient])},
+        updates={name: update(name) for name in (PLANNED_CODECS if run.update == PLANNED else [run.update])},
+        weights=_bytes(shape, run.state, "state"),
+        ahead=miner.computes_ahead and run.update != "none" and run.gradient != REQUIRED_CODEC,
+    )
+
+
+@cache
+def _bytes(shape: ModelShape, name: str, role: Role = "gradient") -> int:
+    return codec.get(name, role).longest_body(shape.schema())
 
 
 def encode_plan(plan: Plan) -> str:

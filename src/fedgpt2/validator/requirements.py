@@ -101,6 +101,7 @@ def needs(
 
 def check_machine(config: ValidatorConfig, device: torch.device, miners: int) -> str:
     """Return what the run needs, as one line. Raises SetupError if this machine has less. Blocking."""
+    config = replace(config, codec=config.codec.finest)
     schema, updates = config.model.shape.schema(), config.codec.update != "none"
     recent = RECENT if config.ranking.rule == "contribution" else 0
     needed = needs(
@@ -144,7 +145,7 @@ def check_device(config: ValidatorConfig, device: torch.device, miners: int) -> 
             f"this run needs {volume(needed)} of memory on {device}, {volume(free)} are free: use a GPU with more, "
             f"{'--ranking.rule off, ' if unranked else ''}--device cpu, or for a new run a smaller --model.preset"
         )
-    each = kept_bytes(config.codec.gradient, config.model.shape.schema())
+    each = kept_bytes(config.codec.finest.gradient, config.model.shape.schema())
     held = min(miners, (free - needed) // body * (body // each))
     others = f", and has room there for {held} of the contributions (the others are slower)" if held < miners else ""
     return f"on {device} it needs {volume(needed + -(-held * each // body) * body)} of {volume(free)} free{others}"

@@ -33,7 +33,7 @@ from fedgpt2.validator.auditing import Auditor, audit
 from fedgpt2.validator.context import RunContext
 from fedgpt2.validator.membership import choose_miners
 from fedgpt2.validator.outage import NoGradientError
-from fedgpt2.validator.planning import encode_plan, plan_for, stored_plan
+from fedgpt2.validator.planning import encode_plan, offers_of, plan_for, stored_plan
 from fedgpt2.validator.round_state import RoundState
 from fedgpt2.validator.scoring import Reference, draw_scoring, measure, ranking_rule
 from fedgpt2.validator.seed import RoundSeed
@@ -71,16 +71,18 @@ async def train_round(
     present = await ctx.collector.present(config.round.min_miners)
     now = RoundState(number, attempt, ctx.orders.term.number)
     choose = partial(choose_miners, config, ledger, ctx.suspensions, ctx.ranking.table, everyone=everyone)
-    miners, unsteady = await now.work("snapshot", choose, present, number)
+    miners, unsteady = await now.work("snapshot", choose, _fast_enough(ctx, present, everyone=everyone), number)
 
-    # size each order by the miner's speed; encode the weights once for all miners; write the orders
+    # choose codecs and size each order by the miner's speed; encode the weights once for all miners; write the orders
     now.plan = await now.work("snapshot", _plan, ctx, number, miners)
     now.snapshot = await now.work("snapshot", training.snapshot, [miner for miner, _ in miners])
     orders = await _write_orders(ctx, now, miners)
 
     # send all orders at once; collect until enough miners have answered (the quorum) or the time is up (`time_limit`)
     asked = [issued.miner.hotkey for issued in orders]
-    limit = wait_limit(config, asked, unsteady, usual=now.plan.record.seconds or 0.0)
+    joining, left_out = _joining(ctx, asked), _left_out(ctx, now.plan, present)
+    unsteady |= joining | left_out
+    limit = wait_limit(config, asked, unsteady, usual=now.plan.record.seconds or 0.0, joining=joining)
     blobs = {Digest(blob.ref.digest): blob for blob in (*now.snapshot.every_blob, ctx.orders.manifest)}
     received = await _collected(now, ctx.collector.collect(orders, blobs, limit), judged)
 
@@ -108,6 +110,8 @@ async def train_round(
     texts = await now.work("aggregate", assigned_texts, ctx.corpus, [each.order for each in orders if trust and rule.f])
     weigh = partial(aggregate, out=out, trust=trust, texts=texts)
     combined = await now.work("aggregate", weigh, rule, now.admitted, training.history, now.seed)
+    if transfers := now.plan.record.transfers:
+        training.send_updates_in(transfers.update)
     now.combined = await now.work("step", prepare_step, training, combined)
 
     # loss gate: lower the learning rate until the step raises the loss on the drawn windows little or not at all
@@ -132,7 +136,7 @@ async def take_step(ctx: RunContext, now: RoundState) -> None:
     now.encoded = await now.work("step", training.versions.blobs) if ctx.publisher else ()
     miners = now.miners()
     ctx.suspensions.add(now.number, now.step.reason, miners)
-    ctx.workload.add(miners, now.clock.seconds())
+    ctx.workload.add(miners, now.clock.seconds(), now.plan.record)
 
 
 async def judge_round(ctx: RunContext, now: RoundState) -> RoundRecord:
@@ -173,13 +177,35 @@ def measure_round(ctx: RunContext, now: RoundState) -> Evidence:
     return audit(rule, now.admitted, auditor, accounts=table.accounts, seed=now.seed)
 
 
+def _fast_enough(ctx: RunContext, present: Sequence[ConnectedMiner], *, everyone: bool) -> Sequence[ConnectedMiner]:
+    """Return the miners but those whose links were too slow, as long as these are exceptions."""
+    others = [miner for miner in present if miner.hotkey not in ctx.workload.left_out]
+    needed = max(ctx.config.round.min_miners, len(present) // 2 + 1)
+    return present if everyone or len(others) < needed else others
+
+
+def _joining(ctx: RunContext, asked: Iterable[Hotkey]) -> set[Hotkey]:
+    """Return the miners that may need many rounds for the weights, if the run is planned for slow links."""
+    return set(asked).difference(ctx.workload.current) if ctx.config.codec.planned else set()
+
+
+def _left_out(ctx: RunContext, plan: Plan, present: Sequence[ConnectedMiner]) -> set[Hotkey]:
+    """Tell the miners that the plan leaves out for their links; return them, and those left out before."""
+    reasons = plan.record.transfers.left_out if plan.record.transfers else {}
+    for miner in present:
+        if miner.hotkey in reasons:
+            ctx.collector.tell(miner, reasons[miner.hotkey])
+    return {miner.hotkey for miner in present} & {*reasons, *ctx.workload.left_out}
+
+
 def _plan(ctx: RunContext, number: int, miners: _Chosen) -> Plan:
     """Return the stored plan of the round if it is for these miners; else make one and store it. Blocking."""
     ledger, slots = ctx.directory.ledger, {miner.hotkey: slot for miner, slot in miners}
     plan = stored_plan(ledger.plan(number), slots)
     if plan is None:
-        trust = trust_of(ctx, slots) or {}
-        plan = plan_for(ctx.config, ctx.workload, ctx.corpus, number=number, slots=slots, timed=ctx.timed, trust=trust)
+        trust, offers = trust_of(ctx, slots) or {}, offers_of(ctx.config, [miner for miner, _ in miners])
+        known = ctx.config, ctx.workload, ctx.corpus
+        plan = plan_for(*known, number=number, slots=slots, timed=ctx.timed, trust=trust, offers=offers)
         ledger.store_plan(number, encode_plan(plan))
     return plan
 
@@ -200,6 +226,7 @@ async def _write_orders(ctx: RunContext, now: RoundState, miners: _Chosen) -> li
         windows=now.plan.windows,
         mirror=mirror,
         substitutes=[blob.ref for blob in now.snapshot.substitutes],
+        transfers=now.plan.record.transfers or None,
     )
 
 

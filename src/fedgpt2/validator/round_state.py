@@ -190,6 +190,7 @@ def _miner_record(result: AdmissionResult, combined: Combined, step: Step) -> Mi
         tokens=issued.tokens,
         seconds=round(max(traffic.sent, traffic.described, traffic.received, traffic.given_up), 4),
         waited=round(traffic.waited, 4),
+        round_trip=round(traffic.round_trip, 4) or UNSET,
         sent=round(traffic.sent, 4) or None,
         committed=traffic.described or None,
         bytes_down=traffic.bytes_down,

@@ -390,6 +390,8 @@ def _order_settings(config: ValidatorConfig, manifest: Manifest) -> str:
     carried = [config.round.deadline, config.data.windows, *codecs, config.limits.header_bytes]
     if not config.data.windows:  # the plans depend on these
         carried += [config.optimizer.batch, config.aggregation.rule, config.tokens]
+    if config.round.ahead:
+        carried += [config.round.ahead]
     if config.optimizer.local_steps:  # the miners' learning rate depends on all of these
         carried += [dataclasses.astuple(config.optimizer), config.rounds, config.tokens, config.model.init]
     return hashlib.sha256(json.dumps([*carried, manifest.digest()]).encode()).hexdigest()

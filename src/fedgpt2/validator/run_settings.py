@@ -34,7 +34,7 @@ __all__ = [
 # The settings of the training. The others are those of the machine, such as device, wallet, miners and folders.
 _KEPT = (
     *("model.preset", "data.", "codec.", "optimizer.", "aggregation.", "ranking.", "checkpoint."),
-    *("round.deadline", "round.quorum", "run.seed", "run.eval_", "run.score_windows", "run.patience"),
+    *("round.deadline", "round.quorum", "round.ahead", "run.seed", "run.eval_", "run.score_windows", "run.patience"),
     "limits.gradient_norm",
 )
 _NOT_KEPT = ("data.cache", "data.cache_gb")

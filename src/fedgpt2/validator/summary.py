@@ -20,7 +20,7 @@ from fedgpt2.validator.membership import History, Suspensions
 __all__ = ["read_rounds", "summary_after"]
 
 _EVERY = 100  # rounds between summaries
-_VERSION = (4, REVISION)  # raise the first number if `Suspensions` or `Workload` judge the same rounds differently
+_VERSION = (5, REVISION)  # raise the first number if `Suspensions` or `Workload` judge the same rounds differently
 
 
 class _Summary(msgspec.Struct, frozen=True):
@@ -43,7 +43,10 @@ def summary_after(table: Table, suspensions: Suspensions, workload: Workload) ->
 def read_rounds(config: ValidatorConfig, ledger: Ledger) -> tuple[Suspensions, Workload, RankingState]:
     """Read what the rounds so far tell about the miners. Blocking. Raises RunDirectoryError for a damaged record."""
     suspensions = Suspensions(
-        deadline=config.round.deadline, updates=config.codec.update != "none", mirror=bool(config.mirror.store)
+        deadline=config.round.deadline,
+        updates=config.codec.update != "none",
+        mirror=bool(config.mirror.store),
+        planned=config.codec.planned,
     )
     workload, ranking = Workload(), RankingState()
     if summary := _decode(ledger.summary()):
@@ -51,7 +54,7 @@ def read_rounds(config: ValidatorConfig, ledger: Ledger) -> tuple[Suspensions, W
         ranking.table = summary.table
     for table, record in replay(ledger.records(ranking.table.round), table=ranking.table):
         suspensions.add(record.round, record.reason, record.miners)
-        workload.add(record.miners, record.seconds)
+        workload.add(record.miners, record.seconds, record.plan)
         ranking.table = table
     return suspensions, workload, ranking
 

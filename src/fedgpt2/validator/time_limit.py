@@ -13,12 +13,13 @@ from fedgpt2.aggregation.pipeline import fewest, quorum
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.errors import MinerFault
 from fedgpt2.link.base import OrderResult, Traffic
-from fedgpt2.plan.workload import latest
+from fedgpt2.plan.workload import exceptions, latest
 from fedgpt2.types import Hotkey
 
 __all__ = ["QuorumWait", "WaitLimit", "wait_limit"]
 
 _LEAST_SECONDS = 20.0  # least time to answer for a miner that is usually in time, however fast the others are
+_JOINING_SECONDS = 1.0  # least time of a round for sending the complete weights to a miner that joins
 _TICK = 0.25  # seconds, at most, between two checks whether the time limit has passed
 Fewest = Callable[[int, int], int]
 """Fewest contributions for an optimizer step, given the numbers of refused and of absent miners; see `Terms.least`."""
@@ -31,7 +32,8 @@ class WaitLimit:
     `unsteady`: miners that are often late or missing (see `membership`), with or without an order; the round waits less
     for them. `fewest`: while a step needs more contributions, the round waits longer. `usual`: seconds that most miners
     are expected to compute. Without it, a round after a restart would end too early, because most miners
-    then return stored answers at once.
+    then return stored answers at once. `joining`: those unsteady miners that may lack the weights; if they are few, the
+    round does not wait until they have them.
     """
 
     deadline: float
@@ -39,10 +41,16 @@ class WaitLimit:
     unsteady: Collection[Hotkey] = ()
     fewest: Fewest = lambda _refused, _absent: 1
     usual: float = 0.0
+    joining: Collection[Hotkey] = ()
 
 
 def wait_limit(
-    config: ValidatorConfig, asked: Collection[Hotkey], unsteady: Collection[Hotkey], *, usual: float
+    config: ValidatorConfig,
+    asked: Collection[Hotkey],
+    unsteady: Collection[Hotkey],
+    *,
+    usual: float,
+    joining: Collection[Hotkey] = (),
 ) -> WaitLimit:
     """Return the limit of a round in which the miners `asked` have orders; for the other arguments see `WaitLimit`."""
     rule, left_out = config.aggregation.rule, len(set(unsteady).difference(asked))
@@ -52,6 +60,7 @@ def wait_limit(
         unsteady=unsteady,
         fewest=partial(fewest, rule, len(asked) + left_out),
         usual=usual,
+        joining=joining,
     )
 
 
@@ -66,11 +75,13 @@ class QuorumWait:
         tasks: Mapping[asyncio.Task[OrderResult], Traffic],
         steady: Collection[asyncio.Task[OrderResult]],
         limit: WaitLimit,
+        joining: Collection[asyncio.Task[OrderResult]] = (),
     ) -> None:
         """`steady`: the tasks of miners that are usually in time; they get more time than the others."""
         self.reached = False
         self._tasks = tasks
         self._steady = steady
+        self._joining = joining
         self._limit = limit
         self._missing = limit.quorum  # contributions
         self._ended: list[asyncio.Task[OrderResult]] = []
@@ -107,12 +118,21 @@ class QuorumWait:
             return 0.0
         if not self._answered:
             return deadline
-        usual, steady = latest(max(self._answered, self._limit.usual)), any(task in self._steady for task in left)
+        receiving = all(task in self._joining and not self._tasks[task].sent for task in left)
+        if receiving and self._steady and len(left) <= exceptions(len(self._tasks)) and self._enough():
+            return min(deadline, _JOINING_SECONDS)
+        usual, steady = latest(max(self._answered, self._limit.usual)), any(map(self._is_relied_on, left))
         if steady and len(left) > len(self._tasks) // 4:
             return deadline
         if not self._enough():  # a step needs them, but they may also never answer
             return min(deadline, max(_LEAST_SECONDS, 16.0 * usual))
         return min(deadline, max(_LEAST_SECONDS, 4.0 * usual) if steady else usual)
+
+    def _is_relied_on(self, task: asyncio.Task[OrderResult]) -> bool:
+        """Whether a miner is steady or, in a round of newcomers such as the first, is computing."""
+        traffic = self._tasks[task]
+        computing = traffic.sent > 0.0 and not traffic.described
+        return task in self._steady or (not self._steady and task in self._joining and computing)
 
     def _enough(self) -> bool:
         """Whether the contributions so far allow an optimizer step."""

@@ -21,6 +21,7 @@ from torch import Tensor
 from fedgpt2 import codec
 from fedgpt2.aggregation.history import History
 from fedgpt2.config import Optimizer, ValidatorConfig
+from fedgpt2.config.training import PLANNED, PLANNED_CODECS
 from fedgpt2.data.tokens import Tokens
 from fedgpt2.errors import CheckpointError
 from fedgpt2.link.base import ConnectedMiner
@@ -37,6 +38,7 @@ from fedgpt2.ranking.places.outcomes import RECENT
 from fedgpt2.state.versions import StateBlob, WeightVersions
 from fedgpt2.storage.checkpoints import Checkpoint
 from fedgpt2.types import Digest, Hotkey, Schema
+from fedgpt2.validator.agreement import substitute_for
 from fedgpt2.validator.best import BestWeights
 from fedgpt2.validator.checkpoint_state import CheckpointState, read_state
 from fedgpt2.validator.device_memory import Contributions
@@ -103,8 +105,9 @@ class Training:
         weights = (start or initialise(config.model.shape, config.run.seed)).to(device)
         self.optimizer = ServerOptimizer(server_optimizer(config.optimizer), weights)
         self.average = None if decays(config) else weights.clone()
-        update = None if config.codec.update == "none" else codec.get(config.codec.update, "update")
-        self.versions = WeightVersions(weights, codec.get(config.codec.state, "state"), update)
+        update = None if config.codec.update == "none" else codec.get(config.codec.finest.update, "update")
+        others = PLANNED_CODECS if config.codec.update == PLANNED else ()
+        self.versions = WeightVersions(weights, codec.get(config.codec.state, "state"), update, others)
         self.evaluation = Evaluation(self.versions, config.model.shape, config.model.added_tokens)
         self.best = BestWeights(self.versions, self.average, self.evaluation) if config.run.patience else None
         self.aggregate = weights.empty_like()
@@ -119,7 +122,7 @@ class Training:
     def snapshot(self, miners: Iterable[ConnectedMiner] = ()) -> Snapshot:
         """Encode the weights for `miners`, once in each codec, and compute their digest; valid until the next step."""
         state = tuple(Blob(each.ref, *each.parts) for each in self.versions.blobs())
-        names = sorted({miner.substitutes.state for miner in miners if miner.substitutes.state})
+        names = sorted({name for miner in miners if (name := substitute_for(miner, [each.ref for each in state]))})
         others = (self.versions.complete(codec.get(name, "state")) for name in names)
         return Snapshot(self.versions.digest(), state, tuple(Blob(each.ref, *each.parts) for each in others))
 
@@ -127,6 +130,11 @@ class Training:
     def weights(self) -> FlatState:
         """The weights that the optimizer updates, on the device."""
         return self.versions.weights
+
+    def send_updates_in(self, name: str) -> None:
+        """Encode the next updates in the codec `name`, if the planner chooses it."""
+        if self.config.codec.update == PLANNED:
+            self.versions.change_codec(codec.get(name, "update"))
 
     def prepare(self) -> float:
         """Clip the aggregate, and compute from it the direction of the step.

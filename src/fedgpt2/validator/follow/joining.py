@@ -76,7 +76,7 @@ def commit_followed(
     """
     table, record = advance(ctx.ranking.table, record)
     ctx.suspensions.add(record.round, record.reason, record.miners)
-    ctx.workload.add(record.miners, record.seconds)
+    ctx.workload.add(record.miners, record.seconds, record.plan)
     ctx.directory.ledger.take_slots(record)
     ctx.directory.commit(
         record,

@@ -1,0 +1,60 @@
+"""What the last transfers tell about a miner's link. All times are those of the validator's clock.
+
+A transfer takes some round trips, and some seconds for each byte. The round trip is the time in which the miner accepts
+an order. A transfer that the round did not wait for counts as far as it came.
+"""
+
+from dataclasses import dataclass
+from statistics import median
+
+from fedgpt2.protocol.round_record import MinerRecord
+
+__all__ = ["ROUND_TRIPS", "Link"]
+
+ROUND_TRIPS = 4  # of an exchange: the order, two for the update, one for the answer
+
+_REMEMBERED = 9  # transfers in each direction
+_LEAST_BYTES = 1 << 14  # the time of a shorter transfer says nothing about the rate
+_LEAST_SHARE = 0.125  # of a transfer's time that counts for its bytes, whatever the round trips seem to take
+
+
+@dataclass(frozen=True)
+class Link:
+    """The measurements of a link, oldest first."""
+
+    round_trips: tuple[float, ...] = ()  # seconds
+    downs: tuple[float, ...] = ()  # seconds per byte to the miner
+    ups: tuple[float, ...] = ()  # from the miner
+
+    @property
+    def round_trip(self) -> float:
+        """Seconds; the least counts, because a miner also needs time to accept an order."""
+        return min(self.round_trips, default=0.0)
+
+    @property
+    def down(self) -> float | None:
+        """Seconds per byte to the miner; None if not known."""
+        return median(self.downs) if self.downs else None
+
+    @property
+    def up(self) -> float | None:
+        """Seconds per byte from the miner; None if not known."""
+        return median(self.ups) if self.ups else None
+
+    def after(self, miner: MinerRecord, update: int = 0) -> "Link":
+        """Return the link with one more order. `update`: most bytes of the update, if the miner needed only that."""
+        if not miner.round_trip:
+            return self
+        trips = (*self.round_trips, miner.round_trip)[-_REMEMBERED:]
+        mirrored = miner.sent is not None and miner.bytes_down < update / 8
+        receiving = (miner.sent or miner.seconds) - miner.waited - miner.round_trip
+        downs = _with(self.downs, update if mirrored else miner.bytes_down, receiving, 2 * min(trips))
+        if miner.committed is None:
+            return Link(trips, downs, self.ups)
+        return Link(trips, downs, _with(self.ups, miner.bytes_up, miner.seconds - miner.committed, min(trips)))
+
+
+def _with(known: tuple[float, ...], size: int, seconds: float, latency: float) -> tuple[float, ...]:
+    if size < _LEAST_BYTES or seconds <= 0.0:
+        return known
+    return (*known, max(seconds - latency, _LEAST_SHARE * seconds) / size)[-_REMEMBERED:]

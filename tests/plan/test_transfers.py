@@ -1,0 +1,195 @@
+"""The planner's codecs for miners of known speeds and links, on a clock of the test's own."""
+
+import random
+from dataclasses import dataclass, replace
+from itertools import pairwise
+from statistics import fmean
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from fedgpt2.config import Axons, Codec, Data, Optimizer, ValidatorConfig
+from fedgpt2.config.defaults import resolve
+from fedgpt2.config.training import PLANNED_CODECS
+from fedgpt2.link.base import ConnectedMiner
+from fedgpt2.plan.planner import plan_round
+from fedgpt2.plan.workload import Workload
+from fedgpt2.protocol.round_record import PhaseSeconds
+from fedgpt2.validator.planning import offers_of
+from tests.records import miner_record
+
+SEQ_LEN, PAUSE, ENCODING = 1024, 0.5, 0.08
+REMOTE = Axons(addresses=("KEY@192.0.2.1:8091",))
+
+
+@dataclass(frozen=True)
+class Machine:
+    down: float = 100.0  # Mbit/s
+    up: float = 20.0
+    round_trip: float = 0.04
+    speed: float = 110_000.0
+    released: bool = False
+
+
+HOME, SLOW, FAST = Machine(), Machine(10, 2), Machine(1000, 1000, 0.001)
+
+
+@dataclass(frozen=True)
+class Round:
+    chosen: object
+    tokens: dict
+    seconds: float
+    shares: dict  # of the round in which each miner computes
+
+
+class Federation:
+    """Miners that compute ahead until their next order has arrived; the rounds wait for all."""
+
+    def __init__(self, noise=0.0, **settings):
+        self.config, self.workload = resolve(ValidatorConfig(axons=REMOTE, **settings)), Workload()
+        self.noise, self.draw, self.ahead, self.update = noise, random.Random(0), {}, "int4"  # noqa: S311
+
+    def run(self, machines, rounds):
+        return [self.round(machines) for _ in range(rounds)]
+
+    def round(self, machines):
+        present = {i: each for i, each in enumerate(machines) if str(i) not in self.workload.left_out}
+        offers = offers_of(self.config, [connected(str(i), each) for i, each in present.items()])
+        plan = plan_round(self.config, self.workload, [*offers], SEQ_LEN, {}, offers=offers)
+        tokens, chosen = {int(key): n * SEQ_LEN for key, n in plan.windows.items() if n}, plan.record.transfers
+        rows = [self.answer(str(i), present[i], count, offers[str(i)], chosen) for i, count in tokens.items()]
+        self.workload.add(rows, PhaseSeconds(step=PAUSE), plan.record)
+        seconds, self.update = max(row.seconds for row in rows) + PAUSE, chosen.update
+        self.ahead = {row.hotkey: (chosen.ahead.get(row.hotkey, 0), seconds - row.committed) for row in rows}
+        return Round(chosen, tokens, seconds, {i: count / present[i].speed / seconds for i, count in tokens.items()})
+
+    def answer(self, key, machine, tokens, offer, chosen):
+        down, up = offer.updates[self.update], offer.answers[chosen.gradients[key]]
+        sent = 3 * machine.round_trip + self.varied(8e-6 * down / machine.down)
+        most, waited = self.ahead.get(key, (0, 0.0))
+        committed = sent + (tokens - min(most, tokens, (waited + sent) * machine.speed)) / machine.speed + ENCODING
+        seconds = committed + machine.round_trip + self.varied(8e-6 * up / machine.up)
+        times = {"round_trip": machine.round_trip, "sent": sent, "committed": committed, "seconds": seconds}
+        return miner_record(key, tokens=tokens, bytes_down=down, bytes_up=up, **times)
+
+    def varied(self, seconds):
+        return seconds * (1 + self.noise * self.draw.uniform(-1, 1))
+
+
+def connected(key, machine):
+    lacks = frozenset(PLANNED_CODECS[1:] if machine.released else ())
+    return ConnectedMiner(key, key, computes_ahead=not machine.released, lacks=lacks)
+
+
+def codecs(one):
+    return one.chosen.update, *one.chosen.gradients.values()
+
+
+def ratio(name):
+    return PLANNED_CODECS.index(name)
+
+
+def test_miners_on_home_links_compute_nine_tenths_of_the_time():
+    for one in Federation().run([HOME] * 4, 30)[15:]:
+        assert min(one.shares.values()) > 0.9
+        assert sum(one.tokens.values()) <= 1 << 20
+        assert max(map(ratio, codecs(one))) <= ratio("sparse256")
+        assert (one.chosen.down, one.chosen.up) == pytest.approx((100, 20), rel=0.01)
+
+
+def test_fast_links_keep_the_codecs_and_the_batch_of_lan():
+    rounds = Federation().run([FAST] * 4, 12)
+    assert {name for one in rounds for name in codecs(one)} == {"int4"}
+    assert not any(one.chosen.ahead for one in rounds)
+    assert sum(rounds[-1].tokens.values()) < 600_000
+
+
+def test_slow_miners_need_no_sparse_codecs_and_no_larger_batch():
+    one = Federation().run([replace(HOME, speed=1500)] * 4, 12)[-1]
+    assert set(codecs(one)) == {"int4"}
+    assert sum(one.tokens.values()) < 600_000
+    assert min(one.shares.values()) > 0.9
+
+
+def test_a_first_batch_that_was_given_is_not_raised():
+    one = Federation(optimizer=Optimizer(first_batch=200_000)).run([HOME] * 4, 12)[-1]
+    assert sum(one.tokens.values()) < 230_000
+
+
+def test_a_link_that_cannot_keep_up_is_left_out_with_the_reason_and_tried_again():
+    rounds = Federation().run([HOME] * 3 + [SLOW], 40)
+    (why,) = rounds[2].chosen.left_out.values()
+    assert "at 10 Mbit/s" in why
+    assert [number for number, one in enumerate(rounds) if 3 in one.tokens] == [0, 1, 35, 36]
+    assert all(min(one.shares.values()) > 0.9 for one in rounds[15:35])
+    assert ratio(rounds[34].chosen.update) <= ratio("sparse256")
+
+
+def test_a_slower_link_gets_a_sparser_codec_and_delays_nobody():
+    usual, mixed = (Federation().run([HOME] * 3 + [last], 25)[-1] for last in (HOME, Machine(50, 4)))
+    assert codecs(mixed)[:4] == codecs(usual)[:4]
+    assert ratio(codecs(mixed)[4]) > ratio(codecs(mixed)[3])
+    assert min(mixed.shares.values()) > 0.9
+
+
+def test_a_faster_link_gets_a_finer_codec():
+    *_, usual, fast = codecs(Federation().run([HOME] * 3 + [FAST], 20)[-1])
+    assert (fast, ratio(usual) > 0) == ("int4", True)
+
+
+def test_a_run_stays_with_updates_that_a_released_miner_reads_unless_it_is_an_exception():
+    released = replace(HOME, released=True)
+    assert Federation().run([HOME, released], 12)[-1].chosen.update == "int4"
+    one = Federation().run([HOME] * 3 + [released], 20)[-1]
+    assert (ratio(one.chosen.update) > 0, 3 in one.tokens) == (True, False)
+
+
+@pytest.mark.parametrize("up", [12, 17, 24, 34])
+def test_noise_does_not_make_the_codecs_flap(up):
+    rounds = Federation(noise=0.15).run([replace(HOME, up=up)] * 4, 120)[30:]
+    for place in range(5):
+        assert sum(codecs(one)[place] != codecs(other)[place] for one, other in pairwise(rounds)) <= 2
+    assert fmean(share for one in rounds for share in one.shares.values()) > 0.9
+
+
+def test_the_codecs_follow_links_that_change():
+    federation = Federation()
+    first, slower, again = (federation.run([each] * 4, 25)[-1] for each in (HOME, Machine(30, 8), HOME))
+    assert sum(map(ratio, codecs(first))) < sum(map(ratio, codecs(slower)))
+    assert sum(map(ratio, codecs(again))) <= sum(map(ratio, codecs(first)))
+    assert min(slower.shares.values()) > 0.9
+
+
+@settings(max_examples=25, derandomize=True, deadline=None)
+@given(down=st.floats(5, 100), up=st.floats(1, 20), round_trip=st.floats(0.04, 0.5))
+def test_a_miner_gains_no_tokens_by_slowing_its_link(down, up, round_trip):
+    rounds = Federation().run([HOME] * 3 + [Machine(down, up, round_trip)], 25)[10:]
+    own, other = (sum(one.tokens.get(i, 0) for one in rounds) for i in (3, 0))
+    assert own <= 1.01 * other
+    assert max(ratio(name) for name in codecs(rounds[-1])[:4]) <= ratio("sparse256")
+
+
+def test_a_miner_that_answers_at_once_makes_nobodys_codec_much_sparser():
+    usual, junk = (Federation().run([HOME] * 3 + [last], 25)[-1] for last in (HOME, replace(FAST, speed=1e12)))
+    assert sum(map(ratio, codecs(junk)[:2])) <= sum(map(ratio, codecs(usual)[:2])) + 1
+    assert junk.tokens[3] <= sum(junk.tokens.values()) / 3
+
+
+@pytest.mark.parametrize(
+    ("settings", "version", "expected"),
+    [
+        ({}, 3, ("planned", "planned")),
+        ({}, 2, ("int4", "int4")),
+        ({"codec": Codec(profile="lan")}, 3, ("int4", "int4")),
+        ({"codec": Codec(gradient="int8")}, 3, ("int8", "int4")),
+        ({"codec": Codec(gradient="planned")}, 3, ("planned", "int4")),
+        ({"codec": Codec(state="bf16")}, 3, ("int4", "none")),
+        ({"data": Data(windows=8)}, 3, ("int4", "int4")),
+        ({"optimizer": Optimizer(local_steps=4)}, 3, ("int4", "int4")),
+    ],
+)
+def test_codecs_are_planned_only_if_nothing_else_was_asked_for(settings, version, expected):
+    config = resolve(ValidatorConfig(axons=REMOTE, **settings), version)
+    assert (config.codec.gradient, config.codec.update) == expected
+    assert resolve(config) == config
