@@ -13,9 +13,11 @@ from fedgpt2.config import Followers
 from fedgpt2.errors import CorpusError, RunDirectoryError, SetupError, UsageError
 from fedgpt2.ledger.receipt_file import compare, of_other_ledgers
 from fedgpt2.ranking.replay import differences, replay
+from fedgpt2.state import versions
 from fedgpt2.validator.follow.program import leader_of
 from fedgpt2.validator.follow.server import named_validators
 from fedgpt2.validator.follow.shared_settings import settings_for
+from fedgpt2.validator.training import Training
 
 from .stage import MINERS, SMALL, VALIDATORS, follower, leader, ledger_of, models_of, settings
 
@@ -179,3 +181,22 @@ def test_followers_need_a_hotkey_and_a_port():
         Followers(hotkeys=(VALIDATORS[1].hotkey,))
     with pytest.raises(UsageError, match="HOTKEY@"):
         named_validators(Followers(port=1, hotkeys=("8088",)))
+
+
+async def test_a_follower_learns_of_other_codecs_and_of_rounded_weights_from_the_leader(tmp_path, monkeypatch):
+    monkeypatch.setattr(versions, "MAX_UPDATES", 1)
+    names, send = iter(["int4", "sparse64", "sparse256", "sparse64"]), Training.send_updates_in
+    monkeypatch.setattr(Training, "send_updates_in", lambda training, _planned: send(training, next(names)))
+    planned = SMALL | {"codec.gradient": "planned", "codec.update": "planned"}
+    async with (
+        leader(settings(tmp_path / "a", **planned), miners=2) as first,
+        follower(settings(tmp_path / "b"), first.address) as second,
+    ):
+        await first.rounds(4, second)
+        followed = await second.end()
+    assert (followed.round, followed.reports) == (4, [])
+    assert models_of(tmp_path / "b") == models_of(tmp_path / "a")
+    async with leader(followed.config, signer=VALIDATORS[1], term=1, miners=2) as successor:
+        kept = [[blob.ref for blob in each.ctx.training.versions.blobs()] for each in (first, successor)]
+    assert kept[0] == kept[1]
+    assert [ref.codec for ref in kept[0]] == ["sparse64", "bf16"]

@@ -53,7 +53,9 @@ class Workspace:
             incoming.claim()  # an old connection no longer writes to the buffer; the validator sends what is missing
             if ref not in blobs:
                 self._staged.pop(ref, None)
-        self._blobs = blobs
+        self._blobs, rounding = blobs, plan.order.rounding_update
+        for ref, staged in self._staged.items():
+            staged.rounds = ref == rounding
         return tuple(blobs.values())
 
     def weights(self, parent: Digest) -> FlatState:

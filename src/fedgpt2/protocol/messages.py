@@ -5,6 +5,7 @@ Signatures and work ids are computed from the bytes of a message as they arrived
 
 import json
 import math
+from itertools import pairwise
 from typing import Annotated, Literal, TypeVar
 
 import msgspec
@@ -23,6 +24,7 @@ __all__ = [
     "PROTOCOL_VERSION",
     "READS_EXT",
     "REQUIRED_CODEC",
+    "ROUNDED_CODEC",
     "STRATEGY",
     "Accepted",
     "Assignment",
@@ -40,6 +42,7 @@ __all__ = [
     "decode",
     "encode",
     "http_status",
+    "may_round",
 ]
 
 PROTOCOL_VERSION = 1
@@ -47,6 +50,7 @@ STRATEGY = "mean_gradient"  # what an order asks for: the mean gradient over the
 LOCAL_STEPS = "local_steps"  # what an order with `local` asks for: the change of the weights by local training
 MAX_UPDATES = 63  # maximum number of updates of the weights that an order refers to
 REQUIRED_CODEC = "fp32"  # every miner reads weights and writes gradients in it
+ROUNDED_CODEC = "bf16"  # of complete weights between updates, if it loses nothing
 # Beginning of the challenge of a caller that reads `Info.ext`. The miner signs the challenge, so nobody on the way can
 # remove this announcement; TLS 1.3 marks its random value against downgrades in the same way (RFC 8446, 4.1.3).
 READS_EXT = b"read-ext".hex()
@@ -90,6 +94,11 @@ class BlobRef(Message, frozen=True, kw_only=True):
     length: Natural
     codec: Word
     base: Hex64 | None = None  # for an update (a change of the weights): digest of the weights to which it is added
+
+
+def may_round(ref: BlobRef) -> bool:
+    """Whether `ref` is an update after which the weights may be rounded to `ROUNDED_CODEC`: one in a `sparse` codec."""
+    return ref.base is not None and ref.codec.startswith("sparse")
 
 
 class Assignment(Message, frozen=True, kw_only=True):
@@ -161,6 +170,12 @@ class Order(Message, frozen=True, kw_only=True):
         if held in digests:
             return updates[digests.index(held) :]
         return self.state[[ref.base for ref in self.state].index(None) :]
+
+    @property
+    def rounding_update(self) -> BlobRef | None:
+        """The update after which the weights are rounded: a sparse one, directly before complete weights in bf16."""
+        pairs = pairwise(self.state)
+        return next((ref for ref, after in pairs if may_round(ref) and after.codec == ROUNDED_CODEC), None)
 
     @property
     def mirror(self) -> str:

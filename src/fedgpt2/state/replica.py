@@ -15,6 +15,7 @@ from fedgpt2.errors import Reason, Refused
 from fedgpt2.model.hardware import check_alive, first_line
 from fedgpt2.model.state import FlatState
 from fedgpt2.protocol.tensors import PREFIX, Layout, model_digest
+from fedgpt2.state.versions import round_weights
 from fedgpt2.storage.pinned import host_buffer
 from fedgpt2.types import Digest, Schema
 
@@ -29,6 +30,7 @@ class StagedState:
     def __init__(self, replica: "Replica", codec: Codec, length: int, *, update: bool = False) -> None:
         """`length`: size of the data to receive, in bytes, header included."""
         self.update = update
+        self.rounds = False  # whether the weights are rounded after this update
         self._replica = replica
         self._codec = codec
         self._length = length
@@ -101,6 +103,8 @@ class Replica:
             each.decode_into(spare if each.update else weights)
             if each.update:
                 weights.flat.add_(spare.flat)
+            if each.rounds:
+                round_weights(weights)
         if weights is not self._host and staged and not staged[-1].update:
             self._for_host = staged[-1]
         elif weights is not self._host:

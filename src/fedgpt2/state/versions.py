@@ -8,6 +8,8 @@ to the broadcast weights, so what encoding loses is part of the next difference 
 
 New miners receive complete weights, encoded without loss, and the updates after them. The complete weights are those of
 an earlier round and stay the same for many rounds, because a slow connection may need several rounds for them.
+When they are renewed after a sparse update, the validator and all miners round the broadcast weights to bf16, so that
+they take half the bytes. The next updates make up for that, as for everything else that they leave out.
 
 All this can be saved in files, named by digest. With them a restarted validator sends the same orders as before, and no
 miner needs the complete weights again. Everything here blocks the calling thread.
@@ -15,6 +17,7 @@ miner needs the complete weights again. Everything here blocks the calling threa
 
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import takewhile
 from pathlib import Path
 
 import numpy as np
@@ -24,13 +27,13 @@ from torch import Tensor
 from fedgpt2 import codec as codecs
 from fedgpt2.codec import Codec, Payload, Scratch
 from fedgpt2.model.state import FlatState
-from fedgpt2.protocol.messages import MAX_UPDATES, BlobRef
+from fedgpt2.protocol.messages import MAX_UPDATES, ROUNDED_CODEC, BlobRef, may_round
 from fedgpt2.protocol.tensors import PREFIX, blob_digest, model_digest
 from fedgpt2.storage.files import disk_errors, replace_durably
 from fedgpt2.storage.pinned import host_buffer
 from fedgpt2.types import Digest
 
-__all__ = ["StateBlob", "WeightVersions", "read_blobs", "remove_blobs", "save_blobs"]
+__all__ = ["StateBlob", "WeightVersions", "read_blobs", "remove_blobs", "round_weights", "save_blobs"]
 
 _DIGEST_THREADS = (2, 8)  # fewest and most; more than eight would wait for the memory
 
@@ -95,10 +98,11 @@ class WeightVersions:
         """Whether the broadcast weights are `weights` themselves."""
         return self._broadcast is self.weights
 
-    def adopt(self, broadcast: FlatState, blob: StateBlob, digest: Digest) -> None:
+    def adopt(self, broadcast: FlatState, blob: StateBlob, digest: Digest, *, rounded: bool = False) -> None:
         """Instead of `advance`, take the broadcast weights of another validator, whose `weights` differ by rounding.
 
-        `blob`: the update or the complete weights that it has sent; `digest`: that of `broadcast`.
+        `blob`: the update or the complete weights that it has sent; `rounded`: whether it has then rounded
+        `broadcast` (`round_weights`); `digest`: that of the result.
         """
         if self._update is None:  # encoding `weights` might give other values, so the blob is saved with them
             self.kept = (blob,) if self.codec.relative_error else ()
@@ -107,6 +111,8 @@ class WeightVersions:
         elif digest != self.digest():
             self.kept = ()
         self._broadcast.copy_(broadcast)
+        if rounded:
+            self._renew_rounded()
         self._forget()
         self._rounded, self._digest = True, digest
         self._blob = blob if self._update is None and self.codec.relative_error else None
@@ -174,8 +180,7 @@ class WeightVersions:
         """Return the encoded weights; with updates: what miners with older weights or none need, oldest first."""
         if self._update is not None:
             if all(each.ref.base for each in self.kept):
-                whole = self.broadcast().clone()  # it must outlast the next steps
-                self.kept = (*self.kept, _named(self.codec, self.codec.encode(whole.schema, whole.flat)))
+                self.kept = (*self.kept, self._for_newcomers())
             return self.kept
         if self._blob is None:
             source = self.weights if self.codec.relative_error else self.broadcast()
@@ -187,6 +192,19 @@ class WeightVersions:
         weights = self.broadcast()
         return _named(codec, codec.encode(weights.schema, weights.flat))
 
+    def _for_newcomers(self) -> StateBlob:
+        """Encode the broadcast weights so that the result outlasts the next steps."""
+        whole = self.broadcast()
+        if len(self._usable) > 1 and not whole.flat.view(torch.int16)[::2].any():  # the halves that bf16 drops
+            return _compact(whole)
+        return _named(self.codec, self.codec.encode(whole.schema, whole.clone().flat))
+
+    def _renew_rounded(self) -> None:
+        """Round the broadcast weights, and keep them; older complete weights go, with the updates before them."""
+        round_weights(self._broadcast)
+        updates = [*takewhile(lambda each: each.ref.base, reversed(self.kept))]
+        self.kept = (*reversed(updates), _compact(self._broadcast))
+
     def _add_update(self, codec: Codec, spare: FlatState) -> None:
         """Encode `weights` minus the broadcast weights as an update; add it, decoded, to the broadcast weights."""
         base, held = self.digest(), self._broadcast
@@ -195,6 +213,8 @@ class WeightVersions:
         codec.decode_into(codec.open(body.header[PREFIX:], held.schema, body.data.nbytes), body.data, change)
         held.flat.add_(change)
         self._keep(_named(codec, body, base))
+        if self.kept and may_round(self.kept[-1].ref) and all(each.ref.base for each in self.kept):
+            self._renew_rounded()
 
     def _keep(self, update: StateBlob) -> None:
         """Keep an update; drop the oldest while there are more than 63, or they have as many bytes as the weights."""
@@ -203,6 +223,16 @@ class WeightVersions:
         while len(lengths) - lengths.count(0) > MAX_UPDATES or sum(lengths) >= whole:
             del lengths[0]
         self.kept = kept[len(kept) - len(lengths) :]
+
+
+def round_weights(weights: FlatState) -> None:
+    """Round weights, on any device, to the values of bf16."""
+    codecs.round_trip(codecs.get(ROUNDED_CODEC, "state"), weights.schema, weights.flat)
+
+
+def _compact(rounded: FlatState) -> StateBlob:
+    codec = codecs.get(ROUNDED_CODEC, "state")
+    return _named(codec, codec.encode(rounded.schema, rounded.flat))
 
 
 def _on_host(weights: FlatState) -> FlatState:

@@ -19,7 +19,15 @@ from fedgpt2.config import Codec, ValidatorConfig
 from fedgpt2.config.training import PLANNED_CODECS
 from fedgpt2.errors import printable
 from fedgpt2.link.base import SOFTWARE, ConnectedMiner, Substitutes
-from fedgpt2.protocol.messages import LOCAL_STEPS, PROTOCOL_VERSION, REQUIRED_CODEC, STRATEGY, BlobRef, Info
+from fedgpt2.protocol.messages import (
+    LOCAL_STEPS,
+    PROTOCOL_VERSION,
+    REQUIRED_CODEC,
+    ROUNDED_CODEC,
+    STRATEGY,
+    BlobRef,
+    Info,
+)
 
 __all__ = ["differences", "lacking", "state_for", "substitute_for", "substitutes", "unsupported"]
 
@@ -62,7 +70,7 @@ def substitutes(run: Codec, info: Info) -> Substitutes:
 def lacking(run: Codec, info: Info) -> frozenset[str]:
     """Return the codecs to which the `run` may change, and which the miner lacks."""
     both = {*info.update_codecs} & {*info.gradient_codecs}
-    return frozenset({*PLANNED_CODECS[1:]} - both - {run.update})
+    return frozenset({*PLANNED_CODECS[1:]} - both - {run.update} | {ROUNDED_CODEC} - {*info.state_codecs})
 
 
 def substitute_for(miner: ConnectedMiner, state: Sequence[BlobRef]) -> str | None:

@@ -19,7 +19,7 @@ from fedgpt2.link.base import ConnectedMiner
 from fedgpt2.plan.planner import Plan, plan_round
 from fedgpt2.plan.transfers import Offer
 from fedgpt2.plan.workload import Workload
-from fedgpt2.protocol.messages import REQUIRED_CODEC
+from fedgpt2.protocol.messages import REQUIRED_CODEC, ROUNDED_CODEC
 from fedgpt2.types import Hotkey, ModelShape, Trust
 
 __all__ = ["encode_plan", "offers_of", "plan_for", "planned_miners", "stored_plan"]
@@ -72,7 +72,7 @@ def _offer(config: ValidatorConfig, miner: ConnectedMiner) -> Offer:
     return Offer(
         answers={name: answer(name) for name in (PLANNED_CODECS if run.gradient == PLANNED else [run.gradient])},
         updates={name: update(name) for name in (PLANNED_CODECS if run.update == PLANNED else [run.update])},
-        weights=_bytes(shape, run.state, "state"),
+        weights=_bytes(shape, ROUNDED_CODEC if run.update == PLANNED else run.state, "state"),
         ahead=miner.computes_ahead and run.update != "none" and run.gradient != REQUIRED_CODEC,
     )
 

@@ -35,7 +35,7 @@ from fedgpt2.protocol.messages import BlobRef
 from fedgpt2.protocol.round_record import BaselineVector
 from fedgpt2.protocol.tensors import model_digest
 from fedgpt2.ranking.places.outcomes import RECENT
-from fedgpt2.state.versions import StateBlob, WeightVersions
+from fedgpt2.state.versions import StateBlob, WeightVersions, round_weights
 from fedgpt2.storage.checkpoints import Checkpoint
 from fedgpt2.types import Digest, Hotkey, Schema
 from fedgpt2.validator.agreement import substitute_for
@@ -103,6 +103,8 @@ class Training:
         """`start`: the weights before the first round; None: random ones."""
         self.config = config
         weights = (start or initialise(config.model.shape, config.run.seed)).to(device)
+        if start is None and config.codec.update == PLANNED:
+            round_weights(weights)  # as random as before, and half the bytes for the first miners
         self.optimizer = ServerOptimizer(server_optimizer(config.optimizer), weights)
         self.average = None if decays(config) else weights.clone()
         update = None if config.codec.update == "none" else codec.get(config.codec.finest.update, "update")

@@ -28,8 +28,9 @@ from fedgpt2.link.blobs import Blob
 from fedgpt2.model.state import FlatState
 from fedgpt2.plan.schedule import Position, server_rate
 from fedgpt2.protocol.following import CheckpointStatement, Exchange, RunStatement
-from fedgpt2.protocol.messages import BlobRef
+from fedgpt2.protocol.messages import BlobRef, may_round
 from fedgpt2.protocol.round_record import MinerRecord, RoundRecord
+from fedgpt2.state.versions import round_weights
 from fedgpt2.validator.admission import AdmissionResult, AdmittedGradient, Lease, admit
 from fedgpt2.validator.follow import tolerance
 from fedgpt2.validator.follow.blob_folder import BlobFolder
@@ -150,24 +151,28 @@ class Replay:
             return []
         if signed.details.weights is None:
             raise InvalidRoundError("the step lacks its result")
-        blob = self._decode(signed.details.weights, record)
+        blob, rounded = self._decode(signed.details.weights, record)
         findings = list(self._stated_wrongly(record, gradients, position))
         same_rule = self._aggregate(signed, gradients)
         for finding in self._take_step(blob, record.lr, bf16=signed.details.precision == "bf16"):
             # near a tie, the rule may mix other contributions than on the leader's machine
             findings.append(finding if same_rule else finding._replace(proof=False))
             self.in_step = False
-        training.versions.adopt(self.spare, as_state_blob(blob), record.model)
+        training.versions.adopt(self.spare, as_state_blob(blob), record.model, rounded=rounded)
         return findings
 
-    def _decode(self, ref: BlobRef, record: RoundRecord) -> Blob:
-        """Write the weights after the step to `spare`."""
+    def _decode(self, ref: BlobRef, record: RoundRecord) -> tuple[Blob, bool]:
+        """Write the weights after the step to `spare`; also returns whether the leader has then rounded them."""
         versions, blob = self._training.versions, self._read(ref, self.spare.flat)
         if ref.base is not None:
             self.spare.flat.add_(versions.on_device().flat)
-        if ref.base not in (None, record.parent) or versions.digest_of(self.spare) != record.model:
+        digest = versions.digest_of(self.spare)
+        if rounded := digest != record.model and may_round(ref):
+            round_weights(copy := self._training.evaluation.scratch.copy_(self.spare))
+            digest = versions.digest_of(copy)
+        if ref.base not in (None, record.parent) or digest != record.model:
             raise InvalidRoundError("the new weights do not have the digest that the record states")
-        return blob
+        return blob, rounded
 
     def _stated_wrongly(
         self, record: RoundRecord, gradients: Sequence[AdmittedGradient], position: Position
