@@ -8,14 +8,13 @@ first round, with the complete weights, does not count. A round of `small` takes
 """
 
 import argparse
-import asyncio
 import json
 import subprocess
 import sys
 import tempfile
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from statistics import fmean
 from typing import Any
@@ -27,6 +26,7 @@ from fedgpt2.cli.parsing import parse
 from fedgpt2.config import ValidatorConfig, Wallet
 from fedgpt2.config.profiles import with_profile
 from fedgpt2.identity.wallet import open_hotkey
+from namespaces import PORT, namespace
 
 COMMON = ("--device", "cpu", "--run.threads", "1", "--data.source", "sample", "--wallet.path")
 TRAINING = (
@@ -34,12 +34,11 @@ TRAINING = (
     *("--data.max_pages", "32", "--data.span", "1"),  # the included text has few windows of 1,024 tokens on a page
     *("--run.threads", "2", "--dashboard.port", "0"),
 )
-PORT, RELAYED = 8091, 9000
 WITHIN, COMPUTING = 0.15, 0.9
 
 
 def main() -> int:
-    """Measure, print; 0 when it holds. With --relay it is the relay before a miner."""
+    """Measure, print; 0 when it holds."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--model", default="small")
     parser.add_argument("--miners", type=int, default=2)
@@ -48,11 +47,8 @@ def main() -> int:
     parser.add_argument("--up", type=float, default=20.0, help="Mbit/s from a miner")
     parser.add_argument("--delay", type=float, default=40.0, help="round-trip time in ms")
     parser.add_argument("--json", action="store_true")
-    parser.add_argument("--relay", metavar="HOST", help=argparse.SUPPRESS)
     parser.add_argument("flags", nargs="*", help="FLAGS of the validator")
     given = parser.parse_args()
-    if given.relay:
-        asyncio.run(relay(given.relay, given.delay / 2000))
     with tempfile.TemporaryDirectory() as folder, ExitStack() as running:
         axons = [running.enter_context(miner(number, Path(folder), given)) for number in range(1, given.miners + 1)]
         flags = ("--model.preset", given.model, "--data.max_slots", str(given.miners), *TRAINING, *given.flags)
@@ -79,63 +75,15 @@ def train(command: Sequence[str], records: Path, rounds: int) -> list[dict[str, 
 
 @contextmanager
 def miner(number: int, folder: Path, given: argparse.Namespace) -> Iterator[str]:
-    """Run a miner and its relay in a new namespace; yields the miner's axon."""
-    space, here, there = f"fedgpt2-{number}", f"10.77.{number}.1", f"10.77.{number}.2"
-    inside, key = ("ip", "netns", "exec", space), Wallet(name=space, path=f"{folder}/wallets")
-    try:
-        for line in (
-            f"ip netns add {space}",
-            f"ip link add {space} type veth peer name eth0 netns {space}",
-            f"ip addr add {here}/24 dev {space}",
-            f"ip link set {space} up",
-            f"ip -n {space} addr add {there}/24 dev eth0",
-            f"ip -n {space} link set eth0 up",
-            f"ip -n {space} link set lo up",
-            f"tc qdisc add dev {space} root tbf rate {given.down}mbit burst 128kb latency 200ms",
-            f"tc -n {space} qdisc add dev eth0 root tbf rate {given.up}mbit burst 128kb latency 200ms",
-        ):
-            subprocess.run(line.split(), check=True)
+    """Run a miner in a new namespace; yields its axon."""
+    with namespace(number, given.down, given.up, given.delay) as space, ExitStack() as stack:
+        key = Wallet(name=space.name, path=f"{folder}/wallets")
         hotkey = open_hotkey(key, create=True, notice=lambda _line: None).ss58_address
-        flags = (*COMMON, key.path, "--wallet.name", space, "--run.dir", f"{folder}/miner", "--axon.port", str(PORT))
-        programs = (["-m", "fedgpt2", "miner", *flags], [__file__, "--relay", there, "--delay", str(given.delay)])
-        with ExitStack() as stack:
-            for program in programs:
-                process = subprocess.Popen([*inside, sys.executable, *program], stdout=subprocess.DEVNULL)
-                stack.enter_context(process)
-                stack.callback(process.terminate)
-            yield f"{hotkey}@{there}:{RELAYED}"
-    finally:
-        subprocess.run(["ip", "link", "del", space], check=False)  # with the namespace, it would go only later
-        subprocess.run(["ip", "netns", "del", space], check=False)
-
-
-async def relay(host: str, delay: float) -> None:
-    """Pass connections on to the miner; every byte arrives `delay` seconds later."""
-    loop = asyncio.get_running_loop()
-
-    async def pump(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        waiting: asyncio.Queue[tuple[float, bytes]] = asyncio.Queue(256)
-
-        async def late() -> None:
-            while (item := await waiting.get())[1]:
-                await asyncio.sleep(item[0] - loop.time())
-                writer.write(item[1])
-                await writer.drain()
-            writer.close()
-
-        sending = asyncio.create_task(late())
-        with suppress(ConnectionError):
-            while data := await reader.read(1 << 16):
-                await waiting.put((loop.time() + delay, data))
-        await waiting.put((0.0, b""))
-        with suppress(ConnectionError):
-            await sending
-
-    async def accept(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        there = await asyncio.open_connection("127.0.0.1", PORT)
-        await asyncio.gather(pump(reader, there[1]), pump(there[0], writer))
-
-    await (await asyncio.start_server(accept, host, RELAYED)).serve_forever()
+        flags = (*COMMON, key.path, "--wallet.name", key.name, "--run.dir", f"{folder}/miner", "--axon.port", str(PORT))
+        command = [*space.inside, sys.executable, "-m", "fedgpt2", "miner", *flags]
+        process = stack.enter_context(subprocess.Popen(command, stdout=subprocess.DEVNULL))
+        stack.callback(process.terminate)
+        yield f"{hotkey}@{space.address}"
 
 
 def summary(rounds: Sequence[dict[str, Any]], config: ValidatorConfig, given: argparse.Namespace) -> dict[str, Any]:

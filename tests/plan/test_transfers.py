@@ -120,7 +120,7 @@ def test_a_first_batch_that_was_given_is_not_raised():
 def test_a_link_that_cannot_keep_up_is_left_out_with_the_reason_and_tried_again():
     rounds = Federation().run([HOME] * 3 + [SLOW], 40)
     (why,) = rounds[2].chosen.left_out.values()
-    assert "at 10 Mbit/s" in why
+    assert float(why.partition(" Mbit/s down")[0].split()[-1]) == pytest.approx(10, rel=0.01)
     assert [number for number, one in enumerate(rounds) if 3 in one.tokens] == [0, 1, 35, 36]
     assert all(min(one.shares.values()) > 0.9 for one in rounds[15:35])
     assert ratio(rounds[34].chosen.update) <= ratio("sparse256")
@@ -157,7 +157,7 @@ def test_the_codecs_follow_links_that_change():
     federation = Federation()
     first, slower, again = (federation.run([each] * 4, 25)[-1] for each in (HOME, Machine(30, 8), HOME))
     assert sum(map(ratio, codecs(first))) < sum(map(ratio, codecs(slower)))
-    assert sum(map(ratio, codecs(again))) <= sum(map(ratio, codecs(first)))
+    assert max(map(ratio, codecs(again))) <= ratio("sparse256") < max(map(ratio, codecs(slower)))
     assert min(slower.shares.values()) > 0.9
 
 

@@ -5,7 +5,7 @@ an order. A transfer that the round did not wait for counts as far as it came.
 """
 
 from dataclasses import dataclass
-from statistics import median
+from statistics import median_high
 
 from fedgpt2.protocol.round_record import MinerRecord
 
@@ -34,24 +34,26 @@ class Link:
     @property
     def down(self) -> float | None:
         """Seconds per byte to the miner; None if not known."""
-        return median(self.downs) if self.downs else None
+        return median_high(self.downs) if self.downs else None
 
     @property
     def up(self) -> float | None:
         """Seconds per byte from the miner; None if not known."""
-        return median(self.ups) if self.ups else None
+        return median_high(self.ups) if self.ups else None
 
     def after(self, miner: MinerRecord, update: int = 0) -> "Link":
         """Return the link with one more order. `update`: most bytes of the update, if the miner needed only that."""
         if not miner.round_trip:
             return self
-        trips = (*self.round_trips, miner.round_trip)[-_REMEMBERED:]
+        # for its first order, a miner allocates memory, which may take seconds
+        trips = (*self.round_trips, miner.round_trip)[-_REMEMBERED:] if self.downs or self.ups else ()
+        trip = min(trips, default=0.0)
         mirrored = miner.sent is not None and miner.bytes_down < update / 8
         receiving = (miner.sent or miner.seconds) - miner.waited - miner.round_trip
-        downs = _with(self.downs, update if mirrored else miner.bytes_down, receiving, 2 * min(trips))
+        downs = _with(self.downs, update if mirrored else miner.bytes_down, receiving, 2 * trip)
         if miner.committed is None:
             return Link(trips, downs, self.ups)
-        return Link(trips, downs, _with(self.ups, miner.bytes_up, miner.seconds - miner.committed, min(trips)))
+        return Link(trips, downs, _with(self.ups, miner.bytes_up, miner.seconds - miner.committed, trip))
 
 
 def _with(known: tuple[float, ...], size: int, seconds: float, latency: float) -> tuple[float, ...]:

@@ -18,6 +18,7 @@ _FEWER_BYTES = "--codec.update int4 --codec.gradient int4 sends a quarter of the
 _LINK_FAILED = ("unreachable", "timed_out", "cut_off")  # no notice here: the collector reports unreachable miners
 _IDLE = 0.8  # miners that are planned to compute for less of a round get a notice
 _LASTING = 3  # rounds in which that must happen first
+_SETTLED = 20  # the same with planned codecs, which need some rounds to follow the links
 _JUMP = 1.5  # a learning rate that a restart multiplies by more than this gets a notice
 
 
@@ -85,7 +86,8 @@ class Watch:
         if plan is None or (plan.limit != "text" and (plan.computing is None or plan.computing >= _IDLE)):
             return []
         self._limits[plan.limit] += 1
-        if self._limits[plan.limit] != (1 if plan.limit == "text" else _LASTING):
+        lasting = _SETTLED if self._config.codec.planned else _LASTING
+        if self._limits[plan.limit] != (1 if plan.limit == "text" else lasting):
             return []
         advice = _advice(self._config, record, plan.limit)
         idle = "" if plan.limit == "text" else f"miners compute {plan.computing:.0%} of the time: "
@@ -105,6 +107,8 @@ def _advice(config: ValidatorConfig, record: RoundRecord, limit: Limit) -> str |
     match limit:
         case "batch" if config.optimizer.first_batch and sum(orders) < config.optimizer.batch // 2:
             return None
+        case "batch" if config.codec.planned:
+            return "a larger --optimizer.batch would keep them busy, but would teach this model little more in a round"
         case "batch":
             steps = "more --optimizer.local_steps" if config.optimizer.local_steps else "a new run with local steps"
             how = "" if config.optimizer.local_steps else " (--optimizer.local_steps, or --codec.profile wan)"

@@ -1,0 +1,104 @@
+"""Put a miner behind a slow link: a network namespace with limited rates, and a relay that adds a delay. Needs root.
+
+    python benchmarks/namespaces.py HOST DELAY [CLOCK]
+
+is that relay. DELAY is the round-trip time in ms, CLOCK the file of a `slow_clock`.
+"""
+
+import asyncio
+import subprocess
+import sys
+from collections.abc import Iterator, Sequence
+from contextlib import closing, contextmanager, suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+from slow_clock import SlowClock
+
+__all__ = ["PORT", "Namespace", "namespace"]
+
+PORT, _RELAYED = 8091, 9000
+
+
+@dataclass(frozen=True)
+class Namespace:
+    """A namespace whose miner listens on `PORT` of its own loopback."""
+
+    name: str
+    address: str  # HOST:PORT at which the validator reaches the miner
+
+    @property
+    def inside(self) -> Sequence[str]:
+        """The words before a command that runs in the namespace."""
+        return "ip", "netns", "exec", self.name
+
+    def limit(self, down: float, up: float) -> None:
+        """Set the rates to and from the miner, in Mbit/s."""
+        queue = "burst 128kb latency 200ms"
+        _run(f"tc qdisc replace dev {self.name} root tbf rate {down}mbit {queue}")
+        _run(f"tc -n {self.name} qdisc replace dev eth0 root tbf rate {up}mbit {queue}")
+
+
+@contextmanager
+def namespace(number: int, down: float, up: float, delay: float, clock: Path | None = None) -> Iterator[Namespace]:
+    """Make a namespace with a link of these Mbit/s and this round-trip time in ms, and run its relay."""
+    name, here, there = f"fedgpt2-{number}", f"10.77.{number}.1", f"10.77.{number}.2"
+    space = Namespace(name, f"{there}:{_RELAYED}")
+    _run(f"ip netns add {name}")
+    try:
+        _run(f"ip link add {name} type veth peer name eth0 netns {name}")
+        _run(f"ip addr add {here}/24 dev {name}")
+        _run(f"ip link set {name} up")
+        _run(f"ip -n {name} addr add {there}/24 dev eth0")
+        _run(f"ip -n {name} link set eth0 up")
+        _run(f"ip -n {name} link set lo up")
+        space.limit(down, up)
+        words = [there, str(delay), *([str(clock)] if clock else [])]
+        with subprocess.Popen([*space.inside, sys.executable, __file__, *words]) as process:
+            try:
+                yield space
+            finally:
+                process.terminate()
+    finally:
+        subprocess.run(["ip", "link", "del", name], check=False)  # with the namespace, it would go only later
+        subprocess.run(["ip", "netns", "del", name], check=False)
+
+
+def _run(line: str) -> None:
+    subprocess.run(line.split(), check=True)
+
+
+async def relay(host: str, delay: float) -> None:
+    """Pass connections on to the miner; every byte arrives `delay` seconds later."""
+    loop = asyncio.get_running_loop()
+
+    async def pump(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        waiting: asyncio.Queue[tuple[float, bytes]] = asyncio.Queue(256)
+
+        async def late() -> None:
+            while (item := await waiting.get())[1]:
+                await asyncio.sleep(item[0] - loop.time())
+                writer.write(item[1])
+                await writer.drain()
+            writer.close()
+
+        sending = asyncio.create_task(late())
+        with suppress(ConnectionError):
+            while data := await reader.read(1 << 16):
+                await waiting.put((loop.time() + delay, data))
+        await waiting.put((0.0, b""))
+        with suppress(ConnectionError):
+            await sending
+
+    async def accept(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with closing(writer), suppress(ConnectionError):  # the miner may not listen yet
+            there = await asyncio.open_connection("127.0.0.1", PORT)
+            await asyncio.gather(pump(reader, there[1]), pump(there[0], writer))
+
+    await (await asyncio.start_server(accept, host, _RELAYED)).serve_forever()
+
+
+if __name__ == "__main__":
+    for path in sys.argv[3:]:
+        SlowClock(Path(path))
+    asyncio.run(relay(sys.argv[1], float(sys.argv[2]) / 2000))
