@@ -8,7 +8,8 @@
 agreement  A leader and two followers on a fake chain, with twelve simulated miners that sign their answers: three run
            the attack `alie`, and two use half and a quarter of their text. It holds if all end with the same weights,
            those that they set differ by at most 0.05 in total variation, and Yuma clips less than 5 % from each.
-cheats     A leader and its miners as processes. It holds if each cheat is reported within two rounds, and nothing else.
+cheats     A leader and its miners as processes; the leader keeps pace with its two followers. It holds if each cheat is
+           reported within two rounds, and nothing else.
 honest     The same, with a leader that has another precision or more threads. It holds if nothing is reported.
 memory     A follower as a process of its own; prints its peak memory after each round.
 

@@ -17,6 +17,7 @@ from fedgpt2.protocol.following import RoundStatement, decode_details, statement
 from fedgpt2.protocol.messages import decode, encode
 from fedgpt2.validator import round as rounds
 from fedgpt2.validator.collector import Collector
+from fedgpt2.validator.follow.blob_folder import BlobFolder
 from fedgpt2.validator.follow.publisher import Publisher
 
 LONGER = 1.05  # times the step that the record states
@@ -79,7 +80,6 @@ def two_records(first):
         details = decode_details(self.folder.data(statement.details.digest))
         record = json.dumps(json.loads(details.record) | {"train_loss": 1.0})
         ref = self.folder.add_json(encode(msgspec.structs.replace(details, record=record)))
-        self._offered[-1].blobs.append(ref)
         previous, head = forked.get(number - 1, statement.previous), next_head(details.head_before, record)
         other = msgspec.structs.replace(statement, details=ref, previous=previous, ledger_head=head)
         envelope = self._signer.seal("round", other)
@@ -87,6 +87,7 @@ def two_records(first):
         return msgspec.structs.replace(found, statement=envelope, checkpoint=None)
 
     Publisher.round = forking
+    BlobFolder.keep_only = lambda _self, _digests: None  # it would remove the other records
 
 
 def bf16(_first):
@@ -105,11 +106,15 @@ CHEATS = {each.__name__: each for each in WAYS}
 
 
 def _wait_for_followers(count):
-    """The first round waits until so many followers have joined, so that they see every cheat."""
+    """Rounds wait until so many followers have joined, and have the round before, however slow this machine is."""
     keep = Publisher.keep_answers
 
+    def ready(self):
+        rounds = [each.has for each in list(self._followers.values())]  # None: it joins, or has other records
+        return len(rounds) == count and all(each == self.last or (each is None and self.last) for each in rounds)
+
     def waiting(self, received):
-        while not self.last and sum(each.has is not None for each in list(self._followers.values())) < count:
+        while not ready(self):
             time.sleep(0.02)
         keep(self, received)
 

@@ -31,7 +31,7 @@ _RECEIPTS = 2  # miners that are asked for their receipt of the round before
 _REST_SECONDS = 30.0  # before a miner is asked again that was unreachable, or is too old to testify
 _QUIET_ROUNDS = 20  # after a suspicion, before the same miner raises another
 _MOST_QUESTIONS = 256  # open at a time
-_CLOSING_SECONDS = 3.0
+_CLOSING_SECONDS = 10.0  # for the open questions at the end of the run
 
 
 @dataclass
