@@ -14,8 +14,8 @@ from tests.documents import ROOT, Block, blocks
 from fedgpt2.data.pages import Pool
 from fedgpt2.data.sample import SampleSource
 
-PAGES = ("../README", "run-a-validator", "run-a-miner", "simulation", "extend")
-COMPLETE = ("tutorial", "write-a-miner", "followers")  # pages whose commands have all their settings
+PAGES = ("../README", "run-a-validator", "run-a-miner", "simulation", "extend", "followers")
+COMPLETE = ("tutorial", "write-a-miner")  # pages whose commands have all their settings
 SMALL = {  # settings that the commands of the guides leave out
     "FEDGPT2_DEVICE": "cpu",
     "FEDGPT2_DATA__SOURCE": "sample",
