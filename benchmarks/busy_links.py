@@ -6,7 +6,7 @@ The validator and the miners run with default flags on emulated GPUs, each miner
 After the first rounds, the clock of all programs and the links slow down by `--slower`, so that other work on the
 machine disturbs little. benchmarks/README.md has the method.
 
-It holds if every miner with the first of the links computes for 90 % of the time. Needs root and 8 GB of memory.
+It holds if every miner with the first of the links computes for 90 % of the time. Needs root and 10 GB of memory.
 """
 
 import argparse
@@ -31,7 +31,7 @@ from namespaces import PORT, namespace
 from slow_clock import slow_down
 
 SHARE = 0.9
-_AT_FULL_SPEED, _SETTLING = 3, 8  # rounds before the clock slows down, and before the measurement, while orders grow
+_AT_FULL_SPEED, _SETTLING = 5, 10  # rounds before the clock slows down, and before the measurement, while orders grow
 _LONGEST_ROUND = 600.0  # real seconds; then the benchmark gives up
 _PAUSE = ("snapshot", "admit", "aggregate", "gate", "step", "rank_wait", "checkpoint_wait")
 
@@ -46,8 +46,8 @@ def main() -> int:
     parser.add_argument("--delay", type=float, default=40.0, help="round-trip time in ms")
     parser.add_argument("--speed", type=float, default=110_000.0, help="tokens a second of each miner")
     parser.add_argument("--model", default="small")
-    parser.add_argument("--rounds", type=int, default=10, help=f"that are measured, after the first {_SETTLING}")
-    parser.add_argument("--slower", type=float, default=12.0, help="real seconds for a second of the programs")
+    parser.add_argument("--rounds", type=int, default=8, help=f"that are measured, after the first {_SETTLING}")
+    parser.add_argument("--slower", type=float, default=10.0, help="real seconds for a second of the programs")
     parser.add_argument("--files", type=int, default=4, help="of text, with 6M tokens each")
     parser.add_argument("--json", action="store_true")
     parser.add_argument("flags", nargs="*", help="FLAGS of the validator")
@@ -76,8 +76,7 @@ def train(folder: Path, given: argparse.Namespace) -> tuple[list[str], list[Row]
     common += ["--wallet.path", f"{folder}/wallets", "--device", "cuda:0"]
     records, wanted = folder / "run" / "rounds.jsonl", _SETTLING + given.rounds
     with ExitStack() as stack:
-        links = enumerate(given.links, 1)
-        spaces = [stack.enter_context(namespace(n, down, up, given.delay, folder / "clock")) for n, (down, up) in links]
+        spaces = [stack.enter_context(namespace(down, up, given.delay, folder / "clock")) for down, up in given.links]
         _, *hotkeys = (hotkey(folder, name) for name in ("validator", *(space.name for space in spaces)))
         for space in spaces:
             words = ("miner", *common, "--wallet.name", space.name, "--axon.port", str(PORT))

@@ -12,12 +12,13 @@ import sys
 import threading
 import time
 from collections.abc import Callable
-from functools import cache, wraps
+from functools import lru_cache, wraps
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import torch
+from tests.gpu import second_device
 from torch import Tensor
 
 import busy_device
@@ -39,6 +40,7 @@ from many_answers_programs import find_traces
 from slow_clock import SlowClock
 
 _FILLED = 0.96  # of the bytes that a sparse codec allows
+_PREPARED = 1 << 16  # bytes of code that are drawn at random, and then repeated; a Huffman code gains nothing by that
 _PASSES = 12  # of a sparse codec over its entries, on the device
 
 
@@ -78,12 +80,14 @@ def main() -> int:
     """Run the program until it is killed."""
     path, speed, *words = sys.argv[1:]
     pacer = Pacer(SlowClock(Path(path), slowed))
+    pin = second_device._pin
     busy_device.install(time.thread_time)
     run = Threads.run
     Threads.run = lambda self, function, *args, **kwargs: run(self, pacer.timed(function), *args, **kwargs)  # type: ignore[method-assign]
     versions._DIGEST_THREADS = 1, 1  # the time of other threads would not be counted
     make_up_values()
     if words[0] == "miner":
+        second_device._pin = pin  # leaves the memory for residuals untouched, which would be 2 GB
         pace(pacer, float(speed))
     else:
         find_traces()
@@ -147,15 +151,19 @@ def make_up_values() -> None:
     deadzone._fit, deadzone._read = fit, read
 
 
-@cache
+@lru_cache(2)
 def prepared(size: int, allowed: int) -> tuple[Tensor, Tensor, Tensor]:
     """Return positions and levels whose code has nearly the `allowed` bytes, and random values for a sample."""
-    rng, count = np.random.default_rng(0), allowed
+    rng, began, part = np.random.default_rng(0), time.thread_time(), -(-allowed // _PREPARED)
+    count = allowed // part
     for _ in range(3):
-        positions = torch.from_numpy(np.cumsum(rng.geometric(count / size, count)))
-        levels = torch.from_numpy((rng.geometric(0.85, count) + 128 * rng.integers(2, size=count)).astype(np.uint8))
-        count = int(count * _FILLED * allowed / len(deadzone._code(positions, levels)[1]))
-    return positions, levels, torch.from_numpy(rng.laplace(size=1 << 22).astype(np.float32))
+        gaps = rng.geometric(part * count / size, count)
+        levels = (rng.geometric(0.85, count) + 128 * rng.integers(2, size=count)).astype(np.uint8)
+        _, code = deadzone._code(torch.from_numpy(np.cumsum(gaps)), torch.from_numpy(levels))
+        count = int(count * _FILLED * allowed / part / len(code))
+    made = np.cumsum(np.tile(gaps, part)), np.tile(levels, part), np.tile(rng.laplace(size=1 << 18), 16).astype("f4")
+    second_device._count(overhead=time.thread_time() - began)
+    return torch.from_numpy(made[0]), torch.from_numpy(made[1]), torch.from_numpy(made[2])
 
 
 def fit(values: Tensor, ends: Tensor, units: Tensor, allowed: int) -> tuple[Entries, bytearray]:

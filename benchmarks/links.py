@@ -50,7 +50,7 @@ def main() -> int:
     parser.add_argument("flags", nargs="*", help="FLAGS of the validator")
     given = parser.parse_args()
     with tempfile.TemporaryDirectory() as folder, ExitStack() as running:
-        axons = [running.enter_context(miner(number, Path(folder), given)) for number in range(1, given.miners + 1)]
+        axons = [running.enter_context(miner(Path(folder), given)) for _ in range(given.miners)]
         flags = ("--model.preset", given.model, "--data.max_slots", str(given.miners), *TRAINING, *given.flags)
         command = ("validator", *COMMON, f"{folder}/wallets", "--run.dir", f"{folder}/run", *flags, "--axons", *axons)
         open_hotkey(Wallet(path=f"{folder}/wallets"), create=True, notice=lambda _line: None)
@@ -74,9 +74,9 @@ def train(command: Sequence[str], records: Path, rounds: int) -> list[dict[str, 
 
 
 @contextmanager
-def miner(number: int, folder: Path, given: argparse.Namespace) -> Iterator[str]:
+def miner(folder: Path, given: argparse.Namespace) -> Iterator[str]:
     """Run a miner in a new namespace; yields its axon."""
-    with namespace(number, given.down, given.up, given.delay) as space, ExitStack() as stack:
+    with namespace(given.down, given.up, given.delay) as space, ExitStack() as stack:
         key = Wallet(name=space.name, path=f"{folder}/wallets")
         hotkey = open_hotkey(key, create=True, notice=lambda _line: None).ss58_address
         flags = (*COMMON, key.path, "--wallet.name", key.name, "--run.dir", f"{folder}/miner", "--axon.port", str(PORT))

@@ -11,6 +11,7 @@ import sys
 from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass
+from itertools import count
 from pathlib import Path
 
 from slow_clock import SlowClock
@@ -40,8 +41,9 @@ class Namespace:
 
 
 @contextmanager
-def namespace(number: int, down: float, up: float, delay: float, clock: Path | None = None) -> Iterator[Namespace]:
+def namespace(down: float, up: float, delay: float, clock: Path | None = None) -> Iterator[Namespace]:
     """Make a namespace with a link of these Mbit/s and this round-trip time in ms, and run its relay."""
+    number = next(each for each in count(1) if not Path(f"/run/netns/fedgpt2-{each}").exists())
     name, here, there = f"fedgpt2-{number}", f"10.77.{number}.1", f"10.77.{number}.2"
     space = Namespace(name, f"{there}:{_RELAYED}")
     _run(f"ip netns add {name}")

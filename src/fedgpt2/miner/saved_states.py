@@ -14,7 +14,6 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
-import torch
 from torch import Tensor
 
 from fedgpt2.errors import CheckpointError, DiskFullError, RunDirectoryError
@@ -25,6 +24,7 @@ from fedgpt2.storage import checkpoints
 from fedgpt2.storage.budget import WriteBudget
 from fedgpt2.storage.checkpoints import Checkpoint, checkpoint_name
 from fedgpt2.storage.files import disk_errors
+from fedgpt2.storage.pinned import host_buffer
 from fedgpt2.types import Schema
 
 __all__ = ["RecentStates", "SavedStates", "run_name"]
@@ -183,7 +183,9 @@ class RecentStates(SavedStates):
         spare = next(free, Checkpoint({}, {}, {}))
         own.keep(kept)
         self._unused -= {mark for mark in self._unused.copy() if mark[1] not in self._states(mark[0])} - {(run, number)}
-        model, optimizer = _copied(state.model, spare.model), _copied(state.optimizer, spare.optimizer)
+        # without local steps, a round is short, and the device would idle for much of it during a slow copy
+        model = _copied(state.model, spare.model, pinned=not state.optimizer)
+        optimizer = _copied(state.optimizer, spare.optimizer)
         own.states[number] = Checkpoint(model, optimizer, state.state, state.further)  # `further`: on the host, final
         behind = [name for name, each in self._runs.items() if each.states and max(each.states) not in each.written]
         oldest = min(behind, key=lambda name: self._runs[name].saved)
@@ -248,8 +250,12 @@ def _size(state: Checkpoint) -> int:
     return sum(tensor.nbytes for part in parts for tensor in part.values())
 
 
-def _copied(tensors: Mapping[str, Tensor], spare: Mapping[str, Tensor]) -> dict[str, Tensor]:
+def _on_host(like: Tensor, *, pinned: bool) -> Tensor:
+    return host_buffer(like.nbytes, like.device if pinned else None).view(like.dtype).view(like.shape)
+
+
+def _copied(tensors: Mapping[str, Tensor], spare: Mapping[str, Tensor], *, pinned: bool = False) -> dict[str, Tensor]:
     """Return copies of `tensors` on the CPU; in the memory of `spare`, if that has the same names and shapes."""
     if _shapes(spare) != _shapes(tensors):
-        spare = {name: torch.empty(tensor.shape, dtype=tensor.dtype) for name, tensor in tensors.items()}
+        spare = {name: _on_host(tensor, pinned=pinned) for name, tensor in tensors.items()}
     return {name: spare[name].copy_(tensor) for name, tensor in tensors.items()}

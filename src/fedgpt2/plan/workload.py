@@ -79,7 +79,10 @@ class Speed:
             unbroken = (lead.seconds + miner.sent + computing) / miner.tokens
             pace = min(unbroken, computing / max(1, miner.tokens - lead.tokens))
         if miner.admitted:
-            return replace(now, paces=_kept(self.paces, pace), transfers=_kept(self.transfers, transfer))
+            # small orders seem slow, because each has some fixed costs
+            grown = self.most is not None and 4 * miner.tokens > 3 * self.most
+            earlier = tuple(min(each, pace) for each in self.paces) if grown else self.paces
+            return replace(now, paces=_kept(earlier, pace), transfers=_kept(self.transfers, transfer))
         if miner.reason in _UNFINISHED:
             return replace(now, paces=(max(_SLOWER * pace, self.pace or 0.0),) * _REMEMBERED)
         return now
