@@ -178,7 +178,7 @@ def test_a_leader_needs_a_hotkey_and_an_address(tmp_path, text):
 
 def test_followers_need_a_hotkey_and_a_port():
     with pytest.raises(UsageError, match=r"--followers\.port"):
-        Followers(hotkeys=(VALIDATORS[1].hotkey,))
+        named_validators(Followers(hotkeys=(VALIDATORS[1].hotkey,)))
     with pytest.raises(UsageError, match="HOTKEY@"):
         named_validators(Followers(port=1, hotkeys=("8088",)))
 

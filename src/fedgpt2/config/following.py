@@ -2,7 +2,6 @@
 
 from dataclasses import dataclass
 
-from fedgpt2.errors import UsageError
 from fedgpt2.settings import Settings, setting
 
 __all__ = ["Followers"]
@@ -26,9 +25,3 @@ class Followers(Settings):
         60.0, "most seconds that the miners' receipts wait until the followers have their round", least=0
     )
     keep_gb: float = setting(16.0, "most GB of recent rounds that the leader keeps for slow followers", least=0)
-
-    def __post_init__(self) -> None:
-        """Raise UsageError if followers are named, but could not connect."""
-        super().__post_init__()
-        if any("@" not in text for text in self.hotkeys) and not self.port:
-            raise UsageError("--followers.hotkeys needs a port for the followers, such as --followers.port 8088")

@@ -44,11 +44,13 @@ _HISTORY_BYTES = 1 << 19  # of the records in one response, unless a single one 
 
 
 def named_validators(config: Followers) -> list[Address]:
-    """Parse `--followers.hotkeys`. Raises UsageError if an entry has no hotkey."""
+    """Parse `--followers.hotkeys`. Raises UsageError if an entry has no hotkey, or a follower no port to call."""
     addresses = [parse(text, "--followers.hotkeys") for text in config.hotkeys]
     for address in addresses:
         if address.hotkey is None:
             raise UsageError(f"--followers.hotkeys {address}: name the validator's key: HOTKEY@{address}")
+        if address.connects_itself and not config.port:
+            raise UsageError("--followers.hotkeys needs a port for the followers, such as --followers.port 8088")
     return addresses
 
 
