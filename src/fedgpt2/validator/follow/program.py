@@ -181,7 +181,8 @@ class _Program:
         """Yield the parts of a validator, whose collector has no miners; afterwards save the last round."""
         opening = open_run_directory(config, corpus.manifest, followed=(run.run_id, run.defaults))
         async with entered_off_loop(opening) as directory:
-            self.observer.notice(await off_loop(check_machine, config, self.device, most_miners(config)))
+            miners = most_miners(config) or config.data.max_slots
+            self.observer.notice(await off_loop(check_machine, config, self.device, miners))
             training = await off_loop(Training, config, self.device)
             with suppress(CheckpointError):  # the leader's checkpoint replaces all but history and best weights
                 await off_loop(directory.restore, training, self.observer.notice)
