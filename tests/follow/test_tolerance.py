@@ -8,8 +8,8 @@ from fedgpt2.config import Optimizer
 from fedgpt2.link.blobs import Blob
 from fedgpt2.model.state import FlatState
 from fedgpt2.optim.server import ServerOptimizer
+from fedgpt2.protocol.tensors import PREFIX
 from fedgpt2.ranking.verified.accounts import Account
-from fedgpt2.state.versions import WeightVersions
 from fedgpt2.types import Trust
 from fedgpt2.validator.follow.fairness import ROUNDS, Fairness
 from fedgpt2.validator.follow.tolerance import added, allowance_of, distances, sent_distances, worst
@@ -27,10 +27,10 @@ def drawn(generator, scale):
 
 def sent(name, weights, held):
     """The update from `held` to `weights`, and the weights that miners have after it."""
-    versions = WeightVersions(held.clone(), codec.get("fp32", "state"), codec.get(name, "update"))
-    versions.weights.copy_(weights)
-    versions.advance()
-    return Blob(versions.kept[-1].ref, *versions.kept[-1].parts), versions.broadcast()
+    which, change = codec.get(name, "update"), weights.flat - held.flat
+    body = which.encode(SCHEMA, change)
+    which.decode_into(which.open(body.header[PREFIX:], SCHEMA, body.data.nbytes), body.data, change)
+    return Blob.of(name, body.header, body.data, base="0" * 64), FlatState(SCHEMA, held.flat + change)
 
 
 @pytest.mark.parametrize(
