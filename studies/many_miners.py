@@ -68,7 +68,6 @@ TRIALS = (
     *(replace(_UP, feedback=factor) for factor in (0.0, 0.8, 1.0)),
     *(replace(_DOWN, kept=factor) for factor in (0.7, 1.0)),
     _NANO,
-    replace(_NANO, up="sparse64"),
     replace(_NANO, up="sparse64", down="sparse64"),
 )
 
