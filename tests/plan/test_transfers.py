@@ -19,7 +19,7 @@ from fedgpt2.protocol.round_record import PhaseSeconds
 from fedgpt2.validator.planning import offers_of
 from tests.records import miner_record
 
-SEQ_LEN, PAUSE, ENCODING = 1024, 0.5, 0.08
+SEQ_LEN, PAUSE = 1024, 0.5
 REMOTE = Axons(addresses=("KEY@192.0.2.1:8091",))
 
 
@@ -30,6 +30,7 @@ class Machine:
     round_trip: float = 0.04
     speed: float = 110_000.0
     released: bool = False
+    encoding: float = 0.08  # seconds
 
 
 HOME, SLOW, FAST = Machine(), Machine(10, 2), Machine(1000, 1000, 0.001)
@@ -68,7 +69,8 @@ class Federation:
         down, up = offer.updates[self.update], offer.answers[chosen.gradients[key]]
         sent = 3 * machine.round_trip + self.varied(8e-6 * down / machine.down)
         most, waited = self.ahead.get(key, (0, 0.0))
-        committed = sent + (tokens - min(most, tokens, (waited + sent) * machine.speed)) / machine.speed + ENCODING
+        fresh = tokens - min(most, tokens, (waited + sent) * machine.speed)
+        committed = sent + fresh / machine.speed + machine.encoding
         seconds = committed + machine.round_trip + self.varied(8e-6 * up / machine.up)
         times = {"round_trip": machine.round_trip, "sent": sent, "committed": committed, "seconds": seconds}
         return miner_record(key, tokens=tokens, bytes_down=down, bytes_up=up, **times)
@@ -96,6 +98,13 @@ def test_miners_on_home_links_compute_nine_tenths_of_the_time():
         assert sum(one.tokens.values()) <= 1 << 20
         assert max(map(ratio, codecs(one))) <= ratio("sparse256")
         assert (one.chosen.down, one.chosen.up) == pytest.approx((100, 20), rel=0.01)
+
+
+def test_miners_that_were_slow_for_a_while_do_not_go_on_waiting():
+    federation, machine = Federation(), replace(HOME, encoding=0.2)
+    federation.run([replace(machine, speed=speed) for speed in (15_000, 20_000, 25_000, 30_000)], 10)
+    rounds = federation.run([machine] * 4, 26)[10:]
+    assert all(fmean(one.shares[miner] for one in rounds) > 0.9 for miner in range(4))
 
 
 def test_fast_links_keep_the_codecs_and_the_batch_of_lan():

@@ -25,6 +25,7 @@ _REMEMBERED = 3  # number of rounds whose times are kept
 _SLOWER = 3.0  # the time of a miner that did not answer in time is multiplied by this
 _GROWTH = 2  # an order has at most this many times the tokens of the miner's last one
 _SHRINK = 4  # if no miner answered in time, their orders are divided by this
+_ENCODING, _ENCODING_SHARE = 0.15, 0.05  # seconds, or share of a round, that a miner may need besides computing
 _CHOICES = 8  # number of rounds whose codecs are kept
 _LEFT_OUT = 32  # rounds after which a miner whose link was too slow is measured anew
 _UNFINISHED = frozenset({Reason.LATE, Reason.CANCELLED})  # failures of miners that were not finished in time
@@ -76,8 +77,10 @@ class Speed:
         computing = max(0.0, (miner.committed or miner.seconds) - miner.sent)
         pace, transfer = computing / miner.tokens, max(0.0, miner.seconds - miner.waited - computing)
         if lead is not None and miner.admitted:
-            unbroken = (lead.seconds + miner.sent + computing) / miner.tokens
-            pace = min(unbroken, computing / max(1, miner.tokens - lead.tokens))
+            since = lead.seconds + miner.sent + computing
+            # little is left to compute, so the time for encoding would make a miner that waits look busy
+            rest = max(computing / 2, computing - max(_ENCODING, _ENCODING_SHARE * since))
+            pace = min(since / miner.tokens, rest / max(1, miner.tokens - lead.tokens))
         if miner.admitted:
             # small orders seem slow, because each has some fixed costs
             grown = self.most is not None and 4 * miner.tokens > 3 * self.most

@@ -76,7 +76,8 @@ class OrderBook:
         counts = {slot: self._config.data.windows if windows is None else windows[m.hotkey] for m, slot in chosen}
         shares = [self._share(number, slot, counts[slot]) for _, slot in chosen]
         for slot, count in counts.items():
-            self._corpus.prefetch_next(number, [slot], max(1, count))
+            for later in (number, number + 1) if transfers and transfers.ahead else (number,):
+                self._corpus.prefetch_next(later, [slot], max(1, count))
         dealt = [(miner, share) for (miner, _), share in zip(chosen, shares, strict=True) if share is not None]
         if chosen and not dealt:
             raise EmptyShareError(f"round {number}: none of the slots' pages holds text; lower --data.span")
