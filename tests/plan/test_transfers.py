@@ -19,7 +19,7 @@ from fedgpt2.protocol.round_record import PhaseSeconds
 from fedgpt2.validator.planning import offers_of
 from tests.records import miner_record
 
-SEQ_LEN, PAUSE = 1024, 0.5
+SEQ_LEN, PAUSE = 1024, 0.25
 REMOTE = Axons(addresses=("KEY@192.0.2.1:8091",))
 
 
@@ -47,7 +47,8 @@ class Round:
 class Federation:
     """Miners that compute ahead until their next order has arrived; the rounds wait for all."""
 
-    def __init__(self, noise=0.0, **settings):
+    def __init__(self, noise=0.0, coding=0.13e-6, **settings):
+        self.coding = coding  # seconds for each byte of a sparse update
         self.config, self.workload = resolve(ValidatorConfig(axons=REMOTE, **settings)), Workload()
         self.noise, self.draw, self.ahead, self.update = noise, random.Random(0), {}, "int4"  # noqa: S311
 
@@ -60,8 +61,9 @@ class Federation:
         plan = plan_round(self.config, self.workload, [*offers], SEQ_LEN, {}, offers=offers)
         tokens, chosen = {int(key): n * SEQ_LEN for key, n in plan.windows.items() if n}, plan.record.transfers
         rows = [self.answer(str(i), present[i], count, offers[str(i)], chosen) for i, count in tokens.items()]
-        self.workload.add(rows, PhaseSeconds(step=PAUSE), plan.record)
-        seconds, self.update = max(row.seconds for row in rows) + PAUSE, chosen.update
+        pause = PAUSE + self.coding * chosen.update_bytes * (chosen.update != "int4")
+        self.workload.add(rows, PhaseSeconds(step=pause), plan.record)
+        seconds, self.update = max(row.seconds for row in rows) + pause, chosen.update
         self.ahead = {row.hotkey: (chosen.ahead.get(row.hotkey, 0), seconds - row.committed) for row in rows}
         return Round(chosen, tokens, seconds, {i: count / present[i].speed / seconds for i, count in tokens.items()})
 
@@ -105,6 +107,13 @@ def test_miners_that_were_slow_for_a_while_do_not_go_on_waiting():
     federation.run([replace(machine, speed=speed) for speed in (15_000, 20_000, 25_000, 30_000)], 10)
     rounds = federation.run([machine] * 4, 26)[10:]
     assert all(fmean(one.shares[miner] for one in rounds) > 0.9 for miner in range(4))
+
+
+def test_a_fine_codec_does_not_stay_because_its_coding_makes_the_rounds_long():
+    federation = Federation(coding=0.3e-6)
+    federation.run([HOME] * 4, 10)
+    federation.workload.updates, federation.workload.pauses = ("sparse16",) * 8, (9.5,) * 3
+    assert min(federation.run([HOME] * 4, 25)[-1].shares.values()) > 0.9
 
 
 def test_fast_links_keep_the_codecs_and_the_batch_of_lan():

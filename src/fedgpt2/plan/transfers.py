@@ -10,6 +10,7 @@ decides only its own codec, and whether it can take part.
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
+from statistics import median_low
 from typing import NamedTuple
 
 from fedgpt2.config import ValidatorConfig
@@ -29,6 +30,7 @@ _FILLED = 0.78  # part of that share which the gap may take; the rest is for slo
 _TOLERABLE = "sparse256"  # sparser codecs cost more than a larger batch
 _FAST = 8 / 400e6  # seconds per byte; a link of 400 Mbit/s keeps the finest codec
 _BRIEF = 0.1  # seconds; so does a transfer that takes no longer
+_CODING = 0.15e-6  # seconds of the validator's host for each byte of a sparse update; it is encoded twice
 _BAND = 1.2  # a choice is kept until it exceeds its limit by this factor
 _LEAST_ROUND = 1.0  # seconds that any miner may take
 _MEASURED = 2  # transfers after which a link may count as too slow
@@ -82,7 +84,8 @@ class _Shared:
     update: str
     length: float  # of computing the batch
     period: float  # of a round
-    fixed: float  # of the gap: the validator's pause and the round trips
+    pause: float  # of the validator
+    fixed: float  # of the gap: the round trips, and the pause without coding
     allowed: float  # for the bytes in both directions
     ahead: float
 
@@ -100,10 +103,12 @@ def plan_transfers(
     shared = _shared(config, workload, offers, usual, seconds)
     gradients, expected = {}, {}
     for hotkey, own in times.items():
-        gradients[hotkey], _, upload = _answer(own, shared, workload.pause, workload.speed(hotkey).codecs)
+        gradients[hotkey], _, upload = _answer(own, shared, workload.speed(hotkey).codecs)
         arriving = next((name for name in workload.updates[-1:] if name in own.updates), shared.update)
         expected[hotkey] = own.latency + own.updates[arriving], upload
-    too_slow = _too_slow(config, workload, offers, times, shared.update, max(shared.period, _LEAST_ROUND))
+    too_slow = _too_slow(
+        config, workload, offers, times, shared.update, max(shared.period, _LEAST_ROUND) - shared.pause
+    )
     return Transfers(shared.update, gradients, shared.length, shared.ahead, usual.down, usual.up, expected, too_slow)
 
 
@@ -117,11 +122,16 @@ def _shared(
     """Choose what concerns all miners, by the `usual` link. `seconds`: see `plan_transfers`."""
     last = [name for hotkey in offers for name in workload.speed(hotkey).codecs[-1:]]
     answered = [max(last, key=last.count)] if last else []
-    downs, ups = _options(usual.updates, usual.down, workload.updates), _options(usual.answers, usual.up, answered)
+    coding = _coding(workload, offers)
+    downs = _options(usual.updates, usual.down, workload.updates)
+    downs = [each._replace(seconds=each.seconds + coding.get(each.name, 0.0)) for each in downs]
+    ups = _options(usual.answers, usual.up, answered)
+    # the measured pause is the median of three, and includes the coding of their updates
+    pause = max(0.0, workload.pause - median_low([coding.get(name, 0.0) for name in workload.updates[-3:]] or [0.0]))
     fast = _is_fast(usual.updates, usual.down) and _is_fast(usual.answers, usual.up)
     needless = fast or _usual([not offer.ahead for offer in offers.values()])
     ahead = config.round.ahead or (0.0 if needless else _AHEAD if config.optimizer.name in MUONS else _AHEAD_OTHERWISE)
-    hidden, fixed = max(1 - COMPUTING, _FILLED * ahead), workload.pause + usual.latency
+    hidden, fixed = max(1 - COMPUTING, _FILLED * ahead), pause + usual.latency
 
     tolerable = fixed + _BAND**0.5 * (_tolerable(downs) + _tolerable(ups))  # in the middle of the band
     length = min(max(seconds[0], tolerable / hidden if ahead else 0.0), seconds[1])
@@ -139,12 +149,20 @@ def _shared(
     gap = fixed + update.seconds
     waits = gap * (_BAND if workload.ahead else 1.0) > (1 - COMPUTING) * length
     period = max(min(length, gap / (1 - COMPUTING)), _BAND * gap)
-    return _Shared(update.name, length, period, fixed, allowed, ahead if waits else config.round.ahead)
+    pause += coding.get(update.name, 0.0)
+    return _Shared(update.name, length, period, pause, fixed, allowed, ahead if waits else config.round.ahead)
 
 
-def _answer(own: _Times, shared: _Shared, pause: float, recent: Sequence[str]) -> _Option:
+def _coding(workload: Workload, offers: Mapping[Hotkey, Offer]) -> dict[str, float]:
+    """Return the seconds that each sparse codec adds to the pause. Else a fine one would seem short beside them."""
+    names = [name for name in next(iter(offers.values())).updates if name.startswith("sparse")]
+    rate = _CODING if workload.stated_pause is None else 0.0
+    return {name: rate * min(offer.updates[name] for offer in offers.values()) for name in names}
+
+
+def _answer(own: _Times, shared: _Shared, recent: Sequence[str]) -> _Option:
     """Choose the codec of a miner's answers, which get the rest of the gap; on a slow link some more, if they can."""
-    before = pause + own.latency + own.updates[shared.update]
+    before = shared.pause + own.latency + own.updates[shared.update]
     allowed = max(shared.fixed + shared.allowed - before, min(shared.allowed / 4, shared.period - before))
     return _choose(_options(own.answers, own.up, recent), allowed, (_BAND - 1) * shared.allowed, recent)
 
@@ -211,10 +229,10 @@ def _too_slow(
     offers: Mapping[Hotkey, Offer],
     times: Mapping[Hotkey, _Times],
     update: str,
-    period: float,
+    allowed: float,
 ) -> dict[Hotkey, str]:
-    """Return the few miners whose transfers alone would make a round longer than `period` seconds, with the reasons."""
-    found, allowed = [], period - workload.pause
+    """Return the few miners whose transfers alone take longer than the `allowed` seconds, with the reasons."""
+    found = []
     for hotkey, own in times.items():
         free, offer = allowed - own.latency - own.updates[update], offers[hotkey]
         upload, size = min(own.answers.values()), offer.updates[update]
