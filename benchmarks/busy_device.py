@@ -80,7 +80,7 @@ def install(clock: Callable[[], float] = time.perf_counter) -> None:
         copy(target, source, non_blocking)
         if target.device.type == "cpu" and (target.ndim == 3 or target.numel() <= _RESULT):
             target.copy_(torch.eye(*target.shape[1:]) if target.ndim == 3 else torch.tensor(target.is_floating_point()))
-        elif target.ndim == source.ndim == 1 and target.numel():
+        elif target.ndim == source.ndim == 1 and target.numel() and target.is_floating_point():
             set_first_value(target, first_value(source))
         return target
 
