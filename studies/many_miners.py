@@ -64,7 +64,7 @@ TRIALS = (
     Trial(),
     Trial(ahead=4),
     Trial(up="top128", down="top512"),
-    *(Trial(up=name, down=name) for name in ("sparse32", "sparse64", "sparse128")),
+    Trial(up="sparse64", down="sparse64"),
     *(replace(_UP, feedback=factor) for factor in (0.0, 0.8, 1.0)),
     *(replace(_DOWN, kept=factor) for factor in (0.7, 1.0)),
     _NANO,

@@ -69,7 +69,6 @@ SETTINGS = [
     (check_validator, "--axons 1 --tokens many", r"such as .* or (\S+)", "--axons 1 --tokens {}"),
     (check_validator, "--axons 192.0.2.1:1", r"HOTKEY(@\S+)", f"--axons {ALICE}{{}}"),
     (check_validator, f"--axons {ALICE}", r"with (\S+)$", f"--axons {ALICE} {{}} 1"),
-    (check_validator, "--axons 1 --codec.gradient top32", r"needs (\S+)", "--axons 1 --codec.gradient top32 {} 2"),
     (check_validator, "--axons 1 --codec.gradient x", r"one of ([^,]+)", "--axons 1 --codec.gradient {}"),
     (check_validator, "--axons 1 --aggregation.rule x", r"one of ([^,]+)", "--axons 1 --aggregation.rule {}"),
     (

@@ -118,7 +118,7 @@ class Flag:
 
 def suggestion(name: str, names: Iterable[str]) -> str:
     """Return the hint `; did you mean NAME?` with the most similar of the names; empty if none is similar."""
-    ordered = sorted(names)
+    ordered = list(names)  # a group's first setting is its main one
     near = [full for full in ordered if full.startswith(name)] or difflib.get_close_matches(name, ordered, 1, 0.75)
     return f"; did you mean {near[0]}?" if near else ""
 
