@@ -171,7 +171,7 @@ BAD_FILES = {
     "rounds = true": "rounds = True: not a whole number",
     "device = 3": "device = 3: not text",
     "[round]\ndeadlin = 3": "unknown setting round.deadlin; did you mean round.deadline?",
-    "round = 3": "unknown setting round; did you mean round.ahead?",
+    "round = 3": "unknown setting round; did you mean round.deadline?",
     "axons = [2.5]": "axons = 2.5: not text",
     "rounds = -3": "rounds = -3: at least 0",
     "rounds = [": "not TOML",
