@@ -59,6 +59,7 @@ def figures(results: Path) -> Figures:
         "pay": _pay(results / "pay.jsonl"),
         "tuning": _tuning(results / "tuning.jsonl"),
         "optimizers": _optimizers(results / "optimizers-nano.jsonl"),
+        "many_miners": _many_miners(ROOT / "studies" / "results" / "many-miners.jsonl"),
         "wan_loss": _wan_loss(ROOT / "studies" / "results" / "fewer-bytes.jsonl"),
     }
     machines = sorted({machine for each in found.values() for machine in each["machines"]})
@@ -173,6 +174,19 @@ def _optimizers(path: Path) -> Figures:
         "adamw": optimizers.mean_loss(table, adamw),
         "adamw_rounds": adamw.rounds,
         "unigram": fmean(row.unigram_loss or 0.0 for row in adamw_rows),
+    }
+
+
+def _many_miners(path: Path) -> Figures:
+    """Return the losses of `nano` with fp32 and with sparse codecs."""
+    dense, sparse = (row for row in map(json.loads, path.read_text().splitlines()) if row["trial"].startswith("nano"))
+    return {
+        "dense": dense["loss"],
+        "sparse": sparse["loss"],
+        "ratio": min(sparse["up"], sparse["down"]),
+        "date": sparse["date"],
+        "commit": _listed({dense["commit"], sparse["commit"]}),
+        "machines": {dense["hardware"], sparse["hardware"]},
     }
 
 

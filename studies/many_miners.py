@@ -12,6 +12,7 @@ import math
 import threading
 import time
 from dataclasses import dataclass, fields, replace
+from datetime import UTC, datetime
 from pathlib import Path
 
 import numpy as np
@@ -20,7 +21,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from fedgpt2 import codec
-from fedgpt2.bench.report import commit
+from fedgpt2.bench.report import commit, hardware
 from fedgpt2.config import PRESETS, Optimizer
 from fedgpt2.data.pages import Pool
 from fedgpt2.data.sample import SampleSource
@@ -138,7 +139,9 @@ def main() -> None:
             began = time.process_time()
             rows[name] = {
                 "trial": name,
+                "date": f"{datetime.now(UTC):%Y-%m-%d}",
                 "commit": commit(),
+                "hardware": hardware(),
                 **train(trial),
                 "seconds": round(time.process_time() - began),
             }
