@@ -3,7 +3,9 @@
 from pathlib import Path
 
 import msgspec
+import pytest
 
+from fedgpt2.errors import ProtocolError
 from fedgpt2.protocol.messages import Order, decode, encode
 from tests.miner.test_orders import ORDER
 
@@ -21,6 +23,11 @@ def test_golden_bytes():
     ahead = named.ahead
     assert (ahead.round, ahead.parent, ahead.n_windows, ahead.ahead) == (ORDER.round + 1, ORDER.parent, 3, None)
     assert (ahead.assignment.pages, ahead.assignment.slot) == ((5, 2), ORDER.assignment.slot)
+
+
+def test_malformed_windows_are_a_protocol_error():
+    with pytest.raises(ProtocolError, match=r"ext\.ahead"):
+        _ = order(windows=[[-1], [0]]).ahead
 
 
 def test_offered_pages_are_blobs_of_the_order():
