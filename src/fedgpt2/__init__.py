@@ -12,7 +12,7 @@ from fedgpt2.version import __version__
 if TYPE_CHECKING:
     from fedgpt2.api.backup import backup
     from fedgpt2.api.evaluate import Evaluation, evaluate
-    from fedgpt2.api.evidence import CheckedEvidence, check_evidence
+    from fedgpt2.api.evidence import check_evidence
     from fedgpt2.api.export import Export, export
     from fedgpt2.api.miner import RunningMiner, run_miner, start_miner
     from fedgpt2.api.runs import StoredRun, open_run
@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from fedgpt2.errors import FedGPT2Error
     from fedgpt2.observe.observer import Observer
     from fedgpt2.scores.score import Score
+    from fedgpt2.validator.follow.evidence import CheckedEvidence
 
 __all__ = [
     "CheckedEvidence",
@@ -64,7 +65,7 @@ _MODULES = {
     "Export": "api.export",
     "backup": "api.backup",
     "check_evidence": "api.evidence",
-    "CheckedEvidence": "api.evidence",
+    "CheckedEvidence": "validator.follow.evidence",
     "Observer": "observe.observer",
     "FedGPT2Error": "errors",
 }

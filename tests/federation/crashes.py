@@ -37,7 +37,18 @@ _FLAGS = (
     *("--data.windows", "auto", "--checkpoint.every", "auto", "--optimizer.batch", 512, "--data.span", 1),
 )
 # what differs between two runs of the same rounds, in the lines of rounds.jsonl and in state.json
-_OTHERWISE = {"attempt", "seconds", "bytes", "work_id", "sent", "waited", "committed", "bytes_down", "bytes_up"}
+_OTHERWISE = {
+    "attempt",
+    "seconds",
+    "round_trip",
+    "bytes",
+    "work_id",
+    "sent",
+    "waited",
+    "committed",
+    "bytes_down",
+    "bytes_up",
+}
 
 
 @dataclass(frozen=True)

@@ -56,6 +56,10 @@ class MinerUnderTest:
         self.orders = Orders(signer, connected, secrets.token_hex(32))
         self._seconds = seconds
 
+    def begin_run(self) -> None:
+        """Write all further orders for a new run, of which the miner has no state."""
+        self.orders = Orders(self.signer, self.orders.miner, secrets.token_hex(32))
+
     def order(
         self,
         preset: str,
