@@ -131,6 +131,7 @@ def cells() -> Iterator[Cell]:
     yield Cell("cost", {**large, "data.windows": 512, "miners": 2, "rounds": 2})
     small = {"miners": 1, "rounds": 50, "data.windows": 12}
     yield Cell("large", {**half, **large, "miners": 2, "rounds": 3}, before=small)
+    yield Cell("local large", {**half, **large, "codec.profile": "wan", "miners": 2, "rounds": 3}, before=small)
     published: Row = {"model.init": "distilbert/distilgpt2", "data.seq_len": 128, "data.windows": 4}
     published |= {**half, "miners": 3, "rounds": 10, "run.eval_windows": 4}
     yield Cell("gradients published", published)
@@ -247,7 +248,7 @@ def figures(row: Row, rows: Mapping[str, Row]) -> Iterator[tuple[str, float, boo
         return
     off = max(abs(rate / fmean(rates) - 1) for rate in rates)
     yield "honest pay off by", off, off <= 0.1
-    key = "pay" if kind == "late" or mode == "large" else "earned"  # these two need rounds to find the shirker
+    key = "pay" if kind == "late" or row["cell"].endswith("large") else "earned"  # these two need rounds to find the shirker
     usual = fmean(each[key] for each in honest)
     for name in dict.fromkeys(each["attack"] for each in hostile):
         if computing := COMPUTING.get(name, 1 / 2):
