@@ -24,6 +24,7 @@ from fedgpt2.codec.blocks import Blocks
 from fedgpt2.codec.deadzone import DeadZone
 from fedgpt2.codec.dense import Dense
 from fedgpt2.codec.largest import Largest
+from fedgpt2.codec.signs import Signs
 
 __all__ = [
     "CODECS",
@@ -48,3 +49,5 @@ for _kept in (512, 128, 64, 32):
     CODECS.register(f"top{_kept}", Largest(f"top{_kept}", _kept))
 for _ratio in (16, 32, 64, 128, 256, 512, 1024, 2048):
     CODECS.register(f"sparse{_ratio}", DeadZone(f"sparse{_ratio}", _ratio))
+for _ratio in (32, 64, 128, 256, 512, 1024, 2048):
+    CODECS.register(f"signs{_ratio}", Signs(f"signs{_ratio}", _ratio))

@@ -24,7 +24,6 @@ from fedgpt2.types import Schema
 __all__ = [
     "CODECS",
     "STATE_AND_GRADIENT",
-    "AdaptiveCodec",
     "Codec",
     "DeviceCodec",
     "Entries",
@@ -34,6 +33,7 @@ __all__ = [
     "Role",
     "Scratch",
     "SparseCodec",
+    "WeightedCodec",
     "check",
     "decode",
     "decoded_bytes",
@@ -157,14 +157,17 @@ class SparseCodec(Protocol):
 
 
 @runtime_checkable
-class AdaptiveCodec(Protocol):
-    """A codec whose encoder searches for its levels, so that nearly equal values may get very different bodies.
+class WeightedCodec(Protocol):
+    """The further methods of a `Codec` for updates that sends the values which matter most to the loss.
 
-    A follower cannot check such a body by encoding its own values; it needs this method.
+    Its choice depends on more than the values, so a follower cannot check a body by encoding its own; it needs `nearest`.
     """
 
-    def nearest(self, schema: Schema, data: memoryview, values: Float32[Tensor, " d"]) -> None:
-        """Replace `values` by the nearest ones that the levels of `data` would round to what `data` holds."""
+    def weighted(self, momentum: Float32[Tensor, " d"]) -> Codec:
+        """Return the codec that prefers the places where the optimizer's `momentum` is large; it keeps no view of it."""
+
+    def nearest(self, layout: Layout, data: memoryview, values: Float32[Tensor, " d"]) -> None:
+        """Move `values` about as little as possible, until the places that `data` names would be encoded as there."""
 
 
 class FixedLength(ABC):
@@ -236,8 +239,12 @@ class Packed(FixedLength, DeviceCodec):
 
     def decode_into(self, layout: Layout, data: memoryview, out: Float32[Tensor, " d"]) -> None:
         """See `Codec`."""
-        received = torch.frombuffer(data, dtype=torch.uint8).to(out.device)
-        self.unpack({name: received[slice(*span)] for name, span in layout.spans.items()}, out)
+        self.unpack(self.received(layout, data, out.device), out)
+
+    def received(self, layout: Layout, data: memoryview, device: torch.device) -> dict[str, Tensor]:
+        """Return the tensors of `data`, as uint8 on `device`."""
+        whole = torch.frombuffer(data, dtype=torch.uint8).to(device)
+        return {name: whole[slice(*span)] for name, span in layout.spans.items()}
 
     def round_trip(self, schema: Schema, values: Float32[Tensor, " d"]) -> None:
         """See `DeviceCodec`."""

@@ -1,4 +1,4 @@
-"""Codecs that fit any values into a given number of bytes: `sparse256` takes about 1/256 of those of fp32.
+"""Codecs that fit any gradient into a given number of bytes: `sparse256` takes about 1/256 of those of fp32.
 
 Each tensor has a step. A value is rounded to a multiple of it, mostly towards zero, and only those that are not zero
 are sent, in a Huffman code. At few bits per value, this quantiser with a dead zone is close to the best scalar one
@@ -61,7 +61,7 @@ class DeadZone(DeviceCodec):
 
     name: str
     ratio: int
-    roles: Set[Role] = frozenset({"gradient", "update"})
+    roles: Set[Role] = frozenset({"gradient"})
     relative_error: float = 1.0
 
     def size_bounds(self, schema: Schema) -> tuple[int, int]:
@@ -110,17 +110,6 @@ class DeadZone(DeviceCodec):
         """See `Codec`."""
         positions, values = _read(data, len(out), out.device)
         out.zero_().index_copy_(0, positions, values)
-
-    def nearest(self, schema: Schema, data: memoryview, values: Float32[Tensor, " d"]) -> None:
-        """See `AdaptiveCodec`."""
-        (ends, steps), (positions, sent) = _segments(data, len(values)), _read(data, len(values), values.device)
-        step, signs = _of_segments(steps, positions, ends).abs(), sent.sign()
-        bounds = torch.cat([_MAGNITUDES - _UP, torch.tensor([math.inf])]).to(values.device)  # where each level begins
-        levels = torch.bucketize(sent.abs() / step, bounds).clamp_(1, len(_MAGNITUDES))
-        sizes = (values.index_select(0, positions) * signs).clamp_(bounds[levels - 1] * step, bounds[levels] * step)
-        for part, least in zip(values.tensor_split(ends[:-1].tolist()), steps.abs() * (1 - _UP), strict=True):
-            part.clamp_(-float(least), float(least))
-        values.index_copy_(0, positions, sizes * signs)
 
     def _allowed(self, schema: Schema) -> int:
         return max(_LEAST_CODE, decoded_bytes(schema) // self.ratio)

@@ -34,6 +34,7 @@ _SMALL = PRESETS["small"]
 _RATES = {"muon": 3.6e-3, "adamw": 6e-4}  # for GPT-2 small: modded-nanogpt (its first records with Muon), llm.c
 _MOMENTA = {"muon": 0.95, "adamw": 0.9}
 _BETA2 = 0.95
+_LATE_MOMENTUM = 0.5  # of small models on planned links; what codecs send late acts as further momentum
 _WARMUP = {"muon": 10, "adamw": 700, "muon_whitened": 2}  # in steps of half a full batch
 
 S = TypeVar("S", bound=Settings)
@@ -127,7 +128,8 @@ def _optimizer(config: ValidatorConfig) -> Mapping[str, object]:
     if _has_recipe(config):
         return {"momentum": _MOMENTA[config.optimizer.name], "beta2": _BETA2}
     other = _is_large(config.model.shape) or config.model.init or config.optimizer.local_steps or config.data.windows
-    return {} if other else {"name": "muon_whitened"}
+    momentum = {"momentum": _LATE_MOMENTUM} if config.codec.planned else {}
+    return {} if other else {"name": "muon_whitened", **momentum}
 
 
 def _warmup(config: ValidatorConfig) -> Mapping[str, int]:

@@ -6,7 +6,8 @@ from fedgpt2.settings import Settings, auto, setting
 
 __all__ = [
     "PLANNED",
-    "PLANNED_CODECS",
+    "PLANNED_ANSWERS",
+    "PLANNED_UPDATES",
     "Aggregation",
     "Codec",
     "Emulation",
@@ -16,8 +17,10 @@ __all__ = [
     "Round",
 ]
 
-PLANNED = "planned"  # in place of a codec: the planner chooses one of `PLANNED_CODECS` for each round
-PLANNED_CODECS = ("int4", *(f"sparse{16 << halved}" for halved in range(8)))  # each has half the bytes of the last
+PLANNED = "planned"  # in place of a codec: the planner chooses one of the following for each round
+_FINEST = "int4"
+PLANNED_ANSWERS = (_FINEST, *(f"sparse{16 << halved}" for halved in range(8)))
+PLANNED_UPDATES = (_FINEST, *(f"signs{32 << halved}" for halved in range(7)))
 
 
 @dataclass(frozen=True)
@@ -105,7 +108,7 @@ class Codec(Settings):
     )
     update: str = setting(
         auto("none"),
-        "encoding of weight changes: planned, none, int8, int4, sparse16..2048 or top512..32",
+        "encoding of weight changes: planned, none, int8, int4, signs32..2048 or top512..32",
         note="With `none`, every miner receives the complete weights in every round. Otherwise, miners that have the "
         "weights of an earlier round receive only the changes since then; this needs `--codec.state fp32`. "
         "With a miner on another machine, `auto` is `planned`: see planning.md.",
@@ -126,7 +129,7 @@ class Codec(Settings):
     def finest(self) -> "Codec":
         """These settings with the finest of the planner's codecs, with which a run begins."""
         planned = [name for name in ("update", "gradient") if getattr(self, name) == PLANNED]
-        return replace(self, **dict.fromkeys(planned, PLANNED_CODECS[0]))
+        return replace(self, **dict.fromkeys(planned, _FINEST))
 
 
 @dataclass(frozen=True)

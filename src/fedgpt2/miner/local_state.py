@@ -30,7 +30,7 @@ from fedgpt2.types import ModelShape
 __all__ = ["LocalState"]
 
 _LOGGER = logging.getLogger(__name__)
-_DECAY = 0.8  # of a residual of gradients, per round
+_DECAY = 0.5  # of a residual of gradients, per round
 _REMEMBERED = 30  # rounds after which such a residual counts as 0
 _UNDONE = "undone"  # in a saved round: what was added to the residual before the answer, to undo an earlier one
 

@@ -1,12 +1,14 @@
 """The validator's optimizer and its averaged weights. Miners never import this module."""
 
+from collections.abc import Mapping
+
 import torch
 from torch import Tensor
 
 from fedgpt2.config import Optimizer
 from fedgpt2.model.state import FlatState
 from fedgpt2.optim.flat import FlatOptimizer, divide
-from fedgpt2.optim.optimizers import OPTIMIZERS
+from fedgpt2.optim.optimizers import OPTIMIZERS, State
 from fedgpt2.types import Schema
 
 __all__ = ["ServerOptimizer", "add_weights", "divide", "state_bytes"]
@@ -27,10 +29,16 @@ class ServerOptimizer(FlatOptimizer):
         """
         if not self.steps or not self.has_momentum:
             return None
-        found = out or self.weights.empty_like()
+        return self._momentum(self._state, out or self.weights.empty_like())
+
+    def next_momentum(self, out: FlatState) -> Tensor | None:
+        """Write the momentum after the prepared step to `out`, and return it as one vector; None if there is none."""
+        return self._momentum(self._next, out) if self.has_momentum else None
+
+    def _momentum(self, state: Mapping[str, State], out: FlatState) -> Tensor:
         for group in self._groups:
-            group.write(self._state[group.name]["momentum"], found)
-        return found.flat
+            group.write(state[group.name]["momentum"], out)
+        return out.flat
 
 
 def add_weights(average: FlatState, weights: FlatState, steps: int) -> None:

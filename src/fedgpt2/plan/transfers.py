@@ -2,7 +2,7 @@
 
 The gap is the time from a miner's answer until it has the next weights: its upload, the validator's pause, its
 download. Miners fill it by computing ahead, so it may take most of a round. The codecs are the finest that fit into
-it. Only if these would be sparser than `sparse256` does the batch grow before its time.
+it. Only if these would be sparser than `signs256` and `sparse256` does the batch grow before its time; if that is not enough, miners wait.
 
 All that concerns every miner follows the usual link, the slowest but for a few (`exceptions`). A miner's own link
 decides only its own codec, and whether it can take part.
@@ -10,11 +10,9 @@ decides only its own codec, and whether it can take part.
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from statistics import median_low
 from typing import NamedTuple
 
 from fedgpt2.config import ValidatorConfig
-from fedgpt2.config.defaults import MUONS
 from fedgpt2.plan.link import ROUND_TRIPS
 from fedgpt2.plan.workload import Workload, exceptions
 from fedgpt2.protocol.messages import MAX_UPDATES
@@ -24,13 +22,13 @@ __all__ = ["COMPUTING", "Offer", "Transfers", "plan_transfers"]
 
 COMPUTING = 0.9  # share of a round in which miners should compute
 
-# Most of an order that is computed ahead. Muon tolerates gradients that are a round late; other optimizers do less so.
-_AHEAD, _AHEAD_OTHERWISE = 0.9, 0.5
+# Most of an order that is computed ahead. Muon tolerates gradients that are a round late, and other optimizers do less
+# so. The large steps of a small model's whitened embedding oscillate with them (studies/many-miners.md).
+_AHEAD, _AHEAD_OTHERWISE = {"muon": 0.9, "muon_whitened": 0.0}, 0.5
 _FILLED = 0.78  # part of that share which the gap may take; the rest is for slower rounds
-_TOLERABLE = "sparse256"  # sparser codecs cost more than a larger batch
+_TOLERABLE = ("signs256", "sparse256")  # sparser codecs cost more than a larger batch, or than waiting
 _FAST = 8 / 400e6  # seconds per byte; a link of 400 Mbit/s keeps the finest codec
 _BRIEF = 0.1  # seconds; so does a transfer that takes no longer
-_CODING = 0.15e-6  # seconds of the validator's host for each byte of a sparse update; it is encoded twice
 _BAND = 1.2  # a choice is kept until it exceeds its limit by this factor
 _LEAST_ROUND = 1.0  # seconds that any miner may take
 _MEASURED = 2  # transfers after which a link may count as too slow
@@ -62,7 +60,9 @@ class Transfers:
 
 class _Option(NamedTuple):
     name: str
-    cost: float  # the loss that a codec adds is about proportional to its ratio
+    cost: (
+        float  # the loss that a codec adds is about proportional to its ratio; signs add half as much as sparse values
+    )
     seconds: float
 
 
@@ -85,7 +85,7 @@ class _Shared:
     length: float  # of computing the batch
     period: float  # of a round
     pause: float  # of the validator
-    fixed: float  # of the gap: the round trips, and the pause without coding
+    fixed: float  # of the gap: the round trips, and the pause
     allowed: float  # for the bytes in both directions
     ahead: float
 
@@ -122,22 +122,18 @@ def _shared(
     """Choose what concerns all miners, by the `usual` link. `seconds`: see `plan_transfers`."""
     last = [name for hotkey in offers for name in workload.speed(hotkey).codecs[-1:]]
     answered = [max(last, key=last.count)] if last else []
-    coding = _coding(workload, offers)
     downs = _options(usual.updates, usual.down, workload.updates)
-    downs = [each._replace(seconds=each.seconds + coding.get(each.name, 0.0)) for each in downs]
     ups = _options(usual.answers, usual.up, answered)
-    # the measured pause is the median of three, and includes the coding of their updates
-    pause = max(0.0, workload.pause - median_low([coding.get(name, 0.0) for name in workload.updates[-3:]] or [0.0]))
     fast = _is_fast(usual.updates, usual.down) and _is_fast(usual.answers, usual.up)
     needless = fast or _usual([not offer.ahead for offer in offers.values()])
-    ahead = config.round.ahead or (0.0 if needless else _AHEAD if config.optimizer.name in MUONS else _AHEAD_OTHERWISE)
-    hidden, fixed = max(1 - COMPUTING, _FILLED * ahead), pause + usual.latency
+    ahead = config.round.ahead or (0.0 if needless else _AHEAD.get(config.optimizer.name, _AHEAD_OTHERWISE))
+    hidden, fixed = max(1 - COMPUTING, _FILLED * ahead), workload.pause + usual.latency
 
     tolerable = fixed + _BAND**0.5 * (_tolerable(downs) + _tolerable(ups))  # in the middle of the band
     length = min(max(seconds[0], tolerable / hidden if ahead else 0.0), seconds[1])
     least = min(each.seconds for each in downs) + min(each.seconds for each in ups)
     # transfers that are short beside the rest of the gap are not worth a sparser codec
-    allowed = max(hidden * length - fixed, least + (fixed + least) / 2, 2 * _BRIEF)
+    allowed = max(hidden * length - fixed, tolerable - fixed, least + (fixed + least) / 2, 2 * _BRIEF)
     pairs = [
         _Option(down.name, down.cost + up.cost, down.seconds + up.seconds)
         for down in downs
@@ -149,15 +145,8 @@ def _shared(
     gap = fixed + update.seconds
     waits = gap * (_BAND if workload.ahead else 1.0) > (1 - COMPUTING) * length
     period = max(min(length, gap / (1 - COMPUTING)), _BAND * gap)
-    pause += coding.get(update.name, 0.0)
-    return _Shared(update.name, length, period, pause, fixed, allowed, ahead if waits else config.round.ahead)
-
-
-def _coding(workload: Workload, offers: Mapping[Hotkey, Offer]) -> dict[str, float]:
-    """Return the seconds that each sparse codec adds to the pause. Else a fine one would seem short beside them."""
-    names = [name for name in next(iter(offers.values())).updates if name.startswith("sparse")]
-    rate = _CODING if workload.stated_pause is None else 0.0
-    return {name: rate * min(offer.updates[name] for offer in offers.values()) for name in names}
+    ahead = ahead if waits else config.round.ahead
+    return _Shared(update.name, length, period, workload.pause, fixed, allowed, ahead)
 
 
 def _answer(own: _Times, shared: _Shared, recent: Sequence[str]) -> _Option:
@@ -202,13 +191,13 @@ def _is_fast(seconds: Mapping[str, float], rate: float, band: float = 1.0) -> bo
 
 
 def _options(seconds: Mapping[str, float], rate: float, recent: Sequence[str]) -> list[_Option]:
-    """Return the codecs that one direction of a link may get; each has half the bytes of the one before."""
+    """Return the codecs that one direction of a link may get; each costs twice as much as the one before."""
     options = [_Option(name, 2.0**place, each) for place, (name, each) in enumerate(seconds.items())]
     return options[:1] if _is_fast(seconds, rate, _BAND if options[0].name in recent[-1:] else 1.0) else options
 
 
 def _tolerable(options: Sequence[_Option]) -> float:
-    return next((each for each in options if each.name == _TOLERABLE), options[-1]).seconds
+    return next((each for each in options if each.name in _TOLERABLE), options[-1]).seconds
 
 
 def _choose(options: Sequence[_Option], seconds: float, slack: float, recent: Sequence[str]) -> _Option:

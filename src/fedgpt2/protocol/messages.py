@@ -98,7 +98,7 @@ class BlobRef(Message, frozen=True, kw_only=True):
 
 def may_round(ref: BlobRef) -> bool:
     """Whether `ref` is an update after which the weights may be rounded to `ROUNDED_CODEC`: one in a `sparse` codec."""
-    return ref.base is not None and ref.codec.startswith("sparse")
+    return ref.base is not None and ref.codec.startswith("signs")
 
 
 class Assignment(Message, frozen=True, kw_only=True):

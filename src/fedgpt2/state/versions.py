@@ -8,14 +8,14 @@ to the broadcast weights, so what encoding loses is part of the next difference 
 
 New miners receive complete weights, encoded without loss, and the updates after them. The complete weights are those of
 an earlier round and stay the same for many rounds, because a slow connection may need several rounds for them.
-When they are renewed after a sparse update, the validator and all miners round the broadcast weights to bf16, so that
+When they are renewed after an update in signs, the validator and all miners round the broadcast weights to bf16, so that
 they take half the bytes. The next updates make up for that, as for everything else that they leave out.
 
 All this can be saved in files, named by digest. With them a restarted validator sends the same orders as before, and no
 miner needs the complete weights again. Everything here blocks the calling thread.
 """
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import takewhile
 from pathlib import Path
@@ -26,6 +26,7 @@ from torch import Tensor
 
 from fedgpt2 import codec as codecs
 from fedgpt2.codec import Codec, Payload, Scratch
+from fedgpt2.codec.base import WeightedCodec
 from fedgpt2.model.state import FlatState
 from fedgpt2.protocol.messages import MAX_UPDATES, ROUNDED_CODEC, BlobRef, may_round
 from fedgpt2.protocol.tensors import PREFIX, blob_digest, model_digest
@@ -92,6 +93,11 @@ class WeightVersions:
     def change_codec(self, update: Codec) -> None:
         """Encode the next updates in one of the `others`."""
         self._update = update
+
+    def weigh(self, momentum: Callable[[], Tensor | None]) -> None:
+        """Let the next update prefer the values with a large momentum, fp32 [d], if its codec chooses among them."""
+        if isinstance(self._update, WeightedCodec) and (found := momentum()) is not None:
+            self._update = self._update.weighted(found)
 
     @property
     def exact(self) -> bool:

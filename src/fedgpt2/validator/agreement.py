@@ -16,7 +16,7 @@ from itertools import takewhile
 
 from fedgpt2 import codec
 from fedgpt2.config import Codec, ValidatorConfig
-from fedgpt2.config.training import PLANNED_CODECS
+from fedgpt2.config.training import PLANNED_ANSWERS, PLANNED_UPDATES
 from fedgpt2.errors import printable
 from fedgpt2.link.base import SOFTWARE, ConnectedMiner, Substitutes
 from fedgpt2.protocol.messages import (
@@ -69,8 +69,9 @@ def substitutes(run: Codec, info: Info) -> Substitutes:
 
 def lacking(run: Codec, info: Info) -> frozenset[str]:
     """Return the codecs to which the `run` may change, and which the miner lacks."""
-    both = {*info.update_codecs} & {*info.gradient_codecs}
-    return frozenset({*PLANNED_CODECS[1:]} - both - {run.update} | {ROUNDED_CODEC} - {*info.state_codecs})
+    updates = {*PLANNED_UPDATES[1:]}.difference(info.update_codecs, [run.update])
+    answers = {*PLANNED_ANSWERS[1:]}.difference(info.gradient_codecs)
+    return frozenset(updates | answers | {ROUNDED_CODEC}.difference(info.state_codecs))
 
 
 def substitute_for(miner: ConnectedMiner, state: Sequence[BlobRef]) -> str | None:

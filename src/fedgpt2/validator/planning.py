@@ -12,7 +12,7 @@ import msgspec
 from fedgpt2 import codec
 from fedgpt2.codec.base import Role
 from fedgpt2.config import ValidatorConfig
-from fedgpt2.config.training import PLANNED, PLANNED_CODECS
+from fedgpt2.config.training import PLANNED, PLANNED_ANSWERS, PLANNED_UPDATES
 from fedgpt2.data.corpus import Corpus
 from fedgpt2.errors import EmptyShareError
 from fedgpt2.link.base import ConnectedMiner
@@ -70,8 +70,8 @@ def _offer(config: ValidatorConfig, miner: ConnectedMiner) -> Offer:
         return _bytes(shape, run.state, "state") if name == "none" else _bytes(shape, name, "update")
 
     return Offer(
-        answers={name: answer(name) for name in (PLANNED_CODECS if run.gradient == PLANNED else [run.gradient])},
-        updates={name: update(name) for name in (PLANNED_CODECS if run.update == PLANNED else [run.update])},
+        answers={name: answer(name) for name in (PLANNED_ANSWERS if run.gradient == PLANNED else [run.gradient])},
+        updates={name: update(name) for name in (PLANNED_UPDATES if run.update == PLANNED else [run.update])},
         weights=_bytes(shape, ROUNDED_CODEC if run.update == PLANNED else run.state, "state"),
         ahead=miner.computes_ahead and run.update != "none" and run.gradient != REQUIRED_CODEC,
     )

@@ -21,7 +21,7 @@ from torch import Tensor
 from fedgpt2 import codec
 from fedgpt2.aggregation.history import History
 from fedgpt2.config import Optimizer, ValidatorConfig
-from fedgpt2.config.training import PLANNED, PLANNED_CODECS
+from fedgpt2.config.training import PLANNED, PLANNED_UPDATES
 from fedgpt2.data.tokens import Tokens
 from fedgpt2.errors import CheckpointError
 from fedgpt2.link.base import ConnectedMiner
@@ -108,7 +108,7 @@ class Training:
         self.optimizer = ServerOptimizer(server_optimizer(config.optimizer), weights)
         self.average = None if decays(config) else weights.clone()
         update = None if config.codec.update == "none" else codec.get(config.codec.finest.update, "update")
-        others = PLANNED_CODECS if config.codec.update == PLANNED else ()
+        others = PLANNED_UPDATES if config.codec.update == PLANNED else ()
         self.versions = WeightVersions(weights, codec.get(config.codec.state, "state"), update, others)
         self.evaluation = Evaluation(self.versions, config.model.shape, config.model.added_tokens)
         self.best = BestWeights(self.versions, self.average, self.evaluation) if config.run.patience else None
@@ -145,6 +145,7 @@ class Training:
         """
         norm = self.optimizer.clip(self.aggregate)
         self.optimizer.prepare(self.aggregate)
+        self.versions.weigh(lambda: self.optimizer.next_momentum(self.evaluation.scratch))
         return norm
 
     def trial(self, lr: float, windows: Tokens) -> float:

@@ -15,12 +15,13 @@ import torch
 from torch import Tensor
 
 from fedgpt2 import codec
-from fedgpt2.codec.base import AdaptiveCodec
+from fedgpt2.codec.base import WeightedCodec
 from fedgpt2.config import Optimizer
 from fedgpt2.config.defaults import MUONS
 from fedgpt2.link.blobs import Blob
 from fedgpt2.model.state import FlatState
 from fedgpt2.optim.flat import divide
+from fedgpt2.protocol.tensors import PREFIX
 from fedgpt2.validator.follow.blob_folder import codec_of
 
 __all__ = ["Allowance", "Excess", "added", "allowance_of", "distances", "sent_distances", "worst"]
@@ -95,13 +96,13 @@ def sent_distances(
     which, values = codec_of(sent.ref), scratch.copy_(exact).flat
     if sent.ref.base is not None:
         values.sub_(held.flat)
-    if isinstance(which, AdaptiveCodec):
-        which.nearest(exact.schema, sent.data, values)
+    if isinstance(which, WeightedCodec):
+        which.nearest(which.open(sent.header[PREFIX:], exact.schema, sent.data.nbytes), sent.data, values)
     else:
         codec.round_trip(which, exact.schema, values)
     if sent.ref.base is not None:
         values.add_(held.flat)
-    return distances(exact, scratch) if isinstance(which, AdaptiveCodec) else _beyond_ties(exact, scratch, theirs)
+    return distances(exact, scratch) if isinstance(which, WeightedCodec) else _beyond_ties(exact, scratch, theirs)
 
 
 def _beyond_ties(exact: FlatState, ours: FlatState, theirs: FlatState) -> Mapping[str, float]:
