@@ -248,7 +248,9 @@ def figures(row: Row, rows: Mapping[str, Row]) -> Iterator[tuple[str, float, boo
         return
     off = max(abs(rate / fmean(rates) - 1) for rate in rates)
     yield "honest pay off by", off, off <= 0.1
-    key = "pay" if kind == "late" or row["cell"].endswith("large") else "earned"  # these two need rounds to find the shirker
+    key = (
+        "pay" if kind == "late" or row["cell"].endswith("large") else "earned"
+    )  # these two need rounds to find the shirker
     usual = fmean(each[key] for each in honest)
     for name in dict.fromkeys(each["attack"] for each in hostile):
         if computing := COMPUTING.get(name, 1 / 2):
