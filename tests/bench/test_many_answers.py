@@ -22,6 +22,6 @@ def test_the_emulators_time_is_not_the_hosts_and_scratch_files_count_as_disk():
 @pytest.mark.long
 @pytest.mark.parametrize("device", ["gpu", "cpu"])
 def test_a_short_run_admits_and_audits_all_miners(device):
-    flags = ("--model", "tiny", "--miners", "4", "8", "--rounds", "1", "--devices", device, "--json")
+    flags = ("--model", "tiny", "--miners", "4", "8", "--rounds", "1", "--windows", "8", "--devices", device, "--json")
     ran = subprocess.run([sys.executable, many_answers.__file__, *flags], stdout=subprocess.PIPE, check=True)
     assert json.loads(ran.stdout)[device]["ratios"]["received_mb"] == pytest.approx(2.0, abs=0.1)

@@ -17,8 +17,8 @@ from fedgpt2.protocol.tensors import PREFIX, Layout
 
 SCHEMA = {"b.bias": (3,), "a.weight": (2, 3), "c": ()}
 D = 10
-# the sparse codecs are all the same for so few values
-NAMES = [name for name in codec.CODECS.names if not name.startswith("sparse") or name == "sparse16"]
+# the codecs of these two kinds are all the same for so few values
+NAMES = [name for name in codec.CODECS.names if not name.startswith(("sparse", "signs"))] + ["sparse16", "signs32"]
 ALL = [codec.CODECS[name] for name in NAMES]
 codecs = pytest.mark.parametrize("which", ALL, ids=NAMES)
 dense = pytest.mark.parametrize("which", [codec.CODECS[name] for name in ("fp32", "bf16")], ids=["fp32", "bf16"])

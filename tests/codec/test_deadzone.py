@@ -65,7 +65,7 @@ def test_golden_bytes():
 @settings(max_examples=25, deadline=None)
 @given(st.integers(0, 2**32), st.sampled_from([16, 64, 2048]), st.floats(0, 3), st.integers(-20, 20))
 def test_any_values_fit_and_decode_as_the_protocol_says(seed, ratio, tails, exponent):
-    which = codec.get(f"sparse{ratio}", "update")
+    which = codec.get(f"sparse{ratio}", "gradient")
     values = drawn(SMALL, seed) * (tails * drawn(SMALL, seed + 1)).exp() * 2.0**exponent
     data = bytes(which.encode(SMALL, values).data)
     assert len(data) <= 8 + 8 * len(SMALL) + max(64, 4 * size(SMALL) // ratio)

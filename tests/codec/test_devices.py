@@ -48,6 +48,7 @@ def test_every_codec_gives_the_bytes_and_values_of_the_cpu(kind):
     deflate.register()
     for name in codec.names("gradient"):
         compare_with_cpu(codec.get(name, "gradient"), kind)
+    compare_with_cpu(codec.get("signs256", "update"), kind)
 
 
 @isolated

@@ -20,7 +20,7 @@ from .stage import SMALL, VALIDATORS, follower, leader, models_of, settings
 LONG = pytest.mark.long
 LAN = {"codec.gradient": "int4", "codec.update": "int4"}
 WAN = {"optimizer.local_steps": 2, "codec.gradient": "top128", "codec.update": "top512"}
-SPARSE = {"codec.gradient": "int4", "codec.update": "sparse16"}
+SPARSE = {"codec.gradient": "int4", "codec.update": "signs32"}
 
 
 def longer_step(patch, lead):

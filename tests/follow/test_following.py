@@ -27,7 +27,7 @@ KINDS = [
     pytest.param({"codec.gradient": "int4", "codec.update": "int4"}, id="lan"),
     pytest.param(WAN, id="wan", marks=LONG),
     pytest.param({"codec.state": "int8", "optimizer.name": "adamw"}, id="int8", marks=LONG),
-    pytest.param({"codec.gradient": "sparse64", "codec.update": "sparse64"}, id="sparse", marks=LONG),
+    pytest.param({"codec.gradient": "sparse64", "codec.update": "signs64"}, id="sparse", marks=LONG),
     pytest.param({"aggregation.gate": True, "optimizer.name": "muon_whitened"}, id="fp32", marks=LONG),
     pytest.param({"codec.state": "bf16", "codec.gradient": "bf16", "rounds": 9}, id="bf16", marks=LONG),
     pytest.param({"aggregation.rule": "nnm_median", "optimizer.name": "sgd"}, id="median", marks=LONG),
@@ -185,7 +185,7 @@ def test_followers_need_a_hotkey_and_a_port():
 
 async def test_a_follower_learns_of_other_codecs_and_of_rounded_weights_from_the_leader(tmp_path, monkeypatch):
     monkeypatch.setattr(versions, "MAX_UPDATES", 1)
-    names, send = iter(["int4", "sparse64", "sparse256", "sparse64"]), Training.send_updates_in
+    names, send = iter(["int4", "signs64", "signs256", "signs64"]), Training.send_updates_in
     monkeypatch.setattr(Training, "send_updates_in", lambda training, _planned: send(training, next(names)))
     planned = SMALL | {"codec.gradient": "planned", "codec.update": "planned"}
     async with (
@@ -199,4 +199,4 @@ async def test_a_follower_learns_of_other_codecs_and_of_rounded_weights_from_the
     async with leader(followed.config, signer=VALIDATORS[1], term=1, miners=2) as successor:
         kept = [[blob.ref for blob in each.ctx.training.versions.blobs()] for each in (first, successor)]
     assert kept[0] == kept[1]
-    assert [ref.codec for ref in kept[0]] == ["sparse64", "bf16"]
+    assert [ref.codec for ref in kept[0]] == ["signs64", "bf16"]

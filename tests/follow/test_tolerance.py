@@ -16,7 +16,7 @@ from fedgpt2.validator.follow.tolerance import added, allowance_of, distances, s
 
 SCHEMA = {"h.0.attn.c_attn.weight": (16, 48), "ln_f.bias": (16,), "wte.weight": (4096, 16)}
 LR = 0.01
-USUAL = ("int4", "top512", "sparse64")
+USUAL = ("int4", "top512", "signs64")
 
 
 def drawn(generator, scale):

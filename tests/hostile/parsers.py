@@ -143,7 +143,9 @@ async def _port(name: str, stack: AsyncExitStack) -> Callable[[bytes], Coroutine
     return partial(_send, (await stack.enter_async_context(PORTS[name]())).number)
 
 
-_ALIKE = [name for name in codec.CODECS.names if name.startswith("sparse")][1:]  # they have one decoder
+_ALIKE = [  # those of a kind have one decoder
+    name for kind in ("sparse", "signs") for name in [each for each in codec.CODECS.names if each.startswith(kind)][1:]
+]
 _FUNCTIONS: dict[str, Callable[[bytes], object]] = {
     "messages": _message,
     "following": _following,

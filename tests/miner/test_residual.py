@@ -36,7 +36,7 @@ def sent(state, number, name="sparse64", values=None):
 
 def test_the_residual_decays_by_rounds_whatever_their_codecs():
     state, left = LocalState(None, CPU), FlatState(SCHEMA).flat
-    for number, name, factor in [(1, "sparse64", 0), (2, "sparse512", 0.8), (4, "top64", 0.64), (6, "sparse16", 0.64)]:
+    for number, name, factor in [(1, "sparse64", 0), (2, "sparse512", 0.5), (4, "top64", 0.25), (6, "sparse16", 0.25)]:
         left = factor * left + gradient(number).flat - sent(state, number, name)
         torch.testing.assert_close(state.residual.flat, left)
         assert torch.equal(sent(state, number + 1, "fp32"), gradient(number + 1).flat)

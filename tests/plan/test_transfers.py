@@ -9,9 +9,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from fedgpt2.config import Axons, Codec, Data, Optimizer, ValidatorConfig
+from fedgpt2.config import Axons, Codec, Data, Model, Optimizer, ValidatorConfig
 from fedgpt2.config.defaults import resolve
-from fedgpt2.config.training import PLANNED_CODECS
+from fedgpt2.config.training import PLANNED_ANSWERS, PLANNED_UPDATES
 from fedgpt2.link.base import ConnectedMiner
 from fedgpt2.plan.planner import plan_round
 from fedgpt2.plan.workload import Workload
@@ -47,8 +47,7 @@ class Round:
 class Federation:
     """Miners that compute ahead until their next order has arrived; the rounds wait for all."""
 
-    def __init__(self, noise=0.0, coding=0.13e-6, **settings):
-        self.coding = coding  # seconds for each byte of a sparse update
+    def __init__(self, noise=0.0, **settings):
         self.config, self.workload = resolve(ValidatorConfig(axons=REMOTE, **settings)), Workload()
         self.noise, self.draw, self.ahead, self.update = noise, random.Random(0), {}, "int4"  # noqa: S311
 
@@ -61,9 +60,8 @@ class Federation:
         plan = plan_round(self.config, self.workload, [*offers], SEQ_LEN, {}, offers=offers)
         tokens, chosen = {int(key): n * SEQ_LEN for key, n in plan.windows.items() if n}, plan.record.transfers
         rows = [self.answer(str(i), present[i], count, offers[str(i)], chosen) for i, count in tokens.items()]
-        pause = PAUSE + self.coding * chosen.update_bytes * (chosen.update != "int4")
-        self.workload.add(rows, PhaseSeconds(step=pause), plan.record)
-        seconds, self.update = max(row.seconds for row in rows) + pause, chosen.update
+        self.workload.add(rows, PhaseSeconds(step=PAUSE), plan.record)
+        seconds, self.update = max(row.seconds for row in rows) + PAUSE, chosen.update
         self.ahead = {row.hotkey: (chosen.ahead.get(row.hotkey, 0), seconds - row.committed) for row in rows}
         return Round(chosen, tokens, seconds, {i: count / present[i].speed / seconds for i, count in tokens.items()})
 
@@ -82,7 +80,7 @@ class Federation:
 
 
 def connected(key, machine):
-    lacks = frozenset(PLANNED_CODECS[1:] if machine.released else ())
+    lacks = frozenset(PLANNED_ANSWERS[1:] + PLANNED_UPDATES[1:] if machine.released else ())
     return ConnectedMiner(key, key, computes_ahead=not machine.released, lacks=lacks)
 
 
@@ -91,7 +89,7 @@ def codecs(one):
 
 
 def ratio(name):
-    return PLANNED_CODECS.index(name)
+    return 0 if name == "int4" else int(name.removeprefix("sparse").removeprefix("signs")).bit_length() - 4
 
 
 def test_miners_on_home_links_compute_nine_tenths_of_the_time():
@@ -107,13 +105,6 @@ def test_miners_that_were_slow_for_a_while_do_not_go_on_waiting():
     federation.run([replace(machine, speed=speed) for speed in (15_000, 20_000, 25_000, 30_000)], 10)
     rounds = federation.run([machine] * 4, 26)[10:]
     assert all(fmean(one.shares[miner] for one in rounds) > 0.9 for miner in range(4))
-
-
-def test_a_fine_codec_does_not_stay_because_its_coding_makes_the_rounds_long():
-    federation = Federation(coding=0.3e-6)
-    federation.run([HOME] * 4, 10)
-    federation.workload.updates, federation.workload.pauses = ("sparse16",) * 8, (9.5,) * 3
-    assert min(federation.run([HOME] * 4, 25)[-1].shares.values()) > 0.9
 
 
 def test_fast_links_keep_the_codecs_and_the_batch_of_lan():
@@ -172,11 +163,24 @@ def test_noise_does_not_make_the_codecs_flap(up):
 
 
 def test_the_codecs_follow_links_that_change():
-    federation = Federation()
-    first, slower, again = (federation.run([each] * 4, 25)[-1] for each in (HOME, Machine(30, 8), HOME))
-    assert sum(map(ratio, codecs(first))) < sum(map(ratio, codecs(slower)))
-    assert max(map(ratio, codecs(again))) <= ratio("sparse256") < max(map(ratio, codecs(slower)))
+    federation, links = Federation(), (HOME, Machine(30, 8), HOME)
+    first, slower, again = (federation.run([replace(each, speed=12_000)] * 4, 25)[-1] for each in links)
+    assert sum(map(ratio, codecs(slower))) > max(sum(map(ratio, codecs(one))) for one in (first, again))
     assert min(slower.shares.values()) > 0.9
+
+
+@pytest.mark.parametrize("machines", [[Machine(30, 8)] * 4, [HOME] * 16])
+def test_miners_wait_rather_than_send_less_than_is_tolerable(machines):
+    one = Federation().run(machines, 25)[-1]
+    assert set(codecs(one)) == {"signs256", "sparse256"}
+    assert sum(one.tokens.values()) > 1_000_000
+
+
+def test_a_small_model_computes_nothing_ahead():
+    federation = Federation(model=Model(preset="nano"))
+    rounds = federation.run([Machine(5.8, 1.16, speed=860)] * 4, 6)
+    assert ratio(rounds[-1].chosen.update) > 0
+    assert not any(one.chosen.ahead for one in rounds)
 
 
 @settings(max_examples=25, derandomize=True, deadline=None)

@@ -7,6 +7,7 @@ from fedgpt2.observe.observer import Observer
 from fedgpt2.settings import auto
 from fedgpt2.simulate.program import simulate
 
+MUON = {"name": "muon", "batch": 512}
 LINK = {"speed": 200.0, "down": 2.0, "up": 0.5, "delay": 10.0, "pause": 0.1}
 
 
@@ -33,10 +34,11 @@ def quick(small):
 
 
 def test_the_planner_chooses_codecs_and_keeps_the_miners_busy(quick):
-    told = run(quick(rounds=5, emulate=LINK, data={"windows": auto(2), "max_pages": 0}, optimizer={"batch": 512}))
+    told = run(quick(rounds=5, emulate=LINK, data={"windows": auto(2), "max_pages": 0}, optimizer=MUON))
     first, *_, last = (record.plan.transfers for record in told.records)
     assert {first.update, *first.gradients.values()} == {"int4"}
-    assert all(name.startswith("sparse") for name in (last.update, *last.gradients.values()))
+    assert last.update.startswith("signs")
+    assert all(name.startswith("sparse") for name in last.gradients.values())
     assert (last.down, last.up) == pytest.approx((2.0, 0.5), rel=0.02)
     assert any(f"updates in {last.update}" in line for line in told.notices)
     miners = told.records[-1].miners

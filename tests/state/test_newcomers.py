@@ -5,7 +5,7 @@ import pytest
 import torch
 
 from fedgpt2 import codec
-from fedgpt2.config.training import PLANNED_CODECS
+from fedgpt2.config.training import PLANNED_UPDATES
 from fedgpt2.link.base import ConnectedMiner
 from fedgpt2.miner.orders import Plan
 from fedgpt2.miner.workspace import Workspace
@@ -22,7 +22,7 @@ FP32, SMALL = 4 * 128 * 256, 498e6  # bytes of this model, and of the preset
 def begun(name):
     weights = FlatState(SCHEMA)
     weights.flat.normal_(generator=torch.Generator().manual_seed(0))
-    return WeightVersions(weights, codec.get("fp32", "state"), codec.get(name, "update"), PLANNED_CODECS)
+    return WeightVersions(weights, codec.get("fp32", "state"), codec.get(name, "update"), PLANNED_UPDATES)
 
 
 def step(versions, seed):
@@ -60,13 +60,13 @@ def test_the_vector_of_the_protocol():
 
 @pytest.mark.usefixtures("few_updates")
 def test_steady_miners_stragglers_and_newcomers_have_the_same_bits():
-    versions, steady, straggler, first = begun("sparse16"), Workspace(SCHEMA, 1000), Workspace(SCHEMA, 1000), []
+    versions, steady, straggler, first = begun("signs32"), Workspace(SCHEMA, 1000), Workspace(SCHEMA, 1000), []
     receive(steady, versions)
     receive(straggler, versions)
     for number in range(1, 10):
         step(versions, number)
-        assert receive(steady, versions) == ["sparse16"]
-        assert number % 3 or receive(straggler, versions) == ["sparse16"] * 3
+        assert receive(steady, versions) == ["signs32"]
+        assert number % 3 or receive(straggler, versions) == ["signs32"] * 3
         first.append(receive(Workspace(SCHEMA, 1000), versions)[0])
     assert first == ["fp32"] * 3 + ["bf16"] * 6
 
@@ -80,11 +80,11 @@ def test_dense_updates_round_nothing():
 
 
 @pytest.mark.usefixtures("few_updates")
-def test_a_miner_without_sparse_codecs_gets_complete_weights_until_the_updates_are_dense_again():
+def test_a_miner_without_signs_gets_complete_weights_until_the_updates_are_dense_again():
     versions, workspace, sent = begun("int4"), Workspace(SCHEMA, 1000), []
-    miner = ConnectedMiner("key", "axon", lacks=frozenset(PLANNED_CODECS[1:]))
+    miner = ConnectedMiner("key", "axon", lacks=frozenset(PLANNED_UPDATES[1:]))
     receive(workspace, versions)
-    for number, name in enumerate(["int4", "sparse64", "int4", "sparse64", "int4"]):
+    for number, name in enumerate(["int4", "signs64", "int4", "signs64", "int4"]):
         versions.change_codec(codec.get(name, "update"))
         step(versions, number)
         refs = [blob.ref for blob in versions.blobs()]
@@ -95,7 +95,7 @@ def test_a_miner_without_sparse_codecs_gets_complete_weights_until_the_updates_a
     assert sent == ["int4", "fp32", "int4", "bf16", "int4"]
 
 
-@pytest.mark.parametrize(("name", "most"), [("sparse64", 40), ("sparse256", 25)])
+@pytest.mark.parametrize(("name", "most"), [("signs64", 40), ("signs256", 25)])
 def test_a_newcomer_on_100_mbits_joins_rounds_of_3_seconds_whenever_it_comes(name, most):
     versions, orders = begun(name), []
     round_weights(versions.weights)

@@ -45,7 +45,7 @@ def info(state=DENSE, gradient=DENSE, updates=None, strategies=("mean_gradient",
     [
         (LAN, info(), Substitutes("fp32", "bf16")),
         (Codec(gradient="sparse256"), info(gradient=["top512", "fp32", "int4"]), Substitutes(None, "int4")),
-        (Codec(gradient="sparse256", update="sparse64"), info(["fp32"], ["fp32"]), Substitutes("fp32", "fp32")),
+        (Codec(gradient="sparse256", update="signs64"), info(["fp32"], ["fp32"]), Substitutes("fp32", "fp32")),
         (LAN, info(["fp32"], ["fp32"]), Substitutes("fp32", "fp32")),
         (LAN, info(gradient=["top64", "fp32", "int8"], updates=["int4"]), Substitutes(None, "int8")),
         (LAN, info(gradient=["int4"], updates=["int8"]), Substitutes("fp32", None)),

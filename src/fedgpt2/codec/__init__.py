@@ -49,5 +49,5 @@ for _kept in (512, 128, 64, 32):
     CODECS.register(f"top{_kept}", Largest(f"top{_kept}", _kept))
 for _ratio in (16, 32, 64, 128, 256, 512, 1024, 2048):
     CODECS.register(f"sparse{_ratio}", DeadZone(f"sparse{_ratio}", _ratio))
-for _ratio in (32, 64, 128, 256, 512, 1024, 2048):
+for _ratio in (32, 64, 128, 256):
     CODECS.register(f"signs{_ratio}", Signs(f"signs{_ratio}", _ratio))

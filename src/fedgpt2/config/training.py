@@ -20,7 +20,7 @@ __all__ = [
 PLANNED = "planned"  # in place of a codec: the planner chooses one of the following for each round
 _FINEST = "int4"
 PLANNED_ANSWERS = (_FINEST, *(f"sparse{16 << halved}" for halved in range(8)))
-PLANNED_UPDATES = (_FINEST, *(f"signs{32 << halved}" for halved in range(7)))
+PLANNED_UPDATES = (_FINEST, *(f"signs{32 << halved}" for halved in range(4)))
 
 
 @dataclass(frozen=True)
@@ -108,7 +108,7 @@ class Codec(Settings):
     )
     update: str = setting(
         auto("none"),
-        "encoding of weight changes: planned, none, int8, int4, signs32..2048 or top512..32",
+        "encoding of weight changes: planned, none, int8, int4, signs32..256 or top512..32",
         note="With `none`, every miner receives the complete weights in every round. Otherwise, miners that have the "
         "weights of an earlier round receive only the changes since then; this needs `--codec.state fp32`. "
         "With a miner on another machine, `auto` is `planned`: see planning.md.",

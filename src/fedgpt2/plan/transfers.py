@@ -26,7 +26,7 @@ COMPUTING = 0.9  # share of a round in which miners should compute
 # so. The large steps of a small model's whitened embedding oscillate with them (studies/many-miners.md).
 _AHEAD, _AHEAD_OTHERWISE = {"muon": 0.9, "muon_whitened": 0.0}, 0.5
 _FILLED = 0.78  # part of that share which the gap may take; the rest is for slower rounds
-_TOLERABLE = ("signs256", "sparse256")  # sparser codecs cost more than a larger batch, or than waiting
+_TOLERABLE = "sparse256"  # for the usual link; sparser answers cost more than a larger batch, or than waiting
 _FAST = 8 / 400e6  # seconds per byte; a link of 400 Mbit/s keeps the finest codec
 _BRIEF = 0.1  # seconds; so does a transfer that takes no longer
 _BAND = 1.2  # a choice is kept until it exceeds its limit by this factor
@@ -123,17 +123,16 @@ def _shared(
     last = [name for hotkey in offers for name in workload.speed(hotkey).codecs[-1:]]
     answered = [max(last, key=last.count)] if last else []
     downs = _options(usual.updates, usual.down, workload.updates)
-    ups = _options(usual.answers, usual.up, answered)
+    ups = _tolerable(_options(usual.answers, usual.up, answered))
     fast = _is_fast(usual.updates, usual.down) and _is_fast(usual.answers, usual.up)
     needless = fast or _usual([not offer.ahead for offer in offers.values()])
     ahead = config.round.ahead or (0.0 if needless else _AHEAD.get(config.optimizer.name, _AHEAD_OTHERWISE))
     hidden, fixed = max(1 - COMPUTING, _FILLED * ahead), workload.pause + usual.latency
 
-    tolerable = fixed + _BAND**0.5 * (_tolerable(downs) + _tolerable(ups))  # in the middle of the band
-    length = min(max(seconds[0], tolerable / hidden if ahead else 0.0), seconds[1])
-    least = min(each.seconds for each in downs) + min(each.seconds for each in ups)
+    least = _BAND**0.5 * sum(min(each.seconds for each in way) for way in (downs, ups))  # in the middle of the band
+    length = min(max(seconds[0], (fixed + least) / hidden if ahead else 0.0), seconds[1])
     # transfers that are short beside the rest of the gap are not worth a sparser codec
-    allowed = max(hidden * length - fixed, tolerable - fixed, least + (fixed + least) / 2, 2 * _BRIEF)
+    allowed = max(hidden * length - fixed, least, fixed / 2, 2 * _BRIEF)
     pairs = [
         _Option(down.name, down.cost + up.cost, down.seconds + up.seconds)
         for down in downs
@@ -196,8 +195,9 @@ def _options(seconds: Mapping[str, float], rate: float, recent: Sequence[str]) -
     return options[:1] if _is_fast(seconds, rate, _BAND if options[0].name in recent[-1:] else 1.0) else options
 
 
-def _tolerable(options: Sequence[_Option]) -> float:
-    return next((each for each in options if each.name in _TOLERABLE), options[-1]).seconds
+def _tolerable(options: Sequence[_Option]) -> Sequence[_Option]:
+    names = [each.name for each in options]
+    return options[: names.index(_TOLERABLE) + 1] if _TOLERABLE in names else options
 
 
 def _choose(options: Sequence[_Option], seconds: float, slack: float, recent: Sequence[str]) -> _Option:
