@@ -4,7 +4,7 @@
 
 The programs are the real ones. Every call that they run in a thread lasts, on that clock, as long as its CPU time
 without the emulator's, plus the time of an A100 for its counted work. A miner's gradient lasts for its tokens divided
-by SPEED. The sparse codecs do their work on the host for prepared random values, because this GPU has none.
+by SPEED.
 """
 
 import os
@@ -12,19 +12,17 @@ import sys
 import threading
 import time
 from collections.abc import Callable
-from functools import lru_cache, wraps
+from functools import wraps
 from pathlib import Path
 from typing import Any
 
-import numpy as np
-import torch
 from tests.gpu import second_device
-from torch import Tensor
 
 import busy_device
+import busy_sparse
 from fedgpt2.cli.main import main as fedgpt2
-from fedgpt2.codec import Payload, deadzone
-from fedgpt2.codec.base import Entries, Packed
+from fedgpt2.codec import Payload
+from fedgpt2.codec.base import Packed
 from fedgpt2.data.tokens import Tokens
 from fedgpt2.event_loop import Threads
 from fedgpt2.gradient.strategy import Exact, Result, check_stop
@@ -38,10 +36,6 @@ from fedgpt2.state.replica import Replica, StagedState
 from fedgpt2.validator.round_state import RoundState
 from many_answers_programs import find_traces
 from slow_clock import SlowClock
-
-_FILLED = 0.96  # of the bytes that a sparse codec allows
-_PREPARED = 1 << 16  # bytes of code that are drawn at random, and then repeated; a Huffman code gains nothing by that
-_PASSES = 12  # of a sparse codec over its entries, on the device
 
 
 class Pacer:
@@ -148,52 +142,7 @@ def make_up_values() -> None:
     after(versions.WeightVersions, "_add_update", lambda self, _: count(self._broadcast))
     after(StagedState, "decode_into", lambda self, _: count(self._replica._weights) if self.update else None)
     after(Packed, "encode", mark)
-    deadzone._fit, deadzone._read = fit, read
-
-
-@lru_cache(2)
-def prepared(size: int, allowed: int) -> tuple[Tensor, Tensor, Tensor]:
-    """Return positions and levels whose code has nearly the `allowed` bytes, and random values for a sample."""
-    rng, began, part = np.random.default_rng(0), time.thread_time(), -(-allowed // _PREPARED)
-    count = allowed // part
-    for _ in range(3):
-        gaps = rng.geometric(part * count / size, count)
-        levels = (rng.geometric(0.85, count) + 128 * rng.integers(2, size=count)).astype(np.uint8)
-        _, code = deadzone._code(torch.from_numpy(np.cumsum(gaps)), torch.from_numpy(levels))
-        count = int(count * _FILLED * allowed / part / len(code))
-    made = np.cumsum(np.tile(gaps, part)), np.tile(levels, part), np.tile(rng.laplace(size=1 << 18), 16).astype("f4")
-    second_device._count(overhead=time.thread_time() - began)
-    return torch.from_numpy(made[0]), torch.from_numpy(made[1]), torch.from_numpy(made[2])
-
-
-def fit(values: Tensor, ends: Tensor, units: Tensor, allowed: int) -> tuple[Entries, bytearray]:
-    """Do the work of `deadzone._fit` whose first try fits."""
-    positions, levels, random = prepared(len(values), allowed)
-    torch.aminmax(values)
-    sample = random[: len(deadzone._sample(values, ends, units, allowed))]
-    deadzone._finest(sample, _FILLED * allowed * len(sample) / len(values))
-    for part in values.tensor_split(ends[:-1].tolist()):
-        (part.abs() > 1.0).sum().item()  # in place of `nonzero`
-    entries = entries_on(values.device, len(positions))
-    entries[0].int().cpu()
-    gaps, code = deadzone._code(positions, levels)
-    segments = ends.numpy().astype("<u4").tobytes() + torch.rand(len(ends)).numpy().tobytes()
-    return entries, bytearray(deadzone._COUNTS.pack(len(ends), gaps) + segments + code)
-
-
-def read(data: memoryview, size: int, device: torch.device) -> Entries:
-    """Do the work of `deadzone._read`."""
-    (ends, _), (_, gaps) = deadzone._segments(data, size), deadzone._COUNTS.unpack_from(data)
-    symbols = deadzone._inflated(data[deadzone._COUNTS.size + deadzone._SEGMENT * len(ends) :])
-    return entries_on(device, len(torch.from_numpy(symbols).to(device)) - gaps)
-
-
-def entries_on(device: torch.device, count: int) -> Entries:
-    """Return so many entries, after the device's work on them."""
-    positions = torch.empty(count, dtype=torch.int64, device=device)
-    for _ in range(_PASSES):
-        positions.add_(1)
-    return positions, torch.empty(count, device=device)
+    busy_sparse.install()
 
 
 if __name__ == "__main__":

@@ -16,11 +16,10 @@ direction than a model in fp32 for each of that machine's steps.
 
 import argparse
 import json
-import math
 import sys
 import tempfile
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from datetime import UTC, datetime
 from itertools import accumulate
 from statistics import fmean
@@ -50,9 +49,9 @@ _ROUNDS = 272  # have nearly twice the tokens, since the batch begins at half it
 Row = dict[str, Any]
 
 
-def emulated(shape: ModelShape, batch: int, faster: float = 1.0) -> Row:
+def emulated(shape: ModelShape, batch: int) -> Row:
     """Return the settings with which a model and its `batch` of tokens take the times of `small`."""
-    share = faster * decoded_bytes(shape.schema()) / SMALL_BYTES
+    share = decoded_bytes(shape.schema()) / SMALL_BYTES
     link = {"speed": SPEED * batch / SMALL_BATCH, "down": DOWN * share, "up": UP * share, "delay": DELAY}
     return {f"emulate.{name}": value for name, value in (link | {"pause": PAUSE}).items()}
 
@@ -63,10 +62,12 @@ def one(batch: int, inverse_rate: int, seed: int) -> Row:
     return {"curve": [{"steps": steps, "tokens": steps * batch, "loss": loss} for steps, loss in curve]}
 
 
-def ours(miners: int, seed: int, faster: int = 1) -> Row:
-    """Simulate a run of `nano`."""
-    settings = {"miners": miners, "run.seed": seed, "rounds": _ROUNDS, "run.eval_every": _ROUNDS // 16}
-    return simulated(settings | emulated(one_machine.NANO, NANO_BATCH, faster), one_machine.held_out())
+def ours(miners: int, seed: int, ratio: int = 0) -> Row:
+    """Simulate a run of `nano`; `ratio`: that of both codecs, or 0 for the planner's choice."""
+    settings: Row = {"miners": miners, "run.seed": seed, "rounds": _ROUNDS, "run.eval_every": _ROUNDS // 16}
+    if ratio:  # with the momentum that planned codecs get
+        settings |= {"codec.update": f"signs{ratio}", "codec.gradient": f"sparse{ratio}", "optimizer.momentum": 0.5}
+    return simulated(settings | emulated(one_machine.NANO, NANO_BATCH), one_machine.held_out())
 
 
 class _Progress(fedgpt2.Observer):
@@ -79,7 +80,7 @@ class _Progress(fedgpt2.Observer):
 def simulated(settings: Row, held_out: one_machine.Windows) -> Row:
     """Run a simulation whose loss is measured on the windows `held_out`; return its curve and its choices."""
     windows = held_out.astype(np.uint16)
-    with tempfile.TemporaryDirectory() as folder, mock.patch.object(Corpus, "report", lambda *_: windows):
+    with tempfile.TemporaryDirectory() as folder, mock.patch.object(Corpus, "report", return_value=windows):
         usual: Row = {"run.threads": 1, "run.dir": f"{folder}/run", "checkpoint.every": 10_000}
         fedgpt2.run_simulation(**usual | settings, observer=_Progress())
         records = [*fedgpt2.open_run(f"{folder}/run").records()]

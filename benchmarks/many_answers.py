@@ -1,14 +1,16 @@
 """The validator's time and disk per round with few and with many sparse answers.
 
-    python benchmarks/many_answers.py [--miners 4 64] [--devices gpu cpu] [--model small] [--codec top64] [--json]
+    python benchmarks/many_answers.py [--miners 4 64] [--devices gpu cpu] [--model small] [--codec NAME] [--json]
 
 The validator is the real program, with the default rule and an audit of every miner in every round. Its miners
-(`many_answers_programs.py`) are one other process on loopback, which sends prepared random answers; each gets the same
-short order, and an update in `top512`. Times are the CPU time of the validator's process from commit to commit.
+(`many_answers_programs.py`) are one other process on loopback, which sends prepared random answers in `sparse256`,
+and gets updates in `signs256`. Times are the CPU time of the validator's process from commit to commit.
 
-`gpu`: on the emulated GPU of `busy.py`, the median of the rounds after the first. Host seconds are without the
-emulator; device seconds are a projection for an A100. `cpu`: all work is done by one thread; only round 1, since it
-takes minutes. Network seconds are the event loop's part of either. Disk is the run directory with one checkpoint, plus
+`gpu`: on the emulated GPU of `busy.py`, the median of the rounds after the first; the miners share a full batch of
+1,048,576 tokens. Host seconds are without the emulator; device seconds are a projection for an A100. `cpu`: all work is
+done by one thread; only round 1, with orders of 64 tokens, since even that takes minutes.
+
+Network seconds are the event loop's part of either. Disk is the run directory with one checkpoint, plus
 the scratch files.
 
 It holds if, with the most miners, host seconds and disk are at most 4 times those with the fewest. Needs Linux, and for
@@ -28,13 +30,19 @@ from pathlib import Path
 from statistics import median
 from typing import Any
 
+from busy import write_text
 from fedgpt2.bench.report import commit, hardware
+from fedgpt2.config.training import PLANNED_ANSWERS
 
 HERE = Path(__file__).resolve().parent
 PROGRAMS = (sys.executable, str(HERE / "many_answers_programs.py"))
 MOST = 4.0
 _BARS = ("host_seconds", "disk_mb")
-_SHORT = ("--data.windows", "2", "--data.seq_len", "32", "--run.eval_windows", "1", "--run.score_windows", "2")
+_SHORT = (
+    *("--data.source", "sample", "--data.max_pages", "1", "--data.windows", "2", "--data.seq_len", "32"),
+    *("--run.eval_windows", "1", "--run.score_windows", "2"),
+)
+_FILES = 9  # of text, with 6M tokens each
 
 Figures = dict[str, Any]
 
@@ -45,8 +53,9 @@ def main() -> int:
     parser.add_argument("--miners", type=int, nargs=2, default=[4, 64], metavar=("FEW", "MANY"))
     parser.add_argument("--devices", nargs="+", default=["gpu", "cpu"], choices=["gpu", "cpu"])
     parser.add_argument("--model", default="small")
-    parser.add_argument("--codec", default="top64", choices=["top512", "top128", "top64", "top32"])
+    parser.add_argument("--codec", default="sparse256", choices=PLANNED_ANSWERS[1:])
     parser.add_argument("--rounds", type=int, default=5, help="measured on the emulated GPU")
+    parser.add_argument("--windows", type=int, default=1024, help="of all orders of a round on the emulated GPU")
     parser.add_argument("--folder", type=Path, help="for the run's temporary files, on the disk to be measured")
     parser.add_argument("--json", action="store_true")
     given = parser.parse_args()
@@ -79,8 +88,8 @@ def measure(given: argparse.Namespace, device: str, count: int) -> Figures:
         flags = (
             *("--device", "cuda:0" if device == "gpu" else "cpu", "--run.threads", "1", "--model.preset", given.model),
             *("--axons", *ports, "--round.min_miners", str(count), "--round.quorum", "1", "--round.overlap", "false"),
-            *("--codec.gradient", given.codec, "--codec.update", "top512", "--optimizer.local_steps", "2"),
-            *("--data.source", "sample", "--data.max_slots", str(max(given.miners)), "--data.max_pages", "1", *_SHORT),
+            *("--codec.gradient", given.codec, "--codec.update", "signs256", "--data.max_slots", str(count)),
+            *(_whole_batch(folder, given.windows // count) if device == "gpu" else _SHORT),
             *("--run.dir", "run", "--dashboard.port", "0", "--log.format", "lines"),
         )
         environment = _environment() | {"HOME": str(folder)}
@@ -92,6 +101,12 @@ def measure(given: argparse.Namespace, device: str, count: int) -> Figures:
     if any(len(each["evidence"]["traces"]) < count or not each["applied"] for each in records):
         raise SystemExit("a round had no step, or not all miners were admitted and audited")
     return summary(events[device == "gpu" : rounds + 1], records[-1], stored)
+
+
+def _whole_batch(folder: Path, windows: int) -> Sequence[str]:
+    """Write text like RefinedWeb's; return the flags for orders of so many `windows`."""
+    write_text(folder / "text", _FILES)
+    return "--data.source", f"parquet:{folder}/text/*.parquet", "--data.windows", str(windows)
 
 
 def summary(events: Sequence[Mapping[str, float]], record: Mapping[str, Any], stored: int) -> Figures:

@@ -23,11 +23,11 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-import torch
 from aiohttp import web
 from bittensor_core import Keypair
 
 import busy_device
+import busy_sparse
 from fedgpt2 import codec
 from fedgpt2.cli.main import main as fedgpt2
 from fedgpt2.config import PRESETS
@@ -45,22 +45,14 @@ from fedgpt2.validator import auditing
 from fedgpt2.validator.round_state import RoundState
 from fedgpt2.validator.run_directory import RunDirectory
 
-_CHUNK, _DRAWN = 4096, 2048  # values of a chunk of the codecs topN; chunks from which all answers are put together
-_SCALE = 1e-4  # standard deviation of the values before encoding
 _TRACE = 5.0  # of honest work, in standard deviations
 
 
 def answers(schema: Schema, name: str, count: int) -> Iterator[Blob]:
-    """Yield bodies in the codec `name`, each another random choice from the same encoded chunks of random values."""
-    which: Any = codec.get(name, "gradient")
-    rng, sample, tensors = np.random.default_rng(0), {"values": (_DRAWN * _CHUNK,)}, which.tensors(schema)
-    drawn = which.encode(sample, torch.from_numpy(rng.normal(0.0, _SCALE, _DRAWN * _CHUNK)).float()).data
-    ends = np.cumsum([size for _, (size,) in sorted(which.tensors(sample).items())])
-    parts = [part.reshape(_DRAWN, -1) for part in np.split(np.asarray(drawn), ends[:-1])]
-    for _ in range(count):
-        chosen = rng.integers(_DRAWN, size=-(-codec.decoded_bytes(schema) // (4 * _CHUNK)))
-        data = np.concatenate([part[chosen].ravel() for part in parts])
-        yield Blob.of(name, write_header(tensors, "U8"), data.data)
+    """Yield different random bodies in the sparse codec `name`."""
+    for seed in range(count):
+        data = busy_sparse.answer(schema, name, seed)
+        yield Blob.of(name, write_header({"data": (len(data),)}, "U8"), memoryview(data))
 
 
 class Miner:
@@ -89,7 +81,7 @@ class Miner:
             package=SOFTWARE,
             state_codecs=codec.names("state"),
             gradient_codecs=codec.names("gradient"),
-            strategies=(messages.STRATEGY, messages.LOCAL_STEPS),
+            strategies=(messages.STRATEGY,),
             message_bytes=1 << 20,
             challenge=request.query["challenge"],
             ext={"update_codecs": codec.names("update"), "schemes": SCHEMES},
@@ -137,6 +129,7 @@ def validate(rounds: int, flags: list[str]) -> int:
     """Run the validator for `rounds` rounds."""
     if "cuda:0" in flags:
         busy_device.install(time.thread_time)
+        busy_sparse.install()
         move_weights()
     find_traces()
     begin, commit, work = RoundState.__init__, RunDirectory.commit, Counter[str]()
@@ -150,10 +143,10 @@ def validate(rounds: int, flags: list[str]) -> int:
         with Path("events.jsonl").open("a") as file:
             print(json.dumps({**times, "written": written, "scratch": scratch_bytes()}), file=file)
 
-    def begun(self: RoundState, number: int, attempt: int) -> None:
+    def begun(self: RoundState, number: int, *others: int) -> None:
         if number == 1:
             write()
-        begin(self, number, attempt)
+        begin(self, number, *others)
 
     def committed(self: RunDirectory, record: Any, *args: Any, **kwargs: Any) -> object:  # noqa: ANN401
         receipts = commit(self, record, *args, **kwargs)

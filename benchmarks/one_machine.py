@@ -1,4 +1,4 @@
-"""Train `nano` in a plain loop on the embedded text: the baseline of `home_links.py`, and the parts that its peers share.
+"""Train `nano` in a plain loop on the embedded text: the baseline of `home_links.py`, and parts of its peers.
 
 The loop has the package's model and its best optimizer for this size. Windows are drawn at random, and none twice
 before all are used. The learning rate rises for 16,384 tokens, then falls along a cosine to a tenth.

@@ -2,7 +2,8 @@
 
 The gap is the time from a miner's answer until it has the next weights: its upload, the validator's pause, its
 download. Miners fill it by computing ahead, so it may take most of a round. The codecs are the finest that fit into
-it. Only if these would be sparser than `signs256` and `sparse256` does the batch grow before its time; if that is not enough, miners wait.
+it. Only if these would be sparser than `signs256` and `sparse256` does the batch grow before its time; if that is
+not enough, miners wait.
 
 All that concerns every miner follows the usual link, the slowest but for a few (`exceptions`). A miner's own link
 decides only its own codec, and whether it can take part.
