@@ -84,14 +84,20 @@ def simulated(settings: Row, held_out: one_machine.Windows) -> Row:
         usual: Row = {"run.threads": 1, "run.dir": f"{folder}/run", "checkpoint.every": 10_000}
         fedgpt2.run_simulation(**usual | settings, observer=_Progress())
         records = [*fedgpt2.open_run(f"{folder}/run").records()]
-    last, pay = records[-1].plan.transfers, [miner.pay or 0.0 for miner in records[-1].miners]
+    pay = [miner.pay or 0.0 for miner in records[-1].miners]
     return {
-        "codecs": [last.update, *sorted({*last.gradients.values()})] if last else [],
+        "codecs": codecs(records[-1]),
         "first_mb": round(records[0].miners[0].bytes_down / 1e6, 2),
         "least_pay": round(min(pay) / fmean(pay), 3),
         "shortened_steps": sum(record.reason is not None for record in records),
         "curve": [*_curve(records)],
     }
+
+
+def codecs(record: RoundRecord) -> list[str]:
+    """Return the planner's choices for a round: the codec of the updates, then those of the answers."""
+    chosen = record.plan.transfers if record.plan else None
+    return [chosen.update, *sorted({*chosen.gradients.values()})] if chosen else []
 
 
 def _curve(records: Sequence[RoundRecord]) -> Iterator[Row]:

@@ -12,11 +12,13 @@ missing ones are run, two at a time with a thread each. The exit code is 1 if a 
     late        1 of 2 miners halves its work after 20 rounds, and must be paid for half 20 rounds later
     demo        the orders of `fedgpt2 demo`; audits may take 15 % of the processor time that its 4 honest miners take
     cost        2 miners with orders of 65,536 tokens; audits may take 5 % of the processor time that they take
-    large       2 miners with orders of 262,144 tokens, of which one does half of its work, after 50 small steps
+    large       2 miners with orders of 262,144 tokens, of which one does half of its work, after 50 small steps;
+                with gradients, or under local steps
     published   3 miners train distilgpt2 for ten rounds, of which one does half of its work
 
 `gradients` are the defaults of `fedgpt2 simulate`. `local` is the profile `wan` (six local steps, top-k both ways) with
-12 windows an order instead of 48.
+12 windows an order instead of 48. `planned` has 3 windows an order and the emulated link of `home_links.py`, for which
+the planner chooses sparse codecs both ways, and computing ahead; it has one seed.
 """
 
 import argparse
@@ -40,6 +42,7 @@ from unittest import mock
 import msgspec
 
 import fedgpt2
+import home_links
 from fedgpt2.bench.report import commit, hardware
 from fedgpt2.config import PRESETS
 from fedgpt2.data.tokens import encode
@@ -89,10 +92,14 @@ _ATTACKS = (
     *("absent", "opt_ipm", "alie", "time_coupled", "bias", "shared_indices", "backdoor", "backdoor_quiet", "frame"),
     *("sybils_pool", "copy_noise replay_aggregate forged_embeddings", "half_windows early_stop small_model"),
 )
-_MODES: Mapping[str, Row] = {"gradients": {}, "local": {"codec.profile": "wan", "data.windows": 12}}
+_MODES: Mapping[str, Row] = {
+    "gradients": {},
+    "local": {"codec.profile": "wan", "data.windows": 12},
+    "planned": {**home_links.emulated(_NANO, home_links.NANO_BATCH), "data.windows": 3},
+}
 _MOST_COST = {"demo": 0.15, "cost": 0.05, "large": 0.05}
 _USUAL: Row = {"run.threads": 1, "run.eval_every": 1000, "checkpoint.every": 1000, "observer": fedgpt2.Observer()}
-_ATTACK_ROUNDS = {"gradients": 62, "local": 46}  # then the honest nine are 0.8 below the unigram model
+_ATTACK_ROUNDS = {"gradients": 62, "local": 46, "planned": 56}  # then the honest nine are 0.8 below the unigram model
 
 
 @dataclass(frozen=True)
@@ -113,9 +120,9 @@ def cells() -> Iterator[Cell]:
     """Yield all cells, each baseline before the cells that need it."""
     for mode, usual in _MODES.items():
         for miners in (8, 2):
-            for seed in (1, 2, 3):
+            for seed in (1,) if mode == "planned" else (1, 2, 3):
                 yield Cell(f"{mode} equal {miners} {seed}", {**usual, "miners": miners, "rounds": 40, "run.seed": seed})
-        small = {"data.windows": 6} if usual else {}
+        small = {"data.windows": 6 if mode == "local" else 2}
         yield Cell(f"{mode} unequal", {**usual, **small, "miners": 4, "rounds": 40}, sizes=(1, 2, 4, 8))
         late = {"miners": 2, "byzantine": 1, "attack": "late_shirk", "rounds": HONEST_ROUNDS + 20}
         yield Cell(f"{mode} late", usual | late)
@@ -167,6 +174,7 @@ def run(cell: Cell) -> Row:
         "loss": result.final_val_loss,
         "unigram": result.unigram_loss,
         "phrase": round(phrase, 3),
+        "codecs": home_links.codecs(records[-1]),
         "audit_cost": round(sum(audits) / sum(computing), 4),
         "miners": [miner for miner in miners if miner],
     }

@@ -160,11 +160,11 @@ class SparseCodec(Protocol):
 class WeightedCodec(Protocol):
     """The further methods of a `Codec` for updates that sends the values which matter most to the loss.
 
-    Its choice depends on more than the values, so a follower cannot check a body by encoding its own; it needs `nearest`.
+    Its choice depends on more than the values, so a follower checks a body with `nearest`, not by encoding its own.
     """
 
     def weighted(self, momentum: Float32[Tensor, " d"]) -> Codec:
-        """Return the codec that prefers the places where the optimizer's `momentum` is large; it keeps no view of it."""
+        """Return the codec that prefers the places where the optimizer's `momentum` is large; it keeps no view."""
 
     def nearest(self, layout: Layout, data: memoryview, values: Float32[Tensor, " d"]) -> None:
         """Move `values` about as little as possible, until the places that `data` names would be encoded as there."""

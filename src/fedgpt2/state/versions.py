@@ -8,8 +8,8 @@ to the broadcast weights, so what encoding loses is part of the next difference 
 
 New miners receive complete weights, encoded without loss, and the updates after them. The complete weights are those of
 an earlier round and stay the same for many rounds, because a slow connection may need several rounds for them.
-When they are renewed after an update in signs, the validator and all miners round the broadcast weights to bf16, so that
-they take half the bytes. The next updates make up for that, as for everything else that they leave out.
+When they are renewed after an update in signs, the validator and all miners round the broadcast weights to bf16, so
+that they take half the bytes. The next updates make up for that, as for everything else that they leave out.
 
 All this can be saved in files, named by digest. With them a restarted validator sends the same orders as before, and no
 miner needs the complete weights again. Everything here blocks the calling thread.
