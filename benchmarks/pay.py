@@ -99,7 +99,7 @@ _MODES: Mapping[str, Row] = {
 }
 _MOST_COST = {"demo": 0.15, "cost": 0.05, "large": 0.05}
 _USUAL: Row = {"run.threads": 1, "run.eval_every": 1000, "checkpoint.every": 1000, "observer": fedgpt2.Observer()}
-_ATTACK_ROUNDS = {"gradients": 62, "local": 46, "planned": 56}  # then the honest nine are 0.8 below the unigram model
+_ATTACK_ROUNDS = {"gradients": 62, "local": 46, "planned": 68}  # then the honest nine are 0.8 below the unigram model
 
 
 @dataclass(frozen=True)
