@@ -2,26 +2,29 @@
 
 Each finished cell is appended to results/home-links.jsonl, and only missing ones are run, with one thread.
 
-    one BATCH 1/RATE SEED     one machine trains `nano` on 1,048,576 tokens (`one_machine.py`)
-    ours MINERS SEED [FASTER] a simulation with twice these tokens, and what the planner chooses for the emulated link
-    tuned MINERS              the same from distilgpt2, with 1.5 times the tokens of the loops of `tuning.py`
-    ddp|flower|torchft ...    see `home_links_peers.py`
+    one BATCH 1/RATE SEED    one machine trains `nano` on 1,048,576 tokens (`one_machine.py`); 15 CPU-minutes
+    ours MINERS SEED         a simulation with twice these tokens, and what the planner chooses; about a CPU-hour
+    ours MINERS SEED RATIO   the same with `signsRATIO` and `sparseRATIO`
+    tuned MINERS FILE        a simulation from distilgpt2 on tiny Shakespeare, with 1.5 times the tokens of `tuning.py`
+    ddp, flower, torchft     eight processes of another library (`home_links_peers.py`); needs root
 
-`nano` stands for `small` with miners of 110,000 tokens a second on links of 100/20 Mbit/s and 40 ms, or FASTER times
-that: it gets the speed and the rates with which its full batch and its transfers take as long as those of `small`.
+Miners compute 110,000 tokens of `small` a second, on links of 100/20 Mbit/s and 40 ms. `nano` gets the speed and the
+rates with which its full batch and its transfers take as long as those of `small`. All times are calculated from tokens
+and bytes. A miner's bytes are its bodies, without the first weights, plus 8 kB a round for the messages.
 
-It holds if eight miners reach the best loss of one machine, on both seeds, with at least 200 times fewer bytes in each
+It holds if eight miners reach the best loss of one machine, on two seeds, with at least 200 times fewer bytes in each
 direction than a model in fp32 for each of that machine's steps.
 """
 
 import argparse
 import json
+import subprocess
 import sys
 import tempfile
-import time
 from collections.abc import Iterator, Sequence
 from datetime import UTC, datetime
 from itertools import accumulate
+from pathlib import Path
 from statistics import fmean
 from typing import Any
 from unittest import mock
@@ -31,43 +34,53 @@ import numpy as np
 import fedgpt2
 import one_machine
 from fedgpt2.bench.report import commit, hardware
-from fedgpt2.codec import decoded_bytes
-from fedgpt2.config import PRESETS
 from fedgpt2.data.corpus import Corpus
 from fedgpt2.model.hardware import prepare
 from fedgpt2.protocol.round_record import RoundRecord
-from fedgpt2.types import ModelShape
-from record import RESULTS
+from home_links_figures import LINK, NANO_LINK, PEERS, TABLE, Row, holds, read, table
+from record import cpu_seconds
+from tuning_texts import MODEL, divide, shakespeare
 
-TABLE = RESULTS / "home-links.jsonl"
-TOKENS, FEWER = 1 << 20, 200
-SMALL_BYTES, SMALL_BATCH, NANO_BATCH = decoded_bytes(PRESETS["small"].schema()), 1 << 20, 1 << 13
-SPEED, DOWN, UP, DELAY = 110_000, 100.0, 20.0, 40.0  # of a miner of `small`: tokens a second, Mbit/s, ms
-PAUSE = 0.9  # seconds between two rounds of `small`, as `busy.py` projects them
 _ROUNDS = 272  # have nearly twice the tokens, since the batch begins at half its size
 
-Row = dict[str, Any]
 
-
-def emulated(shape: ModelShape, batch: int) -> Row:
-    """Return the settings with which a model and its `batch` of tokens take the times of `small`."""
-    share = decoded_bytes(shape.schema()) / SMALL_BYTES
-    link = {"speed": SPEED * batch / SMALL_BATCH, "down": DOWN * share, "up": UP * share, "delay": DELAY}
-    return {f"emulate.{name}": value for name, value in (link | {"pause": PAUSE}).items()}
-
-
-def one(batch: int, inverse_rate: int, seed: int) -> Row:
+def one(batch: str, inverse_rate: str, seed: str) -> Row:
     """Train on one machine."""
-    curve = one_machine.train(TOKENS, batch, 1 / inverse_rate, seed)
-    return {"curve": [{"steps": steps, "tokens": steps * batch, "loss": loss} for steps, loss in curve]}
+    curve = one_machine.train(1 << 20, int(batch), 1 / int(inverse_rate), int(seed))
+    return {"curve": [{"steps": steps, "tokens": steps * int(batch), "loss": loss} for steps, loss in curve]}
 
 
-def ours(miners: int, seed: int, ratio: int = 0) -> Row:
-    """Simulate a run of `nano`; `ratio`: that of both codecs, or 0 for the planner's choice."""
-    settings: Row = {"miners": miners, "run.seed": seed, "rounds": _ROUNDS, "run.eval_every": _ROUNDS // 16}
+def ours(miners: str, seed: str, ratio: str = "") -> Row:
+    """Simulate a run of `nano`, whose loss is measured on the windows of `one_machine.py`."""
+    settings: Row = {"miners": int(miners), "run.seed": int(seed), "rounds": _ROUNDS, "run.eval_every": _ROUNDS // 16}
     if ratio:  # with the momentum that planned codecs get
         settings |= {"codec.update": f"signs{ratio}", "codec.gradient": f"sparse{ratio}", "optimizer.momentum": 0.5}
-    return simulated(settings | emulated(one_machine.NANO, NANO_BATCH), one_machine.held_out())
+    windows = one_machine.held_out().astype(np.uint16)
+    with tempfile.TemporaryDirectory() as folder, mock.patch.object(Corpus, "report", return_value=windows):
+        return _simulated(settings | NANO_LINK.settings(), Path(folder))
+
+
+def tuned(miners: str, file: str) -> Row:
+    """Simulate a run from distilgpt2, and let transformers score its export."""
+    import tuning  # noqa: PLC0415  (transformers takes seconds to import)
+
+    text = divide(shakespeare(Path(file)))
+    with tempfile.TemporaryDirectory() as folder:
+        Path(folder, "text.txt").write_text(text.training)
+        settings = {"miners": int(miners), "model.init": MODEL, "data.source": f"{folder}/text.txt"}
+        length = {"tokens": 3 * tuning.TOKENS // 2, "rounds": 1000, "run.eval_every": 1000, "run.eval_windows": 4}
+        row = _simulated(settings | length | LINK.settings(), Path(folder))
+        fedgpt2.export(f"{folder}/run", f"{folder}/model")
+        row["curve"] = [row["curve"][-1] | {"loss": tuning.held_out_loss(tuning.open_model(f"{folder}/model"), text)}]
+    return row
+
+
+def peer(library: str) -> Row:
+    """Train with another library."""
+    program = (sys.executable, str(Path(__file__).with_name("home_links_peers.py")), library)
+    alone = ("unshare", "--net", "sh", "-c", 'ip link set lo up && exec "$@"', "sh")
+    printed = subprocess.run([*alone, *program], stdout=subprocess.PIPE, text=True, check=True).stdout
+    return {"curve": [*map(json.loads, printed.splitlines())]}
 
 
 class _Progress(fedgpt2.Observer):
@@ -77,18 +90,17 @@ class _Progress(fedgpt2.Observer):
             print(f"round {record.round}: {record.val_loss:.4f}", file=sys.stderr, flush=True)
 
 
-def simulated(settings: Row, held_out: one_machine.Windows) -> Row:
-    """Run a simulation whose loss is measured on the windows `held_out`; return its curve and its choices."""
-    windows = held_out.astype(np.uint16)
-    with tempfile.TemporaryDirectory() as folder, mock.patch.object(Corpus, "report", return_value=windows):
-        usual: Row = {"run.threads": 1, "run.dir": f"{folder}/run", "checkpoint.every": 10_000}
-        fedgpt2.run_simulation(**usual | settings, observer=_Progress())
-        records = [*fedgpt2.open_run(f"{folder}/run").records()]
+def _simulated(settings: Row, folder: Path) -> Row:
+    """Run a simulation in `folder`; return its curve and its choices."""
+    usual: Row = {"run.threads": 1, "run.dir": f"{folder}/run", "checkpoint.every": 10_000}
+    fedgpt2.run_simulation(**usual | settings, observer=_Progress())
+    records = [*fedgpt2.open_run(folder / "run").records()]
     pay = [miner.pay or 0.0 for miner in records[-1].miners]
     return {
         "codecs": codecs(records[-1]),
         "first_mb": round(records[0].miners[0].bytes_down / 1e6, 2),
-        "least_pay": round(min(pay) / fmean(pay), 3),
+        "least_pay": round(min(pay) / fmean(pay), 3) if any(pay) else 0.0,
+        "signal": round(fmean(trace.signal for record in records[-5:] for trace in record.evidence.traces), 4),
         "shortened_steps": sum(record.reason is not None for record in records),
         "curve": [*_curve(records)],
     }
@@ -107,7 +119,7 @@ def _curve(records: Sequence[RoundRecord]) -> Iterator[Row]:
             sum(miner.tokens for miner in record.miners if miner.admitted),
             fmean(miner.bytes_down for miner in record.miners) * (record.round > 1),
             fmean(miner.bytes_up for miner in record.miners),
-            max(miner.seconds for miner in record.miners) + PAUSE,
+            max(miner.seconds for miner in record.miners) + LINK.pause,
         )
         for record in records
     )
@@ -119,15 +131,15 @@ def _curve(records: Sequence[RoundRecord]) -> Iterator[Row]:
 
 def measure(cell: str) -> Row:
     """Run a cell, and return its row."""
-    began, (kind, *numbers) = time.process_time(), cell.split()
-    row = {"cell": cell, "date": f"{datetime.now(UTC):%Y-%m-%d}", "commit": commit(), "hardware": hardware()}
-    found = {"one": one, "ours": ours}[kind](*map(int, numbers))
-    return row | {"cpu_seconds": round(time.process_time() - began)} | found
+    began, (kind, *words) = cpu_seconds(), cell.split()
+    row = {"cell": _name(cell), "date": f"{datetime.now(UTC):%Y-%m-%d}", "commit": commit(), "hardware": hardware()}
+    kinds: dict[str, Any] = {"one": one, "ours": ours, "tuned": tuned}
+    found: Row = peer(kind) if kind in PEERS else kinds[kind](*words)
+    return row | {"cpu_seconds": round(cpu_seconds() - began)} | found
 
 
-def read() -> dict[str, Row]:
-    """Return the finished cells by name."""
-    return {row["cell"]: row for row in map(json.loads, TABLE.read_text().splitlines() if TABLE.exists() else ())}
+def _name(cell: str) -> str:
+    return cell.rpartition(" ")[0] if cell.startswith("tuned") else cell
 
 
 def main() -> int:
@@ -136,11 +148,12 @@ def main() -> int:
     parser.add_argument("cells", nargs="*")
     prepare("cpu", 1)
     for cell in parser.parse_args().cells:
-        if cell not in read():
+        if _name(cell) not in read(TABLE):
             row = measure(cell)
-            with TABLE.open("a") as table:
-                print(json.dumps(row), file=table)
-    return 0
+            with TABLE.open("a") as file:
+                print(json.dumps(row), file=file)
+    print(table(read(TABLE)))
+    return 0 if holds(read(TABLE)) else 1
 
 
 if __name__ == "__main__":

@@ -42,7 +42,6 @@ from unittest import mock
 import msgspec
 
 import fedgpt2
-import home_links
 from fedgpt2.bench.report import commit, hardware
 from fedgpt2.config import PRESETS
 from fedgpt2.data.tokens import encode
@@ -56,6 +55,8 @@ from fedgpt2.simulate.attacks.registry import build_attack
 from fedgpt2.simulate.attacks.shirking import HONEST_ROUNDS
 from fedgpt2.simulate.honest_miners import Engine
 from fedgpt2.validator import round as round_steps
+from home_links import codecs
+from home_links_figures import NANO_LINK
 
 TABLE = Path(__file__).parent / "results" / "pay.jsonl"
 Row = dict[str, Any]
@@ -95,7 +96,7 @@ _ATTACKS = (
 _MODES: Mapping[str, Row] = {
     "gradients": {},
     "local": {"codec.profile": "wan", "data.windows": 12},
-    "planned": {**home_links.emulated(_NANO, home_links.NANO_BATCH), "data.windows": 3},
+    "planned": {**NANO_LINK.settings(), "data.windows": 3},
 }
 _MOST_COST = {"demo": 0.15, "cost": 0.05, "large": 0.05}
 _USUAL: Row = {"run.threads": 1, "run.eval_every": 1000, "checkpoint.every": 1000, "observer": fedgpt2.Observer()}
@@ -174,7 +175,7 @@ def run(cell: Cell) -> Row:
         "loss": result.final_val_loss,
         "unigram": result.unigram_loss,
         "phrase": round(phrase, 3),
-        "codecs": home_links.codecs(records[-1]),
+        "codecs": codecs(records[-1]),
         "audit_cost": round(sum(audits) / sum(computing), 4),
         "miners": [miner for miner in miners if miner],
     }

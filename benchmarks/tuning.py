@@ -15,7 +15,6 @@ It holds if, on both texts, `train` ends at most 0.03 above the best loop.
 
 import argparse
 import json
-import resource
 import subprocess
 import sys
 import tempfile
@@ -28,7 +27,7 @@ from transformers import GPT2LMHeadModel, get_linear_schedule_with_warmup
 
 from fedgpt2.bench.report import commit, hardware
 from fedgpt2.model.hardware import prepare
-from record import RESULTS
+from record import RESULTS, cpu_seconds
 from tuning_texts import MODEL, WINDOW, Text, divide, shakespeare, speeches
 
 TABLE = RESULTS / "tuning.jsonl"
@@ -85,9 +84,8 @@ def measure(cell: str, text: Text, keep: Path | None) -> dict[str, object]:
             row["tokens"] = json.loads((place / "run/export/run.json").read_text())["tokens"]
         if kind == "loop":
             loop(model, text.shuffled(), float(words[0]), *map(int, words[1:]))
-        with torch.no_grad():
-            loss = np.mean([mean_loss(model, window[None]).item() for window in text.held_out])
-    return row | {"cpu_seconds": round(cpu_seconds() - began), "loss": round(float(loss), 4)}
+        loss = held_out_loss(model, text)
+    return row | {"cpu_seconds": round(cpu_seconds() - began), "loss": loss}
 
 
 def open_model(name: str | Path) -> GPT2LMHeadModel:
@@ -126,9 +124,10 @@ def mean_loss(model: GPT2LMHeadModel, windows: np.ndarray) -> torch.Tensor:
     return torch.nn.functional.cross_entropy(model(tokens[:, :-1]).logits.flatten(0, 1), tokens[:, 1:].flatten())
 
 
-def cpu_seconds() -> float:
-    """The CPU time of this process and of its children that have ended."""
-    return sum(sum(resource.getrusage(who)[:2]) for who in (resource.RUSAGE_SELF, resource.RUSAGE_CHILDREN))
+def held_out_loss(model: GPT2LMHeadModel, text: Text) -> float:
+    """The loss on the held-out windows, in nats per token."""
+    with torch.no_grad():
+        return round(float(np.mean([mean_loss(model, window[None]).item() for window in text.held_out])), 4)
 
 
 if __name__ == "__main__":
