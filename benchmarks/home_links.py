@@ -42,6 +42,7 @@ from record import cpu_seconds
 from tuning_texts import MODEL, divide, shakespeare
 
 _ROUNDS = 272  # have nearly twice the tokens, since the batch begins at half its size
+_TUNING_ROUNDS = 24  # of 1,024 tokens
 
 
 def one(batch: str, inverse_rate: str, seed: str) -> Row:
@@ -68,7 +69,7 @@ def tuned(miners: str, file: str) -> Row:
     with tempfile.TemporaryDirectory() as folder:
         Path(folder, "text.txt").write_text(text.training)
         settings = {"miners": int(miners), "model.init": MODEL, "data.source": f"{folder}/text.txt"}
-        length = {"tokens": 3 * tuning.TOKENS // 2, "rounds": 1000, "run.eval_every": 1000, "run.eval_windows": 4}
+        length = {"rounds": _TUNING_ROUNDS, "run.eval_every": 1000, "run.eval_windows": 4}
         row = _simulated(settings | length | LINK.settings(), Path(folder))
         fedgpt2.export(f"{folder}/run", f"{folder}/model")
         row["curve"] = [row["curve"][-1] | {"loss": tuning.held_out_loss(tuning.open_model(f"{folder}/model"), text)}]
