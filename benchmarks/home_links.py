@@ -4,7 +4,7 @@ Each finished cell is appended to results/home-links.jsonl, and only missing one
 
     one BATCH 1/RATE SEED    one machine trains `nano` on 1,048,576 tokens (`one_machine.py`); 15 CPU-minutes
     ours MINERS SEED         a simulation with twice these tokens, and what the planner chooses; about a CPU-hour
-    ours MINERS SEED RATIO   the same with `signsRATIO` and `sparseRATIO`
+    ours MINERS SEED RATIO   the same with `signsRATIO` and `sparseRATIO`; 1: with fp32
     tuned MINERS FILE        a simulation from distilgpt2 on tiny Shakespeare, with 1.5 times the tokens of `tuning.py`
     ddp, flower, torchft     eight processes of another library (`home_links_peers.py`); needs root
 
@@ -54,7 +54,9 @@ def one(batch: str, inverse_rate: str, seed: str) -> Row:
 def ours(miners: str, seed: str, ratio: str = "") -> Row:
     """Simulate a run of `nano`, whose loss is measured on the windows of `one_machine.py`."""
     settings: Row = {"miners": int(miners), "run.seed": int(seed), "rounds": _ROUNDS, "run.eval_every": _ROUNDS // 16}
-    if ratio:  # with the momentum that planned codecs get
+    if ratio == "1":
+        settings["codec.profile"] = "loopback"
+    elif ratio:  # with the momentum that planned codecs get
         settings |= {"codec.update": f"signs{ratio}", "codec.gradient": f"sparse{ratio}", "optimizer.momentum": 0.5}
     windows = one_machine.held_out().astype(np.uint16)
     with tempfile.TemporaryDirectory() as folder, mock.patch.object(Corpus, "report", return_value=windows):

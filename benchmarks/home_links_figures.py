@@ -76,6 +76,7 @@ def table(rows: Rows) -> str:
     for name in sorted((name for name in rows if name.startswith("ours")), key=lambda it: [*map(int, it.split()[1:])]):
         (_, miners, seed, *ratio), row, end = name.split(), rows[name], rows[name]["curve"][-1]
         chosen = f"`signs{ratio[0]}`, `sparse{ratio[0]}`" if ratio else f"planned: `{'`, `'.join(row['codecs'])}`"
+        chosen = "fp32" if ratio == ["1"] else chosen
         fewer = ", ".join(f"{each:.0f}" for each in fewer_bytes(end, best[-1]["steps"] * NANO_BYTES))
         times = end["tokens"] / np.interp(end["loss"], losses, tokens)
         lines.append(

@@ -6,7 +6,7 @@ The validator is the real program, with the default rule and an audit of every m
 (`many_answers_programs.py`) are one other process on loopback, which sends prepared random answers in `sparse256`,
 and gets updates in `signs256`. Times are the CPU time of the validator's process from commit to commit.
 
-`gpu`: on the emulated GPU of `busy.py`, the median of the rounds after the first; the miners share a full batch of
+`gpu`: on the emulated GPU of `busy.py`, the median of the rounds after the sixth; the miners share a full batch of
 1,048,576 tokens. Host seconds are without the emulator; device seconds are a projection for an A100. `cpu`: all work is
 done by one thread; only round 1, with orders of 64 tokens, since even that takes minutes.
 
@@ -42,6 +42,7 @@ _SHORT = (
     *("--data.source", "sample", "--data.max_pages", "1", "--data.windows", "2", "--data.seq_len", "32"),
     *("--run.eval_windows", "1", "--run.score_windows", "2"),
 )
+_IN_DOUBT = 6  # first rounds, whose audits are twice as large
 _FILES = 9  # of text, with 6M tokens each
 
 Figures = dict[str, Any]
@@ -54,7 +55,7 @@ def main() -> int:
     parser.add_argument("--devices", nargs="+", default=["gpu", "cpu"], choices=["gpu", "cpu"])
     parser.add_argument("--model", default="small")
     parser.add_argument("--codec", default="sparse256", choices=PLANNED_ANSWERS[1:])
-    parser.add_argument("--rounds", type=int, default=5, help="measured on the emulated GPU")
+    parser.add_argument("--rounds", type=int, default=3, help="measured on the emulated GPU")
     parser.add_argument("--windows", type=int, default=1024, help="of all orders of a round on the emulated GPU")
     parser.add_argument("--folder", type=Path, help="for the run's temporary files, on the disk to be measured")
     parser.add_argument("--json", action="store_true")
@@ -100,7 +101,7 @@ def measure(given: argparse.Namespace, device: str, count: int) -> Figures:
         stored = sum(path.stat().st_size for path in (folder / "run").rglob("*") if path.is_file())
     if any(len(each["evidence"]["traces"]) < count or not each["applied"] for each in records):
         raise SystemExit("a round had no step, or not all miners were admitted and audited")
-    return summary(events[device == "gpu" : rounds + 1], records[-1], stored)
+    return summary(events[_IN_DOUBT * (device == "gpu") : rounds + 1], records[-1], stored)
 
 
 def _whole_batch(folder: Path, windows: int) -> Sequence[str]:

@@ -176,6 +176,13 @@ def test_miners_wait_rather_than_send_less_than_is_tolerable(machines):
     assert sum(one.tokens.values()) > 1_000_000
 
 
+def test_nothing_is_computed_ahead_if_that_would_gain_no_time():
+    federation = Federation(optimizer=Optimizer(batch=8 * SEQ_LEN))
+    rounds = federation.run([HOME] * 4, 6)
+    assert ratio(rounds[-1].chosen.update) > 0
+    assert not any(one.chosen.ahead for one in rounds)
+
+
 def test_a_small_model_computes_nothing_ahead():
     federation = Federation(model=Model(preset="nano"))
     rounds = federation.run([Machine(5.8, 1.16, speed=860)] * 4, 6)

@@ -23,6 +23,7 @@ Factors = tuple[Float32[Tensor, "m i"], Float32[Tensor, "m o"]]
 
 _MATRICES = ("attn.c_attn", "attn.c_proj", "mlp.c_fc", "mlp.c_proj")
 _VALUES = 1024 * 768  # tokens of a forward and backward pass, times the width; more would raise the peak memory
+_ON_A_GPU = 4  # times as many, since the host takes as long to start a pass as the device for one window
 
 
 def matrices_of(layer: int) -> tuple[str, ...]:
@@ -39,7 +40,7 @@ def token_factors(
     is computed, and the backward pass ends at the lowest of the matrices. `model` must be bound without gradients.
     """
     windows, chosen = windows[chosen.any(1)], chosen[chosen.any(1)]
-    size = max(1, _VALUES // (chosen.shape[1] * model.shape.n_embd))
+    size = max(1, _VALUES * (1 if model.device.type == "cpu" else _ON_A_GPU) // (chosen.shape[1] * model.shape.n_embd))
     batches = [slice(first, first + size) for first in range(0, len(windows), size)]
     parts = [_factors(model, windows[batch], chosen[batch], names) for batch in batches]
     return {
