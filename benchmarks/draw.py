@@ -1,8 +1,9 @@
-"""Draw the pictures of studies/ from recorded data.
+"""Draw the pictures of docs/ and studies/ from recorded data.
 
 python -m pip install -r benchmarks/requirements.txt
 .venv/bin/python benchmarks/draw.py robustness [--table FILE]     studies/robustness-attacks.svg, robustness-curves.svg
 .venv/bin/python benchmarks/draw.py optimizers                    studies/optimizers.svg
+.venv/bin/python benchmarks/draw.py home-links                    docs/home-links.svg
 """
 
 import argparse
@@ -18,6 +19,7 @@ import matplotlib as mpl
 mpl.use("svg")
 import matplotlib.pyplot as plt
 
+import home_links_figures as home
 from optimizers import STUDIES
 from optimizers import results as optimizer_results
 from trials.cells import ATTACKS, NONE, SEEDS, Cell, plan
@@ -45,10 +47,13 @@ def main() -> int:
     robustness = kinds.add_parser("robustness", help="the two pictures of studies/aggregation.md")
     robustness.add_argument("--table", type=Path, default=TABLE)
     kinds.add_parser("optimizers", help="the picture of studies/optimizers.md")
+    kinds.add_parser("home-links", help="the picture of docs/communication.md")
     arguments = parser.parse_args()
     mpl.rcParams.update(STYLE)
     if arguments.kind == "optimizers":
         draw_optimizers(ROOT / "studies" / "optimizers.svg")
+    elif arguments.kind == "home-links":
+        draw_home_links(ROOT / "docs" / "home-links.svg")
     else:
         results = ResultTable.read(arguments.table).finished(plan(ATTACKS))
         results = completed(results, plan(ATTACKS))
@@ -115,6 +120,17 @@ def draw_optimizers(out: Path) -> None:
         axes.plot(*zip(*points, strict=True), lw=2, marker="o", ms=4, label=name.rpartition(":")[2])
     axes.axhline(row.unigram_loss, color="#222222", lw=1, ls="--", label="unigram model")
     axes.set(xlabel="thousand tokens trained on", ylabel="held-out loss, nats a token")
+    axes.legend(frameon=False)
+    _save(figure, out)
+
+
+def draw_home_links(out: Path) -> None:
+    """Held-out loss over wall-clock time of one machine, and of eight on home links with each library."""
+    figure, axes = plt.subplots(figsize=(8, 3.4), layout="constrained")
+    curves = home.curves(home.read(home.TABLE))
+    for (name, curve), colour in zip(curves.items(), (GREY, BLUE, PALE_RED, AMBER, RED), strict=True):
+        axes.plot(*zip(*curve, strict=True), color=colour, lw=2, marker="o", ms=3, label=name)
+    axes.set(xscale="log", xlabel="seconds", ylabel="held-out loss, nats a token")
     axes.legend(frameon=False)
     _save(figure, out)
 

@@ -7,12 +7,16 @@ The words are in `templates/`, as format strings. A field such as `{busy_small[n
 import json
 import re
 from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 from statistics import fmean
 from typing import Any
 
+import home_links_figures as home
 import optimizers
 import pay
+from fedgpt2.codec import decoded_bytes
+from fedgpt2.config import PRESETS
 from trials.cells import ATTACKS, NONE, REFERENCES, SEEDS, Cell, plan
 from trials.page import insert
 from trials.table import Result, ResultTable
@@ -59,9 +63,9 @@ def figures(results: Path) -> Figures:
         "pay": _pay(results / "pay.jsonl"),
         "tuning": _tuning(results / "tuning.jsonl"),
         "optimizers": _optimizers(results / "optimizers-nano.jsonl"),
-        "many_miners": _many_miners(ROOT / "studies" / "results" / "many-miners.jsonl"),
         "wan_loss": _wan_loss(ROOT / "studies" / "results" / "fewer-bytes.jsonl"),
     }
+    found["home"] = _home_links(results / "home-links.jsonl", found["tuning"]["shakespeare"])
     machines = sorted({machine for each in found.values() for machine in each["machines"]})
     letters = {machine: chr(ord("A") + index) for index, machine in enumerate(machines)}
     for each in found.values():
@@ -177,16 +181,23 @@ def _optimizers(path: Path) -> Figures:
     }
 
 
-def _many_miners(path: Path) -> Figures:
-    """Return the losses of `nano` with fp32 and with sparse codecs."""
-    dense, sparse = (row for row in map(json.loads, path.read_text().splitlines()) if row["trial"].startswith("nano"))
+def _home_links(path: Path, tuning: Figures) -> Figures:
+    """Return the tables of `home_links.py`, and the last points of one machine and of our runs."""
+    rows = home.read(path)
+    best, ours, tuned = home.best_machine(rows), rows["ours 8 1"]["curve"][-1], rows["tuned 4"]
+    machine, end = best["curve"][-1], tuned["curve"][-1]
+    curves = home.curves(rows)
+    times = [f"| {name} | {home.described(curve, ours['loss'])} |" for name, curve in curves.items()]
+    loop = 16 * decoded_bytes(replace(PRESETS["small"], n_layer=6).schema())  # the steps of `tuning.py`; distilgpt2
     return {
-        "dense": dense["loss"],
-        "sparse": sparse["loss"],
-        "ratio": min(sparse["up"], sparse["down"]),
-        "date": sparse["date"],
-        "commit": _listed({dense["commit"], sparse["commit"]}),
-        "machines": {dense["hardware"], sparse["hardware"]},
+        "table": home.table(rows),
+        "times": "\n".join(times),
+        "machine": machine | {"batch": machine["tokens"] // machine["steps"]},
+        "ours": ours | {"fewer": min(home.fewer_bytes(ours, machine["steps"] * home.NANO_BYTES))},
+        "tuned": tuned | end | {"above": end["loss"] - tuning["loop"], "fewer": min(home.fewer_bytes(end, loop))},
+        "date": max(row["date"] for row in rows.values()),
+        "commit": _listed({row["commit"] for row in rows.values()}),
+        "machines": {row["hardware"] for row in rows.values()},
     }
 
 

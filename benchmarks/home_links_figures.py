@@ -101,6 +101,13 @@ def curves(rows: Rows) -> dict[str, Curve]:
     return found
 
 
+def described(curve: Curve, loss: float) -> str:
+    """Return two cells of a table: when a `curve` reaches `loss`, and where it ends."""
+    seconds, losses = zip(*reversed(curve), strict=True)
+    reached = f"{np.interp(loss, np.maximum.accumulate(losses), seconds):,.0f}" if losses[0] <= loss else "not reached"
+    return f"{reached} | {losses[0]:.2f} after {seconds[0]:,.0f} s"
+
+
 def _seconds(point: Row, *, server: bool) -> float:
     """Return the time of a peer. A `server` has no limit, but its clients receive and send in turns; rings overlap."""
     megabits, link = 8e-6 * point["bytes"] / MINERS, NANO_LINK

@@ -83,7 +83,7 @@ def lines(document: Mapping[str, Any], devices: Sequence[str]) -> Iterator[str]:
 
 def measure(given: argparse.Namespace, device: str, count: int) -> Figures:
     """Run a validator with `count` miners; returns its figures per round."""
-    rounds = given.rounds + 1 if device == "gpu" else 1
+    rounds = _IN_DOUBT + given.rounds if device == "gpu" else 1
     with tempfile.TemporaryDirectory(dir=given.folder) as name, miners(given.model, given.codec, count) as ports:
         folder = Path(name).resolve()
         flags = (

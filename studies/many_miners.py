@@ -30,7 +30,7 @@ from fedgpt2.data.tokens import encode
 from fedgpt2.gradient.strategy import Exact
 from fedgpt2.model.gpt2 import GPT2, initialise, mean_loss
 from fedgpt2.model.state import FlatState
-from fedgpt2.optim.flat import FlatOptimizer
+from fedgpt2.optim.server import ServerOptimizer
 from fedgpt2.types import ModelShape
 
 TABLE = Path(__file__).with_name("results") / "many-miners.jsonl"
@@ -54,6 +54,7 @@ class Trial:
     feedback: float = 0.8  # factor of a miner's residual from round to round
     kept: float = 1.0  # the same for the validator's residual
     ahead: int = 0  # windows of each order that are computed on the weights of the round before
+    momentum: float = 0.8
 
     def __str__(self) -> str:
         changed = [each.name for each in fields(self)[1:] if getattr(self, each.name) != each.default]
@@ -61,6 +62,7 @@ class Trial:
 
 
 _UP, _DOWN, _NANO = Trial(up="sparse64"), Trial(down="sparse256"), Trial("nano", windows=4, rounds=60)
+_PLANNED = Trial(up="sparse256", down="signs256", feedback=0.5, momentum=0.5)
 TRIALS = (
     Trial(),
     Trial(ahead=4),
@@ -68,6 +70,10 @@ TRIALS = (
     Trial(up="sparse64", down="sparse64"),
     *(replace(_UP, feedback=factor) for factor in (0.0, 0.8, 1.0)),
     *(replace(_DOWN, kept=factor) for factor in (0.7, 1.0)),
+    *(Trial(down=name, momentum=0.5) for name in ("signs64", "signs256")),
+    _PLANNED,
+    replace(_PLANNED, up="sparse128", down="signs128"),
+    replace(_PLANNED, ahead=7),
     _NANO,
     replace(_NANO, up="sparse64", down="sparse64"),
 )
@@ -88,9 +94,10 @@ def texts(shape: ModelShape) -> tuple[Windows, Windows]:
     return training, held_out[:: len(held_out) // count][:count]
 
 
-def sent(name: str, values: FlatState, residual: Tensor | None = None) -> int:
-    """Replace `values` by what their receiver gets; return the bytes."""
-    which = codec.get(name, "gradient")
+def sent(name: str, values: FlatState, residual: Tensor | None = None, momentum: Tensor | None = None) -> int:
+    """Replace `values` by what their receiver gets; return the bytes. Codecs of signs need the `momentum`."""
+    signs = name.startswith("signs")
+    which = codec.get(name, "update").weighted(momentum) if signs else codec.get(name, "gradient")
     body = which.encode(values.schema, values.flat, residual if which.relative_error else None)
     if which.relative_error:
         which.decode_into(which.open(body.header[8:], values.schema, body.data.nbytes), body.data, values.flat)
@@ -101,7 +108,7 @@ def train(trial: Trial) -> dict[str, float]:
     """Return the held-out loss, and how many times fewer bytes than fp32 a round had in each direction."""
     shape = SHAPES[trial.model]
     (training, held_out), weights = texts(shape), initialise(shape, 1)
-    optimizer, model = FlatOptimizer(Optimizer("muon_whitened"), weights), GPT2(shape, weights)
+    optimizer, model = ServerOptimizer(Optimizer("muon_whitened", momentum=trial.momentum), weights), GPT2(shape, weights)
     held, before, part, answer, mean = (weights.clone() for _ in range(5))
     residuals, sizes = torch.zeros(trial.miners, len(weights.flat)), {"up": 0.0, "down": 0.0}
     order = np.resize(np.random.default_rng(1).permutation(len(training)), (trial.rounds, trial.miners, trial.windows))
@@ -117,10 +124,11 @@ def train(trial: Trial) -> dict[str, float]:
             mean.flat.add_(answer.flat, alpha=1 / trial.miners)
         optimizer.clip(mean)
         optimizer.prepare(mean)
+        momentum = optimizer.next_momentum(answer)
         decay = 0.1 + 0.45 * (1 + math.cos(math.pi * number / trial.rounds))
         optimizer.step(trial.lr * min(1.0, (number + 1) / _WARMUP) * decay)
         torch.sub(weights.flat, before.copy_(held).flat, out=part.flat)
-        sizes["down"] += sent(trial.down, part)
+        sizes["down"] += sent(trial.down, part, momentum=momentum)
         weights.flat.lerp_(held.flat.add_(part.flat), 1 - trial.kept)
     loss = mean_loss(model.bind(held), held_out, micro_batch=16, precision="fp32")
     return {"loss": round(loss, 3)} | {way: round(trial.rounds * held.flat.nbytes / n) for way, n in sizes.items()}

@@ -160,7 +160,8 @@ class Optimizer(Settings):
     momentum: float = setting(
         auto(0.8),
         "momentum; for adamw, the decay rate of the first moment",
-        note="`auto` is 0.8; for `small` and larger, 0.95 with `muon` and 0.9 with `adamw`.",
+        note="`auto` is 0.8, or 0.5 with `muon_whitened` and planned codecs; for `small` and larger, 0.95 with `muon` "
+        "and 0.9 with `adamw`.",
         least=0,
         most=0.9999,
     )

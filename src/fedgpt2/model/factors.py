@@ -23,7 +23,7 @@ Factors = tuple[Float32[Tensor, "m i"], Float32[Tensor, "m o"]]
 
 _MATRICES = ("attn.c_attn", "attn.c_proj", "mlp.c_fc", "mlp.c_proj")
 _VALUES = 1024 * 768  # tokens of a forward and backward pass, times the width; more would raise the peak memory
-_ON_A_GPU = 4  # times as many, since the host takes as long to start a pass as the device for one window
+_ON_A_GPU = 3  # times as many, since starting a pass takes the host long; these fit into `working_bytes`
 
 
 def matrices_of(layer: int) -> tuple[str, ...]:
