@@ -42,7 +42,7 @@ from record import cpu_seconds
 from tuning_texts import MODEL, divide, shakespeare
 
 _ROUNDS = 272  # have nearly twice the tokens, since the batch begins at half its size
-_TUNING_ROUNDS = 24  # of 1,024 tokens
+_TUNING_ROUNDS = 22  # of 1,024 tokens or a little more
 
 
 def one(batch: str, inverse_rate: str, seed: str) -> Row:

@@ -109,7 +109,7 @@ def test_miners_that_were_slow_for_a_while_do_not_go_on_waiting():
 
 def test_fast_links_keep_the_codecs_and_the_batch_of_lan():
     rounds = Federation().run([FAST] * 4, 12)
-    assert {name for one in rounds for name in codecs(one)} == {"int4"}
+    assert {name for one in rounds[1:] for name in codecs(one)} == {"int4"}
     assert not any(one.chosen.ahead for one in rounds)
     assert sum(rounds[-1].tokens.values()) < 600_000
 
@@ -181,6 +181,11 @@ def test_nothing_is_computed_ahead_if_that_would_gain_no_time():
     rounds = federation.run([HOME] * 4, 6)
     assert ratio(rounds[-1].chosen.update) > 0
     assert not any(one.chosen.ahead for one in rounds)
+
+
+def test_the_first_round_is_short_on_a_slow_link():
+    (first,) = Federation().run([Machine(up=2)] * 4, 1)
+    assert first.seconds < 25
 
 
 def test_a_small_model_computes_nothing_ahead():

@@ -30,6 +30,7 @@ _FILLED = 0.78  # part of that share which the gap may take; the rest is for slo
 _TOLERABLE = "sparse256"  # for the usual link; sparser answers cost more than a larger batch, or than waiting
 _FAST = 8 / 400e6  # seconds per byte; a link of 400 Mbit/s keeps the finest codec
 _BRIEF = 0.1  # seconds; so does a transfer that takes no longer
+_FIRST_BYTES = 4e6  # enough to measure a link, and no long wait on a slow one
 _BAND = 1.2  # a choice is kept until it exceeds its limit by this factor
 _LEAST_ROUND = 1.0  # seconds that any miner may take
 _MEASURED = 2  # transfers after which a link may count as too slow
@@ -97,9 +98,10 @@ def plan_transfers(
     """Choose for the miners with these `offers`; `seconds`: those of computing the scheduled and the largest batch."""
     times = _times(workload, offers)
     if seconds is None or not times or not config.codec.planned:
-        first = {hotkey: next(iter(offer.answers)) for hotkey, offer in offers.items()}
-        finest = next(iter(next(iter(offers.values())).updates))
-        return Transfers(finest, first, ahead=config.round.ahead)
+        names = next(iter(offers.values())).updates
+        update = _first({name: _usual([offer.updates[name] for offer in offers.values()]) for name in names})
+        first = {hotkey: _first(offer.answers) for hotkey, offer in offers.items()}
+        return Transfers(update, first, ahead=config.round.ahead)
     usual = _usual_times([each for hotkey, each in times.items() if workload.speed(hotkey).link.downs])
     shared = _shared(config, workload, offers, usual, seconds)
     gradients, expected = {}, {}
@@ -111,6 +113,11 @@ def plan_transfers(
         config, workload, offers, times, shared.update, max(shared.period, _LEAST_ROUND) - shared.pause
     )
     return Transfers(shared.update, gradients, shared.length, shared.ahead, usual.down, usual.up, expected, too_slow)
+
+
+def _first(sizes: Mapping[str, float]) -> str:
+    """Return the codec for a link that is not yet measured: the finest with few enough bytes, or else the smallest."""
+    return min(sizes, key=lambda name: max(sizes[name], _FIRST_BYTES))
 
 
 def _shared(
