@@ -47,6 +47,9 @@ def prepared(size: int, allowed: int, seed: int = 0) -> tuple[Tensor, Tensor, Te
     return torch.from_numpy(made[0]), torch.from_numpy(made[1]), torch.from_numpy(made[2])
 
 
+zeros_of = lru_cache(2)(deadzone._zeros)  # of the prepared positions
+
+
 def fit(values: Tensor, ends: Tensor, units: Tensor, allowed: int) -> tuple[Entries, bytearray]:
     """Do the work of `deadzone._fit` whose first try fits."""
     positions, levels, random = prepared(len(values), allowed)
@@ -56,8 +59,8 @@ def fit(values: Tensor, ends: Tensor, units: Tensor, allowed: int) -> tuple[Entr
     for part in values.tensor_split(ends[:-1].tolist()):
         (part.abs() > 1.0).sum().item()  # in place of `nonzero`
     entries = entries_on(values.device, len(positions))
-    entries[0].int().cpu()
-    gaps, code = deadzone._code(positions, levels)
+    deadzone._zeros(entries[0])
+    gaps, code = deadzone._deflated(zeros_of(positions), levels)
     segments = ends.numpy().astype("<u4").tobytes() + torch.rand(len(ends)).numpy().tobytes()
     return entries, bytearray(deadzone._COUNTS.pack(len(ends), gaps) + segments + code)
 

@@ -27,7 +27,7 @@ from dataclasses import dataclass
 
 import numpy as np
 import torch
-from jaxtyping import Float32, Int64, UInt8
+from jaxtyping import Float32, Int32, Int64, UInt8
 from torch import Tensor
 
 from fedgpt2.codec.base import DeviceCodec, Entries, Payload, Role, Scratch, decoded_bytes
@@ -205,13 +205,23 @@ def _values(
 
 def _code(positions: Int64[Tensor, " k"], levels: UInt8[Tensor, " k"]) -> tuple[int, bytes]:
     """Return the number of bytes of the gaps, and the code."""
-    zeros = (torch.diff(positions, prepend=positions.new_full((1,), -1)) - 1).int().cpu().numpy()
-    skips = zeros // _SKIP
-    gaps = np.full(len(zeros) + int(skips.sum()), _SKIP, np.uint8)
-    gaps[np.cumsum(skips + 1) - 1] = zeros - _SKIP * skips
+    return _deflated(_zeros(positions), levels.cpu())
+
+
+def _zeros(positions: Int64[Tensor, " k"]) -> Int32[Tensor, " k"]:
+    """Return the number of zeros before each value, on the CPU."""
+    return torch.diff(positions.int(), prepend=positions.new_full((1,), -1).int()).sub_(1).cpu()
+
+
+def _deflated(zeros: Int32[Tensor, " k"], levels: UInt8[Tensor, " k"]) -> tuple[int, bytes]:
+    """Do the host's part of `_code`, during which a miner's GPU is idle."""
+    counts = zeros.numpy()
+    gaps, far = counts.astype(np.uint8), np.flatnonzero(counts >= _SKIP)
+    skips, gaps[far] = np.divmod(counts[far], _SKIP)
+    gaps = np.insert(gaps, far.repeat(skips), _SKIP)
     coder = zlib.compressobj(wbits=-zlib.MAX_WBITS, strategy=zlib.Z_HUFFMAN_ONLY)
     first = coder.compress(gaps.data) + coder.flush(zlib.Z_BLOCK)  # the levels get a code of their own
-    return len(gaps), first + coder.compress(levels.cpu().numpy().data) + coder.flush()
+    return len(gaps), first + coder.compress(levels.numpy().data) + coder.flush()
 
 
 def _written(
