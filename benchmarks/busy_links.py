@@ -31,7 +31,7 @@ from namespaces import PORT, namespace
 from slow_clock import slow_down
 
 SHARE = 0.9
-_AT_FULL_SPEED, _SETTLING = 5, 10  # rounds before the clock slows down, and before the measurement, while orders grow
+_AT_FULL_SPEED, _SETTLING = 5, 16  # rounds before the clock slows down, and until the planner has adapted to that
 _LONGEST_ROUND = 600.0  # real seconds; then the benchmark gives up
 _PAUSE = ("snapshot", "admit", "aggregate", "gate", "step", "rank_wait", "checkpoint_wait")
 
@@ -46,7 +46,7 @@ def main() -> int:
     parser.add_argument("--delay", type=float, default=40.0, help="round-trip time in ms")
     parser.add_argument("--speed", type=float, default=110_000.0, help="tokens a second of each miner")
     parser.add_argument("--model", default="small")
-    parser.add_argument("--rounds", type=int, default=12, help=f"that are measured, after the first {_SETTLING}")
+    parser.add_argument("--rounds", type=int, default=10, help=f"that are measured, after the first {_SETTLING}")
     parser.add_argument("--slower", type=float, default=6.0, help="real seconds for a second of the programs")
     parser.add_argument("--files", type=int, default=4, help="of text, with 6M tokens each")
     parser.add_argument("--json", action="store_true")

@@ -108,7 +108,10 @@ def train(trial: Trial) -> dict[str, float]:
     """Return the held-out loss, and how many times fewer bytes than fp32 a round had in each direction."""
     shape = SHAPES[trial.model]
     (training, held_out), weights = texts(shape), initialise(shape, 1)
-    optimizer, model = ServerOptimizer(Optimizer("muon_whitened", momentum=trial.momentum), weights), GPT2(shape, weights)
+    optimizer, model = (
+        ServerOptimizer(Optimizer("muon_whitened", momentum=trial.momentum), weights),
+        GPT2(shape, weights),
+    )
     held, before, part, answer, mean = (weights.clone() for _ in range(5))
     residuals, sizes = torch.zeros(trial.miners, len(weights.flat)), {"up": 0.0, "down": 0.0}
     order = np.resize(np.random.default_rng(1).permutation(len(training)), (trial.rounds, trial.miners, trial.windows))

@@ -183,6 +183,15 @@ def test_nothing_is_computed_ahead_if_that_would_gain_no_time():
     assert not any(one.chosen.ahead for one in rounds)
 
 
+@pytest.mark.parametrize("encoding", [0.03, 0.25, 0.45])
+def test_miners_with_slow_hosts_and_a_slow_start_wait_for_nothing_else(encoding):
+    federation = Federation(noise=0.05)
+    federation.run([Machine(speed=40_000, encoding=6)] * 4, 5)
+    rounds = federation.run([Machine(encoding=encoding)] * 4, 26)[12:]
+    least = min(sum(one.tokens[i] for one in rounds) for i in range(4))
+    assert (sum(one.seconds for one in rounds) - least / HOME.speed) / len(rounds) < encoding + 0.05
+
+
 def test_the_first_round_is_short_on_a_slow_link():
     (first,) = Federation().run([Machine(up=2)] * 4, 1)
     assert first.seconds < 25

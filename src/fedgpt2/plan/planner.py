@@ -115,7 +115,7 @@ def plan_round(
     chosen = plan_transfers(config, workload, offers, _batch_seconds(config, workload, miners, seq_len))
     by_key = {key: _linked(each, key, chosen, workload, seq_len) for key, each in by_key.items()}
     taking_part = {key: each for key, each in by_key.items() if key not in chosen.too_slow} or by_key
-    batch = int(chosen.seconds * _rate(config, [*taking_part.values()]) + _ROUNDING)
+    batch = int(chosen.seconds * workload.haste * _rate(config, [*taking_part.values()]) + _ROUNDING)
     plan = _planned(config, workload, hotkeys, taking_part, seq_len, room, timed=timed, batch=batch)
     ahead = {
         key: _ahead(config, each, plan.windows[key], chosen.ahead, workload.pause) for key, each in taking_part.items()

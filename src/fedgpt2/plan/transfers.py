@@ -150,10 +150,9 @@ def _shared(
     update = _choose(pairs, allowed, (_BAND - 1) * allowed, workload.updates)
 
     gap = fixed + update.seconds
-    # late gradients are worth it only if they shorten the round noticeably
-    gains = min(gap, ahead * length) * (_BAND if workload.ahead else 1.0) > (1 - COMPUTING) * max(length, gap)
+    waits = gap * (_BAND if workload.ahead else 1.0) > (1 - COMPUTING) * length
     period = max(min(length, gap / (1 - COMPUTING)), _BAND * gap)
-    ahead = ahead if gains else config.round.ahead
+    ahead = ahead if waits else config.round.ahead
     return _Shared(update.name, length, period, workload.pause, fixed, allowed, ahead)
 
 

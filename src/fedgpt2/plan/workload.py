@@ -7,7 +7,9 @@ did not answer in time, its time is taken as three times the time that the valid
 waited for its turn does not count.
 
 A miner that may compute ahead either did all of that, or computed without a break since its last answer. The true time
-per token is the lower of the two that follow from these.
+per token is the lower of the two that follow from these. The first depends on the time that the miner needs besides
+computing, which is not known. Orders are sized with a short one, so that no miner is late; the batch is chosen
+with a long one, so that miners that wait are not taken to be busy (`Workload.haste`).
 """
 
 from collections.abc import Iterable, Sequence
@@ -26,6 +28,7 @@ _SLOWER = 3.0  # the time of a miner that did not answer in time is multiplied b
 _GROWTH = 2  # an order has at most this many times the tokens of the miner's last one
 _SHRINK = 4  # if no miner answered in time, their orders are divided by this
 _ENCODING, _ENCODING_SHARE = 0.15, 0.05  # seconds, or share of a round, that a miner may need besides computing
+_LONGEST_ENCODING = 0.2  # share of a round that a miner with a slow host may need
 _CHOICES = 8  # number of rounds whose codecs are kept
 _LEFT_OUT = 32  # rounds after which a miner whose link was too slow is measured anew
 _UNFINISHED = frozenset({Reason.LATE, Reason.CANCELLED})  # failures of miners that were not finished in time
@@ -58,6 +61,7 @@ class Speed:
     most: int | None = None  # tokens that its next order may have; None before its first
     link: Link = field(default_factory=Link)
     codecs: tuple[str, ...] = ()  # that the planner chose for its answers
+    hastes: tuple[float, ...] = ()  # how many times as fast as its pace says it may have been
 
     @property
     def pace(self) -> float | None:
@@ -76,15 +80,19 @@ class Speed:
             return now
         computing = max(0.0, (miner.committed or miner.seconds) - miner.sent)
         pace, transfer = computing / miner.tokens, max(0.0, miner.seconds - miner.waited - computing)
+        haste = 1.0
         if lead is not None and miner.admitted:
             since = lead.seconds + miner.sent + computing
             # little is left to compute, so the time for encoding would make a miner that waits look busy
             rest = max(computing / 2, computing - max(_ENCODING, _ENCODING_SHARE * since))
-            pace = min(since / miner.tokens, rest / max(1, miner.tokens - lead.tokens))
+            least, fresh = max(computing / 4, computing - _LONGEST_ENCODING * since), max(1, miner.tokens - lead.tokens)
+            pace = min(since / miner.tokens, rest / fresh)
+            haste = max(1.0, pace * fresh / least) if least else 1.0
         if miner.admitted:
             # small orders seem slow, because each has some fixed costs
             grown = self.most is not None and 4 * miner.tokens > 3 * self.most
             earlier = tuple(min(each, pace) for each in self.paces) if grown else self.paces
+            now = replace(now, hastes=_kept(self.hastes, haste))
             return replace(now, paces=_kept(earlier, pace), transfers=_kept(self.transfers, transfer))
         if miner.reason in _UNFINISHED:
             return replace(now, paces=(max(_SLOWER * pace, self.pace or 0.0),) * _REMEMBERED)
@@ -142,6 +150,11 @@ class Workload:
     def speed(self, hotkey: Hotkey) -> Speed:
         """Return what is known of a miner."""
         return self.speeds.get(hotkey, Speed())
+
+    @property
+    def haste(self) -> float:
+        """How many times as fast as their paces say most miners of the last round may be; at least 1."""
+        return median_low([median_low(self.speed(hotkey).hastes or [1.0]) for hotkey in self.asked] or [1.0])
 
     @property
     def pause(self) -> float:
