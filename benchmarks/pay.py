@@ -18,7 +18,8 @@ missing ones are run, two at a time with a thread each. The exit code is 1 if a 
 
 `gradients` are the defaults of `fedgpt2 simulate`. `local` is the profile `wan` (six local steps, top-k both ways) with
 12 windows an order instead of 48. `planned` has 3 windows an order and the emulated link of `home_links.py`, for which
-the planner chooses sparse codecs both ways, and computing ahead; it has one seed.
+the planner chooses `signs256` and `sparse256`; it has one seed. Its orders are too brief for computing ahead, so
+`planned ahead` is its cell `equal` with three of four windows a round late.
 """
 
 import argparse
@@ -133,6 +134,8 @@ def cells() -> Iterator[Cell]:
             crowd, names = usual | {"miners": 12, "byzantine": 3, "rounds": _ATTACK_ROUNDS[mode]}, attack.split()
             mixed = names if len(names) > 1 else ()
             yield Cell(f"{mode} attack {attack}", crowd if mixed else crowd | {"attack": attack}, attacks=mixed)
+    ahead = {"miners": 8, "rounds": 40, "data.windows": 4, "round.ahead": 0.9}
+    yield Cell("planned ahead", _MODES["planned"] | ahead)
     half = {"byzantine": 1, "attack": "half_windows"}
     large = {"data.windows": 2048, "data.max_slots": 2, "data.max_pages": 128, "data.span": 1}
     yield Cell("demo", {"miners": 5, "byzantine": 1, "attack": "sign_flip_1", "data.windows": 7, "rounds": 25})
