@@ -8,7 +8,7 @@ It prints one JSON object for each exchange: the tokens and the bytes of all pro
     torchft   torchft's DiLoCo over gloo, with the outer optimizer of Douillard et al., https://arxiv.org/abs/2311.08105
 
 All send fp32, and take their steps with the optimizer, batch and rate that are best for one machine. The last two share
-a million tokens, and exchange their weights three times, which takes them about as long as our whole run.
+688,128 tokens, and exchange their weights three times, which takes them about as long as our whole run.
 """
 
 import json
@@ -33,7 +33,7 @@ from fedgpt2.optim.flat import FlatOptimizer
 
 PEERS, EXCHANGES = 8, 3
 _BATCH, _RATE, _SEED = 2048, 1 / 64, 1
-_LOCAL_STEPS = 21  # between two exchanges
+_LOCAL_STEPS = 14  # between two exchanges
 _HOST, _PORT = "127.0.0.1", 29500
 _PATIENCE = timedelta(hours=1)  # the processes share the cores
 

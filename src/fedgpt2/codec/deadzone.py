@@ -159,11 +159,14 @@ def _sample(
 
 def _finest(sample: Float32[Tensor, " n"], allowed: float) -> float:
     """Return log2 of the least step with which the code of `sample` has at most `allowed` bytes."""
-    (low, high), ends = _OCTAVES, torch.tensor([len(sample)])
+    (low, high), places = _OCTAVES, torch.arange(len(sample))
     for _ in range(_BISECTIONS):
         middle = (low + high) / 2
-        _, code = _code(*_rounded(sample, ends, torch.tensor([2.0**middle])))
-        low, high = (middle, high) if len(code) > allowed else (low, middle)
+        sent, levels = _rounded(sample, torch.tensor([len(sample)]), torch.tensor([2.0**middle]))
+        if len(_code(places[sent], levels)[1]) > allowed:  # larger steps send no other values
+            low, sample, places = middle, sample[sent], places[sent]
+        else:
+            high = middle
     return high
 
 

@@ -88,11 +88,13 @@ class Exact:
         if tokens < 1:
             raise Refused(Reason.COMPUTE_FAILED, "no windows to compute on")
         grads = out if out.device == model.device else model.weights.empty_like()
-        model.bind(model.weights, grads)
+        if grads.schema != model.weights.schema:
+            raise ValueError("the state is of another model")
+        model.bind_grads(grads)
         try:
             loss = self._retrying(model, to_tokens(windows, model.device), grads, partial(check_stop, stop))
         finally:
-            model.bind(model.weights)
+            model.bind_grads(None)
         if grads is not out:
             out.copy_(grads)
         return Result(loss, tokens)

@@ -13,7 +13,7 @@ import torch
 from fedgpt2.codec import Codec, Scratch, needs_feedback
 from fedgpt2.errors import Reason, Refused
 from fedgpt2.gradient.local import train
-from fedgpt2.gradient.strategy import Result, Strategy
+from fedgpt2.gradient.strategy import Exact, Result, Strategy
 from fedgpt2.link.blobs import Blob
 from fedgpt2.miner.corpus import Windows
 from fedgpt2.miner.local_state import LocalState
@@ -143,7 +143,9 @@ class Trainer:
         """Return a model with these weights. It is kept, so that all orders use the same memory for logits."""
         if self._model is None or self._model.shape != shape:
             self._model = GPT2(shape, weights)
-        return self._model.bind(weights)
+        # binding takes milliseconds, in which a GPU is idle; a plugin may have changed the parameters
+        bound = self._model.weights is weights and isinstance(self.strategy, Exact)
+        return self._model if bound else self._model.bind(weights)
 
     def _compute(
         self, order: Order, model: GPT2, windows: Windows, gradient: FlatState, stop: threading.Event

@@ -186,6 +186,12 @@ class GPT2(nn.Module):
         self.weights = weights
         return self
 
+    def bind_grads(self, grads: FlatState | None) -> None:
+        """Like `bind` with the present weights, but ten times as fast; `grads` must be like `weights`."""
+        for name, parameter in self.named_parameters():
+            parameter.requires_grad = grads is not None
+            parameter.grad = None if grads is None else grads.views[name]
+
     def forward(
         self, tokens: Int[Tensor, "b t"], check: Check | None = None, kernels: Kernels | None = None
     ) -> Float[Tensor, "b t c"]:
