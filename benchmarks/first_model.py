@@ -25,7 +25,7 @@ from typing import Any
 import transformers
 
 from fedgpt2.bench.report import commit, hardware
-from record import write, cpu_seconds
+from record import cpu_seconds, write
 from tuning_texts import MODEL, shakespeare
 
 FALL, SECONDS = 0.5, 600.0

@@ -65,7 +65,7 @@ def ours(miners: str, seed: str, ratio: str = "") -> Row:
 
 def tuned(miners: str, file: str) -> Row:
     """Simulate a run from distilgpt2, and let transformers score its export."""
-    import tuning  # noqa: PLC0415  (transformers takes seconds to import)
+    import tuning
 
     text = divide(shakespeare(Path(file)))
     with tempfile.TemporaryDirectory() as folder:

@@ -91,7 +91,7 @@ def ddp(rank: int) -> None:
 
 def flower(rank: int) -> None:
     """Be a client of Flower, or with the last `rank` its server."""
-    import flwr  # noqa: PLC0415  (only one library need be installed)
+    import flwr
 
     peer, address = Peer(rank, _BATCH, EXCHANGES * _LOCAL_STEPS), f"{_HOST}:{_PORT}"
     gradients, flat = peer.gradients(), peer.weights.flat.numpy()
@@ -123,9 +123,9 @@ def flower(rank: int) -> None:
 
 def torchft(rank: int) -> None:
     """Be one replica of torchft; the first one also runs the lighthouse, which forms the quorum."""
-    from torchft import Manager, ProcessGroupGloo  # noqa: PLC0415
-    from torchft.coordination import LighthouseServer  # noqa: PLC0415
-    from torchft.local_sgd import DiLoCo  # noqa: PLC0415
+    from torchft import Manager, ProcessGroupGloo
+    from torchft.coordination import LighthouseServer
+    from torchft.local_sgd import DiLoCo
 
     lighthouse = LighthouseServer(f"{_HOST}:{_PORT}", PEERS) if rank == 0 else None
     store = torch.distributed.TCPStore(_HOST, 0, is_master=True, wait_for_workers=False)

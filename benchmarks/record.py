@@ -8,8 +8,8 @@ writes benchmarks/results/NAME-DATE.json. `python` and `fedgpt2` in COMMAND mean
 import argparse
 import json
 import os
-import shlex
 import resource
+import shlex
 import subprocess
 import sys
 import time

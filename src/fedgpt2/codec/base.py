@@ -157,8 +157,8 @@ class SparseCodec(Protocol):
 
 
 @runtime_checkable
-class WeightedCodec(Protocol):
-    """The further methods of a `Codec` for updates that sends the values which matter most to the loss.
+class WeightedCodec(Codec, Protocol):
+    """A `Codec` for updates that sends the values which matter most to the loss.
 
     Its choice depends on more than the values, so a follower checks a body with `nearest`, not by encoding its own.
     """
