@@ -19,7 +19,7 @@ NANO_BYTES = decoded_bytes(PRESETS["nano"].schema())
 
 Row = dict[str, Any]
 Rows = Mapping[str, Row]
-Curve = list[tuple[float, float]]  # seconds, loss
+Curve = list[tuple[float, float]]  # seconds or tokens, and the loss
 
 
 @dataclass(frozen=True)
@@ -72,15 +72,15 @@ def holds(rows: Rows) -> bool:
 def table(rows: Rows) -> str:
     """Return the lines of a Markdown table for the cells `ours`."""
     best, lines = best_machine(rows)["curve"], []
-    tokens, losses = zip(*((point["tokens"], point["loss"]) for point in reversed(best)), strict=True)
     for name in sorted((name for name in rows if name.startswith("ours")), key=lambda it: [*map(int, it.split()[1:])]):
         (_, miners, seed, *ratio), row, end = name.split(), rows[name], rows[name]["curve"][-1]
         chosen = f"`signs{ratio[0]}`, `sparse{ratio[0]}`" if ratio else f"planned: `{'`, `'.join(row['codecs'])}`"
         chosen = "fp32" if ratio == ["1"] else chosen
         fewer = ", ".join(f"{each:.0f}" for each in fewer_bytes(end, best[-1]["steps"] * NANO_BYTES))
-        times = end["tokens"] / np.interp(end["loss"], losses, tokens)
+        both = max(end["loss"], best[-1]["loss"])
+        own, alone = (_when([(each["tokens"], each["loss"]) for each in it], both) for it in (row["curve"], best))
         lines.append(
-            f"| {miners} | {seed} | {chosen} | {fewer} | {end['loss']:.3f} | {times:.1f} | {end['seconds']:.0f} |"
+            f"| {miners} | {seed} | {chosen} | {fewer} | {end['loss']:.3f} | {own / alone:.1f} | {end['seconds']:,.0f} |"
         )
     return "\n".join(lines)
 
@@ -103,9 +103,14 @@ def curves(rows: Rows) -> dict[str, Curve]:
 
 def described(curve: Curve, loss: float) -> str:
     """Return two cells of a table: when a `curve` reaches `loss`, and where it ends."""
-    seconds, losses = zip(*reversed(curve), strict=True)
-    reached = f"{np.interp(loss, np.maximum.accumulate(losses), seconds):,.0f}" if losses[0] <= loss else "not reached"
-    return f"{reached} | {losses[0]:.2f} after {seconds[0]:,.0f} s"
+    seconds, last = curve[-1]
+    return f"{f'{_when(curve, loss):,.0f}' if last <= loss else 'not reached'} | {last:.2f} after {seconds:,.0f} s"
+
+
+def _when(curve: Curve, loss: float) -> float:
+    """Return from where on a `curve` stays below `loss`."""
+    places, losses = zip(*reversed(curve), strict=True)
+    return float(np.interp(loss, np.maximum.accumulate(losses), places))
 
 
 def _seconds(point: Row, *, server: bool) -> float:
