@@ -72,7 +72,7 @@ def holds(rows: Rows) -> bool:
 def table(rows: Rows) -> str:
     """Return the lines of a Markdown table for the cells `ours`."""
     best, lines = best_machine(rows)["curve"], []
-    for name in sorted((name for name in rows if name.startswith("ours")), key=lambda it: [*map(int, it.split()[1:])]):
+    for name in sorted((name for name in rows if name.startswith("ours")), key=_place):
         (_, miners, seed, *ratio), row, end = name.split(), rows[name], rows[name]["curve"][-1]
         chosen = f"`signs{ratio[0]}`, `sparse{ratio[0]}`" if ratio else f"planned: `{'`, `'.join(row['codecs'])}`"
         chosen = "fp32" if ratio == ["1"] else chosen
@@ -83,6 +83,12 @@ def table(rows: Rows) -> str:
             f"| {miners} | {seed} | {chosen} | {fewer} | {end['loss']:.3f} | {own / alone:.1f} | {end['seconds']:,.0f} |"
         )
     return "\n".join(lines)
+
+
+def _place(cell: str) -> tuple[int, ...]:
+    """Order the cells by miners and seed, then from the planner's codecs to the finest."""
+    miners, seed, *ratio = map(int, cell.split()[1:])
+    return miners, seed, *(-each for each in ratio)
 
 
 def curves(rows: Rows) -> dict[str, Curve]:
