@@ -79,9 +79,8 @@ def table(rows: Rows) -> str:
         fewer = ", ".join(f"{each:.0f}" for each in fewer_bytes(end, best[-1]["steps"] * NANO_BYTES))
         both = max(end["loss"], best[-1]["loss"])
         own, alone = (_when([(each["tokens"], each["loss"]) for each in it], both) for it in (row["curve"], best))
-        lines.append(
-            f"| {miners} | {seed} | {chosen} | {fewer} | {end['loss']:.3f} | {own / alone:.1f} | {end['seconds']:,.0f} |"
-        )
+        reached = f"{end['loss']:.3f} | {own / alone:.1f} | {end['seconds']:,.0f}"
+        lines.append(f"| {miners} | {seed} | {chosen} | {fewer} | {reached} |")
     return "\n".join(lines)
 
 
