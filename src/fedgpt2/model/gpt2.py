@@ -187,7 +187,7 @@ class GPT2(nn.Module):
         return self
 
     def bind_grads(self, grads: FlatState | None) -> None:
-        """Like `bind` with the present weights, but ten times as fast; `grads` must be like `weights`."""
+        """Like `bind` with the present weights, but without making new parameters; `grads` must be like `weights`."""
         for name, parameter in self.named_parameters():
             parameter.requires_grad = grads is not None
             parameter.grad = None if grads is None else grads.views[name]

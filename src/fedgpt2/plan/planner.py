@@ -115,10 +115,10 @@ def plan_round(
     seconds = _batch_seconds(config, workload, miners, seq_len)
     chosen = plan_transfers(config, workload, offers, seconds)
     # a batch that grows to hide the transfers leaves room for the miners' encoding, which their paces include
-    haste = max(workload.haste, 1 / COMPUTING if seconds and chosen.seconds > seconds[0] else 1.0)
+    speedup = max(workload.speedup, 1 / COMPUTING if seconds and chosen.seconds > seconds[0] else 1.0)
     by_key = {key: _linked(each, key, chosen, workload, seq_len) for key, each in by_key.items()}
     taking_part = {key: each for key, each in by_key.items() if key not in chosen.too_slow} or by_key
-    batch = int(chosen.seconds * haste * _rate(config, [*taking_part.values()]) + _ROUNDING)
+    batch = int(chosen.seconds * speedup * _rate(config, [*taking_part.values()]) + _ROUNDING)
     plan = _planned(config, workload, hotkeys, taking_part, seq_len, room, timed=timed, batch=batch)
     ahead = {
         key: _ahead(config, each, plan.windows[key], chosen.ahead, workload.pause) for key, each in taking_part.items()

@@ -9,7 +9,7 @@ waited for its turn does not count.
 A miner that may compute ahead either did all of that, or computed without a break since its last answer. The true time
 per token is the lower of the two that follow from these. The first depends on the time that the miner needs besides
 computing, which is not known. Orders are sized with a short one, so that no miner is late; the batch is chosen
-with a long one, so that miners that wait are not taken to be busy (`Workload.haste`).
+with a long one, so that miners that wait are not taken to be busy (`Workload.speedup`).
 """
 
 from collections.abc import Iterable, Sequence
@@ -61,7 +61,7 @@ class Speed:
     most: int | None = None  # tokens that its next order may have; None before its first
     link: Link = field(default_factory=Link)
     codecs: tuple[str, ...] = ()  # that the planner chose for its answers
-    hastes: tuple[float, ...] = ()  # how many times as fast as its pace says it may have been
+    speedups: tuple[float, ...] = ()  # how many times as fast as its pace says it may have been
 
     @property
     def pace(self) -> float | None:
@@ -80,19 +80,19 @@ class Speed:
             return now
         computing = max(0.0, (miner.committed or miner.seconds) - miner.sent)
         pace, transfer = computing / miner.tokens, max(0.0, miner.seconds - miner.waited - computing)
-        haste = 1.0
+        speedup = 1.0
         if lead is not None and miner.admitted:
             since = lead.seconds + miner.sent + computing
             # little is left to compute, so the time for encoding would make a miner that waits look busy
             rest = max(computing / 2, computing - max(_ENCODING, _ENCODING_SHARE * since))
             least, fresh = max(computing / 4, computing - _LONGEST_ENCODING * since), max(1, miner.tokens - lead.tokens)
             pace = min(since / miner.tokens, rest / fresh)
-            haste = max(1.0, pace * fresh / least) if least else 1.0
+            speedup = max(1.0, pace * fresh / least) if least else 1.0
         if miner.admitted:
             # small orders seem slow, because each has some fixed costs
             grown = self.most is not None and 4 * miner.tokens > 3 * self.most
             earlier = tuple(min(each, pace) for each in self.paces) if grown else self.paces
-            now = replace(now, hastes=_kept(self.hastes, haste))
+            now = replace(now, speedups=_kept(self.speedups, speedup))
             return replace(now, paces=_kept(earlier, pace), transfers=_kept(self.transfers, transfer))
         if miner.reason in _UNFINISHED:
             return replace(now, paces=(max(_SLOWER * pace, self.pace or 0.0),) * _REMEMBERED)
@@ -152,9 +152,9 @@ class Workload:
         return self.speeds.get(hotkey, Speed())
 
     @property
-    def haste(self) -> float:
+    def speedup(self) -> float:
         """How many times as fast as their paces say most miners of the last round may be; at least 1."""
-        return median_low([median_low(self.speed(hotkey).hastes or [1.0]) for hotkey in self.asked] or [1.0])
+        return median_low([median_low(self.speed(hotkey).speedups or [1.0]) for hotkey in self.asked] or [1.0])
 
     @property
     def pause(self) -> float:
