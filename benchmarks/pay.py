@@ -12,14 +12,14 @@ missing ones are run, two at a time with a thread each. The exit code is 1 if a 
     late        1 of 2 miners halves its work after 20 rounds, and must be paid for half 20 rounds later
     demo        the orders of `fedgpt2 demo`; audits may take 15 % of the processor time that its 4 honest miners take
     cost        2 miners with orders of 65,536 tokens; audits may take 5 % of the processor time that they take
-    large       2 miners with orders of 262,144 tokens, of which one does half of its work, after 50 small steps;
-                with gradients, or under local steps
+    large       2 miners with orders of 262,144 tokens, of which one does half of its work, after 50 small steps
     published   3 miners train distilgpt2 for ten rounds, of which one does half of its work
 
 `gradients` are the defaults of `fedgpt2 simulate`. `local` is the profile `wan` (six local steps, top-k both ways) with
 12 windows an order instead of 48. `planned` has 3 windows an order and the emulated link of `home_links.py`, for which
 the planner chooses `signs256` and `sparse256`; it has one seed. Its orders are too brief for computing ahead, so
-`planned ahead` is its cell `equal` with three of four windows a round late.
+`planned ahead` is its cell `equal` with three of four windows a round late. With the larger orders of `planned cost`
+and `planned large`, the planner chooses finer codecs.
 """
 
 import argparse
@@ -57,7 +57,7 @@ from fedgpt2.simulate.attacks.shirking import HONEST_ROUNDS
 from fedgpt2.simulate.honest_miners import Engine
 from fedgpt2.validator import round as round_steps
 from home_links import codecs
-from home_links_figures import NANO_LINK
+from home_links_figures import LINK, NANO_LINK
 
 TABLE = Path(__file__).parent / "results" / "pay.jsonl"
 Row = dict[str, Any]
@@ -101,7 +101,7 @@ _MODES: Mapping[str, Row] = {
 }
 _MOST_COST = {"demo": 0.15, "cost": 0.05, "large": 0.05}
 _USUAL: Row = {"run.threads": 1, "run.eval_every": 1000, "checkpoint.every": 1000, "observer": fedgpt2.Observer()}
-_ATTACK_ROUNDS = {"gradients": 62, "local": 46, "planned": 68}  # then the honest nine are 0.8 below the unigram model
+_ATTACK_ROUNDS = {"gradients": 62, "local": 46, "planned": 75}  # then the honest nine are 0.8 below the unigram model
 
 
 @dataclass(frozen=True)
@@ -140,13 +140,16 @@ def cells() -> Iterator[Cell]:
     large = {"data.windows": 2048, "data.max_slots": 2, "data.max_pages": 128, "data.span": 1}
     yield Cell("demo", {"miners": 5, "byzantine": 1, "attack": "sign_flip_1", "data.windows": 7, "rounds": 25})
     yield Cell("cost", {**large, "data.windows": 512, "miners": 2, "rounds": 2})
+    yield Cell("planned cost", {**large, **NANO_LINK.settings(), "data.windows": 512, "miners": 2, "rounds": 2})
     small = {"miners": 1, "rounds": 50, "data.windows": 12}
     yield Cell("large", {**half, **large, "miners": 2, "rounds": 3}, before=small)
     yield Cell("local large", {**half, **large, "codec.profile": "wan", "miners": 2, "rounds": 3}, before=small)
+    yield Cell("planned large", {**half, **large, **NANO_LINK.settings(), "miners": 2, "rounds": 3}, before=small)
     published: Row = {"model.init": "distilbert/distilgpt2", "data.seq_len": 128, "data.windows": 4}
     published |= {**half, "miners": 3, "rounds": 10, "run.eval_windows": 4}
     yield Cell("gradients published", published)
     yield Cell("local published", {**published, "codec.profile": "wan", "data.windows": 6})
+    yield Cell("planned published", published | LINK.settings())
 
 
 def run(cell: Cell) -> Row:
@@ -253,7 +256,7 @@ def figures(row: Row, rows: Mapping[str, Row]) -> Iterator[tuple[str, float, boo
     """Yield name and value of each figure of a cell, and whether it meets its bar. `rows`: all cells by name."""
     mode, _, kind = row["cell"].partition(" ")
     honest, hostile = ([each for each in row["miners"] if bool(each["attack"]) is side] for side in (False, True))
-    if most := _MOST_COST.get(mode):
+    if most := _MOST_COST.get(row["cell"].removeprefix("planned ")):
         yield "audits cost", row["audit_cost"], row["audit_cost"] <= most
     if not any(rates := [each["pay"] / each["tokens"] for each in honest]):
         yield "honest pay", 0.0, False
