@@ -1,6 +1,7 @@
 """The validator's arithmetic on an emulated GPU gives what it gives on the CPU."""
 
 import math
+from dataclasses import replace
 
 import numpy as np
 import pytest
@@ -22,7 +23,7 @@ from fedgpt2.ranking.verified.traces import EXACT, plan_audit
 from fedgpt2.storage.files import MemoryPool
 from fedgpt2.validator import requirements
 from fedgpt2.validator.device_memory import PINNED_BODIES, Contributions, working_bytes
-from fedgpt2.validator.matching import token_matches, whiten
+from fedgpt2.validator.matching import Claim, token_matches, whiten
 from fedgpt2.validator.scoring import inner
 from fedgpt2.validator.training import Training
 from tests.aggregation.test_sparse import TOKENS, WIDTH, assert_near, drawn
@@ -138,12 +139,10 @@ def test_the_estimate_covers_what_gpt2_small_takes_on_the_device(codecs):
     assert 0.85 < second_device.state.peak / requirements.device_bytes(config) <= 0.95  # leaves room for fragmentation
 
 
-@pytest.mark.long
-@isolated
-def test_the_estimate_covers_the_audits_of_gpt2_small():
-    """Two orders of 524,288 tokens, whose spans are whitened together."""
-    second_device.install(numbers=False)
+def audit_gpt2_small(times):
+    """Audit two orders of 524,288 tokens on a GPU with so many `times` the estimated memory; return the estimate."""
     config = ValidatorConfig(ranking=Ranking(rule="verified"))
+    second_device.install(numbers=False, memory=times * requirements.device_bytes(config))
     shape, schema = config.model.shape, config.model.shape.schema()
     start = FlatState(schema, torch.empty(sum(map(math.prod, schema.values())), device="cuda:0"))
     training, audit = Training(config, start.device, start), plan_audit(shape, EXACT, 512, 1024, doubt=True)
@@ -151,8 +150,22 @@ def test_the_estimate_covers_the_audits_of_gpt2_small():
     chosen[:, -((2 * audit.spans + audit.held_out) * audit.span // len(chosen)) :] = True
     factors = training.evaluation.factors(start, np.zeros((len(chosen), 1025), np.uint16), chosen, matrices_of(0))
     white = {name: whiten(each, EXACT.damping) for name, each in factors.items()}
-    token_matches(white, training.aggregate.views, torch.arange(int(chosen.sum()), device="cuda:0"), muted=True)
-    assert second_device.state.peak <= 0.95 * requirements.device_bytes(config)
+    claim = Claim(training.aggregate.views, torch.arange(int(chosen.sum()), device="cuda:0"))
+    token_matches(white, [replace(claim, muted=True), *[claim] * 8])
+    return requirements.device_bytes(config)
+
+
+@pytest.mark.long
+@isolated
+def test_the_estimate_covers_the_audits_of_gpt2_small():
+    estimate = audit_gpt2_small(1)
+    assert second_device.state.peak <= 0.95 * estimate
+
+
+@isolated
+def test_audits_use_spare_memory_and_leave_half_of_it():
+    estimate = audit_gpt2_small(3)
+    assert 1.25 * estimate < second_device.state.peak <= 2 * estimate
 
 
 @kinds
@@ -160,13 +173,14 @@ def test_the_estimate_covers_the_audits_of_gpt2_small():
 def test_the_matches_of_an_audit_are_those_of_the_cpu(kind):
     second_device.install(kind=kind)
     weights, windows = initialise(TINY.shape, 0), np.random.default_rng(0).integers(0, 50257, (4, 33), np.uint16)
-    chosen, sent = np.arange(128).reshape(4, 32) % 3 > 0, initialise(TINY.shape, 1).views
+    chosen, sent = np.arange(128).reshape(4, 32) % 3 > 0, [initialise(TINY.shape, seed).views for seed in (1, 2, 3)]
 
     def matches(device):
         state = FlatState(weights.schema, weights.flat.to(device))
         factors = token_factors(GPT2(TINY.shape, state).bind(state), windows, chosen, matrices_of(0))
         white = {name: whiten(each, EXACT.damping) for name, each in factors.items()}
-        return token_matches(white, sent, torch.arange(int(chosen.sum()), device=device), muted=True).cpu()
+        rows = torch.arange(int(chosen.sum()), device=device)
+        return torch.cat(token_matches(white, [Claim(each, rows[i:], i == 1) for i, each in enumerate(sent)])).cpu()
 
     torch.testing.assert_close(matches(kind), matches("cpu"), atol=1e-2, rtol=1e-3)
 

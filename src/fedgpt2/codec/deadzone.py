@@ -21,7 +21,6 @@ Letters: d is the number of parameters, k that of the values sent, s that of the
 
 import math
 import struct
-import zlib
 from collections.abc import Set
 from dataclasses import dataclass
 
@@ -29,6 +28,7 @@ import numpy as np
 import torch
 from jaxtyping import Float32, Int32, Int64, UInt8
 from torch import Tensor
+from zlib_ng import zlib_ng as zlib
 
 from fedgpt2.codec.base import DeviceCodec, Entries, Payload, Role, Scratch, decoded_bytes
 from fedgpt2.errors import ProtocolError, Reason

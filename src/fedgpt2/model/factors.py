@@ -23,7 +23,8 @@ Factors = tuple[Float32[Tensor, "m i"], Float32[Tensor, "m o"]]
 
 _MATRICES = ("attn.c_attn", "attn.c_proj", "mlp.c_fc", "mlp.c_proj")
 _VALUES = 1024 * 768  # tokens of a forward and backward pass, times the width; more would raise the peak memory
-_ON_A_GPU = 3  # times as many, since starting a pass takes the host long; these fit into `working_bytes`
+_ON_A_GPU = 3, 20  # least and most times as many, since starting a pass takes the host long; 3 fit into `working_bytes`
+_KEPT = 64  # bytes that a block keeps for the backward pass, for each of these values
 
 
 def matrices_of(layer: int) -> tuple[str, ...]:
@@ -32,15 +33,22 @@ def matrices_of(layer: int) -> tuple[str, ...]:
 
 
 def token_factors(
-    model: GPT2, windows: Shaped[np.ndarray, "n l"], chosen: Bool[np.ndarray, "n t"], names: Sequence[str]
+    model: GPT2,
+    windows: Shaped[np.ndarray, "n l"],
+    chosen: Bool[np.ndarray, "n t"],
+    names: Sequence[str],
+    spare: int = 0,
 ) -> dict[str, Factors]:
     """Return the factors of the matrices `names` at the `chosen` tokens, in the order of the text.
 
     The loss is that of the chosen tokens alone, so the output head is computed only for them. No gradient of a weight
     is computed, and the backward pass ends at the lowest of the matrices. `model` must be bound without gradients.
+    `spare`: bytes of a GPU that may be used for fewer, larger passes.
     """
     windows, chosen = windows[chosen.any(1)], chosen[chosen.any(1)]
-    size = max(1, _VALUES * (1 if model.device.type == "cpu" else _ON_A_GPU) // (chosen.shape[1] * model.shape.n_embd))
+    least, most = (1, 1) if model.device.type == "cpu" else _ON_A_GPU
+    values = min(max(least * _VALUES, spare // (_KEPT * model.shape.n_layer)), most * _VALUES)
+    size = max(1, values // (chosen.shape[1] * model.shape.n_embd))
     batches = [slice(first, first + size) for first in range(0, len(windows), size)]
     parts = [_factors(model, windows[batch], chosen[batch], names) for batch in batches]
     return {

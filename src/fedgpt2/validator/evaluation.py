@@ -24,6 +24,7 @@ from fedgpt2.model.sample import generate
 from fedgpt2.model.state import FlatState
 from fedgpt2.state.versions import WeightVersions
 from fedgpt2.types import AddedToken, ModelShape
+from fedgpt2.validator.device_memory import free_bytes
 
 __all__ = ["Evaluation"]
 
@@ -87,7 +88,8 @@ class Evaluation:
         self, weights: FlatState, windows: Tokens, chosen: NDArray[np.bool_], names: Sequence[str]
     ) -> dict[str, Factors]:
         """Compute the factors of the gradients of single tokens at `weights`, in fp32; see `token_factors`."""
-        return token_factors(self._model.bind(weights), windows, chosen, names)
+        spare = 0 if weights.device.type == "cpu" else free_bytes(weights.device) // 2  # a miner may share the GPU
+        return token_factors(self._model.bind(weights), windows, chosen, names, spare)
 
 
 def _diverged(what: str) -> SetupError:

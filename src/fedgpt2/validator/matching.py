@@ -12,20 +12,21 @@ each singular value by (1 + s² / (c m²))^-4, where s is its size before, m the
 Letters: m tokens, k spans of s tokens, i inputs and o outputs of a matrix.
 """
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 import torch
-from jaxtyping import Float32
+from jaxtyping import Float32, Int64
 from torch import Tensor
 
 from fedgpt2.model.factors import Factors
 from fedgpt2.optim.optimizers import orthogonalise
 
-__all__ = ["Whitened", "token_matches", "token_squares", "whiten"]
+__all__ = ["Claim", "Whitened", "token_matches", "token_squares", "whiten"]
 
 _TINY = 1e-30
 _MUTED_FROM, _MUTINGS = 0.5, 4  # c, and the power
+_DEVICE_VALUES = 8 * 768 * 3072  # of the matrices that a GPU orthogonalises at once, for fewer kernel launches
 
 
 @dataclass(frozen=True)
@@ -36,6 +37,15 @@ class Whitened:
     error: Float32[Tensor, "m o"]
     left: Float32[Tensor, "i i"]
     right: Float32[Tensor, "o o"]
+
+
+@dataclass(frozen=True)
+class Claim:
+    """A contribution's matrices by name, and the numbers of the tokens to match with it."""
+
+    sent: Mapping[str, Tensor]
+    rows: Int64[Tensor, " _"]
+    muted: bool = False
 
 
 def whiten(factors: Factors, damping: float) -> Whitened:
@@ -58,20 +68,31 @@ def token_squares(matrices: Mapping[str, Whitened]) -> Float32[Tensor, " m"]:
     return torch.stack([each.read.square().sum(1) * each.error.square().sum(1) for each in matrices.values()]).sum(0)
 
 
-def token_matches(
-    matrices: Mapping[str, Whitened], sent: Mapping[str, Tensor], rows: Tensor, *, muted: bool = False
-) -> Float32[Tensor, " r"]:
-    """Return the inner product of each of the tokens `rows` [r] with a contribution; `sent`: its matrices by name."""
+def token_matches(matrices: Mapping[str, Whitened], claims: Sequence[Claim]) -> list[Float32[Tensor, " _"]]:
+    """Return for each claim the inner product of each of its tokens with its contribution."""
+    device = claims[0].rows.device
+    largest = max(len(each.left) * len(each.right) for each in matrices.values())
+    size = 1 if device.type == "cpu" else max(1, _DEVICE_VALUES // largest)
+    found: list[Tensor] = []
+    for some in (claims[first : first + size] for first in range(0, len(claims), size)):
+        matches = [_matches(each, name, some) for name, each in matrices.items()]
+        found += [torch.stack(own).sum(0) for own in zip(*matches, strict=True)]
+    return found
+
+
+def _matches(factors: Whitened, name: str, claims: Sequence[Claim]) -> list[Float32[Tensor, " _"]]:
+    """Return the part of `token_matches` that is due to the matrix `name`."""
+    values = torch.stack([claim.sent[name].to(claim.rows.device) for claim in claims])
+    whites = factors.left @ (values / values.abs().amax((1, 2), keepdim=True).clamp(min=_TINY)) @ factors.right.T
+    units = orthogonalise(whites, "fp32") * max(whites.shape[1:]) ** 0.5  # entries of size 1
     matches = []
-    for name, each in matrices.items():
-        values = sent[name].to(rows.device)
-        white = each.left @ (values / values.abs().amax().clamp(min=_TINY)) @ each.right.T
-        unit = orthogonalise(white[None], "fp32")[0] * max(white.shape) ** 0.5  # entries of size 1
-        if muted:
+    for claim, white, whole in zip(claims, whites, units, strict=True):
+        unit = whole
+        if claim.muted:
             unit = _muted(white, unit) if len(unit) <= unit.shape[1] else _muted(white.T, unit.T).T
-        read, error = each.read.index_select(0, rows), each.error.index_select(0, rows)
+        read, error = factors.read.index_select(0, claim.rows), factors.error.index_select(0, claim.rows)
         matches.append(((read @ unit) * error if len(unit) >= unit.shape[1] else (error @ unit.T) * read).sum(1))
-    return torch.stack(matches).sum(0)
+    return matches
 
 
 def _muted(white: Float32[Tensor, "i o"], unit: Float32[Tensor, "i o"]) -> Float32[Tensor, "i o"]:
