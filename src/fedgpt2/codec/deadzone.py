@@ -266,7 +266,7 @@ def _inflated(code: memoryview) -> UInt8[np.ndarray, " n"]:
     decoder = zlib.decompressobj(-zlib.MAX_WBITS)
     try:
         symbols = decoder.decompress(code, _MOST_SYMBOLS * max(1, len(code)))
-    except zlib.error as error:
+    except zlib.error as error:  # type: ignore[misc]  # its stub says that it is an instance
         raise ProtocolError(f"the code is not DEFLATE: {error}") from error
     if not decoder.eof or decoder.unused_data:
         raise ProtocolError(f"the code is not one DEFLATE stream of at most {_MOST_SYMBOLS} symbols a byte")
