@@ -11,8 +11,10 @@ import json
 import math
 import threading
 import time
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, fields, replace
 from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
 
 import numpy as np
@@ -74,6 +76,12 @@ TRIALS = (
     _PLANNED,
     replace(_PLANNED, up="sparse128", down="signs128"),
     replace(_PLANNED, ahead=7),
+    replace(_PLANNED, miners=4, windows=16),
+    replace(_PLANNED, miners=16, windows=4),
+    replace(_PLANNED, up="sparse128", down="signs128", windows=16, rounds=50),
+    replace(_PLANNED, up="masked256", down="fp32"),
+    replace(_PLANNED, up="rank1", down="fp32"),
+    replace(_PLANNED, down="fp32"),
     _NANO,
     replace(_NANO, up="sparse64", down="sparse64"),
 )
@@ -104,6 +112,34 @@ def sent(name: str, values: FlatState, residual: Tensor | None = None, momentum:
     return body.data.nbytes
 
 
+def masked(values: FlatState, residual: Tensor, mask: Tensor) -> int:
+    """Like `sent`, for the values at the positions `mask`, which all know; they stay exact, but count as 4 bits."""
+    values.flat.copy_(residual.add_(values.flat).where(mask, 0.0))
+    residual.sub_(values.flat)
+    return int(mask.sum()) // 2
+
+
+def largest(values: FlatState, share: float) -> Tensor:
+    """Return the mask of the `share` of the values that are largest in root mean squares of their tensor."""
+    sizes = torch.cat([(each.abs() / each.square().mean().sqrt()).view(-1) for each in values.views.values()])
+    return torch.zeros(len(sizes), dtype=torch.bool).index_fill_(0, sizes.topk(int(share * len(sizes))).indices, 1)
+
+
+def rank_one(values: FlatState, residual: Tensor) -> int:
+    """Like `sent`, with the nearest matrices of rank 1; all numbers stay exact, but count as 8 bits."""
+    values.flat.copy_(residual.add_(values.flat))
+    for matrix in (each for each in values.views.values() if each.ndim == 2):
+        strongest = torch.linalg.eigh(matrix.T @ matrix).eigenvectors[:, -1]
+        matrix.copy_(torch.outer(matrix @ strongest, strongest))
+    residual.sub_(values.flat)
+    return sum(sum(each.shape) for each in values.views.values())
+
+
+def rate(number: int, rounds: int) -> float:
+    """Return the factor of the learning rate in step `number`, from 0."""
+    return min(1.0, (number + 1) / _WARMUP) * (0.1 + 0.45 * (1 + math.cos(math.pi * number / rounds)))
+
+
 def train(trial: Trial) -> dict[str, float]:
     """Return the held-out loss, and how many times fewer bytes than fp32 a round had in each direction."""
     shape = SHAPES[trial.model]
@@ -115,21 +151,25 @@ def train(trial: Trial) -> dict[str, float]:
     held, before, part, answer, mean = (weights.clone() for _ in range(5))
     residuals, sizes = torch.zeros(trial.miners, len(weights.flat)), {"up": 0.0, "down": 0.0}
     order = np.resize(np.random.default_rng(1).permutation(len(training)), (trial.rounds, trial.miners, trial.windows))
+    owed = weights.clone()  # the miners' mean residual after the last round, which no real validator knows
     for number, orders in enumerate(order):
         mean.flat.zero_()
+        encode_answer: Callable[[FlatState, Tensor], int] = rank_one if trial.up == "rank1" else partial(sent, trial.up)
+        if trial.up.startswith("masked"):
+            torch.mean(residuals, 0, out=owed.flat) if number else owed.flat.normal_(generator=torch.manual_seed(1))
+            encode_answer = partial(masked, mask=largest(owed, 8 / int(trial.up.removeprefix("masked"))))
         for windows, residual in zip(training[orders], residuals, strict=True):
             answer.flat.zero_()
             for at, some in ((before, windows[: trial.ahead]), (held, windows[trial.ahead :])):
                 if len(some):
                     Exact(8, "fp32")(model.bind(at), some, out=part, stop=threading.Event())
                     answer.flat.add_(part.flat, alpha=len(some) / len(windows))
-            sizes["up"] += sent(trial.up, answer, residual.mul_(trial.feedback)) / trial.miners
+            sizes["up"] += encode_answer(answer, residual.mul_(trial.feedback)) / trial.miners
             mean.flat.add_(answer.flat, alpha=1 / trial.miners)
         optimizer.clip(mean)
         optimizer.prepare(mean)
         momentum = optimizer.next_momentum(answer)
-        decay = 0.1 + 0.45 * (1 + math.cos(math.pi * number / trial.rounds))
-        optimizer.step(trial.lr * min(1.0, (number + 1) / _WARMUP) * decay)
+        optimizer.step(trial.lr * rate(number, trial.rounds))
         torch.sub(weights.flat, before.copy_(held).flat, out=part.flat)
         sizes["down"] += sent(trial.down, part, momentum=momentum)
         weights.flat.lerp_(held.flat.add_(part.flat), 1 - trial.kept)
@@ -137,15 +177,15 @@ def train(trial: Trial) -> dict[str, float]:
     return {"loss": round(loss, 3)} | {way: round(trial.rounds * held.flat.nbytes / n) for way, n in sizes.items()}
 
 
-def main() -> None:
-    """Run the missing trials, and print all."""
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+def record(trials: Mapping[str, Callable[[], Mapping[str, float]]], description: str) -> None:
+    """Run the missing `trials`, given by name, and print all."""
+    parser = argparse.ArgumentParser(description=description, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--only", nargs="*", default=[""], help="run the trials whose names contain one of these")
     only = parser.parse_args().only
     torch.set_num_threads(1)
     TABLE.touch()
     rows = {row["trial"]: row for row in map(json.loads, TABLE.read_text().splitlines())}
-    for trial, name in ((trial, str(trial)) for trial in TRIALS):
+    for name, run in trials.items():
         if name not in rows and any(text in name for text in only):
             began = time.process_time()
             rows[name] = {
@@ -153,7 +193,7 @@ def main() -> None:
                 "date": f"{datetime.now(UTC):%Y-%m-%d}",
                 "commit": commit(),
                 "hardware": hardware(),
-                **train(trial),
+                **run(),
                 "seconds": round(time.process_time() - began),
             }
             with TABLE.open("a") as file:
@@ -163,4 +203,4 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    main()
+    record({str(trial): partial(train, trial) for trial in TRIALS}, __doc__)
