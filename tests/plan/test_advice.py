@@ -5,6 +5,7 @@ import pytest
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.observe.text import Lines
 from fedgpt2.plan.workload import Workload
+from fedgpt2.protocol.round_record import Evidence, Trace
 from fedgpt2.validator.notices import Watch
 from fedgpt2.validator.planning import plan_for
 from fedgpt2.validator.program import open_text
@@ -54,3 +55,26 @@ def test_fewer_slots_have_more_of_a_small_text(words, tmp_path):
 def test_the_small_first_steps_of_fine_tuning_get_no_advice():
     config = flags("--model.init x")
     assert "local steps" not in said(config, [plan for plan, _ in run(config, [A100] * 2, 8)])
+
+
+@pytest.mark.parametrize(
+    ("given", "pay", "notices", "codec"),
+    [
+        ("--codec.gradient int4", [0.0] * 20, 1, True),
+        ("--codec.profile wan", [0.0] * 20, 1, False),
+        ("--codec.gradient bf16", [0.0] * 20, 1, False),
+        ("--codec.gradient int4", [0.0] * 7 + [1.0] + [0.0] * 7, 0, False),
+        ("--codec.gradient int4", [None] * 20, 0, False),  # not audited
+    ],
+)
+def test_audits_that_verify_nobody_get_one_notice(given, pay, notices, codec):
+    config, lines = flags(given), []
+    watch, trace = (
+        Watch(config, Lines(lines.append)),
+        Trace(hotkey="a", layer=0, spans=8, span=8, share=0, trials=1, sigmas=0),
+    )
+    for number, own in enumerate(pay, 1):
+        evidence = Evidence(revision=1, rule=config.ranking, traces=() if own is None else (trace,))
+        watch.round_done(round_record(number, [miner_record("a", pay=own), miner_record("b")], evidence=evidence))
+    assert sum("--data.windows" in line for line in lines) == notices
+    assert any("--codec.gradient bf16" in line for line in lines) == codec

@@ -19,6 +19,7 @@ _LINK_FAILED = ("unreachable", "timed_out", "cut_off")  # no notice here: the co
 _IDLE = 0.8  # miners that are planned to compute for less of a round get a notice
 _LASTING = 3  # rounds in which that must happen first
 _SETTLED = 20  # the same with planned codecs, which need some rounds to follow the links
+_UNPAID = 8  # audited rounds in a row without pay for anybody that get a notice; a weak trace needs several
 _JUMP = 1.5  # a learning rate that a restart multiplies by more than this gets a notice
 
 
@@ -26,8 +27,8 @@ class Watch:
     """Reports each round, and writes notices.
 
     A notice says that the aggregation rule has changed, why a miner's work failed (each reason once for each miner),
-    what keeps the orders too small (each limit once), that transfers are slow (once), or why the planner has chosen
-    other codecs.
+    what keeps the orders too small (each limit once), that transfers are slow (once), that nobody is paid, or why the
+    planner has chosen other codecs.
     """
 
     def __init__(self, config: ValidatorConfig, observer: Observer) -> None:
@@ -38,13 +39,19 @@ class Watch:
         self._told: set[tuple[str, str]] = set()
         self._limits: Counter[Limit] = Counter()
         self._choices: str | None = None
+        self._unpaid = 0  # audited rounds
 
     def round_done(self, record: RoundRecord) -> None:
         """Report a round, and write the notices for it."""
         if self._config.model.init and record.initial_val_loss is not None:
             self._observer.announce(f"{self._config.model.init} has a held-out loss of {loss(record.initial_val_loss)}")
         self._observer.round_done(record)
-        for line in [*self._complaints(record), *self._small_orders(record), *self._transfers(record)]:
+        for line in [
+            *self._complaints(record),
+            *self._small_orders(record),
+            *self._transfers(record),
+            *self._pay(record),
+        ]:
             self._observer.notice(line)
         if record.rule != self._rule:
             self._rule = record.rule
@@ -67,6 +74,18 @@ class Watch:
         shown = list(lines)[:_MAX_COMPLAINTS]
         self._told.update(shown)
         return [lines[key] for key in shown]
+
+    def _pay(self, record: RoundRecord) -> list[str]:
+        if not record.evidence.traces:
+            return []
+        self._unpaid = 0 if any(miner.pay for miner in record.miners) else self._unpaid + 1
+        if self._unpaid != _UNPAID:
+            return []
+        lossy = not self._config.optimizer.local_steps and self._config.codec.gradient not in ("fp32", "bf16")
+        return [
+            f"the audits of {_UNPAID} rounds have verified nobody's work. If the miners are honest, the orders are too "
+            f"large to leave a trace: give them fewer --data.windows{', or --codec.gradient bf16' if lossy else ''}"
+        ]
 
     def _transfers(self, record: RoundRecord) -> list[str]:
         chosen = record.plan.transfers if record.plan else None
