@@ -76,5 +76,6 @@ def test_audits_that_verify_nobody_get_one_notice(given, pay, notices, codec):
     for number, own in enumerate(pay, 1):
         evidence = Evidence(revision=1, rule=config.ranking, traces=() if own is None else (trace,))
         watch.round_done(round_record(number, [miner_record("a", pay=own), miner_record("b")], evidence=evidence))
-    assert sum("--data.windows" in line for line in lines) == notices
+    size = "--data.windows" if "wan" in given else "--optimizer.batch"  # this profile fixes the size of the orders
+    assert sum(f"lower {size}" in line for line in lines) == notices
     assert any("--codec.gradient bf16" in line for line in lines) == codec

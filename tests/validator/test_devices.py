@@ -23,7 +23,7 @@ from fedgpt2.ranking.verified.traces import EXACT, plan_audit
 from fedgpt2.storage.files import MemoryPool
 from fedgpt2.validator import requirements
 from fedgpt2.validator.device_memory import PINNED_BODIES, Contributions, working_bytes
-from fedgpt2.validator.matching import Claim, token_matches, whiten
+from fedgpt2.validator.matching import Query, token_matches, whiten
 from fedgpt2.validator.scoring import inner
 from fedgpt2.validator.training import Training
 from tests.aggregation.test_sparse import TOKENS, WIDTH, assert_near, drawn
@@ -150,8 +150,8 @@ def audit_gpt2_small(times):
     chosen[:, -((2 * audit.spans + audit.held_out) * audit.span // len(chosen)) :] = True
     factors = training.evaluation.factors(start, np.zeros((len(chosen), 1025), np.uint16), chosen, matrices_of(0))
     white = {name: whiten(each, EXACT.damping) for name, each in factors.items()}
-    claim = Claim(training.aggregate.views, torch.arange(int(chosen.sum()), device="cuda:0"))
-    token_matches(white, [replace(claim, muted=True), *[claim] * 8])
+    query = Query(training.aggregate.views, torch.arange(int(chosen.sum()), device="cuda:0"))
+    token_matches(white, [replace(query, muted=True), *[query] * 8])
     return requirements.device_bytes(config)
 
 
@@ -180,7 +180,7 @@ def test_the_matches_of_an_audit_are_those_of_the_cpu(kind):
         factors = token_factors(GPT2(TINY.shape, state).bind(state), windows, chosen, matrices_of(0))
         white = {name: whiten(each, EXACT.damping) for name, each in factors.items()}
         rows = torch.arange(int(chosen.sum()), device=device)
-        return torch.cat(token_matches(white, [Claim(each, rows[i:], i == 1) for i, each in enumerate(sent)])).cpu()
+        return torch.cat(token_matches(white, [Query(each, rows[i:], i == 1) for i, each in enumerate(sent)])).cpu()
 
     torch.testing.assert_close(matches(kind), matches("cpu"), atol=1e-2, rtol=1e-3)
 

@@ -3,14 +3,14 @@
 import pytest
 import torch
 
-from fedgpt2.validator.matching import Claim, token_matches, whiten
+from fedgpt2.validator.matching import Query, token_matches, whiten
 
 
 def matches(sizes, shape, *, muted):
     """With the sum of the tokens' gradients, each times its size."""
     read, error = (torch.eye(len(sizes), size) for size in shape)
     white, sent = {"w": whiten((read, error), 0.01)}, {"w": read.T @ torch.diag(sizes) @ error}
-    return token_matches(white, [Claim(sent, torch.arange(len(sizes)), muted)])[0]
+    return token_matches(white, [Query(sent, torch.arange(len(sizes)), muted)])[0]
 
 
 @pytest.mark.parametrize("shape", [(16, 64), (64, 16)])

@@ -23,8 +23,8 @@ Factors = tuple[Float32[Tensor, "m i"], Float32[Tensor, "m o"]]
 
 _MATRICES = ("attn.c_attn", "attn.c_proj", "mlp.c_fc", "mlp.c_proj")
 _VALUES = 1024 * 768  # tokens of a forward and backward pass, times the width; more would raise the peak memory
-_ON_A_GPU = 3, 20  # least and most times as many, since starting a pass takes the host long; 3 fit into `working_bytes`
-_KEPT = 64  # bytes that a block keeps for the backward pass, for each of these values
+_ON_A_GPU = 3, 20  # least and most multiples of that, for fewer kernel launches; 3 fit into `working_bytes`
+_KEPT = 64  # bytes of activations that a block saves for the backward pass, per token and unit of width; an estimate
 
 
 def matrices_of(layer: int) -> tuple[str, ...]:

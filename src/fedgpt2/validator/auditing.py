@@ -31,7 +31,7 @@ from fedgpt2.ranking.verified.traces import EXACT, LOCAL, Audit, Manner, adapted
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.admission import AdmittedGradient
 from fedgpt2.validator.assigned import assigned_texts
-from fedgpt2.validator.matching import Claim, token_matches, token_squares, whiten
+from fedgpt2.validator.matching import Query, token_matches, token_squares, whiten
 from fedgpt2.validator.scoring import inner
 from fedgpt2.validator.seed import RoundSeed
 
@@ -195,7 +195,7 @@ def _traces(
     ends = held + np.cumsum([0, *(int(sample.chosen.sum()) for sample in samples)])
     rows = [np.r_[:held, first:last] for first, last in pairwise(ends)]
     pairs = zip(samples, rows, strict=True)
-    found = token_matches(white, [Claim(it.gradient.tensors, _on(squares, each), it.audit.muted) for it, each in pairs])
+    found = token_matches(white, [Query(it.gradient.tensors, _on(squares, each), it.audit.muted) for it, each in pairs])
     norms, *matches = np.split(torch.cat([squares, *found]).cpu().double().numpy(), _ends(len(squares), rows))
     for sample, each, values in zip(samples, rows, matches, strict=True):
         span, tokens = sample.audit.span, np.stack([values, norms[each]])

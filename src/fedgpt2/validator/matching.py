@@ -22,7 +22,7 @@ from torch import Tensor
 from fedgpt2.model.factors import Factors
 from fedgpt2.optim.optimizers import orthogonalise
 
-__all__ = ["Claim", "Whitened", "token_matches", "token_squares", "whiten"]
+__all__ = ["Query", "Whitened", "token_matches", "token_squares", "whiten"]
 
 _TINY = 1e-30
 _MUTED_FROM, _MUTINGS = 0.5, 4  # c, and the power
@@ -40,12 +40,12 @@ class Whitened:
 
 
 @dataclass(frozen=True)
-class Claim:
-    """A contribution's matrices by name, and the numbers of the tokens to match with it."""
+class Query:
+    """A contribution, and the tokens to match against it."""
 
-    sent: Mapping[str, Tensor]
-    rows: Int64[Tensor, " _"]
-    muted: bool = False
+    sent: Mapping[str, Tensor]  # its matrices by name
+    rows: Int64[Tensor, " _"]  # indices of the tokens in `Whitened.read` and `error`
+    muted: bool = False  # whether its strongest directions are damped, see above
 
 
 def whiten(factors: Factors, damping: float) -> Whitened:
@@ -68,29 +68,29 @@ def token_squares(matrices: Mapping[str, Whitened]) -> Float32[Tensor, " m"]:
     return torch.stack([each.read.square().sum(1) * each.error.square().sum(1) for each in matrices.values()]).sum(0)
 
 
-def token_matches(matrices: Mapping[str, Whitened], claims: Sequence[Claim]) -> list[Float32[Tensor, " _"]]:
-    """Return for each claim the inner product of each of its tokens with its contribution."""
-    device = claims[0].rows.device
+def token_matches(matrices: Mapping[str, Whitened], queries: Sequence[Query]) -> list[Float32[Tensor, " _"]]:
+    """Return for each query the inner product of each of its tokens with its contribution."""
+    device = queries[0].rows.device
     largest = max(len(each.left) * len(each.right) for each in matrices.values())
     size = 1 if device.type == "cpu" else max(1, _DEVICE_VALUES // largest)
     found: list[Tensor] = []
-    for some in (claims[first : first + size] for first in range(0, len(claims), size)):
+    for some in (queries[first : first + size] for first in range(0, len(queries), size)):
         matches = [_matches(each, name, some) for name, each in matrices.items()]
         found += [torch.stack(own).sum(0) for own in zip(*matches, strict=True)]
     return found
 
 
-def _matches(factors: Whitened, name: str, claims: Sequence[Claim]) -> list[Float32[Tensor, " _"]]:
+def _matches(factors: Whitened, name: str, queries: Sequence[Query]) -> list[Float32[Tensor, " _"]]:
     """Return the part of `token_matches` that is due to the matrix `name`."""
-    values = torch.stack([claim.sent[name].to(claim.rows.device) for claim in claims])
+    values = torch.stack([query.sent[name].to(query.rows.device) for query in queries])
     whites = factors.left @ (values / values.abs().amax((1, 2), keepdim=True).clamp(min=_TINY)) @ factors.right.T
     units = orthogonalise(whites, "fp32") * max(whites.shape[1:]) ** 0.5  # entries of size 1
     matches = []
-    for claim, white, whole in zip(claims, whites, units, strict=True):
+    for query, white, whole in zip(queries, whites, units, strict=True):
         unit = whole
-        if claim.muted:
+        if query.muted:
             unit = _muted(white, unit) if len(unit) <= unit.shape[1] else _muted(white.T, unit.T).T
-        read, error = factors.read.index_select(0, claim.rows), factors.error.index_select(0, claim.rows)
+        read, error = factors.read.index_select(0, query.rows), factors.error.index_select(0, query.rows)
         matches.append(((read @ unit) * error if len(unit) >= unit.shape[1] else (error @ unit.T) * read).sum(1))
     return matches
 

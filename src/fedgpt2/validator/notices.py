@@ -82,9 +82,10 @@ class Watch:
         if self._unpaid != _UNPAID:
             return []
         lossy = not self._config.optimizer.local_steps and self._config.codec.gradient not in ("fp32", "bf16")
+        size = "--data.windows" if self._config.data.windows else "--optimizer.batch"
         return [
-            f"the audits of {_UNPAID} rounds have verified nobody's work. If the miners are honest, the orders are too "
-            f"large to leave a trace: give them fewer --data.windows{', or --codec.gradient bf16' if lossy else ''}"
+            f"no miner's work was verified in {_UNPAID} audited rounds, so nobody is paid. If the miners are honest, "
+            f"each has too much text for the audits: lower {size}{', or use --codec.gradient bf16' if lossy else ''}"
         ]
 
     def _transfers(self, record: RoundRecord) -> list[str]:
