@@ -7,6 +7,7 @@ import torch
 
 from fedgpt2.codec.base import (
     CODECS,
+    FAMILIES,
     STATE_AND_GRADIENT,
     Codec,
     Payload,
@@ -14,6 +15,7 @@ from fedgpt2.codec.base import (
     check,
     decode,
     decoded_bytes,
+    find,
     get,
     is_precise,
     names,
@@ -25,6 +27,7 @@ from fedgpt2.codec.base import (
 from fedgpt2.codec.blocks import Blocks
 from fedgpt2.codec.deadzone import DeadZone
 from fedgpt2.codec.dense import Dense
+from fedgpt2.codec.fragments import FragmentCodec
 from fedgpt2.codec.largest import Largest
 from fedgpt2.codec.signs import Signs
 
@@ -36,6 +39,7 @@ __all__ = [
     "check",
     "decode",
     "decoded_bytes",
+    "find",
     "get",
     "is_precise",
     "names",
@@ -55,3 +59,4 @@ for _ratio in (16, 32, 64, 128, 256, 512, 1024, 2048):
     CODECS.register(f"sparse{_ratio}", DeadZone(f"sparse{_ratio}", _ratio))
 for _ratio in (32, 64, 128, 256):
     CODECS.register(f"signs{_ratio}", Signs(f"signs{_ratio}", _ratio))
+FAMILIES.append(FragmentCodec.named)

@@ -23,6 +23,7 @@ from fedgpt2.types import Schema
 
 __all__ = [
     "CODECS",
+    "FAMILIES",
     "STATE_AND_GRADIENT",
     "Codec",
     "DeviceCodec",
@@ -38,6 +39,7 @@ __all__ = [
     "check",
     "decode",
     "decoded_bytes",
+    "find",
     "get",
     "host_bytes",
     "is_precise",
@@ -346,6 +348,15 @@ def round_trip(codec: Codec, schema: Schema, values: Float32[Tensor, " d"]) -> N
 
 
 CODECS: Registry[Codec] = Registry("codec")
+FAMILIES: list[Callable[[str], Codec | None]] = []
+"""For codecs with numbers in their names, which only the planner chooses: each returns that of a name, or None."""
+
+
+def find(name: str) -> Codec | None:
+    """Return the codec `name`, registered or of a family; None if there is none."""
+    if name in CODECS.names:
+        return CODECS[name]
+    return next(filter(None, (family(name) for family in FAMILIES)), None)
 
 
 def names(role: Role) -> tuple[str, ...]:
@@ -358,21 +369,21 @@ def get(name: str, role: Role) -> Codec:
 
     Raises Refused(unsupported_codec) if there is none that may encode `role`.
     """
-    if name not in CODECS.names or role not in CODECS[name].roles:
+    found = find(name)
+    if found is None or role not in found.roles:
         raise Refused(Reason.UNSUPPORTED_CODEC, f"{role} codec {name[:40]!r}; known here: {', '.join(names(role))}")
-    found = CODECS[name]
     return found if isinstance(found, DeviceCodec) else _OnHost(found)
 
 
 def sparse(name: str) -> SparseCodec | None:
-    """Return the registered codec `name` if it can list the entries of a body, otherwise None."""
-    found = CODECS[name]
+    """Return the codec `name` if it can list the entries of a body, otherwise None."""
+    found = find(name)
     return found if isinstance(found, SparseCodec) else None
 
 
 def traits(name: str) -> Traits:
-    """Return the traits of the codec `name`; the defaults if it states none or is not registered."""
-    return getattr(CODECS[name], "traits", Traits()) if name in CODECS.names else Traits()
+    """Return the traits of the codec `name`; the defaults if it states none or is unknown."""
+    return getattr(find(name), "traits", Traits())
 
 
 def check(flag: str, name: str, role: Role) -> None:

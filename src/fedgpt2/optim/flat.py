@@ -99,6 +99,11 @@ class FlatOptimizer:
         self._direction = weights.empty_like()
         self.precision: str | None = None  # of Muon's Newton-Schulz iteration, bf16 or fp32; the first step chooses it
 
+    def configure(self, config: Optimizer) -> None:
+        """Go on with other settings of the same rule; the state stays."""
+        if config != self.config:
+            self.config, self._rule = config, OPTIMIZERS.get(config.name, "--optimizer.name")(config)
+
     def clip(self, gradient: FlatState) -> float:
         """Limit the norm of `gradient` to `config.clip`, in place; returns the norm before clipping.
 

@@ -1,0 +1,74 @@
+"""What an order for streaming local steps says, and the names of the codecs of fragments. docs/protocol.md has both."""
+
+import re
+from dataclasses import dataclass
+from typing import Annotated, Literal
+
+import msgspec
+from msgspec import Meta, Struct
+
+from fedgpt2.errors import ProtocolError
+from fedgpt2.protocol.messages import Order
+
+__all__ = ["BITS", "BLOCK", "STREAMING", "Fragment", "OptimizerName", "StreamRequest", "stream_request"]
+
+STREAMING = "streaming"  # `Order.strategy`; a miner that offers it also knows the codecs of all fragments
+BLOCK = 64  # consecutive weights that belong to the same fragment, and share a scale
+BITS = (1, 2, 4)  # that a value of a fragment may have
+
+OptimizerName = Literal["muon", "muon_whitened", "adamw"]  # no plugins: an order must not name code to import
+
+_NAME = re.compile(r"fragment([0-9]{1,2})of([1-9][0-9]?)x([0-9])")
+_Decay = Annotated[float, Meta(ge=0, lt=1)]
+
+
+@dataclass(frozen=True)
+class Fragment:
+    """Of the blocks of a model's weights, those whose number is `index` modulo `count`, with `bits` for each value."""
+
+    index: int
+    count: int
+    bits: int
+
+    @property
+    def name(self) -> str:
+        """The name of its codec, such as `fragment0of6x2`."""
+        return f"fragment{self.index}of{self.count}x{self.bits}"
+
+    @classmethod
+    def named(cls, name: str) -> "Fragment | None":
+        """Return the fragment whose codec has this name; None if there is none."""
+        found = _NAME.fullmatch(name)
+        if found is None:
+            return None
+        fragment = cls(*map(int, found.groups()))
+        valid = fragment.index < fragment.count and fragment.bits in BITS and fragment.name == name
+        return fragment if valid else None
+
+    def blocks(self, parameters: int) -> int:
+        """Return the number of its blocks in a model of this size; the model's last block may be incomplete."""
+        return len(range(self.index, -(-parameters // BLOCK), self.count))
+
+    def data_bytes(self, parameters: int) -> int:
+        """Return the bytes of its values and scales."""
+        return self.blocks(parameters) * (BLOCK * self.bits // 8 + 2)
+
+
+class StreamRequest(Struct, frozen=True):
+    """The entry `stream` of an order's `ext`: the optimizer steps that the miner takes on the order's text."""
+
+    steps: Annotated[int, Meta(ge=1, le=2**53 - 1)]
+    next_steps: Annotated[int, Meta(ge=1, le=2**53 - 1)]  # on the text of `Order.ahead`
+    lr: Annotated[float, Meta(ge=0)]
+    optimizer: OptimizerName
+    momentum: _Decay
+    beta2: _Decay
+    weight_decay: Annotated[float, Meta(ge=0)]
+
+
+def stream_request(order: Order) -> StreamRequest:
+    """Return what `order` asks of the miner's steps. Raises ProtocolError."""
+    try:
+        return msgspec.convert((order.ext or {}).get("stream"), StreamRequest)
+    except msgspec.ValidationError as error:
+        raise ProtocolError(f"ext.stream: {error}") from error
