@@ -14,6 +14,7 @@ if TYPE_CHECKING:
     from fedgpt2.api.evaluate import Evaluation, evaluate
     from fedgpt2.api.evidence import check_evidence
     from fedgpt2.api.export import Export, export
+    from fedgpt2.api.forecast import Forecast, forecast
     from fedgpt2.api.miner import RunningMiner, run_miner, start_miner
     from fedgpt2.api.runs import StoredRun, open_run
     from fedgpt2.api.sample import sample
@@ -30,6 +31,7 @@ __all__ = [
     "Evaluation",
     "Export",
     "FedGPT2Error",
+    "Forecast",
     "Observer",
     "RunningMiner",
     "Score",
@@ -39,6 +41,7 @@ __all__ = [
     "check_evidence",
     "evaluate",
     "export",
+    "forecast",
     "open_run",
     "run_miner",
     "run_simulation",
@@ -55,6 +58,8 @@ _MODULES = {
     "start_miner": "api.miner",
     "RunningMiner": "api.miner",
     "run_simulation": "api.simulation",
+    "forecast": "api.forecast",
+    "Forecast": "api.forecast",
     "open_run": "api.runs",
     "StoredRun": "api.runs",
     "evaluate": "api.evaluate",

@@ -142,7 +142,9 @@ async def leader(config, *, signer=VALIDATORS[0], port=0, term=0, miners=2, host
         signing = [Signing(crowd, each) for each in MINERS[:miners]]
         collector = Collector(signer, directory.outbox, MemoryPool().lease, seen.notice, deadlines=False)
         for number, each in enumerate(signing):
-            collector.connect(MemoryLink(each, ConnectedMiner(each.signer.hotkey, f"miner-{number}"), 1 << 20))
+            abilities = dict.fromkeys(("computes_ahead", "writes_log", "streams"), config.round.streaming == "on")
+            miner = ConnectedMiner(each.signer.hotkey, f"miner-{number}", **abilities)
+            collector.connect(MemoryLink(each, miner, 1 << 20))
         report = corpus.report(directory.key, config.run.eval_windows)
         ctx = build_context(config, directory, training, corpus, signer, collector, report, Stop())
         ctx = replace(ctx, orders=OrderBook(config, corpus, signer, directory.run_id, Term(term, ())), timed=False)

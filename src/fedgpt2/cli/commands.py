@@ -23,6 +23,7 @@ from fedgpt2.config import (
     Wallet,
     setting,
 )
+from fedgpt2.config.forecast import ForecastSettings
 from fedgpt2.conformance.settings import ConformanceSettings
 from fedgpt2.doctor.settings import DoctorMinerSettings, DoctorValidatorSettings
 from fedgpt2.settings import LARGEST_SEED, part_of
@@ -270,6 +271,12 @@ COMMANDS: Mapping[str, Command] = {
         "cli.validator:run_with_miners",
         "Train a GPT-2 on this machine, with a miner for each GPU, and export the best weights.",
         "--data.source my.txt --model.init distilbert/distilgpt2",
+    ),
+    "plan": Command(
+        ForecastSettings(),
+        "cli.forecast:run",
+        "Estimate the hours of a run for given machines and links, against the fastest machine alone.",
+        "--speeds 110000 110000 55000 --down 100 --up 20 --tokens 2.5B",
     ),
     "promote": Command(
         PromoteSettings(),

@@ -16,9 +16,10 @@ from fedgpt2.config.conditions import (
     equals,
     not_given,
 )
+from fedgpt2.config.defaults import TABLE
 from fedgpt2.config.table import Condition, Default, Formula, RunConfig, Value
 
-__all__ = ["FIRST", "SECOND"]
+__all__ = ["FIRST", "SECOND", "THIRD"]
 
 
 def _row(values: dict[str, Value | Formula], condition: Condition = ALWAYS) -> Default:
@@ -44,7 +45,10 @@ _FREE_WARMUP = BY_TOKENS & not_given("optimizer.warmup", "optimizer.warmup_token
 _SMALL_AND_PLANNED = BELOW_SMALL & FROM_SCRATCH & GRADIENTS & PLANNED_ORDERS
 _ADAMW = equals("optimizer.name", "adamw")
 
+_LATER_SETTINGS = _row({"round.streaming": "off", "optimizer.critical_batch": 0})
+
 _SHARED = (
+    _LATER_SETTINGS,
     _row({"codec.gradient": "int4", "codec.update": "int4"}, equals("codec.profile", "lan")),
     _row({"codec.gradient": "top128", "codec.update": "top512"}, equals("codec.profile", "wan")),
     _row({"optimizer.local_steps": 6, "data.windows": 48}, equals("codec.profile", "wan")),
@@ -87,3 +91,5 @@ SECOND = (
     _row({"ranking.audits": Formula("all", lambda config: config.data.max_slots)}, equals("ranking.rule", "verified")),
     *_PLAIN,
 )
+
+THIRD = (_LATER_SETTINGS, *TABLE)  # version 4 only added these settings; copy a row here before it changes

@@ -18,6 +18,7 @@ __all__ = [
     "GRADIENTS",
     "LARGE",
     "LOCAL_STEPS",
+    "NO_STREAMING",
     "ON_CPU",
     "ON_SUBNET",
     "PLACES_SET",
@@ -31,7 +32,9 @@ __all__ = [
     "TOKENS_GIVEN",
     "TUNING",
     "equals",
+    "may_stream",
     "not_given",
+    "streaming_obstacle",
 ]
 
 
@@ -45,6 +48,23 @@ def not_given(*keys: str) -> Condition:
     """Return the condition that none of these settings has a value yet."""
     names = " or ".join(f"`{key}`" for key in keys)
     return Condition(f"no {names} given", lambda config: all(is_open(config, key) for key in keys))
+
+
+def streaming_obstacle(config: RunConfig) -> str | None:
+    """Return the flag that keeps a run from streaming local steps, whatever `--round.streaming` says; None if none."""
+    obstacles = {
+        "--data.windows": _has_fixed_orders(config),
+        "--optimizer.local_steps": config.optimizer.local_steps,
+        "--round.ahead": config.round.ahead,
+        "--optimizer.name": config.optimizer.name not in ("muon", "muon_whitened", "adamw"),  # which all miners have
+    }
+    return next((flag for flag, holds in obstacles.items() if holds), None)
+
+
+def may_stream(config: RunConfig) -> bool:
+    """Whether the planner chooses the way of training. `--rounds` counts steps with gradients, unless it must."""
+    wanted = config.round.streaming == "on" or (config.round.streaming == "planned" and not config.rounds)
+    return wanted and streaming_obstacle(config) is None
 
 
 def _on_subnet(config: RunConfig) -> bool:
@@ -95,6 +115,7 @@ LOCAL_STEPS = Condition("local steps", lambda config: bool(config.optimizer.loca
 GRADIENTS = Condition("no local steps", lambda config: not LOCAL_STEPS.holds(config))
 FIXED_ORDERS = Condition("`data.windows` given", _has_fixed_orders)
 PLANNED_ORDERS = Condition("planned orders", lambda config: not _has_fixed_orders(config))
+NO_STREAMING = Condition("no streaming", lambda config: not may_stream(config))
 PLANNED_CODECS = Condition("planned codecs", lambda config: config.codec.planned)
 TOKENS_GIVEN = Condition("`tokens` given", lambda config: bool(config.tokens))
 BY_TOKENS = Condition("planned orders or `tokens`", _counts_tokens)

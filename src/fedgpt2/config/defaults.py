@@ -19,6 +19,7 @@ from fedgpt2.config.conditions import (
     GRADIENTS,
     LARGE,
     LOCAL_STEPS,
+    NO_STREAMING,
     ON_CPU,
     ON_SUBNET,
     PLACES_SET,
@@ -56,7 +57,7 @@ __all__ = [
 
 C = TypeVar("C", bound=RunConfig)
 
-DEFAULTS = 3  # version of the table; config.json states the one with which a run began
+DEFAULTS = 4  # version of the table; config.json states the one with which a run began
 MUONS = ("muon", "muon_whitened")  # the optimizers that a run may choose
 PUBLISHED_BATCH = 1 << 19  # tokens per step in the published recipes for GPT-2 small
 
@@ -65,7 +66,7 @@ PROFILES: Mapping[str, Mapping[str, Value]] = {
     "lan": {"codec.gradient": "int4", "codec.update": "int4"},
     "wan": {"codec.gradient": "top128", "codec.update": "top512", "optimizer.local_steps": 6, "data.windows": 48},
 }
-"""For each value of `--codec.profile`, its settings. docs/communication.md has the measurements."""
+"""For each value of `--codec.profile`, its settings."""
 
 _SMALL = PRESETS["small"]
 _LEAST_BATCH = 1 << 12
@@ -123,10 +124,12 @@ _EXACT_WEIGHTS = equals("codec.state", "fp32")
 _NO_CODEC = (_NO_PROFILE & not_given("codec.gradient", "codec.update") & _EXACT_WEIGHTS).called("no codec given")
 _FREE_CODECS = _NO_CODEC & GRADIENTS
 _FREE_WARMUP = not_given("optimizer.warmup", "optimizer.warmup_tokens").called("no warm-up given")
+_NO_FIRST_BATCH = Condition("no first batch", lambda config: not config.optimizer.first_batch)
 _ADAMW = equals("optimizer.name", "adamw")
 _WHITENED = equals("optimizer.name", "muon_whitened")
 
 _LINKS = (  # these rows need no model, so they are known before it is loaded
+    Default({"round.streaming": "planned"}, _NO_CODEC, "a remote miner may join at any time"),
     Default(PROFILES["lan"], equals("codec.profile", "lan"), "an eighth of the bytes"),
     Default(PROFILES["wan"], equals("codec.profile", "wan"), "few and small transfers, for home links"),
     Default(_BOTH_PLANNED, EMULATED & _FREE_CODECS, "the planner fits codecs to the emulated links"),
@@ -168,6 +171,7 @@ TABLE: Sequence[Default] = (
     *_LINKS,
     *_SCALE_MODEL,
     *_SIMULATION,
+    Default({"round.streaming": "off"}, ALWAYS, "the given codecs hold"),
     Default({"codec.update": "none"}, ALWAYS, "updates serve remote miners, and need weights in fp32"),
     Default({"optimizer.local_steps": 0}, ALWAYS, "gradients learn more from a token"),
     # the text
@@ -187,6 +191,12 @@ TABLE: Sequence[Default] = (
         "a trained model learns most from many small steps",
     ),
     Default({"optimizer.first_batch": 0}, ALWAYS, "a run begins with half of its batch"),
+    Default(
+        {"optimizer.critical_batch": 48_000},
+        LARGE & _NO_FIRST_BATCH & not_given("optimizer.batch"),
+        "the useful batch follows the tokens trained",
+    ),
+    Default({"optimizer.critical_batch": 0}, ALWAYS, "the batch is small, or given"),
     Default({"optimizer.batch": _TUNING_BATCH}, TUNING, "nanoGPT's batch for fine-tuning"),
     Default({"optimizer.batch": _BATCH}, ALWAYS, "twice the published batch; more teaches little more"),
     # the optimizer
@@ -202,7 +212,7 @@ TABLE: Sequence[Default] = (
     Default({"optimizer.momentum": 0.95, "optimizer.beta2": 0.95}, RECIPE, "modded-nanogpt's recipe"),
     Default(
         {"optimizer.momentum": 0.5},
-        BELOW_SMALL & FROM_SCRATCH & PLANNED_ORDERS & PLANNED_CODECS & GRADIENTS,
+        BELOW_SMALL & FROM_SCRATCH & PLANNED_ORDERS & PLANNED_CODECS & GRADIENTS & NO_STREAMING,
         "what planned codecs send late acts as further momentum",
     ),
     Default({"optimizer.momentum": 0.8, "optimizer.beta2": 0.99}, ALWAYS, "suits small batches, where no recipe fits"),

@@ -1,7 +1,10 @@
 """Settings of a round: time limits, gradients, encodings, aggregation, optimizer and ranking."""
 
+import math
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
+from fedgpt2.errors import UsageError
 from fedgpt2.settings import Settings, auto, setting
 
 __all__ = [
@@ -16,6 +19,7 @@ __all__ = [
     "Optimizer",
     "Ranking",
     "Round",
+    "positive_numbers",
 ]
 
 NO_UPDATES = "none"  # in place of a codec for updates: miners get the complete weights in every round
@@ -56,6 +60,11 @@ class Round(Settings):
         least=0,
         most=0.95,
     )
+    streaming: str = setting(
+        auto("off"),
+        "local steps that exchange a fragment a round: planned (if that is faster), on or off",
+        note="See planning.md.",
+    )
 
 
 @dataclass(frozen=True)
@@ -72,6 +81,31 @@ class Emulation(Settings):
     up: float = setting(0.0, "Mbit/s from each miner; 0: no limit", least=0)
     delay: float = setting(0.0, "round-trip time in ms", least=0)
     pause: float = setting(0.5, "seconds of the validator between two rounds", least=0)
+    speeds: tuple[str, ...] = setting((), "factors of --emulate.speed for the miners in turn, such as 1 1 2 4")
+    validator_down: float = setting(0.0, "Mbit/s to the validator; 0: no limit", least=0)
+    validator_up: float = setting(0.0, "Mbit/s from the validator; 0: no limit", least=0)
+    mirror: bool = setting(False, "the validator uploads the weights once, to a mirror")
+    scale: float = setting(
+        1.0,
+        "take the times of a run with so many times the parameters and tokens",
+        least=1,
+    )
+
+    def speeds_of(self, miners: int) -> list[float]:
+        """Return the tokens a second of so many miners. Raises UsageError."""
+        factors = positive_numbers("--emulate.speeds", self.speeds) or [1.0]
+        return [self.speed * factors[i % len(factors)] for i in range(miners)]
+
+
+def positive_numbers(flag: str, words: Sequence[str]) -> list[float]:
+    """Return the values of a setting that lists numbers. Raises UsageError unless all are finite and above 0."""
+    try:
+        numbers = [float(word) for word in words]
+    except ValueError:
+        numbers = [math.nan]
+    if not all(0 < number < math.inf for number in numbers):
+        raise UsageError(f"{flag} {' '.join(map(str, words))}: give numbers above 0, separated by spaces")
+    return numbers
 
 
 @dataclass(frozen=True)
@@ -102,7 +136,7 @@ class Codec(Settings):
         "",
         "set of encodings: loopback, lan or wan; empty: chosen by the miners' addresses and links",
         common=True,
-        note="`wan` uses local steps, which learn less per token. See communication.md.",
+        note="See planning.md.",
     )
     state: str = setting(
         auto("fp32"),
@@ -174,7 +208,7 @@ class Optimizer(Settings):
     local_steps: int = setting(
         auto(0),
         "optimizer steps that each miner takes per round; 0: none, miners send gradients",
-        note="`--optimizer.lr` is then the miners' rate. See communication.md.",
+        note="`--optimizer.lr` is then the miners' rate. See planning.md.",
         least=0,
     )
     weight_decay: float = setting(0.1, "decoupled weight decay, applied to matrices only", least=0)
@@ -190,6 +224,12 @@ class Optimizer(Settings):
     first_batch: int = setting(
         auto(0),
         "most tokens of the first optimizer step; 0: half of --optimizer.batch",
+        least=0,
+        suffixes=True,
+    )
+    critical_batch: int = setting(
+        auto(0),
+        "most tokens of a step until 20M tokens, then growing with them; 0: no such limit",
         least=0,
         suffixes=True,
     )

@@ -44,6 +44,7 @@ class RoundRow(Struct, frozen=True, kw_only=True, array_like=True):
     phases: tuple[float, ...]  # seconds of each of PHASES
     computing: float | None  # mean share of the round in which miners computed; None if unknown
     sample: str | None  # text that the model wrote after the round
+    forecast: tuple[float, float] | None = None  # estimated seconds of the whole run, and of its fastest miner alone
 
 
 class RoundRows:
@@ -203,7 +204,7 @@ class History:
 
 def _round_row(record: RoundRecord) -> RoundRow:
     counts = [miner.status for miner in record.miners]
-    seconds = asdict(record.seconds)
+    seconds, forecast = asdict(record.seconds), record.plan and record.plan.forecast
     return RoundRow(
         round=record.round,
         train_loss=record.train_loss,
@@ -223,11 +224,14 @@ def _round_row(record: RoundRecord) -> RoundRow:
         phases=tuple(seconds[name] for name in PHASES),
         computing=_computing(record),
         sample=record.sample,
+        forecast=(forecast.seconds, forecast.alone) if forecast else None,
     )
 
 
 def _computing(record: RoundRecord) -> float | None:
     """Return the mean share of the round in which the admitted miners computed, by the validator's clock."""
+    if record.plan and record.plan.streaming:  # most of it lies before the orders, so the planner's figure is used
+        return record.plan.computing
     known = [(each.sent, each.committed) for each in record.miners if each.admitted]
     spans = [committed - sent for sent, committed in known if sent is not None and committed is not None]
     if not spans or not record.seconds.total:

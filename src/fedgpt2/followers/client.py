@@ -12,6 +12,7 @@ from fedgpt2.link.blobs import Blob, Incoming
 from fedgpt2.link.client import AxonClient
 from fedgpt2.protocol.following import PastRounds, RunStatement, Served, Testimony
 from fedgpt2.protocol.messages import MANIFEST_CODEC, BlobRef, Envelope, decode
+from fedgpt2.protocol.streaming import STREAMING
 from fedgpt2.validator.step.admission import Lease
 
 __all__ = ["DOCUMENT_BYTES", "Leader", "OutOfStepError", "ValidatorClient"]
@@ -20,6 +21,7 @@ T = TypeVar("T")
 
 DOCUMENT_BYTES = 1 << 26  # most bytes of a manifest, or of a round's record
 _POLL_SECONDS = 10
+_READS = f"reads={STREAMING}"  # without it, a leader keeps to rounds that version 0.2 can read
 _PAUSES = (0.1, 0.2, 0.5)  # seconds before each retry; the last one is repeated
 _QUIET_RETRIES = 4  # before the operator is told
 
@@ -60,7 +62,7 @@ class Leader:
         """Fetch the leader's settings."""
 
         async def fetch() -> tuple[Envelope, RunStatement]:
-            envelope = decode(await self._client.get("/v1/run"), Envelope)
+            envelope = decode(await self._client.get(f"/v1/run?{_READS}"), Envelope)
             return envelope, open_envelope(envelope, "run", RunStatement, signer=self.hotkey)
 
         return await self._retried(fetch)
@@ -76,11 +78,11 @@ class Leader:
 
     async def checkpoint(self, least: int) -> Served:
         """Wait a few seconds for a checkpoint of round `least` or a later one."""
-        return await self._served(f"/v1/checkpoint?from={least}&wait={_POLL_SECONDS}")
+        return await self._served(f"/v1/checkpoint?from={least}&wait={_POLL_SECONDS}&{_READS}")
 
     async def round(self, number: int) -> Served:
         """Wait a few seconds for a round."""
-        return await self._served(f"/v1/rounds/{number}?wait={_POLL_SECONDS}")
+        return await self._served(f"/v1/rounds/{number}?wait={_POLL_SECONDS}&{_READS}")
 
     async def acknowledge(self, last: tuple[int, str] | None, *, checkpoint: bool) -> None:
         """Name the follower's last round and its head, None while it joins; `checkpoint`: ask for one. No retries."""

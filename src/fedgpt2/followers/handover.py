@@ -19,9 +19,19 @@ from fedgpt2.state.versions import StateBlob
 from fedgpt2.types import Digest, Schema
 from fedgpt2.validator.step.training import Training
 
-__all__ = ["CHECKPOINT_ROUNDS", "as_state_blob", "blobs_of", "is_due", "load_moments", "load_state", "write_state"]
+__all__ = [
+    "CHECKPOINT_ROUNDS",
+    "as_state_blob",
+    "blobs_of",
+    "is_due",
+    "load_moments",
+    "load_state",
+    "load_velocity",
+    "write_state",
+]
 
 CHECKPOINT_ROUNDS = 32  # most rounds between two checkpoints; rounding errors add up meanwhile
+VELOCITY = "outer.velocity"  # among the optimizer's tensors, while the run streams
 _TRAFFIC = 8  # rounds of this many times its size make a checkpoint due; evidence holds the rounds since the last one
 
 
@@ -54,6 +64,7 @@ def write_state(
     schema, optimizer = training.weights.schema, training.optimizer
     exact = broadcast or training.versions.complete(codec.get("fp32", "state"))
     moments = {name: each.float().reshape(-1) for name, each in optimizer.tensors().items()}
+    moments |= {VELOCITY: training.velocity.flat} if training.velocity else {}
     return CheckpointStatement(
         run_id=run.run_id,
         round=number,
@@ -74,6 +85,11 @@ def load_state(training: Training, folder: BlobFolder, checkpoint: CheckpointSta
     """Replace the weights and the optimizer's state; `spare` is overwritten. Raises PeerError for an invalid one."""
     schema = training.weights.schema
     load_moments(training, folder, checkpoint)
+    if VELOCITY in checkpoint.optimizer:
+        training.stream_from(load_velocity(folder, checkpoint, training.velocity or spare.empty_like()))
+    else:
+        training.velocity = None
+        training.follow(None)
     if training.average:
         folder.decode(checkpoint.average or checkpoint.weights, schema, training.average.flat)
     folder.decode(checkpoint.weights, schema, training.weights.flat)
@@ -86,13 +102,21 @@ def load_state(training: Training, folder: BlobFolder, checkpoint: CheckpointSta
 def load_moments(training: Training, folder: BlobFolder, checkpoint: CheckpointStatement) -> None:
     """Replace the optimizer's state. Raises PeerError if the checkpoint is of another optimizer."""
     tensors = training.optimizer.tensors()
-    if tensors.keys() != checkpoint.optimizer.keys():
+    if tensors.keys() != checkpoint.optimizer.keys() - {VELOCITY}:
         raise ProtocolError(f"the checkpoint after round {checkpoint.round} is of another optimizer")
     for name, tensor in tensors.items():
         values = torch.empty(tensor.numel())
         folder.decode(checkpoint.optimizer[name], _vector(values), values)
         tensor.copy_(values.view(tensor.shape))
     training.optimizer.steps = checkpoint.steps
+
+
+def load_velocity(folder: BlobFolder, checkpoint: CheckpointStatement, out: FlatState) -> FlatState:
+    """Write the outer optimizer's momentum to `out`; zeros if there is none. Raises PeerError for an invalid one."""
+    out.flat.zero_()
+    if VELOCITY in checkpoint.optimizer:
+        folder.decode(checkpoint.optimizer[VELOCITY], _vector(out.flat), out.flat)
+    return out
 
 
 def as_state_blob(blob: Blob) -> StateBlob:

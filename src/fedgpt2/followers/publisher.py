@@ -78,6 +78,7 @@ class _Follower:
     has: int | None = None  # the last round in its ledger; None while it joins
     asked: int = -_ASKING_ROUNDS  # the round in which it last asked for a checkpoint
     knows_end: bool = False
+    reads_streaming: bool = True
     slack: float = math.inf  # rounds by which it may lag before the leader waits, if it is a successor
 
     def lag(self, last: int) -> int:
@@ -132,10 +133,16 @@ class Publisher(RoundListener):
         self._beginning: Digest | None = None  # of the first
         self._bytes = 0  # of the rounds since then
         self._wanted = self._over = False
+        self._streamed = self._started if training.velocity else -1  # the last round that not all followers can read
         self._held: deque[_Held] = deque()  # oldest first
         self._changed = asyncio.Event()
 
     # --- the steps of a round ---
+
+    @property
+    def reads_streaming(self) -> bool:
+        """See `RoundListener`. Followers of version 0.2 do not."""
+        return all(each.reads_streaming for each in self._connected())
 
     async def start(self, tokens: int) -> None:
         """Offer the state with which the leader starts; `tokens`: trained so far."""
@@ -209,6 +216,8 @@ class Publisher(RoundListener):
         """Sign and offer a round, with a checkpoint if one is due. The next step must wait for this."""
         signed = await off_loop(self._sign, now, delivered)
         self._newest = now.number, signed
+        if (now.record.plan and now.record.plan.forecast) or self._training.velocity:
+            self._streamed = now.number
         await self._offer(_Offered(now.number, signed.statement), now.position.after)
         self._weights = ()  # frees them
         return signed
@@ -274,7 +283,8 @@ class Publisher(RoundListener):
                 self._blobs += map(self.folder.add, blobs)
 
     def _write_checkpoint(self, number: int, tokens: int) -> Envelope | None:
-        lossy = self._weights[0] if self._training.versions.codec.relative_error else None
+        versions = self._training.versions
+        lossy = self._weights[0] if versions.codec.relative_error and not versions.unsaved() else None
         self._checkpoint = None
         with self._unless_full():
             self._checkpoint = write_state(
@@ -315,6 +325,13 @@ class Publisher(RoundListener):
 
     # --- the requests of followers ---
 
+    def announce(self, hotkey: Hotkey, *, reads_streaming: bool) -> None:
+        """Note what a follower says of its version."""
+        follower = self._heard(hotkey)
+        if follower.reads_streaming and not reads_streaming and self._training.config.round.streaming != "off":
+            self._notice(f"follower {hotkey} lacks streaming local steps, so the run takes none: update it")
+        follower.reads_streaming = reads_streaming
+
     async def round(self, hotkey: Hotkey, number: int, seconds: float) -> Served:
         """Return round `number`; if it is the next one, wait up to `seconds` for it."""
         follower = self._heard(hotkey)
@@ -332,7 +349,8 @@ class Publisher(RoundListener):
         follower.has, follower.slack = None, math.inf
 
         def offered() -> list[_Offered]:
-            return [each for each in self._offered if each.checkpoint and each.number >= least]
+            first = least if follower.reads_streaming else max(least, self._streamed + 1)
+            return [each for each in self._offered if each.checkpoint and each.number >= first]
 
         def usable() -> list[_Offered]:
             """A follower also needs the ledger up to its checkpoint, so that round must be committed."""

@@ -26,11 +26,12 @@ from fedgpt2.aggregation.rules import token_weights, weighted_mean
 from fedgpt2.errors import PeerError, Reason, Refused
 from fedgpt2.followers import tolerance
 from fedgpt2.followers.blob_folder import BlobFolder
-from fedgpt2.followers.handover import as_state_blob, load_moments, load_state
+from fedgpt2.followers.handover import as_state_blob, load_moments, load_state, load_velocity
 from fedgpt2.followers.signed_round import Finding, InvalidRoundError, SignedRound, is_rounded_by_search
 from fedgpt2.link.base import OrderResult
 from fedgpt2.link.blobs import Blob
 from fedgpt2.model.state import FlatState
+from fedgpt2.plan.forecast import outer_momentum
 from fedgpt2.plan.schedule import Position, server_rate
 from fedgpt2.protocol.following import CheckpointStatement, Exchange, RunStatement
 from fedgpt2.protocol.messages import BlobRef
@@ -94,6 +95,12 @@ class Replay:
             training.weights, ours, training.config.model.shape.spec(), training.optimizer.config
         )
         yield from self._beyond(tolerance.distances(ours, theirs), allowed, "in its optimizer's state, ")
+        load_velocity(self._folder, checkpoint, theirs).flat.add_(training.weights.flat)
+        ours.copy_(training.weights).flat.add_(training.velocity.flat if training.velocity else 0.0)
+        allowed = tolerance.allowance_of(
+            training.weights, ours, training.config.model.shape.spec(), training.optimizer.config
+        )
+        yield from self._beyond(tolerance.distances(ours, theirs), allowed, "in its outer momentum, ")
 
     # --- rounds ---
 
@@ -161,10 +168,13 @@ class Replay:
             return []
         if signed.details.weights is None:
             raise InvalidRoundError("the step lacks its result")
+        training.follow(record.plan)
         blob, rounded = self._decode(signed.details.weights, record)
         findings = list(self._stated_wrongly(record, gradients, position))
         same_rule = self._aggregate(signed, gradients)
-        for finding in self._take_step(blob, record.lr, bf16=signed.details.precision == "bf16"):
+        streaming = bool(record.plan and record.plan.streaming)
+        bf16 = signed.details.precision == "bf16" and not streaming
+        for finding in self._take_step(blob, record.lr, bf16=bf16, streaming=streaming):
             # near a tie, the rule may mix other contributions than on the leader's machine
             findings.append(finding if same_rule else finding._replace(proof=False))
             self.in_step = False
@@ -192,6 +202,9 @@ class Replay:
         rate, shares = server_rate(config, position, record.plan), SHARES if config.aggregation.gate else SHARES[:1]
         if not any(math.isclose(record.lr, share * rate, rel_tol=_ROUNDING) for share in shares):
             yield Finding("wrong_step", f"its learning rate is {record.lr:.4g}, that of its schedule {rate:.4g}")
+        stream = record.plan and record.plan.streaming
+        if stream and (config.round.streaming == "off" or stream.momentum > outer_momentum([1] * len(record.miners))):
+            yield Finding("wrong_step", f"its settings and miners do not allow an outer momentum of {stream.momentum}")
         if not is_plugin(config.aggregation.rule) and (min(weights) < -_ROUNDING or sum(weights) > 1 + _ROUNDING):
             yield Finding("wrong_step", "the weights of the contributions are negative, or their sum is above 1")
         by_tokens = token_weights([each.issued.tokens for each in gradients])
@@ -211,15 +224,18 @@ class Replay:
         formed, _ = combine(rule, terms_of(record, rule), Admitted(hotkeys, rows, norms, tokens, seed), {}, out)
         return _alike(stated, formed.weights)
 
-    def _take_step(self, sent: Blob, lr: float, *, bf16: bool) -> list[Finding]:
+    def _take_step(self, sent: Blob, lr: float, *, bf16: bool, streaming: bool) -> list[Finding]:
         """Step with the aggregate, and compare what miners would get of it with the leader's weights in `spare`."""
         training, ours = self._training, self._training.evaluation.scratch
         try:
-            training.optimizer.clip(training.aggregate)
+            if streaming:
+                training.prepare()
+            else:
+                training.optimizer.clip(training.aggregate)
+                self._prepare()
         except Refused as error:
             raise InvalidRoundError("the aggregate of the step is not finite") from error
-        self._prepare()
-        training.optimizer.preview(lr, ours)
+        training.preview(lr, ours)
         step = tolerance.allowance_of(
             training.weights, ours, training.config.model.shape.spec(), training.optimizer.config, lr if bf16 else 0.0
         )

@@ -35,6 +35,7 @@ from fedgpt2.link.http_server import Server, authenticated
 from fedgpt2.protocol.following import PastRound, PastRounds, Served
 from fedgpt2.protocol.messages import MANIFEST_CODEC, BlobRef, encode
 from fedgpt2.protocol.round_record import RoundRecord, encode_record
+from fedgpt2.protocol.streaming import STREAMING
 from fedgpt2.types import Hotkey
 
 __all__ = ["FollowerPort", "named_validators", "serving"]
@@ -92,8 +93,14 @@ class FollowerPort:
             raise Refused(Reason.BUSY, "this validator does not lead at present")
         return self.publisher, caller
 
-    async def _run(self, request: web.Request) -> web.Response:
+    def _follower(self, request: web.Request) -> tuple[Publisher, Hotkey]:
+        """Like `_leader`, for the requests in which a follower says what it can read."""
         publisher, caller = self._leader(request)
+        publisher.announce(caller, reads_streaming=request.query.get("reads") == STREAMING)
+        return publisher, caller
+
+    async def _run(self, request: web.Request) -> web.Response:
+        publisher, caller = self._follower(request)
         await publisher.acknowledge(caller, None, "")  # so that the rounds are kept while it opens its text
         return message_response(publisher.run)
 
@@ -106,11 +113,11 @@ class FollowerPort:
         return message_response(self._signer.seal("history", history))
 
     async def _checkpoint(self, request: web.Request) -> web.Response:
-        publisher, caller = self._leader(request)
+        publisher, caller = self._follower(request)
         return message_response(await publisher.checkpoint(caller, _number(request, "from"), _wait(request)))
 
     async def _round(self, request: web.Request) -> web.Response:
-        publisher, caller = self._leader(request)
+        publisher, caller = self._follower(request)
         return message_response(await publisher.round(caller, _number(request, "round"), _wait(request)))
 
     async def _blob(self, request: web.Request) -> web.StreamResponse:
@@ -176,10 +183,10 @@ def _past(ledger: Ledger, after: int, most: int) -> tuple[PastRound, ...]:
 
 def _shared(record: RoundRecord) -> RoundRecord:
     """Return a record without the fields that released followers refuse. A follower ranks it again anyway."""
-    miners = tuple(
-        replace(miner, work=miner.work and replace(miner.work, total=UNSET, shortfall=UNSET)) for miner in record.miners
-    )
-    return replace(record, roster=UNSET, miners=miners)
+    works = (miner.work and replace(miner.work, total=UNSET, shortfall=UNSET) for miner in record.miners)
+    miners = (replace(each, work=work, claimed_seconds=UNSET) for each, work in zip(record.miners, works, strict=True))
+    plan = record.plan and replace(record.plan, streaming=UNSET, forecast=UNSET)
+    return replace(record, roster=UNSET, plan=plan, miners=tuple(miners))
 
 
 @asynccontextmanager

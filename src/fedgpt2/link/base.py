@@ -23,6 +23,7 @@ from fedgpt2.identity.signing import Verify, open_envelope
 from fedgpt2.identity.signing import verify as verify_signature
 from fedgpt2.link.blobs import Blob, Incoming
 from fedgpt2.protocol.messages import BlobRef, Contribution, Envelope, Failure, Order
+from fedgpt2.protocol.streaming import Fragment
 from fedgpt2.protocol.tensors import PREFIX, Layout
 from fedgpt2.protocol.work_log import without_log
 from fedgpt2.types import Digest, Hotkey, WorkId
@@ -75,6 +76,12 @@ class ConnectedMiner:
     computes_ahead: bool = field(default=False, compare=False)
     lacks: frozenset[str] = field(default=frozenset(), compare=False)  # of the codecs that a run may change to
     writes_log: bool = field(default=False, compare=False)  # whether it sends a work log that this validator can take
+    streams: bool = field(default=False, compare=False)  # whether it takes streaming local steps, and reads fragments
+    local: bool = field(default=False, compare=False)  # whether the validator calls it on its own machine
+
+    def reads(self, name: str) -> bool:
+        """Whether it knows the codec `name`, if that is one which the run may use."""
+        return name not in self.lacks and (self.streams or Fragment.named(name) is None)
 
 
 @dataclass(frozen=True)
@@ -305,7 +312,7 @@ def _failure(failure: Failure, issued: IssuedOrder) -> Refused:
     if failure.work_id != issued.work_id:
         return _another_order(failure.round)
     detail = f"the miner says: {failure.detail}"
-    trains = way_of_order(issued.order).keeps_optimizer
+    trains = not way_of_order(issued.order).is_gradient
     diverged = trains and failure.reason == Reason.NON_FINITE  # by the validator's learning rate
     if failure.reason in _EXCUSED or diverged:
         return Refused(Reason(failure.reason), detail)

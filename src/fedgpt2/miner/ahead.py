@@ -5,6 +5,8 @@ that it has. When the next order and its update have arrived, it ends the part t
 at the new weights, and answers with the mean over all. So the miner never waits, and no more windows than necessary
 are a round late.
 
+With streaming local steps, an order names all of the next one. A part is then a step on the miner's own weights.
+
 Any other order stops this work at once, and is computed in full.
 """
 
@@ -20,6 +22,7 @@ from fedgpt2.gradient.strategy import check_stop
 from fedgpt2.miner.corpus import Windows
 from fedgpt2.miner.work import ComputeResult, Trainer
 from fedgpt2.model.state import FlatState
+from fedgpt2.optim.own_weights import OwnWeights
 from fedgpt2.protocol.messages import Order
 from fedgpt2.protocol.work_log import log_request
 from fedgpt2.ways import way_of_order
@@ -33,7 +36,7 @@ _ROUND = 8  # larger parts are multiples of so many windows, the default micro-b
 
 @dataclass
 class HeadStart:
-    """The gradient of the first windows of an order that has not arrived yet."""
+    """The gradient of, or the steps on, the first windows of an order that has not arrived yet."""
 
     order: Order  # `Order.ahead` of the order before
     weights: FlatState
@@ -41,24 +44,34 @@ class HeadStart:
     most: int  # windows to compute; the event loop lowers it while `compute` runs
     log: LogWriter | None = None
     started: bool = False
+    own: OwnWeights | None = None  # if the order trains them
     windows: int = 0  # computed so far
     _parts: list[ComputeResult] = field(default_factory=list)
     _sum: FlatState | None = None  # of the windows' gradients
 
     def compute(self, trainer: Trainer, windows: Windows, stop: threading.Event) -> None:
         """Compute parts of `windows` up to `most`. Blocking. Raises as `Trainer.compute` and `using_device` do."""
-        size = max(1, len(windows) // _PARTS)
-        size -= size % _ROUND if size > _ROUND else 0
         with trainer.using_device():
-            while len(part := windows[self.windows : min(self.most, self.windows + size)]):
+            while len(part := windows[self.windows : min(self.most, self.windows + self._size(len(windows)))]):
                 check_stop(stop)
-                result = trainer.compute(self.order, self.weights, part, self.buffer, stop, self.log)
-                if self._sum is None:
-                    self._sum = self.buffer.empty_like()
-                    self._sum.flat.zero_()
-                self._sum.flat.add_(self.buffer.flat, alpha=len(part))
+                result = trainer.compute(self.order, self.weights, part, self.buffer, stop, self.log, self.own)
+                if self.own is None:
+                    self._sum = self._sum or self.buffer.empty_like()
+                    self._sum.flat.add_(self.buffer.flat, alpha=len(part))
                 self._parts.append(result)
                 self.windows += len(part)
+
+    def _size(self, windows: int) -> int:
+        """Return the windows of the next part, for an order of so many."""
+        if self.own is not None:
+            steps = way_of_order(self.order).order_steps(self.order) - len(self._parts)
+            return -(-(windows - self.windows) // max(1, steps))
+        size = max(1, windows // _PARTS)
+        return size - size % _ROUND if size > _ROUND else size
+
+    def most_of(self, order: Order) -> int:
+        """Return how many windows of `order` may be computed before it; a gradient needs one at the new weights."""
+        return order.n_windows - (self.own is None)
 
     def leads_to(self, order: Order) -> bool:
         """Whether `order` is the next one, at weights that are at most one update further."""
@@ -66,11 +79,12 @@ class HeadStart:
         same = (order.sender, order.run_id, order.round, order.model) == (own.sender, own.run_id, own.round, own.model)
         text = order.assignment.manifest == own.assignment.manifest and order.assignment.slot == own.assignment.slot
         one_update = len(needed) <= 1 and all(ref.base for ref in needed)
-        return same and text and one_update and way_of_order(order).is_gradient
+        way = way_of_order(order)
+        return same and text and one_update and (way.keeps_weights if self.own else way.is_gradient)
 
     def continue_for(self, order: Order) -> bool:
         """Make this the beginning of `order`; False if it is empty or too long, or its log does not fit."""
-        if not 0 < self.windows < order.n_windows:
+        if not 0 < self.windows <= self.most_of(order):
             return False
         request = log_request(order)
         if request is None:
@@ -111,7 +125,7 @@ class WorkAhead:
     def expect(self, order: Order) -> None:
         """Stop the work unless it is for `order`, which has just arrived. It does not wait."""
         if self._head is not None and self._head.leads_to(order):
-            self._head.most = min(self._head.most, order.n_windows - 1)
+            self._head.most = min(self._head.most, self._head.most_of(order))
         else:
             self.abandon()
 

@@ -24,6 +24,7 @@ from fedgpt2.link.blobs import Blob, Incoming
 from fedgpt2.link.mirror import Downloader
 from fedgpt2.miner.ahead import HeadStart, WorkAhead
 from fedgpt2.miner.corpus import MinerCorpus, Windows
+from fedgpt2.miner.method import hand_in
 from fedgpt2.miner.orders import Plan, answer_codec
 from fedgpt2.miner.pages import OrderPages, PageCache
 from fedgpt2.miner.work import AnswerEncoder, Trainer
@@ -256,7 +257,8 @@ class Job:
             unless_answered.callback(reading.cancel)
             answer, weights = await _in_thread(self._compute, windows, done, computing=True)
             unless_answered.pop_all()
-        head = HeadStart(following, weights, self._workspace.gradient, following.n_windows, LogWriter.of(following))
+        buffer, own = self._workspace.gradient, self._workspace.own
+        head = HeadStart(following, weights, buffer, following.n_windows, LogWriter.of(following), own=own)
         context.ahead.start(head, reading, partial(_in_thread, head.compute, context.trainer, computing=True))
         return answer
 
@@ -274,14 +276,15 @@ class Job:
     ) -> tuple[tuple[Contribution, Blob], FlatState]:
         """Compute and encode the gradient; returns the answer and its weights. Runs in a thread."""
         order, gradient = self.plan.order, self._workspace.gradient
-        log = done.log if done else LogWriter.of(order)
+        log, own = done.log if done else LogWriter.of(order), self._workspace.own_for(order)
         with self._context.trainer.using_device():
             with self._weights(stop) as weights:
                 rest = windows[done.windows :] if done else windows
-                result = self._context.trainer.compute(order, weights, rest, gradient, stop, log)
+                result = self._context.trainer.compute(order, weights, rest, gradient, stop, log, own)
             result = done.join(result, gradient, len(windows)) if done else result
             if stop.is_set():
                 raise Refused(Reason.CANCELLED, "the order was cancelled")
+            hand_in(order, own, gradient)
             result = dataclasses.replace(result, log=log.sketches()) if log else result
             answer = self._context.encoder.encode(order, self.plan.work_id, result, gradient)
         trim_heap_if_due(order.round)
@@ -294,7 +297,7 @@ class Job:
         would stay in its state. In both cases it comes first.
         """
         order = self.plan.order
-        if way_of_order(order).keeps_optimizer or self._context.trainer.device.type == "cpu":
+        if not way_of_order(order).is_gradient or self._context.trainer.device.type == "cpu":
             return nullcontext(self._workspace.weights(Digest(order.parent)))
         return self._workspace.checked_beside(Digest(order.parent), stop)
 

@@ -62,6 +62,7 @@ def check_order(
     if order.strategy != way_of_order(order).strategy:
         supported = ", ".join(dict.fromkeys(way.strategy for way in all_ways()))
         raise Refused(Reason.UNSUPPORTED_STRATEGY, f"{order.strategy[:60]!r}; supported: {supported}")
+    way_of_order(order).check_order(order)
     if not isfinite(order.budget_seconds):
         raise Refused(Reason.BAD_MESSAGE, "budget_seconds is not finite")
     _ = order.term  # raises if it is malformed
@@ -97,10 +98,11 @@ def answer_codec(order: Order, schema: Schema) -> Codec:
 
     Raises Refused: unsupported_codec or too_large.
     """
-    supported = codec.names("gradient")
-    candidates = [codec.get(name, "gradient") for name in order.answer_codecs if name in supported]
+    known = filter(None, map(codec.find, order.answer_codecs))
+    candidates = [codec.get(each.name, "gradient") for each in known if "gradient" in each.roles]
     if not candidates:
-        raise Refused(Reason.UNSUPPORTED_CODEC, f"no supported answer codec; supported: {', '.join(supported)}")
+        supported = ", ".join(codec.names("gradient"))
+        raise Refused(Reason.UNSUPPORTED_CODEC, f"no supported answer codec; supported: {supported}")
     for candidate in candidates:
         if candidate.longest_body(schema) <= order.caps.answer_bytes:
             return candidate
@@ -134,7 +136,7 @@ def _check_shape(shape: ModelShape, limits: MinerLimits) -> None:
 
 def _check_memory(order: Order, schema: Schema, memory: int) -> None:
     """Check that the buffers for an order fit into memory. fp32 weights are received in place, without a buffer."""
-    sparse = order.answer_codecs[0] in codec.names("gradient") and codec.sparse(order.answer_codecs[0]) is not None
+    sparse = codec.sparse(order.answer_codecs[0]) is not None
     bodies = 2 + way_of_order(order).buffers(sparse=sparse)
     encoded = sum(ref.length for ref in order.state if not codec.traits(ref.codec).raw)
     needed = bodies * codec.decoded_bytes(schema) + encoded

@@ -88,7 +88,7 @@ class Miner:
     def strategies(self) -> tuple[str, ...]:
         """What orders may ask for."""
         has_state = self._context.trainer.local is not None
-        return tuple(dict.fromkeys(way.strategy for way in all_ways() if has_state or not way.keeps_optimizer))
+        return tuple(dict.fromkeys(way.strategy for way in all_ways() if has_state or way.is_gradient))
 
     @property
     def writes_log(self) -> bool:

@@ -22,6 +22,7 @@ from fedgpt2.miner.orders import answer_codec
 from fedgpt2.model.hardware import check_alive, first_line, select
 from fedgpt2.model.network import Network, build_network
 from fedgpt2.model.state import FlatState
+from fedgpt2.optim.own_weights import OwnWeights
 from fedgpt2.protocol.messages import BlobRef, Contribution, Order
 from fedgpt2.protocol.work_log import Sketches, with_log
 from fedgpt2.types import ModelShape, WorkId
@@ -81,9 +82,10 @@ class HonestEncoder:
 
     def _state_for(self, order: Order, codec: Codec) -> LocalState | None:
         """Return the state before the order's round; None if the answer needs no error feedback."""
-        if self._local is None or way_of_order(order).keeps_optimizer:
+        way = way_of_order(order)
+        if self._local is None or way.keeps_optimizer:
             return self._local  # `method_for` has begun with it
-        if not needs_feedback(codec):
+        if way.keeps_weights or not needs_feedback(codec):  # `OwnWeights` has a residual of its own
             return None
         self._local.begin(order)
         return self._local
@@ -138,15 +140,16 @@ class Trainer:
         gradient: FlatState,
         stop: threading.Event,
         log: LogWriter | None = None,
+        own: OwnWeights | None = None,
     ) -> ComputeResult:
         """Write the answer for `windows` to `gradient`: their mean gradient, or what the order's way of training asks.
 
         Raises Refused: cancelled, soon after `stop` is set; compute_failed; unsupported_strategy. Call it within
-        `using_device`. `log` gets the sketches.
+        `using_device`. `log` gets the sketches; for `own` see `method_for`.
         """
         start = time.monotonic()
         model = self._model_with(order.model, weights.to(self.device))
-        method = method_for(order, self.local, log)
+        method = method_for(order, self.local, log, own)
         loss = method(model, windows, strategy=self.strategy, out=gradient, stop=stop)
         if not math.isfinite(loss):
             raise Refused(Reason.COMPUTE_FAILED, f"the loss is {loss}")

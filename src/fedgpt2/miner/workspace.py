@@ -10,10 +10,12 @@ import torch
 from fedgpt2.link.blobs import Incoming
 from fedgpt2.miner.orders import Plan, state_codec
 from fedgpt2.model.state import FlatState
-from fedgpt2.protocol.messages import MANIFEST_CODEC, BlobRef
+from fedgpt2.optim.own_weights import OwnWeights
+from fedgpt2.protocol.messages import MANIFEST_CODEC, BlobRef, Order
 from fedgpt2.state.replica import Replica, StagedState, allocate
 from fedgpt2.state.rounding import rounding_update
 from fedgpt2.types import Digest, Schema
+from fedgpt2.ways import way_of_order
 
 __all__ = ["Workspace"]
 
@@ -38,6 +40,7 @@ class Workspace:
         """
         self.replica = Replica(schema, device)
         self.gradient = allocate(schema, device) if gradient is None else gradient
+        self.own: OwnWeights | None = None  # while the run streams
         self._header_limit = header_limit
         self._checking = ThreadPoolExecutor(1, "digest")
         self._blobs: Mapping[BlobRef, Incoming] = {}
@@ -58,6 +61,11 @@ class Workspace:
         for ref, staged in self._staged.items():
             staged.rounds = ref == rounding
         return tuple(blobs.values())
+
+    def own_for(self, order: Order) -> OwnWeights | None:
+        """Return the miner's own weights if `order` trains them; else free their memory."""
+        self.own = (self.own or OwnWeights()) if way_of_order(order).keeps_weights else None
+        return self.own
 
     def weights(self, parent: Digest) -> FlatState:
         """Apply the received weights or updates; return the weights. Blocking. Raises the errors of `Replica.swap`."""

@@ -11,6 +11,7 @@ from fedgpt2.miner.retention import Kept, surplus
 from fedgpt2.miner.turns import Run
 from fedgpt2.miner.workspace import Workspace
 from fedgpt2.model.hardware import physical_memory
+from fedgpt2.ways import way_of_order
 
 __all__ = ["Workspaces"]
 
@@ -23,6 +24,11 @@ class _Entry:
     workspace: Workspace
     plan: Plan  # the run's last order
     used: float
+
+    @property
+    def bodies(self) -> int:
+        way = way_of_order(self.plan.order)
+        return _BODIES + (way.buffers(sparse=False) if way.keeps_weights else 0)
 
 
 class Workspaces:
@@ -53,7 +59,7 @@ class Workspaces:
     def _drop_surplus(self, own: set[Run], validator: str, now: float) -> None:
         """Remove the entries of the runs `own`, and of those others for which there is no room."""
         others = {
-            run: Kept(run[0], _BODIES * decoded_bytes(each.plan.schema), each.used)
+            run: Kept(run[0], each.bodies * decoded_bytes(each.plan.schema), each.used)
             for run, each in self._entries.items()
             if run not in own
         }

@@ -30,16 +30,17 @@ from msgspec import Struct, structs
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.plan.bounds import Bound, with_finer_codecs
 from fedgpt2.plan.schedule import largest_round, round_tokens
+from fedgpt2.plan.shares import bounded, most_share
 from fedgpt2.plan.transfers import COMPUTING, Offer, Transfers, plan_transfers
 from fedgpt2.plan.workload import Speed, Workload, latest
 from fedgpt2.protocol.round_record import Limit, PlanRecord, TransferRecord
 from fedgpt2.types import Hotkey, Trust
 from fedgpt2.ways import way_of
 
-__all__ = ["FIRST_WINDOWS", "Plan", "plan_round"]
+__all__ = ["DEADLINE_SHARE", "FIRST_WINDOWS", "Plan", "plan_round"]
 
 FIRST_WINDOWS = 8  # of a miner whose speed is not known
-_DEADLINE = 0.5  # share of the deadline for which orders are planned
+DEADLINE_SHARE = 0.5  # share of the deadline for which orders are planned
 _MOST_WINDOWS = 1 << 16  # an order lists its windows, and must fit into a message
 _FASTEST = 1e-9  # seconds per token of a miner that answered at once
 _BISECTIONS = 40
@@ -204,7 +205,7 @@ def _batch_seconds(
     fixed, room = config.data.windows * len(miners), sum(each.room for each in miners)
     batches = round_tokens(config, workload.tokens), largest_round(config, workload.tokens)
     least, most = (
-        min(min(fixed or each / seq_len, room) / rate, _DEADLINE * config.round.deadline) for each in batches
+        min(min(fixed or each / seq_len, room) / rate, DEADLINE_SHARE * config.round.deadline) for each in batches
     )
     return least, most
 
@@ -235,7 +236,7 @@ def _sized(
     goal = transfer + (transfer + workload.pause) * COMPUTING / (1 - COMPUTING)
     goal = max(goal, _most_of([each.finish(1) for each in known]))
     # the last quarter of the miners must not be late for a round in which the others could get no more text
-    longest = min(goal, _DEADLINE * config.round.deadline, _most_of([each.finish(each.most) for each in known]))
+    longest = min(goal, DEADLINE_SHARE * config.round.deadline, _most_of([each.finish(each.most) for each in known]))
     if sum(orders(longest)) > total:
         low, high = -max(each.head * (each.seconds or 0.0) for each in miners), longest
         for _ in range(_BISECTIONS):
@@ -256,26 +257,14 @@ def _limit(miners: Sequence[_Miner], windows: Sequence[int], seconds: float) -> 
             found.add("growth")
         elif count == miner.room and miner.finish(count + 1) <= seconds:
             found.add("text")
-        elif count < miner.within(seconds) and count >= _most_share(miner, sum(windows), len(windows)):
+        elif count < miner.within(seconds) and count >= most_share(miner.history, sum(windows), len(windows)):
             found.add("share")
     first: tuple[Limit, ...] = ("text", "growth", "share")
     return next((limit for limit in first if limit in found), None)
 
 
 def _bounded(miners: Sequence[_Miner], wanted: Sequence[int]) -> list[int]:
-    """Cut the orders until none has more than its share of all windows."""
-    windows, total = list(wanted), 0
-    while total != (total := sum(windows)):
-        windows = [
-            min(count, _most_share(each, total, len(miners))) for each, count in zip(miners, windows, strict=True)
-        ]
-    return windows
-
-
-def _most_share(miner: _Miner, total: int, miners: int) -> int:
-    """Return the most of `total` windows for a miner: 4 / (3 n) of them, and of the rest as much as its history."""
-    newcomer = 4 * total // (3 * miners)
-    return newcomer + int(miner.history * max(0, total - newcomer))
+    return bounded(wanted, [each.history for each in miners])
 
 
 def _most_of(values: Sequence[float]) -> float:

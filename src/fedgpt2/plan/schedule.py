@@ -5,7 +5,7 @@ Progress is counted in tokens; a setting that is given in rounds counts rounds. 
 """
 
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.config.defaults import peak_rate
@@ -28,6 +28,7 @@ __all__ = [
 
 _LEAST_RATE = 1e-12  # a smaller learning rate counts as 0
 _RAMP = 100  # the batch grows by this part of the tokens trained
+_YOUNG, _CRITICAL = 20e6, 0.47  # from so many tokens on, the critical batch grows with this power of them
 _EVALUATE = 16  # full batches between two evaluations
 _OFTEN = 4  # for `--run.patience`: evaluations while the tokens double, and fewest first batches between two
 
@@ -55,11 +56,13 @@ def round_tokens(config: ValidatorConfig, before: int) -> int:
     """Return the most tokens that are useful in a round after `before` tokens.
 
     A young model gains more from further steps than from larger ones, so the batch begins small (McCandlish
-    et al., "An Empirical Model of Large-Batch Training", 2018, https://arxiv.org/abs/1812.06162).
+    et al., "An Empirical Model of Large-Batch Training", 2018, https://arxiv.org/abs/1812.06162). The critical
+    batch follows the tokens trained, and hardly the model (Zhang et al., 2024, https://arxiv.org/abs/2410.21676).
     """
     full = _full_round(config)
     first = config.optimizer.first_batch * way_of(config).steps(config) or full // 2
-    return min(full, first + before // _RAMP)
+    critical = config.optimizer.critical_batch * (max(before, _YOUNG) / _YOUNG) ** _CRITICAL
+    return min(full, first + before // _RAMP, int(critical) * way_of(config).steps(config) or full)
 
 
 def largest_round(config: ValidatorConfig, before: int) -> int:
@@ -117,7 +120,9 @@ def server_rate(config: ValidatorConfig, at: Position, plan: PlanRecord | None =
 
 def instructions(config: ValidatorConfig, at: Position, plan: PlanRecord) -> Instructions:
     """Return what the orders of the round with this `plan` say about the way to compute them."""
-    return way_of(config, plan).instructions(config, plan, learning_rate(config, at))
+    way = way_of(config, plan)
+    step = replace(at, tokens=at.tokens // way.round_steps(plan))
+    return way.instructions(config, plan, learning_rate(config, step))
 
 
 def _decayed(config: ValidatorConfig, at: Position) -> float:

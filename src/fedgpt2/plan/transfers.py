@@ -1,4 +1,4 @@
-"""Choose the codecs and the length of a round from the miners' links. docs/planning.md explains the rules.
+"""Choose the codecs and the length of a round from the miners' links. studies/many-miners.md explains the rules.
 
 The gap is the time from a miner's answer until it has the next weights: its upload, the validator's pause, its
 download. Miners fill it by computing ahead, so it may take most of a round. The codecs are the finest that fit into

@@ -1,36 +1,42 @@
 """What the rounds so far tell about the work: tokens trained, the speed of each miner, and the validator's own time.
 
-All times are those of the validator's clock; nothing that a miner claims counts. A miner computes from when it has the
-weights until it announces its gradient. The median of its last three answers counts, because single answers mislead: a
-miner that has just started is slow, and one that gets the same order twice answers the second time at once. If a miner
-did not answer in time, its time is taken as three times the time that the validator waited. The time in which an order
-waited for its turn does not count.
+All times are those of the validator's clock; with one exception below, no claim of a miner counts. A miner computes
+from when it has the weights until it announces its gradient. The median of its last three answers counts, because
+single answers mislead: a miner that has just started is slow, and one that gets the same order twice answers the second
+time at once. If a miner did not answer in time, its time is taken as three times the time that the validator waited.
+The time in which an order waited for its turn does not count.
 
 A miner that may compute ahead either did all of that, or computed without a break since its last answer. The true time
 per token is the lower of the two that follow from these. The first depends on the time that the miner needs besides
 computing, which is not known. Orders are sized with a short one, so that no miner is late; the batch is chosen
 with a long one, so that miners that wait are not taken to be busy (`Workload.speedup`).
+
+In streaming rounds a miner has begun all of its order ahead, so its time is that between two answers. Only if it
+answers at once does the clock not show for how long it was idle. Then its own claim counts, down to half of that time;
+a false one gets it a larger order, whose time the clock shows.
 """
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from statistics import median_low
 
 from fedgpt2.errors import Reason
 from fedgpt2.plan.link import Link
-from fedgpt2.protocol.round_record import MinerRecord, PhaseSeconds, PlanRecord, TransferRecord
+from fedgpt2.protocol.round_record import MinerRecord, PhaseSeconds, PlanRecord, StreamRecord, TransferRecord
 from fedgpt2.types import Hotkey
 
-__all__ = ["Lead", "Speed", "Workload", "exceptions", "latest"]
+__all__ = ["GROWTH", "Lead", "Speed", "Workload", "exceptions", "latest"]
 
 _REMEMBERED = 3  # number of rounds whose times are kept
 _SLOWER = 3.0  # the time of a miner that did not answer in time is multiplied by this
-_GROWTH = 2  # an order has at most this many times the tokens of the miner's last one
+GROWTH = 2  # an order has at most this many times the tokens of the miner's last one
 _SHRINK = 4  # if no miner answered in time, their orders are divided by this
 _ENCODING, _ENCODING_SHARE = 0.15, 0.05  # seconds, or share of a round, that a miner may need besides computing
 _LONGEST_ENCODING = 0.2  # share of a round that a miner with a slow host may need
 _CHOICES = 8  # number of rounds whose codecs are kept
 _LEFT_OUT = 32  # rounds after which a miner whose link was too slow is measured anew
+_UNNEEDED = 600.0  # seconds after which a miner that would have slowed the run is measured anew
+_AT_ONCE = 0.25  # most share of the time between two answers that follows the order, if the miner was idle
 _UNFINISHED = frozenset({Reason.LATE, Reason.CANCELLED})  # failures of miners that were not finished in time
 
 
@@ -75,7 +81,7 @@ class Speed:
 
     def after(self, miner: MinerRecord, lead: Lead | None = None) -> "Speed":
         """Return the speed with one more order. Only an admitted answer lets the next order grow."""
-        now = replace(self, most=miner.tokens * (_GROWTH if miner.admitted else 1))
+        now = replace(self, most=miner.tokens * (GROWTH if miner.admitted else 1))
         if miner.sent is None or not miner.tokens:
             return now
         computing = max(0.0, (miner.committed or miner.seconds) - miner.sent)
@@ -98,6 +104,17 @@ class Speed:
             return replace(now, paces=(max(_SLOWER * pace, self.pace or 0.0),) * _REMEMBERED)
         return now
 
+    def after_streaming(self, miner: MinerRecord, lead: Lead | None) -> "Speed":
+        """Return the speed after an order for streaming; `lead`: what the order before has named of it."""
+        if not (lead and lead.tokens == miner.tokens and miner.admitted and miner.committed):
+            return self.after(miner)
+        seconds = lead.seconds + miner.committed - miner.waited
+        if miner.committed - (miner.sent or 0.0) < _AT_ONCE * seconds:
+            seconds = min(seconds, max(miner.claimed_seconds or seconds, seconds / GROWTH))
+        pace = seconds / miner.tokens
+        steady = self.pace is not None and pace < GROWTH * self.pace
+        return replace(self, most=GROWTH * miner.tokens, paces=_kept(self.paces, pace) if steady else (pace,))
+
 
 @dataclass
 class Workload:
@@ -113,32 +130,45 @@ class Workload:
     updates: tuple[str, ...] = ()  # codecs that the planner chose, oldest first
     update_bytes: int = 0  # of the last one, at most
     left_out: dict[Hotkey, int] = field(default_factory=dict)  # miners with too slow links -> rounds without orders
+    stream: StreamRecord | None = None  # of the last round, if it was streaming
+    leads: dict[Hotkey, Lead] = field(default_factory=dict)  # the next orders that it has named
+    unneeded: dict[Hotkey, float] = field(default_factory=dict)  # miners that would slow the run -> seconds left out
 
     def add(self, miners: Sequence[MinerRecord], seconds: PhaseSeconds, plan: PlanRecord | None = None) -> None:
         """Add a round, whose step must be taken. Ranking, evaluation and checkpoint need not have ended."""
         self.tokens += sum(miner.tokens for miner in miners if miner.admitted)
-        self.speeds |= {
-            each.hotkey: self.speed(each.hotkey).after(each, self.ahead.get(each.hotkey)) for each in miners
-        }
+        stream = plan.streaming or None if plan else None
+        self.speeds |= {each.hotkey: self._speed_after(each, streaming=stream is not None) for each in miners}
         self.asked = tuple(miner.hotkey for miner in miners)
         own = seconds.snapshot + seconds.admit + seconds.aggregate + seconds.gate + seconds.step
         self.pauses = _kept(self.pauses, own + seconds.rank_wait)
         self.ahead, self.left_out = {}, {hotkey: rounds - 1 for hotkey, rounds in self.left_out.items() if rounds > 1}
+        pause = self.pauses[-1] + seconds.checkpoint_wait if self.stated_pause is None else self.stated_pause
+        length = max((miner.seconds for miner in miners), default=0.0) + pause
+        self.update_bytes = stream.update_bytes if stream else 0
         if plan is not None and plan.transfers:
-            pause = self.pauses[-1] + seconds.checkpoint_wait if self.stated_pause is None else self.stated_pause
-            self._add_transfers(miners, plan.transfers, max((miner.seconds for miner in miners), default=0.0) + pause)
+            self._add_transfers(miners, plan.transfers, length)
+        self.stream, self.leads = stream, _leads(miners, stream.next_tokens if stream else {}, length)
+        self._add_unneeded(plan.forecast.left_out if plan and plan.forecast else (), length)
         self.current = tuple(miner.hotkey for miner in miners if miner.sent is not None or miner.admitted)
 
+    def _speed_after(self, miner: MinerRecord, *, streaming: bool) -> Speed:
+        hotkey, speed = miner.hotkey, self.speed(miner.hotkey)
+        speed = replace(speed, link=speed.link.after(miner, self.update_bytes if hotkey in self.current else 0))
+        if streaming:
+            return speed.after_streaming(miner, self.leads.get(hotkey))
+        return speed.after(miner, self.ahead.get(hotkey))
+
+    def _add_unneeded(self, hotkeys: Iterable[Hotkey], seconds: float) -> None:
+        self.unneeded = {hotkey: self.unneeded.get(hotkey, 0.0) + seconds for hotkey in hotkeys}
+        self.speeds |= {hotkey: Speed() for hotkey, since in self.unneeded.items() if since > _UNNEEDED}
+
     def _add_transfers(self, miners: Sequence[MinerRecord], chosen: TransferRecord, seconds: float) -> None:
-        """Add what a round of `seconds` shows of the links, and what was `chosen` for it."""
+        """Add what was `chosen` for a round of `seconds`."""
         for miner in miners:
             hotkey, speed = miner.hotkey, self.speed(miner.hotkey)
-            link = speed.link.after(miner, self.update_bytes if hotkey in self.current else 0)
-            self.speeds[hotkey] = replace(
-                speed, link=link, codecs=(*speed.codecs, chosen.gradients.get(hotkey, ""))[-_CHOICES:]
-            )
-            if miner.committed is not None and hotkey in chosen.ahead:
-                self.ahead[hotkey] = Lead(chosen.ahead[hotkey], max(0.0, seconds - miner.committed))
+            self.speeds[hotkey] = replace(speed, codecs=(*speed.codecs, chosen.gradients.get(hotkey, ""))[-_CHOICES:])
+        self.ahead = _leads(miners, chosen.ahead, seconds)
         for hotkey in chosen.left_out:
             self.speeds[hotkey], self.left_out[hotkey] = Speed(), _LEFT_OUT
         self.updates, self.update_bytes = (*self.updates, chosen.update)[-_CHOICES:], chosen.update_bytes
@@ -146,6 +176,7 @@ class Workload:
     def shrink(self, late: Iterable[tuple[Hotkey, int]]) -> None:
         """Make the next orders smaller after a round without any gradient; `late`: miners, and their tokens."""
         self.speeds |= {hotkey: replace(self.speed(hotkey), most=tokens // _SHRINK) for hotkey, tokens in late}
+        self.leads = {}
 
     def speed(self, hotkey: Hotkey) -> Speed:
         """Return what is known of a miner."""
@@ -160,6 +191,15 @@ class Workload:
     def pause(self) -> float:
         """Seconds from the last answer of a round to the orders of the next; 0 before the first round."""
         return median_low(self.pauses or [0.0]) if self.stated_pause is None else self.stated_pause
+
+
+def _leads(miners: Sequence[MinerRecord], tokens: Mapping[Hotkey, int], seconds: float) -> dict[Hotkey, Lead]:
+    """Return the leads after a round of `seconds` whose orders named so many `tokens` of the next."""
+    return {
+        miner.hotkey: Lead(tokens[miner.hotkey], max(0.0, seconds - miner.committed))
+        for miner in miners
+        if miner.committed is not None and miner.hotkey in tokens
+    }
 
 
 def _kept(times: tuple[float, ...], new: float) -> tuple[float, ...]:

@@ -16,6 +16,7 @@ from msgspec import UNSET, Meta, Struct, UnsetType
 
 from fedgpt2.config import Ranking
 from fedgpt2.protocol.miner_status import MinerStatus
+from fedgpt2.protocol.streaming import Fragment
 from fedgpt2.settings import plain
 from fedgpt2.types import Digest, Hotkey, WorkId
 
@@ -25,6 +26,7 @@ __all__ = [
     "Bytes",
     "Check",
     "Evidence",
+    "ForecastRecord",
     "GateRecord",
     "Limit",
     "MinerRanking",
@@ -34,6 +36,7 @@ __all__ = [
     "Products",
     "RoundRecord",
     "Status",
+    "StreamRecord",
     "Trace",
     "TransferRecord",
     "Work",
@@ -93,6 +96,44 @@ class TransferRecord(Record, frozen=True, kw_only=True):
     left_out: dict[Hotkey, str] = {}  # why these miners get no orders for some rounds
 
 
+class StreamRecord(Record, frozen=True, kw_only=True):
+    """What a round of streaming local steps exchanges, and the steps that its orders ask for (`plan.streaming`)."""
+
+    fragment: int  # the one of this round, from 0
+    fragments: int
+    answer_bits: int  # of a value
+    update_bits: int
+    steps: Annotated[int, Meta(ge=1)]  # of each miner in this round
+    momentum: Annotated[float, Meta(ge=0, lt=1)]  # of the outer optimizer
+    seconds: float  # that a round is planned to take
+    next_steps: Annotated[int, Meta(ge=1)] = 1
+    next_tokens: dict[Hotkey, int] = {}  # of the next round, with which each miner goes on after its answer
+    update_bytes: int = 0
+
+    def __post_init__(self) -> None:
+        if Fragment.named(self.answers.name) is None or Fragment.named(self.update.name) is None:
+            raise ValueError(f"there is no codec {self.answers.name} or {self.update.name}")
+
+    @property
+    def answers(self) -> Fragment:
+        """What the miners send."""
+        return Fragment(self.fragment, self.fragments, self.answer_bits)
+
+    @property
+    def update(self) -> Fragment:
+        """What they get after the step."""
+        return Fragment(self.fragment, self.fragments, self.update_bits)
+
+
+class ForecastRecord(Record, frozen=True, kw_only=True):
+    """The planner's estimate for the whole run at the measured speeds and links (`plan.forecast`)."""
+
+    seconds: float  # for all its tokens
+    alone: float  # in which the fastest miner by itself would reach the same loss
+    left_out: dict[Hotkey, str] = {}  # why these miners would slow the run, and get no orders
+    advice: str = ""  # what holds the run back, if its operator can change that
+
+
 class PlanRecord(Record, frozen=True, kw_only=True):
     """Why the orders of a round have their sizes (`MinerRecord.tokens`), and what the planner expected of them."""
 
@@ -100,6 +141,13 @@ class PlanRecord(Record, frozen=True, kw_only=True):
     seconds: float | None = None  # of computing, for most miners; None if no speed was known
     computing: float | None = None  # mean share of the round in which the miners compute
     transfers: TransferRecord | UnsetType = UNSET  # if the planner chooses codecs, or miners compute ahead
+    streaming: StreamRecord | UnsetType = UNSET
+    forecast: ForecastRecord | UnsetType = UNSET  # if the planner may choose streaming
+
+    @property
+    def left_out(self) -> dict[Hotkey, str]:
+        """Why some miners get no orders."""
+        return (self.transfers.left_out if self.transfers else {}) | (self.forecast.left_out if self.forecast else {})
 
 
 class GateRecord(Record, frozen=True, kw_only=True):
@@ -168,6 +216,7 @@ class MinerRecord(Record, frozen=True, kw_only=True):
     reason: str | None = None
     detail: str | None = None  # more about the reason; for an admitted gradient, why its weight is 0
     claimed_loss: float | None = None  # reported by the miner; nothing checks it
+    claimed_seconds: float | UnsetType = UNSET  # of computing, in a streaming round; see `plan.workload`
     tokens: int  # number of tokens assigned to the miner
     seconds: float  # from the order until the last byte of the gradient, or until the order failed or was given up
     waited: float = 0.0  # those of these seconds in which the miner worked for other runs
@@ -193,7 +242,7 @@ class MinerRecord(Record, frozen=True, kw_only=True):
 
     def __post_init__(self) -> None:
         values = [self.norm, self.sent, self.committed, self.seconds, self.weight, self.score, self.rating, self.sigma]
-        values += [self.pay, self.waited, self.round_trip or 0.0]
+        values += [self.pay, self.waited, self.round_trip or 0.0, self.claimed_seconds or 0.0]
         _check_finite(self.hotkey, [value for value in values if value is not None])
 
     @property

@@ -4,7 +4,7 @@ Letters in shapes: d parameters.
 """
 
 import threading
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from functools import partial
 
 import numpy as np
@@ -12,6 +12,8 @@ from jaxtyping import Float32
 from torch import Tensor
 
 from fedgpt2.data.tokens import Tokens
+from fedgpt2.gradient.log_writer import sketched
+from fedgpt2.gradient.sketch import Sketcher
 from fedgpt2.gradient.strategy import Exact, Result, check_stop
 from fedgpt2.model.loss import dtype_of, to_tokens
 from fedgpt2.model.network import Network
@@ -49,6 +51,16 @@ class Batched:
         gradient, loss = self._ready.pop(key)
         out.flat.copy_(gradient)
         return Result(loss, windows[:, 1:].size)
+
+    def sketched(
+        self, model: Network, pieces: Sequence[Tokens], sketcher: Sketcher, *, out: FlatState, stop: threading.Event
+    ) -> tuple[Result, Float32[Tensor, "p k"]]:
+        """See `log_writer.sketched`. Pieces that were not expected, such as those of a local step, share passes too."""
+        if self._weights is None or not model.weights.lies_in(self._weights):
+            own = Batched(self._exact)
+            own.expect(model.weights.flat, pieces)
+            return sketched(own.__call__, model, pieces, sketcher, out=out, stop=stop)
+        return sketched(self.__call__, model, pieces, sketcher, out=out, stop=stop)
 
     def _take_group(self, key: bytes) -> list[Tokens]:
         """Remove the expected windows `key`, and as many others of their shape as fit into a pass; return them all."""

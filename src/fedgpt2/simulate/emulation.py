@@ -1,14 +1,21 @@
-"""Give simulated miners the times of a stated speed and link (`--emulate`), so that the planner can plan for them.
+"""Give simulated miners the times of stated speeds and links (`--emulate`), so that the planner can plan for them.
 
-Nobody waits: the times in the records of the miners are calculated, so a seed still decides the result.
+Nobody waits: the times in the records of the miners are calculated, so a seed still decides the result. All miners
+share the validator's link equally, as if they all used it at the same time.
 """
 
 import math
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from typing import NamedTuple
+
+from msgspec import structs
 
 from fedgpt2.config import Emulation
+from fedgpt2.errors import NetworkError, Reason
 from fedgpt2.link.base import IssuedOrder, Lease, Link, ReceivedContribution, Traffic
 from fedgpt2.link.blobs import Blob
+from fedgpt2.plan.forecast import shared_link
 from fedgpt2.protocol.messages import Envelope, Order
 from fedgpt2.types import Digest, WorkId
 from fedgpt2.ways import way_of_order
@@ -16,55 +23,111 @@ from fedgpt2.ways import way_of_order
 __all__ = ["EmulatedLink", "Timetable"]
 
 _BEHIND = 1e-4  # seconds by which a hostile miner is slower, so that an original comes before its copy
+_MESSAGE_BYTES = 2000  # of a receipt or a contribution, with the headers of a round's requests
+
+
+class _Answered(NamedTuple):
+    order: Order
+    announced: float
+    received: float
 
 
 class Timetable:
     """The times of all miners, in seconds since the orders of a round were sent."""
 
-    def __init__(self, config: Emulation, seq_len: int) -> None:
+    def __init__(self, config: Emulation, seq_len: int, hotkeys: Sequence[str]) -> None:
+        """Raises UsageError for malformed speeds."""
         self._config = config
-        self._window = seq_len / config.speed if config.speed else 0.0  # seconds
-        self._last: dict[str, tuple[Order, float, float]] = {}  # by miner: order, time of its answer, of its last byte
-        self._before: dict[str, tuple[Order, float, float]] = {}
+        speeds = config.speeds_of(len(hotkeys))
+        seconds = (seq_len * config.scale / speed if speed else 0.0 for speed in speeds)
+        self._window = dict(zip(hotkeys, seconds, strict=True))
+        self._last: dict[str, _Answered] = {}
+        self._before: dict[str, _Answered] = {}
+        self._down = self._up = 0.0  # seconds per byte
+        self._held: dict[str, str] = {}  # digest of the weights that each miner has
+        self._spent: dict[str, float] = {}  # seconds for which a newcomer has received weights
 
-    def begin(self) -> None:
-        """Begin a round."""
+    def begin(self, miners: int) -> None:
+        """Begin a round with so many miners."""
         self._before, self._last = self._last, {}
+        down, up = shared_link(self._config, miners)
+        self._down, self._up = down * self._config.scale, up * self._config.scale
 
     def head_start(self, order: Order) -> int:
         """Return how many windows of `order` its miner has computed ahead; without a speed, all that were named."""
-        earlier, answered, _ = self._before.get(order.receiver, (None, 0.0, 0.0))
-        named = earlier and way_of_order(earlier).following(earlier)
-        if not earlier or not named or (named.round, named.assignment.slot) != (order.round, order.assignment.slot):
+        named, way, window = self._named(order), way_of_order(order), self._window[order.receiver]
+        if named is None:
             return 0
-        most = min(named.n_windows, order.n_windows - 1)
-        if not self._window:
+        most = min(named.n_windows, order.n_windows - way.is_gradient)
+        if not window:
             return most
-        ended = max(end for _, _, end in self._before.values())
-        gap = ended - answered + self._config.pause + self._received(order, earlier.parent)
-        return min(most, int(gap / self._window))
+        seconds = self._lead(order) + self._receiving(self._needed(order))
+        if way.is_gradient:
+            return min(most, int(seconds / window))
+        step = way.step_windows(order)  # a step that has begun is finished first
+        return min(most, step * math.ceil(seconds / window / step))
 
-    def record(self, order: Order, traffic: Traffic, *, hostile: bool) -> None:
-        """Note an answer; with a speed, write its times to `traffic`, which has its bytes."""
-        computing = (order.n_windows - self.head_start(order)) * self._window
-        if self._window:
+    def still_receiving(self, order: Order, traffic: Traffic) -> bool:
+        """Whether a newcomer needs further rounds for the weights. Streaming rounds do not wait for it."""
+        hotkey = order.receiver
+        if not (self._last and self._window[hotkey] and way_of_order(order).keeps_weights):
+            return False
+        seconds = max(each.received for each in self._last.values())
+        if hotkey in self._last or self._receiving(self._needed(order)) - self._spent.get(hotkey, 0.0) <= seconds:
+            return False
+        self._spent[hotkey] = self._spent.get(hotkey, 0.0) + seconds
+        traffic.bytes_down = int(seconds / self._down * self._config.scale) if self._down else 0
+        return True
+
+    def record(self, issued: IssuedOrder, header: bytes, traffic: Traffic, *, hostile: bool) -> float:
+        """Note an answer with this `header`, and return the seconds of computing it.
+
+        With a speed, write its times to `traffic`, which has its bytes.
+        """
+        order, scale, window = issued.order, self._config.scale, self._window[issued.order.receiver]
+        if window:
+            traffic.bytes_down += round((len(issued.envelope.payload) + _MESSAGE_BYTES) / scale)
+            traffic.bytes_up += round((len(header) + _MESSAGE_BYTES) / scale) - len(header)
             traffic.round_trip = self._round_trip
-            traffic.sent = 3 * self._round_trip + _seconds(traffic.bytes_down, self._config.down)
-            traffic.described = traffic.sent + computing + _BEHIND * hostile
-            traffic.received = traffic.described + self._round_trip + _seconds(traffic.bytes_up, self._config.up)
-        self._last[order.receiver] = order, traffic.described, traffic.received
+            receiving = self._receiving(traffic.bytes_down) - self._spent.pop(order.receiver, 0.0)
+            traffic.sent = max(receiving, self._receiving(0))
+            traffic.described = self._computed(order, traffic.sent) + _BEHIND * hostile
+            traffic.received = traffic.described + self._round_trip + traffic.bytes_up * self._up
+        self._last[order.receiver] = _Answered(order, traffic.described, traffic.received)
+        self._held[order.receiver] = order.parent
+        return order.n_windows * window
+
+    def _computed(self, order: Order, arrival: float) -> float:
+        """Return when a miner has computed an order whose weights arrive at this time."""
+        window = self._window[order.receiver]
+        if way_of_order(order).keeps_weights and self._named(order):
+            return max(arrival, order.n_windows * window - self._lead(order))
+        return arrival + (order.n_windows - self.head_start(order)) * window
+
+    def _named(self, order: Order) -> Order | None:
+        """Return what the miner's last order has named of this one."""
+        earlier = self._before.get(order.receiver)
+        named = earlier and way_of_order(earlier.order).following(earlier.order)
+        if not named or (named.round, named.assignment.slot) != (order.round, order.assignment.slot):
+            return None
+        if way_of_order(order).keeps_weights:
+            return named if (named.strategy, named.assignment) == (order.strategy, order.assignment) else None
+        return named if named.strategy == order.strategy else None
+
+    def _lead(self, order: Order) -> float:
+        """Return the seconds from the miner's last answer to this round's orders."""
+        ended = max(each.received for each in self._before.values())
+        return ended - self._before[order.receiver].announced + self._config.pause
+
+    def _needed(self, order: Order) -> int:
+        return sum(ref.length for ref in order.needed_state(self._held.get(order.receiver)))
+
+    def _receiving(self, size: int) -> float:
+        return 3 * self._round_trip + size * self._down
 
     @property
     def _round_trip(self) -> float:
         return max(self._config.delay / 1000, _BEHIND)
-
-    def _received(self, order: Order, held: str) -> float:
-        size = sum(ref.length for ref in order.needed_state(held))
-        return 3 * self._round_trip + _seconds(size, self._config.down)
-
-
-def _seconds(size: int, mbits: float) -> float:
-    return 8 * size / (1e6 * mbits or math.inf)
 
 
 class EmulatedLink:
@@ -80,9 +143,11 @@ class EmulatedLink:
         self, issued: IssuedOrder, blobs: Mapping[Digest, Blob], traffic: Traffic, lease: Lease
     ) -> ReceivedContribution:
         """See `Link`."""
+        if self._timetable.still_receiving(issued.order, traffic):
+            raise NetworkError(Reason.TIMED_OUT, "the state was not there by the deadline")
         received = await self._link.offer(issued, blobs, traffic, lease)
-        self._timetable.record(issued.order, traffic, hostile=self._hostile)
-        return received
+        seconds = self._timetable.record(issued, received.header, traffic, hostile=self._hostile)
+        return replace(received, contribution=structs.replace(received.contribution, seconds=seconds))
 
     async def cancel(self, work_id: WorkId) -> None:
         """See `Link`."""

@@ -16,10 +16,11 @@ Letters: h honest miners, d parameters.
 import math
 import threading
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import torch
 from jaxtyping import Float32
+from msgspec import structs
 from torch import Tensor
 
 from fedgpt2.data.tokens import Tokens
@@ -28,16 +29,18 @@ from fedgpt2.gradient.log_writer import LogWriter
 from fedgpt2.gradient.strategy import Exact, Strategy
 from fedgpt2.link.blobs import Blob
 from fedgpt2.miner.local_state import LocalState
-from fedgpt2.miner.method import Method, method_for
+from fedgpt2.miner.method import Method, hand_in, method_for
 from fedgpt2.miner.orders import answer_codec
 from fedgpt2.miner.work import ComputeResult, HonestEncoder
 from fedgpt2.model.network import Network
 from fedgpt2.model.state import FlatState
+from fedgpt2.optim.own_weights import OwnWeights
 from fedgpt2.protocol.messages import Contribution, Order
 from fedgpt2.protocol.tensors import PREFIX
 from fedgpt2.protocol.work_log import without_log
 from fedgpt2.simulate.batched import Batched
 from fedgpt2.types import Schema, WorkId
+from fedgpt2.ways import way_of_order
 
 __all__ = ["Behaviour", "Engine", "HonestMiners", "Task", "as_asked"]
 
@@ -110,6 +113,7 @@ class HonestMiners:
         """`behaviours` and `states`: one per miner; `schema`: names and shapes of the model's tensors."""
         self._behaviours = behaviours
         self._states = states
+        self._own = [OwnWeights() for _ in states]
         self._engine = engine
         self._schema = schema
         self._rows = _rows(len(behaviours), self._schema)
@@ -139,11 +143,13 @@ class HonestMiners:
         `ahead`: the weights of the round before, and how many of the `windows` the miner has computed with them.
         """
         losses, local = [0.0], self._states[place]
-        how = method_for(order, local, LogWriter.of(order))
+        own = self._own[place] = self._own[place] if way_of_order(order).keeps_weights else OwnWeights()
+        how = method_for(order, local, LogWriter.of(order), own)
 
         def gradient(at: Tensor, on: Tokens) -> Tensor:
             before, early = ahead if ahead and at is weights and on is windows else (at, 0)
-            head = self._engine(before, on[:early], stop, how) if early else None
+            earlier = replace(how, order=structs.replace(order, parent=own.parent)) if how.own else how
+            head = self._engine(before, on[:early], stop, earlier) if early else None
             row, loss = self._engine(at, on[early:], stop, how)
             if head:
                 first, first_loss = head
@@ -156,6 +162,7 @@ class HonestMiners:
             raise NetworkError(Reason.UNREACHABLE, "not there this round")
         sent = FlatState(self._schema, self._rows[place])
         sent.flat.copy_(values)
+        hand_in(order, how.own, sent)
         result = ComputeResult(losses[-1], windows.size - len(windows), 0.0, how.log.sketches() if how.log else None)
         answer = HonestEncoder(local).encode(order, name, result, sent)
         which, body = answer_codec(order, self._schema), answer[1]

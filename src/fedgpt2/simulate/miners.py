@@ -7,6 +7,7 @@ for only a part of them (`--round.quorum` below 1), the seed alone decides which
 
 import asyncio
 import threading
+from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractAsyncContextManager
@@ -34,10 +35,12 @@ from fedgpt2.link.base import ConnectedMiner
 from fedgpt2.link.blobs import Blob
 from fedgpt2.link.memory import Answer, MemoryLink, unsigned
 from fedgpt2.miner.local_state import LocalState
-from fedgpt2.miner.method import Method, method_for
+from fedgpt2.miner.method import Method, hand_in, method_for
+from fedgpt2.miner.orders import answer_codec
 from fedgpt2.miner.work import ComputeResult
 from fedgpt2.model.network import Network, build_network
 from fedgpt2.model.state import FlatState
+from fedgpt2.optim.own_weights import OwnWeights
 from fedgpt2.optim.server import ServerOptimizer
 from fedgpt2.protocol.messages import Envelope, Order, Receipt, decode
 from fedgpt2.protocol.tensors import PREFIX, work_id
@@ -101,9 +104,10 @@ class SimulatedMiners:
         self._aggregate: Tensor | None = None  # the last aggregate
         self._owners: dict[int, Hotkey] = {}  # slot -> miner of its last order
         self.cosines: dict[int, float | None] = {}  # round -> cosine of aggregate and mean honest gradient
-        self._timetable = Timetable(config.emulate, corpus.manifest.seq_len)
+        self._timetable = Timetable(config.emulate, corpus.manifest.seq_len, participants.hotkeys)
+        self._hostile_weights: defaultdict[str, OwnWeights] = defaultdict(OwnWeights)
         self.links = [
-            self._link(ConnectedMiner(hotkey, f"{_AXON}{i}", computes_ahead=True, writes_log=self._writes_log(hotkey)))
+            self._link(ConnectedMiner(hotkey, f"{_AXON}{i}", computes_ahead=True))
             for i, hotkey in enumerate(participants.hotkeys)
             if attack is not None or hotkey in self._places
         ]
@@ -114,6 +118,9 @@ class SimulatedMiners:
         return writes_log(self.config.gradient) and self._honest.works_as_asked(self._places[hotkey])
 
     def _link(self, miner: ConnectedMiner) -> EmulatedLink:
+        place = self._places.get(miner.hotkey)
+        streams = isinstance(self._engine, Engine) and (place is None or self._honest.works_as_asked(place))
+        miner = replace(miner, writes_log=self._writes_log(miner.hotkey), streams=streams)
         link = MemoryLink(self, miner, self.config.limits.header_bytes, verify=unsigned)
         return EmulatedLink(link, self._timetable, hostile=miner.hotkey not in self._places)
 
@@ -174,7 +181,7 @@ class SimulatedMiners:
         """Compute each miner's answer, honest miners first; stops early if `round_.halt` is set. Blocking."""
         order, halt = round_.orders[0].order, round_.halt
         self._number = order.round
-        self._timetable.begin()
+        self._timetable.begin(len(round_.orders))
         self._honest.answered.clear()
         weights = self._weights(order, round_.blobs)
         honest = [pending for pending in round_.orders if pending.order.receiver in self._places]
@@ -245,7 +252,7 @@ class SimulatedMiners:
     def _view(self, orders: Sequence[Order], asked: int, weights: Tensor, halt: threading.Event) -> RoundView:
         """Return the round as hostile miners see it."""
         how = method_for(orders[0], self._hostile_state)
-        return RoundView(
+        view = RoundView(
             round=self._number,
             orders=tuple(orders),
             weights=weights,
@@ -261,6 +268,31 @@ class SimulatedMiners:
             tokenizer=self._corpus.tokenizer,
             work=lambda i, shortcut: self._logged_work(replace(how, order=orders[i]), weights, shortcut, halt),
         )
+        return self._streaming(view, halt) if how.way.keeps_weights else view
+
+    def _streaming(self, view: RoundView, halt: threading.Event) -> RoundView:
+        """Return the view of a streaming round, in which each hostile miner takes its steps only once.
+
+        The gradient of a miner's own text stands for its answer; that of other text is cut to the round's fragment.
+        """
+        done: dict[int, Logged] = {}
+
+        def work(i: int, shortcut: Shortcut | None) -> Logged:
+            order = view.orders[i]
+            if i not in done:
+                how = method_for(order, None, own=self._hostile_weights[order.receiver])
+                done[i] = self._logged_work(how, view.weights, shortcut, halt)
+            return Logged(done[i].row.clone(), done[i].log)
+
+        def gradient(at: Tensor, on: Tokens) -> Tensor:
+            own = next((i for i in range(view.f) if np.array_equal(on, view.windows(i))), None)
+            if own is not None:
+                return work(own, None).row
+            row = self._engine(at, on, halt)[0]
+            codec.round_trip(answer_codec(view.orders[0], self._schema), self._schema, row)
+            return row
+
+        return replace(view, work=work, gradient=gradient)
 
     def _logged_work(self, how: Method, weights: Tensor, shortcut: Shortcut | None, halt: threading.Event) -> Logged:
         """See `RoundView.work`."""
@@ -269,6 +301,7 @@ class SimulatedMiners:
         if shortcut:
             engine = Engine(self._cheating_model, taking(shortcut, lambda at, on: self._engine(at, on, halt)[0]))
         row, _ = engine(weights, self._windows(how.order), halt, replace(how, log=log))
+        hand_in(how.order, how.own, FlatState(self._schema, row))
         return Logged(row, log.sketches() if log else None)
 
     @cached_property

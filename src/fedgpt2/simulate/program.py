@@ -100,7 +100,8 @@ async def run_simulation(
     with _folder(config) as folder:
         settings = await off_loop(resolve_for_run, _settings(config, folder))
         optimizer = replace(settings.optimizer, batch=config.optimizer.batch)
-        config = replace(config, model=settings.model, codec=settings.codec, ranking=settings.ranking)
+        config = replace(config, model=settings.model, round=replace(config.round, streaming=settings.round.streaming))
+        config = replace(config, codec=settings.codec, ranking=settings.ranking)
         config = plain(replace(config, optimizer=optimizer))
         check_names(settings)
         for line in await off_loop(change_notices, typed):

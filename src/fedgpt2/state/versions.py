@@ -8,7 +8,7 @@ to the broadcast weights, so what encoding loses is part of the next difference 
 
 New miners receive complete weights, encoded without loss, and the updates after them. The complete weights are those of
 an earlier round and stay the same for many rounds, because a slow connection may need several rounds for them.
-When they are renewed after an update in signs, the validator and all miners round the broadcast weights to bf16, so
+When they are renewed after signs or a fragment, the validator and all miners round the broadcast weights to bf16, so
 that they take half the bytes. The next updates make up for that, as for everything else that they leave out.
 
 All this can be saved in files, named by digest. With them a restarted validator sends the same orders as before, and no
@@ -28,7 +28,8 @@ from fedgpt2 import codec as codecs
 from fedgpt2.codec import Codec, Payload, Scratch
 from fedgpt2.codec.base import WeightedCodec
 from fedgpt2.model.state import FlatState
-from fedgpt2.protocol.messages import MAX_UPDATES, ROUNDED_CODEC, BlobRef
+from fedgpt2.protocol.messages import MAX_UPDATES, REQUIRED_CODEC, ROUNDED_CODEC, BlobRef
+from fedgpt2.protocol.streaming import Fragment
 from fedgpt2.protocol.tensors import PREFIX, blob_digest, model_digest
 from fedgpt2.state.rounding import may_round
 from fedgpt2.storage.files import disk_errors, replace_durably
@@ -67,14 +68,15 @@ class WeightVersions:
     def __init__(
         self, weights: FlatState, codec: Codec, update: Codec | None = None, others: Collection[str] = ()
     ) -> None:
-        """`codec`: for complete weights; `update`: for updates, or None. With updates, `codec` must be lossless.
+        """`codec`: for complete weights; `update`: for updates, or None.
 
         `others`: the codecs that may replace `update`.
         """
         self._usable = {*others, update.name} if update else set()
         self.weights = weights
         self.codec = codec
-        self._update = update
+        self._update = update  # of the next step
+        self._by_updates = update is not None  # whether the present broadcast weights are a sum of updates
         self._broadcast = weights if codec.relative_error == 0 and update is None else weights.clone()
         self._host = self._broadcast if weights.device.type == "cpu" else _on_host(weights)
         self._rounded = self._fetched = False  # whether `_broadcast` and `_host` are those of the present `weights`
@@ -88,11 +90,16 @@ class WeightVersions:
         if self._update is not None:
             self._add_update(self._update, spare or self.weights.empty_like())
         else:
-            self.kept = ()
+            self._end_updates()
         self._forget()
 
-    def change_codec(self, update: Codec) -> None:
-        """Encode the next updates in one of the `others`."""
+    def change_codec(self, update: Codec | None) -> None:
+        """Send the next steps as updates in this codec; None: as complete weights. The present ones stay."""
+        if update is not None and not self._by_updates:
+            if self.on_device() is self.weights:
+                self._broadcast = self.weights.clone()
+                self._host = self._broadcast if self._host is self.weights else self._host
+            self.kept, self._by_updates, self._blob = (), True, None
         self._update = update
 
     def weigh(self, momentum: Callable[[], Tensor | None]) -> None:
@@ -112,6 +119,7 @@ class WeightVersions:
         `broadcast` (`round_weights`); `digest`: that of the result.
         """
         if self._update is None:  # encoding `weights` might give other values, so the blob is saved with them
+            self._end_updates()
             self.kept = (blob,) if self.codec.relative_error else ()
         elif blob.ref.base is not None:
             self._keep(blob)
@@ -124,6 +132,13 @@ class WeightVersions:
         self._rounded, self._digest = True, digest
         self._blob = blob if self._update is None and self.codec.relative_error else None
 
+    def _end_updates(self) -> None:
+        """Let the broadcast weights follow from `weights` alone."""
+        self.kept, self._by_updates = (), False
+        if not self.codec.relative_error:
+            self._host = self.weights if self._host is self._broadcast else self._host
+            self._broadcast = self.weights
+
     def _forget(self) -> None:
         self._rounded = self._fetched = False
         self._digest = self._blob = None
@@ -133,12 +148,13 @@ class WeightVersions:
 
         If the updates are in another codec, nothing of `kept` is used: miners may not know that codec.
         """
-        same = all(each.ref.codec in self._usable for each in kept if each.ref.base)
+        same = all(each.ref.codec in self._usable or Fragment.named(each.ref.codec) for each in kept if each.ref.base)
         self.kept = tuple(kept) if self._update is not None and same else ()
         for name, view in self._broadcast.views.items():
             view.copy_((broadcast or self.weights.views)[name])
         self._forget()
-        if self.codec.relative_error and [each.ref.codec for each in kept] == [self.codec.name]:  # see `adopt`
+        adopted = self.codec.relative_error and [each.ref.codec for each in kept] == [self.codec.name]  # see `adopt`
+        if adopted and not self._by_updates:
             header, data = kept[0].parts
             layout = self.codec.open(header[PREFIX:], self.weights.schema, data.nbytes)
             self.codec.decode_into(layout, data, self._broadcast.flat)
@@ -146,7 +162,7 @@ class WeightVersions:
 
     def unsaved(self) -> FlatState | None:
         """Return the broadcast weights if a checkpoint needs them, since `weights` do not determine them; else None."""
-        return self._broadcast if self._update is not None else None
+        return self._broadcast if self._by_updates else None
 
     def broadcast(self) -> FlatState:
         """The broadcast weights, on the CPU; read-only."""
@@ -157,8 +173,8 @@ class WeightVersions:
 
     def on_device(self) -> FlatState:
         """The broadcast weights, on the device of `weights`; read-only."""
-        if not self._rounded and self._update is None:
-            self.send(self._broadcast.copy_(self.weights))
+        if not self._rounded and not self._by_updates:
+            codecs.round_trip(self.codec, self.weights.schema, self._broadcast.copy_(self.weights).flat)
         self._rounded = True
         return self._broadcast
 
@@ -185,7 +201,7 @@ class WeightVersions:
 
     def blobs(self) -> tuple[StateBlob, ...]:
         """Return the encoded weights; with updates: what miners with older weights or none need, oldest first."""
-        if self._update is not None:
+        if self._by_updates:
             if all(each.ref.base for each in self.kept):
                 self.kept = (*self.kept, self._for_newcomers())
             return self.kept
@@ -204,7 +220,8 @@ class WeightVersions:
         whole = self.broadcast()
         if len(self._usable) > 1 and not whole.flat.view(torch.int16)[::2].any():  # the halves that bf16 drops
             return _compact(whole)
-        return _named(self.codec, self.codec.encode(whole.schema, whole.clone().flat))
+        exact = codecs.get(REQUIRED_CODEC, "state") if self.codec.relative_error else self.codec
+        return _named(exact, exact.encode(whole.schema, whole.clone().flat))
 
     def _renew_rounded(self) -> None:
         """Round the broadcast weights, and keep them; older complete weights go, with the updates before them."""

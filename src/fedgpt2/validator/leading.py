@@ -12,6 +12,7 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from fedgpt2.aggregation.base import Terms
+from fedgpt2.config.conditions import may_stream
 from fedgpt2.event_loop import beside
 from fedgpt2.ledger.ledger import Admission
 from fedgpt2.link.base import ConnectedMiner, IssuedOrder, OrderResult
@@ -24,6 +25,7 @@ from fedgpt2.protocol.round_record import Bytes, RoundRecord
 from fedgpt2.ranking.table import distrusted, no_evidence
 from fedgpt2.types import Digest, Hotkey
 from fedgpt2.validator.context import RunContext
+from fedgpt2.validator.miners.choosing import joining
 from fedgpt2.validator.miners.outage import NoGradientError
 from fedgpt2.validator.miners.planning import encode_plan, fair_orders, offers_of, plan_for, planned_miners, stored_plan
 from fedgpt2.validator.miners.roster import Known, Roster, select
@@ -63,6 +65,7 @@ class Leading:
         self._ctx = ctx
         self._judged = judged
         self._everyone = everyone
+        self._adapts = may_stream(ctx.config) and ctx.listener.reads_streaming
 
     async def collect(self) -> list[OrderResult]:
         """Order the work; return the results once the round before is committed, too."""
@@ -71,7 +74,7 @@ class Leading:
         now.clock = Clock()  # the wait for miners is no part of the round
 
         # each selected miner gets a slot, which decides its text; its speed and link decide the order's size and codec
-        self._roster = await now.work("snapshot", self._select, [*connected])
+        self._roster = await now.work("snapshot", self._select, [*connected.values()])
         miners = [connected[hotkey] for hotkey in self._roster.slots]
         self._plan = await now.work("snapshot", self._make_plan, miners)
 
@@ -79,7 +82,7 @@ class Leading:
         self._snapshot = await now.work("snapshot", ctx.training.snapshot, miners)
         mirror = await ctx.mirror.publish(self._snapshot.blobs) if ctx.mirror else ""
         orders = await now.work("snapshot", self._write_orders, miners, mirror)
-        slow = self._plan.record.transfers.left_out if self._plan.record.transfers else {}
+        slow = self._plan.record.left_out
         self._roster = self._roster.with_orders({issued.miner.hotkey for issued in orders}, slow)
         self._tell_excluded(connected, slow)
 
@@ -116,8 +119,7 @@ class Leading:
         if now.number == 1:
             self._initial_val_loss = await now.work("evaluate", loss, ctx.report)
 
-        if transfers := self._plan.record.transfers:
-            training.send_updates_in(transfers.update)
+        await now.work("step", training.follow, self._plan.record)
         now.combined = await now.work("step", prepare_step, training, now.combined)
         if now.combined.reason:
             return Step(applied=False, reason=now.combined.reason)
@@ -140,7 +142,7 @@ class Leading:
         self._ctx.directory.outbox.add(receipts)
         self._ctx.collector.deliver()
 
-    def _select(self, connected: Sequence[Hotkey]) -> Roster:
+    def _select(self, connected: Sequence[ConnectedMiner]) -> Roster:
         """Select the miners, and store the leases of their slots. Blocking."""
         ctx, number, ledger = self._ctx, self.now.number, self._ctx.directory.ledger
         known = Known(
@@ -148,10 +150,11 @@ class Leading:
             table=ctx.ranking.table,
             slow=ctx.workload.left_out,
             current=set(ctx.workload.current),
+            joining=joining(ctx.workload, connected) if self._adapts else (),
             leases=ledger.leases(),
             planned=planned_miners(ledger.plan(number)),
         )
-        roster = select(ctx.config, connected, number, known, everyone=self._everyone)
+        roster = select(ctx.config, [each.hotkey for each in connected], number, known, everyone=self._everyone)
         if roster.leased:
             ledger.renew_leases(roster.leased, number)
         return roster
@@ -160,22 +163,25 @@ class Leading:
         """Return the stored plan of the round if it is for these miners; else make one and store it. Blocking."""
         ctx, number, ledger, slots = self._ctx, self.now.number, self._ctx.directory.ledger, self._roster.slots
         plan = stored_plan(ledger.plan(number), slots)
-        if plan is None:
+        if plan is None or (plan.record.streaming and not self._can_stream(plan, miners)):
             trust, offers = trust_of(ctx, slots) or {}, offers_of(ctx.config, miners)
             bounds = fair_orders(ctx.config, miners) if ctx.training.meter.audits(miners) else {}
-            known = ctx.config, ctx.workload, ctx.corpus
-            plan = plan_for(
-                *known, number=number, slots=slots, timed=ctx.timed, trust=trust, offers=offers, bounds=bounds
-            )
+            known = partial(plan_for, ctx.config, ctx.workload, ctx.corpus, number=number, slots=slots, timed=ctx.timed)
+            plan = known(trust=trust, offers=offers, bounds=bounds, miners=miners if self._adapts else ())
             ledger.store_plan(number, encode_plan(plan))
         return plan
+
+    def _can_stream(self, plan: Plan, miners: Sequence[ConnectedMiner]) -> bool:
+        """Whether a stored plan for streaming is still possible; settings and software may have changed."""
+        return self._adapts and all(each.streams for each in miners if plan.windows[each.hotkey])
 
     def _write_orders(self, miners: Sequence[ConnectedMiner], mirror: str) -> list[IssuedOrder]:
         """Write the orders of the plan; `mirror`: web address of copies of the snapshot. Blocking."""
         ctx, now, plan, snapshot = self._ctx, self.now, self._plan, self._snapshot
         planned = Position(now.number, ctx.workload.tokens, sum(plan.windows.values()) * ctx.corpus.manifest.seq_len)
         audited = miners if ctx.training.meter.audits(miners) else ()
-        logs = {each.hotkey: ctx.workload.ahead.get(each.hotkey, Lead()).tokens for each in audited if each.writes_log}
+        leads = ctx.workload.leads if plan.record.streaming else ctx.workload.ahead
+        logs = {each.hotkey: leads.get(each.hotkey, Lead()).tokens for each in audited if each.writes_log}
         return ctx.orders.write(
             number=now.number,
             attempt=now.attempt,
@@ -193,7 +199,7 @@ class Leading:
     def _tell_excluded(self, connected: Mapping[Hotkey, ConnectedMiner], slow: Mapping[Hotkey, str]) -> None:
         """Tell the miners that get no orders from this round on why; `slow`: the plan's reasons."""
         ctx, suspended = self._ctx, MinerStatus.SUSPENDED
-        for hotkey in slow.keys() & connected.keys():
+        for hotkey in slow.keys() & connected.keys() - ctx.workload.unneeded.keys():
             ctx.collector.tell(connected[hotkey], slow[hotkey])
         for hotkey in self._roster.having(suspended):
             history = ctx.suspensions.histories[hotkey]
@@ -203,8 +209,8 @@ class Leading:
 
     async def _send(self, orders: Sequence[IssuedOrder]) -> list[OrderResult]:
         """Send all orders at once; collect until enough miners have answered (the quorum) or the time is up."""
-        ctx = self._ctx
-        limit = wait_limit(ctx.config, self._roster, usual=self._plan.record.seconds or 0.0)
+        ctx, plan = self._ctx, self._plan.record
+        limit = wait_limit(ctx.config, self._roster, usual=plan.seconds or 0.0, brief=bool(plan.streaming))
         blobs = {Digest(blob.ref.digest): blob for blob in (*self._snapshot.every_blob, *ctx.orders.documents)}
         received = await ctx.collector.collect(orders, blobs, limit)
         self.now.clock.mark_collected([each.traffic for each in received])

@@ -22,7 +22,7 @@ from fedgpt2.validator.miners.orders import OrderBook
 from fedgpt2.validator.run.directory import RunDirectory
 from fedgpt2.validator.run.summary import read_rounds
 from fedgpt2.validator.step.training import Training
-from fedgpt2.ways import way_of
+from fedgpt2.ways import all_ways
 
 __all__ = ["build_context", "check_names", "check_sequence", "most_miners", "run_end", "run_start"]
 
@@ -38,7 +38,9 @@ def check_names(config: ValidatorConfig) -> None:
         codec.check("--codec.update", config.codec.finest.update, "update")
         if codec.get(config.codec.state, "state").relative_error:
             raise UsageError(f"--codec.update {config.codec.update}: needs --codec.state fp32")
-    way_of(config).check(config, raw_answers=codec.traits(config.codec.finest.gradient).raw)
+    for way in all_ways():
+        if way.fits(config, None) or way.keeps_weights:  # the planner may change to the latter in any round
+            way.check(config, raw_answers=codec.traits(config.codec.finest.gradient).raw)
     rule_of(config.aggregation.rule)
     check_ranking(config.ranking)
 

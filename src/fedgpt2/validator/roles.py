@@ -54,6 +54,11 @@ class Role(Protocol):
 class RoundListener:
     """Is told of the rounds that a validator leads, in the order of these methods. This one does nothing."""
 
+    @property
+    def reads_streaming(self) -> bool:
+        """Whether all who get the rounds can read those of streaming local steps, and the planner's forecasts."""
+        return True
+
     def received(self, results: Sequence[OrderResult]) -> None:
         """The answers are in; admission will decode their bodies in place. Called in a thread."""
 

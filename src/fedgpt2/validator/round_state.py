@@ -19,6 +19,7 @@ from fedgpt2.types import Digest
 from fedgpt2.validator.step.admission import AdmissionResult, AdmittedGradient
 from fedgpt2.validator.step.seed import RoundSeed
 from fedgpt2.validator.step.update import Combined, SkipReason, Step
+from fedgpt2.ways import way_of_order
 
 __all__ = ["Clock", "RoundState"]
 
@@ -135,7 +136,7 @@ class RoundState:
 def _miner_record(result: AdmissionResult, combined: Combined, step: Step) -> MinerRecord:
     """Return one miner's part of the record. `claimed_loss` is the loss that the miner reports, unchecked."""
     issued, received, failure = result.result.issued, result.result.received, result.failure
-    traffic = result.result.traffic
+    traffic, streams = result.result.traffic, way_of_order(issued.order).keeps_weights
     weight = combined.weights.get(issued.miner.hotkey, 0.0) if step.applied else 0.0
     return MinerRecord(
         hotkey=issued.miner.hotkey,
@@ -147,6 +148,7 @@ def _miner_record(result: AdmissionResult, combined: Combined, step: Step) -> Mi
         reason=failure.reason.value if failure else None,
         detail=failure.detail if failure else None if weight else _NO_WEIGHT[None if step.applied else step.reason],
         claimed_loss=received.contribution.claimed_loss if received else None,
+        claimed_seconds=max(0.0, received.contribution.seconds) if received and streams else UNSET,
         tokens=issued.tokens,
         seconds=round(max(traffic.sent, traffic.described, traffic.received, traffic.given_up), 4),
         waited=round(traffic.waited, 4),

@@ -11,6 +11,7 @@ from fedgpt2.ways.base import Way
 from fedgpt2.ways.computing_ahead import ComputingAhead
 from fedgpt2.ways.local_steps import LocalTraining
 from fedgpt2.ways.one_gradient import OneGradient
+from fedgpt2.ways.streaming import Streaming
 
 __all__ = ["WAYS", "all_ways", "way_of", "way_of_order"]
 
@@ -19,6 +20,7 @@ WAYS: Registry[Way] = Registry("way of training")
 WAYS.register("one_gradient", OneGradient())
 WAYS.register("computing_ahead", ComputingAhead())
 WAYS.register("local_steps", LocalTraining())
+WAYS.register("streaming", Streaming())
 
 
 def all_ways() -> list[Way]:

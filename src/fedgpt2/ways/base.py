@@ -25,6 +25,7 @@ if TYPE_CHECKING:
     from fedgpt2.model.network import Network
     from fedgpt2.model.state import FlatState
     from fedgpt2.optim.flat import FlatOptimizer
+    from fedgpt2.optim.own_weights import OwnWeights
 
 __all__ = ["Instructions", "Overlap", "Way", "Work"]
 
@@ -45,6 +46,7 @@ class Instructions:
     local: LocalSteps | UnsetType = UNSET
     ext: Mapping[str, object] = field(default_factory=dict)  # further entries of `Order.ext`
     next_tokens: Mapping[Hotkey, int] = field(default_factory=dict)  # of the next round, which an order names already
+    answer_codec: str | None = None  # for all miners, in place of the run's
 
 
 @dataclass(frozen=True)
@@ -57,6 +59,7 @@ class Work:
     out: "FlatState"  # for the answer; it may be on another device than the model
     stop: threading.Event
     optimizer: "FlatOptimizer | None" = None  # in its state before the round, if the way has `keeps_optimizer`
+    own: "OwnWeights | None" = None  # if the way has `keeps_weights`
 
 
 class Way(ABC):
@@ -67,6 +70,7 @@ class Way(ABC):
     strategy: ClassVar[str]  # `Order.strategy`; a miner lists those that it knows in its info
     is_gradient: ClassVar[bool]  # whether the answer is the mean gradient of the text, on which audits can rely
     keeps_optimizer: ClassVar[bool] = False  # whether a miner steps an optimizer, and keeps it between rounds
+    keeps_weights: ClassVar[bool] = False  # whether it trains weights of its own across rounds, and sends fragments
 
     # Choosing the way
 
@@ -87,6 +91,10 @@ class Way(ABC):
         """Return the optimizer steps of a round. A round has the tokens of so many batches."""
         return 1
 
+    def round_steps(self, plan: PlanRecord) -> int:
+        """Return the steps among which the `plan` divides a batch each, if it decides that."""
+        return 1
+
     def overlap(self, config: RunConfig) -> Overlap:
         """Return how much of an order may be computed before it arrives."""
         return Overlap()
@@ -103,6 +111,9 @@ class Way(ABC):
 
     # The miner
 
+    def check_order(self, order: Order) -> None:  # noqa: B027  (most ways add nothing to an order)
+        """Raise PeerError if what `order` says about this way is malformed."""
+
     def buffers(self, *, sparse: bool) -> int:
         """Return the memory besides weights and answer, in copies of the model. `sparse`: the answer's codec is."""
         return int(sparse)  # for the residual
@@ -115,12 +126,20 @@ class Way(ABC):
         Blocking. Raises Refused, as `work.strategy` does.
         """
 
+    def order_steps(self, order: Order) -> int:
+        """Return into how many equal parts the miner's optimizer steps divide the windows; the first are longer."""
+        return 1
+
     def step_windows(self, order: Order) -> int:
         """Return how many windows are computed before the miner changes its weights.
 
         If these are not all, checks take the answer for the change of its weights.
         """
-        return order.n_windows
+        return -(-order.n_windows // self.order_steps(order))
+
+    def unsent_steps(self, order: Order) -> int:
+        """Return by how many steps the miner's weights may differ from the order's before it begins."""
+        return 0
 
     def following(self, order: Order) -> Order | None:
         """Return what the miner computes from its answer until the next order arrives; None if it waits."""

@@ -69,9 +69,9 @@ class LocalTraining(Way):
             raise Refused(Reason.BAD_MESSAGE, "the order states no local steps")
         return train(order.local, work)
 
-    def step_windows(self, order: Order) -> int:
-        """Return those of the first step; later ones may have one less."""
-        return math.ceil(order.n_windows / (order.local.steps if order.local else 1))
+    def order_steps(self, order: Order) -> int:
+        """Return the stated ones."""
+        return order.local.steps if order.local else 1
 
     def server_optimizer(self, config: RunConfig) -> Optimizer:
         """Return an optimizer that only applies the aggregated change."""

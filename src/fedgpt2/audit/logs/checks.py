@@ -4,14 +4,15 @@ In the difference, what all text shares cancels; that much could be had without 
 gradient also shows whether the answers of the round are worth anything. studies/work-logs.md has the measurements.
 
 Under local steps, the validator lacks the weights at which a part was computed. A dense answer says where the steps
-ended, so the part is recomputed on the straight line to there.
+ended, so the part is recomputed on the straight line to there. A fragment says too little for that; such parts are
+recomputed at the broadcast weights, and all miners are checked in the same rounds, so that they show the usual drift.
 
 Letters: d parameters, k values of a sketch, m spans of text.
 """
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from functools import cache
+from functools import cache, cached_property
 from statistics import median_low
 from typing import cast
 
@@ -69,6 +70,10 @@ class LogAudit:
         self._usual_norm = median_low(each.norm for each in audited.submissions)
         self._samples: list[_Sample] = []
 
+    @cached_property
+    def _common_draw(self) -> float:
+        return self._rng.random()
+
     def accepts(self, submission: Submission) -> bool:
         """Whether it has a log."""
         return submission.log is not None
@@ -80,7 +85,8 @@ class LogAudit:
             return
         cost = submission.tokens * min(1.0, len(_FACTORS) / len(log))
         chance = min(1.0, max(submission.chance, tokens / cost or usual_chance(len(log))))
-        text = self._audited.assigned(order) if self._rng.random() < chance else None
+        draw = self._common_draw if way_of_order(order).keeps_weights else self._rng.random()
+        text = self._audited.assigned(order) if draw < chance else None
         if text is None:
             return
         parts = request.parts(order.n_windows)
@@ -180,9 +186,10 @@ class LogAudit:
 
 def _steps_away(order: Order, request: LogRequest, part: slice) -> int:
     """Return how many optimizer steps may lie between the order's weights and those at which a part was computed."""
-    if part.start < request.early:
+    way = way_of_order(order)
+    if part.start < request.early and way.is_gradient:
         return 1
-    return int(part.stop - 1) // way_of_order(order).step_windows(order)
+    return way.unsent_steps(order) + int(part.stop - 1) // way.step_windows(order)
 
 
 def _groups(sample: _Sample) -> Iterator[tuple[float, Tokens]]:

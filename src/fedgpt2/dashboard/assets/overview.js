@@ -38,6 +38,10 @@ class Tiles {
       ["Tokens per second", total ? count(tokens / total) : "–", `${count(trained)} tokens so far${passes >= 0.01 ? `, ${fixed(passes, 2)} passes over the text` : ""}`],
       ["Miners compute", computing === null ? "–" : percent(computing), "of the time; the rest are transfers and waiting"],
     ];
+    if (last?.forecast) {
+      const [together, alone] = last.forecast;
+      tiles.push(["Whole run, estimated", seconds(together), `the fastest miner alone: ${seconds(alone)} for the same loss`]);
+    }
     this.element.replaceChildren(...tiles.map(([name, value, about]) =>
       h("div", {}, h("dt", {}, name), h("dd", {}, h("strong", {}, value), h("small", {}, about)))));
   }

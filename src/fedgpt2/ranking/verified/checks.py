@@ -7,8 +7,7 @@ work that it finds missing in them. So whoever skips a share s of the work, in w
 Only arithmetic is used, in a fixed order, so every machine computes the same bits.
 """
 
-import math
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from dataclasses import dataclass
 from statistics import median_high, median_low
 
@@ -98,12 +97,8 @@ def usual_of(miners: Iterable[tuple[CheckHistory, Check | None]]) -> Usual:
     for history, new in miners:
         checks = [*(each.check for each in history.judged), *([new] if new else [])]
         drifts += [_drift(each) for each in checks if each.steps][-1:]
-        alignments += [_mean([each.alignment for each in checks])] if checks else []
+        alignments += [median_low(each.alignment for each in checks)] if checks else []
     return Usual(median_low(drifts or [0.0]), median_high(alignments or [0.0]))
-
-
-def _mean(values: Sequence[float]) -> float:
-    return math.fsum(values) / len(values)
 
 
 def _drift(check: Check) -> float:

@@ -89,7 +89,7 @@ def _readable(miner: ConnectedMiner, state: Sequence[BlobRef]) -> list[BlobRef]:
     """Return the blobs after the last one that the miner cannot decode."""
     if miner.substitutes.state:
         return []
-    return [*takewhile(lambda ref: ref.codec not in miner.lacks, reversed(state))][::-1]
+    return [*takewhile(lambda ref: miner.reads(ref.codec), reversed(state))][::-1]
 
 
 def differences(run: Codec, info: Info) -> str | None:

@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 import aiohttp
 from msgspec import UNSET
@@ -18,6 +18,7 @@ from fedgpt2.link.base import ConnectedMiner
 from fedgpt2.link.client import Address, AxonClient
 from fedgpt2.link.dial import DialLink
 from fedgpt2.protocol.messages import Info
+from fedgpt2.protocol.streaming import STREAMING
 from fedgpt2.protocol.work_log import MOST_PARTS, log_bytes
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.miners.agreement import differences, lacking, substitutes, unsupported
@@ -182,6 +183,7 @@ class Discovery:
         miner = ConnectedMiner(
             hotkey, axon.name, substitutes(self._codecs, info), *abilities, lacking(self._codecs, info), writes_log
         )
+        miner = replace(miner, streams=STREAMING in info.strategies, local=axon.client.address.loopback)
         self._collector.connect(DialLink(axon.client, miner, self._limits, lambda why: self._lost(axon, why)))
         return None
 

@@ -117,7 +117,8 @@ class OrderBook:
         transfers: TransferRecord | None,
     ) -> tuple[Order, tuple[int, ...]]:
         """Return a miner's order, and the pages that it offers."""
-        answer_codecs = [codec.get(name, "gradient") for name in self._answer_codecs(miner, transfers)]
+        names = [instructions.answer_codec] if instructions.answer_codec else self._answer_codecs(miner, transfers)
+        answer_codecs = [codec.get(name, "gradient") for name in names]
         longest = max(each.size_bounds(self._shape.schema())[1] for each in answer_codecs)
         tokens = instructions.next_tokens.get(miner.hotkey, 0) if miner.computes_ahead else 0
         ahead = self._share(number + 1, share.slot, tokens // self._corpus.manifest.seq_len)

@@ -5,15 +5,15 @@ other times. So it follows the stored plans, as long as the same miners take par
 """
 
 from collections.abc import Collection, Mapping
-from functools import cache
+from functools import partial
 
 import msgspec
+from msgspec import UNSET
 
 from fedgpt2 import codec
 from fedgpt2.aggregation.registry import rule_of
 from fedgpt2.audit.traces.estimate import fair_tokens
 from fedgpt2.audit.traces.spans import manner_for
-from fedgpt2.codec.base import Role
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.config.training import PLANNED, PLANNED_ANSWERS, PLANNED_UPDATES
 from fedgpt2.data.corpus import Corpus
@@ -21,10 +21,12 @@ from fedgpt2.errors import EmptyShareError
 from fedgpt2.link.base import ConnectedMiner
 from fedgpt2.plan.bounds import Bound
 from fedgpt2.plan.planner import Plan, plan_round
+from fedgpt2.plan.streaming import plan_streaming
 from fedgpt2.plan.transfers import Offer
 from fedgpt2.plan.workload import Workload
 from fedgpt2.protocol.messages import REQUIRED_CODEC, ROUNDED_CODEC
-from fedgpt2.types import Hotkey, ModelShape, Trust
+from fedgpt2.types import Hotkey, Trust
+from fedgpt2.validator.miners.choosing import body_bytes, choice_for, forecast_of, run_of
 from fedgpt2.ways import way_of
 
 __all__ = ["encode_plan", "fair_orders", "offers_of", "plan_for", "planned_miners", "stored_plan"]
@@ -41,32 +43,37 @@ def plan_for(
     trust: Mapping[Hotkey, Trust] | None = None,
     offers: Mapping[Hotkey, Offer] | None = None,
     bounds: Mapping[Hotkey, Bound] | None = None,
+    miners: Collection[ConnectedMiner] = (),
 ) -> Plan:
     """Plan round `number` for the miners with these `slots`; for the further arguments see `plan_round`.
 
+    With the `miners`, the plan may leave some out, or choose streaming local steps.
     Raises CorpusError if the text cannot be read.
     """
     room: dict[Hotkey, int] = {}
     seq_len = corpus.manifest.seq_len
     robust = rule_of(config.aggregation.rule).robust
+    run = run_of(config, seq_len, workload.pause, corpus.training_tokens if config.model.init and miners else None)
+    choice = choice_for(config, workload, run, miners, unlogged=bounds or ())
+    asked = [hotkey for hotkey in slots if not (choice and hotkey in choice.left_out)]
+    offers = {hotkey: offer for hotkey, offer in (offers or {}).items() if hotkey in asked}
+    gradients = partial(plan_round, config, workload, asked, seq_len, timed=timed, robust=robust, trust=trust)
+    histories = {each.hotkey: 1.0 if each.local else (trust or {}).get(each.hotkey, Trust()).history for each in miners}
     while True:  # only the pages that a plan needs are read, so what a slot lacks shows only then
-        plan = plan_round(
-            config,
-            workload,
-            [*slots],
-            seq_len,
-            room,
-            timed=timed,
-            robust=robust,
-            trust=trust,
-            offers=offers,
-            bounds=bounds,
-        )
+        if choice and (exchange := choice.estimate.exchange):
+            chosen = run, choice.machines, exchange, choice.estimate.period
+            shares = histories if robust else None
+            plan = plan_streaming(
+                config, workload, *chosen, number=number, seq_len=seq_len, room=room, histories=shares
+            )
+        else:
+            plan = gradients(room, offers=offers, bounds=bounds)
         for hotkey, windows in plan.windows.items():
             corpus.prefetch(number, [slots[hotkey]], windows)
         found = {hotkey: _windows(corpus, number, slots[hotkey], n) for hotkey, n in plan.windows.items()}
         if found == plan.windows:
-            return plan
+            record = msgspec.structs.replace(plan.record, forecast=forecast_of(run, choice) if choice else UNSET)
+            return Plan(dict.fromkeys(slots, 0) | plan.windows, record)
         room |= {hotkey: windows for hotkey, windows in found.items() if windows < plan.windows[hotkey]}
 
 
@@ -92,24 +99,21 @@ def _offer(config: ValidatorConfig, miner: ConnectedMiner) -> Offer:
     run, shape, other = config.codec, config.model.shape, miner.substitutes
 
     def answer(name: str) -> int:
-        return _bytes(shape, other.gradient or run.finest.gradient if name in miner.lacks or other.gradient else name)
+        return body_bytes(
+            shape, other.gradient or run.finest.gradient if name in miner.lacks or other.gradient else name
+        )
 
     def update(name: str) -> int:
         if name in miner.lacks or other.state:
-            return _bytes(shape, REQUIRED_CODEC)
-        return _bytes(shape, name, "update") if run.sends_updates else _bytes(shape, run.state, "state")
+            return body_bytes(shape, REQUIRED_CODEC)
+        return body_bytes(shape, name, "update") if run.sends_updates else body_bytes(shape, run.state, "state")
 
     return Offer(
         answers={name: answer(name) for name in (PLANNED_ANSWERS if run.gradient == PLANNED else [run.gradient])},
         updates={name: update(name) for name in (PLANNED_UPDATES if run.update == PLANNED else [run.update])},
-        weights=_bytes(shape, ROUNDED_CODEC if run.update == PLANNED else run.state, "state"),
+        weights=body_bytes(shape, ROUNDED_CODEC if run.update == PLANNED else run.state, "state"),
         ahead=miner.computes_ahead and run.sends_updates and not codec.traits(run.gradient).raw,
     )
-
-
-@cache
-def _bytes(shape: ModelShape, name: str, role: Role = "gradient") -> int:
-    return codec.get(name, role).longest_body(shape.schema())
 
 
 def encode_plan(plan: Plan) -> str:

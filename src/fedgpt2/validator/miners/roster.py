@@ -31,6 +31,7 @@ class Known:
     table: Table = field(default_factory=Table)
     slow: Collection[Hotkey] = ()  # the planner has found their links too slow
     current: Collection[Hotkey] = ()  # they got the weights of the last round
+    joining: Collection[Hotkey] = ()  # the weights may take them many rounds, even if the codecs are not planned
     leases: Sequence[Lease] = ()
     planned: Collection[Hotkey] = ()  # the miners of this round's stored plan, if the round is repeated
 
@@ -146,7 +147,7 @@ def _status(config: ValidatorConfig, hotkey: Hotkey, known: Known, places: _Plac
         return MinerStatus.SUSPENDED
     if hotkey not in places.slots:
         return MinerStatus.WAITING
-    if config.codec.planned and hotkey not in known.current:  # on slow links, the weights may take many rounds
+    if hotkey in known.joining or (config.codec.planned and hotkey not in known.current):
         return MinerStatus.JOINING
     if hotkey in places.trials:
         return MinerStatus.ON_TRIAL

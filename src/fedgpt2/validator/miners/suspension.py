@@ -12,8 +12,8 @@ unsteady.
 
 If the run sends updates of the weights, a miner on a slow connection may need many rounds to receive the complete
 weights. It gets no pause for that, but for at most 63 rounds, and only if it receives at least 8 MiB in each. If there
-is a mirror, it may receive them from there. With planned codecs, rounds do not wait for such a miner, so 1 MiB is
-enough, and it has twice the rounds: the weights that it began with may have been replaced.
+is a mirror, it may receive them from there. With planned codecs or streaming, rounds do not wait for such a miner,
+so 1 MiB is enough, and it has twice the rounds: the weights that it began with may have been replaced.
 """
 
 import math
@@ -23,7 +23,7 @@ from dataclasses import dataclass, field
 from fedgpt2.errors import Reason
 from fedgpt2.plan.workload import latest
 from fedgpt2.protocol.messages import MAX_UPDATES
-from fedgpt2.protocol.round_record import MinerRecord, RoundRecord
+from fedgpt2.protocol.round_record import MinerRecord, PlanRecord, RoundRecord
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.miners.rotation import Stay
 
@@ -102,13 +102,18 @@ class Suspensions:
         self._deadline = deadline
         self._updates = updates
         self._mirror = mirror
-        self._least, self._patience = (_PLANNED_PROGRESS, 2 * MAX_UPDATES) if planned else (_PROGRESS, MAX_UPDATES)
+        self._planned = planned
         self.histories: dict[Hotkey, History] = {}
         for record in records:
-            self.add(record.round, record.reason, record.miners)
+            self.add(record.round, record.reason, record.miners, record.plan)
 
-    def add(self, number: int, reason: str | None, miners: Sequence[MinerRecord]) -> None:
+    def add(
+        self, number: int, reason: str | None, miners: Sequence[MinerRecord], plan: PlanRecord | None = None
+    ) -> None:
         """Add the record of a round; `reason`: why its optimizer step was skipped or reduced, if it was."""
+        streaming = bool(plan and plan.streaming)
+        updates, planned = self._updates or streaming, self._planned or streaming
+        least, patience = (_PLANNED_PROGRESS, 2 * MAX_UPDATES) if planned else (_PROGRESS, MAX_UPDATES)
         answered = [miner for miner in miners if miner.admitted]
         allowed = self._allowed([miner.seconds - miner.waited for miner in answered], len(miners))
         longest = latest(_usual([miner.seconds for miner in answered], len(miners)))
@@ -116,11 +121,9 @@ class Suspensions:
             late = miner.admitted and miner.seconds - miner.waited > allowed
             delay = miner.reason == Reason.BUSY or (miner.waited > 0.0 and miner.seconds > longest)
             cost = late or _missing(miner, step_lost=reason == "too_few")
-            receiving = still_receiving(
-                miner.reason, miner.sent, miner.bytes_down, mirror=self._mirror, least=self._least
-            )
+            receiving = still_receiving(miner.reason, miner.sent, miner.bytes_down, mirror=self._mirror, least=least)
             history = self.histories.setdefault(miner.hotkey, History())
-            history.add(number, cost=cost, delay=delay, receiving=receiving and self._updates, patience=self._patience)
+            history.add(number, cost=cost, delay=delay, receiving=receiving and updates, patience=patience)
             history.stay = history.stay.after(number, miner)
 
     def _allowed(self, seconds: Sequence[float], orders: int) -> float:

@@ -35,7 +35,8 @@ class WaitLimit:
     for them. `fewest`: while a step needs more contributions, the round waits longer. `usual`: seconds that most miners
     are expected to compute. Without it, a round after a restart would end too early, because most miners
     then return stored answers at once. `joining`: those of them that may lack the weights; if they are few, the
-    round does not wait until they have them.
+    round does not wait until they have them. `brief`: the miners have text for only one more round, so once a step is
+    possible, the round waits for nobody who is late.
     """
 
     deadline: float
@@ -44,10 +45,11 @@ class WaitLimit:
     fewest: Fewest = lambda _refused, _absent: 1
     usual: float = 0.0
     joining: Collection[Hotkey] = ()
+    brief: bool = False
 
 
-def wait_limit(config: ValidatorConfig, roster: Roster, *, usual: float) -> WaitLimit:
-    """Return the limit of a round in which the miners of `roster.slots` have orders; `usual`: see `WaitLimit`."""
+def wait_limit(config: ValidatorConfig, roster: Roster, *, usual: float, brief: bool = False) -> WaitLimit:
+    """Return the limit of a round in which the miners of `roster.slots` have orders; for the rest see `WaitLimit`."""
     rule, asked, not_relied_on = config.aggregation.rule, len(roster.slots), roster.not_relied_on
     absent = len(not_relied_on.difference(roster.slots))
     return WaitLimit(
@@ -57,6 +59,7 @@ def wait_limit(config: ValidatorConfig, roster: Roster, *, usual: float) -> Wait
         fewest=partial(fewest, rule, asked + absent),
         usual=usual,
         joining=roster.having(MinerStatus.JOINING),
+        brief=brief,
     )
 
 
@@ -115,6 +118,8 @@ class QuorumWait:
         if not self._answered:
             return deadline
         receiving = all(task in self._joining and not self._tasks[task].sent for task in left)
+        if self._limit.brief and self._enough() and self._most_have_answered():
+            return 0.0 if receiving else min(deadline, latest(self._limit.usual))
         if receiving and self._steady and len(left) <= exceptions(len(self._tasks)) and self._enough():
             return min(deadline, _JOINING_SECONDS)
         usual, steady = latest(max(self._answered, self._limit.usual)), any(map(self._is_relied_on, left))
@@ -123,6 +128,10 @@ class QuorumWait:
         if not self._enough():  # a step needs them, but they may also never answer
             return min(deadline, max(_LEAST_SECONDS, 16.0 * usual))
         return min(deadline, max(_LEAST_SECONDS, 4.0 * usual) if steady else usual)
+
+    def _most_have_answered(self) -> bool:
+        """Whether at least half of the steady miners have; a few quick answers must not cut off all others."""
+        return 2 * sum(task in self._steady for task in self._ended) >= max(1, len(self._steady))
 
     def _is_relied_on(self, task: asyncio.Task[OrderResult]) -> bool:
         """Whether a miner is steady or, in a round of newcomers such as the first, is computing."""

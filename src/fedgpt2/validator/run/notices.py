@@ -6,9 +6,11 @@ from fedgpt2 import codec
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.errors import Culprit
 from fedgpt2.observe.observer import Observer
-from fedgpt2.observe.text import loss, many
+from fedgpt2.observe.text import duration, loss, many
+from fedgpt2.plan.forecast import Exchange
 from fedgpt2.plan.schedule import Position, learning_rate
-from fedgpt2.protocol.round_record import Limit, RoundRecord, TransferRecord
+from fedgpt2.protocol.round_record import Limit, PlanRecord, RoundRecord, TransferRecord
+from fedgpt2.types import Hotkey
 from fedgpt2.validator.step.checkpoint_state import Best
 from fedgpt2.ways import way_of
 
@@ -16,12 +18,13 @@ __all__ = ["Watch", "best_notice", "rate_notice", "stalled_notice"]
 
 _MAX_COMPLAINTS = 8  # largest number of failures reported after a round; further ones are reported if they happen again
 _SLOW_SECONDS, _SLOW_SHARE = 5.0, 1 / 3  # transfers are slow if they take more than 5 s and a third of the round
-_FEWER_BYTES = "--codec.update int4 --codec.gradient int4 sends at most 27 % of the bytes (docs/communication.md)"
+_FEWER_BYTES = "--codec.update int4 --codec.gradient int4 sends at most 27 % of the bytes (docs/planning.md)"
 _LINK_FAILED = ("unreachable", "timed_out", "cut_off")  # no notice here: the collector reports unreachable miners
 _IDLE = 0.8  # miners that are planned to compute for less of a round get a notice
 _LASTING = 3  # rounds in which that must happen first
 _SETTLED = 20  # the same with planned codecs, which need some rounds to follow the links
 _UNPAID = 8  # audited rounds in a row without pay for anybody that get a notice; a weak trace needs several
+_GRADIENTS = "a gradient a round"
 _JUMP = 1.5  # a learning rate that a restart multiplies by more than this gets a notice
 
 
@@ -30,7 +33,7 @@ class Watch:
 
     A notice says that the aggregation rule has changed, why a miner's work failed (each reason once for each miner),
     what keeps the orders too small (each limit once), that transfers are slow (once), that nobody is paid, or why the
-    planner has chosen other codecs.
+    planner has chosen other codecs, another way of training or fewer miners.
     """
 
     def __init__(self, config: ValidatorConfig, observer: Observer) -> None:
@@ -41,6 +44,9 @@ class Watch:
         self._told: set[tuple[str, str]] = set()
         self._limits: Counter[Limit] = Counter()
         self._choices: str | None = None
+        self._way = _GRADIENTS
+        self._left_out: set[Hotkey] = set()
+        self._advised = False
         self._unpaid = 0  # audited rounds
 
     def round_done(self, record: RoundRecord) -> None:
@@ -52,6 +58,7 @@ class Watch:
             *self._complaints(record),
             *self._small_orders(record),
             *self._transfers(record),
+            *self._forecast(record),
             *self._pay(record),
         ]:
             self._observer.notice(line)
@@ -60,7 +67,12 @@ class Watch:
             count = many(len(record.miners), "miner")
             self._observer.notice(f"aggregated by {record.rule} from round {record.round} on: {count} at work")
         seconds = record.seconds
-        if self._advise and seconds.send + seconds.receive > max(_SLOW_SECONDS, _SLOW_SHARE * seconds.total):
+        planned = record.plan and record.plan.forecast and (record.plan.streaming or record.plan.left_out)
+        if (
+            self._advise
+            and not planned
+            and seconds.send + seconds.receive > max(_SLOW_SECONDS, _SLOW_SHARE * seconds.total)
+        ):
             self._advise = False
             share = (seconds.send + seconds.receive) / seconds.total
             state = "--codec.state fp32 " if codec.get(self._config.codec.state, "state").relative_error else ""
@@ -104,6 +116,21 @@ class Watch:
             )
         return lines
 
+    def _forecast(self, record: RoundRecord) -> list[str]:
+        forecast = record.plan.forecast if record.plan else None
+        if not record.plan or not forecast:
+            return []
+        new = [hotkey for hotkey in forecast.left_out if hotkey not in self._left_out]
+        lines = [f"{hotkey} gets no orders: {forecast.left_out[hotkey]}" for hotkey in new]
+        before, self._way, self._left_out = self._way, _way(record.plan), set(forecast.left_out)
+        if self._way != before:
+            times = f"about {duration(forecast.seconds)} in all, and {duration(forecast.alone)} for the fastest miner"
+            lines.append(f"round {record.round}: {self._way}; the estimate is {times}")
+        if forecast.advice and not self._advised:
+            self._advised = True
+            lines.append(forecast.advice)
+        return lines
+
     def _small_orders(self, record: RoundRecord) -> list[str]:
         plan = record.plan
         if plan is None or (plan.limit != "text" and (plan.computing is None or plan.computing >= _IDLE)):
@@ -115,6 +142,11 @@ class Watch:
         advice = _advice(self._config, record, plan.limit)
         idle = "" if plan.limit == "text" else f"miners compute {plan.computing:.0%} of the time: "
         return [idle + advice] if advice else []
+
+
+def _way(plan: PlanRecord) -> str:
+    stream = plan.streaming
+    return str(Exchange.of(stream)) if stream else _GRADIENTS
 
 
 def _choices(chosen: TransferRecord) -> str:

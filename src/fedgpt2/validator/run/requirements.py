@@ -12,6 +12,7 @@ import torch
 from fedgpt2 import codec
 from fedgpt2.codec import Codec
 from fedgpt2.config import ValidatorConfig, path_of
+from fedgpt2.config.conditions import may_stream
 from fedgpt2.errors import DeviceError, SetupError
 from fedgpt2.model.hardware import physical_memory
 from fedgpt2.observe.text import many, volume
@@ -131,6 +132,7 @@ def device_bytes(config: ValidatorConfig) -> int:
     ranking = meter_of(config.ranking.rule).device_vectors(optimizer > 0)
     # always the weights, the aggregate, the direction of the step, and one buffer for scoring and loss gate
     vectors = 4 + ranking + rounded + (not decays(config))
+    vectors += config.codec.planned and may_stream(config)  # the outer optimizer's momentum
     return vectors * codec.decoded_bytes(schema) + 2 * optimizer + working_bytes(config.model.shape)
 
 

@@ -36,7 +36,8 @@ __all__ = [
 _KEPT = (
     *("model.preset", "model.vocabulary"),
     *("data.", "codec.", "optimizer.", "aggregation.", "ranking.", "checkpoint."),
-    *("round.deadline", "round.quorum", "round.ahead", "run.seed", "run.eval_", "run.score_windows", "run.patience"),
+    *("round.deadline", "round.quorum", "round.ahead", "round.streaming"),
+    *("run.seed", "run.eval_", "run.score_windows", "run.patience"),
     "limits.gradient_norm",
 )
 _NOT_KEPT = ("data.cache", "data.cache_gb")
@@ -78,6 +79,10 @@ def kept_settings(path: Path, found: RunInfo, given: Mapping[str, Any]) -> dict[
     changed.update(*(keys for keys in _PAIRS if given.keys() & keys), _END if found.finished else ())
     if given.get("codec.profile", stored.get("codec.profile")) != stored.get("codec.profile"):
         changed.update(PROFILES.get(given["codec.profile"], ()), ("codec.state", "codec.update", "codec.gradient"))
+    if any(key.startswith("codec.") and stored.get(key) != value for key, value in given.items()):
+        changed.add("round.streaming")
+    if "optimizer.batch" in given or "optimizer.first_batch" in given:
+        changed.add("optimizer.critical_batch")
     if given.get("codec.update", NO_UPDATES) != NO_UPDATES:
         changed.add("codec.state")  # updates need fp32
     return {key: value for key, value in stored.items() if key not in changed}

@@ -21,7 +21,7 @@ from fedgpt2.validator.miners.suspension import History, Suspensions
 __all__ = ["read_rounds", "summary_after"]
 
 _EVERY = 100  # rounds between summaries
-_VERSION = (7, REVISION)  # raise the first number if the same rounds give another summary
+_VERSION = (8, REVISION)  # raise the first number if the same rounds give another summary
 
 
 class _Summary(msgspec.Struct, frozen=True):
@@ -54,7 +54,7 @@ def read_rounds(config: ValidatorConfig, ledger: Ledger) -> tuple[Suspensions, W
         suspensions.histories, workload = summary.histories, summary.workload
         ranking.table = summary.table
     for table, record in replay(ledger.records(ranking.table.round), table=ranking.table):
-        suspensions.add(record.round, record.reason, record.miners)
+        suspensions.add(record.round, record.reason, record.miners, record.plan)
         workload.add(record.miners, record.seconds, record.plan)
         ranking.table = table
     return suspensions, workload, ranking

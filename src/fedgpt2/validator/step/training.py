@@ -1,17 +1,18 @@
 """The validator's training state: weights, optimizer and the aggregate of the round. Blocking.
 
-A checkpoint has up to seven files:
+A checkpoint has up to eight files:
 
     model.safetensors      the weights that the optimizer updates
     average.safetensors    their average over the last steps, if the learning rate does not decay
     best.safetensors       the weights with the lowest held-out loss, if the run has `--run.patience`
     broadcast.safetensors  the weights that miners have, if they receive changes instead of complete weights
+    velocity.safetensors   the outer optimizer's momentum, if the last step was one of streaming local steps
     optimizer.safetensors  the optimizer's state, and the vectors of the ranking's meter
     history.safetensors    running means of each miner's gradients, see aggregation.history
     state.json             counters, and the digest of the weights that miners have, see `checkpoint_state`
 """
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
 import msgspec
@@ -29,9 +30,12 @@ from fedgpt2.link.blobs import Blob
 from fedgpt2.model.hardware import supports_bf16
 from fedgpt2.model.network import random_weights
 from fedgpt2.model.state import FlatState
+from fedgpt2.optim.outer import OuterStep
 from fedgpt2.optim.server import ServerOptimizer, add_weights
 from fedgpt2.plan.schedule import decays
 from fedgpt2.protocol.messages import BlobRef
+from fedgpt2.protocol.round_record import PlanRecord, StreamRecord
+from fedgpt2.protocol.streaming import BITS, Fragment
 from fedgpt2.protocol.tensors import model_digest
 from fedgpt2.state.versions import StateBlob, WeightVersions, round_weights
 from fedgpt2.storage.checkpoints import Checkpoint
@@ -81,9 +85,8 @@ class Training:
             round_weights(weights)  # as random as before, and half the bytes for the first miners
         self.optimizer = ServerOptimizer(way_of(config).server_optimizer(config), weights, config.model.shape.spec())
         self.average = None if decays(config) else weights.clone()
-        update = codec.get(config.codec.finest.update, "update") if config.codec.sends_updates else None
         others = PLANNED_UPDATES if config.codec.update == PLANNED else ()
-        self.versions = WeightVersions(weights, codec.get(config.codec.state, "state"), update, others)
+        self.versions = WeightVersions(weights, codec.get(config.codec.state, "state"), self._usual_update(), others)
         self.evaluation = Evaluation(self.versions, config.model.shape)
         self.best = BestWeights(self.versions, self.average, self.evaluation) if config.run.patience else None
         self.aggregate = weights.empty_like()
@@ -91,6 +94,9 @@ class Training:
         # copy of the broadcast weights before the last step; the ranking computes gradients at these weights
         self.before = weights.empty_like() if self.meter.needs_weights else weights
         self.history: History = {}
+        self.velocity: FlatState | None = None  # of the outer optimizer, while the run streams
+        self._stream: StreamRecord | None = None  # of the round in progress
+        self._outer: OuterStep | None = None  # prepared in place of a step of `optimizer`
         self.contributions = Contributions(config.model.shape, device)
 
     def snapshot(self, miners: Iterable[ConnectedMiner] = ()) -> Snapshot:
@@ -105,25 +111,49 @@ class Training:
         """The weights that the optimizer updates, on the device."""
         return self.versions.weights
 
-    def send_updates_in(self, name: str) -> None:
-        """Encode the next updates in the codec `name`, if the planner chooses it."""
-        if self.config.codec.update == PLANNED:
-            self.versions.change_codec(codec.get(name, "update"))
+    def follow(self, plan: PlanRecord | None) -> None:
+        """Take the next step, and send its result, as the `plan` of its round says."""
+        self._stream, self._outer = plan.streaming or None if plan else None, None
+        if self._stream:
+            self.versions.change_codec(codec.get(self._stream.update.name, "update"))
+        elif plan and plan.transfers and self.config.codec.update == PLANNED:
+            self.versions.change_codec(codec.get(plan.transfers.update, "update"))
+        else:
+            self.versions.change_codec(self._usual_update())
+
+    def stream_from(self, velocity: FlatState) -> None:
+        """Go on from a state after streaming; call it before the broadcast weights are restored."""
+        self.velocity = velocity
+        self.versions.change_codec(codec.get(Fragment(0, 1, max(BITS)).name, "update"))
+
+    def _usual_update(self) -> codec.Codec | None:
+        settings = self.config.codec
+        return codec.get(settings.finest.update, "update") if settings.sends_updates else None
 
     def prepare(self) -> float:
         """Clip the aggregate, and compute from it the direction of the step.
 
         Returns the aggregate's norm before clipping. Raises Refused(non_finite) if it is NaN or infinite.
         """
+        if self._stream:
+            self._outer = OuterStep(self.aggregate, self.velocity, self._stream.update, self._stream.momentum)
+            return self._outer.norm
         norm = self.optimizer.clip(self.aggregate)
         self.optimizer.prepare(self.aggregate)
         self.versions.weigh(lambda: self.optimizer.next_momentum(self.evaluation.scratch))
         return norm
 
+    def preview(self, lr: float, out: FlatState) -> None:
+        """Write to `out` the weights that the prepared step would give, bit for bit; nothing else changes."""
+        if self._outer:
+            self._outer.apply(lr, out.copy_(self.weights))
+        else:
+            self.optimizer.preview(lr, out)
+
     def trial(self, lr: float, windows: Tokens) -> float:
         """Compute the loss on `windows` [n, seq_len + 1] that `step(lr)` would lead to; may be NaN or infinite."""
         candidate = self.evaluation.scratch
-        self.optimizer.preview(lr, candidate)
+        self.preview(lr, candidate)
         self.versions.send(candidate)
         return self.evaluation.loss_of(candidate, windows)
 
@@ -149,7 +179,12 @@ class Training:
 
     def move(self, lr: float) -> None:
         """Take the step without computing new broadcast weights; a follower adopts those of its leader."""
-        self.optimizer.step(lr)
+        if self._outer:
+            self.velocity = self._outer.take(lr, self.weights)
+            self.optimizer.steps += 1
+        else:
+            self.velocity = None
+            self.optimizer.step(lr)
         if self.average:
             add_weights(self.average, self.weights, self.optimizer.steps)
 
@@ -174,6 +209,7 @@ class Training:
         further = {
             "average": self.average,
             "broadcast": self.versions.unsaved(),
+            "velocity": self.velocity,
             "best": best.weights if best else None,
         }
         return Checkpoint(
@@ -196,7 +232,10 @@ class Training:
         Raises CheckpointError if its state is damaged, or the weights do not match the stored digest.
         """
         state, broadcast = read_state(checkpoint.state), checkpoint.further.get("broadcast")
-        saved = broadcast if broadcast and not self.config.codec.sends_updates else checkpoint.model
+        if velocity := checkpoint.further.get("velocity"):
+            self.stream_from(_filled(self.weights.empty_like(), velocity))
+        by_updates = self.config.codec.sends_updates or velocity
+        saved = broadcast if broadcast and not by_updates else checkpoint.model
         for name, view in self.weights.views.items():
             view.copy_(saved[name])
             if self.average:
@@ -232,3 +271,9 @@ class Training:
                 self.versions.restore(rounded.views)
                 return
         raise CheckpointError("the checkpoint's weights do not match its state")
+
+
+def _filled(state: FlatState, tensors: Mapping[str, Tensor]) -> FlatState:
+    for name, view in state.views.items():
+        view.copy_(tensors[name])
+    return state

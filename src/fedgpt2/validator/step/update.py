@@ -26,6 +26,7 @@ from fedgpt2.validator.step.admission import AdmissionResult, AdmittedGradient
 from fedgpt2.validator.step.assigned import assigned_texts
 from fedgpt2.validator.step.seed import RoundSeed
 from fedgpt2.validator.step.training import Training
+from fedgpt2.ways import way_of_order
 
 __all__ = [
     "SHARES",
@@ -121,7 +122,12 @@ def aggregate(
 
 
 def _heads(gradients: Sequence[AdmittedGradient], corpus: Corpus) -> dict[int, tuple[Matrix, Tokens]]:
-    """Return `Admitted.heads`, without the contributions whose text cannot be read."""
+    """Return `Admitted.heads`, without the contributions whose text cannot be read.
+
+    There are none in a streaming round: a fragment follows from the text of several rounds, and has few whole rows.
+    """
+    if way_of_order(gradients[0].issued.order).keeps_weights:
+        return {}
     texts = assigned_texts(corpus, [each.issued.order for each in gradients])
     read = {i: each for i, each in enumerate(gradients) if each.hotkey in texts}
     head = gradients[0].issued.order.model.spec().head

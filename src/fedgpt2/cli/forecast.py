@@ -1,0 +1,35 @@
+"""`fedgpt2 plan`: print the estimated hours of a run for given machines and links."""
+
+import json
+from collections.abc import Iterator
+from dataclasses import asdict
+
+from fedgpt2.api.forecast import Forecast, forecast
+from fedgpt2.config.forecast import ForecastSettings
+from fedgpt2.observe.text import count
+
+__all__ = ["run"]
+
+_WORTH = 0.9  # a change is advised if it leaves at most this share of the time
+
+
+def run(settings: ForecastSettings) -> int:
+    """Print the forecast. Raises UsageError."""
+    found = forecast(settings)
+    print(json.dumps(asdict(found)) if settings.json else "\n".join(_lines(found)))
+    return 0
+
+
+def _lines(found: Forecast) -> Iterator[str]:
+    speedup = found.hours_alone / found.hours
+    verdict = f"{speedup:.1f} times as soon" if speedup > 1 else "so train on that one alone"
+    yield f"about {found.hours:.3g} hours; the fastest machine alone takes {found.hours_alone:.3g}: {verdict}"
+    yield f"by {found.way}"
+    yield f"--tokens {count(found.group_tokens)} should give the loss that one machine has after {count(found.tokens)}"
+    for place, why in found.left_out.items():
+        yield f"machine {place} gets no orders: {why}"
+    if found.hours_with_fast_validator <= _WORTH * found.hours:
+        helps = found.hours_with_mirror <= _WORTH * found.hours
+        mirror = f", and {found.hours_with_mirror:.3g} with a mirror (--mirror.store)" if helps else ""
+        yield f"the validator's link is the limit: {found.hours_with_fast_validator:.3g} hours on a fast one{mirror}"
+    yield "This is an estimate, by laws that were fitted to much smaller models (docs/planning.md)."

@@ -1,0 +1,36 @@
+"""Settings of `fedgpt2 plan`: a group's machines and links, and the run that it wants to make."""
+
+from dataclasses import dataclass
+
+from fedgpt2.config.model import ModelSize
+from fedgpt2.settings import Settings, setting
+
+__all__ = ["ForecastSettings", "ValidatorLink"]
+
+
+@dataclass(frozen=True)
+class ValidatorLink(Settings):
+    """The validator's own link and time."""
+
+    down: float = setting(1000.0, "Mbit/s to the validator; 0: no limit", common=True, least=0)
+    up: float = setting(1000.0, "Mbit/s from the validator; 0: no limit", common=True, least=0)
+    mirror: bool = setting(False, "it uploads each update once, to a mirror (--mirror.store)", common=True)
+    pause: float = setting(0.5, "seconds from the last answer of a round to the next orders", least=0)
+
+
+@dataclass(frozen=True)
+class ForecastSettings(Settings):
+    """Settings of `fedgpt2 plan`."""
+
+    speeds: tuple[str, ...] = setting(
+        (), "tokens a second of each machine, as `fedgpt2 doctor miner` measures them (required)", common=True
+    )
+    down: tuple[str, ...] = setting(("100",), "Mbit/s to the miners: one number, or one for each", common=True)
+    up: tuple[str, ...] = setting(("20",), "Mbit/s from the miners: one number, or one for each", common=True)
+    delay: float = setting(40.0, "round-trip time in ms", least=0)
+    tokens: int = setting(
+        0, "tokens that one machine would train on; 0: 20 for each parameter", common=True, least=0, suffixes=True
+    )
+    model: ModelSize = ModelSize()  # noqa: RUF009  (an immutable default)
+    validator: ValidatorLink = ValidatorLink()  # noqa: RUF009  (an immutable default)
+    json: bool = setting(False, "print one JSON object", common=True)

@@ -1,0 +1,122 @@
+"""Size the orders of a round of streaming local steps.
+
+Each miner gets the text that it computes in one period, and all take the same number of steps, so that their changes
+are equally long and together divide one machine's batch. An order names the next one, which the miner begins at once;
+so this round's plan decides the sizes of the next.
+"""
+
+import math
+from collections.abc import Mapping
+
+from fedgpt2.config import ValidatorConfig
+from fedgpt2.plan.forecast import Exchange, Machine, Run, gap, outer_momentum
+from fedgpt2.plan.planner import DEADLINE_SHARE, FIRST_WINDOWS, Plan
+from fedgpt2.plan.schedule import round_tokens
+from fedgpt2.plan.shares import bounded
+from fedgpt2.plan.workload import GROWTH, Workload
+from fedgpt2.protocol.round_record import Limit, PlanRecord, StreamRecord
+from fedgpt2.types import Hotkey
+
+__all__ = ["plan_streaming"]
+
+_ROUNDING = 0.1  # windows; measured speeds differ a little, so a number that is missed by less counts as reached
+
+
+def plan_streaming(
+    config: ValidatorConfig,
+    workload: Workload,
+    run: Run,
+    machines: Mapping[Hotkey, Machine],
+    exchange: Exchange,
+    period: float,
+    *,
+    number: int,
+    seq_len: int,
+    room: Mapping[Hotkey, int],
+    histories: Mapping[Hotkey, float] | None,
+) -> Plan:
+    """Plan round `number`, which should take `period` seconds, in windows of `seq_len` tokens.
+
+    `room`: the windows in the slots of some miners. `histories`: for `shares.bounded`; None if shares have no bound.
+    """
+    window = seq_len / max(each.speed for each in machines.values())  # seconds; so the fastest miner never waits
+    period = min(window * math.ceil(period / window - _ROUNDING), DEADLINE_SHARE * config.round.deadline)
+    update_bytes, answer_bytes = exchange.bytes(run.parameters)
+    full = {key: _windows(min(period * each.speed, run.largest_order), seq_len) for key, each in machines.items()}
+    named = {key: lead.tokens // seq_len for key, lead in workload.leads.items() if key in machines}
+    windows = {}
+    for hotkey, machine in machines.items():
+        # a miner that has not begun yet has only the time that the gap leaves, or the others would wait for it
+        seconds = period - gap(run, machine, update_bytes, answer_bytes) if named else period
+        fresh = min(_windows(seconds * machine.speed, seq_len), full[hotkey], _grown(workload, hotkey, seq_len))
+        begun = named.get(hotkey, math.inf) <= GROWTH * full[hotkey]  # else it has become much slower
+        wanted = named[hotkey] if begun else fresh
+        windows[hotkey] = min(wanted, room.get(hotkey, wanted))
+    asked = {hotkey: count for hotkey, count in windows.items() if count}
+    if not asked:
+        return Plan(windows, PlanRecord(limit="text"))
+    following = _following(workload, {key: min(full[key], GROWTH * n) for key, n in asked.items()}, histories)
+    following, ends = _until_end(config, workload.tokens + seq_len * sum(asked.values()), following, seq_len)
+    batch = round_tokens(config, workload.tokens) / seq_len
+    stream = StreamRecord(
+        fragment=number % exchange.fragments,
+        fragments=exchange.fragments,
+        answer_bits=exchange.answer_bits,
+        update_bits=exchange.update_bits,
+        steps=workload.stream.next_steps if named and workload.stream else _steps(asked, batch),
+        momentum=outer_momentum([full[key] for key in asked if key in workload.current] or [1]),
+        seconds=round(period, 3),
+        next_steps=_steps(following, batch),
+        next_tokens={hotkey: count * seq_len for hotkey, count in following.items()},
+        update_bytes=update_bytes,
+    )
+    busy = [count * seq_len / machines[hotkey].speed for hotkey, count in asked.items()]
+    waits = max(gap(run, machines[hotkey], update_bytes, answer_bytes) for hotkey in asked)
+    length = max(*busy, waits) if named else max(busy) + waits
+    limit = "end" if ends else _limit(asked, full, following, room)
+    computing = round(sum(busy) / len(busy) / length, 3)
+    return Plan(windows, PlanRecord(limit=limit, seconds=round(max(busy), 4), computing=computing, streaming=stream))
+
+
+def _windows(tokens: float, seq_len: int) -> int:
+    return max(1, int(tokens / seq_len + _ROUNDING))
+
+
+def _grown(workload: Workload, hotkey: Hotkey, seq_len: int) -> int:
+    most = workload.speed(hotkey).most
+    return FIRST_WINDOWS if most is None else _windows(most, seq_len)
+
+
+def _steps(windows: Mapping[Hotkey, int], batch: float) -> int:
+    return max(1, round(sum(windows.values()) / batch))
+
+
+def _following(
+    workload: Workload, wanted: Mapping[Hotkey, int], histories: Mapping[Hotkey, float] | None
+) -> dict[Hotkey, int]:
+    """Bound the shares of the next round. A miner that still lacks the weights does not bound the others."""
+    if histories is None:
+        return dict(wanted)
+    present = [hotkey for hotkey in wanted if hotkey in workload.current]
+    shares = bounded([wanted[hotkey] for hotkey in present], [histories[hotkey] for hotkey in present])
+    return {**wanted, **{hotkey: max(1, count) for hotkey, count in zip(present, shares, strict=True)}}
+
+
+def _until_end(
+    config: ValidatorConfig, trained: int, windows: Mapping[Hotkey, int], seq_len: int
+) -> tuple[dict[Hotkey, int], bool]:
+    """Cut the next round to what is left after the `trained` tokens; also returns whether nothing is."""
+    share = (config.tokens - trained) / seq_len / sum(windows.values()) if config.tokens else 1.0
+    if share <= 0.0:
+        return {}, True
+    return {hotkey: math.ceil(count * min(1.0, share)) for hotkey, count in windows.items()}, False
+
+
+def _limit(
+    asked: Mapping[Hotkey, int], full: Mapping[Hotkey, int], following: Mapping[Hotkey, int], room: Mapping[Hotkey, int]
+) -> Limit:
+    if any(room.get(hotkey) == count < full[hotkey] for hotkey, count in asked.items()):
+        return "text"
+    if any(following[hotkey] == GROWTH * count <= full[hotkey] for hotkey, count in asked.items()):
+        return "growth"
+    return "share" if sum(following.values()) < sum(full[hotkey] for hotkey in asked) / GROWTH else "time"

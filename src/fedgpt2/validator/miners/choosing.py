@@ -1,0 +1,98 @@
+"""Ask the planner for the way of training and the miners of a round, in a run that leaves these to it."""
+
+from collections.abc import Callable, Collection
+from functools import cache
+from statistics import median_low
+
+from fedgpt2 import codec
+from fedgpt2.codec.base import Role
+from fedgpt2.config import ValidatorConfig
+from fedgpt2.link.base import ConnectedMiner
+from fedgpt2.plan.choice import Candidate, Choice, choose, machines_of
+from fedgpt2.plan.forecast import Exchange, Run
+from fedgpt2.plan.schedule import most_windows, round_tokens
+from fedgpt2.plan.workload import Workload
+from fedgpt2.protocol.messages import ROUNDED_CODEC
+from fedgpt2.protocol.round_record import ForecastRecord
+from fedgpt2.types import Hotkey, ModelShape
+
+__all__ = ["body_bytes", "choice_for", "forecast_of", "joining", "run_of"]
+
+_UPLINK = (
+    "miners receive more slowly than they send, so this validator's uplink seems to be the limit: "
+    "run it on a faster one, or upload each update once with --mirror.store"
+)
+_TOKENS_PER_PARAMETER = 20  # of a run without an end (Hoffmann et al., 2022, https://arxiv.org/abs/2203.15556)
+_SHARED_UPLINK = 3  # from so many miners on, slow downloads point to the validator's uplink
+
+
+def joining(workload: Workload, miners: Collection[ConnectedMiner]) -> set[Hotkey]:
+    """Return the remote miners for whose weights the next round should not wait.
+
+    With complete weights in every round, that holds only until their link is measured; the planner then decides.
+    """
+    new = [each.hotkey for each in miners if not each.local and each.hotkey not in workload.current]
+    return {key for key in new if workload.current and (workload.stream or workload.speed(key).link.down is None)}
+
+
+def run_of(config: ValidatorConfig, seq_len: int, pause: float, text_tokens: Callable[[], int] | None = None) -> Run:
+    """Describe a run with resolved settings. Without `--tokens`, it lasts one pass over `text_tokens`, if given."""
+    shape, finest = config.model.shape, config.codec.finest
+    parameters = shape.spec().parameters
+    tokens = config.tokens or (text_tokens() if text_tokens else _TOKENS_PER_PARAMETER * parameters)
+    sent: tuple[str, Role] = (finest.update, "update") if finest.sends_updates else (finest.state, "state")
+    return Run(
+        parameters=parameters,
+        tokens=tokens,
+        batch=round_tokens(config, tokens // 2),
+        pause=pause,
+        weights_bytes=body_bytes(shape, *sent),
+        gradient_bytes=body_bytes(shape, finest.gradient, "gradient"),
+        largest_order=most_windows(config) * seq_len,
+    )
+
+
+def choice_for(
+    config: ValidatorConfig,
+    workload: Workload,
+    run: Run,
+    miners: Collection[ConnectedMiner],
+    unlogged: Collection[Hotkey] = (),
+) -> Choice | None:
+    """Choose for the `miners`; None before a speed is known. Audits of the `unlogged` ones need whole answers."""
+    machines = machines_of(workload, [each.hotkey for each in miners])
+    if not machines:
+        return None
+    whole = body_bytes(config.model.shape, ROUNDED_CODEC, "state")
+    candidates = {
+        each.hotkey: Candidate(
+            machines[each.hotkey],
+            streams=each.streams and each.hotkey not in unlogged,
+            local=each.local,
+            joining=0.0 if each.hotkey in workload.current else whole * machines[each.hotkey].down,
+        )
+        for each in miners
+    }
+    present = Exchange.of(workload.stream) if workload.stream else None
+    left = max(1, run.tokens - workload.tokens) if config.tokens else run.tokens
+    forced = config.round.streaming == "on"
+    return choose(run, candidates, left=left, least=config.round.min_miners, present=present, forced=forced)
+
+
+def forecast_of(run: Run, choice: Choice) -> ForecastRecord:
+    """Return what a round's record says of the choice."""
+    machines = choice.machines.values()
+    # at home a download is faster than an upload
+    shared = len(machines) >= _SHARED_UPLINK and median_low(each.down - 1.5 * each.up for each in machines) > 0.0
+    return ForecastRecord(
+        seconds=round(choice.estimate.seconds, 1),
+        alone=round(run.tokens / choice.estimate.token_factor / max(each.speed for each in machines), 1),
+        left_out=dict(choice.left_out),
+        advice=_UPLINK if shared and choice.estimate.exchange else "",
+    )
+
+
+@cache
+def body_bytes(shape: ModelShape, name: str, role: Role = "gradient") -> int:
+    """Return the most bytes of a model's weights, update or gradient in the codec `name`."""
+    return codec.get(name, role).longest_body(shape.schema())

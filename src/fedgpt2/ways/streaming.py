@@ -1,0 +1,145 @@
+"""Streaming local steps: miners train without a pause, while one fragment of the weights at a time travels.
+
+In each round a miner takes some optimizer steps on weights of its own, and sends how they have changed one fragment
+since it last sent that one. It goes on with the text of the next round, which its order names, and moves these steps
+onto the validator's update when that arrives. The validator steps the fragment with an outer optimizer.
+
+See Douillard et al., "Streaming DiLoCo", 2025, https://arxiv.org/abs/2501.18512, and Thérien et al., "MuLoCo", 2025,
+https://arxiv.org/abs/2505.23725. Unlike the first, a miner keeps all steps that it took while a fragment travelled.
+studies/streaming.md has the measurements behind the laws here.
+"""
+
+import math
+from dataclasses import replace
+from typing import cast
+
+import numpy as np
+from msgspec import structs, to_builtins
+
+from fedgpt2.config import Optimizer
+from fedgpt2.config.conditions import streaming_obstacle
+from fedgpt2.config.table import RunConfig
+from fedgpt2.errors import Reason, Refused, UsageError
+from fedgpt2.protocol.messages import Order
+from fedgpt2.protocol.round_record import PlanRecord
+from fedgpt2.protocol.streaming import STREAMING, Fragment, OptimizerName, StreamRequest, stream_request
+from fedgpt2.ways.base import Instructions, Way, Work
+
+__all__ = ["Streaming"]
+
+_MEMORY = 0.8  # of a miner's momentum, in passes over the fragments; a longer one would outlast the updates
+_BUFFERS = 7  # own weights, their origin, the residual, and the optimizer's state
+
+
+class Streaming(Way):
+    """See `Way` for the methods. Only a plan chooses it, so a run can change to it and back."""
+
+    name = "streaming local steps"
+    flag = "--round.streaming"
+    strategy = STREAMING
+    is_gradient = False
+    keeps_weights = True
+
+    def fits(self, config: RunConfig, plan: PlanRecord | None) -> bool:
+        """If the plan names a fragment."""
+        return bool(plan and plan.streaming)
+
+    def fits_order(self, order: Order) -> bool:
+        """If it states the steps."""
+        return "stream" in (order.ext or {})
+
+    def check(self, config: RunConfig, *, raw_answers: bool) -> None:
+        """Refuse an unknown value of `--round.streaming`, and `on` with settings that rule this way out."""
+        if config.round.streaming not in ("planned", "on", "off"):
+            raise UsageError(f"{self.flag} {config.round.streaming}: one of planned, on, off")
+        if config.round.streaming == "on" and (obstacle := streaming_obstacle(config)):
+            raise UsageError(f"{self.flag} on does not work with this {obstacle}: leave one of them out")
+
+    def round_steps(self, plan: PlanRecord) -> int:
+        """Return those of each miner."""
+        return plan.streaming.steps if plan.streaming else 1
+
+    def instructions(self, config: RunConfig, plan: PlanRecord, rate: float) -> Instructions:
+        """Give the miners their next text, and the run's optimizer, damped for what the outer momentum adds."""
+        stream, optimizer = plan.streaming, config.optimizer
+        if not stream:
+            raise ValueError("the plan is not for streaming")
+        request = StreamRequest(
+            steps=stream.steps,
+            next_steps=stream.next_steps,
+            lr=rate * (1 - stream.momentum) ** (1 / 3),
+            optimizer=cast("OptimizerName", optimizer.name),
+            momentum=min(optimizer.momentum, max(0.0, 1 - 1 / (_MEMORY * stream.fragments * stream.steps))),
+            beta2=optimizer.beta2,
+            weight_decay=optimizer.weight_decay * (1 - stream.momentum),
+        )
+        ext = {"stream": to_builtins(request)}
+        return Instructions(self.strategy, ext=ext, next_tokens=stream.next_tokens, answer_codec=stream.answers.name)
+
+    def check_order(self, order: Order) -> None:
+        """Refuse malformed steps, and answers that are no fragment."""
+        _fragment(order)
+        if not math.isfinite(stream_request(order).lr):
+            raise Refused(Reason.BAD_MESSAGE, "ext.stream: lr is not finite")
+
+    def buffers(self, *, sparse: bool) -> int:
+        """Return the same number for every codec."""
+        return _BUFFERS
+
+    def compute(self, order: Order, work: Work) -> float:
+        """Take the order's steps that fall on `work.windows`, which are its last ones; `work.out` is overwritten.
+
+        `OwnWeights.hand_in` then writes the answer. Raises Refused(non_finite) if a gradient is not finite.
+        """
+        request, model, own = stream_request(order), work.model, work.own
+        if own is None:
+            raise Refused(Reason.UNSUPPORTED_STRATEGY, "no weights of its own for local steps")
+        broadcast = model.weights
+        own.follow(broadcast, order.parent, _settings(request), order.model.spec())
+        if not len(work.windows):
+            return 0.0
+        optimizer, losses = own.optimizer, 0.0
+        gradient = work.out if work.out.device == broadcast.device else broadcast.empty_like()
+        steps = max(1, round(len(work.windows) * self.order_steps(order) / order.n_windows))
+        model.bind(optimizer.weights)
+        try:
+            for part in np.array_split(work.windows, steps):
+                losses += len(part) * work.strategy(model, part, out=gradient, stop=work.stop).loss
+                optimizer.clip(gradient)
+                optimizer.prepare(gradient)
+                optimizer.step(request.lr)
+        finally:
+            model.bind(broadcast)
+        return losses / len(work.windows)
+
+    def order_steps(self, order: Order) -> int:
+        """Return the stated ones, but at most one for each window."""
+        return min(stream_request(order).steps, order.n_windows)
+
+    def unsent_steps(self, order: Order) -> int:
+        """Return those of one pass over the fragments."""
+        return _fragment(order).count * self.order_steps(order)
+
+    def following(self, order: Order) -> Order | None:
+        """Return the next order, with the steps that this one states for it. Raises ProtocolError."""
+        ahead, request = order.ahead, stream_request(order)
+        if ahead is None:
+            return None
+        stream = to_builtins(structs.replace(request, steps=request.next_steps))
+        return structs.replace(ahead, ext={**(ahead.ext or {}), "stream": stream})
+
+    def server_rate(self, rate: float) -> float:
+        """Return 1: the miners have applied the rate."""
+        return 1.0
+
+
+def _fragment(order: Order) -> Fragment:
+    fragment = Fragment.named(order.answer_codecs[0])
+    if fragment is None or len(order.answer_codecs) > 1:
+        raise Refused(Reason.UNSUPPORTED_CODEC, "the answer to streaming local steps is one fragment")
+    return fragment
+
+
+def _settings(request: StreamRequest) -> Optimizer:
+    stated = Optimizer(request.optimizer, momentum=request.momentum, beta2=request.beta2)
+    return replace(stated, weight_decay=request.weight_decay)

@@ -1,0 +1,49 @@
+"""What orders and records say about streaming local steps."""
+
+from types import SimpleNamespace
+
+import msgspec
+import pytest
+
+from fedgpt2.errors import ProtocolError
+from fedgpt2.protocol.round_record import ForecastRecord, PlanRecord, StreamRecord
+from fedgpt2.protocol.streaming import Fragment, stream_request
+
+REQUEST = {
+    "steps": 5,
+    "next_steps": 6,
+    "lr": 0.01,
+    "optimizer": "muon",
+    "momentum": 0.9,
+    "beta2": 0.99,
+    "weight_decay": 0.0,
+}
+STREAM = {"fragment": 1, "fragments": 6, "answer_bits": 2, "update_bits": 4, "steps": 1, "momentum": 0.5, "seconds": 1}
+
+
+def test_a_request_is_read_with_entries_of_later_versions():
+    assert stream_request(SimpleNamespace(ext={"stream": REQUEST | {"later": 1}})).next_steps == 6
+
+
+@pytest.mark.parametrize("wrong", [{"steps": 0}, {"optimizer": "os:system"}, {"momentum": 1}, {"lr": -1}, {"lr": "1"}])
+def test_a_malformed_request_is_refused(wrong):
+    with pytest.raises(ProtocolError, match=r"ext\.stream"):
+        stream_request(SimpleNamespace(ext={"stream": REQUEST | wrong}))
+
+
+def test_a_record_names_the_codecs_of_its_round():
+    stream = msgspec.convert(STREAM, StreamRecord)
+    assert (stream.answers.name, stream.update.name) == ("fragment1of6x2", "fragment1of6x4")
+    assert Fragment.named(stream.update.name) == stream.update
+
+
+@pytest.mark.parametrize("wrong", [{"fragment": 6}, {"fragment": -1}, {"update_bits": 3}, {"momentum": 1.0}])
+def test_a_record_of_an_impossible_round_is_refused(wrong):
+    with pytest.raises(msgspec.ValidationError):
+        msgspec.convert(STREAM | wrong, StreamRecord)
+
+
+def test_a_plan_says_who_is_left_out():
+    assert PlanRecord(limit="time").left_out == {}
+    forecast = ForecastRecord(seconds=1.0, alone=2.0, left_out={"a": "slow"})
+    assert PlanRecord(limit="time", forecast=forecast).left_out == {"a": "slow"}

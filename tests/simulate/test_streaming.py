@@ -1,0 +1,139 @@
+"""Whole runs with streaming local steps, on emulated links."""
+
+from itertools import pairwise
+
+import pytest
+
+from fedgpt2.errors import UsageError
+from fedgpt2.observe.observer import Observer
+from fedgpt2.settings import auto
+from fedgpt2.simulate.program import simulate
+from fedgpt2.validator.miners.collector import Collector
+
+LINK = {"speed": 200.0, "down": 0.5, "up": 0.1, "delay": 10.0, "pause": 0.1}
+AUDITED = {"rule": "verified", "tokens": auto(0), "memory": 8}
+
+
+class Told(Observer):
+    def __init__(self):
+        self.records, self.notices = [], []
+
+    def round_done(self, record):
+        self.records.append(record)
+
+    def notice(self, line):
+        self.notices.append(line)
+
+
+@pytest.fixture
+def run(small):
+    def simulated(emulate=(), run=(), told=None, **changes):
+        told = told or Told()
+        usual = {
+            "miners": 2,
+            "rounds": 0,
+            "tokens": 3000,
+            "model": {"preset": "1x1x16x16x257"},
+            "data": {"windows": auto(2), "max_pages": 0},
+            "optimizer": {"name": "muon", "batch": 128, "lr": 0.03},
+            "ranking": {"rule": "off"},
+            "round": {"streaming": "on"},
+            "emulate": LINK | dict(emulate),
+            "run": {"eval_every": 1000, "eval_windows": 16} | dict(run),
+        }
+        told.result = simulate(small(**usual | changes), told)
+        return told
+
+    return simulated
+
+
+def length(record):
+    return max(miner.seconds for miner in record.miners) + LINK["pause"]
+
+
+def test_miners_on_slow_links_learn_without_a_pause(run):
+    told = run(tokens=6500, round={"streaming": "planned"})
+    first, *later = told.records
+    assert not first.plan.streaming
+    assert all(record.plan.streaming for record in later)
+    count = later[0].plan.streaming.fragments
+    assert {record.plan.streaming.fragment for record in later[:count]} == set(range(count))
+    for before, record in pairwise(later):
+        assert {miner.hotkey: miner.tokens for miner in record.miners} == before.plan.streaming.next_tokens
+    steady = later[4:-1]
+    assert sum(each.tokens for each in steady) / 2 / LINK["speed"] > 0.95 * sum(map(length, steady))
+    assert told.result.final_val_loss < first.initial_val_loss - 1.5
+    assert 6500 <= told.result.board.tokens < 6600
+    assert sum("fragments" in line for line in told.notices) == 1
+
+
+def test_each_miner_does_the_work_of_its_speed_and_is_paid_and_weighted_by_it(run):
+    told = run(miners=3, emulate={"speeds": ("0.25", "0.5", "1")}, ranking=AUDITED, tokens=4000)
+    late = sorted(told.records[-3].miners, key=lambda miner: miner.tokens)
+    assert [miner.tokens / late[0].tokens for miner in late] == pytest.approx([1, 2, 4], rel=0.25)
+    assert [miner.weight for miner in late] == pytest.approx([1 / 7, 2 / 7, 4 / 7], abs=0.06)
+    assert [miner.pay for miner in late] == pytest.approx([1 / 7, 2 / 7, 4 / 7], abs=0.06)
+
+
+def test_a_miner_that_joins_or_leaves_delays_no_round(run, monkeypatch):
+    told, present = Told(), Collector.present
+
+    async def changing(self, at_least):
+        first, second, third = await present(self, at_least)
+        return [first, second] if len(told.records) < 8 else [first, third]
+
+    monkeypatch.setattr(Collector, "present", changing)
+    run(miners=3, told=told)
+    usual = length(told.records[7])
+    assert max(map(length, told.records[8:])) < 1.3 * usual
+    assert [miner.admitted for miner in told.records[8].miners] == [True, False]
+    assert len({miner.tokens for miner in told.records[-3].miners}) == 1
+
+
+def test_a_run_goes_on_from_its_checkpoint_with_and_without_streaming(run, tmp_path):
+    folder, on = {"dir": str(tmp_path / "run")}, {"streaming": "on"}
+    first = run(run=folder, round=on, rounds=6, tokens=0).records
+    assert (tmp_path / "run" / "checkpoints" / "round-000006" / "velocity.safetensors").exists()
+    second = run(run=folder, round=on, rounds=8, tokens=0).records
+    third = run(run=folder, round={"streaming": "off"}, rounds=10, tokens=0).records
+    records = first + second + third
+    assert all(after.parent == before.model for before, after in pairwise(records))
+    assert [bool(record.plan.streaming) for record in records] == [False] + [True] * 7 + [False] * 2
+    assert not (tmp_path / "run" / "checkpoints" / "round-000010" / "velocity.safetensors").exists()
+
+
+@pytest.mark.parametrize("changes", [{"rounds": 3}, {"codec": {"gradient": "planned"}}])
+def test_typed_settings_keep_the_gradients(run, changes):
+    assert not any(
+        record.plan.streaming or record.plan.forecast for record in run(tokens=400, round={}, **changes).records
+    )
+
+
+def test_the_validators_link_is_shared_unless_it_has_a_mirror(run):
+    def download(**more):
+        first = run(tokens=200, emulate=more).records[0].miners[0]
+        return first.sent - 3 * first.round_trip
+
+    alone = download()
+    assert download(validator_up=0.25) == pytest.approx(4 * alone, rel=0.01)
+    assert download(validator_up=0.25, mirror=True) == pytest.approx(3 * alone, rel=0.01)
+
+
+def test_attackers_with_an_honest_log_take_part_and_lose_their_weight(run):
+    told = run(miners=4, attack="sign_flip_logged", byzantine=1, ranking=AUDITED, tokens=4000)
+    hostile = next(miner for miner in told.result.miners if miner.hostile)
+    assert all(len(record.miners) == 4 and record.plan.streaming for record in told.records[1:8])
+    assert hostile.weight < 0.05
+
+
+@pytest.mark.parametrize(
+    ("changes", "advice"),
+    [
+        ({"round": {"streaming": "yes"}}, "planned, on, off"),
+        ({"round": {"streaming": "on"}, "optimizer": {"name": "sgd"}}, "--optimizer.name"),
+        ({"emulate": {"speeds": ("0",)}}, "--emulate.speeds"),
+    ],
+)
+def test_wrong_settings_are_refused(run, changes, advice):
+    with pytest.raises(UsageError, match=advice):
+        run(**changes)
