@@ -25,13 +25,14 @@ from typing import Any
 
 from busy import ROOT, read, write_text
 from fedgpt2.bench.report import commit, hardware
-from fedgpt2.config import Wallet
+from fedgpt2.config import Model, Wallet
 from fedgpt2.identity.wallet import open_hotkey
 from namespaces import PORT, namespace
 from slow_clock import slow_down
 
 SHARE = 0.9
 _AT_FULL_SPEED, _SETTLING = 5, 16  # rounds before the clock slows down, and until the planner has adapted to that
+_RUN_SECONDS = 4300.0  # for which bits per parameter are stated: about what `speedup.py` takes with eight miners
 _LONGEST_ROUND = 600.0  # real seconds; then the benchmark gives up
 _PAUSE = ("snapshot", "admit", "aggregate", "gate", "step", "rank_wait", "checkpoint_wait")
 
@@ -149,22 +150,36 @@ def summary(given: argparse.Namespace, hotkeys: Sequence[str], rows: Sequence[Ro
         sum(each["tokens"] for each in answers if each["hotkey"] == key) / given.speed / seconds for key in hotkeys
     ]
     least = min(share for share, rates in zip(shares, given.links, strict=True) if rates == given.links[0])
-    plans = [row["plan"]["transfers"] for row in measured]
+    parameters = Model(given.model).shape.spec().parameters
+    moved = {way: fmean(each[f"bytes_{way}"] for each in answers) for way in ("down", "up")}
+    rounds = _RUN_SECONDS / (seconds / len(measured))
     return {
         "links": [f"{down:g}/{up:g}" for down, up in given.links],
         **{name: getattr(given, name) for name in ("delay", "speed", "model", "slower", "rounds")},
         "tokens_per_round": round(fmean(row["tokens"] for row in measured)),
         "seconds_per_round": round(seconds / len(measured), 3),
         "pause": round(fmean(sum(row["seconds"][phase] for phase in _PAUSE) for row in measured), 3),
-        "updates": most_first([plan["update"] for plan in plans]),
-        "gradients": most_first([name for plan in plans for name in plan["gradients"].values()]),
-        "mb": {way: round(fmean(each[f"bytes_{way}"] for each in answers) / 1e6, 2) for way in ("down", "up")},
-        "left_out": [why for row in rows for why in row["plan"]["transfers"]["left_out"].values()],
+        "codecs": most_first([codecs(row["plan"]) for row in measured]),
+        "mb": {way: round(size / 1e6, 2) for way, size in moved.items()},
+        "bits_per_parameter": {way: round(8 * size * rounds / parameters) for way, size in moved.items()},
+        "left_out": sorted({why for row in rows for why in left_out(row["plan"])}),
         "shares": [round(share, 4) for share in shares],
         "least": round(least, 4),
         "each_round": [each_round(row, steps) for row in rows],
         "holds": least >= SHARE,
     }
+
+
+def codecs(plan: Row) -> str:
+    """Describe what travels in a round."""
+    if stream := plan.get("streaming"):
+        return f"{stream['fragments']} fragments, {stream['answer_bits']} bits up and {stream['update_bits']} down"
+    return " ".join([plan["transfers"]["update"], *plan["transfers"]["gradients"].values()])
+
+
+def left_out(plan: Row) -> list[str]:
+    """Return why miners got no orders in a round."""
+    return [why for part in ("transfers", "forecast") for why in plan.get(part, {}).get("left_out", {}).values()]
 
 
 def most_first(names: Sequence[str]) -> str:
@@ -174,12 +189,12 @@ def most_first(names: Sequence[str]) -> str:
 
 def each_round(row: Row, steps: Sequence[float]) -> Row:
     """Return the choices and the times of a round."""
-    number, plan = row["round"], row["plan"]["transfers"]
+    number = row["round"]
     return {
         "round": number,
         "seconds": round(steps[number - 1] - steps[number - 2] if number > 1 else row["seconds"]["total"], 3),
         "tokens": row["tokens"],
-        "codecs": " ".join([plan["update"], *plan["gradients"].values()]),
+        "codecs": codecs(row["plan"]),
         "phases": ", ".join(f"{name} {spent:.2f}" for name, spent in row["seconds"].items() if spent >= 0.005),
     }
 

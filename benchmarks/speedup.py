@@ -1,0 +1,158 @@
+"""Measure how much sooner miners on home links reach the loss of one machine, on the scale model.
+
+    .venv/bin/python benchmarks/dictionary.py runs/gcide.txt
+    .venv/bin/python benchmarks/speedup.py runs/gcide.txt alone --seed 1 [-- FLAGS]
+    .venv/bin/python benchmarks/speedup.py runs/gcide.txt eight --seed 1 --tokens 5.6M [-- FLAGS]
+
+Each is `fedgpt2 simulate` with its defaults, rule, gate and audits. Times are those that `--emulate` calculates for
+GPT-2 small: miners of 110,000 tokens/s on 100/20 Mbit/s and 40 ms, a validator with 1 Gbit/s and a pause of 0.5 s.
+`alone` is one machine without link or pause, on 20 tokens a parameter. A group's learning rate ends at 0 with its
+--tokens, so it counts as having reached a loss only if its whole run ends at or below it.
+Prints a line of JSON for results/speedup.jsonl.
+"""
+
+import argparse
+import json
+import sys
+import time
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import replace
+from datetime import UTC, datetime
+from typing import Any
+from unittest import mock
+
+from fedgpt2.bench.report import commit, hardware
+from fedgpt2.cli.parsing import parse
+from fedgpt2.config import PRESETS, SimulationConfig
+from fedgpt2.link.base import ConnectedMiner
+from fedgpt2.observe.observer import Observer
+from fedgpt2.protocol.round_record import RoundRecord
+from fedgpt2.simulate.program import simulate
+from fedgpt2.validator.miners.collector import Collector
+
+SPEED, PAUSE = 110_000, 0.5
+SCALE = round(PRESETS["small"].spec().parameters / PRESETS["scale"].spec().parameters)
+LINKS = (
+    f"--emulate.speed {SPEED} --emulate.down 100 --emulate.up 20 --emulate.delay 40 --emulate.pause {PAUSE} "
+    f"--emulate.validator_down 1000 --emulate.validator_up 1000 --emulate.scale {SCALE}"
+)
+TENTHS = 10
+GROUPS = {
+    "alone": "--miners 1 --ranking.rule off --aggregation.gate false",
+    "two": f"--miners 2 {LINKS}",
+    "four": f"--miners 4 {LINKS}",
+    "eight": f"--miners 8 {LINKS}",
+    "nine": f"--miners 9 {LINKS}",
+    "twelve": f"--miners 12 {LINKS}",
+    "sixteen": f"--miners 16 {LINKS}",
+    "unequal": f"--miners 8 {LINKS} --emulate.speeds 0.125 0.125 0.25 0.25 0.5 0.5 1 1",
+    "churn": f"--miners {8 + TENTHS} {LINKS}",
+}
+
+
+class Records(Observer):
+    """Keeps the rounds, and prints the notices."""
+
+    def __init__(self) -> None:
+        self.rounds: list[RoundRecord] = []
+        self.tokens = 0
+
+    def round_done(self, record: RoundRecord) -> None:
+        self.rounds.append(record)
+        self.tokens += record.tokens
+        if record.val_loss is not None:
+            self.notice(f"round {record.round}: {record.val_loss:.4f} after {self.tokens:,} tokens")
+
+    def notice(self, line: str) -> None:
+        print(line, file=sys.stderr, flush=True)
+
+
+@contextmanager
+def taking_turns(seen: Records, tokens: int) -> Iterator[None]:
+    """Let eight miners be present, of which one is replaced in the middle of each tenth of the `tokens`."""
+    present = Collector.present
+
+    async def eight(self: Collector, at_least: int) -> Sequence[ConnectedMiner]:
+        gone = int(TENTHS * seen.tokens / tokens + 0.5)
+        return (await present(self, at_least))[gone : gone + 8]
+
+    with mock.patch.object(Collector, "present", eight):
+        yield
+
+
+def measure(group: str, config: SimulationConfig) -> dict[str, Any]:
+    """Train, and return the results."""
+    seen, began = Records(), time.process_time()
+    if group == "churn":
+        with taking_turns(seen, config.tokens):
+            result = simulate(config, seen)
+    else:
+        result = simulate(config, seen)
+    alone = group == "alone"
+    seconds, curve = 0.0, []
+    for record in seen.rounds:
+        seconds += record.tokens * SCALE / SPEED if alone else PAUSE + max(each.seconds for each in record.miners)
+        curve += [[round(seconds), round(record.val_loss, 4)]] if record.val_loss is not None else []
+    answers = [miner for record in seen.rounds for miner in record.miners if miner.admitted]
+    streams = [each.plan.streaming for each in seen.rounds if each.plan and each.plan.streaming]
+    forecasts = [each.plan.forecast for each in seen.rounds if each.plan and each.plan.forecast]
+    bits = 8 / config.model.shape.spec().parameters * len(seen.rounds) / len(answers)
+    assigned = Counter[str]()
+    for miner in answers:
+        assigned[miner.hotkey] += miner.tokens
+    verified = {miner.hotkey: miner.verified_tokens or 0 for miner in answers}
+    return {
+        "loss": round(result.final_val_loss or 0.0, 4),
+        "first_loss": round(seen.rounds[0].initial_val_loss or 0.0, 4),
+        "seconds": round(seconds),
+        "tokens": seen.tokens,
+        "rounds": len(seen.rounds),
+        "exchanges": Counter(f"{each.fragments}x{each.answer_bits}/{each.update_bits}" for each in streams),
+        "bits_up": round(bits * sum(miner.bytes_up for miner in answers)),
+        "bits_down": round(bits * sum(miner.bytes_down for miner in answers)),
+        "reduced_steps": Counter(each.reason for each in seen.rounds if each.reason),
+        "answers_without_weight": round(sum(not miner.weight for miner in answers) / len(answers), 4),
+        "miners": [
+            {
+                "hostile": each.hostile,
+                "weight": round(each.weight, 4),
+                "verified": round(verified[each.hotkey] / assigned[each.hotkey], 4),
+            }
+            for each in result.miners
+            if each.hotkey in assigned and not alone
+        ],
+        "forecast_seconds": forecasts[len(forecasts) // 2].seconds if forecasts else None,
+        "curve": curve,
+        "cpu_seconds": round(time.process_time() - began),
+    }
+
+
+def main() -> None:
+    """Run and print."""
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("text")
+    parser.add_argument("group", choices=GROUPS)
+    parser.add_argument("--seed", default="1")
+    parser.add_argument("--tokens", default="3.7M")
+    own, _, further = " ".join(sys.argv[1:]).partition(" -- ")
+    given = parser.parse_args(own.split())
+    flags = (
+        f"--model.preset scale --run.threads 1 --run.seed {given.seed} --tokens {given.tokens} {GROUPS[given.group]}"
+    )
+    config = parse(SimulationConfig(), [*flags.split(), "--data.source", given.text, *further.split()], prog="")
+    config = replace(config, run=replace(config.run, eval_windows=2048))
+    row = {
+        "date": f"{datetime.now(UTC):%Y-%m-%d}",
+        "group": given.group,
+        "seed": int(given.seed),
+        "flags": further,
+        "commit": commit(),
+        "hardware": hardware(),
+    }
+    print(json.dumps(row | measure(given.group, config)))
+
+
+if __name__ == "__main__":
+    main()
