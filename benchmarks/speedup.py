@@ -40,7 +40,8 @@ LINKS = (
 )
 TENTHS = 10
 GROUPS = {
-    "alone": "--miners 1 --ranking.rule off --aggregation.gate false",
+    # its batches mix as many pages as those of a group; with the default of a few, it learns less
+    "alone": "--miners 1 --ranking.rule off --aggregation.gate false --data.max_pages 96 --data.span 128",
     "two": f"--miners 2 {LINKS}",
     "four": f"--miners 4 {LINKS}",
     "eight": f"--miners 8 {LINKS}",

@@ -15,12 +15,14 @@ STREAMING = SMALL | {"data.windows": 0, "optimizer.batch": 64, "round.streaming"
 
 @pytest.mark.parametrize("state", ["fp32", "bf16"])
 async def test_a_follower_goes_along_into_streaming_and_leads_on(tmp_path, state):
-    async with leader(settings(tmp_path / "a", **STREAMING | {"codec.state": state})) as first:
-        async with follower(settings(tmp_path / "b"), first.address) as second:
-            await first.rounds(3, second)
-            first.ctx.listener.ask_for_checkpoint(VALIDATORS[1].hotkey)
-            last = await first.rounds(3, second)
-            followed = await second.end()
+    async with (
+        leader(settings(tmp_path / "a", **STREAMING | {"codec.state": state})) as first,
+        follower(settings(tmp_path / "b"), first.address) as second,
+    ):
+        await first.rounds(3, second)
+        first.ctx.listener.ask_for_checkpoint(VALIDATORS[1].hotkey)
+        last = await first.rounds(3, second)
+        followed = await second.end()
     assert (followed.round, followed.reports) == (6, [])
     assert last.plan.streaming.momentum > 0
     assert models_of(tmp_path / "b") == models_of(tmp_path / "a")
@@ -31,25 +33,29 @@ async def test_a_follower_goes_along_into_streaming_and_leads_on(tmp_path, state
 
 
 async def test_a_leader_that_takes_another_outer_step_is_reported(tmp_path, monkeypatch):
-    async with leader(settings(tmp_path / "a", **STREAMING)) as first:
-        async with follower(settings(tmp_path / "b"), first.address) as second:
-            await first.rounds(3, second)
-            honest = Training.step
-            monkeypatch.setattr(Training, "step", lambda training, lr: honest(training, 1.5 * lr))
-            await first.rounds(1)
-            await second.says("wrong_step")
+    async with (
+        leader(settings(tmp_path / "a", **STREAMING)) as first,
+        follower(settings(tmp_path / "b"), first.address) as second,
+    ):
+        await first.rounds(3, second)
+        honest = Training.step
+        monkeypatch.setattr(Training, "step", lambda training, lr: honest(training, 1.5 * lr))
+        await first.rounds(1)
+        await second.says("wrong_step")
 
 
 async def test_a_leader_that_changes_its_outer_momentum_is_reported(tmp_path):
-    async with leader(settings(tmp_path / "a", **STREAMING)) as first:
-        async with follower(settings(tmp_path / "b"), first.address) as second:
-            last = await first.rounds(3, second)
-            stream = replace(last.plan.streaming, fragment=0)
-            training = first.ctx.training
-            OuterStep(training.weights, training.velocity, stream.update, 0.0).take(0.0, training.weights)
-            first.ctx.listener.ask_for_checkpoint(VALIDATORS[1].hotkey)
-            await first.rounds(2)
-            await second.says("wrong_step")
+    async with (
+        leader(settings(tmp_path / "a", **STREAMING)) as first,
+        follower(settings(tmp_path / "b"), first.address) as second,
+    ):
+        last = await first.rounds(3, second)
+        stream = replace(last.plan.streaming, fragment=0)
+        training = first.ctx.training
+        OuterStep(training.weights, training.velocity, stream.update, 0.0).take(0.0, training.weights)
+        first.ctx.listener.ask_for_checkpoint(VALIDATORS[1].hotkey)
+        await first.rounds(2)
+        await second.says("wrong_step")
 
 
 async def test_a_follower_of_an_earlier_version_gets_rounds_that_it_can_read(tmp_path, monkeypatch):
