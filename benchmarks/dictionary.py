@@ -3,7 +3,9 @@
     apt-get install dict-gcide
     .venv/bin/python benchmarks/dictionary.py runs/gcide.txt
 
-It has enough text for the scale model to read no window twice. Prints the size and the SHA-256 of the file.
+It has enough text for the scale model to read no window twice. The entries are shuffled, as documents of the web are:
+in alphabetical order a page has one subject, and a run learns the less the fewer pages its batches mix. Prints the size
+and the SHA-256 of the file.
 """
 
 import gzip
@@ -19,7 +21,8 @@ EDITION = re.compile(r"\[(1913 Webster|Webster 1913 Suppl\.|WordNet 1\.5|PJC)[^]
 def main(out: Path) -> None:
     """Write each entry in one line, without the names of its editions."""
     whole = EDITION.sub("", gzip.decompress(SOURCE.read_bytes()).decode("latin-1"))
-    entries = (" ".join(entry.split()) for entry in re.split(r"\n(?=\S)", whole))
+    entries = [" ".join(entry.split()) for entry in re.split(r"\n(?=\S)", whole)]
+    entries.sort(key=lambda entry: hashlib.sha256(entry.encode()).digest())
     text = "\n\n".join(filter(None, entries)).encode()
     out.write_bytes(text)
     print(f"{out}: {len(text):,} bytes, sha256 {hashlib.sha256(text).hexdigest()}")

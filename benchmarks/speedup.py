@@ -40,8 +40,7 @@ LINKS = (
 )
 TENTHS = 10
 GROUPS = {
-    # its batches mix as many pages as those of a group; with the default of a few, it learns less
-    "alone": "--miners 1 --ranking.rule off --aggregation.gate false --data.max_pages 96 --data.span 128",
+    "alone": "--miners 1 --ranking.rule off --aggregation.gate false",
     "two": f"--miners 2 {LINKS}",
     "four": f"--miners 4 {LINKS}",
     "eight": f"--miners 8 {LINKS}",
@@ -143,7 +142,7 @@ def main() -> None:
         f"--model.preset scale --run.threads 1 --run.seed {given.seed} --tokens {given.tokens} {GROUPS[given.group]}"
     )
     config = parse(SimulationConfig(), [*flags.split(), "--data.source", given.text, *further.split()], prog="")
-    config = replace(config, run=replace(config.run, eval_windows=2048))
+    config = replace(config, run=replace(config.run, eval_windows=2048, eval_every=50))
     row = {
         "date": f"{datetime.now(UTC):%Y-%m-%d}",
         "group": given.group,

@@ -31,6 +31,6 @@ class ForecastSettings(Settings):
     tokens: int = setting(
         0, "tokens that one machine would train on; 0: 20 for each parameter", common=True, least=0, suffixes=True
     )
-    model: ModelSize = ModelSize()
-    validator: ValidatorLink = ValidatorLink()  # noqa: RUF009  (an immutable default)
+    model: ModelSize = ModelSize()  # noqa: RUF009  (an immutable default)
+    validator: ValidatorLink = ValidatorLink()
     json: bool = setting(False, "print one JSON object", common=True)
