@@ -45,7 +45,6 @@ nav:
   - How it works:
       - Aggregation: aggregation.md
       - Ranking: ranking.md
-      - Communication: communication.md
       - Optimizers: optimizers.md
       - Reliability: reliability.md
       - Threats: threats.md

@@ -19,7 +19,7 @@ import matplotlib as mpl
 mpl.use("svg")
 import matplotlib.pyplot as plt
 
-import home_links_figures as home
+import speedup_figures
 from optimizers import STUDIES
 from optimizers import results as optimizer_results
 from trials.cells import ATTACKS, NONE, SEEDS, Cell, plan
@@ -47,7 +47,7 @@ def main() -> int:
     robustness = kinds.add_parser("robustness", help="the two pictures of studies/aggregation.md")
     robustness.add_argument("--table", type=Path, default=TABLE)
     kinds.add_parser("optimizers", help="the picture of studies/optimizers.md")
-    kinds.add_parser("home-links", help="the picture of docs/communication.md")
+    kinds.add_parser("home-links", help="the picture of docs/planning.md")
     arguments = parser.parse_args()
     mpl.rcParams.update(STYLE)
     if arguments.kind == "optimizers":
@@ -125,12 +125,15 @@ def draw_optimizers(out: Path) -> None:
 
 
 def draw_home_links(out: Path) -> None:
-    """Held-out loss over wall-clock time of one machine, and of eight on home links with each library."""
+    """Held-out loss over time of one machine, and of eight on home links."""
     figure, axes = plt.subplots(figsize=(8, 3.4), layout="constrained")
-    curves = home.curves(home.read(home.TABLE))
-    for (name, curve), colour in zip(curves.items(), (GREY, BLUE, PALE_RED, AMBER, RED), strict=True):
-        axes.plot(*zip(*curve, strict=True), color=colour, lw=2, marker="o", ms=3, label=name)
-    axes.set(xscale="log", xlabel="seconds", ylabel="held-out loss, nats a token")
+    found = speedup_figures.figures(speedup_figures.read(speedup_figures.TABLE))
+    alone = found["alone"]
+    for row, name, colour in ((alone, "one machine", GREY), (found["best"], "eight on 100/20 Mbit/s", BLUE)):
+        hours, losses = zip(*((seconds / 3600, loss) for seconds, loss in row["curve"]), strict=True)
+        axes.plot(hours, losses, color=colour, lw=2, label=name)
+    axes.axhline(alone["loss"], color=GREY, lw=0.8, ls="--")
+    axes.set(xlabel="hours that GPT-2 small would take", ylabel="held-out loss of the scale model", xlim=(0, None))
     axes.legend(frameon=False)
     _save(figure, out)
 

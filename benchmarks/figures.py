@@ -15,6 +15,7 @@ from typing import Any
 import home_links_figures as home
 import optimizers
 import pay
+import speedup_figures
 from fedgpt2.codec import decoded_bytes
 from fedgpt2.config import PRESETS
 from trials.cells import ATTACKS, NONE, REFERENCES, SEEDS, Cell, plan
@@ -63,6 +64,7 @@ def figures(results: Path) -> Figures:
         "attacks_lan": _attacks(results / "robustness-lan.jsonl"),
         "attacks_wan": _attacks(results / "robustness-wan.jsonl"),
         "pay": _pay(results / "pay.jsonl"),
+        "speedup": speedup_figures.figures(speedup_figures.read(results / "speedup.jsonl")),
         "tuning": _tuning(results / "tuning.jsonl"),
         "optimizers": _optimizers(results / "optimizers-nano.jsonl"),
         "wan_loss": _wan_loss(ROOT / "studies" / "results" / "fewer-bytes.jsonl"),

@@ -19,7 +19,6 @@ OUTSIDE_THE_SITE = sorted([*ROOT.glob("*.md"), *(ROOT / "studies").glob("*.md"),
 
 RESULTS = ROOT / "docs" / "results.md"
 MOST_WORDS, MOST_WORDS_OF_RESULTS = 32_000, 1_500
-UNREVISED, UNREVISED_WORDS = ("ranking", "planning", "communication"), 2_500  # these pages count as so many together
 
 
 def word_count(page: Path) -> int:
@@ -28,8 +27,11 @@ def word_count(page: Path) -> int:
 
 
 def test_the_manual_stays_short() -> None:
-    counted = sum(word_count(page) for page in PAGES if page.stem not in UNREVISED)
-    assert counted + UNREVISED_WORDS <= MOST_WORDS
+    assert sum(map(word_count, PAGES)) <= MOST_WORDS
+
+
+def test_the_planning_stays_short() -> None:
+    assert word_count(ROOT / "docs" / "planning.md") <= 1_500
 
 
 def test_the_ranking_stays_short() -> None:

@@ -96,6 +96,15 @@ class Signing:
         self._miners.take_receipt(receipt)
 
 
+class Timed(MemoryLink):
+    """A link on which every order takes a second, so that the planner has a speed."""
+
+    async def offer(self, issued, blobs, traffic, lease):
+        received = await super().offer(issued, blobs, traffic, lease)
+        traffic.sent, traffic.described, traffic.received = 0.1, 1.1, 1.2
+        return received
+
+
 @dataclass
 class Lead:
     """A leader whose rounds the caller starts."""
@@ -144,7 +153,7 @@ async def leader(config, *, signer=VALIDATORS[0], port=0, term=0, miners=2, host
         for number, each in enumerate(signing):
             abilities = dict.fromkeys(("computes_ahead", "writes_log", "streams"), config.round.streaming == "on")
             miner = ConnectedMiner(each.signer.hotkey, f"miner-{number}", **abilities)
-            collector.connect(MemoryLink(each, miner, 1 << 20))
+            collector.connect((Timed if miner.streams else MemoryLink)(each, miner, 1 << 20))
         report = corpus.report(directory.key, config.run.eval_windows)
         ctx = build_context(config, directory, training, corpus, signer, collector, report, Stop())
         ctx = replace(ctx, orders=OrderBook(config, corpus, signer, directory.run_id, Term(term, ())), timed=False)

@@ -19,7 +19,7 @@ from fedgpt2.followers.shared_settings import settings_for
 from fedgpt2.ledger.receipt_file import compare, of_other_ledgers
 from fedgpt2.ranking.replay import differences, replay
 from fedgpt2.state import versions
-from fedgpt2.validator.step.training import Training
+from fedgpt2.validator import leading
 
 from .stage import MINERS, SMALL, VALIDATORS, follower, leader, ledger_of, models_of, settings
 
@@ -221,8 +221,14 @@ def test_followers_need_a_hotkey_and_a_port():
 
 async def test_a_follower_learns_of_other_codecs_and_of_rounded_weights_from_the_leader(tmp_path, monkeypatch):
     monkeypatch.setattr(versions, "MAX_UPDATES", 1)
-    names, send = iter(["int4", "signs64", "signs256", "signs64"]), Training.send_updates_in
-    monkeypatch.setattr(Training, "send_updates_in", lambda training, _planned: send(training, next(names)))
+    names, plan = iter(["int4", "signs64", "signs256", "signs64"]), leading.plan_for
+
+    def planning(*args, **more):
+        made = plan(*args, **more)
+        transfers = replace(made.record.transfers, update=next(names))
+        return replace(made, record=replace(made.record, transfers=transfers))
+
+    monkeypatch.setattr(leading, "plan_for", planning)
     planned = SMALL | {"codec.gradient": "planned", "codec.update": "planned"}
     async with (
         leader(settings(tmp_path / "a", **planned), miners=2) as first,

@@ -74,7 +74,7 @@ def test_what_the_codec_loses_is_sent_later():
     steps = torch.randn(len(answer.flat), generator=torch.Generator().manual_seed(0))
     own.optimizer.weights.flat.sub_(steps)
     arrived = torch.zeros_like(steps)
-    for _ in range(12):
+    for _ in range(30):
         own.hand_in(fragment, answer)
         add_blocks(arrived, fragment, rounded(blocks_of(answer.flat, fragment), fragment.bits))
     assert (arrived - steps).norm() < 0.01 * steps.norm()

@@ -9,7 +9,7 @@ from fedgpt2.protocol.round_record import Evidence, Trace
 from fedgpt2.validator.miners.planning import plan_for
 from fedgpt2.validator.program import open_text
 from fedgpt2.validator.run.notices import Watch
-from tests.plan.test_planner import A100, run, windows
+from tests.plan.test_planner import A100, full_batch, run, windows
 from tests.plan.test_schedule import flags
 from tests.records import miner_record, round_record
 
@@ -33,8 +33,8 @@ def said(config: ValidatorConfig, plans) -> str:
     ],
 )
 def test_miners_that_wait_get_more_text(given, speeds, advice, followed):
-    before, after = (run(flags(line), speeds, 14) for line in (given, f"{given} {followed}"))
-    assert advice in said(flags(given), [plan for plan, _ in before])
+    before, after = (run(full_batch(flags(line)), speeds, 14) for line in (given, f"{given} {followed}"))
+    assert advice in said(full_batch(flags(given)), [plan for plan, _ in before])
     assert after[-1][0].record.computing > before[-1][0].record.computing + 0.1
 
 

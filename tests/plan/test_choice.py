@@ -16,7 +16,7 @@ from fedgpt2.plan.schedule import round_tokens
 from fedgpt2.validator.miners.choosing import forecast_of, run_of
 
 SPEED = 110_000
-LOCAL = Candidate(Machine(SPEED, 1e-9, 1e-9), local=True)
+LOCAL = Candidate(Machine(SPEED, 1e-9, 1e-9), loopback=True)
 
 
 def remote(down=100, up=20, speed=SPEED, **more):

@@ -21,7 +21,12 @@ PAUSE, TRANSFER = 0.3, 0.4  # seconds
 
 
 def small(rule="default", **more):
-    return resolve(ValidatorConfig(aggregation=Aggregation(rule=rule), **more))
+    return full_batch(resolve(ValidatorConfig(aggregation=Aggregation(rule=rule), **more)))
+
+
+def full_batch(config):
+    """The settings of a run whose batch is large from the start, so that it does not hide the other limits."""
+    return replace(config, optimizer=replace(config.optimizer, critical_batch=0))
 
 
 def run(config, speeds, rounds, *, room=None, transfers=None, workload=None, trust=None):

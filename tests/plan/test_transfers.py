@@ -20,6 +20,7 @@ from fedgpt2.plan.transfers import Offer, Transfers
 from fedgpt2.plan.workload import Speed, Workload
 from fedgpt2.protocol.round_record import PhaseSeconds
 from fedgpt2.validator.miners.planning import fair_orders, offers_of
+from tests.plan.test_planner import full_batch
 from tests.records import miner_record
 
 SEQ_LEN, PAUSE = 1024, 0.25
@@ -51,7 +52,7 @@ class Federation:
     """Miners that compute ahead until their next order has arrived; the rounds wait for all."""
 
     def __init__(self, noise=0.0, **settings):
-        self.config, self.workload = resolve(ValidatorConfig(axons=REMOTE, **settings)), Workload()
+        self.config, self.workload = full_batch(resolve(ValidatorConfig(axons=REMOTE, **settings))), Workload()
         self.noise, self.draw, self.ahead, self.update = noise, random.Random(0), {}, "int4"  # noqa: S311
         self.bounds = {}
 

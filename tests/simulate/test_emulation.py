@@ -34,7 +34,8 @@ def quick(small):
 
 
 def test_the_planner_chooses_codecs_and_keeps_the_miners_busy(quick):
-    told = run(quick(rounds=5, emulate=LINK, data={"windows": auto(2), "max_pages": 0}, optimizer=MUON))
+    larger = {name: 100 * LINK[name] for name in ("speed", "down", "up")} | {"scale": 100.0}  # beside its messages
+    told = run(quick(rounds=5, emulate=LINK | larger, data={"windows": auto(2), "max_pages": 0}, optimizer=MUON))
     first, *_, last = (record.plan.transfers for record in told.records)
     assert {first.update, *first.gradients.values()} == {"int4"}
     assert last.update.startswith("signs")

@@ -10,7 +10,8 @@ from fedgpt2.settings import auto
 from fedgpt2.simulate.program import simulate
 from fedgpt2.validator.miners.collector import Collector
 
-LINK = {"speed": 200.0, "down": 0.5, "up": 0.1, "delay": 10.0, "pause": 0.1}
+SPEED = 400.0  # tokens a second, after scaling
+LINK = {"speed": 1000 * SPEED, "down": 500.0, "up": 100.0, "delay": 10.0, "pause": 0.1, "scale": 1000.0}
 AUDITED = {"rule": "verified", "tokens": auto(0), "memory": 8}
 
 
@@ -35,9 +36,9 @@ def run(small):
             "tokens": 3000,
             "model": {"preset": "1x1x16x16x257"},
             "data": {"windows": auto(2), "max_pages": 0},
-            "optimizer": {"name": "muon", "batch": 128, "lr": 0.03},
+            "optimizer": {"name": "muon", "batch": 192, "lr": 0.03},
             "ranking": {"rule": "off"},
-            "round": {"streaming": "on"},
+            "round": {"streaming": "on", "min_miners": changes.get("miners", 2)},  # so short a run needs few
             "emulate": LINK | dict(emulate),
             "run": {"eval_every": 1000, "eval_windows": 16} | dict(run),
         }
@@ -61,7 +62,7 @@ def test_miners_on_slow_links_learn_without_a_pause(run):
     for before, record in pairwise(later):
         assert {miner.hotkey: miner.tokens for miner in record.miners} == before.plan.streaming.next_tokens
     steady = later[4:-1]
-    assert sum(each.tokens for each in steady) / 2 / LINK["speed"] > 0.95 * sum(map(length, steady))
+    assert sum(each.tokens for each in steady) / 2 / SPEED > 0.95 * sum(map(length, steady))
     assert told.result.final_val_loss < first.initial_val_loss - 1.5
     assert 6500 <= told.result.board.tokens < 6600
     assert sum("fragments" in line for line in told.notices) == 1
@@ -75,7 +76,7 @@ def test_each_miner_does_the_work_of_its_speed_and_is_paid_and_weighted_by_it(ru
     assert [miner.pay for miner in late] == pytest.approx([1 / 7, 2 / 7, 4 / 7], abs=0.06)
 
 
-def test_a_miner_that_joins_or_leaves_delays_no_round(run, monkeypatch):
+def test_a_miner_that_replaces_another_delays_only_the_round_of_its_first_answer(run, monkeypatch):
     told, present = Told(), Collector.present
 
     async def changing(self, at_least):
@@ -83,10 +84,12 @@ def test_a_miner_that_joins_or_leaves_delays_no_round(run, monkeypatch):
         return [first, second] if len(told.records) < 8 else [first, third]
 
     monkeypatch.setattr(Collector, "present", changing)
-    run(miners=3, told=told)
+    run(miners=3, told=told, round={"streaming": "on", "min_miners": 2})
     usual = length(told.records[7])
-    assert max(map(length, told.records[8:])) < 1.3 * usual
-    assert [miner.admitted for miner in told.records[8].miners] == [True, False]
+    *others, longest = sorted(map(length, told.records[8:]))
+    assert all(record.plan.streaming for record in told.records[1:])
+    assert max(others) < 1.3 * usual
+    assert longest < 2.5 * usual
     assert len({miner.tokens for miner in told.records[-3].miners}) == 1
 
 
@@ -115,8 +118,8 @@ def test_the_validators_link_is_shared_unless_it_has_a_mirror(run):
         return first.sent - 3 * first.round_trip
 
     alone = download()
-    assert download(validator_up=0.25) == pytest.approx(4 * alone, rel=0.01)
-    assert download(validator_up=0.25, mirror=True) == pytest.approx(3 * alone, rel=0.01)
+    assert download(validator_up=250.0) == pytest.approx(4 * alone, rel=0.01)
+    assert download(validator_up=250.0, mirror=True) == pytest.approx(3 * alone, rel=0.01)
 
 
 def test_attackers_with_an_honest_log_take_part_and_lose_their_weight(run):

@@ -61,7 +61,7 @@ class Round(Settings):
         most=0.95,
     )
     streaming: str = setting(
-        auto("off"),
+        auto("planned"),
         "local steps that exchange a fragment a round: planned (if that is faster), on or off",
         note="See planning.md.",
     )

@@ -77,7 +77,7 @@ class ConnectedMiner:
     lacks: frozenset[str] = field(default=frozenset(), compare=False)  # of the codecs that a run may change to
     writes_log: bool = field(default=False, compare=False)  # whether it sends a work log that this validator can take
     streams: bool = field(default=False, compare=False)  # whether it takes streaming local steps, and reads fragments
-    local: bool = field(default=False, compare=False)  # whether the validator calls it on its own machine
+    loopback: bool = field(default=False, compare=False)  # whether the validator calls it on its own machine
 
     def reads(self, name: str) -> bool:
         """Whether it knows the codec `name`, if that is one which the run may use."""

@@ -88,7 +88,8 @@ class Miner:
     def strategies(self) -> tuple[str, ...]:
         """What orders may ask for."""
         has_state = self._context.trainer.local is not None
-        return tuple(dict.fromkeys(way.strategy for way in all_ways() if has_state or way.is_gradient))
+        usable = (way for way in all_ways() if has_state or not (way.keeps_optimizer or way.keeps_weights))
+        return tuple(dict.fromkeys(way.strategy for way in usable))
 
     @property
     def writes_log(self) -> bool:

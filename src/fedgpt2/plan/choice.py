@@ -27,7 +27,7 @@ class Candidate:
 
     machine: Machine
     streams: bool = True  # whether it can take streaming local steps
-    local: bool = False  # whether it is on the validator's machine
+    loopback: bool = False  # whether it is on the validator's machine
     joining: float = 0.0  # seconds until it has the weights
 
 
@@ -87,13 +87,18 @@ def choose(
 
 def _groups(candidates: Mapping[Hotkey, Candidate], least: int) -> Iterator[list[Hotkey]]:
     """Yield all miners, and then fewer: those that cannot stream go first, then those with the slowest links."""
-    remote = [hotkey for hotkey, each in candidates.items() if not each.local]
-    remote.sort(key=lambda key: (candidates[key].streams, -candidates[key].machine.down - candidates[key].machine.up))
+    remote = [hotkey for hotkey, each in candidates.items() if not each.loopback]
+    remote.sort(key=lambda hotkey: _usefulness(candidates[hotkey]))
     spared = len(remote) if len(remote) < len(candidates) else exceptions(len(candidates))
     most = max(0, min(spared, len(candidates) - least))
     for count in sorted({0, most, *(1 << doubled for doubled in range(most.bit_length()))}):  # few, for many miners
         gone = set(remote[:count])
         yield [hotkey for hotkey in candidates if hotkey not in gone]
+
+
+def _usefulness(candidate: Candidate) -> tuple[bool, float, float]:
+    machine = candidate.machine
+    return candidate.streams, -machine.down - machine.up, machine.speed
 
 
 def _estimates(run: Run, group: Sequence[Candidate], left: int, *, forced: bool) -> Iterator[Estimate]:
@@ -102,8 +107,9 @@ def _estimates(run: Run, group: Sequence[Candidate], left: int, *, forced: bool)
     machines = [
         replace(each.machine, speed=each.machine.speed * max(1e-3, 1 - each.joining / remaining)) for each in group
     ]
-    streaming = all(each.streams for each in group) and (forced or not all(each.local for each in group))
-    return estimates(run, [each.machine for each in group] if _all_new(group) else machines, streaming=streaming)
+    streaming = all(each.streams for each in group) and (forced or not all(each.loopback for each in group))
+    machines = [each.machine for each in group] if _all_new(group) else machines
+    return estimates(run, machines, streaming=streaming, forced=forced)
 
 
 def _all_new(group: Sequence[Candidate]) -> bool:

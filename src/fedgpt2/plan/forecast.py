@@ -113,14 +113,16 @@ def gap(run: Run, machine: Machine, update_bytes: int, answer_bytes: int) -> flo
     return answer_bytes * machine.up + run.pause + machine.latency + update_bytes * machine.down
 
 
-def estimates(run: Run, machines: Sequence[Machine], *, streaming: bool = True) -> Iterator[Estimate]:
-    """Yield the estimate for gradients, and then those for all exchanges that the run is long enough for."""
+def estimates(
+    run: Run, machines: Sequence[Machine], *, streaming: bool = True, forced: bool = False
+) -> Iterator[Estimate]:
+    """Yield the estimate for gradients, then one for each exchange; unless `forced`, if the run is long enough."""
     longest = max(gap(run, each, run.weights_bytes, run.gradient_bytes) for each in machines)
     period = run.batch / sum(each.speed for each in machines) + longest
     yield Estimate(run.tokens / run.batch * period, period)
     for choice in product(_FRAGMENTS, _ANSWER_BITS, _UPDATE_BITS) if streaming else ():
         found = streaming_estimate(run, machines, Exchange(*choice))
-        if found.seconds >= _LEAST_EXCHANGES * found.period * choice[0]:
+        if forced or found.seconds >= _LEAST_EXCHANGES * found.period * choice[0]:
             yield found
 
 

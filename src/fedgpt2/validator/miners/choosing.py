@@ -31,7 +31,7 @@ def joining(workload: Workload, miners: Collection[ConnectedMiner]) -> set[Hotke
 
     With complete weights in every round, that holds only until their link is measured; the planner then decides.
     """
-    new = [each.hotkey for each in miners if not each.local and each.hotkey not in workload.current]
+    new = [each.hotkey for each in miners if not each.loopback and each.hotkey not in workload.current]
     return {key for key in new if workload.current and (workload.stream or workload.speed(key).link.down is None)}
 
 
@@ -68,7 +68,7 @@ def choice_for(
         each.hotkey: Candidate(
             machines[each.hotkey],
             streams=each.streams and each.hotkey not in unlogged,
-            local=each.local,
+            loopback=each.loopback,
             joining=0.0 if each.hotkey in workload.current else whole * machines[each.hotkey].down,
         )
         for each in miners

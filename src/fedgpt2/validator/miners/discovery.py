@@ -15,7 +15,7 @@ from fedgpt2.identity.pins import KeyBook
 from fedgpt2.identity.signing import Signer
 from fedgpt2.ledger.ledger import Ledger
 from fedgpt2.link.base import ConnectedMiner
-from fedgpt2.link.client import Address, AxonClient
+from fedgpt2.link.client import Address, AxonClient, parse
 from fedgpt2.link.dial import DialLink
 from fedgpt2.protocol.messages import Info
 from fedgpt2.protocol.streaming import STREAMING
@@ -183,7 +183,7 @@ class Discovery:
         miner = ConnectedMiner(
             hotkey, axon.name, substitutes(self._codecs, info), *abilities, lacking(self._codecs, info), writes_log
         )
-        miner = replace(miner, streams=STREAMING in info.strategies, local=axon.client.address.loopback)
+        miner = replace(miner, streams=STREAMING in info.strategies, loopback=parse(axon.name).loopback)
         self._collector.connect(DialLink(axon.client, miner, self._limits, lambda why: self._lost(axon, why)))
         return None
 

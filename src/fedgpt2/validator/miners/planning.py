@@ -58,7 +58,8 @@ def plan_for(
     asked = [hotkey for hotkey in slots if not (choice and hotkey in choice.left_out)]
     offers = {hotkey: offer for hotkey, offer in (offers or {}).items() if hotkey in asked}
     gradients = partial(plan_round, config, workload, asked, seq_len, timed=timed, robust=robust, trust=trust)
-    histories = {each.hotkey: 1.0 if each.local else (trust or {}).get(each.hotkey, Trust()).history for each in miners}
+    own = {each.hotkey for each in miners if each.loopback}
+    histories = {key: 1.0 if key in own else (trust or {}).get(key, Trust()).history for key in asked}
     while True:  # only the pages that a plan needs are read, so what a slot lacks shows only then
         if choice and (exchange := choice.estimate.exchange):
             chosen = run, choice.machines, exchange, choice.estimate.period

@@ -159,8 +159,9 @@ def _choices(chosen: TransferRecord) -> str:
 def _advice(config: ValidatorConfig, record: RoundRecord, limit: Limit) -> str | None:
     """Explain a limit of the orders and how to lift it; None for one that passes by itself, or that the user set."""
     orders = [miner.tokens for miner in record.miners]
+    grows = config.optimizer.first_batch or config.optimizer.critical_batch
     match limit:
-        case "batch" if config.optimizer.first_batch and sum(orders) < config.optimizer.batch // 2:
+        case "batch" if grows and sum(orders) < config.optimizer.batch // 2:
             return None
         case "batch":
             return "a larger --optimizer.batch would keep them busy, but would teach this model little more in a round"
