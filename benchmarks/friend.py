@@ -95,7 +95,8 @@ def speed(records: Path, seconds: float) -> int:
     first, began = next_round()
     time.sleep(seconds)
     last, ended = next_round()
-    return round(sum(row["tokens"] for row in read(records)[first:last]) / (ended - began))
+    tokens: int = sum(row["tokens"] for row in read(records)[first:last])
+    return round(tokens / (ended - began))
 
 
 def lines(home: Path, words: str) -> list[str]:
