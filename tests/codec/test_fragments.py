@@ -26,6 +26,7 @@ def noise(size, seed=0):
 def received(fragment, values, residual=None):
     which, schema = codec.get(fragment.name, "gradient"), {"w": (len(values),)}
     body, out = which.encode(schema, values, residual), torch.full_like(values, math.nan)
+    assert which.name == fragment.name
     assert body.data.nbytes == fragment.data_bytes(len(values))
     which.decode_into(which.open(body.header[PREFIX:], schema, body.data.nbytes), body.data, out)
     return out
