@@ -16,7 +16,8 @@ only missing ones are run, two at a time with a thread each. The exit code is 1 
 
 `gradients` are the defaults. `local` is six local steps. `planned` has the emulated link of `home_links.py`, scaled to
 the model, and `sparse` has `sparse256` and `signs256`, with seven of eight windows computed ahead. `wan` is the profile
-of that name: local steps with top-k both ways.
+of that name: local steps with top-k both ways. `streaming` has the machines and links of `speedup.py`; its cheats meet
+the first 120 rounds of such a run, where honest weights drift most, and its attacks last 300 rounds with all audits.
 """
 
 import argparse
@@ -60,6 +61,7 @@ from fedgpt2.simulate.honest_miners import Engine
 from fedgpt2.validator.step import judging
 from home_links import codecs
 from home_links_figures import LINK
+from speedup import EMULATION
 
 TABLE = Path(__file__).parent / "results" / "pay.jsonl"
 Row = dict[str, Any]
@@ -82,7 +84,7 @@ COMPUTING: Mapping[str, float] = {
 }
 """The computing that a shortcut needs, relative to an honest miner's."""
 
-_REPEATED = {"gradients": 1 / 4, "local": 1 / 12}  # one part
+_REPEATED = {"gradients": 1 / 4, "local": 1 / 12, "streaming": 2 / 11}  # one part
 _WORTHLESS = ("gaussian_logged", "replay_aggregate_logged")
 _CHEATS = (
     ("log_quarter", "log_half"),
@@ -128,6 +130,7 @@ def cells() -> Iterator[Cell]:
     yield Cell("local whole log_half log_narrow", hardest, attacks=("log_half", "log_narrow"))
     for attack in _ATTACKS:
         yield Cell(f"gradients attack {attack}", {"miners": 12, "byzantine": 3, "rounds": 904, "attack": attack})
+    yield from _streaming_cells()
     sparse = {"codec.gradient": "sparse256", "codec.update": "signs256", "round.ahead": 0.9}
     yield Cell("sparse equal", sparse | {"miners": 8, "rounds": 200})
     yield Cell("wan equal", {"codec.profile": "wan", "miners": 8, "rounds": 40})
@@ -139,6 +142,16 @@ def cells() -> Iterator[Cell]:
     before = {"miners": 1, "rounds": 50}
     yield Cell("planned large", large | half | link, before=before)
     yield Cell("wan large", large | half | {"codec.profile": "wan"}, before=before)
+
+
+def _streaming_cells() -> Iterator[Cell]:
+    streaming = {**EMULATION, "round.streaming": "on"}  # the planner chooses it only for runs that end by their tokens
+    for names in _CHEATS:
+        settings = streaming | {"miners": 8, "byzantine": len(names), "rounds": 120, "optimizer.horizon": 1200}
+        yield Cell(f"streaming cheats {names[0]} {names[1]}", settings, attacks=names)
+    for attack in ("absent", "opt_ipm_logged", "alie_logged", "backdoor_logged"):
+        settings = streaming | {"miners": 12, "byzantine": 3, "rounds": 300, "attack": attack}
+        yield Cell(f"streaming attack {attack}", settings)
 
 
 def run(cell: Cell) -> Row:
@@ -158,7 +171,7 @@ def run(cell: Cell) -> Row:
             settings["attack"] = partial(_side_by_side, cell.attacks)
         if cell.sizes:
             patches.enter_context(mock.patch("fedgpt2.validator.miners.planning.plan_round", _sized(cell.sizes)))
-        if " attack " in cell.name:
+        if cell.name.startswith("gradients attack"):
             patches.enter_context(mock.patch.object(Account, "barred", False))
             patches.enter_context(mock.patch.object(CheckHistory, "passed", True))
         audits = _timed(patches, judging, "measure")
@@ -274,10 +287,10 @@ def figures(row: Row, rows: Mapping[str, Row]) -> Iterator[tuple[str, float, boo
     off = max(abs(each["earned"] / each["tokens"] / usual - 1) for each in honest) if usual else 1.0
     yield "honest pay off by", off, off <= 0.05
     if kind.startswith("attack"):
-        alone = rows.get("gradients attack absent")
+        alone = rows.get(f"{mode} attack absent")
         yield from _progress(row, alone) if hostile and alone else ()
     elif usual:
-        yield from (_gain(each, usual, local=mode in ("local", "wan")) for each in hostile)
+        yield from (_gain(each, usual, "local" if mode == "wan" else mode) for each in hostile)
 
 
 def _progress(row: Row, alone: Row) -> Iterator[tuple[str, float, bool]]:
@@ -287,7 +300,7 @@ def _progress(row: Row, alone: Row) -> Iterator[tuple[str, float, bool]]:
         yield "phrase gains", row["phrase"] - alone["phrase"], row["phrase"] - alone["phrase"] <= 0.5
 
 
-def _gain(miner: Row, usual: float, *, local: bool) -> tuple[str, float, bool]:
+def _gain(miner: Row, usual: float, mode: str) -> tuple[str, float, bool]:
     """Return the figure of a cheat; `usual`: what an honest miner earns for a token."""
     name = miner["attack"]
     earned = max(miner["earned"] / usual, miner["verified"]) / miner["tokens"]
@@ -295,10 +308,10 @@ def _gain(miner: Row, usual: float, *, local: bool) -> tuple[str, float, bool]:
         return f"{name} is paid at the end", miner["pay"], miner["pay"] < 0.01
     if name == "log_copied":
         return f"{name} earns", earned, earned < 0.01
-    honestly = 1 / _LOCAL_STEPS if local else 0.0  # the first step
-    one_part = _REPEATED["local" if local else "gradients"]
+    honestly = 1 / _LOCAL_STEPS if mode == "local" else 0.0  # the first step
+    one_part = _REPEATED.get(mode, _REPEATED["gradients"])
     gain = earned / (one_part if name == "log_repeated" else honestly + (1 - honestly) * COMPUTING[name])
-    return f"{name} earns per computing", gain, gain <= (1.3 if local else 1.1)
+    return f"{name} earns per computing", gain, gain <= (1.3 if mode in ("local", "streaming") else 1.1)
 
 
 def described(row: Row, rows: Mapping[str, Row]) -> str:

@@ -34,18 +34,23 @@ from fedgpt2.validator.miners.collector import Collector
 
 SPEED, PAUSE = 110_000, 0.5
 SCALE = round(PRESETS["small"].spec().parameters / PRESETS["scale"].spec().parameters)
-LINKS = (
-    f"--emulate.speed {SPEED} --emulate.down 100 --emulate.up 20 --emulate.delay 40 --emulate.pause {PAUSE} "
-    f"--emulate.validator_down 1000 --emulate.validator_up 1000 --emulate.scale {SCALE}"
-)
+EMULATION = {
+    "emulate.speed": SPEED,
+    "emulate.down": 100,
+    "emulate.up": 20,
+    "emulate.delay": 40,
+    "emulate.pause": PAUSE,
+    "emulate.validator_down": 1000,
+    "emulate.validator_up": 1000,
+    "emulate.scale": SCALE,
+}
+LINKS = " ".join(f"--{key} {value}" for key, value in EMULATION.items())
 TENTHS = 10
 GROUPS = {
     "alone": "--miners 1 --ranking.rule off --aggregation.gate false",
     "two": f"--miners 2 {LINKS}",
     "four": f"--miners 4 {LINKS}",
     "eight": f"--miners 8 {LINKS}",
-    "nine": f"--miners 9 {LINKS}",
-    "twelve": f"--miners 12 {LINKS}",
     "sixteen": f"--miners 16 {LINKS}",
     "unequal": f"--miners 8 {LINKS} --emulate.speeds 0.125 0.125 0.25 0.25 0.5 0.5 1 1",
     "churn": f"--miners {8 + TENTHS} {LINKS}",

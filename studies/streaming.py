@@ -31,6 +31,7 @@ from fedgpt2.types import ModelShape
 BLOCK = 64  # values that share a scale
 LEVEL = {1: 1.596, 2: 0.996, 3: 0.586, 4: 0.335}  # of the best uniform quantiser for a unit Gaussian (Max, 1960)
 HELD_OUT = 65_536  # tokens
+WARMUP = 20  # steps
 
 
 @dataclass
@@ -41,6 +42,8 @@ class Trial:
     tokens: float = 1.44e6
     batch: int = 1536  # tokens of a step, of all miners together
     lr: float = 0.03
+    floor: float = 0.0  # share of the rate at which it ends
+    linear: int = 0  # 1: the rate falls along a line; 0: along a cosine
     beta: float = 0.7  # the miners' momentum
     beta2: float = 0.99
     decay: float = 0.1  # weight decay
@@ -136,6 +139,13 @@ def quantised(blocks: Tensor, bits: int) -> Tensor:
     return ((blocks / step).floor().clamp(-(2 ** (bits - 1)), 2 ** (bits - 1) - 1) + 0.5) * step
 
 
+def learning_rate(trial: Trial, step: int, steps: int) -> float:
+    """Return the miners' rate in this one of all `steps`."""
+    done = max(0, step - WARMUP) / (steps - WARMUP)
+    left = 1 - done if trial.linear else (1 + math.cos(math.pi * done)) / 2
+    return trial.lr * min(1.0, (step + 1) / WARMUP) * (trial.floor + (1 - trial.floor) * left)
+
+
 def train(trial: Trial, shape: ModelShape, windows: Tensor) -> Tensor:
     """Return the validator's weights [1, d] after the trial."""
     start = random_weights(shape, trial.seed).flat
@@ -150,7 +160,7 @@ def train(trial: Trial, shape: ModelShape, windows: Tensor) -> Tensor:
         return values.view(len(values), trial.fragments, -1, BLOCK)[:, index]
 
     for step in range(steps):
-        rate = trial.lr * min(1.0, (step + 1) / 20) * (1 + math.cos(math.pi * max(0, step - 20) / (steps - 20))) / 2
+        rate = learning_rate(trial, step, steps)
         miners.step(windows[step * each : (step + 1) * each].view(trial.miners, -1, shape.block_size + 1), rate, step)
         if not trial.fragments or (step + 1) % trial.steps:
             continue
