@@ -96,3 +96,15 @@ def test_the_total_waits_for_the_first_audit_and_outlasts_an_absence_and_a_chang
     table = after(25, {"b": 1.0}, after(3, {"a": 1.0}, checked(table, a=PASSES)))
     assert (lines(table)["a"].total, lines(table)["a"].weight) == (5 * TOKENS, 0.0)
     assert lines(table)["b"].total == 25 * TOKENS
+
+
+def test_an_honest_miner_keeps_its_pay_while_all_alignments_fall():
+    table = Table()
+    for alignment in (0.8, 0.8, 0.8, 0.03):
+        table = checked(table, **{name: {"alignment": alignment} for name in "abc"})
+    for _ in range(3):
+        table = checked(table, a={"alignment": 0.02}, b=None, c=None)
+    assert lines(table)["a"].total == 7 * TOKENS
+    for _ in range(3):
+        table = checked(table, a={"alignment": 0.002}, b=None, c=None)
+    assert not lines(table)["a"].weight

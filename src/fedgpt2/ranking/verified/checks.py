@@ -92,12 +92,15 @@ class CheckHistory:
 
 
 def usual_of(miners: Iterable[tuple[CheckHistory, Check | None]]) -> Usual:
-    """Return what is usual among the `miners`: the history of each, and its check in this round."""
+    """Return what is usual among the `miners`: the history of each, and its check in this round.
+
+    Only the newest checks count: a young model's alignments fall thirtyfold, and honest ones would then seem low.
+    """
     drifts, alignments = [], []
     for history, new in miners:
         checks = [*(each.check for each in history.judged), *([new] if new else [])]
         drifts += [_drift(each) for each in checks if each.steps][-1:]
-        alignments += [median_low(each.alignment for each in checks)] if checks else []
+        alignments += [each.alignment for each in checks][-1:]
     return Usual(median_low(drifts or [0.0]), median_high(alignments or [0.0]))
 
 
