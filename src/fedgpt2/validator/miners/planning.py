@@ -25,6 +25,7 @@ from fedgpt2.plan.streaming import plan_streaming
 from fedgpt2.plan.transfers import Offer
 from fedgpt2.plan.workload import Workload
 from fedgpt2.protocol.messages import REQUIRED_CODEC, ROUNDED_CODEC
+from fedgpt2.protocol.round_record import PlanRecord
 from fedgpt2.types import Hotkey, Trust
 from fedgpt2.validator.miners.choosing import body_bytes, choice_for, forecast_of, run_of
 from fedgpt2.ways import way_of
@@ -74,7 +75,7 @@ def plan_for(
         found = {hotkey: _windows(corpus, number, slots[hotkey], n) for hotkey, n in plan.windows.items()}
         if found == plan.windows:
             record = msgspec.structs.replace(plan.record, forecast=forecast_of(run, choice) if choice else UNSET)
-            return Plan(dict.fromkeys(slots, 0) | plan.windows, record)
+            return Plan(dict.fromkeys(slots, 0) | plan.windows, _within_next_text(record, corpus, number + 1, slots))
         room |= {hotkey: windows for hotkey, windows in found.items() if windows < plan.windows[hotkey]}
 
 
@@ -131,6 +132,19 @@ def stored_plan(text: str | None, miners: Collection[Hotkey]) -> Plan | None:
 def planned_miners(text: str | None) -> set[Hotkey]:
     """Return the miners of the plan that is stored as `text`; none if there is no plan."""
     return set(msgspec.json.decode(text, type=Plan).windows) if text else set()
+
+
+def _within_next_text(record: PlanRecord, corpus: Corpus, number: int, slots: Mapping[Hotkey, int]) -> PlanRecord:
+    """Cut the orders that a streaming round names for round `number` to the text that their slots then have.
+
+    A miner whose order differs from the named one counts as not having begun it, and would seem to need no time.
+    """
+    if not record.streaming:
+        return record
+    seq_len, named = corpus.manifest.seq_len, record.streaming.next_tokens
+    found = {key: seq_len * _windows(corpus, number, slots[key], tokens // seq_len) for key, tokens in named.items()}
+    stream = msgspec.structs.replace(record.streaming, next_tokens={key: n for key, n in found.items() if n})
+    return msgspec.structs.replace(record, streaming=stream, limit=record.limit if found == named else "text")
 
 
 def _windows(corpus: Corpus, number: int, slot: int, wanted: int) -> int:
