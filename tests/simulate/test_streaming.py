@@ -4,6 +4,7 @@ from itertools import pairwise
 
 import pytest
 
+from fedgpt2.data.corpus import Corpus
 from fedgpt2.errors import UsageError
 from fedgpt2.observe.observer import Observer
 from fedgpt2.settings import auto
@@ -65,6 +66,7 @@ def test_miners_on_slow_links_learn_without_a_pause(run):
     assert sum(each.tokens for each in steady) / 2 / SPEED > 0.95 * sum(map(length, steady))
     assert told.result.final_val_loss < first.initial_val_loss - 1.5
     assert 6500 <= told.result.board.tokens < 6600
+    assert 0 < later[-1].learning_rate < max(record.learning_rate for record in later) <= 0.03
     assert sum("fragments" in line for line in told.notices) == 1
 
 
@@ -82,6 +84,15 @@ def test_each_miner_is_paid_by_its_speed(run):
     told = run(miners=3, emulate={"speeds": ("0.5", "1", "2")}, ranking=AUDITED, tokens=6000)
     late = sorted(told.records[-3].miners, key=lambda miner: miner.tokens)
     assert [miner.pay for miner in late] == pytest.approx([1 / 7, 2 / 7, 4 / 7], abs=0.06)
+
+
+def test_miners_that_lack_text_for_a_whole_round_are_not_taken_to_be_faster(run, monkeypatch):
+    assign = Corpus.assign
+    monkeypatch.setattr(Corpus, "assign", lambda self, number, slot, n, *_: assign(self, number, slot, min(n, 3)))
+    told = run(miners=4, tokens=1600)
+    assert "text" in {record.plan.limit for record in told.records[3:]}
+    assert all(len(record.miners) == 4 for record in told.records)
+    assert told.records[-2].plan.forecast.alone == pytest.approx(told.records[1].plan.forecast.alone, rel=0.5)
 
 
 def test_a_miner_that_replaces_another_delays_only_the_round_of_its_first_answer(run, monkeypatch):

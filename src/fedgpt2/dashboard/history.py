@@ -209,7 +209,7 @@ def _round_row(record: RoundRecord) -> RoundRow:
         round=record.round,
         train_loss=record.train_loss,
         val_loss=record.val_loss,
-        lr=record.lr,
+        lr=record.learning_rate,
         applied=record.applied,
         reason=record.reason,
         rule=record.rule,

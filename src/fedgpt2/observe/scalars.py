@@ -71,7 +71,7 @@ class _Scalars(Observer):
             "loss/train": record.train_loss,
             "loss/held-out": record.val_loss,
             "bits per byte": record.val_bits_per_byte or None,
-            "learning rate": record.lr,
+            "learning rate": record.learning_rate,
             "tokens per second": record.tokens / max(record.seconds.total, 1e-9),
             "miners admitted": sum(miner.admitted for miner in record.miners),
         }

@@ -201,7 +201,7 @@ def round_line(record: RoundRecord, rounds: int = 0, more: Sequence[str] = ()) -
     parts = [
         f"round {record.round}{of}",
         f"train {loss(record.train_loss)}{held_out}",
-        f"lr {record.lr:.2e}{f' ({record.reason})' if record.reason else ''}"
+        f"lr {record.learning_rate:.2e}{f' ({record.reason})' if record.reason else ''}"
         if record.applied
         else f"weights kept: {record.reason}",
         f"{admitted}/{len(record.miners)} admitted",

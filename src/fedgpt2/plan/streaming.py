@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.plan.forecast import Exchange, Machine, Run, gap, outer_momentum
 from fedgpt2.plan.planner import DEADLINE_SHARE, FIRST_WINDOWS, Plan
-from fedgpt2.plan.schedule import round_tokens
+from fedgpt2.plan.schedule import Position, learning_rate, round_tokens
 from fedgpt2.plan.shares import bounded
 from fedgpt2.plan.workload import GROWTH, Workload
 from fedgpt2.protocol.round_record import Limit, PlanRecord, StreamRecord
@@ -58,17 +58,19 @@ def plan_streaming(
     following = _following(workload, {key: min(full[key], GROWTH * n) for key, n in asked.items()}, histories)
     following, ends = _until_end(config, workload.tokens + seq_len * sum(asked.values()), following, seq_len)
     batch = round_tokens(config, workload.tokens) / seq_len
+    steps = workload.stream.next_steps if named and workload.stream else _steps(asked, batch)
     stream = StreamRecord(
         fragment=number % exchange.fragments,
         fragments=exchange.fragments,
         answer_bits=exchange.answer_bits,
         update_bits=exchange.update_bits,
-        steps=workload.stream.next_steps if named and workload.stream else _steps(asked, batch),
+        steps=steps,
         momentum=outer_momentum([full[key] for key in asked if key in workload.current] or [1]),
         seconds=round(period, 3),
         next_steps=_steps(following, batch),
         next_tokens={hotkey: count * seq_len for hotkey, count in following.items()},
         update_bytes=update_bytes,
+        lr=learning_rate(config, Position(number, workload.tokens, seq_len * sum(asked.values()) // steps)),
     )
     busy = [count * seq_len / machines[hotkey].speed for hotkey, count in asked.items()]
     waits = max(gap(run, machines[hotkey], update_bytes, answer_bytes) for hotkey in asked)

@@ -109,6 +109,7 @@ class StreamRecord(Record, frozen=True, kw_only=True):
     next_steps: Annotated[int, Meta(ge=1)] = 1
     next_tokens: dict[Hotkey, int] = {}  # of the next round, with which each miner goes on after its answer
     update_bytes: int = 0
+    lr: float = 0.0  # of the schedule, from which the miners' rate follows
 
     def __post_init__(self) -> None:
         if Fragment.named(self.answers.name) is None or Fragment.named(self.update.name) is None:
@@ -405,6 +406,11 @@ class RoundRecord(Record, frozen=True, kw_only=True):
             <= admitted
         ):
             raise ValueError(f"round {self.round} measures a contribution that was not admitted")
+
+    @property
+    def learning_rate(self) -> float:
+        """The rate to show. In a streaming round, `lr` is only the share of the step that the loss gate allowed."""
+        return self.lr * self.plan.streaming.lr if self.plan and self.plan.streaming else self.lr
 
 
 _encoder = msgspec.json.Encoder(enc_hook=plain)  # a ranking setting may still be marked as a default
