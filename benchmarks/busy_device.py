@@ -18,7 +18,7 @@ import torch
 from tests.gpu import second_device
 from torch import Tensor
 
-__all__ = ["first_value", "install", "label", "seconds_on_a100", "set_first_value", "take_counts"]
+__all__ = ["counted_once", "first_value", "install", "label", "seconds_on_a100", "set_first_value", "take_counts"]
 
 label = second_device.label
 
@@ -50,6 +50,31 @@ def take_counts(name: str) -> Counter[str]:
     with second_device._lock:
         second_device.sizes.pop(name, None)
         return Counter(second_device.counts.pop(name, {}))
+
+
+def counted_once(function: Callable[..., Any], key: Callable[..., Hashable]) -> Callable[..., Any]:
+    """Return `function`, which runs only twice for each `key` of its arguments; then its result and counts repeat.
+
+    The emulator takes a second for a pass or an optimizer step of `small`. The first call also allocates memory.
+    """
+    calls: Counter[Hashable] = Counter()
+    known: dict[Hashable, tuple[object, Counter[str]]] = {}
+
+    def call(*args: object, **kwargs: object) -> object:
+        same, counts = key(*args, **kwargs), second_device.counts
+        calls[same] += 1
+        if calls[same] > 2 and same in known:
+            result, work = known[same]
+            second_device._count(**work)
+            return result
+        before = Counter(counts[second_device._label()])
+        result = function(*args, **kwargs)
+        work = Counter(counts[second_device._label()]) - before
+        del work["overhead"]
+        known[same] = result, work
+        return result
+
+    return call
 
 
 def first_value(tensor: Tensor) -> float:

@@ -11,7 +11,7 @@ import os
 import sys
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Hashable
 from functools import wraps
 from pathlib import Path
 from typing import Any
@@ -25,15 +25,18 @@ from fedgpt2.codec import Payload
 from fedgpt2.codec.base import Packed
 from fedgpt2.data.tokens import Tokens
 from fedgpt2.event_loop import Threads
+from fedgpt2.gradient.sketch import Sketcher
 from fedgpt2.gradient.strategy import Exact, Result, check_stop
 from fedgpt2.launch.process import exit_process
 from fedgpt2.miner import workspace
 from fedgpt2.miner.saved_states import RecentStates
 from fedgpt2.model.gpt2 import GPT2
 from fedgpt2.model.state import FlatState
+from fedgpt2.optim.flat import FlatOptimizer
 from fedgpt2.state import versions
 from fedgpt2.state.replica import Replica, StagedState
 from fedgpt2.validator.round_state import RoundState
+from fedgpt2.validator.step.evaluation import Evaluation
 from many_answers_programs import find_traces
 from paced import replace_gradients
 from slow_clock import SlowClock
@@ -81,6 +84,7 @@ def main() -> int:
     Threads.run = lambda self, function, *args, **kwargs: run(self, pacer.timed(function), *args, **kwargs)  # type: ignore[method-assign]
     versions._DIGEST_THREADS = 1, 1  # the time of other threads would not be counted
     make_up_values()
+    spare_the_emulator()
     if words[0] == "miner":
         second_device._pin = pin  # leaves the memory for residuals untouched, which would be 2 GB
         pace(pacer, float(speed))
@@ -88,6 +92,18 @@ def main() -> int:
         find_traces()
         note_steps()
     return fedgpt2(words)
+
+
+def spare_the_emulator() -> None:
+    """Count the work of passes, sketches and optimizer steps once for each size."""
+
+    def by_windows(_self: Evaluation, _weights: FlatState, windows: Tokens) -> Hashable:
+        return windows.shape
+
+    for name in ("loss_of", "gradient_of"):
+        setattr(Evaluation, name, busy_device.counted_once(getattr(Evaluation, name), by_windows))
+    for owner, name in ((FlatOptimizer, "prepare"), (Sketcher, "__call__")):
+        setattr(owner, name, busy_device.counted_once(getattr(owner, name), lambda *_: None))
 
 
 def slowed(factor: float) -> None:

@@ -145,7 +145,7 @@ def cells() -> Iterator[Cell]:
 
 
 def _streaming_cells() -> Iterator[Cell]:
-    streaming = {**EMULATION, "round.streaming": "on"}  # the planner chooses it only for runs that end by their tokens
+    streaming = {**EMULATION, "data.max_pages": 8, "round.streaming": "on"}  # `rounds` would keep the gradients
     for names in _CHEATS:
         settings = streaming | {"miners": 8, "byzantine": len(names), "rounds": 120, "optimizer.horizon": 1200}
         yield Cell(f"streaming cheats {names[0]} {names[1]}", settings, attacks=names)
