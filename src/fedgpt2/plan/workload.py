@@ -12,8 +12,8 @@ computing, which is not known. Orders are sized with a short one, so that no min
 with a long one, so that miners that wait are not taken to be busy (`Workload.speedup`).
 
 In streaming rounds a miner has begun all of its order ahead, so its time is that between two answers. Only if it
-answers at once does the clock not show for how long it was idle. Then its own claim counts, down to half of that time;
-a false one gets it a larger order, whose time the clock shows.
+answers at once does the clock not show for how long it was idle. Then its own claim counts, down to a quarter of that
+time; a false one gets it a larger order, whose time the clock shows.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -37,6 +37,7 @@ _CHOICES = 8  # number of rounds whose codecs are kept
 _LEFT_OUT = 32  # rounds after which a miner whose link was too slow is measured anew
 _UNNEEDED = 600.0  # seconds after which a miner that would have slowed the run is measured anew
 _AT_ONCE = 0.25  # most share of the time between two answers that follows the order, if the miner was idle
+_JUMP = 1.5  # a streaming miner that is so many times as fast as before has changed; older times no longer count
 _UNFINISHED = frozenset({Reason.LATE, Reason.CANCELLED})  # failures of miners that were not finished in time
 
 
@@ -110,9 +111,10 @@ class Speed:
             return self.after(miner)
         seconds = lead.seconds + miner.committed - miner.waited
         if miner.committed - (miner.sent or 0.0) < _AT_ONCE * seconds:
-            seconds = min(seconds, max(miner.claimed_seconds or seconds, seconds / GROWTH))
+            # the order that this sizes is the next but one, so it can have grown twice
+            seconds = min(seconds, max(miner.claimed_seconds or seconds, seconds / GROWTH**2))
         pace = seconds / miner.tokens
-        steady = self.pace is not None and pace < GROWTH * self.pace
+        steady = self.pace is not None and self.pace / _JUMP < pace < self.pace * GROWTH
         return replace(self, most=GROWTH * miner.tokens, paces=_kept(self.paces, pace) if steady else (pace,))
 
 
