@@ -143,12 +143,16 @@ def running(
 
 
 def summary(given: argparse.Namespace, hotkeys: Sequence[str], rows: Sequence[Row], steps: Sequence[float]) -> Row:
-    """Return the figures of the rounds after the first ones. Only admitted tokens count as computing."""
+    """Return the figures of the rounds after the first ones. Only admitted orders count as computing.
+
+    With streaming, that includes the miners' optimizer steps; `gradient_shares` leaves them out.
+    """
     measured, seconds = rows[_SETTLING:], steps[-1] - steps[_SETTLING - 1]
     answers = [each for row in measured for each in row["miners"] if each["status"] == "admitted"]
-    shares = [
-        sum(each["tokens"] for each in answers if each["hotkey"] == key) / given.speed / seconds for key in hotkeys
-    ]
+    by_miner = [[each for each in answers if each["hotkey"] == key] for key in hotkeys]
+    gradients = [sum(each["tokens"] for each in own) / given.speed / seconds for own in by_miner]
+    busy = [sum(each["claimed_seconds"] for each in own) / seconds for own in by_miner]
+    shares = busy if measured[-1]["plan"].get("streaming") else gradients
     least = min(share for share, rates in zip(shares, given.links, strict=True) if rates == given.links[0])
     parameters = Model(given.model).shape.spec().parameters
     moved = {way: fmean(each[f"bytes_{way}"] for each in answers) for way in ("down", "up")}
@@ -165,6 +169,7 @@ def summary(given: argparse.Namespace, hotkeys: Sequence[str], rows: Sequence[Ro
         "left_out": sorted({why for row in rows for why in left_out(row["plan"])}),
         "shares": [round(share, 4) for share in shares],
         "least": round(least, 4),
+        "gradient_shares": [round(share, 4) for share in gradients],
         "each_round": [each_round(row, steps) for row in rows],
         "holds": least >= SHARE,
     }
