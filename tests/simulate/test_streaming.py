@@ -7,6 +7,7 @@ import pytest
 from fedgpt2.data.corpus import Corpus
 from fedgpt2.errors import UsageError
 from fedgpt2.observe.observer import Observer
+from fedgpt2.plan.workload import Workload
 from fedgpt2.settings import auto
 from fedgpt2.simulate.program import simulate
 from fedgpt2.validator.miners.collector import Collector
@@ -93,6 +94,16 @@ def test_miners_that_lack_text_for_a_whole_round_are_not_taken_to_be_faster(run,
     assert "text" in {record.plan.limit for record in told.records[3:]}
     assert all(len(record.miners) == 4 for record in told.records)
     assert told.records[-2].plan.forecast.alone == pytest.approx(told.records[1].plan.forecast.alone, rel=0.5)
+
+
+def test_miners_finish_the_order_that_they_have_begun_when_the_rounds_get_shorter(run, monkeypatch):
+    told = Told()
+    monkeypatch.setattr(Workload, "pause", property(lambda _: 2.0 if len(told.records) < 6 else LINK["pause"]))
+    run(told=told, tokens=6500)
+    periods = [record.plan.streaming.seconds for record in told.records[1:]]
+    assert periods[4] > 3 * periods[5]
+    for before, record in pairwise(told.records[1:]):
+        assert {miner.hotkey: miner.tokens for miner in record.miners} == before.plan.streaming.next_tokens
 
 
 def test_a_miner_that_replaces_another_delays_only_the_round_of_its_first_answer(run, monkeypatch):

@@ -44,12 +44,14 @@ def plan_streaming(
     update_bytes, answer_bytes = exchange.bytes(run.parameters)
     full = {key: _windows(min(period * each.speed, run.largest_order), seq_len) for key, each in machines.items()}
     named = {key: lead.tokens // seq_len for key, lead in workload.leads.items() if key in machines}
+    longest = GROWTH * max(period, workload.stream.seconds if workload.stream else 0.0)
     windows = {}
     for hotkey, machine in machines.items():
         # a miner that has not begun yet has only the time that the gap leaves, or the others would wait for it
         seconds = period - gap(run, machine, update_bytes, answer_bytes) if named else period
         fresh = min(_windows(seconds * machine.speed, seq_len), full[hotkey], _grown(workload, hotkey, seq_len))
-        begun = named.get(hotkey, math.inf) <= GROWTH * full[hotkey]  # else it has become much slower
+        most = max(GROWTH * full[hotkey], longest * machine.speed / seq_len)
+        begun = named.get(hotkey, math.inf) <= most  # else it has become much slower
         wanted = named[hotkey] if begun else fresh
         windows[hotkey] = min(wanted, room.get(hotkey, wanted))
     asked = {hotkey: count for hotkey, count in windows.items() if count}
