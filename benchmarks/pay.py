@@ -17,7 +17,7 @@ only missing ones are run, two at a time with a thread each. The exit code is 1 
 `gradients` are the defaults. `local` is six local steps. `planned` has the emulated link of `home_links.py`, scaled to
 the model, and `sparse` has `sparse256` and `signs256`, with seven of eight windows computed ahead. `wan` is the profile
 of that name: local steps with top-k both ways. `streaming` has the machines and links of `speedup.py`; its cheats meet
-the first 120 rounds of such a run, where honest weights drift most, and its attacks last 300 rounds with all audits.
+the first 120 rounds of such a run, where honest weights drift most, and its attacks last 240 rounds with all audits.
 """
 
 import argparse
@@ -150,7 +150,7 @@ def _streaming_cells() -> Iterator[Cell]:
         settings = streaming | {"miners": 8, "byzantine": len(names), "rounds": 120, "optimizer.horizon": 1200}
         yield Cell(f"streaming cheats {names[0]} {names[1]}", settings, attacks=names)
     for attack in ("absent", "opt_ipm_logged", "alie_logged", "backdoor_logged"):
-        settings = streaming | {"miners": 12, "byzantine": 3, "rounds": 300, "attack": attack}
+        settings = streaming | {"miners": 12, "byzantine": 3, "rounds": 240, "attack": attack}
         yield Cell(f"streaming attack {attack}", settings)
 
 
