@@ -41,7 +41,11 @@ def main() -> int:
     given = parser.parse_args()
     source = commit()
     with tempfile.TemporaryDirectory() as name:
-        found = measure(Path(name), given)
+        try:
+            found = measure(Path(name), given)
+        finally:
+            for log in sorted(Path(name).glob("*/out.txt")):
+                print(log.read_text(), file=sys.stderr)
     faster = found["tokens_per_second"]["together"] / found["token_factor"] > found["tokens_per_second"]["alone"]
     kept = found["tokens_per_second"]["together"] >= KEPT * found["tokens_per_second"]["alone"]
     holds = faster or bool(found["validator_says"] and found["friend_says"] and kept)

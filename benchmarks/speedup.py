@@ -33,8 +33,9 @@ from fedgpt2.observe.observer import Observer
 from fedgpt2.protocol.round_record import RoundRecord
 from fedgpt2.simulate.program import run_simulation
 from fedgpt2.validator.miners.collector import Collector
+from speedup_figures import SPEED
 
-SPEED, PAUSE = 110_000, 0.5
+PAUSE = 0.5
 SCALE = round(PRESETS["small"].spec().parameters / PRESETS["scale"].spec().parameters)
 EMULATION = {
     "emulate.speed": SPEED,

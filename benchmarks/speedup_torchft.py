@@ -34,7 +34,8 @@ from fedgpt2.model.state import FlatState
 from fedgpt2.observe.observer import Observer
 from fedgpt2.optim.flat import FlatOptimizer
 from fedgpt2.simulate.program import simulate
-from speedup import EMULATION, SCALE, SPEED, configured, heading
+from speedup import EMULATION, SCALE, configured, heading
+from speedup_figures import SPEED
 
 PEERS, FRAGMENTS = 8, 6
 MODEL = PRESETS["scale"]
