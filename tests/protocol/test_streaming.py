@@ -8,6 +8,7 @@ import pytest
 from fedgpt2.errors import ProtocolError
 from fedgpt2.protocol.round_record import ForecastRecord, PlanRecord, StreamRecord
 from fedgpt2.protocol.streaming import Fragment, stream_request
+from tests.records import round_record
 
 REQUEST = {
     "steps": 5,
@@ -47,3 +48,9 @@ def test_a_plan_says_who_is_left_out():
     assert PlanRecord(limit="time").left_out == {}
     forecast = ForecastRecord(seconds=1.0, alone=2.0, left_out={"a": "slow"})
     assert PlanRecord(limit="time", forecast=forecast).left_out == {"a": "slow"}
+
+
+def test_the_rate_to_show_is_the_miners_times_the_share_that_the_gate_allowed():
+    plan = PlanRecord(limit="time", streaming=msgspec.convert(STREAM | {"lr": 0.04}, StreamRecord))
+    assert round_record(1, plan=plan, lr=0.5).learning_rate == 0.02
+    assert round_record(1, lr=0.5).learning_rate == 0.5
