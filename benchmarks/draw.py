@@ -128,8 +128,10 @@ def draw_home_links(out: Path) -> None:
     """Held-out loss over time of one machine, and of eight on home links."""
     figure, axes = plt.subplots(figsize=(8, 3.4), layout="constrained")
     found = speedup_figures.figures(speedup_figures.read(speedup_figures.TABLE))
-    alone = found["alone"]
-    for row, name, colour in ((alone, "one machine", GREY), (found["best"], "eight on 100/20 Mbit/s", BLUE)):
+    ours, alone = found["shown"], found["shown"]["alone"]
+    lines = [(alone, "one machine", GREY), (ours, "eight on 100/20 Mbit/s", BLUE)]
+    lines += [(found["torchft"], "the same eight with torchft's DiLoCo", AMBER)] if found["torchft"] else []
+    for row, name, colour in lines:
         hours, losses = zip(*((seconds / 3600, loss) for seconds, loss in row["curve"]), strict=True)
         axes.plot(hours, losses, color=colour, lw=2, label=name)
     axes.axhline(alone["loss"], color=GREY, lw=0.8, ls="--")

@@ -32,6 +32,7 @@ RESULTS = HERE / "results"
 MARKERS = ("<!-- figures: written by benchmarks/figures.py -->", "<!-- /figures -->")  # in README.md
 PAGES = (ROOT / "docs" / "results.md", ROOT / "studies" / "pay.md", ROOT / "studies" / "measurements.md")
 _KILLS = 200  # of `crash.py`, unless its command names another number
+_MODES = ("gradients", "local", "streaming")  # of `pay.py`
 _SETTLED = 10  # first round that counts for miners of unequal speed; orders grow in the rounds before it
 _DEFAULT_MUON = optimizers.Trial("muon", -6, 24, momentum=0.8, beta2=0.99)  # the defaults for `nano`
 
@@ -137,12 +138,13 @@ def _pay(path: Path) -> Figures:
         return [value for cell, name, value in found if re.search(cells, cell) and name.endswith(figure)]
 
     return {
-        "off": {mode: max(values(f"^{mode}", "off by")) for mode in ("gradients", "local")},
-        "gain": {mode: max(values(f"^{mode} cheats", "per computing")) for mode in ("gradients", "local")},
+        "off": {mode: max(values(f"^{mode}", "off by")) for mode in _MODES},
+        "gain": {mode: max(values(f"^{mode} cheats", "per computing")) for mode in _MODES},
         "whole_gain": max(values("whole", "per computing")),
         "large_gain": max(values("large", "per computing")),
-        "attacks": len(values("attack", "progress kept")),
-        "kept": min(values("attack", "progress kept")),
+        "attacks": len(values("gradients attack", "progress kept")),
+        "kept": min(values("gradients attack", "progress kept")),
+        "streaming_kept": min(values("streaming attack", "progress kept")),
         "phrase": max(values("backdoor", "phrase gains")),
         "small_cost": rows["gradients attack absent"]["audit_cost"],
         "ahead_cost": rows["planned cost"]["audit_cost"],
