@@ -84,7 +84,7 @@ def _run(row: Row) -> str:
 
 
 def _line(row: Row) -> str:
-    tokens = row.get("planned_tokens", row["tokens"])
+    tokens: int = row.get("planned_tokens") or row["tokens"]
     missed = f"**never**: ends {row['loss'] - row['alone']['loss']:.2f} above, at {_whole(row):.1f}"
     found = f"{row['ratio']:.2f}" if row["reached"] else missed
     cells = GROUPS[row["group"]][0], row["seed"], f"{tokens / 1e6:.1f}M", found, f"{row['planned']:.2f}"
