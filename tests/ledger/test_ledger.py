@@ -347,3 +347,18 @@ def test_a_reader_does_without_the_index_that_it_cannot_write(ledger: Ledger, tm
     (tmp_path / "ledger.sqlite-wal").write_bytes(wal)
     with pytest.raises(RunDirectoryError, match=r"rounds wait in ledger\.sqlite-wal: copy the run to"):
         Ledger(tmp_path / "ledger.sqlite", reading=True)
+
+
+def test_names_keep_the_order_in_which_they_were_taken(ledger: Ledger) -> None:
+    head = ledger.head
+    for number in range(12, 0, -1):
+        ledger.record_name(Hotkey(f"key{number}"), f"{number} cards")
+    ledger.record_name(Hotkey("key12"), "12 cards")  # connects again
+    ledger.record_name(Hotkey("key11"), "Ada")
+    ledger.record_name(Hotkey("key10"), "")
+    ledger.record_name(Hotkey("key9"), "\x1b<b>")
+    with closing(ledger.reader()) as reader:
+        names = reader.names()
+    assert list(names) == [f"key{number}" for number in (12, *range(8, 0, -1), 11, 9)]
+    assert (names[Hotkey("key12")], names[Hotkey("key11")], names[Hotkey("key9")]) == ("12 cards", "Ada", "b")
+    assert ledger.head == head

@@ -23,6 +23,7 @@ from fedgpt2.ledger.slots import Lease, give_slots
 from fedgpt2.ledger.statements import Signed, Statements
 from fedgpt2.ledger.tables import FORMAT, TABLES
 from fedgpt2.protocol.messages import Receipt, decode, encode
+from fedgpt2.protocol.names import clean_name
 from fedgpt2.protocol.round_record import RoundRecord, decode_record, encode_record
 from fedgpt2.storage.database import Database
 from fedgpt2.types import Digest, Hotkey, WorkId
@@ -130,6 +131,23 @@ class Ledger:
         """Record the hotkey of the miner at an address."""
         with self._db.transaction() as db:
             db.execute("INSERT OR REPLACE INTO axons VALUES (?, ?)", (address, hotkey))
+
+    # --- names ---
+
+    def names(self) -> dict[Hotkey, str]:
+        """Return the name of each miner that has one, in the order in which they took them."""
+        rows = self._db.rows("SELECT key, value FROM meta WHERE key GLOB 'name/*' ORDER BY CAST(value AS INTEGER)")
+        names = {Hotkey(key.removeprefix("name/")): clean_name(value.partition(" ")[2]) for key, value in rows}
+        return {hotkey: name for hotkey, name in names.items() if name}
+
+    def record_name(self, hotkey: Hotkey, name: str) -> None:
+        """Record the name of a miner; empty if it has none. With another name than before, it is last in `names`."""
+        key = f"name/{hotkey}"
+        if name == (self.meta(key) or "").partition(" ")[2]:
+            return
+        with self._db.transaction() as db:
+            (last,) = db.execute("SELECT MAX(CAST(value AS INTEGER)) FROM meta WHERE key GLOB 'name/*'").fetchone()
+            db.execute("INSERT OR REPLACE INTO meta VALUES (?, ?)", (key, f"{(last or 0) + 1} {name}"))
 
     # --- plans ---
 

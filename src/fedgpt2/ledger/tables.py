@@ -1,6 +1,6 @@
 """The tables of the ledger's SQLite file.
 
-meta          values of the run, such as its id and the ranking after the last round
+meta          values of the run, such as its id, the names of its miners and the ranking after the last round
 entries       rounds, checkpoints and resumes; see `ledger.ledger` and `ledger.hash_chain`
 conversions   for a round that a migration has converted: its RoundRecord. The entry keeps its body, and so its head
 statements    for a round of a run with followers: what its leader has signed, see `ledger.statements`

@@ -3,6 +3,7 @@
 from msgspec import Struct
 
 from fedgpt2.protocol.round_record import RoundRecord
+from fedgpt2.types import Hotkey
 
 __all__ = ["Both", "Observer", "RunEnd", "RunStart"]
 
@@ -59,6 +60,9 @@ class Observer:
         """Called with a line that the operator will need later, such as an address; by default it is a notice."""
         self.notice(line)
 
+    def named(self, hotkey: Hotkey, name: str) -> None:
+        """Called when a miner connects, with its name after `clean_name`, which may be empty; `event` is not called."""
+
     def finished(self, end: RunEnd) -> None:
         """Called when the run has ended without an error."""
         self.event("finished", end)
@@ -76,6 +80,11 @@ class Both(Observer):
     def announce(self, line: str) -> None:
         """Pass on the line."""
         self.event("announce", line)
+
+    def named(self, hotkey: Hotkey, name: str) -> None:
+        """Pass on the name."""
+        for observer in self._observers:
+            observer.named(hotkey, name)
 
     def event(self, name: str, value: object) -> None:
         """Pass on an event."""
