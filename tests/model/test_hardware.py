@@ -56,7 +56,7 @@ def test_a_missing_device_names_the_way_out(device, monkeypatch):
 def test_the_devices_there_are_resolve(monkeypatch):
     monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
     monkeypatch.setattr(torch.cuda, "device_count", lambda: 2)
-    assert hardware.resolve("cuda") == hardware.resolve("auto") == torch.device("cuda", 0)
+    assert hardware.resolve("cuda") == torch.device("cuda", 0)
     assert hardware.resolve("cuda:1") == torch.device("cuda", 1)
     with pytest.raises(DeviceError, match="has 2 CUDA devices; use --device cpu"):
         hardware.resolve("cuda:2")

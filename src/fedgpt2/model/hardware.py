@@ -12,6 +12,7 @@ import re
 import resource
 import sys
 import time
+import warnings
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import cache
@@ -22,6 +23,7 @@ import torch.distributed as dist
 
 from fedgpt2.errors import DeviceError, UsageError
 from fedgpt2.event_loop import renew_threads
+from fedgpt2.model import nvidia
 
 __all__ = [
     "check_alive",
@@ -40,6 +42,7 @@ __all__ = [
     "supports_bf16",
     "trim_heap_if_due",
     "usable_cores",
+    "why_no_gpu",
 ]
 
 _GROUPS, _MOUNT = Path("/proc/self/cgroup"), Path("/sys/fs/cgroup")
@@ -59,7 +62,7 @@ def prepare(device: str, threads: int = 0) -> torch.device:
     """Configure this process for `device`, and return it; call once, before other threads compute.
 
     `threads`: see `set_threads`. Raises DeviceError or UsageError as `resolve` does, and DeviceError on a big-endian
-    machine.
+    machine and for a GPU that cannot run a kernel.
     """
     if sys.byteorder != "little":
         raise DeviceError("this machine is big-endian; weights and gradients are little-endian numbers")
@@ -68,6 +71,7 @@ def prepare(device: str, threads: int = 0) -> torch.device:
     if resolved.type == "cpu":
         keep_freed_memory()
         route_fp32()
+    check_alive(resolved)
     select(resolved)
     return resolved
 
@@ -84,11 +88,12 @@ def select(device: torch.device) -> None:
 def resolve(device: str) -> torch.device:
     """Return the torch device for `--device`: cpu, cuda, cuda:N, mps (the GPU of a Mac), or auto: cuda, else cpu.
 
+    `auto` is the CPU also if the GPU cannot be used; `why_no_gpu` says why.
     `cuda` is the first GPU; if torchrun has started several processes on this machine, each gets a GPU of its own.
     Raises UsageError for any other name, DeviceError if this machine does not have the device.
     """
     if device == "auto":
-        return resolve("cuda" if torch.cuda.is_available() else "cpu")
+        return resolve("cpu" if why_no_gpu() else "cuda")
     kind, colon, index = device.partition(":")
     if device == "cpu":
         return torch.device("cpu")
@@ -98,7 +103,9 @@ def resolve(device: str) -> torch.device:
         return torch.device("mps", 0)  # as tensors name it
     if kind != "cuda" or (colon and not (index.isascii() and index.isdigit())):
         raise UsageError(f"--device {device}: not a device; one of cpu, cuda, cuda:N, mps")
-    count = torch.cuda.device_count() if torch.cuda.is_available() else 0
+    count = nvidia.count()
+    if not count and (cause := nvidia.why_none()):
+        raise DeviceError(f"--device {device}: {cause}, or use --device cpu")
     local_rank = int(dist.get_node_local_rank(0)) if count else 0  # number of this process on this machine
     if index and local_rank:
         raise UsageError(f"--device {device}: the processes of torchrun need a GPU each; use --device cuda")
@@ -109,6 +116,18 @@ def resolve(device: str) -> torch.device:
         remedy += " or --device mps" if not count and torch.backends.mps.is_available() else ""
         raise DeviceError(f"--device {device}: this machine has {seen}; use {remedy}")
     return torch.device("cuda", number)
+
+
+def why_no_gpu() -> str:
+    """Return why `--device auto` is the CPU, as a clause with advice; empty if it is a GPU. Runs one kernel there.
+
+    Raises DeviceError if torchrun has started more processes than there are GPUs.
+    """
+    if nvidia.count():
+        return _why_dead(resolve("cuda"))
+    if torch.backends.mps.is_available():
+        return "the GPU of a Mac is used only with --device mps"
+    return nvidia.why_none() or "this machine has no GPU"
 
 
 def first_line(error: BaseException) -> str:
@@ -123,18 +142,26 @@ def out_of_memory(error: BaseException) -> bool:
 
 
 def check_alive(device: torch.device) -> None:
-    """After an error on `device`, raise DeviceError if it no longer computes.
+    """Run one kernel on `device`, at the start or after an error; raise DeviceError if it does not compute.
 
     After an error such as an illegal address, every CUDA call fails until the process ends.
     """
-    if device.type == "cpu":
-        return
+    if device.type != "cpu" and (cause := _why_dead(device)):
+        raise DeviceError(cause)
+
+
+def _why_dead(device: torch.device) -> str:
+    """Run one kernel on `device`; return why that fails, with advice. Empty if it works, or if the device is full."""
     try:
-        torch.ones(1, device=device).add_(1).item()
+        with warnings.catch_warnings(action="ignore"):  # torch has twenty lines for a GPU without kernels
+            torch.ones(1, device=device).add_(1).item()
     except RuntimeError as error:
+        if "no kernel image" in str(error):
+            return nvidia.why_no_kernels(device)
         if not out_of_memory(error):
             remedy = "start the program again; if that fails too, check the GPU and its driver"
-            raise DeviceError(f"{device} no longer computes ({first_line(error)}): {remedy}") from error
+            return f"{device} no longer computes ({first_line(error)}): {remedy}"
+    return ""
 
 
 @contextmanager
