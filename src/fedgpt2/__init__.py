@@ -7,6 +7,7 @@ import importlib
 from typing import TYPE_CHECKING
 
 from fedgpt2.compat.door import register
+from fedgpt2.launch.system import check_system
 from fedgpt2.version import __version__
 
 if TYPE_CHECKING:
@@ -84,6 +85,8 @@ if not TYPE_CHECKING:  # so that type checkers still report a misspelt name
             return importlib.import_module("fedgpt2.config")
         if name not in _MODULES:
             raise AttributeError(f"module 'fedgpt2' has no attribute {name!r}")
+        if _MODULES[name] != "errors":
+            check_system()
         return getattr(importlib.import_module(f"fedgpt2.{_MODULES[name]}"), name)
 
 

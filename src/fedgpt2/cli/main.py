@@ -11,6 +11,7 @@ from fedgpt2.cli.help import HELP_FLAGS
 from fedgpt2.config.flags import suggestion
 from fedgpt2.errors import FedGPT2Error, UsageError
 from fedgpt2.launch.process import exit_process, importing, limit_spinning, prepare_streams
+from fedgpt2.launch.system import check_system
 from fedgpt2.version import __version__
 
 __all__ = ["console", "main", "reported"]
@@ -52,6 +53,7 @@ def console() -> NoReturn:
 
 
 def _run(name: str, argv: Sequence[str]) -> int:
+    check_system()
     command = COMMANDS[name]
     count = 0 if HELP_FLAGS.intersection(argv) else len(command.arguments.split())
     module, _, function = command.function.partition(":")
