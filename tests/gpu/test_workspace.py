@@ -54,6 +54,18 @@ def test_only_encoded_bytes_cross_and_through_pinned_memory(name):
 
 
 @isolated
+def test_ordinary_memory_serves_when_the_driver_pins_no_more():
+    versions = WeightVersions(initialise(ORDER.model, 0), codec.get("bf16", "state"))
+    second_device.state.pinnable = 1.1 * versions.weights.flat.nbytes  # as `small` under WSL2
+    workspace, order = on_gpu(), msgspec.structs.replace(ORDER, answer_codecs=("fp32",))
+    send(workspace, versions)
+    workspace.gradient.copy_(workspace.weights(versions.digest()))
+    _, blob = HonestEncoder().encode(order, "e" * 64, ComputeResult(1.0, 1, 1.0), workspace.gradient)
+    assert blob.data == versions.broadcast().memory()
+    assert second_device.counts["other"]["pinned_bytes"] == versions.weights.flat.nbytes
+
+
+@isolated
 def test_updates_are_added_on_the_device():
     workspace, weights = on_gpu(), initialise(ORDER.model, 0)
     versions = WeightVersions(weights, codec.get("fp32", "state"), codec.get("top64", "update"))

@@ -1,5 +1,6 @@
 """Allocate host memory for bytes that are copied to or from a device."""
 
+import logging
 import threading
 from collections.abc import Callable
 
@@ -8,13 +9,23 @@ from torch import Tensor
 
 __all__ = ["PinnedPool", "host_buffer"]
 
+_LOGGER = logging.getLogger(__name__)
+
 
 def host_buffer(size: int, device: torch.device | None = None) -> Tensor:
     """Allocate `size` bytes (uint8) on the host; pinned (page-locked) if `device` is a CUDA device.
 
     A GPU reads and writes pinned memory directly, without work for the CPU. Pinning is slow, so keep the buffer.
+    If the driver pins no more, which under WSL2 may be after 0.5 to 1 GiB, the memory is ordinary, and copies slower.
     """
-    return torch.empty(size, dtype=torch.uint8, pin_memory=device is not None and device.type == "cuda")
+    if device is not None and device.type == "cuda":
+        try:
+            return torch.empty(size, dtype=torch.uint8, pin_memory=True)
+        except RuntimeError as error:
+            if "out of memory" not in str(error):
+                raise
+            _LOGGER.info("the driver pins no further %d bytes; copies to and from %s take longer", size, device)
+    return torch.empty(size, dtype=torch.uint8)
 
 
 class PinnedPool:
