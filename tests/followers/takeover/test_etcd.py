@@ -1,17 +1,21 @@
 """A lease in a real etcd chooses the leader."""
 
+import asyncio
 import os
 import signal
 
 import pytest
 import trustme
+from etcd3gw.client import Etcd3Client
 
 from fedgpt2.config import Takeover
+from fedgpt2.errors import SetupError
 from fedgpt2.followers.takeover.etcd import EtcdElection
 from fedgpt2.launch.local_etcd import start_etcd
 from fedgpt2.launch.local_miners import free_ports
 from fedgpt2.launch.process_group import ProcessGroup
 from fedgpt2.protocol.standing import Mandate
+from tests.waiting import TIMEOUT
 
 from .conftest import at_round, until
 from .test_promote import SHORT
@@ -120,3 +124,31 @@ async def test_certificates(nodes, processes, tmp_path):
         await a.end()
         a.start(Takeover(config.validators, (address,)))
         await until(lambda: a.says("certificate"))
+
+
+async def wait_for_refusal(address):
+    """Repeat the check of the start until etcd, which may still be starting, fails it."""
+    async with asyncio.timeout(TIMEOUT):
+        while True:
+            await EtcdElection(Takeover(etcd=(address,))).check()
+            await asyncio.sleep(0.05)
+
+
+async def test_an_etcd_without_its_gateway_is_refused(processes, tmp_path):
+    address = start_etcd(processes, tmp_path / "etcd", free_ports(2), "--enable-grpc-gateway=false")
+    with pytest.raises(SetupError, match="no JSON gateway"):
+        await wait_for_refusal(address)
+
+
+async def test_an_etcd_with_users_is_refused(nodes, etcd):
+    (address,) = etcd["etcd"]
+    async with nodes(1, **etcd) as (config, a):
+        await begin(config, a)
+    admin = Etcd3Client("127.0.0.1", int(address.rpartition(":")[2]), api_path="/v3/")
+    with admin.session:
+        admin.session.trust_env = False
+        admin.post(admin.get_url("auth/user/add"), json={"name": "root", "password": "of this test"})
+        admin.post(admin.get_url("auth/user/grant"), json={"user": "root", "role": "root"})
+        admin.post(admin.get_url("auth/enable"), json={})
+    with pytest.raises(SetupError, match="has users"):
+        await wait_for_refusal(address)

@@ -16,6 +16,9 @@ class Election:
     automatic = False  # whether validators take over by themselves
     patience = float("inf")  # seconds without a leader after which a validator that may lack rounds takes over
 
+    async def check(self) -> None:
+        """At the start, raise SetupError if the service can never be used as it is set up; not if it is only away."""
+
     async def read(self) -> Mandate:
         """Return the newest mandate that the service knows, and renew this validator's own. Called every moment."""
         return Mandate()

@@ -6,6 +6,7 @@
 The leader counts its lease from before each request, so it stops before etcd lets another validator begin.
 """
 
+import asyncio
 import time
 from base64 import b64encode
 from collections import deque
@@ -32,6 +33,19 @@ T = TypeVar("T")
 _PATIENCE = 6  # leases; enough for the machine of the last leader to start again
 _REQUEST = 1 / 3  # of a lease, for one request; so another member of the cluster can be asked before the lease ends
 
+# Words in etcd's answer, and the lasting cause that they show. With users, the gateway also refuses client certificates
+# that have a name.
+_USERS = "it has users, and a validator cannot log in; use an etcd without them, protected by --takeover.etcd_tls"
+_LASTING = {
+    "user name is empty": _USERS,
+    "CommonName of client": _USERS,
+    "404 page not found": "it has no JSON gateway; use etcd 3.4 or later, started with --enable-grpc-gateway",
+}
+
+
+class _UnusableError(ElectionError):
+    """A member of the cluster is set up so that it refuses every request."""
+
 
 class EtcdElection(Election):
     """See `Election`. Call one method at a time."""
@@ -48,6 +62,13 @@ class EtcdElection(Election):
         self._leased = True
         self._lease: int | None = None  # the id of this validator's own
         self._until = 0.0
+
+    async def check(self) -> None:
+        """See `Election`. One usable member is enough."""
+        answers = await asyncio.gather(*map(self._refusal, self._clients))
+        lasting = [answer for answer in answers if isinstance(answer, _UnusableError)]
+        if lasting and None not in answers:
+            raise lasting[0]
 
     async def read(self) -> Mandate:
         """See `Election`."""
@@ -107,14 +128,32 @@ class EtcdElection(Election):
 
     async def _request(self, request: "Callable[[Etcd3Client], T]") -> T:
         """Send a request to one member of the cluster; after a failure, the next request goes to the next member."""
-        from etcd3gw.exceptions import Etcd3Exception
-
-        client = self._clients[0]
         try:
-            return await off_loop(request, client)
-        except (Etcd3Exception, OSError, ValueError, LookupError, TypeError) as error:  # the last three: not etcd
+            return await _ask(self._clients[0], request)
+        except ElectionError:
             self._clients.rotate(-1)
-            raise ElectionError(f"etcd at {client.base_url}: {_why(error)}; check --takeover.etcd") from error
+            raise
+
+    async def _refusal(self, member: "Etcd3Client") -> ElectionError | None:
+        """Return why a member does not answer a read; None if it does."""
+        try:
+            await _ask(member, lambda client: client.get_prefix(self._folder))
+        except ElectionError as error:
+            return error
+        return None
+
+
+async def _ask(client: "Etcd3Client", request: "Callable[[Etcd3Client], T]") -> T:
+    """Send a request to one member. Raises ElectionError."""
+    from etcd3gw.exceptions import Etcd3Exception
+
+    try:
+        return await off_loop(request, client)
+    except (Etcd3Exception, OSError, ValueError, LookupError, TypeError) as error:  # the last three: not etcd
+        answer = str(getattr(error, "detail_text", ""))
+        if cause := next((cause for words, cause in _LASTING.items() if words in answer), None):
+            raise _UnusableError(f"etcd at {client.base_url}: {cause}") from error
+        raise ElectionError(f"etcd at {client.base_url}: {_why(error)}; check --takeover.etcd") from error
 
 
 def _refresh(lease: int, client: "Etcd3Client") -> int:

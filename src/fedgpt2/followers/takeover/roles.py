@@ -71,6 +71,7 @@ async def open_candidate(
 
     `folder`: the run directory; `progress`: what it holds. Raises PortInUseError, SetupError or RunDirectoryError.
     """
+    await election.check()
     others = {hotkey: address for hotkey, address in group.validators.items() if hotkey != group.me}
     async with AsyncExitStack() as stack:
         peers = Peers(await stack.enter_async_context(open_session(PeerLimits())), signer, others, group.lease)
