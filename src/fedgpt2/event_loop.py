@@ -4,11 +4,13 @@ import asyncio
 import contextlib
 import gc
 import itertools
+import math
 import os
 import resource
 import signal
 import sys
 import threading
+import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from concurrent.futures import Future
 from functools import partial
@@ -29,6 +31,7 @@ __all__ = [
 ]
 
 _INTERRUPTED = 130
+_REPEATED = 2.0  # seconds in which a further SIGINT is the same Ctrl-C: wrappers such as `uv run` pass it on once more
 _OPEN_FILES = 1 << 16
 
 P = ParamSpec("P")
@@ -165,8 +168,9 @@ async def entered_off_loop(manager: contextlib.AbstractContextManager[T]) -> Asy
 def run(main: Callable[[Stop], Awaitable[T]]) -> T:
     """Run `main` on a new event loop; return its result or raise its exception.
 
-    SIGINT, SIGTERM and SIGHUP (a closed terminal) set the `Stop` that `main` gets. A SIGINT after that ends the program
-    at once, with exit code 130. Under `nohup`, SIGHUP is ignored.
+    SIGINT, SIGTERM and SIGHUP (a closed terminal) set the `Stop` that `main` gets. A SIGINT more than two seconds after
+    that ends the program at once, with exit code 130; an earlier one is ignored, even if `main` has returned by then.
+    Under `nohup`, SIGHUP is ignored.
 
     Objects created so far are exempt from garbage collection, because a pass over torch's objects stops all threads for
     150 ms.
@@ -198,15 +202,21 @@ def new_loop() -> asyncio.AbstractEventLoop:
 
 async def _with_signals(main: Callable[[Stop], Awaitable[T]]) -> T:
     stop = Stop()
+    patient_until = math.inf  # by the monotonic clock; infinite before the first signal
 
-    def interrupt() -> None:
-        if stop.is_set():
-            _exit_now()
+    def request() -> None:
+        nonlocal patient_until
+        patient_until = min(patient_until, time.monotonic() + _REPEATED)
         stop.set()
 
-    handlers: dict[signal.Signals, Callable[[], None]] = {signal.SIGINT: interrupt, signal.SIGTERM: stop.set}
+    def interrupt() -> None:
+        if time.monotonic() > patient_until:
+            _exit_now()
+        request()
+
+    handlers: dict[signal.Signals, Callable[[], None]] = {signal.SIGINT: interrupt, signal.SIGTERM: request}
     if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:  # ignored under nohup
-        handlers[signal.SIGHUP] = stop.set
+        handlers[signal.SIGHUP] = request
     loop = asyncio.get_running_loop()
     for number, handler in handlers.items():
         loop.add_signal_handler(number, handler)
@@ -215,6 +225,19 @@ async def _with_signals(main: Callable[[Stop], Awaitable[T]]) -> T:
     finally:
         for number in handlers:
             loop.remove_signal_handler(number)
+        if time.monotonic() < patient_until < math.inf:
+            _ignore_interrupts(patient_until)
+
+
+def _ignore_interrupts(until: float) -> None:
+    """Let SIGINT raise KeyboardInterrupt only after the time `until`, so that it does not break off an export."""
+
+    def interrupt(_number: int, _frame: object) -> None:
+        if time.monotonic() > until:
+            signal.signal(signal.SIGINT, signal.default_int_handler)
+            raise KeyboardInterrupt
+
+    signal.signal(signal.SIGINT, interrupt)
 
 
 def _exit_now() -> None:

@@ -11,9 +11,13 @@ import pytest
 from fedgpt2.event_loop import Stop, run
 from tests.waiting import FOREVER, TIMEOUT
 
+PATIENCE = 0.3  # seconds after which a further SIGINT counts, in the program below; 2 in others
 PROGRAM = """
 import asyncio, sys, time
+from fedgpt2 import event_loop
 from fedgpt2.event_loop import run
+
+event_loop._REPEATED = {patience}
 
 
 async def main(stop):
@@ -23,14 +27,16 @@ async def main(stop):
     {then}
     return 7
 
-sys.exit(run(main))
+code = run(main)
+{after}
+sys.exit(code)
 """
 
 
-def start(then: str, *before: str) -> subprocess.Popen[str]:
+def start(then: str, *before: str, patience: float = PATIENCE, after: str = "") -> subprocess.Popen[str]:
     """The program, with SIGHUP as a terminal leaves it, also where the tests themselves run under nohup."""
     env = os.environ | {"PYTHONPATH": os.pathsep.join(sys.path), "PYTHONUNBUFFERED": ""}
-    command = [*before, sys.executable, "-c", PROGRAM.format(then=then)]
+    command = [*before, sys.executable, "-c", PROGRAM.format(then=then, patience=patience, after=after)]
     process = subprocess.Popen(command, stdout=subprocess.PIPE, text=True, env=env, preexec_fn=heed_hangup)
     assert process.stdout is not None
     assert process.stdout.readline() == "ready\n"
@@ -58,15 +64,32 @@ def test_nohup_is_obeyed():
 
 
 @pytest.mark.parametrize("then", [f"await asyncio.sleep({FOREVER})", f"await asyncio.to_thread(time.sleep, {FOREVER})"])
-def test_a_second_interrupt_leaves_at_once(then, promised):
+def test_a_later_interrupt_leaves_at_once(then, promised):
     with start(then) as process:
         process.send_signal(signal.SIGINT)
         assert process.stdout is not None
         assert process.stdout.readline() == "stopping\n"
+        time.sleep(PATIENCE)
         began = time.monotonic()
         process.send_signal(signal.SIGINT)
         assert process.wait(TIMEOUT) == 130
         assert time.monotonic() - began < promised(2)
+
+
+AGAIN = "import signal; signal.raise_signal(signal.SIGINT)"
+
+
+@pytest.mark.parametrize("first", [signal.SIGINT, signal.SIGTERM])
+def test_an_interrupt_that_follows_at_once_breaks_off_neither_saving_nor_what_comes_after(first):
+    with start(f"{AGAIN}; await asyncio.sleep(0.1)", patience=FOREVER, after=AGAIN) as process:
+        process.send_signal(first)
+        assert process.wait(TIMEOUT) == 7
+
+
+def test_a_later_interrupt_breaks_off_what_comes_after():
+    with start("pass", after=f"sys.stderr = None; time.sleep({PATIENCE}); {AGAIN}") as process:
+        process.send_signal(signal.SIGINT)
+        assert process.wait(TIMEOUT) == -signal.SIGINT
 
 
 def test_a_second_interrupt_exits_with_unread_output():
@@ -75,7 +98,7 @@ def test_a_second_interrupt_exits_with_unread_output():
         assert process.stdout is not None
         assert process.stdout.readline() == "stopping\n"
         process.stdout.close()
-        time.sleep(0.2)  # until the word that nobody reads is in the buffer
+        time.sleep(PATIENCE)  # also until the word that nobody reads is in the buffer
         process.send_signal(signal.SIGINT)
         assert process.wait(TIMEOUT) == 130
 
