@@ -65,7 +65,7 @@ def test_json_is_all_of_stdout_and_progress_goes_to_stderr(small: tuple[str, ...
     assert sum(miner["hostile"] for miner in document["miners"]) == 1
     assert document["final_val_loss"] == document["val_loss"][-1]
     assert "round 2/2" in err
-    assert "refused: non_finite (MINER)" in err
+    assert "refused (its fault): the gradient holds values that are not finite" in err
     assert list(tmp_path.iterdir()) == []
 
 

@@ -274,7 +274,7 @@ def test_a_miner_on_other_text_is_told_of_once_and_in_full(federation):
     said = "wrong_manifest: the miner says: source: text in the manifest, sample here"
     (told,) = validator.lines("the miner says")
     assert re.fullmatch(f"127.0.0.1:{here.port}: {said}; copy .* --data.source, or .* --data.share", told)
-    assert len(validator.lines(f"127.0.0.1:{here.port} failed: wrong_manifest (MINER)")) == 2
+    assert len(validator.lines(f"127.0.0.1:{here.port} failed (its fault): validator and miner have")) == 2
 
 
 def test_a_run_whose_only_miner_has_other_text_ends(federation):

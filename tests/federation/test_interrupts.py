@@ -34,7 +34,7 @@ def test_nothing_is_lost_in_the_middle_of_a_round(federation, miners, gate, prom
     first = federation.validator([miners[0], slow], "--checkpoint.every", 5)
     gate.wait_for_call(3, first, slow)
     first.interrupt(promised(5))
-    assert first.lines("stopped before the end of round 3")
+    assert first.out.index("saving") < first.out.index("stopped before the end of round 3")
     assert [row["round"] for row in federation.rows()] == [1, 2]
     assert federation.checkpoint(2).is_dir()  # though none was due
 

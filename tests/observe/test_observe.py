@@ -2,6 +2,7 @@
 
 import io
 import json
+import re
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -13,14 +14,15 @@ from hypothesis import given
 from hypothesis import strategies as st
 from rich.console import Console
 
-from fedgpt2.errors import UsageError
+from fedgpt2.errors import Reason, UsageError
 from fedgpt2.observe.board import Board
 from fedgpt2.observe.chart import HELD_OUT, TRAIN, UNIGRAM, loss_chart
 from fedgpt2.observe.console import Live, miners_table
 from fedgpt2.observe.factory import observer_for
 from fedgpt2.observe.observer import Both, RunEnd, RunStart
-from fedgpt2.observe.text import Lines, count, duration, loss, round_line, short_key, volume
-from fedgpt2.protocol.round_record import MinerRecord, RoundRecord
+from fedgpt2.observe.reasons import EXPLANATIONS
+from fedgpt2.observe.text import Lines, PhaseTimes, closing_line, count, duration, loss, round_line, short_key, volume
+from fedgpt2.protocol.round_record import MinerRecord, PhaseSeconds, PlanRecord, RoundRecord
 from tests.records import miner_record, round_record
 
 START = RunStart(
@@ -74,18 +76,49 @@ def test_the_board_adds_up() -> None:
 
 
 def test_a_round_is_one_line() -> None:
-    assert round_line(row(3, 9.0), 20) == (
-        "round 3/20  train 10.250 held-out 9.000  lr 1.00e-03  1/2 admitted  1,024 tokens  1.50 s  "
-        "down 2.0 MB up 1.0 MB  [::1]:8092 refused: wrong_shape (MINER)"
-    )
-    assert "weights kept: too_few" in round_line(row(3, applied=False))
+    assert round_line(row(3, 9.0), 20) == "round 3/20  train 10.250  held-out 9.000  1/2 admitted  1.50 s"
+
+
+def written(record: RoundRecord, start: RunStart = START) -> list[str]:
+    """The lines of plain text about a round."""
+    said: list[str] = []
+    lines = Lines(said.append)
+    lines.started(start)
+    said.clear()
+    lines.round_done(record)
+    return said
+
+
+def test_what_went_wrong_follows_the_line_in_words() -> None:
+    _, step, refusal = written(row(3, applied=False))
+    assert step.startswith("  weights kept: too few")
+    assert refusal == f"  [::1]:8092 refused (its fault): {EXPLANATIONS[Reason.WRONG_SHAPE].meaning}"
 
 
 def test_many_refusals_are_counted() -> None:
     refused = [miner(f"miner-{i}", "refused", "non_finite") for i in range(9)]
-    late = miner("miner-9", "failed", "late")
-    line = round_line(row(3, miners=(*refused, late)))
-    assert line.endswith("9 refused: non_finite (MINER)  1 failed: late (MINER)")
+    late = miner("miner-9", "failed", "late", fault="NETWORK")
+    _, first, second = written(row(3, miners=(*refused, late)))
+    assert first.startswith("  9 miners refused (its fault): ")
+    assert second == f"  1 miner failed: {EXPLANATIONS[Reason.LATE].meaning}"
+
+
+@pytest.mark.parametrize("reason", Reason)
+def test_the_lines_of_a_round_fit_100_columns_and_have_no_private_words(reason: Reason) -> None:
+    start = msgspec.structs.replace(START, rounds=200_000, tokens=10**11, text_tokens=10**8, trained=10**10)
+    miners = (*(miner(f"h:{i}") for i in range(999)), miner_record(HOTKEY, axon=HOTKEY, reason=reason))
+    plan = PlanRecord(limit="share", computing=0.5)
+    lines = written(row(20, 9.0, miners=miners, val_bits_per_byte=2.5, reason="halved", plan=plan), start)
+    assert max(map(len, lines)) <= 100
+    assert all(part in lines[0] for part in ("held-out", "bits/byte", "999/1000", "left"))
+    assert not re.search(r"[a-z]_[a-z]|halved|MINER|share", "".join(lines))
+
+
+def test_the_closing_line_has_words_for_every_phase() -> None:
+    for phase in set(PhaseSeconds.__struct_fields__) - {"total"}:
+        times = PhaseTimes()
+        times.add(PhaseSeconds(total=2.0, **{phase: 1.0}))
+        assert re.search(r"a round: [a-z ]*ing[a-z ]* 1\.00$", closing_line(END, times))
 
 
 def test_plain_lines_tell_the_whole_run() -> None:
@@ -96,11 +129,11 @@ def test_plain_lines_tell_the_whole_run() -> None:
     lines.round_done(row(1))
     lines.notice("a miner left")
     lines.finished(END)
-    assert said[0] == "run runs/x: nano (7.3M parameters), text sample, mean over 2 miners"
+    assert said[0] == "run runs/x: nano (7.3M parameters), text sample, 2 miners"
     assert said[1] == "a unigram model of the same text has a held-out loss of 6.700"
     assert said[2] == "looking for miners"
     assert said[3].startswith("round 1/20  ")
-    assert said[4:] == ["a miner left", "3 rounds in runs/x, peak memory 700.0 MB, 1.50 s a round: send 0.10"]
+    assert said[5:] == ["a miner left", "3 rounds in runs/x, peak memory 700.0 MB, 1.50 s a round: sending 0.10"]
     lines.started(msgspec.structs.replace(START, resumed_after=7, unigram_loss=None))
     assert said[-1].endswith("going on after round 7")
 
@@ -192,7 +225,7 @@ def test_a_kept_round_shows_its_reason() -> None:
     live.round_done(row(1, applied=False))
     console = Console(file=io.StringIO(), width=140, record=True)
     console.print(live.render())
-    assert "weights kept: too_few" in console.export_text()
+    assert "weights kept: too few" in console.export_text()
 
 
 class _Terminal(io.StringIO):
@@ -320,8 +353,21 @@ def test_an_announced_line_stays_on_the_terminal_unbroken() -> None:
 
 @pytest.mark.parametrize(("text_tokens", "shown"), [(2000, ["2.50 passes"]), (10**9, []), (0, [])])
 def test_passes_over_the_text_include_earlier_starts(text_tokens: int, shown: list[str]) -> None:
-    written: list[str] = []
-    lines, record = Lines(written.append), row(4)
-    lines.started(msgspec.structs.replace(START, text_tokens=text_tokens, trained=5000 - record.tokens))
-    lines.round_done(record)
-    assert [part for part in written[-1].split("  ") if "passes" in part] == shown
+    record = row(4)
+    line, _ = written(record, msgspec.structs.replace(START, text_tokens=text_tokens, trained=5000 - record.tokens))
+    assert [part for part in line.split("  ") if "passes" in part] == shown
+
+
+@pytest.mark.parametrize("miners", [2, 60])
+def test_the_display_leaves_room_on_the_screen_for_announced_lines(miners: int) -> None:
+    console = Console(file=io.StringIO(), force_terminal=True, width=80, height=24)
+    live = Live(console)
+    live.announce("x" * 200)  # three lines
+    live.announce("live page: here")
+    for number in range(1, 9):
+        live.round_done(row(number, 9.0, miners=tuple(miner(f"h:{port}") for port in range(miners))))
+        live.notice("something happened")
+    lines = ["".join(segment.text for segment in line) for line in console.render_lines(live.render())]
+    assert len(lines) <= 24 - 4
+    listed = sum("h:" in line for line in lines)
+    assert listed == miners or lines[-1].startswith(f"and {miners - listed} more")

@@ -4,8 +4,9 @@ import pytest
 
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.observe.text import Lines
+from fedgpt2.plan.planner import Plan
 from fedgpt2.plan.workload import Workload
-from fedgpt2.protocol.round_record import Evidence, Trace
+from fedgpt2.protocol.round_record import Evidence, PlanRecord, Trace
 from fedgpt2.validator.miners.planning import plan_for
 from fedgpt2.validator.program import open_text
 from fedgpt2.validator.run.notices import Watch
@@ -36,6 +37,12 @@ def test_miners_that_wait_get_more_text(given, speeds, advice, followed):
     before, after = (run(full_batch(flags(line)), speeds, 14) for line in (given, f"{given} {followed}"))
     assert advice in said(full_batch(flags(given)), [plan for plan, _ in before])
     assert after[-1][0].record.computing > before[-1][0].record.computing + 0.1
+
+
+def test_short_rounds_get_no_advice_to_raise_a_long_deadline():
+    plan = Plan({"a": 8}, PlanRecord(limit="deadline", seconds=1.0, computing=0.5))
+    assert "--round.deadline" in said(flags("--round.deadline 3"), [plan] * 30)
+    assert "--round.deadline" not in said(flags("--round.deadline 600"), [plan] * 30)
 
 
 def test_fewer_slots_have_more_of_a_small_text(words, tmp_path):

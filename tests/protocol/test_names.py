@@ -36,7 +36,7 @@ def test_hostile_names_lose_what_could_do_harm(raw: str, cleaned: str) -> None:
 
 
 def test_any_text_becomes_a_short_harmless_name_that_is_clean_already() -> None:
-    chance = random.Random(0)
+    chance = random.Random(0)  # noqa: S311  (not a secret)
     ranges = [(0, 0x80), (0, 0x80), (0x300, 0x370), (0x1100, 0x1200), (0x2000, 0x2070), (0, 0x10000), (0, 0x110000)]
     for _ in range(2000):
         raw = "".join(chr(chance.randrange(*chance.choice(ranges))) for _ in range(chance.randrange(60)))

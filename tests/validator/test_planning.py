@@ -9,7 +9,7 @@ from fedgpt2.config import Checkpoint, Run
 from fedgpt2.config.defaults import resolve
 from fedgpt2.errors import NetworkError, Reason
 from fedgpt2.link.base import OrderResult
-from fedgpt2.observe.text import Lines
+from fedgpt2.observe.text import Lines, plan_line
 from fedgpt2.storage import checkpoints
 from fedgpt2.storage.budget import WriteBudget
 from fedgpt2.validator.program import run_start
@@ -72,7 +72,9 @@ async def test_a_faster_miner_gets_more_text_and_the_console_says_so(running, pl
     assert orders(records)[0] == [8, 8]
     assert orders(records)[-1][1] == pytest.approx(3 * orders(records)[-1][0], abs=3)
     (last,) = [line for line in lines if line.startswith("round 5/6")]
-    assert all(part in last for part in ("plan:", "computing", "tokens/s", "left"))
+    assert all(part in last for part in ("tokens/s", "left"))
+    least, most = (miner.tokens for miner in records[4].miners)
+    assert f"{least:,} to {most:,} tokens and computes" in plan_line(records[4])
     assert sum("a larger --optimizer.batch" in line for line in lines) == 1
 
 

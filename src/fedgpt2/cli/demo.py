@@ -35,6 +35,7 @@ from fedgpt2.observe.board import Board
 from fedgpt2.observe.factory import observer_for
 from fedgpt2.observe.observer import Observer, RunStart
 from fedgpt2.protocol.round_record import RoundRecord
+from fedgpt2.types import Hotkey
 
 __all__ = ["run"]
 
@@ -117,6 +118,15 @@ class _Watch(Observer):
         self.shown.round_done(record)
         if time.monotonic() > self.began + self.seconds * (2 if unseen(self.board, self.hostile) else 1):
             self.end()
+
+    def announce(self, line: str) -> None:
+        """Pass on the line, so that it stays on the screen."""
+        self.shown.announce(line)
+
+    def named(self, hotkey: Hotkey, name: str) -> None:
+        """Record a miner's name."""
+        self.board.named(hotkey, name)
+        self.shown.named(hotkey, name)
 
     def event(self, name: str, value: object) -> None:
         """Pass on to `shown` each event that has no method of its own in this class."""

@@ -4,10 +4,12 @@ from collections import Counter, deque
 from dataclasses import dataclass, field
 from operator import attrgetter
 
+from fedgpt2.observe.names import Names
 from fedgpt2.observe.observer import Observer, RunStart
 from fedgpt2.observe.progress import Progress
 from fedgpt2.observe.text import PhaseTimes
 from fedgpt2.protocol.round_record import MinerRecord, RoundRecord
+from fedgpt2.types import Hotkey
 
 __all__ = ["Board", "MinerStats"]
 
@@ -59,6 +61,7 @@ class Board(Observer):
     bytes_up: int = 0
     kept: int = 0  # rounds without an optimizer step
     notices: deque[str] = field(default_factory=lambda: deque(maxlen=_NOTICES))
+    names: Names = field(default_factory=Names, compare=False, kw_only=True)
 
     def started(self, start: RunStart) -> None:
         """Store the data of the run; miners are listed in the order of `start.axons`."""
@@ -87,6 +90,10 @@ class Board(Observer):
     def notice(self, line: str) -> None:
         """Store the notice; only the newest ones are kept."""
         self.notices.append(line)
+
+    def named(self, hotkey: Hotkey, name: str) -> None:
+        """Store a miner's name."""
+        self.names.set(hotkey, name)
 
     # The released names of the totals.
     facts = property(attrgetter("start"))

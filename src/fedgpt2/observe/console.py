@@ -1,11 +1,13 @@
 """The live console, which shows progress, losses, miners and traffic, and is redrawn in place."""
 
+import math
 import sys
 import threading
 import time
 from collections.abc import Mapping, Sequence
 from types import TracebackType
 
+from rich.cells import cell_len
 from rich.console import Console, Group, RenderableType
 from rich.live import Live as RichLive
 from rich.progress_bar import ProgressBar
@@ -14,9 +16,11 @@ from rich.text import Text
 
 from fedgpt2.observe.board import Board, MinerStats
 from fedgpt2.observe.chart import loss_chart
+from fedgpt2.observe.names import Names
 from fedgpt2.observe.observer import Observer, RunEnd, RunStart
-from fedgpt2.observe.text import closing_line, count, duration, loss, pace, plan_line, short_key, volume
+from fedgpt2.observe.text import closing_line, count, duration, loss, pace, plan_line, short_key, step_line, volume
 from fedgpt2.protocol.round_record import MinerRecord, RoundRecord
+from fedgpt2.types import Hotkey
 
 __all__ = ["Live", "miners_table", "rank_key"]
 
@@ -24,7 +28,7 @@ _CHART_HEIGHT = 10
 _LEAST_CHART = 4  # lines; if fewer are free, no chart is drawn
 _CHART_WIDTH = 78
 _BAR_WIDTH = 16
-_WORDS = ("axon", "hotkey", "now", "refusals")  # columns that are not numbers
+_WORDS = ("miner", "hotkey", "now", "refusals")  # columns that are not numbers
 _DROPPED_FIRST = (
     "down",
     "up",
@@ -49,6 +53,7 @@ class Live(Observer):
         self.board = Board()
         self._console = console
         self._message = "starting"
+        self._announced: list[int] = []  # columns of each line above the display
         self._began = time.monotonic()
         self._lock = threading.Lock()
         self._live = RichLive(console=console, auto_refresh=True, refresh_per_second=4, get_renderable=self.render)
@@ -83,8 +88,15 @@ class Live(Observer):
             self.board.notice(line)
 
     def announce(self, line: str) -> None:
-        """Print the line above the display, where it stays; unbroken, so that it can be copied."""
+        """Print the line above the display, which leaves room for it; unbroken, so that it can be copied."""
+        self._announced += map(cell_len, line.splitlines())
+        self._live.refresh()  # else rich draws the former, higher display below the line
         self._console.print(Text(line), soft_wrap=True)
+
+    def named(self, hotkey: Hotkey, name: str) -> None:
+        """Show the miner by its name."""
+        with self._lock:
+            self.board.named(hotkey, name)
 
     def finished(self, end: RunEnd) -> None:
         """Show the run directory, the peak memory and the mean time of each phase of a round."""
@@ -102,23 +114,32 @@ class Live(Observer):
         if board.last and (plan := plan_line(board.last)):
             top.append(Text(plan, style="dim"))
         top.append(Text(self._message, style="cyan"))
-        miners = [miners_table(board, width)] if board.miners else []
-        notices = [Text(line, style="dim") for line in board.notices]
+        miners = self._miners(self._room(*top))
+        notices = [Text(board.names.within(line), style="dim") for line in board.notices]
         while (room := self._room(*top, *miners, *notices)) < _LEAST_CHART and notices:
             notices.pop(0)
         chart = [_chart(board, width, min(room, _CHART_HEIGHT))] if board.train and room >= _LEAST_CHART else []
         return [*top, *chart, *miners, *notices]
 
+    def _miners(self, room: int) -> list[RenderableType]:
+        """Return the table of the best miners that fit into `room` lines, and a line that counts the others."""
+        total = len(self.board.miners)
+        most = total if total < room else max(1, room - 2)
+        table = [miners_table(self.board, self._console.width, most)] if total else []
+        return [*table, Text(f"and {total - most} more", style="dim")] if most < total else [*table]
+
     def _room(self, *parts: RenderableType) -> int:
-        """Return how many lines of the terminal are free below `parts`."""
-        return self._console.height - len(self._console.render_lines(Group(*parts), pad=False))
+        """Return how many lines of the terminal are free below `parts`; announced lines get up to half of all."""
+        width, height = self._console.size
+        above = sum(max(1, math.ceil(columns / width)) for columns in self._announced)
+        return height - min(above, height // 2) - len(self._console.render_lines(Group(*parts), pad=False))
 
 
 def _heading(board: Board) -> RenderableType:
     start = board.start
     text = Text("Federated GPT2", style="bold")
     if start.model:
-        size = f"  {start.model}, {count(start.parameters)} parameters  text: {start.source}  {start.aggregation}"
+        size = f"  {start.model}, {count(start.parameters)} parameters  text: {start.source}"
         text.append(size, style="dim")
     return text
 
@@ -148,7 +169,7 @@ def _losses(board: Board) -> RenderableType:
             text.append(f"{name} ", style="dim").append(f"{loss(value)}  ", style="yellow")
     text.append(f"down {volume(board.bytes_down)}  up {volume(board.bytes_up)}", style="dim")
     if board.last is not None and not board.last.applied:
-        text.append(f"  weights kept: {board.last.reason}", style="red")
+        text.append(f"  {step_line(board.last)}", style="red")
     return text
 
 
@@ -167,9 +188,9 @@ def _chart(board: Board, width: int, height: int) -> RenderableType:
     return text
 
 
-def miners_table(board: Board, width: int) -> Table:
-    """Make a table with a row for every miner, best first, and as many columns as fit into `width`."""
-    rows = [_cells(miner) for miner in sorted(board.miners.values(), key=rank_key)]
+def miners_table(board: Board, width: int, most: int | None = None) -> Table:
+    """Make a table of the `most` best miners (None: all), with as many columns as fit into `width`."""
+    rows = [_cells(miner, board.names) for miner in sorted(board.miners.values(), key=rank_key)[:most]]
     table = Table(box=None, pad_edge=False, header_style="dim")
     shown = _shown(rows, width)
     for name in shown:
@@ -181,8 +202,11 @@ def miners_table(board: Board, width: int) -> Table:
 
 def _shown(rows: Sequence[Mapping[str, Text]], width: int) -> list[str]:
     """Choose the columns that fit into `width`; the least important are dropped first."""
-    counted = any(cells["verified"].plain != "-" for cells in rows)
-    shown = [name for name in rows[0] if counted or name != "verified"] if rows else []
+    verified = {cells["verified"].plain for cells in rows}
+    left_out = ["tokens"] if verified - {"-", "0"} else ["verified"]  # one figure of credit
+    left_out += [] if verified == {"-"} else ["rating"]
+    left_out += [] if any(cells["hotkey"].plain for cells in rows) else ["hotkey"]
+    shown = [name for name in rows[0] if name not in left_out] if rows else []
     for name in (each for each in _DROPPED_FIRST if each in shown):
         if sum(_wide(column, rows) for column in shown) + _GAP * (len(shown) - 1) <= width:
             break
@@ -194,7 +218,7 @@ def _wide(name: str, rows: Sequence[Mapping[str, Text]]) -> int:
     """Return how many characters wide a column must be; the column `refusals` may be wrapped between words."""
     cells = [cells[name].plain for cells in rows]
     pieces = " ".join(cells).split() if name == "refusals" else cells
-    return max(map(len, [name, *pieces]))
+    return max(map(cell_len, [name, *pieces]))
 
 
 def rank_key(miner: MinerStats) -> int:
@@ -208,16 +232,18 @@ def _rating(row: MinerRecord | None) -> str:
     return f"{row.rating:.1f}±{row.sigma:.1f}"
 
 
-def _cells(miner: MinerStats) -> dict[str, Text]:
+def _cells(miner: MinerStats, names: Names) -> dict[str, Text]:
     """Return the cells of a miner's row, by column."""
     rank = miner.last.rank if miner.last else None
     status = miner.last.status if miner.last else ""
     verified = miner.last.verified_tokens if miner.last else None
     reasons = ", ".join(f"{reason} {times}x" for reason, times in miner.reasons.items())
+    label = names.label(miner.hotkey, miner.axon)
+    key = short_key(miner.hotkey)
     return {
         "rank": Text("-" if rank is None else str(rank)),
-        "axon": Text(miner.axon),
-        "hotkey": Text(short_key(miner.hotkey)),
+        "miner": Text(label),
+        "hotkey": Text("" if key in label else key),
         "now": Text(status, style=_COLOURS.get(status, "dim")),
         "verified": Text("-" if verified is None else f"{verified:,}"),
         "rating": Text(_rating(miner.last)),

@@ -8,6 +8,7 @@ import msgspec
 from fedgpt2.observe.observer import Observer
 from fedgpt2.protocol.round_record import RoundRecord
 from fedgpt2.settings import plain
+from fedgpt2.types import Hotkey
 
 __all__ = ["JsonLines"]
 
@@ -27,6 +28,11 @@ class JsonLines(Observer):
         }
         admitted = sum(miner.admitted for miner in record.miners)
         self.event("round_done", data | {"miners": len(record.miners), "admitted": admitted})
+
+    def named(self, hotkey: Hotkey, name: str) -> None:
+        """Write a miner's name, if it has one."""
+        if name:
+            self.event("named", {"hotkey": hotkey, "name": name})
 
     def event(self, name: str, value: object) -> None:
         """Write an event."""

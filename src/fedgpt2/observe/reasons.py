@@ -6,9 +6,9 @@ docs/protocol.md defines the reasons for the authors of programs.
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from fedgpt2.errors import Reason
+from fedgpt2.errors import Reason, printable
 
-__all__ = ["EXPLANATIONS", "Explanation"]
+__all__ = ["EXPLANATIONS", "Explanation", "meaning_of"]
 
 
 class Explanation(NamedTuple):
@@ -118,3 +118,9 @@ EXPLANATIONS: Mapping[Reason, Explanation] = {
     Reason.CUT_OFF: Explanation("the connection broke", _NETWORK),
 }
 """One explanation for every `Reason`."""
+
+
+def meaning_of(reason: str | None) -> str:
+    """Return what a record's reason means; one of a later version stays as it is."""
+    known = EXPLANATIONS[Reason(reason)] if reason and reason in EXPLANATIONS else None
+    return known.meaning if known else printable(reason or "no reason")

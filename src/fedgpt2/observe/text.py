@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import textwrap
 import time
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
@@ -10,9 +11,13 @@ from typing import NamedTuple, TextIO
 
 import msgspec
 
+from fedgpt2.errors import Culprit, printable
+from fedgpt2.observe.names import Names, short_key
 from fedgpt2.observe.observer import Observer, RunEnd, RunStart
 from fedgpt2.observe.progress import Progress
+from fedgpt2.observe.reasons import meaning_of
 from fedgpt2.protocol.round_record import MinerRecord, PhaseSeconds, RoundRecord
+from fedgpt2.types import Hotkey
 
 __all__ = [
     "Lines",
@@ -30,21 +35,42 @@ __all__ = [
     "report_progress",
     "round_line",
     "short_key",
+    "step_line",
     "volume",
 ]
 
+_WIDTH = 100  # most columns of the lines about a round
+_LONGEST = 4  # phases that the closing line lists
 _LEAST = 0.01  # phases that take less than this fraction of a round's time are not listed
 _FEWEST_PASSES = 0.01  # over the text; fewer are not shown
 _BAR = 20  # characters of a progress bar
 _MOST_FAULTS = 8  # failures listed one by one; if there are more, they are counted by reason
-_LIMITS = {
-    "time": "",
-    "growth": " (growing)",
-    "batch": " (full batch)",
-    "share": " (shares limited)",
-    "text": " (text limited)",
-    "deadline": " (deadline)",
-    "end": " (last round)",
+_LIMITS = {  # `validator.run.notices` advises on these and on the deadline
+    "growth": "; the orders still grow",
+    "batch": "; the batch is full",
+    "share": "; fast miners wait for slow ones",
+    "text": "; there is no more text",
+}
+_STEPS = {
+    "halved": "the full step would have raised the loss",
+    "loss_gate": "the step would have raised the loss",
+    "too_few": "too few gradients were admitted",
+    "non_finite": "the combined gradient was not finite",
+}
+_PHASES = {
+    "snapshot": "encoding",
+    "send": "sending",
+    "wait": "waiting for miners",
+    "receive": "receiving",
+    "admit": "checking gradients",
+    "rank": "ranking",
+    "aggregate": "combining gradients",
+    "gate": "testing the step",
+    "step": "taking the step",
+    "evaluate": "evaluating",
+    "checkpoint": "saving",
+    "rank_wait": "waiting for the ranking",
+    "checkpoint_wait": "waiting for the disk",
 }
 
 
@@ -80,11 +106,6 @@ def duration(seconds: float) -> str:
 def loss(value: float | None) -> str:
     """Format a loss (nats per token); a dash if none was measured."""
     return "-" if value is None else f"{value:.3f}"
-
-
-def short_key(hotkey: str) -> str:
-    """Return the first and last characters of a hotkey."""
-    return hotkey if len(hotkey) <= 12 else f"{hotkey[:6]}…{hotkey[-4:]}"
 
 
 class SafeStream:
@@ -159,16 +180,15 @@ class Lines(Observer):
         self._write = write
         self._progress = Progress()
         self._times = PhaseTimes()
+        self._names = Names()
 
     def started(self, start: RunStart) -> None:
         """Write a line about the run, and one with the losses of simple models for comparison."""
         self._progress = Progress(start)
         resumed = f", going on after round {start.resumed_after}" if start.resumed_after else ""
-        miners = f" over {many(len(start.axons), 'miner')}" if start.axons else ""  # on a subnet, they are found later
-        self._write(
-            f"run {start.run_dir}: {start.model} ({count(start.parameters)} parameters), text {start.source}, "
-            f"{start.aggregation}{miners}{resumed}"
-        )
+        miners = f", {many(len(start.axons), 'miner')}" if start.axons else ""  # on a subnet, they are found later
+        model = f"{start.model} ({count(start.parameters)} parameters)"
+        self._write(f"run {start.run_dir}: {model}, text {start.source}{miners}{resumed}")
         if start.unigram_loss is not None:
             bigram = "" if start.bigram_loss is None else f", a bigram model {loss(start.bigram_loss)}"
             self._write(f"a unigram model of the same text has a held-out loss of {loss(start.unigram_loss)}{bigram}")
@@ -178,14 +198,26 @@ class Lines(Observer):
         self._write(message)
 
     def round_done(self, record: RoundRecord) -> None:
-        """Write the line that `round_line` returns, with the speed, the time left and the plan."""
+        """Write the line that `round_line` returns, and indented ones about what went wrong."""
         self._times.add(record.seconds)
         self._progress.add(record)
-        self._write(round_line(record, self._progress.start.rounds, [*pace(self._progress), plan_line(record)]))
+        self._write(round_line(record, self._progress.start.rounds, pace(self._progress)))
+        missing = [miner for miner in record.miners if not miner.admitted]
+        for fault in [step_line(record), *_faults(missing, self._names)]:
+            for line in textwrap.wrap(fault, _WIDTH, initial_indent="  ", subsequent_indent="    "):
+                self._write(line)
 
     def notice(self, line: str) -> None:
-        """Write the notice."""
+        """Write the notice, with the names of the miners in it."""
+        self._write(self._names.within(line))
+
+    def announce(self, line: str) -> None:
+        """Write the line as it is."""
         self._write(line)
+
+    def named(self, hotkey: Hotkey, name: str) -> None:
+        """Use the name from now on."""
+        self._names.set(hotkey, name)
 
     def finished(self, end: RunEnd) -> None:
         """Write the line that `closing_line` returns."""
@@ -193,24 +225,30 @@ class Lines(Observer):
 
 
 def round_line(record: RoundRecord, rounds: int = 0, more: Sequence[str] = ()) -> str:
-    """Describe a round in one line; `rounds`: number of rounds of the run, 0 if it has no end; `more`: other parts."""
-    of = f"/{rounds}" if rounds else ""
-    held_out = f" held-out {loss(record.val_loss)}" if record.val_loss is not None else ""
-    held_out += f" ({record.val_bits_per_byte:.3f} bits/byte)" if record.val_bits_per_byte else ""
+    """Describe a round in at most 100 columns; `rounds`: number of rounds of the run, 0 if it has no end.
+
+    `more`: further parts. If room is short, the round's seconds are left out, and then the first of these parts.
+    """
     admitted = sum(miner.admitted for miner in record.miners)
     parts = [
-        f"round {record.round}{of}",
-        f"train {loss(record.train_loss)}{held_out}",
-        f"lr {record.learning_rate:.2e}{f' ({record.reason})' if record.reason else ''}"
-        if record.applied
-        else f"weights kept: {record.reason}",
+        f"round {record.round}/{rounds}" if rounds else f"round {record.round}",
+        f"train {loss(record.train_loss)}",
+        f"held-out {loss(record.val_loss)}" if record.val_loss is not None else "",
+        f"{record.val_bits_per_byte:.3f} bits/byte" if record.val_bits_per_byte else "",
         f"{admitted}/{len(record.miners)} admitted",
-        f"{record.tokens:,} tokens",
-        f"{record.seconds.total:.2f} s",
-        f"down {volume(record.bytes.down)} up {volume(record.bytes.up)}",
-        *filter(None, more),
     ]
-    return "  ".join(parts + _faults([miner for miner in record.miners if not miner.admitted]))
+    optional = [f"{record.seconds.total:.2f} s", *more]
+    while len(line := "  ".join(filter(None, [*parts, *optional]))) > _WIDTH and optional:
+        optional.pop(0)
+    return line[:_WIDTH]
+
+
+def step_line(record: RoundRecord) -> str:
+    """Say why a round had no step, or a smaller one; empty if it had the full one."""
+    if record.applied and not record.reason:
+        return ""
+    why = _STEPS.get(record.reason or "") or printable(record.reason or "no reason")
+    return f"smaller step: {why}" if record.applied else f"weights kept: {why}"
 
 
 def pace(progress: Progress) -> list[str]:
@@ -231,32 +269,33 @@ def plan_line(record: RoundRecord) -> str:
         return ""
     orders = [miner.tokens for miner in record.miners]
     sizes = " to ".join(f"{tokens:,}" for tokens in sorted({min(orders), max(orders)}))
-    computing = "" if plan.computing is None else f", computing {plan.computing:.0%}"
-    return f"plan: {sizes} tokens a miner{computing}{_LIMITS[plan.limit]}"
+    computing = "" if plan.computing is None else f" and computes {plan.computing:.0%} of the time"
+    return f"a miner gets {sizes} tokens{computing}{_LIMITS.get(plan.limit, '')}"
 
 
 def closing_line(end: RunEnd, times: PhaseTimes) -> str:
-    """Describe a run in one line: its directory, peak memory, and mean seconds per round by phase, longest first."""
+    """Describe a run in one line: its directory, peak memory, and mean seconds of a round and its longest phases."""
     parts = [f"{many(end.rounds, 'round')} in {end.run_dir}"]
     if end.peak_mb is not None:
         parts.append(f"peak memory {volume(end.peak_mb * 1e6)}")
     if times.total:
-        longest = sorted(times.phases.items(), key=lambda phase: -phase[1])
-        phases = [f"{name} {took / times.rounds:.2f}" for name, took in longest if took >= _LEAST * times.total]
+        longest = sorted(times.phases.items(), key=lambda phase: -phase[1])[:_LONGEST]
+        least = _LEAST * times.total
+        phases = [f"{_PHASES[name]} {took / times.rounds:.2f}" for name, took in longest if took >= least]
         parts.append(f"{times.total / times.rounds:.2f} s a round: {', '.join(phases)}")
     return ", ".join(parts)
 
 
-def _faults(miners: Sequence[MinerRecord]) -> list[str]:
+def _faults(miners: Sequence[MinerRecord], names: Names) -> list[str]:
     """Describe why each miner's gradient was not admitted; for many miners, each reason with its count."""
     if len(miners) <= _MOST_FAULTS:
-        return [f"{miner.axon} {_fault(miner)}" for miner in miners]
-    return [f"{times} {fault}" for fault, times in Counter(map(_fault, miners)).most_common()]
+        return [f"{names.label(miner.hotkey, miner.axon)} {_fault(miner)}" for miner in miners]
+    return [f"{many(times, 'miner')} {fault}" for fault, times in Counter(map(_fault, miners)).most_common()]
 
 
 def _fault(miner: MinerRecord) -> str:
-    fault = f" ({miner.fault})" if miner.fault else ""
-    return f"{miner.status}: {miner.reason or 'no reason'}{fault}"
+    blame = " (its fault)" if miner.fault == Culprit.MINER else ""
+    return f"{miner.status}{blame}: {meaning_of(miner.reason)}"
 
 
 _PAUSE = 3.0  # seconds between two checks of what a program waits for; shorter waits are not reported

@@ -2,14 +2,16 @@
 
 import asyncio
 import time
+from collections.abc import Mapping
 from contextlib import suppress
 
 from fedgpt2.errors import CorpusError, NoMinersError, Reason
-from fedgpt2.event_loop import Stopped, off_loop, until_stopped
+from fedgpt2.event_loop import Stop, Stopped, off_loop, until_stopped
 from fedgpt2.model.hardware import trim_heap_if_due
 from fedgpt2.observe.observer import Observer
 from fedgpt2.plan.schedule import Position, evaluation_due, is_over
 from fedgpt2.protocol.round_record import RoundRecord
+from fedgpt2.types import Hotkey
 from fedgpt2.validator.context import RunContext
 from fedgpt2.validator.leading import Judged, Leading
 from fedgpt2.validator.miners.outage import FIRST_PAUSE, NoGradientError, Outage, attempt_after_refusal
@@ -30,7 +32,9 @@ async def run_rounds(ctx: RunContext, done: int, observer: Observer, *, first_pa
     attempt = await off_loop(ctx.directory.ledger.attempt)
     over = is_over(ctx.config, Position(done, ctx.workload.tokens)) or has_stalled(_best(ctx), ctx.config.run.patience)
     number, watch, judged = done + 1, Watch(ctx.config, observer), None
+    _recall_names(await off_loop(ctx.directory.ledger.names), observer)
     _announce(ctx, done, observer)
+    saying = asyncio.create_task(_say_saving(ctx.stop, observer))
     try:
         while not over:
             began, stepped = time.monotonic(), ctx.training.optimizer.steps > 0
@@ -50,12 +54,27 @@ async def run_rounds(ctx: RunContext, done: int, observer: Observer, *, first_pa
     except Stopped:
         return number
     finally:
-        if judged is not None:
-            await judged
+        try:
+            if judged is not None:
+                await judged
+        finally:
+            saying.cancel()
     with suppress(Stopped):
         await until_stopped(ctx.stop, ctx.listener.finish())
     await off_loop(ctx.directory.reveal_key)
     return None
+
+
+def _recall_names(names: Mapping[Hotkey, str], observer: Observer) -> None:
+    """Report the stored names in their order, whichever miners were the first to connect after a restart."""
+    for hotkey, name in names.items():
+        observer.named(hotkey, "")
+        observer.named(hotkey, name)
+
+
+async def _say_saving(stop: Stop, observer: Observer) -> None:
+    await stop.wait()
+    observer.announce("stopping: saving the last finished round, please wait")
 
 
 def _best(ctx: RunContext) -> Best | None:

@@ -8,6 +8,7 @@ from fedgpt2.errors import Culprit
 from fedgpt2.observe.observer import Observer
 from fedgpt2.observe.text import duration, loss, many
 from fedgpt2.plan.forecast import Exchange
+from fedgpt2.plan.planner import DEADLINE_SHARE
 from fedgpt2.plan.schedule import Position, learning_rate
 from fedgpt2.protocol.round_record import Limit, PlanRecord, RoundRecord, TransferRecord
 from fedgpt2.types import Hotkey
@@ -21,6 +22,7 @@ _SLOW_SECONDS, _SLOW_SHARE = 5.0, 1 / 3  # transfers are slow if they take more 
 _FEWER_BYTES = "--codec.update int4 --codec.gradient int4 sends at most 27 % of the bytes (docs/planning.md)"
 _LINK_FAILED = ("unreachable", "timed_out", "cut_off")  # no notice here: the collector reports unreachable miners
 _IDLE = 0.8  # miners that are planned to compute for less of a round get a notice
+_NEAR_DEADLINE = DEADLINE_SHARE / 2  # a round that takes a smaller share of the deadline was not cut short by it
 _LASTING = 3  # rounds in which that must happen first
 _SETTLED = 20  # the same with planned codecs, which need some rounds to follow the links
 _UNPAID = 8  # audited rounds in a row without pay for anybody that get a notice; a weak trace needs several
@@ -65,7 +67,8 @@ class Watch:
         if record.rule != self._rule:
             self._rule = record.rule
             count = many(len(record.miners), "miner")
-            self._observer.notice(f"aggregated by {record.rule} from round {record.round} on: {count} at work")
+            change = f'the rule "{record.rule}" combines the work of {count}'
+            self._observer.notice(f"from round {record.round} on, {change}")
         seconds = record.seconds
         planned = record.plan and record.plan.forecast and (record.plan.streaming or record.plan.left_out)
         if (
@@ -134,6 +137,8 @@ class Watch:
     def _small_orders(self, record: RoundRecord) -> list[str]:
         plan = record.plan
         if plan is None or (plan.limit != "text" and (plan.computing is None or plan.computing >= _IDLE)):
+            return []
+        if plan.limit == "deadline" and record.seconds.total < _NEAR_DEADLINE * self._config.round.deadline:
             return []
         self._limits[plan.limit] += 1
         lasting = _SETTLED if self._config.codec.planned else _LASTING
