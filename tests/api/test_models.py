@@ -3,6 +3,7 @@
 import json
 import shutil
 import sys
+from contextlib import closing
 
 import pytest
 import torch
@@ -11,7 +12,9 @@ import fedgpt2
 from fedgpt2.api.card import show_scores
 from fedgpt2.api.models import open_any
 from fedgpt2.cli.main import main
+from fedgpt2.ledger.ledger import Ledger
 from fedgpt2.scores.score import Score, add_scores
+from tests.named import RIVAL, is_harmless
 from tests.pretrained.folders import bare_model
 
 STORY, PAD = 50257, 50258
@@ -90,6 +93,20 @@ def test_the_card_shows_the_scores_of_the_exported_weights_only(home, tmp_path):
     assert "fine-tuned from `initial`" in card
     assert "license: mit" not in card
     assert "(before training) → " in card
+
+
+def test_the_card_has_a_miner_s_name_as_code(home, tmp_path):
+    name = "<b>`|\u202e www.a.com\n"
+    run = shutil.copytree(home / "run", tmp_path / "run")
+    with closing(Ledger(run / "ledger.sqlite")) as ledger:
+        hotkey = next(ledger.records()).miners[0].hotkey
+        ledger.record_name(RIVAL, name)
+        ledger.record_name(hotkey, name)
+    out = fedgpt2.export(run, tmp_path / "export").path
+    (row,) = [line for line in (out / "README.md").read_text(encoding="utf-8").splitlines() if hotkey in line]
+    assert is_harmless(row)
+    assert row.startswith(f"| `b www.a.com #2` | `{hotkey}` |")
+    assert json.loads((out / "run.json").read_bytes())["miners"][0]["name"] == "b www.a.com #2"
 
 
 def test_scores_are_added_to_a_card_that_its_owner_wrote(tmp_path):

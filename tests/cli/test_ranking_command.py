@@ -12,6 +12,7 @@ from pathlib import Path
 import msgspec
 import pytest
 from bittensor.sp_core import Keypair
+from rich.cells import cell_len
 
 from fedgpt2.cli import main as entry
 from fedgpt2.cli.ranking import changes_of
@@ -22,6 +23,7 @@ from fedgpt2.protocol.messages import Envelope, Receipt, decode, encode
 from fedgpt2.protocol.round_record import RoundRecord
 from fedgpt2.ranking.table import ranks
 from tests.cli.conftest import environment
+from tests.named import ADA, NAMES, RIVAL, is_harmless, write_named_run
 from tests.ranking.runs import SENDER, edit, write_run
 from tests.ranking.worlds import noisy_rounds, refused, with_evidence
 
@@ -262,3 +264,15 @@ def test_help_is_quick_and_heavy_imports_wait(promised: Callable[[float], float]
     assert done.returncode == 0, done.stderr
     assert "--replay" in done.stdout
     assert time.monotonic() - began < promised(10)
+
+
+def test_names_stand_beside_the_hotkeys_as_harmless_text(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    write_named_run(tmp_path)
+    table = asked(tmp_path, capsys)
+    assert is_harmless(table)
+    rows = {hotkey: line for line in table.splitlines() for hotkey in NAMES if hotkey in line}
+    assert (rows[ADA].split("  ")[0], rows[RIVAL].split("  ")[0]) == ("Ada", "Ada #2")
+    assert len({cell_len(line.partition(hotkey)[0]) for hotkey, line in rows.items()}) == 1
+    names = {miner["hotkey"]: miner["name"] for miner in json.loads(asked(tmp_path, capsys, "--json"))["miners"]}
+    assert (names[ADA], names[RIVAL]) == ("Ada", "Ada #2")
+    assert asked(tmp_path, capsys, "--miner", RIVAL).startswith(f"Rounds of Ada #2 ({RIVAL})")

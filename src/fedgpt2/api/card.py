@@ -52,10 +52,10 @@ Manifest (BLAKE3): `{manifest_digest}`.
 ## Miners
 
 Verified tokens are those that audits confirmed in the whole run; a validator that has only its own miners audits none.
-Pay is the share of the payout after the miner's last round.
+Pay is the share of the payout after the miner's last round. Miners choose their names; only the hotkey is proven.
 
-| hotkey | tokens verified | pay | admitted | refused | failed | tokens assigned |
-|---|---|---|---|---|---|---|
+| name | hotkey | tokens verified | pay | admitted | refused | failed | tokens assigned |
+|---|---|---|---|---|---|---|---|
 {table}
 
 ## Use
@@ -92,7 +92,8 @@ def _miner_row(miner: Mapping[str, Any]) -> str:
     verified = "-" if miner["verified_tokens"] is None else f"{miner['verified_tokens']:,}"
     pay = "-" if miner["pay"] is None else f"{miner['pay']:.1%}"
     rounds = f"{miner['admitted']} | {miner['refused']} | {miner['failed']}"
-    return f"| `{miner['hotkey']}` | {verified} | {pay} | {rounds} | {miner['tokens']:,} |"
+    name = f"`{miner['name']}`" if miner.get("name") else "-"  # as code, or Markdown makes a link of www.a.com
+    return f"| {name} | `{miner['hotkey']}` | {verified} | {pay} | {rounds} | {miner['tokens']:,} |"
 
 
 def _tokenizer_origin(own: Mapping[str, Any] | None, model: Mapping[str, Any]) -> str:

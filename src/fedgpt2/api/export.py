@@ -12,6 +12,7 @@ scores.json             the scores of these weights, if `fedgpt2 evaluate --task
 """
 
 import os
+from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path, PurePath
 from typing import Any
@@ -21,7 +22,9 @@ from fedgpt2.api.models import model_of
 from fedgpt2.api.runs import StoredRun, open_model, open_run
 from fedgpt2.config import path_of
 from fedgpt2.errors import UsageError
+from fedgpt2.ledger.ledger import Ledger
 from fedgpt2.observe.board import Board, MinerStats
+from fedgpt2.observe.names import Names
 from fedgpt2.pretrained.folder import write_model
 from fedgpt2.pretrained.json_files import to_json
 from fedgpt2.scores.score import add_scores, read_scores
@@ -72,7 +75,8 @@ def export(
 
 def _facts(run: StoredRun, number: int) -> dict[str, Any]:
     """Collect data of the run up to round `number`, as JSON values, without wallets and folders of this machine."""
-    board = Board()
+    with closing(Ledger(run.folder / "ledger.sqlite", reading=True)) as ledger:
+        board = Board(names=Names(ledger.names()))
     for record in run.records():
         if record.round <= number:
             board.round_done(record)
@@ -97,7 +101,7 @@ def _facts(run: StoredRun, number: int) -> dict[str, Any]:
         "train_loss": [loss for _, loss in board.train[:1] + board.train[-1:]],
         "initial_loss": board.initial,
         "val_loss": [{"round": round_, "loss": loss} for round_, loss in board.held_out],
-        "miners": [_miner(stats) for stats in board.miners.values()],
+        "miners": [_miner(stats, board.names) for stats in board.miners.values()],
     }
 
 
@@ -107,7 +111,8 @@ def _without_folder(name: str) -> str:
     return f"{kind}{colon}{PurePath(place).name}"
 
 
-def _miner(stats: MinerStats) -> dict[str, object]:
+def _miner(stats: MinerStats, names: Names) -> dict[str, object]:
     rounds = {name: stats.statuses[name] for name in ("admitted", "refused", "failed")}
     credit = {"verified_tokens": stats.last and stats.last.verified_tokens, "pay": stats.last and stats.last.pay}
-    return {"hotkey": stats.hotkey, **rounds, "reasons": dict(stats.reasons), "tokens": stats.tokens, **credit}
+    who = {"hotkey": stats.hotkey, "name": names.shown.get(stats.hotkey, "")}
+    return {**who, **rounds, "reasons": dict(stats.reasons), "tokens": stats.tokens, **credit}

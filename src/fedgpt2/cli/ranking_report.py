@@ -16,7 +16,9 @@ from fedgpt2.errors import RunDirectoryError, UsageError
 from fedgpt2.ledger.ledger import Ledger
 from fedgpt2.ledger.receipt_file import compare, of_other_ledgers, read_receipts
 from fedgpt2.ledger.receipts import ranked
+from fedgpt2.observe.names import Names
 from fedgpt2.observe.text import many
+from fedgpt2.protocol.names import columns as name_columns
 from fedgpt2.protocol.round_record import MinerRecord, RoundRecord
 from fedgpt2.ranking.columns import columns
 from fedgpt2.ranking.rank import Rank
@@ -67,7 +69,7 @@ def report(settings: RankingSettings, changes: Mapping[str, object]) -> tuple[st
         again = _Again(ledger, changes, settings.rules)
         replayed = _compare(ledger, again) if settings.replay else None
         if settings.miner:
-            text = _miner_text(settings, again)
+            text = _miner_text(settings, again, Names(ledger.names()).shown)
         else:
             text = _table_text(ledger, again, replayed, as_json=settings.json)
     if receipts and not settings.json:
@@ -120,10 +122,12 @@ def _table_text(ledger: Ledger, again: _Again, replayed: Replayed | None, *, as_
     """Format the table, that of `again` if there was a replay, and the result of the replay."""
     number, head, stored = ledger.last_round(), ledger.head, stored_ranking(ledger)
     lines = stored if stored and not replayed else check_stored(stored, again.last())[0]
+    names = Names(ledger.names()).shown
     if as_json:
-        answer = {"round": number, "head": head, "miners": [asdict(line) for line in lines]}
+        miners = [asdict(line) | {"name": names.get(line.hotkey, "")} for line in lines]
+        answer = {"round": number, "head": head, "miners": miners}
         return json.dumps(answer | ({"replay": asdict(replayed)} if replayed else {}))
-    shown = [f"Ranking after round {number}", "", *again.last_rule().table_text(lines)]
+    shown = [f"Ranking after round {number}", "", *_with_names(again.last_rule().table_text(lines), names)]
     if again.changes:
         shown += ["", *_change_lines(again.changes, ranks(table_of(again.records())[0]), lines)]
     elif replayed:
@@ -131,7 +135,17 @@ def _table_text(ledger: Ledger, again: _Again, replayed: Replayed | None, *, as_
     return "\n".join(shown + ([f"the hash chain is intact; its head is {head}"] if replayed else []))
 
 
-def _miner_text(settings: RankingSettings, history: Iterable[RoundRecord]) -> str:
+def _with_names(table: Sequence[str], names: Mapping[str, str]) -> list[str]:
+    """Put a column before the lines of any rule's table, with the name of the miner whose hotkey is in the line."""
+    found = [next((names[word] for word in line.split() if word in names), "") for line in table]
+    width = max(map(name_columns, found), default=0)
+    if not width:
+        return list(table)
+    cells = [name + " " * (width - name_columns(name)) for name in found]
+    return [f"{cell}  {line}".rstrip() for cell, line in zip(cells, table, strict=True)]
+
+
+def _miner_text(settings: RankingSettings, history: Iterable[RoundRecord], names: Mapping[str, str]) -> str:
     """Format the rounds of the miner whose hotkey starts with `settings.miner`.
 
     Raises UsageError if no miner or more than one miner matches.
@@ -146,9 +160,10 @@ def _miner_text(settings: RankingSettings, history: Iterable[RoundRecord]) -> st
     if len(found) != 1:
         raise UsageError(f"--miner {settings.miner}: {len(found) or 'no'} hotkeys of this run start with it")
     ((hotkey, rounds),) = found.items()
+    name = names.get(hotkey, "")
     if settings.json:
-        return json.dumps({"hotkey": hotkey, "rounds": [each.json() for each in rounds]})
-    shown = [f"Rounds of {hotkey}"]
+        return json.dumps({"hotkey": hotkey, "name": name, "rounds": [each.json() for each in rounds]})
+    shown = [f"Rounds of {name} ({hotkey})" if name else f"Rounds of {hotkey}"]
     for rule, its_rounds in groupby(rounds, key=lambda each: each.rule):
         shown += ["", *rule.history_text([(each.number, each.miner) for each in its_rounds])]
     return "\n".join(shown)
