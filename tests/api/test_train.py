@@ -39,13 +39,15 @@ def line_with(process, words):
 @pytest.mark.parametrize("share", ["", "--data.share"])
 def test_another_machine_joins_by_the_printed_line_and_ctrl_c_leaves_an_export(tmp_path, words, share):
     here, there = tmp_path / "here", tmp_path / "there"
-    for home in (here,) if share else (here, there):
-        home.mkdir()
-        (home / "my text.txt").write_bytes(words.read_bytes())
+    here.mkdir()
+    (here / "my text.txt").write_bytes(words.read_bytes())
     command = f"fedgpt2 train --data.source 'my text.txt' --model.preset 1x1x4x16 --optimizer.batch 64 {share}"
     command += " --run.threads 1 --run.patience 1000 --validator.host 127.0.0.1"
     with started(here, command) as train:
-        joining = line_with(train, "joins with").partition(": ")[2]
+        joining = line_with(train, "joins with" if share else "fedgpt2 invite").partition(": ")[2]
+        if not share:
+            with started(here, joining) as invite:
+                joining = line_with(invite, "fedgpt2 join")
         with started(there, joining):
             line_with(train, "2/2 admitted")
             train.send_signal(signal.SIGINT)
@@ -66,7 +68,7 @@ def test_a_second_run_needs_only_the_folder_that_the_refusal_asks_for(tmp_path, 
     command = f"fedgpt2 train --data.source {words} --model.preset 1x1x4x16 --optimizer.batch 64 --run.threads 1"
     command += " --validator.host 127.0.0.1"
     with started(tmp_path, f"{command} --run.patience 1000") as first:
-        line_with(first, "joins with")
+        line_with(first, "fedgpt2 invite")
         with started(tmp_path, f"{command} 2>&1") as refused:
             line_with(refused, "choose another --run.dir")
             assert refused.wait(TIMEOUT) == 1

@@ -131,7 +131,7 @@ class Lead:
 
 @asynccontextmanager
 async def listening(signer, port=0):
-    served = FollowerPort(signer, [each.hotkey for each in VALIDATORS])
+    served = FollowerPort(signer, [each.hotkey for each in VALIDATORS], lambda _line: None, encrypts=True)
     async with serving(served, Followers(port=port, host="127.0.0.1"), None, print):
         yield served
 

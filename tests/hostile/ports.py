@@ -19,10 +19,11 @@ from fedgpt2.data.sample import SampleSource
 from fedgpt2.errors import Reason, Refused
 from fedgpt2.gradient.registry import build
 from fedgpt2.identity.signing import Authenticator, Signer
+from fedgpt2.link.calling import ValidatorAddress, open_connection
 from fedgpt2.link.client import Address, AxonClient, open_session
 from fedgpt2.link.http_server import Server
 from fedgpt2.link.mirror import Downloader
-from fedgpt2.link.reverse import ReverseListener, ValidatorAddress, open_connection
+from fedgpt2.link.reverse import ReverseListener
 from fedgpt2.miner.axon import Axon
 from fedgpt2.miner.corpus import MinerCorpus
 from fedgpt2.miner.job import MinerContext

@@ -11,6 +11,7 @@ import pytest
 import uvloop
 from aiohttp import web
 from bittensor_core import CRYPTO_SR25519, Keypair
+from msgspec import UNSET
 
 from fedgpt2.config import Limits
 from fedgpt2.errors import PeerError, Reason, Refused
@@ -31,7 +32,7 @@ from fedgpt2.protocol.messages import Accepted, Envelope, Info, Lack, WorkStatus
 from fedgpt2.protocol.tensors import write_header
 from tests.waiting import TIMEOUT
 
-UVLOOP_TOO = ("test_direct_receive.py", "test_reverse.py", "test_strangers.py")
+UVLOOP_TOO = ("test_direct_receive.py", "test_reverse.py", "test_strangers.py", "test_tls.py")
 
 
 def pytest_asyncio_loop_factories(config, item):
@@ -94,6 +95,7 @@ class Axon:
     calls: list[str] = field(default_factory=list)
     failures: list[PeerError] = field(default_factory=list)
     port: int = 0
+    offers_tls: bool = False
 
     def app(self) -> web.Application:
         app = web.Application(middlewares=[refusals])
@@ -120,6 +122,7 @@ class Axon:
             strategies=("mean_gradient",),
             message_bytes=1 << 20,
             challenge=request.query["challenge"],
+            ext={"tls": True} if self.offers_tls else UNSET,
         )
         return web.Response(body=encode(self.signer.seal("info", info)))
 

@@ -3,19 +3,22 @@
 import asyncio
 import socket
 import ssl
+from dataclasses import replace
 
 import pytest
 import trustme
 from aiohttp import web
 from bittensor_core import Keypair
 
-from fedgpt2.errors import PeerError, PortInUseError, UsageError
+from fedgpt2.errors import PeerError, PortInUseError, Reason, Refused, UsageError
+from fedgpt2.identity.links import proof_of
 from fedgpt2.identity.signing import Signer
+from fedgpt2.link.calling import ValidatorAddress, open_connection, take_leave, validator_address
 from fedgpt2.link.http_server import Server
-from fedgpt2.link.reverse import Invitation, ReverseListener, ValidatorAddress, open_connection
-from fedgpt2.miner.program import validator_address
+from fedgpt2.link.reverse import ReverseListener
 from tests.waiting import TIMEOUT
 
+SECRET = "0123456789abcdef" * 2
 VALIDATOR, MINER, STRANGER = (Signer(Keypair.create_from_uri(f"//{name}")) for name in ("V", "M", "S"))
 
 
@@ -65,7 +68,7 @@ async def test_through_a_proxy_that_encrypts(listener, address, serving, tmp_pat
         further = await asyncio.open_connection(address.host, address.port)
         await asyncio.gather(copy(reader, further[1]), copy(further[0], writer))
 
-    proxy = address._replace(host="localhost", port=await serving(relay, ssl=context), encrypted=True)
+    proxy = replace(address, host="localhost", port=await serving(relay, ssl=context), encrypted=True)
     with pytest.raises(ssl.SSLCertVerificationError):
         await open_connection(MINER, proxy)
     authority.cert_pem.write_to_path(tmp_path / "authority.pem")
@@ -98,7 +101,7 @@ async def test_a_closed_connection_is_not_used(listener, address):
 )
 async def test_others_are_refused(address, signer, changes, reason):
     with pytest.raises(PeerError) as refusal:
-        await open_connection(signer, address._replace(**changes))
+        await open_connection(signer, replace(address, **changes))
     assert refusal.value.reason == reason
 
 
@@ -169,19 +172,40 @@ async def test_a_port_in_use_is_named(address):
         await other.start("127.0.0.1", address.port)
 
 
-async def test_only_the_secret_lets_an_unknown_miner_in(listener, address):
-    joined, third = [], Signer(Keypair.create_from_uri("//T"))
-    listener.invitation = Invitation("s3cret", 1, joined.append)
-    for prefix in ("/s3cret", "/proxy/s3cret"):
-        (await open_connection(STRANGER, address._replace(prefix=prefix))).transport.close()
-    for signer, prefix, reason in [
-        (STRANGER, "", "unknown_caller"),
-        (third, "/s3cre", "unknown_caller"),
-        (third, "/s3crét", "unknown_caller"),
-        (third, "/s3cret", "busy"),
-    ]:
-        with pytest.raises(PeerError) as refusal:
-            await open_connection(signer, address._replace(prefix=prefix))
-        assert refusal.value.reason == reason
+async def test_an_unknown_miner_comes_in_only_if_it_is_welcome(listener, address):
+    guests = []
+
+    async def welcome(guest):
+        guests.append(guest)
+        if guest.proof != proof_of(SECRET, VALIDATOR.hotkey, guest.hotkey):
+            raise Refused(Reason.UNKNOWN_CALLER, "no link")
+
+    with pytest.raises(PeerError, match="busy"):  # so the miner tries again
+        await open_connection(STRANGER, replace(address, secret=SECRET))
+    listener.welcome = welcome
+    with pytest.raises(PeerError, match="no link"):
+        await open_connection(STRANGER, replace(address, prefix="/proxy/old"))
+    assert not listener.serves(STRANGER.hotkey.lower())
+    (await open_connection(STRANGER, replace(address, secret=SECRET))).transport.close()
+    assert listener.serves(STRANGER.hotkey.lower())
     await answers(listener, address)
-    assert joined == [STRANGER.hotkey]
+    assert [(each.hotkey, each.secret) for each in guests] == [(STRANGER.hotkey, "old"), (STRANGER.hotkey, "")]
+
+
+async def test_only_a_miner_itself_can_take_its_leave(listener, address):
+    left = []
+    with listener.reporting(left.append):
+        for signer in (STRANGER, MINER):
+            await take_leave(signer, address)
+    assert left == [MINER.hotkey]
+
+
+@pytest.mark.parametrize("written", [f"fedgpt2://KEY@host:1/{SECRET}", f"KEY@host:1/{SECRET}"])
+def test_an_address_shows_no_secret(written):
+    address = validator_address(written.replace("KEY", VALIDATOR.hotkey))
+    assert SECRET in address.secret + address.prefix
+    assert SECRET not in f"{address} {address!r}"
+    for wrong in (written, written.replace("KEY@", ""), written.replace("KEY", VALIDATOR.hotkey).replace(":1/", ":0/")):
+        with pytest.raises(UsageError) as refusal:
+            validator_address(wrong)
+        assert SECRET[:8] not in str(refusal.value)

@@ -24,6 +24,8 @@ from fedgpt2.config import (
     setting,
 )
 from fedgpt2.config.forecast import ForecastSettings
+from fedgpt2.config.inviting import InviteSettings
+from fedgpt2.config.programs import JoinConfig
 from fedgpt2.conformance.settings import ConformanceSettings
 from fedgpt2.doctor.settings import DoctorMinerSettings, DoctorValidatorSettings
 from fedgpt2.settings import LARGEST_SEED, part_of
@@ -271,6 +273,19 @@ COMMANDS: Mapping[str, Command] = {
         "cli.validator:run_with_miners",
         "Train a GPT-2 on this machine, with a miner for each GPU, and export the best weights.",
         "--data.source my.txt --model.init distilbert/distilgpt2",
+    ),
+    "invite": Command(
+        InviteSettings(),
+        "cli.invite:run",
+        "Print a link with which others join a run, or list or withdraw its links; the run goes on.",
+        "--text --note Ada --address 203.0.113.5:8089",
+    ),
+    "join": Command(
+        JoinConfig(),
+        "cli.join:run",
+        "Work for the run that a link names, until it ends.",
+        "fedgpt2://HOTKEY@HOST:PORT/SECRET --name Ada",
+        "LINK",
     ),
     "plan": Command(
         ForecastSettings(),

@@ -1,10 +1,10 @@
 """Settings of keys, addresses, and limits on what other programs may send."""
 
 import ipaddress
-from dataclasses import dataclass
+from dataclasses import KW_ONLY, dataclass
 
 from fedgpt2.errors import UsageError
-from fedgpt2.settings import Settings, setting
+from fedgpt2.settings import Settings, auto, setting
 
 __all__ = [
     "Axon",
@@ -72,7 +72,10 @@ class Axons(Settings):
     )
     accept_new: bool = setting(False, "accept a changed hotkey at the address of a known miner")
     wait_seconds: float = setting(
-        60.0, "seconds that a new run waits for enough miners and a first gradient before it gives up", least=0
+        auto(60.0),
+        "seconds that a new run waits for enough miners and a first gradient before it gives up",
+        note="With only invited miners, a day.",
+        least=0,
     )
 
 
@@ -83,11 +86,9 @@ class ReversePort(Settings):
     port: int = setting(0, "port for miners that connect themselves (--validator); 0: none", least=0, most=65535)
     host: str = setting("0.0.0.0", "address to bind")  # noqa: S104  (such miners are on other machines)
     proxies: bool = setting(False, "accept connections that came through a reverse proxy")
-    invite: bool = setting(
-        False,
-        "print a command with a secret, and accept every miner that is started with it",
-        note="See fine-tune.md.",
-    )
+    invite: bool = setting(False, "accept miners that have a link, and print one", note="See join.md.")
+    address: str = setting("", "HOST:PORT that links name; empty: this machine")
+    share_model: bool = setting(False, "send miners the final model")
 
 
 @dataclass(frozen=True)
@@ -152,6 +153,18 @@ class PeerLimits(Settings):
     header_bytes: int = setting(1 << 20, "maximum size of a safetensors header, in bytes", least=4096)
     request_seconds: float = setting(10.0, "seconds allowed for a request without weights or gradients", least=0.1)
     progress_seconds: float = setting(30.0, "seconds without progress after which a transfer ends", least=0.1)
+    _: KW_ONLY
+    encrypt: str = setting("remote", "where to use TLS: remote (not on loopback), always, or never")
+
+    def __post_init__(self) -> None:
+        """Raise UsageError for an unknown value of `encrypt`."""
+        super().__post_init__()
+        if self.encrypt not in ("remote", "always", "never"):
+            raise UsageError(f"--limits.encrypt {self.encrypt}: one of remote, always, never")
+
+    def encrypts(self, *, loopback: bool = False) -> bool:
+        """Whether to use TLS with a peer that can."""
+        return self.encrypt == "always" or (self.encrypt == "remote" and not loopback)
 
 
 @dataclass(frozen=True)

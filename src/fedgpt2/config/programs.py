@@ -13,7 +13,7 @@ from fedgpt2.config.takeover import Takeover
 from fedgpt2.config.training import Aggregation, Codec, Emulation, Gradient, Optimizer, Ranking, Round
 from fedgpt2.settings import Settings, auto, setting
 
-__all__ = ["MinerConfig", "SimulationConfig", "TrainConfig", "ValidatorConfig"]
+__all__ = ["JoinConfig", "MinerConfig", "SimulationConfig", "TrainConfig", "ValidatorConfig"]
 
 _DEVICE = "PyTorch device for computing: cpu, cuda, cuda:N, mps, or auto: cuda if there is one"
 
@@ -34,11 +34,21 @@ class MinerConfig(Settings):
     log: Log = Log()
     validator: str = setting(
         "",
-        "connect to this validator, HOTKEY@HOST:PORT, because it cannot reach this miner",
+        "connect to this validator: a link, or HOTKEY@HOST:PORT",
         common=True,
-        note="PORT is its `--validator.port`. See run-a-miner.md.",
+        note="See join.md.",
     )
     device: str = setting("cuda", _DEVICE, common=True)
+    name: str = setting("", "name that others see", common=True)
+    keep: str = setting("", "folder for final models that validators send; empty: take none")
+
+
+@dataclass(frozen=True)
+class JoinConfig(MinerConfig):
+    """Settings of `fedgpt2 join`: those of a miner, with defaults for a machine that has only the link."""
+
+    device: str = setting("auto", _DEVICE, common=True)
+    keep: str = setting("models", "folder for the final model; empty: take none", common=True)
 
 
 @dataclass(frozen=True)

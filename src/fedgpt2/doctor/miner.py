@@ -21,9 +21,9 @@ from fedgpt2.errors import CorpusError, UsageError
 from fedgpt2.event_loop import off_loop
 from fedgpt2.gradient.processes import Processes, connected
 from fedgpt2.identity.signing import Signer
+from fedgpt2.link.calling import ValidatorAddress, open_connection
 from fedgpt2.link.http_server import Server
 from fedgpt2.link.ports import reachable
-from fedgpt2.link.reverse import ValidatorAddress, open_connection
 from fedgpt2.miner.metrics import MinerMetrics
 from fedgpt2.miner.program import assist, check_network, needs_own_text, validator_addresses
 from fedgpt2.observe.factory import lines_for

@@ -2,15 +2,21 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
+from contextlib import suppress
+from functools import partial
 from typing import TypeVar
 
-from fedgpt2.errors import PeerError, Reason
+import aiohttp
+
+from fedgpt2.config import PeerLimits
+from fedgpt2.errors import NetworkError, PeerError, Reason
 from fedgpt2.event_loop import off_loop
 from fedgpt2.followers.blob_folder import BlobFolder
-from fedgpt2.identity.signing import open_envelope
+from fedgpt2.identity.signing import Signer, open_envelope
 from fedgpt2.link.blobs import Blob, Incoming
-from fedgpt2.link.client import AxonClient
-from fedgpt2.protocol.following import PastRounds, RunStatement, Served, Testimony
+from fedgpt2.link.client import Address, AxonClient
+from fedgpt2.link.tls import NoTlsError, Vouched
+from fedgpt2.protocol.following import TLS_FAILED, PastRounds, RunStatement, Served, Testimony
 from fedgpt2.protocol.messages import MANIFEST_CODEC, BlobRef, Envelope, decode
 from fedgpt2.protocol.streaming import STREAMING
 from fedgpt2.validator.step.admission import Lease
@@ -31,11 +37,36 @@ class OutOfStepError(Exception):
 
 
 class ValidatorClient(AxonClient):
-    """Sends signed requests to a validator's `--followers.port`, or to a miner. Every method raises PeerError."""
+    """Sends signed requests to a validator's `--followers.port`, or to a miner. Every method raises PeerError.
+
+    A validator has no info, so TLS is tried. If that fails, as with version 0.2, the signed requests say so, and a
+    validator that has TLS refuses them; so nobody on the way can strip it (as in RFC 7507).
+    """
+
+    def __init__(self, session: aiohttp.ClientSession, signer: Signer, address: Address, limits: PeerLimits) -> None:
+        super().__init__(session, signer, address, limits)
+        if address.hotkey and limits.encrypts(loopback=address.loopback):
+            self._tls = Vouched.by(address.hotkey)
 
     async def get(self, target: str, seconds: int = 0) -> bytes:
         """Return the response to a GET; `seconds`: how long the other side may wait before it responds."""
-        return await self._request("GET", target, seconds=seconds)
+        return await self._with_tls_if_possible(partial(self._request, "GET", target, seconds=seconds))
+
+    async def get_blob(self, incoming: Incoming) -> Blob:
+        """See `AxonClient`."""
+        return await self._with_tls_if_possible(partial(super().get_blob, incoming))
+
+    async def _with_tls_if_possible(self, request: Callable[[], Awaitable[T]]) -> T:
+        try:
+            with suppress(NoTlsError):
+                return await request()
+            self._tls, self._query = None, TLS_FAILED
+            return await request()
+        except PeerError as error:
+            may_be_another = isinstance(error, NetworkError) or error.reason is Reason.FORWARDED
+            if self._query and may_be_another and self.address.hotkey:
+                self._tls, self._query = Vouched.by(self.address.hotkey), ""
+            raise
 
     async def statement(self, number: int) -> Envelope | None:
         """Return the statement that the validator has of round `number`, or of its last round if that is earlier."""
@@ -43,7 +74,7 @@ class ValidatorClient(AxonClient):
 
     async def testimony(self, leader: str, run_id: str, number: int) -> tuple[Envelope, Testimony]:
         """Return a miner's account of its order of round `number`."""
-        envelope = decode(await self.get(f"/v1/testimony/{leader}/{run_id}/{number}"), Envelope)
+        envelope = decode(await self._request("GET", f"/v1/testimony/{leader}/{run_id}/{number}"), Envelope)
         return envelope, open_envelope(envelope, "testimony", Testimony, signer=self.receiver)
 
 
@@ -57,6 +88,7 @@ class Leader:
         self._follower = follower
         self._notice = notice
         self._told: Reason | None = None
+        self._readable = False
 
     async def run(self) -> tuple[Envelope, RunStatement]:
         """Fetch the leader's settings."""
@@ -125,7 +157,9 @@ class Leader:
             else:
                 if self._told is not None:
                     self._notice(f"leader {self._client.address}: answers again")
-                self._told = None
+                if self._client.is_readable and not self._readable:
+                    self._notice(f"leader {self._client.address}: the connection is not encrypted")
+                self._told, self._readable = None, self._client.is_readable
                 return result
 
     def _tell(self, error: PeerError) -> None:

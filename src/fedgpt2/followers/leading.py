@@ -25,7 +25,7 @@ async def open_port(
     if not config.followers.port:
         yield None
         return
-    port = FollowerPort(signer, named)
+    port = FollowerPort(signer, named, notice, encrypts=config.limits.encrypts())
     async with serving(port, config.followers, subnet, notice):
         yield port
 

@@ -14,6 +14,7 @@ import hashlib
 import re
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from contextlib import asynccontextmanager, closing
+from functools import cache
 from itertools import islice
 
 from aiohttp import web
@@ -31,8 +32,9 @@ from fedgpt2.ledger.ledger import Ledger
 from fedgpt2.link.blobs import Blob
 from fedgpt2.link.client import Address, parse
 from fedgpt2.link.http_bodies import Handler, empty_response, message_response, refusal_response, send_blob
-from fedgpt2.link.http_server import Server, authenticated
-from fedgpt2.protocol.following import PastRound, PastRounds, Served
+from fedgpt2.link.http_server import Server, authenticated, is_readable
+from fedgpt2.link.tls import server_context
+from fedgpt2.protocol.following import TLS_FAILED, PastRound, PastRounds, Served
 from fedgpt2.protocol.messages import MANIFEST_CODEC, BlobRef, encode
 from fedgpt2.protocol.round_record import RoundRecord, encode_record
 from fedgpt2.protocol.streaming import STREAMING
@@ -42,6 +44,7 @@ __all__ = ["FollowerPort", "named_validators", "serving"]
 
 _EMPTY = hashlib.sha256(b"").hexdigest()  # digest of an empty body
 _NUMBER = re.compile("[0-9]{1,15}")
+_STRIPPED = "a proxy on the way strips the encryption; if it is yours, start the follower with --limits.encrypt never"
 _MOST_WAIT = 60  # seconds of a long poll
 _HISTORY_BYTES = 1 << 19  # of the records in one response, unless a single one is longer
 
@@ -60,8 +63,10 @@ def named_validators(config: Followers) -> list[Address]:
 class FollowerPort:
     """The routes of the port, which stays open while a validator changes between following and leading."""
 
-    def __init__(self, signer: Signer, named: Iterable[str]) -> None:
-        """`named`: the hotkeys that may call, beside those that `permit` adds."""
+    def __init__(self, signer: Signer, named: Iterable[str], notice: Callable[[str], None], *, encrypts: bool) -> None:
+        """`named`: the hotkeys that may call, beside those that `permit` adds; `encrypts`: whether to offer TLS."""
+        self.tls = server_context(signer) if encrypts else None
+        self._notice_once = cache(notice)
         self.publisher: Publisher | None = None  # while this validator leads
         self.ledger: Ledger | None = None  # while it leads or follows
         self.app = web.Application(middlewares=[_refusing])
@@ -84,7 +89,11 @@ class FollowerPort:
     def caller(self, request: web.Request) -> Hotkey:
         """Authenticate a request without a body. Raises Refused."""
         caller = self._authenticator.verify(request.headers, _EMPTY, request.method, request.raw_path)
+        if self.tls and request.raw_path.endswith(TLS_FAILED):
+            raise Refused(Reason.FORWARDED, _STRIPPED)
         authenticated(request)
+        if is_readable(request):
+            self._notice_once(f"follower {caller}: the connection is not encrypted")
         return caller
 
     def _leader(self, request: web.Request) -> tuple[Publisher, Hotkey]:
@@ -194,7 +203,7 @@ async def serving(
     port: FollowerPort, config: Followers, subnet: Subnet | None, notice: Callable[[str], None]
 ) -> AsyncIterator[None]:
     """Listen on `--followers.port`. Raises PortInUseError or SetupError."""
-    server = Server(port.app, config.host, config.port, "--followers.port")
+    server = Server(port.app, config.host, config.port, "--followers.port", tls=port.tls)
     await server.start()
     port.port = server.port
     permits = [asyncio.create_task(poll(subnet, port.permit, notice))] if subnet else []

@@ -14,9 +14,10 @@ from collections.abc import Callable, Mapping
 from typing import TypeVar
 
 import bittensor_core as core
+from msgspec import Struct
 
 from fedgpt2.errors import ProtocolError, Reason, Refused, UsageError
-from fedgpt2.protocol.messages import Envelope, Kind, Message, decode, encode, signed_bytes
+from fedgpt2.protocol.messages import Envelope, Kind, decode, encode, signed_bytes
 from fedgpt2.types import Hotkey
 
 __all__ = [
@@ -35,7 +36,7 @@ __all__ = [
 ]
 
 Verify = Callable[[str, bytes, bytes], bool]  # hotkey, message, signature -> whether the hotkey signed the message
-M = TypeVar("M", bound=Message)
+M = TypeVar("M", bound=Struct)
 
 _SIGNATURE_BYTES = 64
 _SS58_FORMAT = 42  # Bittensor's address format
@@ -89,7 +90,7 @@ class Signer:
         self.keypair = keypair
         self.hotkey = Hotkey(keypair.ss58_address)
 
-    def seal(self, kind: Kind, message: Message) -> Envelope:
+    def seal(self, kind: Kind, message: Struct) -> Envelope:
         """Put `message` into a signed envelope."""
         return self.seal_text(kind, encode(message).decode())
 

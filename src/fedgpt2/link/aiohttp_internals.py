@@ -18,6 +18,7 @@ from aiohttp.tracing import Trace
 from aiohttp.web import RequestHandler
 
 from fedgpt2.link.floods import is_flood
+from fedgpt2.link.tls import TlsTransport, Vouched, encrypt
 
 __all__ = ["Connector", "Request", "ServerProtocol"]
 
@@ -26,6 +27,10 @@ _UNREAD_RESPONSES = 4  # of one connection; a request has one response, and perh
 
 class ServerProtocol(RequestHandler):
     """The server's side of a connection. It handles two errors that aiohttp raises before any middleware runs."""
+
+    def use(self, transport: TlsTransport) -> None:
+        """Replace the transport before the first request; aiohttp cannot begin TLS on an open connection."""
+        self.transport = transport
 
     async def start(self) -> None:
         """Respond to requests; close the connection if the host name in a request's URL is invalid."""
@@ -57,7 +62,10 @@ class _Opened(Protocol):
 
 
 class Connector(aiohttp.TCPConnector):
-    """Opens connections to miners, or takes those that miners have opened, for which aiohttp has no interface."""
+    """Opens connections to miners, or takes those that miners have opened, for which aiohttp has no interface.
+
+    A request whose argument `ssl` is `Vouched` gets an encrypted connection, whoever has opened it.
+    """
 
     def __init__(self, reverse: _Opened | None) -> None:
         super().__init__(limit=0, keepalive_timeout=10.0)
@@ -65,6 +73,14 @@ class Connector(aiohttp.TCPConnector):
         self._reverse = reverse
 
     async def _create_connection(
+        self, req: aiohttp.ClientRequest, traces: list[Trace], timeout: aiohttp.ClientTimeout
+    ) -> ResponseHandler:
+        protocol = await self._open(req, traces, timeout)
+        if isinstance(req.ssl, Vouched) and protocol.transport is not None:
+            protocol.transport = await encrypt(protocol.transport, req.ssl, timeout.sock_connect)
+        return protocol
+
+    async def _open(
         self, req: aiohttp.ClientRequest, traces: list[Trace], timeout: aiohttp.ClientTimeout
     ) -> ResponseHandler:
         host = (req.url.raw_host or "").lower()

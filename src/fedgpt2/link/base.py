@@ -78,6 +78,7 @@ class ConnectedMiner:
     writes_log: bool = field(default=False, compare=False)  # whether it sends a work log that this validator can take
     streams: bool = field(default=False, compare=False)  # whether it takes streaming local steps, and reads fragments
     loopback: bool = field(default=False, compare=False)  # whether the validator calls it on its own machine
+    gets_text: bool | None = field(default=None, compare=False)  # by its link; None: as `--data.share` says
 
     def reads(self, name: str) -> bool:
         """Whether it knows the codec `name`, if that is one which the run may use."""

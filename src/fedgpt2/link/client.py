@@ -28,6 +28,7 @@ from fedgpt2.link.base import USER_AGENT
 from fedgpt2.link.blobs import Blob, Incoming, Progress, progress_timeout, pump
 from fedgpt2.link.http_bodies import READ_BUFFER, content_range
 from fedgpt2.link.reverse import ReverseListener
+from fedgpt2.link.tls import ForeignCertificateError, NoTlsError, Vouched
 from fedgpt2.protocol.messages import (
     PAGE_CODEC,
     READS_EXT,
@@ -41,10 +42,11 @@ from fedgpt2.protocol.messages import (
 )
 from fedgpt2.types import Hotkey
 
-__all__ = ["Address", "AxonClient", "open_session", "parse", "require_pins"]
+__all__ = ["Address", "AxonClient", "InterceptedError", "open_session", "parse", "require_pins"]
 
 _CONTINUE_SECONDS = 5.0  # time to wait for 100 Continue; some proxies and servers never send it
 _REFUSAL_BYTES = 1 << 16
+_OWN_PROXY = "if the proxy is the miner's own, start the miner with --limits.encrypt never"
 _HEX64 = re.compile(r"[0-9a-f]{64}")
 _HOST = re.compile(r"[A-Za-z0-9_](?:[A-Za-z0-9_.-]*[A-Za-z0-9_.])?")
 _PORT = re.compile(r"[0-9]{1,5}")
@@ -130,8 +132,15 @@ def open_session(limits: PeerLimits, reverse: ReverseListener | None = None) -> 
     )
 
 
+class InterceptedError(NetworkError):
+    """A miner's signed info offers TLS, but an encrypted connection does not reach it."""
+
+
 class AxonClient:
-    """Sends requests to one axon. Each is signed for the miner's hotkey, `receiver`, except that of `introduce`."""
+    """Sends requests to one axon. Each is signed for the miner's hotkey, `receiver`, except that of `introduce`.
+
+    They are encrypted if the miner's info offers that; nobody on the way can change the info.
+    """
 
     def __init__(self, session: aiohttp.ClientSession, signer: Signer, address: Address, limits: PeerLimits) -> None:
         """`receiver` is the hotkey in the address, if any; `introduce` sets it to the hotkey that signed the Info."""
@@ -142,9 +151,16 @@ class AxonClient:
         self._session = session
         self._signer = signer
         self._limits = limits
+        self._tls: Vouched | None = None
+        self._query = ""  # that is added to every request
         self._expects = True  # whether to send Expect: 100-continue
         self._longest = 1 << 20  # maximum size of a message that the miner accepts, in bytes
         self._dated = ("", 0.0, 0.0)  # of the last short request: the response's Date header, when sent, when answered
+
+    @property
+    def is_readable(self) -> bool:
+        """Whether other machines on the way could read the requests and responses."""
+        return self._tls is None and not self.address.loopback
 
     @property
     def clock_ahead(self) -> float | None:
@@ -160,13 +176,29 @@ class AxonClient:
         return None
 
     async def introduce(self) -> Info:
-        """Request the miner's signed Info, with a random challenge. The caller decides whether to accept its hotkey."""
+        """Request the miner's signed Info, with a random challenge. The caller decides whether to accept its hotkey.
+
+        Until it has, and after an error, this client may lead to anybody, without encryption; so other users need a
+        copy of it. Raises InterceptedError, beside the usual errors.
+        """
+        self._tls, self._query = None, ""
+        info = await self._info(None)
+        self.receiver, self._longest = Hotkey(info.hotkey), info.message_bytes
+        if not (info.encrypts and self._limits.encrypts(loopback=self.address.loopback)):
+            return info
+        self._tls = Vouched.by(self.receiver)
+        try:
+            return await self._info(self.receiver)  # which now has all that is private
+        except (NoTlsError, ForeignCertificateError) as error:
+            self._tls = None
+            raise InterceptedError(Reason.UNREACHABLE, f"it offers TLS, but {error.detail}; {_OWN_PROXY}") from error
+
+    async def _info(self, signer: Hotkey | None) -> Info:
         challenge = READS_EXT + secrets.token_hex(32)[len(READS_EXT) :]
         data = await self._request("GET", f"/v1/info?challenge={challenge}", signed=False)
-        info = open_envelope(decode(data, Envelope), "info", Info, signer=None)
+        info = open_envelope(decode(data, Envelope), "info", Info, signer=signer)
         if info.challenge != challenge:
             raise Refused(Reason.BAD_SIGNATURE, "info signs another challenge")
-        self.receiver, self._longest = Hotkey(info.hotkey), info.message_bytes
         return info
 
     async def post_order(self, order: Envelope) -> Accepted:
@@ -185,6 +217,10 @@ class AxonClient:
     async def deliver_receipt(self, receipt: Envelope) -> None:
         """Send the miner a signed receipt: the outcome of its order."""
         await self._request("POST", "/v1/receipts", encode(receipt))
+
+    async def post_news(self, news: Envelope) -> Accepted:
+        """Tell the miner how the run goes; the response names the blobs of a final model that it wants."""
+        return decode(await self._request("POST", "/v1/news", encode(news)), Accepted)
 
     async def put_blob(self, blob: Blob, have: int) -> None:
         """Send a blob, or its rest if the miner holds `have` bytes of it.
@@ -265,17 +301,19 @@ class AxonClient:
         """
         sign = self._middleware(body if isinstance(body, bytes) else b"") if signed else None
         first = min(seconds, _CONTINUE_SECONDS) if headers and "Expect" in headers else seconds
+        query = self._query and f"{'&' if '?' in target else '?'}{self._query}"
         with _typed_failures():
             async with progress_timeout(seconds, first) as progress:
                 if isinstance(body, _Upload):
                     body.progress = progress
                 async with self._session.request(
                     method,
-                    URL(self.address.url + target, encoded=True),
+                    URL(self.address.url + target + query, encoded=True),
                     data=body or None,
                     headers=headers,
                     middlewares=(sign,) if sign else (),
                     allow_redirects=False,
+                    ssl=self._tls or True,
                 ) as response:
                     if not 200 <= response.status < 300:
                         raise await _refusal(response)

@@ -6,18 +6,21 @@ Anyone may connect. Until a handler calls `authenticated`, a connection is under
 import asyncio
 import logging
 import socket
+import ssl
 from functools import cache, partial
 from typing import NamedTuple, cast
 
 from aiohttp import web
 from aiohttp.http import HttpProcessingError
 
+from fedgpt2.config.network import is_loopback
 from fedgpt2.link.aiohttp_internals import ServerProtocol
 from fedgpt2.link.floods import Strangers, is_flood, max_strangers
 from fedgpt2.link.http_bodies import READ_BUFFER
 from fedgpt2.link.ports import QUEUE, listen
+from fedgpt2.link.tls import TlsTransport, begins_tls
 
-__all__ = ["OpenConnection", "Server", "authenticated", "connection_of"]
+__all__ = ["OpenConnection", "Server", "authenticated", "connection_of", "is_encrypted", "is_readable"]
 
 _KEEP_ALIVE = 15.0  # seconds an idle connection stays open; also the time a caller has for its headers
 _REVERSE_KEEP_ALIVE = 120.0  # the same for a connection that this program has opened (`link.reverse`)
@@ -36,10 +39,21 @@ class Server:
     """Serves an application on one host and port (0 chooses a free port).
 
     `flag`: the setting with the port, for error messages. `most`: how many connections without an authenticated caller
-    may be open; if there are more, the oldest is closed. By default, it is `max_strangers()`.
+    may be open; if there are more, the oldest is closed. By default, it is `max_strangers()`. `tls`: for callers that
+    begin with a TLS handshake.
     """
 
-    def __init__(self, app: web.Application, host: str, port: int, flag: str = "--axon.port", most: int = 0) -> None:
+    def __init__(
+        self,
+        app: web.Application,
+        host: str,
+        port: int,
+        flag: str = "--axon.port",
+        most: int = 0,
+        *,
+        tls: ssl.SSLContext | None = None,
+    ) -> None:
+        self._tls = tls
         self.host = host
         self.port = port  # the one it listens on, once started
         self._flag = flag
@@ -56,9 +70,9 @@ class Server:
         connection = self._connection(_REVERSE_KEEP_ALIVE)
         opened.transport.set_protocol(connection)
         connection.connection_made(opened.transport)
+        opened.transport.resume_reading()
         if opened.received:
             connection.data_received(opened.received)
-        opened.transport.resume_reading()
         return connection.closed
 
     async def start(self) -> None:
@@ -83,7 +97,7 @@ class Server:
             read_bufsize=READ_BUFFER,
             auto_decompress=False,
         )
-        return _Connection(http, self._strangers)
+        return _Connection(http, self._strangers, self._tls)
 
     async def stop(self) -> None:
         """Stop listening and close every connection; requests in progress get one more second to end."""
@@ -96,10 +110,11 @@ class Server:
 class _Connection(asyncio.Protocol):
     """Stands between a transport and aiohttp's protocol, and closes the connection if its caller floods the server."""
 
-    def __init__(self, http: asyncio.Protocol, strangers: Strangers) -> None:
+    def __init__(self, http: ServerProtocol, strangers: Strangers, tls: ssl.SSLContext | None) -> None:
         self.closed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self.strangers = strangers
         self._http = http
+        self._tls = tls  # until the first bytes have arrived
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.wire = cast("asyncio.Transport", transport)  # uvloop's transports are not subclasses of it
@@ -107,14 +122,20 @@ class _Connection(asyncio.Protocol):
         self.strangers.add(self.wire)
 
     def data_received(self, data: bytes) -> None:
+        tls, self._tls = self._tls, None
+        if tls and begins_tls(data):
+            transport = TlsTransport(self.wire, tls)
+            self._http.use(transport)
+            transport.data_received(data)
+            return
         if is_flood(data):
             self.wire.abort()
             return
         self.strangers.count(self.wire, len(data))
         self._http.data_received(data)
 
-    def eof_received(self) -> bool | None:
-        return self._http.eof_received()
+    def eof_received(self) -> None:
+        self._http.eof_received()
 
     def pause_writing(self) -> None:
         self._http.pause_writing()
@@ -132,6 +153,16 @@ class _Connection(asyncio.Protocol):
 def connection_of(request: web.Request) -> asyncio.BaseProtocol | None:
     """Return an object that lives as long as the request's connection; None if that is closed."""
     return request.transport.get_protocol() if request.transport else None
+
+
+def is_encrypted(request: web.Request) -> bool:
+    """Whether the request's connection has TLS from end to end."""
+    return isinstance(request.transport, TlsTransport)
+
+
+def is_readable(request: web.Request) -> bool:
+    """Whether other machines on the way could read the request and its response."""
+    return not (is_encrypted(request) or is_loopback(request.remote or ""))
 
 
 def authenticated(request: web.Request) -> None:

@@ -7,6 +7,7 @@
     PUT    /v1/blobs/{digest}           send a blob of the order: the manifest, a page of text, or weights
     GET    /v1/blobs/{digest}           get the blob that the answer names: the encoded gradient
     POST   /v1/receipts                 send a receipt: the result of the order after the round
+    POST   /v1/news                     tell how the run goes; at its end, PUT may then send the final model
     GET    /v1/testimony/{leader}/{run}/{round}    for followers: what became of another validator's order
 
 Validators sign all other requests. Everything that can be checked in the headers is checked before the body is read.
@@ -16,7 +17,7 @@ import hashlib
 import re
 import time
 from collections.abc import Callable
-from functools import lru_cache
+from functools import lru_cache, partial
 
 from aiohttp import web
 
@@ -36,8 +37,9 @@ from fedgpt2.link.http_bodies import (
     refusal_response,
     send_blob,
 )
-from fedgpt2.link.http_server import authenticated, connection_of
+from fedgpt2.link.http_server import authenticated, connection_of, is_readable
 from fedgpt2.miner.info import InfoWriter
+from fedgpt2.miner.news import NewsReader
 from fedgpt2.miner.service import Miner
 from fedgpt2.protocol.messages import Envelope, decode
 from fedgpt2.types import Hotkey
@@ -47,7 +49,7 @@ __all__ = ["Axon"]
 _REQUEST = re.compile(  # the only requests allowed; even one further parameter is refused
     r"GET /v1/info\?challenge=HEX64|(GET|DELETE) /v1/work/HEX64|GET /v1/work/HEX64\?wait=[0-9]{1,4}"
     r"|GET /v1/testimony/[0-9A-Za-z]{1,64}/HEX64/[0-9]{1,15}"
-    r"|(GET|PUT) /v1/blobs/HEX64|POST /v1/(work|receipts)".replace("HEX64", "[0-9a-f]{64}")
+    r"|(GET|PUT) /v1/blobs/HEX64|POST /v1/(work|receipts|news)".replace("HEX64", "[0-9a-f]{64}")
 )
 _MAX_WAIT = 60.0  # maximum seconds of one long poll
 _QUIET_SECONDS = 10.0  # minimum time between two log lines about refusals for the same reason
@@ -68,12 +70,18 @@ class Axon:
         authenticator: Authenticator,
         limits: MinerLimits,
         say: Callable[[str], None],
+        *,
+        name: str = "",
+        tls: bool = False,
+        news: NewsReader | None = None,
     ) -> None:
+        """`name`: the miner's; `tls`: whether the server takes TLS connections."""
+        self._news = news
         self._miner = miner
         self._signer = signer
         self._authenticator = authenticator
         self._limits = limits
-        self._infos = InfoWriter(miner)
+        self._infos = InfoWriter(miner, name=name, tls=tls, news=news is not None)
         self._say = say
         self._say_once = lru_cache(_REMEMBERED)(say)
         self._said: dict[Reason, float] = {}  # when a refusal for this reason was last logged
@@ -90,11 +98,13 @@ class Axon:
         route("GET", "/v1/blobs/{digest}", self._get)
         route("POST", "/v1/receipts", self._receipt, expect_handler=hold_body)
         route("GET", "/v1/testimony/{leader}/{run}/{round}", self._testify)
+        if self._news:
+            route("POST", "/v1/news", partial(self._read_news, self._news), expect_handler=hold_body)
         return app
 
     async def _info(self, request: web.Request) -> web.Response:
         self._authenticator.check_forwarded(request.headers)
-        info = self._infos.write(request.query["challenge"], connection_of(request))
+        info = self._infos.write(request.query["challenge"], connection_of(request), readable=is_readable(request))
         return message_response(self._signer.seal("info", info))
 
     async def _take(self, request: web.Request) -> web.Response:
@@ -103,6 +113,8 @@ class Axon:
         if (agent := request.headers.get("User-Agent")) != USER_AGENT:
             software = f"runs {printable(agent[:60])}" if agent else "does not name its version"
             self._say_once(f"validator {caller[:12]} {software}; this miner runs {USER_AGENT}")
+        if is_readable(request):
+            self._say_once(f"validator {caller[:12]} does not encrypt the connection")
         return message_response(accepted, status=202)
 
     async def _wait(self, request: web.Request) -> web.Response:
@@ -118,7 +130,9 @@ class Axon:
     async def _put(self, request: web.Request) -> web.Response:
         caller = self._caller(request)
         await self._miner.check_text(caller)
-        incoming = self._miner.incoming(request.match_info["digest"], caller)
+        digest = request.match_info["digest"]
+        of_model = self._news.incoming(digest, caller) if self._news else None
+        incoming = of_model or self._miner.incoming(digest, caller)
         await receive_blob(request, incoming, progress_seconds=self._limits.progress_seconds)
         return empty_response()
 
@@ -137,6 +151,10 @@ class Axon:
         await self._miner.receive_receipt(envelope, caller)
         self._miner.testimonies.receipted(envelope)
         return empty_response()
+
+    async def _read_news(self, news: NewsReader, request: web.Request) -> web.Response:
+        caller, envelope = await self._signed(request)
+        return message_response(await news.read(envelope, caller))
 
     async def _testify(self, request: web.Request) -> web.Response:
         self._caller(request)

@@ -17,16 +17,24 @@ from fedgpt2.protocol.messages import PROTOCOL_VERSION, READS_EXT, Info
 
 __all__ = ["InfoWriter"]
 
+_NAME_LENGTH = 200  # characters that are sent; validators show fewer
+
 
 class InfoWriter:
     """Answers the requests for the info of one miner."""
 
-    def __init__(self, miner: Miner) -> None:
+    def __init__(self, miner: Miner, *, name: str = "", tls: bool = False, news: bool = False) -> None:
+        """`tls`, `news`: whether the miner's server takes these."""
+        self._name = name[:_NAME_LENGTH]
+        self._offers = {"tls": tls, "news": news}
         self._miner = miner
         self._asked: WeakKeyDictionary[object, int] = WeakKeyDictionary()  # requests in a row, by connection
 
-    def write(self, challenge: str, connection: object | None) -> Info:
-        """Return the info for a request with this `challenge`, which arrived on `connection` (None: it is closed)."""
+    def write(self, challenge: str, connection: object | None, *, readable: bool = False) -> Info:
+        """Return the info for a request with this `challenge`, which arrived on `connection` (None: it is closed).
+
+        `readable`: whether others could read it; the name then waits for the request with TLS.
+        """
         ext = {
             "update_codecs": codec.names("update"),
             "parameters": self._miner.largest_model,
@@ -36,8 +44,10 @@ class InfoWriter:
             "testimony": True,
             "ahead": True,
             "log": self._miner.writes_log,
+            "name": "" if readable and self._offers["tls"] else self._name,
+            **self._offers,
         }
-        readable = challenge.startswith(READS_EXT) or not self._other_form_due(connection)
+        reads_ext = challenge.startswith(READS_EXT) or not self._other_form_due(connection)
         return Info(
             hotkey=self._miner.hotkey,
             versions=(PROTOCOL_VERSION,),
@@ -47,7 +57,7 @@ class InfoWriter:
             strategies=self._miner.strategies,
             message_bytes=self._miner.message_bytes,
             challenge=challenge,
-            ext=ext if readable else UNSET,
+            ext=ext if reads_ext else UNSET,
         )
 
     def accepted(self, connection: object | None) -> None:

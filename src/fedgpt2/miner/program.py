@@ -1,10 +1,9 @@
 """Run `fedgpt2 miner`: check all settings, then open the port, work until told to stop, and return the exit code."""
 
 import asyncio
-import re
 import signal
 import time
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Sequence
 from contextlib import suppress
 from functools import partial
 
@@ -22,17 +21,18 @@ from fedgpt2.gradient.strategy import Strategy
 from fedgpt2.identity.pins import require_validators
 from fedgpt2.identity.signing import Authenticator, Signer, parse_hotkey
 from fedgpt2.identity.wallet import open_hotkey
-from fedgpt2.link.client import parse
+from fedgpt2.link.calling import ValidatorAddress, keep_connected, take_leave, validator_address, validator_addresses
 from fedgpt2.link.http_server import Server
 from fedgpt2.link.mirror import Downloader
 from fedgpt2.link.ports import reachable
-from fedgpt2.link.reverse import ValidatorAddress, keep_connected
+from fedgpt2.link.tls import server_context
 from fedgpt2.miner.axon import Axon
 from fedgpt2.miner.corpus import MinerCorpus, default_source
 from fedgpt2.miner.job import MinerContext
 from fedgpt2.miner.journal import OrderJournal
 from fedgpt2.miner.local_state import LocalState
 from fedgpt2.miner.metrics import MinerMetrics
+from fedgpt2.miner.news import NewsReader
 from fedgpt2.miner.pages import PageCache
 from fedgpt2.miner.registration import Registration, public_address
 from fedgpt2.miner.service import Miner
@@ -53,6 +53,8 @@ __all__ = [
     "validator_address",
     "validator_addresses",
 ]
+
+_LAST_RECEIPT_SECONDS = 2.0  # for which a miner stays after the end of its run
 
 
 async def run_miner(
@@ -92,7 +94,7 @@ async def run_miner(
     except Stopped:
         return 0
     alone = is_loopback(config.axon.host) and not config.validator and subnet is None
-    signer = Signer(await off_loop(open_hotkey, config.wallet, create=alone, notice=say))
+    signer = Signer(await off_loop(open_hotkey, config.wallet, create=alone or _is_guest(config), notice=say))
     # One folder per hotkey, so that miners on one machine share nothing.
     folder = path_of("--run.dir", config.run.dir) / signer.hotkey
     local = None if encoder else LocalState(folder / "runs", device, budget=WriteBudget(time.monotonic()))
@@ -104,6 +106,15 @@ async def run_miner(
     with exclusive(folder, "is in use by another miner with this hotkey; choose another --wallet.hotkey"):
         journal = await off_loop(OrderJournal, folder)
         return await serve(config, context, journal, stop, say, subnet, ready)
+
+
+def _called(config: MinerConfig) -> list[ValidatorAddress]:
+    return validator_addresses(config.validator) if config.validator else []
+
+
+def _is_guest(config: MinerConfig) -> bool:
+    """Whether the miner works only for the run of one link; it then makes its key, and ends with the run."""
+    return [bool(each.secret) for each in _called(config)] == [True]
 
 
 def needs_own_text(config: MinerConfig) -> bool:
@@ -167,14 +178,18 @@ async def serve(
     """Work until `stop` is set, then close `journal`. Raises PortInUseError, DiskFullError, RunDirectoryError."""
     metrics = MinerMetrics()
     miner = Miner(context, journal, config.limits, say, metrics, config.model.shape)
-    called = validator_addresses(config.validator) if config.validator else []
+    called = _called(config)
     # on a subnet, nobody is accepted until the chain has named its validators
     allowed = frozenset((*config.axon.validators, *(each.hotkey for each in called))) or (
         frozenset() if subnet else None
     )
     authenticator = Authenticator(miner.hotkey, allowed=allowed, proxies=config.axon.proxies)
-    axon = Axon(miner, context.signer, authenticator, config.limits, say)
-    server = Server(axon.app(), config.axon.host, config.axon.port)
+    behind_proxy = config.axon.proxies and not called  # which reads the requests
+    encrypts = config.limits.encrypts() and not behind_proxy
+    news = _news_reader(config, miner, stop, say)
+    axon = Axon(miner, context.signer, authenticator, config.limits, say, name=config.name, tls=encrypts, news=news)
+    tls = await off_loop(server_context, context.signer) if encrypts else None
+    server = Server(axon.app(), config.axon.host, config.axon.port, tls=tls)
     background: list[asyncio.Task[None]] = []
 
     def spawn(work: Coroutine[None, None, None]) -> None:
@@ -198,18 +213,35 @@ async def serve(
     finally:
         for task in background:
             task.cancel()
-        await asyncio.gather(miner.close(), server.stop())
+        await asyncio.gather(miner.close(), _leave(server, context.signer, called))
         await off_loop(journal.close)  # after the server, because its requests may still store receipts
         await off_loop(context.corpus.close)
     say("stopped")
     return 0
 
 
+def _news_reader(config: MinerConfig, miner: Miner, stop: Stop, say: Callable[[str], None]) -> NewsReader:
+    def ended(_validator: Hotkey) -> None:
+        if _is_guest(config):
+            asyncio.get_running_loop().call_later(_LAST_RECEIPT_SECONDS, stop.set)
+
+    return NewsReader(miner, path_of("--keep", config.keep) if config.keep else None, say, ended)
+
+
+async def _leave(server: Server, signer: Signer, called: Sequence[ValidatorAddress]) -> None:
+    await server.stop()  # first, or a validator would connect the miner again
+    await asyncio.gather(*(take_leave(signer, each) for each in called))
+
+
 async def _open(config: MinerConfig, server: Server, hotkey: Hotkey, say: Callable[[str], None]) -> str:
     """Listen on the axon's port, unless the miner itself connects to the validator; say and return its address."""
     if config.validator:
         await server.prepare()
-        say(f"the validator uses this miner with --axons {hotkey}")
+        say(
+            f"this miner's key is {hotkey}"
+            if _is_guest(config)
+            else f"the validator uses this miner with --axons {hotkey}"
+        )
         return hotkey
     await server.start()
     address = f"{hotkey}@{reachable(config.axon.host)}:{server.port}"
@@ -224,24 +256,3 @@ async def _open(config: MinerConfig, server: Server, hotkey: Hotkey, say: Callab
 def _fail(miner: Miner, ended: asyncio.Task[None]) -> None:
     if not ended.cancelled() and (error := ended.exception()) is not None:
         miner.fail(error)
-
-
-def validator_addresses(text: str) -> list[ValidatorAddress]:
-    """Parse the value of `--validator`: addresses, separated by commas or spaces. Raises UsageError."""
-    parts = re.split(r"[,\s]+(?=\w+@)", text.strip(", "))  # a path may have commas, too
-    return [validator_address(part) for part in dict.fromkeys(parts)]
-
-
-def validator_address(text: str) -> ValidatorAddress:
-    """Parse one address of `--validator`: `HOTKEY@HOST:PORT`, the same with `/PATH`, or `HOTKEY@https://HOST/PATH`.
-
-    Raises UsageError.
-    """
-    encrypted = "@https://" in text
-    place, slash, path = text.replace("@https://", "@", 1).partition("/")
-    if encrypted and not place.rpartition(":")[2].isdecimal():
-        place = f"{place}:443"
-    address = parse(place, "--validator")
-    if address.hotkey is None or address.connects_itself:
-        raise UsageError(f"--validator {text[:100]}: not HOTKEY@HOST:PORT")
-    return ValidatorAddress(address.hotkey, address.host, address.port, (slash + path).rstrip("/"), encrypted)

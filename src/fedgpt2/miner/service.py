@@ -60,6 +60,7 @@ class Miner:
         self.failed: asyncio.Future[None] = asyncio.get_running_loop().create_future()  # error that ends the program
         self.turns = Turns()
         self.testimonies = Testimonies()
+        self.last_order: Order | None = None  # that it has begun
         self._context = context
         self._journal = journal
         self._limits = limits
@@ -328,7 +329,7 @@ class Miner:
         job = self._current = Job(plan, self._context, workspace, blobs, pages, self._release_previous)
         self.turns.begin(_run(plan.order), time.monotonic())
         job.task.add_done_callback(partial(self._report, job))
-        order = plan.order
+        order = self.last_order = plan.order
         self._say(f"round {order.round}: {order.n_windows} windows from {order.sender[:12]}, run {order.run_id[:8]}")
         return job
 

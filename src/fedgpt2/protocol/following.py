@@ -15,6 +15,7 @@ from fedgpt2.protocol.messages import PROTOCOL_VERSION, BlobRef, Envelope, Hex64
 from fedgpt2.types import Digest
 
 __all__ = [
+    "TLS_FAILED",
     "Charge",
     "CheckpointStatement",
     "Exchange",
@@ -29,6 +30,8 @@ __all__ = [
     "decode_details",
     "statement_digest",
 ]
+
+TLS_FAILED = "tls=failed"  # ends the query of a follower that has tried TLS in vain
 
 Charge = Literal["wrong_step", "two_records", "left_out", "unfair_weights"]
 

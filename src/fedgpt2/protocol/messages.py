@@ -71,6 +71,7 @@ Kind = Literal[
     "contribution",
     "failure",
     "receipt",
+    "news",
     "standing",
     "run",
     "round",
@@ -312,6 +313,22 @@ class Info(Message, frozen=True, kw_only=True):
         """Whether the miner sends a work log if an order asks for one: `log` of `ext`."""
         return _entry(self.ext, "log") is True
 
+    @property
+    def encrypts(self) -> bool:
+        """Whether the miner takes TLS connections: `tls` of `ext`."""
+        return _entry(self.ext, "tls") is True
+
+    @property
+    def reads_news(self) -> bool:
+        """Whether the miner wants to know how the run goes: `news` of `ext`."""
+        return _entry(self.ext, "news") is True
+
+    @property
+    def name(self) -> str:
+        """What the miner calls itself, which may be any text: `name` of `ext`."""
+        name = _entry(self.ext, "name")
+        return name if isinstance(name, str) else ""
+
     def reads_scheme(self, scheme: int) -> bool:
         """Whether the miner knows this version of the data scheme: `schemes` of `ext`, by default only 1."""
         listed = _entry(self.ext, "schemes")
@@ -413,13 +430,13 @@ class RefusalBody(Message, frozen=True, kw_only=True):
     detail: Line = ""
 
 
-M = TypeVar("M", bound=Message)
+M = TypeVar("M", bound=Struct)
 
 _encoder = msgspec.json.Encoder(order="sorted")
 _MOST_BRACES = 1000  # in a message; it takes long to check a million objects for repeated keys
 
 
-def encode(message: Message) -> bytes:
+def encode(message: Struct) -> bytes:
     """Return the canonical JSON of a message."""
     return _encoder.encode(message)
 

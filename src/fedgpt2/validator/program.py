@@ -3,10 +3,9 @@
 `fedgpt2.simulate` builds its runs from the same parts, with miners in its own process.
 """
 
-from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
+from collections.abc import Callable, Sequence
+from contextlib import AbstractAsyncContextManager, nullcontext
 from dataclasses import dataclass, replace
-from functools import partial
 
 import torch
 
@@ -18,35 +17,32 @@ from fedgpt2.data.prepared import notices
 from fedgpt2.data.sources import Progress, divide, open_source
 from fedgpt2.errors import CorpusError, NoMinersError
 from fedgpt2.event_loop import Stop, Stopped, entered_off_loop, off_loop, until_stopped
-from fedgpt2.identity.pins import KeyBook
 from fedgpt2.identity.signing import Signer
 from fedgpt2.identity.wallet import open_hotkey
-from fedgpt2.link.client import Address, open_session, parse
+from fedgpt2.link.client import Address
 from fedgpt2.link.mirror import Mirror, open_store
 from fedgpt2.link.ports import reachable
-from fedgpt2.link.reverse import Invitation, ReverseListener, ValidatorAddress
+from fedgpt2.link.reverse import ReverseListener
 from fedgpt2.model.hardware import device_errors, prepare
-from fedgpt2.observe.observer import Observer
+from fedgpt2.observe.observer import Both, Observer
 from fedgpt2.observe.text import announced, report_progress
 from fedgpt2.plan.schedule import most_windows
 from fedgpt2.pretrained.folder import initial_weights, sized
-from fedgpt2.types import Hotkey
 from fedgpt2.validator.context import RunContext
-from fedgpt2.validator.miners.collector import Collector
-from fedgpt2.validator.miners.discovery import Discovery, check_miner
-from fedgpt2.validator.miners.invitation import invitation, secret_of
+from fedgpt2.validator.miners.connections import connected_miners
+from fedgpt2.validator.miners.invitation import public_place
+from fedgpt2.validator.miners.news import Newsroom
 from fedgpt2.validator.miners.outage import NoGradientError
 from fedgpt2.validator.miners.payment import Payment
-from fedgpt2.validator.miners.ports import addresses_of, open_listener
+from fedgpt2.validator.miners.ports import addresses_of, open_listener, waiting_for_guests
 from fedgpt2.validator.miners.tenure import ALONE, Tenure
 from fedgpt2.validator.parts import build_context, check_names, check_sequence, most_miners, run_end, run_start
 from fedgpt2.validator.roles import RoundListener
-from fedgpt2.validator.run.directory import RunDirectory, begun_manifest, open_run_directory
+from fedgpt2.validator.run.directory import begun_manifest, open_run_directory
 from fedgpt2.validator.run.notices import best_notice
 from fedgpt2.validator.run.requirements import check_machine
 from fedgpt2.validator.run.settings import change_notices, resolve_for_run
 from fedgpt2.validator.run.tokenizer import run_tokenizer
-from fedgpt2.validator.step.admission import Lease
 from fedgpt2.validator.step.training import Training
 from fedgpt2.validator.training_loop import run_rounds
 
@@ -111,7 +107,7 @@ async def lead(
     """
     device = prepare(config.device, config.run.threads)
     config = replace(config, device=str(device)) if config.device == "auto" else config
-    addresses = addresses_of(config)
+    config, addresses = waiting_for_guests(config), addresses_of(config)
     check_names(with_profile(config))
     if config.mirror.store:
         open_store(config.mirror, config.round.deadline)  # raises UsageError before the text is read
@@ -178,7 +174,7 @@ async def _train_on(
         try:
             async with (
                 opening as port,
-                _collector(config, port, signer, directory, lease, observer, tenure) as (collector, discovery),
+                connected_miners(config, port, signer, directory, lease, observer, tenure) as (collector, discovery),
             ):
                 parts = config, directory, training, corpus, signer, collector, report, stop, tenure.term
                 ctx = await until_stopped(stop, off_loop(build_context, *parts))
@@ -188,7 +184,11 @@ async def _train_on(
                     if subnet:
                         payment = Payment(subnet, signer, addresses, discovery, ctx.ranking, observer.notice)
                         collector.spawn(poll(subnet, payment.update, observer.notice))
-                    unfinished = await run_rounds(ctx, done, observer)
+                    newsroom = Newsroom(ctx, done, discovery.readers)
+                    unfinished = await run_rounds(ctx, done, Both(observer, newsroom))
+                    if tenure.valid():
+                        await off_loop(directory.save_last, training, config.checkpoint.keep)  # news can take long
+                        await newsroom.close("ended" if unfinished is None else "stopped", observer.notice)
         except (
             CorpusError,
             NoGradientError,
@@ -227,65 +227,9 @@ def _say_addresses(config: ValidatorConfig, addresses: Sequence[Address], signer
     if not all(address.loopback for address in addresses):
         observer.notice(f"miners accept this validator with --axon.validators {signer.hotkey}")
     if any(address.connects_itself for address in addresses):
-        own = ValidatorAddress(signer.hotkey, reachable(config.validator.host), config.validator.port)
-        observer.notice(f"miners that connect themselves need --validator {own.hotkey}@{own}")
+        observer.notice(f"miners that connect themselves need --validator {signer.hotkey}@{public_place(config)}")
     if config.followers.port:
         place = Address(reachable(config.followers.host), config.followers.port)
         observer.notice(f"followers join with --follow {signer.hotkey}@{place}")
     if config.data.share:
         observer.notice(f"--data.share: miners that name this validator, {signer.hotkey}, get their text from it")
-
-
-def _joining(named: Sequence[Address], discovery: Discovery, observer: Observer) -> Callable[[Hotkey], None]:
-    """Return a function that adds an invited miner to those that `discovery` connects."""
-    addresses = [*named]
-
-    def joined(hotkey: Hotkey) -> None:
-        addresses.append(parse(hotkey))
-        discovery.follow(addresses)
-        observer.notice(f"{hotkey} joins by invitation")
-
-    return joined
-
-
-@asynccontextmanager
-async def _collector(
-    config: ValidatorConfig,
-    listener: ReverseListener | None,
-    signer: Signer,
-    directory: RunDirectory,
-    lease: Lease,
-    observer: Observer,
-    tenure: Tenure,
-) -> AsyncIterator[tuple[Collector, Discovery]]:
-    """Yield a `Collector`, which sends orders to miners, and a `Discovery`, which connects those of `--axons`."""
-    ledger, addresses, wait = directory.ledger, addresses_of(config), config.axons.wait_seconds
-    collector = Collector(signer, directory.outbox, lease, observer.notice, wait_seconds=wait, tenure=tenure)
-    async with open_session(config.limits, listener) as session:
-        discovery = Discovery(
-            session,
-            signer,
-            config.axons,
-            config.limits,
-            KeyBook(await off_loop(ledger.axon_keys)),
-            collector,
-            codecs=config.codec,
-            notice=observer.notice,
-            record=ledger.record_axon,
-            check_miner=partial(check_miner, config, ledger, scheme=directory.manifest.scheme),
-            longest_pause=config.chain.poll_seconds if config.chain.netuid else 0.0,  # a subnet has many dead addresses
-        )
-        discovery.follow(addresses)
-        try:
-            if listener and config.validator.invite:
-                secret = await off_loop(secret_of, directory.path)
-                listener.invitation = Invitation(
-                    secret, config.data.max_slots, _joining(addresses, discovery, observer)
-                )
-                own = ValidatorAddress(
-                    signer.hotkey, reachable(config.validator.host), config.validator.port, f"/{secret}"
-                )
-                observer.announce(invitation(own, config.data))
-            yield collector, discovery
-        finally:
-            await collector.close()

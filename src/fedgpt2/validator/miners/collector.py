@@ -30,6 +30,8 @@ _RECEIPT_SECONDS = 10.0  # longest time to deliver one receipt
 _CLOSING_SECONDS = 1.0  # longest time to deliver the remaining receipts when the program ends
 # a receipt that a miner refuses for one of these reasons is not sent again
 _UNREADABLE = (Reason.BAD_MESSAGE, Reason.UNSUPPORTED_VERSION, Reason.TOO_LARGE)
+_LOST = partial(NetworkError, Reason.UNREACHABLE, "the miner is no longer connected")
+_RELEASED = partial(Refused, Reason.CANCELLED, "the miner has left", Culprit.NETWORK)
 
 
 class Collector:
@@ -64,6 +66,7 @@ class Collector:
         self._links: dict[str, Link | None] = {}  # axon -> link; None: not connected
         self._absent: dict[str, str] = {}  # axon -> why its miner cannot be reached
         self._running: set[str] = set()  # those of these axons at which a miner answers
+        self._released: set[str] = set()  # axons whose miners will not come back soon
         self._changed = asyncio.Event()
         self._delivering: set[Hotkey] = set()  # miners whose receipts are being sent
         self._undelivered: set[Hotkey] = set()  # miners to which a delivery failed since the last call of `deliver`
@@ -104,20 +107,30 @@ class Collector:
     def connect(self, link: Link) -> None:
         """Use `link` to reach its miner; replaces an earlier link to the same axon."""
         self._absent.pop(link.miner.axon, None)
+        self._released.discard(link.miner.axon)
         self._links[link.miner.axon] = link
         self._changed.set()
         self._send_receipts(link)
 
-    def disconnect(self, axon: str, why: str, *, running: bool = False) -> None:
+    def disconnect(self, axon: str, why: str, *, running: bool = False, quiet: bool = False) -> None:
         """Mark the miner at `axon` as unusable; writes a notice, unless the reason `why` is the same as before.
 
-        `running`: the miner answers, but cannot take part.
+        `running`: the miner answers, but cannot take part. `quiet`: its absence is no news.
         """
         self._running = self._running | {axon} if running else self._running - {axon}
-        if self._absent.get(axon) != why:
+        if self._absent.get(axon) != why and not quiet:
             self._notice(f"{axon}: {why}; going on without it")
         self._links[axon], self._absent[axon] = None, why
         self._changed.set()
+
+    def release(self, axon: str, why: str) -> None:
+        """Disconnect a miner that has left or was sent away. The round no longer waits for it, and it has no fault."""
+        self.disconnect(axon, why)
+        self._released.add(axon)
+        for issued, task, traffic in self._offers:
+            if issued.miner.axon == axon and not task.done():
+                traffic.away = _RELEASED()
+                task.cancel()
 
     def forget(self, axon: str) -> None:
         """Stop using `axon`; writes a notice if its miner was connected. An order that it works on goes on."""
@@ -220,7 +233,7 @@ class Collector:
         """Send an order; if the miner cannot be reached, send it again when it has come back."""
         try:
             if (link := self._link(issued.miner)) is None:
-                raise NetworkError(Reason.UNREACHABLE, "the miner is no longer connected")
+                raise _RELEASED() if issued.miner.axon in self._released else _LOST()
             received = await link.offer(issued, blobs, traffic, partial(self._lease, issued.buffer))
         except PeerError as failure:
             if failure.reason is Reason.UNREACHABLE and await self._returns(issued.miner, traffic, failure):

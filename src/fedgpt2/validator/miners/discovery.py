@@ -1,7 +1,8 @@
 """Connect the miners at given addresses, after checking their keys and whether they support this run."""
 
 import asyncio
-from collections.abc import Callable, Collection, Iterable
+import copy
+from collections.abc import Awaitable, Callable, Collection, Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 
@@ -15,9 +16,10 @@ from fedgpt2.identity.pins import KeyBook
 from fedgpt2.identity.signing import Signer
 from fedgpt2.ledger.ledger import Ledger
 from fedgpt2.link.base import ConnectedMiner
-from fedgpt2.link.client import Address, AxonClient, parse
+from fedgpt2.link.client import Address, AxonClient, InterceptedError, parse
 from fedgpt2.link.dial import DialLink
 from fedgpt2.protocol.messages import Info
+from fedgpt2.protocol.names import clean_name
 from fedgpt2.protocol.streaming import STREAMING
 from fedgpt2.protocol.work_log import MOST_PARTS, log_bytes
 from fedgpt2.types import Hotkey
@@ -60,6 +62,8 @@ class _Axon:
     missing: asyncio.Event = field(default_factory=asyncio.Event)  # set while its miner is not connected
     differences: str | None = None  # the last notice about its software and codecs
     told: str | None = None  # why it gets no orders, as its miner was told
+    quiet: bool = False  # its absence is no news, because its miner is still starting or has taken leave
+    reader: AxonClient | None = None  # for the news, if its miner wants them
 
     def allowed(self, pins: frozenset[Hotkey]) -> bool:
         """Whether the miner's hotkey is one of `pins`, or none is pinned."""
@@ -83,16 +87,22 @@ class Discovery:
         record: Callable[[str, Hotkey], None],
         check_miner: Callable[[Info, Collection[Hotkey]], str | None],
         longest_pause: float = 0.0,
+        named: Callable[[Hotkey, str], Awaitable[None]] | None = None,
+        gets_text: Callable[[Hotkey], bool | None] = lambda _hotkey: None,
     ) -> None:
         """`record` stores the hotkey (public key) of the miner at an axon. It and `check_miner` run in a thread.
 
         `codecs`: those of the run. `notice` prints a line about a miner that has other software or codecs.
         `check_miner`: the miner's `Info`, connected hotkeys -> why the miner cannot take part; None if it can.
         `longest_pause`: the pause after a failed attempt to connect a miner doubles each time, up to so many seconds.
+        `named` gets the name of each miner that is connected. `gets_text`: see `ConnectedMiner`.
         """
         self._session = session
         self._signer = signer
         self._accept_new = axons.accept_new
+        self._own = {str(parse(text)) for text in axons.own}
+        self._named = named
+        self._gets_text = gets_text
         self._limits = limits
         self._book = book
         self._collector = collector
@@ -129,7 +139,21 @@ class Discovery:
             if waiting:
                 self._collector.expect(name)
             axon = _Axon(name, pins[name], AxonClient(self._session, self._signer, wanted[name][0], self._limits))
+            axon.quiet = name in self._own
             self._axons[axon] = self._collector.spawn(self._watch(axon))
+
+    def release(self, miner: Hotkey, why: str) -> None:
+        """Disconnect a miner that connects itself, because it has taken leave or is no longer invited."""
+        for axon in [each for each in self._axons if each.name == miner]:
+            axon.quiet = True
+            axon.missing.set()
+            self._book.release(axon.name)
+            self._collector.release(axon.name, why)
+
+    def readers(self) -> dict[Hotkey, AxonClient]:
+        """Return the connected miners that want news."""
+        clients = (axon.reader for axon in self._axons if not axon.missing.is_set())
+        return {client.receiver: client for client in clients if client and client.receiver}
 
     async def _watch(self, axon: _Axon) -> None:
         axon.missing.set()
@@ -149,15 +173,17 @@ class Discovery:
             info = await axon.client.introduce()
             async with self._one_at_a_time:
                 why = await self._admit(axon, info)
+        except InterceptedError as error:
+            why = error.detail
         except PeerError as error:
-            axon.told = None
-            self._collector.disconnect(axon.name, str(error), running=not isinstance(error, NetworkError))
+            axon.told, running = None, not isinstance(error, NetworkError)
+            self._collector.disconnect(axon.name, str(error), running=running, quiet=axon.quiet and not running)
             return
         told, axon.told = axon.told, why
         if why is not None:
             self._collector.disconnect(axon.name, why, running=True)
             if why != told:
-                await self._tell(axon, info.hotkey, why)
+                await self._tell(axon, str(axon.client.receiver), why)
 
     async def _tell(self, axon: _Axon, miner: str, why: str) -> None:
         with suppress(PeerError):  # the validator's operator has the same line
@@ -174,9 +200,18 @@ class Discovery:
         if why is not None:
             self._book.release(axon.name)
             return why
+        if self._named:
+            await self._named(hotkey, clean_name(info.name))
+        self._connect(axon, info)
+        return None
+
+    def _connect(self, axon: _Axon, info: Info) -> None:
+        hotkey, client = Hotkey(info.hotkey), copy.copy(axon.client)  # which later introductions do not change
         axon.missing.clear()
-        told, axon.differences = axon.differences, differences(self._codecs, info)
-        if axon.differences not in (told, None):
+        axon.quiet, axon.reader = False, client if info.reads_news else None
+        remarks = differences(self._codecs, info), "the connection is not encrypted" if client.is_readable else None
+        told, axon.differences = axon.differences, "; ".join(filter(None, remarks))
+        if axon.differences not in (told, ""):
             self._notice(f"{axon.name}: {axon.differences}")
         abilities = info.ext is not UNSET, info.takes_pages, info.knows_terms, info.computes_ahead
         writes_log = info.writes_log and self._limits.header_bytes >= _HEADER_WITH_LOG
@@ -184,8 +219,8 @@ class Discovery:
             hotkey, axon.name, substitutes(self._codecs, info), *abilities, lacking(self._codecs, info), writes_log
         )
         miner = replace(miner, streams=STREAMING in info.strategies, loopback=parse(axon.name).loopback)
-        self._collector.connect(DialLink(axon.client, miner, self._limits, lambda why: self._lost(axon, why)))
-        return None
+        miner = replace(miner, gets_text=self._gets_text(hotkey))
+        self._collector.connect(DialLink(client, miner, self._limits, lambda why: self._lost(axon, why)))
 
     def _lost(self, axon: _Axon, why: str) -> None:
         if axon in self._axons:  # else it is no longer listed

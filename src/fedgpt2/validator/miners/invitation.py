@@ -1,37 +1,166 @@
-"""The invitation to a run: a secret with which any miner may join, and the command that holds it."""
+"""Let in the miners that have a link to the run, and send away those whose link is withdrawn.
 
-import secrets
-import shlex
+`fedgpt2 invite` changes the links while the run goes on, through the file of `ledger.invitations`.
+"""
+
+import asyncio
+import hmac
+from collections.abc import Callable, Collection
+from contextlib import suppress
 from pathlib import Path
 
-from fedgpt2.config import Data, DataSource, MinerConfig
+from fedgpt2.config import DataSource, MinerConfig, ValidatorConfig
 from fedgpt2.config.flags import changed_flags
-from fedgpt2.link.reverse import ValidatorAddress
+from fedgpt2.errors import Reason, Refused, SetupError
+from fedgpt2.event_loop import off_loop
+from fedgpt2.identity.links import new_secret, proof_of
+from fedgpt2.ledger.invitations import FILE, Invitation, Invitations, changing, read_invitations
+from fedgpt2.link.calling import checked_place
+from fedgpt2.link.client import Address
+from fedgpt2.link.ports import reachable
+from fedgpt2.link.reverse import Guest
 from fedgpt2.settings import part_of
 from fedgpt2.storage.files import disk_errors, write_durably
+from fedgpt2.types import Hotkey
 
-__all__ = ["invitation", "secret_of"]
+__all__ = ["Door", "invitation_line", "open_invitations", "public_place"]
 
-_FILE = "invitation.key"
+_PLAIN_FILE = "invitation.key"  # has the secret with which miners of version 0.2 join
 _OF_MACHINE = ("--data.cache", "--data.cache_gb")
+_POLL_SECONDS = 0.5
 
 
-def secret_of(run_dir: Path) -> str:
-    """Return the secret of a run; it is drawn once, so that invited miners come back after a restart. Blocking."""
-    file = run_dir / _FILE
+def public_place(config: ValidatorConfig) -> str:
+    """Return where other machines reach `--validator.port`. Raises UsageError."""
+    port = config.validator
+    own = Address(reachable(port.host), port.port)
+    return checked_place(port.address, "--validator.address") if port.address else str(own)
+
+
+def open_invitations(run_dir: Path, config: ValidatorConfig, hotkey: Hotkey) -> Invitations:
+    """Store what links must say of this start of the run; at the first one, make a link for many. Blocking."""
+    data = config.data
+    source = changed_flags(MinerConfig(data=part_of(data, DataSource)))
+    with changing(run_dir) as invitations:
+        invitations.hotkey, invitations.place, invitations.shares_text = hotkey, public_place(config), data.share
+        invitations.private_text = data.source not in ("sample", "refinedweb") and "hf://" not in data.source
+        invitations.text_flags = [flag for flag in source if flag.partition("=")[0] not in _OF_MACHINE]
+        if not invitations.links:
+            invitations.add(data.max_slots)
+        _renew_plain(invitations, _plain_secret(run_dir), data.max_slots)
+    return invitations
+
+
+def _plain_secret(run_dir: Path) -> str:
+    file = run_dir / _PLAIN_FILE
     with disk_errors(file):
         secret = file.read_bytes().strip() if file.exists() else b""
     if not secret.isalnum():
-        secret = secrets.token_hex(16).encode()
+        secret = new_secret().encode()
         write_durably(file, secret, mode=0o600)
     return secret.decode()
 
 
-def invitation(address: ValidatorAddress, data: Data) -> str:
-    """Return the line that tells how another machine joins; the command follows its first colon."""
-    source = changed_flags(MinerConfig(data=part_of(data, DataSource)))
-    text = [] if data.share else [flag for flag in source if flag.partition("=")[0] not in _OF_MACHINE]
-    local = bool(text) and data.source not in ("sample", "refinedweb") and "hf://" not in data.source
-    needs = " that has a copy of the text (with --data.share here, it needs none)" if local else ""
-    miner = shlex.join(["fedgpt2", "miner", "--device", "auto", "--validator", f"{address.hotkey}@{address}", *text])
-    return f"another machine{needs} joins with: fedgpt2 key && {miner}"
+def _renew_plain(invitations: Invitations, secret: str, people: int) -> None:
+    """Keep the rules of version 0.2: its file has the only secret, and each start admits `people` anew."""
+    withdrawn = any(each.withdrawn for each in invitations.links if each.plain and each.secret == secret)
+    plain = Invitation(number=0, secret=secret, people=people, note=_PLAIN_FILE, withdrawn=withdrawn, plain=True)
+    invitations.links = [plain, *(each for each in invitations.links if not each.plain)]
+
+
+def invitation_line(invitations: Invitations, invite: str) -> str:
+    """Return the line that tells how another machine joins; `invite`: the command that makes a link to this run."""
+    if usable := invitations.usable():
+        return f"another machine joins with: {invitations.command(usable)}"
+    if invitations.private_text and not invitations.shares_text:
+        return f"to add a machine, which then gets your text, enter here: {invite} --text"
+    return f"to add a machine, enter here: {invite}"
+
+
+class Door:
+    """Decides on the guests of a `ReverseListener`. Use it on the event loop only."""
+
+    def __init__(self, run_dir: Path, invitations: Invitations, notice: Callable[[str], None]) -> None:
+        self.changed: Callable[[Collection[Hotkey]], None] = lambda _gone: None  # gets those that were sent away
+        self._run_dir = run_dir
+        self._invitations = invitations
+        self._notice = notice
+        self._inside: dict[Hotkey, int] = {}  # the number of the link by which each has come
+        self._version: object = None  # of the file, when it was last read
+        self._busy = asyncio.Lock()
+
+    @property
+    def miners(self) -> list[Hotkey]:
+        """Those that have connected since the start, and are still invited."""
+        return [*self._inside]
+
+    def gets_text(self, miner: Hotkey) -> bool | None:
+        """Whether a miner's link shares the text; None if `--data.share` decides."""
+        return next((each.text for each in self._invitations.links if each.number == self._inside.get(miner)), None)
+
+    async def welcome(self, guest: Guest) -> None:
+        """Let a guest in. Raises Refused: unknown_caller, or busy if this machine cannot store that now."""
+        async with self._busy:
+            await self._refresh()
+            invitation = _shown(self._invitations, guest)
+            if guest.hotkey not in invitation.miners:
+                try:
+                    self._invitations = await off_loop(self._record, guest)
+                except SetupError as error:
+                    self._notice(f"{guest.hotkey} cannot join: {error}")
+                    raise Refused(Reason.BUSY, "the validator cannot store a new miner at present") from error
+            if self._inside.get(guest.hotkey) != invitation.number:
+                self._inside[guest.hotkey] = invitation.number
+                self._notice(f"{guest.hotkey} joins by link {invitation.number}")
+                self.changed(())
+
+    async def watch(self) -> None:
+        """Notice withdrawn links until cancelled."""
+        while True:
+            await asyncio.sleep(_POLL_SECONDS)
+            async with self._busy:
+                await self._refresh()
+
+    def _record(self, guest: Guest) -> Invitations:
+        with changing(self._run_dir) as invitations:
+            _shown(invitations, guest).miners.append(guest.hotkey)
+        return invitations
+
+    async def _refresh(self) -> None:
+        """Read the file if it has changed, and send away whom it no longer invites. A damaged file changes nothing."""
+        version, self._version = self._version, _version_of(self._run_dir / FILE)
+        if version == self._version:
+            return
+        try:
+            self._invitations = await off_loop(read_invitations, self._run_dir)
+        except SetupError as error:
+            self._notice(str(error))
+        valid = {each.number for each in self._invitations.links if not each.withdrawn}
+        if gone := [miner for miner, number in self._inside.items() if number not in valid]:
+            self._inside = {miner: number for miner, number in self._inside.items() if number in valid}
+            self.changed(gone)
+
+
+def _version_of(file: Path) -> object:
+    with suppress(OSError):
+        status = file.stat()
+        return status.st_ino, status.st_mtime_ns, status.st_size
+    return "missing"
+
+
+def _shown(invitations: Invitations, guest: Guest) -> Invitation:
+    """Return the invitation that a guest shows. Raises Refused(unknown_caller) unless it lets the guest in."""
+    found = next((each for each in invitations.links if _fits(each, invitations.hotkey, guest)), None)
+    if found is None:
+        raise Refused(Reason.UNKNOWN_CALLER, f"{guest.hotkey} is not among its miners, and has no link to this run")
+    if found.withdrawn:
+        raise Refused(Reason.UNKNOWN_CALLER, "this link was withdrawn")
+    if not (found.is_open or guest.hotkey in found.miners):
+        raise Refused(Reason.UNKNOWN_CALLER, "others have used up this link")
+    return found
+
+
+def _fits(invitation: Invitation, validator: str, guest: Guest) -> bool:
+    if invitation.plain:
+        return hmac.compare_digest(guest.secret.encode(), invitation.secret.encode())
+    return hmac.compare_digest(guest.proof.encode(), proof_of(invitation.secret, validator, guest.hotkey).encode())

@@ -163,7 +163,8 @@ class OrderBook:
         return [finest if planned in miner.lacks else planned]
 
     def _offered(self, miner: ConnectedMiner, share: Share | None) -> tuple[int, ...]:
-        return share.pages if share and self._config.data.share and miner.takes_pages else ()
+        allowed = self._config.data.share if miner.gets_text is None else miner.gets_text
+        return share.pages if share and allowed and miner.takes_pages else ()
 
     def _listed(self, pages: Sequence[int]) -> list[list[str | int]]:
         return [[ref.digest, ref.length] for ref in self._pages.refs(pages)]

@@ -1,0 +1,92 @@
+"""`fedgpt2 invite`: make, list and withdraw the links to a run, also while it goes on."""
+
+import sys
+from contextlib import closing
+from pathlib import Path
+
+from fedgpt2.config import path_of
+from fedgpt2.config.inviting import InviteSettings
+from fedgpt2.errors import UsageError
+from fedgpt2.ledger.invitations import FILE, Invitation, Invitations, changing, read_invitations
+from fedgpt2.ledger.ledger import Ledger
+from fedgpt2.link.calling import checked_place
+from fedgpt2.observe.text import many
+
+__all__ = ["run"]
+
+
+def run(settings: InviteSettings) -> int:
+    """Print the command with which a machine joins, and nothing else, on standard output. Raises UsageError."""
+    folder = _run_with_invitations(settings.run_dir)
+    if settings.withdraw:
+        _withdraw(folder, settings.withdraw)
+    if settings.list:
+        _list(folder)
+    if not (settings.withdraw or settings.list):
+        _make(folder, settings)
+    return 0
+
+
+def _run_with_invitations(run_dir: str) -> Path:
+    """Return the run in `run_dir` or, in a folder of runs, the one with invitations that has trained last."""
+    folder = path_of("--run.dir", run_dir)
+    if (folder / FILE).is_file():
+        return folder
+    runs = [file.parent for file in folder.glob(f"*/{FILE}")]
+    if not runs:
+        starts = "fedgpt2 train, or a validator with --validator.port 8089 --validator.invite"
+        raise UsageError(f"no run in {folder} takes invitations; name one with --run.dir, or start one: {starts}")
+    latest = max(runs, key=lambda each: max(file.stat().st_mtime for file in each.glob("*.json*")))
+    if len(runs) > 1:
+        _say(f"using {latest}, the run in {folder} that trained last")
+    return latest
+
+
+def _make(folder: Path, settings: InviteSettings) -> None:
+    place = settings.address and checked_place(settings.address, "--address")
+    if settings.text and settings.own_copy:
+        raise UsageError("--text sends the text, and --own_copy does not: leave one out")
+    text = settings.text if settings.text or settings.own_copy else None
+    with changing(folder) as invitations:
+        if text is None and invitations.private_text and not invitations.shares_text:
+            raise UsageError("miners need your text: --text sends it to them; --own_copy says that they have it")
+        made = invitations.add(settings.people, place=place, text=text, note=settings.note)
+    print(invitations.command(made))
+    if invitations.private_text and not invitations.gives_text(made):
+        _say("there, --data.source must name their copy of the text")
+    _say(f"{_described(invitations, made)}; fedgpt2 invite --withdraw {made.number} ends it")
+
+
+def _withdraw(folder: Path, numbers: tuple[str, ...]) -> None:
+    with changing(folder) as invitations:
+        known = {str(each.number): each for each in invitations.links}
+        if not set(numbers) <= known.keys():
+            raise UsageError("--withdraw takes the numbers of links, which fedgpt2 invite --list shows")
+        for number in numbers:
+            known[number].withdrawn = True
+    for number in numbers:
+        _say(f"link {number} is withdrawn, and with it {many(len(known[number].miners), 'miner')}")
+
+
+def _list(folder: Path) -> None:
+    invitations = read_invitations(folder)
+    with closing(Ledger(folder / "ledger.sqlite", reading=True)) as ledger:
+        names = ledger.names()
+    for each in invitations.links:
+        if each.miners or not each.plain:
+            print(_described(invitations, each))
+        if each.is_open and not each.plain:
+            print(f"  {invitations.command(each)}")
+        for miner in each.miners:
+            print(f"  used by {miner} {names.get(miner, '')}".rstrip())
+
+
+def _described(invitations: Invitations, link: Invitation) -> str:
+    note = f" ({link.note})" if link.note else ""
+    use = "withdrawn" if link.withdrawn else f"used by {len(link.miners)} of {many(link.people, 'miner')}"
+    text = "with the text" if invitations.gives_text(link) else "without the text"
+    return f"link {link.number}{note}: {use}, {text}"
+
+
+def _say(line: str) -> None:
+    print(line, file=sys.stderr)

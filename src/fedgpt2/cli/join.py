@@ -1,0 +1,28 @@
+"""`fedgpt2 join`: work for the run that a link names."""
+
+import sys
+from dataclasses import replace
+
+from fedgpt2.api.miner import run_miner
+from fedgpt2.config import MinerConfig
+from fedgpt2.config.programs import JoinConfig
+from fedgpt2.errors import UsageError
+from fedgpt2.identity.links import split_link
+from fedgpt2.model.hardware import resolve, why_no_gpu
+from fedgpt2.observe.factory import lines_for
+from fedgpt2.settings import part_of
+
+__all__ = ["run"]
+
+
+def run(config: JoinConfig, link: str = "") -> int:
+    """Run a miner until the run ends or it is stopped; return the exit code."""
+    link = link or config.validator
+    if not link:
+        raise UsageError("name the link that the run's operator has sent you: fedgpt2 join LINK")
+    split_link(link)
+    shown, device = lines_for(sys.stdout, config.log.format), resolve(config.device)
+    on_cpu = config.device == "auto" and device.type == "cpu"
+    shown.notice(f"computing on the CPU, because {why_no_gpu()}" if on_cpu else f"computing on {device}")
+    run_miner(replace(part_of(config, MinerConfig), validator=link), observer=shown, handle_signals=True)
+    return 0

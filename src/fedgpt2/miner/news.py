@@ -1,0 +1,125 @@
+"""Show the news of a run, and keep its final model.
+
+The miner writes the model's folder itself, from the weights and the tokeniser alone; so no file that could name code
+comes from the validator.
+"""
+
+from collections.abc import Callable
+from pathlib import Path
+
+from fedgpt2.config import Model
+from fedgpt2.config.model import preset_of
+from fedgpt2.errors import FedGPT2Error, Reason, Refused
+from fedgpt2.event_loop import off_loop
+from fedgpt2.identity.signing import open_envelope
+from fedgpt2.link.blobs import Incoming
+from fedgpt2.miner.service import Miner
+from fedgpt2.model.state import FlatState
+from fedgpt2.model.tokenizer.base import Tokenizer
+from fedgpt2.model.tokenizer.custom import CustomTokenizer
+from fedgpt2.model.tokenizer.gpt2 import GPT2Tokenizer
+from fedgpt2.pretrained.folder import write_model
+from fedgpt2.protocol.messages import MANIFEST_CODEC, Accepted, BlobRef, Envelope, Lack, Order
+from fedgpt2.protocol.news import FinalModel, News
+from fedgpt2.types import Hotkey
+
+__all__ = ["NewsReader", "news_line"]
+
+
+def news_line(news: News) -> str:
+    """Return the line that a miner shows."""
+    state = {"running": "the run is at", "stopped": "the run was stopped after", "ended": "the run has ended after"}
+    progress = "" if news.progress is None else f" ({100 * news.progress:.0f} %)"
+    run = [f"{state[news.state]} round {news.round}{progress}", f"{news.tokens:,} tokens"]
+    run += [] if news.val_loss is None else [f"held-out loss {news.val_loss:.3f}"]
+    own = [] if news.verified_tokens is None else [f"{news.verified_tokens:,} verified tokens"]
+    own += [] if news.place is None else [f"place {news.place} of {news.miners}"]
+    return ", ".join(run) + (f"; you have {', '.join(own)}" if own else "")
+
+
+class NewsReader:
+    """Handles the news of authenticated validators. Call its methods only on the event loop's thread."""
+
+    def __init__(
+        self, miner: Miner, folder: Path | None, say: Callable[[str], None], ended: Callable[[Hotkey], None]
+    ) -> None:
+        """`folder`: for final models, None: take none. `ended` gets the validator whose run is over for this miner."""
+        self._miner = miner
+        self._folder = folder
+        self._say = say
+        self._ended = ended
+        self._shown = ""
+        self._download: _Download | None = None
+
+    async def read(self, envelope: Envelope, caller: Hotkey) -> Accepted:
+        """Show news; returns the blobs of a final model that the miner still wants. Raises Refused or ProtocolError."""
+        news = open_envelope(envelope, "news", News, signer=caller)
+        if news.receiver != self._miner.hotkey:
+            raise Refused(Reason.WRONG_RECEIVER, f"the news are for {news.receiver[:60]}")
+        if (line := news_line(news)) != self._shown:
+            self._say(line)
+        self._shown = line
+        lacks = await self._take_model(news) if news.state == "ended" else ()
+        if news.state == "ended" and not lacks:
+            self._ended(caller)
+        return Accepted(work_id=news.run_id, lacks=lacks)
+
+    def incoming(self, digest: str, caller: Hotkey) -> Incoming | None:
+        """Return what receives the blob `digest`, if that is a part of a final model."""
+        download = self._download
+        return download.blobs.get(digest) if download and download.order.sender == caller else None
+
+    async def _take_model(self, news: News) -> tuple[Lack, ...]:
+        """Return what is missing of the model, or write it. Only the run for which the miner has last worked counts."""
+        order, model = self._miner.last_order, news.model
+        if not (self._folder and model and order) or (order.sender, order.run_id) != (news.sender, news.run_id):
+            return ()
+        if self._download is None or self._download.model != model:
+            self._download = await off_loop(_Download, order, model)
+        download = self._download
+        if not download.lacks and not download.is_written:
+            download.is_written = True
+            self._say(await off_loop(download.write, self._folder / f"run-{news.run_id[:8]}"))
+        return download.lacks
+
+
+class _Download:
+    """A final model while it arrives. Its sizes are those of `order`, which the miner has accepted before."""
+
+    def __init__(self, order: Order, model: FinalModel) -> None:
+        """Raises Refused(wrong_state) if the model does not fit the order."""
+        self.order = order
+        self.model = model
+        self.is_written = False
+        self._weights = FlatState(order.model.schema())
+        strange = any(not 0 <= token.id < order.model.vocab_size for token in model.added_tokens)
+        if strange or model.tokenizer != order.tokenizer or model.weights.length != self._weights.memory().nbytes:
+            raise Refused(Reason.WRONG_STATE, "the final model is not that of the orders")
+        self._file = bytearray(model.tokenizer.length if model.tokenizer else 0)
+        buffers = zip(model.blobs, (self._weights.memory(), memoryview(self._file)), strict=False)
+        self.blobs = {ref.digest: _receiving(ref, buffer) for ref, buffer in buffers}
+
+    @property
+    def lacks(self) -> tuple[Lack, ...]:
+        """The blobs that are not complete."""
+        missing = (each for each in self.blobs.values() if not each.verified.is_set())
+        return tuple(Lack(digest=each.ref.digest, have=each.have) for each in missing)
+
+    def write(self, folder: Path) -> str:
+        """Write the model as transformers reads it; returns the line that tells the result. Blocking."""
+        settings = Model(preset_of(self.order.model), token_roles=self.model.token_roles)
+        try:
+            write_model(folder, settings, self._tokenizer(), self._weights)
+        except FedGPT2Error as error:
+            return f"the model cannot be kept: {error}"
+        return f"transformers opens the model in {folder}"
+
+    def _tokenizer(self) -> Tokenizer:
+        if self.model.tokenizer is None:
+            return GPT2Tokenizer(self.model.added_tokens)
+        return CustomTokenizer(bytes(self._file), self.model.end_of_text)
+
+
+def _receiving(ref: BlobRef, buffer: memoryview) -> Incoming:
+    headless = BlobRef(digest=ref.digest, length=ref.length, codec=MANIFEST_CODEC)
+    return Incoming(headless, header_limit=0, open_data=lambda _header: buffer)

@@ -1,0 +1,46 @@
+"""What a validator tells a miner of the run: its progress, the miner's credit, and at its end the model."""
+
+from typing import Annotated, Literal
+
+from msgspec import Meta, Struct
+
+from fedgpt2.protocol.messages import PROTOCOL_VERSION, BlobRef, Hex64, Natural, Word
+from fedgpt2.types import AddedToken
+
+__all__ = ["FinalModel", "News", "RunState"]
+
+RunState = Literal["running", "stopped", "ended"]  # a stopped run may go on
+_Role = Annotated[str, Meta(pattern="^[a-z]{1,16}_token\\Z")]  # becomes a key in the settings of a tokeniser
+
+
+class FinalModel(Struct, frozen=True, kw_only=True):
+    """The model that a run has made; its shape is that of the orders. The blobs have no header."""
+
+    weights: BlobRef  # all tensors in fp32, in the order of the schema
+    tokenizer: BlobRef | None = None  # a tokenizer.json; None: GPT-2's, with `added_tokens`
+    end_of_text: Natural
+    added_tokens: Annotated[tuple[AddedToken, ...], Meta(max_length=512)] = ()
+    token_roles: Annotated[tuple[tuple[_Role, str], ...], Meta(max_length=64)] = ()
+
+    @property
+    def blobs(self) -> tuple[BlobRef, ...]:
+        """All that it names."""
+        return (self.weights, self.tokenizer) if self.tokenizer else (self.weights,)
+
+
+class News(Struct, frozen=True, kw_only=True):
+    """The state of a run, for one miner. Readers ignore unknown fields, because all this is only shown."""
+
+    v: int = PROTOCOL_VERSION
+    run_id: Hex64
+    sender: Word
+    receiver: Word
+    state: RunState
+    round: Natural
+    tokens: Natural  # trained so far
+    progress: Annotated[float, Meta(ge=0, le=1)] | None = None  # None: the run has no fixed length
+    val_loss: float | None = None  # the latest held-out loss, in nats per token
+    verified_tokens: Natural | None = None  # of this miner in the whole run; None without audits
+    place: Natural | None = None  # of this miner in the ranking, from 1
+    miners: Natural = 0  # in the ranking
+    model: FinalModel | None = None

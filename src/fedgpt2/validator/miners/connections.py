@@ -1,0 +1,86 @@
+"""Put together what connects a leader with its miners: the named ones, and those that have a link."""
+
+import shlex
+from collections.abc import AsyncIterator, Collection
+from contextlib import asynccontextmanager, nullcontext
+from functools import partial
+
+from fedgpt2.config import ValidatorConfig
+from fedgpt2.event_loop import off_loop
+from fedgpt2.identity.pins import KeyBook
+from fedgpt2.identity.signing import Signer
+from fedgpt2.ledger.ledger import Ledger
+from fedgpt2.link.client import Address, open_session, parse
+from fedgpt2.link.reverse import ReverseListener
+from fedgpt2.observe.observer import Observer
+from fedgpt2.types import Hotkey
+from fedgpt2.validator.miners.collector import Collector
+from fedgpt2.validator.miners.discovery import Discovery, check_miner
+from fedgpt2.validator.miners.invitation import Door, invitation_line, open_invitations
+from fedgpt2.validator.miners.ports import addresses_of
+from fedgpt2.validator.miners.tenure import Tenure
+from fedgpt2.validator.run.directory import RunDirectory
+from fedgpt2.validator.step.admission import Lease
+
+__all__ = ["connected_miners"]
+
+
+@asynccontextmanager
+async def connected_miners(
+    config: ValidatorConfig,
+    listener: ReverseListener | None,
+    signer: Signer,
+    directory: RunDirectory,
+    lease: Lease,
+    observer: Observer,
+    tenure: Tenure,
+) -> AsyncIterator[tuple[Collector, Discovery]]:
+    """Yield a `Collector`, which sends orders to miners, and a `Discovery`, which connects them."""
+    ledger, addresses, wait = directory.ledger, addresses_of(config), config.axons.wait_seconds
+    collector = Collector(signer, directory.outbox, lease, observer.notice, wait_seconds=wait, tenure=tenure)
+    door = await _open_door(config, signer, directory, observer) if listener and config.validator.invite else None
+    async with open_session(config.limits, listener) as session:
+        discovery = Discovery(
+            session,
+            signer,
+            config.axons,
+            config.limits,
+            KeyBook(await off_loop(ledger.axon_keys)),
+            collector,
+            codecs=config.codec,
+            notice=observer.notice,
+            record=ledger.record_axon,
+            check_miner=partial(check_miner, config, ledger, scheme=directory.manifest.scheme),
+            longest_pause=config.chain.poll_seconds if config.chain.netuid else 0.0,  # a subnet has many dead addresses
+            named=partial(_named, ledger, observer),
+            gets_text=door.gets_text if door else lambda _hotkey: None,
+        )
+        discovery.follow(addresses)
+        if listener and door:
+            listener.welcome, door.changed = door.welcome, partial(_follow_guests, addresses, door, listener, discovery)
+            collector.spawn(door.watch())
+        try:
+            with listener.reporting(partial(discovery.release, why="has left")) if listener else nullcontext():
+                yield collector, discovery
+        finally:
+            await collector.close()
+
+
+async def _open_door(config: ValidatorConfig, signer: Signer, directory: RunDirectory, observer: Observer) -> Door:
+    invitations = await off_loop(open_invitations, directory.path, config, signer.hotkey)
+    observer.announce(invitation_line(invitations, shlex.join(["fedgpt2", "invite", "--run.dir", config.run.dir])))
+    return Door(directory.path, invitations, observer.notice)
+
+
+def _follow_guests(
+    named: Collection[Address], door: Door, listener: ReverseListener, discovery: Discovery, gone: Collection[Hotkey]
+) -> None:
+    for miner in gone:
+        listener.hang_up(miner)
+        discovery.release(miner, "its link was withdrawn")
+    discovery.follow([*named, *map(parse, door.miners)])
+
+
+async def _named(ledger: Ledger, observer: Observer, miner: Hotkey, name: str) -> None:
+    await off_loop(ledger.record_name, miner, name)
+    observer.named(miner, name)
