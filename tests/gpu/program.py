@@ -37,8 +37,8 @@ def main(argv):
     if "broken" in gpu:
         _break_in(gpu["broken"], real=gpu["real"])
     if gpu.get("wrong"):
-        attend = gpt2._attend
-        gpt2._attend = lambda qkv: 1.5 * attend(qkv)
+        attend = gpt2.Attention.forward
+        gpt2.Attention.forward = lambda self, x, *how: attend(self, x, *how) * (1.0 if x.device.type == "cpu" else 1.5)
     try:
         return fedgpt2(argv)
     finally:

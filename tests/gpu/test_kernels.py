@@ -8,7 +8,7 @@ import torch
 
 from fedgpt2.gradient.plugin import Plugin
 from fedgpt2.gradient.strategy import Exact
-from fedgpt2.model.gpt2 import GPT2, initialise
+from fedgpt2.model.gpt2 import GPT2, causal_attention, initialise
 from fedgpt2.model.hardware import native_precision, prepare
 from fedgpt2.types import ModelShape
 from tests.gpu import second_device
@@ -27,7 +27,8 @@ def gradient(strategy, device, windows=WINDOWS):
 
 
 @pytest.mark.parametrize(
-    ("device", "precision", "error"), [("cuda:1", "fp32", 1e-5), ("cuda:1", "bf16", 3e-2), ("mps", "fp32", 1e-5)]
+    ("device", "precision", "error"),
+    [("cuda:1", "fp32", 1e-5), ("cuda:1", "bf16", 3e-2), ("cuda:1", "fp16", 3e-3), ("mps", "fp32", 1e-5)],
 )
 @isolated
 def test_the_padded_head_gives_the_gradient_of_the_cpu(device, precision, error):
@@ -35,7 +36,9 @@ def test_the_padded_head_gives_the_gradient_of_the_cpu(device, precision, error)
     found, loss = gradient(Exact(3, precision), device)
     wanted, wanted_loss = gradient(Exact(3, "fp32"), "cpu")
     assert (found - wanted).norm() < error * wanted.norm()
-    assert loss == pytest.approx(wanted_loss, rel=1e-4 if precision == "bf16" else 1e-6)  # unmasked padding: 9e-5
+    assert loss == pytest.approx(
+        wanted_loss, rel={"bf16": 1e-4, "fp16": 1e-5, "fp32": 1e-6}[precision]
+    )  # unmasked padding: 9e-5
     assert GPT2(SHAPE, initialise(SHAPE, 0).to(device)).scores(torch.float32).shape[1] == 50_304
 
 
@@ -88,3 +91,16 @@ def test_the_second_gpu_is_asked_about_bf16_and_the_first_is_not_touched():
     assert native_precision(device) == "fp32"
     assert (torch.cuda.current_device(), second_device.state.contexts) == (1, {1})
     assert "asked_about_cuda:0" not in second_device.counts["other"]
+
+
+@isolated
+def test_attention_on_mps_does_not_keep_its_probabilities():
+    second_device.install(kind="mps")
+    qkv = torch.randn(1, 1024, 3, 4, 4, generator=torch.Generator().manual_seed(0))
+    gradients = []
+    for leaf in (qkv.to("mps").requires_grad_(), qkv.requires_grad_()):
+        attended = causal_attention(leaf)
+        assert second_device.state.live < 1024 * 1024  # the probabilities have 16 times as many bytes
+        attended.square().sum().backward()
+        gradients.append(leaf.grad.cpu())
+    torch.testing.assert_close(*gradients)

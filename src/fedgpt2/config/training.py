@@ -119,7 +119,7 @@ class Gradient(Settings):
         note="Example: `examples/plugin_gradient.py`.",
     )
     micro_batch: int = setting(8, "maximum number of windows per forward and backward pass", least=1)
-    precision: str = setting("auto", "bf16 (autocast), fp32, or auto: the faster one on the device")
+    precision: str = setting("auto", "bf16, fp16 (on a GPU), fp32, or auto: the fastest on the device")
     compile: str = setting("auto", "torch.compile: on, off, or auto: on CUDA, if a trial shows it faster and equal")
     log: str = setting(
         "auto",

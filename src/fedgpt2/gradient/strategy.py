@@ -1,7 +1,9 @@
 """The interface of gradient strategies, and the exact gradient by automatic differentiation."""
 
 import logging
+import math
 import threading
+from collections import defaultdict
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
@@ -15,8 +17,9 @@ from torch import Tensor
 from fedgpt2.config import Gradient
 from fedgpt2.errors import Reason, Refused, UsageError
 from fedgpt2.gradient.compiler import Compiler, Trial
+from fedgpt2.gradient.loss_scale import LossScale, ScaleOverflowError
 from fedgpt2.gradient.sketch import Sketcher
-from fedgpt2.model.hardware import first_line, native_precision, out_of_memory
+from fedgpt2.model.hardware import first_line, gradient_precision, out_of_memory
 from fedgpt2.model.head import Check, new_sum
 from fedgpt2.model.loss import add_gradient, arithmetic, to_tokens
 from fedgpt2.model.network import Kernels, Network
@@ -27,7 +30,8 @@ __all__ = ["CPU_TOKENS", "Exact", "Result", "Strategy", "check_stop"]
 
 _LOGGER = logging.getLogger(__name__)
 
-_Note = Callable[[int, Tensor], None]  # called after each piece of the windows, with its number and the gradient so far
+# called after each piece of the windows, with its number, the gradient so far, and the factor that this still has
+_Note = Callable[[int, Tensor, float], None]
 
 
 @dataclass(frozen=True)
@@ -67,20 +71,22 @@ class Exact:
     """A `Strategy` that uses backpropagation, in micro-batches whose gradients are added up in place.
 
     If a micro-batch does not fit into memory, it is halved for this and all later gradients of the same model.
+    A gradient that overflows in fp16 is computed again, see `LossScale`.
     """
 
     micro_batch: int  # windows
-    precision: str  # bf16 or fp32
+    precision: str  # bf16, fp16 or fp32
     compiler: Compiler | None = None  # None: nothing is compiled
     say: Callable[[str], None] = _LOGGER.info  # prints a line for the operator
     _halved: dict[tuple[ModelShape, int], int] = field(default_factory=dict, init=False)  # by model and window length
+    _scales: defaultdict[ModelShape, LossScale] = field(default_factory=lambda: defaultdict(LossScale), init=False)
 
     @classmethod
     def build(cls, config: Gradient, device: torch.device) -> "Exact":
         """Make the strategy for these settings. Raises UsageError for an unknown value or an empty micro-batch."""
         if config.micro_batch < 1:
             raise UsageError(f"--gradient.micro_batch {config.micro_batch}: at least 1")
-        precision = native_precision(device) if config.precision == "auto" else config.precision
+        precision = gradient_precision(device) if config.precision == "auto" else config.precision
         arithmetic(device, precision)
         return cls(config.micro_batch, precision, Compiler.build(config.compile, device))
 
@@ -88,7 +94,7 @@ class Exact:
         self, model: Network, windows: Shaped[np.ndarray, "n l"], *, out: FlatState, stop: threading.Event
     ) -> Result:
         """See `Strategy`; checks `stop` between micro-batches and between transformer blocks."""
-        return self._compute(model, [windows], lambda _piece, _total: None, out, stop)
+        return self._compute(model, [windows], lambda _piece, _total, _scale: None, out, stop)
 
     def sketched(
         self, model: Network, pieces: Sequence[np.ndarray], sketcher: Sketcher, *, out: FlatState, stop: threading.Event
@@ -96,8 +102,8 @@ class Exact:
         """See `log_writer.sketched`. A piece's sketch is the difference of the accumulated gradient's around it."""
         after: dict[int, Tensor] = {}  # by piece, so that a second attempt replaces those of the first
 
-        def note(piece: int, total: Tensor) -> None:
-            after[piece] = sketcher(total)
+        def note(piece: int, total: Tensor, scale: float) -> None:
+            after[piece] = sketcher(total) / scale
 
         result = self._compute(model, pieces, note, out, stop)
         totals = torch.stack([torch.zeros_like(after[0]), *after.values()])
@@ -128,19 +134,22 @@ class Exact:
         return self._halved.get((model.shape, length)) or self._windows_at_once(model.device, length)
 
     def _retrying(self, model: Network, pieces: Sequence[Tensor], note: _Note, grads: FlatState, check: Check) -> float:
-        """Run `_accumulate`; if it fails, again with half the micro-batch or without compiled kernels."""
+        """Run `_accumulate`; if it fails, again with a lower loss scale, half the micro-batch or plain kernels."""
         longest = max(pieces, key=len)
         length = longest.shape[1] - 1
         while True:
             size, kernels = self.windows_at_once(model, length), None
             is_full = sum(map(len, pieces)) >= size
             size = min(size, len(longest))
-            run = partial(self._accumulate, model, grads, size, check, note)
+            precision, factor = self._arithmetic(model.shape)
+            run = partial(self._accumulate, model, grads, size, precision, factor, check, note)
             try:
                 if self.compiler is not None and is_full:
-                    trial = Trial(model.shape, size, length, self.precision)
+                    trial = Trial(model.shape, size, length, precision)
                     kernels = self.compiler.kernels(trial, partial(run, [longest[:size]]), grads, self.say)
-                return run(pieces, kernels)
+                loss = run(pieces, kernels)
+            except ScaleOverflowError:
+                self._lower_scale(model.shape)
             except (MemoryError, RuntimeError) as error:
                 if out_of_memory(error) and size > 1:
                     self._halved[model.shape, length] = size // 2
@@ -150,12 +159,30 @@ class Exact:
                     self.say(f"torch.compile is no longer used: {first_line(error)}")
                 else:
                     raise
+            else:
+                if self.precision == "fp16":
+                    self._scales[model.shape].succeeded()
+                return loss
+
+    def _arithmetic(self, shape: ModelShape) -> tuple[str, float | None]:
+        """Return the precision of the next gradient of a model, and its `LossScale.factor` if that is fp16."""
+        if self.precision != "fp16":
+            return self.precision, None
+        factor = self._scales[shape].factor
+        return "fp16" if factor else "fp32", factor
+
+    def _lower_scale(self, shape: ModelShape) -> None:
+        self._scales[shape].overflowed()
+        if self._scales[shape].factor is None:
+            self.say("the gradient is not finite in fp16: computing in fp32 for a while")
 
     def _accumulate(
         self,
         model: Network,
         grads: FlatState,
         size: int,
+        precision: str,
+        factor: float | None,
         check: Check,
         note: _Note,
         pieces: Sequence[Tensor],
@@ -163,19 +190,24 @@ class Exact:
     ) -> float:
         """Write the mean gradient to `grads`, `size` windows at a time; returns the mean loss.
 
-        The host waits for the device only at the end, so the device never waits for the next micro-batch.
+        The host waits for the device only at the end, so the device never waits for the next micro-batch. In fp16 it
+        waits after each, so that little is computed in vain, and raises ScaleOverflowError.
         """
         grads.flat.zero_()
         total = sum(piece.numel() - len(piece) for piece in pieces)
+        scale = factor * total / (size * (pieces[0].shape[1] - 1)) if factor else 1.0
+        add = partial(add_gradient, divisor=total, precision=precision, check=check, scale=scale)
         loss = new_sum(model.device)
         for number, piece in enumerate(pieces):
             for batch in torch.split(piece, size):
                 check()
                 chosen = kernels if len(batch) == size else None  # another shape would be compiled anew
-                loss += add_gradient(
-                    model, batch, grads, divisor=total, precision=self.precision, check=check, kernels=chosen
-                )
-            note(number, grads.flat)
+                loss += add(model, batch, grads, kernels=chosen)
+                if factor and not math.isfinite(grads.flat.sum()):
+                    raise ScaleOverflowError("the gradient is not finite in fp16")
+            note(number, grads.flat, scale)
+        if factor:
+            grads.flat.div_(scale)
         return float(loss)
 
     def _windows_at_once(self, device: torch.device, length: int) -> int:

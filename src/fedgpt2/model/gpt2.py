@@ -30,7 +30,7 @@ _QUERIES = 256  # queries per block; keys after the block's last query are maske
 
 def causal_attention(qkv: Float[Tensor, "b t 3 h e"]) -> Float[Tensor, "b t c"]:
     """Compute softmax(q k^T / sqrt(e)) v for each head, with a causal mask; e is the width of a head."""
-    if qkv.device.type != "cpu" or torch.compiler.is_compiling():
+    if qkv.device.type == "cuda" or torch.compiler.is_compiling():
         return _attend(qkv)
     attended: Tensor = _Attention.apply(qkv)  # type: ignore[no-untyped-call]
     return attended
@@ -42,11 +42,12 @@ def _attend(qkv: Float[Tensor, "b t 3 h e"]) -> Float[Tensor, "b t c"]:
 
 
 class _Attention(torch.autograd.Function):
-    """Attention on a CPU. One batched matrix product handles a block of 256 queries of every window and head.
+    """Attention on a CPU or mps. One batched matrix product handles a block of 256 queries of every window and head.
 
     For fp32 and windows of a few hundred tokens it is several times as fast as torch's CPU kernel (`fedgpt2 bench
     compute`). For windows longer than a block, the backward pass computes the attention probabilities again, so they
     need not be stored (Dao et al., "FlashAttention", 2022, https://arxiv.org/abs/2205.14135, appendix B).
+    On mps, torch's own attention stores them: 4.8 GB for a micro-batch of `small`.
     """
 
     @staticmethod
@@ -72,7 +73,7 @@ class _Attention(torch.autograd.Function):
         b, t, _, h, e = qkv.shape
         q, k, v = _heads(qkv)
         d_y = d_out.reshape(b, t, h, e).transpose(1, 2).reshape(b * h, t, e)
-        d_q, d_k, d_v = d_qkv = torch.zeros(3, b * h, t, e, dtype=qkv.dtype)
+        d_q, d_k, d_v = d_qkv = qkv.new_zeros(3, b * h, t, e)
         for rows in _blocks(t):
             seen = slice(0, rows.stop)
             p = kept[0] if kept else _probabilities(q[:, rows], k[:, seen])

@@ -29,6 +29,7 @@ __all__ = [
     "check_alive",
     "device_errors",
     "first_line",
+    "gradient_precision",
     "keep_freed_memory",
     "native_precision",
     "out_of_memory",
@@ -251,6 +252,16 @@ def native_precision(device: torch.device) -> str:
     if not supports_bf16(device):
         return "fp32"
     return "bf16" if device.type == "cuda" else _measure_precision()
+
+
+def gradient_precision(device: torch.device) -> str:
+    """Return the fastest precision for a miner's gradients: `native_precision`, or fp16 where only that is fast.
+
+    These are the GPUs of compute capability 7 (V100, T4, RTX 20), except the GTX 16, which has no tensor cores.
+    """
+    if device.type == "cuda" and torch.cuda.get_device_capability(device)[0] == 7:
+        return "fp32" if "GTX" in torch.cuda.get_device_name(device) else "fp16"
+    return native_precision(device)
 
 
 @cache

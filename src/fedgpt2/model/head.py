@@ -15,9 +15,10 @@ from torch import Tensor
 __all__ = ["CHUNK", "Check", "Softmax", "head_loss", "log_likelihood", "logits_width", "new_sum", "softmax_gradient"]
 
 Check = Callable[[], None]  # called often during a computation; raises an exception to end it
-Softmax = Callable[[Tensor, Tensor], tuple[Tensor, Tensor]]  # a function like `softmax_gradient`
+Softmax = Callable[[Tensor, Tensor, Tensor | None], tuple[Tensor, Tensor]]  # a function like `softmax_gradient`
 
-CHUNK = {torch.bfloat16: 2048, torch.float32: 512}  # tokens whose logits are in memory at once: 206 and 103 MB
+# tokens whose logits are in memory at once: 206, 206 and 103 MB
+CHUNK = {torch.bfloat16: 2048, torch.float16: 2048, torch.float32: 512}
 _CPU_LOGITS = 1 << 18  # whose softmax is computed at once: few, so that intermediate results stay in the cache
 _CPU_ROWS = 16  # but those of at least so many tokens
 _GPU_ROWS = 1024  # tokens on other devices: many, for fewer kernel launches
@@ -49,16 +50,19 @@ def head_loss(
     scores: Float[Tensor, "m w"] | None = None,
     check: Check | None = None,
     softmax: Softmax | None = None,
+    boost: float = 1.0,
 ) -> Float[Tensor, ""]:
     """Sum -log softmax(hidden @ weight.T)[target], and divide by `divisor`; matmuls in `dtype`, softmax in fp32.
 
     Computes `chunk` tokens at a time (0: a default for `dtype`) and calls `check` before each chunk. `scores` is memory
     for the logits of a chunk; its width says how far the head is padded. `softmax`: a compiled `softmax_gradient`.
+    `boost` multiplies the logits' gradient while it is in `dtype`, so that fp16 keeps small probabilities.
     """
     size = chunk or CHUNK[dtype]
     if scores is None:
         scores = weight.new_empty(min(size, targets.numel()), logits_width(len(weight), weight.device), dtype=dtype)
-    loss: Tensor = _Head.apply(hidden.flatten(0, 1), weight, targets.flatten(), divisor, scores, size, check, softmax)  # type: ignore[no-untyped-call]
+    rows = hidden.flatten(0, 1)
+    loss: Tensor = _Head.apply(rows, weight, targets.flatten(), divisor, scores, size, check, softmax, boost)  # type: ignore[no-untyped-call]
     return loss
 
 
@@ -82,6 +86,7 @@ class _Head(torch.autograd.Function):
         chunk: int,
         check: Check | None,
         softmax: Softmax | None,
+        boost: float,
     ) -> Float[Tensor, ""]:
         head, loss = _padded(weight, scores.shape[1], scores.dtype), new_sum(hidden.device)
         d_hidden = torch.empty_like(hidden) if any(ctx.needs_input_grad) else None
@@ -94,15 +99,17 @@ class _Head(torch.autograd.Function):
             z = torch.mm(part, head.T, out=scores[: len(part)])
             z[:, len(weight) :].fill_(-math.inf)
             if softmax is None:
-                likelihood = log_likelihood(z, targets[rows], gradient=d_hidden is not None)
+                likelihood = log_likelihood(z, targets[rows], gradient=d_hidden is not None, boost=boost)
             else:
-                likelihood, z = softmax(z, targets[rows])
+                # as a tensor, because another number would be compiled anew
+                factor = weight.new_full((), boost) if z.dtype == torch.float16 else None
+                likelihood, z = softmax(z, targets[rows], factor)
             loss -= likelihood
             if d_hidden is not None:
                 d_hidden[rows] = z @ head
             if d_weight is not None:
                 _add_products(d_weight, z, part)
-        ctx.divisor, ctx.vocab_size = divisor, len(weight)
+        ctx.divisor, ctx.vocab_size = divisor * boost, len(weight)
         ctx.save_for_backward(d_hidden, d_weight)
         return (loss / divisor).float()
 
@@ -111,7 +118,7 @@ class _Head(torch.autograd.Function):
         d_hidden, d_weight = ctx.saved_tensors
         scale = d_loss / ctx.divisor
         d_head = None if d_weight is None else d_weight.mul_(scale)[: ctx.vocab_size]
-        return d_hidden * scale, d_head, None, None, None, None, None, None
+        return d_hidden * scale, d_head, None, None, None, None, None, None, None
 
 
 def _padded(weight: Float[Tensor, "v c"], width: int, dtype: torch.dtype) -> Float[Tensor, "w c"]:
@@ -131,11 +138,13 @@ def _add_products(d_weight: Float[Tensor, "v c"], z: Float[Tensor, "n v"], hidde
         d_words.add_(z_words.T @ hidden)
 
 
-def log_likelihood(z: Float[Tensor, "n v"], targets: Int[Tensor, " n"], *, gradient: bool) -> Float[Tensor, ""]:
+def log_likelihood(
+    z: Float[Tensor, "n v"], targets: Int[Tensor, " n"], *, gradient: bool, boost: float = 1.0
+) -> Float[Tensor, ""]:
     """Sum log p[target] (see `new_sum`), where p = softmax(z); with `gradient`, also replace z by p - onehot(target).
 
-    The latter is the gradient of the loss with respect to z. The formula log p[target] = z[target] - max z + log max p
-    avoids the logarithm of small probabilities.
+    The latter is the gradient of the loss with respect to z; it is multiplied by `boost`. The formula
+    log p[target] = z[target] - max z + log max p avoids the logarithm of small probabilities.
     """
     size = max(_CPU_ROWS, _CPU_LOGITS // z.shape[1]) if z.device.type == "cpu" else _GPU_ROWS
     total = new_sum(z.device)
@@ -146,17 +155,18 @@ def log_likelihood(z: Float[Tensor, "n v"], targets: Int[Tensor, " n"], *, gradi
         total += (below + p.amax(1, keepdim=True).log()).sum(dtype=total.dtype)
         if gradient:
             p.scatter_add_(1, wanted, torch.full_like(p[:, :1], -1.0))
-            rows.copy_(p)
+            rows.copy_(p if boost == 1.0 else p.mul_(boost))
     return total
 
 
 def softmax_gradient(
-    z: Float[Tensor, "n w"], targets: Int[Tensor, " n"]
+    z: Float[Tensor, "n w"], targets: Int[Tensor, " n"], boost: Float[Tensor, ""] | None = None
 ) -> tuple[Float[Tensor, ""], Float[Tensor, "n w"]]:
-    """Return the sum of log p[target], and p - onehot(target), where p = softmax(z). Written for `torch.compile`.
+    """Return the sum of log p[target], and (p - onehot(target)) * boost, where p = softmax(z). For `torch.compile`.
 
     The compiler fuses it, so that no fp32 copy of the logits is stored. Without it, `log_likelihood` is faster.
     """
     log_p = torch.log_softmax(z.float(), -1)
     wanted = torch.arange(z.shape[1], device=z.device) == targets[:, None]
-    return torch.where(wanted, log_p, 0.0).sum(), (log_p.exp() - wanted.float()).to(z.dtype)
+    gradient = log_p.exp() - wanted.float()
+    return torch.where(wanted, log_p, 0.0).sum(), (gradient if boost is None else gradient * boost).to(z.dtype)

@@ -4,6 +4,7 @@ Letters in shapes: b or n windows of l = t + 1 tokens; the model reads the first
 """
 
 import contextlib
+from functools import partial
 
 import numpy as np
 import torch
@@ -16,6 +17,8 @@ from fedgpt2.model.network import Kernels, Network
 from fedgpt2.model.state import FlatState
 
 __all__ = ["add_gradient", "arithmetic", "dtype_of", "mean_loss", "to_tokens", "window_loss"]
+
+_DTYPES = {"bf16": torch.bfloat16, "fp16": torch.float16, "fp32": torch.float32}
 
 
 def to_tokens(windows: Shaped[np.ndarray, "n l"], device: torch.device) -> Int[Tensor, "n l"]:
@@ -31,11 +34,12 @@ def window_loss(
     precision: str,
     check: Check | None = None,
     kernels: Kernels | None = None,
+    boost: float = 1.0,
 ) -> Float[Tensor, ""]:
     """Sum the next-token losses (nats) of windows of l = t + 1 tokens, and divide by `divisor`.
 
     If `divisor` is the number of target tokens of all micro-batches, their losses and gradients add up to the mean over
-    all windows. `check`: see `Network.forward`. `kernels`: compiled ones, if any.
+    all windows. `check`: see `Network.forward`. `kernels`: compiled ones, if any. `boost`: see `head_loss`.
     """
     with arithmetic(model.device, precision):
         hidden = model(tokens[:, :-1], check, kernels)
@@ -50,6 +54,7 @@ def window_loss(
         scores=scores,
         check=check,
         softmax=softmax,
+        boost=boost,
     )
 
 
@@ -62,8 +67,17 @@ def add_gradient(
     precision: str,
     check: Check,
     kernels: Kernels | None = None,
+    scale: float = 1.0,
 ) -> Float[Tensor, ""]:
-    """Return `window_loss`, and add its gradient to `grads`, to which the model must be bound."""
+    """Return `window_loss`, and add its gradient to `grads`, to which the model must be bound.
+
+    In fp16, and only there, the gradient is multiplied by `scale`; it is not finite if that is too large.
+    """
+    if precision == "fp16":
+        scaled = partial(window_loss, model, tokens, divisor=divisor, precision=precision, boost=scale / divisor)
+        loss = scaled(check=check, kernels=kernels)
+        (loss * scale).backward()  # type: ignore[no-untyped-call]
+        return loss.detach()
     if kernels is None and model.can_fuse(tokens.shape[1] - 1):
         dtype = dtype_of(precision)
         return model.fused_loss(tokens[None], divisor=divisor, dtype=dtype, grads=grads.flat[None], check=check)[0]
@@ -92,13 +106,15 @@ def mean_loss(model: Network, windows: Shaped[np.ndarray, "n l"], *, micro_batch
 
 
 def arithmetic(device: torch.device, precision: str) -> contextlib.AbstractContextManager[object]:
-    """Return the context for a forward pass: autocast for bf16, no effect for fp32. Otherwise raises UsageError."""
+    """Return the context for a forward pass: autocast, or no effect for fp32. Raises UsageError."""
     dtype = dtype_of(precision)
+    if dtype == torch.float16 and device.type == "cpu":
+        raise UsageError("--gradient.precision fp16 is for GPUs; on a CPU, use auto, bf16 or fp32")
     return contextlib.nullcontext() if dtype == torch.float32 else torch.autocast(device.type, dtype=dtype)
 
 
 def dtype_of(precision: str) -> torch.dtype:
-    """Return the type of matrix products for `--gradient.precision`. Raises UsageError unless it is bf16 or fp32."""
-    if precision not in ("bf16", "fp32"):
-        raise UsageError(f"--gradient.precision {precision}: one of auto, bf16, fp32")
-    return torch.bfloat16 if precision == "bf16" else torch.float32
+    """Return the type of matrix products for `--gradient.precision`. Raises UsageError for an unknown one."""
+    if precision not in _DTYPES:
+        raise UsageError(f"--gradient.precision {precision}: one of auto, bf16, fp32, fp16")
+    return _DTYPES[precision]
