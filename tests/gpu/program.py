@@ -18,6 +18,7 @@ from pathlib import Path
 import torch
 
 from fedgpt2.cli.main import main as fedgpt2
+from fedgpt2.gradient import background
 from fedgpt2.miner.job import Job
 from fedgpt2.model import gpt2
 from fedgpt2.validator.round_state import RoundState
@@ -32,6 +33,7 @@ def main(argv):
         second_device.install(kind=gpu["kind"], memory=gpu.get("memory"))
         _label_rounds()
         _save_time()
+        background._Running = _TrialWithoutTriton
     elif "memory" in gpu:
         _limit_real_memory(gpu["kind"], gpu["memory"])
     if "broken" in gpu:
@@ -44,6 +46,16 @@ def main(argv):
     finally:
         found = {"counts": second_device.counts, "sizes": second_device.sizes}
         Path(gpu["report"]).write_text(json.dumps(found | {"contexts": sorted(second_device.state.contexts)}))
+
+
+class _TrialWithoutTriton:
+    """Stands in for the process of the compiler's trial, which would not have the emulated GPU."""
+
+    def __init__(self, request):
+        self.trial = request.trial
+
+    def verdict(self):
+        return background.Verdict(False, "RuntimeError: Cannot find a working triton installation. (emulated)")
 
 
 def _label_rounds():

@@ -1,15 +1,21 @@
 """A gradient on a device: its values, its padded head, its synchronisations, and its micro-batch if memory is short."""
 
+import gc
 import threading
 
 import numpy as np
 import pytest
 import torch
 
+from fedgpt2.gradient.background import Request
+from fedgpt2.gradient.compiler import Trial
 from fedgpt2.gradient.plugin import Plugin
 from fedgpt2.gradient.strategy import Exact
+from fedgpt2.gradient.trial_process import judge
 from fedgpt2.model.gpt2 import GPT2, causal_attention, initialise
 from fedgpt2.model.hardware import native_precision, prepare
+from fedgpt2.model.head import softmax_gradient
+from fedgpt2.model.network import Kernels
 from fedgpt2.types import ModelShape
 from tests.gpu import second_device
 from tests.gpu.isolated import isolated
@@ -104,3 +110,18 @@ def test_attention_on_mps_does_not_keep_its_probabilities():
         attended.square().sum().backward()
         gradients.append(leaf.grad.cpu())
     torch.testing.assert_close(*gradients)
+
+
+@pytest.mark.parametrize("precision", ["bf16", "fp16"])
+@isolated
+def test_the_process_of_the_compilers_trial_takes_half_of_the_free_memory(precision):
+    second_device.install(memory=100_000_000)
+    Kernels.compiled = lambda: Kernels(lambda block, x: block(x), softmax_gradient)
+    shape = ModelShape(n_layer=48, n_head=2, n_embd=16, block_size=16, vocab_size=500)
+    request = Request(Trial(shape, 2, 16, precision), "cuda:1", 1, always=True)
+    assert judge(request).used
+    gc.collect()
+    torch.cuda.empty_cache()
+    second_device.state.memory = int(1.5 * second_device.state.peak)
+    with pytest.raises(torch.OutOfMemoryError):
+        judge(request)

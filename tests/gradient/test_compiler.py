@@ -125,7 +125,7 @@ from fedgpt2.config import Gradient
 from fedgpt2.gradient.registry import build
 from tests.gradient.test_compiler import CPU, gradient, plain
 
-exact = build(Gradient(micro_batch=2, precision="{precision}", compile="on"), CPU, say=print)
+exact = build(Gradient(micro_batch=2, precision="{precision}", compile="on"), CPU, say=print, waits=True)
 gradient(exact)
 with torch.compiler.set_stance("fail_on_recompile"):  # another model object with other buffers, as in a later round
     assert (gradient(exact) - plain()).norm() < {error} * plain().norm()

@@ -30,7 +30,7 @@ __all__ = ["check_gradient"]
 _MODEL_COPIES = 6  # memory of a miner in fp32 models: weights, gradient, the next weights, …
 _INTERPRETER_BYTES = 700_000_000  # of Python with torch
 _COMPARED_TOKENS = 128  # of the one window on which device and CPU are compared; few, because the CPU is slow
-_TOLERANCE = {"bf16": 1e-1, "fp32": 1e-2}  # for `difference`; the second allows for TF32
+_TOLERANCE = {"bf16": 1e-1, "fp16": 1e-1, "fp32": 1e-2}  # for `difference`; the last allows for TF32
 
 
 @dataclass(frozen=True)
@@ -76,7 +76,7 @@ def _measure(
     windows = _random(shape, size * each, shape.block_size)
     with _computing(device):
         model = build_network(shape, random_weights(shape, 0).to(device))
-        out, strategy = model.weights.empty_like(), build(config.gradient, device, processes, say)
+        out, strategy = model.weights.empty_like(), build(config.gradient, device, processes, say, waits=True)
         # the first call is slower: it allocates, and may compile or halve the micro-batch; a CPU does only the first
         compiles = device.type != "cpu" or config.gradient.compile == "on"
         strategy(model, windows if compiles else windows[:size], out=out, stop=threading.Event())
@@ -102,7 +102,7 @@ def _compare(config: Gradient, shape: ModelShape, device: torch.device) -> float
         Exact(1, "fp32")(build_network(shape, weights), windows, out=wanted, stop=threading.Event())
     error = difference(found, wanted)
     if not error <= _TOLERANCE[exact.precision]:  # also if it is NaN
-        first = "try --gradient.precision fp32, or " if exact.precision == "bf16" else ""
+        first = "try --gradient.precision fp32, or " if exact.precision != "fp32" else ""
         raise SetupError(
             f"{device} computes a wrong gradient in {exact.precision}: a tensor differs from the CPU's by {error:.0%}; "
             f"{first}check the GPU and its driver, or use --device cpu"

@@ -1,6 +1,7 @@
 """Decide by a trial whether a miner uses `torch.compile`: it must work, give the same gradient, and be faster.
 
-A miner learns the model from its orders, so the trial runs on the first full micro-batch of a run.
+A miner learns the model from its orders, so the trial begins at the first full micro-batch of a run. This `Compiler`
+waits for it, as the doctor and simulations want; a miner has that of `background`.
 """
 
 import math
@@ -12,19 +13,20 @@ from dataclasses import dataclass
 import torch
 
 from fedgpt2.errors import UsageError
+from fedgpt2.gradient.loss_scale import ScaleOverflowError
 from fedgpt2.model.hardware import first_line
 from fedgpt2.model.network import Kernels
 from fedgpt2.model.state import FlatState
 from fedgpt2.types import ModelShape
 
-__all__ = ["Compiler", "Trial", "difference"]
+__all__ = ["FAILURES", "MOST_TRIALS", "Compiler", "Compute", "Trial", "difference", "failure_in_words"]
 
-_TOLERANCE = {"bf16": 1e-1, "fp32": 1e-3}  # for `difference`, and a tenth of it for the loss
+_TOLERANCE = {"bf16": 1e-1, "fp16": 1e-1, "fp32": 1e-3}  # for `difference`, and a tenth of it for the loss
 _GAIN = 1.05  # least ratio of speeds; a smaller one may be noise
 _TIMINGS = 3  # of each kind, so that one pause of the machine does not decide
-_TRIALS = 3  # per process, so that a validator cannot keep a miner compiling by changing the shapes
-# torch's compiler raises RuntimeError; the others come from a missing or broken Triton or C compiler
-_FAILURES = (RuntimeError, MemoryError, ImportError, OSError, subprocess.SubprocessError)
+MOST_TRIALS = 3  # per process, so that a validator cannot keep a miner compiling by changing the shapes
+# torch's compiler raises RuntimeError; the next ones come from a missing or broken Triton or C compiler
+FAILURES = (RuntimeError, MemoryError, ImportError, OSError, subprocess.SubprocessError, ScaleOverflowError)
 
 Compute = Callable[[Kernels | None], float]
 """Computes the gradient of one micro-batch with these kernels, waits for the device, and returns the loss."""
@@ -45,8 +47,8 @@ class Compiler:
 
     def __init__(self, *, always: bool) -> None:
         """`always`: use compiled kernels even if they are not faster."""
-        self._always = always
-        self._chosen: dict[Trial, Kernels | None] = {}
+        self.always = always
+        self.chosen: dict[Trial, Kernels | None] = {}
 
     @classmethod
     def build(cls, setting: str, device: torch.device) -> "Compiler | None":
@@ -63,20 +65,27 @@ class Compiler:
 
         `compute` writes to `gradient`. Raises what it raises without compiled kernels, and Refused if it is cancelled.
         """
-        if trial not in self._chosen and len(self._chosen) < _TRIALS:
+        if trial not in self.chosen and len(self.chosen) < MOST_TRIALS:
             loss = compute(None)
             say("trying torch.compile; this may take a minute (--gradient.compile off skips it)")
             try:
-                kernels, finding = self._try(compute, gradient, loss, _TOLERANCE[trial.precision])
-            except _FAILURES as error:
-                kernels, finding = None, f"{type(error).__name__}: {first_line(error)}"
-            self._chosen[trial] = kernels
-            say(f"torch.compile is {'used' if kernels else 'not used'}: {finding}")
-        return self._chosen.get(trial)
+                kernels, finding = self.compare(compute, gradient, loss, trial.precision)
+            except FAILURES as error:
+                kernels, finding = None, failure_in_words(error)
+            self.decide(trial, kernels, finding, say)
+        return self.chosen.get(trial)
 
-    def _try(self, compute: Compute, gradient: FlatState, loss: float, tolerance: float) -> tuple[Kernels | None, str]:
-        """Compare compiled kernels with `gradient` and `loss`; return them if they pass, and the finding in words."""
-        kernels, wanted = Kernels.compiled(), gradient.clone()
+    def decide(self, trial: Trial, kernels: Kernels | None, finding: str, say: Callable[[str], None]) -> None:
+        """Remember the result of a trial, and say it."""
+        self.chosen[trial] = kernels
+        say(f"torch.compile is {'used' if kernels else 'not used'}: {finding}")
+
+    def compare(self, compute: Compute, gradient: FlatState, loss: float, precision: str) -> tuple[Kernels | None, str]:
+        """Compare compiled kernels with `gradient` and `loss`; return them if they pass, and the finding in words.
+
+        Raises one of `FAILURES` if they cannot be compiled.
+        """
+        kernels, wanted, tolerance = Kernels.compiled(), gradient.clone(), _TOLERANCE[precision]
         compiled_loss = compute(kernels)
         if not (
             difference(gradient, wanted) <= tolerance and math.isclose(loss, compiled_loss, rel_tol=tolerance / 10)
@@ -84,7 +93,12 @@ class Compiler:
             return None, "it gives another gradient or loss"
         timings = [(_seconds(compute, None), _seconds(compute, kernels)) for _ in range(_TIMINGS)]
         plain, compiled = map(min, zip(*timings, strict=True))
-        return kernels if self._always or plain >= _GAIN * compiled else None, f"{plain / compiled:.2f} times as fast"
+        return kernels if self.always or plain >= _GAIN * compiled else None, f"{plain / compiled:.2f} times as fast"
+
+
+def failure_in_words(error: BaseException) -> str:
+    """Return the finding of a trial that has raised `error`."""
+    return f"{type(error).__name__}: {first_line(error)}"
 
 
 def difference(found: FlatState, wanted: FlatState) -> float:

@@ -6,6 +6,7 @@ import torch
 
 from fedgpt2.config import Gradient
 from fedgpt2.errors import UsageError
+from fedgpt2.gradient.background import BackgroundCompiler
 from fedgpt2.gradient.distributed import Distributed
 from fedgpt2.gradient.plugin import Plugin
 from fedgpt2.gradient.processes import Processes
@@ -20,11 +21,17 @@ STRATEGIES.register("plugin", Plugin.build)
 
 
 def build(
-    config: Gradient, device: torch.device, processes: Processes | None = None, say: Callable[[str], None] | None = None
+    config: Gradient,
+    device: torch.device,
+    processes: Processes | None = None,
+    say: Callable[[str], None] | None = None,
+    *,
+    waits: bool = False,
 ) -> Strategy:
     """Return the strategy for these settings and this device. Raises UsageError.
 
     `processes`: those that torchrun has started; the strategy uses all of them. `say` prints a line for the operator.
+    `waits`: a gradient waits for the trial of `torch.compile`, which otherwise runs in the background.
     """
     factory = STRATEGIES.get(config.strategy, "--gradient.strategy")
     if config.plugin and config.strategy != "plugin":
@@ -32,4 +39,6 @@ def build(
     strategy = factory(config, device)
     if say is not None and isinstance(strategy, Exact):
         strategy.say = say
+    if isinstance(strategy, Exact) and strategy.compiler is not None and not waits:
+        strategy.compiler = BackgroundCompiler(always=strategy.compiler.always)
     return Distributed(strategy, processes) if processes else strategy

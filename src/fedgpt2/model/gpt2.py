@@ -73,7 +73,7 @@ class _Attention(torch.autograd.Function):
         b, t, _, h, e = qkv.shape
         q, k, v = _heads(qkv)
         d_y = d_out.reshape(b, t, h, e).transpose(1, 2).reshape(b * h, t, e)
-        d_q, d_k, d_v = d_qkv = qkv.new_zeros(3, b * h, t, e)
+        d_q, d_k, d_v = d_qkv = torch.zeros(3, b * h, t, e, dtype=qkv.dtype, device=qkv.device)
         for rows in _blocks(t):
             seen = slice(0, rows.stop)
             p = kept[0] if kept else _probabilities(q[:, rows], k[:, seen])

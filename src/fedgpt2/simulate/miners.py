@@ -320,7 +320,7 @@ def _engine(config: SimulationConfig, device: torch.device) -> Engine | RayEngin
     if config.engine == "ray":
         return RayEngine(config.model.shape, config.gradient, torch.get_num_threads())
     model = build_network(config.model.shape, FlatState(config.model.shape.schema()).to(device))
-    strategy = registry.build(config.gradient, device)
+    strategy = registry.build(config.gradient, device, waits=True)
     if isinstance(strategy, Exact) and strategy.compiler is None and model.can_fuse(model.shape.block_size):
         strategy = Batched(strategy)
     return Engine(model, strategy)
