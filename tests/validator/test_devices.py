@@ -199,11 +199,15 @@ def test_a_device_with_too_little_memory_is_refused_in_one_line(kind):
     assert requirements.check_device(config, device, 2).endswith("free")
     assert "room there for 2 of the contributions" in requirements.check_device(config, device, 3)
     second_device.state.memory = needed - 1
-    with pytest.raises(DeviceError, match=rf"^this run needs .* on {device}, .* are free: .*--ranking.rule off.*$"):
+    assert "audits are on the CPU" in requirements.check_device(config, device, 1)
+    second_device.state.memory = requirements.device_bytes(config, lean=True) - 1
+    with pytest.raises(
+        DeviceError, match=rf"^this run needs .* on {device}, .* are free: .*with more, --device cpu.*$"
+    ):
         requirements.check_device(config, device, 1)
-    second_device.state.memory = needed // 2
-    with pytest.raises(DeviceError, match="with more, --device cpu"):
-        requirements.check_device(config, device, 1)
+    second_device.state.memory += 1
+    with pytest.raises(DeviceError, match=r"--ranking\.rule off"):
+        requirements.check_device(replace(config, ranking=Ranking(rule="contribution")), device, 1)
 
 
 @kinds

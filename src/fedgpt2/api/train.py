@@ -5,7 +5,7 @@ import json
 import os
 import sys
 from collections.abc import Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -16,6 +16,7 @@ from fedgpt2.api.export import export
 from fedgpt2.api.running import observing, run
 from fedgpt2.api.runs import StoredRun, holds_run, open_run
 from fedgpt2.api.settings import from_python
+from fedgpt2.api.shared_gpu import share_gpu
 from fedgpt2.api.validator import serve_validator, trained_run
 from fedgpt2.compat.runs import run_info
 from fedgpt2.config import (
@@ -34,12 +35,13 @@ from fedgpt2.errors import SetupError
 from fedgpt2.event_loop import Stop
 from fedgpt2.launch.local_miners import free_ports, is_free
 from fedgpt2.launch.process_group import ProcessGroup
-from fedgpt2.model.hardware import resolve, usable_cores
+from fedgpt2.model.hardware import NO_GPU, resolve, usable_cores, why_no_gpu
 from fedgpt2.observe.factory import lines_for
 from fedgpt2.observe.observer import Observer
 from fedgpt2.observe.text import many
 from fedgpt2.settings import Auto, part_of
 from fedgpt2.storage.files import exclusive
+from fedgpt2.validator.step.device_memory import leaving
 
 __all__ = ["train"]
 
@@ -62,13 +64,19 @@ def train(
     run, with its error.
     """
     chosen = from_python(TrainConfig(), config, settings)
-    chosen = replace(chosen, device=str(resolve("auto"))) if chosen.device == "auto" else chosen
+    devices = _devices(chosen.device)
+    cause = why_no_gpu() if chosen.device == "auto" else ""
+    chosen = replace(chosen, device=devices[0]) if chosen.device == "auto" else chosen
     folder = path_of("--run.dir", chosen.run.dir)
-    miners, last = _miners(chosen, folder), observer or lines_for(sys.stdout, chosen.log.format)
-    with exclusive(folder / "logs", "is in use by another run; choose another --run.dir"):
+    miners, last = _miners(chosen, folder, devices), observer or lines_for(sys.stdout, chosen.log.format)
+    with exclusive(folder / "logs", "is in use by another run; choose another --run.dir"), ExitStack() as shares:
+        validator = _validator(chosen, miners)
+        miners = _beside(validator, miners, shares)
         try:  # the export comes after the live display has ended, so that its line is the last one
             with observing(observer, sys.stdout, chosen.log.format, chosen.run.scalars) as shown:
-                _train(_validator(chosen, miners), miners, folder, shown, handle_signals=handle_signals)
+                if cause and cause != NO_GPU:  # a GPU that could be used
+                    shown.notice(cause)
+                _train(validator, miners, folder, shown, handle_signals=handle_signals)
         except KeyboardInterrupt:
             _export(folder, last)
             raise
@@ -104,10 +112,26 @@ def _exported_head(out: Path) -> object:
     return None
 
 
-def _miners(config: TrainConfig, folder: Path) -> list[MinerConfig]:
-    """Return the settings of the local miners. Raises DeviceError if this machine lacks the device."""
-    cuda = resolve(config.device).type == "cuda"
-    devices = [f"cuda:{number}" for number in range(torch.cuda.device_count())] if cuda else [config.device]
+def _devices(name: str) -> list[str]:
+    """Return the miners' devices: all GPUs, unless `name` is that of one. Raises DeviceError if it is missing."""
+    device = resolve(name)
+    if device.type == "cuda" and ":" not in name:
+        return [f"cuda:{number}" for number in range(torch.cuda.device_count())]
+    return [str(device) if device.type == "cuda" else device.type]
+
+
+def _beside(validator: ValidatorConfig, miners: Sequence[MinerConfig], shares: ExitStack) -> list[MinerConfig]:
+    """Fit the miners on the validator's GPU into their share, which it leaves them until `shares` is closed."""
+    device, first = resolve(validator.device), miners[0]
+    if device.type == "cpu":
+        return list(miners)
+    share = share_gpu(validator, first.gradient, device, sum(miner.device == first.device for miner in miners))
+    shares.enter_context(leaving(device, share.size))
+    return [replace(miner, gradient=share.gradient) if miner.device == first.device else miner for miner in miners]
+
+
+def _miners(config: TrainConfig, folder: Path, devices: Sequence[str]) -> list[MinerConfig]:
+    """Return the settings of the local miners, which take the `devices` in turn."""
     count = config.miners or len(devices)
     threads = config.run.threads or max(1, usable_cores() // count)
     return [

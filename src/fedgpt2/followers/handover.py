@@ -16,6 +16,7 @@ from fedgpt2.model.state import FlatState
 from fedgpt2.protocol.following import CheckpointStatement, RunStatement
 from fedgpt2.protocol.messages import BlobRef
 from fedgpt2.state.versions import StateBlob
+from fedgpt2.storage.mps import one_at_a_time
 from fedgpt2.types import Digest, Schema
 from fedgpt2.validator.step.training import Training
 
@@ -46,6 +47,7 @@ def blobs_of(checkpoint: CheckpointStatement) -> Iterator[BlobRef]:
     yield from checkpoint.optimizer.values()
 
 
+@one_at_a_time()
 def write_state(
     training: Training,
     folder: BlobFolder,

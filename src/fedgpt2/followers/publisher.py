@@ -41,6 +41,7 @@ from fedgpt2.protocol.following import (
 from fedgpt2.protocol.messages import MANIFEST_CODEC, BlobRef, Envelope, encode
 from fedgpt2.protocol.round_record import encode_record
 from fedgpt2.state.versions import StateBlob
+from fedgpt2.storage.mps import one_at_a_time
 from fedgpt2.types import Digest, Hotkey, WorkId
 from fedgpt2.validator.miners.orders import OrderBook
 from fedgpt2.validator.roles import RoundListener
@@ -268,6 +269,7 @@ class Publisher(RoundListener):
         self._wake()
         await off_loop(self.folder.keep_only, {ref.digest for ref in (*self._documents, *self._kept())})
 
+    @one_at_a_time()
     def _exchange(self, admission: AdmissionResult) -> Exchange:
         result, gradient, rounded = admission.result, admission.gradient, None
         if gradient and is_rounded_by_search(result):

@@ -25,6 +25,7 @@ from fedgpt2.model.state import FlatState
 from fedgpt2.optim.own_weights import OwnWeights
 from fedgpt2.protocol.messages import BlobRef, Contribution, Order
 from fedgpt2.protocol.work_log import Sketches, with_log
+from fedgpt2.storage.mps import one_at_a_time
 from fedgpt2.types import ModelShape, WorkId
 from fedgpt2.ways import way_of_order
 
@@ -127,7 +128,8 @@ class Trainer:
             select(self.device)
             if self.local is not None:
                 self.local.wait()  # on mps, only one thread at a time may use the device
-            yield
+            with one_at_a_time():
+                yield
         except (MemoryError, RuntimeError) as error:  # torch raises RuntimeError if a device is out of memory
             check_alive(self.device)
             raise Refused(Reason.COMPUTE_FAILED, f"{type(error).__name__}: {first_line(error)}") from error

@@ -24,8 +24,10 @@ import torch.distributed as dist
 from fedgpt2.errors import DeviceError, UsageError
 from fedgpt2.event_loop import renew_threads
 from fedgpt2.model import nvidia
+from fedgpt2.storage.mps import serialise
 
 __all__ = [
+    "NO_GPU",
     "check_alive",
     "device_errors",
     "first_line",
@@ -45,6 +47,8 @@ __all__ = [
     "usable_cores",
     "why_no_gpu",
 ]
+
+NO_GPU = "this machine has no GPU"
 
 _GROUPS, _MOUNT = Path("/proc/self/cgroup"), Path("/sys/fs/cgroup")
 
@@ -72,6 +76,8 @@ def prepare(device: str, threads: int = 0) -> torch.device:
     if resolved.type == "cpu":
         keep_freed_memory()
         route_fp32()
+    if resolved.type == "mps":
+        serialise()
     check_alive(resolved)
     select(resolved)
     return resolved
@@ -128,7 +134,7 @@ def why_no_gpu() -> str:
         return _why_dead(resolve("cuda"))
     if torch.backends.mps.is_available():
         return "the GPU of a Mac is used only with --device mps"
-    return nvidia.why_none() or "this machine has no GPU"
+    return nvidia.why_none() or NO_GPU
 
 
 def first_line(error: BaseException) -> str:

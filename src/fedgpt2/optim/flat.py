@@ -14,7 +14,7 @@ from fedgpt2.errors import CheckpointError, Culprit, Reason, Refused
 from fedgpt2.model.hardware import native_precision
 from fedgpt2.model.state import FlatState
 from fedgpt2.model_spec import ModelSpec, TensorRole, TensorSpec
-from fedgpt2.optim.optimizers import OPTIMIZERS, WIDE, Muon, Role, Stack
+from fedgpt2.optim.optimizers import OPTIMIZERS, WIDE, Muon, Role, Stack, State
 
 __all__ = ["FlatOptimizer", "divide", "local_optimizer"]
 
@@ -85,19 +85,25 @@ class FlatOptimizer:
     `preview` and `step` take a learning rate, so several rates can be tried for one direction.
     """
 
-    def __init__(self, config: Optimizer, weights: FlatState, spec: ModelSpec) -> None:
-        """Set up the state before the first step. Raises UsageError for an unknown optimizer."""
+    def __init__(
+        self, config: Optimizer, weights: FlatState, spec: ModelSpec, home: torch.device | None = None
+    ) -> None:
+        """Set up the state before the first step. Raises UsageError for an unknown optimizer.
+
+        `home`: the device that holds the state between steps, if not that of the weights.
+        """
         self.config = config
         self.weights = weights
         self.steps = 0
         self._rule = OPTIMIZERS.get(config.name, "--optimizer.name")(config)
         self._groups = divide(spec)
         # two buffers for the state, now and after the step: new ones in every round would fragment the memory
-        self._state, self._next = (
-            {group.name: self._rule.init(group.read(weights), group.role) for group in self._groups} for _ in range(2)
-        )
+        self._state, self._next = (self._initial_state(home or weights.device) for _ in range(2))
         self._direction = weights.empty_like()
         self.precision: str | None = None  # of Muon's Newton-Schulz iteration, bf16 or fp32; the first step chooses it
+
+    def _initial_state(self, home: torch.device) -> dict[str, State]:
+        return {group.name: _on(home, self._rule.init(group.read(self.weights), group.role)) for group in self._groups}
 
     def configure(self, config: Optimizer) -> None:
         """Go on with other settings of the same rule; the state stays."""
@@ -121,11 +127,15 @@ class FlatOptimizer:
         if isinstance(self._rule, Muon):
             self._rule.precision = self.precision = self.precision or self._faster_precision()
         for group in self._groups:
-            weights, state = group.read(self.weights), self._state[group.name]
-            direction, kept = self._rule.update(group.read(gradient), state, weights, group.role, self.steps)
-            group.write(direction, self._direction)
-            for key, tensor in self._next[group.name].items():
-                _copy_without_subnormals(kept[key], tensor)
+            self._prepare_group(group, gradient)
+
+    def _prepare_group(self, group: Group, gradient: FlatState) -> None:
+        weights = group.read(self.weights)
+        state = _on(weights.device, self._state[group.name])
+        direction, kept = self._rule.update(group.read(gradient), state, weights, group.role, self.steps)
+        group.write(direction, self._direction)
+        for key, tensor in self._next[group.name].items():
+            _copy_without_subnormals(kept[key].to(tensor.device), tensor)
 
     def _faster_precision(self) -> str:
         """Return the faster precision. On a CPU, small matrices get fp32, so that all CPUs train small models alike."""
@@ -163,6 +173,10 @@ class FlatOptimizer:
 def local_optimizer(weights: FlatState, spec: ModelSpec) -> FlatOptimizer:
     """Return the optimizer for a miner's local steps on `weights`. The order sets only the learning rate."""
     return FlatOptimizer(Optimizer(), weights, spec)
+
+
+def _on(device: torch.device, state: State) -> State:
+    return {key: tensor.to(device) for key, tensor in state.items()}
 
 
 def _copy_without_subnormals(values: Tensor, out: Tensor) -> None:

@@ -16,6 +16,7 @@ from fedgpt2.model.hardware import check_alive, first_line
 from fedgpt2.model.state import FlatState
 from fedgpt2.protocol.tensors import PREFIX, Layout, model_digest
 from fedgpt2.state.versions import round_weights
+from fedgpt2.storage.mps import one_at_a_time
 from fedgpt2.storage.pinned import host_buffer
 from fedgpt2.types import Digest, Schema
 
@@ -125,6 +126,7 @@ class Replica:
         self.held = digest
 
 
+@one_at_a_time()
 def allocate(schema: Schema, device: torch.device = _CPU) -> FlatState:
     """Allocate zeros for weights or a gradient.
 

@@ -33,6 +33,7 @@ from fedgpt2.protocol.streaming import Fragment
 from fedgpt2.protocol.tensors import PREFIX, blob_digest, model_digest
 from fedgpt2.state.rounding import may_round
 from fedgpt2.storage.files import disk_errors, replace_durably
+from fedgpt2.storage.mps import one_at_a_time
 from fedgpt2.storage.pinned import host_buffer
 from fedgpt2.types import Digest
 
@@ -164,6 +165,7 @@ class WeightVersions:
         """Return the broadcast weights if a checkpoint needs them, since `weights` do not determine them; else None."""
         return self._broadcast if self._by_updates else None
 
+    @one_at_a_time()
     def broadcast(self) -> FlatState:
         """The broadcast weights, on the CPU; read-only."""
         if not self._fetched:
@@ -199,6 +201,7 @@ class WeightVersions:
         """Compute the digest of any weights, on any device."""
         return model_digest(weights.schema, weights.to("cpu").memory(), threads=_threads())
 
+    @one_at_a_time()
     def blobs(self) -> tuple[StateBlob, ...]:
         """Return the encoded weights; with updates: what miners with older weights or none need, oldest first."""
         if self._by_updates:

@@ -27,6 +27,7 @@ from torch import Tensor
 from fedgpt2.errors import CheckpointError, OtherOptimizerError, ProtocolError, RunDirectoryError
 from fedgpt2.protocol.tensors import blob_digest, header_length, names, read_header, write_header
 from fedgpt2.storage.files import disk_errors, fsync_folder, write_parts
+from fedgpt2.storage.mps import one_at_a_time
 from fedgpt2.storage.pinned import host_buffer
 from fedgpt2.types import Schema
 
@@ -118,12 +119,15 @@ def _tensor_parts(tensors: Mapping[str, Tensor]) -> Iterator[bytes | memoryview]
     yield write_header({name: tuple(tensor.shape) for name, tensor in tensors.items()}, "F32")
     staging = None
     for name in sorted(tensors):
-        for part in torch.split(tensors[name].detach().float().contiguous().view(-1), _PART):
+        with one_at_a_time():
+            values = tensors[name].detach().float().contiguous().view(-1)
+        for part in torch.split(values, _PART):
             if part.device.type == "cpu":
                 yield part.view(torch.uint8).numpy().data
                 continue
             staging = host_buffer(4 * _PART, part.device) if staging is None else staging
-            staging.view(torch.float32)[: len(part)].copy_(part)
+            with one_at_a_time():
+                staging.view(torch.float32)[: len(part)].copy_(part)
             yield staging[: part.nbytes].numpy().data
 
 

@@ -3,6 +3,7 @@
 Here, `body` is the size in bytes of all model parameters in fp32, which is also the size of a decoded gradient.
 """
 
+import gc
 import shutil
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -12,7 +13,6 @@ import torch
 from fedgpt2 import codec
 from fedgpt2.codec import Codec
 from fedgpt2.config import ValidatorConfig, path_of
-from fedgpt2.config.conditions import may_stream
 from fedgpt2.errors import DeviceError, SetupError
 from fedgpt2.model.hardware import physical_memory
 from fedgpt2.observe.text import many, volume
@@ -21,7 +21,8 @@ from fedgpt2.plan.schedule import decays
 from fedgpt2.storage.files import existing, memory_backed
 from fedgpt2.types import Schema
 from fedgpt2.validator.run.directory import scratch_folder
-from fedgpt2.validator.step.device_memory import PINNED_BODIES, free_bytes, kept_bytes, working_bytes
+from fedgpt2.validator.step.device_memory import PINNED_BODIES, free_bytes, kept_bytes
+from fedgpt2.validator.step.device_needs import device_bytes, fitting_bytes, is_lean
 from fedgpt2.validator.step.meters import meter_of
 from fedgpt2.ways import way_of
 
@@ -41,6 +42,7 @@ _PROGRAM = 700_000_000  # bytes of the interpreter with torch, and of the logits
 # Bodies for temporary values on a CPU: those of the optimizer, the activations of the ranking's gradients, and the free
 # blocks between them. benchmarks/validator_memory.py prints the estimate and the measured peak.
 _TEMPORARY = 4
+_LEAN_AUDITS = 3  # bodies on the host of a lean run: the weights before the step, a gradient, and its activations
 
 
 @dataclass(frozen=True)
@@ -103,10 +105,12 @@ def needs(
 def check_machine(config: ValidatorConfig, device: torch.device, miners: int) -> str:
     """Return what the run needs, as one line. Raises SetupError if this machine has less. Blocking."""
     config = replace(config, codec=config.codec.finest)
+    on_device = "" if device.type == "cpu" else f"; {check_device(config, device, miners)}"
     schema, updates = config.model.shape.schema(), config.codec.sends_updates
+    optimizer = state_bytes(way_of(config).server_optimizer(config), config.model.shape.spec())
     needed = needs(
         codec.decoded_bytes(schema),
-        optimizer=state_bytes(way_of(config).server_optimizer(config), config.model.shape.spec()),
+        optimizer=optimizer,
         vectors=len(meter_of(config.ranking.rule).saved) + (not decays(config)) + updates + bool(config.run.patience),
         # the updates (changes of the weights) that are kept for miners together have fewer bytes than the weights
         state=codec.decoded_bytes(schema) if updates else _encoded(codec.get(config.codec.state, "state"), schema),
@@ -118,29 +122,21 @@ def check_machine(config: ValidatorConfig, device: torch.device, miners: int) ->
     )
     if updates:  # also on disk: the updates, and complete weights for new miners, at times two versions of them
         needed = replace(needed, checkpoints=needed.checkpoints + 3 * codec.decoded_bytes(schema))
+    if on_device and is_lean(config, free_bytes(device)):
+        aside = 2 * optimizer + _LEAN_AUDITS * codec.decoded_bytes(schema)
+        needed = replace(needed, memory=needed.memory + aside)
     machine = look_at(path_of("--run.dir", config.run.dir), scratch_folder(config))
     check(needed, machine)
-    line = statement(needed, machine)
-    return line if device.type == "cpu" else f"{line}; {check_device(config, device, miners)}"
-
-
-def device_bytes(config: ValidatorConfig) -> int:
-    """Return the bytes that a run needs on a GPU, without contributions, which can stay on the host."""
-    schema = config.model.shape.schema()
-    optimizer = state_bytes(way_of(config).server_optimizer(config), config.model.shape.spec())
-    rounded = config.codec.sends_updates or codec.get(config.codec.state, "state").relative_error > 0
-    ranking = meter_of(config.ranking.rule).device_vectors(optimizer > 0)
-    # always the weights, the aggregate, the direction of the step, and one buffer for scoring and loss gate
-    vectors = 4 + ranking + rounded + (not decays(config))
-    vectors += config.codec.planned and may_stream(config)  # the outer optimizer's momentum
-    return vectors * codec.decoded_bytes(schema) + 2 * optimizer + working_bytes(config.model.shape)
+    return statement(needed, machine) + on_device
 
 
 def check_device(config: ValidatorConfig, device: torch.device, miners: int) -> str:
     """Return what the run needs on a GPU, as part of a line. Raises DeviceError if less is free."""
-    needed, free, body = device_bytes(config), free_bytes(device), codec.decoded_bytes(config.model.shape.schema())
+    gc.collect()  # a validator that changes its role may still have the buffers of the one before
+    free, body = free_bytes(device), codec.decoded_bytes(config.model.shape.schema())
+    needed = fitting_bytes(config, free)
     if needed > free:
-        unranked = device_bytes(replace(config, ranking=replace(config.ranking, rule="off"))) <= free
+        unranked = fitting_bytes(replace(config, ranking=replace(config.ranking, rule="off")), free) <= free
         raise DeviceError(
             f"this run needs {volume(needed)} of memory on {device}, {volume(free)} are free: use a GPU with more, "
             f"{'--ranking.rule off, ' if unranked else ''}--device cpu, or for a new run a smaller --model.preset"
@@ -148,6 +144,8 @@ def check_device(config: ValidatorConfig, device: torch.device, miners: int) -> 
     each = kept_bytes(config.codec.finest.gradient, config.model.shape.schema())
     held = min(miners, (free - needed) // body * (body // each))
     others = f", and has room there for {held} of the contributions (the others are slower)" if held < miners else ""
+    if is_lean(config, free):
+        others += f"; with less than {volume(device_bytes(config))}, the optimizer's state and audits are on the CPU"
     return f"on {device} it needs {volume(needed + -(-held * each // body) * body)} of {volume(free)} free{others}"
 
 

@@ -31,6 +31,7 @@ from fedgpt2.link.base import IssuedOrder, OrderResult, ReceivedContribution
 from fedgpt2.model.state import FlatState
 from fedgpt2.protocol.round_record import Status
 from fedgpt2.protocol.work_log import Sketches, read_log
+from fedgpt2.storage.mps import one_at_a_time
 from fedgpt2.types import Digest, Hotkey, Schema
 from fedgpt2.validator.step.device_memory import Lease, RoundMemory
 
@@ -114,6 +115,7 @@ def check_values(values: FlatState | Sparse, largest_norm: float) -> float:
     return norm
 
 
+@one_at_a_time()
 def admit(
     results: Sequence[OrderResult],
     limits: Limits,

@@ -31,11 +31,7 @@ class AuditMeter(Meter):
     """Audits up to `Ranking.audits` contributions of a round, and measures the effect of all."""
 
     needs_weights = True
-
-    @classmethod
-    def device_vectors(cls, optimizer_has_state: bool) -> int:
-        """Return one for the weights before the step, and three for the audits' gradients and factors."""
-        return 4
+    audit_vectors = 3  # for gradients and factors
 
     def audits(self, miners: Iterable[ConnectedMiner]) -> bool:
         """See `Meter`."""

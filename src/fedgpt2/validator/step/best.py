@@ -14,6 +14,7 @@ from fedgpt2.model.state import FlatState
 from fedgpt2.plan.schedule import Position
 from fedgpt2.protocol.tensors import blob_digest
 from fedgpt2.state.versions import WeightVersions
+from fedgpt2.storage.mps import one_at_a_time
 from fedgpt2.validator.step.checkpoint_state import Best
 from fedgpt2.validator.step.evaluation import Evaluation
 
@@ -38,6 +39,7 @@ class BestWeights:
         self._average = average
         self._evaluation = evaluation
 
+    @one_at_a_time()
     def compare(self, at: Position, windows: Tokens, loss: float) -> Best:
         """Return the state after an evaluation, in which the miners' weights had `loss`; `keep` makes it the state."""
         digest = blob_digest(windows.tobytes())
@@ -52,6 +54,7 @@ class BestWeights:
             best = replace(best, loss=again, windows=digest)
         return now if now.loss < best.loss else replace(best, later=best.later + 1, later_tokens=at.after)
 
+    @one_at_a_time()
     def keep(self, state: Best) -> None:
         """Take the result of `compare`, before the next step."""
         if not state.later:

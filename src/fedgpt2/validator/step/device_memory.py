@@ -1,9 +1,13 @@
 """The memory of the validator's device: what a run needs of it, and how the rest holds the contributions.
 
+Contributions arrive in pinned memory, and further ones in mapped files (`--run.scratch`). Those for which the device
+has no room stay there, and are copied for each pass over them.
+
 Here, `body` is the size in bytes of all model parameters in fp32. Letters: d parameters.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 
 import torch
 from torch import Tensor
@@ -13,7 +17,17 @@ from fedgpt2.aggregation.sparse import Row, Sparse
 from fedgpt2.storage.pinned import PinnedPool
 from fedgpt2.types import ModelShape, Schema
 
-__all__ = ["PINNED_BODIES", "Contributions", "Lease", "RoundMemory", "free_bytes", "kept_bytes", "working_bytes"]
+__all__ = [
+    "PINNED_BODIES",
+    "Contributions",
+    "Lease",
+    "RoundMemory",
+    "free_bytes",
+    "kept_bytes",
+    "leaving",
+    "logits_bytes",
+    "working_bytes",
+]
 
 Lease = Callable[[str, int], memoryview]  # the buffer's name and size in bytes -> the buffer
 
@@ -21,19 +35,42 @@ PINNED_BODIES = 4  # host memory for receiving: two rounds of two miners in fp32
 
 _GROWTH = 10  # bytes of a sparse gradient in memory for each byte received; 5.6 to 9.1 for the codecs topN
 _TEMPORARY = 3  # bodies for the optimizer's temporary values or, at other times, the activations of a gradient
-_LOGITS = 9_950  # bytes per token of the vocabulary, for the logits of one chunk of text and for their softmax
+_LOGITS = 9_950  # bytes per token of the vocabulary
+_LIMITS: dict[torch.device, int] = {}  # most bytes of this process's tensors, see `leaving`
 
 
 def free_bytes(device: torch.device) -> int:
-    """Return the bytes that this process can still allocate on a GPU."""
+    """Return the bytes that this process can still allocate on a GPU, those in torch's cache of freed ones included."""
+    held = _held_bytes(device)
     if device.type == "mps":
-        return int(torch.mps.recommended_max_memory() - torch.mps.driver_allocated_memory())
-    return int(torch.cuda.mem_get_info(device)[0])
+        most = torch.mps.recommended_max_memory()
+    else:
+        most = torch.cuda.mem_get_info(device)[0] + torch.cuda.memory_reserved(device)
+    return int(min(most, _LIMITS.get(device, most)) - held)
+
+
+def _held_bytes(device: torch.device) -> int:
+    return int(torch.mps.current_allocated_memory() if device.type == "mps" else torch.cuda.memory_allocated(device))
+
+
+@contextmanager
+def leaving(device: torch.device, size: int) -> Iterator[None]:
+    """Context in which `free_bytes` leaves `size` of the bytes that are free now to other programs."""
+    _LIMITS[device] = _held_bytes(device) + free_bytes(device) - size
+    try:
+        yield
+    finally:
+        del _LIMITS[device]
+
+
+def logits_bytes(shape: ModelShape) -> int:
+    """Return the bytes on a GPU for the logits of one chunk of text, and for their softmax."""
+    return _LOGITS * shape.vocab_size
 
 
 def working_bytes(shape: ModelShape) -> int:
     """Return the bytes that a round needs on a GPU for a short time, besides what is kept from round to round."""
-    return _TEMPORARY * codec.decoded_bytes(shape.schema()) + _LOGITS * shape.vocab_size
+    return _TEMPORARY * codec.decoded_bytes(shape.schema()) + logits_bytes(shape)
 
 
 def kept_bytes(name: str, schema: Schema) -> int:

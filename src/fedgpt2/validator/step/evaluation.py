@@ -19,11 +19,12 @@ from fedgpt2.gradient.strategy import Exact
 from fedgpt2.model.factors import Factors, token_factors
 from fedgpt2.model.hardware import native_precision
 from fedgpt2.model.loss import mean_loss
-from fedgpt2.model.network import build_network
+from fedgpt2.model.network import Network, build_network
 from fedgpt2.model.sample import generate
 from fedgpt2.model.state import FlatState
 from fedgpt2.model.tokenizer.base import Tokenizer
 from fedgpt2.state.versions import WeightVersions
+from fedgpt2.storage.mps import one_at_a_time
 from fedgpt2.types import ModelShape
 from fedgpt2.validator.step.device_memory import free_bytes
 
@@ -41,12 +42,14 @@ class Evaluation:
         self.precision: str | None = None  # of `gradient`, bf16 or fp32; None until its first call chooses the faster
         self._versions = versions
         self._model = build_network(shape, versions.on_device())
+        self._on_host: Network | None = None
         # `gradient` overwrites this buffer, and so do `Training.trial` and `Training.step`. It and the memory for
         # logits are allocated before the first forward pass. Later they would occupy memory that was freed for a
         # while, so that the next temporary values would need new memory.
         self.scratch = versions.weights.empty_like()
         self._model.scores(torch.float32)
 
+    @one_at_a_time()
     def loss(self, windows: Tokens) -> float:
         """Compute the loss of the broadcast weights on `windows` [n, seq_len + 1], in nats per token.
 
@@ -57,12 +60,14 @@ class Evaluation:
             raise _diverged(f"the loss is {loss}")
         return loss
 
+    @one_at_a_time()
     def loss_of(self, weights: FlatState, windows: Tokens) -> float:
         """Compute the loss of `weights`, which must be on the optimizer's device. It may be NaN or infinite."""
         self._model.bind(weights)
         micro_batch = max(1, _LOSS_TOKENS // windows.shape[1])
         return mean_loss(self._model, windows, micro_batch=micro_batch, precision="fp32")
 
+    @one_at_a_time()
     def sample(self, tokenizer: Tokenizer) -> str:
         """Return a short text that the broadcast weights write; the random draws are the same each time."""
         self._model.bind(self._versions.on_device())
@@ -84,10 +89,9 @@ class Evaluation:
 
     def gradient_of(self, weights: FlatState, windows: Tokens) -> Tensor:
         """Like `gradient`, but the result may hold NaN or Inf."""
-        self._model.bind(weights)
         self.precision = self.precision or native_precision(weights.device)
         exact = Exact(max(1, _GRADIENT_TOKENS // windows.shape[1]), self.precision)
-        exact(self._model, windows, out=self.scratch, stop=threading.Event())
+        exact(self._bound(weights), windows, out=self.scratch, stop=threading.Event())
         return self.scratch.flat
 
     def factors(
@@ -95,7 +99,14 @@ class Evaluation:
     ) -> dict[str, Factors]:
         """Compute the factors of the gradients of single tokens at `weights`, in fp32; see `token_factors`."""
         spare = 0 if weights.device.type == "cpu" else free_bytes(weights.device) // 2  # a miner may share the GPU
-        return token_factors(self._model.bind(weights), windows, chosen, names, spare)
+        return token_factors(self._bound(weights), windows, chosen, names, spare)
+
+    def _bound(self, weights: FlatState) -> Network:
+        """Return a model with `weights`. Those of a lean run get their own, as each keeps memory on its device."""
+        if weights.device == self.scratch.device:
+            return self._model.bind(weights)
+        self._on_host = self._on_host or build_network(self._model.shape, weights)
+        return self._on_host.bind(weights)
 
 
 def _diverged(what: str) -> SetupError:

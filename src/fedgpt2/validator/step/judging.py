@@ -7,6 +7,7 @@ from fedgpt2.aggregation.registry import rule_of
 from fedgpt2.protocol.round_record import Evidence
 from fedgpt2.ranking.registry import rule_named
 from fedgpt2.ranking.table import trust_in
+from fedgpt2.storage.mps import one_at_a_time
 from fedgpt2.types import Hotkey, Trust
 from fedgpt2.validator.context import RunContext
 from fedgpt2.validator.round_state import RoundState
@@ -23,6 +24,7 @@ def trust_of(ctx: RunContext, miners: Iterable[Hotkey]) -> Mapping[Hotkey, Trust
     return trust_in(ctx.ranking.table.under(config.ranking), miners) if follows else None
 
 
+@one_at_a_time()
 def measure_round(ctx: RunContext, now: RoundState) -> Evidence:
     """Measure what the run's ranking rule needs, after the step."""
     training = ctx.training

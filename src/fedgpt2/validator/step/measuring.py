@@ -43,6 +43,7 @@ class Meter:
     """Measures the `Evidence` of each round of one run. This class measures nothing; derive others from it."""
 
     needs_weights = False  # whether the weights that the miners had are kept until the round is measured
+    audit_vectors = 0  # of its `device_vectors`, those for computing at these weights, which a lean run does on the CPU
     saved: Sequence[str] = ()  # names of the vectors, each as large as the model, that it keeps in checkpoints
 
     def __init__(self, config: ValidatorConfig, weights: FlatState, optimizer: ServerOptimizer) -> None:
@@ -54,7 +55,7 @@ class Meter:
     @classmethod
     def device_vectors(cls, optimizer_has_state: bool) -> int:
         """Return how many vectors as large as the model it needs on a GPU, those of `needs_weights` included."""
-        return cls.needs_weights + len(cls.saved)
+        return cls.needs_weights + cls.audit_vectors + len(cls.saved)
 
     def audits(self, miners: Iterable[ConnectedMiner]) -> bool:
         """Whether a round of these miners is audited. Its orders then ask for work logs, or are small without one."""

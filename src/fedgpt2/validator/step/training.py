@@ -39,11 +39,13 @@ from fedgpt2.protocol.streaming import BITS, Fragment
 from fedgpt2.protocol.tensors import model_digest
 from fedgpt2.state.versions import StateBlob, WeightVersions, round_weights
 from fedgpt2.storage.checkpoints import Checkpoint
+from fedgpt2.storage.mps import one_at_a_time
 from fedgpt2.types import Digest, Hotkey, Schema
 from fedgpt2.validator.miners.agreement import substitute_for
 from fedgpt2.validator.step.best import BestWeights
 from fedgpt2.validator.step.checkpoint_state import CheckpointState, read_state
-from fedgpt2.validator.step.device_memory import Contributions
+from fedgpt2.validator.step.device_memory import Contributions, free_bytes
+from fedgpt2.validator.step.device_needs import is_lean
 from fedgpt2.validator.step.evaluation import Evaluation
 from fedgpt2.validator.step.meters import meter_of, saved_names
 from fedgpt2.ways import way_of
@@ -73,6 +75,7 @@ class Snapshot:
 class Training:
     """Weights, aggregate and optimizer state, in buffers on the device that are allocated once.
 
+    If the device has too little memory for all of them, the run is lean, see `device_needs`.
     Order of use in a round: write the aggregate of the contributions to `aggregate`, then call `prepare`, `trial`
     and `step`.
     """
@@ -83,7 +86,10 @@ class Training:
         weights = (start or random_weights(config.model.shape, config.run.seed)).to(device)
         if start is None and config.codec.update == PLANNED:
             round_weights(weights)  # as random as before, and half the bytes for the first miners
-        self.optimizer = ServerOptimizer(way_of(config).server_optimizer(config), weights, config.model.shape.spec())
+        lean = device.type != "cpu" and is_lean(config, free_bytes(device) + weights.flat.nbytes)
+        aside = torch.device("cpu") if lean else device  # for the optimizer's state and the audits
+        settings = way_of(config).server_optimizer(config)
+        self.optimizer = ServerOptimizer(settings, weights, config.model.shape.spec(), aside)
         self.average = None if decays(config) else weights.clone()
         others = PLANNED_UPDATES if config.codec.update == PLANNED else ()
         self.versions = WeightVersions(weights, codec.get(config.codec.state, "state"), self._usual_update(), others)
@@ -92,13 +98,16 @@ class Training:
         self.aggregate = weights.empty_like()
         self.meter = meter_of(config.ranking.rule)(config, weights, self.optimizer)
         # copy of the broadcast weights before the last step; the ranking computes gradients at these weights
-        self.before = weights.empty_like() if self.meter.needs_weights else weights
+        self.before = weights
+        if self.meter.needs_weights:
+            self.before = FlatState(weights.schema, torch.zeros(weights.flat.shape, device=aside))
         self.history: History = {}
         self.velocity: FlatState | None = None  # of the outer optimizer, while the run streams
         self._stream: StreamRecord | None = None  # of the round in progress
         self._outer: OuterStep | None = None  # prepared in place of a step of `optimizer`
         self.contributions = Contributions(config.model.shape, device)
 
+    @one_at_a_time()
     def snapshot(self, miners: Iterable[ConnectedMiner] = ()) -> Snapshot:
         """Encode the weights for `miners`, once in each codec, and compute their digest; valid until the next step."""
         state = tuple(Blob(each.ref, *each.parts) for each in self.versions.blobs())
@@ -111,6 +120,7 @@ class Training:
         """The weights that the optimizer updates, on the device."""
         return self.versions.weights
 
+    @one_at_a_time()
     def follow(self, plan: PlanRecord | None) -> None:
         """Take the next step, and send its result, as the `plan` of its round says."""
         self._stream, self._outer = plan.streaming or None if plan else None, None
@@ -130,6 +140,7 @@ class Training:
         settings = self.config.codec
         return codec.get(settings.finest.update, "update") if settings.sends_updates else None
 
+    @one_at_a_time()
     def prepare(self) -> float:
         """Clip the aggregate, and compute from it the direction of the step.
 
@@ -150,6 +161,7 @@ class Training:
         else:
             self.optimizer.preview(lr, out)
 
+    @one_at_a_time()
     def trial(self, lr: float, windows: Tokens) -> float:
         """Compute the loss on `windows` [n, seq_len + 1] that `step(lr)` would lead to; may be NaN or infinite."""
         candidate = self.evaluation.scratch
@@ -157,6 +169,7 @@ class Training:
         self.versions.send(candidate)
         return self.evaluation.loss_of(candidate, windows)
 
+    @one_at_a_time()
     def keep_start(self) -> None:
         """Before a step, keep what the ranking needs of the state that the miners had."""
         if self.meter.needs_weights:
@@ -172,6 +185,7 @@ class Training:
         moved = torch.sub(self.before.flat, change.to(self.before.device), alpha=factor)
         return self.evaluation.gradient_of(FlatState(self.before.schema, moved), windows)
 
+    @one_at_a_time()
     def step(self, lr: float) -> None:
         """Take the optimizer's step."""
         self.move(lr)
@@ -190,6 +204,7 @@ class Training:
 
     # --- checkpoints ---
 
+    @one_at_a_time()
     def capture(self, run_id: str, number: int, attempt: int) -> Checkpoint:
         """Return the checkpoint after round `number`. Write it before the next step, which changes its tensors."""
         best = self.best if self.best and self.best.state else None
@@ -246,18 +261,13 @@ class Training:
         self.optimizer.load(moments, state.optimizer_steps)
         self.meter.restore(checkpoint.optimizer, state.aggregates)
         self.history = {Hotkey(name): values.clone() for name, values in checkpoint.history.items()}
-        self.evaluation.precision = self._usable(state.precision)
+        self.evaluation.precision = _usable(state.precision, self.before.device)
         earlier = "fp32" if self.weights.device.type == "cpu" else None  # of versions that did not save it
         precision = state.optimizer_precision
-        self.optimizer.precision = earlier if precision is msgspec.UNSET else self._usable(precision)
+        self.optimizer.precision = earlier if precision is msgspec.UNSET else _usable(precision, self.weights.device)
         self.versions.restore(broadcast, kept)
         if self.versions.digest() != state.model:
             self._restore_rounded(state.model)
-
-    def _usable(self, precision: str | None) -> str | None:
-        """Return a saved precision if this device has it."""
-        usable = precision == "fp32" or (precision == "bf16" and supports_bf16(self.weights.device))
-        return precision if usable else None
 
     def _restore_rounded(self, model: Digest) -> None:
         """Continue from the rounded weights that miners have, if the run had a lossy state codec and now has none.
@@ -271,6 +281,12 @@ class Training:
                 self.versions.restore(rounded.views)
                 return
         raise CheckpointError("the checkpoint's weights do not match its state")
+
+
+def _usable(precision: str | None, device: torch.device) -> str | None:
+    """Return a saved precision if `device` has it."""
+    usable = precision == "fp32" or (precision == "bf16" and supports_bf16(device))
+    return precision if usable else None
 
 
 def _filled(state: FlatState, tensors: Mapping[str, Tensor]) -> FlatState:

@@ -21,6 +21,7 @@ from fedgpt2.data.corpus import Corpus
 from fedgpt2.data.tokens import Tokens
 from fedgpt2.errors import MinerFault, Refused
 from fedgpt2.protocol.round_record import GateRecord
+from fedgpt2.storage.mps import one_at_a_time
 from fedgpt2.types import Hotkey, Trust
 from fedgpt2.validator.step.admission import AdmissionResult, AdmittedGradient
 from fedgpt2.validator.step.assigned import assigned_texts
@@ -86,6 +87,7 @@ def choose_rule(name: str, results: Sequence[AdmissionResult], not_relied_on: Co
     return terms(name, len(miners), refused, len(absent))
 
 
+@one_at_a_time()
 def aggregate(
     rule: str,
     by: Terms,
