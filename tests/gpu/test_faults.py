@@ -27,10 +27,14 @@ def test_a_miner_whose_gpu_holds_no_window_refuses_the_order_and_stays(gpus):
 @kinds("cuda")
 @pytest.mark.parametrize("when", [0, 2])
 def test_a_miner_exits_after_a_lasting_error(gpus, when):
+    """A GPU that has failed before is found at the start, without an order."""
     if REAL == "mps":
         pytest.skip("no known way to make mps fail for good")
-    miner = gpus.miner(broken=when)
-    gpus.validator([miner])
+    if when:
+        miner = gpus.miner(broken=when)
+        gpus.validator([miner])
+    else:
+        miner = gpus.start("M1", ["miner", *gpus.common(), "--device", gpus.second, "--axon.port", 0], broken=0)
     miner.ended(1)
     *before, line = miner.err.splitlines()
     assert REAL or not before  # a real kernel prints its failed assertion

@@ -193,7 +193,7 @@ def test_the_matches_of_an_audit_are_those_of_the_cpu(kind):
 @kinds
 @isolated
 def test_a_device_with_too_little_memory_is_refused_in_one_line(kind):
-    config, device = ValidatorConfig(model=TINY), torch.device(kind, 0)
+    config, device = ValidatorConfig(model=TINY, ranking=Ranking(rule="verified")), torch.device(kind, 0)
     needed = requirements.device_bytes(config)
     second_device.install(kind=kind, memory=needed + 2 * BODY)
     assert requirements.check_device(config, device, 2).endswith("free")
