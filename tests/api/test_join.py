@@ -1,9 +1,10 @@
 """Whole runs that miners join by a link, and `fedgpt2 invite` while they go on."""
 
+import asyncio
 import json
 import shlex
 import time
-from contextlib import ExitStack
+from contextlib import ExitStack, closing, suppress
 
 import pytest
 
@@ -16,6 +17,7 @@ from fedgpt2.config import ValidatorConfig
 from fedgpt2.errors import SetupError
 from fedgpt2.identity.links import split_link
 from tests.federation.federation import free_port
+from tests.link.test_tls import Middle, answer_with, ordinary_context, strip
 from tests.waiting import TIMEOUT
 
 pytestmark = pytest.mark.usefixtures("short_samples")
@@ -149,9 +151,8 @@ def test_a_friend_sees_the_end_and_keeps_the_model_if_allowed(party, allowed, vo
     assert f"held-out loss {party.seen.rounds[-1].val_loss:.3f}" in ended
     kept = list((party.folder / "homes" / "Ada").glob("models/*/*"))
     exported = fedgpt2.export(party.folder / "run", party.folder / "export").path
-    assert (
-        {file.name for file in kept} >= {"model.safetensors", "tokenizer.json", "config.json"} if allowed else not kept
-    )
+    assert bool(kept) == allowed
+    assert ({file.name for file in kept} >= {"model.safetensors", "tokenizer.json", "config.json"}) == allowed
     assert all(file.read_bytes() == (exported / file.name).read_bytes() for file in kept)
 
 
@@ -174,6 +175,29 @@ def test_an_invitation_of_version_0_2_still_works_and_can_be_withdrawn(party):
     party.invite("--withdraw", "0")
     until(lambda: party.friends["Old"].said("withdrawn"))
     assert not party.friends["Old"].said(secret)
+
+
+@pytest.mark.parametrize(
+    ("meddling", "cause"),
+    [(lambda: strip, "stripped"), (lambda: answer_with(ordinary_context()), "certificate of its own")],
+    ids=["stripped", "own certificate"],
+)
+def test_both_sides_are_told_of_a_proxy_that_wants_to_read(party, meddling, cause):
+    party.host(share=True)
+    middle, port = Middle(party.port, meddling()), free_port()
+
+    async def relay(stop):
+        async def connect(reader, writer):
+            with closing(writer), suppress(ConnectionError, asyncio.CancelledError):
+                await middle.connect(reader, writer)
+
+        with closing(await asyncio.start_server(connect, "127.0.0.1", port)):
+            await stop.wait()
+
+    party.stack.callback(Background(relay).stop)
+    party.join("Ada", party.invite("--address", f"127.0.0.1:{port}"))
+    until(lambda: party.seen.said(cause) and party.friends["Ada"].said(cause))
+    assert b"/v1/work" not in middle.seen
 
 
 @pytest.mark.parametrize(

@@ -36,6 +36,10 @@ class ScriptedClient:
         self.bytes_sent = self.bytes_received = 0
         self.package = SOFTWARE
         self.failure = None  # raised for an order
+        self.is_readable = False
+
+    def __copy__(self):
+        return self  # so that a test can change it later
 
     async def introduce(self):
         self.introductions += 1
@@ -311,3 +315,17 @@ async def test_a_miner_with_other_software_is_named_once(monkeypatch, orders):
         await found.collector.collect(issued, {}, WaitLimit(0.2, 1))  # it is lost, and comes back
         assert found.clients[0].introductions > 1
     assert [line for line in found.notices if "runs" in line] == ["127.0.0.1:9000: runs other 7"]
+
+
+async def test_a_miner_without_encryption_is_named(monkeypatch):
+    found = Found(MINERS[:2], monkeypatch)
+    found.clients[1].is_readable = True
+    async with found:
+        await found.hotkeys(2)
+    assert [line.partition(": ")[0] for line in found.notices if "not encrypted" in line] == ["127.0.0.1:9001"]
+
+
+async def test_an_own_miner_that_is_still_starting_is_no_news(monkeypatch):
+    async with Found([REFUSED, REFUSED, MINERS[2]], monkeypatch, own=("9000",)) as found:
+        assert await found.hotkeys() == [MINERS[2]]
+    assert [line.partition(": ")[0] for line in found.notices] == ["127.0.0.1:9001"]

@@ -20,17 +20,13 @@ from aiohttp.web import RequestHandler
 from fedgpt2.link.floods import is_flood
 from fedgpt2.link.tls import TlsTransport, Vouched, encrypt
 
-__all__ = ["Connector", "Request", "ServerProtocol"]
+__all__ = ["Connector", "Request", "ServerProtocol", "use_transport"]
 
 _UNREAD_RESPONSES = 4  # of one connection; a request has one response, and perhaps 100 Continue before it
 
 
 class ServerProtocol(RequestHandler):
     """The server's side of a connection. It handles two errors that aiohttp raises before any middleware runs."""
-
-    def use(self, transport: TlsTransport) -> None:
-        """Replace the transport before the first request; aiohttp cannot begin TLS on an open connection."""
-        self.transport = transport
 
     async def start(self) -> None:
         """Respond to requests; close the connection if the host name in a request's URL is invalid."""
@@ -75,24 +71,28 @@ class Connector(aiohttp.TCPConnector):
     async def _create_connection(
         self, req: aiohttp.ClientRequest, traces: list[Trace], timeout: aiohttp.ClientTimeout
     ) -> ResponseHandler:
-        protocol = await self._open(req, traces, timeout)
+        host = (req.url.raw_host or "").lower()
+        if self._reverse is None or not self._reverse.serves(host):
+            protocol = await super()._create_connection(req, traces, timeout)
+        else:
+            opened = await _take(self._reverse, host, timeout.sock_connect)
+            _, protocol = await asyncio.get_running_loop().create_connection(self._factory, sock=opened)
         if isinstance(req.ssl, Vouched) and protocol.transport is not None:
             protocol.transport = await encrypt(protocol.transport, req.ssl, timeout.sock_connect)
         return protocol
 
-    async def _open(
-        self, req: aiohttp.ClientRequest, traces: list[Trace], timeout: aiohttp.ClientTimeout
-    ) -> ResponseHandler:
-        host = (req.url.raw_host or "").lower()
-        if self._reverse is None or not self._reverse.serves(host):
-            return await super()._create_connection(req, traces, timeout)
-        try:
-            async with asyncio.timeout(timeout.sock_connect):
-                opened = await self._reverse.connection(host)
-        except TimeoutError as error:
-            raise aiohttp.ConnectionTimeoutError("the miner has not connected to this validator") from error
-        _, protocol = await asyncio.get_running_loop().create_connection(self._factory, sock=opened)
-        return protocol
+
+async def _take(reverse: _Opened, host: str, seconds: float | None) -> socket.socket:
+    try:
+        async with asyncio.timeout(seconds):
+            return await reverse.connection(host)
+    except TimeoutError as error:
+        raise aiohttp.ConnectionTimeoutError("the miner has not connected to this validator") from error
+
+
+def use_transport(server: ServerProtocol, transport: TlsTransport) -> None:
+    """Replace a connection's transport before its first request; aiohttp cannot begin TLS on an open connection."""
+    server.transport = transport
 
 
 class _ClientProtocol(ResponseHandler):

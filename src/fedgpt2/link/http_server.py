@@ -14,7 +14,7 @@ from aiohttp import web
 from aiohttp.http import HttpProcessingError
 
 from fedgpt2.config.network import is_loopback
-from fedgpt2.link.aiohttp_internals import ServerProtocol
+from fedgpt2.link.aiohttp_internals import ServerProtocol, use_transport
 from fedgpt2.link.floods import Strangers, is_flood, max_strangers
 from fedgpt2.link.http_bodies import READ_BUFFER
 from fedgpt2.link.ports import QUEUE, listen
@@ -125,7 +125,7 @@ class _Connection(asyncio.Protocol):
         tls, self._tls = self._tls, None
         if tls and begins_tls(data):
             transport = TlsTransport(self.wire, tls)
-            self._http.use(transport)
+            use_transport(self._http, transport)
             transport.data_received(data)
             return
         if is_flood(data):

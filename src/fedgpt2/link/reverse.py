@@ -56,10 +56,10 @@ class ReverseListener:
 
     def __init__(self, receiver: Hotkey, miners: Iterable[Hotkey], *, proxies: bool) -> None:
         """`receiver`: the validator's hotkey; `miners`: hotkeys that may connect; `proxies`: as in `Authenticator`."""
-        self.welcome: Callable[[Guest], Awaitable[None]] = _refuse  # raises Refused unless the guest is invited
+        self.welcome: Callable[[Guest], Awaitable[None]] | None = None  # raises Refused unless the guest is invited
         self._left: Callable[[Hotkey], None] | None = None
         self._named = allowed = frozenset(miners)
-        self._authenticator = Authenticator(receiver, allowed=None, proxies=proxies)
+        self._authenticator = Authenticator(receiver, allowed=allowed, proxies=proxies)
         # by lower-case hotkey, because the host names of URLs have no capitals
         self._idle: dict[str, asyncio.Queue[socket.socket]] = {miner.lower(): asyncio.Queue() for miner in allowed}
         self._handshakes: dict[asyncio.Task[None], tuple[socket.socket, str]] = {}  # with the address; the oldest first
@@ -89,7 +89,7 @@ class ReverseListener:
         try:
             yield
         finally:
-            self._left, self.welcome = None, _refuse
+            self._left, self.welcome = None, None
 
     def hang_up(self, miner: Hotkey) -> None:
         """Close the idle connections of a miner."""
@@ -150,6 +150,10 @@ class ReverseListener:
     async def _caller(self, request: bytes) -> Hotkey | None:
         """Return the hotkey of a named or invited miner that connects; None if one leaves. Raises PeerError."""
         method, prefix, headers = _parse(request)
+        welcome, proof, secret = self.welcome, headers.get(PROOF.lower(), ""), prefix.rpartition("/")[2]
+        if proof and not welcome:  # its link may well be valid in a moment, or after a restart
+            raise Refused(Reason.BUSY, "the validator takes no invitations at present")
+        self._authenticator.allowed = None if welcome and (proof or secret) else self._named
         hotkey = self._authenticator.verify(headers, _EMPTY, method, PATH)
         if method == "DELETE":
             if self.serves(hotkey.lower()):
@@ -157,16 +161,10 @@ class ReverseListener:
                 if self._left:
                     self._left(hotkey)
             return None
-        if hotkey not in self._named:
-            await self.welcome(Guest(hotkey, headers.get(PROOF.lower(), ""), prefix.rpartition("/")[2]))
+        if welcome and hotkey not in self._named:
+            await welcome(Guest(hotkey, proof, secret))
             self._idle.setdefault(hotkey.lower(), asyncio.Queue())
         return hotkey
-
-
-async def _refuse(guest: Guest) -> None:
-    if guest.proof:  # its link may well be valid in a moment, or after a restart
-        raise Refused(Reason.BUSY, "the validator takes no invitations at present")
-    raise Refused(Reason.UNKNOWN_CALLER, f"{guest.hotkey} is not among the miners of this validator")
 
 
 def _close_oldest(waiting: asyncio.Queue[socket.socket], keep: int) -> None:

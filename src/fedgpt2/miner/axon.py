@@ -17,7 +17,7 @@ import hashlib
 import re
 import time
 from collections.abc import Callable
-from functools import lru_cache, partial
+from functools import lru_cache
 
 from aiohttp import web
 
@@ -98,8 +98,7 @@ class Axon:
         route("GET", "/v1/blobs/{digest}", self._get)
         route("POST", "/v1/receipts", self._receipt, expect_handler=hold_body)
         route("GET", "/v1/testimony/{leader}/{run}/{round}", self._testify)
-        if self._news:
-            route("POST", "/v1/news", partial(self._read_news, self._news), expect_handler=hold_body)
+        route("POST", "/v1/news", self._read_news, expect_handler=hold_body)
         return app
 
     async def _info(self, request: web.Request) -> web.Response:
@@ -152,9 +151,11 @@ class Axon:
         self._miner.testimonies.receipted(envelope)
         return empty_response()
 
-    async def _read_news(self, news: NewsReader, request: web.Request) -> web.Response:
+    async def _read_news(self, request: web.Request) -> web.Response:
         caller, envelope = await self._signed(request)
-        return message_response(await news.read(envelope, caller))
+        if self._news is None:
+            raise ProtocolError("this miner takes no news")
+        return message_response(await self._news.read(envelope, caller))
 
     async def _testify(self, request: web.Request) -> web.Response:
         self._caller(request)
