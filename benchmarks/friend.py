@@ -61,11 +61,9 @@ def measure(folder: Path, given: argparse.Namespace) -> dict[str, Any]:
     with namespace(DOWN, UP, 0.0) as space, running(host, (), train):
         wait_until(lambda: done(records) >= _WARM)
         alone = speed(records, given.alone)
-        (invitation,) = re.findall(r"--validator (\S+)", (host / "out.txt").read_text())
+        (invitation,) = re.findall(r"fedgpt2 join (\S+)", (host / "out.txt").read_text())
         gateway = space.address.partition(":")[0].removesuffix("2") + "1"
-        join = ("miner", *_COMMON, "--validator", re.sub(r"@[^:]+", f"@{gateway}", invitation))
-        with running(friend, (), ("key",)) as key:
-            key.wait()
+        join = ("join", re.sub(r"@[^:]+", f"@{gateway}", invitation), *_COMMON)
         with running(friend, space.inside, join):
             joining = speed(records, given.together * 2 / 3)
             together = speed(records, given.together / 3)

@@ -18,7 +18,8 @@ def test_transport_prints_every_row_with_its_share_and_memory(capsys):
     printed = json.loads(capsys.readouterr().out)
     rows = {row["name"]: row for row in printed["rows"]}
     assert printed["bench"] == "transport"
-    assert set(rows) == {f"{name}{n}" for name in ("fedgpt2", "aiohttp", "tcp", "memcpy") for n in ("", ".2")}
+    names = ("fedgpt2", "encrypted", "aiohttp", "tcp", "memcpy")
+    assert set(rows) == {f"{name}{n}" for name in names for n in ("", ".2")}
     assert {"fedgpt2/aiohttp", "fedgpt2/tcp", "fedgpt2.2/aiohttp.2", "fedgpt2.2/tcp.2"} <= set(printed["ratios"])
     assert all(row["seconds"]["min"] > 0 and row["share_of_limit"] > 0 for row in rows.values())
     for side in ("validator", "miner"):

@@ -1,16 +1,16 @@
 """`fedgpt2 bench transport`: measure how long it takes to send weights to miners and gradients back, on this machine.
 
-Three candidates take turns, each with a validator process and two miner processes. `fedgpt2` is the real validator and
-miner, with signatures and digests; `aiohttp` is a simple program with aiohttp and safetensors; `tcp` sends the same
-bytes over plain sockets. `memcpy` only copies the bytes, the least that TCP must do on one machine. A name ending in
-`.2` is a measurement with two miners at once.
+Four candidates take turns, each with a validator process and two miner processes. `fedgpt2` is the real validator and
+miner, with signatures and digests, and `encrypted` the same with TLS, as between machines; `aiohttp` is a simple
+program with aiohttp and safetensors; `tcp` sends the same bytes over plain sockets. `memcpy` only copies the bytes, the
+least that TCP must do on one machine. A name ending in `.2` is a measurement with two miners at once.
 """
 
 import contextlib
 import importlib.util
 import tempfile
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from statistics import median
@@ -42,13 +42,14 @@ class Candidate:
     name: str
     validator: Worker
     miners: Sequence[int]
+    method: str = "trip"  # of the validator
 
     def trip(self, miners: int, peaks: Peaks) -> float:
         """Send weights to `miners` miners and gradients back; returns the seconds, and updates `peaks`."""
         processes = (self.validator.pid, *self.miners[:miners])
         for process in processes:
             forget_peak(process)
-        seconds = float(self.validator("trip", miners=miners))
+        seconds = float(self.validator(self.method, miners=miners))
         validator, *others = (memory(process)["peak_mb"] for process in processes)
         name = row_name(self.name, miners)
         before = peaks.get(name, (0.0, 0.0))
@@ -71,8 +72,9 @@ def run(settings: BenchSettings) -> int:
         bases = own.validator("memory")["resident_mb"], max(memory(miner)["resident_mb"] for miner in own.miners)
         limits = {side: base + 2 * body / 1e6 for side, base in zip(("validator", "miner"), bases, strict=True)}
         peaks: Peaks = {}
+        candidates = own, replace(own, name="encrypted", method="encrypted_trip"), aiohttp, tcp
         turns: dict[str, Callable[[], float]] = {
-            row_name(each.name, n): partial(each.trip, n, peaks) for each in (own, aiohttp, tcp) for n in _MINERS
+            row_name(each.name, n): partial(each.trip, n, peaks) for each in candidates for n in _MINERS
         }
         turns |= {row_name("memcpy", n): partial(_copy, tcp.validator, n) for n in _MINERS}
         rows = _rows(interleave(turns, settings.repeats), peaks, limits)

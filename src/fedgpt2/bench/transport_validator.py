@@ -11,6 +11,7 @@ import sys
 import time
 from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import asynccontextmanager
+from dataclasses import replace
 from functools import partial
 from itertools import count
 from pathlib import Path
@@ -62,19 +63,21 @@ async def _serve(preset: str, folder: Path, ports: list[str]) -> int:
     signer = Signer(open_hotkey(config.wallet, create=True, notice=lambda _: None))
     training = Training(config, prepare("cpu"))
     corpus = open_corpus(config.data, config.model.shape.block_size, config.run.seed)
-    async with _collector(config, signer) as collector:
-        await collector.present(len(ports))
-        trip = partial(_trip, config, training, OrderBook(config, corpus, signer, _RUN_ID), collector, count(1))
-        await off_loop(serve, {"trip": on_loop(trip)})
+    encrypting, pool = replace(config, limits=Limits(encrypt="always")), MemoryPool()
+    async with _collector(config, signer, pool) as plain, _collector(encrypting, signer, pool) as encrypted:
+        await plain.present(len(ports))
+        trip = partial(_trip, config, training, OrderBook(config, corpus, signer, _RUN_ID), count(1))
+        trips = {"trip": partial(trip, plain), "encrypted_trip": partial(trip, encrypted)}
+        await off_loop(serve, {name: on_loop(each) for name, each in trips.items()})
     return 0
 
 
 @asynccontextmanager
-async def _collector(config: ValidatorConfig, signer: Signer) -> AsyncIterator[Collector]:
+async def _collector(config: ValidatorConfig, signer: Signer, pool: MemoryPool) -> AsyncIterator[Collector]:
     collector = Collector(
         signer,
         Outbox(),
-        MemoryPool().lease,
+        pool.lease,
         lambda line: print(line, file=sys.stderr),
         wait_seconds=config.axons.wait_seconds,
     )
@@ -102,8 +105,8 @@ async def _trip(
     config: ValidatorConfig,
     training: Training,
     orders: OrderBook,
-    collector: Collector,
     attempts: Iterator[int],
+    collector: Collector,
     *,
     miners: int,
 ) -> float:
