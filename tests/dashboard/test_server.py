@@ -3,21 +3,28 @@
 import asyncio
 import gc
 import json
+import os
 import time
 from contextlib import aclosing
+from unittest.mock import Mock
 
 import aiohttp
 import pytest
+from aiohttp.test_utils import make_mocked_request
+from prometheus_client.parser import text_string_to_metric_families
 
 from fedgpt2.config import Dashboard
 from fedgpt2.dashboard.live import LiveRun
 from fedgpt2.dashboard.program import show_run, watched
+from fedgpt2.dashboard.readers import is_operator
 from fedgpt2.dashboard.server import serve
 from fedgpt2.event_loop import Stop
 from fedgpt2.launch.local_miners import free_ports
+from fedgpt2.ledger.invitations import changing, join_command
 from fedgpt2.ledger.ledger import Ledger
 from fedgpt2.observe.observer import Observer, RunStart
 from fedgpt2.types import Hotkey
+from tests.named import ADA, NAMES, RIVAL, is_harmless
 from tests.records import miner_record, round_record
 
 pytestmark = pytest.mark.usefixtures("steady_clock")
@@ -195,3 +202,62 @@ async def test_a_round_with_many_miners_costs_the_validator_little():
     for record in records:
         live.round_done(record)
     assert (time.thread_time() - began) / len(records) < 0.05  # a round with 1,000 miners takes more than 5 s
+
+
+async def test_hostile_names_are_text_on_the_page_and_in_the_metrics(client, port):
+    run = LiveRun()
+    run.started(RunStart(run_dir="nowhere"))
+    for hotkey, name in NAMES.items():
+        run.named(hotkey, name)
+    run.notice(f"{RIVAL} is slow")
+    run.round_done(round_record(1, [miner_record(hotkey, axon=hotkey) for hotkey in NAMES]))
+    async with serve(run, Dashboard(port)) as address:
+        data = json.loads((await get(client, f"{address}run"))[1])
+        metrics = (await get(client, f"{address}metrics"))[1].decode()
+    assert is_harmless(metrics + "".join(data["names"].values()))
+    assert (data["names"][ADA], data["names"][RIVAL]) == ("Ada", "Ada #2")
+    assert data["notices"][0].startswith("Ada #2 (")
+    (info,) = [family for family in text_string_to_metric_families(metrics) if family.name == "fedgpt2_miner_info"]
+    labels = {sample.labels["hotkey"]: sample.labels["name"] for sample in info.samples}
+    assert (set(labels), len(set(labels.values()))) == (set(NAMES), len(NAMES))
+
+
+async def test_an_open_page_learns_of_new_names():
+    run = LiveRun()
+    async with aclosing(run.events()) as events:
+        await anext(events)
+        run.named(Hotkey("a"), "Ada")
+        assert await anext(events) == b'event: names\ndata: {"a":"Ada"}\n\n'
+        run.renamed({Hotkey("b"): "Bob"})
+        assert await anext(events) == b'event: names\ndata: {"a":"","b":"Bob"}\n\n'
+
+
+async def test_only_the_operator_gets_the_invitation(client, port, folder, monkeypatch):
+    async def asked(**headers):
+        return json.loads((await get(client, f"{base}invitation", headers=token | headers))[1])
+
+    monkeypatch.setenv("HOME", str(folder))
+    run, base = LiveRun(), f"http://127.0.0.1:{port}/"
+    run.started(RunStart(run_dir=str(folder)))
+    async with serve(run, Dashboard(port, "0.0.0.0")) as address:
+        token = {"Authorization": f"Bearer {address.partition('?token=')[2]}"}
+        assert not (await asked())["possible"]
+        with changing(folder) as invitations:
+            invitations.hotkey, invitations.place = "5GrwvaEF5zXb26Fz9rcQpDWS57CtERHpNehXCPcNoHGKutQY", "h:1"
+            invitations.add(1)
+        assert (await asked())["command"] == join_command(folder) is not None
+        for headers in ({"Host": "public.example"}, {"X-Forwarded-For": "192.0.2.1"}):
+            assert await asked(**headers) == {"possible": True, "command": None, "error": None}
+        (folder / "invitations.json").write_text("{")
+        assert "damaged" in (await asked())["error"]
+
+
+@pytest.mark.parametrize(("user", "shown"), [(os.getuid(), True), (os.getuid() + 1, False)])
+async def test_another_user_of_the_machine_is_not_the_operator(user, shown, tmp_path, monkeypatch):
+    table = tmp_path / "tcp"
+    row = "  1: 0100007F:{} 0100007F:{} 01 00000000:00000000 00:00000000 00000000 {:5} 0 7 1\n"
+    table.write_text(row.format("1F9A", "C000", os.getuid()) + row.format("C000", "1F9A", user))
+    monkeypatch.setattr("fedgpt2.dashboard.readers._SOCKETS", (table,))
+    ends = {"peername": ("127.0.0.1", 0xC000), "sockname": ("127.0.0.1", 0x1F9A)}
+    request = make_mocked_request("GET", "/", {"Host": "localhost"}, transport=Mock(get_extra_info=ends.get))
+    assert await is_operator(request) == shown

@@ -10,13 +10,15 @@ from fedgpt2.api.evaluate import simple_models
 from fedgpt2.api.runs import StoredRun, open_run
 from fedgpt2.cli.browser import browse
 from fedgpt2.cli.commands import DashboardSettings
+from fedgpt2.config import path_of
 from fedgpt2.dashboard.program import show_run
+from fedgpt2.dashboard.static import write_page
 from fedgpt2.errors import CorpusError
 from fedgpt2.event_loop import Stop
 from fedgpt2.link.client import parse
 from fedgpt2.observe.observer import RunStart
 
-__all__ = ["run"]
+__all__ = ["publish", "run"]
 
 
 def run(settings: DashboardSettings) -> int:
@@ -31,6 +33,14 @@ def run(settings: DashboardSettings) -> int:
         return 0
 
     return event_loop.run(serve)
+
+
+def publish(found: StoredRun, out: str) -> int:
+    """Write the page as files to the folder `out`; return the exit code. Raises UsageError if it holds other files."""
+    folder = path_of("--out", out)
+    write_page(found.folder, _with_simple_models(_start(found), found), folder)
+    print(f"the page is in {folder}, for any web host; to look at it: python3 -m http.server -b 127.0.0.1 -d {folder}")
+    return 0
 
 
 def _opened(address: str, *, browser: bool) -> None:

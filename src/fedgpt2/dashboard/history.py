@@ -120,12 +120,14 @@ class MinerRow(Struct, kw_only=True, array_like=True):
     bytes_up: int = 0
     roster: MinerStatus | None = None  # its status in the last round; None if it was away or waiting, or on a follower
     verified_tokens: int | None = None  # since round 1
+    percent: bool = False  # whether its rating is the verified share of its work, in percent
 
     def add(self, number: int, record: MinerRecord) -> None:
         """Add the miner's record of round `number`."""
         for name in _LATEST:
             setattr(self, name, getattr(record, name))
         self.round = number
+        self.percent = record.work is not None
         setattr(self, record.status, getattr(self, record.status) + 1)
         self.tokens += record.tokens if record.admitted else 0
         self.bytes_down += record.bytes_down
@@ -133,7 +135,7 @@ class MinerRow(Struct, kw_only=True, array_like=True):
 
 
 _TOTALS = {"hotkey", "round", "admitted", "refused", "failed", "tokens", "bytes_down", "bytes_up", "roster"}
-_LATEST = tuple(name for name in MinerRow.__struct_fields__ if name not in _TOTALS)
+_LATEST = tuple(name for name in MinerRow.__struct_fields__ if name not in {*_TOTALS, "percent"})
 
 
 @dataclass(frozen=True)

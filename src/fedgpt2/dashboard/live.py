@@ -7,15 +7,18 @@ again whenever the connection was interrupted.
 import asyncio
 import time
 from collections import deque
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Mapping
 from pathlib import Path
 
 import msgspec
 from msgspec import Struct
+from msgspec.structs import replace
 
 from fedgpt2.dashboard.history import PHASES, History, MinerRow, RoundRow
+from fedgpt2.observe.names import Names
 from fedgpt2.observe.observer import Observer, RunEnd, RunStart
 from fedgpt2.protocol.round_record import RoundRecord
+from fedgpt2.types import Hotkey
 
 __all__ = ["LiveRun", "PageData"]
 
@@ -30,14 +33,30 @@ class PageData(Struct, frozen=True, kw_only=True):
     start: RunStart
     state: str
     updated: float | None  # Unix time at which the last round ended
-    ended: bool
-    complete: bool  # False while earlier rounds are being read from the disk
+    ended: bool = False
+    complete: bool = True  # False while earlier rounds are being read from the disk
     initial_loss: float | None
     columns: dict[str, tuple[str, ...]]
     phases: tuple[str, ...]
     rounds: list[msgspec.Raw]  # each a `RoundRow`
     miners: list[MinerRow]
-    notices: list[str]
+    names: dict[str, str]  # by hotkey, see `Names.shown`
+    notices: list[str] = []
+
+    @classmethod
+    def of(cls, history: History, names: Names, *, state: str, updated: float | None) -> "PageData":
+        """Return the data of a history that is complete, without notices."""
+        return cls(
+            start=history.start,
+            state=state,
+            updated=updated,
+            initial_loss=history.initial_loss,
+            columns=_COLUMNS,
+            phases=PHASES,
+            rounds=history.rounds.encoded,
+            miners=list(history.miners.values()),
+            names=names.shown,
+        )
 
 
 _COLUMNS = {"rounds": RoundRow.__struct_fields__, "miners": MinerRow.__struct_fields__}
@@ -50,6 +69,7 @@ class LiveRun(Observer):
         """`usual`: what the page says about the run unless it waits; `folder`: see the property."""
         self._folder = folder
         self.history = History()
+        self.names = Names()
         self.updated: float | None = None  # Unix time at which the last round ended
         self.ended = False
         self.state = "starting"  # what the run does or waits for
@@ -82,11 +102,17 @@ class LiveRun(Observer):
 
     def notice(self, line: str) -> None:
         """Add a notice. Any thread may call this."""
+        line = self.names.within(line)
         self._notices.append(line)
         self._loop.call_soon_threadsafe(self._send, "notice", line)
 
     def announce(self, line: str) -> None:
         """Leave the line out: it is for the operator, and may hold a secret."""
+
+    def named(self, hotkey: Hotkey, name: str) -> None:
+        """Show a miner by its name. Any thread may call this, but only one at a time."""
+        if changed := self.names.set(hotkey, name):
+            self._loop.call_soon_threadsafe(self._send, "names", changed)
 
     def finished(self, end: RunEnd) -> None:
         """Show that the run is over."""
@@ -110,6 +136,12 @@ class LiveRun(Observer):
             self.history.add(record)
         self._send("reload", None)
 
+    def renamed(self, stored: Mapping[Hotkey, str]) -> None:
+        """Replace all names by those of `Ledger.names`."""
+        before, self.names = self.names, Names(stored)
+        if self.names.shown != before.shown:
+            self._send("names", dict.fromkeys(before.shown, "") | self.names.shown)
+
     # --- pages ---
 
     @property
@@ -124,22 +156,9 @@ class LiveRun(Observer):
 
     def data(self) -> bytes:
         """Return a `PageData` as JSON."""
-        history = self.history
-        return msgspec.json.encode(
-            PageData(
-                start=history.start,
-                state=self.state,
-                updated=self.updated,
-                ended=self.ended,
-                complete=self._later is None,
-                initial_loss=history.initial_loss,
-                columns=_COLUMNS,
-                phases=PHASES,
-                rounds=history.rounds.encoded,
-                miners=list(history.miners.values()),
-                notices=list(self._notices),
-            )
-        )
+        data = PageData.of(self.history, self.names, state=self.state, updated=self.updated)
+        now = replace(data, ended=self.ended, complete=self._later is None, notices=list(self._notices))
+        return msgspec.json.encode(now)
 
     async def events(self) -> AsyncIterator[bytes]:
         """Yield the events from now on, encoded as server-sent events, until the page is too far behind."""

@@ -11,6 +11,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metri
 from prometheus_client.registry import Collector
 
 from fedgpt2.dashboard.history import PHASES, History, MinerRow
+from fedgpt2.observe.names import Names
 
 __all__ = ["exposition"]
 
@@ -22,18 +23,19 @@ _OF_MINERS = {
 }
 
 
-def exposition(history: History) -> bytes:
+def exposition(history: History, names: Names | None = None) -> bytes:
     """Return all metrics in Prometheus' text format."""
     registry = CollectorRegistry()
-    registry.register(_Metrics(history))
+    registry.register(_Metrics(history, names or Names()))
     return bytes(generate_latest(registry))
 
 
 class _Metrics(Collector):
     """Makes the metrics of a run at each request."""
 
-    def __init__(self, history: History) -> None:
+    def __init__(self, history: History, names: Names) -> None:
         self._history = history
+        self._names = names
 
     def collect(self) -> Iterator[Metric]:
         """Yield all metrics."""
@@ -59,6 +61,15 @@ class _Metrics(Collector):
         shown = [row for row in self._history.miners.values() if row.round == last.round][:_MINERS]
         for name, (metric, about) in _OF_MINERS.items():
             yield _of_miners(f"fedgpt2_miner_{metric}", about, name, shown)
+        yield _names(shown, self._names)
+
+
+def _names(rows: Iterable[MinerRow], names: Names) -> Metric:
+    """Return the names as a metric of their own, so that a new name does not begin new series of the others."""
+    family = GaugeMetricFamily("fedgpt2_miner_info", "Name of the miner; always 1", labels=("hotkey", "name"))
+    for row in rows:
+        family.add_metric((row.hotkey, names.label(row.hotkey, row.axon)), 1)
+    return family
 
 
 def _of_miners(metric: str, about: str, name: str, rows: Iterable[MinerRow]) -> Metric:

@@ -18,6 +18,7 @@ from fedgpt2.event_loop import Stop, Stopped, off_loop, until_stopped
 from fedgpt2.ledger.ledger import Ledger
 from fedgpt2.observe.observer import Both, Observer, RunStart
 from fedgpt2.protocol.round_record import RoundRecord
+from fedgpt2.types import Hotkey
 
 __all__ = ["show_run", "watched"]
 
@@ -112,12 +113,14 @@ async def show_run(
         opened(address)
         with suppress(Stopped):
             attempt = await off_loop(_attempt, folder)
+            run.renamed(await off_loop(_names, folder))
             run.end_reading(await until_stopped(stop, off_loop(read_rounds, folder)))
             run.started(await until_stopped(stop, off_loop(lambda: _with_size(simple(), folder))))
             while True:  # another process may go on with the run
                 await until_stopped(stop, asyncio.sleep(_POLL_SECONDS))
                 if attempt != (attempt := await off_loop(_attempt, folder)):  # some rounds were discarded
                     run.end_reading(await until_stopped(stop, off_loop(read_rounds, folder)))
+                run.renamed(await off_loop(_names, folder))
                 last = run.history.rounds[-1].round if run.history.rounds else 0
                 for record in await until_stopped(stop, off_loop(_later, folder, last)):
                     run.round_done(record)
@@ -142,6 +145,11 @@ def _attempt(folder: Path) -> int:
     """Return the run's attempt number, which a validator raises when it discards rounds."""
     with closing(Ledger(folder / "ledger.sqlite", reading=True)) as ledger:
         return ledger.attempt()
+
+
+def _names(folder: Path) -> dict[Hotkey, str]:
+    with closing(Ledger(folder / "ledger.sqlite", reading=True)) as ledger:
+        return ledger.names()
 
 
 def _later(folder: Path, last: int) -> list[RoundRecord]:

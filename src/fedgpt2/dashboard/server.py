@@ -7,6 +7,7 @@
     GET /ratings?miner=HOTKEY  the ratings of one or more miners over the run
     GET /miners/HOTKEY         the same for one miner, and its records of the last rounds
     GET /settings              the settings of the run
+    GET /invitation            the command with which a miner joins; null unless the operator asks (`readers`)
     GET /metrics               the same numbers for Prometheus
 
 On loopback, everybody on this machine may read the page. On other addresses, the page asks for a token: it is part of
@@ -30,7 +31,10 @@ from fedgpt2.config.network import is_loopback
 from fedgpt2.dashboard.history import MinerSeries
 from fedgpt2.dashboard.live import LiveRun
 from fedgpt2.dashboard.metrics import exposition
+from fedgpt2.dashboard.readers import is_operator, names_loopback
+from fedgpt2.errors import RunDirectoryError
 from fedgpt2.event_loop import off_loop
+from fedgpt2.ledger import invitations
 from fedgpt2.ledger.ledger import Ledger
 from fedgpt2.ledger.run_info import read_info
 from fedgpt2.link.http_server import Server, authenticated
@@ -40,19 +44,22 @@ from fedgpt2.protocol.miner_status import MinerStatus
 from fedgpt2.protocol.round_record import MinerRecord
 from fedgpt2.storage.files import disk_errors, write_durably
 
-__all__ = ["serve"]
+__all__ = ["LAST_ROUNDS", "POLICY", "assets", "explanations", "serve"]
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
+LAST_ROUNDS = 50  # of a miner that its page lists
+POLICY = "default-src 'self'; style-src 'self' 'unsafe-inline'"  # the page loads and runs only its own files
+
 _TYPES = {".html": "text/html", ".js": "text/javascript", ".css": "text/css", ".svg": "image/svg+xml"}
 _HEADERS = {
-    "Content-Security-Policy": "default-src 'self'; style-src 'self' 'unsafe-inline'; frame-ancestors 'none'",
+    "Content-Security-Policy": f"{POLICY}; frame-ancestors 'none'",
     "X-Content-Type-Options": "nosniff",
     "Referrer-Policy": "no-referrer",
     "Cache-Control": "no-store",
 }
 _TOKEN = Path("~/.fedgpt2/dashboard.token")  # the same for all runs, so that bookmarks stay valid
-_SHOWN, _SEARCHED = 50, 200  # rounds of a miner that its page lists, and rounds in which they are searched
+_SEARCHED = 200  # rounds in which a miner's last ones are searched
 
 
 class MinerRound(Struct, frozen=True):
@@ -70,6 +77,14 @@ class MinerData(Struct, frozen=True):
     rounds: list[MinerRound]
 
 
+class InvitationData(Struct, frozen=True):
+    """How further miners can join."""
+
+    possible: bool = False  # whether the run takes invitations
+    command: str | None = None  # it holds a secret
+    error: str | None = None
+
+
 @asynccontextmanager
 async def serve(run: LiveRun, config: Dashboard) -> AsyncIterator[str]:
     """Serve the page of `run`; yields its address. Raises PortInUseError, or SetupError if it cannot listen."""
@@ -83,6 +98,19 @@ async def serve(run: LiveRun, config: Dashboard) -> AsyncIterator[str]:
         await server.stop()
 
 
+def assets() -> dict[str, bytes]:
+    """Return the page, its scripts and its styles, by name."""
+    folder = files("fedgpt2.dashboard") / "assets"
+    return {each.name: each.read_bytes() for each in folder.iterdir() if Path(each.name).suffix in _TYPES}
+
+
+def explanations() -> dict[str, object]:
+    """Return the page's words for the reasons of failures and for the statuses of miners."""
+    reasons = {reason.value: each._asdict() for reason, each in EXPLANATIONS.items()}
+    statuses = {status.value: f"{status.words}: {status.meaning}" for status in MinerStatus}
+    return {"reasons": reasons, "statuses": statuses}
+
+
 class _Pages:
     """The handlers of all requests."""
 
@@ -91,8 +119,7 @@ class _Pages:
         self._run = run
         self._token = token
         self._cookie = cookie
-        assets = files("fedgpt2.dashboard") / "assets"
-        self._assets = {each.name: each.read_bytes() for each in assets.iterdir() if Path(each.name).suffix in _TYPES}
+        self._assets = assets()
 
     def app(self) -> web.Application:
         """Build the application."""
@@ -104,6 +131,7 @@ class _Pages:
         app.router.add_get("/ratings", self._ratings)
         app.router.add_get("/miners/{hotkey}", self._miner)
         app.router.add_get("/settings", self._settings)
+        app.router.add_get("/invitation", self._invitation)
         app.router.add_get("/metrics", self._metrics)
         return app
 
@@ -114,7 +142,7 @@ class _Pages:
         The latter keeps out other web sites, whose scripts could read the page under a name that points to loopback.
         """
         if not self._token:
-            if not _names_loopback(request):
+            if not names_loopback(request):
                 raise web.HTTPForbidden(text="open this page as http://127.0.0.1 or http://localhost\n")
             return await handler(request)
         if self._allows(request.query.get("token", "")):
@@ -169,22 +197,20 @@ class _Pages:
     async def _settings(self, _request: web.Request) -> web.Response:
         info = await off_loop(read_info, self._run.folder) if self._run.history.start.run_dir else None
         groups = {} if info is None else {name: value for name, value in info.settings.items() if name != "wallet"}
-        explained = {reason.value: each._asdict() for reason, each in EXPLANATIONS.items()}
-        statuses = {status.value: f"{status.words}: {status.meaning}" for status in MinerStatus}
-        return _json(msgspec.json.encode({"settings": groups, "reasons": explained, "statuses": statuses}))
+        return _json(msgspec.json.encode({"settings": groups, **explanations()}))
+
+    async def _invitation(self, request: web.Request) -> web.Response:
+        if not self._run.history.start.run_dir:
+            return _json(msgspec.json.encode(InvitationData()))
+        found = await off_loop(_invitation_of, self._run.folder, secret=await is_operator(request))
+        return _json(msgspec.json.encode(found))
 
     async def _metrics(self, _request: web.Request) -> web.Response:
         self._run.requested()
         if not self._run.complete:  # counters must not begin at 0 again when a run is resumed
             raise web.HTTPServiceUnavailable(text="the run has not started yet\n")
-        return web.Response(body=exposition(self._run.history), headers={"Content-Type": CONTENT_TYPE_LATEST})
-
-
-def _names_loopback(request: web.Request) -> bool:
-    try:
-        return is_loopback(request.url.host or "")
-    except ValueError:  # not the name of a host
-        return False
+        metrics = exposition(self._run.history, self._run.names)
+        return web.Response(body=metrics, headers={"Content-Type": CONTENT_TYPE_LATEST})
 
 
 def _token() -> str:
@@ -201,12 +227,21 @@ def _json(body: bytes) -> web.Response:
     return web.Response(body=body, content_type="application/json", headers=_HEADERS)
 
 
+def _invitation_of(folder: Path, *, secret: bool) -> InvitationData:
+    """Read whether a run takes invitations and, with `secret`, the command of an open link."""
+    try:
+        command = invitations.join_command(folder) if secret else None
+    except RunDirectoryError as error:
+        return InvitationData(possible=True, error=str(error))
+    return InvitationData((folder / invitations.FILE).exists(), command)
+
+
 def _rounds_of(folder: Path, hotkey: str) -> list[MinerRound]:
     """Read a miner's last rounds from the ledger, newest first."""
     found: list[MinerRound] = []
     with closing(Ledger(folder / "ledger.sqlite", reading=True)) as ledger:
         for searched, record in enumerate(ledger.newest(), 1):
             found += [MinerRound(record.round, record.applied, each) for each in record.miners if each.hotkey == hotkey]
-            if len(found) == _SHOWN or searched == _SEARCHED:
+            if len(found) == LAST_ROUNDS or searched == _SEARCHED:
                 break
     return found

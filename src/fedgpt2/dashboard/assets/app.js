@@ -2,7 +2,7 @@
 
 import { MinerPage } from "./miner.js";
 import { Overview } from "./overview.js";
-import { Run } from "./run.js";
+import { Run, STATIC } from "./run.js";
 import { SettingsPage } from "./settings.js";
 
 /** 130 -> "2 min ago" */
@@ -35,13 +35,13 @@ function draw() {
   const now = complete ? `${run.data.state}${age}` : "reading the earlier rounds";
   const text = run.connected || ended ? now : `no connection: the validator has ended or cannot be reached${age}`;
   if (state.textContent !== text) state.textContent = text;
-  state.className = run.connected ? (ended ? "over" : "live") : "lost";
+  state.className = run.connected ? (ended || STATIC ? "over" : "live") : "lost";
   page.update(run);
 }
 
 function open() {
   const [, name, hotkey] = location.hash.split("/");
-  page = name === "miner" ? new MinerPage(hotkey) : name === "settings" ? new SettingsPage() : new Overview();
+  page = name === "miner" ? new MinerPage(hotkey) : name === "settings" && !STATIC ? new SettingsPage() : new Overview();
   content.replaceChildren(page.element);
   document.title = `${page.title} – Federated GPT2`;
   for (const link of document.querySelectorAll("nav a")) {
@@ -56,6 +56,7 @@ addEventListener("hashchange", () => {
   content.focus();
   scrollTo(0, 0);
 });
+document.querySelector("nav").hidden = STATIC; // a copy has no settings
 open();
 run.follow();
 setInterval(draw, 30_000); // the time since the last round

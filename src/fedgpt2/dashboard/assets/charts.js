@@ -5,6 +5,12 @@ import { h } from "./dom.js";
 
 const colour = (name) => getComputedStyle(document.documentElement).getPropertyValue(`--${name}`).trim();
 
+/** The legend shows a piece of each line, with its dashes. */
+const MARKERS = {
+  width: (plot, i) => Math.ceil(plot.series[i].width) + 1,
+  dash: (plot, i) => (!plot.series[i].dash ? "solid" : plot.series[i].dash[0] > 4 ? "dashed" : "dotted"),
+};
+
 /** A chart that fits its place, and follows the light or dark theme. */
 class Chart {
   constructor(label) {
@@ -45,7 +51,7 @@ class Chart {
     this.last = { options, data };
     const axis = { stroke: colour("muted"), grid: { stroke: colour("line"), width: 1 }, ticks: { show: false } };
     const size = { width: this.place.clientWidth || 600, height: this.height() };
-    const chosen = { ...size, ...options(colour), legend: { live: true } };
+    const chosen = { ...size, ...options(colour), legend: { live: true, markers: MARKERS } };
     chosen.axes = [{ ...axis, ...chosen.axes?.[0] }, { ...axis, size: 56, ...chosen.axes?.[1] }];
     this.plot = new uPlot(chosen, data, this.place);
     this.plot.over.addEventListener("mouseleave", () => this.showLatest());
@@ -67,9 +73,9 @@ function smooth(values, weight) {
 const whole = (_plot, splits) => splits.map((value) => (Number.isInteger(value) ? value : null));
 
 /** The value that the legend shows: the one pointed at, or the last one measured before it. */
-function text(plot, value, series, at) {
+function text(plot, value, series, at, format = (found) => found.toFixed(3)) {
   const found = value ?? plot.data[series].slice(0, (at ?? 0) + 1).findLast((each) => each !== null);
-  return found === null || found === undefined ? "–" : found.toFixed(3);
+  return found === null || found === undefined ? "–" : format(found);
 }
 
 const STEPS = {
@@ -121,10 +127,10 @@ export class LossChart {
       axes: [{ values: whole }, {}],
       series: [
         { label: "round" },
-        { label: "new text, before the step", stroke: colours("train"), width: 1.5, value: text, points: { show: false } },
+        { label: "training text", stroke: colours("train"), width: 1.5, value: text, points: { show: false } },
         { label: "held-out text", stroke: colours("held-out"), width: 2.5, value: text, spanGaps: true },
         ...lines.map(([label], i) => ({
-          label, stroke: colours("muted"), width: 1.5, dash: i ? [2, 4] : [8, 5], value: text, points: { show: false },
+          label, stroke: colours(i ? "bigram" : "unigram"), width: 2, dash: i ? [2, 4] : [8, 5], value: text, points: { show: false },
         })),
       ],
       hooks: { draw: [(plot) => this.drawMarks(plot, colours)] },
@@ -151,47 +157,42 @@ export class LossChart {
   }
 }
 
-/** Ratings of miners over the rounds, with bands of one standard deviation. */
+export const ratingTitle = (percent) => (percent ? "Work done, as audits estimate it" : "Rating");
+
+/** Ratings of miners over the rounds; that of a single miner has a band of one standard deviation. */
 export class RatingChart {
   constructor(label) {
     this.chart = new Chart(label);
     this.element = this.chart.place;
   }
 
-  /** `series`: label -> {round, rating, sigma}, arrays of equal length. */
-  update(series) {
-    const rounds = [...new Set(Object.values(series).flatMap((each) => each.round))].sort((a, b) => a - b);
+  /** `series`: pairs of a label and {round, rating, sigma}, arrays of equal length. `percent`: whether ratings are. */
+  update(series, percent) {
+    const rounds = [...new Set(series.flatMap(([, each]) => each.round))].sort((a, b) => a - b);
     if (!rounds.length) return;
     const at = new Map(rounds.map((round, i) => [round, i]));
-    const columns = [rounds];
-    for (const each of Object.values(series)) {
-      const [middle, low, high] = [0, 1, 2].map(() => new Array(rounds.length).fill(null));
+    const column = (each, sigmas) => {
+      const values = new Array(rounds.length).fill(null);
       each.round.forEach((round, i) => {
-        const place = at.get(round);
-        middle[place] = each.rating[i];
-        low[place] = each.rating[i] - each.sigma[i];
-        high[place] = each.rating[i] + each.sigma[i];
+        const value = each.rating[i] + sigmas * each.sigma[i];
+        values[at.get(round)] = percent ? Math.min(100, Math.max(0, value)) : value;
       });
-      columns.push(middle, high, low);
-    }
-    const labels = Object.keys(series);
+      return values;
+    };
+    const edges = series.length === 1 ? [1, -1] : [];
+    const columns = [rounds, ...series.map(([, each]) => column(each, 0)), ...edges.map((sigmas) => column(series[0][1], sigmas))];
+    const line = { points: { show: false }, spanGaps: true };
+    const value = percent ? (...where) => text(...where, (found) => `${found.toFixed(0)} %`) : text;
     const options = (colours) => ({
-      scales: { x: { time: false } },
-      axes: [{ values: whole }, {}],
+      scales: { x: { time: false }, y: percent ? { range: [-2, 102] } : {} }, // lines at 0 and 100 stay whole
+      axes: [{ values: whole }, percent ? { splits: () => [0, 25, 50, 75, 100], values: (_plot, splits) => splits.map((each) => `${each} %`) } : {}],
       series: [
         { label: "round" },
-        ...labels.flatMap((label, i) => {
-          const stroke = colours(`series-${i % 8}`);
-          const edge = { width: 0, points: { show: false }, spanGaps: true };
-          return [
-            { label, stroke, width: 2, value: text, points: { show: false }, spanGaps: true },
-            { ...edge, label: `${label} +σ`, class: "edge" },
-            { ...edge, label: `${label} −σ`, class: "edge" },
-          ];
-        }),
+        ...series.map(([label], i) => ({ ...line, label, stroke: colours(`series-${i % 8}`), width: 2, value })),
+        ...edges.map(() => ({ ...line, width: 0, class: "edge" })),
       ],
-      bands: labels.map((_, i) => ({ series: [3 * i + 2, 3 * i + 3], fill: `${colours(`series-${i % 8}`)}22` })),
+      bands: edges.length ? [{ series: [2, 3], fill: `${colours("series-0")}22` }] : [],
     });
-    this.chart.show(options, columns, labels.join());
+    this.chart.show(options, columns, [percent, ...series.map(([label]) => label)].join());
   }
 }

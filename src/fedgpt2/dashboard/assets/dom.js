@@ -36,6 +36,12 @@ export function seconds(value) {
   return `${Math.floor(value / 60)} min ${Math.round(value % 60)} s`;
 }
 
+/** An estimate of seconds in one unit: 16600 -> "4.6 h" */
+export function roughly(value) {
+  const [unit, size] = [["d", 86400], ["h", 3600], ["min", 60]].find(([, size]) => value >= 2 * size) ?? ["s", 1];
+  return `${(value / size).toFixed(value < 10 * size ? 1 : 0)} ${unit}`;
+}
+
 export const percent = (share) => `${(100 * share).toFixed(share < 0.1 && share > 0 ? 1 : 0)} %`;
 
 export const fixed = (value, digits) => (value === null || value === undefined ? "–" : value.toFixed(digits));

@@ -1,15 +1,16 @@
 // The page of one miner: what it did in its last rounds, and what it was paid for.
 
-import { RatingChart } from "./charts.js";
-import { count, fixed, h, many, percent, seconds, volume } from "./dom.js";
-import { fetchJson, judged } from "./run.js";
+import { RatingChart, ratingTitle } from "./charts.js";
+import { count, fixed, h, many, percent, seconds, short, volume } from "./dom.js";
+import { isolated } from "./miners.js";
+import { judged } from "./run.js";
 
 const CULPRITS = { MINER: "the miner", VALIDATOR: "the validator", NETWORK: "the network" };
 
 export class MinerPage {
   constructor(hotkey) {
     this.hotkey = hotkey;
-    this.title = `Miner ${hotkey}`;
+    this.title = `Miner ${short(hotkey)}`;
     this.at = 0;
     this.chart = new RatingChart("Rating of this miner by round");
     this.facts = h("dl", { class: "tiles" });
@@ -19,9 +20,9 @@ export class MinerPage {
     const heads = ["Round", "Result", "Loss it reported", "Computed in", "Rating", "Pay", "Weight in the step"];
     this.element = h(
       "div", { class: "grid" },
-      h("div", { class: "full" }, this.name = h("h1", {}, "Miner"), h("p", { class: "key" }, hotkey), this.why),
+      h("div", { class: "full" }, this.name = h("h1", {}, "Miner"), this.key = h("p", { class: "key" }, hotkey), this.why),
       this.facts,
-      h("section", { class: "wide", "aria-labelledby": "rating-title" }, h("h2", { id: "rating-title" }, "Rating"), this.chart.element),
+      h("section", { class: "wide", "aria-labelledby": "rating-title" }, this.rating = h("h2", { id: "rating-title" }, "Rating"), this.chart.element),
       h("section", { "aria-labelledby": "failures-title" }, h("h2", { id: "failures-title" }, "Refused and failed"), this.failures),
       h("section", { class: "full", "aria-labelledby": "receipts-title" },
         h("h2", { id: "receipts-title" }, "Last rounds"),
@@ -38,9 +39,11 @@ export class MinerPage {
     }
     const status = run.status(miner);
     this.why.textContent = `In round ${miner.round}: ${run.words(miner)}.${status ? ` Status: ${status}.` : ""}`;
+    this.name.replaceChildren("Miner ", isolated(run.name(miner)));
+    this.key.textContent = [...new Set([miner.hotkey, miner.axon])].join(" at ");
     if (miner.round === this.at) return;
     this.at = miner.round;
-    this.name.textContent = `Miner ${miner.axon}`;
+    this.rating.textContent = ratingTitle(miner.percent);
     const tiles = [
       ...(miner.verified_tokens === null ? [] : [["Tokens verified", count(miner.verified_tokens), "since round 1"]]),
       ["Rank", miner.rank === null ? "–" : String(miner.rank), `of ${many(run.miners.size, "miner")}`],
@@ -50,8 +53,8 @@ export class MinerPage {
     ];
     this.facts.replaceChildren(...tiles.map(([name, value, about]) =>
       h("div", {}, h("dt", {}, name), h("dd", {}, h("strong", {}, value), h("small", {}, about)))));
-    const { series, rounds } = await fetchJson(`miners/${this.hotkey}`);
-    this.chart.update({ rating: series });
+    const { series, rounds } = await run.fetchMiner(this.hotkey);
+    this.chart.update([[miner.percent ? "share of its text" : "rating", series]], miner.percent);
     this.body.replaceChildren(...rounds.map((row) => receipt(run, row)));
     this.failures.replaceChildren(...failures(run, rounds));
   }

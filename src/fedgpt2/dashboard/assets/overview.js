@@ -1,11 +1,11 @@
 // The first page: whether the model learns, who helps, and where time and bytes go.
 
-import { LossChart, RatingChart } from "./charts.js";
-import { count, fixed, h, many, percent, seconds, short, volume } from "./dom.js";
-import { fetchJson, judged } from "./run.js";
+import { LossChart, RatingChart, ratingTitle } from "./charts.js";
+import { count, fixed, h, many, percent, roughly, seconds, volume } from "./dom.js";
+import { Invitation, Miners, audited } from "./miners.js";
+import { STATIC } from "./run.js";
 
 const RECENT = 20; // rounds over which times and bytes are averaged
-const SHOWN = 50; // miners listed at a time
 const SAMPLES = 5; // texts shown: the first one, and the newest
 const CHARTED = 6; // miners in the chart of ratings
 
@@ -33,14 +33,14 @@ class Tiles {
     const passes = data.start.text_tokens ? trained / data.start.text_tokens : 0;
     const tiles = [
       ["Held-out loss", fixed(loss, 3), below],
-      ["Round", last ? String(last.round) : "–", Number.isFinite(left) && left > 0 && !data.ended ? `${until}; ${seconds(left)} left` : until],
-      ["Miners", last ? `${last.admitted} of ${last.admitted + last.refused + last.failed}` : "–", last ? `admitted${last.f ? `; ${last.f} of them may be hostile` : ""}` : "none has answered yet"],
+      ["Round", last ? String(last.round) : "–", Number.isFinite(left) && left > 0 && !data.ended && !STATIC ? `${until}; ${seconds(left)} left` : until],
+      ["Miners", last ? `${last.admitted} of ${last.admitted + last.refused + last.failed}` : "–", last ? `admitted${last.f ? `; the rule tolerates ${many(last.f, "hostile one")}` : ""}` : "none has answered yet"],
       ["Tokens per second", total ? count(tokens / total) : "–", `${count(trained)} tokens so far${passes >= 0.01 ? `, ${fixed(passes, 2)} passes over the text` : ""}`],
       ["Miners compute", computing === null ? "–" : percent(computing), "of the time; the rest are transfers and waiting"],
     ];
     if (last?.forecast) {
-      const [together, alone] = last.forecast;
-      tiles.push(["Whole run, estimated", seconds(together), `the fastest miner alone: ${seconds(alone)} for the same loss`]);
+      const [together, alone] = last.forecast.map(roughly);
+      tiles.push(["Whole run", `≈ ${together}`, `the fastest miner alone would need ${alone}`]);
     }
     this.element.replaceChildren(...tiles.map(([name, value, about]) =>
       h("div", {}, h("dt", {}, name), h("dd", {}, h("strong", {}, value), h("small", {}, about)))));
@@ -78,104 +78,28 @@ class Costs {
   }
 }
 
-const COLUMNS = [
-  ["rank", "Rank", (row) => row.rank ?? Infinity],
-  ["hotkey", "Miner", (row) => row.axon],
-  ["status", "Last result", (row) => row.status],
-  ["verified", "Tokens verified", (row) => -(row.verified_tokens ?? 0)],
-  ["rating", "Rating", (row) => -(row.rating ?? -Infinity)],
-  ["pay", "Pay", (row) => -(row.pay ?? 0)],
-  ["weight", "Weight in the step", (row) => -row.weight],
-  ["tokens", "Tokens assigned", (row) => -row.tokens],
-  ["seconds", "Last answer took", (row) => row.seconds],
-  ["bytes", "Received, sent in all", (row) => -(row.bytes_down + row.bytes_up)],
-];
-
-/** All miners, with the reason for what happened to them. */
-class Miners {
-  constructor() {
-    this.sorted = "rank";
-    this.most = SHOWN;
-    this.search = h("input", { type: "search", placeholder: "address, hotkey or reason", oninput: () => this.update(this.run) });
-    this.heads = COLUMNS.map(([name, label]) =>
-      h("th", { scope: "col", class: name }, h("button", { type: "button", onclick: () => this.sort(name) }, label)));
-    this.body = h("tbody");
-    this.more = h("button", { type: "button", class: "more", onclick: () => ((this.most += 4 * SHOWN), this.update(this.run)) });
-    this.element = h(
-      "section", { class: "full", "aria-labelledby": "miners-title" },
-      h("div", { class: "bar" }, h("h2", { id: "miners-title" }, "Miners"), h("label", {}, "Find ", this.search)),
-      h("div", { class: "scroll", tabindex: "0", role: "region", "aria-labelledby": "miners-title" },
-        h("table", {}, h("thead", {}, h("tr", {}, this.heads)), this.body)),
-      this.more);
-  }
-
-  sort(name) {
-    this.sorted = name;
-    this.update(this.run);
-  }
-
-  update(run) {
-    this.run = run;
-    COLUMNS.forEach(([name], i) => this.heads[i].setAttribute("aria-sort", name === this.sorted ? "ascending" : "none"));
-    const last = run.data.rounds.at(-1)?.round ?? 0;
-    const key = COLUMNS.find(([name]) => name === this.sorted)[2];
-    const wanted = this.search.value.toLowerCase();
-    const found = [...run.miners.values()]
-      .map((row) => ({ row, words: run.words(row), status: run.status(row), key: key(row) }))
-      .filter(({ row, words, status }) => `${row.axon} ${row.hotkey} ${words} ${status ?? ""}`.toLowerCase().includes(wanted))
-      .sort((a, b) => (a.key < b.key ? -1 : a.key > b.key ? 1 : 0));
-    const focused = this.body.contains(document.activeElement) && document.activeElement.getAttribute("href");
-    this.body.replaceChildren(...found.slice(0, this.most).map(({ row, words, status }) => line(row, words, status, last)), ...absent(run));
-    if (focused) this.body.querySelector(`a[href="${focused}"]`)?.focus();
-    this.more.hidden = found.length <= this.most;
-    this.more.textContent = `Show more of ${many(found.length, "miner")}`;
-  }
-}
-
-function line(row, words, status, last) {
-  const caught = row.status === "admitted" && judged(row) === "bad";
-  return h(
-    "tr", { class: row.round < last ? "away" : null },
-    h("td", { class: "number" }, row.rank === null ? "–" : String(row.rank)),
-    h("th", { scope: "row" }, h("a", { href: `#/miner/${row.hotkey}` }, row.axon), h("small", {}, short(row.hotkey))),
-    h("td", {}, h("span", { class: `status ${judged(row)}` }, caught ? "not paid" : row.status), h("small", {}, words), !row.unpaid && row.pay_sentence ? h("small", {}, row.pay_sentence) : null, row.round < last ? h("small", {}, `in round ${row.round}`) : null, status ? h("small", {}, status) : null),
-    h("td", { class: "number" }, row.verified_tokens === null ? "–" : h("strong", {}, count(row.verified_tokens))),
-    h("td", { class: "number" }, row.rating === null ? "–" : `${fixed(row.rating, 1)} ± ${fixed(row.sigma, 1)}`),
-    h("td", { class: "number" }, row.pay === null ? "–" : percent(row.pay)),
-    h("td", { class: "number" }, percent(row.weight)),
-    h("td", { class: "number" }, count(row.tokens)),
-    h("td", { class: "number" }, seconds(row.seconds)),
-    h("td", { class: "number" }, `${volume(row.bytes_down)}, ${volume(row.bytes_up)}`));
-}
-
-/** Rows for the addresses in --axons that never took part. */
-function absent({ data, miners }) {
-  const known = new Set([...miners.values()].map((row) => row.axon));
-  const missing = data.start.axons.filter((axon) => !known.has(axon)).slice(0, SHOWN);
-  return missing.map((axon) => h(
-    "tr", { class: "away" }, h("td", {}, "–"), h("th", { scope: "row" }, axon),
-    h("td", { colspan: COLUMNS.length - 2 }, h("span", { class: "status warn" }, "not here yet"), h("small", {}, "no miner has answered at this address"))));
-}
-
 /** The ratings of the best miners and of the last one over time. */
 class Ratings {
   constructor() {
     this.chart = new RatingChart("Ratings of miners by round");
-    this.element = h("section", { class: "wide", "aria-labelledby": "ratings-title" }, h("h2", { id: "ratings-title" }, "Ratings"), this.chart.element);
+    this.title = h("h2", { id: "ratings-title" });
+    this.element = h("section", { class: STATIC ? "full" : "wide", "aria-labelledby": "ratings-title" }, this.title, this.chart.element);
     this.element.hidden = true;
-    this.series = {};
-    this.at = 0;
+    this.drawn = "";
   }
 
-  async update({ data, miners }) {
-    const round = data.rounds.at(-1)?.round ?? 0;
-    const ranked = [...miners.values()].filter((row) => row.rank !== null).sort((a, b) => a.rank - b.rank);
-    if (!ranked.length || round === this.at) return;
-    this.at = round;
+  async update(run) {
+    const ranked = [...run.miners.values()].filter((row) => row.rank !== null).sort((a, b) => a.rank - b.rank);
     const shown = ranked.length > CHARTED ? [...ranked.slice(0, CHARTED - 1), ranked.at(-1)] : ranked;
-    const found = await fetchJson(`ratings?${new URLSearchParams(shown.map((row) => ["miner", row.hotkey]))}`);
+    shown.sort((a, b) => (a.hotkey < b.hotkey ? -1 : 1)); // so that a miner keeps its colour when ranks change
+    const state = [run.data.rounds.at(-1)?.round, ...shown.map((row) => run.name(row))].join();
+    const percent = shown.every((row) => row.percent);
+    if ((percent && !audited(ranked)) || state === this.drawn) return;
+    this.drawn = state;
+    const found = await run.fetchRatings(shown.map((row) => row.hotkey));
+    this.title.textContent = ratingTitle(percent);
     this.element.hidden = false;
-    this.chart.update(Object.fromEntries(shown.map((row) => [row.axon, found[row.hotkey]])));
+    this.chart.update(shown.map((row) => [run.name(row), found[row.hotkey]]), percent);
   }
 }
 
@@ -211,11 +135,14 @@ export class Overview {
   title = "Run";
 
   constructor() {
+    this.invitation = STATIC ? null : new Invitation();
     this.parts = [new Tiles(), new LossChart(), new Costs(), new Miners(), new Ratings(), new Samples(), new Notices()];
     this.element = h("div", { class: "grid" }, h("h1", { class: "hidden" }, "The run"), this.parts.map((part) => part.element));
+    if (this.invitation) this.parts.find((part) => part instanceof Miners).element.before(this.invitation.element);
   }
 
   update(run) {
+    this.invitation?.update(run); // links change without an event of the run
     if (run.version === this.version) return;
     this.version = run.version;
     for (const part of this.parts) part.update(run);

@@ -1,5 +1,10 @@
 // The data of the run, kept up to date by the server's events.
 
+import { short } from "./dom.js";
+
+/** Whether the page is a copy in files (`fedgpt2 dashboard --out`), without a validator behind it. */
+export const STATIC = document.querySelector('meta[name="fedgpt2"]')?.content === "static";
+
 /** Turn a row without names into an object. */
 function named(columns, row) {
   return Object.fromEntries(columns.map((name, i) => [name, row[i]]));
@@ -19,6 +24,10 @@ export class Run {
 
   /** Follow the run. The browser connects again by itself; after that, the whole history is fetched again. */
   follow() {
+    if (STATIC) {
+      this.load();
+      return;
+    }
     const events = new EventSource("events");
     events.onopen = () => this.load();
     events.onerror = () => this.set({ connected: false });
@@ -27,11 +36,14 @@ export class Run {
     on("round", (update) => this.addRound(update));
     on("finished", (state) => this.data && this.set({ data: { ...this.data, state, ended: true } }));
     on("state", (state) => this.data && (this.data.state = state, this.changed()));
+    on("names", (names) => this.data && (Object.assign(this.data.names, names), this.drawAgain()));
     on("notice", (line) => this.data && (this.data.notices.push(line), this.drawAgain()));
   }
 
   async load() {
-    const [data, { settings, reasons, statuses }] = await Promise.all([fetchJson("run"), fetchJson("settings")]);
+    const parts = STATIC ? [await fetchJson("page.json")] : await Promise.all([fetchJson("run"), fetchJson("settings")]);
+    const { settings = {}, reasons, statuses } = parts.at(-1);
+    const data = STATIC ? parts[0].run : parts[0];
     data.rounds = data.rounds.map((row) => named(data.columns.rounds, row));
     this.miners = new Map(data.miners.map((row) => [row[0], named(data.columns.miners, row)]));
     this.set({ data, settings, reasons, statuses, connected: true });
@@ -57,6 +69,23 @@ export class Run {
   set(values) {
     Object.assign(this, values);
     this.drawAgain();
+  }
+
+  /** Fetch a miner's ratings (`series`) and its last rounds. */
+  fetchMiner(hotkey) {
+    return fetchJson(STATIC ? `miners/${[...this.miners.keys()].indexOf(hotkey)}.json` : `miners/${hotkey}`);
+  }
+
+  /** Fetch the ratings of some miners, by hotkey. */
+  async fetchRatings(hotkeys) {
+    if (!STATIC) return fetchJson(`ratings?${new URLSearchParams(hotkeys.map((hotkey) => ["miner", hotkey]))}`);
+    const found = await Promise.all(hotkeys.map((hotkey) => this.fetchMiner(hotkey)));
+    return Object.fromEntries(hotkeys.map((hotkey, i) => [hotkey, found[i].series]));
+  }
+
+  /** What a miner is called: its name, or else its address, or else its short hotkey. */
+  name({ hotkey, axon }) {
+    return this.data.names[hotkey] || (axon === hotkey ? short(hotkey) : axon);
   }
 
   /** Return a miner's status with its meaning; null for the usual one, and if it has none. */

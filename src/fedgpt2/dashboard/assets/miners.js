@@ -1,0 +1,131 @@
+// The table of all miners, and the invitation for further ones.
+
+import { count, h, many, seconds, short, volume } from "./dom.js";
+import { fetchJson, judged } from "./run.js";
+
+const SHOWN = 50; // miners listed at a time
+
+/** Whether a miner's credit is its verified tokens; in a run without audits, it is the admitted ones. */
+export const audited = (rows) => rows.some((row) => row.verified_tokens);
+
+const credit = (row, verified) => (verified ? row.verified_tokens ?? 0 : row.tokens);
+
+const COLUMNS = [
+  ["rank", "Rank", (row) => row.rank ?? Infinity],
+  ["who", "Miner", (row, run) => run.name(row).toLowerCase()],
+  ["credit", "Tokens", (row, _run, verified) => -credit(row, verified)],
+  ["result", "Last result", (row) => row.status],
+  ["extra", "Last answer took", (row) => row.seconds],
+  ["extra", "Received, sent in all", (row) => -(row.bytes_down + row.bytes_up)],
+];
+const CREDIT = 2;
+
+/** All miners, with the reason for what happened to them. */
+export class Miners {
+  constructor() {
+    this.sorted = 0;
+    this.most = SHOWN;
+    this.search = h("input", { type: "search", placeholder: "name or hotkey", oninput: () => this.update(this.run) });
+    this.heads = COLUMNS.map(([name, label], i) =>
+      h("th", { scope: "col", class: name }, h("button", { type: "button", onclick: () => this.sort(i) }, label)));
+    this.body = h("tbody");
+    this.more = h("button", { type: "button", class: "more", onclick: () => ((this.most += 4 * SHOWN), this.update(this.run)) });
+    this.element = h(
+      "section", { class: "full", "aria-labelledby": "miners-title" },
+      h("div", { class: "bar" }, h("h2", { id: "miners-title" }, "Miners"), h("label", {}, "Find ", this.search)),
+      h("div", { class: "scroll", tabindex: "0", role: "region", "aria-labelledby": "miners-title" },
+        h("table", { class: "miners" }, h("thead", {}, h("tr", {}, this.heads)), this.body)),
+      this.more,
+      h("p", { class: "note" }, "The rank follows recent work. Miners choose their names; only the hotkey is proven."));
+  }
+
+  sort(column) {
+    this.sorted = column;
+    this.update(this.run);
+  }
+
+  update(run) {
+    this.run = run;
+    const rows = [...run.miners.values()];
+    this.heads.forEach((head, i) => head.setAttribute("aria-sort", i === this.sorted ? "ascending" : "none"));
+    const verified = audited(rows);
+    this.heads[CREDIT].firstChild.textContent = verified ? "Tokens verified" : "Tokens admitted";
+    const wanted = this.search.value.toLowerCase();
+    const found = rows
+      .filter((row) => `${run.name(row)} ${row.axon} ${row.hotkey} ${run.words(row)} ${run.status(row) ?? ""}`.toLowerCase().includes(wanted))
+      .map((row) => ({ row, key: COLUMNS[this.sorted][2](row, run, verified) }))
+      .sort((a, b) => (a.key < b.key ? -1 : a.key > b.key ? 1 : 0));
+    const focused = this.body.contains(document.activeElement) && document.activeElement.getAttribute("href");
+    this.body.replaceChildren(...found.slice(0, this.most).map(({ row }) => line(run, row, verified)), ...absent(run));
+    if (focused) this.body.querySelector(`a[href="${focused}"]`)?.focus();
+    this.more.hidden = found.length <= this.most;
+    this.more.textContent = `Show more of ${many(found.length, "miner")}`;
+  }
+}
+
+function line(run, row, verified) {
+  const away = row.round < (run.data.rounds.at(-1)?.round ?? 0);
+  const name = run.name(row);
+  const key = short(row.hotkey);
+  const status = run.status(row);
+  return h(
+    "tr", { class: away ? "away" : null },
+    h("td", { class: "rank number" }, row.rank === null ? "–" : String(row.rank)),
+    h("th", { scope: "row", class: "who" }, h("a", { href: `#/miner/${row.hotkey}` }, isolated(name)), name === key ? null : h("small", {}, key)),
+    h("td", { class: "credit number" }, h("strong", {}, count(credit(row, verified)))),
+    h("td", { class: "result" },
+      h("span", { class: `status ${judged(row)}` }, row.status === "admitted" && row.unpaid ? "admitted, not paid" : row.status, away ? ` in round ${row.round}` : null),
+      h("small", {}, run.words(row)), status ? h("small", {}, status) : null),
+    h("td", { class: "extra number" }, seconds(row.seconds)),
+    h("td", { class: "extra number" }, `${volume(row.bytes_down)}, ${volume(row.bytes_up)}`));
+}
+
+/** A name in a script from right to left must not change the order of what stands around it. */
+export const isolated = (name) => h("bdi", {}, name);
+
+/** Rows for the miners in --axons that never took part. */
+function absent(run) {
+  const known = new Set([...run.miners.values()].map((row) => row.axon));
+  const missing = run.data.start.axons.filter((axon) => !known.has(axon)).slice(0, SHOWN);
+  return missing.map((axon) => h(
+    "tr", { class: "away" }, h("td", { class: "rank" }, "–"),
+    h("th", { scope: "row", class: "who" }, axon.includes(":") ? axon : isolated(run.name({ hotkey: axon, axon }))),
+    h("td", { class: "credit" }, "–"),
+    h("td", { class: "result", colspan: 3 }, h("span", { class: "status warn" }, "not here yet"), h("small", {}, "it has not taken part in a round"))));
+}
+
+/** The command with which a friend joins. The server gives it only to the operator; others see how to get one. */
+export class Invitation {
+  constructor() {
+    this.command = h("code", {});
+    this.copy = h("button", { type: "button", class: "more", onclick: () => this.toClipboard() }, "Copy");
+    this.secret = h("div", { hidden: true },
+      h("div", { class: "command" }, this.command, this.copy),
+      h("p", { class: "note" }, "Whoever has this line can join, so send it in private. Only a browser on the validator's machine shows it."));
+    this.element = h(
+      "section", { class: "full", "aria-labelledby": "invite-title" },
+      h("h2", { id: "invite-title" }, "Invite a miner"),
+      this.secret,
+      this.error = h("p", { class: "status bad", hidden: true }),
+      h("p", { class: "note" }, h("code", {}, "fedgpt2 invite"), " makes and withdraws links, without a restart."));
+    this.element.hidden = true;
+  }
+
+  async toClipboard() {
+    getSelection().selectAllChildren(this.command);
+    await navigator.clipboard.writeText(this.command.textContent);
+    this.copy.textContent = "Copied";
+  }
+
+  async update({ data, connected }) {
+    const answer = connected && !data.ended ? await fetchJson("invitation") : {};
+    const command = answer.command ?? "";
+    this.element.hidden = !answer.possible;
+    this.error.hidden = !answer.error;
+    this.error.textContent = answer.error ?? "";
+    this.secret.hidden = !command;
+    if (command === this.command.textContent) return; // keeps the selection
+    this.command.textContent = command;
+    this.copy.textContent = "Copy";
+  }
+}
