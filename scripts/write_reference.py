@@ -51,10 +51,10 @@ _AUTOMATIC = f"""\
 ## Automatic values
 
 The first row that fits a setting decides it; without one, it is 0. A new run prints the values that a typed setting has
-changed. "Recipe" means: {PUBLISHED.text}.
+changed. "Recipe" means: {PUBLISHED.text}. `config/defaults.py` has the reason for each.
 
-| value | if | because |
-|---|---|---|"""
+| value | if |
+|---|---|"""
 
 _PYTHON = """\
 # Python reference
@@ -120,7 +120,7 @@ def settings() -> str:
 
 def _default_row(row: Default) -> str:
     values = [f"`{key}` {value.text if isinstance(value, Formula) else value}" for key, value in row.values.items()]
-    return f"| {', '.join(values)} | {row.condition.text} | {row.cause} |"
+    return f"| {', '.join(values)} | {row.condition.text} |"
 
 
 def _shared(flag: Flag, flags: tuple[Flag, ...], listed: dict[tuple[str, str], Flag]) -> str:

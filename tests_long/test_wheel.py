@@ -11,8 +11,9 @@ from fedgpt2 import __version__
 ROOT = Path(__file__).parents[1]
 
 
-def test_the_examples_run_from_a_wheel(tmp_path):
-    project, site, home = tmp_path / "project", tmp_path / "site", tmp_path / "home"
+def installed(tmp_path: Path) -> Path:
+    """Build a wheel, and install it without its dependencies; returns the folder for PYTHONPATH."""
+    project, site = tmp_path / "project", tmp_path / "site"
     shutil.copytree(ROOT / "src", project / "src", ignore=shutil.ignore_patterns("*.egg-info", "__pycache__"))
     for name in ("pyproject.toml", "README.md", "LICENSE"):
         shutil.copy(ROOT / name, project)
@@ -21,6 +22,11 @@ def test_the_examples_run_from_a_wheel(tmp_path):
     (wheel,) = tmp_path.glob(f"fedgpt2-{__version__}-*.whl")
     subprocess.run([*pip, "install", "--no-deps", "--target", site, wheel], check=True)
     shutil.rmtree(project)
+    return site
+
+
+def test_the_examples_run_from_a_wheel(tmp_path):
+    site, home = installed(tmp_path), tmp_path / "home"
     home.mkdir()
     how = {"cwd": home, "env": os.environ | {"HOME": str(home), "PYTHONPATH": str(site)}, "text": True}
     where = subprocess.check_output([sys.executable, "-c", "import fedgpt2; print(fedgpt2.__file__)"], **how)
