@@ -18,7 +18,7 @@ from pathlib import Path
 
 from fedgpt2.aggregation.rules import token_weights, weighted_mean
 from fedgpt2.bench.worker import on_loop, serve
-from fedgpt2.config import Axons, Data, Limits, Model, Ranking, ValidatorConfig, Wallet
+from fedgpt2.config import Axons, Data, Limits, Model, Optimizer, Ranking, ValidatorConfig, Wallet
 from fedgpt2.data.sources import open_corpus
 from fedgpt2.errors import FedGPT2Error
 from fedgpt2.event_loop import off_loop, run
@@ -58,6 +58,7 @@ async def _serve(preset: str, folder: Path, ports: list[str]) -> int:
         axons=Axons(addresses=tuple(ports)),
         model=Model(preset),
         data=_DATA,
+        optimizer=Optimizer(name="adamw"),  # the steps are not measured, and Muon's take a CPU many seconds
         ranking=Ranking(rule="off"),
     )
     signer = Signer(open_hotkey(config.wallet, create=True, notice=lambda _: None))
