@@ -218,7 +218,14 @@ def test_wrong_flags_change_no_link(tmp_path, capsys, flags, said):
 
 @pytest.mark.parametrize(
     ("words", "said"),
-    [("invite", "--validator.invite"), ("join", "fedgpt2 join LINK"), ("join fedgpt2://KEY@host:1/0f0f", "copy all")],
+    [
+        ("invite", "--validator.invite"),
+        ("join", "fedgpt2 join LINK"),
+        ("join --name Ada", "fedgpt2 join LINK"),
+        ("join fedgpt2://KEY@host:1/0f0f", "copy all"),
+        ("join --name Ada fedgpt2://KEY@host:1/0f0f", "copy all"),
+        (f"join first fedgpt2://KEY@host:1/{'0f' * 16}", "host:1/…"),
+    ],
 )
 def test_without_a_run_or_a_whole_link(tmp_path, monkeypatch, capsys, words, said):
     monkeypatch.chdir(tmp_path)

@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+from fedgpt2.cli.main import main
 from fedgpt2.dashboard.static import write_page
 from fedgpt2.errors import UsageError
 from fedgpt2.ledger.invitations import changing
@@ -45,3 +46,8 @@ def test_it_writes_over_an_earlier_page_but_not_among_other_files(run: Path, tmp
         with pytest.raises(UsageError, match="new or empty folder"):
             write_page(run, RunStart(), other)
     assert not (run / "index.html").exists()
+
+
+def test_the_command_writes_the_page_and_ends(run: Path, tmp_path: Path) -> None:
+    assert main(["dashboard", "--run.dir", str(run), "--out", str(tmp_path / "site")]) == 0
+    assert (tmp_path / "site" / "index.html").is_file()

@@ -120,6 +120,7 @@ class DashboardSettings:
     run_dir: str = setting("runs", _RUN_HELP, flag="run.dir", common=True)
     dashboard: Dashboard = Dashboard()  # noqa: RUF009  (an immutable default)
     open: bool = setting(False, "open the page in a web browser", common=True)
+    out: str = setting("", "write the page to this folder, for any web host", common=True)
 
 
 @dataclass(frozen=True)
@@ -246,7 +247,7 @@ class Command:
     function: str  # MODULE:FUNCTION in fedgpt2; takes the settings and returns the exit code
     about: str
     example: str  # flags of the example that --help shows
-    arguments: str = ""  # names of the positional arguments, which come before the flags; passed on to the function
+    arguments: str = ""  # names of the positional arguments, passed on to the function
 
 
 COMMANDS: Mapping[str, Command] = {

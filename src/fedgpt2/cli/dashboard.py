@@ -22,8 +22,10 @@ __all__ = ["publish", "run"]
 
 
 def run(settings: DashboardSettings) -> int:
-    """Serve the page until stopped; return the exit code. Raises RunDirectoryError if there is no such run."""
+    """Serve the page until stopped, or write it; return the exit code. Raises RunDirectoryError without a run."""
     found = open_run(settings.run_dir)
+    if settings.out:
+        return publish(found, settings.out)
     start = _start(found)
 
     async def serve(stop: Stop) -> int:

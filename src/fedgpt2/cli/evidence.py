@@ -5,13 +5,16 @@ from dataclasses import asdict
 
 from fedgpt2.api.evidence import check_evidence
 from fedgpt2.cli.commands import EvidenceSettings
+from fedgpt2.errors import UsageError
 from fedgpt2.followers.reports import CHARGES
 
 __all__ = ["run"]
 
 
-def run(settings: EvidenceSettings, folder: str) -> int:
+def run(settings: EvidenceSettings, folder: str = "") -> int:
     """Print the verdict; the exit code is 0 only if the charge is proven."""
+    if not folder:
+        raise UsageError("name the folder of the evidence: fedgpt2 evidence FOLDER")
     found = check_evidence(folder, device=settings.device, optimizer=settings.optimizer, rule=settings.rule)
     if settings.json:
         print(json.dumps(asdict(found)))

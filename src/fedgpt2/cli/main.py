@@ -58,13 +58,14 @@ def _run(name: str, argv: Sequence[str]) -> int:
     count = 0 if HELP_FLAGS.intersection(argv) else len(command.arguments.split())
     module, _, function = command.function.partition(":")
     with importing():
-        from fedgpt2.cli.parsing import parse
+        from fedgpt2.cli.parsing import parse, take_arguments
 
         prog = f"fedgpt2 {name} {command.arguments}".strip()
         example = f"fedgpt2 {name} {command.example}"
-        settings = parse(command.settings, argv[count:], prog=prog, about=command.about, example=example)
+        arguments, flags = take_arguments(command.settings, argv, count)
+        settings = parse(command.settings, flags, prog=prog, about=command.about, example=example)
         run = getattr(importlib.import_module(f"fedgpt2.{module}"), function)
-    code: int = run(settings, *argv[:count])
+    code: int = run(settings, *arguments)
     return code
 
 

@@ -14,11 +14,12 @@ from fedgpt2.cli.help import HELP_ALL, HELP_FLAGS, help_text
 from fedgpt2.config.flags import ENV_PREFIX, Flag, flags_of, suggestion, variable
 from fedgpt2.config.sources import FILE_VARIABLE
 from fedgpt2.errors import UsageError
+from fedgpt2.identity.links import without_secret
 
 if TYPE_CHECKING:
     from _typeshed import DataclassInstance
 
-__all__ = ["parse"]
+__all__ = ["parse", "take_arguments"]
 
 S = TypeVar("S", bound="DataclassInstance")
 
@@ -43,6 +44,20 @@ def parse(defaults: S, argv: Sequence[str], *, prog: str, about: str = "", examp
     return configure(defaults, given, words.get("config"), [COMMANDS["simulate"].settings])
 
 
+def take_arguments(defaults: "DataclassInstance", argv: Sequence[str], count: int) -> tuple[list[str], list[str]]:
+    """Divide `argv` into at most `count` positional arguments, before or after the flags, and the other words."""
+    rest = list(argv)
+    if not count or not rest or not rest[0].startswith("--"):
+        return rest[:count], rest[count:]
+    _, unknown = _split(accepted(defaults), argv)
+    if any(word.startswith("-") for word in unknown):
+        return [], rest  # `parse` names the unknown flag
+    last_first = rest[::-1]  # an earlier equal word is a flag's value
+    for word in unknown[:count]:
+        last_first.remove(word)
+    return unknown[:count], last_first[::-1]
+
+
 class _Parser(argparse.ArgumentParser):
     def error(self, message: str) -> NoReturn:
         raise UsageError(message.removeprefix("argument "))
@@ -64,7 +79,7 @@ def _split(flags: Sequence[Flag], argv: Sequence[str]) -> tuple[dict[str, str], 
 def _unknown(words: Sequence[str], flags: Sequence[Flag]) -> str:
     name = next((word.partition("=")[0] for word in words if word.startswith("-")), None)
     if name is None:
-        return f"unexpected argument {words[0]!r}"
+        return f"unexpected argument {without_secret(words[0])!r}"
     hint = suggestion(name, [flag.name for flag in flags] + ["--config", "--help", HELP_ALL])
     owners = [command for command, each in COMMANDS.items() if name in {flag.name for flag in flags_of(each.settings)}]
     if owners and not hint:

@@ -73,8 +73,8 @@ def _data_files(folder: Path, start: RunStart) -> dict[str, bytes]:
     data = PageData.of(history, names, state="a saved copy", updated=updated)
     files = {"page.json": msgspec.json.encode({"run": data, **explanations()})}
     for row, hotkey in enumerate(history.miners):
-        miner = {"series": history.series[hotkey].columns(), "rounds": list(last_rounds[hotkey])}
-        files[f"miners/{row}.json"] = msgspec.json.encode(miner)
+        details = {"series": history.series[hotkey].columns(), "rounds": list(last_rounds[hotkey])}
+        files[f"miners/{row}.json"] = msgspec.json.encode(details)
     return files
 
 
