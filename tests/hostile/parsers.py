@@ -25,6 +25,7 @@ from fedgpt2.config import Limits, MinerLimits
 from fedgpt2.data.pages import Manifest
 from fedgpt2.data.parquet import TAIL_BYTES, decode_documents, footer_start, parse_footer
 from fedgpt2.errors import CorpusError, PeerError, UsageError
+from fedgpt2.identity.certificate import voucher_of
 from fedgpt2.identity.signing import Authenticator
 from fedgpt2.link.base import check_contribution
 from fedgpt2.link.blobs import Incoming
@@ -36,6 +37,7 @@ from fedgpt2.model.tokenizer.process import Limits as TokenizerLimits
 from fedgpt2.pretrained.tokenizer import read_tokenizer
 from fedgpt2.protocol import following, messages
 from fedgpt2.protocol.messages import BlobRef, Contribution, Order, decode
+from fedgpt2.protocol.news import News
 from fedgpt2.protocol.tensors import PREFIX, read_header, with_metadata, write_header
 from fedgpt2.protocol.work_log import read_log
 from fedgpt2.types import WorkId
@@ -121,6 +123,14 @@ def _signature(data: bytes) -> None:
     Authenticator(OWN.hotkey, allowed=None, proxies=False).verify(headers, "", "GET", "/")
 
 
+def _certificate(data: bytes) -> None:
+    voucher_of(data)
+
+
+def _news(data: bytes) -> None:
+    decode(data, News)
+
+
 def _tokenizer(data: bytes) -> None:
     """A tokenizer.json, as a miner gets it; then as the file in a model's folder."""
     with suppress(CorpusError):
@@ -201,6 +211,8 @@ _FUNCTIONS: dict[str, Callable[[bytes], object]] = {
     "logs": _log,
     "received-pages": _received_page,
     "signatures": _signature,
+    "certificates": _certificate,
+    "news": _news,
     "manifests": Manifest.from_bytes,
     "tokenizers": _tokenizer,
     "parquet": _parquet,
