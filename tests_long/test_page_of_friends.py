@@ -10,12 +10,12 @@ from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 import pytest
 from axe_playwright_python.sync_playwright import Axe
 from playwright.sync_api import expect
+from tests.named import NAMES, PRIVATE, is_harmless, write_named_run
 
 from fedgpt2.api.runs import open_run
 from fedgpt2.cli.dashboard import publish
 from fedgpt2.launch.local_miners import free_ports
 from fedgpt2.ledger.invitations import changing, join_command
-from tests.named import NAMES, PRIVATE, is_harmless, write_named_run
 from tests_long.test_page import PICTURES, SERIOUS
 
 

@@ -21,6 +21,7 @@ WORDS = {  # the values that decide other settings
     "codec.profile": [*PROFILES],
     "codec.state": ["fp32", "bf16"],
     "codec.update": ["none", "int8"],
+    "limits.encrypt": ["remote", "never"],
     "model.preset": [*PRESETS],
     "optimizer.name": ["muon", "adamw", "sgd"],
     "axons.addresses": ["8091", "KEY@192.168.0.7:8091"],

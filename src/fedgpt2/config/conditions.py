@@ -19,6 +19,7 @@ __all__ = [
     "LARGE",
     "LOCAL_STEPS",
     "NO_STREAMING",
+    "ONLY_INVITED",
     "ON_CPU",
     "ON_SUBNET",
     "PLACES_SET",
@@ -79,6 +80,10 @@ def _is_remote(config: RunConfig) -> bool:
     return _on_subnet(config) or not here
 
 
+def _only_invites(config: RunConfig) -> bool:
+    return isinstance(config, ValidatorConfig) and config.validator.invite and not config.axons.addresses
+
+
 def _is_emulated(config: RunConfig) -> bool:
     return isinstance(config, SimulationConfig) and config.emulate.speed > 0
 
@@ -102,6 +107,7 @@ ALWAYS = Condition("otherwise", lambda _: True)
 ON_CPU = Condition("on a CPU", lambda config: config.device == "cpu")
 ON_SUBNET = Condition("on a subnet", _on_subnet)
 REMOTE = Condition("remote miners", _is_remote)
+ONLY_INVITED = Condition("only invited miners", _only_invites)
 SIMULATED = Condition("simulation", lambda config: isinstance(config, SimulationConfig))
 EMULATED = Condition("`emulate.speed`", _is_emulated)
 

@@ -22,6 +22,7 @@ from fedgpt2.config.conditions import (
     NO_STREAMING,
     ON_CPU,
     ON_SUBNET,
+    ONLY_INVITED,
     PLACES_SET,
     PLANNED_CODECS,
     PLANNED_ORDERS,
@@ -174,6 +175,8 @@ TABLE: Sequence[Default] = (
     Default({"round.streaming": "off"}, ALWAYS, "the given codecs hold"),
     Default({"codec.update": "none"}, ALWAYS, "updates serve remote miners, and need weights in fp32"),
     Default({"optimizer.local_steps": 0}, ALWAYS, "gradients learn more from a token"),
+    Default({"axons.wait_seconds": 24 * 3600.0}, ONLY_INVITED, "a link must be sent, and the program installed"),
+    Default({"axons.wait_seconds": 60.0}, ALWAYS, "named miners start with the run"),
     # the text
     Default({"data.windows": 0, "data.max_pages": 0}, ALWAYS, "the planner sizes orders by each miner's speed"),
     Default(

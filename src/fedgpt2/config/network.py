@@ -74,7 +74,6 @@ class Axons(Settings):
     wait_seconds: float = setting(
         auto(60.0),
         "seconds that a new run waits for enough miners and a first gradient before it gives up",
-        note="With only invited miners, a day.",
         least=0,
     )
 

@@ -163,7 +163,7 @@ def validator_address(text: str) -> ValidatorAddress:
     named, secret = split_link(text) if text.startswith(SCHEME) else (text, "")
     key, at, place = named.partition("@")
     if not (at and place):
-        raise UsageError("--validator: neither a link nor HOTKEY@HOST:PORT")
+        raise UsageError("--validator: not HOTKEY@HOST:PORT, nor a link")
     address, prefix, encrypted = _parse_place(place, "--validator")
     return ValidatorAddress(parse_hotkey(key), address.host, address.port, prefix, encrypted, secret)
 

@@ -11,7 +11,7 @@ import secrets
 import ssl
 import tempfile
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from functools import lru_cache
 from typing import Any, cast
 
@@ -81,15 +81,14 @@ async def encrypt(wire: asyncio.Transport, context: Vouched, seconds: float | No
     """
     ended = asyncio.Event()
     transport = TlsTransport(wire, context, ended.set)
-    try:
+    with ExitStack() as on_failure:
+        on_failure.callback(wire.abort)
         transport.data_received(b"")
         with suppress(TimeoutError):
             async with asyncio.timeout(seconds):
                 await ended.wait()
         _check(transport.certificate, context.hotkey)
-    except BaseException:
-        wire.abort()
-        raise
+        on_failure.pop_all()
     return transport
 
 

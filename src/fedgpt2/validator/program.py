@@ -34,7 +34,7 @@ from fedgpt2.validator.miners.invitation import public_place
 from fedgpt2.validator.miners.news import Newsroom
 from fedgpt2.validator.miners.outage import NoGradientError
 from fedgpt2.validator.miners.payment import Payment
-from fedgpt2.validator.miners.ports import addresses_of, open_listener, waiting_for_guests
+from fedgpt2.validator.miners.ports import addresses_of, open_listener
 from fedgpt2.validator.miners.tenure import ALONE, Tenure
 from fedgpt2.validator.parts import build_context, check_names, check_sequence, most_miners, run_end, run_start
 from fedgpt2.validator.roles import RoundListener
@@ -107,7 +107,7 @@ async def lead(
     """
     device = prepare(config.device, config.run.threads)
     config = replace(config, device=str(device)) if config.device == "auto" else config
-    config, addresses = waiting_for_guests(config), addresses_of(config)
+    addresses = addresses_of(config)
     check_names(with_profile(config))
     if config.mirror.store:
         open_store(config.mirror, config.round.deadline)  # raises UsageError before the text is read

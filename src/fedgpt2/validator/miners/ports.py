@@ -2,19 +2,15 @@
 
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
-from dataclasses import replace
 
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.errors import UsageError
 from fedgpt2.link.calling import checked_place
 from fedgpt2.link.client import Address, parse, require_pins
 from fedgpt2.link.reverse import ReverseListener
-from fedgpt2.settings import Auto
 from fedgpt2.types import Hotkey
 
-__all__ = ["addresses_of", "open_listener", "waiting_for_guests"]
-
-_GUEST_SECONDS = 24 * 3600.0
+__all__ = ["addresses_of", "open_listener"]
 
 
 def addresses_of(config: ValidatorConfig) -> list[Address]:
@@ -39,13 +35,6 @@ def addresses_of(config: ValidatorConfig) -> list[Address]:
     if any(address.connects_itself for address in addresses) and not config.validator.port:
         raise UsageError("--axons names a miner that connects itself; choose a port for it with --validator.port")
     return addresses
-
-
-def waiting_for_guests(config: ValidatorConfig) -> ValidatorConfig:
-    """Let a run that has only invited miners wait for them: a link must first be sent, and the program installed."""
-    if config.axons.addresses or not config.validator.invite or not isinstance(config.axons.wait_seconds, Auto):
-        return config
-    return replace(config, axons=replace(config.axons, wait_seconds=_GUEST_SECONDS))
 
 
 @asynccontextmanager
