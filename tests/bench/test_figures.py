@@ -46,7 +46,8 @@ def test_the_readme_repeats_only_figures_of_the_page():
 def test_the_readme_equals_the_records():
     text = headlines(README.read_text())
     for name, row, words in (
-        ("transport-small", "fedgpt2", "| {:.2f} s |"),
+        ("transport-small", "fedgpt2", "| {:.2f} s;"),
+        ("transport-small", "encrypted", "encrypted {:.2f} s |"),
         ("transport-small", "tcp", "bare TCP {:.2f} s"),
         ("transport-small", "aiohttp", "safetensors {:.1f} s"),
         ("compute-small", "fedgpt2", "| bf16 {:.1f} s"),
