@@ -6,6 +6,7 @@
     │   ├── DeviceError
     │   ├── PortInUseError
     │   ├── CorpusError
+    │   │   ├── ChatTemplateError
     │   │   ├── EmptyShareError
     │   │   └── UnreadableTextError
     │   ├── RunDirectoryError
@@ -31,6 +32,7 @@ from enum import StrEnum
 __all__ = [
     "LINE_LENGTH",
     "ChainError",
+    "ChatTemplateError",
     "CheckpointError",
     "CorpusError",
     "Culprit",
@@ -174,6 +176,10 @@ class CorpusError(SetupError):
 
 class TokenizerError(CorpusError):
     """A tokeniser is invalid, too large, or takes too much time or memory."""
+
+
+class ChatTemplateError(CorpusError):
+    """A chat template is invalid, rejects a conversation, or takes too much time or memory."""
 
 
 class EmptyShareError(CorpusError):

@@ -18,7 +18,10 @@ from fedgpt2.storage.files import disk_errors
 
 __all__ = ["backup"]
 
-_FILES = ("config.json", "manifest.json", "tokenizer.json", "evaluation.key", "scores.json", "invitations.json")
+_FILES = (
+    *("config.json", "manifest.json", "tokenizer.json", "chat_template.json"),
+    *("evaluation.key", "scores.json", "invitations.json"),
+)
 _ATTEMPTS = 5  # a validator may remove the checkpoint before it is secured
 
 

@@ -7,6 +7,7 @@ model.safetensors       the weights after the exported round, as miners receive 
 config.json generation_config.json
 tokenizer.json tokenizer_config.json
 vocab.json merges.txt added_tokens.json special_tokens_map.json     only for GPT-2's tokeniser
+chat_template.jinja     the template of the initial model, or the plain one
 README.md run.json      model card, and data of the run
 scores.json             the scores of these weights, if `fedgpt2 evaluate --tasks` has measured any
 """
@@ -25,6 +26,7 @@ from fedgpt2.errors import UsageError
 from fedgpt2.ledger.ledger import Ledger
 from fedgpt2.observe.board import Board, MinerStats
 from fedgpt2.observe.names import Names
+from fedgpt2.pretrained.chat_template import write_template
 from fedgpt2.pretrained.folder import write_model
 from fedgpt2.pretrained.json_files import to_json
 from fedgpt2.scores.score import add_scores, read_scores
@@ -66,6 +68,7 @@ def export(
     weights = model.digest()
     facts, scores = _facts(stored, number), read_scores(stored.path, weights)
     write_model(out, model.settings, model.tokenizer, network.weights)
+    write_template(out, model.template)
     if scores:
         add_scores(out, weights, scores)
     for name, text in {"run.json": to_json(facts), "README.md": card(facts, scores)}.items():

@@ -7,14 +7,16 @@ from pathlib import Path
 import torch
 
 from fedgpt2.api.runs import StoredRun, find_run, open_model, open_run
+from fedgpt2.chat.template import ChatTemplate
 from fedgpt2.config import Model
 from fedgpt2.errors import UsageError
 from fedgpt2.model.hardware import device_errors
 from fedgpt2.model.network import Network, build_network
 from fedgpt2.model.tokenizer.base import Tokenizer
-from fedgpt2.pretrained.folder import initial_tokenizer, initial_weights, sized
+from fedgpt2.pretrained.folder import initial_template, initial_tokenizer, initial_weights, sized
 from fedgpt2.protocol.tensors import model_digest
 from fedgpt2.types import Digest
+from fedgpt2.validator.run.chat_template import stored_template
 from fedgpt2.validator.run.settings import stored_model
 from fedgpt2.validator.run.tokenizer import stored_tokenizer
 
@@ -23,11 +25,12 @@ __all__ = ["LanguageModel", "model_of", "open_any"]
 
 @dataclass(frozen=True)
 class LanguageModel:
-    """A GPT-2 with its tokeniser."""
+    """A model with its tokeniser, and its chat template if it has one."""
 
     network: Network
     settings: Model
     tokenizer: Tokenizer
+    template: ChatTemplate | None = None
 
     def digest(self) -> Digest:
         """Compute the digest of the weights, which must be on the CPU."""
@@ -51,12 +54,11 @@ def open_any(model: str | os.PathLike[str], round_: int | None = None) -> Langua
     if round_:
         raise UsageError(f"--round {round_}: {name} is no run, so it has no rounds; leave --round out")
     settings = sized(Model(init=name))
-    return LanguageModel(
-        build_network(settings.shape, initial_weights(settings)), settings, initial_tokenizer(settings)
-    )
+    network = build_network(settings.shape, initial_weights(settings))
+    return LanguageModel(network, settings, initial_tokenizer(settings), initial_template(settings))
 
 
 def model_of(run: StoredRun, network: Network) -> LanguageModel:
-    """Return weights of a run together with its tokeniser."""
+    """Return weights of a run together with its tokeniser and chat template."""
     settings = stored_model(run.facts.get("settings", {}), run.shape)
-    return LanguageModel(network, settings, stored_tokenizer(run.path, settings))
+    return LanguageModel(network, settings, stored_tokenizer(run.path, settings), stored_template(run.path))

@@ -5,8 +5,9 @@ import sys
 from collections.abc import Callable, Mapping
 from typing import Any
 
+from fedgpt2.api.run_export import with_exported_init
 from fedgpt2.api.running import observing, run
-from fedgpt2.api.settings import from_python
+from fedgpt2.api.settings import from_python, warn
 from fedgpt2.config import SimulationConfig
 from fedgpt2.errors import UsageError
 from fedgpt2.event_loop import Stop
@@ -39,6 +40,7 @@ def run_simulation(
     chosen = from_python(SimulationConfig(), config, settings | name)
     if chosen.run.scalars and not chosen.run.dir:
         raise UsageError(f"--run.scalars {chosen.run.scalars}: name a folder with --run.dir")
+    chosen = with_exported_init(chosen, warn)
     format_ = "lines" if chosen.miners > MOST_MINERS and chosen.log.format == "auto" else chosen.log.format
 
     async def simulate(stop: Stop) -> Result:

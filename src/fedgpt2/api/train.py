@@ -1,18 +1,17 @@
 """Train on this machine: a validator in this process, a miner process for each device, and an export at the end."""
 
 import asyncio
-import json
 import os
 import sys
 from collections.abc import Sequence
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import torch
 
-from fedgpt2.api.export import export
+from fedgpt2.api.run_export import current_export, with_exported_init
 from fedgpt2.api.running import observing, run
 from fedgpt2.api.runs import StoredRun, holds_run, open_run
 from fedgpt2.api.settings import from_python
@@ -69,6 +68,7 @@ def train(
     chosen = replace(chosen, device=devices[0]) if chosen.device == "auto" else chosen
     folder = path_of("--run.dir", chosen.run.dir)
     miners, last = _miners(chosen, folder, devices), observer or lines_for(sys.stdout, chosen.log.format)
+    chosen = with_exported_init(chosen, last.notice)
     with exclusive(folder / "logs", "is in use by another run; choose another --run.dir"), ExitStack() as shares:
         validator = _validator(chosen, miners)
         miners = _beside(validator, miners, shares)
@@ -96,20 +96,9 @@ def _train(
 
 
 def _export(folder: Path, shown: Observer) -> None:
-    """Export the run if it has weights; an export of the same rounds stays, with the scores that it may have got."""
-    stored, out = open_run(folder) if holds_run(folder) else None, folder / "export"
-    if stored is None or not stored.checkpoints:
-        return
-    if _exported_head(out) != stored.head:
-        export(stored, out, overwrite=True)
-    shown.announce(f"transformers opens the model in {out}")
-
-
-def _exported_head(out: Path) -> object:
-    """Return the last hash of the ledger from which an export was made; None if there is no such export."""
-    with suppress(OSError, ValueError, KeyError):
-        return json.loads((out / "run.json").read_bytes())["ledger_head"]
-    return None
+    """Export the run if it has weights."""
+    if holds_run(folder) and open_run(folder).checkpoints:
+        shown.announce(f"transformers opens the model in {current_export(folder)}")
 
 
 def _devices(name: str) -> list[str]:

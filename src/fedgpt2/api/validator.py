@@ -4,6 +4,7 @@ import os
 import sys
 from typing import Any
 
+from fedgpt2.api.run_export import with_exported_init
 from fedgpt2.api.running import observing, run
 from fedgpt2.api.runs import StoredRun, holds_run, open_run
 from fedgpt2.api.settings import from_python
@@ -35,6 +36,7 @@ def run_validator(
 async def serve_validator(config: ValidatorConfig, stop: Stop, shown: Observer) -> None:
     """Train until the run is over or `stop` is set, and serve its live page meanwhile."""
     await off_loop(upgrade, path_of("--run.dir", config.run.dir), shown.notice)
+    config = await off_loop(with_exported_init, config, shown.notice)
     if line := await off_loop(kept_notice, config):
         shown.notice(line)
     async with watched(config.dashboard, shown) as observer:

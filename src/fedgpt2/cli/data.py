@@ -15,6 +15,8 @@ from rich.progress import (
 )
 from rich.table import Table
 
+from fedgpt2.api.run_export import exported_init
+from fedgpt2.api.settings import warn
 from fedgpt2.cli.commands import DataSettings, PrefetchSettings, ShowSettings, VerifySettings
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.config.defaults import resolve
@@ -113,7 +115,7 @@ def _resolved(settings: DataSettings) -> ValidatorConfig:
     if model.init:
         from fedgpt2.pretrained.folder import sized  # imports torch
 
-        model = sized(model)
+        model = sized(exported_init(model, warn))
     return resolve(ValidatorConfig(model=model, data=settings.data))
 
 

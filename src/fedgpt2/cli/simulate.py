@@ -11,6 +11,8 @@ from rich.console import Console
 from rich.table import Table
 
 from fedgpt2 import event_loop
+from fedgpt2.api.run_export import with_exported_init
+from fedgpt2.api.settings import warn
 from fedgpt2.api.simulation import MOST_MINERS, run_simulation
 from fedgpt2.cli.commands import SimulateSettings
 from fedgpt2.cli.simulation_files import Labelled, check_files, write_files
@@ -30,6 +32,7 @@ def run(settings: SimulateSettings) -> int:
     """Run a simulation and print its results; if interrupted, print those so far and return 130."""
     check_files(settings.out, settings.plot)
     if settings.sweep:
+        settings = with_exported_init(settings, warn)  # once, before several processes read it
         return event_loop.run(partial(run_sweep, settings))
     result = run_simulation(settings.config(), handle_signals=True)
     if settings.json:

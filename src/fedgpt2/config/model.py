@@ -67,7 +67,7 @@ class Model(ModelSize):
 
     init: str = setting(
         "",
-        "trained GPT-2 to start from: a folder, or OWNER/NAME on the Hugging Face hub",
+        "trained model to start from: a run, a folder, or OWNER/NAME on the Hugging Face hub",
         note="Its size replaces `--model.preset`. See models.md.",
     )
     # These come from the tokeniser of `init`, and have no flags.

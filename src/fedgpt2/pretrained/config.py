@@ -21,6 +21,7 @@ _FIXED: Mapping[str, object] = {
     "add_cross_attention": False,
 }
 _SAME_ACTIVATION = ("gelu_pytorch_tanh", "gelu_fast", "gelu_python_tanh", "gelu_accurate")  # all are gelu_new's formula
+_SMALL_CONTEXT = 512  # tokens; without `max_length`, `pipeline` adds 256 to a prompt, also beyond the context
 # in the order of `ModelShape`: name, the other name that transformers accepts, default
 _SIZES = (
     ("n_layer", "num_hidden_layers", 12),
@@ -84,4 +85,5 @@ def config_files(shape: ModelShape, end_of_text: int, roles: Mapping[str, int]) 
     }
     # training puts `end_of_text` between documents, also if the model has an end token of its own
     ends = {} if ids["eos_token_id"] == end_of_text else {"eos_token_id": [ids["eos_token_id"], end_of_text]}
-    return {"config.json": to_json(config), "generation_config.json": to_json({**ids, **ends})}
+    length = {"max_length": shape.block_size} if shape.block_size <= _SMALL_CONTEXT else {}
+    return {"config.json": to_json(config), "generation_config.json": to_json({**ids, **ends, **length})}

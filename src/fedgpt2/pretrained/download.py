@@ -9,6 +9,7 @@ from pathlib import Path
 
 from fedgpt2.errors import UsageError
 from fedgpt2.pretrained import weights
+from fedgpt2.pretrained.chat_template import TEMPLATE_FILE
 from fedgpt2.pretrained.config import read_config
 from fedgpt2.pretrained.tokenizer_files import FILES, FOREIGN
 from fedgpt2.settings import path_of
@@ -33,7 +34,8 @@ def find_model(name: str) -> Path:
         hint = "; the GPT-2 models are openai-community/gpt2, gpt2-medium etc." if name.startswith("gpt2") else ""
         hint = "; did you mean distilbert/distilgpt2?" if name == "distilgpt2" else hint
         raise UsageError(f"{name}: no such folder, and no OWNER/NAME of the hub{hint}")
-    folder = _download(name, ["config.json", "adapter_config.json", weights.SINGLE, weights.INDEX, *FILES, *FOREIGN])
+    small = ("config.json", "adapter_config.json", TEMPLATE_FILE, *FILES, *FOREIGN)
+    folder = _download(name, [*small, weights.SINGLE, weights.INDEX])
     config = read_config(folder)  # refuses another architecture before its shards are fetched
     if not any(folder.glob("*.safetensors*")) and "transformers_weights" not in config:
         raise weights.only_pickles(name, "FOLDER")

@@ -6,11 +6,13 @@ from pathlib import Path
 
 import msgspec
 
+from fedgpt2.chat.template import ChatTemplate
 from fedgpt2.config.model import Model, preset_of
 from fedgpt2.errors import UsageError
 from fedgpt2.model.state import FlatState
 from fedgpt2.model.tokenizer.base import Tokenizer
 from fedgpt2.model.tokenizer.custom import CustomTokenizer
+from fedgpt2.pretrained.chat_template import read_template
 from fedgpt2.pretrained.config import config_files, read_config, stated_shape
 from fedgpt2.pretrained.download import find_model
 from fedgpt2.pretrained.tokenizer import read_tokenizer, role_ids, tokenizer_files
@@ -18,7 +20,7 @@ from fedgpt2.pretrained.tokenizer_files import FILES, has_vocabulary
 from fedgpt2.pretrained.weights import SINGLE, file_header, read_weights
 from fedgpt2.storage.files import disk_errors, replace_durably, write_durably
 
-__all__ = ["initial_tokenizer", "initial_weights", "sized", "write_model"]
+__all__ = ["initial_template", "initial_tokenizer", "initial_weights", "sized", "write_model"]
 
 _LOGGER = logging.getLogger(__name__)
 _PADDING = 64  # trainers pad the embedding to a multiple of this many rows, for speed
@@ -44,6 +46,11 @@ def initial_tokenizer(model: Model) -> Tokenizer:
     """Read the tokeniser of the model that `--model.init` names. Raises UsageError. Blocking."""
     folder = find_model(model.init)
     return read_tokenizer(folder, read_config(folder).get("eos_token_id"))[0]
+
+
+def initial_template(model: Model) -> ChatTemplate | None:
+    """Read the chat template of the model that `--model.init` names, if it has one. Raises UsageError. Blocking."""
+    return read_template(find_model(model.init))
 
 
 def _vocabulary_size(folder: Path, rows: int, tokenizer: Tokenizer) -> int:

@@ -18,7 +18,7 @@ from fedgpt2.model.tokenizer.ref import MOST_BYTES
 from fedgpt2.pretrained.json_files import read_json, read_text
 from fedgpt2.types import AddedToken
 
-__all__ = ["FILES", "FOREIGN", "Roles", "TokenizerFiles", "has_vocabulary", "read_files"]
+__all__ = ["FILES", "FOREIGN", "Roles", "TokenizerFiles", "has_vocabulary", "read_files", "read_roles"]
 
 Roles = tuple[tuple[str, str], ...]  # pairs such as ("pad_token", "<|pad|>")
 
@@ -116,6 +116,13 @@ def read_files(folder: Path) -> TokenizerFiles:
         raise UsageError(f"{folder}: the files of the tokeniser give one added token two ids; save the tokeniser again")
     vocabulary, merges = _of_model(whole.model) if whole else _of_older_files(folder)
     return TokenizerFiles(document, vocabulary, merges, added, roles, tuple(special), config.add_prefix_space)
+
+
+def read_roles(folder: Path) -> Roles:
+    """Read only the roles of the special tokens in `folder`. Raises as `read_files` does."""
+    names = ("special_tokens_map.json", "tokenizer_config.json")
+    roles, _ = _special(*(read_json(folder / name, _Config, MOST_BYTES) or _Config() for name in names))
+    return tuple(roles.items())
 
 
 def _checked(file: Path, document: dict[str, Any]) -> _TokenizerJson:

@@ -45,6 +45,7 @@ from fedgpt2.validator.program import (
     run_end,
     run_start,
 )
+from fedgpt2.validator.run.chat_template import run_template
 from fedgpt2.validator.run.directory import open_run_directory
 from fedgpt2.validator.run.settings import change_notices, resolve_for_run
 from fedgpt2.validator.step.training import Training
@@ -154,7 +155,9 @@ async def _train(
     config, participants, data = miners.config, miners.participants, settings.data
     shown = config.run.dir or "a temporary folder"
     draw = seeded_bytes(config.run.seed)
-    with open_run_directory(settings, corpus.manifest, draw, tokenizer=corpus.tokenizer) as directory:
+    template = run_template(settings)
+    opened = open_run_directory(settings, corpus.manifest, draw, tokenizer=corpus.tokenizer, template=template)
+    with opened as directory:
         settings = replace(settings, model=replace(settings.model, init=directory.init))
         directory.ledger.lease_slots(participants.hotkeys, 0, data.max_slots, data.lease)  # absent miners keep theirs
         training = await off_loop(_WatchedTraining, settings, miners, new=not directory.ledger.checkpoints(1))

@@ -38,6 +38,7 @@ from fedgpt2.validator.miners.ports import addresses_of, open_listener
 from fedgpt2.validator.miners.tenure import ALONE, Tenure
 from fedgpt2.validator.parts import build_context, check_names, check_sequence, most_miners, run_end, run_start
 from fedgpt2.validator.roles import RoundListener
+from fedgpt2.validator.run.chat_template import run_template
 from fedgpt2.validator.run.directory import begun_manifest, open_run_directory
 from fedgpt2.validator.run.notices import best_notice
 from fedgpt2.validator.run.requirements import check_machine
@@ -158,7 +159,9 @@ async def _train_on(
     loopback = all(address.loopback for address in addresses) and subnet is None
     signer = Signer(await off_loop(open_hotkey, config.wallet, create=loopback, notice=observer.notice))
     _say_addresses(config, addresses, signer, observer)
-    async with entered_off_loop(open_run_directory(config, corpus.manifest, tokenizer=corpus.tokenizer)) as directory:
+    template = await off_loop(run_template, config)
+    opened = open_run_directory(config, corpus.manifest, tokenizer=corpus.tokenizer, template=template)
+    async with entered_off_loop(opened) as directory:
         observer.notice(await off_loop(check_machine, config, device, most_miners(config)))
         config = replace(config, model=replace(config.model, init=directory.init))
         new = not await off_loop(directory.ledger.checkpoints, 1)

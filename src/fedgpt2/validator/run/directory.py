@@ -17,6 +17,7 @@ from pathlib import Path
 import msgspec
 
 from fedgpt2 import codec
+from fedgpt2.chat.template import ChatTemplate
 from fedgpt2.config import ValidatorConfig, path_of
 from fedgpt2.config.defaults import DEFAULTS
 from fedgpt2.config.model import preset_of
@@ -39,6 +40,7 @@ from fedgpt2.storage.budget import WriteBudget
 from fedgpt2.storage.checkpoints import Checkpoint
 from fedgpt2.storage.files import BufferPool, disk_errors, exclusive, file_system, write_durably
 from fedgpt2.types import Hotkey, WorkId
+from fedgpt2.validator.run.chat_template import store_template
 from fedgpt2.validator.run.round_lines import append_round, mend_lines
 from fedgpt2.validator.run.settings import earlier_schedule, has_checkpoint, settings_json
 from fedgpt2.validator.run.tokenizer import store_tokenizer
@@ -267,12 +269,14 @@ def open_run_directory(
     *,
     followed: tuple[str, int] | None = None,
     tokenizer: Tokenizer = GPT2_TOKENIZER,
+    template: ChatTemplate | None = None,
 ) -> Iterator[RunDirectory]:
     """Create or open `--run.dir`. Raises RunDirectoryError if it holds another run or is in use.
 
     `draw` (size -> random bytes) gives a new run its id and evaluation key; only simulations use predictable bytes.
     `followed`: for a follower, the id of the leader's run and the version of its defaults.
     `tokenizer`: the one that the manifest names.
+    `template`: the chat template to keep, unless the run has begun; a follower has none.
     """
     path = path_of("--run.dir", config.run.dir)
     with disk_errors(path):
@@ -287,6 +291,8 @@ def open_run_directory(
             found = found if ledger.last_round() else None
             ledger.create(draw(32).hex() if ledger.meta("run_id") is None else "")
             store_tokenizer(path, tokenizer)
+            if template and not has_checkpoint(path):
+                store_template(path, template)
             write_durably(path / "manifest.json", msgspec.json.format(manifest.to_bytes(), indent=2) + b"\n")
             directory = RunDirectory(path, config, manifest, ledger, key, found)
             directory.locked = locked

@@ -1,0 +1,58 @@
+"""The export that a run keeps in its directory, from which another run can start."""
+
+import json
+import os
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import TypeVar
+
+from fedgpt2.config import Model, SimulationConfig, ValidatorConfig
+from fedgpt2.errors import CheckpointError, RunDirectoryError, UsageError
+
+__all__ = ["current_export", "exported_init", "with_exported_init"]
+
+C = TypeVar("C", bound=ValidatorConfig | SimulationConfig)
+
+
+def current_export(folder: Path) -> Path:
+    """Return the folder `export` of the run in `folder`, written anew unless it is of the same rounds.
+
+    So it keeps the scores that it may have got. Blocking. Raises as `export` does.
+    """
+    from fedgpt2.api.export import export  # imports torch, which `fedgpt2 data` seldom needs
+    from fedgpt2.api.runs import open_run
+
+    stored, out = open_run(folder), folder / "export"
+    if _exported_head(out) != stored.head:
+        export(stored, out, overwrite=True)
+    return out
+
+
+def _exported_head(out: Path) -> object:
+    """Return the last hash of the ledger from which an export was made; None if there is no such export."""
+    with suppress(OSError, ValueError, KeyError):
+        return json.loads((out / "run.json").read_bytes())["ledger_head"]
+    return None
+
+
+def exported_init(model: Model, notice: Callable[[str], None]) -> Model:
+    """If `--model.init` names a run directory, return the settings with its export. Blocking. Raises UsageError."""
+    folder = Path(os.path.expanduser(model.init))
+    if not (model.init and (folder / "ledger.sqlite").is_file()):
+        return model
+    try:
+        out = current_export(folder)
+    except CheckpointError as error:
+        raise UsageError(f"--model.init: {error}") from error
+    except RunDirectoryError as error:
+        advice = f"if it is read-only, name the result of `fedgpt2 export --run.dir {model.init} --out FOLDER`"
+        raise UsageError(f"--model.init {model.init}: the run cannot be exported: {error}; {advice}") from error
+    notice(f"--model.init {model.init} is a run: using its weights in {out}")
+    return replace(model, init=str(out))
+
+
+def with_exported_init(config: C, notice: Callable[[str], None]) -> C:
+    """Do as `exported_init` with the settings of a program."""
+    return replace(config, model=exported_init(config.model, notice))

@@ -1,0 +1,122 @@
+"""The program that runs a chat template for `chat.render`. It imports nothing of this package.
+
+Input and output are lines of JSON. The first line has the template; each further one is a conversation, and its reply
+is the text or {"rejected": REASON}. After any other failure, the cause is on stderr and the exit code is 1. The kernel
+ends the process with SIGPROF if it takes too much CPU time.
+
+The template finds the filters, tags and functions that transformers 5 offers (utils/chat_template_utils.py).
+"""
+
+import json
+import resource
+import signal
+import sys
+from collections.abc import Callable
+from datetime import datetime
+from typing import IO, Any, NoReturn
+
+from jinja2 import Template, nodes
+from jinja2.ext import Extension, loopcontrols
+from jinja2.parser import Parser
+from jinja2.sandbox import ImmutableSandboxedEnvironment
+
+# Published templates need less than a tenth of these limits. Bytes are those of a conversation as JSON.
+_SPARE_SECONDS = 2.0  # CPU time, for compiling and for all conversations that exceed their own time:
+_SECONDS_EACH = 0.005
+_SECONDS_PER_BYTE = 5e-6
+_MEMORY = 512 << 20  # bytes of address space
+_MEMORY_PER_BYTE = 50
+_SPARE_CHARACTERS = 1 << 16  # of a text, beside:
+_CHARACTERS_PER_BYTE = 8
+_MOST_OUTPUT = 1 << 29  # bytes of all replies, which the parent holds in memory
+
+
+class _RejectedError(Exception):
+    """The template has called `raise_exception`."""
+
+
+class _Generation(Extension):
+    """The tag {% generation %}, which marks the assistant's text for a masked loss; here it changes nothing."""
+
+    tags = {"generation"}  # noqa: RUF012  (Jinja declares it)
+
+    def parse(self, parser: Parser) -> nodes.Node:
+        line = next(parser.stream).lineno
+        body = parser.parse_statements(("name:endgeneration",), drop_needle=True)
+        return nodes.CallBlock(self.call_method("_body"), [], [], body).set_lineno(line)
+
+    def _body(self, caller: Callable[[], str]) -> str:
+        return caller()
+
+
+def _reject(reason: object) -> NoReturn:
+    raise _RejectedError(reason)
+
+
+def _to_json(
+    value: object,
+    ensure_ascii: bool = False,
+    indent: int | None = None,
+    separators: tuple[str, str] | None = None,
+    sort_keys: bool = False,
+) -> str:
+    """Replaces Jinja's filter, which escapes HTML."""
+    return json.dumps(value, ensure_ascii=ensure_ascii, indent=indent, separators=separators, sort_keys=sort_keys)
+
+
+def _compile(source: str, day: str) -> Template:
+    now = datetime.fromisoformat(day) if day else datetime.now()
+    sandbox = ImmutableSandboxedEnvironment(
+        trim_blocks=True, lstrip_blocks=True, extensions=[_Generation, loopcontrols]
+    )
+    sandbox.filters["tojson"] = _to_json
+    sandbox.globals["raise_exception"] = _reject
+    sandbox.globals["strftime_now"] = lambda format: now.strftime(format)
+    return sandbox.from_string(source)
+
+
+def _limit(size: int) -> None:
+    """Set the limits for a conversation of `size` bytes. Time that earlier ones left is kept, up to the spare time."""
+    left, _ = signal.getitimer(signal.ITIMER_PROF)  # counts CPU time, so a busy machine does not reach it sooner
+    signal.setitimer(signal.ITIMER_PROF, min(left, _SPARE_SECONDS) + _SECONDS_EACH + _SECONDS_PER_BYTE * size)
+    if sys.platform == "linux":  # macOS does not apply this limit
+        memory = _MEMORY + _MEMORY_PER_BYTE * size
+        _, hard = resource.getrlimit(resource.RLIMIT_AS)
+        resource.setrlimit(resource.RLIMIT_AS, (memory if hard == resource.RLIM_INFINITY else min(memory, hard), hard))
+
+
+def _reply(template: Template, variables: dict[str, Any], line: bytes) -> object:
+    try:
+        text = template.render(variables, messages=json.loads(line))
+    except _RejectedError as error:
+        return {"rejected": str(error)[:200]}
+    if len(text) > _SPARE_CHARACTERS + _CHARACTERS_PER_BYTE * len(line):
+        raise OverflowError(f"it makes {len(text):,} characters of a conversation of {len(line):,} bytes")
+    return text
+
+
+def _serve(requests: IO[bytes], replies: IO[bytes]) -> None:
+    head = json.loads(requests.readline())
+    signal.setitimer(signal.ITIMER_PROF, _SPARE_SECONDS)
+    _limit(0)
+    template = _compile(head["source"], head["day"])
+    written = 0
+    for line in requests:
+        _limit(len(line))
+        written += replies.write(json.dumps(_reply(template, head["variables"], line)).encode() + b"\n")
+        if written > _MOST_OUTPUT:
+            raise OverflowError("it makes too much text")
+    signal.setitimer(signal.ITIMER_PROF, 0)
+
+
+def _report(kind: type[BaseException], error: BaseException, _traceback: object) -> None:
+    """Write the cause of the error that ends this process, in one line."""
+    cause = "it needs too much memory" if kind is MemoryError else " ".join(str(error)[:200].split())
+    sys.stderr.write(f"{cause or kind.__name__}\n")
+
+
+if __name__ == "__main__":
+    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+    signal.signal(signal.SIGPROF, signal.SIG_DFL)
+    sys.excepthook = _report
+    _serve(sys.stdin.buffer, sys.stdout.buffer)

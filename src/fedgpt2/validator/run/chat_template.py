@@ -1,0 +1,53 @@
+"""The chat template of a run: which one it gets, and its file in the run directory."""
+
+from pathlib import Path
+
+import msgspec
+
+from fedgpt2.chat.template import PLAIN, ChatTemplate
+from fedgpt2.config import Model, ValidatorConfig, path_of
+from fedgpt2.errors import RunDirectoryError
+from fedgpt2.storage.files import disk_errors, write_durably
+from fedgpt2.validator.run.settings import has_checkpoint
+
+__all__ = ["new_template", "run_template", "store_template", "stored_template"]
+
+_FILE = "chat_template.json"
+
+
+def run_template(config: ValidatorConfig) -> ChatTemplate:
+    """Return the template with which the run in `--run.dir` began, or that of a new run.
+
+    Blocking. Raises RunDirectoryError, or UsageError for the files of `--model.init`.
+    """
+    path = path_of("--run.dir", config.run.dir)
+    with disk_errors(path):
+        begun = has_checkpoint(path)
+    return (stored_template(path) or PLAIN) if begun else new_template(config.model)
+
+
+def new_template(model: Model) -> ChatTemplate:
+    """Return the template of `--model.init`, or the plain one. Blocking. Raises UsageError."""
+    if not model.init:
+        return PLAIN
+    from fedgpt2.pretrained.folder import initial_template  # imports torch, which `fedgpt2 data` seldom needs
+
+    return initial_template(model) or PLAIN
+
+
+def store_template(path: Path, template: ChatTemplate) -> None:
+    """Write the template into a run directory. Raises DiskFullError or RunDirectoryError."""
+    write_durably(path / _FILE, msgspec.json.format(msgspec.json.encode(template), indent=2) + b"\n")
+
+
+def stored_template(path: Path) -> ChatTemplate | None:
+    """Return the template of the run in `path`; None for a follower's, and for runs up to version 0.2.
+
+    Raises RunDirectoryError.
+    """
+    file = path / _FILE
+    try:
+        with disk_errors(file):
+            return msgspec.json.decode(file.read_bytes(), type=ChatTemplate) if file.exists() else None
+    except (msgspec.DecodeError, UnicodeError) as error:
+        raise RunDirectoryError(f"{file} is damaged: {error}; restore it from a backup of the run") from error
