@@ -190,6 +190,13 @@ async def test_a_state_that_never_arrived_is_the_fault_of_the_network(collect):
         assert miners.links[1].cancelled == [results[1].issued.work_id]
 
 
+async def test_a_brief_round_whose_answers_are_ready_leaves_a_newcomer_a_second_for_the_weights(collect):
+    async with Miners(link(0), link(1), link(2, unsent, 60)) as miners:
+        results, seconds = await collect(miners, unsteady=MINERS[2:3], joining=MINERS[2:3], brief=True, usual=4.0)
+        assert results[2].failure.reason is Reason.TIMED_OUT
+        assert 0.9 < seconds < 3
+
+
 async def test_a_gradient_that_is_still_arriving_is_not_cancelled(collect):
     """The same order may be sent again, and the miner then needs not compute it again."""
     async with Miners(link(0, seconds=60)) as miners:

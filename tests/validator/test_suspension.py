@@ -205,3 +205,12 @@ def test_who_receives_the_weights_over_many_rounds_is_not_left_out(received, mir
         if left_out and number > 1:
             break
     assert HERE.hotkey in not_relied_on(suspensions, [HERE, THERE])  # no round waits long for it
+
+
+@pytest.mark.parametrize(("received", "left_out"), [(550_000, False), (3_000, True)])
+def test_a_newcomer_that_short_rounds_cut_off_is_left_out_only_if_it_takes_nothing(received, left_out):
+    suspensions = Suspensions(updates=True, planned=True)
+    for number in (1, 2, 3):
+        newcomer = miner_record(HERE.hotkey, status="failed", reason="timed_out", fault="NETWORK", bytes_down=received)
+        suspensions.add(number, None, [newcomer, miner_record(THERE.hotkey)])
+    assert (active(suspensions, [HERE, THERE], 4, 1) == [THERE]) == left_out

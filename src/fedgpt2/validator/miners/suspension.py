@@ -13,7 +13,7 @@ unsteady.
 If the run sends updates of the weights, a miner on a slow connection may need many rounds to receive the complete
 weights. It gets no pause for that, but for at most 63 rounds, and only if it receives at least 8 MiB in each. If there
 is a mirror, it may receive them from there. With planned codecs or streaming, rounds do not wait for such a miner,
-so 1 MiB is enough, and it has twice the rounds: the weights that it began with may have been replaced.
+so 64 KiB are enough, and it has twice the rounds: the weights that it began with may have been replaced.
 """
 
 import math
@@ -36,7 +36,7 @@ _FORGIVEN = 62  # a pause that begins more than so many rounds after the last on
 _LAST_MOMENT = 0.8  # an answer after this fraction of the time limit is late
 
 _PROGRESS = 8 << 20  # bytes in a round; a miner that receives fewer may only pretend to (buffers on the way hold some)
-_PLANNED_PROGRESS = 1 << 20
+_PLANNED_PROGRESS = 64 << 10  # well above an order; a round whose answers are ready gives a newcomer only a second
 
 
 def still_receiving(

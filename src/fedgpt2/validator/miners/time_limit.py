@@ -119,7 +119,7 @@ class QuorumWait:
             return deadline
         receiving = all(task in self._joining and not self._tasks[task].sent for task in left)
         if self._limit.brief and self._enough() and self._most_have_answered():
-            return 0.0 if receiving else min(deadline, latest(self._limit.usual))
+            return min(deadline, _JOINING_SECONDS if receiving else latest(self._limit.usual))
         if receiving and self._steady and len(left) <= exceptions(len(self._tasks)) and self._enough():
             return min(deadline, _JOINING_SECONDS)
         usual, steady = latest(max(self._answered, self._limit.usual)), any(map(self._is_relied_on, left))
