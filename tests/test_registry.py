@@ -95,3 +95,14 @@ def test_a_lazy_item_is_imported_when_it_is_first_used(tmp_path, monkeypatch):
     (tmp_path / "lazily_registered.py").write_text("RULE = object()")
     monkeypatch.syspath_prepend(tmp_path)
     assert registry.get("late", "--rule") is registry["late"] is sys.modules.pop("lazily_registered").RULE
+
+
+def test_a_module_of_the_current_folder_finds_its_neighbours_later(tmp_path, monkeypatch):
+    (tmp_path / "own_late.py").write_text("def five():\n    import own_five\n    return own_five.FIVE\n")
+    (tmp_path / "own_five.py").write_text("FIVE = 5\n")
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(sys, "path", [each for each in sys.path if each])
+    registry = numbers(lambda _name, loaded: loaded)
+    registry.get("math:pi", "--n")
+    assert str(tmp_path) not in sys.path
+    assert registry.get("own_late:five", "--n")() == 5

@@ -7,6 +7,7 @@ import traceback
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
+from importlib.machinery import PathFinder
 from pkgutil import resolve_name
 from typing import Generic, TypeVar
 
@@ -92,13 +93,19 @@ def load(path: str, flag: str) -> object:
 
 
 def _import(name: str) -> object:
-    """Import a module; the current folder is searched first."""
+    """Import a module; the current folder is searched first.
+
+    If the module is there, its later imports also find that folder, after all others.
+    """
     folder = os.getcwd()
     sys.path.insert(0, folder)
     try:
-        return importlib.import_module(name)
+        module = importlib.import_module(name)
     finally:
         sys.path.remove(folder)
+    if PathFinder.find_spec(name.partition(".")[0], [folder]) and folder not in sys.path:
+        sys.path.append(folder)
+    return module
 
 
 @contextmanager

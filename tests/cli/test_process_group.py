@@ -55,3 +55,13 @@ def test_a_child_gets_our_package_and_none_of_our_settings(tmp_path: Path, monke
         assert processes.wait("help", TIMEOUT) == 2
         assert processes.last_error("help") == "fedgpt2 miner: unknown flag --nonsense"
         assert processes.log("help").read_text() == ""
+
+
+def test_a_child_runs_no_file_of_the_current_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    for name in ("tokenize", "random", "argparse"):
+        (tmp_path / f"{name}.py").write_text("open('ran', 'w').close()\n")
+    monkeypatch.chdir(tmp_path)
+    with ProcessGroup(tmp_path / "logs") as processes:
+        processes.start("help", "fedgpt2", ["miner", "--help"])
+        assert processes.wait("help", TIMEOUT) == 0
+    assert not (tmp_path / "ran").exists()

@@ -54,7 +54,7 @@ class Worker:
         path = os.pathsep.join(filter(None, (package_root, os.environ.get("PYTHONPATH"))))
         with tempfile.TemporaryFile("w+") as log:
             process = subprocess.Popen(  # noqa: S603  (our own module)
-                [sys.executable, "-u", "-m", module, *arguments],
+                [sys.executable, "-P", "-u", "-m", module, *arguments],
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 stderr=log,

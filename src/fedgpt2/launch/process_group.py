@@ -33,8 +33,8 @@ class ProcessGroup:
         self.stop()
 
     def start(self, name: str, module: str, flags: Sequence[str]) -> None:
-        """Start `python -m module flags` as the child `name`."""
-        self.start_program(name, [sys.executable, "-m", module, *flags])
+        """Start `python -m module flags` as the child `name`; the current folder's files shadow none of its imports."""
+        self.start_program(name, [sys.executable, "-P", "-m", module, *flags])
 
     def start_program(self, name: str, command: Sequence[str]) -> None:
         """Start any program as the child `name`."""
