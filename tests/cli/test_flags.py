@@ -287,3 +287,17 @@ def test_a_miner_has_no_settings_of_a_validator() -> None:
         miner("--optimizer.lr", "3")
     with pytest.raises(UsageError, match=r"^unknown flag --gradient\.plugin; it is a setting of fedgpt2 miner$"):
         validator("--gradient.plugin", "3")
+
+
+def test_a_text_that_a_repeated_flag_drops_is_named(capsys: pytest.CaptureFixture[str]) -> None:
+    assert validator("--data.source", "a.txt", "--data.source", "b.txt").data.source == "b.txt"
+    (line,) = capsys.readouterr().err.splitlines()
+    assert all(word in line for word in ("--data.source", "a.txt", "b.txt", "glob"))
+
+
+def test_a_repeated_flag_that_drops_no_text_is_silent(capsys: pytest.CaptureFixture[str]) -> None:
+    config = validator(
+        *["--data.source", "a.txt"] * 2, "--rounds", "1", "--rounds", "2", "--data.share", "--data.share"
+    )
+    assert (config.data.source, config.rounds, config.data.share) == ("a.txt", 2, True)
+    assert not capsys.readouterr().err

@@ -5,6 +5,7 @@ This module does not import torch, numpy or bittensor, so that `--help` and erro
 
 import argparse
 import os
+import sys
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
 
@@ -40,8 +41,14 @@ def parse(defaults: S, argv: Sequence[str], *, prog: str, about: str = "", examp
     if unknown:
         raise UsageError(_unknown(unknown, flags_of(defaults)))
     _check_environment(flags)
-    given = {flag.key: flag.read(words[flag.key], flag.name) for flag in flags if flag.key in words}
-    return configure(defaults, given, words.get("config"), [COMMANDS["simulate"].settings])
+    given = {}
+    for flag in filter(lambda flag: flag.key in words, flags):
+        values = words[flag.key]
+        given[flag.key] = flag.read(" ".join(values) if flag.many else values[-1], flag.name)
+        if line := _dropped_notice(flag, values):
+            print(line, file=sys.stderr)
+    file = words["config"][-1] if "config" in words else None
+    return configure(defaults, given, file, [COMMANDS["simulate"].settings])
 
 
 def take_arguments(defaults: "DataclassInstance", argv: Sequence[str], count: int) -> tuple[list[str], list[str]]:
@@ -63,17 +70,27 @@ class _Parser(argparse.ArgumentParser):
         raise UsageError(message.removeprefix("argument "))
 
 
-def _split(flags: Sequence[Flag], argv: Sequence[str]) -> tuple[dict[str, str], list[str]]:
-    """Return `Flag.key` -> text for the flags in `argv`, and the words that belong to no flag."""
+def _split(flags: Sequence[Flag], argv: Sequence[str]) -> tuple[dict[str, list[str]], list[str]]:
+    """Return `Flag.key` -> values for the flags in `argv`, and the words that belong to no flag."""
     parser = _Parser(add_help=False, allow_abbrev=False, argument_default=argparse.SUPPRESS)
-    parser.add_argument("--config")
+    parser.add_argument("--config", action="append")
     for flag in flags:
-        options: dict[str, Any] = {"nargs": "+", "action": "extend"} if flag.many else {}
+        options: dict[str, Any] = {"nargs": "+", "action": "extend"} if flag.many else {"action": "append"}
         if flag.kind is bool:
-            options = {"nargs": "?", "const": "true"}
+            options |= {"nargs": "?", "const": "true"}
         parser.add_argument(flag.name, dest=flag.key, **options)
     given, unknown = parser.parse_known_args(argv)
-    return {key: " ".join(text) if isinstance(text, list) else text for key, text in vars(given).items()}, unknown
+    return vars(given), unknown
+
+
+def _dropped_notice(flag: Flag, values: Sequence[str]) -> str | None:
+    """Name the values of a repeated flag that have no effect, if it chooses text. As usual, the last value counts."""
+    *earlier, last = values
+    dropped = [value for value in dict.fromkeys(earlier) if value != last]
+    if flag.group != "data" or flag.kind is not str or flag.many or not dropped:
+        return None
+    several = "; for several files, name their folder or a quoted glob" if flag.key == "data.source" else ""
+    return f"{flag.name} takes one value: {last} is used, and nothing of {', '.join(dropped)}{several}"
 
 
 def _unknown(words: Sequence[str], flags: Sequence[Flag]) -> str:
