@@ -210,6 +210,10 @@ class NoMinersError(SetupError):
     """Too few miners can take part."""
 
 
+class NothingLearntError(FedGPT2Error):
+    """A run has reached its end, and its model is no better than at its start. Its directory is intact."""
+
+
 class ChainError(FedGPT2Error):
     """The blockchain did not answer, refused a request, or does not know this program's hotkey."""
 

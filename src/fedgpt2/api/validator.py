@@ -2,6 +2,7 @@
 
 import os
 import sys
+from pathlib import Path
 from typing import Any
 
 from fedgpt2.api.run_export import with_exported_init
@@ -11,9 +12,11 @@ from fedgpt2.api.settings import from_python
 from fedgpt2.compat.runs import upgrade
 from fedgpt2.config import ValidatorConfig, path_of
 from fedgpt2.dashboard.program import watched
+from fedgpt2.errors import NothingLearntError
 from fedgpt2.event_loop import Stop, Stopped, off_loop
 from fedgpt2.followers import roles
 from fedgpt2.observe.observer import Observer
+from fedgpt2.validator.run.outcome import why_nothing_learnt
 from fedgpt2.validator.run.settings import kept_notice
 
 __all__ = ["run_validator", "serve_validator", "trained_run"]
@@ -34,13 +37,24 @@ def run_validator(
 
 
 async def serve_validator(config: ValidatorConfig, stop: Stop, shown: Observer) -> None:
-    """Train until the run is over or `stop` is set, and serve its live page meanwhile."""
-    await off_loop(upgrade, path_of("--run.dir", config.run.dir), shown.notice)
+    """Train until the run is over or `stop` is set, and serve its live page meanwhile.
+
+    Raises NothingLearntError if the run is over and has not improved the model.
+    """
+    folder = path_of("--run.dir", config.run.dir)
+    await off_loop(upgrade, folder, shown.notice)
     config = await off_loop(with_exported_init, config, shown.notice)
     if line := await off_loop(kept_notice, config):
         shown.notice(line)
     async with watched(config.dashboard, shown) as observer:
         await roles.run_validator(config, stop, observer)
+    if not (stop.is_set() or config.follow):
+        await off_loop(_check_learnt, folder)
+
+
+def _check_learnt(folder: Path) -> None:
+    if holds_run(folder) and (why := why_nothing_learnt(open_run(folder).records())):
+        raise NothingLearntError(why)
 
 
 def trained_run(config: ValidatorConfig) -> StoredRun:

@@ -1,0 +1,47 @@
+"""Tell from the records of a finished run whether it has learnt anything, and if not, which setting is likely wrong."""
+
+from collections import Counter
+from collections.abc import Iterable
+
+from fedgpt2.observe.text import loss, many
+from fedgpt2.protocol.round_record import RoundRecord
+from fedgpt2.validator.step.update import SkipReason
+
+__all__ = ["why_nothing_learnt"]
+
+_ROUNDING = 1e-5  # nats; a held-out loss that moves less has not moved
+_TOO_HIGH = "The learning rate is likely too high: use a lower --optimizer.lr, or none, in another --run.dir"
+_TOO_LOW = "The learning rate is likely too low: use a higher --optimizer.lr, or none, in another --run.dir"
+_TOO_FEW = (
+    "Too few miners gave usable work: use more, or --aggregation.rule mean if you trust all, in another --run.dir"
+)
+
+
+def why_nothing_learnt(records: Iterable[RoundRecord]) -> str | None:
+    """Return the finding and advice if a run took no step, or its held-out loss was never below the first; else None.
+
+    `records`: all rounds from the first. Those after the first lower loss are not read.
+    """
+    first: float | None = None
+    lowest: float | None = None
+    skipped: Counter[str | None] = Counter()
+    steps = 0
+    for record in records:
+        steps += record.applied
+        if not record.applied:
+            skipped[record.reason] += 1
+        if first is None:
+            first = record.initial_val_loss
+        if first is None or record.val_loss is None or not steps:
+            continue
+        if record.val_loss < first - _ROUNDING:
+            return None
+        lowest = record.val_loss if lowest is None else min(lowest, record.val_loss)
+
+    if skipped and not steps:
+        advice = _TOO_FEW if 2 * skipped[SkipReason.TOO_FEW] > skipped.total() else _TOO_HIGH
+        return f"the run learnt nothing: no step was taken in {many(skipped.total(), 'round')}. {advice}"
+    if first is None or lowest is None:
+        return None  # nothing was measured
+    advice = _TOO_HIGH if lowest > first + _ROUNDING else _TOO_LOW
+    return f"the run learnt nothing: its held-out loss began at {loss(first)}, and was {loss(lowest)} at best. {advice}"
