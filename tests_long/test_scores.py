@@ -77,6 +77,43 @@ def test_every_kind_of_request_is_answered_as_by_the_model_of_the_harness(home):
     assert any(found)
 
 
+def answers(home, options, prompts=("the people of",)):
+    from lm_eval.api.instance import Instance
+
+    from fedgpt2.scores.adapter import HarnessModel
+
+    model = open_any(home / "export")
+    ours = HarnessModel(model.network, model.tokenizer.for_prompts(), lambda _: None)
+    return ours.generate_until([Instance("generate_until", {}, (prompt, options), 0) for prompt in prompts])
+
+
+@pytest.mark.parametrize("options", [{"max_new_tokens": 3}, {"max_tokens": 3}, {"max_length": 6, "max_gen_toks": 9}])
+def test_a_task_limits_its_answers_by_any_name(home, options):
+    assert answers(home, options) == answers(home, {"max_gen_toks": 3}) != answers(home, {"max_gen_toks": 4})
+
+
+@pytest.mark.parametrize(
+    ("options", "samples"),
+    [
+        ({"temperature": 1.0}, True),
+        ({"temperature": 1.0, "do_sample": True, "top_p": 0.9, "num_beams": 1}, True),
+        ({"temperature": 1.0, "do_sample": False}, False),
+        ({"temperature": 1e-9}, False),
+        ({"temperature": 1.0, "top_k": 1}, False),
+        ({"temperature": 1.0, "top_p": 1e-6}, False),
+    ],
+)
+def test_a_task_samples_as_it_asks_and_repeatably(home, options, samples):
+    found, again = (answers(home, {"max_new_tokens": 5, **options}, ["the people of"] * 4) for _ in range(2))
+    assert found == again
+    assert (set(found) != set(answers(home, {"max_new_tokens": 5}))) == samples
+
+
+def test_an_option_of_a_task_is_not_ignored(home):
+    with pytest.raises(UsageError, match="num_beams 4"):
+        answers(home, {"num_beams": 4})
+
+
 def test_the_scores_are_those_of_the_harness_alone(home, capsys):
     files = {"lambada_openai": home / "lambada.jsonl", "hellaswag": home / "hellaswag.jsonl"}
     tasks = ",".join(f"{name}={file}" for name, file in files.items())

@@ -1,17 +1,17 @@
 """Generate text with a model."""
 
-import codecs
 import os
 from collections.abc import Iterator
-from itertools import takewhile
 
 import torch
 
+from fedgpt2.api.dialogue import Dialogue
 from fedgpt2.api.models import LanguageModel, open_any
+from fedgpt2.errors import UsageError
 from fedgpt2.model.hardware import device_errors, resolve
-from fedgpt2.model.sample import generate
+from fedgpt2.model.sample import Sampling, write
 
-__all__ = ["continuation", "sample"]
+__all__ = ["check_chat", "continuation", "sample"]
 
 
 def sample(
@@ -24,23 +24,33 @@ def sample(
     seed: int = 0,
     round: int | None = None,
     device: str = "cpu",
+    chat: bool = False,
+    system: str = "",
 ) -> str:
-    """Return `prompt` and its continuation by a run or another model (see `evaluate`), as `fedgpt2 sample` prints."""
+    """Return `prompt` and its continuation by a run or another model (see `evaluate`), as `fedgpt2 sample` prints.
+
+    With `chat`, return only the answer to `prompt`, after the message `system` if there is one.
+    """
+    check_chat(chat, system, has_question=bool(prompt))
     place, generator = resolve(device), torch.Generator().manual_seed(seed)
+    sampling = Sampling(tokens=tokens, temperature=temperature, top_k=top_k, generator=generator)
     found = open_any(model, round).to(place)
     with device_errors(place):
-        pieces = continuation(found, prompt, tokens=tokens, temperature=temperature, top_k=top_k, generator=generator)
-        return prompt + "".join(pieces)
+        if chat:
+            return "".join(Dialogue(found, sampling, system).answer(prompt))
+        return prompt + "".join(continuation(found, prompt, sampling))
 
 
-def continuation(
-    model: LanguageModel, prompt: str, *, tokens: int, temperature: float, top_k: int, generator: torch.Generator
-) -> Iterator[str]:
-    """Yield the text that continues the prompt, in pieces: up to an end-of-text token or `tokens` tokens."""
+def check_chat(chat: bool, system: str, *, has_question: bool) -> None:
+    """Raise UsageError unless `--chat`, `--system` and `--prompt` fit together."""
+    if system and not chat:
+        raise UsageError("--system is the first message of a conversation; add --chat")
+    if chat and not has_question:
+        raise UsageError("--chat needs a message to answer; give --prompt")
+
+
+def continuation(model: LanguageModel, prompt: str, sampling: Sampling) -> Iterator[str]:
+    """Yield the text that continues a document which begins with `prompt`, in pieces."""
     tokenizer = model.tokenizer.for_prompts()
-    start = torch.tensor([tokenizer.end_of_text, *tokenizer.encode(prompt).tolist()])
-    drawn = generate(model.network, start, tokens, temperature=temperature, top_k=top_k, generator=generator)
-    decoder = codecs.getincrementaldecoder("utf-8")("replace")  # a character may be split into several tokens
-    for token in takewhile(lambda token: token != tokenizer.end_of_text, drawn):
-        yield decoder.decode(tokenizer.decode([token]))
-    yield decoder.decode(b"", final=True)
+    start = [tokenizer.end_of_text, *tokenizer.encode(prompt).tolist()]
+    return write(model.network, tokenizer, start, sampling)

@@ -21,7 +21,7 @@ __all__ = ["Rejection", "render", "render_each"]
 _WORKER = Path(__file__).with_name("worker.py")
 _BATCH_BYTES = 8 << 20  # of conversations for one process, which takes 0.1 s to start
 _REASONING = ("reasoning_content", "thinking", "reasoning")  # names of one field; templates read the first two
-_ADVICE = "put another chat_template.jinja into the model's folder; an empty one selects the plain template"
+_ADVICE = "put another chat_template.jinja into the model's folder or export; an empty one selects the plain template"
 
 
 @dataclass(frozen=True)

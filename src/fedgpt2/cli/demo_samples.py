@@ -7,6 +7,7 @@ from fedgpt2.api.models import LanguageModel, model_of
 from fedgpt2.api.runs import open_model, open_run
 from fedgpt2.api.sample import continuation
 from fedgpt2.model.network import build_network, random_weights
+from fedgpt2.model.sample import Sampling
 
 __all__ = ["learned"]
 
@@ -34,6 +35,6 @@ def learned(run_dir: str) -> list[str]:
 
 def _text(model: LanguageModel, prompt: str, generator: torch.Generator) -> str:
     """Return a continuation of the prompt in one line, without control characters."""
-    pieces = continuation(model, prompt, tokens=30, temperature=0.7, top_k=50, generator=generator)
+    pieces = continuation(model, prompt, Sampling(tokens=30, temperature=0.7, top_k=50, generator=generator))
     text = " ".join("".join(pieces).split())
     return "".join(character for character in text if character.isprintable())

@@ -2,23 +2,25 @@
 
 import json
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import asdict
-from functools import partial
+from itertools import chain
 
 import torch
 
 from fedgpt2.api.backup import backup
+from fedgpt2.api.dialogue import Dialogue
 from fedgpt2.api.evaluate import evaluate
 from fedgpt2.api.export import export
-from fedgpt2.api.models import open_any
+from fedgpt2.api.models import LanguageModel, open_any
 from fedgpt2.api.runs import find_run, run_folder
-from fedgpt2.api.sample import continuation
+from fedgpt2.api.sample import check_chat, continuation
 from fedgpt2.cli.commands import BackupSettings, EvaluateSettings, ExportSettings, SampleSettings
 from fedgpt2.config import DataSource, path_of
 from fedgpt2.errors import UsageError
 from fedgpt2.model.hardware import device_errors, prepare, resolve
+from fedgpt2.model.sample import Sampling
 
 __all__ = ["run_backup", "run_evaluate", "run_export", "run_sample"]
 
@@ -83,23 +85,31 @@ def _run_tasks(settings: EvaluateSettings) -> int:
 
 
 def run_sample(settings: SampleSettings) -> int:
-    """Continue `--prompt`, or each prompt that the user enters in the terminal; return the exit code."""
+    """Continue or answer `--prompt`, or each text that the user enters in the terminal; return the exit code."""
+    asks = not settings.prompt and sys.stdin.isatty() and sys.stdout.isatty()
+    check_chat(settings.chat, settings.system, has_question=asks or bool(settings.prompt))
     device = resolve(settings.device)
     model = open_any(settings.model or _run_or_export(settings.run_dir), settings.round or None).to(device)
+    reply = _replier(model, settings)
     with device_errors(device):
-        continued = partial(
-            continuation,
-            model,
-            tokens=settings.tokens,
-            temperature=settings.temperature,
-            top_k=settings.top_k,
-            generator=torch.Generator().manual_seed(settings.seed),
-        )
-        if settings.prompt or not (sys.stdin.isatty() and sys.stdout.isatty()):
-            _print(settings.prompt, continued)
+        if asks:
+            _ask(reply, "a message" if settings.chat else "a text to continue")
         else:
-            _ask(continued)
+            _print(reply(settings.prompt))
     return 0
+
+
+def _replier(model: LanguageModel, settings: SampleSettings) -> Callable[[str], Iterable[str]]:
+    """Return the function that gives what is printed for a prompt."""
+    generator = torch.Generator().manual_seed(settings.seed)
+    sampling = Sampling(
+        tokens=settings.tokens, temperature=settings.temperature, top_k=settings.top_k, generator=generator
+    )
+    if not settings.chat:
+        return lambda prompt: chain([prompt], continuation(model, prompt, sampling))
+    if model.template is None:
+        print('the model has no chat template; using the plain one, "User: ... Assistant: ..."', file=sys.stderr)
+    return Dialogue(model, sampling, settings.system).answer
 
 
 def _run_or_export(folder: str) -> str:
@@ -108,19 +118,18 @@ def _run_or_export(folder: str) -> str:
     return name if any(path_of("--run.dir", name).glob("*.safetensors")) else str(run_folder(name))
 
 
-def _ask(continued: Callable[[str], Iterator[str]]) -> None:
+def _ask(reply: Callable[[str], Iterable[str]], wanted: str) -> None:
     with suppress(ImportError):
         import readline  # noqa: F401  (gives `input` line editing and a history)
-    print("Enter a text to continue; Ctrl-D ends.")
+    print(f"Enter {wanted}; Ctrl-D ends.")
     with suppress(EOFError):
         while True:
-            _print(input("\n> "), continued)
+            _print(reply(input("\n> ")))
     print()
 
 
-def _print(prompt: str, continued: Callable[[str], Iterator[str]]) -> None:
-    """Print the prompt and its continuation, as it is generated."""
-    print(prompt, end="", flush=True)
-    for text in continued(prompt):
-        print(text, end="", flush=True)
+def _print(pieces: Iterable[str]) -> None:
+    """Print a text as it is generated."""
+    for piece in pieces:
+        print(piece, end="", flush=True)
     print()

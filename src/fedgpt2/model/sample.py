@@ -1,7 +1,10 @@
 """Generate text with a model, one token at a time."""
 
+import codecs
 import math
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from itertools import takewhile
 
 import torch
 from jaxtyping import Float, Int
@@ -9,8 +12,37 @@ from torch import Tensor
 
 from fedgpt2.errors import UsageError
 from fedgpt2.model.network import Network, Reader
+from fedgpt2.model.tokenizer.base import Tokenizer
 
-__all__ = ["generate"]
+__all__ = ["Sampling", "generate", "write"]
+
+
+@dataclass(frozen=True, kw_only=True)
+class Sampling:
+    """How many tokens are drawn at most, and how; see `generate`."""
+
+    tokens: int
+    temperature: float
+    top_k: int
+    generator: torch.Generator
+    top_p: float = 1.0
+
+
+def write(model: Network, tokenizer: Tokenizer, prompt: Sequence[int], sampling: Sampling) -> Iterator[str]:
+    """Yield the text that continues `prompt`, in pieces, up to an end-of-text token. Raises as `generate` does."""
+    drawn = generate(
+        model,
+        torch.tensor(prompt),
+        sampling.tokens,
+        temperature=sampling.temperature,
+        top_k=sampling.top_k,
+        top_p=sampling.top_p,
+        generator=sampling.generator,
+    )
+    decoder = codecs.getincrementaldecoder("utf-8")("replace")  # a character may be split into several tokens
+    for token in takewhile(lambda token: token != tokenizer.end_of_text, drawn):
+        yield decoder.decode(tokenizer.decode([token]))
+    yield decoder.decode(b"", final=True)
 
 
 def generate(
@@ -20,13 +52,15 @@ def generate(
     *,
     temperature: float = 1.0,
     top_k: int = 0,
+    top_p: float = 1.0,
     generator: torch.Generator,
 ) -> Iterator[int]:
     """Yield `n` sampled tokens that continue `prompt`, each as soon as it is drawn.
 
-    `temperature` 0 takes the most likely token; `top_k` 0 allows all tokens. The model has a context of at most
-    `block_size` tokens; when it is full, only the last `block_size` / 2 tokens are kept. `generator` must be on the
-    CPU. Raises UsageError for an empty prompt, and if `n`, `temperature` or `top_k` is negative or infinite.
+    `temperature` 0 takes the most likely token; `top_k` 0 allows all tokens. Of these, only the fewest that have the
+    probability `top_p` together are drawn. The model has a context of at most `block_size` tokens; when it is full,
+    only the last `block_size` / 2 tokens are kept. `generator` must be on the CPU. Raises UsageError for an empty
+    prompt, and if `n`, `temperature` or `top_k` is negative or infinite.
     """
     if len(prompt) == 0 or n < 0 or top_k < 0 or not 0 <= temperature < math.inf:
         raise UsageError("sampling needs a prompt; length, temperature and top_k must be finite and not negative")
@@ -39,7 +73,7 @@ def generate(
             if length + len(unread) > most:
                 unread, read, length = tokens[-max(1, most // 2) :], model.reader(), 0
             length += len(unread)
-            unread = _draw(_next_logits(model, read, unread), temperature, top_k, generator)
+            unread = _draw(_next_logits(model, read, unread), temperature, top_k, top_p, generator)
             tokens = torch.cat([tokens, unread])
             yield int(unread)
 
@@ -52,10 +86,14 @@ def _next_logits(model: Network, read: Reader, tokens: Int[Tensor, " t"]) -> Flo
     return model.logits(read(tokens.to(model.device)))[0].float().cpu()
 
 
-def _draw(scores: Tensor, temperature: float, top_k: int, generator: torch.Generator) -> Int[Tensor, "1"]:
+def _draw(scores: Tensor, temperature: float, top_k: int, top_p: float, generator: torch.Generator) -> Int[Tensor, "1"]:
     if temperature == 0:
         return scores.argmax()[None]
     tokens = scores.topk(top_k).indices if 0 < top_k < len(scores) else torch.arange(len(scores))
     # subtract the best score, in float64, so that no temperature leads to NaN
     ratios = (scores[tokens] - scores.max()).double() / temperature
-    return tokens[torch.multinomial(torch.softmax(ratios, -1).float(), 1, generator=generator)]
+    chances = torch.softmax(ratios, -1).float()
+    if top_p < 1:
+        ordered, order = chances.sort(descending=True)
+        chances[order[1:][ordered.cumsum(0)[:-1] >= top_p]] = 0
+    return tokens[torch.multinomial(chances, 1, generator=generator)]

@@ -1,21 +1,26 @@
-"""A GPT-2 of this package as a model of lm-evaluation-harness. It answers as the harness's own `hf` model does."""
+"""A model of this package as a model of lm-evaluation-harness. It answers as the harness's own `hf` model does."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
 
 import torch
 from lm_eval.api.instance import Instance
 from lm_eval.api.model import TemplateLM
+from lm_eval.models.utils import normalize_gen_kwargs
 
+from fedgpt2.chat.stops import until
 from fedgpt2.errors import UsageError
 from fedgpt2.model.hardware import device_errors
 from fedgpt2.model.likelihood import Likelihood, likelihoods
 from fedgpt2.model.network import Network
-from fedgpt2.model.sample import generate
+from fedgpt2.model.sample import Sampling, write
 from fedgpt2.model.tokenizer.base import Tokenizer
 
 __all__ = ["HarnessModel"]
 
-_NEW_TOKENS = 256  # the harness's default for the length of an answer
+_TOP_K = 50  # what transformers, and so the harness's own model, samples from unless a task says otherwise
+_KNOWN = {"until", "max_gen_toks", "max_length", "do_sample", "temperature", "top_k", "top_p"}  # options of a request
+_NEUTRAL = {"num_beams": 1, "num_return_sequences": 1, "repetition_penalty": 1, "min_p": 0}  # values without effect
 
 
 class HarnessModel(TemplateLM):  # type: ignore[misc]  # the harness has no types
@@ -25,6 +30,7 @@ class HarnessModel(TemplateLM):  # type: ignore[misc]  # the harness has no type
         """`progress` gets the share of the current requests that is done."""
         super().__init__()
         self._model, self._tokenizer, self._progress = model, tokenizer, progress
+        self._generator = torch.Generator().manual_seed(0)  # so that the scores can be repeated
 
     @property
     def eot_token_id(self) -> int:
@@ -42,15 +48,11 @@ class HarnessModel(TemplateLM):  # type: ignore[misc]  # the harness has no type
         return [found.log_probability for found in self._loglikelihood_tokens(texts)]
 
     def generate_until(self, requests: Sequence[Instance]) -> list[str]:
-        """Continue each prompt with the most likely tokens, up to a stop string or the end of the text."""
+        """Continue each prompt as its task asks. Raises UsageError for an option that cannot be followed."""
         answers = []
         for prompt, options in (request.args for request in requests):
-            if options.get("do_sample"):
-                raise UsageError("--tasks: a task samples its answers; export the model and use lm_eval --model hf")
-            until = options.get("until") or []
             with device_errors(self._model.device):
-                most = options.get("max_gen_toks", _NEW_TOKENS)
-                answers.append(self._answer(prompt, [until] if isinstance(until, str) else until, most))
+                answers.append(self._answer(prompt, normalize_gen_kwargs(options)))
             self._progress(len(answers) / len(requests))
         return answers
 
@@ -61,15 +63,23 @@ class HarnessModel(TemplateLM):  # type: ignore[misc]  # the harness has no type
         with device_errors(self._model.device):
             return likelihoods(self._model, pairs, self._progress)
 
-    def _answer(self, prompt: str, stops: Sequence[str], most: int) -> str:
+    def _answer(self, prompt: str, options: Mapping[str, Any]) -> str:
+        _check(options)
+        most = options["max_gen_toks"]
         room = self._model.shape.block_size - most  # for the prompt, if the whole answer is to fit the context
-        start = torch.tensor((self.tok_encode(prompt) or [self._tokenizer.end_of_text])[-room if room > 0 else 0 :])
-        tokens, text = [], ""
-        for token in generate(self._model, start, most, temperature=0.0, generator=torch.Generator()):
-            if token == self._tokenizer.end_of_text:
-                break
-            tokens.append(token)
-            text = self._tokenizer.decode(tokens).decode(errors="replace")
-            if ends := [text.index(stop) for stop in stops if stop and stop in text]:
-                return text[: min(ends)]
-        return text
+        start = (self.tok_encode(prompt) or [self._tokenizer.end_of_text])[-room if room > 0 else 0 :]
+        sampling = Sampling(
+            tokens=max(0, options["max_length"] - len(start)) if "max_length" in options else most,
+            temperature=float(options.get("temperature", 0.0)),
+            top_k=max(0, options.get("top_k", _TOP_K) or 0),
+            top_p=options.get("top_p") or 1.0,
+            generator=self._generator,
+        )
+        return "".join(until(write(self._model, self._tokenizer, start, sampling), options["until"]))
+
+
+def _check(options: Mapping[str, Any]) -> None:
+    """Raise UsageError for an option that would change the answers, and so must not be ignored."""
+    for name, value in options.items():
+        if name not in _KNOWN and value not in (None, _NEUTRAL.get(name)):
+            raise UsageError(f"--tasks: a task generates with {name} {value}; give an export to lm_eval --model hf")

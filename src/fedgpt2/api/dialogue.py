@@ -1,0 +1,43 @@
+"""A conversation with a model."""
+
+from collections.abc import Iterator
+
+from fedgpt2.api.models import LanguageModel
+from fedgpt2.chat.render import render
+from fedgpt2.chat.stops import stops_of, until
+from fedgpt2.chat.template import PLAIN, Message
+from fedgpt2.errors import ChatTemplateError
+from fedgpt2.model.sample import Sampling, write
+
+__all__ = ["Dialogue"]
+
+
+class Dialogue:
+    """Keeps the turns, and gives them to the model in its chat template, or in the plain one if it has none."""
+
+    def __init__(self, model: LanguageModel, sampling: Sampling, system: str = "") -> None:
+        """`system`: the first message; empty: the template's default. Blocking. Raises ChatTemplateError."""
+        self._network = model.network
+        self._tokenizer = model.tokenizer.for_prompts()
+        self._template = model.template or PLAIN
+        self._sampling = sampling
+        self._stops = stops_of(self._template)
+        self._messages = [Message("system", system)] if system else []
+
+    def answer(self, question: str) -> Iterator[str]:
+        """Yield the answer in pieces; the conversation keeps it once it is whole. Raises ChatTemplateError."""
+        asked = [*self._messages, Message("user", question)]
+        written = write(self._network, self._tokenizer, self._prompt(asked), self._sampling)
+        answer = ""
+        for piece in until(written, self._stops):
+            shown = piece if answer else piece.lstrip()
+            answer += shown
+            yield shown
+        self._messages = [*asked, Message("assistant", answer)]
+
+    def _prompt(self, messages: list[Message]) -> list[int]:
+        """Return the tokens of `apply_chat_template`; the plain template begins a document, as it does in training."""
+        tokens: list[int] = self._tokenizer.encode(render(self._template, messages, prompt=True)).tolist()
+        if not tokens:
+            raise ChatTemplateError("the model's chat template makes no text of the conversation; leave --chat out")
+        return [self._tokenizer.end_of_text, *tokens] if self._template.source == PLAIN.source else tokens

@@ -1,0 +1,40 @@
+"""Where a generated answer ends."""
+
+from collections.abc import Iterable, Iterator, Sequence
+
+from fedgpt2.chat.render import Rejection, render_each
+from fedgpt2.chat.template import ChatTemplate, Message
+
+__all__ = ["stops_of", "until"]
+
+_ANSWER, _QUESTION = "answer7319", "question7319"  # no template has these words
+
+
+def stops_of(template: ChatTemplate) -> list[str]:
+    """Return the texts with which a template closes an answer, or begins the user's next turn.
+
+    A model's end-of-text token is not enough: the plain template has none between turns, and Gemma's has another token.
+    Blocking. Raises as `render_each` does.
+    """
+    answered = [Message("user", "Hello"), Message("assistant", _ANSWER)]
+    texts = render_each(template, [answered, [*answered, Message("user", _QUESTION)]])
+    last, continued = ("" if isinstance(text, Rejection) else text.partition(_ANSWER)[2] for text in texts)
+    closing = last.strip().partition("\n")[0]
+    next_turn = continued.partition(_QUESTION)[0].rstrip()
+    return [stop for stop in (closing, next_turn) if stop]
+
+
+def until(pieces: Iterable[str], stops: Sequence[str]) -> Iterator[str]:
+    """Yield the text before the first of `stops`, as soon as it cannot be the start of one; no more pieces are read."""
+    wanted = [stop for stop in stops if stop]
+    held = ""
+    for piece in pieces:
+        held += piece
+        if found := [held.index(stop) for stop in wanted if stop in held]:
+            yield held[: min(found)]
+            return
+        doubtful = (i for i in range(len(held)) if any(stop.startswith(held[i:]) for stop in wanted))
+        certain = next(doubtful, len(held))
+        yield held[:certain]
+        held = held[certain:]
+    yield held
