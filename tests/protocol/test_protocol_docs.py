@@ -17,7 +17,7 @@ from fedgpt2.data import text as splitting
 from fedgpt2.errors import Culprit, ProtocolError, Reason
 from fedgpt2.miner.axon import Axon
 from fedgpt2.protocol import messages
-from fedgpt2.protocol.messages import http_status
+from fedgpt2.protocol.statuses import http_status
 from fedgpt2.protocol.tensors import PREFIX
 from fedgpt2.types import ModelShape
 

@@ -16,7 +16,8 @@ from aiohttp.http import HttpProcessingError
 
 from fedgpt2.errors import NetworkError, PeerError, ProtocolError, Reason
 from fedgpt2.link.blobs import Blob, Incoming, progress_timeout, pump
-from fedgpt2.protocol.messages import Message, RefusalBody, encode, http_status
+from fedgpt2.protocol.messages import Message, RefusalBody, encode
+from fedgpt2.protocol.statuses import http_status
 
 __all__ = [
     "READ_BUFFER",

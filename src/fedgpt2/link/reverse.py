@@ -25,7 +25,8 @@ from fedgpt2.errors import PeerError, ProtocolError, Reason, Refused
 from fedgpt2.identity.signing import Authenticator
 from fedgpt2.link.floods import connection_to_close, max_strangers
 from fedgpt2.link.ports import listen
-from fedgpt2.protocol.messages import RefusalBody, encode, http_status
+from fedgpt2.protocol.messages import RefusalBody, encode
+from fedgpt2.protocol.statuses import http_status
 from fedgpt2.types import Hotkey
 
 __all__ = ["CONNECTIONS", "HEAD_BYTES", "PATH", "PROOF", "SECONDS", "UPGRADE", "Guest", "ReverseListener", "keep_alive"]

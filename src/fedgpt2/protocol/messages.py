@@ -40,7 +40,6 @@ __all__ = [
     "WorkStatus",
     "decode",
     "encode",
-    "http_status",
 ]
 
 PROTOCOL_VERSION = 1
@@ -471,27 +470,3 @@ def _check_version(tree: object) -> None:
 def signed_bytes(kind: str, payload: str) -> bytes:
     """Return the bytes that a signature covers. They include `kind`, so a signature is valid for one kind only."""
     return f"fedgpt2/{PROTOCOL_VERSION}/{kind}\n".encode() + payload.encode()
-
-
-# HTTP status of a refusal, for proxies and logs; validators and miners read the reason in the body.
-_STATUS = {
-    Reason.BAD_SIGNATURE: 401,
-    Reason.REPLAY: 401,
-    Reason.STALE_REQUEST: 401,
-    Reason.WRONG_RECEIVER: 401,
-    Reason.UNKNOWN_CALLER: 403,
-    Reason.FORWARDED: 403,
-    Reason.UNKNOWN_BLOB: 404,
-    Reason.UNKNOWN_WORK: 404,
-    Reason.STALE_ORDER: 409,
-    Reason.STALE_TERM: 409,
-    Reason.BUSY: 409,
-    Reason.WRONG_LENGTH: 411,
-    Reason.TOO_LARGE: 413,
-    Reason.DIGEST_MISMATCH: 422,
-}
-
-
-def http_status(reason: Reason) -> int:
-    """Return the HTTP status of a refusal; 400 for a reason that is not in `_STATUS`."""
-    return _STATUS.get(reason, 400)
