@@ -12,6 +12,8 @@ from fedgpt2.registry import Registry
 
 __all__ = [
     "ARCHITECTURES",
+    "MOST_LAYERS",
+    "MOST_WIDTH",
     "AddedToken",
     "Architecture",
     "Digest",
@@ -28,6 +30,10 @@ Digest = NewType("Digest", str)  # BLAKE3 hash of some bytes, 64 lower-case hex 
 WorkId = NewType("WorkId", str)  # names an order (a validator's request to a miner): SHA-256 of its JSON, in hex
 
 Schema = Mapping[str, tuple[int, ...]]  # tensor name -> shape, in ASCII name order
+
+MOST_LAYERS = 1024  # of a model that another machine or a file describes
+MOST_WIDTH = 1 << 20  # its largest width, context length and vocabulary size
+_USUAL_WINDOW = 1024  # newer models read up to 131,072 tokens, whose activations fit into no machine
 
 
 class Trust(Struct, frozen=True):
@@ -69,14 +75,20 @@ class ModelShape(Struct, frozen=True, forbid_unknown_fields=True):
     block_size: int  # context length, in tokens
     vocab_size: int = 50257
     architecture: str | UnsetType = UNSET  # a name in `ARCHITECTURES`; absent for GPT-2, which released peers assume
+    options: str | UnsetType = UNSET  # a JSON object with what else the architecture must know; GPT-2 has none
 
     # It was released as a dataclass, so `dataclasses.asdict`, `fields` and `replace` work on its sizes.
     __dataclass_fields__ = vars(_Sizes)["__dataclass_fields__"]
     __dataclass_params__ = vars(_Sizes)["__dataclass_params__"]
 
+    @property
+    def window(self) -> int:
+        """The tokens of a window unless the user says otherwise. Only a GPT-2 gets its whole context in any case."""
+        return min(self.block_size, _USUAL_WINDOW) if self.architecture else self.block_size
+
     @lru_cache(maxsize=16)  # noqa: B019  (cached, because every gradient received needs it; at most 16 entries)
     def spec(self) -> ModelSpec:
-        """Return shapes and roles of the model's tensors. Raises KeyError for an unknown architecture."""
+        """Return shapes and roles of the tensors. Raises KeyError (unknown architecture) or UsageError (`options`)."""
         return architecture_of(self).spec(self)
 
     def schema(self) -> Schema:
@@ -87,8 +99,11 @@ class ModelShape(Struct, frozen=True, forbid_unknown_fields=True):
 class Architecture(Protocol):
     """A family of causal language models. `model.network` calls the last two methods; only they may load torch."""
 
+    def available(self) -> bool:
+        """Whether the packages that `network` needs are installed."""
+
     def spec(self, shape: ModelShape) -> ModelSpec:
-        """Describe the tensors of a model of this size."""
+        """Describe the tensors of a model of this size. Raises UsageError if it cannot have `shape.options`."""
 
     def network(self, shape: ModelShape, weights: Any) -> Any:  # noqa: ANN401  (types that need torch)
         """Return the `Network` that computes with `weights`, a `FlatState`."""
@@ -99,6 +114,8 @@ class Architecture(Protocol):
 
 ARCHITECTURES: Registry[Architecture] = Registry("architecture")  # no plugins: an order must not name code to import
 ARCHITECTURES.register_lazily("gpt2", "fedgpt2.model.gpt2_spec:ARCHITECTURE")
+for _name in ("llama", "mistral", "qwen2", "qwen3", "gemma", "gemma2", "gemma3_text"):  # see `model.families`
+    ARCHITECTURES.register_lazily(_name, "fedgpt2.model.families.spec:ARCHITECTURE")
 
 
 def architecture_of(shape: ModelShape) -> Architecture:

@@ -62,6 +62,9 @@ class ToyNetwork(Network):
 class Toy:
     network = ToyNetwork
 
+    def available(self):
+        return True
+
     def spec(self, shape):
         c = shape.n_embd
         tensors = {

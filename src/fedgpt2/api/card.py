@@ -5,6 +5,8 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from fedgpt2.config.model import ModelSize
+from fedgpt2.model.families.options import FAMILIES
 from fedgpt2.scores.score import Score
 from fedgpt2.storage.files import write_durably
 
@@ -25,12 +27,12 @@ _CARD = """\
 language: en
 library_name: transformers
 pipeline_tag: text-generation
-tags: [gpt2, federated-learning, fedgpt2]
+tags: [{model_type}, federated-learning, fedgpt2]
 ---
 
-# A GPT-2 trained by federation
+# A {family} trained by federation
 
-A GPT-2 ({preset}, {parameters:,} parameters) trained with {package}: miners computed gradients, a validator held the
+A {family} ({preset}, {parameters:,} parameters) trained with {package}: miners computed gradients, a validator held the
 only optimizer.{start}
 
 | | |
@@ -60,8 +62,8 @@ Pay is the share of the payout after the miner's last round. Miners choose their
 
 ## Use
 
-    from transformers import AutoTokenizer, GPT2LMHeadModel
-    model, tokenizer = GPT2LMHeadModel.from_pretrained("."), AutoTokenizer.from_pretrained(".")
+    from transformers import AutoTokenizer, {model_class}
+    model, tokenizer = {model_class}.from_pretrained("."), AutoTokenizer.from_pretrained(".")
 
 The model continues text with likely words; nothing it writes was checked. `run.json` holds all facts.
 The tokeniser is {tokenizer_origin}.
@@ -73,12 +75,17 @@ def card(facts: Mapping[str, Any], scores: Sequence[Score]) -> str:
     losses = [f"{point['loss']:.3f} (round {point['round']})" for point in facts["val_loss"]]
     losses = [f"{facts['initial_loss']:.3f} (before training)", *losses] if facts["initial_loss"] else losses
     model, source = facts["settings"]["model"], facts["settings"]["data"].get("source", "unknown")
-    init = model.get("init")
+    init, preset = model.get("init"), ModelSize(model.get("preset", "unknown")).title
+    model_type = preset.partition(":")[0]
+    family = FAMILIES.get(model_type)
     return _CARD.format(
         **facts,
         origin=(f"base_model: {init}" if "/" in init else "license: other") if init else "license: mit",
         start=f" It is fine-tuned from `{init}`, whose licence applies." if init else "",
-        preset=model.get("preset", "unknown"),
+        preset=preset,
+        model_type=model_type if family else "gpt2",
+        family=family.title if family else "GPT-2",
+        model_class=family.model_class if family else "GPT2LMHeadModel",
         losses=" → ".join(losses[:1] + losses[1:][-1:]) or "not measured",
         scores=_scores(scores),
         source=source,
@@ -98,7 +105,8 @@ def _miner_row(miner: Mapping[str, Any]) -> str:
 
 def _tokenizer_origin(own: Mapping[str, Any] | None, model: Mapping[str, Any]) -> str:
     if own:
-        origin = f"that of `{model['init']}`" if model.get("init") else "a byte-level BPE trained on this text"
+        named = model.get("init") or model.get("config")
+        origin = f"that of `{named}`" if named else "a byte-level BPE trained on this text"
         return f"{origin}, with {own['size']:,} tokens"
     added = len(model.get("added_tokens", ()))
     return "GPT-2's (modified MIT licence, OpenAI)" + (f", with added tokens ({added})" if added else "")

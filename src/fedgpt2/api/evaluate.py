@@ -103,12 +103,12 @@ def evaluate(
 
 
 def _on_text(model: LanguageModel, data: str | DataSource, windows: int, seq_len: int | None) -> Evaluation:
-    context = model.network.shape.block_size
+    context, usual = model.network.shape.block_size, model.network.shape.window
     if seq_len and seq_len > context:
         raise UsageError(f"--seq_len {seq_len}: the model reads {context} tokens")
     source = DataSource(data) if isinstance(data, str) else part_of(data, DataSource)
     config = Data(**vars(source), seq_len=seq_len or 0, max_slots=1, max_pages=1)
-    with _own_flags(), closing(open_corpus(config, context, seed=0, tokenizer=model.tokenizer)) as corpus:
+    with _own_flags(), closing(open_corpus(config, usual, seed=0, tokenizer=model.tokenizer)) as corpus:
         text = corpus.report(_KEY, windows)
         with device_errors(model.network.device):
             loss = _loss(model.network, text)
@@ -145,7 +145,7 @@ def simple_models(run: StoredRun) -> tuple[float, float]:
     chosen = {name: run.facts[name] for name in ("max_pages", "span") if run.facts.get(name)}  # as in the manifest
     config, begun = Data(**settings["data"] | chosen), read_manifest(run.path)
     tokenizer = stored_tokenizer(run.path, stored_model(settings, run.shape))
-    corpus = open_corpus(config, run.shape.block_size, run.facts["seed"], tokenizer=tokenizer, begun=begun)
+    corpus = open_corpus(config, run.shape.window, run.facts["seed"], tokenizer=tokenizer, begun=begun)
     if corpus.manifest.digest() != run.facts["manifest_digest"]:
         raise CorpusError("the text has changed since the run")
     windows = corpus.report(key, settings["run"]["eval_windows"])

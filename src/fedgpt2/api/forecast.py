@@ -46,7 +46,7 @@ def forecast(
         raise UsageError("--speeds is missing: give each machine's tokens a second, such as --speeds 110000 55000")
     validator = ValidatorConfig(model=Model(given.model.preset), codec=Codec(gradient=PLANNED, update=PLANNED))
     resolved = resolve(replace(validator, tokens=given.tokens))
-    run = run_of(resolved, resolved.model.shape.block_size, given.validator.pause)
+    run = run_of(resolved, resolved.model.shape.window, given.validator.pause)
     choice, mirrored, unlimited = (
         _choice(run, given, speeds, link)
         for link in (given.validator, replace(given.validator, mirror=True), ValidatorLink(0.0, 0.0))

@@ -38,7 +38,7 @@ def miner_bytes(config: ValidatorConfig, windows: int) -> int:
     """Estimate the bytes on a GPU of a miner of the resolved run `config`, with a micro-batch of `windows`."""
     shape = config.model.shape
     bodies = _BODIES + way_of(config).buffers(sparse=False)
-    activations = windows * (config.data.seq_len or shape.block_size) * shape.spec().activation_bytes
+    activations = windows * (config.data.seq_len or shape.window) * shape.spec().activation_bytes
     return _CONTEXT + bodies * decoded_bytes(shape.schema()) + logits_bytes(shape) + activations
 
 

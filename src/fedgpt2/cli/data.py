@@ -105,14 +105,14 @@ def _open(settings: DataSettings) -> Corpus:
     with _progress(TaskProgressColumn()) as progress:
         task = progress.add_task("reading the text", total=1.0)
         source = open_source(config.data, progress=lambda share: progress.update(task, completed=share))
-        sizes = config.model.shape.block_size, settings.seed, most_windows(config)
+        sizes = config.model.shape.window, settings.seed, most_windows(config)
         return divide(source, config.data, *sizes, tokenizer=new_tokenizer(config, source))
 
 
 def _resolved(settings: DataSettings) -> ValidatorConfig:
     """Return the settings of a new run of this model on this text."""
     model = settings.model
-    if model.init:
+    if model.origin:
         from fedgpt2.pretrained.folder import sized  # imports torch
 
         model = sized(exported_init(model, warn))

@@ -100,7 +100,7 @@ def _miners(config: RunConfig) -> int:
 
 def _share_of_batch(config: RunConfig) -> int:
     """Return the windows of an order if the miners divide the batch, with at least one for each local step."""
-    windows = config.optimizer.batch // (config.data.seq_len or config.model.shape.block_size)
+    windows = config.optimizer.batch // (config.data.seq_len or config.model.shape.window)
     return max(1, round(windows / _miners(config))) * max(1, config.optimizer.local_steps)
 
 
@@ -184,7 +184,7 @@ TABLE: Sequence[Default] = (
         TUNING & ON_CPU & PLANNED_ORDERS & GRADIENTS,
         "on a CPU, evaluating whole contexts takes longer than fine-tuning",
     ),
-    Default({"data.seq_len": 0}, ALWAYS, "the model's whole context"),
+    Default({"data.seq_len": 0}, ALWAYS, "the model's context, see `ModelShape.window`"),
     Default({"data.trial_share": 0.25}, ON_SUBNET, "as many newcomers as the aggregation tolerates to be hostile"),
     Default({"data.trial_share": 0.0}, ALWAYS, "named miners keep their slots"),
     # the batch

@@ -1,4 +1,4 @@
-"""Settings of the GPT-2: its size, and a trained model to start from."""
+"""Settings of the model: its size, and a trained model to start from."""
 
 from collections.abc import Mapping
 from dataclasses import KW_ONLY, dataclass, field
@@ -30,7 +30,7 @@ _MOST_TOKENS = 1 << 19
 
 @dataclass(frozen=True)
 class ModelSize(Settings):
-    """Size of the GPT-2."""
+    """Size of the model."""
 
     preset: str = setting(
         "small",
@@ -43,10 +43,10 @@ class ModelSize(Settings):
 
     @property
     def shape(self) -> ModelShape:
-        """The model that `preset` names; sizes may follow `ARCHITECTURE:`. Raises UsageError for an unknown name."""
+        """The model that `preset` names, in full as `ARCHITECTURE:SIZES{OPTIONS}`. Raises UsageError if unknown."""
         if self.preset in PRESETS:
             return PRESETS[self.preset]
-        architecture, _, sizes = self.preset.rpartition(":")
+        architecture, _, sizes = self.title.rpartition(":")
         if architecture:
             ARCHITECTURES.get(architecture, "--model.preset")
         numbers = [int(number) for number in sizes.split("x") if number.isdecimal() and len(number) < 8]
@@ -58,19 +58,25 @@ class ModelSize(Settings):
         architecture = "" if architecture == "gpt2" else architecture  # which orders leave out
         layers, heads, width, context, *vocabulary = numbers
         tokens = vocabulary[0] if vocabulary else _GPT2_TOKENS
-        return ModelShape(layers, heads, width, context, tokens, architecture or UNSET)
+        options = self.preset.removeprefix(self.title)
+        return ModelShape(layers, heads, width, context, tokens, architecture or UNSET, options or UNSET)
+
+    @property
+    def title(self) -> str:
+        """`preset` without the options of its architecture, which are too long to show."""
+        return self.preset.partition("{")[0]
 
 
 @dataclass(frozen=True)
 class Model(ModelSize):
-    """The GPT-2 to train."""
+    """The model to train."""
 
     init: str = setting(
         "",
         "trained model to start from: a run, a folder, or OWNER/NAME on the Hugging Face hub",
         note="Its size replaces `--model.preset`. See models.md.",
     )
-    # These come from the tokeniser of `init`, and have no flags.
+    # These come from the tokeniser of `origin`, and have no flags.
     added_tokens: tuple[AddedToken, ...] = field(default=(), repr=False)
     token_roles: tuple[tuple[str, str], ...] = field(default=(), repr=False)  # such as ("pad_token", "<|pad|>")
     _: KW_ONLY
@@ -81,6 +87,18 @@ class Model(ModelSize):
         least=0,
         most=_MOST_TOKENS,
     )
+    config: str = setting(
+        "",
+        "config.json of a model to train from random weights, its folder, or OWNER/NAME",
+        note="It replaces `--model.preset`; a tokeniser beside it is used. See models.md.",
+    )
+
+    @property
+    def origin(self) -> str:
+        """The model whose sizes and tokeniser a new run takes; empty if there is none. Raises UsageError."""
+        if self.init and self.config:
+            raise UsageError("--model.config is for random weights, and --model.init has weights: leave one out")
+        return self.init or self.config
 
     @property
     def shape(self) -> ModelShape:
@@ -96,7 +114,7 @@ class Model(ModelSize):
                 "--model.vocabulary is for random weights, and --model.init has a tokeniser: leave one out"
             )
         size = self.shape.vocab_size
-        if self.init or not (self.vocabulary or size < _GPT2_TOKENS):
+        if self.origin or not (self.vocabulary or size < _GPT2_TOKENS):
             return 0
         if not _LEAST_TOKENS <= size <= _MOST_TOKENS:
             raise UsageError(f"--model.vocabulary {size}: {_LEAST_TOKENS} to {_MOST_TOKENS:,}, with the 256 bytes")
@@ -120,4 +138,5 @@ def preset_of(shape: ModelShape) -> str:
     size = f"{shape.n_layer}x{shape.n_head}x{shape.n_embd}x{shape.block_size}"
     vocabulary = "" if shape.vocab_size == _GPT2_TOKENS else f"x{shape.vocab_size}"
     architecture = "" if shape.architecture is UNSET else f"{shape.architecture}:"
-    return next((name for name, preset in PRESETS.items() if preset == shape), architecture + size + vocabulary)
+    in_full = architecture + size + vocabulary + (shape.options or "")
+    return next((name for name, preset in PRESETS.items() if preset == shape), in_full)

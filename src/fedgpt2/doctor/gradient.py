@@ -72,8 +72,8 @@ def _measure(
         )
     size, each = 1 if processes is None else processes.size, config.gradient.micro_batch
     if device.type == "cpu":
-        each = min(each, max(1, CPU_TOKENS // shape.block_size))
-    windows = _random(shape, size * each, shape.block_size)
+        each = min(each, max(1, CPU_TOKENS // shape.window))
+    windows = _random(shape, size * each, shape.window)
     with _computing(device):
         model = build_network(shape, random_weights(shape, 0).to(device))
         out, strategy = model.weights.empty_like(), build(config.gradient, device, processes, say, waits=True)

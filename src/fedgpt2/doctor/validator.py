@@ -28,6 +28,7 @@ from fedgpt2.observe.factory import lines_for
 from fedgpt2.observe.reasons import EXPLANATIONS
 from fedgpt2.observe.scalars import check_library
 from fedgpt2.observe.text import many, volume
+from fedgpt2.pretrained.download import find_model
 from fedgpt2.pretrained.folder import sized
 from fedgpt2.protocol.round_record import MinerRecord
 from fedgpt2.storage.files import existing
@@ -67,7 +68,7 @@ def run(settings: DoctorValidatorSettings, stored: str) -> int:
 async def _check(config: ValidatorConfig, stored: str, stop: Stop, report: Report, *, trial: bool) -> None:
     device = await check_device(report, config.device, config.run.threads)
     addresses = await report.check("settings", off_loop(_settings, config), lambda found: many(len(found), "miner"))
-    model = await report.check("model", off_loop(sized, config.model), lambda model: model.preset)
+    model = await report.check("model", off_loop(sized, config.model), lambda model: model.title)
     manifest = None
     if model is not None:
         resumed = replace(config, model=model, run=replace(config.run, dir=stored))
@@ -78,7 +79,9 @@ async def _check(config: ValidatorConfig, stored: str, stop: Stop, report: Repor
     in_use = "is in use by another validator; choose another --run.dir"
     usable = await check_folder(report, config.run.dir, "", in_use)
     if device and addresses is not None and model and usable:
-        await report.check("memory and disk", off_loop(check_machine, config, device, most_miners(config)), str)
+        fits = await report.check("memory and disk", off_loop(check_machine, config, device, most_miners(config)), str)
+        if fits and model.init:
+            await report.check("weights", off_loop(find_model, model.init), lambda folder: f"in {folder}")
     loopback = bool(addresses) and all(address.loopback for address in addresses or ()) and not config.chain.netuid
     keypair = await check_wallet(report, config.wallet, create=loopback)
     if config.chain.netuid and keypair and addresses is not None:

@@ -12,6 +12,7 @@ from msgspec import UNSET
 from fedgpt2 import codec
 from fedgpt2.data.pages import SCHEMES
 from fedgpt2.link.base import SOFTWARE
+from fedgpt2.miner.orders import architectures
 from fedgpt2.miner.service import Miner
 from fedgpt2.protocol.messages import PROTOCOL_VERSION, READS_EXT, Info
 
@@ -38,6 +39,7 @@ class InfoWriter:
         ext = {
             "update_codecs": codec.names("update"),
             "parameters": self._miner.largest_model,
+            "architectures": architectures(),
             "pages": self._miner.takes_pages,
             "schemes": SCHEMES,
             "terms": True,

@@ -13,19 +13,16 @@ from fedgpt2 import codec
 from fedgpt2.codec import Codec
 from fedgpt2.config import MinerLimits
 from fedgpt2.data.pages import MANIFEST_BYTES
-from fedgpt2.errors import Reason, Refused
+from fedgpt2.errors import Reason, Refused, UsageError
 from fedgpt2.model.tokenizer.gpt2 import GPT2_TOKENIZER
 from fedgpt2.model.tokenizer.ref import MOST_BYTES
 from fedgpt2.protocol.messages import MANIFEST_CODEC, BlobRef, Order
 from fedgpt2.protocol.tensors import PREFIX
 from fedgpt2.protocol.work_log import log_request
-from fedgpt2.types import ARCHITECTURES, Hotkey, ModelShape, Schema, WorkId
+from fedgpt2.types import ARCHITECTURES, MOST_LAYERS, MOST_WIDTH, Hotkey, ModelShape, Schema, WorkId
 from fedgpt2.ways import all_ways, way_of_order
 
-__all__ = ["Plan", "answer_codec", "check_order", "state_codec"]
-
-_MAX_LAYERS = 1024
-_MAX_WIDTH = 1 << 20  # largest width, context length and vocabulary size
+__all__ = ["Plan", "answer_codec", "architectures", "check_order", "state_codec"]
 
 
 @dataclass(frozen=True)
@@ -82,6 +79,11 @@ def check_order(
     return Plan(order, work_id, schema)
 
 
+def architectures() -> list[str]:
+    """Return the names of the architectures that this machine can build."""
+    return [name for name in ARCHITECTURES.names if ARCHITECTURES[name].available()]
+
+
 def largest_model(limits: MinerLimits, memory: int, only: ModelShape | None) -> int:
     """Return how many parameters a model may have for `check_order` to accept it; arguments as there."""
     most = min(limits.model_parameters, memory // (2 * 4))  # weights and gradient in fp32
@@ -124,12 +126,15 @@ def _check_shape(shape: ModelShape, limits: MinerLimits) -> None:
     if small or shape.n_embd % shape.n_head:
         raise Refused(Reason.BAD_MESSAGE, f"{small[0]} is too small" if small else "n_head does not divide n_embd")
     for name in least:
-        most = _MAX_LAYERS if name == "n_layer" else _MAX_WIDTH
+        most = MOST_LAYERS if name == "n_layer" else MOST_WIDTH
         if getattr(shape, name) > most:
             raise _unsupported(f"{name} {getattr(shape, name)} is more than {most}")
-    if shape.architecture not in (UNSET, *ARCHITECTURES.names):
-        raise _unsupported(f"architecture {str(shape.architecture)[:40]!r}; known: {', '.join(ARCHITECTURES.names)}")
-    parameters = shape.spec().parameters
+    if shape.architecture is not UNSET and shape.architecture not in architectures():
+        raise _unsupported(f"architecture {shape.architecture[:40]!r}; known: {', '.join(architectures())}")
+    try:
+        parameters = shape.spec().parameters
+    except UsageError as error:
+        raise _unsupported(str(error)) from error
     if parameters > limits.model_parameters:
         raise _unsupported(f"{parameters} parameters, --limits.model_parameters is {limits.model_parameters}")
 

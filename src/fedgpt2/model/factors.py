@@ -76,7 +76,8 @@ def _factors(
             module = model.get_submodule(name.rpartition(".")[0])
             hooks.enter_context(module.register_forward_hook(partial(keep, name)))
         hidden, targets = at_chosen(model(tokens[:, :-1]))[None], at_chosen(tokens[:, 1:])[None]
-        loss = head_loss(hidden, model.head, targets, divisor=1, scores=model.scores(torch.float32))
+        scores = model.scores(torch.float32)
+        loss = head_loss(hidden, model.head, targets, divisor=1, scores=scores, cap=model.logit_cap)
         errors = torch.autograd.grad(loss, [written[name] for name in names])
     tensors = model.shape.spec().tensors
     return {

@@ -3,6 +3,7 @@
 from functools import partial
 from typing import TYPE_CHECKING
 
+from fedgpt2.errors import UsageError
 from fedgpt2.model_spec import ModelSpec, TensorSpec
 from fedgpt2.types import Architecture, ModelShape
 
@@ -18,7 +19,12 @@ _ACTIVATION_BYTES = 64  # that a block saves for the backward pass, per token an
 class _GPT2Architecture:
     """See `Architecture`. The planner and `--help` need `spec` alone, so `gpt2` is imported late."""
 
+    def available(self) -> bool:
+        return True
+
     def spec(self, shape: ModelShape) -> ModelSpec:
+        if shape.options:
+            raise UsageError("a GPT-2 has no options beside its sizes")
         width = shape.n_embd
         tensors = {
             "wte.weight": TensorSpec((shape.vocab_size, width), "embedding"),

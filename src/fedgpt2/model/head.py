@@ -51,18 +51,20 @@ def head_loss(
     check: Check | None = None,
     softmax: Softmax | None = None,
     boost: float = 1.0,
+    cap: float | None = None,
 ) -> Float[Tensor, ""]:
     """Sum -log softmax(hidden @ weight.T)[target], and divide by `divisor`; matmuls in `dtype`, softmax in fp32.
 
     Computes `chunk` tokens at a time (0: a default for `dtype`) and calls `check` before each chunk. `scores` is memory
     for the logits of a chunk; its width says how far the head is padded. `softmax`: a compiled `softmax_gradient`.
     `boost` multiplies the logits' gradient while it is in `dtype`, so that fp16 keeps small probabilities.
+    With `cap`, each logit z becomes cap * tanh(z / cap), as in Gemma 2.
     """
     size = chunk or CHUNK[dtype]
     if scores is None:
         scores = weight.new_empty(min(size, targets.numel()), logits_width(len(weight), weight.device), dtype=dtype)
     rows = hidden.flatten(0, 1)
-    loss: Tensor = _Head.apply(rows, weight, targets.flatten(), divisor, scores, size, check, softmax, boost)  # type: ignore[no-untyped-call]
+    loss: Tensor = _Head.apply(rows, weight, targets.flatten(), divisor, scores, size, check, softmax, boost, cap)  # type: ignore[no-untyped-call]
     return loss
 
 
@@ -87,6 +89,7 @@ class _Head(torch.autograd.Function):
         check: Check | None,
         softmax: Softmax | None,
         boost: float,
+        cap: float | None,
     ) -> Float[Tensor, ""]:
         head, loss = _padded(weight, scores.shape[1], scores.dtype), new_sum(hidden.device)
         d_hidden = torch.empty_like(hidden) if any(ctx.needs_input_grad) else None
@@ -97,6 +100,7 @@ class _Head(torch.autograd.Function):
             rows = slice(first, first + chunk)
             part = hidden[rows].to(scores.dtype)
             z = torch.mm(part, head.T, out=scores[: len(part)])
+            slope = None if cap is None else _apply_cap(z, cap)
             z[:, len(weight) :].fill_(-math.inf)
             if softmax is None:
                 likelihood = log_likelihood(z, targets[rows], gradient=d_hidden is not None, boost=boost)
@@ -105,6 +109,8 @@ class _Head(torch.autograd.Function):
                 factor = weight.new_full((), boost) if z.dtype == torch.float16 else None
                 likelihood, z = softmax(z, targets[rows], factor)
             loss -= likelihood
+            if slope is not None:
+                z.mul_(slope)
             if d_hidden is not None:
                 d_hidden[rows] = z @ head
             if d_weight is not None:
@@ -118,7 +124,14 @@ class _Head(torch.autograd.Function):
         d_hidden, d_weight = ctx.saved_tensors
         scale = d_loss / ctx.divisor
         d_head = None if d_weight is None else d_weight.mul_(scale)[: ctx.vocab_size]
-        return d_hidden * scale, d_head, None, None, None, None, None, None, None
+        return d_hidden * scale, d_head, None, None, None, None, None, None, None, None
+
+
+def _apply_cap(z: Float[Tensor, "m w"], cap: float) -> Float[Tensor, "m w"]:
+    """Replace z by cap * tanh(z / cap), and return the derivative of that, 1 - tanh(z / cap)^2."""
+    slope = z.div_(cap).tanh_().square().neg_().add_(1.0)
+    z.mul_(cap)
+    return slope
 
 
 def _padded(weight: Float[Tensor, "v c"], width: int, dtype: torch.dtype) -> Float[Tensor, "w c"]:

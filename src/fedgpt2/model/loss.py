@@ -55,6 +55,7 @@ def window_loss(
         check=check,
         softmax=softmax,
         boost=boost,
+        cap=model.logit_cap,
     )
 
 

@@ -20,7 +20,7 @@ from fedgpt2.types import ModelShape, architecture_of
 
 __all__ = ["Kernels", "Network", "Reader", "RunBlock", "build_network", "random_weights"]
 
-RunBlock = Callable[[nn.Module, Tensor], Tensor]  # applies a block to hidden states, [b, t, c] -> [b, t, c]
+RunBlock = Callable[..., Tensor]  # (block, x, **its other arguments): applies it to hidden states x, [b, t, c]
 Reader = Callable[[Tensor], Tensor]  # the next tokens of a text, [t] -> the hidden state of the last one, [1, c]
 
 
@@ -44,8 +44,8 @@ class Kernels:
         )
 
 
-def _run_block(block: nn.Module, x: Tensor) -> Tensor:
-    result: Tensor = block(x)
+def _run_block(block: nn.Module, x: Tensor, **context: object) -> Tensor:
+    result: Tensor = block(x, **context)
     return result
 
 
@@ -58,6 +58,7 @@ class Network(nn.Module, ABC):
     """
 
     weights: FlatState
+    logit_cap: float | None = None  # see `head.head_loss`
 
     def __init__(self, shape: ModelShape) -> None:
         super().__init__()
@@ -149,8 +150,8 @@ class Network(nn.Module, ABC):
             )
         apply = _run_block if kernels is None else kernels.block
 
-        def run(block: nn.Module, x: Tensor) -> Tensor:
-            result = apply(block, x)
+        def run(block: nn.Module, x: Tensor, **context: object) -> Tensor:
+            result = apply(block, x, **context)
             if check is not None:
                 _attach(check, result)
             return result
@@ -159,7 +160,8 @@ class Network(nn.Module, ABC):
 
     def logits(self, hidden: Float[Tensor, "*n c"]) -> Float[Tensor, "*n v"]:
         """Compute the logits of every token of the vocabulary."""
-        return F.linear(hidden, self.head)
+        logits, cap = F.linear(hidden, self.head), self.logit_cap
+        return logits if cap is None else cap * torch.tanh(logits / cap)
 
     def scores(self, dtype: torch.dtype) -> Float[Tensor, "n w"]:
         """Return memory for the logits that `window_loss` computes at once.

@@ -72,7 +72,7 @@ def largest_round(config: ValidatorConfig, before: int) -> int:
 
 def most_windows(config: ValidatorConfig) -> int:
     """Return the number of windows in the largest possible order."""
-    seq_len = config.data.seq_len or config.model.shape.block_size
+    seq_len = config.data.seq_len or config.model.shape.window
     return config.data.windows or max(1, _full_round(config) // seq_len)
 
 

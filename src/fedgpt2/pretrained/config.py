@@ -5,12 +5,16 @@ from pathlib import Path
 from typing import Any
 
 from fedgpt2.errors import UsageError
+from fedgpt2.model.families.options import FAMILIES
 from fedgpt2.model.tokenizer.gpt2 import GPT2_TOKENIZER
+from fedgpt2.pretrained.family_config import family_files, family_shape
 from fedgpt2.pretrained.json_files import read_json, to_json
 from fedgpt2.types import ModelShape
 
 __all__ = ["config_files", "read_config", "stated_shape"]
 
+_TYPES = ("gpt2", *FAMILIES)
+_MOST_BYTES = 16 << 20
 # settings that change what a GPT-2 computes, with their values in the published models
 _FIXED: Mapping[str, object] = {
     "model_type": "gpt2",
@@ -32,26 +36,41 @@ _SIZES = (
 )
 
 
-def read_config(folder: Path) -> dict[str, Any]:
-    """Read config.json. Raises UsageError unless it describes a GPT-2 that computes what the published ones do."""
-    config = read_json(folder / "config.json", dict[str, Any])
+def read_config(folder: Path, name: str = "config.json") -> dict[str, Any]:
+    """Read config.json. Raises UsageError unless it describes one of `FAMILIES`, or a GPT-2 as published."""
+    config = read_json(folder / name, dict[str, Any], _MOST_BYTES)
     if config is None and (folder / "adapter_config.json").is_file():
         raise UsageError(f"{folder} holds an adapter, not a model; join them with merge_and_unload() of peft, and save")
     if config is None:
         raise UsageError(f"{folder} holds no model: config.json is missing; name another folder")
-    stated = {**_FIXED, "model_type": None, **config}
+    kind = config.get("model_type")
+    if kind not in _TYPES:
+        raise UsageError(f"{folder}: model_type is {kind!r:.40}; name a model of one of these: {', '.join(_TYPES)}")
+    if config.get("auto_map") and kind != "gpt2":
+        raise UsageError(
+            f"{folder}: auto_map in config.json names code of the model's own, which is never run; "
+            f"if the model is a plain {FAMILIES[kind].title}, remove that entry in a copy of it"
+        )
+    if config.get("quantization_config"):
+        raise UsageError(f"{folder}: the weights are quantised; name the model from which they were made")
+    if kind == "gpt2":
+        _check_gpt2(folder, config)
+    return config
+
+
+def _check_gpt2(folder: Path, config: Mapping[str, Any]) -> None:
+    stated = {**_FIXED, **config}
     if stated["activation_function"] in _SAME_ACTIVATION:
         stated["activation_function"] = _FIXED["activation_function"]
     for name, value in _FIXED.items():
         if stated[name] != value:
             raise UsageError(f"{folder}: no GPT-2 as published: {name} is {stated[name]!r}, not {value!r}")
-    if config.get("quantization_config"):
-        raise UsageError(f"{folder}: the weights are quantised; name the model from which they were made")
-    return config
 
 
 def stated_shape(folder: Path, config: Mapping[str, Any]) -> ModelShape:
-    """Return the sizes in the config.json of `folder`. Raises UsageError for sizes that no GPT-2 here can have."""
+    """Return the sizes in the config.json of `folder`. Raises UsageError for sizes that no model here can have."""
+    if config["model_type"] in FAMILIES:
+        return family_shape(folder, config)
     sizes = {name: config.get(other, config.get(name, default)) for name, other, default in _SIZES}
     for name, size in sizes.items():
         if type(size) is not int or not 0 < size < (1000 if name == "n_layer" else 1 << 20):
@@ -66,6 +85,8 @@ def stated_shape(folder: Path, config: Mapping[str, Any]) -> ModelShape:
 
 def config_files(shape: ModelShape, end_of_text: int, roles: Mapping[str, int]) -> dict[str, str]:
     """Return config.json and generation_config.json (name -> content). `roles`: such as "pad_token" -> its id."""
+    if shape.architecture:
+        return family_files(shape, end_of_text, roles)
     named = {f"{role}_id": roles[role] for role in ("bos_token", "eos_token", "pad_token") if role in roles}
     ids = {"bos_token_id": end_of_text, "eos_token_id": end_of_text} | named
     config = {

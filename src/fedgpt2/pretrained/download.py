@@ -17,12 +17,14 @@ from fedgpt2.settings import path_of
 __all__ = ["find_model"]
 
 _LOGGER = logging.getLogger(__name__)
+_CONFIGS = ("config.json", "generation_config.json", "adapter_config.json")
 _REPOSITORY = re.compile(r"\w[\w.-]{0,95}/[\w.-]{1,96}", re.ASCII)
 
 
-def find_model(name: str) -> Path:
+def find_model(name: str, *, with_weights: bool = True) -> Path:
     """Return the folder `name`; if there is none, download the Hugging Face repository `name` and return its folder.
 
+    `with_weights`: False downloads only configuration and tokeniser.
     Raises UsageError if there is neither a folder nor a repository with this name.
     """
     folder = path_of("the model's name", name)
@@ -34,9 +36,11 @@ def find_model(name: str) -> Path:
         hint = "; the GPT-2 models are openai-community/gpt2, gpt2-medium etc." if name.startswith("gpt2") else ""
         hint = "; did you mean distilbert/distilgpt2?" if name == "distilgpt2" else hint
         raise UsageError(f"{name}: no such folder, and no OWNER/NAME of the hub{hint}")
-    small = ("config.json", "adapter_config.json", TEMPLATE_FILE, *FILES, *FOREIGN)
-    folder = _download(name, [*small, weights.SINGLE, weights.INDEX])
-    config = read_config(folder)  # refuses another architecture before its shards are fetched
+    folder = _download(name, [*_CONFIGS, TEMPLATE_FILE, *FILES, *FOREIGN])
+    config = read_config(folder)  # refuses another architecture before its weights are fetched
+    if not with_weights:
+        return folder
+    folder = _download(name, [weights.SINGLE, weights.INDEX])
     if not any(folder.glob("*.safetensors*")) and "transformers_weights" not in config:
         raise weights.only_pickles(name, "FOLDER")
     missing = [file for file in weights.weight_files(folder, config) if not (folder / file).is_file()]

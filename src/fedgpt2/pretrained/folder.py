@@ -1,4 +1,4 @@
-"""A GPT-2 with its tokeniser in a folder, as transformers reads and writes it."""
+"""A model with its tokeniser in a folder, as transformers reads and writes it."""
 
 import logging
 from dataclasses import replace
@@ -8,7 +8,9 @@ import msgspec
 
 from fedgpt2.chat.template import ChatTemplate
 from fedgpt2.config.model import Model, preset_of
-from fedgpt2.errors import UsageError
+from fedgpt2.errors import SetupError, UsageError
+from fedgpt2.model.families.options import FAMILIES
+from fedgpt2.model.hardware import physical_memory
 from fedgpt2.model.state import FlatState
 from fedgpt2.model.tokenizer.base import Tokenizer
 from fedgpt2.model.tokenizer.custom import CustomTokenizer
@@ -16,9 +18,11 @@ from fedgpt2.pretrained.chat_template import read_template
 from fedgpt2.pretrained.config import config_files, read_config, stated_shape
 from fedgpt2.pretrained.download import find_model
 from fedgpt2.pretrained.tokenizer import read_tokenizer, role_ids, tokenizer_files
-from fedgpt2.pretrained.tokenizer_files import FILES, has_vocabulary
+from fedgpt2.pretrained.tokenizer_files import FILES, FOREIGN, has_vocabulary
 from fedgpt2.pretrained.weights import SINGLE, file_header, read_weights
+from fedgpt2.settings import path_of
 from fedgpt2.storage.files import disk_errors, replace_durably, write_durably
+from fedgpt2.types import ModelShape
 
 __all__ = ["initial_template", "initial_tokenizer", "initial_weights", "sized", "write_model"]
 
@@ -27,41 +31,63 @@ _PADDING = 64  # trainers pad the embedding to a multiple of this many rows, for
 
 
 def sized(model: Model) -> Model:
-    """Return the settings with the size and the added tokens of the model that `--model.init` names, if any.
+    """Return the settings with the size and the added tokens of the model that `model.origin` names, if any.
 
-    Raises UsageError unless it is a GPT-2 with a usable tokeniser. Blocking.
+    `config` stays set only if the run takes its tokeniser from there. No weights are downloaded. Raises UsageError
+    unless the model can be built and has a usable tokeniser, and SetupError if it needs a missing package. Blocking.
     """
-    if not model.init:
+    if not model.origin:
         return model
-    folder = find_model(model.init)
-    config = read_config(folder)
+    folder = _described_in(model)
+    config = read_config(folder, _config_name(model))
     stored = stated_shape(folder, config)
+    has_tokenizer = has_vocabulary(folder) or any((folder / name).is_file() for name in FOREIGN)
+    if model.config and (model.vocabulary or not has_tokenizer):
+        return replace(model, preset=preset_of(stored), config="")
+    if stored.architecture and not has_tokenizer:
+        raise UsageError(f"{folder} has no tokenizer.json; save the model's tokeniser there with save_pretrained")
     tokenizer, roles = read_tokenizer(folder, config.get("eos_token_id"))
-    size = _vocabulary_size(folder, stored.vocab_size, tokenizer)
+    size = _vocabulary_size(folder, stored, tokenizer)
     preset = preset_of(msgspec.structs.replace(stored, vocab_size=size))
     return replace(model, preset=preset, added_tokens=tokenizer.added, token_roles=roles)
 
 
 def initial_tokenizer(model: Model) -> Tokenizer:
-    """Read the tokeniser of the model that `--model.init` names. Raises UsageError. Blocking."""
-    folder = find_model(model.init)
-    return read_tokenizer(folder, read_config(folder).get("eos_token_id"))[0]
+    """Read the tokeniser of the model that `model.origin` names. Raises UsageError. Blocking."""
+    folder = _described_in(model)
+    return read_tokenizer(folder, read_config(folder, _config_name(model)).get("eos_token_id"))[0]
 
 
 def initial_template(model: Model) -> ChatTemplate | None:
-    """Read the chat template of the model that `--model.init` names, if it has one. Raises UsageError. Blocking."""
-    return read_template(find_model(model.init))
+    """Read the chat template of the model that `model.origin` names, if it has one. Raises UsageError. Blocking."""
+    return read_template(_described_in(model))
 
 
-def _vocabulary_size(folder: Path, rows: int, tokenizer: Tokenizer) -> int:
-    """Return the size of the vocabulary of a model whose embedding has `rows` rows. Raises UsageError."""
-    tokens = tokenizer.size
+def _described_in(model: Model) -> Path:
+    """Return the folder with the configuration and the tokeniser of `model.origin`."""
+    if model.config and (file := path_of("--model.config", model.config)).is_file():
+        return file.parent
+    return find_model(model.origin, with_weights=False)
+
+
+def _config_name(model: Model) -> str:
+    is_file = model.config and path_of("--model.config", model.config).is_file()
+    return Path(model.config).name if is_file else "config.json"
+
+
+def _vocabulary_size(folder: Path, stored: ModelShape, tokenizer: Tokenizer) -> int:
+    """Return the size of the vocabulary of a model that was saved with the shape `stored`. Raises UsageError.
+
+    With GPT-2's tokeniser, rows that only pad a GPT-2's embedding are left out, such as 50,304 for 50,257 tokens. In a
+    folder without a tokeniser, further rows count as padding only if their total is a multiple of 64.
+    """
+    rows, tokens = stored.vocab_size, tokenizer.size
     if rows < tokenizer.size_without_added:
         whose = "the tokeniser there" if has_vocabulary(folder) else "GPT-2's tokeniser"
         raise UsageError(f"{folder}: vocab_size is {rows:,}, {whose} has {tokens:,} tokens; save the model's own there")
     if rows < tokens:
         _LOGGER.warning("%s: %d added tokens have no embedding; they start from the mean one", folder, tokens - rows)
-    if isinstance(tokenizer, CustomTokenizer):
+    if isinstance(tokenizer, CustomTokenizer) or stored.architecture:
         return max(rows, tokens)  # spare rows take part in the softmax, as in transformers
     if rows <= tokens or has_vocabulary(folder) or rows % _PADDING == 0:
         return tokens
@@ -76,10 +102,16 @@ def _vocabulary_size(folder: Path, rows: int, tokenizer: Tokenizer) -> int:
 def initial_weights(model: Model) -> FlatState | None:
     """Read the weights that `--model.init` names, for settings from `sized`; None if it is not set.
 
-    Raises UsageError. Blocking.
+    Raises UsageError, and SetupError before any download if they do not fit into memory. Blocking.
     """
     if not model.init:
         return None
+    needed, memory = 4 * model.shape.spec().parameters, physical_memory()
+    if needed > memory:
+        raise SetupError(
+            f"the weights of {model.init} need {needed / 1e9:,.1f} GB of memory, "
+            f"this machine has {memory / 1e9:,.1f} GB: use a machine with more, or a smaller model"
+        )
     folder = find_model(model.init)
     config = read_config(folder)
     stored = stated_shape(folder, config)
@@ -91,11 +123,11 @@ def initial_weights(model: Model) -> FlatState | None:
 def write_model(folder: Path, model: Model, tokenizer: Tokenizer, weights: FlatState) -> None:
     """Write weights, configuration and tokeniser. Raises DiskFullError or RunDirectoryError.
 
-    The tensors are fp32 and named as in the published checkpoints; there is none for the output head. Raises
-    UsageError for another architecture than GPT-2.
+    The tensors are fp32 and named as in the published checkpoints; there is none for a tied output head. Raises
+    UsageError for an architecture that is not of transformers.
     """
-    if model.shape.architecture:
-        raise UsageError(f"only a GPT-2 can be exported, and this model is a {model.shape.architecture}")
+    if model.shape.architecture and model.shape.architecture not in FAMILIES:
+        raise UsageError(f"only a model of transformers can be exported, and this one is a {model.shape.architecture}")
     with disk_errors(folder):
         folder.mkdir(parents=True, exist_ok=True)
         replace_durably(folder / SINGLE, [file_header(weights.schema), weights.memory()])

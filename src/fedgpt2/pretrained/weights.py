@@ -20,7 +20,8 @@ from fedgpt2.types import ModelShape, Schema
 __all__ = ["INDEX", "SINGLE", "file_header", "only_pickles", "read_weights", "weight_files"]
 
 SINGLE, INDEX = "model.safetensors", "model.safetensors.index.json"
-_EMBEDDING, _HEAD = "wte.weight", "lm_head.weight"  # the two names of the tied matrix
+_HEAD = "lm_head.weight"  # the other name of a tied embedding
+_BLOCKS = ("h.", "model.layers.")  # how the names of their tensors begin
 _WRAPPERS = ("module.", "_orig_mod.", "transformer.")  # of DistributedDataParallel, torch.compile and GPT2LMHeadModel
 _PICKLES = ("pytorch_model.bin", "pytorch_model.bin.index.json")
 
@@ -51,14 +52,16 @@ def _entry(folder: Path) -> str:
         return found[0]
     if any((folder / name).is_file() for name in _PICKLES):
         raise only_pickles(str(folder), str(folder))
-    raise UsageError(f"{folder} holds no weights: it has neither {SINGLE} nor {INDEX}")
+    raise UsageError(
+        f"{folder} holds no weights: it has neither {SINGLE} nor {INDEX}; to train from random ones, use --model.config"
+    )
 
 
 def only_pickles(name: str, converted: str) -> UsageError:
     """Return the error for a model without safetensors, with a way to convert it into the folder `converted`."""
     return UsageError(
         f"{name}: no {SINGLE}; other formats are not read, because such files can run programs. If you trust it, "
-        f"convert it: transformers.GPT2LMHeadModel.from_pretrained({name!r}).save_pretrained({converted!r})"
+        f"convert it: transformers.AutoModelForCausalLM.from_pretrained({name!r}).save_pretrained({converted!r})"
     )
 
 
@@ -70,9 +73,11 @@ def read_weights(folder: Path, config: Mapping[str, Any], stored: ModelShape, sh
     tensor is missing, has another shape or is not finite.
     """
     tensors = dict(_tensors(folder, weight_files(folder, config)))
-    if not config.get("tie_word_embeddings", True) and not {_EMBEDDING, _HEAD} <= tensors.keys():
-        raise UsageError(f"{folder}: no GPT-2 as published: tie_word_embeddings is False")
-    _tie(folder, tensors)
+    spec = stored.spec()
+    if not spec.names("head"):
+        if not config.get("tie_word_embeddings", True) and not {spec.head, _HEAD} <= tensors.keys():
+            raise UsageError(f"{folder}: no GPT-2 as published: tie_word_embeddings is False")
+        _tie(folder, tensors, stored)
     _check_tensors(folder, tensors, stored.schema())
     state = FlatState(shape.schema())
     for name, view in state.views.items():
@@ -111,14 +116,18 @@ def _damage(file: Path, error: Exception) -> str:
     )
 
 
-def _tie(folder: Path, tensors: dict[str, Tensor]) -> None:
+def _tie(folder: Path, tensors: dict[str, Tensor], shape: ModelShape) -> None:
     """Give the tied matrix the embedding's name. Raises UsageError if the output head is another matrix."""
     head = tensors.pop(_HEAD, None)
     if head is None:
         return
-    embedding = tensors.setdefault(_EMBEDDING, head)
-    if embedding is not head and not torch.equal(embedding.float(), head.float()):
-        raise UsageError(f"{folder}: no GPT-2 as published: {_HEAD} is not tied to {_EMBEDDING}")
+    name = shape.spec().head
+    embedding = tensors.setdefault(name, head)
+    if embedding is head or torch.equal(embedding.float(), head.float()):
+        return
+    if shape.architecture:
+        raise UsageError(f"{folder}: {_HEAD} is not tied to {name}; set tie_word_embeddings to false in config.json")
+    raise UsageError(f"{folder}: no GPT-2 as published: {_HEAD} is not tied to {name}")
 
 
 def _check_tensors(folder: Path, tensors: Mapping[str, Tensor], schema: Schema) -> None:
@@ -130,7 +139,7 @@ def _check_tensors(folder: Path, tensors: Mapping[str, Tensor], schema: Schema) 
         if value.shape != size or not value.is_floating_point():
             raise UsageError(f"{folder}: {name} is {value.dtype} {tuple(value.shape)}, not {size} as config.json says")
     if further := [
-        name for name in tensors if name.startswith("h.") and name.endswith("weight") and name not in schema
+        name for name in tensors if name.startswith(_BLOCKS) and name.endswith("weight") and name not in schema
     ]:
         raise UsageError(f"{folder}: has the tensor {further[0]}, which the model of its config.json lacks")
 

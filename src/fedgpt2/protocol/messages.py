@@ -288,6 +288,12 @@ class Info(Message, frozen=True, kw_only=True):
         return most if isinstance(most, int) else math.inf
 
     @property
+    def architectures(self) -> tuple[str, ...] | None:
+        """Those that the miner can build: `architectures` of `ext`; None if it does not say, and knows only GPT-2."""
+        listed = _entry(self.ext, "architectures")
+        return tuple(map(str, listed)) if isinstance(listed, list) else None
+
+    @property
     def takes_pages(self) -> bool:
         """Whether the miner can get its text from the validator: `pages` of `ext`."""
         return _entry(self.ext, "pages") is True

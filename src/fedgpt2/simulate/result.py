@@ -96,7 +96,7 @@ class Result:
 
 def _settings(config: SimulationConfig) -> dict[str, Any]:
     """Return the settings as JSON values, with those that follow from them, as in a run's config.json."""
-    tokens = config.miners * config.data.windows * (config.data.seq_len or config.model.shape.block_size)
+    tokens = config.miners * config.data.windows * (config.data.seq_len or config.model.shape.window)
     groups = {name: getattr(config, name) for name in ("model", "ranking", "run", "log")}
     derived = settings_json(ValidatorConfig(optimizer=replace(config.optimizer, batch=tokens), **groups))
     settings = asdict(config)

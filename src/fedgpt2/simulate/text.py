@@ -26,7 +26,7 @@ def open_text(settings: ValidatorConfig) -> Corpus:
     source = open_source(data, begun)
     divided = partial(
         divide,
-        seq_len=settings.model.shape.block_size,
+        seq_len=settings.model.shape.window,
         seed=settings.run.seed,
         windows=most_windows(settings),
         tokenizer=run_tokenizer(settings, source),

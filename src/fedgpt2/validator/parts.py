@@ -49,7 +49,7 @@ def check_sequence(config: ValidatorConfig, manifest: Manifest) -> None:
     """Raise UsageError if the windows are longer than the model's context."""
     if manifest.seq_len > config.model.shape.block_size:
         raise UsageError(
-            f"--data.seq_len {manifest.seq_len}: {config.model.preset} reads {config.model.shape.block_size} tokens"
+            f"--data.seq_len {manifest.seq_len}: {config.model.title} reads {config.model.shape.block_size} tokens"
         )
 
 
@@ -82,7 +82,7 @@ def run_start(ctx: RunContext, axons: Sequence[str], done: int) -> RunStart:
     unigram, bigram = _simple_losses(ctx) if _small(ctx.corpus.manifest) else (None, None)
     return RunStart(
         run_dir=str(ctx.directory.path),
-        model=ctx.config.model.preset,
+        model=ctx.config.model.title,
         parameters=ctx.training.weights.flat.numel(),
         source=ctx.config.data.source,
         axons=tuple(axons),

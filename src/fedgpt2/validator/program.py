@@ -41,7 +41,7 @@ from fedgpt2.validator.roles import RoundListener
 from fedgpt2.validator.run.chat_template import run_template
 from fedgpt2.validator.run.directory import begun_manifest, open_run_directory
 from fedgpt2.validator.run.notices import best_notice
-from fedgpt2.validator.run.requirements import check_machine
+from fedgpt2.validator.run.requirements import check_machine, check_model
 from fedgpt2.validator.run.settings import change_notices, resolve_for_run
 from fedgpt2.validator.run.tokenizer import run_tokenizer
 from fedgpt2.validator.step.training import Training
@@ -69,7 +69,7 @@ def open_text(config: ValidatorConfig, progress: Progress | None = None) -> Corp
     return divide(
         source,
         config.data,
-        config.model.shape.block_size,
+        config.model.shape.window,
         config.run.seed,
         most_windows(config),
         tokenizer=run_tokenizer(config, source),
@@ -120,6 +120,7 @@ async def lead(
             observer.notice(line)
         config = await off_loop(resolve_for_run, config)
         with device_errors(device):
+            await off_loop(check_model, config, device)
             return await _train(config, device, addresses, subnet, stop, observer, leadership)
     except Stopped:
         observer.notice("stopped before the first round")

@@ -19,6 +19,7 @@ from fedgpt2.config.training import PLANNED_ANSWERS, PLANNED_UPDATES
 from fedgpt2.data.pages import OWN_TOKENIZER
 from fedgpt2.errors import printable
 from fedgpt2.link.base import SOFTWARE, ConnectedMiner, Substitutes
+from fedgpt2.model.families.spec import INSTALL
 from fedgpt2.protocol.messages import (
     PROTOCOL_VERSION,
     REQUIRED_CODEC,
@@ -27,6 +28,7 @@ from fedgpt2.protocol.messages import (
     BlobRef,
     Info,
 )
+from fedgpt2.types import ModelShape
 from fedgpt2.ways import way_of
 
 __all__ = ["differences", "lacking", "state_for", "substitute_for", "substitutes", "unsupported"]
@@ -37,6 +39,8 @@ def unsupported(config: ValidatorConfig, info: Info, scheme: int = 1) -> str | N
 
     `scheme`: that of the run's text.
     """
+    if lack := _lacks_architecture(config.model.shape, info):
+        return lack
     if scheme == OWN_TOKENIZER and not info.reads_scheme(scheme):
         return _lacks(info, f"other tokenisers than GPT-2's (data scheme {scheme})")
     if not info.reads_scheme(scheme):
@@ -56,6 +60,14 @@ def unsupported(config: ValidatorConfig, info: Info, scheme: int = 1) -> str | N
     if parameters > info.largest_model:
         return f"it accepts models of up to {info.largest_model:,} parameters; this one has {parameters:,}"
     return None
+
+
+def _lacks_architecture(shape: ModelShape, info: Info) -> str | None:
+    if not shape.architecture or shape.architecture in (info.architectures or ()):
+        return None
+    if info.architectures is None or info.package != SOFTWARE:
+        return _lacks(info, f"the architecture {shape.architecture}", "" if info.architectures is None else INSTALL)
+    return f"it lacks transformers 5, which the architecture {shape.architecture} needs: on that miner, {INSTALL}"
 
 
 def substitutes(run: Codec, info: Info) -> Substitutes:

@@ -27,8 +27,8 @@ def run_template(config: ValidatorConfig) -> ChatTemplate:
 
 
 def new_template(model: Model) -> ChatTemplate:
-    """Return the template of `--model.init`, or the plain one. Blocking. Raises UsageError."""
-    if not model.init:
+    """Return the template of `model.origin`, or the plain one. Blocking. Raises UsageError."""
+    if not model.origin:
         return PLAIN
     from fedgpt2.pretrained.folder import initial_template  # imports torch, which `fedgpt2 data` seldom needs
 

@@ -14,6 +14,8 @@ from fedgpt2 import codec
 from fedgpt2.codec import Codec
 from fedgpt2.config import ValidatorConfig, path_of
 from fedgpt2.errors import DeviceError, SetupError
+from fedgpt2.model.families.options import FAMILIES
+from fedgpt2.model.families.spec import require_library
 from fedgpt2.model.hardware import physical_memory
 from fedgpt2.observe.text import many, volume
 from fedgpt2.optim.server import state_bytes
@@ -32,6 +34,7 @@ __all__ = [
     "check",
     "check_device",
     "check_machine",
+    "check_model",
     "device_bytes",
     "look_at",
     "needs",
@@ -106,6 +109,26 @@ def check_machine(config: ValidatorConfig, device: torch.device, miners: int) ->
     """Return what the run needs, as one line. Raises SetupError if this machine has less. Blocking."""
     config = replace(config, codec=config.codec.finest)
     on_device = "" if device.type == "cpu" else f"; {check_device(config, device, miners)}"
+    needed = _run_needs(config, device, miners)
+    machine = look_at(path_of("--run.dir", config.run.dir), scratch_folder(config))
+    check(needed, machine)
+    return statement(needed, machine) + on_device
+
+
+def check_model(config: ValidatorConfig, device: torch.device) -> None:
+    """Raise SetupError if the model of a resolved run cannot be built here, or needs more memory than there is.
+
+    It needs neither the text nor the weights, so it can precede their download. Blocking.
+    """
+    config = replace(config, codec=config.codec.finest)
+    if config.model.shape.architecture in FAMILIES:
+        require_library(str(config.model.shape.architecture))
+    if device.type != "cpu":
+        check_device(config, device, 0)
+    _check_memory(_run_needs(config, device, 0).memory, physical_memory())
+
+
+def _run_needs(config: ValidatorConfig, device: torch.device, miners: int) -> Needs:
     schema, updates = config.model.shape.schema(), config.codec.sends_updates
     optimizer = state_bytes(way_of(config).server_optimizer(config), config.model.shape.spec())
     needed = needs(
@@ -122,12 +145,10 @@ def check_machine(config: ValidatorConfig, device: torch.device, miners: int) ->
     )
     if updates:  # also on disk: the updates, and complete weights for new miners, at times two versions of them
         needed = replace(needed, checkpoints=needed.checkpoints + 3 * codec.decoded_bytes(schema))
-    if on_device and is_lean(config, free_bytes(device)):
+    if device.type != "cpu" and is_lean(config, free_bytes(device)):
         aside = 2 * optimizer + _LEAN_AUDITS * codec.decoded_bytes(schema)
         needed = replace(needed, memory=needed.memory + aside)
-    machine = look_at(path_of("--run.dir", config.run.dir), scratch_folder(config))
-    check(needed, machine)
-    return statement(needed, machine) + on_device
+    return needed
 
 
 def check_device(config: ValidatorConfig, device: torch.device, miners: int) -> str:
@@ -177,11 +198,7 @@ def check(needed: Needs, machine: Machine) -> None:
             f"this run needs {volume(needed.memory + needed.contributions)} of memory with contributions, whose folder "
             f"is on tmpfs, this machine has {volume(machine.memory)}: name a folder on a disk with --run.scratch"
         )
-    if needed.memory > machine.memory:
-        raise SetupError(
-            f"this run needs {volume(needed.memory)} of memory, this machine has {volume(machine.memory)}: "
-            "use a machine with more, or for a new run choose a smaller --model.preset or --model.init"
-        )
+    _check_memory(needed.memory, machine.memory)
     beside = needed.contributions if machine.same_disk else 0
     if needed.checkpoints + beside > machine.run_disk:
         raise SetupError(
@@ -193,6 +210,14 @@ def check(needed: Needs, machine: Machine) -> None:
         raise SetupError(
             f"contributions of {many(needed.miners, 'miner')} need {volume(needed.contributions)} of disk, "
             f"{volume(machine.scratch_disk)} are free: name a larger disk with --run.scratch, or lower --data.max_slots"
+        )
+
+
+def _check_memory(needed: int, memory: int) -> None:
+    if needed > memory:
+        raise SetupError(
+            f"this run needs {volume(needed)} of memory, this machine has {volume(memory)}: "
+            "use a machine with more, or for a new run choose a smaller --model.preset or --model.init"
         )
 
 

@@ -149,6 +149,8 @@ def resolve_for_run(config: ValidatorConfig) -> ValidatorConfig:
         preset = found.identity.preset if config.model.init else config.model.preset
         own = replace(stored_model(found.settings, found.model), preset=preset, init=config.model.init)
         config = replace(config, model=own)
+    elif (begun := stored_model(found.settings, found.model)).config and not config.model.origin:
+        config = replace(config, model=replace(begun, preset=config.model.preset))  # with its tokens' roles
     model = replace(config.model, init=found.identity.init or config.model.init)
     codec, optimizer, ranking = config.codec, config.optimizer, config.ranking
     if isinstance(optimizer.name, Auto) and found.identity.optimizer in MUONS:

@@ -36,7 +36,7 @@ def new_tokenizer(config: ValidatorConfig, source: PageSource) -> Tokenizer:
     """Return the tokeniser of a new run on this text. Blocking. Raises as `run_tokenizer` does."""
     if size := config.model.trained_vocabulary:
         return trained_tokenizer(source, size, Store.open(config.data.cache, config.data.cache_gb))
-    if config.model.init:
+    if config.model.origin:
         from fedgpt2.pretrained.folder import initial_tokenizer  # imports torch, which `fedgpt2 data` seldom needs
 
         return initial_tokenizer(config.model)
