@@ -136,7 +136,7 @@ def test_every_dependency_is_justified() -> None:
     assert ranged == pinned
     assert tests == pinned_tests
     extras = {_name(line) for lines in project["optional-dependencies"].values() for line in lines}
-    justified = re.findall(r'"([\w-]+)[<>=][^"]*"[],] # \w', (ROOT / "pyproject.toml").read_text())
+    justified = re.findall(r'"([\w.-]+)[<>=][^"]*"[],] # \w', (ROOT / "pyproject.toml").read_text())
     assert set(justified) == ranged | extras, "say in a comment why the package is needed"
 
 

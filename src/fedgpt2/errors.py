@@ -7,6 +7,7 @@
     │   ├── PortInUseError
     │   ├── CorpusError
     │   │   ├── ChatTemplateError
+    │   │   ├── ConversationsError
     │   │   ├── EmptyShareError
     │   │   └── UnreadableTextError
     │   ├── RunDirectoryError
@@ -27,13 +28,16 @@ because it is about something that the miner signed. The network may have caused
 (docs/protocol.md, "Whose fault a failure is").
 """
 
+from collections.abc import Sequence
 from enum import StrEnum
+from typing import NamedTuple
 
 __all__ = [
     "LINE_LENGTH",
     "ChainError",
     "ChatTemplateError",
     "CheckpointError",
+    "ConversationsError",
     "CorpusError",
     "Culprit",
     "DeviceError",
@@ -49,6 +53,7 @@ __all__ = [
     "ProtocolError",
     "Reason",
     "Refused",
+    "Remedy",
     "RunDirectoryError",
     "SetupError",
     "TokenizerError",
@@ -186,8 +191,26 @@ class EmptyShareError(CorpusError):
     """The pages of text assigned to a miner yield no training window in this round."""
 
 
+class ConversationsError(CorpusError):
+    """A text has conversations, and is read without a chat template."""
+
+
+class Remedy(NamedTuple):
+    """A value of a `--data.*` setting that may help with a file."""
+
+    setting: str
+    value: str
+    wording: str  # of the advice, with {} for flag and value
+    example: str = ""  # of the text that it gives
+
+
 class UnreadableTextError(CorpusError):
     """A file or a part of it cannot be used: it is damaged, too large or not text, or lacks the text column."""
+
+    def __init__(self, message: str, *, remedies: Sequence[Remedy] = ()) -> None:
+        """`remedies`: the likeliest first; `data.advice` adds those to the message that work."""
+        super().__init__(message)
+        self.remedies = remedies
 
 
 class RunDirectoryError(SetupError):

@@ -9,7 +9,10 @@ import fedgpt2
 from fedgpt2.config import Wallet
 from fedgpt2.errors import FedGPT2Error
 from fedgpt2.identity.wallet import open_hotkey
+from tests.chat.templates import CHATML
+from tests.data.writers import lines, save
 from tests.federation.federation import free_port
+from tests.pretrained.folders import bare_model
 
 pytestmark = pytest.mark.usefixtures("short_samples")
 
@@ -27,6 +30,7 @@ class Pair:
 
     def __init__(self, folder, text):
         self.folder, self.text, self.said = folder, text, Lines()
+        self.model = {"preset": "1x1x8x16"}
         self.validator, self.hotkey = (
             open_hotkey(Wallet(name, "default", str(folder)), create=True, notice=str).ss58_address for name in "vm"
         )
@@ -44,7 +48,7 @@ class Pair:
             axons=[axon],
             validator=dict(validator),
             wallet={"name": "v", "path": self.folder},
-            model={"preset": "1x1x8x16"},
+            model=self.model,
             codec={"profile": "loopback"},
             data={"source": self.text, "cache": self.folder / "cache-v", "windows": 2, "max_slots": 2, **data},
             run={"dir": self.folder / run, "threads": 1, "eval_windows": 2},
@@ -94,3 +98,16 @@ def test_a_miner_behind_a_router_gets_many_pages_of_a_text_of_the_second_scheme(
 def test_a_miner_that_names_no_validator_needs_a_text_and_is_told_what_to_name(pair):
     with pytest.raises(FedGPT2Error, match=r"--data\.source sample.* --axon\.validators"), pair.miner(axon={"port": 0}):
         pass
+
+
+def test_a_miner_gets_conversations_in_the_models_template_as_pages(pair, tmp_path):
+    bare_model(tmp_path / "model")
+    (tmp_path / "model" / "chat_template.jinja").write_text(CHATML)
+    pair.text = str(
+        save(tmp_path / "a.jsonl", lines({"question": f"Who is {i}?", "answer": "A goat."} for i in range(300)))
+    )
+    pair.model = {"init": tmp_path / "model"}
+    with pair.miner(axon={"port": (port := free_port())}, data={"source": pair.text}):
+        pair.train(port, 1, run="shared", share=True)
+    (row,) = map(json.loads, (tmp_path / "shared" / "rounds.jsonl").read_text().splitlines())
+    assert row["tokens"] > 0

@@ -184,7 +184,7 @@ def test_verify_accounts_for_every_document_and_show_names_the_files(tmp_path, c
     said = {line[:11].strip(): line[11:] for line in capsys.readouterr().out.splitlines()}
     assert re.findall(r"\d+", said["documents"]) == ["704", "300", "100", "304", "1", "1", "302"]
     assert " 400 documents" in said["read"]
-    assert said["held out"] == "test.csv"
+    assert said["held out"].startswith("test.csv (")
     assert all(name in said["left out"] for name in ("README.md", "train.jsonl.xz"))
     assert main(["data", "show", "1", "0", *flags(tmp_path, str(tmp_path / "a"))]) == 0
     assert "train (copy).csv" in capsys.readouterr().out

@@ -2,14 +2,11 @@
 
 import gzip
 import json
+import pickle
 import random
-import re
-import shlex
 from itertools import pairwise
 
 import numpy as np
-import pyarrow as pa
-import pyarrow.parquet as pq
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -18,28 +15,27 @@ from fedgpt2.data.formats.base import LONGEST
 from fedgpt2.data.formats.decoding import decode
 from fedgpt2.data.pages import Pool
 from fedgpt2.errors import CorpusError, UsageError
-from fedgpt2.model.tokenizer.gpt2 import EOT, load
 
 from .writers import (
     COMPRESSIONS,
     ENCODINGS,
     FORMATS,
     LINE_ENDS,
+    arrow,
     documents_of,
     every_text,
+    has_tokens_of,
     json_lines,
     opened,
     parquet,
     save,
     table,
+    texts,
+    token_file,
 )
 
 DOCUMENTS = documents_of(0)
 PLAIN = documents_of(0, odd=["café"])
-
-
-def tokens_of(corpus):
-    return np.concatenate([corpus.tokens(pool, page) for pool in Pool for page in range(corpus.manifest.pools[pool])])
 
 
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 40))])
@@ -48,9 +44,7 @@ def test_one_corpus_gives_the_same_tokens_in_every_format_and_variant(tmp_path, 
     draw.shuffle(documents)
     monkeypatch.setattr("fedgpt2.data.formats.base._BLOCK_BYTES", draw.randrange(500, 5000))  # more ends of blocks
     clean = opened(save(tmp_path / "clean.jsonl", json_lines(documents)), tmp_path)
-    tokens = tokens_of(clean)
-    read = [part[1:].tolist() for part in np.split(tokens, np.flatnonzero(tokens == EOT))[1:]]
-    assert sorted(read) == sorted(map(load().encode_ordinary, documents))
+    assert has_tokens_of(clean, documents)
     for name, write in FORMATS.items():
         variant = draw.choice(LINE_ENDS), draw.choice(ENCODINGS), draw.choice(list(COMPRESSIONS))
         corpus = opened(save(tmp_path / name, write(documents), *variant), tmp_path)
@@ -66,6 +60,34 @@ def test_files_of_any_formats_in_a_folder_are_one_corpus(tmp_path):
         save(tmp_path / "all" / "3" / f"{i}.md", text + "\n", compression=".gz" * (i % 2))
     expected = opened(save(tmp_path / "a.jsonl", json_lines(DOCUMENTS)), tmp_path)
     assert opened(tmp_path / "all", tmp_path).manifest == expected.manifest
+
+
+def test_a_folder_of_save_to_disk_is_its_rows(tmp_path):
+    for split, rows in (("train", DOCUMENTS[:150]), ("test", DOCUMENTS[150:])):
+        save(tmp_path / "a" / split / "data-00000-of-00001.arrow", arrow(rows))
+        save(tmp_path / "a" / split / "cache-0123456789abcdef.arrow", arrow(PLAIN))
+        for name in ("state.json", "dataset_info.json", "../dataset_dict.json"):
+            save(tmp_path / "a" / split / name, '{"description": "some words on the set"}')
+    corpus = opened(tmp_path / "a", tmp_path)
+    assert has_tokens_of(corpus, DOCUMENTS)
+    assert texts(corpus.source, Pool.ASSIGN) == DOCUMENTS[:150]
+
+
+def test_a_folder_of_nanogpt_is_its_tokens(tmp_path):
+    save(tmp_path / "a" / "train.bin", token_file(DOCUMENTS[:150]))
+    save(tmp_path / "a" / "val.bin", token_file(DOCUMENTS[150:]))
+    save(tmp_path / "a" / "input.txt", "\n".join(DOCUMENTS))
+    save(tmp_path / "a" / "prepare.py", "import tiktoken")
+    corpus = opened(tmp_path / "a", tmp_path)
+    assert has_tokens_of(corpus, DOCUMENTS)
+    assert texts(corpus.source, Pool.ASSIGN) == DOCUMENTS[:150]
+
+
+def test_zstd_may_have_a_window_of_2_gib(tmp_path):
+    content = json_lines(DOCUMENTS).encode()
+    frame = b"\x28\xb5\x2f\xfd\x00" + bytes([(31 - 10) << 3])  # RFC 8878: no size, and the window's exponent
+    last_raw_block = (len(content) << 3 | 1).to_bytes(3, "little")
+    assert has_tokens_of(opened(save(tmp_path / "a.zst", frame + last_raw_block + content), tmp_path), DOCUMENTS)
 
 
 @given(st.lists(st.sampled_from(["a", "é", "\r", "\n", "\ufeff"]), max_size=12), st.lists(st.integers(3, 30)))
@@ -101,44 +123,10 @@ def test_prose_is_not_taken_for_another_format(tmp_path, first):
     assert any(text.startswith(first) for text in every_text(source))
 
 
-def follow(error):
-    """Return the settings that an error's advice names last, with their values."""
-    name, value = re.findall(r"--data\.(\w+) ('[^']+'|\S+)", str(error.value))[-1]
-    return {name: shlex.split(value)[0]}
-
-
-ADVISED = {
-    "cp1252.csv": (table(PLAIN).encode("cp1252"), "not UTF-8 text"),
-    "late.txt": (("x" * 70_000 + "<|endoftext|>" + "<|endoftext|>".join(PLAIN)).encode("cp1252"), r"byte 70\d\d\d"),
-    "wide.txt": ("<|endoftext|>".join(["猫の文章 " * 9000, *PLAIN]).encode("utf-16-le"), "binary data"),
-    "list.txt": ("id,text\n" + "\n<|endoftext|>".join(["", *PLAIN]), "line 3 has 1 cells"),
-    "code.txt": ('{"a": 1} is an object.<|endoftext|>' + "<|endoftext|>".join(PLAIN), "line 1 is not JSON"),
-}
-
-
-@pytest.mark.parametrize("name", ADVISED)
-def test_the_advice_for_a_file_works(tmp_path, name):
-    content, said = ADVISED[name]
-    with pytest.raises(CorpusError, match=said) as error:
-        opened(path := save(tmp_path / name, content), tmp_path)
-    assert set(PLAIN) <= {*every_text(opened(path, tmp_path, **follow(error)).source)}
-
-
 def test_a_named_encoding_leaves_utf8_files_beside_it_alone(tmp_path):
     save(tmp_path / "a" / "1.csv", table(PLAIN[:100]), encoding="cp1252")
     save(tmp_path / "a" / "2.csv", table(PLAIN[100:]))
     assert every_text(opened(tmp_path / "a", tmp_path, encoding="windows-1252").source) == sorted(PLAIN)
-
-
-def test_of_two_columns_with_prose_the_user_chooses(tmp_path):
-    rows = [{"question": text[:40], "answer": text} for text in PLAIN]
-    pq.write_table(pa.Table.from_pylist(rows), tmp_path / "a.parquet")
-    for path in (save(tmp_path / "a.json", json.dumps(rows)), tmp_path / "a.parquet"):
-        with pytest.raises(CorpusError, match=r"text in question, answer; .*--data\.column"):
-            opened(path, tmp_path)
-        with pytest.raises(CorpusError, match="no text column Answer, it has question, answer"):
-            opened(path, tmp_path, column="Answer")
-        assert every_text(opened(path, tmp_path, column="answer").source) == sorted(PLAIN)
 
 
 CHAT = json.dumps({"id": "a1", "title": "a talk of some length", "messages": [{"content": PLAIN[0]}]}) + "\n"
@@ -148,6 +136,10 @@ REFUSED = {
     "a.pdf": (b"%PDF-1.7\n", "a PDF file"),
     "a.xlsx": (b"PK\x03\x04", "zip archive"),
     "lfs.jsonl": (b"version https://git-lfs.github.com/spec/v1\n", "git lfs pull"),
+    "lfs.parquet": (b"version https://git-lfs.github.com/spec/v1\n", "git lfs pull"),
+    "meta.pkl": (pickle.dumps(PLAIN), "Python objects"),
+    "cut.arrow": (arrow(PLAIN)[:-99], "not an Arrow file, or damaged"),
+    "cut.bin": (token_file(PLAIN, header=True)[:-100], "tokens that is cut"),
     "cut.jsonl.gz": (gzip.compress(json_lines(PLAIN).encode())[:-3000], "gzip data is damaged"),
     "cut.jsonl.zst": (COMPRESSIONS[".zst"](json_lines(PLAIN).encode())[:-3000], "zstd data is damaged"),
     "cut.parquet": (parquet(PLAIN)[:-9], "not a parquet file, or damaged"),
@@ -174,19 +166,8 @@ def test_a_refusal_names_file_and_cause_and_leaves_nothing_in_the_cache(tmp_path
     assert not list(tmp_path.glob(".cache/text/prepared/*"))
 
 
-def test_a_file_that_is_not_text_is_refused_before_any_is_read_and_the_advice_leaves_it_out(tmp_path):
-    save(tmp_path / "all" / "a" / "1.jsonl", json_lines(DOCUMENTS))
-    with save(tmp_path / "all" / "z.bin", b"").open("wb") as file:
-        file.truncate(1 << 40)  # sparse; to read it would take hours
-    with pytest.raises(CorpusError, match=r"z\.bin: not text") as error:
-        opened(tmp_path / "all", tmp_path)
-    assert every_text(opened(follow(error)["source"], tmp_path).source) == sorted(DOCUMENTS)
-
-
-@pytest.mark.parametrize(
-    ("name", "start"), [("a.jsonl", '{"text": "'), ("a.csv", "id,text\n1,"), ("a.txt", "a<|endoftext|>")]
-)
-def test_a_line_or_document_past_the_limit_is_refused_before_its_end(tmp_path, name, start):
+@pytest.mark.parametrize(("name", "start"), [("a.jsonl", '{"text": "'), ("a.csv", "id,text\n1,")])
+def test_a_line_past_the_limit_is_refused_before_its_end(tmp_path, name, start):
     endless = gzip.compress(start.encode()) + gzip.compress(b"word " * (1 << 20)) * 5 + b"never reached"
     with pytest.raises(CorpusError, match=f"more than {LONGEST:,} characters"):
         opened(save(tmp_path / f"{name}.gz", endless), tmp_path)

@@ -37,6 +37,10 @@ def pages(source):
     return [source.documents(pool, page) for pool in Pool for page in range(source.pools[pool])]
 
 
+def in_pieces(path, cache):
+    return opened(f"text:{path}", cache)
+
+
 def as_released(path, cache, seq_len=32):
     """The corpus of a run that reads the bytes of its files as text, as the releases of scheme 1 do."""
     files = Files.of(config := config_of(path, cache), print)
@@ -44,13 +48,13 @@ def as_released(path, cache, seq_len=32):
 
 
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 20))])
-def test_clean_text_keeps_scheme_1_and_its_variants_have_its_manifest(tmp_path, monkeypatch, seed):
+def test_text_that_is_cut_on_request_keeps_scheme_1_and_its_variants_have_its_manifest(tmp_path, monkeypatch, seed):
     draw = random.Random(seed)  # noqa: S311
     monkeypatch.setattr("fedgpt2.data.formats.base._BLOCK_BYTES", draw.randrange(500, 20_000))
     text = draw.choice(["\n\n", " ", " \n" * 9]).join(documents_of(seed, 1100)) + " \n" * draw.randrange(3000)
     released = as_released(path := save(tmp_path / "a.txt", text), tmp_path)
     variants = [("\n", "utf-8", ""), ("\r\n", "utf-8-sig", ""), ("\r", "utf-16", ".gz")]
-    for corpus in [opened(save(tmp_path / "v" / path.name, text, *variant), tmp_path) for variant in variants]:
+    for corpus in [in_pieces(save(tmp_path / "v" / path.name, text, *variant), tmp_path) for variant in variants]:
         assert corpus.manifest.to_bytes() == released.manifest.to_bytes()
         assert pages(corpus.source) == pages(released.source)
     assert b'"scheme":1' in released.manifest.to_bytes()
@@ -59,7 +63,7 @@ def test_clean_text_keeps_scheme_1_and_its_variants_have_its_manifest(tmp_path, 
 
 def test_a_miner_reads_any_copy_of_the_text_and_no_other(tmp_path):
     marked = save(tmp_path / "marked.txt", RUNNING, encoding="utf-8-sig")
-    validator = opened(marked, tmp_path)
+    validator = in_pieces(marked, tmp_path)
     assert validator.manifest == as_released(marked, tmp_path).manifest
     miner = corpus_for(config_of(save(tmp_path / "copy.txt", RUNNING, "\r\n"), tmp_path), validator.manifest)
     assert pages(miner.source) == pages(validator.source)
@@ -80,7 +84,7 @@ def test_a_run_that_began_with_a_misreading_goes_on_with_it(tmp_path, name, text
 
 
 def test_a_miner_starts_on_files_that_only_such_a_run_can_use(tmp_path, caplog):
-    path = save(tmp_path / "a.csv", "question,answer\n" + "".join(f"{line},{line}\n" for line in LINES))
+    path = save(tmp_path / "a.csv", "abstract,article\n" + "".join(f"{line},{line}\n" for line in LINES))
     check_source(config := config_of(f"text:{path}", tmp_path))
     assert "choose one with --data.column" in caplog.text
     assert corpus_for(config, as_released(path, tmp_path).manifest).source.name == "text"
@@ -163,7 +167,7 @@ def test_a_copy_of_a_file_is_left_out_and_a_repeated_part_of_one_needs_scheme_2(
     save(tmp_path / "a" / "b.txt", RUNNING, "\r\n")
     assert opened(tmp_path / "a", tmp_path).manifest == alone.manifest
     save(tmp_path / "a" / "b.txt", RUNNING[:300_000])
-    source = opened(tmp_path / "a", tmp_path).source
+    source = in_pieces(tmp_path / "a", tmp_path).source
     assert not {*texts(source, Pool.ASSIGN)} & {*texts(source, *HELD_OUT)}
 
 
@@ -202,7 +206,7 @@ def test_the_advice_for_a_small_text_works(tmp_path, wrong):
 
 
 def test_added_tokens_need_scheme_2_only_if_the_text_has_them(tmp_path):
-    config = config_of(save(tmp_path / "a.txt", RUNNING), tmp_path)
+    config = config_of(f"text:{save(tmp_path / 'a.txt', RUNNING)}", tmp_path)
     padding, goat = AddedToken(50257, "[PAD]"), AddedToken(50258, "🐐")
     plain = open_corpus(config, 32, seed=1, tokenizer=GPT2Tokenizer([padding]))
     assert plain.manifest == open_corpus(config, 32, seed=1).manifest

@@ -116,7 +116,8 @@ def test_a_folder_is_its_files_and_those_of_its_subfolders(folder: Path):
     (folder / "a" / "loop").symlink_to(folder)
     for name in ("README.md", ".DS_Store", "b/Thumbs.db"):
         (folder / name).write_bytes(bytes(100))
-    assert open_text(folder).files() == open_source(Data(source=str(folder))).files() == expected
+    assert open_text(folder).files() == expected
+    assert open_source(Data(source=str(folder))).files() == open_source(Data(source=f"{folder}/**/*.txt")).files()
 
 
 def test_a_path_is_no_glob_if_it_exists(folder: Path):
@@ -126,7 +127,7 @@ def test_a_path_is_no_glob_if_it_exists(folder: Path):
 
 
 def test_a_file_that_is_not_utf8_is_named(folder: Path):
-    (folder / "b" / "bad.txt").write_bytes(b"abc\xe9 def")
+    (folder / "b" / "bad.txt").write_bytes(b"abc\xe9 def" * 9)
     with pytest.raises(CorpusError, match=r"bad\.txt: not UTF-8 text \(byte 3\)"):
         open_text(folder / "**" / "*.txt")
 

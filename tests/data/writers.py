@@ -9,12 +9,14 @@ import lzma
 import random
 from functools import partial
 
+import numpy as np
 import pyarrow as pa
 import pyarrow.parquet as pq
 
 from fedgpt2.config import Data
 from fedgpt2.data.pages import Pool
 from fedgpt2.data.sources import open_corpus
+from fedgpt2.model.tokenizer.gpt2 import EOT, load
 
 WORDS = ["the", "a", "mill", "river", "goat", "baker", "lamp", "road", "winter", "carries", "finds", "slowly", "under"]
 ODD = ['"quoted"', "a,b", "x;y", "a\tb", "one\nbreak", "two\n\nbreaks", "back\\slash", "café", "猫", "🐐", "{", "'"]
@@ -30,6 +32,10 @@ def documents_of(seed, count=200, words=(20, 120), odd=ODD):
 
 def records(documents, column="text"):
     return [{"id": i, "date": "2020-01-01", column: text} for i, text in enumerate(documents)]
+
+
+def lines(values):
+    return "".join(json.dumps(value) + "\n" for value in values)
 
 
 def table(documents, column="text", *, header=True, alone=False, **dialect):
@@ -49,6 +55,19 @@ def parquet(documents, column="text", kind=None, **options):
     out = io.BytesIO()
     pq.write_table(pa.table({"id": range(len(documents)), column: pa.array(documents, kind)}), out, **options)
     return out.getvalue()
+
+
+def arrow(documents, new=pa.ipc.new_stream):
+    out, rows = io.BytesIO(), pa.Table.from_pylist(records(documents))
+    with new(out, rows.schema) as writer:
+        writer.write_table(rows, max_chunksize=70)
+    return out.getvalue()
+
+
+def token_file(documents, *, header=False):
+    """As nanoGPT writes it; with the header, as llm.c does."""
+    ids = [token for text in documents for token in (EOT, *load().encode_ordinary(text))]
+    return np.array([20240520, 1, len(ids), *[0] * 253] * header, "<i4").tobytes() + np.array(ids, "<u2").tobytes()
 
 
 # file name -> function of the documents that returns the file's text, or its bytes
@@ -86,6 +105,10 @@ FORMATS = {
     "large.pq": partial(parquet, kind=pa.large_string()),
     "codes.parquet": partial(parquet, kind=pa.dictionary(pa.int32(), pa.string())),
     "parquet": parquet,
+    "a.arrow": arrow,
+    "a.feather": partial(arrow, new=pa.ipc.new_file),
+    "nano.bin": token_file,
+    "llmc.bin": partial(token_file, header=True),
 }
 LINE_ENDS = ("\n", "\r\n", "\r", "\r\r\n")
 ENCODINGS = ("utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32")
@@ -118,6 +141,17 @@ def texts(source, *pools):
     """The documents of pools that follow each other in a source of scheme 2."""
     pages = ("\0".join(source.documents(pool, page)) for pool in pools for page in range(source.pools[pool]))
     return "".join(pages).split("\0")[1:]
+
+
+def tokens_of(corpus, pools=Pool):
+    return np.concatenate([corpus.tokens(pool, page) for pool in pools for page in range(corpus.manifest.pools[pool])])
+
+
+def has_tokens_of(corpus, documents):
+    """Whether the pools have the tokens of just these documents, each after an end-of-text token."""
+    tokens = tokens_of(corpus)
+    read = [part[1:].tolist() for part in np.split(tokens, np.flatnonzero(tokens == EOT))[1:]]
+    return sorted(read) == sorted(map(load().encode_ordinary, documents))
 
 
 def every_text(source):

@@ -26,12 +26,13 @@ from fedgpt2.data.pages import PageSource, Pool
 from fedgpt2.data.parquet import ParquetSource
 from fedgpt2.data.prepared import PreparedSource
 from fedgpt2.data.sample import SampleSource
-from fedgpt2.data.sources import divide, open_source
+from fedgpt2.data.sources import divide, notices, open_source
 from fedgpt2.data.tokens import Tokens, window_count
 from fedgpt2.errors import EmptyShareError, UsageError
 from fedgpt2.observe.text import volume
 from fedgpt2.plan.planner import FIRST_WINDOWS
 from fedgpt2.plan.schedule import most_windows
+from fedgpt2.validator.run.chat_template import new_template
 from fedgpt2.validator.run.tokenizer import new_tokenizer
 
 __all__ = ["prefetch", "show", "verify"]
@@ -85,6 +86,8 @@ def show(settings: ShowSettings, *numbers: str) -> int:
     round, slot = map(int, numbers)
     corpus = _open(settings)
     _describe(corpus)
+    for line in () if corpus.source.attribution else notices(corpus.source):
+        _print_line(*line.split(": ", 1))
     share = corpus.assign(round, slot, _resolved(settings).data.windows or FIRST_WINDOWS)
     table = Table(title=f"round {round}, slot {slot}: {share.n_windows} windows of {corpus.manifest.seq_len} tokens")
     for column in ("page", "file", "row group", "windows used", "of"):
@@ -104,7 +107,8 @@ def _open(settings: DataSettings) -> Corpus:
     config = _resolved(settings)
     with _progress(TaskProgressColumn()) as progress:
         task = progress.add_task("reading the text", total=1.0)
-        source = open_source(config.data, progress=lambda share: progress.update(task, completed=share))
+        template = new_template(config.model)
+        source = open_source(config.data, None, lambda share: progress.update(task, completed=share), template)
         sizes = config.model.shape.window, settings.seed, most_windows(config)
         return divide(source, config.data, *sizes, tokenizer=new_tokenizer(config, source))
 

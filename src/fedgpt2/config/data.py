@@ -20,12 +20,15 @@ class DataSource(Settings):
     revision: str = setting(
         "", "commit of the Hugging Face dataset; empty: a fixed one for refinedweb, else the newest"
     )
-    column: str = setting("", "column or key with the text; empty: content, text, or the only one with prose")
+    column: str = setting("", "column or key with the text, or QUESTION,ANSWER; empty: recognised")
     cache: str = setting("~/.cache/fedgpt2", "cache folder for prepared and tokenised text")
     cache_gb: float = setting(20.0, "size limit of the cache, in GB; least recently used files are deleted", least=0.1)
     _: KW_ONLY
-    format: str = setting("", "format of the files: text, jsonl, json, csv, tsv or parquet; empty: recognised")
+    format: str = setting(
+        "", "format of the files: text, jsonl, json, csv, tsv, parquet, arrow or tokens; empty: recognised"
+    )
     encoding: str = setting("", "encoding of files that are neither UTF-8 nor UTF-16, such as cp1252")
+    held_out: str = setting("", "glob of the files to measure the loss on, or none; empty: by their names")
 
 
 @dataclass(frozen=True)

@@ -1,15 +1,15 @@
-"""Divide the documents of a spool into pools and pages, by scheme 1 or 2. docs/data-scheme.md defines both."""
+"""Divide the documents of a spool into pools and pages, as docs/data-scheme.md defines it."""
 
 import os
 import re
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
 
 import numpy as np
 from numpy.typing import NDArray
 
-from fedgpt2.data.account import COPIES, EMPTY, IN_COPIED_FILE, LAST, Account
+from fedgpt2.data.account import COPIES, EMPTY, IN_COPIED_FILE, LAST, REJECTED, Account
 from fedgpt2.data.pages import Pool, pool_of
 from fedgpt2.data.splits import Split
 from fedgpt2.data.spool import ENTRY, START, Entries, Spool
@@ -18,12 +18,16 @@ from fedgpt2.errors import UnreadableTextError
 
 __all__ = ["Division", "Mask", "in_groups", "in_streams", "trains_on_held_out"]
 
-_LEAST_BYTES = 50_000  # of a text
+_LEAST_BYTES = 10_000  # of a text
+_LEAST_FORMERLY = 50_000  # in scheme 2
 _LEAST_MEAN = 1000  # bytes of a document in scheme 1; with shorter ones, most of a page may be in no window
 _HELD_OUT = (16 << 10, 4 << 20)  # least and most bytes
 _HELD_OUT_PART = 10  # one in so many bytes is held out
+_SMALL_PART = 6  # in scheme 3, a small text gives at most one in so many bytes
+_FEWEST_HELD_OUT = 1 << 10  # bytes, even so
 _PAGE_BYTES = (4 << 10, 64 << 10)  # in small and in large texts
 _PAGES = (16, 64)  # least pages for training, one for each of the default slots; and most of the small size
+_LEAST_END = 64  # bytes
 _COPY_BYTES = 4 << 20
 _BREAKS = tuple(map(re.compile, (START, rb"(?<=[!-~])[ \n]", rb"[^\x80-\xbf]")))  # between tokens, if possible
 
@@ -40,10 +44,21 @@ class Division:
     account: Account
 
 
+@dataclass(frozen=True)
+class _Ends:
+    """The held-out ends of long documents for training."""
+
+    kept: Mapping[int, int]  # offset of each such document in the spool -> its bytes before the end
+    texts: Sequence[bytes]  # as documents
+
+
+_NO_ENDS = _Ends({}, ())
+
+
 def in_groups(spool: Spool) -> Division | None:
     """Divide running text as scheme 1 does, into pages of 8 documents; None if that does not suit this text."""
     pages = spool.documents // PAGE_DOCUMENTS
-    if not all(spool.clean_forms) or spool.held_out_files:
+    if not all(spool.clean_forms) or spool.held_out_files or spool.new_rules:
         return None
     if not LEAST_DOCUMENTS <= spool.documents <= spool.size // _LEAST_MEAN:
         return None
@@ -72,22 +87,23 @@ def trains_on_held_out(spool: Spool, is_held_out: Callable[[NDArray[np.int64]], 
 
 
 def in_streams(spool: Spool, name: str) -> Division:
-    """Divide any text by scheme 2. The spool then has the three pools one after another, and its index is void.
+    """Divide any text into streams. The spool then has the three pools one after another, and its index is void.
 
     Raises UnreadableTextError if the text of the source `name` is too small.
     """
-    if spool.size < _LEAST_BYTES:
-        raise UnreadableTextError(
-            f"{name}: too small: {spool.size:,} bytes of text, at least {_LEAST_BYTES:,} are needed"
-        )
+    spool.new_rules |= spool.size < _LEAST_FORMERLY and not spool.former
+    least = _LEAST_BYTES if spool.new_rules else _LEAST_FORMERLY
+    if spool.size < least:
+        raise UnreadableTextError(f"{name}: too small: {spool.size:,} bytes of text, at least {least:,} are needed")
     chosen, wanted = _choose_held_out(spool)
-    held = b"".join(spool.read(offset, size) for offset, size in chosen[["offset", "size"]].tolist())
+    chosen, ends = _with_ends(spool, chosen, wanted) if spool.new_rules else (chosen, _NO_ENDS)
+    held = b"".join([*(_held_part(spool, entry, wanted) for entry in chosen), *ends.texts])
     end = len(held)
-    if end > wanted * 3 // 2:  # a long document, such as a book, gives only its beginning
+    if end > wanted * 3 // 2 and not ends.texts:  # a long document, such as a book, gives only its beginning
         end = _cut(lambda offset, size: held[offset : offset + size], wanted, wanted // 4)
     rest = START + held[end:] if end < len(held) and chosen["split"][-1] == Split.TRAIN else b""
-    size, starts, account = _keep_training(spool, chosen, cut=bool(rest))
-    if size + len(rest) < _LEAST_BYTES - _HELD_OUT[0] * 3 // 2:
+    size, starts, account = _keep_training(spool, chosen, ends, cut=bool(rest))
+    if size + len(rest) < (least // 2 if spool.new_rules else least - _HELD_OUT[0] * 3 // 2):
         raise UnreadableTextError(
             f"{name}: too small: {size + len(rest):,} bytes are left to train on, beside the held-out text and its "
             "copies; use more text"
@@ -110,7 +126,7 @@ def _choose_held_out(spool: Spool) -> tuple[Entries, int]:
     They are the different documents with the lowest split and hash, so the order of the documents does not matter.
     Those that are long beside the whole text come last.
     """
-    long = min(spool.size // _HELD_OUT_PART, _HELD_OUT[1]) // 2
+    long = _long(spool)
     best: Entries = np.empty(0, dtype=ENTRY)
     for _, entries in spool.entries():
         ranked = np.concatenate([best, entries[entries["size"] > 0]])
@@ -119,8 +135,51 @@ def _choose_held_out(spool: Spool) -> tuple[Entries, int]:
         best = _first_bytes(ranked[firsts], _HELD_OUT_PART * _HELD_OUT[1])
     split = best["split"][0]
     there = int(best["size"][best["split"] == split].sum())
-    wanted = min(max(_HELD_OUT[0], there // _HELD_OUT_PART if split == Split.TRAIN else there), _HELD_OUT[1])
+    least = _HELD_OUT[0]
+    if spool.new_rules:
+        least = min(least, max(int(best["size"].sum()) // _SMALL_PART, _FEWEST_HELD_OUT))
+    wanted = min(max(least, there // _HELD_OUT_PART if split == Split.TRAIN else there), _HELD_OUT[1])
     return _first_bytes(best, wanted), wanted
+
+
+def _long(spool: Spool) -> int:
+    """Return the size above which a document is long beside the whole text; in scheme 3, a conversation seldom is."""
+    long = min(spool.size // _HELD_OUT_PART, _HELD_OUT[1]) // 2
+    return max(long, _HELD_OUT[0]) if spool.new_rules else long
+
+
+def _with_ends(spool: Spool, chosen: Entries, wanted: int) -> tuple[Entries, _Ends]:
+    """Let each long document give its share of the held-out text from its end, so that no book is held out whole.
+
+    Returns those of `chosen` that are still held out, and the ends.
+    """
+    named, limit = chosen[chosen["split"] != Split.TRAIN], _long(spool)
+    missing = wanted - int(named["size"].sum())
+    longs, short_bytes = np.empty(0, dtype=ENTRY), 0
+    for _, entries in spool.entries():
+        training = entries[entries["split"] == Split.TRAIN]
+        longs = np.concatenate([longs, training[training["size"] > limit]])
+        short_bytes += int(training["size"][training["size"] <= limit].sum())
+    longs = longs[~np.isin(longs["hash"], named["hash"])]
+    if missing <= 0 or not len(longs):
+        return chosen, _NO_ENDS
+    firsts = np.sort(np.unique(longs["hash"], return_index=True)[1])
+    total = short_bytes + int(longs["size"][firsts].sum())
+    shorts = chosen[(chosen["split"] == Split.TRAIN) & (chosen["size"] <= limit)]
+    shorts = shorts[np.cumsum(shorts["size"]) <= missing * short_bytes // total]
+    kept = {}
+    for offset, size in longs[["offset", "size"]].tolist():
+        end = min(max(missing * size // total, _LEAST_END), size // 2)
+        kept[offset] = _cut(spool.read, offset + size - end, end // 4) - offset
+    different = longs[firsts][["offset", "size"]].tolist()
+    texts = [START + spool.read(offset + kept[offset], size - kept[offset]) for offset, size in different]
+    return np.concatenate([named, shorts]), _Ends(kept, texts)
+
+
+def _held_part(spool: Spool, entry: np.void, wanted: int) -> bytes:
+    """Read a chosen document; of one that nobody trains on, which may be huge, only more than is wanted."""
+    size = int(entry["size"])
+    return spool.read(int(entry["offset"]), size if entry["split"] == Split.TRAIN else min(size, 2 * wanted))
 
 
 def _first_bytes(entries: Entries, size: int) -> Entries:
@@ -128,7 +187,7 @@ def _first_bytes(entries: Entries, size: int) -> Entries:
     return entries[: np.searchsorted(np.cumsum(entries["size"], dtype=np.int64), size) + 1]
 
 
-def _keep_training(spool: Spool, chosen: Entries, *, cut: bool) -> tuple[int, dict[str, int], Account]:
+def _keep_training(spool: Spool, chosen: Entries, ends: _Ends, *, cut: bool) -> tuple[int, dict[str, int], Account]:
     """Move the documents for training to the start of the spool; return their bytes, `Division.starts`, the account.
 
     `cut`: whether the last of the `chosen` documents is held out only in part.
@@ -140,6 +199,8 @@ def _keep_training(spool: Spool, chosen: Entries, *, cut: bool) -> tuple[int, di
     for _, entries in spool.entries():
         training = entries[(entries["size"] > 0) & (entries["split"] == Split.TRAIN)]
         kept = training[~_among(training["hash"], barred)]
+        shortened = np.isin(kept["offset"], [*ends.kept])
+        kept["size"][shortened] = [ends.kept[offset] for offset in kept["offset"][shortened].tolist()]
         after += np.cumsum([0, *kept["size"].tolist()])[np.searchsorted(kept["offset"], before)]
         size = _move(spool, kept, size)
         trained, candidates = trained + len(kept), candidates + len(training)
@@ -147,6 +208,9 @@ def _keep_training(spool: Spool, chosen: Entries, *, cut: bool) -> tuple[int, di
     copies = candidates - trained - int((chosen["split"] == Split.TRAIN).sum())
     held_out = spool.documents - empty - trained - copies
     note = "the beginning of one long document is held out, and its rest is trained on" if cut else ""
+    if ends.texts:
+        whose = "one long document" if len(ends.texts) == 1 else f"{len(ends.texts):,} long documents"
+        note = f"{sum(map(len, ends.texts)):,} bytes at the end of {whose} are held out; --data.held_out names files"
     account = _account(spool, trained + cut, held_out - cut, {EMPTY: empty, COPIES: copies}, note)
     return size, dict(zip(spool.starts, after.tolist(), strict=True)), account
 
@@ -187,9 +251,12 @@ def _account(spool: Spool, trained: int, held_out: int, left_out: Mapping[str, i
     return Account(
         trained=trained,
         held_out=held_out,
-        left_out={**left_out, IN_COPIED_FILE: spool.copied},
+        left_out={**left_out, IN_COPIED_FILE: spool.copied, REJECTED: spool.rejected},
         readings=dict(spool.readings),
         held_out_files=spool.held_out_files,
         left_out_files=spool.left_out_files,
         note=note,
+        unread=dict(spool.unread),
+        changes=dict(spool.changes),
+        titles=spool.titles,
     )

@@ -1,7 +1,19 @@
-"""Open a user's files as a corpus: by scheme 1 if that reads them rightly, else by scheme 2.
+"""Open a user's files as a corpus: by scheme 1 if that reads them rightly, else as streams of documents.
 
-Miners of all releases know scheme 1. It misreads everything but running text and parquet files with ordinary row
-groups, and it knows nothing of test files, separators and copies.
+Miners of all releases know scheme 1. It misreads everything but short texts and parquet files with ordinary row groups,
+and it knows nothing of test files, separators and copies. So no file may be named as held out, no held-out document may
+have a copy in the assign pool, and:
+
+- Plain text has no end-of-text marker, and at least 160 documents of 1,000 bytes on average. No file is so long that it
+  would be cut, unless `text:` asks for that. The manifest lists each file as it would be in UTF-8 with LF, uncompressed
+  and without a suffix such as `.gz`.
+- Parquet files have a text column that is `content`, `text` or named, and no row with a CR or a marker. Every row group
+  is a page, 18 or more are for training, the median has 8 KiB of text, and none has over 32 MiB.
+
+Large parquet files need less. Those of over 256 MB are read by row groups unless over 1 % of the first one's documents
+have separators or other line ends. Those larger than half the cache always are; test files and the last row groups of
+unequal files are then left out, with a notice. In every scheme, a file of several documents is left out if it repeats
+an earlier one of its split.
 """
 
 import json
@@ -10,11 +22,12 @@ import tempfile
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import cached_property
-from typing import TYPE_CHECKING
+from typing import IO, TYPE_CHECKING
 
 import blake3
 import numpy as np
 
+from fedgpt2.chat.template import ChatTemplate
 from fedgpt2.config import DataSource
 from fedgpt2.data.division import in_groups, in_streams, trains_on_held_out
 from fedgpt2.data.formats.base import SEPARATOR
@@ -23,10 +36,11 @@ from fedgpt2.data.formats.parquet import SUFFIXES
 from fedgpt2.data.listing import Listing, list_files
 from fedgpt2.data.pages import DOCUMENTS, PageSource, Pool
 from fedgpt2.data.prepared import PreparedSource, finish
-from fedgpt2.data.splits import Split, splits_of
-from fedgpt2.data.spool import Progress, Spool, check_files
+from fedgpt2.data.reading import Rules
+from fedgpt2.data.splits import Split
+from fedgpt2.data.spool import Progress, Spool, check_files, splits_in
 from fedgpt2.data.store import Store
-from fedgpt2.errors import CorpusError, UnreadableTextError
+from fedgpt2.errors import ConversationsError, CorpusError, UnreadableTextError
 
 if TYPE_CHECKING:
     from fedgpt2.data.parquet import ParquetSource
@@ -35,10 +49,11 @@ __all__ = ["Files"]
 
 _LOGGER = logging.getLogger(__name__)
 
-_VERSION = 1  # of the readers and the prepared file; raise it whenever the same files would give another
+_VERSION = 2  # of the readers and the prepared file; raise it whenever the same files would give another
 _PREPARED, _CHECKED, _PROGRESS = "prepared", "checked", "progress"  # kinds of files in the cache
 _MOST_CHECKED = 256 << 20  # bytes of parquet files whose rows are read only to see whether scheme 1 suits them
 _UNCLEAN = 0.01  # in larger files, this share of the documents may have other line ends or separators
+_NAMED_SUBSETS = 10
 _EXPANSION = 2  # text is at least so many times as large as its parquet files
 
 
@@ -50,17 +65,35 @@ class Files:
     store: Store
     listing: Listing
     progress: Progress
+    rules: Rules  # without a template, so that all programs share the preparation of a text that needs none
+    template: ChatTemplate | None = None
 
     @classmethod
-    def of(cls, config: DataSource, progress: Progress) -> "Files":
-        """List the files; `progress` is called while they are read."""
+    def of(cls, config: DataSource, progress: Progress, template: ChatTemplate | None = None) -> "Files":
+        """List the files; `progress` is called while they are read. Conversations need a `template`."""
         store = Store.open(config.cache, config.cache_gb)
         if config.source.startswith("parquet:"):
             config = replace(config, format=config.format or "parquet")
-        return cls(config, store, list_files(config, store), progress)
+        rules = Rules(cuts=config.source.startswith("text:"))
+        return cls(config, store, list_files(config, store), progress, rules, template)
+
+    def by(self, rules: Rules) -> "Files":
+        """Return the same files, to be read by other rules."""
+        return replace(self, rules=rules)
 
     def open(self) -> PageSource:
-        """Open them for a new run."""
+        """Open them for a new run. Raises ConversationsError if they have conversations, and there is no template."""
+        self._check_subsets()
+        if self.template and (prepared := self._rendered._cached(self._rendered._key)):
+            return prepared
+        try:
+            return self._open()
+        except ConversationsError:
+            if self.template is None:
+                raise
+        return self._rendered._open()
+
+    def _open(self) -> PageSource:
         if prepared := self._cached(self._key):
             return prepared
         if self._too_large and (groups := self._usual_row_groups(only_training=True)):
@@ -98,16 +131,31 @@ class Files:
         shards = replace(shards, entries=[entry for entry in shards.entries if entry.path not in dropped])
         return open_parquet(shards, column, self.store, self.listing.summary, remote=self.listing.remote)
 
+    def _check_subsets(self) -> None:
+        subsets = self.listing.subsets
+        if len(subsets) > 1 and not self.rules.former:
+            names = ", ".join(subset.rpartition("/")[2] for subset in subsets[:_NAMED_SUBSETS])
+            raise UnreadableTextError(
+                f"{self.config.source}: has {len(subsets):,} subsets, which may repeat each other ({names}"
+                f"{', …' * (len(subsets) > _NAMED_SUBSETS)}); choose one, such as --data.source {subsets[0]}"
+            )
+
+    @cached_property
+    def _rendered(self) -> "Files":
+        return self.by(replace(self.rules, template=self.template))
+
     @cached_property
     def _key(self) -> str:
-        files = [(file.path, file.size, file.version) for file in self.listing.files]
-        facts = [_VERSION, files, self.listing.beside, self.config.column, self.config.format, self.config.encoding]
+        config, rules = self.config, self.rules
+        facts = [_VERSION, [(file.path, file.size, file.version) for file in self.listing.files]]
+        facts += [config.column, config.format, config.encoding, config.held_out]
+        facts += [rules.former, rules.cuts, rules.template and rules.template.digest()]
         return blake3.blake3(json.dumps(facts).encode()).hexdigest()[:32]
 
     @cached_property
     def _held_out(self) -> set[str]:
-        paths = [file.path for file in self.listing.files]
-        return {path for path, split in zip(paths, splits_of(paths), strict=True) if split is not Split.TRAIN}
+        splits = splits_in(self.listing, self.config, self.rules)
+        return {file.path for file, split in zip(self.listing.files, splits, strict=True) if split is not Split.TRAIN}
 
     @property
     def _are_parquet(self) -> bool:
@@ -126,7 +174,7 @@ class Files:
         """Open them by scheme 1 if they are parquet files that it can read, with a column that is named."""
         if not self._are_parquet:
             return None
-        check_files(self.listing, self.config)  # before the files are read for their hashes
+        check_files(self.listing, self.config, self.rules)  # before the files are read for their hashes
         for column in [self.config.column] if self.config.column else USUAL_NAMES:
             with suppress(UnreadableTextError):  # `_prepare` reads more, and names the cause if it cannot
                 return self.row_groups(column, only_training=only_training)
@@ -153,7 +201,11 @@ class Files:
 
     def _cached(self, key: str) -> PreparedSource | None:
         with self.store.reading(_PREPARED, key) as file:
-            return None if file is None else PreparedSource.open(file, self.store.folder / _PREPARED / key, self.store)
+            return None if file is None else self._prepared(file, key)
+
+    def _prepared(self, file: IO[bytes], key: str) -> PreparedSource | None:
+        prepared = PreparedSource.open(file, self.store.folder / _PREPARED / key, self.store)
+        return prepared and prepared.beside(self.listing.beside)
 
     def _prepare(self, key: str, groups: "ParquetSource | None" = None, *, streams: bool = False) -> PageSource:
         """Read the files into the cache; but return `groups` if the rows show that scheme 1 reads them rightly."""
@@ -162,21 +214,22 @@ class Files:
                 f"{self.listing.name}: {self.listing.size / 1e9:,.1f} GB would have to be fetched into the cache; name "
                 f"fewer files, or the text column of parquet files with --data.column, or set {self._larger_cache}"
             )
-        check_files(self.listing, self.config)
+        check_files(self.listing, self.config, self.rules)
         shared = _SharedProgress(self.store, key, self.progress)
         with self.store.lock(_PREPARED, key, advancing=shared.follow):
             if prepared := self._cached(key):  # another process has prepared them meanwhile
                 return prepared
             with self.store.writing(_PREPARED, key) as draft, tempfile.TemporaryFile(dir=draft.folder) as index:
                 spool = Spool(draft.file, index)
-                spool.fill(self.listing, self.config, shared.report)
+                spool.fill(self.listing, self.config, self.rules, shared.report)
                 if groups and _is_right(groups, spool):
                     self.store.put(_CHECKED, key, b"")
                     return groups
                 division = None if streams else in_groups(spool)
-                finish(spool, division or in_streams(spool, self.listing.name), "text" if division else DOCUMENTS)
+                name = "text" if division else DOCUMENTS
+                finish(spool, division or in_streams(spool, self.listing.name), name, self.rules.template)
                 draft.keep()
-                if prepared := PreparedSource.open(draft.file, self.store.folder / _PREPARED / key, self.store):
+                if prepared := self._prepared(draft.file, key):
                     return prepared
         raise CorpusError(f"{self.store.folder}: does not keep what is written; --data.cache names another folder")
 
@@ -211,6 +264,6 @@ def _is_right(groups: "ParquetSource", spool: Spool) -> bool:
     rows = groups.rows()
     ends = np.cumsum([count for _, count in rows])
     held = np.array([pool is not Pool.ASSIGN for pool, _ in rows])
-    if spool.cleaned or spool.documents != ends[-1]:
+    if spool.cleaned or spool.rendered or spool.documents != ends[-1]:
         return False
     return not trains_on_held_out(spool, lambda numbers: held[np.searchsorted(ends, numbers, "right")])

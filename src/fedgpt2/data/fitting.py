@@ -9,6 +9,7 @@ __all__ = ["check_length", "fitted_length", "occurring"]
 
 _SHORTEST = 32  # tokens
 _MOST_WANTED = 8  # held-out windows; more would not be worth shorter ones
+_SHORT = (128, 2)  # tokens, and the held-out windows that then suffice; shorter windows tear a question from its answer
 _PLENTY = 8  # pages that seem to have so many times the windows that are needed are not read
 _MOST_READ = 64  # pages of a pool
 _MOST_SOUGHT = 16  # added tokens; to search a large text for more takes too long
@@ -28,7 +29,8 @@ def fitted_length(pages: TokenCache, longest: int, eval_windows: int) -> int:
 
     def fits() -> bool:
         windows = sum(window_count(range(tokens), length, tail=source.name == DOCUMENTS) for tokens in held_out)
-        return length <= room and (plenty or windows >= wanted)
+        needed = min(wanted, _SHORT[1]) if length <= _SHORT[0] and source.name == DOCUMENTS else wanted
+        return length <= room and (plenty or windows >= needed)
 
     while length >= 2 * _SHORTEST and not fits():
         length //= 2

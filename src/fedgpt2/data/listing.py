@@ -6,14 +6,15 @@ import os
 import re
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
-from functools import partial
+from functools import cache, partial
 from pathlib import Path, PurePosixPath
 from typing import IO, Any
 from urllib.parse import unquote
 
 from fedgpt2.config import DataSource, path_of
-from fedgpt2.data.pages import SourceFile
+from fedgpt2.data.own_folders import own_folder
 from fedgpt2.data.shards import Shards, fixed_folder, local_shards, read_range
+from fedgpt2.data.splits import subsets_of
 from fedgpt2.data.store import Store
 from fedgpt2.errors import CorpusError, UsageError
 
@@ -26,6 +27,8 @@ _BESIDE = re.compile(
     r"|(.*/)?(\.|__macosx/).*",
     re.IGNORECASE,
 )
+_BESIDE_ARROW = re.compile(r"state\.json|cache-[0-9a-f]{16}.*\.arrow")  # in a folder of `save_to_disk`
+_BESIDE_TOKENS = re.compile(r"prepare\.py|input\.txt|readme\.md")  # nanoGPT's; the text has the held-out part too
 _REQUEST_BYTES = 4 << 20  # least bytes to fetch from the hub at once
 
 
@@ -47,9 +50,10 @@ class Listing:
     pattern: str  # glob that names the files
     summary: str  # their name in a manifest of scheme 1 that has one entry for all
     files: Sequence[ListedFile]
-    beside: Sequence[str]  # paths of the files in a folder that are no part of the text, such as README.md
+    beside: Sequence[str]  # what is no part of the text, such as README.md, each with the reason
     shards: Callable[[], Shards]  # the files with their SHA-256, for which local files must be read
     remote: bool = False
+    subsets: Sequence[str] = ()  # of a dataset that is named as a whole, each as a value of `--data.source`
 
     @property
     def size(self) -> int:
@@ -107,10 +111,15 @@ def _local(source: str, path: Path, store: Store) -> Listing:
     folder = path.is_dir()
     root = path if folder else path.parent if path.exists() else Path(fixed_folder(PurePosixPath(path)))
     pattern = "**/*" if folder else glob.escape(path.name) if path.exists() else path.relative_to(root).as_posix()
-    found = _walk(root) if folder else glob.glob(pattern, root_dir=root, recursive=True)
+    if folder and (what := own_folder(root)):
+        raise CorpusError(f"{source}: is {what}; keep the text in a folder of its own, or choose another --run.dir")
+    own: dict[str, str] = {}
+    found = _walk(root, own) if folder else _outside_own(root, glob.glob(pattern, root_dir=root, recursive=True), own)
     names = sorted({Path(name).as_posix() for name in found if (root / name).is_file()})
-    beside = [name for name in names if folder and _BESIDE.fullmatch(name)]
-    names = sorted({*names} - {*beside})
+    described = _described(names) if folder else set()
+    beside = [_not_data(name, (root / name).stat().st_size) for name in sorted(described)]
+    beside += (f"{name}/ ({what})" for name, what in sorted(own.items()))
+    names = sorted({*names} - described)
     if not names:
         hub = re.fullmatch(r"[\w-]+/[\w-]+", source) and not root.exists()
         raise CorpusError(f"{source}: names no file" + (f"; on the hub it is hf://datasets/{source}" if hub else ""))
@@ -119,8 +128,37 @@ def _local(source: str, path: Path, store: Store) -> Listing:
     return Listing(source, str(root / pattern), "*.parquet" if folder else path.name, files, beside, shards)
 
 
-def _walk(root: Path) -> Iterator[str]:
-    """Yield the paths of the files in a folder and its subfolders, but for hidden ones. Links are followed once."""
+def _described(names: Sequence[str]) -> set[str]:
+    """Return the paths of the files in a folder that are no part of the text."""
+    paths = [*map(PurePosixPath, names)]
+    saved = {path.parent for path in paths if path.suffix == ".arrow"} & {
+        path.parent for path in paths if path.name == "state.json"
+    }
+    of_arrow = {str(path) for path in paths if path.parent in saved and _BESIDE_ARROW.fullmatch(path.name)}
+    prepared = {path.parent for path in paths if path.name == "train.bin"}
+    of_tokens = {str(path) for path in paths if path.parent in prepared and _BESIDE_TOKENS.fullmatch(path.name)}
+    return of_arrow | of_tokens | {name for name in names if _BESIDE.fullmatch(name)}
+
+
+def _not_data(path: str, size: int) -> str:
+    return f"{path} ({size:,} bytes, not data; a glob reads it)"
+
+
+def _outside_own(root: Path, names: Sequence[str], own: dict[str, str]) -> Iterator[str]:
+    """Yield the paths that are not in a folder of this program; add such folders to `own`, with what they are."""
+    kind = cache(lambda folder: own_folder(root / folder))
+    for name in names:
+        if (folder := next(filter(kind, Path(name).parents[-2::-1]), None)) is None:
+            yield name
+        else:
+            own[folder.as_posix()] = kind(folder)
+
+
+def _walk(root: Path, own: dict[str, str]) -> Iterator[str]:
+    """Yield the paths of the files in a folder and its subfolders, but for hidden ones. Links are followed once.
+
+    The folders of this program are not entered, but added to `own` with what they are.
+    """
 
     def refuse(error: OSError) -> None:
         raise CorpusError(f"{error.filename}: cannot be read ({error.strerror})") from error
@@ -129,6 +167,9 @@ def _walk(root: Path) -> Iterator[str]:
     for folder, inner, files in os.walk(root, onerror=refuse, followlinks=True):
         again = (real := os.path.realpath(folder)) in seen
         seen.add(real)
+        if what := own_folder(Path(folder)):
+            own[Path(folder).relative_to(root).as_posix()] = what
+            again = True
         inner[:] = [] if again else sorted(name for name in inner if not name.startswith("."))
         yield from (str(Path(folder, name).relative_to(root)) for name in files if not (again or name.startswith(".")))
 
@@ -155,13 +196,13 @@ def _on_hub(config: DataSource, url: str, store: Store) -> Listing:
     pattern = f"{pattern}/**".lstrip("/") if folder else pattern
     shards = hub_shards(Hub(repo, revision), pattern, store)
 
-    def is_beside(entry: SourceFile) -> bool:
-        return folder and bool(_BESIDE.fullmatch(entry.path) or entry.path.endswith(".py"))
-
-    entries = [entry for entry in shards.entries if not is_beside(entry)]
+    paths = [entry.path for entry in shards.entries]
+    described = _described(paths) | {path for path in paths if path.endswith(".py")} if folder else set()
+    entries = [entry for entry in shards.entries if entry.path not in described]
     if not entries:
         raise CorpusError(f"{url}: has no data files; its conversion may: hf://datasets/{repo}@refs/convert/parquet")
     files = [ListedFile(*entry, partial(shards.read, entry)) for entry in entries]
-    beside = [entry.path for entry in shards.entries if is_beside(entry)]
+    beside = [_not_data(entry.path, entry.size) for entry in shards.entries if entry.path in described]
+    subsets = [] if found[3] else [f"{url}/{name}" for name in subsets_of([entry.path for entry in entries])]
     chosen = partial(Shards, shards.name, entries, shards.read)
-    return Listing(shards.name, shards.name, shards.name, files, beside, chosen, remote=True)
+    return Listing(shards.name, shards.name, shards.name, files, beside, chosen, remote=True, subsets=subsets)

@@ -18,7 +18,9 @@ import blake3
 import msgspec
 import numpy as np
 
+from fedgpt2.chat.template import ChatTemplate
 from fedgpt2.config import Data
+from fedgpt2.data.reading import reading_of
 from fedgpt2.data.store import Store
 from fedgpt2.errors import CorpusError, Reason, Refused
 from fedgpt2.model.tokenizer.base import Tokenizer, token_dtype
@@ -30,7 +32,7 @@ from fedgpt2.types import AddedToken, Digest
 __all__ = [
     "DOCUMENTS",
     "MANIFEST_BYTES",
-    "OWN_TOKENIZER",
+    "NEWEST",
     "SCHEMES",
     "Manifest",
     "PageSource",
@@ -140,7 +142,7 @@ def page_number(pool: Pool, page: int) -> int:
 
 VERSION = 1  # version of the manifest's fields
 SCHEMES = (1, 2, 3)  # versions of the rules in docs/data-scheme.md: documents, pages, tokens, assignment, windows
-OWN_TOKENIZER = 3  # the scheme of runs whose tokeniser is not GPT-2's
+NEWEST = 3  # the scheme of other tokenisers than GPT-2's, and of files from which schemes 1 and 2 read other documents
 DOCUMENTS = "documents"  # name of the source whose pools are streams of documents; scheme 1 lacks it
 
 _SHA256 = re.compile(r"[0-9a-f]{64}")
@@ -182,12 +184,14 @@ class Manifest:
     version: int = VERSION
     scheme: int = 1  # the lowest that has what the run needs, so that the most miners can take part
     added_tokens: tuple[AddedToken, ...] = ()  # that the tokeniser has beside GPT-2's; not in the bytes of scheme 1
+    template: ChatTemplate | None = None  # a model's, if it has rendered conversations; else not in the bytes
 
     def __post_init__(self) -> None:
         for name, (low, high) in _BOUNDS.items():
             if not low <= getattr(self, name) <= high:
                 raise CorpusError(f"manifest: {name} is {getattr(self, name)}, not in {low}..{high}")
-        if self.scheme != _scheme(self.source, self.tokenizer, self.added_tokens):
+        lowest = _scheme(self.source, self.tokenizer, self.added_tokens, new_rules=self.scheme == NEWEST)
+        if self.scheme != lowest or (self.template and (self.source, self.scheme) != (DOCUMENTS, NEWEST)):
             raise CorpusError(f"manifest: its fields are not those of scheme {self.scheme}")
         _check_files(self)
         _check_pools(self)
@@ -246,6 +250,8 @@ class Manifest:
     @cached_property
     def _bytes(self) -> bytes:
         fields = {name: value for name, value in asdict(self).items() if name != "added_tokens" or self.scheme > 1}
+        if template := fields.pop("template"):
+            fields["template"] = msgspec.to_builtins(template)
         text = json.dumps(fields, sort_keys=True, separators=(",", ":"), ensure_ascii=False)
         return text.encode("utf-8")
 
@@ -284,11 +290,13 @@ def build_manifest(
     windows: int = 0,
     tokenizer: Tokenizer = GPT2_TOKENIZER,
     page_tokens: int = 0,
+    begun: Manifest | None = None,
 ) -> Manifest:
     """Make the manifest of a run. If there is little text, a miner gets fewer pages than `--data.max_pages`.
 
     `windows`: those of the largest order; 0: `config.windows`. `page_tokens`: the usual tokens of a page; 0:
-    `usual_page_tokens`. Raises CorpusError if there are fewer pages than slots, or too many files.
+    `usual_page_tokens`. `begun`: the manifest of a resumed run, which keeps its scheme. Raises CorpusError if there are
+    fewer pages than slots, or too many files.
     """
     pages, windows = source.pools[Pool.ASSIGN], windows or config.windows or 1
     page_tokens = page_tokens or usual_page_tokens(source)
@@ -301,6 +309,8 @@ def build_manifest(
             config.max_slots,
             max_pages,
         )
+    reading = reading_of(source)
+    new_rules = bool(reading.template) or (begun.scheme == NEWEST if begun else reading.new_rules)
     manifest = Manifest(
         source=source.name,
         files=tuple(source.files()),
@@ -312,17 +322,18 @@ def build_manifest(
         span=config.span or _default_span(source, page_tokens, config, windows, seq_len, max_pages),
         page_documents=source.page_documents,
         pools=dict(source.pools),
-        scheme=_scheme(source.name, tokenizer.name, tokenizer.added),
+        scheme=_scheme(source.name, tokenizer.name, tokenizer.added, new_rules=new_rules),
         added_tokens=tokenizer.added,
+        template=reading.template,
     )
     if len(manifest.to_bytes()) > MANIFEST_BYTES:
         raise CorpusError(f"{len(manifest.files):,} files are too many to list them for miners; join them into fewer")
     return manifest
 
 
-def _scheme(source: str, tokenizer: str | TokenizerRef, added: tuple[AddedToken, ...]) -> int:
-    if isinstance(tokenizer, TokenizerRef):
-        return OWN_TOKENIZER
+def _scheme(source: str, tokenizer: str | TokenizerRef, added: tuple[AddedToken, ...], *, new_rules: bool) -> int:
+    if isinstance(tokenizer, TokenizerRef) or (new_rules and source == DOCUMENTS):
+        return NEWEST
     return 2 if source == DOCUMENTS or added else 1
 
 

@@ -261,12 +261,19 @@ class ParquetSource:
                 held_out=sum(map(sum, last)),
                 left_out={_BEYOND: (files - 2) * sum(first[pages:] + middle[pages:]) // 2},
                 note=f"the documents are estimated from 4 of {files:,} files",
+                unread=self.unread(),
             )
         rows = self.rows()
         trained = sum(count for pool, count in rows if pool is Pool.ASSIGN)
         used = sum(count for _, count in rows)
         there = sum(group.rows for number in range(files) for group in self.footer(number).groups)
-        return Account(trained=trained, held_out=used - trained, left_out={_BEYOND: there - used})
+        return Account(trained=trained, held_out=used - trained, left_out={_BEYOND: there - used}, unread=self.unread())
+
+    def unread(self) -> dict[str, int]:
+        """Return the other columns, each with the rows of the files; of over 64 files, these are estimated."""
+        footers = self.probed_footers
+        rows = sum(group.rows for footer in footers for group in footer.groups) * len(self._ends) // len(footers)
+        return {name: rows for name, _ in footers[0].columns if name != self.column}
 
     def place(self, pool: Pool, page: int) -> Place:
         """Return file and row group of a page. Raises CorpusError if the pool has no such page."""

@@ -18,15 +18,17 @@ from typing import IO
 import blake3
 import msgspec
 
+from fedgpt2.chat.template import PLAIN, ChatTemplate
 from fedgpt2.data.account import Account
 from fedgpt2.data.division import Division
-from fedgpt2.data.pages import DOCUMENTS, PageSource, Pool, SourceFile, check_page
+from fedgpt2.data.pages import DOCUMENTS, Pool, SourceFile, check_page
+from fedgpt2.data.reading import Reading
 from fedgpt2.data.spool import START, Spool
 from fedgpt2.data.store import Store
 from fedgpt2.data.text import PAGE_DOCUMENTS
 from fedgpt2.errors import CorpusError
 
-__all__ = ["PreparedSource", "finish", "notices"]
+__all__ = ["PreparedSource", "finish"]
 
 _PAGE = struct.Struct("<QQ16s")
 _END = struct.Struct("<16sQ")
@@ -42,9 +44,10 @@ class Header(msgspec.Struct, frozen=True):
     table: int  # offset of the table of pages
     starts: Mapping[str, int]  # see `Division`
     account: Account
+    reading: Reading
 
 
-def finish(spool: Spool, division: Division, name: str) -> None:
+def finish(spool: Spool, division: Division, name: str, template: ChatTemplate | None) -> None:
     """Append the table of pages and the header to the text of a spool. `name`: "text" or `DOCUMENTS`."""
     table, streams = spool.text.seek(0, os.SEEK_END), []
     for pool in Pool:
@@ -57,7 +60,8 @@ def finish(spool: Spool, division: Division, name: str) -> None:
         streams.append((SourceFile(pool.value, size, whole.hexdigest()),))
     pools = {pool: len(division.pages[pool]) for pool in Pool}
     forms = sorted(streams) if name == DOCUMENTS else spool.clean_forms
-    header = msgspec.json.encode(Header(name, forms, pools, table, division.starts, division.account))
+    reading = Reading(spool.new_rules, template if spool.rendered and template != PLAIN else None)
+    header = msgspec.json.encode(Header(name, forms, pools, table, division.starts, division.account, reading))
     spool.text.writelines((header, _END.pack(_digest(header), len(header))))
     spool.text.flush()
 
@@ -110,6 +114,11 @@ class PreparedSource:
         return self.header.pools
 
     @property
+    def reading(self) -> Reading:
+        """How its files were read."""
+        return self.header.reading
+
+    @property
     def page_documents(self) -> int:
         """Number of documents per page; 0 if it varies."""
         return 0 if self.name == DOCUMENTS else PAGE_DOCUMENTS
@@ -129,6 +138,12 @@ class PreparedSource:
             file[1:] in (form[1:] for form in forms) for file, forms in zip(files, self.header.forms, strict=True)
         )
         return replace(self, listed=files) if same and self.name != DOCUMENTS else self
+
+    def beside(self, left_out: Sequence[str]) -> "PreparedSource":
+        """Return this source with more left-out files in its account: those that were never opened."""
+        account = self.header.account
+        account = msgspec.structs.replace(account, left_out_files=[*account.left_out_files, *left_out])
+        return replace(self, header=msgspec.structs.replace(self.header, account=account))
 
     def file_of(self, page: int) -> str:
         """Return the path of the file in which a page for training begins."""
@@ -152,15 +167,6 @@ class PreparedSource:
         check_page(self, pool, page)
         before = sum(self.pools[other] for other in list(Pool)[: list(Pool).index(pool)])
         return _PAGE.unpack(self._file.read(self.header.table + (before + page) * _PAGE.size, _PAGE.size))
-
-
-def notices(source: PageSource) -> list[str]:
-    """Return what a user should know of a text: its licence, or how its files were read, unless that is plain."""
-    if not isinstance(source, PreparedSource):
-        return [source.attribution] if source.attribution else []
-    account = source.header.account
-    as_it_is = source.name != DOCUMENTS and not account.left_out_files
-    return [] if as_it_is else [f"{subject}: {line}" for subject, line in account.lines().items()]
 
 
 def _digest(data: bytes) -> bytes:

@@ -2,33 +2,51 @@
 
 import logging
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from functools import partial
+from typing import Protocol, runtime_checkable
 
+from fedgpt2.chat.template import PLAIN, ChatTemplate
 from fedgpt2.config import Data, DataSource
+from fedgpt2.data.account import Account
 from fedgpt2.data.corpus import Corpus
 from fedgpt2.data.files import Files
 from fedgpt2.data.fitting import check_length, fitted_length, occurring
-from fedgpt2.data.pages import DOCUMENTS, Manifest, PageSource, Pool, build_manifest, difference
+from fedgpt2.data.pages import DOCUMENTS, NEWEST, Manifest, PageSource, Pool, build_manifest, difference
 from fedgpt2.data.prepared import PreparedSource
+from fedgpt2.data.reading import Rules
 from fedgpt2.data.sample import DealtSample, SampleSource
 from fedgpt2.data.spool import Progress, check_files
 from fedgpt2.data.store import Store
 from fedgpt2.data.text import open_text
 from fedgpt2.data.tokens import TokenCache
-from fedgpt2.errors import CorpusError, UnreadableTextError
+from fedgpt2.errors import ConversationsError, CorpusError, UnreadableTextError
 from fedgpt2.model.tokenizer.base import Tokenizer
 from fedgpt2.model.tokenizer.gpt2 import GPT2_TOKENIZER, GPT2Tokenizer
 from fedgpt2.model.tokenizer.ref import TokenizerRef
 
-__all__ = ["Progress", "check_source", "corpus_for", "divide", "open_corpus", "open_source"]
+__all__ = ["Progress", "check_source", "corpus_for", "divide", "notices", "open_corpus", "open_source"]
 
 _LOGGER = logging.getLogger(__name__)
 
 
-def open_source(config: DataSource, manifest: Manifest | None = None, progress: Progress | None = None) -> PageSource:
+@runtime_checkable
+class _HasColumns(Protocol):
+    """A `ParquetSource`, whose module takes long to import."""
+
+    def unread(self) -> dict[str, int]: ...
+
+
+def open_source(
+    config: DataSource,
+    manifest: Manifest | None = None,
+    progress: Progress | None = None,
+    template: ChatTemplate | None = PLAIN,
+) -> PageSource:
     """Open the source that `--data.source` names; `progress` is called while files are read into the cache.
 
     The files are read as `manifest` describes them, if they can be: a run keeps the reading with which it began.
+    Without one, `template` renders conversations; if it is None, they raise ConversationsError.
     Raises UsageError for an unknown source, CorpusError if its text or the cache cannot be read.
     """
     if config.source == "sample":
@@ -37,7 +55,7 @@ def open_source(config: DataSource, manifest: Manifest | None = None, progress: 
         from fedgpt2.data.parquet import open_refinedweb  # imported here, since importing pyarrow takes 0.5 s
 
         return open_refinedweb(config)
-    files = Files.of(config, progress or (lambda _: None))
+    files = Files.of(config, progress or (lambda _: None), (manifest.template or PLAIN) if manifest else template)
     return files.open() if manifest is None else _nearest(files, manifest)
 
 
@@ -52,51 +70,79 @@ def _sample(manifest: Manifest | None) -> PageSource:
 def _nearest(files: Files, manifest: Manifest) -> PageSource:
     """Return the reading of the files that `manifest` describes; if there is none, the likeliest one."""
     opened: list[PageSource] = []
-    errors: list[CorpusError] = []
+    errors: dict[object, CorpusError] = {}
     for reading in _readings(files, manifest):
         try:
             source = reading()
         except CorpusError as error:
-            errors.append(error)
+            errors[reading] = error
             continue
         opened.append(source.listed_as(manifest.files) if isinstance(source, PreparedSource) else source)
         if difference(manifest, opened[-1]) is None:
             return opened[-1]
     if not opened:
-        raise errors[-1]
+        raise next(error for reading, error in errors.items() if reading == files.open)
     return min(opened, key=lambda source: source.name != manifest.source)
 
 
 def _readings(files: Files, manifest: Manifest) -> Iterator[Callable[[], PageSource]]:
     kind, _, column = manifest.source.partition(":")
+    former = files.by(Rules(former=True))
     if kind == "parquet" and files.config.column in ("", column):
         yield partial(files.row_groups, column)
         yield partial(files.row_groups, column, only_training=True)
-    yield files.open
-    if kind == DOCUMENTS and files.could_be_prepared_otherwise():
-        yield files.as_documents
+        yield partial(former.row_groups, column, only_training=True)
+    variants = [files] if manifest.scheme == NEWEST else [files, former]
+    variants.append(files.by(Rules(cuts=not files.rules.cuts)))  # the validator's source has `text:`, or only this one
+    for variant in variants:
+        yield variant.open
+        if kind == DOCUMENTS and variant.could_be_prepared_otherwise():
+            yield variant.as_documents
     if kind == "text" and [(file.path, file.size) for file in files.listing.files] == [f[:2] for f in manifest.files]:
         yield lambda: open_text(files.listing.shards(), files.store)
 
 
-def check_source(config: DataSource, progress: Progress | None = None) -> PageSource:
+def check_source(config: DataSource, progress: Progress | None = None) -> PageSource | None:
     """Open a miner's text before any manifest is known, so that faults show at its start. Raises as `open_source` does.
 
-    Files that `text:` names pass if scheme 1 takes them for plain text, as a run that is under way may do.
+    Returns None for conversations, whose text depends on the run. Files pass if an earlier scheme takes them, as a run
+    that is under way may do.
     """
     try:
-        return open_source(config, progress=progress)
+        return open_source(config, progress=progress, template=None)
+    except ConversationsError:
+        return None
     except UnreadableTextError as error:
-        if not config.source.startswith("text:"):
+        source = _as_formerly(Files.of(config, progress or (lambda _: None)))
+        if source is None:
             raise
-        files = Files.of(config, lambda _: None)
-        check_files(files.listing, config)
-        try:
-            source = open_text(files.listing.shards(), files.store)
-        except CorpusError:
-            raise error from None
-        _LOGGER.warning("%s; as it is, this text serves only runs that read it as plain text", error)
+        _LOGGER.warning("%s; as it is, this text serves only runs that read it as an earlier version did", error)
         return source
+
+
+def _as_formerly(files: Files) -> PageSource | None:
+    """Open files by the rules of scheme 2, or if `text:` names them, as plain text; None if neither can."""
+    with suppress(CorpusError):
+        return files.by(Rules(former=True)).open()
+    if files.rules.cuts:
+        with suppress(CorpusError):
+            check_files(files.listing, files.config, files.rules)
+            return open_text(files.listing.shards(), files.store)
+    return None
+
+
+def notices(source: PageSource) -> list[str]:
+    """Return what a user should know of a text: its licence, or how its files were read, unless that is plain."""
+    if source.attribution:
+        return [source.attribution]
+    lines: dict[str, str] = {}
+    if isinstance(source, PreparedSource):
+        lines = source.header.account.lines()
+        if source.name != DOCUMENTS and not source.header.account.left_out_files:
+            lines = {"changed": lines.get("changed", "")}
+    elif isinstance(source, _HasColumns):
+        lines = {"unread": Account(unread=source.unread()).lines().get("unread", "")}
+    return [f"{subject}: {line}" for subject, line in lines.items() if line]
 
 
 def corpus_for(config: DataSource, manifest: Manifest, tokenizer: Tokenizer | None = None) -> Corpus:
@@ -122,9 +168,10 @@ def open_corpus(
     eval_windows: int = 16,
     begun: Manifest | None = None,
     progress: Progress | None = None,
+    template: ChatTemplate = PLAIN,
 ) -> Corpus:
     """Open the text of a run (`open_source`) and `divide` it. Raises as these do."""
-    source = open_source(config, begun, progress)
+    source = open_source(config, begun, progress, template)
     return divide(source, config, seq_len, seed, windows, tokenizer=tokenizer, eval_windows=eval_windows, begun=begun)
 
 
@@ -153,5 +200,5 @@ def divide(
     check_length(pages, length)
     if not config.seq_len and not config.windows:  # a planned order has the same tokens in shorter windows
         windows = windows * seq_len // length
-    manifest = build_manifest(source, config, length, seed, windows, tokenizer, pages.usual_tokens)
+    manifest = build_manifest(source, config, length, seed, windows, tokenizer, pages.usual_tokens, begun)
     return Corpus(source, manifest, tokenizer, store)

@@ -4,9 +4,12 @@ Nothing is tokenised, and only a batch of documents is in memory at a time.
 """
 
 import os
+import shlex
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import PurePosixPath
 from typing import IO
 
@@ -14,21 +17,27 @@ import blake3
 import numpy as np
 from numpy.typing import NDArray
 
+from fedgpt2.chat.template import PLAIN
 from fedgpt2.config import DataSource
+from fedgpt2.data.advice import with_advice
+from fedgpt2.data.conversations import Rendered, Renderer
 from fedgpt2.data.formats import format_of
-from fedgpt2.data.formats.base import LONGEST, SEPARATOR, OpenFile, too_long
+from fedgpt2.data.formats.base import LONGEST, SEPARATOR, Format, LongDocument, OpenFile, too_long
 from fedgpt2.data.formats.decoding import with_line_feeds
 from fedgpt2.data.formats.plain import separated
 from fedgpt2.data.listing import ListedFile, Listing
 from fedgpt2.data.pages import SourceFile
-from fedgpt2.data.splits import Split, splits_of
+from fedgpt2.data.reading import Rules
+from fedgpt2.data.splits import Split, splits_by_words, splits_of
+from fedgpt2.data.text import DOCUMENT_BYTES
 from fedgpt2.errors import UnreadableTextError
 
-__all__ = ["ENTRY", "START", "Entries", "Progress", "Spool", "check_files"]
+__all__ = ["ENTRY", "START", "Entries", "Progress", "Spool", "check_files", "splits_in"]
 
 START = b"\xff"  # stands before each document; UTF-8 has no such byte
 # `size`: bytes in the spool, 0 for a document without text; `hash`: of the text without white space at its ends
-ENTRY = np.dtype([("offset", "<i8"), ("size", "<i4"), ("hash", "<u8"), ("split", "u1")])
+ENTRY = np.dtype([("offset", "<i8"), ("size", "<i8"), ("hash", "<u8"), ("split", "u1")])
+_LEAST_ADVISED = 10_000  # bytes of files, perhaps compressed; smaller ones describe a text, and are none
 _ENTRIES = 1 << 17  # of the index that are read at a time
 
 Entries = NDArray[np.void]
@@ -44,15 +53,22 @@ class Spool:
     size: int = 0  # bytes of `text`
     documents: int = 0  # entries of `index`
     copied: int = 0  # documents of files that repeat another; they are not in the index
+    rejected: int = 0  # conversations that the chat template rejects; nor are they
+    rendered: bool = False  # whether it has conversations
+    former: bool = False  # see `Rules`
+    new_rules: bool = False  # see `Reading`
     cleaned: bool = False  # whether a record had a separator or other line ends
     readings: Counter[str] = field(default_factory=Counter)  # see `Account`
+    unread: Counter[str] = field(default_factory=Counter)
+    changes: Counter[str] = field(default_factory=Counter)
+    titles: list[str] = field(default_factory=list)
     held_out_files: list[str] = field(default_factory=list)
     left_out_files: list[str] = field(default_factory=list)
     starts: dict[str, int] = field(default_factory=dict)  # path of each file that is used -> offset of its text
     clean_forms: list[tuple[SourceFile, ...]] = field(default_factory=list)  # of each file, the one to list first
     _files: dict[tuple[Split, bytes], str] = field(default_factory=dict)  # split and hash of the documents -> path
 
-    def fill(self, listing: Listing, config: DataSource, progress: Progress) -> None:
+    def fill(self, listing: Listing, config: DataSource, rules: Rules, progress: Progress) -> None:
         """Read the files. Raises UnreadableTextError for one that is damaged or not text, CorpusError."""
         done, total = 0, max(1, listing.size)
 
@@ -61,10 +77,14 @@ class Spool:
             done += size
             progress(min(1.0, done / total))
 
-        self.left_out_files += (f"{path} (not data)" for path in listing.beside)
-        for listed, split in zip(listing.files, splits_of([file.path for file in listing.files]), strict=True):
-            with listing.open(listed, on_read) as raw:
-                self._add_file(OpenFile(listed.path, raw, config), listed.size, split)
+        splits = splits_in(listing, config, rules)
+        by_words = splits_by_words([file.path for file in listing.files])
+        self.former = rules.former
+        self.new_rules = splits != by_words
+        for listed, split, mentioned in zip(listing.files, splits, by_words, strict=True):
+            with _opened(listing, listed, config, rules, on_read) as file:
+                self._add_file(file, listed.size, split)
+            self.titles += [listed.path] * (split is not mentioned and not config.held_out)
         self.text.flush()
 
     def entries(self) -> Iterator[tuple[int, Entries]]:
@@ -79,32 +99,41 @@ class Spool:
 
     def _add_file(self, file: OpenFile, size: int, split: Split) -> None:
         before, kind, whole = (self.size, self.documents), format_of(file), blake3.blake3()
-        for batch in kind.read(file):
-            whole.update(self._add(self._clean(file, batch), split))
+        renderer = Renderer(file)
+        for batch in renderer.texts(kind.read(file)):
+            if isinstance(batch, LongDocument):
+                whole.update(self._add_long(batch.parts, split))
+            else:
+                whole.update(self._add(self._clean(file, batch), split))
+        self.new_rules |= file.new_rules
         added = self.documents - before[1]
-        # a file of one document counts as that document, like a record
-        first = self._files.setdefault((split, whole.digest()), file.name) if added > 1 else file.name
+        # a file of one short document counts as that document, like a record
+        counts = added > 1 or (file.new_rules and self.size - before[0] > DOCUMENT_BYTES)
+        first = self._files.setdefault((split, whole.digest()), file.name) if counts else file.name
         if first != file.name:
             self._go_back(*before)
             self.copied += added
             self.left_out_files.append(f"{file.name} (a copy of {first})")
             return
         self.starts[file.name] = before[0]
-        self.readings[_reading(file, kind.title)] += 1
-        self.held_out_files += [file.name] * (split is not Split.TRAIN)
+        self.readings[_reading(file, kind)] += 1
+        self.held_out_files += [f"{file.name} ({self.size - before[0]:,} bytes)"] * (split is not Split.TRAIN)
+        self.rendered |= bool(renderer.conversations)
+        self.rejected += renderer.rejected
+        self.unread += file.unread
+        self.changes += file.changes
         # scheme 1 reads UTF-8 with a byte order mark rightly, and lists it as it is
         as_it_is = not file.compression and file.head.startswith("\ufeff".encode())
         self.clean_forms.append(tuple(sorted(file.clean_forms, key=lambda form: not as_it_is or form.size != size)))
 
-    def _clean(self, file: OpenFile, batch: list[str]) -> list[bytes]:
+    def _clean(self, file: OpenFile, batch: Sequence[str]) -> list[bytes]:
         """Return documents as UTF-8, with LF line ends and divided at separators; b"" for one without text."""
-        if max(map(len, batch), default=0) > LONGEST:
+        if max(map(len, batch), default=0) > LONGEST and not file.new_rule():
             raise too_long(file.name, "a document")
         joined = "\0".join(batch)
         if "\r" in joined or "\n\ufeff" in joined or SEPARATOR in joined:
             self.cleaned = True
-            texts = map(with_line_feeds, batch)
-            batch = [part for text in texts for part in ((separated(text) or [""]) if SEPARATOR in text else [text])]
+            batch = [part for text in batch for part in _parts(file, text)]
         try:
             encoded = [text.encode() for text in batch]
         except UnicodeEncodeError:  # half of a surrogate pair, as JSON has where a text was cut within an emoji
@@ -124,36 +153,100 @@ class Spool:
         self.documents += len(documents)
         return hashes
 
+    def _add_long(self, parts: Iterable[str], split: Split) -> bytes:
+        """Append one document, which has no white space at its ends; returns its hash."""
+        whole, size = blake3.blake3(), self.text.write(START)
+        for part in parts:
+            raw = part.encode()
+            whole.update(raw)
+            size += self.text.write(raw)
+        digest = whole.digest(8)
+        self.index.write(np.array([(self.size, size, int.from_bytes(digest, "little"), split)], ENTRY).tobytes())
+        self.size += size
+        self.documents += 1
+        return digest
+
     def _go_back(self, size: int, documents: int) -> None:
         self.size, self.documents = size, documents
         self.text.truncate(self.text.seek(size))
         self.index.truncate(self.index.seek(documents * ENTRY.itemsize))
 
 
-def _reading(file: OpenFile, title: str) -> str:
-    encoding = "" if title == "parquet" or file.encoding == "utf-8" else f" in {file.encoding}"
-    return (
-        f"{title}{encoding}{file.compression and ' under '}{file.compression}{file.column and ', column '}{file.column}"
-    )
+def _parts(file: OpenFile, text: str) -> list[str]:
+    """Return the documents of a text, with LF line ends. What a model's own template has written stays as it is."""
+    if isinstance(text, Rendered) and file.rules.template != PLAIN:
+        return [text]
+    text = with_line_feeds(text)
+    return (separated(text) or [""]) if SEPARATOR in text else [text]
 
 
-def check_files(listing: Listing, config: DataSource) -> None:
+def _reading(file: OpenFile, kind: Format) -> str:
+    encoding = "" if kind.binary or file.encoding == "utf-8" else f" in {file.encoding}"
+    template = "the plain" if file.rules.template == PLAIN else "the model's"
+    parts = [f"{kind.title}{encoding}{file.compression and ' under '}{file.compression}"]
+    parts += [f"column {' or '.join(file.columns)}"] * bool(file.columns)
+    parts += [f"conversations of {' or '.join(file.layouts)} in {template} chat template"] * bool(file.layouts)
+    return ", ".join(parts)
+
+
+def splits_in(listing: Listing, config: DataSource, rules: Rules) -> list[Split]:
+    """Return the split of each file. Raises UsageError for a wrong `--data.held_out`."""
+    paths = [file.path for file in listing.files]
+    return splits_by_words(paths) if rules.former else splits_of(paths, config.held_out)
+
+
+@contextmanager
+def _opened(
+    listing: Listing, listed: ListedFile, config: DataSource, rules: Rules, on_read: Callable[[int], None]
+) -> Iterator[OpenFile]:
+    """Open a file. A refusal within the block gets the advice that works on it."""
+    place = 0
+
+    def count(size: int) -> None:
+        nonlocal place
+        place += size
+        on_read(size)
+
+    with listing.open(listed, count) as raw:
+        file = OpenFile(listed.path, raw, config, rules)
+        try:
+            yield file
+        except UnreadableTextError as error:
+            raise with_advice(error, file, partial(listing.open, listed), place) from error
+
+
+def check_files(listing: Listing, config: DataSource, rules: Rules) -> None:
     """Look at the start of each local file, so that one that is not text is refused before any is read whole.
 
     Raises UnreadableTextError, CorpusError or UsageError.
     """
     for listed in () if listing.remote else listing.files:
         try:
-            with listing.open(listed) as raw:
-                format_of(OpenFile(listed.path, raw, config))
+            with _opened(listing, listed, config, rules, lambda _: None) as file:
+                format_of(file)
         except UnreadableTextError as error:
-            raise UnreadableTextError(f"{error}{_without(listing, listed)}") from error
+            raise UnreadableTextError(f"{error}{_without(listing, listed, config, rules)}") from error
 
 
-def _without(listing: Listing, refused: ListedFile) -> str:
-    """Return advice on how to name the files but for those with the suffix of `refused`; "" if a glob cannot."""
-    suffixes = Counter(PurePosixPath(file.path).suffix for file in listing.files)
-    del suffixes[PurePosixPath(refused.path).suffix], suffixes[""]
-    if not suffixes or not listing.pattern.endswith("*"):
-        return ""
-    return f"; --data.source '{listing.pattern}{suffixes.most_common(1)[0][0]}' leaves it out"
+def _without(listing: Listing, refused: ListedFile, config: DataSource, rules: Rules) -> str:
+    """Return advice on how to name the readable files with another suffix than `refused`; "" if a glob cannot."""
+    by_suffix: dict[str, list[ListedFile]] = {}
+    for file in listing.files:
+        by_suffix.setdefault(PurePosixPath(file.path).suffix, []).append(file)
+    others = by_suffix.keys() - {PurePosixPath(refused.path).suffix, ""} if listing.pattern.endswith("*") else ()
+    sizes = {suffix: sum(file.size for file in by_suffix[suffix]) for suffix in sorted(others)}
+    for suffix in sorted(sizes, key=sizes.__getitem__, reverse=True):
+        if sizes[suffix] >= _LEAST_ADVISED and all(
+            _is_text(listing, file, config, rules) for file in by_suffix[suffix]
+        ):
+            return f"; --data.source {shlex.quote(listing.pattern + suffix)} leaves it out"
+    return ""
+
+
+def _is_text(listing: Listing, listed: ListedFile, config: DataSource, rules: Rules) -> bool:
+    with listing.open(listed) as raw:
+        try:
+            format_of(OpenFile(listed.path, raw, config, rules))
+        except UnreadableTextError:
+            return False
+    return True

@@ -11,6 +11,7 @@ import blake3
 import numpy as np
 
 from fedgpt2.data.pages import DOCUMENTS, PageSource, Pool, has_row_groups, usual_page_tokens
+from fedgpt2.data.reading import reading_of
 from fedgpt2.data.store import Store
 from fedgpt2.model.tokenizer.base import Tokenizer, Tokens
 from fedgpt2.model.tokenizer.gpt2 import GPT2_TOKENIZER
@@ -32,6 +33,21 @@ def pack(documents: Sequence[str], tokenizer: Tokenizer = GPT2_TOKENIZER) -> Tok
     start = np.array([tokenizer.end_of_text], dtype=tokenizer.dtype)
     parts = (part for tokens in tokenizer.encode_each(documents) for part in (start, tokens))
     return np.concatenate([start[:0], *parts])
+
+
+def _pack_rendered(before: str, documents: Sequence[str], tokenizer: Tokenizer) -> Tokens:
+    """Return the tokens of a page whose first text continues `before`, without a second end-of-text token.
+
+    Many chat templates end a conversation with that token, and perhaps a line end.
+    """
+    end = np.array([tokenizer.end_of_text], dtype=tokenizer.dtype)
+    name = tokenizer.decode(end.tolist()).decode(errors="replace")
+    first, *others = tokenizer.encode_each(documents)
+    parts = [first]
+    for previous, tokens in zip([before + documents[0], *documents[1:]], others, strict=False):
+        ended = previous.rstrip(" \t\n").endswith(name) or tokens[:1].tolist() == end.tolist()
+        parts += [tokens] if ended else [end, tokens]
+    return np.concatenate(parts)
 
 
 def window_count(tokens: Sized, seq_len: int, *, tail: bool = False) -> int:
@@ -114,7 +130,12 @@ class TokenCache:
 
     def _fetch(self, pool: Pool, page: int) -> Tokens:
         continued = self.source.name == DOCUMENTS  # its first text is no new document
-        tokens = pack(self.source.documents(pool, page), self.tokenizer)[continued:]
+        documents = self.source.documents(pool, page)
+        if reading_of(self.source).template:
+            before = self.source.documents(pool, page - 1)[-1] if page else ""
+            tokens = _pack_rendered(before, documents, self.tokenizer.for_prompts())
+        else:
+            tokens = pack(documents, self.tokenizer)[continued:]
         with self._lock:
             self.fetched += len(tokens)
         return tokens
@@ -152,5 +173,6 @@ def identity(source: PageSource, tokenizer: Tokenizer = GPT2_TOKENIZER) -> str:
         astuple(tokenizer.name) if isinstance(tokenizer.name, TokenizerRef) else tokenizer.name,
         TOKENS_VERSION,
         *map(astuple, tokenizer.added),
+        *["template"] * bool(reading_of(source).template),
     ]
     return blake3.blake3(json.dumps(facts, sort_keys=True).encode()).hexdigest()

@@ -103,14 +103,17 @@ async def _check_default_text(report: Report, config: MinerConfig) -> None:
         report.add("text", f"{config.data.source}, or what a validator with --data.share sends")
 
 
-def _read_text(config: MinerConfig) -> PageSource:
+def _read_text(config: MinerConfig) -> PageSource | None:
     """Open the text and read a page of it. Raises CorpusError or UsageError."""
     source = check_source(config.data)
-    source.documents(Pool.ASSIGN, 0)
+    if source:
+        source.documents(Pool.ASSIGN, 0)
     return source
 
 
-def _describe_text(source: PageSource) -> str:
+def _describe_text(source: PageSource | None) -> str:
+    if source is None:
+        return "conversations; for a model with a chat template of its own, the validator needs --data.share"
     return f"{source.name}, {source.pools[Pool.ASSIGN]:,} groups of documents to train on"
 
 

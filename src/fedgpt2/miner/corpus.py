@@ -125,6 +125,10 @@ class MinerCorpus:
         ref = manifest.own_tokenizer
         if (ref is None) != (file is None):
             raise Refused(Reason.WRONG_MANIFEST, "order and manifest do not name the same tokeniser")
+        if manifest.template and not offered:  # it is a stranger's program, which no miner runs
+            raise Refused(Reason.DATA_UNAVAILABLE, f"only the validator applies the model's chat template; {_SHARE}")
+        if manifest.template:
+            return _Text(manifest, None)
         try:
             tokenizer = CustomTokenizer.named(ref, bytes(file)) if ref and file else None
             return _Text(manifest, self._open_own(manifest, tokenizer))

@@ -136,7 +136,7 @@ def _open_text(config: MinerConfig, say: Callable[[str], None], progress: Callab
         if isinstance(config.data.source, Auto):
             raise CorpusError(f"{error}; for a validator with --data.share, name it in --axon.validators") from error
         raise
-    if source.attribution:
+    if source and source.attribution:
         say(source.attribution)
     return MinerCorpus(partial(corpus_for, config.data))  # the manifest decides by which scheme the text is read
 

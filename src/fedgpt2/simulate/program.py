@@ -18,6 +18,7 @@ from fedgpt2.compat.simulation import todays_arguments
 from fedgpt2.config import Axons, Checkpoint, Emulation, SimulationConfig, ValidatorConfig, path_of
 from fedgpt2.config.defaults import with_simulation_defaults
 from fedgpt2.data.corpus import Corpus
+from fedgpt2.data.sources import notices
 from fedgpt2.errors import NoMinersError, UsageError
 from fedgpt2.event_loop import Stop, Stopped, off_loop, until_stopped
 from fedgpt2.identity.signing import Signer
@@ -111,6 +112,8 @@ async def run_simulation(
         try:
             corpus = await until_stopped(stop, off_loop(open_text, settings))
             try:
+                for line in notices(corpus.source):
+                    observer.notice(line)
                 made = attack() if attack else None
                 with device_errors(device):
                     miners = SimulatedMiners(config, participants, corpus, device, made, behaviours)

@@ -12,6 +12,7 @@ from fedgpt2.data.sample import DealtSample, SampleSource
 from fedgpt2.data.sources import divide, open_source
 from fedgpt2.data.tokens import window_count
 from fedgpt2.plan.schedule import most_windows
+from fedgpt2.validator.run.chat_template import run_template
 from fedgpt2.validator.run.directory import begun_manifest
 from fedgpt2.validator.run.tokenizer import run_tokenizer
 
@@ -23,7 +24,7 @@ _FEWEST_PAGES = 4  # of the embedded corpus in a dealt share; with fewer, the sh
 def open_text(settings: ValidatorConfig) -> Corpus:
     """Open the text for resolved settings. Blocking. Raises as `open_source`, `run_tokenizer` and `divide` do."""
     data, begun = settings.data, begun_manifest(settings)
-    source = open_source(data, begun)
+    source = open_source(data, begun, template=run_template(settings))
     divided = partial(
         divide,
         seq_len=settings.model.shape.window,

@@ -3,6 +3,7 @@
 `fedgpt2.simulate` builds its runs from the same parts, with miners in its own process.
 """
 
+import os
 from collections.abc import Callable, Sequence
 from contextlib import AbstractAsyncContextManager, nullcontext
 from dataclasses import dataclass, replace
@@ -10,12 +11,11 @@ from dataclasses import dataclass, replace
 import torch
 
 from fedgpt2.chain.subnet import Subnet, open_subnet, poll
-from fedgpt2.config import ValidatorConfig
+from fedgpt2.config import ValidatorConfig, path_of
 from fedgpt2.config.defaults import with_profile
 from fedgpt2.data.corpus import Corpus
-from fedgpt2.data.prepared import notices
-from fedgpt2.data.sources import Progress, divide, open_source
-from fedgpt2.errors import CorpusError, NoMinersError
+from fedgpt2.data.sources import Progress, divide, notices, open_source
+from fedgpt2.errors import CorpusError, NoMinersError, UsageError
 from fedgpt2.event_loop import Stop, Stopped, entered_off_loop, off_loop, until_stopped
 from fedgpt2.identity.signing import Signer
 from fedgpt2.identity.wallet import open_hotkey
@@ -65,7 +65,9 @@ __all__ = [
 def open_text(config: ValidatorConfig, progress: Progress | None = None) -> Corpus:
     """Open the text of a run, divided so that a slot has enough for the largest order; `config` must be resolved."""
     begun = begun_manifest(config)
-    source = open_source(config.data, begun, progress)
+    if _is_run_directory(config):
+        raise UsageError(f"--run.dir {config.run.dir} is the folder of the text; name another, which may lie inside it")
+    source = open_source(config.data, begun, progress, run_template(config))
     return divide(
         source,
         config.data,
@@ -76,6 +78,13 @@ def open_text(config: ValidatorConfig, progress: Progress | None = None) -> Corp
         eval_windows=config.run.eval_windows,
         begun=begun,
     )
+
+
+def _is_run_directory(config: ValidatorConfig) -> bool:
+    """Whether `--data.source` names the run's directory, whose files would become text."""
+    text = os.path.expanduser(config.data.source.removeprefix("text:"))
+    is_file = config.data.source not in ("sample", "refinedweb")
+    return is_file and os.path.realpath(text) == os.path.realpath(path_of("--run.dir", config.run.dir))
 
 
 def _unheard(_ctx: RunContext, _subnet: Subnet | None) -> AbstractAsyncContextManager[RoundListener]:
@@ -157,6 +166,8 @@ async def _train_on(
     check_sequence(config, corpus.manifest)
     for line in notices(corpus.source):
         observer.notice(line)
+    if corpus.manifest.template and not config.data.share:
+        observer.notice("no miner applies the model's chat template, so all but --axons.own need --data.share")
     loopback = all(address.loopback for address in addresses) and subnet is None
     signer = Signer(await off_loop(open_hotkey, config.wallet, create=loopback, notice=observer.notice))
     _say_addresses(config, addresses, signer, observer)

@@ -1,51 +1,91 @@
 """What a format is, and the open file from which it reads."""
 
 import io
-from collections.abc import Callable, Iterator
+from collections import Counter
+from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from itertools import chain
 from pathlib import PurePosixPath
 from typing import IO
 
+from fedgpt2.chat.template import Conversation
 from fedgpt2.config import DataSource
 from fedgpt2.data.formats.compression import ERRORS, decompressed, without_compression
-from fedgpt2.data.formats.decoding import decode, encoding_of
+from fedgpt2.data.formats.decoding import decode, encoding_of, known_encoding
+from fedgpt2.data.formats.stray_bytes import MixedDecoder, is_single_byte
 from fedgpt2.data.pages import SourceFile
-from fedgpt2.errors import UnreadableTextError
+from fedgpt2.data.reading import Rules
+from fedgpt2.errors import Remedy, UnreadableTextError
 
-__all__ = ["AS_TEXT", "LONGEST", "SEPARATOR", "Format", "OpenFile", "too_long"]
+__all__ = ["AS_TEXT", "LONGEST", "SEPARATOR", "Batch", "Document", "Format", "LongDocument", "OpenFile", "too_long"]
 
-LONGEST = 16_000_000  # characters of a document, and of a line of a table or of JSON Lines
+LONGEST = 16_000_000  # characters of a record, and of a document that is kept in memory
 SEPARATOR = "<|endoftext|>"  # between two documents, in every format
-AS_TEXT = "--data.format text reads it as plain text"
+AS_TEXT = Remedy("format", "text", "{} reads it as plain text")
 _HEAD_BYTES = 1 << 16
 _BLOCK_BYTES = 1 << 20
+_MOST_COLUMNS = 1000  # that are counted; the keys of records may all differ
+_TODAY = Rules()
+
+
+@dataclass(frozen=True)
+class LongDocument:
+    """A document of any length. Its parts must be read before the next batch."""
+
+    parts: Iterator[str]
+
+
+Document = str | Conversation  # "" for a record without text
+Batch = Sequence[Document] | LongDocument
 
 
 class OpenFile:
     """A file that is read once, in parts. All methods raise UnreadableTextError if it is damaged or not text."""
 
-    def __init__(self, name: str, raw: IO[bytes], config: DataSource) -> None:
+    def __init__(self, name: str, raw: IO[bytes], config: DataSource, rules: Rules = _TODAY) -> None:
         """`name`: its path, for messages; `raw`: its bytes, seekable."""
         self.name = name
         self.raw = raw
         self.config = config
+        self.rules = rules
         self.suffix = PurePosixPath(without_compression(name)).suffix.lower()
         self.compression, self._content = decompressed(raw)
         self.head = self._read(_HEAD_BYTES)  # the first bytes of the content
-        self.column = ""  # a format of records sets it to the one that it reads
+        # What its format finds while it reads:
+        self.columns: dict[str, None] = {}  # with text, in the order in which they were met
+        self.layouts: dict[str, None] = {}  # the columns of each layout of conversations
+        self.unread: Counter[str] = Counter()  # other columns -> records that have a value in them
+        self.changes: Counter[str] = Counter()  # other guesses, each as the words after its amount
         self.clean_forms: tuple[SourceFile, ...] = ()  # see `formats.plain`
+        self.new_rules = False
+
+    def new_rule(self) -> bool:
+        """Ask before a rule is applied that schemes 1 and 2 lack; if it may be, the text needs scheme 3."""
+        self.new_rules = not self.rules.former
+        return self.new_rules
+
+    def leave_out(self, record: Mapping[str, object], read: Container[str]) -> None:
+        """Count the values of a record that are not `read`."""
+        unread = self.unread
+        for name, value in record.items():
+            if (
+                name not in read
+                and value is not None
+                and value != ""
+                and (name in unread or len(unread) < _MOST_COLUMNS)
+            ):
+                unread[name] += 1
 
     @cached_property
     def encoding(self) -> str:
-        """The name of its encoding."""
-        return encoding_of(self.name, self.head, self.config.encoding)
+        """The name of its encoding. Raises UsageError if `--data.encoding` is unknown."""
+        return encoding_of(self.head, known_encoding(self.config.encoding))
 
     @cached_property
     def start(self) -> str:
         """The text with which it begins, from up to 64 KiB."""
-        parts = decode(self.name, [self.head], self.encoding)
+        parts = decode(self.name, [self.head], self.encoding, self._mixed_decoder())
         return "".join(parts) if self.is_short else next(parts)
 
     @property
@@ -59,7 +99,10 @@ class OpenFile:
 
     def text(self) -> Iterator[str]:
         """Yield its text in parts, with LF line ends."""
-        return decode(self.name, self.blocks(), self.encoding)
+        mixed = self._mixed_decoder()
+        yield from decode(self.name, self.blocks(), self.encoding, mixed)
+        if mixed and (mixed.strays if self.encoding == "utf-8" else mixed.valid) and self.new_rule():
+            self.changes[mixed.treatment] += mixed.strays
 
     def whole_lines(self) -> Iterator[tuple[int, str]]:
         """Yield its text in parts that end with a line, each with the number of its first line."""
@@ -78,6 +121,11 @@ class OpenFile:
         """Yield its lines, with their ends."""
         return chain.from_iterable(io.StringIO(part) for _, part in self.whole_lines())
 
+    def _mixed_decoder(self) -> MixedDecoder | None:
+        given = known_encoding(self.config.encoding)
+        other = given if given and is_single_byte(given) else ""
+        return MixedDecoder(other) if self.encoding in ("utf-8", other) and not self.rules.former else None
+
     def _read(self, size: int) -> bytes:
         try:
             return self._content.read(size)
@@ -93,7 +141,8 @@ class Format:
 
     title: str
     recognises: Callable[[OpenFile], bool]  # by name and first bytes
-    read: Callable[[OpenFile], Iterator[list[str]]]  # yields documents in batches; "" for a record without text
+    read: Callable[[OpenFile], Iterator[Batch]]
+    binary: bool = False  # whether it has no encoding
 
 
 def too_long(name: str, what: str) -> UnreadableTextError:

@@ -4,6 +4,7 @@ import bz2
 import gzip
 import lzma
 import re
+import sys
 import zlib
 from collections.abc import Callable
 from pathlib import PurePosixPath
@@ -15,15 +16,29 @@ ERRORS = (OSError, EOFError, lzma.LZMAError, zlib.error)  # of reading damaged d
 _SUFFIXES = (".gz", ".gzip", ".zst", ".zstd", ".xz", ".bz2")
 
 
-def _open_zstd(raw: IO[bytes]) -> Any:  # noqa: ANN401
-    import pyarrow  # imported here, since that takes 0.5 s
+class _Zstd:
+    """Reads zstd, also with the windows of `--long=31` that Reddit's dumps have. Damaged data raises OSError."""
 
-    return pyarrow.CompressedInputStream(raw, "zstd")
+    def __init__(self, raw: IO[bytes]) -> None:
+        if sys.version_info >= (3, 14):  # imported here, since few texts need it
+            from compression import zstd
+        else:
+            from backports import zstd
+
+        window = zstd.DecompressionParameter.window_log_max
+        self._content = zstd.open(raw, options={window: window.bounds()[1]})
+        self._error = zstd.ZstdError
+
+    def read(self, size: int) -> bytes:
+        try:
+            return self._content.read(size)
+        except self._error as error:
+            raise OSError(str(error)) from error
 
 
 _METHODS: dict[str, tuple[bytes, Callable[[IO[bytes]], Any]]] = {
     "gzip": (rb"\x1f\x8b", gzip.open),
-    "zstd": (rb"\x28\xb5\x2f\xfd|[\x50-\x5f]\x2a\x4d\x18", _open_zstd),  # pzstd begins with a skippable frame
+    "zstd": (rb"\x28\xb5\x2f\xfd|[\x50-\x5f]\x2a\x4d\x18", _Zstd),  # pzstd begins with a skippable frame
     "xz": (rb"\xfd7zXZ\x00", lzma.open),
     "bzip2": (rb"BZh[1-9]1AY&SY", bz2.open),
 }

@@ -4,9 +4,10 @@ import codecs
 import re
 from collections.abc import Iterable, Iterator
 
-from fedgpt2.errors import UnreadableTextError, UsageError
+from fedgpt2.data.formats.stray_bytes import MixedDecoder, example_in, likely_encodings
+from fedgpt2.errors import Remedy, UnreadableTextError, UsageError
 
-__all__ = ["decode", "encoding_of", "with_line_feeds"]
+__all__ = ["decode", "encoding_of", "known_encoding", "with_line_feeds"]
 
 _MARKS = {  # UTF-32 comes first: its little-endian mark begins like that of UTF-16
     codecs.BOM_UTF32_LE: "utf-32-le",
@@ -14,13 +15,6 @@ _MARKS = {  # UTF-32 comes first: its little-endian mark begins like that of UTF
     codecs.BOM_UTF16_LE: "utf-16-le",
     codecs.BOM_UTF16_BE: "utf-16-be",
     codecs.BOM_UTF8: "utf-8",
-}
-_OTHER_FILES = {
-    rb"%PDF-\d": "a PDF file; extract its text first",
-    rb"\{\\rtf\d": "an RTF file; save it as plain text",
-    rb"PK\x03\x04": "a zip archive or an Office file; unpack it, or save it as plain text or CSV",
-    rb"(?s:.{257})ustar[ \x00]": "a tar archive; unpack it",
-    rb"version https://git-lfs\.": "a pointer of Git LFS; fetch the file with git lfs pull",
 }
 _CONTROL = re.compile("[\x00-\x08\x0e-\x19\x1c-\x1f]")  # without those that logs and old texts have, such as ESC
 _MOST_CONTROL = 0.01  # share of the characters; of random bytes, 0.1 are control characters
@@ -31,16 +25,11 @@ _OPEN_END = re.compile(r"(\r{0,2}\n|\r{1,2}|\x1a)\Z")  # Windows makes "\r\r\n" 
 _LONGEST_END = 3  # characters
 
 
-def encoding_of(name: str, head: bytes, given: str) -> str:
-    """Return the encoding of the file `name` that begins with `head`. `given`: the value of `--data.encoding`.
+def encoding_of(head: bytes, given: str) -> str:
+    """Return the encoding of a file that begins with `head`. `given`: `known_encoding` of `--data.encoding`.
 
-    That value yields to a byte order mark, and to evident UTF-8, so that a folder may mix encodings. Raises
-    UnreadableTextError for a known kind of other files, and UsageError for an unknown encoding.
+    That value yields to a byte order mark, and to evident UTF-8, so that a folder may mix encodings.
     """
-    for magic, what in _OTHER_FILES.items():
-        if re.match(magic, head):
-            raise UnreadableTextError(f"{name}: not text, but {what}")
-    given = given and _known(given)
     if marked := next((encoding for mark, encoding in _MARKS.items() if head.startswith(mark)), None):
         return marked
     if wide := _utf16(head):
@@ -48,10 +37,13 @@ def encoding_of(name: str, head: bytes, given: str) -> str:
     return given if given and (head.isascii() or not _is_utf8(head)) else "utf-8"
 
 
-def decode(name: str, blocks: Iterable[bytes], encoding: str) -> Iterator[str]:
-    """Yield the text of a file in parts. Raises UnreadableTextError at the first block that is not text."""
+def decode(name: str, blocks: Iterable[bytes], encoding: str, mixed: MixedDecoder | None = None) -> Iterator[str]:
+    """Yield the text of a file in parts; `mixed` replaces the strict decoder of `encoding`.
+
+    Raises UnreadableTextError at the first block that is not text.
+    """
     held = ""  # the end of the last part, whose meaning depends on what follows
-    for part in _decoded(name, blocks, encoding):
+    for part in _decoded(name, blocks, encoding, mixed):
         text = held + part
         end = _OPEN_END.search(text, max(0, len(text) - _LONGEST_END))
         kept = end.start() if end else len(text)
@@ -67,39 +59,50 @@ def with_line_feeds(text: str) -> str:
     return text.replace("\n\ufeff", "\n")
 
 
-def _decoded(name: str, blocks: Iterable[bytes], encoding: str) -> Iterator[str]:
-    decoder, read = codecs.getincrementaldecoder(encoding)(), 0
+def _decoded(name: str, blocks: Iterable[bytes], encoding: str, mixed: MixedDecoder | None) -> Iterator[str]:
+    decoder, read = mixed or codecs.getincrementaldecoder(encoding)(), 0
     block = b""
     try:
         for block in blocks:
             text = decoder.decode(block)
             if (not read or "\x00" in text) and _is_binary(text):
-                raise _not_text(name)
+                raise _not_text(name, block)
+            if mixed and mixed.too_many:
+                raise _other_encoding(name, encoding, mixed.first, block)
             yield text if read else text.lstrip("\ufeff")
             read += len(block)
         block = b""
         yield decoder.decode(block, final=True)
     except UnicodeError as error:
         if encoding == "utf-8" and _is_binary(block.decode("latin-1")):
-            raise _not_text(name) from error
+            raise _not_text(name, block) from error
         back = len(error.object) - error.start if isinstance(error, UnicodeDecodeError) else len(block)
-        raise UnreadableTextError(
-            f"{name}: not {encoding.upper()} text (byte {read + len(block) - back}); "
-            "name its encoding, such as --data.encoding cp1252"
-        ) from error
+        raise _other_encoding(name, encoding, read + len(block) - back, block) from error
 
 
 def _is_binary(text: str) -> bool:
     return len(_CONTROL.findall(text)) > max(_STRAY_CONTROL, _MOST_CONTROL * len(text))
 
 
-def _not_text(name: str) -> UnreadableTextError:
-    return UnreadableTextError(
-        f"{name}: not text, but binary data; if it is text, name its encoding, such as --data.encoding utf-16-le"
-    )
+def _not_text(name: str, block: bytes) -> UnreadableTextError:
+    if name.lower().endswith(".bin"):
+        tokens = "if it has tokens, they are not GPT-2's, so name the text that it was made from"
+        return UnreadableTextError(f"{name}: not text, but binary data; {tokens}")
+    wide = likely_encodings(block) if b"\0" in block else []
+    remedies = [Remedy("encoding", each, "if it is text, {} reads it") for each in wide]
+    return UnreadableTextError(f"{name}: not text, but binary data", remedies=remedies)
 
 
-def _known(encoding: str) -> str:
+def _other_encoding(name: str, encoding: str, place: int, block: bytes) -> UnreadableTextError:
+    wording = "name its encoding, probably {}"
+    remedies = [Remedy("encoding", each, wording, example_in(block, each)) for each in likely_encodings(block)]
+    return UnreadableTextError(f"{name}: not {encoding.upper()} text (byte {place})", remedies=remedies)
+
+
+def known_encoding(encoding: str) -> str:
+    """Return Python's name of the value of `--data.encoding`, "" for none. Raises UsageError if it is unknown."""
+    if not encoding:
+        return ""
     try:
         "".encode(encoding)  # unlike `codecs.lookup`, it refuses codecs such as base64
     except (LookupError, ValueError) as error:

@@ -4,13 +4,15 @@ import csv
 import io
 import re
 from collections import Counter, deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from functools import partial
 from itertools import chain, islice
+from statistics import fmean
 from typing import NamedTuple
 
-from fedgpt2.data.formats.base import AS_TEXT, LONGEST, Format, OpenFile, too_long
-from fedgpt2.data.formats.columns import SAMPLE_ROWS, USUAL_NAMES, choose_column
+from fedgpt2.data.formats.base import AS_TEXT, LONGEST, Document, Format, OpenFile, too_long
+from fedgpt2.data.formats.columns import SAMPLE_ROWS, USUAL_NAMES, choose_column, find_layout
+from fedgpt2.data.formats.records import conversations_of
 from fedgpt2.errors import UnreadableTextError
 
 __all__ = ["CSV", "TSV"]
@@ -21,6 +23,10 @@ _TITLE_ROWS = 10  # most rows above the header
 _REGULAR = 0.9  # least share of the first rows that have the same number of cells in a table
 _LEAST_ROWS = 3  # of a table that is recognised without a suffix
 _NAME = re.compile(r"(?![\d\s.,+-]+$|.*\x22)(\S{1,40}( \S{1,20}){0,3}(?<![.!?]))?")  # of a column; may be empty
+_SENTENCE_MARKS = re.compile("[\u3001\u3002\uff01\uff0c\uff1f\u060c\u061f\u0964]")  # Chinese, Arabic and Indian
+_ABOVE = "rows above the table are left out; --data.format text reads all"
+_GUESSED = "lines are taken for rows of a table, and only a part of each is read; --data.format text reads them whole"
+_SUFFIXES = (".csv", ".tsv", ".tab")
 _BATCH_CHARACTERS = 1 << 20
 
 Row = list[str]
@@ -35,10 +41,18 @@ class _Table(NamedTuple):
     header: Row  # empty if there is none
     regular: bool  # whether nearly all rows have `width` cells
     rows: int
+    longest: float  # mean characters of the longest cell of a row
 
     def names_text(self, column: str) -> bool:
         """Whether the header has `column`, or if that is empty, a usual name of a text column."""
         return any(name.strip() == column if column else name.strip().lower() in USUAL_NAMES for name in self.header)
+
+    @property
+    def is_prose(self) -> bool:
+        """Whether the header is a line like the others, in a script whose lack of spaces makes names of its clauses."""
+        if all(name.isascii() for name in self.header):
+            return False
+        return any(map(_SENTENCE_MARKS.search, self.header)) or 2 * max(map(len, self.header)) > self.longest
 
 
 def _recognises(delimiters: str, suffixes: Sequence[str], file: OpenFile) -> bool:
@@ -47,12 +61,14 @@ def _recognises(delimiters: str, suffixes: Sequence[str], file: OpenFile) -> boo
         return True
     line = file.start.lstrip().partition("\n")[0]
     tables = [_table(file, delimiter) for delimiter in delimiters if delimiter in line]
-    return any(
-        (table.regular and " " not in line)
-        or (table.names_text(file.config.column) and (table.regular or f"{table.delimiter} " not in line))
-        for table in tables
-        if len(table.header) > 1 and not table.first and (table.rows >= _LEAST_ROWS or not file.is_short)
-    )
+    tables = [each for each in tables if len(each.header) > 1 and not each.first]
+    tables = [each for each in tables if each.rows >= _LEAST_ROWS or not file.is_short]
+    if any(
+        each.names_text(file.config.column) and (each.regular or f"{each.delimiter} " not in line) for each in tables
+    ):
+        return True
+    tables = [each for each in tables if each.regular and " " not in line]
+    return bool(tables) and not (all(each.is_prose for each in tables) and file.new_rule())
 
 
 def _table(file: OpenFile, delimiter: str) -> _Table:
@@ -71,7 +87,9 @@ def _table(file: OpenFile, delimiter: str) -> _Table:
     header = rows[first] if is_header else []
     width = len(header) or width
     regular = widths[width] >= _REGULAR * (len(rows) - first)
-    return _Table(delimiter, width, first, header, regular, len(rows))
+    return _Table(
+        delimiter, width, first, header, regular, len(rows), fmean(max(map(len, row), default=0) for row in rows)
+    )
 
 
 def _names_text(file: OpenFile, row: Row) -> bool:
@@ -87,7 +105,9 @@ def _best_table(file: OpenFile, delimiters: str) -> _Table:
     """Return the table of the delimiter that explains the first rows best. Raises UnreadableTextError if none does."""
     tables = [table for delimiter in delimiters if (table := _table(file, delimiter)).width > 1]
     single = _table(file, _ONE_COLUMN)
+    pair = {name.strip() for name in file.config.column.split(",")}
     ranked = chain(
+        (table for table in tables if len(pair) > 1 and pair <= {*map(str.strip, table.header)}),
         (table for table in (*tables, single) if table.names_text(file.config.column)),
         (table for table in tables if table.header and table.regular),
         [single] if single.header and not {*single.header[0]} & {*delimiters} else [],
@@ -96,7 +116,9 @@ def _best_table(file: OpenFile, delimiters: str) -> _Table:
         [] if tables else [single],
     )
     if (best := next(ranked, None)) is None:
-        raise UnreadableTextError(f"{file.name}: no table, its rows differ in their number of cells; {AS_TEXT}")
+        raise UnreadableTextError(
+            f"{file.name}: no table, its rows differ in their number of cells", remedies=[AS_TEXT]
+        )
     return best
 
 
@@ -143,12 +165,13 @@ def _not_csv(file: OpenFile, line: int, error: csv.Error) -> UnreadableTextError
     )
 
 
-def _read(delimiters: str, file: OpenFile) -> Iterator[list[str]]:
+def _read(delimiters: str, file: OpenFile) -> Iterator[Sequence[Document]]:
     if file.is_short and not file.start.strip():
         return
     table = _best_table(file, delimiters)
     rows = _rows(file, table)
     above = [*islice((row for _, row in rows if _has_text(row)), table.first + bool(table.header))]
+    file.changes[_ABOVE] += table.first
     yield [""] * table.first
     header = above[-1] if table.header and above else []
     width = max(i for i, name in enumerate(header, 1) if name.strip()) if header else table.width
@@ -156,10 +179,33 @@ def _read(delimiters: str, file: OpenFile) -> Iterator[list[str]]:
     names = [name if names.count(name) == 1 else f"{name}.{i}" for i, name in enumerate(names, 1)]
     sample = _batch(rows, SAMPLE_ROWS)
     columns = {name: [row[i] for _, row in sample if i < len(row)] for i, name in enumerate(names)}
+    batches = _full_rows(file, chain([sample], iter(lambda: _batch(rows, _BATCH_CHARACTERS), [])), header, width)
+    if layout := find_layout(file, columns):
+        records = (
+            [dict(zip(names, row, strict=False)) for row in batch]
+            for batch in _counted(file, batches, names, layout.columns)
+        )
+        yield from conversations_of(file, layout, records)
+        return
     column = names.index(choose_column(file, columns))
-    for batch in chain([sample], iter(lambda: _batch(rows, _BATCH_CHARACTERS), [])):
-        # joined files repeat the header
-        yield [_cell(file, line, row, column, width) for line, row in batch if row != header]
+    for batch in _counted(file, batches, names, [names[column]]):
+        file.changes[_GUESSED] += len(batch) * (file.suffix not in _SUFFIXES and not file.config.format)
+        yield [row[column] for row in batch]
+
+
+def _full_rows(
+    file: OpenFile, batches: Iterable[list[tuple[int, Row]]], header: Row, width: int
+) -> Iterator[list[Row]]:
+    for batch in batches:
+        yield [_full(file, line, row, width) for line, row in batch if row != header]  # joined files repeat the header
+
+
+def _counted(file: OpenFile, batches: Iterable[list[Row]], names: Row, read: Sequence[str]) -> Iterator[list[Row]]:
+    """Yield the batches, and count the cells of the columns that are not `read`."""
+    others = {name: place for place, name in enumerate(names) if name not in read}
+    for batch in batches:
+        file.unread.update({name: sum(1 for row in batch if row[place]) for name, place in others.items()})
+        yield batch
 
 
 def _batch(rows: Iterator[tuple[int, Row]], most: int) -> list[tuple[int, Row]]:
@@ -171,14 +217,15 @@ def _batch(rows: Iterator[tuple[int, Row]], most: int) -> list[tuple[int, Row]]:
     return batch
 
 
-def _cell(file: OpenFile, line: int, row: Row, column: int, width: int) -> str:
+def _full(file: OpenFile, line: int, row: Row, width: int) -> Row:
     if len(row) >= width and not _has_text(row[width:]):
-        return row[column]
+        return row
     if not _has_text(row):
-        return ""
+        return [""] * width
     raise UnreadableTextError(
         f"{file.name}: line {line} has {len(row)} cells, not {width}; "
-        f"put a text with delimiters or line ends into double quotes; if the file is no table, {AS_TEXT}"
+        "put a text with delimiters or line ends into double quotes",
+        remedies=[AS_TEXT._replace(wording=f"if the file is no table, {AS_TEXT.wording}")],
     )
 
 

@@ -1,4 +1,4 @@
-"""JSON Lines: each line is an object with a text column, or a string."""
+"""JSON Lines: each line is an object, a string, or a list of messages."""
 
 import json
 import re
@@ -6,8 +6,8 @@ from collections.abc import Iterator
 
 import msgspec
 
-from fedgpt2.data.formats.base import AS_TEXT, Format, OpenFile
-from fedgpt2.data.formats.columns import texts_of
+from fedgpt2.data.formats.base import AS_TEXT, Document, Format, OpenFile
+from fedgpt2.data.formats.records import documents_of
 from fedgpt2.errors import UnreadableTextError
 
 __all__ = ["FORMAT"]
@@ -15,14 +15,17 @@ __all__ = ["FORMAT"]
 _SUFFIXES = (".jsonl", ".ndjson", ".jsonlines")
 _TWO_OBJECTS = re.compile(r'\s*\{\s*".*\}[ \t]*\n\s*\{\s*"')
 _ONE_VALUE = re.compile(r"\s*(\[|\{[ \t]*\n)")  # a list, or an object on many lines
+_TWO_CONVERSATIONS = re.compile(r'\s*\[\s*\{.*"(role|from)" *:.*\}\s*\][ \t]*\n\s*\[')
 
 
 def _recognises(file: OpenFile) -> bool:
+    if _TWO_CONVERSATIONS.match(file.start) and file.new_rule():
+        return True
     return bool(_TWO_OBJECTS.match(file.start)) or (file.suffix in _SUFFIXES and not _ONE_VALUE.match(file.start))
 
 
-def _read(file: OpenFile) -> Iterator[list[str]]:
-    return texts_of(file, (_records(file, first, text) for first, text in file.whole_lines()))
+def _read(file: OpenFile) -> Iterator[list[Document]]:
+    return documents_of(file, (_records(file, first, text) for first, text in file.whole_lines()))
 
 
 def _records(file: OpenFile, first: int, text: str) -> list[object]:
@@ -38,8 +41,8 @@ def _record(file: OpenFile, number: int, line: str) -> object:
         return json.loads(line, strict=False)
     except (ValueError, RecursionError) as error:
         why = f"{error.msg}, column {error.colno}" if isinstance(error, json.JSONDecodeError) else error
-        advice = "mend or remove it" + (f", or {AS_TEXT}" if number == 1 else "")
-        raise UnreadableTextError(f"{file.name}: line {number} is not JSON ({why}); {advice}") from error
+        message = f"{file.name}: line {number} is not JSON ({why}); mend or remove it"
+        raise UnreadableTextError(message, remedies=[AS_TEXT] if number == 1 else []) from error
 
 
 FORMAT = Format("JSON Lines", _recognises, _read)

@@ -2,12 +2,14 @@
 
 import json
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Container, Iterator, Sequence
 from itertools import chain, islice
 from typing import Any
 
-from fedgpt2.data.formats.base import AS_TEXT, LONGEST, Format, OpenFile
-from fedgpt2.data.formats.columns import SAMPLE_ROWS, USUAL_NAMES, texts_of
+from fedgpt2.data.formats.base import AS_TEXT, LONGEST, Document, Format, OpenFile
+from fedgpt2.data.formats.columns import SAMPLE_ROWS, USUAL_NAMES
+from fedgpt2.data.formats.layouts import layout_of
+from fedgpt2.data.formats.records import documents_of
 from fedgpt2.errors import UnreadableTextError
 
 __all__ = ["FORMAT"]
@@ -61,7 +63,7 @@ class _Values:
     def error(self, why: str, place: int | None = None) -> UnreadableTextError:
         """Return the error for a place in the text, by default the current one."""
         line = self._line + self._text.count("\n", 0, self._place if place is None else place)
-        return UnreadableTextError(f"{self._name}: line {line} is not JSON ({why}); mend it, or {AS_TEXT}")
+        return UnreadableTextError(f"{self._name}: line {line} is not JSON ({why}); mend it", remedies=[AS_TEXT])
 
     def _more(self) -> bool:
         if len(self._text) - self._place > LONGEST:
@@ -80,8 +82,8 @@ def _recognises(file: OpenFile) -> bool:
     return file.suffix in _SUFFIXES or bool(_START.match(file.start))
 
 
-def _read(file: OpenFile) -> Iterator[list[str]]:
-    return texts_of(file, _batches(file))
+def _read(file: OpenFile) -> Iterator[list[Document]]:
+    return documents_of(file, _batches(file))
 
 
 def _batches(file: OpenFile) -> Iterator[list[object]]:
@@ -121,23 +123,36 @@ def _table(whole: Any, file: OpenFile) -> Sequence[object]:  # noqa: ANN401
     for name, value in whole.items():
         named = name == column if column else name.lower() in USUAL_NAMES
         if named and (isinstance(value, str) or _holds(value, str)):
-            return [whole] if isinstance(value, str) else _rows({name: value})
+            return [whole] if isinstance(value, str) else _chosen(file, whole, [name], _rows({name: value}))
+    if layout_of({name: [value] for name, value in whole.items()}) and file.new_rule():
+        return [whole]
     if isinstance(whole.get("columns"), list) and _holds(whole.get("data"), list):
         return [dict(zip(map(str, whole["columns"]), row, strict=False)) for row in whole["data"]]
     if _holds(whole, dict):  # by column, if the inner keys are the numbers of rows; else by row
         numbered = all(key.isdecimal() for key in islice(chain.from_iterable(whole.values()), SAMPLE_ROWS))
         return _rows(whole) if numbered else list(whole.values())
-    return _wrapped(whole, file.name)
+    return _wrapped(whole, file)
 
 
-def _wrapped(whole: dict[str, Any], file: str) -> Sequence[object]:
+def _wrapped(whole: dict[str, Any], file: OpenFile) -> Sequence[object]:
     """Return the list of records, or the columns, that make up most of an object; else it is the only record."""
     least = len(str(whole)) / 20
     lists = {name: value for name, value in whole.items() if isinstance(value, list) and len(str(value)) > least}
     records = [value for value in lists.values() if _holds(value, dict)]
     if len(lists) > 1 and (records or len({len(value) for value in lists.values()}) > 1):
-        raise UnreadableTextError(f"{file}: has the lists {', '.join(lists)[:300]}; save each in a file of its own")
-    return records[0] if records else _rows(lists) or [whole]
+        raise UnreadableTextError(
+            f"{file.name}: has the lists {', '.join(lists)[:300]}; save each in a file of its own"
+        )
+    rows = records[0] if records else _rows(lists)
+    return _chosen(file, whole, lists, rows) if rows else [whole]
+
+
+def _chosen(file: OpenFile, whole: dict[str, Any], keys: Container[str], rows: Sequence[object]) -> Sequence[object]:
+    """Return the `rows` that were made of some `keys` of an object, and count the values of its other keys."""
+    for name, value in whole.items():
+        if name not in keys:
+            file.unread[name] += len(value) if isinstance(value, list | dict) else 1
+    return rows
 
 
 def _rows(columns: dict[str, Any]) -> list[object]:

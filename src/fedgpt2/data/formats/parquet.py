@@ -1,12 +1,14 @@
-"""Parquet, with row groups of any size; only the text column is read."""
+"""Parquet, with row groups of any size; only the columns with the documents are read whole."""
 
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
 from typing import Any
 
-from fedgpt2.data.formats.base import Format, OpenFile
-from fedgpt2.data.formats.columns import SAMPLE_ROWS, USUAL_NAMES, choose_column
+from fedgpt2.data.formats.base import Document, Format, OpenFile
+from fedgpt2.data.formats.columns import SAMPLE_ROWS
+from fedgpt2.data.formats.layouts import Columns
+from fedgpt2.data.formats.typed_tables import first_line, table_documents
 from fedgpt2.errors import UnreadableTextError
 
 __all__ = ["FORMAT", "SUFFIXES"]
@@ -20,7 +22,7 @@ def _recognises(file: OpenFile) -> bool:
     return file.suffix in SUFFIXES or file.head.startswith((b"PAR1\x15", b"PAR1\x19"))
 
 
-def _read(file: OpenFile) -> Iterator[list[str]]:
+def _read(file: OpenFile) -> Iterator[Sequence[Document]]:
     import pyarrow  # imported here, since that takes 0.5 s
     import pyarrow.parquet as pq
 
@@ -33,26 +35,21 @@ def _read(file: OpenFile) -> Iterator[list[str]]:
             table = pq.ParquetFile(
                 content, buffer_size=_BUFFER_BYTES, pre_buffer=False, page_checksum_verification=True
             )
-            if not table.metadata.num_rows:
-                return
-            for batch in table.iter_batches(_BATCH_ROWS, columns=[_column(file, table)], use_threads=False):
-                yield [text or "" for text in batch.column(0).cast(pyarrow.large_string()).to_pylist()]
+            if table.metadata.num_rows:
+                yield from _documents(file, table)
         except (pyarrow.ArrowException, OSError, ValueError) as error:
-            why = (str(error).splitlines() or [type(error).__name__])[0][:200]
-            raise UnreadableTextError(f"{file.name}: not a parquet file, or damaged ({why})") from error
+            raise UnreadableTextError(f"{file.name}: not a parquet file, or damaged ({first_line(error)})") from error
 
 
-def _column(file: OpenFile, table: Any) -> str:  # noqa: ANN401
-    """Choose the text column; of two with usual names, `content`. Rows are read only if the names do not tell."""
-    kinds = {field.name: str(field.type) for field in table.schema_arrow}
-    strings = [
-        name for name, kind in kinds.items() if "string" in kind and not kind.startswith(("list", "struct", "map"))
-    ]
-    wanted = [file.config.column] if file.config.column else USUAL_NAMES
-    if named := [name for name in wanted if name in strings or kinds.get(name, "").endswith("binary")]:
-        return choose_column(file, {named[0]: []})
-    sample = next(table.iter_batches(SAMPLE_ROWS, use_threads=False)).to_pydict()
-    return choose_column(file, {name if name in strings else f"{name} ({kinds[name]})": sample[name] for name in kinds})
+def _documents(file: OpenFile, table: Any) -> Iterator[Sequence[Document]]:  # noqa: ANN401
+    def sample(names: Sequence[str]) -> Columns:
+        columns: Columns = next(table.iter_batches(SAMPLE_ROWS, columns=names, use_threads=False)).to_pydict()
+        return columns
+
+    def batches(names: Sequence[str]) -> Iterator[Any]:
+        yield from table.iter_batches(_BATCH_ROWS, columns=names, use_threads=False)
+
+    return table_documents(file, table.schema_arrow, sample, batches)
 
 
-FORMAT = Format("parquet", _recognises, _read)
+FORMAT = Format("parquet", _recognises, _read, binary=True)

@@ -1,46 +1,79 @@
-"""Plain text. `<|endoftext|>` separates its documents; without it, it is cut into documents as in scheme 1."""
+"""Plain text. Only `<|endoftext|>` and the file's end end a document, unless running text is cut as in scheme 1."""
 
 import codecs
 import hashlib
 from collections.abc import Iterable, Iterator
 from itertools import chain
 
-from fedgpt2.data.formats.base import LONGEST, SEPARATOR, Format, OpenFile, too_long
+from fedgpt2.data.formats.base import LONGEST, SEPARATOR, Batch, Format, LongDocument, OpenFile, too_long
 from fedgpt2.data.formats.compression import without_compression
 from fedgpt2.data.pages import SourceFile
-from fedgpt2.data.text import document_spans
+from fedgpt2.data.text import DOCUMENT_BYTES, document_spans
 
-__all__ = ["FORMAT", "separated"]
+__all__ = ["CUT", "FORMAT", "between_separators", "separated"]
 
+CUT = "pieces of about 2.5 kB each begin with <|endoftext|>; without text: in --data.source, files stay whole"
+_ONE_PIECE = DOCUMENT_BYTES * 3 // 2  # bytes that scheme 1 does not cut
 _SPACE = " \t\n\v\f\r"
 _SEPARATOR = SEPARATOR.encode()
 
 
-def separated(text: str) -> list[str]:
-    """Return the documents between the separators of `text`, without white space at their ends."""
-    return [document for part in text.split(SEPARATOR) if (document := part.strip(_SPACE))]
+def separated(text: str, space: str = _SPACE) -> list[str]:
+    """Return the documents between the separators of `text`, without the characters `space` at their ends."""
+    return [document for part in text.split(SEPARATOR) if (document := part.strip(space))]
 
 
-def _read(file: OpenFile) -> Iterator[list[str]]:
+def between_separators(file: OpenFile, parts: Iterable[str], space: str = _SPACE) -> Iterator[Batch]:
+    """Yield the documents of a text that comes in parts, as `separated` gives them."""
+    parts, rest = iter(parts), ""
+    for part in parts:
+        complete, _, rest = (rest + part).rpartition(SEPARATOR)
+        yield separated(complete, space)
+        if len(rest) > LONGEST:
+            if not file.new_rule():
+                raise too_long(file.name, "a document")
+            after: list[str] = []
+            yield LongDocument(_to_separator(file, rest, parts, space, after))
+            rest = "".join(after)
+    yield separated(rest, space)
+
+
+def _to_separator(file: OpenFile, start: str, parts: Iterator[str], space: str, after: list[str]) -> Iterator[str]:
+    """Yield the parts of the document that begins with `start`; append what was read past its end to `after`."""
+    held, begun = "", False  # `held` may turn out to be its end, or a separator
+    for part in chain([start], parts):
+        held, found, rest = (held + part).partition(SEPARATOR)
+        if found:
+            after.append(rest)
+            break
+        if sure := len(held[: -len(SEPARATOR)].rstrip(space)):
+            yield held[:sure] if begun else held[:sure].lstrip(space)
+            held, begun = held[sure:], True
+        if len(held) > LONGEST:
+            raise too_long(file.name, "a run of white space")
+    yield held.rstrip(space) if begun else held.strip(space)
+
+
+def _read(file: OpenFile) -> Iterator[Batch]:
     """Yield the documents. A file is running text unless a separator ends a first document of the allowed length."""
     parts, start = file.text(), ""
     for part in parts:
         start += part
         if SEPARATOR in start[-len(part) - len(SEPARATOR) :]:
-            return _separated(file, chain([start], parts))
+            return between_separators(file, chain([start], parts))
         if len(start) > LONGEST:
             break
-    return _running(file, chain([start], parts))
+    if len(start) <= LONGEST and len(start.strip(_SPACE)[: _ONE_PIECE + 1].encode()) <= _ONE_PIECE:
+        return _running(file, [start])
+    if file.rules.cuts or not file.new_rule():
+        return _counted(file, _running(file, chain([start], parts)))
+    return between_separators(file, chain([start], parts))
 
 
-def _separated(file: OpenFile, parts: Iterable[str]) -> Iterator[list[str]]:
-    rest = ""
-    for part in parts:
-        complete, _, rest = (rest + part).rpartition(SEPARATOR)
-        if len(rest) > LONGEST:
-            raise too_long(file.name, "a document")
-        yield separated(complete)
-    yield separated(rest)
+def _counted(file: OpenFile, batches: Iterable[list[str]]) -> Iterator[list[str]]:
+    for batch in batches:
+        file.changes[CUT] += len(batch)
+        yield batch
 
 
 def _running(file: OpenFile, parts: Iterable[str]) -> Iterator[list[str]]:

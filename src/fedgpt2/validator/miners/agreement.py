@@ -16,7 +16,7 @@ from itertools import takewhile
 from fedgpt2 import codec
 from fedgpt2.config import Codec, ValidatorConfig
 from fedgpt2.config.training import PLANNED_ANSWERS, PLANNED_UPDATES
-from fedgpt2.data.pages import OWN_TOKENIZER
+from fedgpt2.data.pages import NEWEST
 from fedgpt2.errors import printable
 from fedgpt2.link.base import SOFTWARE, ConnectedMiner, Substitutes
 from fedgpt2.model.families.spec import INSTALL
@@ -41,8 +41,9 @@ def unsupported(config: ValidatorConfig, info: Info, scheme: int = 1) -> str | N
     """
     if lack := _lacks_architecture(config.model.shape, info):
         return lack
-    if scheme == OWN_TOKENIZER and not info.reads_scheme(scheme):
-        return _lacks(info, f"other tokenisers than GPT-2's (data scheme {scheme})")
+    if scheme == NEWEST and not info.reads_scheme(scheme):
+        what = f"other tokenisers than GPT-2's, conversations and uncut texts (data scheme {scheme})"
+        return _lacks(info, what, "for plain text, begin a run with --data.source text:PATH")
     if not info.reads_scheme(scheme):
         return _lacks(info, f"data scheme {scheme}, by which this run's text is read")
     way = way_of(config)

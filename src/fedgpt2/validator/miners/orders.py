@@ -18,6 +18,7 @@ from fedgpt2.errors import EmptyShareError
 from fedgpt2.identity.signing import Signer
 from fedgpt2.link.base import ConnectedMiner, IssuedOrder
 from fedgpt2.link.blobs import Blob
+from fedgpt2.link.client import parse
 from fedgpt2.model.tokenizer.custom import CustomTokenizer
 from fedgpt2.protocol.messages import (
     MANIFEST_CODEC,
@@ -54,6 +55,8 @@ class OrderBook:
         self._config = config
         self._corpus = corpus
         self._pages = SharedPages(corpus)
+        # no miner applies a chat template, so the operator's own get the pages that it has made
+        self._need_pages = {str(parse(axon)) for axon in config.axons.own} if corpus.manifest.template else set()
         self._run_id = run_id
         self._shape = config.model.shape
 
@@ -164,6 +167,7 @@ class OrderBook:
 
     def _offered(self, miner: ConnectedMiner, share: Share | None) -> tuple[int, ...]:
         allowed = self._config.data.share if miner.gets_text is None else miner.gets_text
+        allowed = allowed or miner.axon in self._need_pages
         return share.pages if share and allowed and miner.takes_pages else ()
 
     def _listed(self, pages: Sequence[int]) -> list[list[str | int]]:

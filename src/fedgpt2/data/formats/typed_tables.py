@@ -1,0 +1,58 @@
+"""Tables with a schema, as pyarrow reads them from parquet and Arrow files."""
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import Any
+
+from fedgpt2.data.formats.base import Document, OpenFile
+from fedgpt2.data.formats.columns import USUAL_NAMES, choose_column, find_layout
+from fedgpt2.data.formats.layouts import Columns
+from fedgpt2.data.formats.records import conversations_of
+
+__all__ = ["first_line", "table_documents"]
+
+
+def table_documents(
+    file: OpenFile,
+    schema: Any,  # noqa: ANN401  (pyarrow has no types)
+    sample: Callable[[Sequence[str]], Columns],
+    batches: Callable[[Sequence[str]], Iterable[Any]],
+) -> Iterator[Sequence[Document]]:
+    """Yield the documents of a table. `sample` and `batches` read the first rows, and all, of the named columns.
+
+    Raises UnreadableTextError, and pyarrow's errors.
+    """
+    import pyarrow  # imported here, since that takes 0.5 s
+
+    kinds = {field.name: str(field.type) for field in schema}
+    strings = [name for name, kind in kinds.items() if "string" in kind and not _is_nested(kind)]
+    wanted = [file.config.column] if file.config.column else USUAL_NAMES  # of two with usual names, `content`
+    named = [name for name in wanted if name in strings or kinds.get(name, "").endswith("binary")][:1]
+    first = sample(strings + [name for name in kinds if name.endswith("_id")] if named else list(kinds))
+    layout = None if named and file.config.column else find_layout(file, first)
+    if layout:
+        rows = (batch.to_pylist() for batch in _counted(file, kinds, layout.columns, batches))
+        yield from conversations_of(file, layout, rows)
+        return
+    shown = {name if name in strings else f"{name} ({kinds[name]})": values for name, values in first.items()}
+    column = choose_column(file, {named[0]: []} if named else shown, binary=True)
+    for batch in _counted(file, kinds, [column], batches):
+        yield [text or "" for text in batch.column(0).cast(pyarrow.large_string()).to_pylist()]
+
+
+def first_line(error: Exception) -> str:
+    """Return the beginning of an error's message."""
+    return (str(error).splitlines() or [type(error).__name__])[0][:200]
+
+
+def _is_nested(kind: str) -> bool:
+    return kind.startswith(("list", "large_list", "fixed_size_list", "struct", "map"))
+
+
+def _counted(
+    file: OpenFile, names: Iterable[str], read: Sequence[str], batches: Callable[[Sequence[str]], Iterable[Any]]
+) -> Iterator[Any]:
+    """Yield the batches of the columns `read`, and count the rows of the others as left out."""
+    others = [name for name in names if name not in read]
+    for batch in batches(read):
+        file.unread.update(dict.fromkeys(others, batch.num_rows))
+        yield batch

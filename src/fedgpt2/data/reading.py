@@ -1,0 +1,36 @@
+"""The rules by which files are read, and what a manifest must say of a text that was read by them."""
+
+from dataclasses import dataclass
+from typing import Protocol, runtime_checkable
+
+from fedgpt2.chat.template import ChatTemplate
+
+__all__ = ["Reading", "Rules", "reading_of"]
+
+
+@dataclass(frozen=True)
+class Rules:
+    """What decides, beside the `--data.*` settings, which documents a file has."""
+
+    former: bool = False  # only those of schemes 1 and 2, for a run that began with them
+    cuts: bool = False  # whether running text is cut into documents of 2.5 kB, as `text:` asks
+    template: ChatTemplate | None = None  # of conversations; None: to meet one raises ConversationsError
+
+
+@dataclass(frozen=True)
+class Reading:
+    """How a text was read."""
+
+    new_rules: bool = False  # whether schemes 1 and 2 read other documents from its files
+    template: ChatTemplate | None = None  # the model's own, if it has rendered any of them
+
+
+@runtime_checkable
+class _Read(Protocol):
+    @property
+    def reading(self) -> Reading: ...
+
+
+def reading_of(source: object) -> Reading:
+    """Return how a `PageSource` was read; only a prepared one can differ from the default."""
+    return source.reading if isinstance(source, _Read) else Reading()
