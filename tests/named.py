@@ -1,15 +1,15 @@
 """Invited miners with hostile names, and a run that they took part in."""
 
 import hashlib
-import json
 from contextlib import closing
 from pathlib import Path
 
-from fedgpt2.config import Ranking
+from fedgpt2.config import PRESETS, Ranking
 from fedgpt2.ledger.ledger import Ledger
+from fedgpt2.ledger.run_info import Identity, RunInfo, write_info
 from fedgpt2.ranking.table import no_evidence
-from fedgpt2.types import Hotkey
-from tests.ranking.runs import write_run
+from fedgpt2.types import Digest, Hotkey
+from tests.ranking.runs import RUN_ID, write_run
 from tests.records import miner_record, round_record
 
 _BASE58 = "123456789ABCDEFGHJKLMNPQRSTUVWXYZabcdefghijkmnopqrstuvwxyz"
@@ -49,8 +49,18 @@ def write_named_run(folder: Path, rounds: int = 3) -> None:
     write_run(folder, [round_record(n, miners, val_loss=9.0 - n, **values) for n in range(1, rounds + 1)])
     settings = {"model": {"preset": "tiny"}, "data": {"source": f"text:/{private}"}, "aggregation": {"rule": "mean"}}
     settings |= {"rounds": 0, "axons": {"addresses": [f"{address}:8091"]}}
-    config = folder / "config.json"
-    config.write_text(json.dumps(json.loads(config.read_text()) | {"settings": settings}))
+    info = RunInfo(
+        run_id=RUN_ID,
+        identity=Identity(preset="tiny", seed=0, state_codec="fp32", optimizer="adamw", text="e" * 64),
+        seed=0,
+        manifest_digest=Digest("c" * 64),
+        max_slots=16,
+        evaluation_key_sha256="d" * 64,
+        settings=settings,
+        model=PRESETS["tiny"],
+        versions={},
+    )
+    write_info(folder, info)
     with closing(Ledger(folder / "ledger.sqlite")) as ledger:
         for hotkey, name in NAMES.items():
             ledger.record_name(hotkey, name)

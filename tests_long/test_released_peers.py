@@ -18,6 +18,7 @@ from tests.federation.program import Spawned, wait_until
 
 from fedgpt2.config import Wallet
 from fedgpt2.identity.wallet import open_hotkey
+from fedgpt2.protocol.work_log import log_bytes
 
 ROOT = Path(__file__).parents[1]
 ASSETS = ROOT / "src" / "fedgpt2" / "data" / "assets"
@@ -124,9 +125,9 @@ def listening(miner):
     return miner
 
 
-def sizes(record):
-    """The bytes of a round to and from a miner, as parts of the weights in fp32."""
-    return record["bytes_down"] / FP32_BYTES, record["bytes_up"] / FP32_BYTES
+def sizes(record, logged=0):
+    """The bytes of a round to and from a miner, as shares of the weights in fp32, without a log of so many parts."""
+    return record["bytes_down"] / FP32_BYTES, (record["bytes_up"] - log_bytes(logged)) / FP32_BYTES
 
 
 INT4 = pytest.approx((4.25 / 32, 4.25 / 32), abs=0.01)
@@ -163,7 +164,8 @@ def test_a_released_miner_serves_todays_validator(peers, release, expected):
 def test_miners_of_the_second_release_also_connect_themselves_and_take_local_steps(peers, profile):
     miners = [peers.miner(SECOND, "old"), peers.miner(SECOND, "nat", connects=True), peers.miner(TODAY, "new")]
     peers.train(TODAY, miners, *PROFILES[profile])
-    assert [sizes(record) for record in peers.all_admitted(miners)] == [SIZES[profile]] * 3
+    old, nat, new = peers.all_admitted(miners)
+    assert [sizes(old), sizes(nat), sizes(new, logged=6 if profile == "wan" else 0)] == [SIZES[profile]] * 3
 
 
 def test_todays_miner_serves_the_first_validator(peers):
@@ -199,7 +201,9 @@ def test_miners_and_validators_of_the_third_release_work_with_todays(peers, one,
     peers.train(other, miners, *flags, "--aggregation.gate", "false", windows=None)  # the gate may skip a step
     records = peers.all_admitted(miners)
     if expected is not None:
-        assert [sizes(record) for record in records] == [expected] * 3
+        dialled, nat, same = records
+        logged = 12 if (codecs, other) == ("wan", TODAY) else 0  # two parts for each local step
+        assert [sizes(dialled), sizes(nat), sizes(same, logged)] == [expected] * 3
     else:  # the planner's choice depends on the speed of this machine
         assert (
             json.loads((peers.folder / "run" / "config.json").read_text())["settings"]["codec"]["update"] == "planned"
