@@ -85,6 +85,8 @@ def test_names_are_text_that_fits_and_only_the_operator_sees_private_things(brow
         check_widths(page, f"friends-{served.__name__}")
         page.get_by_role("link", name="Ada #2").click()
         expect(page.get_by_role("heading", name="Miner Ada #2")).to_be_visible()
+        expect(page.locator(".tiles strong").first).to_have_text("6.1k")  # its credit, as in the table
+        expect(page.get_by_text("as audits estimate it")).to_be_hidden()
         expect(page.locator(".scroll tbody tr")).to_have_count(3)
         check_widths(page, f"friend-{served.__name__}")
         assert faults == []

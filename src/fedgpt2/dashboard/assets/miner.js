@@ -2,7 +2,7 @@
 
 import { RatingChart, ratingTitle } from "./charts.js";
 import { count, fixed, h, many, percent, seconds, short, volume } from "./dom.js";
-import { isolated } from "./miners.js";
+import { audited, credit, creditTitle, isolated } from "./miners.js";
 import { judged } from "./run.js";
 
 const CULPRITS = { MINER: "the miner", VALIDATOR: "the validator", NETWORK: "the network" };
@@ -44,8 +44,10 @@ export class MinerPage {
     if (miner.round === this.at) return;
     this.at = miner.round;
     this.rating.textContent = ratingTitle(miner.percent);
+    const verified = audited([...run.miners.values()]);
+    this.rating.parentNode.hidden = miner.percent && !verified; // without audits, there is no estimate
     const tiles = [
-      ...(miner.verified_tokens === null ? [] : [["Tokens verified", count(miner.verified_tokens), "since round 1"]]),
+      [creditTitle(verified), count(credit(miner, verified)), "since round 1"],
       ["Rank", miner.rank === null ? "–" : String(miner.rank), `of ${many(run.miners.size, "miner")}`],
       ["Pay", miner.pay === null ? "–" : percent(miner.pay), miner.pay_sentence ?? "share of the payout"],
       ["Admitted", String(miner.admitted), `${miner.refused} refused, ${miner.failed} failed`],

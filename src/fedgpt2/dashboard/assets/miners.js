@@ -8,7 +8,8 @@ const SHOWN = 50; // miners listed at a time
 /** Whether a miner's credit is its verified tokens; in a run without audits, it is the admitted ones. */
 export const audited = (rows) => rows.some((row) => row.verified_tokens);
 
-const credit = (row, verified) => (verified ? row.verified_tokens ?? 0 : row.tokens);
+export const creditTitle = (verified) => (verified ? "Tokens verified" : "Tokens admitted");
+export const credit = (row, verified) => (verified ? row.verified_tokens ?? 0 : row.tokens);
 
 const COLUMNS = [
   ["rank", "Rank", (row) => row.rank ?? Infinity],
@@ -49,7 +50,7 @@ export class Miners {
     const rows = [...run.miners.values()];
     this.heads.forEach((head, i) => head.setAttribute("aria-sort", i === this.sorted ? "ascending" : "none"));
     const verified = audited(rows);
-    this.heads[CREDIT].firstChild.textContent = verified ? "Tokens verified" : "Tokens admitted";
+    this.heads[CREDIT].firstChild.textContent = creditTitle(verified);
     const wanted = this.search.value.toLowerCase();
     const found = rows
       .filter((row) => `${run.name(row)} ${row.axon} ${row.hotkey} ${run.words(row)} ${run.status(row) ?? ""}`.toLowerCase().includes(wanted))
