@@ -8,8 +8,8 @@ A comment before a block says so, for example `<!-- run: on=miner background -->
     beside         the command runs until the one in the background ends
     miners=PORTS   miners listen on these ports, separated by commas
     make           run in the folder of the project
-    needs=WHAT     cannot run in a test, because it needs a gpu, hub, chain, etcd, cheat, docker, systemd or
-                   kubernetes; only the flags are checked
+    needs=WHAT     cannot run in a test, because it needs a gpu, hub, chain, etcd, cheat, docker, systemd,
+                   kubernetes or llama.cpp; only the flags are checked
 """
 
 import re
