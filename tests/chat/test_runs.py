@@ -47,7 +47,7 @@ def test_the_export_of_a_backup_has_the_template_and_generates_in_a_pipeline(hom
 def test_a_model_without_a_template_gets_the_plain_one(home, tmp_path):
     assert simulate(home, tmp_path / "run", "--model.preset", "1x1x2x16") == 0
     fedgpt2.export(tmp_path / "run", tmp_path / "export")
-    assert open_any(tmp_path / "export").template.source == PLAIN.source
+    assert open_any(tmp_path / "export").template == PLAIN
 
 
 def test_a_run_is_the_start_of_another(home, tmp_path, capsys):

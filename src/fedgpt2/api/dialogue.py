@@ -40,4 +40,4 @@ class Dialogue:
         tokens: list[int] = self._tokenizer.encode(render(self._template, messages, prompt=True)).tolist()
         if not tokens:
             raise ChatTemplateError("the model's chat template makes no text of the conversation; leave --chat out")
-        return [self._tokenizer.end_of_text, *tokens] if self._template.source == PLAIN.source else tokens
+        return [self._tokenizer.end_of_text, *tokens] if self._template == PLAIN else tokens

@@ -1,16 +1,19 @@
-"""Measure a model: its loss on held-out text, beside those of a unigram and a bigram model, or its scores on tasks."""
+"""Measure a model: its loss on a text, beside those of a unigram and a bigram model, or its scores on tasks."""
 
 import math
 import os
 import sys
-from collections.abc import Iterator, Sequence
-from contextlib import closing, contextmanager
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
+from functools import partial
+from itertools import groupby, islice
 from typing import overload
 
+import numpy as np
 from rich.console import Console
 from rich.progress import track
 
+from fedgpt2.api.evaluated_text import EvaluatedText, evaluated_text
 from fedgpt2.api.models import LanguageModel, open_any
 from fedgpt2.api.runs import StoredRun
 from fedgpt2.api.tasks import score_tasks
@@ -21,7 +24,6 @@ from fedgpt2.data.tokens import Tokens
 from fedgpt2.errors import CorpusError, UsageError
 from fedgpt2.model.hardware import device_errors, resolve
 from fedgpt2.model.loss import mean_loss
-from fedgpt2.model.network import Network
 from fedgpt2.scores.score import Score
 from fedgpt2.settings import part_of
 from fedgpt2.validator.run.settings import stored_model
@@ -29,13 +31,12 @@ from fedgpt2.validator.run.tokenizer import stored_tokenizer
 
 __all__ = ["Evaluation", "evaluate", "simple_models"]
 
-_KEY = bytes(32)  # determines the held-out windows, so that every model gets the same ones
-_MICRO_BATCH = 4
+_BATCH_TOKENS = 4096  # in one forward pass, unless one window is longer
 
 
 @dataclass(frozen=True)
 class Evaluation:
-    """How well a model predicts held-out text. Losses are in nats per token."""
+    """How well a model predicts a text. Losses are in nats per token."""
 
     loss: float
     """The model's loss."""
@@ -60,8 +61,9 @@ def evaluate(
     model: str | os.PathLike[str],
     data: str | DataSource = "refinedweb",
     *,
-    windows: int = 16,
+    windows: int | None = None,
     seq_len: int | None = None,
+    only_held_out: bool = False,
     round: int | None = None,
     device: str = "cpu",
 ) -> Evaluation: ...
@@ -78,62 +80,57 @@ def evaluate(
     model: str | os.PathLike[str],
     data: str | DataSource = "refinedweb",
     *,
-    windows: int = 16,
+    windows: int | None = None,
     seq_len: int | None = None,
+    only_held_out: bool = False,
     round: int | None = None,
     device: str = "cpu",
     tasks: str | Sequence[str] | None = None,
     limit: int | None = None,
 ) -> Evaluation | list[Score]:
-    """Measure a model on held-out windows of `data` or, if they are given, on `tasks`, as `fedgpt2 evaluate` does.
+    """Measure a model on `data` or, if they are given, on `tasks`, as `fedgpt2 evaluate` does.
 
-    `model`: a run, a folder that transformers wrote, or OWNER/NAME on the Hugging Face hub. `seq_len`: tokens per
-    window; None: the model's context, or less for a small text. `round`: that of a run's checkpoint; None: the newest.
-    `tasks`: those of lm-evaluation-harness, each NAME or NAME=FILE; their scores go into the model card. `limit`:
-    examples per task; None: all.
+    `model`: a run, a folder that transformers wrote, or OWNER/NAME on the Hugging Face hub. `windows`: the most to
+    measure; None: all of your files, or 16 held-out ones of a corpus or with `only_held_out`. `seq_len`: their tokens.
+    `round`: that of a run's checkpoint. `tasks`: those of lm-evaluation-harness, each NAME or NAME=FILE. `limit`:
+    examples per task.
     """
     if tasks is not None:
         return score_tasks(model, tasks, limit, round or None, device)
     if limit is not None:
-        raise UsageError("--limit counts the examples of --tasks; for held-out text, use --windows")
-    if windows < 1:
+        raise UsageError("--limit counts the examples of --tasks; for a text, use --windows")
+    if windows is not None and windows < 1:
         raise UsageError(f"--windows {windows}: at least 1")
     place = resolve(device)
-    return _on_text(open_any(model, round or None).to(place), data, windows, seq_len)
-
-
-def _on_text(model: LanguageModel, data: str | DataSource, windows: int, seq_len: int | None) -> Evaluation:
-    context, usual = model.network.shape.block_size, model.network.shape.window
-    if seq_len and seq_len > context:
-        raise UsageError(f"--seq_len {seq_len}: the model reads {context} tokens")
+    found = open_any(model, round or None).to(place)
     source = DataSource(data) if isinstance(data, str) else part_of(data, DataSource)
-    config = Data(**vars(source), seq_len=seq_len or 0, max_slots=1, max_pages=1)
-    with _own_flags(), closing(open_corpus(config, usual, seed=0, tokenizer=model.tokenizer)) as corpus:
-        text = corpus.report(_KEY, windows)
-        with device_errors(model.network.device):
-            loss = _loss(model.network, text)
-        predicted = text[:, 1:]
-        tokens, size = predicted.size, model.tokenizer.text_bytes(predicted)
-        bits = model.tokenizer.bits_per_byte(loss, predicted)
-        simple = corpus.unigram(text), corpus.bigram(text)
-        return Evaluation(loss, math.exp(loss), bits, *simple, tokens, size, corpus.manifest.seq_len)
+    text = evaluated_text(found, source, windows, seq_len, only_held_out=only_held_out)
+    with device_errors(place):
+        return _measure(found, text)
 
 
-@contextmanager
-def _own_flags() -> Iterator[None]:
-    """Let advice about the text name the flag that this command has."""
-    try:
-        yield
-    except CorpusError as error:
-        raise type(error)(str(error).replace("--data.seq_len", "--seq_len")) from error
+def _measure(model: LanguageModel, text: EvaluatedText) -> Evaluation:
+    """Compute the mean loss, with a progress bar on a terminal. Raises CorpusError."""
+    per_batch = max(1, _BATCH_TOKENS // text.seq_len)
+    steps = math.ceil(text.tokens / (per_batch * text.seq_len))
+    bar = partial(track, console=Console(stderr=True), transient=True, disable=not sys.stderr.isatty())
+    nats, tokens, size = 0.0, 0, 0
+    for batch in bar(_batches(text.windows, per_batch), "evaluating", total=steps):
+        predicted = batch[:, 1:]
+        nats += predicted.size * mean_loss(model.network, batch, micro_batch=per_batch, precision="fp32")
+        tokens += predicted.size
+        size += model.tokenizer.text_bytes(predicted)
+    if not size:
+        raise CorpusError("the model's tokeniser finds nothing to predict in the text; use another text")
+    loss, bits = nats / tokens, nats / math.log(2) / size
+    return Evaluation(loss, math.exp(loss), bits, text.unigram_loss, text.bigram_loss, tokens, size, text.seq_len)
 
 
-def _loss(model: Network, windows: Tokens) -> float:
-    """Compute the mean loss, with a progress bar on a terminal."""
-    parts = [windows[first : first + _MICRO_BATCH] for first in range(0, len(windows), _MICRO_BATCH)]
-    shown = track(parts, "evaluating", console=Console(stderr=True), transient=True, disable=not sys.stderr.isatty())
-    losses = [len(part) * mean_loss(model, part, micro_batch=_MICRO_BATCH, precision="fp32") for part in shown]
-    return math.fsum(losses) / len(windows)
+def _batches(windows: Iterable[Tokens], most: int) -> Iterator[Tokens]:
+    """Stack neighbouring windows of one length, [at most `most`, length]."""
+    for _, equal in groupby(windows, len):
+        while batch := list(islice(equal, most)):
+            yield np.stack(batch)
 
 
 def simple_models(run: StoredRun) -> tuple[float, float]:

@@ -156,10 +156,13 @@ class EvaluateSettings:
         common=True,
     )
     data: DataSource = DataSource()  # noqa: RUF009  (an immutable default)
-    windows: int = setting(16, "number of windows of held-out text", common=True, least=1)
-    seq_len: int = setting(
-        0, "tokens per window; 0: the model's context, or less for a small text", common=True, least=0
+    windows: int = setting(
+        0, "most windows to measure; 0: all of your files, or 16 held-out ones of a corpus", common=True, least=0
     )
+    seq_len: int = setting(
+        0, "tokens per window; 0: the model's context; at most 1,024 unless it is a GPT-2", common=True, least=0
+    )
+    only_held_out: bool = setting(False, "measure only the part of your files that a run holds out", common=True)
     tasks: str = setting(
         "",
         "tasks of lm-evaluation-harness to score instead, such as lambada_openai,hellaswag",
@@ -359,7 +362,7 @@ COMMANDS: Mapping[str, Command] = {
     "evaluate": Command(
         EvaluateSettings(),
         "cli.stored:run_evaluate",
-        "Measure a model's loss on held-out text, or its scores on tasks such as LAMBADA and HellaSwag.",
+        "Measure a model's loss on a text, or its scores on tasks such as LAMBADA and HellaSwag.",
         "--model openai-community/gpt2 --data.source sample",
     ),
     "evidence": Command(

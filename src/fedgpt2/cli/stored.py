@@ -51,12 +51,12 @@ def run_evaluate(settings: EvaluateSettings) -> int:
     if settings.tasks:
         return _run_tasks(settings)
     if settings.limit:
-        raise UsageError("--limit counts the examples of --tasks; for held-out text, use --windows")
+        raise UsageError("--limit counts the examples of --tasks; for a text, use --windows")
     resolve(settings.device)  # so that a missing device is the only line
     model = find_run(settings.model)
-    print(f"reading {model} and {settings.windows} windows of text; this may take minutes", file=sys.stderr)
-    sizes = {"windows": settings.windows, "seq_len": settings.seq_len, "round": settings.round}
-    found = evaluate(model, settings.data, device=settings.device, **sizes)
+    print(f"reading {model} and the text; this may take minutes", file=sys.stderr)
+    sizes = {"windows": settings.windows or None, "seq_len": settings.seq_len, "round": settings.round}
+    found = evaluate(model, settings.data, only_held_out=settings.only_held_out, device=settings.device, **sizes)
     if settings.json:
         print(json.dumps(asdict(found)))
         return 0

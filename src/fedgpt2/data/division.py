@@ -16,7 +16,7 @@ from fedgpt2.data.spool import ENTRY, START, Entries, Spool
 from fedgpt2.data.text import LEAST_DOCUMENTS, PAGE_DOCUMENTS
 from fedgpt2.errors import UnreadableTextError
 
-__all__ = ["Division", "Mask", "in_groups", "in_streams", "trains_on_held_out"]
+__all__ = ["Division", "Mask", "in_groups", "in_one_stream", "in_streams", "trains_on_held_out"]
 
 _LEAST_BYTES = 10_000  # of a text
 _LEAST_FORMERLY = 50_000  # in scheme 2
@@ -84,6 +84,13 @@ def trains_on_held_out(spool: Spool, is_held_out: Callable[[NDArray[np.int64]], 
 
     barred = np.unique(np.concatenate([*hashes(held_out=True)]))
     return any(_among(part, barred).any() for part in hashes(held_out=False))
+
+
+def in_one_stream(spool: Spool) -> Division:
+    """Put all of a text into the pages of the assign pool, for a model to be measured on."""
+    pages = _pages(spool, 0, spool.size, max(1, spool.size // _PAGE_BYTES[1]))
+    account = _account(spool, spool.documents, 0, {})
+    return Division({Pool.ASSIGN: pages, Pool.SCORE: [], Pool.REPORT: []}, spool.starts, account)
 
 
 def in_streams(spool: Spool, name: str) -> Division:

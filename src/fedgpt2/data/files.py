@@ -96,7 +96,7 @@ class Files:
     def _open(self) -> PageSource:
         if prepared := self._cached(self._key):
             return prepared
-        if self._too_large and (groups := self._usual_row_groups(only_training=True)):
+        if self.too_large and (groups := self._usual_row_groups(only_training=True)):
             self._warn_of_losses(groups)
             return groups
         groups = None if self._held_out else self._usual_row_groups()
@@ -116,7 +116,7 @@ class Files:
     def could_be_prepared_otherwise(self) -> bool:
         """Whether `open` has not read them by scheme 2, though it could; another format of a text may have been."""
         prepared = self._cached(self._key)
-        return prepared.name != DOCUMENTS if prepared else self._are_parquet and not self._too_large
+        return prepared.name != DOCUMENTS if prepared else self._are_parquet and not self.too_large
 
     def as_documents(self) -> PageSource:
         """Open them by scheme 2, whatever they are."""
@@ -163,11 +163,13 @@ class Files:
         return self.config.format == "parquet" if self.config.format else named
 
     @property
-    def _too_large(self) -> bool:
+    def too_large(self) -> bool:
+        """Whether their text may not fit into the cache."""
         return self.listing.size * _EXPANSION > self.store.capacity
 
     @property
-    def _larger_cache(self) -> str:
+    def larger_cache(self) -> str:
+        """The flag with which it fits."""
         return f"--data.cache_gb {self.listing.size * _EXPANSION // 10**9 + 1}"
 
     def _usual_row_groups(self, *, only_training: bool = False) -> "ParquetSource | None":
@@ -196,7 +198,7 @@ class Files:
         if losses:
             _LOGGER.warning(
                 "%s is too large for the cache, so it is read by row groups, and %s are left out; %s uses it whole",
-                *(self.listing.name, " and ".join(losses), self._larger_cache),
+                *(self.listing.name, " and ".join(losses), self.larger_cache),
             )
 
     def _cached(self, key: str) -> PreparedSource | None:
@@ -209,10 +211,10 @@ class Files:
 
     def _prepare(self, key: str, groups: "ParquetSource | None" = None, *, streams: bool = False) -> PageSource:
         """Read the files into the cache; but return `groups` if the rows show that scheme 1 reads them rightly."""
-        if self.listing.remote and self._too_large:
+        if self.listing.remote and self.too_large:
             raise CorpusError(
                 f"{self.listing.name}: {self.listing.size / 1e9:,.1f} GB would have to be fetched into the cache; name "
-                f"fewer files, or the text column of parquet files with --data.column, or set {self._larger_cache}"
+                f"fewer files, or the text column of parquet files with --data.column, or set {self.larger_cache}"
             )
         check_files(self.listing, self.config, self.rules)
         shared = _SharedProgress(self.store, key, self.progress)

@@ -5,7 +5,7 @@ from pathlib import Path
 
 from msgspec import Struct
 
-from fedgpt2.chat.template import MOST_BYTES, ChatTemplate
+from fedgpt2.chat.template import MOST_BYTES, PLAIN, ChatTemplate
 from fedgpt2.errors import UsageError
 from fedgpt2.model.tokenizer import ref
 from fedgpt2.model.tokenizer.base import END_OF_TEXT
@@ -38,6 +38,8 @@ def read_template(folder: Path) -> ChatTemplate | None:
         source = _default(config.chat_template)
     if not source.strip():
         return None
+    if source == PLAIN.source:  # an export's; with tokens, it would count as a model's own
+        return PLAIN
     if len(source) > MOST_BYTES or not _is_text(source):
         raise UsageError(f"{folder / 'tokenizer_config.json'}: chat_template is too long or no text; remove it")
     tokens = dict(read_roles(folder))

@@ -1,0 +1,103 @@
+"""A user's files as one stream of tokens, on which a model is measured. Nothing is held out, and any size will do."""
+
+import tempfile
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
+from itertools import accumulate
+
+import numpy as np
+
+from fedgpt2.chat.template import ChatTemplate
+from fedgpt2.data.corpus import BigramModel
+from fedgpt2.data.division import in_one_stream
+from fedgpt2.data.files import Files
+from fedgpt2.data.pages import DOCUMENTS, Pool
+from fedgpt2.data.prepared import PreparedSource, finish
+from fedgpt2.data.spool import Spool, check_files
+from fedgpt2.data.tokens import TokenCache, Tokens
+from fedgpt2.errors import CorpusError, UnreadableTextError
+
+__all__ = ["Stream", "read_whole"]
+
+_KIND, _NAME = "prepared", "whole"  # of the temporary file in the cache
+_COUNTED_PAGES = 256  # of about 64 kB, from which the simple models learn
+
+
+def read_whole(files: Files, template: ChatTemplate) -> PreparedSource:
+    """Read all documents, in their order, into the pages of the assign pool. Blocking. Raises as `Files.open` does."""
+    config, rules = replace(files.config, held_out="none"), replace(files.rules, template=template)
+    check_files(files.listing, config, rules)
+    with files.store.writing(_KIND, _NAME) as draft, tempfile.TemporaryFile(dir=draft.folder) as index:
+        spool = Spool(draft.file, index)
+        spool.fill(files.listing, config, rules, files.progress)
+        if not spool.size:
+            raise UnreadableTextError(f"{files.listing.name}: has no text")
+        finish(spool, in_one_stream(spool), DOCUMENTS, template)
+        source = PreparedSource.open(draft.file, files.store.folder / _KIND / _NAME, files.store)
+    if source is None:
+        raise CorpusError(f"{files.store.folder}: does not keep what is written; --data.cache names another folder")
+    return source.beside(files.listing.beside)
+
+
+@dataclass(frozen=True)
+class Stream:
+    """The tokens of `read_whole`. Few pages are in memory at a time. Methods block, and raise CorpusError."""
+
+    cache: TokenCache
+
+    @property
+    def pages(self) -> int:
+        """The number of pages."""
+        return self.cache.source.pools[Pool.ASSIGN]
+
+    def fits(self, length: int, windows: int) -> bool:
+        """Whether so many windows that predict `length` tokens each are enough for all of it."""
+        lengths = (self.cache.length(Pool.ASSIGN, page) for page in range(self.pages))
+        return all(total <= windows * length + 1 for total in accumulate(lengths))
+
+    def windows(self, length: int, most: int | None = None) -> Iterator[Tokens]:
+        """Yield windows, [length + 1] or shorter at the end of the text, that predict each token but the first once.
+
+        If these are more than `most`, yield only so many, evenly spaced.
+        """
+        if most is None or self.fits(length, most):
+            yield from self._from(0, 0, length)
+            return
+        for number in range(most):
+            page, share = divmod(number * self.pages, most)
+            start = (self.cache.length(Pool.ASSIGN, page) - 1) * share // most
+            yield next(self._from(page, start, length))
+
+    def simple_losses(self) -> tuple[float, float]:
+        """Return the losses of a unigram and a bigram model, in nats per token.
+
+        They learn from one half of the text, or of evenly spaced pages, and are measured on the other, both ways.
+        """
+        count, size = min(self.pages, _COUNTED_PAGES), self.cache.tokenizer.size
+        tokens = np.concatenate([self._page(i * self.pages // count) for i in range(count)])
+        middle = len(tokens) // 2
+        first, second = tokens[: middle + 1], tokens[middle:]
+        if len(second) < 2:  # nothing to learn from
+            return float(np.log(size)), float(np.log(size))
+        unigram, bigram = np.mean([_simple_losses(first, second, size), _simple_losses(second, first, size)], axis=0)
+        return float(unigram), float(bigram)
+
+    def _page(self, page: int) -> Tokens:
+        return self.cache.get(Pool.ASSIGN, page)
+
+    def _from(self, first: int, start: int, length: int) -> Iterator[Tokens]:
+        """Yield the windows from token `start` of the page `first` on; neighbours share one token."""
+        rest = self._page(first)[:0]
+        for page in range(first, self.pages):
+            rest = np.concatenate([rest, self._page(page)[start if page == first else 0 :]])
+            while len(rest) > length:
+                yield rest[: length + 1]
+                rest = rest[length:]
+        if len(rest) > 1:
+            yield rest
+
+
+def _simple_losses(known: Tokens, unknown: Tokens, size: int) -> tuple[float, float]:
+    counts = 1 + np.bincount(known, minlength=size)
+    unigram = np.log(counts / counts.sum())
+    return float(-unigram[unknown[1:]].mean()), BigramModel([known], unigram).loss(unknown[None])
