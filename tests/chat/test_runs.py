@@ -1,15 +1,20 @@
 """A chat template on its way through a run and its export, and a run as the start of the next."""
 
+import json
 import shutil
+from contextlib import closing
 
 import pytest
 import torch
 
 import fedgpt2
 from fedgpt2.api.models import open_any
-from fedgpt2.chat.template import PLAIN
+from fedgpt2.chat.template import PLAIN, ChatTemplate
 from fedgpt2.cli.main import main
+from fedgpt2.config import Data
+from fedgpt2.data.sources import open_corpus
 from fedgpt2.errors import RunDirectoryError
+from fedgpt2.validator.run.chat_template import stored_template
 from tests.chat.templates import CHATML
 from tests.pretrained.folders import bare_model
 
@@ -75,3 +80,12 @@ def test_a_damaged_template_of_a_run_is_named(home, tmp_path):
     (tmp_path / "copy" / "chat_template.json").write_text("{")
     with pytest.raises(RunDirectoryError, match=r"chat_template\.json is damaged"):
         open_any(tmp_path / "copy")
+
+
+def test_a_follower_s_directory_has_the_template_of_its_manifest(tmp_path):
+    turns = ([{"role": "user", "content": f"{i}?"}, {"role": "assistant", "content": "So. " * 20}] for i in range(200))
+    (tmp_path / "a.jsonl").write_text("".join(json.dumps({"messages": each}) + "\n" for each in turns))
+    config = Data(str(tmp_path / "a.jsonl"), cache=str(tmp_path / "cache"))
+    with closing(open_corpus(config, 16, 0, template=ChatTemplate(CHATML))) as corpus:
+        (tmp_path / "manifest.json").write_bytes(corpus.manifest.to_bytes())
+    assert stored_template(tmp_path) == ChatTemplate(CHATML)

@@ -6,6 +6,7 @@ import msgspec
 
 from fedgpt2.chat.template import PLAIN, ChatTemplate
 from fedgpt2.config import Model, ValidatorConfig, path_of
+from fedgpt2.data.pages import read_manifest
 from fedgpt2.errors import RunDirectoryError
 from fedgpt2.storage.files import disk_errors, write_durably
 from fedgpt2.validator.run.settings import has_checkpoint
@@ -41,13 +42,16 @@ def store_template(path: Path, template: ChatTemplate) -> None:
 
 
 def stored_template(path: Path) -> ChatTemplate | None:
-    """Return the template of the run in `path`; None for a follower's, and for runs up to version 0.2.
+    """Return the template of the run in `path`; None for runs up to version 0.2.
 
-    Raises RunDirectoryError.
+    A follower's has only that of its manifest, if the text has conversations. Raises RunDirectoryError.
     """
     file = path / _FILE
     try:
         with disk_errors(file):
-            return msgspec.json.decode(file.read_bytes(), type=ChatTemplate) if file.exists() else None
+            if file.exists():
+                return msgspec.json.decode(file.read_bytes(), type=ChatTemplate)
     except (msgspec.DecodeError, UnicodeError) as error:
         raise RunDirectoryError(f"{file} is damaged: {error}; restore it from a backup of the run") from error
+    manifest = read_manifest(path)
+    return manifest.template if manifest else None
