@@ -80,7 +80,7 @@ def read_invitations(run_dir: Path) -> Invitations:
         with disk_errors(file), suppress(FileNotFoundError):
             return msgspec.json.decode(file.read_bytes(), type=Invitations)
     except (msgspec.DecodeError, UnicodeError, RecursionError) as error:
-        raise RunDirectoryError(f"{file} is damaged; delete it, which withdraws all links, and restart") from error
+        raise RunDirectoryError(f"{file} is damaged ({error}); mend it, or delete it and so all links") from error
     return Invitations()
 
 
