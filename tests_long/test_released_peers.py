@@ -251,6 +251,20 @@ def test_released_miners_and_the_operator_are_told_that_they_lack_the_scheme(pee
     assert all("update that miner" in miner.lines(lacks)[0] and miner.err == "" for miner in old)
 
 
+def test_a_released_run_on_a_book_goes_on_with_its_cuts_and_a_new_one_takes_its_miner_as_advised(peers):
+    peers.source = str(write_corpus(peers.folder / "book.txt"))
+    old, new = peers.miner(THIRD, "old"), peers.miner(TODAY, "new")
+    peers.train(THIRD, [old, new], "--data.max_slots", 2, rounds=2)
+    peers.train(TODAY, [old, new], "--data.max_slots", 2)
+    assert [[each["status"] for each in row["miners"]] for row in peers.rows()] == [["admitted"] * 2] * ROUNDS
+
+    validator = peers.train(TODAY, [old, new], run="whole", needed=1, rounds=1)
+    assert "--data.source text:PATH" in validator.lines("data scheme 3")[0]
+    peers.source = f"text:{peers.source}"
+    peers.train(TODAY, [old, new], "--data.max_slots", 2, run="cut", rounds=1)
+    assert [each["status"] for each in peers.rows("cut")[0]["miners"]] == ["admitted"] * 2
+
+
 def test_todays_miner_goes_on_from_the_local_state_of_the_second_release(peers):
     flags = (*PROFILES["wan"], "--aggregation.gate", "false", "--optimizer.horizon", 4)
     old = peers.miner(SECOND, "one")

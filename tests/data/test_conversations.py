@@ -59,6 +59,8 @@ LAYOUTS = {
     "answers.parquet": as_parquet(columns("question", "answer", level=3)),
     "single.json": json.dumps(SINGLE),
     "grouped.csv": as_csv([{"conversation_id": i // 2, **turn} for i, turn in enumerate(SINGLE)]),
+    "blank.csv": as_csv(SINGLE).replace("\nuser,", "\n,\nuser,"),
+    "empty.jsonl": lines([{"messages": [{"role": "user"}]}, {"messages": []}, {"messages": None}, *MESSAGES]),
     "joined.jsonl": lines(MESSAGES[:100] + SHAREGPT[100:250] + columns("prompt", "response")[250:]),
 }
 

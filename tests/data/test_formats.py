@@ -139,6 +139,8 @@ REFUSED = {
     "lfs.parquet": (b"version https://git-lfs.github.com/spec/v1\n", "git lfs pull"),
     "meta.pkl": (pickle.dumps(PLAIN), "Python objects"),
     "cut.arrow": (arrow(PLAIN)[:-99], "not an Arrow file, or damaged"),
+    "huge.arrow": (arrow(PLAIN)[:4] + b"\xf8\xff\xff\x7f" + arrow(PLAIN)[8:], "not an Arrow file, or damaged"),
+    "keys.csv": ("messages\n\"[{'role': 'user', 'content': 'a', 'k': {(1, 2): 3}}]\"\n", "key that is no string"),
     "cut.bin": (token_file(PLAIN, header=True)[:-100], "tokens that is cut"),
     "cut.jsonl.gz": (gzip.compress(json_lines(PLAIN).encode())[:-3000], "gzip data is damaged"),
     "cut.jsonl.zst": (COMPRESSIONS[".zst"](json_lines(PLAIN).encode())[:-3000], "zstd data is damaged"),

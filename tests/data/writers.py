@@ -13,6 +13,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.parquet as pq
 
+from fedgpt2.chat.template import PLAIN
 from fedgpt2.config import Data
 from fedgpt2.data.pages import Pool
 from fedgpt2.data.sources import open_corpus
@@ -133,8 +134,8 @@ def config_of(path, cache, **settings):
     return Data(source=str(path), cache=str(cache / ".cache"), **settings)
 
 
-def opened(path, cache, seq_len=32, **settings):
-    return open_corpus(config_of(path, cache, **settings), seq_len, seed=1)
+def opened(path, cache, seq_len=32, template=PLAIN, **settings):
+    return open_corpus(config_of(path, cache, **settings), seq_len, seed=1, template=template)
 
 
 def texts(source, *pools):

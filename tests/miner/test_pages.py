@@ -5,6 +5,7 @@ import json
 import struct
 from contextlib import asynccontextmanager
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 import msgspec
@@ -14,7 +15,8 @@ from blake3 import blake3
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fedgpt2.config import Data, DataSource, Limits, MinerLimits, Model, ValidatorConfig
+from fedgpt2.chat.template import ChatTemplate
+from fedgpt2.config import Axons, Data, DataSource, Limits, MinerLimits, Model, ValidatorConfig
 from fedgpt2.data.pages import Pool
 from fedgpt2.errors import PeerError, ProtocolError, Reason
 from fedgpt2.identity.signing import open_envelope
@@ -27,6 +29,8 @@ from fedgpt2.miner.pages import PageCache
 from fedgpt2.protocol.messages import NO_RUN, Accepted, BlobRef, Contribution, Envelope, Lack, Order, decode, encode
 from fedgpt2.protocol.tensors import PREFIX
 from fedgpt2.validator.miners.orders import OrderBook
+from tests.chat.templates import CHATML
+from tests.data.writers import lines, opened, save
 
 from .conftest import SHAPE, Validator
 
@@ -38,12 +42,12 @@ def page(tokens):
     return Blob.of("u16", b"", memoryview(np.array(tokens, dtype="<u2").tobytes()))
 
 
-def issue(validator, round=0, *, slot=0, share=True, takes_pages=True):
+def issue(validator, round=0, *, slot=0, share=True, takes_pages=True, own=()):
     """The order that a validator with these settings writes."""
     plain = validator.order(round)
-    config = ValidatorConfig(model=Model(preset=SIZE), data=Data(windows=4, share=share))
+    config = ValidatorConfig(model=Model(preset=SIZE), data=Data(windows=4, share=share), axons=Axons(own=own))
     book = OrderBook(config, validator.corpus, validator.signer, validator.run_id)
-    miner = ConnectedMiner(validator.miner.hotkey, "axon", takes_pages=takes_pages)
+    miner = ConnectedMiner(validator.miner.hotkey, "127.0.0.1:1", takes_pages=takes_pages)
     return book.write(round, 0, plain.parent, plain.state, [(miner, slot)])[0]
 
 
@@ -106,6 +110,17 @@ async def test_without_the_operators_leave_the_miner_gets_one_line_with_both_way
             await offer(miner.validator(), share=False)
     (line,) = [line for line in miner.said if "wrong_manifest" in line]
     assert all("--data.source" in text and "--data.share" in text for text in (line, str(failure.value)))
+
+
+async def test_no_miner_runs_a_chat_template_so_the_operators_own_get_its_pages(rig, tmp_path):
+    path = save(tmp_path / "a.jsonl", lines({"question": f"Who is {i}?", "answer": "A goat."} for i in range(300)))
+    corpus = opened(path, tmp_path, SHAPE.block_size, template=ChatTemplate(CHATML))
+    async with rig(text=partial(pytest.fail, "the miner reads the files")) as miner:
+        validator = miner.validator()
+        validator = Validator(validator.signer, validator.miner, corpus, validator.client)
+        with pytest.raises(PeerError, match=r"--data\.share"):
+            await offer(validator, share=False)
+        assert (await offer(validator, 1, share=False, own=("127.0.0.1:1",)))[1]
 
 
 def test_a_miner_that_does_not_announce_pages_gets_the_order_of_a_run_that_shares_nothing(signers, corpus):

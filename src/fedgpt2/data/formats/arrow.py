@@ -43,7 +43,7 @@ def _read(file: OpenFile) -> Iterator[Sequence[Document]]:
             return (batch.select(names) for batch in chain([first], batches))
 
         yield from table_documents(file, reader.schema, sample, selected)
-    except (pyarrow.ArrowException, OSError, ValueError, KeyError) as error:
+    except (pyarrow.ArrowException, OSError, ValueError, LookupError, MemoryError) as error:  # a length may be damaged
         raise UnreadableTextError(f"{file.name}: not an Arrow file, or damaged ({first_line(error)})") from error
 
 

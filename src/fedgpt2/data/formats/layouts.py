@@ -12,7 +12,7 @@ import msgspec
 
 from fedgpt2.chat.template import Conversation, Message
 
-__all__ = ["Columns", "Layout", "Record", "Turns", "is_turn", "layout_of", "named_layout", "turns_of"]
+__all__ = ["Columns", "Layout", "Record", "Turns", "layout_of", "named_layout", "turns_of"]
 
 Columns = Mapping[str, Sequence[object]]  # name -> its first values
 Record = Mapping[str, Any]
@@ -80,12 +80,11 @@ class Turns:
         return [column for column in (self.group, self.speaker, self.content) if column]
 
     def messages(self, records: Iterable[Record]) -> Iterator[tuple[object, Message]]:
-        """Yield each record's value of `group`, and its message. Raises ValueError for a value of another kind."""
+        """Yield the value of `group` and the message of each record but blank ones. Raises ValueError."""
         for record in records:
-            yield (
-                record.get(self.group),
-                _message({"role": record.get(self.speaker), "content": record.get(self.content)}),
-            )
+            turn = {"role": record.get(self.speaker), "content": record.get(self.content)}
+            if any(turn.values()):
+                yield record.get(self.group), _message(turn)
 
 
 def layout_of(columns: Columns) -> Layout | None:
@@ -123,11 +122,8 @@ def turns_of(columns: Columns) -> Turns | None:
     return Turns(speaker[0], content[0], "".join(_first(columns, _GROUPS)))
 
 
-def is_turn(value: object) -> bool:
-    """Whether a value is a message: an object with a speaker and a content."""
-    if not isinstance(value, dict):
-        return False
-    return any(isinstance(value.get(key), str) for key in _SPEAKERS) and any(key in value for key in _CONTENTS)
+def _has_speaker(value: object) -> bool:
+    return isinstance(value, dict) and any(isinstance(value.get(key), str) for key in _SPEAKERS)
 
 
 def _first(names: Iterable[str], usual: Sequence[str]) -> list[str]:
@@ -136,14 +132,16 @@ def _first(names: Iterable[str], usual: Sequence[str]) -> list[str]:
 
 
 def _holds_turns(values: Sequence[object]) -> bool:
-    return any(_as_turns(value) for value in values)
+    """Whether some value is a list of messages. One with a content is needed, since people in a list have roles too."""
+    firsts = (turns[0] for value in values if (turns := _as_turns(value)))
+    return any(key in turn for turn in firsts for key in _CONTENTS)
 
 
 def _as_turns(value: object) -> list[Record] | None:
     """Return a list of messages, which a table's cell has as JSON or as pandas prints it; None for another value."""
     if isinstance(value, str) and value.startswith("[") and value[1:20].lstrip().startswith("{"):
         value = _parsed(value)
-    if not isinstance(value, list) or (value and not is_turn(value[0])):
+    if not isinstance(value, list) or (value and not _has_speaker(value[0])):
         return None
     return value
 
@@ -170,7 +168,10 @@ def _message(turn: object) -> Message:
     content = next((key for key in _CONTENTS if turn.get(key) is not None), _CONTENTS[0])
     role = str(turn[speaker])
     further = {str(key): value for key, value in turn.items() if key not in (speaker, content) and value is not None}
-    plain = further and msgspec.to_builtins(further, enc_hook=str)  # tables have dates and bytes, which JSON lacks
+    try:  # tables have dates and bytes, which JSON lacks
+        plain = further and msgspec.to_builtins(further, enc_hook=str, str_keys=True)
+    except TypeError as error:
+        raise ValueError(f"a message has a key that is no string: {further!r:.40}") from error
     return Message(_ROLES.get(role.lower(), role), _content(turn.get(content)), plain)
 
 

@@ -37,7 +37,7 @@ def _read(file: OpenFile) -> Iterator[Sequence[Document]]:
             )
             if table.metadata.num_rows:
                 yield from _documents(file, table)
-        except (pyarrow.ArrowException, OSError, ValueError) as error:
+        except (pyarrow.ArrowException, OSError, ValueError, LookupError) as error:
             raise UnreadableTextError(f"{file.name}: not a parquet file, or damaged ({first_line(error)})") from error
 
 
