@@ -51,6 +51,14 @@ def test_cuts_that_the_user_asks_for_are_counted(tmp_path):
     assert f"{account.trained + account.held_out + sum(account.left_out.values())} pieces" in told(corpus)
 
 
+def test_the_last_documents_that_scheme_1_cannot_use_are_counted(tmp_path):
+    for i in range(165):
+        save(tmp_path / "a" / f"{i:03}.txt", BOOK[1500 * i :][:1500])
+    corpus = opened(tmp_path / "a", tmp_path)
+    assert corpus.manifest.scheme == 1
+    assert "5 left out" in told(corpus)
+
+
 def test_stories_are_all_trained_on_whatever_their_titles(tmp_path):
     titles = ["A Valid Excuse", "The Night Train", "The Test of Time", "Val and the Goat"]
     stories = [" ".join(documents_of(i, 70)) for i in range(4)]

@@ -132,14 +132,12 @@ def _as_formerly(files: Files) -> PageSource | None:
 
 
 def notices(source: PageSource) -> list[str]:
-    """Return what a user should know of a text: its licence, or how its files were read, unless that is plain."""
+    """Return what a user should know of a text: its licence, or how its files were read."""
     if source.attribution:
         return [source.attribution]
     lines: dict[str, str] = {}
     if isinstance(source, PreparedSource):
         lines = source.header.account.lines()
-        if source.name != DOCUMENTS and not source.header.account.left_out_files:
-            lines = {"changed": lines.get("changed", "")}
     elif isinstance(source, _HasColumns):
         lines = {"unread": Account(unread=source.unread()).lines().get("unread", "")}
     return [f"{subject}: {line}" for subject, line in lines.items() if line]
