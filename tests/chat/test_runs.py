@@ -1,6 +1,7 @@
 """A chat template on its way through a run and its export, and a run as the start of the next."""
 
 import json
+import re
 import shutil
 from contextlib import closing
 
@@ -12,10 +13,11 @@ from fedgpt2.api.models import open_any
 from fedgpt2.chat.template import PLAIN, ChatTemplate
 from fedgpt2.cli.main import main
 from fedgpt2.config import Data
-from fedgpt2.data.sources import open_corpus
+from fedgpt2.data.pages import Pool, read_manifest
+from fedgpt2.data.sources import corpus_for, open_corpus
 from fedgpt2.errors import RunDirectoryError
 from fedgpt2.validator.run.chat_template import stored_template
-from tests.chat.templates import CHATML
+from tests.chat.templates import CHATML, LOOPING
 from tests.pretrained.folders import bare_model
 
 
@@ -82,9 +84,28 @@ def test_a_damaged_template_of_a_run_is_named(home, tmp_path):
         open_any(tmp_path / "copy")
 
 
-def test_a_follower_s_directory_has_the_template_of_its_manifest(tmp_path):
+def write_conversations(file):
     turns = ([{"role": "user", "content": f"{i}?"}, {"role": "assistant", "content": "So. " * 20}] for i in range(200))
-    (tmp_path / "a.jsonl").write_text("".join(json.dumps({"messages": each}) + "\n" for each in turns))
+    file.write_text("".join(json.dumps({"messages": each}) + "\n" for each in turns))
+
+
+@pytest.mark.long
+def test_a_run_refuses_a_looping_template_and_the_advice_gives_the_plain_tokens(tmp_path, capsys):
+    bare_model(tmp_path / "initial")
+    write_conversations(tmp_path / "a.txt")
+    (tmp_path / "initial" / "chat_template.jinja").write_text(LOOPING)
+    assert simulate(tmp_path, tmp_path / "run", "--model.init", tmp_path / "initial") == 1
+    assert "an empty one" in capsys.readouterr().err.splitlines()[-1]
+    (tmp_path / "initial" / "chat_template.jinja").write_text("")
+    assert simulate(tmp_path, tmp_path / "run", "--model.init", tmp_path / "initial") == 0
+    source = Data(str(tmp_path / "a.txt"), cache=str(tmp_path / "cache"))
+    with closing(corpus_for(source, read_manifest(tmp_path / "run"))) as corpus:
+        text = corpus.tokenizer.decode(corpus.tokens(Pool.ASSIGN, 0).tolist()).decode()
+    assert re.match(r"<\|endoftext\|>User: \d+\?\n\nAssistant: So\. ", text)
+
+
+def test_a_follower_s_directory_has_the_template_of_its_manifest(tmp_path):
+    write_conversations(tmp_path / "a.jsonl")
     config = Data(str(tmp_path / "a.jsonl"), cache=str(tmp_path / "cache"))
     with closing(open_corpus(config, 16, 0, template=ChatTemplate(CHATML))) as corpus:
         (tmp_path / "manifest.json").write_bytes(corpus.manifest.to_bytes())
