@@ -23,7 +23,7 @@ from pathlib import Path
 
 import numpy as np
 import torch
-from transformers import GPT2LMHeadModel, get_linear_schedule_with_warmup
+from transformers import GPT2LMHeadModel, PreTrainedModel, get_linear_schedule_with_warmup
 
 from fedgpt2.bench.report import commit, hardware
 from fedgpt2.model.hardware import prepare
@@ -94,7 +94,7 @@ def open_model(name: str | Path) -> GPT2LMHeadModel:
     return model.train(mode=False)
 
 
-def loop(model: GPT2LMHeadModel, windows: np.ndarray, rate: float, batch: int = 1024, warmup: int = 0) -> None:
+def loop(model: PreTrainedModel, windows: np.ndarray, rate: float, batch: int = 1024, warmup: int = 0) -> None:
     """Train on the first of the `windows`; `batch`: tokens of a step; `warmup`: steps."""
     steps = np.split(windows[: TOKENS // WINDOW], TOKENS // batch)
     optimizer = torch.optim.AdamW(model.parameters(), lr=rate, fused=True)
@@ -107,24 +107,26 @@ def loop(model: GPT2LMHeadModel, windows: np.ndarray, rate: float, batch: int = 
         optimizer.zero_grad()
 
 
-def train(text: Text, folder: Path, flags: list[str]) -> Path:
+def train(
+    text: Text, folder: Path, flags: list[str], model: str = MODEL, tokens: int = TOKENS, miners: int = 2
+) -> Path:
     """Run `fedgpt2 train` in a new folder; return its export."""
     folder.mkdir(parents=True)
     (folder / "text.txt").write_text(text.training)
-    command = ["train", "--data.source", f"{folder}/text.txt", "--model.init", MODEL, "--tokens", str(TOKENS)]
-    machine = ["--miners", "2", "--device", "cpu", "--run.threads", "1", "--run.dir", str(folder / "run")]
+    command = ["train", "--data.source", f"{folder}/text.txt", "--model.init", model, "--tokens", str(tokens)]
+    machine = ["--miners", str(miners), "--device", "cpu", "--run.threads", "1", "--run.dir", str(folder / "run")]
     closed = ["--dashboard.port", "0", "--validator.port", "0", "--wallet.path", str(folder / "wallets")]
     subprocess.run([sys.executable, "-m", "fedgpt2", *command, *machine, *closed, *flags], check=True)
     return folder / "run/export"
 
 
-def mean_loss(model: GPT2LMHeadModel, windows: np.ndarray) -> torch.Tensor:
+def mean_loss(model: PreTrainedModel, windows: np.ndarray) -> torch.Tensor:
     """The loss on `windows` [n, l + 1], in nats per token."""
     tokens = torch.tensor(windows)
     return torch.nn.functional.cross_entropy(model(tokens[:, :-1]).logits.flatten(0, 1), tokens[:, 1:].flatten())
 
 
-def held_out_loss(model: GPT2LMHeadModel, text: Text) -> float:
+def held_out_loss(model: PreTrainedModel, text: Text) -> float:
     """The loss on the held-out windows, in nats per token."""
     with torch.no_grad():
         return round(float(np.mean([mean_loss(model, window[None]).item() for window in text.held_out])), 4)

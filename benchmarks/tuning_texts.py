@@ -1,6 +1,7 @@
 """The two texts on which fine-tuning is measured, each divided into a file for training and held-out windows."""
 
 import hashlib
+from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -16,6 +17,7 @@ HELD_OUT = 12  # windows
 _CUT = 2000  # characters that are taken out of the text for each held-out window
 _SPEECHES = 1_100_000  # characters, as many as tiny Shakespeare has
 _SHAKESPEARE = "86c4e6aa"  # the beginning of its SHA-256
+Encode = Callable[[str], list[int]]
 
 
 @dataclass(frozen=True)
@@ -24,10 +26,11 @@ class Text:
 
     training: str
     held_out: np.ndarray
+    encode: Encode
 
     def shuffled(self) -> np.ndarray:
         """All windows of the text for training, [n, WINDOW + 1], in a fixed random order."""
-        tokens = np.array(load().encode_ordinary(self.training))
+        tokens = np.array(self.encode(self.training))
         windows = np.lib.stride_tricks.sliding_window_view(tokens, WINDOW + 1)[::WINDOW]
         return np.random.default_rng(0).permutation(windows)
 
@@ -45,10 +48,11 @@ def speeches() -> str:
     return "\n\n".join(SampleSource.load().texts[Pool.ASSIGN])[-_SPEECHES:]
 
 
-def divide(text: str) -> Text:
-    """Hold out the end of each twelfth of a text."""
+def divide(text: str, encode: Encode | None = None) -> Text:
+    """Hold out the end of each twelfth of a text. `encode`: the model's tokeniser, if that is not GPT-2's."""
+    encode = encode or load().encode_ordinary
     size = len(text) // HELD_OUT
     parts = [text[i * size : (i + 1) * size] for i in range(HELD_OUT)]
     cuts = [part.rindex(" ", 0, size - _CUT) for part in parts]
-    windows = [load().encode_ordinary(part[cut:])[: WINDOW + 1] for part, cut in zip(parts, cuts, strict=True)]
-    return Text("\n\n".join(part[:cut] for part, cut in zip(parts, cuts, strict=True)), np.array(windows))
+    windows = [encode(part[cut:])[: WINDOW + 1] for part, cut in zip(parts, cuts, strict=True)]
+    return Text("\n\n".join(part[:cut] for part, cut in zip(parts, cuts, strict=True)), np.array(windows), encode)
