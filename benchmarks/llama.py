@@ -145,7 +145,7 @@ def paid(text: Text, folder: Path) -> Row:
     """Train with a miner that does half of its work beside an honest one."""
     (port,) = free_ports(1)
     program = [sys.executable, str(Path(__file__).with_name("half_miner.py"))]
-    flags = [*miner_flags(folder / "half", 1, port), "--run.threads", "1"]
+    flags = [*miner_flags(folder / "half", 1, port), "--run.threads", "1", "--data.source", "auto"]
     with subprocess.Popen([*program, *flags]) as miner:
         try:
             export = train(text, folder / "validator", ["--axons", str(port), "--data.share"], MODEL, HALF_TOKENS, 1)

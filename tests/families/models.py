@@ -1,11 +1,14 @@
 """A tiny random model of each family, made and saved by transformers."""
 
+import shutil
+
 import torch
 from tokenizers import Tokenizer
 from transformers import AutoConfig, AutoModelForCausalLM, PreTrainedTokenizerFast
 
 from fedgpt2.model.tokenizer.base import END_OF_TEXT
 from fedgpt2.model.tokenizer.bpe import train_bpe
+from tests.pretrained.folders import change_json
 
 CONTEXT = 32
 _SIZES = {
@@ -56,9 +59,16 @@ def save_model(folder, name="llama", **changes):
     return folder
 
 
-def save_tokenizer(folder):
+def save_tokenizer(folder, **roles):
     tokenizer = Tokenizer.from_buffer(train_bpe([], 257))
-    PreTrainedTokenizerFast(tokenizer_object=tokenizer, eos_token=END_OF_TEXT).save_pretrained(folder)
+    PreTrainedTokenizerFast(tokenizer_object=tokenizer, eos_token=END_OF_TEXT, **roles).save_pretrained(folder)
+
+
+def copy_of(folder, parent, **changes):
+    """Copy a model into a folder of `parent`, with changes of its config.json."""
+    copy = shutil.copytree(folder, parent / "model")
+    change_json(copy / "config.json", **changes)
+    return copy
 
 
 def in_transformers(folder):

@@ -14,6 +14,7 @@ from fedgpt2.model.hardware import device_errors
 from fedgpt2.model.network import Network, build_network
 from fedgpt2.model.tokenizer.base import Tokenizer
 from fedgpt2.pretrained.folder import initial_template, initial_tokenizer, initial_weights, sized
+from fedgpt2.pretrained.tokenizer import role_ids
 from fedgpt2.protocol.tensors import model_digest
 from fedgpt2.types import Digest
 from fedgpt2.validator.run.chat_template import stored_template
@@ -31,6 +32,13 @@ class LanguageModel:
     settings: Model
     tokenizer: Tokenizer
     template: ChatTemplate | None = None
+
+    @property
+    def first_token(self) -> int:
+        """The token before a text. Llama and Gemma were trained with one of their own, and a run keeps that habit."""
+        published = self.settings.init and self.network.shape.architecture
+        roles = role_ids(self.tokenizer, self.settings.token_roles) if published else {}
+        return roles.get("bos_token", self.tokenizer.end_of_text)
 
     def digest(self) -> Digest:
         """Compute the digest of the weights, which must be on the CPU."""

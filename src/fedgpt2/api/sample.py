@@ -52,5 +52,5 @@ def check_chat(chat: bool, system: str, *, has_question: bool) -> None:
 def continuation(model: LanguageModel, prompt: str, sampling: Sampling) -> Iterator[str]:
     """Yield the text that continues a document which begins with `prompt`, in pieces."""
     tokenizer = model.tokenizer.for_prompts()
-    start = [tokenizer.end_of_text, *tokenizer.encode(prompt).tolist()]
+    start = [model.first_token, *tokenizer.encode(prompt).tolist()]
     return write(model.network, tokenizer, start, sampling)

@@ -217,7 +217,8 @@ class _Program:
     async def _close(self, ctx: RunContext) -> None:
         config, directory, result = ctx.config, ctx.directory, self.result
         await off_loop(directory.save_last, ctx.training, config.checkpoint.keep)
-        result.config = replace(config, follow="", model=replace(config.model, init=""))  # config.json has its origin
+        model = replace(config.model, init="", config="")  # the leader's files; config.json has their names
+        result.config = replace(config, follow="", model=model)
         result.round = max((number for number, _ in await off_loop(directory.ledger.checkpoints, 1)), default=0)
         result.term = await off_loop(directory.ledger.statements.term)
         if result.over:

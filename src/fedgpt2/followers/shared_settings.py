@@ -44,7 +44,7 @@ def describe_run(
         package=__version__,
         defaults=directory.defaults,
         settings={key: plain(value) for key, value in values_of(config).items() if _is_shared(key)},
-        model={name: value for name, value in model.items() if value or name != "vocabulary"},
+        model={name: value for name, value in model.items() if value or name not in ("vocabulary", "config")},
         manifest=manifest.ref,
         seq_len=directory.manifest.seq_len,
     )

@@ -111,9 +111,9 @@ def _published_name(name: str) -> str:
 def _damage(file: Path, error: Exception) -> str:
     with file.open("rb") as opened:
         pointer = opened.read(64).startswith(b"version https://git-lfs")
-    return (
-        "is a pointer of Git LFS; fetch the file with git lfs pull" if pointer else f"damaged or incomplete ({error})"
-    )
+    if pointer:
+        return "is a pointer of Git LFS; fetch the file with git lfs pull"
+    return f"damaged or incomplete ({error}); copy or download it again"
 
 
 def _tie(folder: Path, tensors: dict[str, Tensor], shape: ModelShape) -> None:

@@ -48,6 +48,7 @@ from fedgpt2.validator.program import (
 )
 from fedgpt2.validator.run.chat_template import run_template
 from fedgpt2.validator.run.directory import open_run_directory
+from fedgpt2.validator.run.requirements import check_model
 from fedgpt2.validator.run.settings import change_notices, resolve_for_run
 from fedgpt2.validator.step.training import Training
 from fedgpt2.validator.training_loop import run_rounds
@@ -109,6 +110,8 @@ async def run_simulation(
         for line in await off_loop(change_notices, typed):
             observer.notice(line)
         device = prepare(config.device, config.run.threads)
+        if settings.model.shape.architecture:  # many of these have billions of parameters
+            await off_loop(check_model, settings, device)
         try:
             corpus = await until_stopped(stop, off_loop(open_text, settings))
             try:
