@@ -12,8 +12,9 @@ from fedgpt2.config.model import preset_of
 from fedgpt2.errors import Refused
 from fedgpt2.gradient.strategy import Exact
 from fedgpt2.model.factors import token_factors
-from fedgpt2.model.families.options import FAMILIES
-from fedgpt2.model.network import build_network, random_weights
+from fedgpt2.model.families.options import FAMILIES, options_of
+from fedgpt2.model.head import softmax_gradient
+from fedgpt2.model.network import Kernels, build_network, random_weights
 from fedgpt2.model.sample import generate
 from fedgpt2.pretrained.folder import write_model
 from fedgpt2.types import ARCHITECTURES
@@ -54,6 +55,21 @@ def test_loss_and_gradient_are_those_of_transformers(pair):
 def test_the_gradient_in_bf16_is_near_that_in_fp32(pair):
     (_, exact), (_, rounded) = (gradient_of(pair[0].network, precision) for precision in ("fp32", "bf16"))
     assert 0 < (rounded.flat - exact.flat).norm() < 0.05 * exact.flat.norm()
+
+
+@pytest.mark.long
+def test_each_block_is_traced_whole_and_blocks_of_one_kind_only_once(pair):
+    graphs = []
+
+    def backend(graph, _inputs):
+        graphs.append(graph)
+        return graph
+
+    torch.compiler.reset()
+    block = torch.compile(lambda block, x, **context: block(x, **context), fullgraph=True, backend=backend)
+    network, tokens = pair[0].network, torch.from_numpy(WINDOWS[:, :-1])
+    torch.testing.assert_close(network(tokens, kernels=Kernels(block, softmax_gradient)), network(tokens))
+    assert len(graphs) <= len(set(options_of(network.shape).layer_types))
 
 
 def test_a_gradient_can_be_cancelled(pair):
