@@ -107,9 +107,12 @@ def test_streaming_learns_from_random_weights(simulated, some_folder):
     assert result.final_val_loss < rounds[0].initial_val_loss - 0.5
 
 
-@pytest.mark.parametrize("attack", ["log_half_windows", pytest.param("half_windows", marks=pytest.mark.long)])
-def test_half_of_the_work_earns_at_most_half(simulated, some_folder, attack):
-    result, _ = simulated(some_folder, miners=3, byzantine=1, attack=attack, rounds=6, data={"windows": 4})
+@pytest.mark.parametrize(
+    ("attack", "rounds"),
+    [("log_half_windows", 6), pytest.param("half_windows", 16, marks=pytest.mark.long)],  # traces need more evidence
+)
+def test_half_of_the_work_earns_at_most_half(simulated, some_folder, attack, rounds):
+    result, _ = simulated(some_folder, miners=3, byzantine=1, attack=attack, rounds=rounds, data={"windows": 4})
     (lazy,) = (miner.pay for miner in result.miners if miner.hostile)
     honest = [miner.pay for miner in result.miners if not miner.hostile]
     assert honest[0] == pytest.approx(honest[1], rel=0.05)

@@ -67,17 +67,18 @@ def _check_gpt2(folder: Path, config: Mapping[str, Any]) -> None:
             raise UsageError(f"{folder}: no GPT-2 as published: {name} is {stated[name]!r}, not {value!r}")
 
 
-def stated_shape(folder: Path, config: Mapping[str, Any]) -> ModelShape:
-    """Return the sizes in the config.json of `folder`. Raises UsageError for sizes that no model here can have."""
+def stated_shape(folder: Path, config: Mapping[str, Any], name: str = "config.json") -> ModelShape:
+    """Return the sizes in `config`, the file `name` of `folder`. Raises UsageError for sizes that no model here can have."""
+    file = folder / name
     if config["model_type"] in FAMILIES:
-        return family_shape(folder, config)
-    sizes = {name: config.get(other, config.get(name, default)) for name, other, default in _SIZES}
-    for name, size in sizes.items():
-        if type(size) is not int or not 0 < size < (1000 if name == "n_layer" else 1 << 20):
-            raise UsageError(f"{folder / 'config.json'}: {name} is {size!r}, which is no size of a model")
+        return family_shape(file, config)
+    sizes = {key: config.get(other, config.get(key, default)) for key, other, default in _SIZES}
+    for key, size in sizes.items():
+        if type(size) is not int or not 0 < size < (1000 if key == "n_layer" else 1 << 20):
+            raise UsageError(f"{file}: {key} is {size!r}, which is no size of a model")
     shape, inner = ModelShape(*sizes.values()), config.get("n_inner")
     if shape.n_embd % shape.n_head:
-        raise UsageError(f"{folder / 'config.json'}: the width {shape.n_embd} is not a multiple of its heads")
+        raise UsageError(f"{file}: the width {shape.n_embd} is not a multiple of its heads")
     if inner not in (None, 4 * shape.n_embd):
         raise UsageError(f"{folder}: no GPT-2 as published: n_inner is {inner!r}, not {4 * shape.n_embd}")
     return shape

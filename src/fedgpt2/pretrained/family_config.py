@@ -31,15 +31,15 @@ _FIXED: Mapping[str, tuple[object, ...]] = {
 _LETTERS = {name: letter for letter, name in LAYER_TYPES.items()}
 
 
-def family_shape(folder: Path, config: Mapping[str, Any]) -> ModelShape:
-    """Return the model that `config`, the config.json of `folder`, describes. It imports transformers.
+def family_shape(file: Path, config: Mapping[str, Any]) -> ModelShape:
+    """Return the model that `config`, the content of `file`, describes. It imports transformers.
 
     Raises UsageError for one that cannot be built here, and SetupError without transformers.
     """
-    file, kind = folder / "config.json", config["model_type"]
+    kind = config["model_type"]
     _check(file, config)
     require_library(kind)
-    generation = read_json(folder / "generation_config.json", dict[str, Any]) or {}
+    generation = read_json(file.with_name("generation_config.json"), dict[str, Any]) or {}
     read = _completed(file, config)
     try:
         values = _options(read) | {"eos_token_id": _ends(config, generation)}

@@ -40,7 +40,7 @@ def sized(model: Model) -> Model:
         return model
     folder = _described_in(model)
     config = read_config(folder, _config_name(model))
-    stored = stated_shape(folder, config)
+    stored = stated_shape(folder, config, _config_name(model))
     has_tokenizer = has_vocabulary(folder) or any((folder / name).is_file() for name in FOREIGN)
     if model.config and (model.vocabulary or not has_tokenizer):
         return replace(model, preset=preset_of(stored), config="")
