@@ -19,6 +19,7 @@ import subprocess
 import sys
 import tempfile
 import threading
+import time
 from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
@@ -30,7 +31,7 @@ from transformers import AutoModelForCausalLM, AutoTokenizer, PreTrainedModel, p
 from fedgpt2.bench.report import commit, hardware
 from fedgpt2.config import Model
 from fedgpt2.gradient.strategy import Exact
-from fedgpt2.launch.local_miners import free_ports, miner_flags
+from fedgpt2.launch.local_miners import free_ports, is_free
 from fedgpt2.model.hardware import prepare
 from fedgpt2.model.network import build_network
 from fedgpt2.pretrained.folder import initial_weights, sized
@@ -145,10 +146,18 @@ def paid(text: Text, folder: Path) -> Row:
     """Train with a miner that does half of its work beside an honest one."""
     (port,) = free_ports(1)
     program = [sys.executable, str(Path(__file__).with_name("half_miner.py"))]
-    flags = [*miner_flags(folder / "half", 1, port), "--run.threads", "1", "--data.source", "auto"]
-    with subprocess.Popen([*program, *flags]) as miner:
+    own = folder / "half"
+    own.mkdir(parents=True)
+    (own / "text.txt").write_text(text.training)
+    files = ["--data.source", str(own / "text.txt"), "--wallet.path", str(own / "wallets"), "--run.dir", str(own)]
+    machine = ["--device", "cpu", "--run.threads", "1", "--axon.port", str(port)]
+    with subprocess.Popen([*program, *files, *machine]) as miner:
         try:
-            export = train(text, folder / "validator", ["--axons", str(port), "--data.share"], MODEL, HALF_TOKENS, 1)
+            while is_free(port):  # or the run would begin without it
+                if miner.poll() is not None:
+                    raise SystemExit("half_miner.py has ended")
+                time.sleep(1)
+            export = train(text, folder / "validator", ["--axons", str(port)], MODEL, HALF_TOKENS, 1)
         finally:
             miner.terminate()
     rounds = [json.loads(line) for line in (export.parent / "rounds.jsonl").read_text().splitlines()]
