@@ -68,7 +68,7 @@ def _check_gpt2(folder: Path, config: Mapping[str, Any]) -> None:
 
 
 def stated_shape(folder: Path, config: Mapping[str, Any], name: str = "config.json") -> ModelShape:
-    """Return the sizes in `config`, the file `name` of `folder`. Raises UsageError for sizes that no model here can have."""
+    """Return the sizes in `config`, the file `name` of `folder`. Raises UsageError for impossible ones."""
     file = folder / name
     if config["model_type"] in FAMILIES:
         return family_shape(file, config)
