@@ -45,6 +45,12 @@ def test_short_rounds_get_no_advice_to_raise_a_long_deadline():
     assert "--round.deadline" not in said(flags("--round.deadline 600"), [plan] * 30)
 
 
+def test_a_miner_alone_is_not_said_to_wait_for_slower_ones():
+    record = PlanRecord(limit="share", seconds=1.0, computing=0.5)
+    assert "--aggregation.rule" in said(flags(""), [Plan({"a": 2, "b": 1}, record)] * 30)
+    assert "--aggregation.rule" not in said(flags(""), [Plan({"a": 2}, record)] * 30)
+
+
 def test_fewer_slots_have_more_of_a_small_text(words, tmp_path):
     def plan(more):
         config = flags(f"--model.preset tiny --data.source {words} --data.cache {tmp_path} --data.windows 500 {more}")

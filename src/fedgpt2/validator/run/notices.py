@@ -170,7 +170,7 @@ def _advice(config: ValidatorConfig, record: RoundRecord, limit: Limit) -> str |
             return None
         case "batch":
             return "a larger --optimizer.batch would keep them busy, but would teach this model little more in a round"
-        case "share":
+        case "share" if len(orders) > 1:
             return (
                 "the fast ones wait for the slow ones, because a robust rule limits each miner's share of the tokens; "
                 "if you trust all miners, use --aggregation.rule mean"
