@@ -64,11 +64,19 @@ def wait_until(condition, what, programs=(), seconds=TIMEOUT):
         time.sleep(0.02)
 
 
+def with_one_source(words):
+    """A test may replace the federation's text; the program would name the one that it drops."""
+    while words.count("--data.source") > 1:
+        first = words.index("--data.source")
+        words = words[:first] + words[first + 2 :]
+    return words
+
+
 class Program:
     """One command in its folder; stdout and stderr go to files there."""
 
     def __init__(self, name, argv, folder, environment, program):
-        self.name, self.argv = name, [str(word) for word in argv]
+        self.name, self.argv = name, with_one_source([str(word) for word in argv])
         folder.mkdir(parents=True, exist_ok=True)
         count = len(list(folder.glob(f"{name}-*.out")))
         self._out, self._err = (folder / f"{name}-{count}.{kind}" for kind in ("out", "err"))

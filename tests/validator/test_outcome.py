@@ -19,7 +19,7 @@ def rounds(*losses, first=4.0, **changes):
     ids=["no round", "one round", "a little", "overfitted later", "never measured", "start not measured"],
 )
 def test_a_run_is_not_blamed_if_its_loss_was_ever_lower_or_is_unknown(records):
-    assert why_nothing_learnt(records) is None
+    assert why_nothing_learnt(records, typed_rate=True) is None
 
 
 @pytest.mark.parametrize(
@@ -34,7 +34,13 @@ def test_a_run_is_not_blamed_if_its_loss_was_ever_lower_or_is_unknown(records):
     ],
 )
 def test_the_likely_setting_is_named(records, advice):
-    assert advice in why_nothing_learnt(records)
+    assert advice in why_nothing_learnt(records, typed_rate=True)
+
+
+def test_a_short_trial_at_the_default_rate_fails_only_without_a_step():
+    assert why_nothing_learnt(rounds(4.6, 4.1), typed_rate=False) is None
+    assert why_nothing_learnt(rounds(*[4.1] * 12), typed_rate=False)
+    assert why_nothing_learnt(rounds(4.0, applied=False, reason="loss_gate"), typed_rate=False)
 
 
 @pytest.mark.federation
