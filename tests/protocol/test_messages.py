@@ -274,11 +274,7 @@ def test_of_what_a_peer_wrote_all_is_kept_that_can_be_shown():
     assert PeerError(Reason.BUSY, "x" * 501).detail == "x" * 500
 
 
-@pytest.mark.parametrize(
-    ("ext", "codecs"),
-    [(UNSET, ()), ({}, ()), ({"update_codecs": ["int8", "int4"]}, ("int8", "int4")), ({"update_codecs": 7}, ())],
-)
-def test_update_codecs_are_an_extension(ext: object, codecs: tuple[str, ...]) -> None:
+def received_info(ext: object) -> messages.Info:
     info = messages.Info(
         hotkey="m",
         versions=(1,),
@@ -290,7 +286,23 @@ def test_update_codecs_are_an_extension(ext: object, codecs: tuple[str, ...]) ->
         challenge="0" * 64,
         ext=ext,  # type: ignore[arg-type]
     )
-    assert decode(encode(info), messages.Info).update_codecs == codecs
+    return decode(encode(info), messages.Info)
+
+
+@pytest.mark.parametrize(
+    ("ext", "codecs"),
+    [(UNSET, ()), ({}, ()), ({"update_codecs": ["int8", "int4"]}, ("int8", "int4")), ({"update_codecs": 7}, ())],
+)
+def test_update_codecs_are_an_extension(ext: object, codecs: tuple[str, ...]) -> None:
+    assert received_info(ext).update_codecs == codecs
+
+
+@pytest.mark.parametrize(
+    ("ext", "listed"),
+    [(UNSET, None), ({"architectures": ["gpt2", "llama"]}, ("gpt2", "llama")), ({"architectures": 7}, None)],
+)
+def test_architectures_are_an_extension(ext: object, listed: tuple[str, ...] | None) -> None:
+    assert received_info(ext).architectures == listed
 
 
 @pytest.mark.parametrize("place", range(4))
