@@ -25,7 +25,7 @@ class DataSource(Settings):
     cache_gb: float = setting(20.0, "size limit of the cache, in GB; least recently used files are deleted", least=0.1)
     _: KW_ONLY
     format: str = setting(
-        "", "format of the files: text, jsonl, json, csv, tsv, parquet, arrow or tokens; empty: recognised"
+        "", "file format: text, jsonl, json, csv, tsv, parquet, arrow or tokens; empty: recognised"
     )
     encoding: str = setting("", "encoding of files that are neither UTF-8 nor UTF-16, such as cp1252")
     held_out: str = setting("", "glob of the files to measure the loss on, or none; empty: by their names")
