@@ -78,7 +78,8 @@ def test_the_commit_is_unknown_without_git(monkeypatch):
     assert commit() == "unknown"
 
 
-def test_a_worker_answers_and_says_why_it_died():
+def test_a_worker_answers_and_says_why_it_died(monkeypatch, pytestconfig):
+    monkeypatch.setenv("PYTHONPATH", str(pytestconfig.rootpath))
     with Worker.start("echo", "tests.bench.echo_worker") as worker:
         assert worker("double", value=21) == 42
         assert worker("prints") is None

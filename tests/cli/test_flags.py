@@ -277,9 +277,8 @@ def test_help_needs_no_valid_command_line(monkeypatch: pytest.MonkeyPatch) -> No
 
 def test_a_miner_has_no_settings_of_a_validator() -> None:
     keys = {flag.key for flag in flags_of(MinerConfig())}
-    assert {key for key in keys if key.startswith("data.")} == {
-        f"data.{name}" for name in ("source", "revision", "format", "encoding", "column", "cache", "cache_gb")
-    }
+    reading = ("source", "revision", "format", "encoding", "column", "held_out", "cache", "cache_gb")
+    assert {key for key in keys if key.startswith("data.")} == {f"data.{name}" for name in reading}
     assert {key for key in keys if key.startswith("run.")} == {"run.dir", "run.threads"}
     assert "limits.gradient_norm" not in keys
     assert "limits.model_parameters" not in {flag.key for flag in flags_of(ValidatorConfig())}
