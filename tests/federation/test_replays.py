@@ -27,7 +27,7 @@ def of(row, miner):
 
 def test_an_answer_is_refused_in_the_next_round_though_the_weights_did_not_move(federation, miners):
     replaying = federation.miner(program=REPLAYING)
-    federation.validator([miners[0], replaying], *NO_STEP, rounds=3).ended()
+    assert "learnt nothing" in federation.validator([miners[0], replaying], *NO_STEP, rounds=3).complaint()
     rows = federation.rows()
     assert {row["model"] for row in rows} == {rows[0]["parent"]}
     assert [of(row, replaying) for row in rows] == [("admitted", None, None)] + [

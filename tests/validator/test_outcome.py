@@ -19,7 +19,7 @@ def rounds(*losses, first=4.0, **changes):
     ids=["no round", "one round", "a little", "overfitted later", "never measured", "start not measured"],
 )
 def test_a_run_is_not_blamed_if_its_loss_was_ever_lower_or_is_unknown(records):
-    assert why_nothing_learnt(records, typed_rate=True) is None
+    assert why_nothing_learnt(records) is None
 
 
 @pytest.mark.parametrize(
@@ -28,19 +28,18 @@ def test_a_run_is_not_blamed_if_its_loss_was_ever_lower_or_is_unknown(records):
         (rounds(4.0, applied=False, reason="loss_gate"), "lower --optimizer.lr"),
         (rounds(3.9, applied=False, reason="loss_gate"), "lower --optimizer.lr"),  # other windows after a restart
         (rounds(None, applied=False, reason="non_finite"), "lower --optimizer.lr"),
-        (rounds(4.6, 4.1), "lower --optimizer.lr"),
+        (rounds(6.0, 4.6), "lower --optimizer.lr"),
         (rounds(4.0, 3.9999999), "higher --optimizer.lr"),
         (rounds(4.0, applied=False, reason="too_few"), "--aggregation.rule"),
     ],
 )
 def test_the_likely_setting_is_named(records, advice):
-    assert advice in why_nothing_learnt(records, typed_rate=True)
+    assert advice in why_nothing_learnt(records)
 
 
-def test_a_short_trial_at_the_default_rate_fails_only_without_a_step():
-    assert why_nothing_learnt(rounds(4.6, 4.1), typed_rate=False) is None
-    assert why_nothing_learnt(rounds(*[4.1] * 12), typed_rate=False)
-    assert why_nothing_learnt(rounds(4.0, applied=False, reason="loss_gate"), typed_rate=False)
+def test_a_short_trial_may_end_a_little_above_its_first_loss():
+    assert why_nothing_learnt(rounds(4.6, 4.1)) is None
+    assert why_nothing_learnt(rounds(*[4.1] * 12))
 
 
 @pytest.mark.federation

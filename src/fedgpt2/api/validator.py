@@ -16,7 +16,6 @@ from fedgpt2.errors import NothingLearntError
 from fedgpt2.event_loop import Stop, Stopped, off_loop
 from fedgpt2.followers import roles
 from fedgpt2.observe.observer import Observer
-from fedgpt2.settings import Auto
 from fedgpt2.validator.run.outcome import why_nothing_learnt
 from fedgpt2.validator.run.settings import kept_notice
 
@@ -50,12 +49,11 @@ async def serve_validator(config: ValidatorConfig, stop: Stop, shown: Observer) 
     async with watched(config.dashboard, shown) as observer:
         await roles.run_validator(config, stop, observer)
     if not (stop.is_set() or config.follow):
-        await off_loop(_check_learnt, folder, config)
+        await off_loop(_check_learnt, folder)
 
 
-def _check_learnt(folder: Path, config: ValidatorConfig) -> None:
-    typed_rate = not isinstance(config.optimizer.lr, Auto)
-    if holds_run(folder) and (why := why_nothing_learnt(open_run(folder).records(), typed_rate=typed_rate)):
+def _check_learnt(folder: Path) -> None:
+    if holds_run(folder) and (why := why_nothing_learnt(open_run(folder).records())):
         raise NothingLearntError(why)
 
 

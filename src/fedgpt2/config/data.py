@@ -24,9 +24,7 @@ class DataSource(Settings):
     cache: str = setting("~/.cache/fedgpt2", "cache folder for prepared and tokenised text")
     cache_gb: float = setting(20.0, "size limit of the cache, in GB; least recently used files are deleted", least=0.1)
     _: KW_ONLY
-    format: str = setting(
-        "", "file format: text, jsonl, json, csv, tsv, parquet, arrow or tokens; empty: recognised"
-    )
+    format: str = setting("", "file format: text, jsonl, json, csv, tsv, parquet, arrow or tokens; empty: recognised")
     encoding: str = setting("", "encoding of files that are neither UTF-8 nor UTF-16, such as cp1252")
     held_out: str = setting("", "glob of the files to measure the loss on, or none; empty: by their names")
 

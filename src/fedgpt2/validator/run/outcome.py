@@ -10,7 +10,7 @@ from fedgpt2.validator.step.update import SkipReason
 __all__ = ["why_nothing_learnt"]
 
 _ROUNDING = 1e-5  # nats; a held-out loss that moves less has not moved
-_TRIAL_STEPS = 10  # in so few, the loss may rise although all settings are right
+_TRIAL_STEPS, _TRIAL_RISE = 10, 1.1  # in so few steps, the loss may rise by this factor with the right settings
 _TOO_HIGH = "The learning rate is likely too high: use a lower --optimizer.lr, or none, in another --run.dir"
 _TOO_LOW = "The learning rate is likely too low: use a higher --optimizer.lr, or none, in another --run.dir"
 _TOO_FEW = (
@@ -18,11 +18,11 @@ _TOO_FEW = (
 )
 
 
-def why_nothing_learnt(records: Iterable[RoundRecord], *, typed_rate: bool) -> str | None:
+def why_nothing_learnt(records: Iterable[RoundRecord]) -> str | None:
     """Return the finding and advice if a run took no step, or its held-out loss was never below the first; else None.
 
-    `records`: all rounds from the first. Those after the first lower loss are not read. `typed_rate`: whether the user
-    chose the learning rate; if not, a trial of a few steps is not judged by its loss.
+    `records`: all rounds from the first. Those after the first lower loss are not read. A trial of a few steps may
+    end a little above its first loss.
     """
     first: float | None = None
     lowest: float | None = None
@@ -45,7 +45,8 @@ def why_nothing_learnt(records: Iterable[RoundRecord], *, typed_rate: bool) -> s
         return f"the run learnt nothing: no step was taken in {many(skipped.total(), 'round')}. {advice}"
     if first is None or lowest is None:
         return None  # nothing was measured
-    if steps <= _TRIAL_STEPS and not typed_rate:
+    has_risen = lowest > first + _ROUNDING
+    if has_risen and steps <= _TRIAL_STEPS and lowest < _TRIAL_RISE * first:
         return None
-    advice = _TOO_HIGH if lowest > first + _ROUNDING else _TOO_LOW
+    advice = _TOO_HIGH if has_risen else _TOO_LOW
     return f"the run learnt nothing: its held-out loss began at {loss(first)}, and was {loss(lowest)} at best. {advice}"
