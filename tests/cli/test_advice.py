@@ -381,7 +381,7 @@ def test_slow_transfers(run, monkeypatch):
     monkeypatch.setattr(notices, "_SLOW_SECONDS", 0.0)
     monkeypatch.setattr(notices, "_SLOW_SHARE", 0.0)
     new = f"--run.dir {run.path}-2 --codec.state bf16"
-    flags = advice(r"transfers took .*; (.*) sends a quarter", run.validator(f"{new} --rounds 1"))
+    flags = advice(r"transfers took .*; (.*) sends at most 27 %", run.validator(f"{new} --rounds 1"))
     run.validator(f"{new} {flags}")
     first, _, last = fedgpt2.open_run(f"{run.path}-2").records()
     assert last.bytes.down + last.bytes.up < (first.bytes.down + first.bytes.up) / 4

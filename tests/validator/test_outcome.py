@@ -29,6 +29,7 @@ def test_a_run_is_not_blamed_if_its_loss_was_ever_lower_or_is_unknown(records):
         (rounds(3.9, applied=False, reason="loss_gate"), "lower --optimizer.lr"),  # other windows after a restart
         (rounds(None, applied=False, reason="non_finite"), "lower --optimizer.lr"),
         (rounds(6.0, 4.6), "lower --optimizer.lr"),
+        (rounds(4.1, reason="halved"), "lower --optimizer.lr"),
         (rounds(4.0, 3.9999999), "higher --optimizer.lr"),
         (rounds(4.0, applied=False, reason="too_few"), "--aggregation.rule"),
     ],

@@ -22,14 +22,15 @@ def why_nothing_learnt(records: Iterable[RoundRecord]) -> str | None:
     """Return the finding and advice if a run took no step, or its held-out loss was never below the first; else None.
 
     `records`: all rounds from the first. Those after the first lower loss are not read. A trial of a few steps may
-    end a little above its first loss.
+    end a little above its first loss, unless the loss gate objected to most of them.
     """
     first: float | None = None
     lowest: float | None = None
     skipped: Counter[str | None] = Counter()
-    steps = 0
+    steps = halved = 0
     for record in records:
         steps += record.applied
+        halved += record.reason == SkipReason.HALVED
         if not record.applied:
             skipped[record.reason] += 1
         if first is None:
@@ -46,7 +47,9 @@ def why_nothing_learnt(records: Iterable[RoundRecord]) -> str | None:
     if first is None or lowest is None:
         return None  # nothing was measured
     has_risen = lowest > first + _ROUNDING
-    if has_risen and steps <= _TRIAL_STEPS and lowest < _TRIAL_RISE * first:
+    full_steps = steps - halved
+    is_trial = steps <= _TRIAL_STEPS and full_steps >= halved + skipped[SkipReason.LOSS_GATE]
+    if has_risen and is_trial and lowest < _TRIAL_RISE * first:
         return None
     advice = _TOO_HIGH if has_risen else _TOO_LOW
     return f"the run learnt nothing: its held-out loss began at {loss(first)}, and was {loss(lowest)} at best. {advice}"
