@@ -61,7 +61,7 @@ def test_a_validator_fails_with_an_absurd_rate_and_learns_without_it(tmp_path, w
                 **small,
             )
 
-        with pytest.raises(NothingLearntError, match=r"lower --optimizer\.lr, or none"):
+        with pytest.raises(NothingLearntError, match=r"lower --optimizer\.lr or leave it out"):
             train("absurd", lr=5000.0)
         assert fedgpt2.open_run(tmp_path / "absurd").checkpoints
         first, last = train("advised").records()

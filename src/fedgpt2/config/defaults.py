@@ -184,7 +184,7 @@ TABLE: Sequence[Default] = (
         TUNING & ON_CPU & PLANNED_ORDERS & GRADIENTS,
         "on a CPU, evaluating whole contexts takes longer than fine-tuning",
     ),
-    Default({"data.seq_len": 0}, ALWAYS, "the model's context, see `ModelShape.window`"),
+    Default({"data.seq_len": 0}, ALWAYS, "the model's context; at most 1,024 except for GPT-2"),
     Default({"data.trial_share": 0.25}, ON_SUBNET, "as many newcomers as the aggregation tolerates to be hostile"),
     Default({"data.trial_share": 0.0}, ALWAYS, "named miners keep their slots"),
     # the batch

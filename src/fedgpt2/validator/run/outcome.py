@@ -11,8 +11,8 @@ __all__ = ["why_nothing_learnt"]
 
 _ROUNDING = 1e-5  # nats; a held-out loss that moves less has not moved
 _TRIAL_STEPS, _TRIAL_RISE = 10, 1.1  # in so few steps, the loss may rise by this factor with the right settings
-_TOO_HIGH = "The learning rate is likely too high: use a lower --optimizer.lr, or none, in another --run.dir"
-_TOO_LOW = "The learning rate is likely too low: use a higher --optimizer.lr, or none, in another --run.dir"
+_TOO_HIGH = "The learning rate is likely too high: use a lower --optimizer.lr or leave it out, in another --run.dir"
+_TOO_LOW = "The learning rate is likely too low: use a higher --optimizer.lr or leave it out, in another --run.dir"
 _TOO_FEW = (
     "Too few miners gave usable work: use more, or --aggregation.rule mean if you trust all, in another --run.dir"
 )
