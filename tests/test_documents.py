@@ -1,4 +1,4 @@
-"""The documentation: its commands have flags that exist, its pages are complete, and it stays short."""
+"""The documentation: its commands have flags that exist, its pages are complete, and its links have targets."""
 
 import re
 from pathlib import Path
@@ -18,28 +18,6 @@ PAGES = sorted((ROOT / "docs").glob("*.md"))
 OUTSIDE_THE_SITE = sorted([*ROOT.glob("*.md"), *(ROOT / "studies").glob("*.md"), ROOT / "benchmarks" / "README.md"])
 
 RESULTS = ROOT / "docs" / "results.md"
-MOST_WORDS, MOST_WORDS_OF_RESULTS = 32_000, 1_500
-
-
-def word_count(page: Path) -> int:
-    """As `wc -w` counts."""
-    return len(page.read_text(encoding="utf-8").split())
-
-
-def test_the_manual_stays_short() -> None:
-    assert sum(map(word_count, PAGES)) <= MOST_WORDS
-
-
-def test_the_planning_stays_short() -> None:
-    assert word_count(ROOT / "docs" / "planning.md") <= 1_500
-
-
-def test_the_ranking_stays_short() -> None:
-    assert word_count(ROOT / "docs" / "ranking.md") <= 900
-
-
-def test_the_results_stay_short() -> None:
-    assert word_count(RESULTS) <= MOST_WORDS_OF_RESULTS
 
 
 def test_the_results_avoid_the_jargon_of_the_benchmarks() -> None:

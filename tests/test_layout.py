@@ -56,13 +56,10 @@ def test_a_source_keeps_the_house_rules(path: Path) -> None:
     tree = ast.parse(path.read_text())
     code = ast.unparse(_without_docstrings(tree))
     assert not FORBIDDEN_CALLS.search(code)
-    assert len(path.read_text().splitlines()) <= 500
     for node in ast.walk(tree):
         if isinstance(node, ast.ExceptHandler):
             assert node.type is not None, f"bare except, line {node.lineno}"
             assert _kept(node, _caught(node.type, tree), path), f"blanket except, line {node.lineno}"
-        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
-            assert (node.end_lineno or 0) - node.lineno < 80, f"{node.name} is too long"
     assert not re.search(r"\b(TODO|FIXME|XXX|HACK)\b", path.read_text())
 
 

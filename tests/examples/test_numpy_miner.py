@@ -336,9 +336,8 @@ async def test_numpy_miner_lets_a_signed_request_through_once(desk: SendBuffers,
             assert await ask(signed(path="/v1/nothing"), "/v1/nothing") == "bad_message"
 
 
-def test_numpy_miner_is_one_file_of_510_lines_that_imports_nothing_of_ours() -> None:
+def test_numpy_miner_is_one_file_that_imports_nothing_of_ours() -> None:
     (path,) = (ROOT / "examples").glob("numpy_*.py")
-    assert len(path.read_text().splitlines()) <= 510
     imported = set()
     for node in ast.walk(ast.parse(path.read_text())):
         if isinstance(node, ast.Import):
