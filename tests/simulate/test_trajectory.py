@@ -23,6 +23,14 @@ RUNS = {
     "backdoor": {"miners": 5, "byzantine": 1, "attack": "backdoor", "rounds": 5},
     "faults": {"miners": 5, "byzantine": 1, "attack": "nan", "rounds": 6, "ranking": {"rule": "contribution"}},
     "local-steps": {"miners": 4, "byzantine": 1, "attack": "alie", "rounds": 3, "optimizer": {"local_steps": 2}},
+    "streaming": {
+        "miners": 3,
+        "rounds": 9,
+        "model": {"preset": "2x2x16x16x257"},
+        "emulate": {**HOME_LINK, "speed": 400.0, "down": 0.5, "up": 0.1, "speeds": ("1", "1", "2")},
+        "round": {"streaming": "on", "min_miners": 3},
+        "optimizer": {"batch": 384, "lr": 0.01},
+    },
 }
 OF_A_ROUND = ("round", "model", "applied", "reason", "train_loss", "val_loss", "lr", "rule", "f", "tokens", "plan")
 OF_A_MINER = ("slot", "status", "reason", "tokens", "bytes_up", "weight", "pay")
@@ -55,14 +63,13 @@ def coarse(rounds):
 @pytest.mark.parametrize("name", RUNS)
 def test_a_run_keeps_its_trajectory(name, words, short_samples):
     seen, file = Trajectory(), GOLDEN / f"trajectory-{name}.json"
-    fedgpt2.run_simulation(
-        observer=seen,
-        model={"preset": "2x2x16x32"},
-        data={"source": f"text:{words}", "cache": str(words.parent), "max_slots": 8, "max_pages": 1},
-        gradient={"precision": "fp32"},
-        run={"threads": 1, "eval_windows": 4},
-        **RUNS[name],
-    )
+    usual = {
+        "model": {"preset": "2x2x16x32"},
+        "data": {"source": f"text:{words}", "cache": str(words.parent), "max_slots": 8, "max_pages": 1},
+        "gradient": {"precision": "fp32"},
+        "run": {"threads": 1, "eval_windows": 4},
+    }
+    fedgpt2.run_simulation(observer=seen, **usual | RUNS[name])
     found = json.loads(json.dumps({"arithmetic": arithmetic(), "rounds": seen.rounds}))
     if os.environ.get("FEDGPT2_WRITE_GOLDEN") == "1":
         rounds = ",\n".join(map(json.dumps, found["rounds"]))
