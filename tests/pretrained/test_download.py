@@ -1,7 +1,9 @@
 """Models from a hub on loopback: which files are fetched, with which token, and what works without the hub."""
 
+import asyncio
 import hashlib
 import json
+import sys
 import threading
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
@@ -11,8 +13,15 @@ from huggingface_hub import HfApi, constants
 from safetensors.torch import save_file
 
 from fedgpt2.api.models import open_any
+from fedgpt2.config import Model
 from fedgpt2.errors import UsageError
+from fedgpt2.event_loop import Stop, Stopped
+from fedgpt2.observe.observer import Observer
+from fedgpt2.pretrained.download import find_model
+from fedgpt2.pretrained.folder import sized
+from fedgpt2.validator.run.initial_weights import fetch_initial_weights
 from tests.pretrained.folders import bare_model, change_json
+from tests.waiting import TIMEOUT
 
 COMMIT, NAME = "c" * 40, "owner/model"
 
@@ -105,3 +114,38 @@ def test_a_repository_without_safetensors(hub):
         file.unlink()
     with pytest.raises(UsageError, match=f"from_pretrained..{NAME}"):
         open_any(NAME)
+
+
+def test_progress_is_reported_in_place_of_the_bars_of_the_hub(hub, monkeypatch, capsys):
+    monkeypatch.setattr(constants, "DOWNLOAD_CHUNK_SIZE", 50_000)
+    monkeypatch.setattr(sys.stderr, "isatty", lambda: True)
+    shares = []
+    find_model(NAME, progress=shares.append)
+    assert any(0.3 < share < 0.7 for share in shares)
+    assert shares[-1] == 1
+    assert capsys.readouterr() == ("", "")
+
+
+async def test_a_stop_does_not_wait_for_the_hub_and_ends_the_download(hub, monkeypatch, tmp_path):
+    model = sized(Model(init=NAME))
+    loop = asyncio.get_running_loop()
+    stop = Stop()
+    stopped = threading.Event()
+    answer = Handler.answer
+
+    def stall(handler, body):
+        if handler.command == "GET" and handler.path.endswith(".safetensors"):
+            loop.call_soon_threadsafe(stop.set)
+            stopped.wait(TIMEOUT)
+        answer(handler, body)
+
+    monkeypatch.setattr(Handler, "answer", stall)
+    before = set(threading.enumerate())
+    with pytest.raises(Stopped):
+        await fetch_initial_weights(model, stop, Observer())
+    downloads = [thread for thread in set(threading.enumerate()) - before if "ThreadPoolExecutor" in thread.name]
+    stopped.set()
+    assert downloads
+    for thread in downloads:
+        thread.join(TIMEOUT)
+    assert not list((tmp_path / "cache").rglob("*.safetensors"))

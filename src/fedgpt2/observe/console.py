@@ -4,7 +4,9 @@ import math
 import sys
 import threading
 import time
+from collections import deque
 from collections.abc import Mapping, Sequence
+from contextlib import ExitStack
 from types import TracebackType
 
 from rich.cells import cell_len
@@ -15,6 +17,7 @@ from rich.table import Table
 from rich.text import Text
 
 from fedgpt2.observe.board import Board, MinerStats
+from fedgpt2.observe.captured import CapturedStream, captured
 from fedgpt2.observe.chart import loss_chart
 from fedgpt2.observe.names import Names
 from fedgpt2.observe.observer import Observer, RunEnd, RunStart
@@ -24,6 +27,7 @@ from fedgpt2.types import Hotkey
 
 __all__ = ["Live", "miners_table", "rank_key"]
 
+_REDRAW_SECONDS = 0.25
 _CHART_HEIGHT = 10
 _LEAST_CHART = 4  # lines; if fewer are free, no chart is drawn
 _CHART_WIDTH = 78
@@ -47,7 +51,11 @@ _COLOURS = {"admitted": "green", "refused": "red", "failed": "yellow"}
 
 
 class Live(Observer):
-    """Shows a run on a terminal, redrawn in place. A context manager: it restores the terminal at the end."""
+    """Shows a run on a terminal, redrawn in place. A context manager: it restores the terminal at the end.
+
+    Only one thread draws, because rich takes its locks in one order to print and in the other to redraw. Other threads
+    leave their lines in queues (`observe.captured`).
+    """
 
     def __init__(self, console: Console) -> None:
         self.board = Board()
@@ -56,16 +64,43 @@ class Live(Observer):
         self._announced: list[int] = []  # columns of each line above the display
         self._began = time.monotonic()
         self._lock = threading.Lock()
-        self._live = RichLive(console=console, auto_refresh=True, refresh_per_second=4, get_renderable=self.render)
+        self._unprinted: deque[str] = deque()
+        self._streams: list[CapturedStream] = []
+        self._cleanup = ExitStack()
+        self._live = RichLive(console=console, auto_refresh=False, redirect_stdout=False, redirect_stderr=False)
 
     def __enter__(self) -> "Live":
-        self._live.start()
+        with ExitStack() as cleanup:
+            cleanup.enter_context(self._live)
+            cleanup.callback(self._draw)  # the final state, after the thread has ended
+            self._streams = [cleanup.enter_context(captured("stdout")), cleanup.enter_context(captured("stderr"))]
+            closed = threading.Event()
+            drawing = threading.Thread(target=self._draw_until, args=(closed,), name="console", daemon=True)
+            drawing.start()
+            cleanup.callback(drawing.join)
+            cleanup.callback(closed.set)
+            self._cleanup = cleanup.pop_all()
         return self
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        self._live.stop()
+        self._cleanup.close()
+
+    def _draw_until(self, closed: threading.Event) -> None:
+        while not closed.wait(_REDRAW_SECONDS):
+            self._draw()
+
+    def _draw(self) -> None:
+        """Redraw the display, and print the queued lines above it."""
+        lines = [line for stream in self._streams for line in stream.take_lines()]
+        while self._unprinted:
+            lines.append(self._unprinted.popleft())
+        # First the display, which may have shrunk to leave room for the lines.
+        self._live.update(self.render(), refresh=True)
+        if lines:
+            self._console.print(Text("\n".join(lines)), soft_wrap=True)
+            self._live.refresh()  # `soft_wrap` has also applied to the display
 
     def started(self, start: RunStart) -> None:
         """Show the model and the settings of the run."""
@@ -90,8 +125,7 @@ class Live(Observer):
     def announce(self, line: str) -> None:
         """Print the line above the display, which leaves room for it; unbroken, so that it can be copied."""
         self._announced += map(cell_len, line.splitlines())
-        self._live.refresh()  # else rich draws the former, higher display below the line
-        self._console.print(Text(line), soft_wrap=True)
+        self._unprinted.append(line)
 
     def named(self, hotkey: Hotkey, name: str) -> None:
         """Show the miner by its name."""
@@ -103,7 +137,7 @@ class Live(Observer):
         self._message = closing_line(end, self.board.times)
 
     def render(self) -> RenderableType:
-        """Return everything to be shown; rich calls this in its own thread."""
+        """Return everything to be shown."""
         with self._lock:
             return Group(*self._parts())
 
@@ -114,6 +148,7 @@ class Live(Observer):
         if board.last and (plan := plan_line(board.last)):
             top.append(Text(plan, style="dim"))
         top.append(Text(self._message, style="cyan"))
+        top += [Text(bar, style="dim", no_wrap=True) for stream in self._streams if (bar := stream.bar)]
         miners = self._miners(self._room(*top))
         notices = [Text(board.names.within(line), style="dim") for line in board.notices]
         while (room := self._room(*top, *miners, *notices)) < _LEAST_CHART and notices:

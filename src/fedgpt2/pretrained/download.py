@@ -3,9 +3,10 @@
 import logging
 import re
 import sys
-from collections.abc import Iterable
-from contextlib import nullcontext
+import threading
+from collections.abc import Callable, Iterable
 from pathlib import Path
+from typing import Any
 
 from fedgpt2.errors import UsageError
 from fedgpt2.pretrained import weights
@@ -21,10 +22,12 @@ _CONFIGS = ("config.json", "generation_config.json", "adapter_config.json")
 _REPOSITORY = re.compile(r"\w[\w.-]{0,95}/[\w.-]{1,96}", re.ASCII)
 
 
-def find_model(name: str, *, with_weights: bool = True) -> Path:
+def find_model(name: str, *, with_weights: bool = True, progress: Callable[[float], None] | None = None) -> Path:
     """Return the folder `name`; if there is none, download the Hugging Face repository `name` and return its folder.
 
     `with_weights`: False downloads only configuration and tokeniser.
+    `progress` gets the share of the weights that has arrived, 0 to 1, from the hub's threads. Without it, the hub draws
+    its own bars if stderr is a terminal.
     Raises UsageError if there is neither a folder nor a repository with this name.
     """
     folder = path_of("the model's name", name)
@@ -36,27 +39,56 @@ def find_model(name: str, *, with_weights: bool = True) -> Path:
         hint = "; the GPT-2 models are openai-community/gpt2, gpt2-medium etc." if name.startswith("gpt2") else ""
         hint = "; did you mean distilbert/distilgpt2?" if name == "distilgpt2" else hint
         raise UsageError(f"{name}: no such folder, and no OWNER/NAME of the hub{hint}")
-    folder = _download(name, [*_CONFIGS, TEMPLATE_FILE, *FILES, *FOREIGN])
+    folder = _download(name, [*_CONFIGS, TEMPLATE_FILE, *FILES, *FOREIGN], _unshown)
     config = read_config(folder)  # refuses another architecture before its weights are fetched
     if not with_weights:
         return folder
-    folder = _download(name, [weights.SINGLE, weights.INDEX])
+    if progress is None and not sys.stderr.isatty():
+        progress = _unshown
+    folder = _download(name, [weights.SINGLE, weights.INDEX], progress)
     if not any(folder.glob("*.safetensors*")) and "transformers_weights" not in config:
         raise weights.only_pickles(name, "FOLDER")
     missing = [file for file in weights.weight_files(folder, config) if not (folder / file).is_file()]
-    return _download(name, missing) if missing else folder
+    return _download(name, missing, progress) if missing else folder
 
 
-def _download(name: str, files: Iterable[str]) -> Path:
+def _unshown(_share: float) -> None:
+    """Ignore the progress of a download."""
+
+
+def _reporting_to(progress: Callable[[float], None]) -> type:
+    """Return a `tqdm_class` for one call of `snapshot_download`, which calls `progress` and draws nothing."""
+    from huggingface_hub.utils import tqdm
+
+    # The hub counts the bytes received and the bytes written. The first lags if chunks are cached, and the second on a
+    # slow connection, so the one that is ahead counts.
+    counters: list[tqdm] = []
+    lock = threading.Lock()
+
+    class Counter(tqdm):
+        def __init__(self, **options: Any) -> None:  # noqa: ANN401  (those of tqdm)
+            super().__init__(**options | {"disable": True})  # type: ignore[no-untyped-call]
+            if options.get("unit") == "B":
+                counters.append(self)
+
+        def update(self, n: float | None = 1) -> None:
+            with lock:
+                self.n += n or 0
+                if shares := [counter.n / counter.total for counter in counters if counter.total]:
+                    progress(min(1.0, max(shares)))
+
+    return Counter
+
+
+def _download(name: str, files: Iterable[str], progress: Callable[[float], None] | None) -> Path:
     """Download those of the files that the repository has, unless they are cached; returns their folder."""
     from httpx2 import HTTPError
     from huggingface_hub import snapshot_download
     from huggingface_hub.errors import IncompleteSnapshotError
-    from huggingface_hub.utils import disable_progress_bars
 
+    bars = _reporting_to(progress) if progress else None
     try:
-        with nullcontext() if sys.stderr.isatty() else disable_progress_bars():
-            return Path(snapshot_download(name, allow_patterns=list(files)))
+        return Path(snapshot_download(name, allow_patterns=list(files), tqdm_class=bars))
     except IncompleteSnapshotError as error:
         _LOGGER.warning("%s: the hub cannot be reached; going on with the files in the cache", name)
         return Path(error.snapshot_path)

@@ -1,6 +1,7 @@
 """A model with its tokeniser in a folder, as transformers reads and writes it."""
 
 import logging
+from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 
@@ -99,9 +100,10 @@ def _vocabulary_size(folder: Path, stored: ModelShape, tokenizer: Tokenizer) -> 
     return rows
 
 
-def initial_weights(model: Model) -> FlatState | None:
+def initial_weights(model: Model, progress: Callable[[float], None] | None = None) -> FlatState | None:
     """Read the weights that `--model.init` names, for settings from `sized`; None if it is not set.
 
+    `progress` gets the share of a download that is done, as in `find_model`.
     Raises UsageError, and SetupError before any download if they do not fit into memory. Blocking.
     """
     if not model.init:
@@ -112,7 +114,7 @@ def initial_weights(model: Model) -> FlatState | None:
             f"the weights of {model.init} need {needed / 1e9:,.1f} GB of memory, "
             f"this machine has {memory / 1e9:,.1f} GB: use a machine with more, or a smaller model"
         )
-    folder = find_model(model.init)
+    folder = find_model(model.init, progress=progress)
     config = read_config(folder)
     stored = stated_shape(folder, config)
     if msgspec.structs.replace(stored, vocab_size=model.shape.vocab_size) != model.shape:

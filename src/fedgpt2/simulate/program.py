@@ -24,8 +24,9 @@ from fedgpt2.event_loop import Stop, Stopped, off_loop, until_stopped
 from fedgpt2.identity.signing import Signer
 from fedgpt2.ledger.receipts import Outbox
 from fedgpt2.model.hardware import device_errors, prepare
+from fedgpt2.model.state import FlatState
 from fedgpt2.observe.observer import Observer, RunStart
-from fedgpt2.pretrained.folder import initial_weights, sized
+from fedgpt2.pretrained.folder import sized
 from fedgpt2.ranking.table import ranks
 from fedgpt2.settings import plain
 from fedgpt2.simulate.attacks.base import Attack
@@ -48,6 +49,7 @@ from fedgpt2.validator.program import (
 )
 from fedgpt2.validator.run.chat_template import run_template
 from fedgpt2.validator.run.directory import open_run_directory
+from fedgpt2.validator.run.initial_weights import fetch_initial_weights
 from fedgpt2.validator.run.requirements import check_model
 from fedgpt2.validator.run.settings import change_notices, resolve_for_run
 from fedgpt2.validator.step.training import Training
@@ -166,7 +168,10 @@ async def _train(
     with opened as directory:
         settings = replace(settings, model=replace(settings.model, init=directory.init))
         directory.ledger.lease_slots(participants.hotkeys, 0, data.max_slots, data.lease)  # absent miners keep theirs
-        training = await off_loop(_WatchedTraining, settings, miners, new=not directory.ledger.checkpoints(1))
+        new = not directory.ledger.checkpoints(1)
+        weights = await fetch_initial_weights(settings.model, stop, observer) if new else None
+        training = await off_loop(_WatchedTraining, settings, miners, weights)
+        del weights  # or this copy would stay in memory for the whole run
         done = await off_loop(directory.resume, settings, training, observer.notice)
         report = await until_stopped(stop, off_loop(corpus.report, directory.key, config.run.eval_windows))
         signer = validator_signer(config.run.seed)
@@ -202,8 +207,8 @@ def _collector(miners: SimulatedMiners, signer: Signer, outbox: Outbox, observer
 class _WatchedTraining(Training):
     """The validator's `Training`, which also passes each aggregate, before clipping, to the simulated miners."""
 
-    def __init__(self, config: ValidatorConfig, miners: SimulatedMiners, *, new: bool) -> None:
-        super().__init__(config, miners.device, initial_weights(config.model) if new else None)
+    def __init__(self, config: ValidatorConfig, miners: SimulatedMiners, weights: FlatState | None) -> None:
+        super().__init__(config, miners.device, weights)
         self._miners = miners
 
     def prepare(self) -> float:

@@ -27,7 +27,7 @@ from fedgpt2.model.hardware import device_errors, prepare
 from fedgpt2.observe.observer import Both, Observer
 from fedgpt2.observe.text import announced, report_progress
 from fedgpt2.plan.schedule import most_windows
-from fedgpt2.pretrained.folder import initial_weights, sized
+from fedgpt2.pretrained.folder import sized
 from fedgpt2.validator.context import RunContext
 from fedgpt2.validator.miners.connections import connected_miners
 from fedgpt2.validator.miners.invitation import public_place
@@ -40,6 +40,7 @@ from fedgpt2.validator.parts import build_context, check_names, check_sequence, 
 from fedgpt2.validator.roles import RoundListener
 from fedgpt2.validator.run.chat_template import run_template
 from fedgpt2.validator.run.directory import begun_manifest, open_run_directory
+from fedgpt2.validator.run.initial_weights import fetch_initial_weights
 from fedgpt2.validator.run.notices import best_notice
 from fedgpt2.validator.run.requirements import check_machine, check_model
 from fedgpt2.validator.run.settings import change_notices, resolve_for_run
@@ -177,8 +178,8 @@ async def _train_on(
         observer.notice(await off_loop(check_machine, config, device, most_miners(config)))
         config = replace(config, model=replace(config.model, init=directory.init))
         new = not await off_loop(directory.ledger.checkpoints, 1)
+        weights = await fetch_initial_weights(config.model, stop, observer) if new else None
         async with announced("preparing the run", observer.waiting):
-            weights = await until_stopped(stop, off_loop(initial_weights, config.model)) if new else None
             training = await off_loop(Training, config, device, weights)
             done = await off_loop(directory.resume, config, training, observer.notice)
             report = await until_stopped(stop, off_loop(corpus.report, directory.key, config.run.eval_windows))
