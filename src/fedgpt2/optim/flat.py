@@ -4,6 +4,7 @@ import math
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from functools import cached_property
 from typing import NamedTuple
 
 import torch
@@ -14,7 +15,7 @@ from fedgpt2.errors import CheckpointError, Culprit, Reason, Refused
 from fedgpt2.model.hardware import native_precision
 from fedgpt2.model.state import FlatState
 from fedgpt2.model_spec import ModelSpec, TensorRole, TensorSpec
-from fedgpt2.optim.optimizers import OPTIMIZERS, WIDE, Muon, Role, Stack, State
+from fedgpt2.optim.optimizers import OPTIMIZERS, WIDE, AdamW, Muon, Role, Stack, State
 
 __all__ = ["FlatOptimizer", "divide", "local_optimizer"]
 
@@ -56,15 +57,16 @@ class Group:
 
     def read(self, state: FlatState) -> Stack:
         """Return the group's tensors in `state`, stacked to one tensor; a copy, unless there is only one."""
-        parts = self._views(state)
+        parts = self.views(state)
         return parts[0][None] if len(parts) == 1 else torch.stack(parts)
 
     def write(self, values: Stack, state: FlatState) -> None:
         """Copy `values` into the group's tensors."""
-        for view, value in zip(self._views(state), values, strict=True):
+        for view, value in zip(self.views(state), values, strict=True):
             view.copy_(value)
 
-    def _views(self, state: FlatState) -> list[Tensor]:
+    def views(self, state: FlatState) -> list[Tensor]:
+        """Return the group's tensors in `state`, without a copy."""
         return [member.view(state) for member in self.members]
 
 
@@ -80,9 +82,11 @@ def divide(spec: ModelSpec) -> tuple[Group, ...]:
 
 
 class FlatOptimizer:
-    """Updates the weights: `prepare` computes the direction of a step, `preview` tries it, `step` takes it.
+    """Updates the weights, either at once or after a trial.
 
-    `preview` and `step` take a learning rate, so several rates can be tried for one direction.
+    `update` takes a step in place, as an optimizer of torch does. For a step that may be rejected, `prepare` computes
+    its direction, `preview` tries it with any learning rate, and `step` takes it. That needs memory for the direction
+    and for a second state, which `reserve` or the first `prepare` allocates.
     """
 
     def __init__(
@@ -97,13 +101,25 @@ class FlatOptimizer:
         self.steps = 0
         self._rule = OPTIMIZERS.get(config.name, "--optimizer.name")(config)
         self._groups = divide(spec)
-        # two buffers for the state, now and after the step: new ones in every round would fragment the memory
-        self._state, self._next = (self._initial_state(home or weights.device) for _ in range(2))
-        self._direction = weights.empty_like()
+        self._home = home or weights.device
+        self._state = self._initial_state(self._home)
         self.precision: str | None = None  # of Muon's Newton-Schulz iteration, bf16 or fp32; the first step chooses it
 
     def _initial_state(self, home: torch.device) -> dict[str, State]:
         return {group.name: _on(home, self._rule.init(group.read(self.weights), group.role)) for group in self._groups}
+
+    @cached_property
+    def _next(self) -> dict[str, State]:
+        """The state after a prepared step. It is kept, because a new one in every round would fragment the memory."""
+        return self._initial_state(self._home)
+
+    @cached_property
+    def _direction(self) -> FlatState:
+        return self.weights.empty_like()
+
+    def reserve(self) -> None:
+        """Allocate what `prepare` needs, so that a lack of memory shows now."""
+        _ = self._next, self._direction
 
     def configure(self, config: Optimizer) -> None:
         """Go on with other settings of the same rule; the state stays."""
@@ -122,10 +138,31 @@ class FlatOptimizer:
             gradient.flat.mul_(self.config.clip / norm)
         return norm
 
+    def update(self, gradient: FlatState, lr: float) -> None:
+        """Take a step in place; `gradient` must be finite. It equals `prepare` and `step`, up to rounding."""
+        self._choose_precision()
+        for group in self._groups:
+            self._update_group(group, gradient, lr)
+        self.steps += 1
+
+    def _update_group(self, group: Group, gradient: FlatState, lr: float) -> None:
+        stored = self._state[group.name]
+        state = _on(self.weights.device, stored)
+        views = group.views(self.weights)
+        if isinstance(self._rule, AdamW):
+            self._rule.update_in_place(group.views(gradient), state, views, group.role, self.steps, lr)
+        else:
+            weights = group.read(self.weights)
+            direction, state = self._rule.update(group.read(gradient), state, weights, group.role, self.steps)
+            for view, values in zip(views, direction, strict=True):
+                view.add_(values, alpha=-lr)
+        for key, tensor in stored.items():
+            if state[key] is not tensor or tensor.device.type == "cpu":  # subnormal numbers do not slow a GPU
+                _copy_without_subnormals(state[key].to(tensor.device), tensor)
+
     def prepare(self, gradient: FlatState) -> None:
         """Compute the direction of the next step; `gradient` must be finite. Weights and state stay as they are."""
-        if isinstance(self._rule, Muon):
-            self._rule.precision = self.precision = self.precision or self._faster_precision()
+        self._choose_precision()
         for group in self._groups:
             self._prepare_group(group, gradient)
 
@@ -136,6 +173,10 @@ class FlatOptimizer:
         group.write(direction, self._direction)
         for key, tensor in self._next[group.name].items():
             _copy_without_subnormals(kept[key].to(tensor.device), tensor)
+
+    def _choose_precision(self) -> None:
+        if isinstance(self._rule, Muon):
+            self._rule.precision = self.precision = self.precision or self._faster_precision()
 
     def _faster_precision(self) -> str:
         """Return the faster precision. On a CPU, small matrices get fp32, so that all CPUs train small models alike."""

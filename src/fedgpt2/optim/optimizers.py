@@ -5,7 +5,7 @@ end. Users can name their own as `package.module:object`.
 """
 
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial, reduce
 from typing import Literal, Protocol, runtime_checkable
 
@@ -81,23 +81,49 @@ class AdamW:
     ) -> tuple[Stack, dict[str, Stack]]:
         """Return the direction and the new state; see `UpdateRule`."""
         direction, momentum, square = torch.zeros_like(weights), state["momentum"].clone(), state["square"].clone()
-        adamw(  # torch's fused kernel: a step from zero weights, with a learning rate of -1, is the direction
-            [direction],
-            [gradient.contiguous()],
-            [momentum],
-            [square],
+        # a step from zero weights, with a learning rate of -1, is the direction
+        self._fused([direction], [gradient], [momentum], [square], steps=steps, lr=-1.0, weight_decay=0.0)
+        return decayed(direction, weights, role, self._settings), {"momentum": momentum, "square": square}
+
+    def update_in_place(
+        self, gradients: Sequence[Tensor], state: State, weights: Sequence[Tensor], role: Role, steps: int, lr: float
+    ) -> None:
+        """Change `weights` and `state` in one pass over the memory. The k tensors of the group need not be stacked."""
+        dense = [each.contiguous() for each in weights]  # a copy only of matrices that lie side by side
+        decay = 0.0 if role == "vector" else self._settings.weight_decay
+        self._fused(dense, gradients, [*state["momentum"]], [*state["square"]], steps=steps, lr=lr, weight_decay=decay)
+        for view, updated in zip(weights, dense, strict=True):
+            if updated is not view:
+                view.copy_(updated)
+
+    def _fused(
+        self,
+        weights: list[Tensor],
+        gradients: Sequence[Tensor],
+        momenta: list[Tensor],
+        squares: list[Tensor],
+        *,
+        steps: int,
+        lr: float,
+        weight_decay: float,
+    ) -> None:
+        """Run torch's fused kernel, which changes the weights and both moments."""
+        adamw(
+            weights,
+            [each.contiguous() for each in gradients],
+            momenta,
+            squares,
             [],
-            [gradient.new_full((), steps)],  # the kernel adds 1
+            [*weights[0].new_full((len(weights),), steps)],  # the kernel adds 1
             fused=True,
             amsgrad=False,
             beta1=self._settings.momentum,
             beta2=self._settings.beta2,
-            lr=-1.0,
-            weight_decay=0.0,
+            lr=lr,
+            weight_decay=weight_decay,
             eps=self._settings.eps,
             maximize=False,
         )
-        return decayed(direction, weights, role, self._settings), {"momentum": momentum, "square": square}
 
 
 def decayed(direction: Stack, weights: Stack, role: Role, settings: Optimizer) -> Stack:

@@ -90,6 +90,7 @@ class Training:
         aside = torch.device("cpu") if lean else device  # for the optimizer's state and the audits
         settings = way_of(config).server_optimizer(config)
         self.optimizer = ServerOptimizer(settings, weights, config.model.shape.spec(), aside)
+        self.optimizer.reserve()
         self.average = None if decays(config) else weights.clone()
         others = PLANNED_UPDATES if config.codec.update == PLANNED else ()
         self.versions = WeightVersions(weights, codec.get(config.codec.state, "state"), self._usual_update(), others)
