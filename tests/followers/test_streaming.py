@@ -27,7 +27,9 @@ async def test_a_follower_goes_along_into_streaming_and_leads_on(tmp_path, state
     assert last.plan.streaming.momentum > 0
     assert models_of(tmp_path / "b") == models_of(tmp_path / "a")
     async with leader(followed.config, signer=VALIDATORS[1], term=1) as successor:
-        torch.testing.assert_close(successor.ctx.training.velocity.flat, first.ctx.training.velocity.flat)
+        torch.testing.assert_close(
+            successor.ctx.training.optimizer.velocity.flat, first.ctx.training.optimizer.velocity.flat
+        )
         record = await successor.rounds(1)
     assert (record.parent, record.applied, bool(record.plan.streaming)) == (last.model, True, True)
 
@@ -52,7 +54,7 @@ async def test_a_leader_that_changes_its_outer_momentum_is_reported(tmp_path):
         last = await first.rounds(3, second)
         stream = replace(last.plan.streaming, fragment=0)
         training = first.ctx.training
-        OuterStep(training.weights, training.velocity, stream.update, 0.0).take(0.0, training.weights)
+        OuterStep(training.weights, training.optimizer.velocity, stream.update, 0.0).take(0.0, training.weights)
         first.ctx.listener.ask_for_checkpoint(VALIDATORS[1].hotkey)
         await first.rounds(2)
         await second.says("wrong_step")

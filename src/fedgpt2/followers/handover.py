@@ -66,7 +66,7 @@ def write_state(
     schema, optimizer = training.weights.schema, training.optimizer
     exact = broadcast or training.versions.complete(codec.get("fp32", "state"))
     moments = {name: each.float().reshape(-1) for name, each in optimizer.tensors().items()}
-    moments |= {VELOCITY: training.velocity.flat} if training.velocity else {}
+    moments |= {VELOCITY: training.optimizer.velocity.flat} if training.optimizer.velocity else {}
     return CheckpointStatement(
         run_id=run.run_id,
         round=number,
@@ -88,9 +88,9 @@ def load_state(training: Training, folder: BlobFolder, checkpoint: CheckpointSta
     schema = training.weights.schema
     load_moments(training, folder, checkpoint)
     if VELOCITY in checkpoint.optimizer:
-        training.stream_from(load_velocity(folder, checkpoint, training.velocity or spare.empty_like()))
+        training.stream_from(load_velocity(folder, checkpoint, training.optimizer.velocity or spare.empty_like()))
     else:
-        training.velocity = None
+        training.optimizer.velocity = None
         training.follow(None)
     if training.average:
         folder.decode(checkpoint.average or checkpoint.weights, schema, training.average.flat)

@@ -134,7 +134,9 @@ class Publisher(RoundListener):
         self._beginning: Digest | None = None  # of the first
         self._bytes = 0  # of the rounds since then
         self._wanted = self._over = False
-        self._streamed = self._started if training.velocity else -1  # the last round that not all followers can read
+        self._streamed = (
+            self._started if training.optimizer.velocity else -1
+        )  # the last round that not all followers can read
         self._held: deque[_Held] = deque()  # oldest first
         self._changed = asyncio.Event()
 
@@ -217,7 +219,7 @@ class Publisher(RoundListener):
         """Sign and offer a round, with a checkpoint if one is due. The next step must wait for this."""
         signed = await off_loop(self._sign, now, delivered)
         self._newest = now.number, signed
-        if (now.record.plan and now.record.plan.forecast) or self._training.velocity:
+        if (now.record.plan and now.record.plan.forecast) or self._training.optimizer.velocity:
             self._streamed = now.number
         await self._offer(_Offered(now.number, signed.statement), now.position.after)
         self._weights = ()  # frees them

@@ -14,6 +14,7 @@ All of it blocks.
 
 import math
 from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import replace
 
 import torch
@@ -31,6 +32,7 @@ from fedgpt2.followers.signed_round import Finding, InvalidRoundError, SignedRou
 from fedgpt2.link.base import OrderResult
 from fedgpt2.link.blobs import Blob
 from fedgpt2.model.state import FlatState
+from fedgpt2.optim.server import ServerOptimizer
 from fedgpt2.plan.forecast import outer_momentum
 from fedgpt2.plan.schedule import Position, server_rate
 from fedgpt2.protocol.following import CheckpointStatement, Exchange, RunStatement
@@ -41,6 +43,7 @@ from fedgpt2.state.versions import round_weights
 from fedgpt2.validator.step.admission import AdmissionResult, AdmittedGradient, Lease, admit
 from fedgpt2.validator.step.training import Training
 from fedgpt2.validator.step.update import SHARES
+from fedgpt2.ways import way_of
 
 __all__ = ["Replay", "terms_of"]
 
@@ -96,7 +99,7 @@ class Replay:
         )
         yield from self._beyond(tolerance.distances(ours, theirs), allowed, "in its optimizer's state, ")
         load_velocity(self._folder, checkpoint, theirs).flat.add_(training.weights.flat)
-        ours.copy_(training.weights).flat.add_(training.velocity.flat if training.velocity else 0.0)
+        ours.copy_(training.weights).flat.add_(training.optimizer.velocity.flat if training.optimizer.velocity else 0.0)
         allowed = tolerance.allowance_of(
             training.weights, ours, training.config.model.shape.spec(), training.optimizer.config
         )
@@ -172,9 +175,7 @@ class Replay:
         blob, rounded = self._decode(signed.details.weights, record)
         findings = list(self._stated_wrongly(record, gradients, position))
         same_rule = self._aggregate(signed, gradients)
-        streaming = bool(record.plan and record.plan.streaming)
-        bf16 = signed.details.precision == "bf16" and not streaming
-        for finding in self._take_step(blob, record.lr, bf16=bf16, streaming=streaming):
+        for finding in self._take_step(blob, record, bf16=signed.details.precision == "bf16"):
             # near a tie, the rule may mix other contributions than on the leader's machine
             findings.append(finding if same_rule else finding._replace(proof=False))
             self.in_step = False
@@ -224,39 +225,44 @@ class Replay:
         formed, _ = combine(rule, terms_of(record, rule), Admitted(hotkeys, rows, norms, tokens, seed), {}, out)
         return _alike(stated, formed.weights)
 
-    def _take_step(self, sent: Blob, lr: float, *, bf16: bool, streaming: bool) -> list[Finding]:
+    def _take_step(self, sent: Blob, record: RoundRecord, *, bf16: bool) -> list[Finding]:
         """Step with the aggregate, and compare what miners would get of it with the leader's weights in `spare`."""
         training, ours = self._training, self._training.evaluation.scratch
+        optimizer = training.optimizer
         try:
-            if streaming:
-                training.prepare()
-            else:
-                training.optimizer.clip(training.aggregate)
-                self._prepare()
+            with _in_fp32(optimizer):
+                way_of(training.config, record.plan).prepare_step(optimizer, training.aggregate, record.plan)
         except Refused as error:
             raise InvalidRoundError("the aggregate of the step is not finite") from error
-        training.preview(lr, ours)
-        step = tolerance.allowance_of(
-            training.weights, ours, training.config.model.shape.spec(), training.optimizer.config, lr if bf16 else 0.0
-        )
+        optimizer.preview(record.lr, ours)
+        rounded_rate = record.lr if bf16 and optimizer.uses_rule else 0.0
+        spec = training.config.model.shape.spec()
+        step = tolerance.allowance_of(training.weights, ours, spec, optimizer.config, rounded_rate)
         allowed, held = tolerance.added(self._allowed, step), training.versions.on_device()
-        training.move(lr)
+        training.move(record.lr)
         self._allowed = {} if training.versions.exact else allowed
         found = tolerance.sent_distances(training.weights, held, sent, self.spare, ours)
         return list(self._beyond(found, allowed, "after its step, ")) if self.in_step else []
 
     def _prepare(self) -> None:
-        """Compute the direction of a step in fp32; should this validator lead later, it chooses its precision then."""
-        optimizer = self._training.optimizer
-        optimizer.precision = "fp32"
-        optimizer.prepare(self._training.aggregate)
-        optimizer.precision = None
+        with _in_fp32(self._training.optimizer):
+            self._training.optimizer.prepare(self._training.aggregate)
 
     def _beyond(self, found: tolerance.Allowance, allowed: tolerance.Allowance, where: str) -> Iterator[Finding]:
         excess = tolerance.worst(found, allowed)
         self.closest = max(self.closest, excess.ratio)
         if excess.ratio > 1.0:
             yield Finding("wrong_step", f"{where}{excess}")
+
+
+@contextmanager
+def _in_fp32(optimizer: ServerOptimizer) -> Iterator[None]:
+    """Context in which steps are prepared in fp32; should this validator lead later, it chooses its precision then."""
+    optimizer.precision = "fp32"
+    try:
+        yield
+    finally:
+        optimizer.precision = None
 
 
 def _refused_wrongly(

@@ -10,12 +10,59 @@ from fedgpt2.model.state import FlatState
 from fedgpt2.model_spec import ModelSpec
 from fedgpt2.optim.flat import FlatOptimizer, divide
 from fedgpt2.optim.optimizers import OPTIMIZERS, State
+from fedgpt2.optim.outer import OuterStep
+from fedgpt2.protocol.streaming import Fragment
 
 __all__ = ["ServerOptimizer", "add_weights", "divide", "state_bytes"]
 
 
 class ServerOptimizer(FlatOptimizer):
-    """The optimizer of a run. It also gives its momentum, with which the ranking compares the miners' answers."""
+    """The optimizer of a run. It steps either with a gradient (`prepare`) or with a change (`prepare_outer`).
+
+    The way of training chooses between them. `preview` and `step` refer to the step that was prepared last. It also
+    gives its momentum, with which the ranking compares the miners' answers.
+    """
+
+    velocity: FlatState | None = None  # the momentum of outer steps; a step with a gradient ends it
+    _outer: OuterStep | None = None
+
+    def prepare(self, gradient: FlatState) -> None:
+        """See `FlatOptimizer`."""
+        self._outer = None
+        super().prepare(gradient)
+
+    def prepare_outer(self, change: FlatState, fragment: Fragment, momentum: float) -> float:
+        """Prepare an `OuterStep`, and return the norm of `change`. Raises Refused(non_finite)."""
+        self._outer = None  # frees its memory for the new one
+        self._outer = OuterStep(change, self.velocity, fragment, momentum)
+        return self._outer.norm
+
+    @property
+    def uses_rule(self) -> bool:
+        """Whether the prepared step is one of the update rule, and so depends on `precision`."""
+        return self._outer is None
+
+    def preview(self, lr: float, out: FlatState) -> None:
+        """See `FlatOptimizer`."""
+        if self._outer:
+            self._outer.apply(lr, out.copy_(self.weights))
+        else:
+            super().preview(lr, out)
+
+    def step(self, lr: float) -> None:
+        """See `FlatOptimizer`."""
+        if self._outer:
+            self.velocity = self._outer.take(lr, self.weights)
+            self.steps += 1
+            self._outer = None
+        else:
+            self.velocity = None
+            super().step(lr)
+
+    def update(self, gradient: FlatState, lr: float) -> None:
+        """See `FlatOptimizer`."""
+        self.velocity = None
+        super().update(gradient, lr)
 
     @property
     def has_momentum(self) -> bool:

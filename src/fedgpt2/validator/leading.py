@@ -37,6 +37,7 @@ from fedgpt2.validator.step.held_out import Scoring, draw_scoring
 from fedgpt2.validator.step.judging import trust_of
 from fedgpt2.validator.step.training import Snapshot
 from fedgpt2.validator.step.update import Step, choose_rule, prepare_step, try_step
+from fedgpt2.ways import way_of
 
 __all__ = ["Judged", "Leading"]
 
@@ -180,7 +181,7 @@ class Leading:
         ctx, now, plan, snapshot = self._ctx, self.now, self._plan, self._snapshot
         planned = Position(now.number, ctx.workload.tokens, sum(plan.windows.values()) * ctx.corpus.manifest.seq_len)
         audited = miners if ctx.training.meter.audits(miners) else ()
-        leads = ctx.workload.leads if plan.record.streaming else ctx.workload.ahead
+        leads = ctx.workload.leads if way_of(ctx.config, plan.record).continuous else ctx.workload.ahead
         logs = {each.hotkey: leads.get(each.hotkey, Lead()).tokens for each in audited if each.writes_log}
         return ctx.orders.write(
             number=now.number,
@@ -210,7 +211,9 @@ class Leading:
     async def _send(self, orders: Sequence[IssuedOrder]) -> list[OrderResult]:
         """Send all orders at once; collect until enough miners have answered (the quorum) or the time is up."""
         ctx, plan = self._ctx, self._plan.record
-        limit = wait_limit(ctx.config, self._roster, usual=plan.seconds or 0.0, brief=bool(plan.streaming))
+        limit = wait_limit(
+            ctx.config, self._roster, usual=plan.seconds or 0.0, brief=way_of(ctx.config, plan).continuous
+        )
         blobs = {Digest(blob.ref.digest): blob for blob in (*self._snapshot.every_blob, *ctx.orders.documents)}
         received = await ctx.collector.collect(orders, blobs, limit)
         self.now.clock.mark_collected([each.traffic for each in received])

@@ -39,8 +39,7 @@ def check_names(config: ValidatorConfig) -> None:
         if codec.get(config.codec.state, "state").relative_error:
             raise UsageError(f"--codec.update {config.codec.update}: needs --codec.state fp32")
     for way in all_ways():
-        if way.fits(config, None) or way.keeps_weights:  # the planner may change to the latter in any round
-            way.check(config, raw_answers=codec.traits(config.codec.finest.gradient).raw)
+        way.check(config, raw_answers=codec.traits(config.codec.finest.gradient).raw)
     rule_of(config.aggregation.rule)
     check_ranking(config.ranking)
 

@@ -136,7 +136,8 @@ class RoundState:
 def _miner_record(result: AdmissionResult, combined: Combined, step: Step) -> MinerRecord:
     """Return one miner's part of the record. `claimed_loss` is the loss that the miner reports, unchecked."""
     issued, received, failure = result.result.issued, result.result.received, result.failure
-    traffic, streams = result.result.traffic, way_of_order(issued.order).keeps_weights
+    traffic = result.result.traffic
+    continuous = way_of_order(issued.order).continuous
     weight = combined.weights.get(issued.miner.hotkey, 0.0) if step.applied else 0.0
     return MinerRecord(
         hotkey=issued.miner.hotkey,
@@ -148,7 +149,7 @@ def _miner_record(result: AdmissionResult, combined: Combined, step: Step) -> Mi
         reason=failure.reason.value if failure else None,
         detail=failure.detail if failure else None if weight else _NO_WEIGHT[None if step.applied else step.reason],
         claimed_loss=received.contribution.claimed_loss if received else None,
-        claimed_seconds=max(0.0, received.contribution.seconds) if received and streams else UNSET,
+        claimed_seconds=max(0.0, received.contribution.seconds) if received and continuous else UNSET,
         tokens=issued.tokens,
         seconds=round(max(traffic.sent, traffic.described, traffic.received, traffic.given_up), 4),
         waited=round(traffic.waited, 4),

@@ -14,8 +14,10 @@ from msgspec import UNSET, UnsetType
 
 from fedgpt2.config import Optimizer, ValidatorConfig
 from fedgpt2.config.table import RunConfig
+from fedgpt2.config.training import PLANNED
 from fedgpt2.protocol.messages import STRATEGY, LocalSteps, Order
 from fedgpt2.protocol.round_record import PlanRecord
+from fedgpt2.protocol.streaming import Fragment
 from fedgpt2.types import Hotkey
 
 if TYPE_CHECKING:
@@ -26,6 +28,7 @@ if TYPE_CHECKING:
     from fedgpt2.model.state import FlatState
     from fedgpt2.optim.flat import FlatOptimizer
     from fedgpt2.optim.own_weights import OwnWeights
+    from fedgpt2.optim.server import ServerOptimizer
 
 __all__ = ["Instructions", "Overlap", "Way", "Work"]
 
@@ -71,6 +74,9 @@ class Way(ABC):
     is_gradient: ClassVar[bool]  # whether the answer is the mean gradient of the text, on which audits can rely
     keeps_optimizer: ClassVar[bool] = False  # whether a miner steps an optimizer, and keeps it between rounds
     keeps_weights: ClassVar[bool] = False  # whether it trains weights of its own across rounds, and sends fragments
+    # Whether miners compute through the ends of rounds. A round then waits for no newcomer's weights, and the
+    # validator's clock does not show how long an order took.
+    continuous: ClassVar[bool] = False
 
     # Choosing the way
 
@@ -83,7 +89,7 @@ class Way(ABC):
         """Whether `order`, which may be malformed, asks for this way."""
 
     def check(self, config: RunConfig, *, raw_answers: bool) -> None:  # noqa: B027  (most ways forbid nothing)
-        """Raise UsageError if other settings forbid this way. `raw_answers`: the codec sends them unencoded."""
+        """Raise UsageError if settings ask for this way and others forbid it. `raw_answers`: they are unencoded."""
 
     # The planner
 
@@ -145,7 +151,26 @@ class Way(ABC):
         """Return what the miner computes from its answer until the next order arrives; None if it waits."""
         return None
 
-    # The step
+    # The validator's step
+
+    def fragment(self, order: Order) -> Fragment | None:
+        """Return the part of the weights that the answer covers; None if it covers all."""
+        return None
+
+    def prepare_step(self, optimizer: "ServerOptimizer", aggregate: "FlatState", plan: PlanRecord | None) -> float:
+        """Prepare the step for the `aggregate` of the answers, which may be clipped in place; return its norm before.
+
+        `optimizer.preview` then tries the step, and `optimizer.step` takes it. Raises Refused(non_finite).
+        """
+        norm = optimizer.clip(aggregate)
+        optimizer.prepare(aggregate)
+        return norm
+
+    def update_codec(self, config: RunConfig, plan: PlanRecord | None) -> str | None:
+        """Return the codec in which miners get the result of the step; None if they get the complete weights."""
+        if plan and plan.transfers and config.codec.update == PLANNED:
+            return plan.transfers.update
+        return config.codec.finest.update if config.codec.sends_updates else None
 
     def server_optimizer(self, config: RunConfig) -> Optimizer:
         """Return the settings of the optimizer that gets the aggregate of the answers."""

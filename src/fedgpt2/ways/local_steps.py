@@ -43,7 +43,7 @@ class LocalTraining(Way):
 
     def check(self, config: RunConfig, *, raw_answers: bool) -> None:
         """Refuse planned codecs and computing ahead."""
-        if config.codec.planned or config.round.ahead:
+        if config.optimizer.local_steps and (config.codec.planned or config.round.ahead):
             what = "--round.ahead" if config.round.ahead else f"the codec {PLANNED}"
             raise UsageError(f"{what} is for gradients: leave it out, or {self.flag}")
 

@@ -11,7 +11,7 @@ studies/streaming.md has the measurements behind the laws here.
 
 import math
 from dataclasses import replace
-from typing import cast
+from typing import TYPE_CHECKING, cast
 
 import numpy as np
 from msgspec import structs, to_builtins
@@ -21,9 +21,13 @@ from fedgpt2.config.conditions import streaming_obstacle
 from fedgpt2.config.table import RunConfig
 from fedgpt2.errors import Reason, Refused, UsageError
 from fedgpt2.protocol.messages import Order
-from fedgpt2.protocol.round_record import PlanRecord
+from fedgpt2.protocol.round_record import PlanRecord, StreamRecord
 from fedgpt2.protocol.streaming import STREAMING, Fragment, OptimizerName, StreamRequest, stream_request
 from fedgpt2.ways.base import Instructions, Way, Work
+
+if TYPE_CHECKING:
+    from fedgpt2.model.state import FlatState
+    from fedgpt2.optim.server import ServerOptimizer
 
 __all__ = ["Streaming"]
 
@@ -39,6 +43,7 @@ class Streaming(Way):
     strategy = STREAMING
     is_gradient = False
     keeps_weights = True
+    continuous = True
 
     def fits(self, config: RunConfig, plan: PlanRecord | None) -> bool:
         """If the plan names a fragment."""
@@ -61,9 +66,8 @@ class Streaming(Way):
 
     def instructions(self, config: RunConfig, plan: PlanRecord, rate: float) -> Instructions:
         """Give the miners their next text, and the run's optimizer, damped for what the outer momentum adds."""
-        stream, optimizer = plan.streaming, config.optimizer
-        if not stream:
-            raise ValueError("the plan is not for streaming")
+        stream = _stream(plan)
+        optimizer = config.optimizer
         request = StreamRequest(
             steps=stream.steps,
             next_steps=stream.next_steps,
@@ -78,7 +82,7 @@ class Streaming(Way):
 
     def check_order(self, order: Order) -> None:
         """Refuse malformed steps, and answers that are no fragment."""
-        _fragment(order)
+        self.fragment(order)
         if not math.isfinite(stream_request(order).lr):
             raise Refused(Reason.BAD_MESSAGE, "ext.stream: lr is not finite")
 
@@ -118,7 +122,7 @@ class Streaming(Way):
 
     def unsent_steps(self, order: Order) -> int:
         """Return those of one pass over the fragments."""
-        return _fragment(order).count * self.order_steps(order)
+        return self.fragment(order).count * self.order_steps(order)
 
     def following(self, order: Order) -> Order | None:
         """Return the next order, with the steps that this one states for it. Raises ProtocolError."""
@@ -128,16 +132,31 @@ class Streaming(Way):
         stream = to_builtins(structs.replace(request, steps=request.next_steps))
         return structs.replace(ahead, ext={**(ahead.ext or {}), "stream": stream})
 
+    def fragment(self, order: Order) -> Fragment:
+        """Return the fragment whose codec the order asks for. Raises Refused(unsupported_codec) if there is none."""
+        fragment = Fragment.named(order.answer_codecs[0])
+        if fragment is None or len(order.answer_codecs) > 1:
+            raise Refused(Reason.UNSUPPORTED_CODEC, "the answer to streaming local steps is one fragment")
+        return fragment
+
+    def prepare_step(self, optimizer: "ServerOptimizer", aggregate: "FlatState", plan: PlanRecord | None) -> float:
+        """Prepare an outer step on the round's fragment. The miners have clipped their gradients."""
+        stream = _stream(plan)
+        return optimizer.prepare_outer(aggregate, stream.update, stream.momentum)
+
+    def update_codec(self, config: RunConfig, plan: PlanRecord | None) -> str:
+        """Return that of the round's fragment."""
+        return _stream(plan).update.name
+
     def server_rate(self, rate: float) -> float:
         """Return 1: the miners have applied the rate."""
         return 1.0
 
 
-def _fragment(order: Order) -> Fragment:
-    fragment = Fragment.named(order.answer_codecs[0])
-    if fragment is None or len(order.answer_codecs) > 1:
-        raise Refused(Reason.UNSUPPORTED_CODEC, "the answer to streaming local steps is one fragment")
-    return fragment
+def _stream(plan: PlanRecord | None) -> StreamRecord:
+    if not (plan and plan.streaming):
+        raise ValueError("the plan is not for streaming")
+    return plan.streaming
 
 
 def _settings(request: StreamRequest) -> Optimizer:

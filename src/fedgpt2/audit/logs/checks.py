@@ -85,7 +85,7 @@ class LogAudit:
             return
         cost = submission.tokens * min(1.0, len(_FACTORS) / len(log))
         chance = min(1.0, max(submission.chance, tokens / cost or usual_chance(len(log))))
-        draw = self._common_draw if way_of_order(order).keeps_weights else self._rng.random()
+        draw = self._common_draw if way_of_order(order).unsent_steps(order) else self._rng.random()
         text = self._audited.assigned(order) if draw < chance else None
         if text is None:
             return

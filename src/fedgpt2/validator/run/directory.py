@@ -314,7 +314,9 @@ def _join_run(path: Path, ledger: Ledger, run_id: str) -> None:
 
 def _checkpoint_bytes(training: Training) -> int:
     """Return the size of a checkpoint, without the miners' histories, which are small."""
-    vectors = 1 + sum(map(bool, (training.average, training.best, training.velocity, training.versions.unsaved())))
+    vectors = 1 + sum(
+        map(bool, (training.average, training.best, training.optimizer.velocity, training.versions.unsaved()))
+    )
     state = (*training.optimizer.tensors().values(), *training.meter.vectors.values())
     return vectors * training.weights.flat.nbytes + sum(tensor.nbytes for tensor in state)
 

@@ -30,11 +30,10 @@ from fedgpt2.link.blobs import Blob
 from fedgpt2.model.hardware import supports_bf16
 from fedgpt2.model.network import random_weights
 from fedgpt2.model.state import FlatState
-from fedgpt2.optim.outer import OuterStep
 from fedgpt2.optim.server import ServerOptimizer, add_weights
 from fedgpt2.plan.schedule import decays
 from fedgpt2.protocol.messages import BlobRef
-from fedgpt2.protocol.round_record import PlanRecord, StreamRecord
+from fedgpt2.protocol.round_record import PlanRecord
 from fedgpt2.protocol.streaming import BITS, Fragment
 from fedgpt2.protocol.tensors import model_digest
 from fedgpt2.state.versions import StateBlob, WeightVersions, round_weights
@@ -93,7 +92,8 @@ class Training:
         self.optimizer.reserve()
         self.average = None if decays(config) else weights.clone()
         others = PLANNED_UPDATES if config.codec.update == PLANNED else ()
-        self.versions = WeightVersions(weights, codec.get(config.codec.state, "state"), self._usual_update(), others)
+        self._plan: PlanRecord | None = None  # of the round in progress
+        self.versions = WeightVersions(weights, codec.get(config.codec.state, "state"), self._update_codec(), others)
         self.evaluation = Evaluation(self.versions, config.model.shape)
         self.best = BestWeights(self.versions, self.average, self.evaluation) if config.run.patience else None
         self.aggregate = weights.empty_like()
@@ -103,9 +103,6 @@ class Training:
         if self.meter.needs_weights:
             self.before = FlatState(weights.schema, torch.zeros(weights.flat.shape, device=aside))
         self.history: History = {}
-        self.velocity: FlatState | None = None  # of the outer optimizer, while the run streams
-        self._stream: StreamRecord | None = None  # of the round in progress
-        self._outer: OuterStep | None = None  # prepared in place of a step of `optimizer`
         self.contributions = Contributions(config.model.shape, device)
 
     @one_at_a_time()
@@ -124,49 +121,33 @@ class Training:
     @one_at_a_time()
     def follow(self, plan: PlanRecord | None) -> None:
         """Take the next step, and send its result, as the `plan` of its round says."""
-        self._stream, self._outer = plan.streaming or None if plan else None, None
-        if self._stream:
-            self.versions.change_codec(codec.get(self._stream.update.name, "update"))
-        elif plan and plan.transfers and self.config.codec.update == PLANNED:
-            self.versions.change_codec(codec.get(plan.transfers.update, "update"))
-        else:
-            self.versions.change_codec(self._usual_update())
+        self._plan = plan
+        self.versions.change_codec(self._update_codec())
 
     def stream_from(self, velocity: FlatState) -> None:
         """Go on from a state after streaming; call it before the broadcast weights are restored."""
-        self.velocity = velocity
+        self.optimizer.velocity = velocity
         self.versions.change_codec(codec.get(Fragment(0, 1, max(BITS)).name, "update"))
 
-    def _usual_update(self) -> codec.Codec | None:
-        settings = self.config.codec
-        return codec.get(settings.finest.update, "update") if settings.sends_updates else None
+    def _update_codec(self) -> codec.Codec | None:
+        name = way_of(self.config, self._plan).update_codec(self.config, self._plan)
+        return codec.get(name, "update") if name else None
 
     @one_at_a_time()
     def prepare(self) -> float:
-        """Clip the aggregate, and compute from it the direction of the step.
+        """Compute the direction of the step from the aggregate, in the round's way of training.
 
         Returns the aggregate's norm before clipping. Raises Refused(non_finite) if it is NaN or infinite.
         """
-        if self._stream:
-            self._outer = OuterStep(self.aggregate, self.velocity, self._stream.update, self._stream.momentum)
-            return self._outer.norm
-        norm = self.optimizer.clip(self.aggregate)
-        self.optimizer.prepare(self.aggregate)
+        norm = way_of(self.config, self._plan).prepare_step(self.optimizer, self.aggregate, self._plan)
         self.versions.weigh(lambda: self.optimizer.next_momentum(self.evaluation.scratch))
         return norm
-
-    def preview(self, lr: float, out: FlatState) -> None:
-        """Write to `out` the weights that the prepared step would give, bit for bit; nothing else changes."""
-        if self._outer:
-            self._outer.apply(lr, out.copy_(self.weights))
-        else:
-            self.optimizer.preview(lr, out)
 
     @one_at_a_time()
     def trial(self, lr: float, windows: Tokens) -> float:
         """Compute the loss on `windows` [n, seq_len + 1] that `step(lr)` would lead to; may be NaN or infinite."""
         candidate = self.evaluation.scratch
-        self.preview(lr, candidate)
+        self.optimizer.preview(lr, candidate)
         self.versions.send(candidate)
         return self.evaluation.loss_of(candidate, windows)
 
@@ -194,12 +175,7 @@ class Training:
 
     def move(self, lr: float) -> None:
         """Take the step without computing new broadcast weights; a follower adopts those of its leader."""
-        if self._outer:
-            self.velocity = self._outer.take(lr, self.weights)
-            self.optimizer.steps += 1
-        else:
-            self.velocity = None
-            self.optimizer.step(lr)
+        self.optimizer.step(lr)
         if self.average:
             add_weights(self.average, self.weights, self.optimizer.steps)
 
@@ -225,7 +201,7 @@ class Training:
         further = {
             "average": self.average,
             "broadcast": self.versions.unsaved(),
-            "velocity": self.velocity,
+            "velocity": self.optimizer.velocity,
             "best": best.weights if best else None,
         }
         return Checkpoint(

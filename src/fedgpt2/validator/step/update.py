@@ -128,11 +128,12 @@ def _heads(gradients: Sequence[AdmittedGradient], corpus: Corpus) -> dict[int, t
 
     There are none in a streaming round: a fragment follows from the text of several rounds, and has few whole rows.
     """
-    if way_of_order(gradients[0].issued.order).keeps_weights:
+    order = gradients[0].issued.order
+    if way_of_order(order).fragment(order):
         return {}
     texts = assigned_texts(corpus, [each.issued.order for each in gradients])
     read = {i: each for i, each in enumerate(gradients) if each.hotkey in texts}
-    head = gradients[0].issued.order.model.spec().head
+    head = order.model.spec().head
     return {i: (each.tensors.matrix(head), texts[each.hotkey]) for i, each in read.items()}
 
 
