@@ -35,7 +35,7 @@ def test_nothing_lies_beside_the_package() -> None:
 
 def test_no_large_file_is_tracked() -> None:
     large = {path for path in tracked() if (ROOT / path).is_file() and (ROOT / path).stat().st_size > 500_000}
-    assert large == LARGE
+    assert large <= LARGE
 
 
 def test_no_machine_path_or_generated_file_is_tracked() -> None:

@@ -22,7 +22,7 @@ from fedgpt2.protocol.work_log import log_bytes
 
 ROOT = Path(__file__).parents[1]
 ASSETS = ROOT / "src" / "fedgpt2" / "data" / "assets"
-FIRST, SECOND, THIRD = RELEASES = ("0a6a106", "a612d1d", "f459135")
+FIRST, SECOND, THIRD, FOURTH = RELEASES = ("0a6a106", "a612d1d", "f459135", "38efb05")
 TODAY = "today"
 ROUNDS = 5
 FOLLOWED_ROUNDS = 12  # a follower joins some rounds late
@@ -181,7 +181,7 @@ def test_todays_miners_serve_the_second_validator(peers, profile):
     assert [sizes(record) for record in peers.all_admitted(miners)] == [SIZES[profile]] * 2
 
 
-@pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.parametrize("release", [FIRST, SECOND, THIRD])
 def test_a_released_miner_is_left_out_of_a_run_with_another_tokeniser_and_told_why(peers, release):
     old, new = peers.miner(release, "old"), peers.miner(TODAY, "new")
     validator = peers.train(TODAY, [old, new], "--model.vocabulary", 300, "--axons.wait_seconds", 5, needed=1)
@@ -190,20 +190,23 @@ def test_a_released_miner_is_left_out_of_a_run_with_another_tokeniser_and_told_w
     assert len(old.lines("does not support other tokenisers than GPT-2's")) == 1
 
 
-both_ways = pytest.mark.parametrize(("one", "other"), [(THIRD, TODAY), (TODAY, THIRD)])
+both_ways = pytest.mark.parametrize(
+    ("one", "other"), [(THIRD, TODAY), (TODAY, THIRD), (FOURTH, TODAY), (TODAY, FOURTH)]
+)
 
 
 @both_ways
 @pytest.mark.parametrize("codecs", CODECS)
-def test_miners_and_validators_of_the_third_release_work_with_todays(peers, one, other, codecs):
+def test_miners_and_validators_of_later_releases_work_with_todays(peers, one, other, codecs):
     miners = [peers.miner(one, "dialled"), peers.miner(one, "nat", connects=True), peers.miner(other, "same")]
     flags, expected = CODECS[codecs]
     peers.train(other, miners, *flags, "--aggregation.gate", "false", windows=None)  # the gate may skip a step
     records = peers.all_admitted(miners)
     if expected is not None:
         dialled, nat, same = records
-        logged = 12 if (codecs, other) == ("wan", TODAY) else 0  # two parts for each local step
-        assert [sizes(dialled), sizes(nat), sizes(same, logged)] == [expected] * 3
+        logged = 12 if codecs == "wan" and other != THIRD else 0  # two parts for each local step
+        logged_by_one = 0 if one == THIRD else logged
+        assert [sizes(dialled, logged_by_one), sizes(nat, logged_by_one), sizes(same, logged)] == [expected] * 3
     else:  # the planner's choice depends on the speed of this machine
         assert (
             json.loads((peers.folder / "run" / "config.json").read_text())["settings"]["codec"]["update"] == "planned"
@@ -213,7 +216,7 @@ def test_miners_and_validators_of_the_third_release_work_with_todays(peers, one,
 
 @both_ways
 @pytest.mark.parametrize("codecs", ["fp32", "planned"])
-def test_followers_and_leaders_of_the_third_release_work_with_todays(peers, one, other, codecs):
+def test_followers_and_leaders_of_later_releases_work_with_todays(peers, one, other, codecs):
     miners = [peers.miner(one, "first"), peers.miner(other, "second")]
     follower = peers.follower(one, miners)
     flags = ("--codec.update", "planned", "--codec.gradient", "planned") if codecs == "planned" else ()
@@ -221,6 +224,21 @@ def test_followers_and_leaders_of_the_third_release_work_with_todays(peers, one,
     follower.ended()
     assert [row["model"] for row in peers.rows("copy")] == [row["model"] for row in peers.rows()]
     assert follower.lines(f"round {FOLLOWED_ROUNDS}/")  # it has checked rounds, and not only copied them
+    assert not (peers.folder / "copy" / "evidence").exists()
+
+
+@pytest.mark.parametrize(("one", "other"), [(FOURTH, TODAY), (TODAY, FOURTH)])
+def test_the_fourth_release_streams_with_todays_on_whole_documents_and_another_tokeniser(peers, one, other):
+    peers.source = str(write_corpus(peers.folder / "book.txt"))
+    miners = [peers.miner(one, "first"), peers.miner(other, "second")]
+    follower = peers.follower(one, miners)
+    flags = ("--round.streaming", "on", "--model.vocabulary", 300)
+    peers.train(other, miners, *follower.serving, *flags, rounds=FOLLOWED_ROUNDS, windows=None)
+    follower.ended()
+    rows = peers.rows()
+    assert "streaming" in rows[-1]["plan"]
+    assert [miner["status"] for miner in rows[-1]["miners"]] == ["admitted"] * 2
+    assert [row["model"] for row in peers.rows("copy")] == [row["model"] for row in rows]
     assert not (peers.folder / "copy" / "evidence").exists()
 
 
@@ -314,4 +332,4 @@ def test_a_released_miner_passes_the_required_checks(peers, release):
     result = json.loads(checking.out)
     assert result["passed"]
     assert result["offers"]["local steps"] == (release != FIRST)
-    assert all(check["passed"] for check in result["checks"]) == (release == THIRD)
+    assert all(check["passed"] for check in result["checks"]) == (release in (THIRD, FOURTH))

@@ -10,7 +10,7 @@ from collections import Counter
 import pytest
 from safetensors.torch import load_file
 
-from tests.released.archives import ARCHIVES, FIRST_FLAGS, HONEST, THIRD_FLAGS, unpack, write_hotkey
+from tests.released.archives import ARCHIVES, FIRST_FLAGS, FOURTH_FLAGS, HONEST, THIRD_FLAGS, unpack, write_hotkey
 from tests.waiting import TIMEOUT
 
 from .federation import Federation, free_port, write_corpus
@@ -23,6 +23,7 @@ FLAGS = {
     "wan": (*_FLAGS, "--rounds", 6, "--codec.profile", "wan"),
     **dict.fromkeys(("third", "planned", "leader"), (*THIRD_FLAGS, "--rounds", 8)),
     "follower": (*THIRD_FLAGS, "--rounds", 8, "--wallet.hotkey", "F"),
+    **{name: (*flags, "--rounds", 10) for name, flags in FOURTH_FLAGS.items()},
 }
 """The flags with which each version went on to write NAME.resumed.jsonl."""
 
@@ -105,7 +106,7 @@ def test_it_is_ranked_as_before(federation, name):
     replayed = ranking(federation, name, "--replay")
     assert like(replayed["miners"], then["miners"]) == then["miners"]
     assert replayed["replay"]["differences"] == []
-    if name in THIRD:
+    if name in THIRD or name in FOURTH_FLAGS:
         then = read(federation, f"{name}.replay.json")
         assert like(replayed, then) == then
 
@@ -128,7 +129,8 @@ def test_it_is_exported_as_before(federation, name):
         then["settings"]["data"]["span"] = read(federation, "first/manifest.json")["span"]  # was 0: automatic
     assert like(now, then) == then
     (saved,) = (federation.folder / name / "checkpoints").iterdir()
-    weights = load_file(saved / ("broadcast.safetensors" if name in {"wan", "planned"} else "model.safetensors"))
+    kinds = {"wan": "broadcast", "planned": "broadcast", "streaming": "broadcast", "trained": "best", "llama": "best"}
+    weights = load_file(saved / f"{kinds.get(name, 'model')}.safetensors")
     tensors = load_file(federation.folder / "model" / "model.safetensors")
     assert all(tensor.equal(weights[key.removeprefix("transformer.")]) for key, tensor in tensors.items())
 
@@ -147,14 +149,18 @@ def test_the_page_shows_its_rounds_and_miners(federation, name):
         [dict(zip(data["columns"][kind], row, strict=True)) for row in data[kind]] for kind in ("rounds", "miners")
     )
     facts = [{key: row[key] for key in ("round", "tokens", "train_loss", "val_loss", "lr")} for row in rows]
+    for fact, row in zip(facts, rows, strict=True):
+        if streaming := (row.get("plan") or {}).get("streaming"):  # the page shows the rate of the miners
+            fact["lr"] *= streaming["lr"]
     assert like(rounds, facts) == facts
     assert (data["start"]["run_dir"], data["initial_loss"]) == (name, rows[0]["initial_val_loss"])
-    totals = [{key: value for key, value in miner.items() if key != "reasons"} for miner in then["miners"]]
+    only_exported = {"reasons", "name"}
+    totals = [{key: value for key, value in miner.items() if key not in only_exported} for miner in then["miners"]]
     assert like(miners, totals) == totals
     ratings = {line["hotkey"]: line["rating"] for line in read(federation, f"{name}.ranking.json")["miners"]}
     assert {miner["hotkey"]: miner["rating"] for miner in miners} == ratings
     assert len(get(f"miners/{miners[0]['hotkey']}")["rounds"]) == len(rows)
-    assert get("settings")["settings"]["model"]["preset"] == "1x1x2x16"
+    assert get("settings")["settings"]["model"]["preset"] == then["settings"]["model"]["preset"]
 
 
 @pytest.mark.long
@@ -163,7 +169,7 @@ def test_its_model_is_sampled_evaluated_and_backed_up(federation, name):
     flags = ("--data.source", "text:corpus.txt", "--windows", 2, "--device", "cpu", "--json")
     evaluation = federation.start("evaluate", ["evaluate", "--model", name, *flags])
     assert evaluation.exit_code(TIMEOUT) == 0, evaluation.told()
-    assert json.loads(evaluation.out)["tokens"] == 32
+    assert json.loads(evaluation.out)["tokens"] == (64 if name == "llama" else 32)
     output(federation, "backup", "--run.dir", name, "--out", "copy")
     assert ranking(federation, "copy") == ranking(federation, name)
     resume(federation, name, "--run.dir", "copy", *FLAGS[name])
@@ -174,11 +180,18 @@ def test_its_model_is_sampled_evaluated_and_backed_up(federation, name):
 
 def resume(federation, name, *flags):
     """Go on with a run; the miners of 0a6a106 have their old directories."""
-    federation.source = "text:corpus.txt" if name == "first" else "sample"
-    # like released miners, they send no log, so that the records have the keys of traces
-    miners = [federation.miner(key, "--gradient.log", "off", run=f"{name}.miners") for key in HONEST]
     machine = ("--wallet.name", "validator", "--wallet.hotkey", "V", "--wallet.path", "wallets", "--device", "cpu")
-    argv = ["validator", *machine, "--run.threads", 1, *flags, "--axons", *(each.port for each in miners)]
+    if name in {"trained", "llama"}:
+        command = ["train", "--validator.host", "127.0.0.1"]
+    elif name == "streaming":
+        federation.source = "corpus.txt"
+        command = ["validator", "--axons", *(federation.miner(key).port for key in HONEST[:2])]
+    else:
+        federation.source = "text:corpus.txt" if name == "first" else "sample"
+        # like the miners of these releases, they send no log, so that the records have the keys of traces
+        miners = [federation.miner(key, "--gradient.log", "off", run=f"{name}.miners") for key in HONEST]
+        command = ["validator", "--axons", *(miner.port for miner in miners)]
+    argv = [*command, *machine, "--run.threads", 1, *flags]
     validator = federation.start("validator", argv)
     validator.ended()
     return validator
@@ -254,6 +267,39 @@ def test_a_run_with_planned_orders_goes_on_as_its_version_did(federation, name):
     check_outputs(federation, name, begun, then[done:], done)
 
 
+@pytest.mark.parametrize("name", FOURTH_FLAGS, indirect=True)
+def test_a_run_on_whole_documents_goes_on_by_the_command_that_began_it(federation, name):
+    then = read(federation, f"{name}.resumed.jsonl")
+    begun = read(federation, f"{name}/config.json")
+    before = federation.rows(name)
+    done = len(before)
+    resume(federation, name, "--run.dir", name, *FLAGS[name])
+
+    rows = federation.rows(name)
+    assert rows[:done] == before
+    assert rows[done]["parent"] == before[-1]["model"]
+    for now, wanted in zip(rows[done:], then[done:], strict=True):
+        admitted = {miner["hotkey"] for miner in now["miners"] if miner["status"] == "admitted"}
+        assert admitted == {miner["hotkey"] for miner in wanted["miners"]}
+        assert ("streaming" in now["plan"]) == (name == "streaming")
+    if name == "streaming":  # its orders follow the speed of the machine
+        assert rows[-1]["val_loss"] < before[1]["val_loss"]
+    else:  # the same weights and text; the held-out text is drawn anew, since the run had ended
+        assert [row["tokens"] for row in rows] == [row["tokens"] for row in then]
+        claimed = then[done]["miners"][0]["claimed_loss"]
+        assert rows[done]["miners"][0]["claimed_loss"] == pytest.approx(claimed, abs=1e-4)
+        (receipts,) = (federation.folder / name).glob("miners/*/receipts.jsonl")
+        assert "agrees with 10 receipts" in output(federation, "ranking", "--run.dir", name, "--receipts", receipts)
+
+    info = read(federation, f"{name}/config.json")
+    assert read(federation, f"{name}/manifest.json")["scheme"] == 3
+    assert info["manifest_digest"] == begun["manifest_digest"]
+    kept = {group: begun["settings"][group] for group in ("model", "codec", "optimizer", "aggregation", "ranking")}
+    kept["model"]["init"] = begun["identity"]["init"]  # the whole path
+    assert like(info["settings"], kept) == kept
+    check_outputs(federation, name, begun, then[done:], done)
+
+
 def check_outputs(federation, name, begun, then, done):
     """A resumed run replays and exports, and its JSON has every key that its version wrote (`begun`, `then`)."""
     rows, info = federation.rows(name), read(federation, f"{name}/config.json")
@@ -267,6 +313,8 @@ def check_outputs(federation, name, begun, then, done):
     today |= keys(facts, "export") | keys(replayed, "ranking")
     if name == "planned":  # its miners left no trace, so chance decides whether a later round audits one
         today |= keys(rows[0]["evidence"]["traces"], "rounds.jsonl.evidence.traces")
+    if name == "streaming":  # chance decides whether a later round checks a log
+        today |= keys([row["evidence"] for row in rows], "rounds.jsonl.evidence")
     assert released - today == (GONE if name == "first" else set())
 
 

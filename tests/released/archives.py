@@ -6,6 +6,7 @@ from pathlib import Path
 from bittensor import sp_core
 
 HERE = Path(__file__).parent
+FOURTH = "38efb05-runs"
 ARCHIVES = {
     "first": "0a6a106-first",
     "default": "a612d1d-default",
@@ -14,6 +15,9 @@ ARCHIVES = {
     "planned": "f459135-planned",
     "leader": "f459135-followed",
     "follower": "f459135-followed",
+    "streaming": FOURTH,
+    "trained": FOURTH,
+    "llama": FOURTH,
 }
 """The archive of each run directory."""
 
@@ -29,6 +33,16 @@ FIRST_FLAGS = (
 
 THIRD_FLAGS = ("--model.preset", "1x1x2x16", "--data.source", "sample", "--checkpoint.keep", 1, "--round.min_miners", 4)
 """The flags of the validators of f459135, without the rounds and those for their machine."""
+
+FOURTH_ROUNDS = 8
+_TEXT = ("--data.source", "corpus.txt", "--checkpoint.keep", 1, "--run.eval_every", 2, "--run.eval_windows", 16)
+_GPT2 = ("--model.preset", "1x1x8x16", "--model.vocabulary", 300, "--optimizer.batch", 256)
+FOURTH_FLAGS = {
+    "streaming": (*_TEXT, *_GPT2, "--round.streaming", "on", "--round.min_miners", 2),
+    "trained": (*_TEXT, *_GPT2, "--gradient.precision", "fp32"),
+    "llama": (*_TEXT, "--optimizer.lr", 0.003, "--gradient.precision", "fp32"),
+}
+"""The same for 38efb05. Its `validator` wrote the first of these runs, and its `train` the others."""
 
 
 def unpack(name, folder):
