@@ -80,12 +80,11 @@ def test_ctrl_c_ends_the_training_and_the_command_resumes_it(tmp_path):
     how = {"cwd": tmp_path, "env": environment, "text": True, "stdout": subprocess.PIPE}
     with subprocess.Popen([sys.executable, "-u", "-c", TRAINING], **how) as script:
         next(line for line in script.stdout if "train_loss" in line)
-        miners = psutil.Process(script.pid).children()
+        children = psutil.Process(script.pid).children()
         script.send_signal(signal.SIGINT)
         word, saved = script.communicate(timeout=TIMEOUT)[0].splitlines()[-1].split()
     assert (word, script.returncode) == ("interrupted", 0)
-    assert len(miners) == 1
-    assert not miners[0].is_running()
+    assert not children
     command = [sys.executable, "-m", "fedgpt2", "train", "--device", "cpu", "--rounds", str(int(saved) + 2)]
     subprocess.run(command, check=True, **how)
     records = list(fedgpt2.open_run(tmp_path / "runs" / "default").records())

@@ -1,4 +1,4 @@
-"""Which GPUs `train` uses, and how it divides one. Its programs do not start; the tests look at their settings."""
+"""Which GPUs the checked rounds of `train` use, and how they divide one. The tests look only at the settings."""
 
 import gc
 import importlib
@@ -37,7 +37,7 @@ def started(validate=lambda _config: None, **settings):
     """Call `train`, with `validate` for its validator. Returns that one's settings and result, miners' flags, lines."""
     module, seen = importlib.import_module("fedgpt2.api.train"), SimpleNamespace(miners=[], lines=[])
 
-    async def serve(config, _stop, _observer):
+    async def serve(config, _stop, _observer, _machine):
         seen.config = resolve(config)
         seen.result = validate(seen.config)
         raise EndedError
@@ -49,7 +49,7 @@ def started(validate=lambda _config: None, **settings):
     observer = Observer()
     observer.notice = seen.lines.append
     with tempfile.TemporaryDirectory() as folder, suppress(EndedError):
-        module.train(observer=observer, run={"dir": folder}, validator={"port": 0}, **settings)
+        module.train(observer=observer, run={"dir": folder}, validator={"port": 0}, direct="off", **settings)
     return seen
 
 
@@ -86,9 +86,17 @@ def test_only_the_miner_beside_the_validator_gets_less():
 
 
 @isolated
-def test_a_gpu_with_room_only_for_the_validator_is_refused_before_anything_starts():
+def test_the_validator_leaves_a_small_gpu_to_the_miner():
     second_device.install(capabilities=[(8, 6)], memory=5_500_000_000)
-    with pytest.raises(DeviceError, match=r"^the validator and 1 miner need .* on cuda:0, .*--device cpu.*$"):
+    seen = started(**GPT2)
+    assert (seen.config.device, flag(seen.miners[0], "--device")) == ("cpu", "cuda:0")
+    assert seen.config.data.seq_len == 0
+
+
+@isolated
+def test_a_gpu_without_room_for_a_miner_is_refused_before_anything_starts():
+    second_device.install(capabilities=[(8, 6)], memory=2_000_000_000)
+    with pytest.raises(DeviceError, match=r"1 miner needs .* on cuda:0, .*--device cpu.*$"):
         started(**GPT2)
 
 

@@ -8,11 +8,12 @@ default. The profile and the defaults that depend on the model are applied when 
 import os
 import sys
 from collections.abc import Iterable, Mapping
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from fedgpt2.compat.flags import former_flags
 from fedgpt2.compat.settings import translate
 from fedgpt2.config import MinerConfig, SimulationConfig, TrainConfig, ValidatorConfig, path_of
+from fedgpt2.config.direct import decide_direct
 from fedgpt2.config.flags import Flag, flags_of, replace_values, values_of
 from fedgpt2.config.sources import FILE_VARIABLE, from_environment, from_file, from_table
 from fedgpt2.errors import UsageError
@@ -50,7 +51,23 @@ def configure(
     file = os.environ.get(FILE_VARIABLE) if file is None else file
     others = (key for program in (*_SHARING, *sharing) for flag in accepted(program) for key in flag.keys)
     sources = ({} if file is None else from_file(file, flags, set(others)), from_environment(flags), given)
-    return _with_kept(defaults, translate(values_of(defaults), sources, warn))
+    typed = translate(values_of(defaults), sources, warn)
+    return _with_direct(_with_kept(defaults, typed), typed)
+
+
+def _with_direct(settings: S, typed: Mapping[str, Any]) -> S:
+    """Decide `--direct` for `train`. Only here can a typed setting be told from one that a resumed run keeps."""
+    if not isinstance(settings, TrainConfig):
+        return settings
+    path = path_of("--run.dir", settings.run.dir)
+    was_checked = False
+    if os.path.isfile(path / "config.json"):
+        from fedgpt2.compat.runs import run_info
+        from fedgpt2.validator.run.settings import has_checkpoint
+
+        found = run_info(path)
+        was_checked = found is not None and has_checkpoint(path) and not found.direct
+    return cast("S", decide_direct(settings, typed, was_checked=was_checked))
 
 
 def _with_kept(defaults: S, given: Mapping[str, Any]) -> S:
@@ -80,4 +97,7 @@ def from_python(defaults: S, config: "S | str | os.PathLike[str] | None", keywor
         raise UsageError(f"config is a {type(config).__name__}: pass a {type(defaults).__name__} or a TOML file")
     checked = replace_values(config, from_table(values_of(config), flags_of(config)))
     own = {key: value for key, value in values_of(checked).items() if not isinstance(value, Auto)}
-    return _with_kept(checked, own | translate(values_of(checked), [given], warn))
+    typed = translate(values_of(checked), [given], warn)
+    usual = values_of(type(config)())
+    changed = {key: value for key, value in own.items() if isinstance(usual[key], Auto) or value != usual[key]}
+    return _with_direct(_with_kept(checked, own | typed), changed | typed)

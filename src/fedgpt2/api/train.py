@@ -1,9 +1,9 @@
-"""Train on this machine: a validator in this process, a miner process for each device, and an export at the end."""
+"""Train on this machine: a validator in this process, the machine's devices as its miners, and an export."""
 
 import asyncio
 import os
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
@@ -11,11 +11,12 @@ from typing import Any
 
 import torch
 
+from fedgpt2.api.own_machine import LocalMachine
 from fedgpt2.api.run_export import current_export, with_exported_init
 from fedgpt2.api.running import observing, run
 from fedgpt2.api.runs import StoredRun, holds_run, open_run
 from fedgpt2.api.settings import from_python
-from fedgpt2.api.shared_gpu import share_gpu
+from fedgpt2.api.shared_gpu import resolved, share_gpu
 from fedgpt2.api.validator import serve_validator, trained_run
 from fedgpt2.compat.runs import run_info
 from fedgpt2.config import (
@@ -30,7 +31,7 @@ from fedgpt2.config import (
     path_of,
 )
 from fedgpt2.config.flags import changed_flags
-from fedgpt2.errors import SetupError
+from fedgpt2.errors import SetupError, UsageError
 from fedgpt2.event_loop import Stop
 from fedgpt2.launch.local_miners import free_ports, is_free
 from fedgpt2.launch.process_group import ProcessGroup
@@ -55,8 +56,9 @@ def train(
     handle_signals: bool = False,
     **settings: Any,  # noqa: ANN401  (each has the type of its setting)
 ) -> StoredRun:
-    """Train with a validator and `miners` miners of this machine, by default one per GPU, as `fedgpt2 train` does.
+    """Train on the devices of this machine, by default on all GPUs, as `fedgpt2 train` does.
 
+    While no other machine takes part, this is a plain training loop, unless a setting asks for checks (see `direct`).
     The run ends when the held-out loss stops falling, at `tokens` or `rounds`, or by Ctrl-C. The best weights are then
     exported to the folder `export` in `run.dir`. Miners in `axons` take part, too, and those that have the printed
     invitation. The wallets, receipts and logs of the local miners are in `run.dir`. If one of them ends, so does the
@@ -65,18 +67,22 @@ def train(
     chosen = from_python(TrainConfig(), config, settings)
     devices = _devices(chosen.device)
     cause = why_no_gpu() if chosen.device == "auto" else ""
-    chosen = replace(chosen, device=devices[0]) if chosen.device == "auto" else chosen
+    chosen = replace(chosen, device=devices[0])
     folder = path_of("--run.dir", chosen.run.dir)
     miners, last = _miners(chosen, folder, devices), observer or lines_for(sys.stdout, chosen.log.format)
     chosen = with_exported_init(chosen, last.notice)
     with exclusive(folder / "logs", "is in use by another run; choose another --run.dir"), ExitStack() as shares:
         validator = _validator(chosen, miners)
-        miners = _beside(validator, miners, shares)
+        if chosen.direct == "off":
+            validator, miners = _sharing(validator, miners, shares)
         try:  # the export comes after the live display has ended, so that its line is the last one
             with observing(observer, sys.stdout, chosen.log.format, chosen.run.scalars) as shown:
                 if cause and cause != NO_GPU:  # a GPU that could be used
                     shown.notice(cause)
-                _train(validator, miners, folder, shown, handle_signals=handle_signals)
+                if chosen.direct == "on":
+                    _train_directly(validator, miners[0], devices, shown, handle_signals=handle_signals)
+                else:
+                    _train_checked(validator, miners, folder, shown, handle_signals=handle_signals)
         except KeyboardInterrupt:
             _export(folder, last)
             raise
@@ -84,15 +90,26 @@ def train(
     return trained_run(chosen)
 
 
-def _train(
+def _train_directly(
+    validator: ValidatorConfig, miner: MinerConfig, devices: Sequence[str], shown: Observer, *, handle_signals: bool
+) -> None:
+    shown.notice(f"training directly on {', '.join(devices)}; checks begin when another machine joins")
+    if validator.device == "cpu":  # this process is one of those that share the cores
+        validator = replace(validator, run=replace(validator.run, threads=miner.run.threads))
+    machine = LocalMachine(miner, devices, path_of("--run.dir", validator.run.dir) / "logs", shown.notice)
+    run(lambda stop: _supervised(validator, machine.ended, stop, shown, machine), handle_signals=handle_signals)
+
+
+def _train_checked(
     validator: ValidatorConfig, miners: Sequence[MinerConfig], folder: Path, shown: Observer, *, handle_signals: bool
 ) -> None:
     devices = ", ".join(dict.fromkeys(miner.device for miner in miners))
     shown.notice(f"the validator computes on {validator.device}, {many(len(miners), 'miner')} on {devices}")
+    shown.notice("every round is checked, which is slower than direct training (see --direct)")
     with ProcessGroup(folder / "logs") as processes:
         for number, miner in enumerate(miners, 1):
             processes.start(f"miner-{number}", "fedgpt2", ("miner", *changed_flags(miner)))
-        run(lambda stop: _supervised(validator, processes, stop, shown), handle_signals=handle_signals)
+        run(lambda stop: _supervised(validator, processes.ended, stop, shown), handle_signals=handle_signals)
 
 
 def _export(folder: Path, shown: Observer) -> None:
@@ -102,27 +119,41 @@ def _export(folder: Path, shown: Observer) -> None:
 
 
 def _devices(name: str) -> list[str]:
-    """Return the miners' devices: all GPUs, unless `name` is that of one. Raises DeviceError if it is missing."""
+    """Return the miners' devices: all GPUs, unless `name` lists some. Raises DeviceError if one is missing."""
+    if "," in name:
+        listed = [device for each in name.split(",") for device in _devices(each.strip())]
+        gpus = {device for device in listed if device.startswith("cuda")}
+        if len(gpus) != len(listed) and set(listed) != {"cpu"}:
+            raise UsageError(f"--device {name}: list different GPUs, such as cuda:0,cuda:2")
+        return listed
     device = resolve(name)
     if device.type == "cuda" and ":" not in name:
         return [f"cuda:{number}" for number in range(torch.cuda.device_count())]
     return [str(device) if device.type == "cuda" else device.type]
 
 
-def _beside(validator: ValidatorConfig, miners: Sequence[MinerConfig], shares: ExitStack) -> list[MinerConfig]:
+def _sharing(
+    validator: ValidatorConfig, miners: Sequence[MinerConfig], shares: ExitStack
+) -> tuple[ValidatorConfig, list[MinerConfig]]:
     """Fit the miners on the validator's GPU into their share, which it leaves them until `shares` is closed."""
-    device, first = resolve(validator.device), miners[0]
+    device = resolve(validator.device)
     if device.type == "cpu":
-        return list(miners)
-    share = share_gpu(validator, first.gradient, device, sum(miner.device == first.device for miner in miners))
+        return validator, list(miners)
+    first = miners[0]
+    config = resolved(validator)
+    share = share_gpu(config, first.gradient, device, sum(miner.device == first.device for miner in miners))
     shares.enter_context(leaving(device, share.size))
-    return [replace(miner, gradient=share.gradient) if miner.device == first.device else miner for miner in miners]
+    if share.validator != device:  # the miners still have a GPU, so the short sequences of a CPU are not needed
+        validator = replace(validator, device="cpu", data=replace(validator.data, seq_len=config.data.seq_len))
+    fitted = [replace(miner, gradient=share.gradient) if miner.device == first.device else miner for miner in miners]
+    return validator, fitted
 
 
 def _miners(config: TrainConfig, folder: Path, devices: Sequence[str]) -> list[MinerConfig]:
-    """Return the settings of the local miners, which take the `devices` in turn."""
-    count = config.miners or len(devices)
-    threads = config.run.threads or max(1, usable_cores() // count)
+    """Return the settings of the local miners, which take the `devices` in turn; with direct rounds, one for all."""
+    processes = config.miners or len(devices)
+    threads = config.run.threads or max(1, usable_cores() // processes)
+    count = 1 if config.direct == "on" else processes
     return [
         MinerConfig(
             wallet=Wallet("miners", f"M{i + 1}", str(folder / "wallets")),
@@ -164,12 +195,18 @@ def _reverse_port(config: TrainConfig) -> ReversePort:
     return replace(given, port=port, invite=given.invite and bool(port) and not config.chain.netuid)
 
 
-async def _supervised(config: ValidatorConfig, miners: ProcessGroup, stop: Stop, shown: Observer) -> None:
+async def _supervised(
+    config: ValidatorConfig,
+    ended: Callable[[], list[str]],
+    stop: Stop,
+    shown: Observer,
+    machine: LocalMachine | None = None,
+) -> None:
     """Run the validator. If a miner ends, stop it, and raise SetupError with the miner's last words."""
-    validator = asyncio.ensure_future(serve_validator(config, stop, shown))
-    while not (validator.done() or stop.is_set() or miners.ended()):
+    validator = asyncio.ensure_future(serve_validator(config, stop, shown, machine))
+    while not (validator.done() or stop.is_set() or ended()):
         await asyncio.wait([validator], timeout=_POLL_SECONDS)
-    failed = [] if stop.is_set() else miners.ended()
+    failed = [] if stop.is_set() else ended()
     stop.set()
     await validator
     if failed:

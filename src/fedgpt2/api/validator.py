@@ -16,6 +16,8 @@ from fedgpt2.errors import NothingLearntError
 from fedgpt2.event_loop import Stop, Stopped, off_loop
 from fedgpt2.followers import roles
 from fedgpt2.observe.observer import Observer
+from fedgpt2.validator.direct.switch import OwnMachine
+from fedgpt2.validator.program import Leadership, lead
 from fedgpt2.validator.run.outcome import why_nothing_learnt
 from fedgpt2.validator.run.settings import kept_notice
 
@@ -36,9 +38,12 @@ def run_validator(
     return trained_run(chosen)
 
 
-async def serve_validator(config: ValidatorConfig, stop: Stop, shown: Observer) -> None:
+async def serve_validator(
+    config: ValidatorConfig, stop: Stop, shown: Observer, machine: OwnMachine | None = None
+) -> None:
     """Train until the run is over or `stop` is set, and serve its live page meanwhile.
 
+    `machine`: the devices on which it takes direct rounds while no other miner is there.
     Raises NothingLearntError if the run is over and has not improved the model.
     """
     folder = path_of("--run.dir", config.run.dir)
@@ -47,7 +52,10 @@ async def serve_validator(config: ValidatorConfig, stop: Stop, shown: Observer) 
     if line := await off_loop(kept_notice, config):
         shown.notice(line)
     async with watched(config.dashboard, shown) as observer:
-        await roles.run_validator(config, stop, observer)
+        if machine is None:
+            await roles.run_validator(config, stop, observer)
+        else:
+            await lead(config, stop, observer, leadership=Leadership(machine=machine))
     if not (stop.is_set() or config.follow):
         await off_loop(_check_learnt, folder)
 

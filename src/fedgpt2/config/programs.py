@@ -96,9 +96,16 @@ class TrainConfig(ValidatorConfig):
 
     validator: ReversePort = ReversePort(port=auto(8089), invite=True)
     run: Run = Run(patience=3)
-    device: str = setting("auto", _DEVICE, common=True)
-    miners: int = setting(0, "number of miners on this machine; 0: one per GPU, or one", common=True, least=0)
+    device: str = setting(
+        "auto", "cpu, cuda (all GPUs), cuda:N, a list such as cuda:0,cuda:2, mps, or auto", common=True
+    )
+    miners: int = setting(0, "number of miner processes on this machine; 0: by its devices", common=True, least=0)
     gradient: Gradient = Gradient()
+    direct: str = setting(
+        "auto",
+        "train as a plain loop while alone: on, off, or auto: unless a setting asks for checks",
+        note="See fine-tune.md.",
+    )
 
 
 @dataclass(frozen=True)

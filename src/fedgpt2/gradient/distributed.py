@@ -70,8 +70,9 @@ class _PartResult(Struct, frozen=True):
 class Distributed:
     """A `Strategy` for rank 0 that uses all processes. Each computes its part with a strategy of its own."""
 
-    def __init__(self, strategy: Strategy, processes: Processes) -> None:
-        """`strategy`: that of rank 0."""
+    def __init__(self, strategy: Strategy, processes: Processes, *, alone: int = 0) -> None:
+        """`strategy`: that of rank 0, which computes a gradient of up to `alone` windows by itself."""
+        self._alone = alone
         self._strategy = strategy
         self._processes = processes
 
@@ -79,6 +80,8 @@ class Distributed:
         self, model: Network, windows: Shaped[np.ndarray, "n l"], *, out: FlatState, stop: threading.Event
     ) -> Result:
         """See `Strategy`. Also raises SetupError if another process has ended or does not respond."""
+        if 0 < len(windows) <= self._alone:
+            return self._strategy(model, windows, out=out, stop=stop)
         return _together(self._divide(model, windows, [None] * self._processes.size, out, stop))
 
     def sketched(

@@ -1,4 +1,4 @@
-"""Connect the processes that `torchrun` has started, so that they can compute gradients together.
+"""Connect the processes that `torchrun` or `fedgpt2 train` has started, so that they can compute gradients together.
 
 torchrun numbers its processes; the number of a process is called its rank. Weights and gradients are sent by
 torch.distributed, which uses NCCL between GPUs and Gloo between CPUs. Such a transfer cannot be cancelled, so it begins
@@ -7,6 +7,7 @@ only when all processes are ready. All other messages use a TCP connection from 
 If a process fails or loses its connection, it ends. torchrun then ends all others too, and starts all of them again.
 """
 
+import os
 import secrets
 import socket
 import struct
@@ -19,24 +20,40 @@ from datetime import timedelta
 from multiprocessing.connection import Connection
 from typing import Any
 
+import msgspec
 import torch
 import torch.distributed as dist
 
 from fedgpt2.errors import SetupError
 from fedgpt2.model.hardware import resolve, select
 
-__all__ = ["Processes", "connected", "transfer"]
+__all__ = ["LocalRank", "Processes", "connected", "connected_locally", "transfer"]
 
 _END = b""  # message of rank 0 when it ends
 _LIMIT = timedelta(minutes=10)  # for the start of all processes, and for each transfer of weights or gradients
 _RETRY_SECONDS = 0.1
 _SECRET_SECONDS = 10.0  # for a process that has connected to rank 0 to send the secret
 _ADDRESS = "fedgpt2"  # name of the value in torchrun's key-value store that says how to connect to rank 0
+_LOCAL_RANK = "_FEDGPT2_LOCAL_RANK"  # the environment variable with a `LocalRank`; it is no setting
+_LOOPBACK = "127.0.0.1"
+
+
+@dataclass(frozen=True)
+class LocalRank:
+    """The place of a process among those of `fedgpt2 train`. They meet in a file, and listen only on loopback."""
+
+    rank: int
+    size: int  # number of processes
+    store: str  # path of the file
+
+    def environment(self) -> dict[str, str]:
+        """Return the variables with which `connected` gives a child process this place."""
+        return {_LOCAL_RANK: msgspec.json.encode(self).decode()}
 
 
 @dataclass(frozen=True)
 class Processes:
-    """The connected processes that torchrun has started."""
+    """The connected processes of one miner."""
 
     rank: int  # of this process
     size: int  # number of processes
@@ -56,15 +73,39 @@ class Processes:
 
 @contextmanager
 def connected(device: str) -> Iterator[Processes | None]:
-    """Connect this process with the others that torchrun has started; yields None if there are no others.
+    """Connect this process with the others of its miner; yields None if there are no others.
 
     `device`: value of `--device`. If the context ends without an error on rank 0, the other processes end, too. Raises
     SetupError if the processes cannot connect, and the errors of `resolve`.
     """
-    processes = _connect(resolve(device)) if dist.is_available() and dist.is_torchelastic_launched() else None
+    if place := os.environ.get(_LOCAL_RANK):
+        processes = _connect_locally(resolve(device), msgspec.json.decode(place, type=LocalRank))
+    elif dist.is_available() and dist.is_torchelastic_launched():
+        processes = _connect_torchrun(resolve(device))
+    else:
+        processes = None
     yield processes
+    _dismiss(processes)
+
+
+@contextmanager
+def connected_locally(device: torch.device, place: LocalRank) -> Iterator[Processes | None]:
+    """Like `connected`, for the process that has started the others. Afterwards it can connect with new ones."""
+    processes = _connect_locally(device, place)
+    try:
+        yield processes
+    finally:
+        _dismiss(processes)
+        if processes is not None:
+            dist.destroy_process_group()
+            for connection in processes.connections:
+                connection.close()
+
+
+def _dismiss(processes: Processes | None) -> None:
+    """On rank 0: tell the other processes to end."""
     if processes is not None and not processes.rank:
-        with suppress(SetupError):  # torchrun has already ended them
+        with suppress(SetupError):  # they have already ended
             processes.tell(_END)
 
 
@@ -76,15 +117,33 @@ def transfer() -> Iterator[None]:
     except (EOFError, OSError, RuntimeError) as error:  # torch.distributed raises RuntimeError
         why = (str(error).splitlines() or ["it has ended"])[0]
         remedy = "torchrun starts all of them again if --max-restarts is set"
+        if not dist.is_torchelastic_launched():
+            remedy = "the run's folder `logs` has its last words, and the same command goes on"
         raise SetupError(f"lost another process of this miner ({why}); {remedy}") from error
 
 
-def _connect(device: torch.device) -> Processes | None:
+def _connect_torchrun(device: torch.device) -> Processes | None:
     with transfer():
         store, rank, size = next(dist.rendezvous("env://", timeout=_LIMIT))
-        if size == 1:
-            return None
-        secret, connections = _call(store) if rank else _answer(store, size - 1)
+    return _connect(device, store, rank, size, local=False) if size > 1 else None
+
+
+def _connect_locally(device: torch.device, place: LocalRank) -> Processes | None:
+    if place.size == 1:
+        return None
+    for variable in ("GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME"):
+        os.environ.setdefault(variable, "lo" if sys.platform == "linux" else "lo0")
+    store = dist.FileStore(place.store, place.size)
+    store.set_timeout(_LIMIT)
+    return _connect(device, store, place.rank, place.size, local=True)
+
+
+def _connect(device: torch.device, store: Any, rank: int, size: int, *, local: bool) -> Processes:  # noqa: ANN401
+    with transfer():
+        if rank:
+            secret, connections = _call(store, _LOOPBACK if local else store.host)
+        else:
+            secret, connections = _answer(store, size - 1, _LOOPBACK if local else "")
         # torchrun's store keeps the values of earlier starts, so all names get a prefix that is new at each start
         store = dist.PrefixStore(secret, store)
         backend = dist.get_default_backend_for_device(device)
@@ -94,13 +153,13 @@ def _connect(device: torch.device) -> Processes | None:
     return Processes(rank, size, connections)
 
 
-def _answer(store: Any, others: int) -> tuple[str, list[Connection]]:  # noqa: ANN401  (mypy skips torch.distributed)
+def _answer(store: Any, others: int, host: str) -> tuple[str, list[Connection]]:  # noqa: ANN401
     """On rank 0: wait until all others have connected. Returns a secret that only they know, and the connections."""
     secret = secrets.token_hex(16)
     connections: list[Connection] = []
-    ipv6 = socket.has_dualstack_ipv6()
+    ipv6 = not host and socket.has_dualstack_ipv6()
     family = socket.AF_INET6 if ipv6 else socket.AF_INET
-    with socket.create_server(("", 0), family=family, dualstack_ipv6=ipv6) as server:
+    with socket.create_server((host, 0), family=family, dualstack_ipv6=ipv6) as server:
         server.settimeout(_LIMIT.total_seconds())
         store.set(_ADDRESS, f"{server.getsockname()[1]} {secret}")
         while len(connections) < others:
@@ -111,13 +170,13 @@ def _answer(store: Any, others: int) -> tuple[str, list[Connection]]:  # noqa: A
     return secret, connections
 
 
-def _call(store: Any) -> tuple[str, list[Connection]]:  # noqa: ANN401
+def _call(store: Any, host: str) -> tuple[str, list[Connection]]:  # noqa: ANN401
     """On the others: connect to rank 0. Returns its secret and the connection."""
     end = time.monotonic() + _LIMIT.total_seconds()
     while True:
         port, secret = store.get(_ADDRESS).decode().split()
         try:
-            connection = _wrap(socket.create_connection((store.host, int(port))))
+            connection = _wrap(socket.create_connection((host, int(port))))
             connection.send_bytes(secret.encode())
         except OSError:  # the port is that of an earlier start: rank 0 has not yet stored the new one
             if time.monotonic() > end:

@@ -71,6 +71,7 @@ class Exact:
     """A `Strategy` that uses backpropagation, in micro-batches whose gradients are added up in place.
 
     If a micro-batch does not fit into memory, it is halved for this and all later gradients of the same model.
+    If a single window does not fit, its activations are recomputed in the backward pass.
     A gradient that overflows in fp16 is computed again, see `LossScale`.
     """
 
@@ -79,6 +80,7 @@ class Exact:
     compiler: Compiler | None = None  # None: nothing is compiled
     say: Callable[[str], None] = _LOGGER.info  # prints a line for the operator
     _halved: dict[tuple[ModelShape, int], int] = field(default_factory=dict, init=False)  # by model and window length
+    _recomputed: set[tuple[ModelShape, int]] = field(default_factory=set, init=False)
     _scales: defaultdict[ModelShape, LossScale] = field(default_factory=lambda: defaultdict(LossScale), init=False)
 
     @classmethod
@@ -134,7 +136,7 @@ class Exact:
         return self._halved.get((model.shape, length)) or self._windows_at_once(model.device, length)
 
     def _retrying(self, model: Network, pieces: Sequence[Tensor], note: _Note, grads: FlatState, check: Check) -> float:
-        """Run `_accumulate`; if it fails, again with a lower loss scale, half the micro-batch or plain kernels."""
+        """Run `_accumulate`; if it fails, again with a lower loss scale, less memory or plain kernels."""
         longest = max(pieces, key=len)
         length = longest.shape[1] - 1
         while True:
@@ -144,25 +146,38 @@ class Exact:
             precision, factor = self._arithmetic(model.shape)
             run = partial(self._accumulate, model, grads, size, precision, factor, check, note)
             try:
-                if self.compiler is not None and is_full:
+                if (model.shape, length) in self._recomputed:
+                    kernels = Kernels.recomputing()
+                elif self.compiler is not None and is_full:
                     trial = Trial(model.shape, size, length, precision)
                     kernels = self.compiler.kernels(trial, partial(run, [longest[:size]]), grads, self.say)
                 loss = run(pieces, kernels)
             except ScaleOverflowError:
                 self._lower_scale(model.shape)
             except (MemoryError, RuntimeError) as error:
-                if out_of_memory(error) and size > 1:
-                    self._halved[model.shape, length] = size // 2
-                    self.say(f"{model.device} is out of memory: micro-batch halved from {size} to {size // 2}")
-                elif self.compiler is not None and kernels is not None:
-                    self.compiler = None
-                    self.say(f"torch.compile is no longer used: {first_line(error)}")
-                else:
+                if out_of_memory(error) and self._use_less_memory(model, length, size):
+                    continue
+                if self.compiler is None or kernels is None or (model.shape, length) in self._recomputed:
                     raise
+                self.compiler = None
+                self.say(f"torch.compile is no longer used: {first_line(error)}")
             else:
                 if self.precision == "fp16":
                     self._scales[model.shape].succeeded()
                 return loss
+
+    def _use_less_memory(self, model: Network, length: int, size: int) -> bool:
+        """Adapt after `size` windows of `length` tokens did not fit; returns False if nothing is left to try."""
+        key = model.shape, length
+        if key in self._recomputed:
+            return False
+        self._halved[key] = max(1, size // 2)
+        if size > 1:
+            self.say(f"{model.device} is out of memory: micro-batch halved from {size} to {size // 2}")
+        else:
+            self._recomputed.add(key)
+            self.say(f"{model.device} is out of memory: activations are recomputed, which takes a third longer")
+        return True
 
     def _arithmetic(self, shape: ModelShape) -> tuple[str, float | None]:
         """Return the precision of the next gradient of a model, and its `LossScale.factor` if that is fp16."""

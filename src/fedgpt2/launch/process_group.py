@@ -32,19 +32,19 @@ class ProcessGroup:
     def __exit__(self, *_error: object) -> None:
         self.stop()
 
-    def start(self, name: str, module: str, flags: Sequence[str]) -> None:
+    def start(self, name: str, module: str, flags: Sequence[str], variables: Mapping[str, str] | None = None) -> None:
         """Start `python -m module flags` as the child `name`; the current folder's files shadow none of its imports."""
-        self.start_program(name, [sys.executable, "-P", "-m", module, *flags])
+        self.start_program(name, [sys.executable, "-P", "-m", module, *flags], variables)
 
-    def start_program(self, name: str, command: Sequence[str]) -> None:
-        """Start any program as the child `name`."""
+    def start_program(self, name: str, command: Sequence[str], variables: Mapping[str, str] | None = None) -> None:
+        """Start any program as the child `name`; `variables` are added to its environment."""
         with self.log(name).open("wb") as output, self.errors(name).open("wb") as errors, _signals_blocked():
             self._children[name] = subprocess.Popen(  # noqa: S603  (the commands are this package's own)
                 command,
                 stdin=subprocess.DEVNULL,
                 stdout=output,
                 stderr=errors,
-                env=_environment(),
+                env={**_environment(), **(variables or {})},
                 process_group=0,  # Ctrl-C in a terminal reaches only the parent, which then calls `stop`
                 preexec_fn=self._prepare_child,
             )

@@ -397,6 +397,7 @@ class Ledger:
                     standing = min(standing, number)
                 elif name is not None and number <= standing and (among is None or name in among):
                     found.append((number, name))
+                    standing = number - 1  # a checkpoint that was written again has two entries
                     standing = number - 1
         return found
 

@@ -80,6 +80,7 @@ class RunInfo(Struct, frozen=True, kw_only=True):
     earlier_manifests: tuple[UsedManifest, ...] = ()
     tokenizer: TokenizerRef | UnsetType = UNSET  # of tokenizer.json; UNSET: the tokeniser is GPT-2's
     evaluation_key: str | UnsetType = UNSET  # hex; published when the run is over
+    direct: bool | UnsetType = UNSET  # true if `train` takes direct rounds while it works alone
 
     @property
     def finished(self) -> bool:

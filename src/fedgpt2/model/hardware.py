@@ -38,6 +38,7 @@ __all__ = [
     "peak_memory",
     "physical_memory",
     "prepare",
+    "release_memory",
     "resolve",
     "route_fp32",
     "select",
@@ -316,6 +317,15 @@ def trim_heap_if_due(number: int) -> None:
     """
     if number % _TRIM_ROUNDS == 0 and (libc := _glibc()) is not None:
         libc.malloc_trim(ctypes.c_size_t(0))
+
+
+def release_memory(device: torch.device) -> None:
+    """Give the freed memory of the host and of `device` back, so that another process can use it. Blocking."""
+    trim_heap_if_due(0)
+    if device.type == "cuda":
+        torch.cuda.empty_cache()
+    elif device.type == "mps":
+        torch.mps.empty_cache()
 
 
 @cache

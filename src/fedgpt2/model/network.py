@@ -7,11 +7,13 @@ Letters in shapes: b windows of t tokens, n tokens, c width, v vocabulary, w the
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 
 import torch
 import torch.nn.functional as F
 from jaxtyping import Float, Int
 from torch import Tensor, nn
+from torch.utils.checkpoint import checkpoint
 
 from fedgpt2.errors import UsageError
 from fedgpt2.model.head import CHUNK, Check, Softmax, logits_width, softmax_gradient
@@ -33,7 +35,15 @@ class Kernels:
     """
 
     block: RunBlock
-    softmax: Softmax
+    softmax: Softmax | None  # None: the plain one
+
+    @classmethod
+    def recomputing(cls) -> "Kernels":
+        """Return plain kernels that keep only each block's input, and compute the block again in the backward pass.
+
+        See Chen et al., "Training Deep Nets with Sublinear Memory Cost", 2016, https://arxiv.org/abs/1604.06174.
+        """
+        return cls(_run_block_twice, None)
 
     @classmethod
     def compiled(cls) -> "Kernels":
@@ -46,6 +56,12 @@ class Kernels:
 
 def _run_block(block: nn.Module, x: Tensor, **context: object) -> Tensor:
     result: Tensor = block(x, **context)
+    return result
+
+
+def _run_block_twice(block: nn.Module, x: Tensor, **context: object) -> Tensor:
+    result: Tensor = checkpoint(partial(block, **context), x, use_reentrant=False, preserve_rng_state=False)
+    torch.clear_autocast_cache()  # it would keep the block's weights in 16 bits
     return result
 
 

@@ -25,7 +25,7 @@ from fedgpt2.plan.link import Link
 from fedgpt2.protocol.round_record import MinerRecord, PhaseSeconds, PlanRecord, StreamRecord, TransferRecord
 from fedgpt2.types import Hotkey
 
-__all__ = ["GROWTH", "Lead", "Speed", "Workload", "exceptions", "latest"]
+__all__ = ["GROWTH", "UNNEEDED_SECONDS", "Lead", "Speed", "Workload", "exceptions", "latest"]
 
 _REMEMBERED = 3  # number of rounds whose times are kept
 _SLOWER = 3.0  # the time of a miner that did not answer in time is multiplied by this
@@ -35,7 +35,7 @@ _ENCODING, _ENCODING_SHARE = 0.15, 0.05  # seconds, or share of a round, that a 
 _LONGEST_ENCODING = 0.2  # share of a round that a miner with a slow host may need
 _CHOICES = 8  # number of rounds whose codecs are kept
 _LEFT_OUT = 32  # rounds after which a miner whose link was too slow is measured anew
-_UNNEEDED = 600.0  # seconds after which a miner that would have slowed the run is measured anew
+UNNEEDED_SECONDS = 600.0  # seconds after which a miner that would have slowed the run is measured anew
 _AT_ONCE = 0.25  # most share of the time between two answers that follows the order, if the miner was idle
 _JUMP = 1.5  # a streaming miner that is so many times as fast as before has changed; older times no longer count
 _UNFINISHED = frozenset({Reason.LATE, Reason.CANCELLED})  # failures of miners that were not finished in time
@@ -163,7 +163,7 @@ class Workload:
 
     def _add_unneeded(self, hotkeys: Iterable[Hotkey], seconds: float) -> None:
         self.unneeded = {hotkey: self.unneeded.get(hotkey, 0.0) + seconds for hotkey in hotkeys}
-        self.speeds |= {hotkey: Speed() for hotkey, since in self.unneeded.items() if since > _UNNEEDED}
+        self.speeds |= {hotkey: Speed() for hotkey, since in self.unneeded.items() if since > UNNEEDED_SECONDS}
 
     def _add_transfers(self, miners: Sequence[MinerRecord], chosen: TransferRecord, seconds: float) -> None:
         """Add what was `chosen` for a round of `seconds`."""

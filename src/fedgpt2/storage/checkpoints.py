@@ -36,7 +36,7 @@ __all__ = ["Checkpoint", "check_complete", "checkpoint_name", "load", "newest", 
 _HEADER_LIMIT = 1 << 20
 _PART = 1 << 23  # values copied from a device at a time, so that the host never holds the whole state
 _OPTIMIZER, _HISTORY = "optimizer.safetensors", "history.safetensors"
-_FOLDER = re.compile(r"round-([0-9]{6}|[1-9][0-9]{6,})|\.round-([0-9]{6}|[1-9][0-9]{6,})\.tmp")  # final or temporary
+_FOLDER = re.compile(r"round-([0-9]{6}|[1-9][0-9]{6,})|\.round-([0-9]{6}|[1-9][0-9]{6,})\.(?:tmp|old)")
 
 
 @dataclass(frozen=True)
@@ -70,12 +70,16 @@ def save(folder: Path, number: int, checkpoint: Checkpoint) -> str:
     """
     name = checkpoint_name(number)
     temporary = folder / f".{name}.tmp"
+    replaced = folder / f".{name}.old"
     with disk_errors(folder / name):
         try:
             _write(temporary, checkpoint)
-            shutil.rmtree(folder / name, ignore_errors=True)  # left by a crash before the round was recorded
+            if (folder / name).exists():  # the ledger may name it, and deleting gigabytes takes a while
+                shutil.rmtree(replaced, ignore_errors=True)
+                (folder / name).rename(replaced)
             temporary.rename(folder / name)
             fsync_folder(folder)
+            shutil.rmtree(replaced, ignore_errors=True)
         finally:
             shutil.rmtree(temporary, ignore_errors=True)
     return name

@@ -26,9 +26,9 @@ class RankingState:
     table: Table = field(default_factory=Table)
 
 
-@dataclass(frozen=True)
+@dataclass
 class RunContext:
-    """The parts of a running validator."""
+    """The parts of a running validator. `direct.switch` may replace `training` between two rounds."""
 
     config: ValidatorConfig
     directory: RunDirectory

@@ -5,7 +5,7 @@
 
 import os
 from collections.abc import Callable, Sequence
-from contextlib import AbstractAsyncContextManager, nullcontext
+from contextlib import AbstractAsyncContextManager, aclosing, nullcontext
 from dataclasses import dataclass, replace
 
 import torch
@@ -29,7 +29,10 @@ from fedgpt2.observe.text import announced, report_progress
 from fedgpt2.plan.schedule import most_windows
 from fedgpt2.pretrained.folder import sized
 from fedgpt2.validator.context import RunContext
+from fedgpt2.validator.direct.switch import OwnMachine, Switch
+from fedgpt2.validator.evaluating import evaluate_latest
 from fedgpt2.validator.miners.connections import connected_miners
+from fedgpt2.validator.miners.discovery import Discovery
 from fedgpt2.validator.miners.invitation import public_place
 from fedgpt2.validator.miners.news import Newsroom
 from fedgpt2.validator.miners.outage import NoGradientError
@@ -39,10 +42,10 @@ from fedgpt2.validator.miners.tenure import ALONE, Tenure
 from fedgpt2.validator.parts import build_context, check_names, check_sequence, most_miners, run_end, run_start
 from fedgpt2.validator.roles import RoundListener
 from fedgpt2.validator.run.chat_template import run_template
-from fedgpt2.validator.run.directory import begun_manifest, open_run_directory
+from fedgpt2.validator.run.directory import RunDirectory, begun_manifest, open_run_directory
 from fedgpt2.validator.run.initial_weights import fetch_initial_weights
 from fedgpt2.validator.run.notices import best_notice
-from fedgpt2.validator.run.requirements import check_machine, check_model
+from fedgpt2.validator.run.requirements import check_direct, check_machine, check_model
 from fedgpt2.validator.run.settings import change_notices, resolve_for_run
 from fedgpt2.validator.run.tokenizer import run_tokenizer
 from fedgpt2.validator.step.training import Training
@@ -94,11 +97,12 @@ def _unheard(_ctx: RunContext, _subnet: Subnet | None) -> AbstractAsyncContextMa
 
 @dataclass(frozen=True)
 class Leadership:
-    """What other validators of the run mean for its leader; by default there are none."""
+    """What a leader has beside its miners: other validators, or devices of its own; by default neither."""
 
     tenure: Tenure = ALONE
     miners_port: ReverseListener | None = None  # if the caller keeps it open between terms
     listener: Callable[[RunContext, Subnet | None], AbstractAsyncContextManager[RoundListener]] = _unheard
+    machine: OwnMachine | None = None  # for direct rounds, which no follower could check
 
 
 _ALONE = Leadership()
@@ -130,7 +134,7 @@ async def lead(
             observer.notice(line)
         config = await off_loop(resolve_for_run, config)
         with device_errors(device):
-            await off_loop(check_model, config, device)
+            await off_loop(check_model, config, device, direct=leadership.machine is not None)
             return await _train(config, device, addresses, subnet, stop, observer, leadership)
     except Stopped:
         observer.notice("stopped before the first round")
@@ -175,52 +179,75 @@ async def _train_on(
     template = await off_loop(run_template, config)
     opened = open_run_directory(config, corpus.manifest, tokenizer=corpus.tokenizer, template=template)
     async with entered_off_loop(opened) as directory:
-        observer.notice(await off_loop(check_machine, config, device, most_miners(config)))
+        directory.direct = leadership.machine is not None
         config = replace(config, model=replace(config.model, init=directory.init))
-        new = not await off_loop(directory.ledger.checkpoints, 1)
-        weights = await fetch_initial_weights(config.model, stop, observer) if new else None
+        training, done = await _load(config, device, directory, stop, observer)
         async with announced("preparing the run", observer.waiting):
-            training = await off_loop(Training, config, device, weights)
-            done = await off_loop(directory.resume, config, training, observer.notice)
             report = await until_stopped(stop, off_loop(corpus.report, directory.key, config.run.eval_windows))
         corpus.prefetch_held_out()
         lease = training.contributions.receiving(directory.buffers.lease)
         port, tenure = leadership.miners_port, leadership.tenure
         opening = nullcontext(port) if port else open_listener(config, addresses, signer.hotkey)
-        try:
-            async with (
-                opening as port,
-                connected_miners(config, port, signer, directory, lease, observer, tenure) as (collector, discovery),
-            ):
-                parts = config, directory, training, corpus, signer, collector, report, stop, tenure.term
-                ctx = await until_stopped(stop, off_loop(build_context, *parts))
-                async with leadership.listener(ctx, subnet) as listener:
-                    ctx = replace(ctx, listener=listener, mirror=_mirror(config, directory.run_id, observer))
-                    await _report_start(ctx, addresses, done, observer)
-                    if subnet:
-                        payment = Payment(subnet, signer, addresses, discovery, ctx.ranking, observer.notice)
-                        collector.spawn(poll(subnet, payment.update, observer.notice))
-                    newsroom = Newsroom(ctx, done, discovery.readers)
-                    unfinished = await run_rounds(ctx, done, Both(observer, newsroom))
-                    if tenure.valid():
-                        await off_loop(directory.save_last, training, config.checkpoint.keep)  # news can take long
-                        await newsroom.close("ended" if unfinished is None else "stopped", observer.notice)
-        except (
-            CorpusError,
-            NoGradientError,
-            NoMinersError,
-        ):  # raised before a step, so the weights are those of the last round
-            await off_loop(directory.save_last, training, config.checkpoint.keep)
-            raise
-        await off_loop(directory.save_last, training, config.checkpoint.keep)
+        async with (
+            opening as port,
+            connected_miners(config, port, signer, directory, lease, observer, tenure) as (collector, discovery),
+        ):
+            parts = config, directory, training, corpus, signer, collector, report, stop, tenure.term
+            ctx = await until_stopped(stop, off_loop(build_context, *parts))
+            del training, parts  # `Switch` must be able to free the buffers
+            async with leadership.listener(ctx, subnet) as listener:
+                ctx.listener = listener
+                ctx.mirror = _mirror(config, directory.run_id, observer)
+                await _report_start(ctx, addresses, done, observer)
+                if subnet:
+                    payment = Payment(subnet, signer, addresses, discovery, ctx.ranking, observer.notice)
+                    collector.spawn(poll(subnet, payment.update, observer.notice))
+                unfinished = await _run(ctx, done, discovery, observer, leadership)
+        await off_loop(directory.save_last, ctx.training, config.checkpoint.keep)
         if unfinished is not None and not tenure.valid():
             return False  # this validator goes on as a follower
         if unfinished is not None:
             observer.notice(f"stopped before the end of round {unfinished}; start again to go on from there")
-        if training.best and training.best.state:
-            observer.announce(best_notice(training.best.state))
+        if ctx.stop.is_set():
+            await evaluate_latest(ctx, observer)
+        if ctx.training.best and ctx.training.best.state:
+            observer.announce(best_notice(ctx.training.best.state))
         observer.finished(await off_loop(run_end, ctx))
     return unfinished is None
+
+
+async def _load(
+    config: ValidatorConfig, device: torch.device, directory: RunDirectory, stop: Stop, observer: Observer
+) -> tuple[Training, int]:
+    """Check that the run fits this machine, and load its weights; also returns the number of its last round."""
+    if directory.direct:
+        observer.notice(await off_loop(check_direct, config, device))
+    else:
+        observer.notice(await off_loop(check_machine, config, device, most_miners(config)))
+    is_new = not await off_loop(directory.ledger.checkpoints, 1)
+    weights = await fetch_initial_weights(config.model, stop, observer) if is_new else None
+    async with announced("preparing the run", observer.waiting):
+        training = await off_loop(Training, config, device, weights, direct=directory.direct)
+        return training, await off_loop(directory.resume, config, training, observer.notice)
+
+
+async def _run(
+    ctx: RunContext, done: int, discovery: Discovery, observer: Observer, leadership: Leadership
+) -> int | None:
+    """Run the rounds, save the last one, and tell the miners of the end; returns as `run_rounds` does."""
+    newsroom = Newsroom(ctx, done, discovery.readers)
+    switch = Switch(ctx, leadership.machine, discovery, observer) if leadership.machine else None
+    keep = ctx.config.checkpoint.keep
+    async with aclosing(switch) if switch else nullcontext():
+        try:
+            unfinished = await run_rounds(ctx, done, Both(observer, newsroom), switch=switch)
+        except (CorpusError, NoGradientError, NoMinersError):  # raised before a step, so the weights are committed
+            await off_loop(ctx.directory.save_last, ctx.training, keep)
+            raise
+        if leadership.tenure.valid():
+            await off_loop(ctx.directory.save_last, ctx.training, keep)  # news can take long
+            await newsroom.close("ended" if unfinished is None else "stopped", observer.notice)
+    return unfinished
 
 
 def _mirror(config: ValidatorConfig, run_id: str, observer: Observer) -> Mirror | None:

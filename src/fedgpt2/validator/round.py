@@ -16,13 +16,13 @@ from functools import partial
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from fedgpt2.event_loop import Stopped, off_loop, until_stopped
-from fedgpt2.plan.schedule import Position, evaluation_due
+from fedgpt2.event_loop import off_loop, until_stopped
+from fedgpt2.plan.schedule import Position
 from fedgpt2.protocol.round_record import RoundRecord
 from fedgpt2.validator.context import RunContext
+from fedgpt2.validator.evaluating import evaluate_round
 from fedgpt2.validator.leading import Leading
 from fedgpt2.validator.roles import Role
-from fedgpt2.validator.round_state import RoundState
 from fedgpt2.validator.run.commit import commit_round, note_round
 from fedgpt2.validator.step.judging import measure_round, trust_of
 from fedgpt2.validator.step.seed import RoundSeed
@@ -80,7 +80,7 @@ async def judge_round(ctx: RunContext, role: Role) -> RoundRecord:
     published = await ctx.listener.publish(now, delivered)
 
     evidence = await now.work("rank", measure_round, ctx, now)
-    val_loss, sample = await _evaluate(ctx, now)
+    val_loss, sample = await evaluate_round(ctx, now)
     record = await role.conclude(replace(now.record, evidence=evidence, val_loss=val_loss, sample=sample))
 
     due = role.must_save or directory.checkpoint_due(now.number, ctx.config.checkpoint.every, ctx.training)
@@ -93,24 +93,6 @@ async def judge_round(ctx: RunContext, role: Role) -> RoundRecord:
     directory.outbox.forget(delivered)
     ctx.listener.committed(now.number, partial(role.deliver, receipts))
     return record
-
-
-async def _evaluate(ctx: RunContext, now: RoundState) -> tuple[float | None, str | None]:
-    """If it is due, compute the held-out loss, keep the weights if they are the best, and let the model write a text.
-
-    Returns None for both otherwise, or if stopped.
-    """
-    if not evaluation_due(ctx.config, now.position):
-        return None, None
-    evaluation, best = ctx.training.evaluation, ctx.training.best
-    try:
-        loss = await until_stopped(ctx.stop, now.work("evaluate", evaluation.loss, ctx.report))
-        if best:
-            state = await until_stopped(ctx.stop, now.work("evaluate", best.compare, now.position, ctx.report, loss))
-            await now.work("evaluate", best.keep, state)
-        return loss, await now.work("evaluate", evaluation.sample, ctx.corpus.tokenizer)
-    except Stopped:
-        return None, None
 
 
 def __getattr__(name: str) -> object:

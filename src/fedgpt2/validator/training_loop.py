@@ -13,6 +13,8 @@ from fedgpt2.plan.schedule import Position, evaluation_due, is_over
 from fedgpt2.protocol.round_record import RoundRecord
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.context import RunContext
+from fedgpt2.validator.direct.round import DirectRound
+from fedgpt2.validator.direct.switch import Switch
 from fedgpt2.validator.leading import Judged, Leading
 from fedgpt2.validator.miners.outage import FIRST_PAUSE, NoGradientError, Outage, attempt_after_refusal
 from fedgpt2.validator.round import judge_round, take_step, train_round
@@ -23,11 +25,14 @@ from fedgpt2.validator.step.checkpoint_state import Best
 __all__ = ["run_rounds"]
 
 
-async def run_rounds(ctx: RunContext, done: int, observer: Observer, *, first_pause: float = FIRST_PAUSE) -> int | None:
+async def run_rounds(
+    ctx: RunContext, done: int, observer: Observer, *, first_pause: float = FIRST_PAUSE, switch: Switch | None = None
+) -> int | None:
     """Run the rounds after round `done`; returns None once `--rounds`, `--tokens` or `--run.patience` end the run.
 
     If told to stop, it returns the number of the next round. A round in progress is then abandoned, unless its
     optimizer step was already taken. `first_pause`: seconds before a round that failed is first tried again.
+    With a `switch`, the rounds are direct ones while no other machine takes part.
     """
     attempt = await off_loop(ctx.directory.ledger.attempt)
     over = is_over(ctx.config, Position(done, ctx.workload.tokens)) or has_stalled(_best(ctx), ctx.config.run.patience)
@@ -39,12 +44,14 @@ async def run_rounds(ctx: RunContext, done: int, observer: Observer, *, first_pa
         while not over:
             began, stepped = time.monotonic(), ctx.training.optimizer.steps > 0
             outage = Outage(ctx.config, observer.notice, began=began, stepped=stepped, first_pause=first_pause)
-            role = await _next_round(ctx, number, attempt, judged, outage)
+            direct = await switch.direct_round(number, attempt, judged, outage) if switch else None
+            role = direct or await _next_round(ctx, number, attempt, judged, outage)
             now = role.now
             stale = any(each.reason == Reason.STALE_ORDER for each in now.record.miners)
             attempt = await _raised(ctx, attempt_after_refusal(now.attempt)) if stale else now.attempt
             over, may_stall = is_over(ctx.config, now.position), _may_stall(ctx, now.position)
             judged = asyncio.create_task(_judge(ctx, role, watch))
+            del direct, role, now  # they refer to buffers that the `switch` may have to free
             if not ctx.config.round.overlap or over or may_stall:
                 await judged
                 over = over or _report_stall(ctx, observer)
@@ -131,10 +138,10 @@ async def _raised(ctx: RunContext, attempt: int) -> int:
     return attempt
 
 
-async def _judge(ctx: RunContext, role: Leading, watch: Watch) -> RoundRecord:
+async def _judge(ctx: RunContext, role: Leading | DirectRound, watch: Watch) -> RoundRecord:
     """Run `judge_round` (ranking, evaluation, commit), and report the round."""
     role.now.begin_judgement(overlap=ctx.config.round.overlap)
-    record = await judge_round(ctx, role)
+    record = await (role.commit() if isinstance(role, DirectRound) else judge_round(ctx, role))
     watch.round_done(record)
     await off_loop(trim_heap_if_due, role.now.number)
     return record
@@ -153,4 +160,4 @@ def _announce(ctx: RunContext, done: int, observer: Observer) -> None:
     earlier = ctx.directory.earlier_settings(config) if done else None
     if earlier and (line := rate_notice(config, earlier, Position(done + 1, tokens, tokens // done))):
         observer.notice(line)
-    observer.waiting("looking for miners")
+    observer.waiting("training" if ctx.training.is_direct else "looking for miners")

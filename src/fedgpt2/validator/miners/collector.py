@@ -123,9 +123,9 @@ class Collector:
         self._links[axon], self._absent[axon] = None, why
         self._changed.set()
 
-    def release(self, axon: str, why: str) -> None:
+    def release(self, axon: str, why: str, *, quiet: bool = False) -> None:
         """Disconnect a miner that has left or was sent away. The round no longer waits for it, and it has no fault."""
-        self.disconnect(axon, why)
+        self.disconnect(axon, why, quiet=quiet)
         self._released.add(axon)
         for issued, task, traffic in self._offers:
             if issued.miner.axon == axon and not task.done():
@@ -166,6 +166,13 @@ class Collector:
             all_run = self._absent and self._absent.keys() <= self._running
             raise NoMinersError(f"{self._missing(at_least)}{'' if all_run else '; start miners first'}")
         return self.miners
+
+    async def wait_for(self, axon: str) -> None:
+        """Wait until the miner at `axon` is connected, but at most `wait_seconds`."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(self._wait_seconds):
+                while self._links.get(axon) is None:
+                    await self._change()
 
     def _all_known(self) -> bool:
         return all(link is not None or axon in self._absent for axon, link in self._links.items())

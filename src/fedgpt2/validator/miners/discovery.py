@@ -142,13 +142,13 @@ class Discovery:
             axon.quiet = name in self._own
             self._axons[axon] = self._collector.spawn(self._watch(axon))
 
-    def release(self, miner: Hotkey, why: str) -> None:
-        """Disconnect a miner that connects itself, because it has taken leave or is no longer invited."""
+    def release(self, miner: str, why: str, *, quiet: bool = False) -> None:
+        """Disconnect a miner, by its axon, that has taken leave or is no longer wanted; `quiet`: without a notice."""
         for axon in [each for each in self._axons if each.name == miner]:
             axon.quiet = True
             axon.missing.set()
             self._book.release(axon.name)
-            self._collector.release(axon.name, why)
+            self._collector.release(axon.name, why, quiet=quiet)
 
     def readers(self) -> dict[Hotkey, AxonClient]:
         """Return the connected miners that want news."""

@@ -71,6 +71,7 @@ class RunDirectory:
         self.manifest = manifest
         self._blobs: set[str] | None = None  # digests of the blobs saved with the last checkpoint; None until `save`
         self.locked = True  # whether a file lock keeps other validators out
+        self.direct = False  # see `RunInfo.direct`
         self._found = found
         self.defaults = found.defaults if found and has_checkpoint(path) else DEFAULTS  # see `RunInfo.defaults`
         self._budget = WriteBudget(time.monotonic())
@@ -144,6 +145,7 @@ class RunDirectory:
             evaluation_key_sha256=sha256,
             settings=settings_json(config),
             defaults=self.defaults,
+            direct=self.direct or msgspec.UNSET,
             model=config.model.shape,
             tokenizer=self.manifest.own_tokenizer or msgspec.UNSET,
             versions=package_versions(),
@@ -241,14 +243,14 @@ class RunDirectory:
             self._prune(keep)
         return receipts
 
-    def save_last(self, training: Training, keep: int) -> None:
-        """Write a checkpoint of the last committed round, unless it has one.
+    def save_last(self, training: Training, keep: int, *, again: bool = False) -> None:
+        """Write a checkpoint of the last committed round, unless it has one; with `again`, replace that one.
 
         Nothing is written if no round is committed, or if the weights are already those of the next one.
         """
         number, attempt = self.ledger.last_round(), self.ledger.attempt()
         saved = any(at == number for at, _ in self.ledger.checkpoints(1, self._there()))
-        if number and not saved and training.versions.digest() == self.ledger.model_after(number):
+        if number and (again or not saved) and training.versions.digest() == self.ledger.model_after(number):
             self.ledger.commit_checkpoint(number, attempt, self.save(number, attempt, training))
             self._prune(keep)
 

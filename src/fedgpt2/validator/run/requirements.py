@@ -14,6 +14,7 @@ from fedgpt2 import codec
 from fedgpt2.codec import Codec
 from fedgpt2.config import ValidatorConfig, path_of
 from fedgpt2.errors import DeviceError, SetupError
+from fedgpt2.gradient.strategy import CPU_TOKENS
 from fedgpt2.model.families.options import FAMILIES
 from fedgpt2.model.families.spec import require_library
 from fedgpt2.model.hardware import physical_memory
@@ -24,7 +25,7 @@ from fedgpt2.storage.files import existing, memory_backed
 from fedgpt2.types import Schema
 from fedgpt2.validator.run.directory import scratch_folder
 from fedgpt2.validator.step.device_memory import PINNED_BODIES, free_bytes, kept_bytes
-from fedgpt2.validator.step.device_needs import device_bytes, fitting_bytes, is_lean
+from fedgpt2.validator.step.device_needs import device_bytes, direct_layout, fitting_bytes, is_lean
 from fedgpt2.validator.step.meters import meter_of
 from fedgpt2.ways import way_of
 
@@ -33,6 +34,7 @@ __all__ = [
     "Needs",
     "check",
     "check_device",
+    "check_direct",
     "check_machine",
     "check_model",
     "device_bytes",
@@ -115,7 +117,43 @@ def check_machine(config: ValidatorConfig, device: torch.device, miners: int) ->
     return statement(needed, machine) + on_device
 
 
-def check_model(config: ValidatorConfig, device: torch.device) -> None:
+def check_direct(config: ValidatorConfig, device: torch.device) -> str:
+    """Do as `check_machine`, for direct rounds."""
+    needed, on_device = _direct_needs(config, device)
+    machine = look_at(path_of("--run.dir", config.run.dir), scratch_folder(config))
+    check(needed, machine)
+    return f"needs about {volume(needed.memory)} of memory and {volume(needed.checkpoints)} of disk{on_device}"
+
+
+def _direct_needs(config: ValidatorConfig, device: torch.device) -> tuple[Needs, str]:
+    """Return what direct rounds need of the host, and words on a GPU. Raises DeviceError if that is too small."""
+    shape = config.model.shape
+    body = codec.decoded_bytes(shape.schema())
+    state = state_bytes(config.optimizer, shape.spec())
+    best = body if config.run.patience else 0
+    if device.type == "cpu":
+        layout = direct_layout(config)
+        memory = layout.size + CPU_TOKENS * shape.spec().activation_bytes
+        words = ""
+    else:
+        free = free_bytes(device)
+        layout = direct_layout(config, free)
+        if layout.size > free:
+            raise DeviceError(
+                f"this run needs {volume(layout.size)} of memory on {device}, {volume(free)} are free: "
+                "use a GPU with more, --device cpu, or for a new run a smaller model"
+            )
+        memory = 2 * body + (0 if layout.has_state else state)  # the initial weights, and the copy for the digest
+        words = f"; on {device} it needs {volume(layout.size)} of {volume(free)} free"
+        if not (layout.has_average or decays(config)):
+            words += ", without an average of the weights"
+        if not layout.has_state:
+            words += "; the optimizer's state is on the host, which is slower"
+    saved = (1 + layout.has_average) * body + state + best
+    return Needs(_PROGRAM + memory + best, (config.checkpoint.keep + 1) * saved, contributions=0, miners=0), words
+
+
+def check_model(config: ValidatorConfig, device: torch.device, *, direct: bool = False) -> None:
     """Raise SetupError if the model of a resolved run cannot be built here, or needs more memory than there is.
 
     It needs neither the text nor the weights, so it can precede their download. Blocking.
@@ -123,6 +161,9 @@ def check_model(config: ValidatorConfig, device: torch.device) -> None:
     config = replace(config, codec=config.codec.finest)
     if config.model.shape.architecture in FAMILIES:
         require_library(str(config.model.shape.architecture))
+    if direct:
+        _check_memory(_direct_needs(config, device)[0].memory, physical_memory())
+        return
     if device.type != "cpu":
         check_device(config, device, 0)
     _check_memory(_run_needs(config, device, 0).memory, physical_memory())

@@ -6,6 +6,7 @@ after a crash they are those that the run had at its checkpoint.
 
 from collections.abc import Mapping
 
+import torch
 from msgspec.structs import replace
 from torch import Tensor
 
@@ -15,12 +16,13 @@ from fedgpt2.plan.schedule import Position
 from fedgpt2.protocol.tensors import blob_digest
 from fedgpt2.state.versions import WeightVersions
 from fedgpt2.storage.mps import one_at_a_time
+from fedgpt2.storage.pinned import host_buffer
 from fedgpt2.validator.step.checkpoint_state import Best
 from fedgpt2.validator.step.evaluation import Evaluation
 
 __all__ = ["BestWeights", "has_stalled"]
 
-_AVERAGED_FROM = 32  # rounds; before, the average only lags behind the weights, and is not worth an evaluation
+_AVERAGED_FROM = 32  # steps; before, the average only lags behind the weights, and is not worth an evaluation
 _LONGER = 1.5  # a long run improves slowly, and by chance not at all for some evaluations
 
 
@@ -33,18 +35,28 @@ class BestWeights:
     """The best of all evaluated weights: those that miners received, and their `average` if the run has one."""
 
     def __init__(self, versions: WeightVersions, average: FlatState | None, evaluation: Evaluation) -> None:
-        self.weights = FlatState(versions.weights.schema)
+        weights = versions.weights
+        self.weights = FlatState(weights.schema, host_buffer(weights.flat.nbytes, weights.device).view(torch.float32))
         self.state: Best | None = None  # None before the first evaluation
         self._versions = versions
         self._average = average
         self._evaluation = evaluation
 
+    @property
+    def evaluated_tokens(self) -> int:
+        """The tokens that were trained by the last evaluation."""
+        return max(self.state.tokens, self.state.later_tokens) if self.state else 0
+
     @one_at_a_time()
-    def compare(self, at: Position, windows: Tokens, loss: float) -> Best:
-        """Return the state after an evaluation, in which the miners' weights had `loss`; `keep` makes it the state."""
-        digest = blob_digest(windows.tobytes())
+    def compare(self, at: Position, windows: Tokens, loss: float, steps: int = 0) -> Best:
+        """Return the state after an evaluation, in which the miners' weights had `loss`; `keep` makes it the state.
+
+        `steps`: those of the optimizer so far, if they are more than the rounds.
+        """
+        precision = self._evaluation.loss_precision  # losses in two precisions cannot be compared either
+        digest = blob_digest(windows.tobytes(), b"" if precision == "fp32" else precision.encode())
         now = Best(round=at.round, tokens=at.after, loss=loss, windows=digest)
-        if self._average and at.round >= _AVERAGED_FROM:
+        if self._average and max(at.round, steps) >= _AVERAGED_FROM:
             averaged = self._evaluation.loss_of(self._average, windows)
             now = replace(now, loss=averaged, averaged=True) if averaged < loss else now
         if (best := self.state) is None:

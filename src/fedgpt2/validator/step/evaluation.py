@@ -28,7 +28,7 @@ from fedgpt2.storage.mps import one_at_a_time
 from fedgpt2.types import ModelShape
 from fedgpt2.validator.step.device_memory import free_bytes
 
-__all__ = ["Evaluation"]
+__all__ = ["Evaluation", "diverged"]
 
 _LOSS_TOKENS = 4096  # tokens per forward pass
 _SAMPLE_TOKENS = 40
@@ -38,7 +38,9 @@ _GRADIENT_TOKENS = 1024  # tokens per forward and backward pass; more would rais
 class Evaluation:
     """Computes the loss of the broadcast weights (those that miners receive), and loss and gradient of any weights."""
 
-    def __init__(self, versions: WeightVersions, shape: ModelShape) -> None:
+    def __init__(self, versions: WeightVersions, shape: ModelShape, loss_precision: str = "fp32") -> None:
+        self.loss_precision = loss_precision
+        self._measuring = threading.Lock()  # a loss that was given up at a stop goes on in its thread
         self.precision: str | None = None  # of `gradient`, bf16 or fp32; None until its first call chooses the faster
         self._versions = versions
         self._model = build_network(shape, versions.on_device())
@@ -57,15 +59,15 @@ class Evaluation:
         """
         loss = self.loss_of(self._versions.on_device(), windows)
         if not math.isfinite(loss):
-            raise _diverged(f"the loss is {loss}")
+            raise diverged(f"the loss is {loss}")
         return loss
 
     @one_at_a_time()
     def loss_of(self, weights: FlatState, windows: Tokens) -> float:
         """Compute the loss of `weights`, which must be on the optimizer's device. It may be NaN or infinite."""
-        self._model.bind(weights)
         micro_batch = max(1, _LOSS_TOKENS // windows.shape[1])
-        return mean_loss(self._model, windows, micro_batch=micro_batch, precision="fp32")
+        with self._measuring:
+            return mean_loss(self._model.bind(weights), windows, micro_batch=micro_batch, precision=self.loss_precision)
 
     @one_at_a_time()
     def sample(self, tokenizer: Tokenizer) -> str:
@@ -84,14 +86,14 @@ class Evaluation:
         """
         gradient = self.gradient_of(weights, windows)
         if not math.isfinite(self.scratch.norm()):
-            raise _diverged("the scoring gradient is not finite")
+            raise diverged("the scoring gradient is not finite")
         return gradient
 
     def gradient_of(self, weights: FlatState, windows: Tokens) -> Tensor:
         """Like `gradient`, but the result may hold NaN or Inf."""
         self.precision = self.precision or native_precision(weights.device)
         exact = Exact(max(1, _GRADIENT_TOKENS // windows.shape[1]), self.precision)
-        exact(self._bound(weights), windows, out=self.scratch, stop=threading.Event())
+        exact(self.network(weights), windows, out=self.scratch, stop=threading.Event())
         return self.scratch.flat
 
     def factors(
@@ -99,9 +101,9 @@ class Evaluation:
     ) -> dict[str, Factors]:
         """Compute the factors of the gradients of single tokens at `weights`, in fp32; see `token_factors`."""
         spare = 0 if weights.device.type == "cpu" else free_bytes(weights.device) // 2  # a miner may share the GPU
-        return token_factors(self._bound(weights), windows, chosen, names, spare)
+        return token_factors(self.network(weights), windows, chosen, names, spare)
 
-    def _bound(self, weights: FlatState) -> Network:
+    def network(self, weights: FlatState) -> Network:
         """Return a model with `weights`. Those of a lean run get their own, as each keeps memory on its device."""
         if weights.device == self.scratch.device:
             return self._model.bind(weights)
@@ -109,5 +111,6 @@ class Evaluation:
         return self._on_host.bind(weights)
 
 
-def _diverged(what: str) -> SetupError:
+def diverged(what: str) -> SetupError:
+    """Return the error that ends a run because of `what`."""
     return SetupError(f"{what}: training has diverged; start a run with a lower --optimizer.lr")

@@ -12,7 +12,9 @@ A checkpoint has up to eight files:
     state.json             counters, and the digest of the weights that miners have, see `checkpoint_state`
 """
 
-from collections.abc import Iterable, Mapping, Sequence
+import math
+import threading
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
 import msgspec
@@ -25,9 +27,10 @@ from fedgpt2.config import ValidatorConfig
 from fedgpt2.config.training import PLANNED, PLANNED_UPDATES
 from fedgpt2.data.tokens import Tokens
 from fedgpt2.errors import CheckpointError
+from fedgpt2.gradient.strategy import Strategy
 from fedgpt2.link.base import ConnectedMiner
 from fedgpt2.link.blobs import Blob
-from fedgpt2.model.hardware import supports_bf16
+from fedgpt2.model.hardware import native_precision, supports_bf16
 from fedgpt2.model.network import random_weights
 from fedgpt2.model.state import FlatState
 from fedgpt2.optim.server import ServerOptimizer, add_weights
@@ -44,10 +47,12 @@ from fedgpt2.validator.miners.agreement import substitute_for
 from fedgpt2.validator.step.best import BestWeights
 from fedgpt2.validator.step.checkpoint_state import CheckpointState, read_state
 from fedgpt2.validator.step.device_memory import Contributions, free_bytes
-from fedgpt2.validator.step.device_needs import is_lean
+from fedgpt2.validator.step.device_needs import direct_layout, is_lean
 from fedgpt2.validator.step.evaluation import Evaluation
+from fedgpt2.validator.step.measuring import Meter
 from fedgpt2.validator.step.meters import meter_of, saved_names
 from fedgpt2.ways import way_of
+from fedgpt2.ways.steps import TakenStep, take_steps
 
 __all__ = ["Snapshot", "Training"]
 
@@ -76,28 +81,41 @@ class Training:
 
     If the device has too little memory for all of them, the run is lean, see `device_needs`.
     Order of use in a round: write the aggregate of the contributions to `aggregate`, then call `prepare`, `trial`
-    and `step`.
+    and `step`. A direct round calls `take_steps`, then `end_steps`.
     """
 
-    def __init__(self, config: ValidatorConfig, device: torch.device, start: FlatState | None = None) -> None:
-        """`start`: the weights before the first round; None: random ones."""
+    def __init__(
+        self, config: ValidatorConfig, device: torch.device, start: FlatState | None = None, *, direct: bool = False
+    ) -> None:
+        """`start`: the weights before the first round; None: random ones.
+
+        `direct`: allocate only what direct rounds need, which is what a plain training loop has.
+        """
         self.config = config
+        self.is_direct = direct
         weights = (start or random_weights(config.model.shape, config.run.seed)).to(device)
         if start is None and config.codec.update == PLANNED:
             round_weights(weights)  # as random as before, and half the bytes for the first miners
-        lean = device.type != "cpu" and is_lean(config, free_bytes(device) + weights.flat.nbytes)
+        free = math.inf if device.type == "cpu" else free_bytes(device) + weights.flat.nbytes
+        layout = direct_layout(config, free) if direct else None
+        lean = not layout.has_state if layout else device.type != "cpu" and is_lean(config, int(free))
         aside = torch.device("cpu") if lean else device  # for the optimizer's state and the audits
         settings = way_of(config).server_optimizer(config)
         self.optimizer = ServerOptimizer(settings, weights, config.model.shape.spec(), aside)
-        self.optimizer.reserve()
-        self.average = None if decays(config) else weights.clone()
+        if not direct:
+            self.optimizer.reserve()
+        has_average = layout.has_average if layout else not decays(config)
+        self.average = weights.clone() if has_average else None
         others = PLANNED_UPDATES if config.codec.update == PLANNED else ()
         self._plan: PlanRecord | None = None  # of the round in progress
         self.versions = WeightVersions(weights, codec.get(config.codec.state, "state"), self._update_codec(), others)
-        self.evaluation = Evaluation(self.versions, config.model.shape)
+        # training waits for the evaluations of direct rounds, and fp32 is several times slower on a GPU
+        precision = native_precision(device) if direct and device.type == "cuda" else "fp32"
+        self.evaluation = Evaluation(self.versions, config.model.shape, precision)
         self.best = BestWeights(self.versions, self.average, self.evaluation) if config.run.patience else None
-        self.aggregate = weights.empty_like()
-        self.meter = meter_of(config.ranking.rule)(config, weights, self.optimizer)
+        self.aggregate = self.evaluation.scratch if direct else weights.empty_like()
+        meter = Meter if direct else meter_of(config.ranking.rule)
+        self.meter = meter(config, weights, self.optimizer)
         # copy of the broadcast weights before the last step; the ranking computes gradients at these weights
         self.before = weights
         if self.meter.needs_weights:
@@ -176,8 +194,37 @@ class Training:
     def move(self, lr: float) -> None:
         """Take the step without computing new broadcast weights; a follower adopts those of its leader."""
         self.optimizer.step(lr)
+        self._add_to_average()
+
+    def _add_to_average(self) -> None:
         if self.average:
             add_weights(self.average, self.weights, self.optimizer.steps)
+
+    # --- direct rounds ---
+
+    def take_steps(
+        self, batches: Iterable[tuple[Tokens, float]], strategy: Strategy, stop: threading.Event
+    ) -> Iterator[TakenStep]:
+        """Train `weights` in place, as `ways.steps.take_steps` does. The digest stays the old one until `end_steps`."""
+        model = self.evaluation.network(self.weights)
+        for step in take_steps(
+            model, batches, strategy=strategy, optimizer=self.optimizer, gradient=self.aggregate, stop=stop
+        ):
+            self._add_to_average()
+            yield step
+
+    @one_at_a_time()
+    def end_steps(self) -> Digest:
+        """Make the present weights the run's next version, and return the digest of the version before.
+
+        Afterwards `versions.digest` needs only the host, so it may run during further steps.
+        """
+        parent = self.versions.digest()
+        self.follow(None)
+        self.versions.advance()
+        if self.versions.broadcast() is self.weights:  # on a CPU there is no copy to hash later
+            self.versions.digest()
+        return parent
 
     # --- checkpoints ---
 

@@ -1,0 +1,101 @@
+"""The devices of `fedgpt2 train` as one miner: in this process for direct rounds, in other ones for checked rounds.
+
+Either way, each device has a process, and `torch.distributed` adds up their gradients.
+"""
+
+import tempfile
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from contextlib import ExitStack, asynccontextmanager, closing, contextmanager
+from dataclasses import replace
+from pathlib import Path
+
+import torch
+
+from fedgpt2.api.shared_gpu import share_gpu
+from fedgpt2.config import MinerConfig, ValidatorConfig
+from fedgpt2.config.flags import changed_flags
+from fedgpt2.event_loop import entered_off_loop, off_loop
+from fedgpt2.gradient.distributed import Distributed
+from fedgpt2.gradient.processes import LocalRank, connected_locally
+from fedgpt2.gradient.registry import build
+from fedgpt2.identity.signing import Signer
+from fedgpt2.identity.wallet import open_hotkey
+from fedgpt2.launch.process_group import ProcessGroup
+from fedgpt2.link.base import ConnectedMiner
+from fedgpt2.link.client import parse
+from fedgpt2.miner.journal import OrderJournal
+from fedgpt2.model.hardware import resolve
+from fedgpt2.validator.direct.round import OwnDevice
+from fedgpt2.validator.run.requirements import check_machine
+from fedgpt2.validator.step.device_memory import leaving
+
+__all__ = ["LocalMachine"]
+
+
+class LocalMachine:
+    """Implements `validator.direct.switch.OwnMachine`."""
+
+    def __init__(self, miner: MinerConfig, devices: Sequence[str], logs: Path, notice: Callable[[str], None]) -> None:
+        """`miner`: its settings, with the first of the `devices`; `logs`: the folder for the processes' output."""
+        self.axon = str(parse(str(miner.axon.port)))
+        self._miner = miner
+        self._devices = devices
+        self._logs = logs
+        self._notice = notice
+        self._children: ProcessGroup | None = None  # while they are needed
+
+    def ended(self) -> list[str]:
+        """Return the last words of each process that has ended although it is needed."""
+        return self._children.ended() if self._children else []
+
+    @asynccontextmanager
+    async def computing(self) -> AsyncIterator[OwnDevice]:
+        """Compute on the first device in this process, with a further process for each of the others."""
+        async with self._started(self._miner, first_rank=1) as rank, entered_off_loop(self._opened(rank)) as own:
+            yield own
+            self._children = None  # they end as soon as this process disconnects
+
+    @asynccontextmanager
+    async def mining(self, config: ValidatorConfig) -> AsyncIterator[torch.device]:
+        """Run a miner on all devices; yields the validator's device. Raises SetupError if there is no room for both."""
+        device = resolve(self._miner.device)
+        miner = self._miner
+        with ExitStack() as shares:
+            if device.type != "cpu":
+                share = await off_loop(share_gpu, config, miner.gradient, device, 1)
+                shares.enter_context(leaving(device, share.size))
+                miner = replace(miner, gradient=share.gradient)
+                device = share.validator
+            self._notice(await off_loop(check_machine, config, device, 2))
+            async with self._started(miner, first_rank=0):
+                yield device
+
+    @asynccontextmanager
+    async def _started(self, miner: MinerConfig, first_rank: int) -> AsyncIterator[LocalRank]:
+        """Run `fedgpt2 miner` for each device from `first_rank` on; yields the place of rank 0 among them."""
+        with tempfile.TemporaryDirectory(dir=self._logs) as folder:
+            first = LocalRank(0, len(self._devices), str(Path(folder, "store")))
+            async with entered_off_loop(ProcessGroup(self._logs)) as children:
+                # on the event loop, because a child ends with the thread that has started it
+                for rank in range(first_rank, first.size):
+                    flags = changed_flags(replace(miner, device=self._devices[rank]))
+                    name = f"miner-1-rank-{rank}" if rank else "miner-1"
+                    children.start(name, "fedgpt2", ("miner", *flags), replace(first, rank=rank).environment())
+                self._children = children
+                try:
+                    yield first
+                finally:
+                    self._children = None
+
+    @contextmanager
+    def _opened(self, rank: LocalRank) -> Iterator[OwnDevice]:
+        """Open the miner's wallet and receipts, and connect to the other devices. Blocking."""
+        miner = self._miner
+        device = resolve(miner.device)
+        strategy = build(miner.gradient, device, say=self._notice)
+        hotkey = Signer(open_hotkey(miner.wallet, create=True, notice=lambda _line: None)).hotkey
+        with closing(OrderJournal(Path(miner.run.dir, hotkey))) as journal, connected_locally(device, rank) as others:
+            if others is not None:
+                # one pass on one device takes less time than sending weights and gradients to the others
+                strategy = Distributed(strategy, others, alone=miner.gradient.micro_batch)
+            yield OwnDevice(ConnectedMiner(hotkey, self.axon), strategy, journal.keep_receipt)

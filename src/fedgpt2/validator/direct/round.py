@@ -1,0 +1,203 @@
+"""A direct round: some seconds of optimizer steps in place, and then the record that every round has.
+
+`train` needs the device. `commit` hashes a copy of the weights on the host, so a GPU goes on with the next round.
+"""
+
+import asyncio
+import hashlib
+import math
+import threading
+import time
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+
+from msgspec import UNSET
+from msgspec.structs import replace
+
+from fedgpt2.data.tokens import Tokens
+from fedgpt2.errors import CorpusError, Reason, Refused, SetupError
+from fedgpt2.event_loop import Stopped, off_loop, until_stopped
+from fedgpt2.gradient.strategy import Strategy
+from fedgpt2.link.base import ConnectedMiner
+from fedgpt2.plan.planner import Plan
+from fedgpt2.plan.schedule import Position, learning_rate
+from fedgpt2.protocol.messages import Envelope
+from fedgpt2.protocol.round_record import Bytes, MinerRecord, PlanRecord, RoundRecord
+from fedgpt2.ranking.table import no_evidence
+from fedgpt2.storage.mps import one_at_a_time
+from fedgpt2.types import Digest, WorkId
+from fedgpt2.validator.context import RunContext
+from fedgpt2.validator.direct.batches import ends_round, read_batch, step_windows
+from fedgpt2.validator.evaluating import evaluate_round
+from fedgpt2.validator.leading import Judged
+from fedgpt2.validator.miners.planning import encode_plan, stored_plan
+from fedgpt2.validator.round_state import RoundState
+from fedgpt2.validator.run.commit import commit_round, note_round
+from fedgpt2.validator.step.evaluation import diverged
+from fedgpt2.ways.steps import TakenStep
+
+__all__ = ["DirectRound", "OwnDevice"]
+
+_SECONDS = 5.0  # of steps in a round: the screen moves, a friend gets in soon, and the record costs under 1 % on a GPU
+
+
+@dataclass(frozen=True)
+class OwnDevice:
+    """The operator's devices, as one miner that computes in the validator's process."""
+
+    miner: ConnectedMiner  # as which the records name it
+    strategy: Strategy
+    keep_receipt: Callable[[Envelope, str], object]  # stores a receipt of the run with this id; blocking
+
+
+class DirectRound:
+    """One direct round. Call `train`, then `commit`."""
+
+    def __init__(self, ctx: RunContext, own: OwnDevice, number: int, attempt: int) -> None:
+        self.now = RoundState(number, attempt)
+        self._ctx = ctx
+        self._own = own
+        self._taken: list[TakenStep] = []
+        self._checkpoint: str | None = None
+
+    async def train(self, judged: Judged | None, *, with_sample: bool) -> None:
+        """Take the steps, and evaluate and save the weights if that is due. `judged`: `commit` of the round before.
+
+        A stop ends the round with its last whole step. Raises Stopped or CorpusError only if there is no such step,
+        and SetupError if training has diverged.
+        """
+        ctx = self._ctx
+        now = self.now
+        training = ctx.training
+        initial_loss = None
+        if now.number == 1:
+            initial_loss = await until_stopped(ctx.stop, now.work("evaluate", training.evaluation.loss, ctx.report))
+        if judged is None or judged.done():  # otherwise it is hashing these weights
+            await now.work("snapshot", training.versions.digest)
+
+        await self._compute()
+        if judged is not None:
+            await judged
+        parent = await now.work("snapshot", training.end_steps)
+        now.position = Position(now.number, ctx.workload.tokens, sum(step.tokens for step in self._taken))
+
+        val_loss, sample = await evaluate_round(ctx, now, with_sample=with_sample)
+        if ctx.directory.checkpoint_due(now.number, ctx.config.checkpoint.every, training):
+            self._checkpoint = await now.work("checkpoint", ctx.directory.save, now.number, now.attempt, training)
+        now.record = replace(self._record(parent), initial_val_loss=initial_loss, val_loss=val_loss, sample=sample)
+        note_round(ctx, now.record)
+
+    async def commit(self) -> RoundRecord:
+        """Hash the weights, commit the round, and store the receipts of the operator's miner."""
+        ctx = self._ctx
+        outbox = ctx.directory.outbox
+        record = await off_loop(self._complete)
+        delivered = outbox.delivered()
+        record, receipts = await off_loop(commit_round, ctx, record, None, self._checkpoint, delivered)
+        outbox.forget(delivered)
+        outbox.add(receipts)
+        signer = ctx.orders.signer
+        for receipt in outbox.waiting(self._own.miner.hotkey):
+            if receipt.sender == signer.hotkey:  # one of an earlier key cannot be signed
+                await off_loop(self._own.keep_receipt, signer.seal("receipt", receipt), receipt.run_id)
+                outbox.remove(receipt)
+        return record
+
+    async def _compute(self) -> None:
+        """Take the steps in a thread. It changes the weights, so a stop waits until it has ended."""
+        halt = threading.Event()
+        stopping = asyncio.create_task(self._ctx.stop.wait())
+        stopping.add_done_callback(lambda _task: halt.set())
+        try:
+            await self.now.work("wait", self._take_steps, halt)
+        except CorpusError:
+            if not self._taken:  # otherwise the next round meets the error, if it lasts
+                raise
+        except Refused as refusal:
+            if refusal.reason is Reason.NON_FINITE:
+                raise diverged("the gradient is not finite") from refusal
+            if refusal.reason is not Reason.CANCELLED:
+                raise SetupError(f"the gradient cannot be computed: {refusal.detail}") from refusal
+            if not self._taken:
+                raise Stopped from refusal
+        finally:
+            stopping.cancel()
+
+    @one_at_a_time()
+    def _take_steps(self, halt: threading.Event) -> None:
+        for step in self._ctx.training.take_steps(self._batches(halt), self._own.strategy, halt):
+            if not math.isfinite(step.loss):
+                raise diverged(f"the loss is {step.loss}")
+            self._taken.append(step)
+
+    def _batches(self, halt: threading.Event) -> Iterator[tuple[Tokens, float]]:
+        """Yield the sequences and the learning rate of each step, until the round is long enough."""
+        ctx = self._ctx
+        seq_len = ctx.corpus.manifest.seq_len
+        hotkey = ctx.orders.signer.hotkey
+        # a round that is repeated after a crash ends where it ended before, and so has the same digest
+        repeated = stored_plan(ctx.directory.ledger.plan(self.now.number), [hotkey])
+        last_token = ctx.workload.tokens + repeated.windows[hotkey] * seq_len if repeated else math.inf
+        end = math.inf if repeated else time.monotonic() + _SECONDS
+        before = ctx.workload.tokens
+        while True:
+            step = ctx.training.optimizer.steps + 1
+            windows = read_batch(ctx.corpus, step, step_windows(ctx.config, seq_len, step, before), halt)
+            at = Position(self.now.number, before, len(windows) * seq_len)
+            yield windows, learning_rate(ctx.config, at)
+            if ends_round(ctx.config, at) or at.after >= last_token or time.monotonic() >= end:
+                return
+            before = at.after
+
+    def _record(self, parent: Digest) -> RoundRecord:
+        """Return the record of the steps; `_complete` puts the digest of the new weights into it."""
+        ctx = self._ctx
+        now = self.now
+        seconds = now.clock.seconds()
+        tokens = now.position.tokens
+        loss = sum(step.loss * step.tokens for step in self._taken) / tokens
+        last = ctx.training.optimizer.steps
+        work = f"{ctx.directory.run_id} {now.number} {now.attempt} {parent}"
+        miner = MinerRecord(
+            hotkey=self._own.miner.hotkey,
+            axon=self._own.miner.axon,
+            slot=ctx.corpus.manifest.max_slots - 1,
+            work_id=WorkId(hashlib.sha256(work.encode()).hexdigest()),
+            status="admitted",
+            # released followers refuse a record with a new field
+            detail=f"direct steps {last - len(self._taken) + 1} to {last}",
+            claimed_loss=loss,
+            tokens=tokens,
+            seconds=seconds.wait,
+            sent=0.0,
+            committed=seconds.wait,
+            norm=self._taken[-1].norm,
+            weight=1.0,
+        )
+        return RoundRecord(
+            round=now.number,
+            attempt=now.attempt,
+            parent=parent,
+            model=parent,
+            applied=True,
+            train_loss=loss,
+            lr=self._taken[-1].lr,
+            norm=miner.norm,
+            rule=ctx.config.aggregation.rule,
+            f=0,
+            tokens=tokens,
+            seconds=seconds,
+            bytes=Bytes(),
+            miners=(miner,),
+            evidence=no_evidence(ctx.config.ranking),
+        )
+
+    def _complete(self) -> RoundRecord:
+        """Store the round's length as a plan for the validator itself, and return the final record. Blocking."""
+        ctx = self._ctx
+        record = self.now.record
+        windows = {ctx.orders.signer.hotkey: record.tokens // ctx.corpus.manifest.seq_len}
+        ctx.directory.ledger.store_plan(record.round, encode_plan(Plan(windows, PlanRecord(limit="time"))))
+        loss = record.val_loss
+        bits = UNSET if loss is None else ctx.corpus.tokenizer.bits_per_byte(loss, ctx.report[:, 1:])
+        return replace(record, model=ctx.training.versions.digest(), val_bits_per_byte=bits)

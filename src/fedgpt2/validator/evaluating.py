@@ -1,0 +1,51 @@
+"""Measure the validation loss of a running validator, and keep the best weights."""
+
+from fedgpt2.event_loop import Stopped, off_loop, until_stopped
+from fedgpt2.observe.observer import Observer
+from fedgpt2.observe.text import loss as loss_text
+from fedgpt2.plan.schedule import Position, evaluation_due
+from fedgpt2.validator.context import RunContext
+from fedgpt2.validator.round_state import RoundState
+
+__all__ = ["evaluate_latest", "evaluate_round"]
+
+
+async def evaluate_round(
+    ctx: RunContext, now: RoundState, *, with_sample: bool = True
+) -> tuple[float | None, str | None]:
+    """If it is due, compute the validation loss, keep the weights if they are the best, and let the model write a text.
+
+    Returns None for both otherwise, or if stopped.
+    """
+    if ctx.stop.is_set() or not evaluation_due(ctx.config, now.position):
+        return None, None
+    evaluation = ctx.training.evaluation
+    best = ctx.training.best
+    try:
+        loss = await until_stopped(ctx.stop, now.work("evaluate", evaluation.loss, ctx.report))
+        if best:
+            comparing = now.work("evaluate", best.compare, now.position, ctx.report, loss, ctx.training.optimizer.steps)
+            await now.work("evaluate", best.keep, await until_stopped(ctx.stop, comparing))
+    except Stopped:
+        return None, None
+    sample = await now.work("evaluate", evaluation.sample, ctx.corpus.tokenizer) if with_sample else None
+    return loss, sample
+
+
+async def evaluate_latest(ctx: RunContext, observer: Observer) -> None:
+    """After a stop, let the weights of the last round compete for the best, unless they already have.
+
+    Call it after they are saved, so that a second Ctrl-C loses nothing. It does not count towards `--run.patience`.
+    """
+    training = ctx.training
+    best = training.best
+    at = Position(await off_loop(ctx.directory.ledger.last_round), ctx.workload.tokens)
+    if best is None or best.evaluated_tokens == at.after:
+        return
+    observer.announce(f"round {at.round} is saved; evaluating its weights (Ctrl-C skips that and the export)")
+    loss = await off_loop(training.evaluation.loss, ctx.report)
+    observer.announce(f"the weights after round {at.round} have a held-out loss of {loss_text(loss)}")
+    state = await off_loop(best.compare, at, ctx.report, loss, training.optimizer.steps)
+    if not state.later:
+        await off_loop(best.keep, state)
+        await off_loop(ctx.directory.save_last, training, ctx.config.checkpoint.keep, again=True)
