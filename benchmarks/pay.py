@@ -47,6 +47,7 @@ from fedgpt2.api.models import model_of
 from fedgpt2.bench.report import commit, hardware
 from fedgpt2.config import PRESETS
 from fedgpt2.launch.process import limit_spinning
+from fedgpt2.miner.core import TrainingCore
 from fedgpt2.model.loss import mean_loss
 from fedgpt2.model.network import Network
 from fedgpt2.model.tokenizer.base import Tokenizer
@@ -57,7 +58,6 @@ from fedgpt2.ranking.verified.checks import CheckHistory
 from fedgpt2.simulate.attacks.base import Attack, LoggedAttack, RoundView
 from fedgpt2.simulate.attacks.poisoning import ANSWER, TRIGGER
 from fedgpt2.simulate.attacks.registry import build_attack
-from fedgpt2.simulate.honest_miners import Engine
 from fedgpt2.validator.step import judging
 from home_links import codecs
 from home_links_figures import LINK
@@ -175,7 +175,7 @@ def run(cell: Cell) -> Row:
             patches.enter_context(mock.patch.object(Account, "barred", False))
             patches.enter_context(mock.patch.object(CheckHistory, "passed", True))
         audits = _timed(patches, judging, "measure")
-        computing = _timed(patches, Engine, "__call__")
+        computing = _timed(patches, TrainingCore, "compute_part")
         result = fedgpt2.run_simulation(observer=fedgpt2.Observer(), **settings)
         stored = fedgpt2.open_run(settings["run.dir"])
         records = [*stored.records()]

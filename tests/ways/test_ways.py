@@ -20,7 +20,7 @@ MAY_KNOW = ("ways", "config", "protocol", "compat", "conformance")
 # work between orders, a field that is copied into an order, and the amounts in the planner's records.
 TELLING = {
     "local_steps": (),
-    "local": ("self", "trainer", "instructions"),
+    "local": ("self", "trainer", "_trainer", "instructions"),
     "ahead": ("self", "context", "_context", "chosen", "shared", "workload", "offer", "offers"),
 }
 

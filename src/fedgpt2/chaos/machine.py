@@ -46,9 +46,9 @@ def disturb(numbers: "memoryview[float]") -> None:
 
 def pace(seconds: float) -> None:
     """Let each computation of this miner take at least `seconds`, unless it is cancelled."""
-    from fedgpt2.miner.work import Trainer
+    from fedgpt2.miner.core import TrainingCore
 
-    compute = Trainer.compute
+    compute = TrainingCore.compute_part
 
     def paced(*arguments: Any) -> object:  # noqa: ANN401
         end, result = time.monotonic() + seconds, compute(*arguments)
@@ -56,7 +56,7 @@ def pace(seconds: float) -> None:
         stop.wait(end - time.monotonic())
         return result
 
-    setattr(Trainer, "compute", paced)  # noqa: B010  (mypy refuses to assign to a method)
+    setattr(TrainingCore, "compute_part", paced)  # noqa: B010  (mypy refuses to assign to a method)
 
 
 if __name__ == "__main__":

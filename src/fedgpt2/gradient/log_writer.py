@@ -101,11 +101,6 @@ class LogWriter:
             self._request = request
         return fits
 
-    def catch_up(self, copy: "LogWriter") -> None:
-        """Take the sketches that a `copy` of this writer has collected in another process."""
-        self._bounds = copy._bounds
-        self._sketches = copy._sketches
-
     def sketches(self) -> Sketches:
         """Return the sketch of each part's mean gradient. Raises Refused(compute_failed) if one is not finite."""
         pieces = torch.cat(self._sketches).cpu().double().numpy()

@@ -4,7 +4,6 @@ Text and gradient are processed in threads, which end early when their stop even
 """
 
 import asyncio
-import dataclasses
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -18,14 +17,13 @@ from msgspec.structs import replace
 
 from fedgpt2.errors import PeerError, Reason, Refused
 from fedgpt2.event_loop import Threads, off_loop
-from fedgpt2.gradient.log_writer import LogWriter
 from fedgpt2.identity.signing import Signer
 from fedgpt2.link.blobs import Blob, Incoming
 from fedgpt2.link.mirror import Downloader
-from fedgpt2.miner.ahead import HeadStart, WorkAhead
+from fedgpt2.miner.ahead import WorkAhead
+from fedgpt2.miner.core import HeadStart, TrainingCore
 from fedgpt2.miner.corpus import MinerCorpus, Windows
-from fedgpt2.miner.method import hand_in
-from fedgpt2.miner.orders import Plan, answer_codec
+from fedgpt2.miner.orders import Plan
 from fedgpt2.miner.pages import OrderPages, PageCache
 from fedgpt2.miner.work import AnswerEncoder, Trainer
 from fedgpt2.miner.workspace import Workspace
@@ -97,6 +95,7 @@ class Job:
         self.touched = time.monotonic()  # time of the last request about this order
         self._context = context
         self._workspace = workspace
+        self._core = TrainingCore(context.trainer, workspace.own, workspace.gradient)
         self._before_compute = before_compute
         self._computing = False
         self._text_checked = asyncio.Event()  # set when the manifest has passed its check or the job has ended
@@ -246,20 +245,17 @@ class Job:
         self, windows: Windows, read: Callable[[Order, threading.Event], Windows]
     ) -> tuple[Contribution, Blob]:
         """Compute what was not computed ahead; then begin with the next round, if the order names its first windows."""
-        order, context = self.plan.order, self._context
-        done, following = await context.ahead.finish(order), way_of_order(order).following(order)
-        # a lossless answer may be sent from the gradient's buffer, which further work would overwrite
-        if following is None or not answer_codec(order, self.plan.schema).relative_error:
-            return (await _in_thread(self._compute, windows, done, computing=True))[0]
-        reading = asyncio.create_task(_in_thread(read, following))
+        done = await self._context.ahead.finish(self.plan.order)
+        head = HeadStart.after(self.plan.order)
+        if head is None:
+            return await _in_thread(self._compute, windows, done, computing=True)
+        reading = asyncio.create_task(_in_thread(read, head.order))
         reading.add_done_callback(_read_error)
         with ExitStack() as unless_answered:
             unless_answered.callback(reading.cancel)
-            answer, weights = await _in_thread(self._compute, windows, done, computing=True)
+            answer = await _in_thread(self._compute, windows, done, computing=True)
             unless_answered.pop_all()
-        buffer, own = self._workspace.gradient, self._workspace.own
-        head = HeadStart(following, weights, buffer, following.n_windows, LogWriter.of(following), own=own)
-        context.ahead.start(head, reading, partial(_in_thread, head.compute, context.trainer, computing=True))
+        self._context.ahead.start(head, reading, partial(_in_thread, self._work_ahead, head, computing=True))
         return answer
 
     async def _download(self, states: Sequence[Incoming]) -> None:
@@ -271,24 +267,18 @@ class Job:
         finally:
             self.downloaded.set_result(None)
 
-    def _compute(
-        self, windows: Windows, done: HeadStart | None, stop: threading.Event
-    ) -> tuple[tuple[Contribution, Blob], FlatState]:
-        """Compute and encode the gradient; returns the answer and its weights. Runs in a thread."""
-        order, gradient = self.plan.order, self._workspace.gradient
-        log, own = done.log if done else LogWriter.of(order), self._workspace.own_for(order)
+    def _compute(self, windows: Windows, done: HeadStart | None, stop: threading.Event) -> tuple[Contribution, Blob]:
+        """Compute and encode the answer. Runs in a thread."""
+        plan = self.plan
         with self._context.trainer.using_device():
-            with self._weights(stop) as weights:
-                rest = windows[done.windows :] if done else windows
-                result = self._context.trainer.compute(order, weights, rest, gradient, stop, log, own)
-            result = done.join(result, gradient, len(windows)) if done else result
-            if stop.is_set():
-                raise Refused(Reason.CANCELLED, "the order was cancelled")
-            hand_in(order, own, gradient)
-            result = dataclasses.replace(result, log=log.sketches()) if log else result
-            answer = self._context.encoder.encode(order, self.plan.work_id, result, gradient)
-        trim_heap_if_due(order.round)
-        return answer, weights
+            weights = self._weights(stop)
+            answer = self._core.answer(plan.order, plan.work_id, weights, windows, self._context.encoder, stop, done)
+        trim_heap_if_due(plan.order.round)
+        return answer
+
+    def _work_ahead(self, head: HeadStart, windows: Windows, stop: threading.Event) -> None:
+        with self._context.trainer.using_device():
+            self._core.work_ahead(head, self._workspace.latest, windows, stop)
 
     def _weights(self, stop: threading.Event) -> AbstractContextManager[FlatState]:
         """Return a context with the order's weights. Their digest is checked at the latest when it ends.

@@ -89,7 +89,7 @@ class Miner:
     def strategies(self) -> tuple[str, ...]:
         """What orders may ask for."""
         has_state = self._context.trainer.local is not None
-        usable = (way for way in all_ways() if has_state or not (way.keeps_optimizer or way.keeps_weights))
+        usable = (way for way in all_ways() if has_state or not way.takes_steps)
         return tuple(dict.fromkeys(way.strategy for way in usable))
 
     @property

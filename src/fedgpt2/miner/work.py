@@ -1,8 +1,5 @@
-"""The slow steps of an order: compute the gradient, and encode it. They block the calling thread."""
+"""What the training core (`miner.core`) works with: the device and its model, and the encoder of answers. Blocking."""
 
-import math
-import threading
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
@@ -12,24 +9,20 @@ import torch
 
 from fedgpt2.codec import Codec, Scratch, needs_feedback
 from fedgpt2.errors import Reason, Refused
-from fedgpt2.gradient.log_writer import LogWriter
 from fedgpt2.gradient.strategy import Exact, Strategy
 from fedgpt2.link.blobs import Blob
-from fedgpt2.miner.corpus import Windows
 from fedgpt2.miner.local_state import LocalState
-from fedgpt2.miner.method import method_for
 from fedgpt2.miner.orders import answer_codec
 from fedgpt2.model.hardware import check_alive, first_line, select
 from fedgpt2.model.network import Network, build_network
 from fedgpt2.model.state import FlatState
-from fedgpt2.optim.own_weights import OwnWeights
 from fedgpt2.protocol.messages import BlobRef, Contribution, Order
 from fedgpt2.protocol.work_log import Sketches, with_log
 from fedgpt2.storage.mps import one_at_a_time
 from fedgpt2.types import ModelShape, WorkId
 from fedgpt2.ways import way_of_order
 
-__all__ = ["AnswerEncoder", "ComputeResult", "HonestEncoder", "Trainer", "describe"]
+__all__ = ["AnswerEncoder", "ComputeResult", "HonestEncoder", "KeptModel", "Trainer", "describe"]
 
 
 @dataclass(frozen=True)
@@ -85,8 +78,8 @@ class HonestEncoder:
         """Return the state before the order's round; None if the answer needs no error feedback."""
         way = way_of_order(order)
         if self._local is None or way.keeps_optimizer:
-            return self._local  # `method_for` has begun with it
-        if way.keeps_weights or not needs_feedback(codec):  # `OwnWeights` has a residual of its own
+            return self._local  # `core.prepare_state` has begun with it
+        if not (way.keeps_residual and needs_feedback(codec)):
             return None
         self._local.begin(order)
         return self._local
@@ -109,14 +102,22 @@ def describe(order: Order, work_id: WorkId, result: ComputeResult, blob: BlobRef
 
 
 @dataclass
+class KeptModel:
+    """A model that is kept, so that all orders use the same memory for logits. Simulated miners share one."""
+
+    network: Network | None = None
+    untouched: bool = False  # whether the strategy is known to leave the parameters alone, as `Exact` does
+
+
+@dataclass
 class Trainer:
-    """Computes gradients on the miner's device; `local`: state for local steps, None if it cannot do them."""
+    """What a miner computes with, in all its runs; `local`: state for local steps, None if it cannot do them."""
 
     device: torch.device
     strategy: Strategy
     local: LocalState | None = None
     writes_log: bool = False  # whether the miner offers a work log
-    _model: Network | None = field(default=None, init=False)
+    model: KeptModel = field(default_factory=KeptModel)
 
     @contextmanager
     def using_device(self) -> Iterator[None]:
@@ -134,33 +135,12 @@ class Trainer:
             check_alive(self.device)
             raise Refused(Reason.COMPUTE_FAILED, f"{type(error).__name__}: {first_line(error)}") from error
 
-    def compute(
-        self,
-        order: Order,
-        weights: FlatState,
-        windows: Windows,
-        gradient: FlatState,
-        stop: threading.Event,
-        log: LogWriter | None = None,
-        own: OwnWeights | None = None,
-    ) -> ComputeResult:
-        """Write the answer for `windows` to `gradient`: their mean gradient, or what the order's way of training asks.
-
-        Raises Refused: cancelled, soon after `stop` is set; compute_failed; unsupported_strategy. Call it within
-        `using_device`. `log` gets the sketches; for `own` see `method_for`.
-        """
-        start = time.monotonic()
-        model = self._model_with(order.model, weights.to(self.device))
-        method = method_for(order, self.local, log, own)
-        loss = method(model, windows, strategy=self.strategy, out=gradient, stop=stop)
-        if not math.isfinite(loss):
-            raise Refused(Reason.COMPUTE_FAILED, f"the loss is {loss}")
-        return ComputeResult(loss, windows.size - len(windows), time.monotonic() - start)
-
-    def _model_with(self, shape: ModelShape, weights: FlatState) -> Network:
-        """Return a model with these weights. It is kept, so that all orders use the same memory for logits."""
-        if self._model is None or self._model.shape != shape:
-            self._model = build_network(shape, weights)
+    def model_with(self, shape: ModelShape, weights: FlatState) -> Network:
+        """Return the model on the device, bound to these weights."""
+        kept = self.model
+        weights = weights.to(self.device)
+        if kept.network is None or kept.network.shape != shape:
+            kept.network = build_network(shape, weights)
         # binding takes milliseconds, in which a GPU is idle; a plugin may have changed the parameters
-        bound = self._model.weights is weights and isinstance(self.strategy, Exact)
-        return self._model if bound else self._model.bind(weights)
+        bound = kept.network.weights is weights and (kept.untouched or isinstance(self.strategy, Exact))
+        return kept.network if bound else kept.network.bind(weights)

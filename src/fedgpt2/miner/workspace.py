@@ -11,11 +11,10 @@ from fedgpt2.link.blobs import Incoming
 from fedgpt2.miner.orders import Plan, state_codec
 from fedgpt2.model.state import FlatState
 from fedgpt2.optim.own_weights import OwnWeights
-from fedgpt2.protocol.messages import MANIFEST_CODEC, BlobRef, Order
+from fedgpt2.protocol.messages import MANIFEST_CODEC, BlobRef
 from fedgpt2.state.replica import Replica, StagedState, allocate
 from fedgpt2.state.rounding import rounding_update
 from fedgpt2.types import Digest, Schema
-from fedgpt2.ways import way_of_order
 
 __all__ = ["Workspace"]
 
@@ -30,6 +29,8 @@ class Workspace:
     All orders share them. Receiving new weights overwrites the old ones, so no job may be computing at that time.
     """
 
+    latest: FlatState  # what `weights` or `checked_beside` has returned last
+
     def __init__(
         self, schema: Schema, header_limit: int, device: torch.device = _CPU, gradient: FlatState | None = None
     ) -> None:
@@ -40,7 +41,7 @@ class Workspace:
         """
         self.replica = Replica(schema, device)
         self.gradient = allocate(schema, device) if gradient is None else gradient
-        self.own: OwnWeights | None = None  # while the run streams
+        self.own = OwnWeights()
         self._header_limit = header_limit
         self._checking = ThreadPoolExecutor(1, "digest")
         self._blobs: Mapping[BlobRef, Incoming] = {}
@@ -62,14 +63,10 @@ class Workspace:
             staged.rounds = ref == rounding
         return tuple(blobs.values())
 
-    def own_for(self, order: Order) -> OwnWeights | None:
-        """Return the miner's own weights if `order` trains them; else free their memory."""
-        self.own = (self.own or OwnWeights()) if way_of_order(order).keeps_weights else None
-        return self.own
-
     def weights(self, parent: Digest) -> FlatState:
         """Apply the received weights or updates; return the weights. Blocking. Raises the errors of `Replica.swap`."""
-        return self.replica.swap(parent, self._take_staged(), spare=self.gradient)
+        self.latest = self.replica.swap(parent, self._take_staged(), spare=self.gradient)
+        return self.latest
 
     @contextmanager
     def checked_beside(self, parent: Digest, stop: threading.Event) -> Iterator[FlatState]:
@@ -77,12 +74,12 @@ class Workspace:
 
         If the digest is wrong, it sets `stop`, and the context ends with Refused(wrong_state), whatever happened in it.
         """
-        weights = self.replica.load(self._take_staged(), spare=self.gradient)
+        self.latest = self.replica.load(self._take_staged(), spare=self.gradient)
         computed = threading.Event()
         check = self._checking.submit(self._check_later, parent, computed)
         check.add_done_callback(lambda ended: stop.set() if ended.exception() else None)
         try:
-            yield weights
+            yield self.latest
         finally:
             computed.set()
             check.result()

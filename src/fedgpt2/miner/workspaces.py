@@ -11,7 +11,6 @@ from fedgpt2.miner.retention import Kept, surplus
 from fedgpt2.miner.turns import Run
 from fedgpt2.miner.workspace import Workspace
 from fedgpt2.model.hardware import physical_memory
-from fedgpt2.ways import way_of_order
 
 __all__ = ["Workspaces"]
 
@@ -26,9 +25,8 @@ class _Entry:
     used: float
 
     @property
-    def bodies(self) -> int:
-        way = way_of_order(self.plan.order)
-        return _BODIES + (way.buffers(sparse=False) if way.keeps_weights else 0)
+    def nbytes(self) -> int:
+        return _BODIES * decoded_bytes(self.plan.schema) + self.workspace.own.nbytes
 
 
 class Workspaces:
@@ -58,11 +56,7 @@ class Workspaces:
 
     def _drop_surplus(self, own: set[Run], validator: str, now: float) -> None:
         """Remove the entries of the runs `own`, and of those others for which there is no room."""
-        others = {
-            run: Kept(run[0], each.bodies * decoded_bytes(each.plan.schema), each.used)
-            for run, each in self._entries.items()
-            if run not in own
-        }
+        others = {run: Kept(run[0], each.nbytes, each.used) for run, each in self._entries.items() if run not in own}
         dropped = surplus(others, validator, now, _MEMORY_SHARE * self._memory()) if others else []
         self._entries = {run: self._entries[run] for run in others if run not in dropped}
 

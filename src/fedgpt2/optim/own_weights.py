@@ -28,8 +28,10 @@ class OwnWeights:
     def follow(self, broadcast: FlatState, parent: str, settings: Optimizer, spec: ModelSpec) -> None:
         """Move the unsent steps onto the `broadcast` weights, whose digest is `parent`; take on the `settings`."""
         if not self.parent or settings.name != self.optimizer.config.name:
+            self.forget()
             self.optimizer = FlatOptimizer(settings, broadcast.clone(), spec)
-            self._origin, self._lost = broadcast.clone(), broadcast.empty_like()
+            self._origin = broadcast.clone()
+            self._lost = broadcast.empty_like()
         elif parent != self.parent:
             self.optimizer.weights.flat.sub_(self._origin.flat).add_(broadcast.flat)
             self._origin.copy_(broadcast)
@@ -48,5 +50,15 @@ class OwnWeights:
         add_blocks(out.flat.zero_(), fragment, answer.to(out.device))
 
     def forget(self) -> None:
-        """Begin again with the next broadcast weights."""
+        """Free the buffers, and begin again with the next broadcast weights."""
         self.parent = ""
+        for name in ("optimizer", "_origin", "_lost"):
+            self.__dict__.pop(name, None)
+
+    @property
+    def nbytes(self) -> int:
+        """The size of the buffers that are allocated."""
+        if not self.parent:
+            return 0
+        vectors = (self.optimizer.weights.flat, self._origin.flat, self._lost.flat)
+        return sum(each.nbytes for each in (*vectors, *self.optimizer.tensors().values()))

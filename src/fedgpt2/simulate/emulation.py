@@ -4,7 +4,6 @@ Nobody waits: the times in the records of the miners are calculated, so a seed s
 share the validator's link equally, as if they all used it at the same time.
 """
 
-import math
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import NamedTuple
@@ -54,23 +53,27 @@ class Timetable:
         self._down, self._up = down * self._config.scale, up * self._config.scale
 
     def head_start(self, order: Order) -> int:
-        """Return how many windows of `order` its miner has computed ahead; without a speed, all that were named."""
-        named, way, window = self._named(order), way_of_order(order), self._window[order.receiver]
+        """Return how many windows the miner of `order` has computed ahead; without a speed, all that it can use."""
+        named = self._named(order)
         if named is None:
             return 0
-        most = min(named.n_windows, order.n_windows - way.is_gradient)
-        if not window:
+        most = min(named.n_windows, way_of_order(order).most_ahead(order))
+        if not self._window[order.receiver]:
             return most
-        seconds = self._lead(order) + self._receiving(self._needed(order))
-        if way.is_gradient:
-            return min(most, int(seconds / window))
-        step = way.step_windows(order)  # a step that has begun is finished first
-        return min(most, step * math.ceil(seconds / window / step))
+        # only the order tells the miner how many it can use, and only the weights end its work
+        ordered = self._lead(order)
+        updated = ordered + self._receiving(self._needed(order))
+        return max(self._begun(named, ordered), min(most, self._begun(named, updated)))
+
+    def _begun(self, named: Order, seconds: float) -> int:
+        """Return the windows up to the end of the part that a miner is in after so many `seconds` of work ahead."""
+        ends = way_of_order(named).part_ends(named)
+        return next((end for end in ends if end * self._window[named.receiver] >= seconds), named.n_windows)
 
     def still_receiving(self, order: Order, traffic: Traffic) -> bool:
         """Whether a newcomer needs further rounds for the weights. Streaming rounds do not wait for it."""
         hotkey = order.receiver
-        if not (self._last and self._window[hotkey] and way_of_order(order).keeps_weights):
+        if not (self._last and self._window[hotkey] and way_of_order(order).continuous):
             return False
         seconds = max(each.received for each in self._last.values())
         if hotkey in self._last or self._receiving(self._needed(order)) - self._spent.get(hotkey, 0.0) <= seconds:
@@ -100,9 +103,10 @@ class Timetable:
     def _computed(self, order: Order, arrival: float) -> float:
         """Return when a miner has computed an order whose weights arrive at this time."""
         window = self._window[order.receiver]
-        if way_of_order(order).keeps_weights and self._named(order):
-            return max(arrival, order.n_windows * window - self._lead(order))
-        return arrival + (order.n_windows - self.head_start(order)) * window
+        early = self.head_start(order)
+        free = max(arrival, early * window - self._lead(order)) if early else arrival
+        usable = early if early <= way_of_order(order).most_ahead(order) else 0
+        return free + (order.n_windows - usable) * window
 
     def _named(self, order: Order) -> Order | None:
         """Return what the miner's last order has named of this one."""
@@ -110,8 +114,6 @@ class Timetable:
         named = earlier and way_of_order(earlier.order).following(earlier.order)
         if not named or (named.round, named.assignment.slot) != (order.round, order.assignment.slot):
             return None
-        if way_of_order(order).keeps_weights:
-            return named if (named.strategy, named.assignment) == (order.strategy, order.assignment) else None
         return named if named.strategy == order.strategy else None
 
     def _lead(self, order: Order) -> float:

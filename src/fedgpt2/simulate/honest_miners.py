@@ -1,4 +1,4 @@
-"""The honest miners of a simulation. One model computes their gradients, one after the other.
+"""The honest miners of a simulation. They run the training core of real miners (`miner.core`), one after the other.
 
 A `Behaviour` is a function that replaces what one miner computes. So one can study miners that use fewer windows, old
 weights or other labels, or that do not always answer:
@@ -16,7 +16,8 @@ Letters: h honest miners, d parameters.
 import math
 import threading
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
+from contextlib import nullcontext
+from dataclasses import dataclass
 
 import torch
 from jaxtyping import Float32
@@ -24,25 +25,19 @@ from msgspec import structs
 from torch import Tensor
 
 from fedgpt2.data.tokens import Tokens
-from fedgpt2.errors import MinerFault, NetworkError, Reason
-from fedgpt2.gradient.log_writer import LogWriter
-from fedgpt2.gradient.strategy import Exact, Strategy
+from fedgpt2.errors import NetworkError, Reason
 from fedgpt2.link.blobs import Blob
-from fedgpt2.miner.local_state import LocalState
-from fedgpt2.miner.method import Method, hand_in, method_for
+from fedgpt2.miner.core import HeadStart, TrainingCore, prepare_state
 from fedgpt2.miner.orders import answer_codec
-from fedgpt2.miner.work import ComputeResult, HonestEncoder
-from fedgpt2.model.network import Network
+from fedgpt2.miner.work import ComputeResult, HonestEncoder, Trainer
 from fedgpt2.model.state import FlatState
 from fedgpt2.optim.own_weights import OwnWeights
 from fedgpt2.protocol.messages import Contribution, Order
 from fedgpt2.protocol.tensors import PREFIX
 from fedgpt2.protocol.work_log import without_log
-from fedgpt2.simulate.batched import Batched
 from fedgpt2.types import Schema, WorkId
-from fedgpt2.ways import way_of_order
 
-__all__ = ["Behaviour", "Engine", "HonestMiners", "Task", "as_asked"]
+__all__ = ["Behaviour", "HonestMiners", "Task", "as_asked", "computed"]
 
 _LINE = 64  # bytes of a cache line; each miner's row of values begins at the start of one
 _BLOCK = 1 << 16  # values of each row that are processed at a time, so that they stay in the cache
@@ -69,54 +64,43 @@ def as_asked(task: Task) -> Tensor:
     return task.gradient(task.weights, task.windows)
 
 
-@dataclass(frozen=True)
-class Engine:
-    """Computes the gradient of any weights on any windows."""
-
-    model: Network
-    strategy: Strategy
-    parallel: int = 1  # number of threads that may call it at once
-
-    def __call__(
-        self, weights: Float32[Tensor, " d"], windows: Tokens, stop: threading.Event, how: Method | None = None
-    ) -> tuple[Tensor, float]:
-        """Return the mean gradient over `windows`, as a new tensor [d], and the mean loss in nats per token.
-
-        With `how`, return the answer of that order's way of training instead. Raises
-        Refused(cancelled) soon after `stop` is set, MinerFault(compute_failed) if the loss is not finite.
-        """
-        schema = self.model.shape.schema()
-        out = FlatState(schema)
-        # the miners of a round share their weights; a plugin may have changed the parameters
-        exact = isinstance(self.strategy, Exact | Batched)
-        if not (exact and self.model.weights.lies_in(weights)):
-            self.model.bind(FlatState(schema, weights).to(self.model.device))
-        if how is None:
-            loss = self.strategy(self.model, windows, out=out, stop=stop).loss
-        else:
-            loss = how(self.model, windows, strategy=self.strategy, out=out, stop=stop)
-        if not math.isfinite(loss):
-            raise MinerFault(Reason.COMPUTE_FAILED, f"the miner says: the loss is {loss}")
-        return out.flat, loss
-
-
-Compute = Callable[[Tensor, Tokens, threading.Event, Method | None], tuple[Tensor, float]]
-"""What `Engine` does."""
+def computed(
+    trainer: Trainer,
+    order: Order,
+    weights: Float32[Tensor, " d"],
+    windows: Tokens,
+    stop: threading.Event,
+    *,
+    own: OwnWeights | None = None,
+    head: HeadStart | None = None,
+) -> tuple[Float32[Tensor, " d"], ComputeResult]:
+    """Return, in a new tensor, what `TrainingCore.compute` makes of any `weights` and `windows`."""
+    schema = order.model.schema()
+    core = TrainingCore(trainer, own or OwnWeights(), FlatState(schema))
+    result = core.compute(order, FlatState(schema, weights), windows, stop, head)
+    return core.out.flat, result
 
 
 class HonestMiners:
     """h honest miners. Each has a row of fp32 values, allocated once, with the gradient that it last sent."""
 
     def __init__(
-        self, behaviours: Sequence[Behaviour], engine: Compute, states: Sequence[LocalState], schema: Schema
+        self,
+        behaviours: Sequence[Behaviour],
+        trainers: Sequence[Trainer],
+        schema: Schema,
+        read: Callable[[Order], Tokens],
     ) -> None:
-        """`behaviours` and `states`: one per miner; `schema`: names and shapes of the model's tensors."""
+        """`behaviours` and `trainers`: one per miner; `read` returns the windows of an order."""
         self._behaviours = behaviours
-        self._states = states
-        self._own = [OwnWeights() for _ in states]
-        self._engine = engine
         self._schema = schema
-        self._rows = _rows(len(behaviours), self._schema)
+        self._read = read
+        self._rows = _rows(len(behaviours), schema)
+        self._cores = [
+            TrainingCore(trainer, OwnWeights(), FlatState(schema, row))
+            for trainer, row in zip(trainers, self._rows, strict=True)
+        ]
+        self._heads: dict[int, HeadStart | None] = {}  # what each miner's last order has named
         self.answered: set[int] = set()  # row numbers of the miners that have answered in this round
 
     def works_as_asked(self, place: int) -> bool:
@@ -127,50 +111,63 @@ class HonestMiners:
         """Return the memory of row `place`, which holds a miner's gradient."""
         return self._rows[place].view(torch.uint8).numpy().data
 
+    def work_ahead(self, place: int, order: Order, before: FlatState, windows: int, stop: threading.Event) -> None:
+        """Compute the `windows` that the miner in row `place` got done before `order`, at the weights `before`.
+
+        A real miner does that right after its answer. How far it gets is known here only once the next order exists.
+        """
+        head = self._heads.pop(place, None)
+        if head is not None:
+            head.most = windows
+            self._cores[place].work_ahead(head, before, self._read(head.order), stop)
+            self._heads[place] = head if head.expect(order) else None
+
     def answer(
+        self, place: int, order: Order, name: WorkId, weights: FlatState, rng: torch.Generator, stop: threading.Event
+    ) -> tuple[Contribution, Blob]:
+        """Compute the answer of the miner in row `place` to its order. Raises PeerError if it sends none."""
+        core = self._cores[place]
+        head = self._heads.pop(place, None)
+        encoder = HonestEncoder(core.trainer.local)
+        if self.works_as_asked(place):
+            contribution, body = core.answer(order, name, nullcontext(weights), self._read(order), encoder, stop, head)
+        else:
+            result = self._behave(place, order, weights.flat, rng, stop, head)
+            contribution, body = encoder.encode(order, name, result, core.out)
+        self._heads[place] = HeadStart.after(order)
+        which = answer_codec(order, self._schema)
+        if which.relative_error:  # replace the miner's row by the values that the validator will decode
+            layout = which.open(without_log(body.header[PREFIX:]), self._schema, body.data.nbytes)
+            which.decode_into(layout, body.data, core.out.flat)
+        self.answered.add(place)
+        return structs.replace(contribution, seconds=0.0), body  # this machine's speed must not decide anything
+
+    def _behave(
         self,
         place: int,
         order: Order,
-        name: WorkId,
-        weights: Float32[Tensor, " d"],
-        windows: Tokens,
+        weights: Tensor,
         rng: torch.Generator,
         stop: threading.Event,
-        ahead: tuple[Float32[Tensor, " d"], int] | None = None,
-    ) -> tuple[Contribution, Blob]:
-        """Compute the answer of the miner in row `place` to its order. Raises PeerError if it sends none.
-
-        `ahead`: the weights of the round before, and how many of the `windows` the miner has computed with them.
-        """
-        losses, local = [0.0], self._states[place]
-        own = self._own[place] = self._own[place] if way_of_order(order).keeps_weights else OwnWeights()
-        how = method_for(order, local, LogWriter.of(order), own)
+        head: HeadStart | None,
+    ) -> ComputeResult:
+        """Write what the miner's own `Behaviour` returns to its row."""
+        core = self._cores[place]
+        windows = self._read(order)
+        losses = [0.0]
 
         def gradient(at: Tensor, on: Tokens) -> Tensor:
-            before, early = ahead if ahead and at is weights and on is windows else (at, 0)
-            earlier = replace(how, order=structs.replace(order, parent=own.parent)) if how.own else how
-            head = self._engine(before, on[:early], stop, earlier) if early else None
-            row, loss = self._engine(at, on[early:], stop, how)
-            if head:
-                first, first_loss = head
-                row, loss = row.lerp_(first, early / len(on)), loss + (first_loss - loss) * early / len(on)
-            losses.append(loss)
+            as_ordered = at is weights and on is windows
+            row, result = computed(core.trainer, order, at, on, stop, head=head if as_ordered else None)
+            losses.append(result.loss)
             return row
 
+        prepare_state(order, core.own, core.trainer.local)
         values = self._behaviours[place](Task(order.round, order, weights, windows, gradient, rng))
         if values is None:
             raise NetworkError(Reason.UNREACHABLE, "not there this round")
-        sent = FlatState(self._schema, self._rows[place])
-        sent.flat.copy_(values)
-        hand_in(order, how.own, sent)
-        result = ComputeResult(losses[-1], windows.size - len(windows), 0.0, how.log.sketches() if how.log else None)
-        answer = HonestEncoder(local).encode(order, name, result, sent)
-        which, body = answer_codec(order, self._schema), answer[1]
-        if which.relative_error:  # replace the miner's row by the values that the validator will decode
-            layout = which.open(without_log(body.header[PREFIX:]), self._schema, body.data.nbytes)
-            which.decode_into(layout, body.data, sent.flat)
-        self.answered.add(place)
-        return answer
+        core.out.flat.copy_(values)
+        return ComputeResult(losses[-1], windows.size - len(windows), 0.0)
 
     def gradients(self) -> Float32[Tensor, "h d"]:
         """Return the gradients sent this round, as the validator decodes them; not copied if all miners answered."""

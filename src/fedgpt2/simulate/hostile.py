@@ -28,7 +28,6 @@ from fedgpt2.protocol.messages import Contribution, Order
 from fedgpt2.simulate.attacks.base import RoundView, answer, encode, submissions
 from fedgpt2.simulate.attacks.noise import NoisePool
 from fedgpt2.simulate.attacks.registry import ALONE, FLAG, build_attack
-from fedgpt2.simulate.honest_miners import Engine
 from fedgpt2.types import WorkId
 
 __all__ = ["Hostile"]
@@ -68,7 +67,7 @@ class Hostile:
         weights = model.weights.to("cpu")
         if self._task is not None and not torch.equal(self._task.weights, weights.flat):
             self._before = self._task.weights
-        self._task = _Task(Engine(model, self._strategy), weights.flat.clone(), windows, stop)
+        self._task = _Task(model, self._strategy, weights.flat.clone(), windows, stop)
         return Result(_CLAIMED_LOSS, windows.shape[0] * (windows.shape[1] - 1))
 
     def encode(
@@ -94,14 +93,18 @@ class Hostile:
 class _Task:
     """One order, and the computations that its attack needs."""
 
-    engine: Engine
+    model: Network
+    strategy: Strategy
     weights: Float32[Tensor, " d"]
     windows: Tokens
     stop: threading.Event
 
     def gradient(self, weights: Float32[Tensor, " d"], windows: Tokens) -> Float32[Tensor, " d"]:
         """Compute the gradient of any weights on any windows. Raises Refused(cancelled) soon after `stop` is set."""
-        return self.engine(weights, windows, self.stop)[0]
+        out = FlatState(self.model.shape.schema())
+        self.model.bind(FlatState(out.schema, weights).to(self.model.device))
+        self.strategy(self.model, windows, out=out, stop=self.stop)
+        return out.flat
 
     def honest(self) -> Float32[Tensor, "h d"]:
         """Compute gradients on parts of the miner's own text, in place of those of honest miners."""

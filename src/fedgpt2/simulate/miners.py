@@ -7,12 +7,11 @@ for only a part of them (`--round.quorum` below 1), the seed alone decides which
 
 import asyncio
 import threading
-from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractAsyncContextManager
 from dataclasses import replace
-from functools import cached_property, partial
+from functools import partial
 from pathlib import Path
 
 import numpy as np
@@ -26,31 +25,28 @@ from fedgpt2.config import SimulationConfig
 from fedgpt2.data.assignment import Assignment
 from fedgpt2.data.corpus import Corpus
 from fedgpt2.data.tokens import Tokens
-from fedgpt2.errors import PeerError, Reason, Refused
+from fedgpt2.errors import MinerFault, PeerError, Reason, Refused
 from fedgpt2.event_loop import off_loop
 from fedgpt2.gradient import registry
-from fedgpt2.gradient.log_writer import LogWriter, writes_log
-from fedgpt2.gradient.strategy import Exact
+from fedgpt2.gradient.log_writer import writes_log
+from fedgpt2.gradient.strategy import Exact, Strategy
 from fedgpt2.link.base import ConnectedMiner
 from fedgpt2.link.blobs import Blob
 from fedgpt2.link.memory import Answer, MemoryLink, unsigned
 from fedgpt2.miner.local_state import LocalState
-from fedgpt2.miner.method import Method, hand_in, method_for
-from fedgpt2.miner.orders import answer_codec
-from fedgpt2.miner.work import ComputeResult
+from fedgpt2.miner.work import ComputeResult, KeptModel, Trainer
 from fedgpt2.model.network import Network, build_network
 from fedgpt2.model.state import FlatState
-from fedgpt2.optim.own_weights import OwnWeights
 from fedgpt2.optim.server import ServerOptimizer
 from fedgpt2.protocol.messages import Envelope, Order, Receipt, decode
 from fedgpt2.protocol.tensors import PREFIX, work_id
 from fedgpt2.protocol.work_log import log_request
-from fedgpt2.simulate.attacks.base import Attack, Logged, LoggedAttack, RoundView, Shortcut, answer, submissions
-from fedgpt2.simulate.attacks.false_logs import taking
+from fedgpt2.simulate.attacks.base import Attack, LoggedAttack, RoundView, answer, submissions
 from fedgpt2.simulate.attacks.noise import NoisePool
 from fedgpt2.simulate.batched import Batched
 from fedgpt2.simulate.emulation import EmulatedLink, Timetable
-from fedgpt2.simulate.honest_miners import Behaviour, Engine, HonestMiners, as_asked
+from fedgpt2.simulate.honest_miners import Behaviour, HonestMiners, as_asked
+from fedgpt2.simulate.hostile_work import HostileWork
 from fedgpt2.simulate.participants import Participants, derive_seed
 from fedgpt2.simulate.pending_orders import Outcome, PendingOrder, RoundOrders
 from fedgpt2.simulate.ray_engine import RayEngine
@@ -86,12 +82,14 @@ class SimulatedMiners:
         self._places = {participants.hotkeys[i]: place for place, i in enumerate(participants.honest)}
         self._corpus = corpus
         self._schema = config.model.shape.schema()
-        self._engine = _engine(config, device)
-        states = [self._state(hotkey) for hotkey in (*self._places, "hostile")]
-        self._hostile_state = states.pop()  # all hostile miners share one
-        self._honest = HonestMiners(
-            [behaviours.get(i, as_asked) for i in participants.honest], self._engine, states, self._schema
-        )
+        network = build_network(config.model.shape, FlatState(self._schema).to(device))
+        self._strategy = _strategy(config, network)
+        self._model = KeptModel(network, untouched=isinstance(self._strategy, Batched))
+        self._parallel = self._strategy.parallel if isinstance(self._strategy, RayEngine) else 1
+        trainers = [self._trainer(hotkey) for hotkey in self._places]
+        own = [behaviours.get(i, as_asked) for i in participants.honest]
+        self._honest = HonestMiners(own, trainers, self._schema, self._windows)
+        self._hostile = HostileWork(self._trainer("hostile"), self._windows)
         self._attack = attack
         self._buffers = MemoryPool()
         self._noise = NoisePool()
@@ -105,7 +103,6 @@ class SimulatedMiners:
         self._owners: dict[int, Hotkey] = {}  # slot -> miner of its last order
         self.cosines: dict[int, float | None] = {}  # round -> cosine of aggregate and mean honest gradient
         self._timetable = Timetable(config.emulate, corpus.manifest.seq_len, participants.hotkeys)
-        self._hostile_weights: defaultdict[str, OwnWeights] = defaultdict(OwnWeights)
         self.links = [
             self._link(ConnectedMiner(hotkey, f"{_AXON}{i}", computes_ahead=True))
             for i, hotkey in enumerate(participants.hotkeys)
@@ -119,14 +116,16 @@ class SimulatedMiners:
 
     def _link(self, miner: ConnectedMiner) -> EmulatedLink:
         place = self._places.get(miner.hotkey)
-        streams = isinstance(self._engine, Engine) and (place is None or self._honest.works_as_asked(place))
+        streams = self.config.engine == "local" and (place is None or self._honest.works_as_asked(place))
         miner = replace(miner, writes_log=self._writes_log(miner.hotkey), streams=streams)
         link = MemoryLink(self, miner, self.config.limits.header_bytes, verify=unsigned)
         return EmulatedLink(link, self._timetable, hostile=miner.hotkey not in self._places)
 
-    def _state(self, owner: str) -> LocalState:
+    def _trainer(self, owner: str) -> Trainer:
         folder = Path(self.config.run.dir) / "miners" / owner if self.config.run.dir else None
-        return LocalState(folder, self.device, partial(ServerOptimizer, self.config.optimizer))
+        local = LocalState(folder, self.device, partial(ServerOptimizer, self.config.optimizer))
+        # miners that compute at the same time may have different weights
+        return Trainer(self.device, self._strategy, local, model=self._model if self._parallel == 1 else KeptModel())
 
     def lease(self, name: str, size: int) -> memoryview:
         """Return the buffer in which the validator receives a miner's gradient; `name`: see `IssuedOrder.buffer`.
@@ -187,9 +186,10 @@ class SimulatedMiners:
         honest = [pending for pending in round_.orders if pending.order.receiver in self._places]
         hostile = [pending for pending in round_.orders if pending.order.receiver not in self._places]
         self._expect([pending.order for pending in honest], weights)
-        with ThreadPoolExecutor(self._engine.parallel) as pool:
-            each_answer = pool.map if self._engine.parallel > 1 else map
-            answers = list(each_answer(lambda pending: self._honest_answer(pending, weights, halt), honest))
+        broadcast = FlatState(self._schema, weights)
+        with ThreadPoolExecutor(self._parallel) as pool:
+            each_answer = pool.map if self._parallel > 1 else map
+            answers = list(each_answer(lambda pending: self._honest_answer(pending, broadcast, halt), honest))
         outcomes = dict(zip(honest, answers, strict=True))
         if self._attack is not None and hostile and not halt.is_set():
             claims = [outcome[0].claimed_loss for outcome in outcomes.values() if not isinstance(outcome, PeerError)]
@@ -213,10 +213,10 @@ class SimulatedMiners:
         return weights
 
     def _expect(self, orders: Sequence[Order], weights: Tensor) -> None:
-        """Tell the engine which plain gradients at `weights` it will be asked for, if it can compute them together."""
-        if isinstance(self._engine, Engine) and isinstance(self._engine.strategy, Batched):
+        """Name the plain gradients at `weights` that will be asked for, if the strategy can compute them together."""
+        if isinstance(self._strategy, Batched):
             plain = filter(self._is_plain_gradient, orders)
-            self._engine.strategy.expect(weights, (part for order in plain for part in self._parts(order)))
+            self._strategy.expect(weights, (part for order in plain for part in self._parts(order)))
 
     def _parts(self, order: Order) -> list[Tokens]:
         windows, request = self._windows(order), log_request(order)
@@ -226,14 +226,17 @@ class SimulatedMiners:
         as_ordered = self._honest.works_as_asked(self._places[Hotkey(order.receiver)])
         return as_ordered and way_of_order(order).is_gradient and not self._timetable.head_start(order)
 
-    def _honest_answer(self, pending: PendingOrder, weights: Tensor, halt: threading.Event) -> Outcome:
-        place, order = self._places[Hotkey(pending.order.receiver)], pending.order
+    def _honest_answer(self, pending: PendingOrder, weights: FlatState, halt: threading.Event) -> Outcome:
+        order = pending.order
+        place = self._places[Hotkey(order.receiver)]
         rng = self._rng("honest", place, order.round)
-        early = self._timetable.head_start(order)
-        late = (self._before, early) if early and self._before is not None else None
         try:
-            return self._honest.answer(place, order, pending.work_id, weights, self._windows(order), rng, halt, late)
+            if early := self._timetable.head_start(order):
+                self._honest.work_ahead(place, order, FlatState(self._schema, self._before), early, halt)
+            return self._honest.answer(place, order, pending.work_id, weights, rng, halt)
         except PeerError as failure:
+            if isinstance(failure, Refused) and failure.reason == Reason.COMPUTE_FAILED:
+                return MinerFault(failure.reason, f"the miner says: {failure.detail}")
             return failure
 
     def _hostile_answers(
@@ -251,8 +254,8 @@ class SimulatedMiners:
 
     def _view(self, orders: Sequence[Order], asked: int, weights: Tensor, halt: threading.Event) -> RoundView:
         """Return the round as hostile miners see it."""
-        how = method_for(orders[0], self._hostile_state)
-        view = RoundView(
+        self._hostile.begin(orders, weights, halt)
+        return RoundView(
             round=self._number,
             orders=tuple(orders),
             weights=weights,
@@ -260,53 +263,14 @@ class SimulatedMiners:
             aggregate=self._aggregate,
             shares=tuple(self._shares.get(order.receiver, 0.0) for order in orders),
             honest=self._honest.gradients,
-            gradient=lambda at, on: self._engine(at, on, halt, how)[0],
+            gradient=self._hostile.gradient,
             windows=lambda i: self._windows(orders[i]),
             pipeline=pipeline(terms(self.config.aggregation.rule, asked, 0).rule),
             pool=self._noise,
             rng=self._rng("liars", self._number),
             tokenizer=self._corpus.tokenizer,
-            work=lambda i, shortcut: self._logged_work(replace(how, order=orders[i]), weights, shortcut, halt),
+            work=self._hostile.work,
         )
-        return self._streaming(view, halt) if how.way.keeps_weights else view
-
-    def _streaming(self, view: RoundView, halt: threading.Event) -> RoundView:
-        """Return the view of a streaming round, in which each hostile miner takes its steps only once.
-
-        The gradient of a miner's own text stands for its answer; that of other text is cut to the round's fragment.
-        """
-        done: dict[int, Logged] = {}
-
-        def work(i: int, shortcut: Shortcut | None) -> Logged:
-            order = view.orders[i]
-            if i not in done:
-                how = method_for(order, None, own=self._hostile_weights[order.receiver])
-                done[i] = self._logged_work(how, view.weights, shortcut, halt)
-            return Logged(done[i].row.clone(), done[i].log)
-
-        def gradient(at: Tensor, on: Tokens) -> Tensor:
-            own = next((i for i in range(view.f) if np.array_equal(on, view.windows(i))), None)
-            if own is not None:
-                return work(own, None).row
-            row = self._engine(at, on, halt)[0]
-            codec.round_trip(answer_codec(view.orders[0], self._schema), self._schema, row)
-            return row
-
-        return replace(view, work=work, gradient=gradient)
-
-    def _logged_work(self, how: Method, weights: Tensor, shortcut: Shortcut | None, halt: threading.Event) -> Logged:
-        """See `RoundView.work`."""
-        log = LogWriter.of(how.order)
-        engine = self._engine
-        if shortcut:
-            engine = Engine(self._cheating_model, taking(shortcut, lambda at, on: self._engine(at, on, halt)[0]))
-        row, _ = engine(weights, self._windows(how.order), halt, replace(how, log=log))
-        hand_in(how.order, how.own, FlatState(self._schema, row))
-        return Logged(row, log.sketches() if log else None)
-
-    @cached_property
-    def _cheating_model(self) -> Network:
-        return build_network(self.config.model.shape, FlatState(self._schema).to(self.device))
 
     def _windows(self, order: Order) -> Tokens:
         stated = order.assignment
@@ -316,11 +280,10 @@ class SimulatedMiners:
         return torch.Generator().manual_seed(derive_seed(self.config.run.seed, *what))
 
 
-def _engine(config: SimulationConfig, device: torch.device) -> Engine | RayEngine:
+def _strategy(config: SimulationConfig, model: Network) -> Strategy:
     if config.engine == "ray":
         return RayEngine(config.model.shape, config.gradient, torch.get_num_threads())
-    model = build_network(config.model.shape, FlatState(config.model.shape.schema()).to(device))
-    strategy = registry.build(config.gradient, device, waits=True)
+    strategy = registry.build(config.gradient, model.device, waits=True)
     if isinstance(strategy, Exact) and strategy.compiler is None and model.can_fuse(model.shape.block_size):
-        strategy = Batched(strategy)
-    return Engine(model, strategy)
+        return Batched(strategy)
+    return strategy

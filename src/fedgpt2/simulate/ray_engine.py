@@ -5,26 +5,25 @@ bit if the processors are of the same kind.
 """
 
 import threading
-from dataclasses import dataclass, replace
+from collections.abc import Sequence
+from dataclasses import dataclass
 from queue import SimpleQueue
 from typing import Any
 
 import numpy as np
 import torch
-from jaxtyping import Float32
 from torch import Tensor
 
 from fedgpt2.config import Gradient
 from fedgpt2.data.tokens import Tokens
-from fedgpt2.errors import MinerFault, PeerError, Reason, SetupError, UsageError
+from fedgpt2.errors import PeerError, Reason, Refused, SetupError, UsageError
 from fedgpt2.gradient import registry
-from fedgpt2.gradient.log_writer import LogWriter
-from fedgpt2.gradient.strategy import check_stop
-from fedgpt2.miner.method import Method
+from fedgpt2.gradient.log_writer import sketched
+from fedgpt2.gradient.sketch import Sketcher
+from fedgpt2.gradient.strategy import Result, check_stop
 from fedgpt2.model.hardware import prepare
-from fedgpt2.model.network import build_network
+from fedgpt2.model.network import Network, build_network
 from fedgpt2.model.state import FlatState
-from fedgpt2.simulate.honest_miners import Engine
 from fedgpt2.types import ModelShape
 from fedgpt2.ways.base import Way
 
@@ -53,24 +52,33 @@ class _Worker:
 
     def __init__(self, shape: ModelShape, settings: Gradient, threads: int) -> None:
         device = prepare("cpu", threads)
-        self._engine = Engine(build_network(shape, FlatState(shape.schema())), registry.build(settings, device))
+        self._model = build_network(shape, FlatState(shape.schema()))
+        self._strategy = registry.build(settings, device)
 
     def ready(self) -> None:
         """Return once the process has started."""
 
     def gradient(
-        self, weights: np.ndarray, windows: Tokens, how: Method | None
-    ) -> tuple[np.ndarray, float, LogWriter | None] | _Failure:
-        """Compute a gradient, see `Engine`; the arrays that Ray passes are read-only."""
+        self, weights: np.ndarray, pieces: Sequence[Tokens], sketcher: Sketcher | None
+    ) -> tuple[np.ndarray, Result, np.ndarray] | _Failure:
+        """Compute the mean gradient of all `pieces`, and their sketches if there is a `sketcher`."""
+        out = FlatState(self._model.shape.schema())
+        self._model.bind(FlatState(out.schema, torch.tensor(weights)))
+        pieces = [each.copy() for each in pieces]  # the arrays that Ray passes are read-only
+        stop = threading.Event()
         try:
-            row, loss = self._engine(torch.tensor(weights), windows.copy(), threading.Event(), how)
+            if sketcher is None:
+                result = self._strategy(self._model, np.concatenate(pieces), out=out, stop=stop)
+                sketches = torch.empty(0)
+            else:
+                result, sketches = sketched(self._strategy, self._model, pieces, sketcher, out=out, stop=stop)
         except PeerError as error:  # Ray cannot send it
             return _Failure(error.reason, error.detail)
-        return row.numpy(), loss, how.log if how else None
+        return out.flat.numpy(), result, sketches.numpy()
 
 
 class RayEngine:
-    """Does the same as `Engine`, and may be called by `parallel` threads at once."""
+    """A `Strategy` that may be called by `parallel` threads at once. A miner's state stays in this process."""
 
     def __init__(self, shape: ModelShape, settings: Gradient, threads: int) -> None:
         """Connect to the cluster that the environment names (RAY_ADDRESS), or start one on this machine.
@@ -102,23 +110,30 @@ class RayEngine:
         for each in started:
             self._free.put(workers[each])
 
-    def __call__(
-        self, weights: Float32[Tensor, " d"], windows: Tokens, stop: threading.Event, how: Method | None = None
-    ) -> tuple[Tensor, float]:
-        """See `Engine`. The workers compute only gradients: a miner's state stays in this process."""
-        if how is not None:
-            check_way(how.way)
+    def __call__(self, model: Network, windows: Tokens, *, out: FlatState, stop: threading.Event) -> Result:
+        """See `Strategy`."""
+        return self.sketched(model, [windows], None, out=out, stop=stop)[0]
+
+    def sketched(
+        self,
+        model: Network,
+        pieces: Sequence[Tokens],
+        sketcher: Sketcher | None,
+        *,
+        out: FlatState,
+        stop: threading.Event,
+    ) -> tuple[Result, Tensor]:
+        """See `log_writer.sketched`. Without a `sketcher`, the sketches are empty."""
         worker = self._free.get()
         try:
-            running = worker.gradient.remote(weights.numpy(), windows, how and replace(how, state=None))
+            running = worker.gradient.remote(model.weights.flat.cpu().numpy(), pieces, sketcher)
             while not self._ray.wait([running], timeout=_POLL_SECONDS)[0]:
                 check_stop(stop)
             answer = self._ray.get(running)
         finally:
             self._free.put(worker)
         if isinstance(answer, _Failure):
-            raise MinerFault(answer.reason, answer.detail)
-        row, loss, log = answer
-        if how and how.log and log:
-            how.log.catch_up(log)
-        return torch.tensor(row), loss
+            raise Refused(answer.reason, answer.detail)
+        row, result, sketches = answer
+        out.flat.copy_(torch.tensor(row))
+        return result, torch.tensor(sketches)

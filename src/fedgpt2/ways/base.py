@@ -1,12 +1,13 @@
 """The interface of a way of training.
 
-A way keeps no state, and imports torch only for its annotations: the planner runs without torch. The miner's side
-computes with the methods of the objects in `Work`.
+A way has two halves: the miner's work, which `miner.core` runs, and the validator's step. It keeps no state, and
+imports torch only for its annotations, because the planner runs without torch. Both halves compute with the methods of
+the objects that they are given.
 """
 
 import threading
 from abc import ABC, abstractmethod
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, ClassVar
 
@@ -15,6 +16,7 @@ from msgspec import UNSET, UnsetType
 from fedgpt2.config import Optimizer, ValidatorConfig
 from fedgpt2.config.table import RunConfig
 from fedgpt2.config.training import PLANNED
+from fedgpt2.errors import Reason, Refused
 from fedgpt2.protocol.messages import STRATEGY, LocalSteps, Order
 from fedgpt2.protocol.round_record import PlanRecord
 from fedgpt2.protocol.streaming import Fragment
@@ -30,7 +32,7 @@ if TYPE_CHECKING:
     from fedgpt2.optim.own_weights import OwnWeights
     from fedgpt2.optim.server import ServerOptimizer
 
-__all__ = ["Instructions", "Overlap", "Way", "Work"]
+__all__ = ["Early", "Instructions", "Overlap", "Way", "Work"]
 
 
 @dataclass(frozen=True)
@@ -52,17 +54,26 @@ class Instructions:
     answer_codec: str | None = None  # for all miners, in place of the run's
 
 
+@dataclass
+class Early:
+    """The first windows of an order, which a miner has computed before the order arrived."""
+
+    windows: int = 0
+    total: "FlatState | None" = None  # the sum of their gradients, if the way needs it
+
+
 @dataclass(frozen=True)
 class Work:
     """What a real or simulated miner has for one order."""
 
     model: "Network"  # bound to the order's weights, which must stay as they are
-    windows: "np.ndarray"  # token ids [n, seq_len + 1]
+    windows: "np.ndarray"  # token ids [n, seq_len + 1]; those of the order that follow the `early` ones
     strategy: "Strategy"  # computes a gradient
     out: "FlatState"  # for the answer; it may be on another device than the model
     stop: threading.Event
     optimizer: "FlatOptimizer | None" = None  # in its state before the round, if the way has `keeps_optimizer`
-    own: "OwnWeights | None" = None  # if the way has `keeps_weights`
+    own: "OwnWeights | None" = None  # they last from round to round, if the way has `unsent_steps`
+    early: Early = field(default_factory=Early)
 
 
 class Way(ABC):
@@ -72,8 +83,9 @@ class Way(ABC):
     flag: ClassVar[str] = ""  # the setting that asks for it
     strategy: ClassVar[str]  # `Order.strategy`; a miner lists those that it knows in its info
     is_gradient: ClassVar[bool]  # whether the answer is the mean gradient of the text, on which audits can rely
-    keeps_optimizer: ClassVar[bool] = False  # whether a miner steps an optimizer, and keeps it between rounds
-    keeps_weights: ClassVar[bool] = False  # whether it trains weights of its own across rounds, and sends fragments
+    takes_steps: ClassVar[bool] = False  # whether a miner steps an optimizer
+    keeps_optimizer: ClassVar[bool] = False  # whether it saves that after each round, to be able to repeat the round
+    keeps_residual: ClassVar[bool] = True  # whether the miner's encoder adds what it lost to the next answer
     # Whether miners compute through the ends of rounds. A round then waits for no newcomer's weights, and the
     # validator's clock does not show how long an order took.
     continuous: ClassVar[bool] = False
@@ -128,6 +140,7 @@ class Way(ABC):
     def compute(self, order: Order, work: Work) -> float:
         """Write the answer, with the sign of a gradient, to `work.out`; return the mean loss in nats per token.
 
+        The answer is that for the whole order, `work.early` included; the loss is that of `work.windows`.
         `work.strategy` must get each window once, in their order: it also writes the work log.
         Blocking. Raises Refused, as `work.strategy` does.
         """
@@ -150,6 +163,18 @@ class Way(ABC):
     def following(self, order: Order) -> Order | None:
         """Return what the miner computes from its answer until the next order arrives; None if it waits."""
         return None
+
+    def most_ahead(self, order: Order) -> int:
+        """Return how many windows of `order` may be computed before it arrives."""
+        return 0
+
+    def part_ends(self, order: Order) -> Sequence[int]:
+        """Return the numbers of windows, ascending, after which work ahead can stop and take up new weights."""
+        return [order.n_windows]
+
+    def compute_ahead(self, order: Order, work: Work) -> float:
+        """Compute a part of an `order` that `following` has returned; like `compute`, but `work.out` is scratch."""
+        raise Refused(Reason.UNSUPPORTED_STRATEGY, f"{self.name} cannot be computed ahead")
 
     # The validator's step
 

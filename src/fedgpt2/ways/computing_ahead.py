@@ -1,7 +1,7 @@
 """Computing ahead: one gradient a round, whose first windows are computed at the weights of the round before.
 
 An order names the first windows of the next one (`Order.ahead`). The miner computes them while its answer goes up and
-the update comes down (`miner.ahead`), so it never waits.
+the update comes down (`miner.core`), so it never waits.
 """
 
 from fedgpt2.config import ValidatorConfig

@@ -17,6 +17,7 @@ from fedgpt2.errors import Reason, Refused, UsageError
 from fedgpt2.protocol.messages import LOCAL_STEPS, LocalSteps, Order
 from fedgpt2.protocol.round_record import PlanRecord
 from fedgpt2.ways.base import Instructions, Way, Work
+from fedgpt2.ways.steps import take_steps
 
 __all__ = ["LocalTraining", "train"]
 
@@ -31,6 +32,7 @@ class LocalTraining(Way):
     flag = "--optimizer.local_steps"
     strategy = LOCAL_STEPS
     is_gradient = False
+    takes_steps = True
     keeps_optimizer = True
 
     def fits(self, config: RunConfig, plan: PlanRecord | None) -> bool:
@@ -93,23 +95,23 @@ def train(plan: LocalSteps, work: Work) -> float:
     the mean loss over all steps. Raises the errors of `work.strategy`, Refused(unsupported_strategy) without an
     optimizer, and Refused(non_finite) if a gradient or the new weights are not finite.
     """
-    model, optimizer, out = work.model, work.optimizer, work.out
+    model = work.model
+    optimizer = work.optimizer
+    out = work.out
     if optimizer is None:
         raise Refused(Reason.UNSUPPORTED_STRATEGY, "no optimizer for local steps")
-    start, local = model.weights, optimizer.weights.copy_(model.weights)
+    start = model.weights
+    local = optimizer.weights.copy_(model.weights)
     gradient = out if out.device == start.device else start.empty_like()
-    loss, tokens = 0.0, 0
+    batches = [(part, plan.lr) for part in np.array_split(work.windows, min(plan.steps, len(work.windows)))]
     model.bind(local)
     try:
-        for part in np.array_split(work.windows, min(plan.steps, len(work.windows))):
-            result = work.strategy(model, part, out=gradient, stop=work.stop)
-            optimizer.clip(gradient)
-            optimizer.prepare(gradient)
-            optimizer.step(plan.lr)
-            loss, tokens = loss + result.loss * result.tokens, tokens + result.tokens
+        steps = [
+            *take_steps(model, batches, strategy=work.strategy, optimizer=optimizer, gradient=gradient, stop=work.stop)
+        ]
     finally:
         model.bind(start)
     out.flat.copy_(gradient.flat.copy_(start.flat).sub_(local.flat))
     if not math.isfinite(out.flat.norm()):  # also infinite for values above 1e19
         raise Refused(Reason.NON_FINITE, f"the weights after {plan.steps} steps with learning rate {plan.lr:g}")
-    return loss / tokens
+    return sum(step.loss * step.tokens for step in steps) / sum(step.tokens for step in steps)

@@ -7,6 +7,9 @@ from fedgpt2.ways.base import Way, Work
 
 __all__ = ["OneGradient"]
 
+_PARTS = 8  # of the work ahead
+_MICRO_BATCH = 8  # windows; larger parts are multiples of this default
+
 
 class OneGradient(Way):
     """The default, which fits every run and order. See `Way` for the methods."""
@@ -25,4 +28,26 @@ class OneGradient(Way):
 
     def compute(self, order: Order, work: Work) -> float:
         """Compute the mean gradient over all windows."""
-        return work.strategy(work.model, work.windows, out=work.out, stop=work.stop).loss
+        loss = work.strategy(work.model, work.windows, out=work.out, stop=work.stop).loss
+        if work.early.total is not None:
+            windows = work.early.windows + len(work.windows)
+            work.out.flat.mul_(len(work.windows) / windows).add_(work.early.total.flat, alpha=1 / windows)
+        return loss
+
+    def most_ahead(self, order: Order) -> int:
+        """Leave one window for the order's own weights."""
+        return order.n_windows - 1
+
+    def part_ends(self, order: Order) -> list[int]:
+        """Divide the windows into about eight parts."""
+        size = max(1, order.n_windows // _PARTS)
+        if size > _MICRO_BATCH:
+            size -= size % _MICRO_BATCH
+        return [*range(size, order.n_windows, size), order.n_windows]
+
+    def compute_ahead(self, order: Order, work: Work) -> float:
+        """Add the gradients of the windows to `work.early`."""
+        loss = work.strategy(work.model, work.windows, out=work.out, stop=work.stop).loss
+        work.early.total = work.early.total or work.out.empty_like()
+        work.early.total.flat.add_(work.out.flat, alpha=len(work.windows))
+        return loss

@@ -24,9 +24,11 @@ from fedgpt2.protocol.messages import Order
 from fedgpt2.protocol.round_record import PlanRecord, StreamRecord
 from fedgpt2.protocol.streaming import STREAMING, Fragment, OptimizerName, StreamRequest, stream_request
 from fedgpt2.ways.base import Instructions, Way, Work
+from fedgpt2.ways.steps import take_steps
 
 if TYPE_CHECKING:
     from fedgpt2.model.state import FlatState
+    from fedgpt2.optim.own_weights import OwnWeights
     from fedgpt2.optim.server import ServerOptimizer
 
 __all__ = ["Streaming"]
@@ -42,7 +44,8 @@ class Streaming(Way):
     flag = "--round.streaming"
     strategy = STREAMING
     is_gradient = False
-    keeps_weights = True
+    takes_steps = True
+    keeps_residual = False  # `OwnWeights` has one of its own
     continuous = True
 
     def fits(self, config: RunConfig, plan: PlanRecord | None) -> bool:
@@ -91,30 +94,44 @@ class Streaming(Way):
         return _BUFFERS
 
     def compute(self, order: Order, work: Work) -> float:
-        """Take the order's steps that fall on `work.windows`, which are its last ones; `work.out` is overwritten.
+        """Take the order's remaining steps, and write the unsent change of its fragment to `work.out`."""
+        loss = self.compute_ahead(order, work)
+        _own(work).hand_in(self.fragment(order), work.out)
+        return loss
 
-        `OwnWeights.hand_in` then writes the answer. Raises Refused(non_finite) if a gradient is not finite.
-        """
-        request, model, own = stream_request(order), work.model, work.own
-        if own is None:
-            raise Refused(Reason.UNSUPPORTED_STRATEGY, "no weights of its own for local steps")
+    def compute_ahead(self, order: Order, work: Work) -> float:
+        """Take the order's steps that fall on `work.windows`. Raises Refused(non_finite) for such a gradient."""
+        request = stream_request(order)
+        own = _own(work)
+        model = work.model
         broadcast = model.weights
         own.follow(broadcast, order.parent, _settings(request), order.model.spec())
         if not len(work.windows):
             return 0.0
-        optimizer, losses = own.optimizer, 0.0
         gradient = work.out if work.out.device == broadcast.device else broadcast.empty_like()
-        steps = max(1, round(len(work.windows) * self.order_steps(order) / order.n_windows))
-        model.bind(optimizer.weights)
+        first = work.early.windows
+        cuts = [end - first for end in self.part_ends(order) if first < end < first + len(work.windows)]
+        batches = [(part, request.lr) for part in np.split(work.windows, cuts)]
+        model.bind(own.optimizer.weights)
         try:
-            for part in np.array_split(work.windows, steps):
-                losses += len(part) * work.strategy(model, part, out=gradient, stop=work.stop).loss
-                optimizer.clip(gradient)
-                optimizer.prepare(gradient)
-                optimizer.step(request.lr)
+            steps = [
+                *take_steps(
+                    model, batches, strategy=work.strategy, optimizer=own.optimizer, gradient=gradient, stop=work.stop
+                )
+            ]
         finally:
             model.bind(broadcast)
-        return losses / len(work.windows)
+        return sum(step.loss * step.tokens for step in steps) / sum(step.tokens for step in steps)
+
+    def most_ahead(self, order: Order) -> int:
+        """Return all of them."""
+        return order.n_windows
+
+    def part_ends(self, order: Order) -> list[int]:
+        """Return the ends of the steps."""
+        steps = self.order_steps(order)
+        size, longer = divmod(order.n_windows, steps)
+        return [step * size + min(step, longer) for step in range(1, steps + 1)]
 
     def order_steps(self, order: Order) -> int:
         """Return the stated ones, but at most one for each window."""
@@ -157,6 +174,12 @@ def _stream(plan: PlanRecord | None) -> StreamRecord:
     if not (plan and plan.streaming):
         raise ValueError("the plan is not for streaming")
     return plan.streaming
+
+
+def _own(work: Work) -> "OwnWeights":
+    if work.own is None:
+        raise Refused(Reason.UNSUPPORTED_STRATEGY, "no weights of its own for local steps")
+    return work.own
 
 
 def _settings(request: StreamRequest) -> Optimizer:

@@ -1,0 +1,183 @@
+"""The training core: what a miner computes from one order to the next. Blocking, without sockets or an event loop.
+
+Real miners (`miner.job`) and simulated ones (`simulate.honest_miners`) both run this sequence:
+
+    answer = core.answer(order, ...)               # compute the order, and encode the result
+    head = HeadStart.after(order)                  # None unless the order names text of the next round
+    core.work_ahead(head, ...)                     # part by part, while the answer goes up and the update comes down
+    head.expect(next_order)                        # it has arrived; any other order drops the head start
+    answer = core.answer(next_order, ..., head)    # compute the rest at the new weights
+
+They differ only in what ends the work ahead: the arrival of the update, or a calculated time. What is computed, a
+gradient or optimizer steps, is the business of the order's way of training (`ways`).
+"""
+
+import math
+import threading
+import time
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+from dataclasses import dataclass, replace
+
+from fedgpt2.errors import Reason, Refused
+from fedgpt2.gradient.log_writer import LogWriter
+from fedgpt2.gradient.strategy import check_stop
+from fedgpt2.link.blobs import Blob
+from fedgpt2.miner.corpus import Windows
+from fedgpt2.miner.local_state import LocalState
+from fedgpt2.miner.orders import answer_codec
+from fedgpt2.miner.work import AnswerEncoder, ComputeResult, Trainer
+from fedgpt2.model.state import FlatState
+from fedgpt2.optim.own_weights import OwnWeights
+from fedgpt2.protocol.messages import Contribution, Order
+from fedgpt2.protocol.work_log import log_request
+from fedgpt2.types import WorkId
+from fedgpt2.ways import way_of_order
+from fedgpt2.ways.base import Early, Work
+
+__all__ = ["HeadStart", "TrainingCore", "prepare_state"]
+
+
+class HeadStart:
+    """What a miner has computed of an order before that arrived."""
+
+    def __init__(self, order: Order) -> None:
+        """`order`: as the order before has named it, with the weights and the learning rate of that one."""
+        self.order = order
+        self.most = order.n_windows  # windows to compute; another thread may lower it during `work_ahead`
+        self.early = Early()
+        self.log = LogWriter.of(order)
+        self.results: list[ComputeResult] = []
+
+    @classmethod
+    def after(cls, order: Order) -> "HeadStart | None":
+        """Return the work that may follow the answer to `order`; None if the miner must wait. Raises PeerError."""
+        following = way_of_order(order).following(order)
+        # a lossless answer may be sent from the gradient's buffer, which further work would overwrite
+        if following is None or not answer_codec(order, order.model.schema()).relative_error:
+            return None
+        return cls(following)
+
+    def expect(self, order: Order) -> bool:
+        """Limit the work to what `order` can use; False unless that is the named one, at most one update further."""
+        needed = order.needed_state(self.order.parent)
+        one_update = len(needed) <= 1 and all(ref.base for ref in needed)
+        self.most = min(self.most, way_of_order(order).most_ahead(order))
+        return one_update and _identity(order) == _identity(self.order)
+
+    def continue_for(self, order: Order) -> bool:
+        """Make this the beginning of `order`; False if it is empty or too long, or its log does not fit."""
+        if not 0 < self.early.windows <= way_of_order(order).most_ahead(order):
+            return False
+        request = log_request(order)
+        if request is None:
+            self.log = None
+            return True
+        return self.log is not None and self.log.continue_for(request)
+
+
+@dataclass(frozen=True)
+class TrainingCore:
+    """One miner in one run. Windows are token ids [n, seq_len + 1], and the broadcast weights stay as they are.
+
+    The methods raise Refused: cancelled, soon after `stop` is set; compute_failed; non_finite; unsupported_strategy.
+    """
+
+    trainer: Trainer
+    own: OwnWeights
+    out: FlatState  # for the answer; work ahead overwrites it
+
+    def answer(
+        self,
+        order: Order,
+        work_id: WorkId,
+        weights: AbstractContextManager[FlatState],
+        windows: Windows,
+        encoder: AnswerEncoder,
+        stop: threading.Event,
+        head: HeadStart | None = None,
+    ) -> tuple[Contribution, Blob]:
+        """Compute `order`, and return the message to be signed and the encoded answer.
+
+        The context `weights` may check them beside the computation. It ends before the encoder changes its state.
+        """
+        with weights as broadcast:
+            prepare_state(order, self.own, self.trainer.local)
+            result = self.compute(order, broadcast, windows, stop, head)
+        if stop.is_set():
+            raise Refused(Reason.CANCELLED, "the order was cancelled")
+        return encoder.encode(order, work_id, result, self.out)
+
+    def compute(
+        self, order: Order, weights: FlatState, windows: Windows, stop: threading.Event, head: HeadStart | None = None
+    ) -> ComputeResult:
+        """After `prepare_state`, write the answer for all `windows` to `out`. `head` must have expected `order`."""
+        if head is None or not head.continue_for(order):
+            head = HeadStart(order)
+        rest = self.compute_part(way_of_order(order).compute, order, weights, windows[head.early.windows :], stop, head)
+        result = _joined([*head.results, rest]) if head.results else rest
+        return replace(result, log=head.log.sketches()) if head.log else result
+
+    def work_ahead(self, head: HeadStart, weights: FlatState, windows: Windows, stop: threading.Event) -> None:
+        """Compute the `windows` of `head.order` part by part, up to `head.most`, at the last answer's `weights`."""
+        way = way_of_order(head.order)
+        for end in way.part_ends(head.order):
+            part = windows[head.early.windows : min(end, head.most)]
+            if len(part):
+                check_stop(stop)
+                head.results.append(self.compute_part(way.compute_ahead, head.order, weights, part, stop, head))
+                head.early.windows += len(part)
+
+    def compute_part(
+        self,
+        compute: Callable[[Order, Work], float],
+        order: Order,
+        weights: FlatState,
+        windows: Windows,
+        stop: threading.Event,
+        head: HeadStart,
+    ) -> ComputeResult:
+        """Let a way of training `compute` the `windows` that follow those of `head`."""
+        start = time.monotonic()
+        trainer = self.trainer
+        model = trainer.model_with(order.model, weights)
+        strategy = head.log.logging(trainer.strategy) if head.log else trainer.strategy
+        optimizer = trainer.local.optimizer if trainer.local and way_of_order(order).keeps_optimizer else None
+        try:
+            loss = compute(order, Work(model, windows, strategy, self.out, stop, optimizer, self.own, head.early))
+        except Refused as refusal:
+            if refusal.reason == Reason.NON_FINITE:  # then the optimizer's state may not be finite either
+                self.own.forget()
+                if trainer.local is not None:
+                    trainer.local.release_optimizer()
+            raise
+        if not math.isfinite(loss):
+            raise Refused(Reason.COMPUTE_FAILED, f"the loss is {loss}")
+        return ComputeResult(loss, windows.size - len(windows), time.monotonic() - start)
+
+
+def prepare_state(order: Order, own: OwnWeights, local: LocalState | None) -> None:
+    """Bring the state that `order` needs to where it was before the round, and free the memory of the rest."""
+    way = way_of_order(order)
+    if not way.unsent_steps(order):
+        own.forget()
+    if local is None:
+        return
+    if way.keeps_optimizer:
+        local.begin(order)
+    elif way.keeps_residual:
+        local.release_optimizer()
+    else:
+        local.release()
+
+
+def _identity(order: Order) -> tuple[object, ...]:
+    """Return what two orders share if the windows of one are the first ones of the other, and are computed alike."""
+    text = order.assignment
+    return order.sender, order.run_id, order.round, order.model, order.strategy, text.manifest, text.slot
+
+
+def _joined(parts: list[ComputeResult]) -> ComputeResult:
+    tokens = sum(each.tokens for each in parts)
+    loss = sum(each.loss * each.tokens for each in parts) / tokens
+    return ComputeResult(loss, tokens, sum(each.seconds for each in parts))
