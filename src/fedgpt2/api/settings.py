@@ -8,6 +8,7 @@ default. The profile and the defaults that depend on the model are applied when 
 import os
 import sys
 from collections.abc import Iterable, Mapping
+from functools import cache
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from fedgpt2.compat.flags import former_flags
@@ -17,7 +18,7 @@ from fedgpt2.config.direct import decide_direct
 from fedgpt2.config.flags import Flag, flags_of, replace_values, values_of
 from fedgpt2.config.sources import FILE_VARIABLE, from_environment, from_file, from_table
 from fedgpt2.errors import UsageError
-from fedgpt2.settings import Auto
+from fedgpt2.settings import Auto, Settings
 
 if TYPE_CHECKING:
     from _typeshed import DataclassInstance
@@ -40,16 +41,14 @@ def accepted(defaults: "DataclassInstance") -> tuple[Flag, ...]:
     return (*flags, *former_flags(flags))
 
 
-def configure(
-    defaults: S, given: Mapping[str, Any], file: str | None = None, sharing: Iterable["DataclassInstance"] = ()
-) -> S:
+def configure(defaults: S, given: Mapping[str, Any], file: str | None = None, sharing: Iterable[Settings] = ()) -> S:
     """Return `defaults`, updated by the TOML file, the environment and `given` (`Flag.key` -> value), in this order.
 
     `sharing`: further programs whose settings the file may have. Raises UsageError.
     """
     flags = accepted(defaults)
     file = os.environ.get(FILE_VARIABLE) if file is None else file
-    others = (key for program in (*_SHARING, *sharing) for flag in accepted(program) for key in flag.keys)
+    others = (key for program in (*_SHARING, *sharing) for key in _keys_of(program))
     sources = ({} if file is None else from_file(file, flags, set(others)), from_environment(flags), given)
     typed = translate(values_of(defaults), sources, warn)
     return _with_direct(_with_kept(defaults, typed), typed)
@@ -68,6 +67,11 @@ def _with_direct(settings: S, typed: Mapping[str, Any]) -> S:
         found = run_info(path)
         was_checked = found is not None and has_checkpoint(path) and not found.direct
     return cast("S", decide_direct(settings, typed, was_checked=was_checked))
+
+
+@cache
+def _keys_of(program: Settings) -> frozenset[str]:
+    return frozenset(key for flag in accepted(program) for key in flag.keys)
 
 
 def _with_kept(defaults: S, given: Mapping[str, Any]) -> S:

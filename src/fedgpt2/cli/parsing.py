@@ -74,7 +74,10 @@ def _split(flags: Sequence[Flag], argv: Sequence[str]) -> tuple[dict[str, list[s
     """Return `Flag.key` -> values for the flags in `argv`, and the words that belong to no flag."""
     parser = _Parser(add_help=False, allow_abbrev=False, argument_default=argparse.SUPPRESS)
     parser.add_argument("--config", action="append")
+    typed = {word.partition("=")[0] for word in argv}
     for flag in flags:
+        if flag.name not in typed:  # declaring all would take most of the time
+            continue
         options: dict[str, Any] = {"nargs": "+", "action": "extend"} if flag.many else {"action": "append"}
         if flag.kind is bool:
             options |= {"nargs": "?", "const": "true"}

@@ -5,6 +5,7 @@ which the held-out windows were drawn. Until the run is over, the file has only 
 miners must not know these windows in advance.
 """
 
+from functools import cache
 from importlib import metadata
 from pathlib import Path
 
@@ -102,9 +103,15 @@ class RunInfo(Struct, frozen=True, kw_only=True):
         return (*self.earlier_manifests, used)
 
 
+@cache
+def _installed_version(package: str) -> str:
+    """Read once: an update on disk does not change the code that this process runs."""
+    return metadata.version(package)
+
+
 def package_versions() -> dict[str, str]:
     """Return the versions of this package and of the packages that results depend on."""
-    return {"fedgpt2": __version__, **{name: metadata.version(name) for name in _PACKAGES}}
+    return {"fedgpt2": __version__, **{name: _installed_version(name) for name in _PACKAGES}}
 
 
 def read_info(folder: Path) -> RunInfo | None:
