@@ -5,7 +5,6 @@ import json
 import os
 import random
 import signal
-import sys
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -13,8 +12,8 @@ from pathlib import Path
 import pytest
 import torch
 from hypothesis import settings
-from jaxtyping import install_import_hook
 
+from tests.signatures import check_signatures, forget_calls
 from tests.steady_clock import use_steady_clock
 from tests.waiting import TIMEOUT
 
@@ -29,9 +28,7 @@ CHECKED = [
     "fedgpt2.simulate.attacks.formulas",
 ]
 
-if any(name.startswith(tuple(CHECKED)) for name in sys.modules):
-    raise RuntimeError("the rooms whose signatures are to be checked are imported already")
-install_import_hook(CHECKED, "beartype.beartype")
+check_signatures(CHECKED)
 
 SLOWEST = [TESTS / name for name in ("federation", "cli", "bench", "simulate", "aggregation")]  # minutes, all together
 
@@ -55,6 +52,11 @@ def pytest_collection_finish() -> None:
     """Exempt what is imported by now from garbage collection, as our programs do."""
     gc.freeze()
     gc.enable()
+
+
+def pytest_runtest_setup() -> None:
+    """What is checked in a test must not depend on the tests before it."""
+    forget_calls()
 
 
 settings.register_profile("suite", deadline=None, derandomize=True)  # a busy machine must not fail a property

@@ -1,6 +1,7 @@
 """A federation on this machine: wallets, miners, validators, all in one folder, all gone when it is closed."""
 
 import contextlib
+import functools
 import json
 import random
 import sqlite3
@@ -20,11 +21,16 @@ def free_port():
 
 def write_corpus(path):
     """600 kB of text: enough for the three pools, little enough to be tokenised in an instant."""
+    path.write_text(_random_words())
+    return path
+
+
+@functools.cache
+def _random_words():
     draw = random.Random(7)  # noqa: S311
     words = ["".join(draw.choices("etaoinshrdlu", k=draw.randint(2, 9))) for _ in range(3000)]
     lines = (" ".join(draw.choices(words, k=12)) + "." for _ in range(8000))
-    path.write_text("\n\n".join(lines))
-    return path
+    return "\n\n".join(lines)
 
 
 class Gate:

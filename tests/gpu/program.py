@@ -11,7 +11,6 @@ report    file for the emulator's counts, by round, and for the GPUs that were u
 import json
 import os
 import sys
-import types
 from contextlib import suppress
 from pathlib import Path
 
@@ -24,6 +23,7 @@ from fedgpt2.model import gpt2
 from fedgpt2.validator.round_state import RoundState
 from fedgpt2.validator.step import evaluation
 from tests.gpu import second_device
+from tests.gpu.dtensor import skip_dtensor
 
 
 def main(argv):
@@ -32,7 +32,8 @@ def main(argv):
     if not gpu["real"]:
         second_device.install(kind=gpu["kind"], memory=gpu.get("memory"))
         _label_rounds()
-        _save_time()
+        skip_dtensor()
+        evaluation._SAMPLE_TOKENS = 2
         background._Running = _TrialWithoutTriton
     elif "memory" in gpu:
         _limit_real_memory(gpu["kind"], gpu["memory"])
@@ -72,14 +73,6 @@ def _label_rounds():
         return compute(self, *args)
 
     RoundState.work, Job._compute = labelled_work, labelled_compute
-
-
-def _save_time():
-    """Write short samples. And torch would import DTensor, for half a second, to see that our tensors are none."""
-    evaluation._SAMPLE_TOKENS = 2
-    stand_in = types.ModuleType("torch.distributed.tensor")
-    stand_in.DTensor = type("DTensor", (), {})
-    torch.distributed.tensor = sys.modules.setdefault(stand_in.__name__, stand_in)
 
 
 def _limit_real_memory(kind, size):
