@@ -1,4 +1,4 @@
-# make install | demo | test | test-long | test-gpu | check | bench | docs | site
+# make install | demo | test | test-long | test-gpu | check | bench | recipes | docs | site
 #     PYTHON names the interpreter to start from (3.11 to 3.13); ARGS go to the program; JOBS: tests at a time
 
 PYTHON ?= python3
@@ -16,7 +16,7 @@ LONG_STAMP := $(VENV)/.installed-long
 # the tests start hundreds of processes, and each would compile the package anew
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: install demo test test-long test-gpu check covered unit bench docs site clean
+.PHONY: install demo test test-long test-gpu check covered unit bench recipes docs site clean
 
 install: $(RUN_STAMP)
 
@@ -56,6 +56,10 @@ bench: $(TEST_STAMP)
 	$(BIN)/fedgpt2 bench compute $(ARGS)
 	$(BIN)/fedgpt2 bench round $(ARGS)
 	$(BIN)/fedgpt2 bench aggregation $(ARGS)
+
+# the README's commands beside a plain PyTorch loop
+recipes: $(TEST_STAMP)
+	$(BIN)/python benchmarks/recipes.py $(ARGS)
 
 docs: $(RUN_STAMP)
 	$(BIN)/python scripts/write_reference.py
