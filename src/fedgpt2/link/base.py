@@ -79,6 +79,7 @@ class ConnectedMiner:
     streams: bool = field(default=False, compare=False)  # whether it takes streaming local steps, and reads fragments
     loopback: bool = field(default=False, compare=False)  # whether the validator calls it on its own machine
     gets_text: bool | None = field(default=None, compare=False)  # by its link; None: as `--data.share` says
+    reads_optimizer: bool = field(default=False, compare=False)  # whether its steps follow `optimizer` in an order
 
     def reads(self, name: str) -> bool:
         """Whether it knows the codec `name`, if that is one which the run may use."""

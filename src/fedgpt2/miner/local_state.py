@@ -14,10 +14,12 @@ next one, when the receipt has arrived: miners already compute the next round wh
 import logging
 import math
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
 import torch
 
+from fedgpt2.config import Optimizer
 from fedgpt2.errors import RunDirectoryError
 from fedgpt2.miner.saved_states import RecentStates, SavedStates, run_name
 from fedgpt2.model.state import FlatState
@@ -50,7 +52,7 @@ class LocalState:
         optimizer: Callable[[FlatState, ModelSpec], FlatOptimizer] = local_optimizer,
         budget: WriteBudget | None = None,
     ) -> None:
-        """`folder`: for saved states; None: nothing is saved. `optimizer` makes an optimizer for given weights.
+        """`folder`: for saved states; None: nothing is saved. `optimizer` serves orders that state none.
 
         With a `budget`, states are written by time and beside the work; without, `save` writes each one.
         """
@@ -62,6 +64,7 @@ class LocalState:
         self.run: tuple[str, str, ModelShape] | None = None  # whose state is in memory
         self._round = 0
         self._trains = False  # whether it has an optimizer
+        self._settings: Optimizer | None = None  # that the orders state for it
         self._answers = 0  # number of answers in the run that the state in memory follows
         self._undone = 0  # round of the last answer whose effect on the residual in memory was undone
         self._change: FlatState | None = None  # what was added for that, until the next answer is saved
@@ -71,11 +74,14 @@ class LocalState:
         self.wait()
         run = order.sender, order.run_id, order.model
         trains = way_of_order(order).keeps_optimizer
-        if run != self.run or order.round <= self._round or trains != self._trains:
+        settings = way_of_order(order).miner_optimizer(order)
+        if run != self.run or order.round <= self._round or trains != self._trains or settings != self._settings:
             self.release()
             self.residual, self._trains = FlatState(order.model.schema()).to(self._device), trains
+            self._settings = settings
             if self._trains:
-                self.optimizer = self._new_optimizer(self.residual.clone(), order.model.spec())
+                build = partial(FlatOptimizer, settings) if settings else self._new_optimizer
+                self.optimizer = build(self.residual.clone(), order.model.spec())
             self._round, self._answers, self._undone, self._change = 0, 0, 0, None
             self._load(order)
         if self._trains:

@@ -24,6 +24,8 @@ class OwnWeights:
 
     def __init__(self) -> None:
         self.parent = ""  # digest of the broadcast weights that it follows
+        # The steps on an order stay in the weights whatever becomes of it, so they must not be taken again.
+        self.trained: dict[tuple[int, str, int], int] = {}  # first windows of open orders, by round, manifest and slot
 
     def follow(self, broadcast: FlatState, parent: str, settings: Optimizer, spec: ModelSpec) -> None:
         """Move the unsent steps onto the `broadcast` weights, whose digest is `parent`; take on the `settings`."""
@@ -52,6 +54,7 @@ class OwnWeights:
     def forget(self) -> None:
         """Free the buffers, and begin again with the next broadcast weights."""
         self.parent = ""
+        self.trained = {}
         for name in ("optimizer", "_origin", "_lost"):
             self.__dict__.pop(name, None)
 

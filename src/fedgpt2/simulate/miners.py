@@ -104,7 +104,7 @@ class SimulatedMiners:
         self.cosines: dict[int, float | None] = {}  # round -> cosine of aggregate and mean honest gradient
         self._timetable = Timetable(config.emulate, corpus.manifest.seq_len, participants.hotkeys)
         self.links = [
-            self._link(ConnectedMiner(hotkey, f"{_AXON}{i}", computes_ahead=True))
+            self._link(ConnectedMiner(hotkey, f"{_AXON}{i}", computes_ahead=True, reads_optimizer=True))
             for i, hotkey in enumerate(participants.hotkeys)
             if attack is not None or hotkey in self._places
         ]

@@ -52,6 +52,7 @@ class Instructions:
     ext: Mapping[str, object] = field(default_factory=dict)  # further entries of `Order.ext`
     next_tokens: Mapping[Hotkey, int] = field(default_factory=dict)  # of the next round, which an order names already
     answer_codec: str | None = None  # for all miners, in place of the run's
+    optimizer: Mapping[str, object] = field(default_factory=dict)  # `Way.miner_settings`, for miners that read them
 
 
 @dataclass
@@ -127,7 +128,19 @@ class Way(ABC):
         """Return the settings on which `instructions` depend, as JSON values. A change makes a round a new attempt."""
         return []
 
+    def miner_settings(self, config: RunConfig) -> Mapping[str, object]:
+        """Return the optimizer's settings that only some miners read, if the run may use this way."""
+        return {}
+
+    def notice(self, config: RunConfig, plan: PlanRecord) -> str | None:
+        """Return a line for the operator if this way keeps a setting from holding as typed in the round of `plan`."""
+        return None
+
     # The miner
+
+    def miner_optimizer(self, order: Order) -> Optimizer | None:
+        """Return the settings of the miner's optimizer; None if `order` leaves them to the miner."""
+        return None
 
     def check_order(self, order: Order) -> None:  # noqa: B027  (most ways add nothing to an order)
         """Raise PeerError if what `order` says about this way is malformed."""

@@ -17,6 +17,7 @@ from fedgpt2.errors import Reason, Refused, UsageError
 from fedgpt2.protocol.messages import LOCAL_STEPS, LocalSteps, Order
 from fedgpt2.protocol.round_record import PlanRecord
 from fedgpt2.ways.base import Instructions, Way, Work
+from fedgpt2.ways.miner_settings import BUILT_IN, changed_settings, stated_optimizer
 from fedgpt2.ways.steps import take_steps
 
 __all__ = ["LocalTraining", "train"]
@@ -55,7 +56,30 @@ class LocalTraining(Way):
 
     def instructions(self, config: RunConfig, plan: PlanRecord, rate: float) -> Instructions:
         """State the steps, and give the scheduled rate to the miners."""
-        return Instructions(self.strategy, LocalSteps(steps=self.steps(config), lr=max(rate, _LEAST_RATE)))
+        steps = LocalSteps(steps=self.steps(config), lr=max(rate, _LEAST_RATE))
+        return Instructions(self.strategy, steps, optimizer=self.miner_settings(config))
+
+    def miner_settings(self, config: RunConfig) -> dict[str, object]:
+        """Return all of them, unless they belong to a user's own optimizer."""
+        usable = self.fits(config, None) and config.optimizer.name in BUILT_IN
+        return changed_settings(config.optimizer) if usable else {}
+
+    def notice(self, config: RunConfig, plan: PlanRecord) -> str | None:
+        """Say that miners import no code."""
+        if not self.fits(config, plan) or config.optimizer.name in BUILT_IN:
+            return None
+        return (
+            f"--optimizer.name {config.optimizer.name}: outside a simulation, miners take their local steps with the "
+            f"default muon instead; choose one of {', '.join(BUILT_IN)}, or leave out {self.flag}"
+        )
+
+    def check_order(self, order: Order) -> None:
+        """Refuse malformed settings."""
+        stated_optimizer(order)
+
+    def miner_optimizer(self, order: Order) -> Optimizer | None:
+        """Return the stated settings. Raises ProtocolError."""
+        return stated_optimizer(order)
 
     def order_settings(self, config: ValidatorConfig) -> list[object]:
         """Return all on which the learning rate depends."""

@@ -11,19 +11,21 @@ studies/streaming.md has the measurements behind the laws here.
 
 import math
 from dataclasses import replace
+from itertools import repeat
 from typing import TYPE_CHECKING, cast
 
 import numpy as np
 from msgspec import structs, to_builtins
 
 from fedgpt2.config import Optimizer
-from fedgpt2.config.conditions import streaming_obstacle
+from fedgpt2.config.conditions import may_stream, streaming_obstacle
 from fedgpt2.config.table import RunConfig
 from fedgpt2.errors import Reason, Refused, UsageError
 from fedgpt2.protocol.messages import Order
 from fedgpt2.protocol.round_record import PlanRecord, StreamRecord
 from fedgpt2.protocol.streaming import STREAMING, Fragment, OptimizerName, StreamRequest, stream_request
 from fedgpt2.ways.base import Instructions, Way, Work
+from fedgpt2.ways.miner_settings import changed_settings, stated_optimizer
 from fedgpt2.ways.steps import take_steps
 
 if TYPE_CHECKING:
@@ -34,7 +36,7 @@ if TYPE_CHECKING:
 __all__ = ["Streaming"]
 
 _MEMORY = 0.8  # of a miner's momentum, in passes over the fragments; a longer one would outlast the updates
-_BUFFERS = 7  # own weights, their origin, the residual, and the optimizer's state
+_BUFFERS = 6  # own weights, their origin, the residual, Adam's two moments, and temporary values of a step or fragment
 
 
 class Streaming(Way):
@@ -68,24 +70,37 @@ class Streaming(Way):
         return plan.streaming.steps if plan.streaming else 1
 
     def instructions(self, config: RunConfig, plan: PlanRecord, rate: float) -> Instructions:
-        """Give the miners their next text, and the run's optimizer, damped for what the outer momentum adds."""
+        """Give the miners their steps, and their next text."""
         stream = _stream(plan)
-        optimizer = config.optimizer
-        request = StreamRequest(
-            steps=stream.steps,
-            next_steps=stream.next_steps,
-            lr=rate * (1 - stream.momentum) ** (1 / 3),
-            optimizer=cast("OptimizerName", optimizer.name),
-            momentum=min(optimizer.momentum, max(0.0, 1 - 1 / (_MEMORY * stream.fragments * stream.steps))),
-            beta2=optimizer.beta2,
-            weight_decay=optimizer.weight_decay * (1 - stream.momentum),
+        return Instructions(
+            self.strategy,
+            ext={"stream": to_builtins(_request(config.optimizer, stream, rate))},
+            next_tokens=stream.next_tokens,
+            answer_codec=stream.answers.name,
+            optimizer=self.miner_settings(config),
         )
-        ext = {"stream": to_builtins(request)}
-        return Instructions(self.strategy, ext=ext, next_tokens=stream.next_tokens, answer_codec=stream.answers.name)
+
+    def miner_settings(self, config: RunConfig) -> dict[str, object]:
+        """Return those that `StreamRequest` lacks."""
+        return changed_settings(config.optimizer, ("eps", "clip")) if may_stream(config) else {}
+
+    def notice(self, config: RunConfig, plan: PlanRecord) -> str | None:
+        """Say which settings streaming adapts or replaces, or why a run that must stream does not."""
+        if not plan.streaming:
+            if plan.forecast and config.round.streaming == "on":
+                needs = "support it, send a work log, and have the memory"
+                return f"{self.flag} on: the run sends gradients, because not all of its miners {needs}"
+            return None
+        return (
+            "while the run streams, the planner's encodings replace --codec.gradient and --codec.update, and miners "
+            "lower --optimizer.lr, .momentum and .weight_decay as far as the validator's momentum requires; "
+            f"{self.flag} off keeps them as they are"
+        )
 
     def check_order(self, order: Order) -> None:
         """Refuse malformed steps, and answers that are no fragment."""
         self.fragment(order)
+        stated_optimizer(order)
         if not math.isfinite(stream_request(order).lr):
             raise Refused(Reason.BAD_MESSAGE, "ext.stream: lr is not finite")
 
@@ -96,32 +111,60 @@ class Streaming(Way):
     def compute(self, order: Order, work: Work) -> float:
         """Take the order's remaining steps, and write the unsent change of its fragment to `work.out`."""
         loss = self.compute_ahead(order, work)
-        _own(work).hand_in(self.fragment(order), work.out)
+        own = _own(work)
+        own.hand_in(self.fragment(order), work.out)
+        # If this round or an earlier one is ordered again, the validator has lost the steps that were sent.
+        own.trained = {text: windows for text, windows in own.trained.items() if text[0] == order.round + 1}
         return loss
 
     def compute_ahead(self, order: Order, work: Work) -> float:
         """Take the order's steps that fall on `work.windows`. Raises Refused(non_finite) for such a gradient."""
-        request = stream_request(order)
+        own = _own(work)
+        own.follow(work.model.weights, order.parent, self.miner_optimizer(order), order.model.spec())
+        # The miner may have dropped a head start that did not fit the order. The work log then needs the gradients of
+        # these windows again, but the weights have had their steps.
+        repeated = work.windows[: max(0, own.trained.get(_text(order), 0) - work.early.windows)]
+        losses = 0.0
+        if len(repeated):
+            losses += len(repeated) * work.strategy(work.model, repeated, out=work.out, stop=work.stop).loss
+        if len(repeated) < len(work.windows):
+            losses += self._train(order, work, skipped=len(repeated))
+        return losses / max(1, len(work.windows))
+
+    def _train(self, order: Order, work: Work, *, skipped: int) -> float:
+        """Step the miner's own weights on `work.windows[skipped:]`; return the sum of these windows' losses."""
         own = _own(work)
         model = work.model
         broadcast = model.weights
-        own.follow(broadcast, order.parent, _settings(request), order.model.spec())
-        if not len(work.windows):
-            return 0.0
         gradient = work.out if work.out.device == broadcast.device else broadcast.empty_like()
-        first = work.early.windows
-        cuts = [end - first for end in self.part_ends(order) if first < end < first + len(work.windows)]
-        batches = [(part, request.lr) for part in np.split(work.windows, cuts)]
+        windows = work.windows[skipped:]
+        done = work.early.windows + skipped
+        parts = np.split(windows, [end - done for end in self.part_ends(order) if done < end < done + len(windows)])
+        batches = zip(parts, repeat(stream_request(order).lr))
+        losses = 0.0
         model.bind(own.optimizer.weights)
         try:
-            steps = [
-                *take_steps(
-                    model, batches, strategy=work.strategy, optimizer=own.optimizer, gradient=gradient, stop=work.stop
-                )
-            ]
+            steps = take_steps(
+                model, batches, strategy=work.strategy, optimizer=own.optimizer, gradient=gradient, stop=work.stop
+            )
+            for part, step in zip(parts, steps, strict=True):
+                losses += len(part) * step.loss
+                done += len(part)
+                own.trained[_text(order)] = done
         finally:
             model.bind(broadcast)
-        return sum(step.loss * step.tokens for step in steps) / sum(step.tokens for step in steps)
+        return losses
+
+    def miner_optimizer(self, order: Order) -> Optimizer:
+        """Return the stated settings. Raises ProtocolError."""
+        request = stream_request(order)
+        return replace(
+            stated_optimizer(order) or Optimizer(),
+            name=request.optimizer,
+            momentum=request.momentum,
+            beta2=request.beta2,
+            weight_decay=request.weight_decay,
+        )
 
     def most_ahead(self, order: Order) -> int:
         """Return all of them."""
@@ -147,7 +190,8 @@ class Streaming(Way):
         if ahead is None:
             return None
         stream = to_builtins(structs.replace(request, steps=request.next_steps))
-        return structs.replace(ahead, ext={**(ahead.ext or {}), "stream": stream})
+        settings = {"stream": stream, "optimizer": (order.ext or {}).get("optimizer")}
+        return structs.replace(ahead, ext={**(ahead.ext or {}), **settings})
 
     def fragment(self, order: Order) -> Fragment:
         """Return the fragment whose codec the order asks for. Raises Refused(unsupported_codec) if there is none."""
@@ -182,6 +226,19 @@ def _own(work: Work) -> "OwnWeights":
     return work.own
 
 
-def _settings(request: StreamRequest) -> Optimizer:
-    stated = Optimizer(request.optimizer, momentum=request.momentum, beta2=request.beta2)
-    return replace(stated, weight_decay=request.weight_decay)
+def _text(order: Order) -> tuple[int, str, int]:
+    """Return the key of `OwnWeights.trained`. Of two orders with the same one, the smaller begins the larger."""
+    return order.round, order.assignment.manifest, order.assignment.slot
+
+
+def _request(optimizer: Optimizer, stream: StreamRecord, rate: float) -> StreamRequest:
+    """Return the miners' steps: those of the run's `optimizer`, damped for what the outer momentum adds."""
+    return StreamRequest(
+        steps=stream.steps,
+        next_steps=stream.next_steps,
+        lr=rate * (1 - stream.momentum) ** (1 / 3),
+        optimizer=cast("OptimizerName", optimizer.name),
+        momentum=min(optimizer.momentum, max(0.0, 1 - 1 / (_MEMORY * stream.fragments * stream.steps))),
+        beta2=optimizer.beta2,
+        weight_decay=optimizer.weight_decay * (1 - stream.momentum),
+    )

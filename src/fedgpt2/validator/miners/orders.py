@@ -131,6 +131,7 @@ class OrderBook:
             "tokenizer": self.tokenizer and [self.tokenizer.ref.digest, self.tokenizer.ref.length],
             "pages": self._listed(offered),
             "ahead": ahead and {"pages": ahead.pages, "windows": ahead.windows, "blobs": self._listed(later)},
+            "optimizer": instructions.optimizer if miner.reads_optimizer else None,
             "term": to_builtins(self.term) if miner.knows_terms and self.term != NO_TERM else None,
         }
         order = Order(

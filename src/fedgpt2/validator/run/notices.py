@@ -13,7 +13,7 @@ from fedgpt2.plan.schedule import Position, learning_rate
 from fedgpt2.protocol.round_record import Limit, PlanRecord, RoundRecord, TransferRecord
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.step.checkpoint_state import Best
-from fedgpt2.ways import way_of
+from fedgpt2.ways import all_ways, way_of
 
 __all__ = ["Watch", "best_notice", "rate_notice", "stalled_notice"]
 
@@ -49,6 +49,7 @@ class Watch:
         self._way = _GRADIENTS
         self._left_out: set[Hotkey] = set()
         self._advised = False
+        self._about_settings: set[str] = set()
         self._unpaid = 0  # audited rounds
 
     def round_done(self, record: RoundRecord) -> None:
@@ -61,6 +62,7 @@ class Watch:
             *self._small_orders(record),
             *self._transfers(record),
             *self._forecast(record),
+            *self._settings(record),
             *self._pay(record),
         ]:
             self._observer.notice(line)
@@ -91,6 +93,13 @@ class Watch:
         shown = list(lines)[:_MAX_COMPLAINTS]
         self._told.update(shown)
         return [lines[key] for key in shown]
+
+    def _settings(self, record: RoundRecord) -> list[str]:
+        """Say once which settings a way of training does not follow as typed."""
+        notices = [way.notice(self._config, record.plan) for way in all_ways()] if record.plan else []
+        lines = [line for line in notices if line and line not in self._about_settings]
+        self._about_settings.update(lines)
+        return lines
 
     def _pay(self, record: RoundRecord) -> list[str]:
         if not record.evidence.traces:

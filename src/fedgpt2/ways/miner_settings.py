@@ -1,0 +1,48 @@
+"""The settings of the run's optimizer, on their way to the miners that take steps: `optimizer` in an order's `ext`.
+
+The entry has only the settings that differ from the defaults of the protocol, and only miners that announce it get it.
+"""
+
+from collections.abc import Iterable
+from typing import Annotated, Literal, get_args
+
+import msgspec
+from msgspec import Meta, Struct
+
+from fedgpt2.config import Optimizer
+from fedgpt2.errors import ProtocolError
+from fedgpt2.protocol.messages import Order
+
+__all__ = ["BUILT_IN", "changed_settings", "stated_optimizer"]
+
+_Name = Literal["muon", "muon_whitened", "adamw", "sgd"]  # no plugins: an order must not name code to import
+_Decay = Annotated[float, Meta(ge=0, lt=1)]
+_Size = Annotated[float, Meta(ge=0, le=3e38)]  # finite in fp32
+
+BUILT_IN = get_args(_Name)
+
+
+class _Entry(Struct, frozen=True):
+    """The defaults are what miners use that do not read the entry, so they must never change."""
+
+    name: _Name = "muon"
+    momentum: _Decay = 0.8
+    beta2: _Decay = 0.99
+    eps: _Size = 1e-8
+    weight_decay: _Size = 0.1
+    clip: _Size = 1.0
+
+
+def changed_settings(settings: Optimizer, names: Iterable[str] = _Entry.__struct_fields__) -> dict[str, object]:
+    """Return the entry for the `settings` with these `names`."""
+    usual = _Entry()
+    return {name: getattr(settings, name) for name in names if getattr(settings, name) != getattr(usual, name)}
+
+
+def stated_optimizer(order: Order) -> Optimizer | None:
+    """Return the settings in the entry of `order`; None if it has none. Raises ProtocolError."""
+    try:
+        entry = msgspec.convert((order.ext or {}).get("optimizer"), _Entry | None)
+    except msgspec.ValidationError as error:
+        raise ProtocolError(f"ext.optimizer: {error}") from error
+    return None if entry is None else Optimizer(**msgspec.structs.asdict(entry))
