@@ -13,6 +13,7 @@ from torch import Tensor
 from fedgpt2.aggregation.foreign import Text
 from fedgpt2.aggregation.history import History
 from fedgpt2.aggregation.sparse import Matrix, Row
+from fedgpt2.protocol.streaming import Fragment
 from fedgpt2.types import Hotkey, Trust
 
 __all__ = ["SMALLEST", "Admitted", "Aggregate", "Rule", "Terms", "byzantine"]
@@ -33,6 +34,7 @@ class Admitted:
     trust: Sequence[Trust] = ()  # empty in a run without audits
     # index of a contribution -> its part for the output head, and its assigned text; read only if a rule asks
     heads: Callable[[], Mapping[int, tuple[Matrix, Text]]] = dict
+    fragment: Fragment | None = None  # the part of the weights that all rows cover; None: the whole model
 
 
 @dataclass(frozen=True)

@@ -52,8 +52,10 @@ class VerifiedPipeline(Pipeline):
         is_few = by.rule == self.few_name
         suspects: list[int] = []
         if not is_few:
-            history = updated(history, admitted.hotkeys, rows, norms, admitted.key, centred=bool(trust))
-            biased = deviating(history, admitted.hotkeys, by.f, [each.history for each in trust])
+            hotkeys = admitted.hotkeys
+            fragment = admitted.fragment
+            history = updated(history, hotkeys, rows, norms, admitted.key, centred=bool(trust), fragment=fragment)
+            biased = deviating(history, hotkeys, by.f, [each.history for each in trust], fragment=fragment)
             suspects = [*dict.fromkeys((*_teaching_other_text(admitted, by.f), *biased))][: by.f]
         formed = verified_mean(rows, norms, by.f, out, tokens=tokens, trust=trust, left_out=suspects) if trust else None
         fallback = self.few if is_few else self

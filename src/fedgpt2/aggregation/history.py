@@ -9,6 +9,9 @@ Descent", 2021, arXiv 2012.14368, with four changes: running means instead of su
 4,096 values instead of whole gradients; a limit computed from the norms of the miner's contributions; and a miner is
 left out only as long as its mean is too far from the others'.
 
+Each fragment of the weights has running means of its own, which fade only in its rounds. Different fragments are
+orthogonal, so in a common mean a constant bias would look almost like noise.
+
 Letters: n contributions, d parameters, k = 4,096 values of a projection.
 """
 
@@ -27,15 +30,18 @@ from fedgpt2.aggregation.gram import gram, norm
 from fedgpt2.aggregation.rules import GeometricMedian
 from fedgpt2.aggregation.sparse import Row, Sparse, by_form
 from fedgpt2.model.state import device_of
+from fedgpt2.protocol.streaming import Fragment
 from fedgpt2.types import Hotkey
 
 __all__ = ["History", "deviating", "project", "updated"]
 
-History = Mapping[Hotkey, Tensor]
+History = Mapping[str, Tensor]
 """For each miner k + 2 values (k = 4,096). The first k are a weighted sum, over the rounds, of the differences between
 the miner's projected gradient and the median of all projected gradients. Then follow the sum of the weights, and the
-norm that the first k values would have if these differences were independent noise."""
+norm that the first k values would have if these differences were independent noise. The key is the hotkey, and for a
+fragment also its place, as in "5F3sa... @0of6"."""
 
+_AT = " @"
 _DECAY = 0.9  # factor of all weights per round, so that a mean covers about ten rounds
 _LIMIT = 1.3  # largest deviation allowed, relative to independent noise; honest miners: 0.8 to 1.3, constant bias: 3
 _SLACK = 0.7  # added for a verified miner: an honest one reaches 1.9 while it stays on the same documents
@@ -96,6 +102,7 @@ def updated(
     key: bytes,
     *,
     centred: bool = False,
+    fragment: Fragment | None = None,
 ) -> History:
     """Return the history after a round in which `hotkeys` sent `rows`. Each row is first clipped to the median norm.
 
@@ -110,22 +117,34 @@ def updated(
     sent = torch.nan_to_num(project(rows, key) * torch.from_numpy(shares).float()[:, None], 0.0, 0.0, 0.0)
     sent -= sent.median(0).values
     lengths = torch.linalg.vector_norm(sent.double(), dim=1).numpy() if centred else lengths
-    now = {hotkey: values * _DECAY for hotkey, values in history.items()}
+    fading = {_name(name.partition(_AT)[0], fragment) for name in history}
+    now = {name: values * _DECAY if name in fading else values for name, values in history.items()}
     for hotkey, deviation, length in zip(hotkeys, sent, lengths, strict=True):
-        before = now.get(hotkey, torch.zeros(_VALUES + 2))
+        before = now.get(_name(hotkey, fragment), torch.zeros(_VALUES + 2))
         sums = before[:-1] + (1 - _DECAY) * torch.cat([deviation, torch.ones(1)])
         noise = math.hypot(float(before[-1]), (1 - _DECAY) * length)
-        now[hotkey] = torch.cat([sums, torch.tensor([noise])])
-    return {hotkey: values for hotkey, values in now.items() if values[-2] > _FORGOTTEN}
+        now[_name(hotkey, fragment)] = torch.cat([sums, torch.tensor([noise])])
+    return {name: values for name, values in now.items() if values[-2] > _FORGOTTEN}
 
 
-def deviating(history: History, hotkeys: Sequence[Hotkey], f: int, verified: Sequence[float] = ()) -> tuple[int, ...]:
+def _name(hotkey: str, fragment: Fragment | None) -> str:
+    return f"{hotkey}{_AT}{fragment.index}of{fragment.count}" if fragment else hotkey
+
+
+def deviating(
+    history: History,
+    hotkeys: Sequence[Hotkey],
+    f: int,
+    verified: Sequence[float] = (),
+    *,
+    fragment: Fragment | None = None,
+) -> tuple[int, ...]:
     """Return the indices of miners whose mean contributions are too far from the others'; at most the `f` farthest.
 
     `verified`: each miner's `Trust.history`, if known; its square raises the miner's limit, which so grows more
     slowly than the mean of a newcomer's bias. Raises KeyError if one of the `hotkeys` is not in the history.
     """
-    kept = torch.stack([history[hotkey] for hotkey in hotkeys])
+    kept = torch.stack([history[_name(hotkey, fragment)] for hotkey in hotkeys])
     weights, noise = kept[:, -2].double().numpy(), kept[:, -1].double().numpy()
     means = list(kept[:, :-2] / kept[:, -2:-1])
     vectors = gram(means, [norm(mean) for mean in means])

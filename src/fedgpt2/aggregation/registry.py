@@ -1,6 +1,7 @@
 """The aggregation rules by name, and how a round applies one. To add a rule, register it here."""
 
 import math
+from dataclasses import replace
 
 from jaxtyping import Float32
 from torch import Tensor
@@ -21,6 +22,7 @@ from fedgpt2.aggregation.rules import (
     TrimmedMean,
     WeightingRule,
 )
+from fedgpt2.aggregation.sparse import by_form
 from fedgpt2.aggregation.stages import ARC, NNM, Bucketing, NormClip
 from fedgpt2.errors import SetupError
 from fedgpt2.registry import Registry, plugin_errors
@@ -100,7 +102,14 @@ def combine(
 ) -> tuple[Aggregate, History]:
     """Apply the run's `rule`; see `Rule.aggregate`. Raises SetupError if a user's own rule fails."""
     found = rule_of(rule)
-    if not is_plugin(rule):
+    if is_plugin(rule):  # it may rely on the places of the tensors, so it always gets whole vectors
+        with plugin_errors(lambda what: SetupError(f"{_FLAG} {rule}: {what}")):
+            return found.aggregate(by, admitted, history, out)
+    dense, sparse = by_form(admitted.rows)
+    if admitted.fragment is None or dense:
         return found.aggregate(by, admitted, history, out)
-    with plugin_errors(lambda what: SetupError(f"{_FLAG} {rule}: {what}")):
-        return found.aggregate(by, admitted, history, out)
+    # All rows have the same positions, so their values are short dense vectors, on which every rule is fastest.
+    values = out.new_empty(len(sparse[0].values))
+    result = found.aggregate(by, replace(admitted, rows=[row.values for row in sparse.values()]), history, values)
+    replace(sparse[0], values=values).add_to(out.zero_(), 1.0)
+    return result

@@ -19,8 +19,9 @@ import torch
 from jaxtyping import Float32
 from torch import Tensor
 
-from fedgpt2.codec.base import Packed, Role, Traits
+from fedgpt2.codec.base import Entries, Packed, Role, Traits
 from fedgpt2.protocol.streaming import BLOCK, Fragment
+from fedgpt2.protocol.tensors import Layout
 from fedgpt2.types import Schema
 
 __all__ = ["FragmentCodec", "add_blocks", "blocks_of", "rounded"]
@@ -92,9 +93,24 @@ class FragmentCodec(Packed):
 
     def unpack(self, tensors: Mapping[str, Tensor], out: Float32[Tensor, " d"]) -> None:
         """See `Packed`."""
-        bits, packed = self.fragment.bits, tensors["codes"].view(-1, self._code_bytes)
+        add_blocks(out.zero_(), self.fragment, self._blocks(tensors))
+
+    def entries(self, schema: Schema, layout: Layout, data: memoryview, device: torch.device) -> Entries:
+        """See `SparseCodec`. All bodies of this codec have the same positions."""
+        size = sum(map(math.prod, schema.values()))
+        starts = range(self.fragment.index * BLOCK, size, self.fragment.count * BLOCK)
+        padding = max(0, starts[-1] + BLOCK - size) if starts else 0
+        count = len(starts) * BLOCK - padding
+        blocks = torch.arange(len(starts), dtype=torch.int32, device=device) * starts.step + starts.start
+        positions = blocks[:, None] + torch.arange(BLOCK, dtype=torch.int32, device=device)
+        values = self._blocks(self.received(layout, data, device))
+        return positions.view(-1)[:count], values.view(-1)[:count]
+
+    def _blocks(self, tensors: Mapping[str, Tensor]) -> Float32[Tensor, "b 64"]:
+        bits = self.fragment.bits
+        packed = tensors["codes"].view(-1, self._code_bytes)
         codes = torch.cat([(packed >> shift) & ((1 << bits) - 1) for shift in range(0, 8, bits)], 1)
-        add_blocks(out.zero_(), self.fragment, _decoded(codes, tensors["scales"].view(torch.bfloat16), bits))
+        return _decoded(codes, tensors["scales"].view(torch.bfloat16), bits)
 
     @property
     def _code_bytes(self) -> int:

@@ -3,7 +3,7 @@
     round-000123/  model.safetensors  optimizer.safetensors  state.json  manifest.json
 
 Each further set of weights, such as their running average, has a safetensors file of its own. If a run keeps a history
-of its miners, history.safetensors has one vector for each of them.
+of its miners, history.safetensors has one vector for each of them and each fragment of the weights.
 
 The files are written to a temporary folder, which is then renamed, so a checkpoint is either complete or missing.
 manifest.json has the length and BLAKE3 of each other file; `load` checks both.
@@ -33,7 +33,7 @@ from fedgpt2.types import Schema
 
 __all__ = ["Checkpoint", "check_complete", "checkpoint_name", "load", "newest", "prune", "save", "write_tensors"]
 
-_HEADER_LIMIT = 1 << 20
+_HEADER_LIMIT = 1 << 24  # the history has up to eleven vectors for each miner
 _PART = 1 << 23  # values copied from a device at a time, so that the host never holds the whole state
 _OPTIMIZER, _HISTORY = "optimizer.safetensors", "history.safetensors"
 _FOLDER = re.compile(r"round-([0-9]{6}|[1-9][0-9]{6,})|\.round-([0-9]{6}|[1-9][0-9]{6,})\.(?:tmp|old)")

@@ -30,6 +30,7 @@ from fedgpt2.errors import MinerFault, PeerError, Reason
 from fedgpt2.link.base import IssuedOrder, OrderResult, ReceivedContribution
 from fedgpt2.model.state import FlatState
 from fedgpt2.protocol.round_record import Status
+from fedgpt2.protocol.streaming import Fragment
 from fedgpt2.protocol.work_log import Sketches, read_log
 from fedgpt2.storage.mps import one_at_a_time
 from fedgpt2.types import Digest, Hotkey, Schema
@@ -153,7 +154,8 @@ def _judge(result: OrderResult, limits: Limits, seen: set[Digest], memory: Round
     except PeerError as failure:  # the body has the digest that the miner signed
         return AdmissionResult(result, MinerFault(failure.reason, failure.detail))
     seen.add(digest)
-    return AdmissionResult(result, gradient=AdmittedGradient(issued, digest, memory.keep(values), norm, log))
+    kept = memory.keep(values, Fragment.named(received.contribution.blob.codec))
+    return AdmissionResult(result, gradient=AdmittedGradient(issued, digest, kept, norm, log))
 
 
 def _checked(

@@ -14,6 +14,7 @@ from torch import Tensor
 
 from fedgpt2 import codec
 from fedgpt2.aggregation.sparse import Row, Sparse
+from fedgpt2.protocol.streaming import Fragment
 from fedgpt2.storage.pinned import PinnedPool
 from fedgpt2.types import ModelShape, Schema
 
@@ -112,7 +113,8 @@ class Contributions:
 class RoundMemory:
     """Shares out the memory for the gradients of one round: the vectors of the device first, then buffers on the host.
 
-    A dense gradient takes a whole vector. Sparse ones share vectors, and take two values for each entry.
+    A dense gradient takes a whole vector. Sparse ones share vectors, and take two values for each entry. Answers
+    for the same fragment also share their positions.
     """
 
     def __init__(self, rows: Callable[[int], Tensor | None], lease: Lease) -> None:
@@ -121,7 +123,8 @@ class RoundMemory:
         self._rows = rows
         self._taken = 0  # vectors
         self._rest = torch.empty(0)  # of the last vector that sparse gradients share
-        self._on_host = 0  # sparse gradients
+        self._on_host = 0  # buffers for sparse gradients
+        self._positions: dict[tuple[Fragment, torch.device], Tensor] = {}
 
     def row(self) -> Tensor | None:
         """Return the next free vector, fp32 [d], which stays free until it is passed to `keep`; None if none is."""
@@ -132,12 +135,17 @@ class RoundMemory:
         first = self._rows(0)
         return torch.device("cpu") if first is None else first.device
 
-    def keep(self, values: Row) -> Row:
+    def keep(self, values: Row, fragment: Fragment | None = None) -> Row:
         """Return `values` in memory that later gradients leave alone. Dense ones must be in `row`, if there is one."""
         if not isinstance(values, Sparse):
             self._taken += 1
             return values
         count = len(values.values)
+        if fragment is not None:
+            kept = self._room(count).copy_(values.values)
+            if (fragment, kept.device) not in self._positions:
+                self._positions[fragment, kept.device] = values.positions.to(kept.device)
+            return Sparse(self._positions[fragment, kept.device], kept, len(values))
         room = self._room(2 * count)
         return Sparse(
             room[:count].view(torch.int32).copy_(values.positions), room[count:].copy_(values.values), len(values)

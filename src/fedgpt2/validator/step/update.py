@@ -21,13 +21,13 @@ from fedgpt2.data.corpus import Corpus
 from fedgpt2.data.tokens import Tokens
 from fedgpt2.errors import MinerFault, Refused
 from fedgpt2.protocol.round_record import GateRecord
+from fedgpt2.protocol.streaming import Fragment
 from fedgpt2.storage.mps import one_at_a_time
 from fedgpt2.types import Hotkey, Trust
 from fedgpt2.validator.step.admission import AdmissionResult, AdmittedGradient
 from fedgpt2.validator.step.assigned import assigned_texts
 from fedgpt2.validator.step.seed import RoundSeed
 from fedgpt2.validator.step.training import Training
-from fedgpt2.ways import way_of_order
 
 __all__ = [
     "SHARES",
@@ -36,6 +36,7 @@ __all__ = [
     "Step",
     "aggregate",
     "choose_rule",
+    "common_fragment",
     "prepare_step",
     "try_step",
 ]
@@ -107,6 +108,7 @@ def aggregate(
     if len(gradients) < by.least:
         return Combined(by, history, SkipReason.TOO_FEW)
     hotkeys = [each.hotkey for each in gradients]
+    fragment = common_fragment(gradients)
     admitted = Admitted(
         hotkeys=hotkeys,
         rows=[each.values for each in gradients],
@@ -115,7 +117,9 @@ def aggregate(
         seed=seed.for_rule(),
         key=seed.key,
         trust=() if trust is None else [trust[hotkey] for hotkey in hotkeys],
-        heads=partial(_heads, gradients, corpus),
+        # a fragment follows from the text of several rounds, and has few whole rows of the head
+        heads=dict if fragment else partial(_heads, gradients, corpus),
+        fragment=fragment,
     )
     formed, history = combine(rule, by, admitted, history, out)
     weights = dict(zip(hotkeys, formed.weights, strict=True))
@@ -123,17 +127,17 @@ def aggregate(
     return Combined(by, history, values=out, weights=weights, clusters=clusters)
 
 
-def _heads(gradients: Sequence[AdmittedGradient], corpus: Corpus) -> dict[int, tuple[Matrix, Tokens]]:
-    """Return `Admitted.heads`, without the contributions whose text cannot be read.
+def common_fragment(gradients: Sequence[AdmittedGradient]) -> Fragment | None:
+    """Return `Admitted.fragment`. A follower cannot rely on its leader to have ordered the same one from all miners."""
+    fragments = {Fragment.named(each.issued.order.answer_codecs[0]) for each in gradients}
+    return fragments.pop() if len(fragments) == 1 else None
 
-    There are none in a streaming round: a fragment follows from the text of several rounds, and has few whole rows.
-    """
-    order = gradients[0].issued.order
-    if way_of_order(order).fragment(order):
-        return {}
+
+def _heads(gradients: Sequence[AdmittedGradient], corpus: Corpus) -> dict[int, tuple[Matrix, Tokens]]:
+    """Return `Admitted.heads`, without the contributions whose text cannot be read."""
     texts = assigned_texts(corpus, [each.issued.order for each in gradients])
     read = {i: each for i, each in enumerate(gradients) if each.hotkey in texts}
-    head = order.model.spec().head
+    head = gradients[0].issued.order.model.spec().head
     return {i: (each.tensors.matrix(head), texts[each.hotkey]) for i, each in read.items()}
 
 
