@@ -27,7 +27,7 @@ T = TypeVar("T")
 
 DOCUMENT_BYTES = 1 << 26  # most bytes of a manifest, or of a round's record
 _POLL_SECONDS = 10
-_READS = f"reads={STREAMING}"  # without it, a leader keeps to rounds that version 0.2 can read
+_READS = f"reads={STREAMING}&reads=outer_steps"  # without these, a leader keeps to rounds that earlier versions read
 _PAUSES = (0.1, 0.2, 0.5)  # seconds before each retry; the last one is repeated
 _QUIET_RETRIES = 4  # before the operator is told
 

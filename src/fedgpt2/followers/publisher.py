@@ -18,6 +18,8 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from msgspec import UNSET
+
 from fedgpt2 import codec
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.errors import DiskFullError
@@ -80,6 +82,7 @@ class _Follower:
     asked: int = -_ASKING_ROUNDS  # the round in which it last asked for a checkpoint
     knows_end: bool = False
     reads_streaming: bool = True
+    reads_outer_steps: bool = False
     slack: float = math.inf  # rounds by which it may lag before the leader waits, if it is a successor
 
     def lag(self, last: int) -> int:
@@ -137,6 +140,7 @@ class Publisher(RoundListener):
         self._streamed = (
             self._started if training.optimizer.velocity else -1
         )  # the last round that not all followers can read
+        self._counted = -1  # the last round that states `outer_steps`
         self._held: deque[_Held] = deque()  # oldest first
         self._changed = asyncio.Event()
 
@@ -158,6 +162,9 @@ class Publisher(RoundListener):
         """Store the bodies of a round's contributions, before admission decodes them in place. Blocking."""
         wanted = self._expected or self._connected() or self.last < self._started + _ALWAYS_KEPT
         self._blobs = [] if wanted else None
+        # a follower that has not called since this leader began may be of any version
+        readers = [each.reads_outer_steps for each in [*self._followers.values()]]
+        self._training.optimizer.counts_apart = not wanted or (bool(readers) and all(readers))
         self._store(Blob(got.contribution.blob, got.header, got.data) for each in results if (got := each.received))
 
     async def before_step(self) -> None:
@@ -198,6 +205,7 @@ class Publisher(RoundListener):
             precision="bf16" if self._training.optimizer.precision == "bf16" else "fp32",
             rule_seed=f"{now.seed.for_rule():016x}",
             delivered=tuple(sorted(delivered)),
+            outer_steps=self._outer_steps() or UNSET,
         )
         document = Blob.of(MANIFEST_CODEC, b"", memoryview(encode(details)))
         self._store([document, *([Blob(sent.ref, *sent.parts)] if sent else [])])
@@ -215,12 +223,19 @@ class Publisher(RoundListener):
         )
         return Signed(statement.term, statement.ledger_head, self._signer.seal("round", statement), body)
 
+    def _outer_steps(self) -> int:
+        """Return `RoundDetails.outer_steps` for the step that was just taken; 0 if it is an outer step itself."""
+        optimizer = self._training.optimizer
+        return 0 if optimizer.velocity else optimizer.steps - optimizer.rule_steps
+
     async def publish(self, now: RoundState, delivered: Sequence[WorkId]) -> Signed:
         """Sign and offer a round, with a checkpoint if one is due. The next step must wait for this."""
         signed = await off_loop(self._sign, now, delivered)
         self._newest = now.number, signed
         if (now.record.plan and now.record.plan.forecast) or self._training.optimizer.velocity:
             self._streamed = now.number
+        if self._outer_steps():
+            self._counted = now.number
         await self._offer(_Offered(now.number, signed.statement), now.position.after)
         self._weights = ()  # frees them
         return signed
@@ -329,12 +344,13 @@ class Publisher(RoundListener):
 
     # --- the requests of followers ---
 
-    def announce(self, hotkey: Hotkey, *, reads_streaming: bool) -> None:
+    def announce(self, hotkey: Hotkey, *, reads_streaming: bool, reads_outer_steps: bool) -> None:
         """Note what a follower says of its version."""
         follower = self._heard(hotkey)
         if follower.reads_streaming and not reads_streaming and self._training.config.round.streaming != "off":
             self._notice(f"follower {hotkey} lacks streaming local steps, so the run takes none: update it")
         follower.reads_streaming = reads_streaming
+        follower.reads_outer_steps = reads_outer_steps
 
     async def round(self, hotkey: Hotkey, number: int, seconds: float) -> Served:
         """Return round `number`; if it is the next one, wait up to `seconds` for it."""
@@ -354,6 +370,7 @@ class Publisher(RoundListener):
 
         def offered() -> list[_Offered]:
             first = least if follower.reads_streaming else max(least, self._streamed + 1)
+            first = first if follower.reads_outer_steps else max(first, self._counted + 1)
             return [each for each in self._offered if each.checkpoint and each.number >= first]
 
         def usable() -> list[_Offered]:

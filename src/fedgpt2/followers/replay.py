@@ -42,7 +42,7 @@ from fedgpt2.state.rounding import may_round
 from fedgpt2.state.versions import round_weights
 from fedgpt2.validator.step.admission import AdmissionResult, AdmittedGradient, Lease, admit
 from fedgpt2.validator.step.training import Training
-from fedgpt2.validator.step.update import SHARES
+from fedgpt2.validator.step.update import SHARES, common_fragment
 from fedgpt2.ways import way_of
 
 __all__ = ["Replay", "terms_of"]
@@ -67,12 +67,17 @@ class Replay:
         self._folder = folder
         self._lease = lease
         self._allowed: tolerance.Allowance = {}
+        self._rule_steps = 0  # the fewest that the leader's update rule can have taken
 
     # --- checkpoints ---
 
     def load(self, checkpoint: CheckpointStatement) -> None:
         """Go on from a checkpoint. Raises PeerError if it is invalid."""
         self.in_step = False
+        optimizer = self._training.optimizer
+        if checkpoint.steps != optimizer.steps:  # the rounds in between are unknown
+            self._rule_steps = 0
+            optimizer.outer_steps = min(optimizer.outer_steps, checkpoint.steps)
         load_state(self._training, self._folder, checkpoint, self.spare)
         self._training.aggregate.flat.zero_()
         self.tokens, self.in_step, self._allowed = checkpoint.tokens, True, {}
@@ -174,6 +179,7 @@ class Replay:
         training.follow(record.plan)
         blob, rounded = self._decode(signed.details.weights, record)
         findings = list(self._stated_wrongly(record, gradients, position))
+        self._adopt_outer_steps(signed.details.outer_steps or 0)
         same_rule = self._aggregate(signed, gradients)
         for finding in self._take_step(blob, record, bf16=signed.details.precision == "bf16"):
             # near a tie, the rule may mix other contributions than on the leader's machine
@@ -181,6 +187,16 @@ class Replay:
             self.in_step = False
         training.versions.adopt(self.spare, as_state_blob(blob), record.model, rounded=rounded)
         return findings
+
+    def _adopt_outer_steps(self, stated: int) -> None:
+        """Take the leader's count, which a follower that has joined late cannot know. Raises InvalidRoundError."""
+        optimizer = self._training.optimizer
+        if optimizer.steps - stated < self._rule_steps:
+            raise InvalidRoundError("it states more outer steps than the run has taken")
+        optimizer.counts_apart = bool(stated)
+        if stated:
+            optimizer.outer_steps = stated
+            self._rule_steps = optimizer.rule_steps
 
     def _decode(self, ref: BlobRef, record: RoundRecord) -> tuple[Blob, bool]:
         """Write the weights after the step to `spare`; also returns whether the leader has then rounded them."""
@@ -222,7 +238,8 @@ class Replay:
             return True
         hotkeys, norms = [each.hotkey for each in gradients], [each.norm for each in gradients]
         tokens, seed = [each.issued.tokens for each in gradients], int(signed.details.rule_seed, 16)
-        formed, _ = combine(rule, terms_of(record, rule), Admitted(hotkeys, rows, norms, tokens, seed), {}, out)
+        admitted = Admitted(hotkeys, rows, norms, tokens, seed, fragment=common_fragment(gradients))
+        formed, _ = combine(rule, terms_of(record, rule), admitted, {}, out)
         return _alike(stated, formed.weights)
 
     def _take_step(self, sent: Blob, record: RoundRecord, *, bf16: bool) -> list[Finding]:
@@ -239,6 +256,7 @@ class Replay:
         spec = training.config.model.shape.spec()
         step = tolerance.allowance_of(training.weights, ours, spec, optimizer.config, rounded_rate)
         allowed, held = tolerance.added(self._allowed, step), training.versions.on_device()
+        self._rule_steps += optimizer.uses_rule
         training.move(record.lr)
         self._allowed = {} if training.versions.exact else allowed
         found = tolerance.sent_distances(training.weights, held, sent, self.spare, ours)

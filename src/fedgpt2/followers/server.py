@@ -105,7 +105,8 @@ class FollowerPort:
     def _follower(self, request: web.Request) -> tuple[Publisher, Hotkey]:
         """Like `_leader`, for the requests in which a follower says what it can read."""
         publisher, caller = self._leader(request)
-        publisher.announce(caller, reads_streaming=request.query.get("reads") == STREAMING)
+        reads = request.query.getall("reads", ())
+        publisher.announce(caller, reads_streaming=STREAMING in reads, reads_outer_steps="outer_steps" in reads)
         return publisher, caller
 
     async def _run(self, request: web.Request) -> web.Response:

@@ -117,6 +117,11 @@ class FlatOptimizer:
     def _direction(self) -> FlatState:
         return self.weights.empty_like()
 
+    @property
+    def rule_steps(self) -> int:
+        """The steps that the rule's state has seen; Adam's bias correction depends on them."""
+        return self.steps
+
     def reserve(self) -> None:
         """Allocate what `prepare` needs, so that a lack of memory shows now."""
         _ = self._next, self._direction
@@ -150,10 +155,10 @@ class FlatOptimizer:
         state = _on(self.weights.device, stored)
         views = group.views(self.weights)
         if isinstance(self._rule, AdamW):
-            self._rule.update_in_place(group.views(gradient), state, views, group.role, self.steps, lr)
+            self._rule.update_in_place(group.views(gradient), state, views, group.role, self.rule_steps, lr)
         else:
             weights = group.read(self.weights)
-            direction, state = self._rule.update(group.read(gradient), state, weights, group.role, self.steps)
+            direction, state = self._rule.update(group.read(gradient), state, weights, group.role, self.rule_steps)
             for view, values in zip(views, direction, strict=True):
                 view.add_(values, alpha=-lr)
         for key, tensor in stored.items():
@@ -169,7 +174,7 @@ class FlatOptimizer:
     def _prepare_group(self, group: Group, gradient: FlatState) -> None:
         weights = group.read(self.weights)
         state = _on(weights.device, self._state[group.name])
-        direction, kept = self._rule.update(group.read(gradient), state, weights, group.role, self.steps)
+        direction, kept = self._rule.update(group.read(gradient), state, weights, group.role, self.rule_steps)
         group.write(direction, self._direction)
         for key, tensor in self._next[group.name].items():
             _copy_without_subnormals(kept[key].to(tensor.device), tensor)

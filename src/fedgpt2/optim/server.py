@@ -24,7 +24,15 @@ class ServerOptimizer(FlatOptimizer):
     """
 
     velocity: FlatState | None = None  # the momentum of outer steps; a step with a gradient ends it
+    outer_steps = 0  # of `steps`; they leave the rule's state alone
+    # Validators of release 38efb05 count them for the rule too, and all that check each other must take the same step.
+    counts_apart = True
     _outer: OuterStep | None = None
+
+    @property
+    def rule_steps(self) -> int:
+        """See `FlatOptimizer`."""
+        return self.steps - self.outer_steps if self.counts_apart else self.steps
 
     def prepare(self, gradient: FlatState) -> None:
         """See `FlatOptimizer`."""
@@ -54,6 +62,7 @@ class ServerOptimizer(FlatOptimizer):
         if self._outer:
             self.velocity = self._outer.take(lr, self.weights)
             self.steps += 1
+            self.outer_steps += 1
             self._outer = None
         else:
             self.velocity = None

@@ -91,6 +91,7 @@ class RoundDetails(Message, frozen=True, kw_only=True):
     precision: Literal["fp32", "bf16"]  # of the optimizer's Newton-Schulz iteration
     rule_seed: Annotated[str, Meta(pattern="^[0-9a-f]{16}\\Z")]  # of the aggregation rule's random draws
     delivered: tuple[Hex64, ...] = ()  # orders of earlier rounds whose receipts the leader has delivered
+    outer_steps: Natural | msgspec.UnsetType = msgspec.UNSET  # that the bias correction of this step leaves out
 
 
 class CheckpointStatement(Message, frozen=True, kw_only=True):

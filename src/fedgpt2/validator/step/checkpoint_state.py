@@ -33,6 +33,7 @@ class CheckpointState(Struct, frozen=True, kw_only=True):
     model: Digest  # of the weights that miners have
     updates: tuple[BlobRef, ...] = ()  # the blobs from which miners get these weights, saved beside the checkpoints
     optimizer_steps: int
+    outer_steps: int | UnsetType = UNSET  # those of them that streaming rounds took, if any
     aggregates: int  # `Meter.filled`; its vectors are among the optimizer's tensors
     # bf16 or fp32, which a restart keeps; None if not chosen yet
     precision: str | None = None  # of the ranking's gradients

@@ -239,6 +239,7 @@ class Training:
             model=self.versions.digest(),
             updates=tuple(blob.ref for blob in self.versions.kept),
             optimizer_steps=self.optimizer.steps,
+            outer_steps=self.optimizer.outer_steps or msgspec.UNSET,
             aggregates=self.meter.filled,
             precision=self.evaluation.precision,
             optimizer_precision=self.optimizer.precision,
@@ -283,6 +284,7 @@ class Training:
             self.best.restore(state.best, checkpoint.further["best"])
         moments = {name: checkpoint.optimizer[name] for name in self.optimizer.tensors()}
         self.optimizer.load(moments, state.optimizer_steps)
+        self.optimizer.outer_steps = state.outer_steps or 0
         self.meter.restore(checkpoint.optimizer, state.aggregates)
         self.history = {Hotkey(name): values.clone() for name, values in checkpoint.history.items()}
         self.evaluation.precision = _usable(state.precision, self.before.device)
