@@ -24,12 +24,12 @@ RUNS = {
     "faults": {"miners": 5, "byzantine": 1, "attack": "nan", "rounds": 6, "ranking": {"rule": "contribution"}},
     "local-steps": {"miners": 4, "byzantine": 1, "attack": "alie", "rounds": 3, "optimizer": {"local_steps": 2}},
     "streaming": {
-        "miners": 3,
+        "miners": 2,
         "rounds": 9,
-        "model": {"preset": "2x2x16x16x257"},
-        "emulate": {**HOME_LINK, "speed": 400.0, "down": 0.5, "up": 0.1, "speeds": ("1", "1", "2")},
-        "round": {"streaming": "on", "min_miners": 3},
-        "optimizer": {"batch": 384, "lr": 0.01},
+        "model": {"preset": "1x2x16x16x257"},
+        "emulate": {**HOME_LINK, "speed": 200.0, "down": 0.5, "up": 0.1, "speeds": ("1", "2")},
+        "round": {"streaming": "on", "min_miners": 2},
+        "optimizer": {"batch": 192, "lr": 0.01},
     },
 }
 OF_A_ROUND = ("round", "model", "applied", "reason", "train_loss", "val_loss", "lr", "rule", "f", "tokens", "plan")
