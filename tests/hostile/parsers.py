@@ -38,6 +38,7 @@ from fedgpt2.pretrained.tokenizer import read_tokenizer
 from fedgpt2.protocol import following, messages
 from fedgpt2.protocol.messages import BlobRef, Contribution, Order, decode
 from fedgpt2.protocol.news import News
+from fedgpt2.protocol.shared_memory import decode_note
 from fedgpt2.protocol.tensors import PREFIX, read_header, with_metadata, write_header
 from fedgpt2.protocol.work_log import read_log
 from fedgpt2.types import WorkId
@@ -67,6 +68,10 @@ def _following(data: bytes) -> None:
         with suppress(PeerError):
             decode(data, kind)
     following.decode_details(data)
+
+
+def _note(data: bytes) -> None:
+    decode_note(data)
 
 
 def _order(data: bytes) -> None:
@@ -217,6 +222,7 @@ _FUNCTIONS: dict[str, Callable[[bytes], object]] = {
     "tokenizers": _tokenizer,
     "parquet": _parquet,
     "blobs": lambda data: asyncio.run(_blob(data)),
+    "shared_memory": _note,
     **{name: partial(_body, codec.CODECS[name]) for name in codec.CODECS.names if name not in _ALIKE},
 }
 _COROUTINES = {"responses": _client, **{name: partial(_port, name) for name in PORTS}}

@@ -19,7 +19,7 @@ from fedgpt2.config.conditions import (
 from fedgpt2.config.defaults import TABLE
 from fedgpt2.config.table import Condition, Default, Formula, RunConfig, Value
 
-__all__ = ["FIRST", "SECOND", "THIRD"]
+__all__ = ["FIRST", "FOURTH", "SECOND", "THIRD"]
 
 
 def _row(values: dict[str, Value | Formula], condition: Condition = ALWAYS) -> Default:
@@ -45,7 +45,7 @@ _FREE_WARMUP = BY_TOKENS & not_given("optimizer.warmup", "optimizer.warmup_token
 _SMALL_AND_PLANNED = BELOW_SMALL & FROM_SCRATCH & GRADIENTS & PLANNED_ORDERS
 _ADAMW = equals("optimizer.name", "adamw")
 
-_LATER_SETTINGS = _row({"round.streaming": "off", "optimizer.critical_batch": 0})
+_LATER_SETTINGS = _row({"round.streaming": "off", "optimizer.critical_batch": 0, "optimizer.batch_stretch": 1.0})
 
 _SHARED = (
     _LATER_SETTINGS,
@@ -92,4 +92,5 @@ SECOND = (
     *_PLAIN,
 )
 
-THIRD = (_LATER_SETTINGS, *TABLE)  # version 4 only added these settings; copy a row here before it changes
+THIRD = (_LATER_SETTINGS, *TABLE)  # later versions only added settings; copy a row here before it changes
+FOURTH = (_row({"optimizer.batch_stretch": 1.0}), *TABLE)

@@ -58,7 +58,7 @@ __all__ = [
 
 C = TypeVar("C", bound=RunConfig)
 
-DEFAULTS = 4  # version of the table; config.json states the one with which a run began
+DEFAULTS = 5  # version of the table; config.json states the one with which a run began
 MUONS = ("muon", "muon_whitened")  # the optimizers that a run may choose
 PUBLISHED_BATCH = 1 << 19  # tokens per step in the published recipes for GPT-2 small
 
@@ -194,6 +194,12 @@ TABLE: Sequence[Default] = (
         "a trained model learns most from many small steps",
     ),
     Default({"optimizer.first_batch": 0}, ALWAYS, "a run begins with half of its batch"),
+    Default(
+        {"optimizer.batch_stretch": 4.0},
+        LARGE & _NO_FIRST_BATCH & not_given("optimizer.batch", "optimizer.critical_batch"),
+        "the largest multiple whose cost in tokens was measured",
+    ),
+    Default({"optimizer.batch_stretch": 1.0}, ALWAYS, "the batch is small, or given"),
     Default(
         {"optimizer.critical_batch": 48_000},
         LARGE & _NO_FIRST_BATCH & not_given("optimizer.batch"),

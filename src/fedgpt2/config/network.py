@@ -76,6 +76,7 @@ class Axons(Settings):
         "seconds that a new run waits for enough miners and a first gradient before it gives up",
         least=0,
     )
+    shared_memory: bool = setting(True, "exchange large models in shared memory with your miners on this machine")
 
 
 @dataclass(frozen=True)

@@ -233,6 +233,11 @@ class Optimizer(Settings):
         least=0,
         suffixes=True,
     )
+    batch_stretch: float = setting(
+        auto(1.0),
+        "most times the scheduled batch, if GPUs of this machine would wait for the validator",
+        least=1,
+    )
 
 
 @dataclass(frozen=True)

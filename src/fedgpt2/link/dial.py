@@ -18,8 +18,9 @@ from fedgpt2.config import Limits
 from fedgpt2.errors import MinerFault, PeerError, ProtocolError, Reason, Refused
 from fedgpt2.event_loop import off_loop
 from fedgpt2.link.base import ConnectedMiner, IssuedOrder, Lease, ReceivedContribution, Receiver, Traffic
-from fedgpt2.link.blobs import Blob
+from fedgpt2.link.blobs import Blob, Incoming
 from fedgpt2.link.client import AxonClient
+from fedgpt2.link.shared.client import SharedClient
 from fedgpt2.protocol.messages import MANIFEST_CODEC, Accepted, Envelope, Lack
 from fedgpt2.types import Digest, WorkId
 
@@ -43,12 +44,17 @@ class DialLink:
         miner: ConnectedMiner,
         limits: Limits,
         lost: Callable[[str], None] = lambda _why: None,
+        shared: SharedClient | None = None,
     ) -> None:
-        """`lost` is called with the reason when the miner no longer responds at its address."""
+        """`lost` is called with the reason when the miner no longer responds at its address.
+
+        `shared`: for a miner on this machine; complete weights and answers then bypass HTTP where they can.
+        """
         self.miner = miner
         self._client = client
         self._limits = limits
         self._lost = lost
+        self._shared = shared
 
     async def offer(
         self, issued: IssuedOrder, blobs: Mapping[Digest, Blob], traffic: Traffic, lease: Lease
@@ -57,7 +63,7 @@ class DialLink:
         down, up = self._client.bytes_sent, self._client.bytes_received
         receiver = Receiver(issued, self._limits.header_bytes, traffic, lease)
         try:
-            return await _Exchange(self._client, receiver, blobs).run()
+            return await _Exchange(self._client, receiver, blobs, self._shared).run()
         except PeerError as error:
             if error.reason in _LOST and not isinstance(error, MinerFault):
                 self._lost(str(error))
@@ -81,7 +87,10 @@ class DialLink:
 class _Exchange:
     """Sends one order and its blobs, and receives the contribution; tries again after a failure."""
 
-    def __init__(self, client: AxonClient, receiver: Receiver, blobs: Mapping[Digest, Blob]) -> None:
+    def __init__(
+        self, client: AxonClient, receiver: Receiver, blobs: Mapping[Digest, Blob], shared: SharedClient | None
+    ) -> None:
+        self._shared = shared
         self._client = client
         self._receiver = receiver
         self._blobs = blobs
@@ -124,7 +133,13 @@ class _Exchange:
             self._receiver.traffic.sent = self._receiver.traffic.sent or self._receiver.traffic.elapsed()
         await self._receiver.reserve()  # while the miner computes
         incoming = self._receiver.answer(answer or await self._answer())
-        return self._receiver.contribution(await self._client.get_blob(incoming))
+        return self._receiver.contribution(await self._get(incoming))
+
+    async def _get(self, incoming: Incoming) -> Blob:
+        if self._shared and (blob := await self._shared.get(self._receiver.issued.work_id, incoming)):
+            self._client.bytes_received += blob.ref.length
+            return blob
+        return await self._client.get_blob(incoming)
 
     async def _send(self) -> bool:
         """Send the order, then the blobs that the miner lacks according to its response.
@@ -133,6 +148,8 @@ class _Exchange:
         responses, because bytes that were sent may still be in buffers on the way.
         """
         client, issued, lacks = self._client, self._receiver.issued, await self._post()
+        if self._shared:
+            await self._shared.open()  # in every round, because the miner may have been restarted
         documents = [lack for lack in lacks if self._is_document(lack)]
         if issued.pages and documents:
             await self._put_each(iter(documents))  # with these, the miner may find that it has the text itself
@@ -201,6 +218,10 @@ class _Exchange:
             raise Refused(Reason.TIMED_OUT, f"was sent {_MAX_SENT:g} times state and manifest and still lacks some")
         read_page = self._receiver.issued.pages.get(Digest(lack.digest))
         blob = self._blobs[Digest(lack.digest)] if read_page is None else await off_loop(read_page)
+        is_weights = blob.ref in self._receiver.issued.order.state and blob.ref.base is None
+        if self._shared and is_weights and not lack.have and await self._shared.put(blob):
+            self._client.bytes_sent += blob.ref.length
+            return
         await self._client.put_blob(blob, lack.have)
 
     async def _answer(self) -> Envelope:

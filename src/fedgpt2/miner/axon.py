@@ -141,8 +141,7 @@ class Axon:
         with job.used_by(request.transport):
             response = await send_blob(request, blob, progress_seconds=self._limits.progress_seconds)
             await flushed(request.transport, self._limits.progress_seconds)  # the next order overwrites the blob
-        self._miner.end_turn(job)
-        self._miner.testimonies.sent(job.plan.work_id)
+        self._miner.answer_sent(job)
         return response
 
     async def _receipt(self, request: web.Request) -> web.Response:

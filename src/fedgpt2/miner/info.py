@@ -49,6 +49,8 @@ class InfoWriter:
             "name": "" if readable and self._offers["tls"] else self._name,
             **self._offers,
         }
+        if self._miner.shares_memory:
+            ext["shared_memory"] = True
         reads_ext = challenge.startswith(READS_EXT) or not self._other_form_due(connection)
         return Info(
             hotkey=self._miner.hotkey,

@@ -10,22 +10,25 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TypeVar
 
 from msgspec import UNSET
 from msgspec.structs import replace
 
 from fedgpt2.errors import PeerError, Reason, Refused
-from fedgpt2.event_loop import Threads, off_loop
+from fedgpt2.event_loop import off_loop
 from fedgpt2.identity.signing import Signer
 from fedgpt2.link.blobs import Blob, Incoming
 from fedgpt2.link.mirror import Downloader
+from fedgpt2.link.shared.answers import SharedAnswers
+from fedgpt2.link.shared.bodies import SharedBody
 from fedgpt2.miner.ahead import WorkAhead
 from fedgpt2.miner.core import HeadStart, TrainingCore
 from fedgpt2.miner.corpus import MinerCorpus, Windows
 from fedgpt2.miner.orders import Plan
 from fedgpt2.miner.pages import OrderPages, PageCache
-from fedgpt2.miner.work import AnswerEncoder, Trainer
+from fedgpt2.miner.speculation import ReadWindows, Speculation, Speculations
+from fedgpt2.miner.threads import in_thread, read_error
+from fedgpt2.miner.work import AnswerEncoder, ComputeResult, Trainer
 from fedgpt2.miner.workspace import Workspace
 from fedgpt2.model.hardware import trim_heap_if_due
 from fedgpt2.model.state import FlatState
@@ -36,7 +39,6 @@ from fedgpt2.ways import way_of_order
 
 __all__ = ["Job", "JobResult", "MinerContext"]
 
-T = TypeVar("T")
 
 _MAX_BUDGET = 86400.0  # maximum time for an order, in seconds
 _CHECK_SECONDS = 3.0  # limit for `Job.check_text`, which delays 100 Continue; the validator waits 5 s for that
@@ -44,7 +46,6 @@ _CHECK_SECONDS = 3.0  # limit for `Job.check_text`, which delays 100 Continue; t
 _RETRYABLE = frozenset({Reason.CANCELLED, Reason.TIMED_OUT, Reason.LATE, Reason.DATA_UNAVAILABLE})
 # the fields of an order that decide its answer
 _WORK = ("round", "parent", "model", "assignment", "strategy", "local", "answer_codecs", "caps")
-_COMPUTING = Threads()
 
 
 @dataclass(frozen=True)
@@ -58,6 +59,8 @@ class MinerContext:
     downloader: Downloader
     pages: PageCache | None = None  # None: the miner takes no text from validators
     ahead: WorkAhead = field(default_factory=WorkAhead)
+    answers: SharedAnswers | None = None  # where `encoder` shares its results; None: it shares none
+    speculations: Speculations = field(default_factory=Speculations)
 
 
 @dataclass(frozen=True)
@@ -81,11 +84,12 @@ class Job:
         blobs: tuple[Incoming, ...],
         pages: OrderPages | None,
         before_compute: Callable[[], None],
+        speculation: Speculation | None = None,
     ) -> None:
         """`blobs` receive what the order needs: first `Plan.documents`, then weights or updates.
 
         `pages`: the text that the validator offers; None: the miner needs its own. `before_compute` is called before
-        the gradient buffer is overwritten.
+        the gradient buffer is overwritten. `speculation`: one that already computes this order.
         """
         self.plan = self._first_plan = plan
         self._handed_over: JobResult | None = None  # the answer, signed again for the validator that has taken over
@@ -98,6 +102,7 @@ class Job:
         self._core = TrainingCore(context.trainer, workspace.own, workspace.gradient)
         self._before_compute = before_compute
         self._computing = False
+        self._speculation = speculation
         self._text_checked = asyncio.Event()  # set when the manifest has passed its check or the job has ended
         self.downloaded = asyncio.get_running_loop().create_future()  # done when the download from the mirror has ended
         if not context.downloader.uses(plan.order):
@@ -185,6 +190,11 @@ class Job:
         if (result := self.result) is not None and result.contribution is not None and result.blob is not None:
             self._handed_over = self._signed(result.contribution, result.blob)
 
+    def speculate(self, draft: Order, windows: Windows, candidate: SharedBody) -> None:
+        """Compute the `draft` of the next order in this job's buffers, if the job has its answer. Raises PeerError."""
+        if self.result is not None and self.result.blob is not None:
+            self._context.speculations.start(draft, windows, candidate, self._core, self._workspace.replica)
+
     def expire(self) -> None:
         """End the work now, as if the order's time were up."""
         if self._limit is not None and not self._limit.expired():
@@ -224,38 +234,38 @@ class Job:
         download = asyncio.create_task(self._download(self._states))
         try:
             read = await self._reader(manifest, tokenizer)
-            windows = await _in_thread(read, self.plan.order)
+            self._context.speculations.read_with(self.plan.order, read)
+            windows = await in_thread(read, self.plan.order)
             for state in self._states:
                 await state.verified.wait()
         finally:
             download.cancel()
         self._computing = True
         self._before_compute()
+        if self._speculation is not None:
+            return await in_thread(self._encode, await self._speculation.task, computing=True)
         return await self._answer(windows, read)
 
-    async def _reader(
-        self, manifest: bytes, tokenizer: memoryview | None
-    ) -> Callable[[Order, threading.Event], Windows]:
+    async def _reader(self, manifest: bytes, tokenizer: memoryview | None) -> ReadWindows:
         """Wait for the pages that the validator sends; return a function that reads the windows of an order."""
         pages = self._context.pages
         received = await pages.receive(self._pages) if self._pages and pages else None
-        return lambda order, stop: self._context.corpus.windows(order, manifest, stop, received, tokenizer=tokenizer)
+        corpus = self._context.corpus  # the reader outlives this job, and must not keep its buffers
+        return lambda order, stop: corpus.windows(order, manifest, stop, received, tokenizer=tokenizer)
 
-    async def _answer(
-        self, windows: Windows, read: Callable[[Order, threading.Event], Windows]
-    ) -> tuple[Contribution, Blob]:
+    async def _answer(self, windows: Windows, read: ReadWindows) -> tuple[Contribution, Blob]:
         """Compute what was not computed ahead; then begin with the next round, if the order names its first windows."""
         done = await self._context.ahead.finish(self.plan.order)
         head = HeadStart.after(self.plan.order)
         if head is None:
-            return await _in_thread(self._compute, windows, done, computing=True)
-        reading = asyncio.create_task(_in_thread(read, head.order))
-        reading.add_done_callback(_read_error)
+            return await in_thread(self._compute, windows, done, computing=True)
+        reading = asyncio.create_task(in_thread(read, head.order))
+        reading.add_done_callback(read_error)
         with ExitStack() as unless_answered:
             unless_answered.callback(reading.cancel)
-            answer = await _in_thread(self._compute, windows, done, computing=True)
+            answer = await in_thread(self._compute, windows, done, computing=True)
             unless_answered.pop_all()
-        self._context.ahead.start(head, reading, partial(_in_thread, self._work_ahead, head, computing=True))
+        self._context.ahead.start(head, reading, partial(in_thread, self._work_ahead, head, computing=True))
         return answer
 
     async def _download(self, states: Sequence[Incoming]) -> None:
@@ -273,6 +283,14 @@ class Job:
         with self._context.trainer.using_device():
             weights = self._weights(stop)
             answer = self._core.answer(plan.order, plan.work_id, weights, windows, self._context.encoder, stop, done)
+        trim_heap_if_due(plan.order.round)
+        return answer
+
+    def _encode(self, result: ComputeResult, _stop: threading.Event) -> tuple[Contribution, Blob]:
+        """Encode the gradient of a speculation. Runs in a thread."""
+        plan = self.plan
+        with self._context.trainer.using_device():
+            answer = self._context.encoder.encode(plan.order, plan.work_id, result, self._core.out)
         trim_heap_if_due(plan.order.round)
         return answer
 
@@ -314,29 +332,3 @@ class Job:
 async def _received(incoming: Incoming) -> memoryview:
     await incoming.verified.wait()
     return (await incoming.finish()).data
-
-
-def _read_error(ended: asyncio.Future[T]) -> None:
-    """Mark the error of a task that nobody may await as read, or asyncio would log it."""
-    if not ended.cancelled():
-        ended.exception()
-
-
-async def _in_thread(function: Callable[..., T], *args: object, computing: bool = False) -> T:
-    """Run `function(*args, stop)` in a thread and return its result; a cancellation sets the event `stop`.
-
-    `computing`: the function computes a gradient. It then always runs in the same thread, because torch keeps memory
-    for each thread. It writes to shared buffers, so a cancelled call returns only when the function has ended, even if
-    it is cancelled again. When the program ends, asyncio ends this wait by cancelling `thread`.
-    """
-    stop = threading.Event()
-    run = _COMPUTING.run if computing else off_loop
-    thread = asyncio.ensure_future(run(function, *args, stop))
-    thread.add_done_callback(_read_error)
-    try:
-        return await asyncio.shield(thread)
-    finally:
-        stop.set()
-        while computing and not thread.done():
-            with suppress(asyncio.CancelledError):
-                await asyncio.wait({thread})

@@ -25,6 +25,8 @@ from fedgpt2.link.calling import ValidatorAddress, keep_connected, take_leave, v
 from fedgpt2.link.http_server import Server
 from fedgpt2.link.mirror import Downloader
 from fedgpt2.link.ports import reachable
+from fedgpt2.link.shared.answers import SharedAnswers
+from fedgpt2.link.shared.channel import SUPPORTED
 from fedgpt2.link.tls import server_context
 from fedgpt2.miner.axon import Axon
 from fedgpt2.miner.corpus import MinerCorpus, default_source
@@ -36,6 +38,7 @@ from fedgpt2.miner.news import NewsReader
 from fedgpt2.miner.pages import PageCache
 from fedgpt2.miner.registration import Registration, public_address
 from fedgpt2.miner.service import Miner
+from fedgpt2.miner.shared_server import serve_shared
 from fedgpt2.miner.work import AnswerEncoder, HonestEncoder, Trainer
 from fedgpt2.model import hardware
 from fedgpt2.observe.text import announced, report_progress
@@ -102,7 +105,9 @@ async def run_miner(
     # on a subnet, strangers may be validators; they could make the miner request addresses of its own network
     downloader = Downloader(config.limits, say, allowed=subnet is None or bool(config.axon.validators))
     pages = PageCache(config.data, config.limits.page_bytes, say)
-    context = MinerContext(signer, corpus, trainer, encoder or HonestEncoder(local), downloader, pages)
+    answers = SharedAnswers(say) if SUPPORTED and encoder is None and not config.validator else None
+    encoder = encoder or HonestEncoder(local, answers)
+    context = MinerContext(signer, corpus, trainer, encoder, downloader, pages, answers=answers)
     with exclusive(folder, "is in use by another miner with this hotkey; choose another --wallet.hotkey"):
         journal = await off_loop(OrderJournal, folder)
         return await serve(config, context, journal, stop, say, subnet, ready)
@@ -200,6 +205,8 @@ async def serve(
     spawn(report_progress(miner.phase, say))
     try:
         address = await _open(config, server, miner.hotkey, say)
+        if context.answers:
+            spawn(serve_shared(miner, context.answers, authenticator, server.port, say))
         for validator in called:
             spawn(keep_connected(server, context.signer, validator, say))
         if subnet:

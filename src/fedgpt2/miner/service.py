@@ -17,6 +17,7 @@ from fedgpt2.errors import DeviceError, Reason, Refused, printable
 from fedgpt2.event_loop import off_loop
 from fedgpt2.identity.signing import open_envelope
 from fedgpt2.link.blobs import Blob, Incoming
+from fedgpt2.link.shared.bodies import SharedBody
 from fedgpt2.miner.job import Job, JobResult, MinerContext
 from fedgpt2.miner.journal import OrderJournal
 from fedgpt2.miner.metrics import MinerMetrics
@@ -29,7 +30,7 @@ from fedgpt2.model.hardware import physical_memory
 from fedgpt2.observe.text import Phase
 from fedgpt2.protocol.messages import NO_RUN, Accepted, Envelope, Order, Receipt, WorkStatus
 from fedgpt2.protocol.tensors import work_id
-from fedgpt2.types import Hotkey, ModelShape
+from fedgpt2.types import Hotkey, ModelShape, WorkId
 from fedgpt2.ways import all_ways
 
 __all__ = ["Miner"]
@@ -61,6 +62,7 @@ class Miner:
         self.turns = Turns()
         self.testimonies = Testimonies()
         self.last_order: Order | None = None  # that it has begun
+        self.shares_memory = False  # whether `shared_server` listens
         self._context = context
         self._journal = journal
         self._limits = limits
@@ -180,6 +182,31 @@ class Miner:
                 return job, job.result.blob
         raise Refused(Reason.UNKNOWN_BLOB, f"no stored answer names {digest}")
 
+    def answer_sent(self, job: Job) -> None:
+        """Note that the validator has the whole answer of `job`."""
+        self.end_turn(job)
+        self.testimonies.sent(job.plan.work_id)
+
+    def expect_draft(self, draft: Order, caller: Hotkey) -> None:
+        """Check the draft of an order like an order, and read its text. Raises Refused or ProtocolError."""
+        if draft.sender != caller:
+            raise Refused(Reason.UNKNOWN_CALLER, "the draft is another validator's")
+        check_order(draft, WorkId(""), me=self.hotkey, limits=self._limits, memory=self._memory, only=self._only)
+        self._context.speculations.expect(draft)
+
+    async def speculate(self, candidate: SharedBody, caller: Hotkey) -> None:
+        """Begin the draft at these weights, unless another order has come meanwhile. Raises PeerError."""
+        job = self._current
+        if job is None or job.plan.order.sender != caller:
+            return
+        drafted = await self._context.speculations.draft_after(job.plan.order)
+        if drafted is None:
+            return
+        await asyncio.wait({job.task})  # it may still be hashing its answer
+        async with self._accepting:
+            if job is self._current and not self._closing:
+                job.speculate(*drafted, candidate)
+
     def end_turn(self, job: Job) -> None:
         """Let the next order begin, if `job` has the turn. Call it when the job's answer has been sent."""
         if job is self._current:
@@ -209,6 +236,7 @@ class Miner:
         """Refuse new orders, cancel the current job and wait a few seconds for it; save the state for local steps."""
         self._closing = True
         self._context.ahead.abandon()
+        self._context.speculations.close()
         if self._current is not None:
             self._current.task.cancel()
             await asyncio.wait({self._current.task}, timeout=_STOP_SECONDS)
@@ -321,12 +349,13 @@ class Miner:
         """Record an order on disk and start to work on it."""
         self._check_open()
         self._context.ahead.expect(plan.order)
+        speculation = await self._context.speculations.settle(plan.order)
         workspace = await self._workspace(plan)
         pages = await self._context.pages.expect(plan.order) if self._context.pages else None
         blobs = workspace.expect(plan)
         await off_loop(self._journal.record, plan.order, plan.work_id)
         self._check_open()  # `close` may have been called meanwhile
-        job = self._current = Job(plan, self._context, workspace, blobs, pages, self._release_previous)
+        job = self._current = Job(plan, self._context, workspace, blobs, pages, self._release_previous, speculation)
         self.turns.begin(_run(plan.order), time.monotonic())
         job.task.add_done_callback(partial(self._report, job))
         order = self.last_order = plan.order

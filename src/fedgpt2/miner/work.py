@@ -11,6 +11,7 @@ from fedgpt2.codec import Codec, Scratch, needs_feedback
 from fedgpt2.errors import Reason, Refused
 from fedgpt2.gradient.strategy import Exact, Strategy
 from fedgpt2.link.blobs import Blob
+from fedgpt2.link.shared.answers import SharedAnswers
 from fedgpt2.miner.local_state import LocalState
 from fedgpt2.miner.orders import answer_codec
 from fedgpt2.model.hardware import check_alive, first_line, select
@@ -51,8 +52,12 @@ class AnswerEncoder(Protocol):
 class HonestEncoder:
     """Encodes the gradient on its device, with the order's codec. On a CPU, fp32 is sent without a copy."""
 
-    def __init__(self, local: LocalState | None = None) -> None:
-        """`local`: the state with the residual; pass the same object to `Trainer`."""
+    def __init__(self, local: LocalState | None = None, answers: SharedAnswers | None = None) -> None:
+        """`local`: the state with the residual; pass the same object to `Trainer`.
+
+        `answers` shares the results with validators on this machine.
+        """
+        self._answers = answers
         self._scratch = Scratch()
         self._local = local
 
@@ -67,9 +72,13 @@ class HonestEncoder:
             gradient.flat.add_(local.residual.flat.to(gradient.device))
             local.residual.flat.zero_()
         values = gradient.flat if residual is None else gradient.flat.to(residual.device)  # simulations: from the CPU
-        body = codec.encode(gradient.schema, values, residual, self._scratch)
+        shared = self._answers.scratch_for(order.sender) if self._answers else None
+        body = codec.encode(gradient.schema, values, residual, shared or self._scratch)
         header = body.header if result.log is None else with_log(body.header, result.log)
-        blob = Blob.of(codec.name, header, body.data, threads=torch.get_num_threads())
+        data = body.data
+        if self._answers:  # before the digest, which takes as long as the validator's step
+            data = self._answers.announce(order.sender, work_id, codec.name, header, data)
+        blob = Blob.of(codec.name, header, data, threads=torch.get_num_threads())
         if local:
             local.save(order)
         return describe(order, work_id, result, blob.ref), blob

@@ -5,7 +5,8 @@ the round. These limits come first; `PlanRecord.limit` names the one that kept t
 
     growth     an order has at most twice the tokens of the miner's last one; the first has 8 windows; without a work
                log, it stops growing where its audit would be unfair (`bounds`)
-    batch      all orders together have no more tokens than are useful in one round (`schedule.round_tokens`)
+    batch      all orders together have no more tokens than are useful in one round (`schedule.round_tokens`),
+               or than reach a loss soonest if the miners speculate (`batch`)
     share      under a robust rule, each of n miners gets at most 4 / (3 n) of the tokens: a quarter at most a third;
                the bound rises to all tokens as audits verify the miner's work (`Trust.history`)
     text       a miner's slot has only so much text in a round
@@ -28,6 +29,7 @@ from statistics import fmean, median_low
 from msgspec import Struct, structs
 
 from fedgpt2.config import ValidatorConfig
+from fedgpt2.plan.batch import Overheads, fastest_batch
 from fedgpt2.plan.bounds import Bound, with_finer_codecs
 from fedgpt2.plan.schedule import largest_round, round_tokens
 from fedgpt2.plan.shares import bounded, most_share
@@ -101,13 +103,14 @@ def plan_round(
     trust: Mapping[Hotkey, Trust] | None = None,
     offers: Mapping[Hotkey, Offer] | None = None,
     bounds: Mapping[Hotkey, Bound] | None = None,
+    overheads: Overheads | None = None,
 ) -> Plan:
     """Plan the orders of the miners `hotkeys`, in windows of `seq_len` tokens. `config` must be resolved.
 
     `room`: the windows in the slots of some miners; the other slots are taken to have enough. Without `timed`, no miner
     counts as slow: simulated miners share one machine. `robust`: whether the aggregation rule is, so that shares
     are bounded. `trust`: what audits have shown of some miners. `offers`: one for each miner, if transfers are planned.
-    `bounds`: on the orders of some miners.
+    `bounds`: on the orders of some miners. `overheads`: the validator's times, if the miners speculate.
     """
     able = [hotkey for hotkey in hotkeys if room.get(hotkey) != 0]
     if not able:
@@ -120,7 +123,12 @@ def plan_round(
     finest = {key: max(bound.values()) // seq_len for key, bound in bounds.items()}
     by_key = _limited(dict(zip(able, miners, strict=True)), finest)
     if not offers:
-        return _planned(config, workload, hotkeys, by_key, seq_len, room, timed=timed, robust=robust)
+        batch = 0
+        if overheads:
+            speed = seq_len * _rate(miners, robust=robust)
+            scheduled = round_tokens(config, workload.tokens)
+            batch = fastest_batch(scheduled, speed, overheads, config.optimizer.batch_stretch) // seq_len
+        return _planned(config, workload, hotkeys, by_key, seq_len, room, timed=timed, robust=robust, batch=batch)
     seconds = _batch_seconds(config, workload, miners, seq_len, robust=robust)
     chosen = with_finer_codecs(plan_transfers(config, workload, offers, seconds), workload, offers, bounds)
     by_key = _limited(by_key, {key: bound[chosen.gradients[key]] // seq_len for key, bound in bounds.items()})
@@ -158,7 +166,7 @@ def _planned(
     robust: bool,
     batch: int = 0,
 ) -> Plan:
-    """Size the orders of the miners `by_key`; the other `hotkeys` get none. `batch`: windows that the links ask for."""
+    """Size the orders of the miners `by_key`; the other `hotkeys` get none. `batch`: windows that pauses ask for."""
     able, miners = [*by_key], [*by_key.values()]
     if config.data.windows:
         wanted = _fixed(config.data.windows, workload if timed else Workload(), able, seq_len)

@@ -1,6 +1,6 @@
 """What the rounds so far tell about the work: tokens trained, the speed of each miner, and the validator's own time.
 
-All times are those of the validator's clock; with one exception below, no claim of a miner counts. A miner computes
+All times are those of the validator's clock; with two exceptions below, no claim of a miner counts. A miner computes
 from when it has the weights until it announces its gradient. The median of its last three answers counts, because
 single answers mislead: a miner that has just started is slow, and one that gets the same order twice answers the second
 time at once. If a miner did not answer in time, its time is taken as three times the time that the validator waited.
@@ -14,6 +14,9 @@ with a long one, so that miners that wait are not taken to be busy (`Workload.sp
 In streaming rounds a miner has begun all of its order ahead, so its time is that between two answers. Only if it
 answers at once does the clock not show for how long it was idle. Then its own claim counts, down to a quarter of that
 time; a false one gets it a larger order, whose time the clock shows.
+
+A miner that may speculate begins before its order, and hashes beside its next gradient. It is a process of the
+validator's own user, so its claim counts.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -105,6 +108,10 @@ class Speed:
             return replace(now, paces=(max(_SLOWER * pace, self.pace or 0.0),) * _REMEMBERED)
         return now
 
+    def after_speculation(self, tokens: int, seconds: float) -> "Speed":
+        """Return the speed after an admitted answer whose transfers did not keep the miner from computing."""
+        return replace(self, most=GROWTH * tokens, paces=_kept(self.paces, seconds / tokens), transfers=())
+
     def after_streaming(self, miner: MinerRecord, lead: Lead | None) -> "Speed":
         """Return the speed after an order for streaming; `lead`: what the order before has named of it."""
         if not (lead and lead.tokens == miner.tokens and miner.admitted and miner.committed):
@@ -159,6 +166,8 @@ class Workload:
         speed = replace(speed, link=speed.link.after(miner, self.update_bytes if hotkey in self.current else 0))
         if streaming:
             return speed.after_streaming(miner, self.leads.get(hotkey))
+        if miner.admitted and miner.claimed_seconds:
+            return speed.after_speculation(miner.tokens, miner.claimed_seconds)
         return speed.after(miner, self.ahead.get(hotkey))
 
     def _add_unneeded(self, hotkeys: Iterable[Hotkey], seconds: float) -> None:

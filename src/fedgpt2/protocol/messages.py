@@ -299,6 +299,11 @@ class Info(Message, frozen=True, kw_only=True):
         return _entry(self.ext, "pages") is True
 
     @property
+    def shares_memory(self) -> bool:
+        """Whether the miner shares memory with validators on its machine: `shared_memory` of `ext`."""
+        return _entry(self.ext, "shared_memory") is True
+
+    @property
     def knows_terms(self) -> bool:
         """Whether the miner refuses a validator that another has replaced: `terms` of `ext`."""
         return _entry(self.ext, "terms") is True

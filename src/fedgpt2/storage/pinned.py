@@ -1,15 +1,20 @@
 """Allocate host memory for bytes that are copied to or from a device."""
 
+import ctypes
 import logging
 import threading
+import weakref
 from collections.abc import Callable
+from contextlib import suppress
 
 import torch
 from torch import Tensor
 
-__all__ = ["PinnedPool", "host_buffer"]
+__all__ = ["PinnedPool", "host_buffer", "pin_in_place"]
 
 _LOGGER = logging.getLogger(__name__)
+_PORTABLE = 0x1  # flags of cudaHostRegister
+_READ_ONLY = 0x8
 
 
 def host_buffer(size: int, device: torch.device | None = None) -> Tensor:
@@ -26,6 +31,25 @@ def host_buffer(size: int, device: torch.device | None = None) -> Tensor:
                 raise
             _LOGGER.info("the driver pins no further %d bytes; copies to and from %s take longer", size, device)
     return torch.empty(size, dtype=torch.uint8)
+
+
+def pin_in_place(memory: "ctypes.Array[ctypes.c_uint8]", device: torch.device, *, writable: bool) -> None:
+    """Pin mapped memory for a CUDA `device`, until `memory` is freed. If the driver refuses, copies are slower."""
+    runtime = torch.cuda.cudart()  # type: ignore[no-untyped-call]
+    address = ctypes.addressof(memory)
+
+    def unpin() -> None:
+        with torch.cuda.device(device):  # or the calling thread would create a context on the first GPU
+            runtime.cudaHostUnregister(address)
+
+    with torch.cuda.device(device):
+        error = int(runtime.cudaHostRegister(address, len(memory), _PORTABLE if writable else _PORTABLE | _READ_ONLY))
+    if not error:
+        weakref.finalize(memory, unpin).atexit = False
+        return
+    _LOGGER.warning("%s cannot pin shared memory (CUDA error %d), so its copies take longer", device, error)
+    with suppress(RuntimeError):  # CUDA reports the same error once more, at this thread's next kernel
+        torch.ones(1, device=device)
 
 
 class PinnedPool:

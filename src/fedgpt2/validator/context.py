@@ -14,6 +14,7 @@ from fedgpt2.validator.miners.orders import OrderBook
 from fedgpt2.validator.miners.suspension import Suspensions
 from fedgpt2.validator.roles import RoundListener
 from fedgpt2.validator.run.directory import RunDirectory
+from fedgpt2.validator.speculation import Speculator
 from fedgpt2.validator.step.training import Training
 
 __all__ = ["RankingState", "RunContext"]
@@ -44,3 +45,4 @@ class RunContext:
     mirror: Mirror | None = None  # copies of the weights for the miners
     timed: bool = True  # whether the miners' times count; simulated miners share one machine
     listener: RoundListener = field(default_factory=RoundListener)
+    speculator: Speculator | None = None  # None: no miner shares memory with this validator

@@ -4,8 +4,10 @@ This module takes values from the parts of the running validator (`RunContext`) 
 nothing of these parts. A round without an admitted contribution ends before the step and is not committed.
 """
 
+import dataclasses
 from asyncio import Future
 from collections.abc import Mapping, Sequence
+from contextlib import AbstractAsyncContextManager, nullcontext
 from functools import partial
 
 from msgspec import UNSET
@@ -13,17 +15,19 @@ from msgspec.structs import replace
 
 from fedgpt2.aggregation.base import Terms
 from fedgpt2.config.conditions import may_stream
+from fedgpt2.errors import CorpusError
 from fedgpt2.event_loop import beside
 from fedgpt2.ledger.ledger import Admission
 from fedgpt2.link.base import ConnectedMiner, IssuedOrder, OrderResult
 from fedgpt2.plan.planner import Plan
-from fedgpt2.plan.schedule import Position, instructions, server_rate
+from fedgpt2.plan.schedule import Position, instructions, is_over, server_rate
 from fedgpt2.plan.workload import Lead
 from fedgpt2.protocol.messages import Receipt
 from fedgpt2.protocol.miner_status import MinerStatus
 from fedgpt2.protocol.round_record import Bytes, RoundRecord
 from fedgpt2.ranking.table import distrusted, no_evidence
 from fedgpt2.types import Digest, Hotkey
+from fedgpt2.validator.candidate import candidate_weights, is_predictable
 from fedgpt2.validator.context import RunContext
 from fedgpt2.validator.miners.choosing import joining
 from fedgpt2.validator.miners.outage import NoGradientError
@@ -32,6 +36,7 @@ from fedgpt2.validator.miners.roster import Known, Roster, select
 from fedgpt2.validator.miners.time_limit import wait_limit
 from fedgpt2.validator.roles import Stated
 from fedgpt2.validator.round_state import Clock, RoundState
+from fedgpt2.validator.speculation import NextRound, Speculator
 from fedgpt2.validator.step.admission import AdmissionResult, admit
 from fedgpt2.validator.step.held_out import Scoring, draw_scoring
 from fedgpt2.validator.step.judging import trust_of
@@ -82,14 +87,16 @@ class Leading:
         # encode the weights once for all miners, and write the orders
         self._snapshot = await now.work("snapshot", ctx.training.snapshot, miners)
         mirror = await ctx.mirror.publish(self._snapshot.blobs) if ctx.mirror else ""
-        orders = await now.work("snapshot", self._write_orders, miners, mirror)
+        position = Position(now.number, ctx.workload.tokens)
+        orders = await now.work("snapshot", self._write_orders, position, self._plan, miners, mirror)
         slow = self._plan.record.left_out
         self._roster = self._roster.with_orders({issued.miner.hotkey for issued in orders}, slow)
         self._tell_excluded(connected, slow)
 
-        if self._judged is None:
-            return await self._send(orders)
-        received = await beside(self._judged, self._send(orders))
+        async with self._speculating(miners, orders):
+            if self._judged is None:
+                return await self._send(orders)
+            received = await beside(self._judged, self._send(orders))
         now.clock.mark_waited(self._judged.result().seconds)
         return received
 
@@ -161,31 +168,50 @@ class Leading:
         return roster
 
     def _make_plan(self, miners: Sequence[ConnectedMiner]) -> Plan:
-        """Return the stored plan of the round if it is for these miners; else make one and store it. Blocking."""
-        ctx, number, ledger, slots = self._ctx, self.now.number, self._ctx.directory.ledger, self._roster.slots
-        plan = stored_plan(ledger.plan(number), slots)
+        """Return the round's stored plan if it is for these miners; else store the drafted or a new one. Blocking."""
+        ctx = self._ctx
+        position = Position(self.now.number, ctx.workload.tokens)
+        drafted = ctx.speculator.take_plan(position, self._roster.slots) if ctx.speculator else None
+        plan = stored_plan(ctx.directory.ledger.plan(position.round), self._roster.slots)
         if plan is None or (plan.record.streaming and not self._can_stream(plan, miners)):
-            trust, offers = trust_of(ctx, slots) or {}, offers_of(ctx.config, miners)
-            bounds = fair_orders(ctx.config, miners) if ctx.training.meter.audits(miners) else {}
-            known = partial(plan_for, ctx.config, ctx.workload, ctx.corpus, number=number, slots=slots, timed=ctx.timed)
-            plan = known(trust=trust, offers=offers, bounds=bounds, miners=miners if self._adapts else ())
-            ledger.store_plan(number, encode_plan(plan))
+            plan = drafted if drafted and self._speculator() else self._new_plan(position, miners)
+            ctx.directory.ledger.store_plan(position.round, encode_plan(plan))
         return plan
+
+    def _new_plan(self, position: Position, miners: Sequence[ConnectedMiner]) -> Plan:
+        ctx = self._ctx
+        speculator = self._speculator()
+        return plan_for(
+            ctx.config,
+            dataclasses.replace(ctx.workload, tokens=position.before),
+            ctx.corpus,
+            number=position.round,
+            slots=self._roster.slots,
+            timed=ctx.timed,
+            trust=trust_of(ctx, self._roster.slots) or {},
+            offers=offers_of(ctx.config, miners),
+            bounds=fair_orders(ctx.config, miners) if ctx.training.meter.audits(miners) else {},
+            miners=miners if self._adapts else (),
+            overheads=speculator.overheads if speculator else None,
+        )
 
     def _can_stream(self, plan: Plan, miners: Sequence[ConnectedMiner]) -> bool:
         """Whether a stored plan for streaming is still possible; settings and software may have changed."""
         return self._adapts and all(each.streams for each in miners if plan.windows[each.hotkey])
 
-    def _write_orders(self, miners: Sequence[ConnectedMiner], mirror: str) -> list[IssuedOrder]:
+    def _write_orders(
+        self, position: Position, plan: Plan, miners: Sequence[ConnectedMiner], mirror: str
+    ) -> list[IssuedOrder]:
         """Write the orders of the plan; `mirror`: web address of copies of the snapshot. Blocking."""
-        ctx, now, plan, snapshot = self._ctx, self.now, self._plan, self._snapshot
-        planned = Position(now.number, ctx.workload.tokens, sum(plan.windows.values()) * ctx.corpus.manifest.seq_len)
+        ctx = self._ctx
+        snapshot = self._snapshot
+        planned = Position(position.round, position.before, sum(plan.windows.values()) * ctx.corpus.manifest.seq_len)
         audited = miners if ctx.training.meter.audits(miners) else ()
         leads = ctx.workload.leads if way_of(ctx.config, plan.record).continuous else ctx.workload.ahead
         logs = {each.hotkey: leads.get(each.hotkey, Lead()).tokens for each in audited if each.writes_log}
         return ctx.orders.write(
-            number=now.number,
-            attempt=now.attempt,
+            number=position.round,
+            attempt=self.now.attempt,
             parent=snapshot.model,
             state=snapshot.refs,
             chosen=[(miner, self._roster.slots[miner.hotkey]) for miner in miners],
@@ -196,6 +222,40 @@ class Leading:
             transfers=plan.record.transfers or None,
             logs=logs,
         )
+
+    def _speculator(self) -> Speculator | None:
+        """Return the speculator, if all selected miners share memory and all followers can read their claimed times."""
+        speculator = self._ctx.speculator
+        possible = speculator and speculator.reaches(self._roster.slots) and self._ctx.listener.reads_streaming
+        return speculator if possible else None
+
+    def _speculating(
+        self, miners: Sequence[ConnectedMiner], orders: Sequence[IssuedOrder]
+    ) -> AbstractAsyncContextManager[None]:
+        """Return a context in which the miners get the drafts and the candidate weights of the next round, if any."""
+        ctx = self._ctx
+        plan = self._plan.record
+        speculator = self._speculator()
+        if not (speculator and len(orders) == len(miners) and is_predictable(ctx, plan, len(orders))):
+            return nullcontext()
+        self.now.speculates = True
+        position = Position(self.now.number, ctx.workload.tokens, sum(issued.tokens for issued in orders))
+        lr = server_rate(ctx.config, position, plan)
+        doubted = self._roster.not_relied_on
+        candidate = partial(candidate_weights, ctx, orders=orders, plan=plan, not_relied_on=doubted, lr=lr)
+        return speculator.during(orders, self._judged, partial(self._draft_after, position, miners), candidate)
+
+    def _draft_after(self, present: Position, miners: Sequence[ConnectedMiner]) -> NextRound | None:
+        """Plan the next round for the same miners, without storing anything; None if there is none. Blocking."""
+        if is_over(self._ctx.config, present):
+            return None
+        position = Position(present.round + 1, present.after)
+        stored = stored_plan(self._ctx.directory.ledger.plan(position.round), self._roster.slots)
+        try:
+            plan = stored or self._new_plan(position, miners)
+            return NextRound(position, plan, self._write_orders(position, plan, miners, mirror=""))
+        except CorpusError:  # the present round has its text; the next one meets this error itself, and reports it
+            return None
 
     def _tell_excluded(self, connected: Mapping[Hotkey, ConnectedMiner], slow: Mapping[Hotkey, str]) -> None:
         """Tell the miners that get no orders from this round on why; `slow`: the plan's reasons."""

@@ -48,6 +48,7 @@ from fedgpt2.validator.run.notices import best_notice
 from fedgpt2.validator.run.requirements import check_direct, check_machine, check_model
 from fedgpt2.validator.run.settings import change_notices, resolve_for_run
 from fedgpt2.validator.run.tokenizer import run_tokenizer
+from fedgpt2.validator.speculation import Speculator
 from fedgpt2.validator.step.training import Training
 from fedgpt2.validator.training_loop import run_rounds
 
@@ -198,6 +199,7 @@ async def _train_on(
             async with leadership.listener(ctx, subnet) as listener:
                 ctx.listener = listener
                 ctx.mirror = _mirror(config, directory.run_id, observer)
+                ctx.speculator = Speculator(discovery.shared) if discovery.shared else None
                 await _report_start(ctx, addresses, done, observer)
                 if subnet:
                     payment = Payment(subnet, signer, addresses, discovery, ctx.ranking, observer.notice)

@@ -109,6 +109,7 @@ class RoundState:
         self.number = number
         self.attempt = attempt
         self.clock = Clock()
+        self.speculates = False  # whether miners may have begun before their orders
         self._threads = _TRAINING
 
     def begin_judgement(self, *, overlap: bool) -> None:
@@ -130,10 +131,10 @@ class RoundState:
 
     def miners(self) -> tuple[MinerRecord, ...]:
         """Return the miners' parts of the record, without the ranking; call it after the step."""
-        return tuple(_miner_record(each, self.combined, self.step) for each in self.results)
+        return tuple(_miner_record(each, self.combined, self.step, speculates=self.speculates) for each in self.results)
 
 
-def _miner_record(result: AdmissionResult, combined: Combined, step: Step) -> MinerRecord:
+def _miner_record(result: AdmissionResult, combined: Combined, step: Step, *, speculates: bool) -> MinerRecord:
     """Return one miner's part of the record. `claimed_loss` is the loss that the miner reports, unchecked."""
     issued, received, failure = result.result.issued, result.result.received, result.failure
     traffic = result.result.traffic
@@ -149,7 +150,7 @@ def _miner_record(result: AdmissionResult, combined: Combined, step: Step) -> Mi
         reason=failure.reason.value if failure else None,
         detail=failure.detail if failure else None if weight else _NO_WEIGHT[None if step.applied else step.reason],
         claimed_loss=received.contribution.claimed_loss if received else None,
-        claimed_seconds=max(0.0, received.contribution.seconds) if received and continuous else UNSET,
+        claimed_seconds=max(0.0, received.contribution.seconds) if received and (continuous or speculates) else UNSET,
         tokens=issued.tokens,
         seconds=round(max(traffic.sent, traffic.described, traffic.received, traffic.given_up), 4),
         waited=round(traffic.waited, 4),

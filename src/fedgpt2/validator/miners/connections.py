@@ -12,6 +12,7 @@ from fedgpt2.identity.signing import Signer
 from fedgpt2.ledger.ledger import Ledger
 from fedgpt2.link.client import Address, open_session, parse
 from fedgpt2.link.reverse import ReverseListener
+from fedgpt2.link.shared.client import SharedMemory
 from fedgpt2.observe.observer import Observer
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.miners.collector import Collector
@@ -23,6 +24,8 @@ from fedgpt2.validator.run.directory import RunDirectory
 from fedgpt2.validator.step.admission import Lease
 
 __all__ = ["connected_miners"]
+
+_SHARED_PARAMETERS = 10_000_000  # a smaller model crosses a socket within some hundredths of a second
 
 
 @asynccontextmanager
@@ -39,6 +42,8 @@ async def connected_miners(
     ledger, addresses, wait = directory.ledger, addresses_of(config), config.axons.wait_seconds
     collector = Collector(signer, directory.outbox, lease, observer.notice, wait_seconds=wait, tenure=tenure)
     door = await _open_door(config, signer, directory, observer) if listener and config.validator.invite else None
+    shares = config.axons.shared_memory and config.model.shape.spec().parameters >= _SHARED_PARAMETERS
+    shared = SharedMemory(signer, observer.notice, config.limits.progress_seconds) if shares else None
     async with open_session(config.limits, listener) as session:
         discovery = Discovery(
             session,
@@ -54,6 +59,7 @@ async def connected_miners(
             longest_pause=config.chain.poll_seconds if config.chain.netuid else 0.0,  # a subnet has many dead addresses
             named=partial(_named, ledger, observer),
             gets_text=door.gets_text if door else lambda _hotkey: None,
+            shared=shared,
         )
         discovery.follow(addresses)
         if listener and door:
@@ -64,6 +70,8 @@ async def connected_miners(
                 yield collector, discovery
         finally:
             await collector.close()
+            if shared:
+                shared.close()
 
 
 async def _open_door(config: ValidatorConfig, signer: Signer, directory: RunDirectory, observer: Observer) -> Door:

@@ -18,6 +18,8 @@ from fedgpt2.ledger.ledger import Ledger
 from fedgpt2.link.base import ConnectedMiner
 from fedgpt2.link.client import Address, AxonClient, InterceptedError, parse
 from fedgpt2.link.dial import DialLink
+from fedgpt2.link.shared.channel import SUPPORTED
+from fedgpt2.link.shared.client import SharedMemory
 from fedgpt2.protocol.messages import Info
 from fedgpt2.protocol.names import clean_name
 from fedgpt2.protocol.streaming import STREAMING
@@ -89,6 +91,7 @@ class Discovery:
         longest_pause: float = 0.0,
         named: Callable[[Hotkey, str], Awaitable[None]] | None = None,
         gets_text: Callable[[Hotkey], bool | None] = lambda _hotkey: None,
+        shared: SharedMemory | None = None,
     ) -> None:
         """`record` stores the hotkey (public key) of the miner at an axon. It and `check_miner` run in a thread.
 
@@ -96,7 +99,9 @@ class Discovery:
         `check_miner`: the miner's `Info`, connected hotkeys -> why the miner cannot take part; None if it can.
         `longest_pause`: the pause after a failed attempt to connect a miner doubles each time, up to so many seconds.
         `named` gets the name of each miner that is connected. `gets_text`: see `ConnectedMiner`.
+        `shared`: for the miners on this machine that offer it.
         """
+        self.shared = shared
         self._session = session
         self._signer = signer
         self._accept_new = axons.accept_new
@@ -220,7 +225,9 @@ class Discovery:
         )
         miner = replace(miner, streams=STREAMING in info.strategies, loopback=parse(axon.name).loopback)
         miner = replace(miner, gets_text=self._gets_text(hotkey))
-        self._collector.connect(DialLink(client, miner, self._limits, lambda why: self._lost(axon, why)))
+        offered = SUPPORTED and miner.loopback and info.shares_memory
+        shared = self.shared.client(hotkey, client.address.port) if self.shared and offered else None
+        self._collector.connect(DialLink(client, miner, self._limits, lambda why: self._lost(axon, why), shared))
 
     def _lost(self, axon: _Axon, why: str) -> None:
         if axon in self._axons:  # else it is no longer listed

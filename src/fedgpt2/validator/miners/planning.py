@@ -19,6 +19,7 @@ from fedgpt2.config.training import PLANNED, PLANNED_ANSWERS, PLANNED_UPDATES
 from fedgpt2.data.corpus import Corpus
 from fedgpt2.errors import EmptyShareError
 from fedgpt2.link.base import ConnectedMiner
+from fedgpt2.plan.batch import Overheads
 from fedgpt2.plan.bounds import Bound
 from fedgpt2.plan.planner import Plan, plan_round
 from fedgpt2.plan.streaming import plan_streaming
@@ -45,6 +46,7 @@ def plan_for(
     offers: Mapping[Hotkey, Offer] | None = None,
     bounds: Mapping[Hotkey, Bound] | None = None,
     miners: Collection[ConnectedMiner] = (),
+    overheads: Overheads | None = None,
 ) -> Plan:
     """Plan round `number` for the miners with these `slots`; for the further arguments see `plan_round`.
 
@@ -69,7 +71,7 @@ def plan_for(
                 config, workload, *chosen, number=number, seq_len=seq_len, room=room, histories=shares
             )
         else:
-            plan = gradients(room, offers=offers, bounds=bounds)
+            plan = gradients(room, offers=offers, bounds=bounds, overheads=overheads)
         for hotkey, windows in plan.windows.items():
             corpus.prefetch(number, [slots[hotkey]], windows)
         found = {hotkey: _windows(corpus, number, slots[hotkey], n) for hotkey, n in plan.windows.items()}

@@ -1,0 +1,38 @@
+"""Choose the batch size with which miners on the validator's machine reach a loss soonest.
+
+A larger batch has fewer pauses for the same tokens, but needs more tokens for the same loss: in proportion to
+1 + batch / noise scale (McCandlish et al., "An Empirical Model of Large-Batch Training", 2018,
+https://arxiv.org/abs/1812.06162). studies/batch.md has the measurements on the scale model.
+"""
+
+import math
+from dataclasses import dataclass
+
+__all__ = ["Overheads", "fastest_batch", "token_factor"]
+
+_NOISE_SCALE = 4.0  # in scheduled batches
+
+
+@dataclass(frozen=True)
+class Overheads:
+    """The validator's seconds in a round with speculation, which lasts max(computing + `pause`, `cycle`)."""
+
+    pause: float  # from the last gradient to the candidate weights; the miners wait for this
+    cycle: float  # from the last gradient until its round is checked, audited and committed
+
+
+def token_factor(multiple: float) -> float:
+    """Return the tokens needed for a loss with this `multiple` of the scheduled batch, relative to the schedule's."""
+    return (_NOISE_SCALE + multiple) / (_NOISE_SCALE + 1)
+
+
+def fastest_batch(scheduled: int, speed: float, overheads: Overheads, most: float) -> int:
+    """Return the tokens of a step, from `scheduled` to `most` times that, which minimise the time to a loss.
+
+    `speed`: tokens a second of all miners together.
+    """
+    # the minimum of token_factor(batch / scheduled) * (1 / speed + pause / batch)
+    balanced = math.sqrt(_NOISE_SCALE * scheduled * speed * overheads.pause)
+    # tokens that fit into the validator's cycle cost no time
+    free = speed * (overheads.cycle - overheads.pause)
+    return int(min(most * scheduled, max(scheduled, balanced, free)))

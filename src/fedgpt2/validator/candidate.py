@@ -1,0 +1,95 @@
+"""Predict the weights after a round from its unchecked gradients, for `validator.speculation`. Blocking.
+
+This repeats the arithmetic of admission, aggregation and step. It writes only to buffers that those fill anew.
+"""
+
+from collections.abc import Collection, Sequence
+
+from fedgpt2 import codec
+from fedgpt2.codec.dense import Dense
+from fedgpt2.errors import PeerError
+from fedgpt2.link.base import IssuedOrder, OrderResult
+from fedgpt2.link.shared.bodies import SharedBody, SharedScratch
+from fedgpt2.model.state import FlatState
+from fedgpt2.protocol.round_record import PlanRecord
+from fedgpt2.types import Digest, Hotkey
+from fedgpt2.validator.context import RunContext
+from fedgpt2.validator.step.admission import AdmissionResult, AdmittedGradient, check_values
+from fedgpt2.validator.step.judging import trust_of
+from fedgpt2.validator.step.seed import RoundSeed
+from fedgpt2.validator.step.update import aggregate, choose_rule, prepare_step
+from fedgpt2.ways import way_of
+from fedgpt2.ways.one_gradient import OneGradient
+
+__all__ = ["candidate_weights", "is_predictable"]
+
+_RULES = ("default", "mean")  # these draw nothing from the digests, which are not known yet
+
+
+def is_predictable(ctx: RunContext, plan: PlanRecord, miners: int) -> bool:
+    """Whether the weights after a round with this `plan` can be predicted, and a second step is cheap enough."""
+    config = ctx.config
+    dense = all(isinstance(codec.find(name), Dense) for name in (config.codec.state, config.codec.gradient))
+    plain = type(way_of(config, plan)) is OneGradient and dense and not config.codec.sends_updates
+    on_gpu = ctx.training.weights.device.type == "cuda" and miners <= ctx.training.contributions.room
+    return plain and on_gpu and config.round.overlap and config.aggregation.rule in _RULES and not ctx.mirror
+
+
+def candidate_weights(
+    ctx: RunContext,
+    answers: Sequence[SharedBody],
+    out: SharedScratch,
+    *,
+    orders: Sequence[IssuedOrder],
+    plan: PlanRecord,
+    not_relied_on: Collection[Hotkey],
+    lr: float,
+) -> SharedBody | None:
+    """Encode into `out` the weights that follow if all `answers` to the `orders` are admitted and the gate allows `lr`.
+
+    Returns None if it is plain already that they will not, or if memory is short.
+    """
+    training = ctx.training
+    rule = ctx.config.aggregation.rule
+    gradients = _decoded(ctx, orders, answers)
+    if gradients is None:
+        return None
+    results = [AdmissionResult(OrderResult(each.issued), gradient=each) for each in gradients]
+    combined = aggregate(
+        rule,
+        choose_rule(rule, results, not_relied_on),
+        gradients,
+        training.history,
+        RoundSeed(ctx.directory.key, orders[0].order.round, digests=()),
+        out=training.aggregate.flat,
+        corpus=ctx.corpus,
+        trust=trust_of(ctx, [each.hotkey for each in gradients]),
+    )
+    training.follow(plan)
+    if prepare_step(training, combined).reason:
+        return None
+    weights = training.evaluation.scratch
+    training.optimizer.preview(lr, weights)
+    body = training.versions.codec.encode(weights.schema, weights.flat, scratch=out)
+    return out.share(training.versions.codec.name, body.header, body.data)
+
+
+def _decoded(
+    ctx: RunContext, orders: Sequence[IssuedOrder], answers: Sequence[SharedBody]
+) -> list[AdmittedGradient] | None:
+    """Copy the answers from their segments to the device; None if one is invalid, or has no room there."""
+    schema = ctx.training.weights.schema
+    dense = codec.get(ctx.config.codec.gradient, "gradient")
+    gradients = []
+    for index, (issued, answer) in enumerate(zip(orders, answers, strict=True)):
+        row = ctx.training.contributions.row(index)
+        if row is None:
+            return None
+        answer.segment.pin(row.device)
+        try:
+            dense.decode_into(answer.layout(dense, schema), answer.data, row)
+            norm = check_values(FlatState(schema, row), ctx.config.limits.gradient_norm)
+        except PeerError:  # admission blames the miner, if that is what it signs
+            return None
+        gradients.append(AdmittedGradient(issued, Digest(""), row, norm))
+    return gradients
