@@ -7,7 +7,7 @@ import argparse
 import os
 import sys
 from collections.abc import Iterator, Sequence
-from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
+from typing import TYPE_CHECKING, Any, NoReturn, TypeVar, cast
 
 from fedgpt2.api.settings import accepted, configure
 from fedgpt2.cli.commands import COMMANDS
@@ -19,6 +19,8 @@ from fedgpt2.identity.links import without_secret
 
 if TYPE_CHECKING:
     from _typeshed import DataclassInstance
+
+    from fedgpt2.settings import Settings
 
 __all__ = ["parse", "take_arguments"]
 
@@ -48,7 +50,7 @@ def parse(defaults: S, argv: Sequence[str], *, prog: str, about: str = "", examp
         if line := _dropped_notice(flag, values):
             print(line, file=sys.stderr)
     file = words["config"][-1] if "config" in words else None
-    return configure(defaults, given, file, [COMMANDS["simulate"].settings])
+    return configure(defaults, given, file, [cast("Settings", COMMANDS["simulate"].settings)])
 
 
 def take_arguments(defaults: "DataclassInstance", argv: Sequence[str], count: int) -> tuple[list[str], list[str]]:
