@@ -60,7 +60,10 @@ def tells_the_way(node):
     if isinstance(node, ast.Attribute):
         return node.attr in TELLING and owner(node) not in TELLING[node.attr]
     if isinstance(node, ast.ImportFrom):
-        one_way = node.module.startswith("fedgpt2.ways.") and node.module != "fedgpt2.ways.base"
+        one_way = node.module.startswith("fedgpt2.ways.") and node.module not in (
+            "fedgpt2.ways.base",
+            "fedgpt2.ways.steps",
+        )
         return one_way or any(each.name in ("LOCAL_STEPS", "LocalSteps", "WAYS") for each in node.names)
     return False
 

@@ -15,17 +15,15 @@ from fedgpt2.config.defaults import with_profile
 from fedgpt2.errors import DeviceError
 from fedgpt2.observe.text import many, volume
 from fedgpt2.pretrained.folder import sized
+from fedgpt2.protocol.streaming import STREAMING
+from fedgpt2.validator.miners.memory import miner_bytes
 from fedgpt2.validator.parts import check_names
 from fedgpt2.validator.run.settings import resolve_for_run
-from fedgpt2.validator.step.device_memory import free_bytes, logits_bytes
+from fedgpt2.validator.step.device_memory import free_bytes
 from fedgpt2.validator.step.device_needs import fitting_bytes
-from fedgpt2.ways import WAYS, way_of
-from fedgpt2.ways.base import Way
+from fedgpt2.ways import way_of_strategy
 
 __all__ = ["MinerShare", "miner_bytes", "resolved", "share_gpu"]
-
-_CONTEXT = 400_000_000  # bytes that the driver and its libraries take in each process
-_BODIES = 3  # of a miner, in multiples of the model's size: weights, gradient, and the temporary values of the head
 
 
 @dataclass(frozen=True)
@@ -35,17 +33,6 @@ class MinerShare:
     gradient: Gradient  # their settings, with a micro-batch that fits
     size: int  # bytes of all together
     validator: torch.device  # that GPU, or the CPU
-
-
-def miner_bytes(config: ValidatorConfig, windows: int, way: Way | None = None) -> int:
-    """Estimate the bytes on a GPU of a miner of the resolved run `config`, with a micro-batch of `windows`.
-
-    `way`: how it trains, if not as the run begins.
-    """
-    shape = config.model.shape
-    bodies = _BODIES + (way or way_of(config)).buffers(sparse=False)
-    activations = windows * (config.data.seq_len or shape.window) * shape.spec().activation_bytes
-    return _CONTEXT + bodies * decoded_bytes(shape.schema()) + logits_bytes(shape) + activations
 
 
 def resolved(given: ValidatorConfig) -> ValidatorConfig:
@@ -68,7 +55,7 @@ def share_gpu(config: ValidatorConfig, gradient: Gradient, device: torch.device,
     # another machine may make the run stream at any time, and the miners then keep weights and an optimizer
     has_others = config.validator.invite or len(config.axons.addresses) > len(config.axons.own)
     streams = may_stream(config) and (has_others or config.round.streaming == "on")
-    way = WAYS["streaming"] if streams else None
+    way = way_of_strategy(STREAMING) if streams else None
     least = miners * miner_bytes(config, 1, way)
     validator = fitting_bytes(config, free - least)
     if validator + least > free:

@@ -13,7 +13,7 @@ from fedgpt2.ways.local_steps import LocalTraining
 from fedgpt2.ways.one_gradient import OneGradient
 from fedgpt2.ways.streaming import Streaming
 
-__all__ = ["WAYS", "all_ways", "way_of", "way_of_order"]
+__all__ = ["WAYS", "all_ways", "way_of", "way_of_order", "way_of_strategy"]
 
 WAYS: Registry[Way] = Registry("way of training")
 """Of the ways that fit a run, a round or an order, the one that was registered last is used."""
@@ -31,6 +31,11 @@ def all_ways() -> list[Way]:
 def way_of(config: RunConfig, plan: PlanRecord | None = None) -> Way:
     """Return the way of the round with this `plan`; without a plan, the way that the run is set up for."""
     return next(way for way in reversed(all_ways()) if way.fits(config, plan))
+
+
+def way_of_strategy(strategy: str) -> Way:
+    """Return the first way whose orders state this known `strategy`."""
+    return next(way for way in all_ways() if way.strategy == strategy)
 
 
 def way_of_order(order: Order) -> Way:

@@ -1,0 +1,58 @@
+"""What streaming takes on a miner's GPU is what its way of training says."""
+
+import threading
+from contextlib import nullcontext
+
+import numpy as np
+import pytest
+import torch
+
+from fedgpt2.gradient.strategy import Exact
+from fedgpt2.miner.core import TrainingCore
+from fedgpt2.miner.work import HonestEncoder, Trainer
+from fedgpt2.model.network import random_weights
+from fedgpt2.optim.own_weights import OwnWeights
+from fedgpt2.protocol.messages import Assignment, Caps, Order
+from fedgpt2.types import ModelShape
+from fedgpt2.ways import way_of_order
+from tests.gpu import second_device
+from tests.gpu.isolated import isolated
+
+SHAPE = ModelShape(2, 2, 64, 4, 700)  # the embedding has the same share as in `small`
+WINDOWS = np.random.default_rng(0).integers(0, 700, (2, 5), np.uint16)
+DIGEST = "0" * 64
+
+
+def streaming_order(optimizer):
+    steps = {"steps": 2, "next_steps": 2, "lr": 0.01, "momentum": 0.8, "beta2": 0.9, "weight_decay": 0.1}
+    return Order(
+        run_id=DIGEST,
+        round=1,
+        attempt=0,
+        sender="validator",
+        receiver="miner",
+        parent=DIGEST,
+        model=SHAPE,
+        state=(),
+        assignment=Assignment(manifest=DIGEST, manifest_length=2, slot=0, pages=(0,), windows=((0, 1),)),
+        strategy="streaming",
+        answer_codecs=("fragment0of4x4",),
+        caps=Caps(answer_bytes=1 << 30),
+        budget_seconds=60.0,
+        ext={"stream": steps | {"optimizer": optimizer}, "log": {"seed": DIGEST, "windows": 1}},
+    )
+
+
+@pytest.mark.parametrize("optimizer", ["adamw", "muon"])
+@isolated
+def test_the_peak_is_within_one_copy_of_the_stated_buffers(optimizer):
+    second_device.install()
+    device = torch.device("cuda:0")
+    order = streaming_order(optimizer)
+    weights = random_weights(SHAPE, 0).to(device)
+    core = TrainingCore(Trainer(device, Exact(1, "fp32")), OwnWeights(), weights.empty_like())
+    core.answer(order, DIGEST, nullcontext(weights), WINDOWS, HonestEncoder(), threading.Event())
+
+    further = second_device.state.peak / weights.flat.nbytes - 2  # beside weights and gradient
+    stated = way_of_order(order).buffers(sparse=False)
+    assert stated - 1 < further < stated + 1  # `miner_bytes` adds one copy for temporary values in every way
