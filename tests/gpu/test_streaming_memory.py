@@ -6,6 +6,7 @@ from contextlib import nullcontext
 import numpy as np
 import pytest
 import torch
+from msgspec import structs
 
 from fedgpt2.gradient.strategy import Exact
 from fedgpt2.miner.core import TrainingCore
@@ -45,14 +46,19 @@ def streaming_order(optimizer):
 
 @pytest.mark.parametrize("optimizer", ["adamw", "muon"])
 @isolated
-def test_the_peak_is_within_one_copy_of_the_stated_buffers(optimizer):
+def test_the_peak_exceeds_that_of_a_gradient_by_at_most_the_stated_buffers(optimizer):
     second_device.install()
     device = torch.device("cuda:0")
     order = streaming_order(optimizer)
     weights = random_weights(SHAPE, 0).to(device)
     core = TrainingCore(Trainer(device, Exact(1, "fp32")), OwnWeights(), weights.empty_like())
-    core.answer(order, DIGEST, nullcontext(weights), WINDOWS, HonestEncoder(), threading.Event())
 
-    further = second_device.state.peak / weights.flat.nbytes - 2  # beside weights and gradient
+    def peak_after(order):
+        core.answer(order, DIGEST, nullcontext(weights), WINDOWS, HonestEncoder(), threading.Event())
+        return second_device.state.peak / weights.flat.nbytes
+
+    gradient = structs.replace(order, strategy="mean_gradient", answer_codecs=("fp32",), ext={"log": order.ext["log"]})
+    before = peak_after(gradient)
+    further = peak_after(order) - before
     stated = way_of_order(order).buffers(sparse=False)
-    assert stated - 1 < further < stated + 1  # `miner_bytes` adds one copy for temporary values in every way
+    assert stated - 2 < further <= stated, further

@@ -45,6 +45,8 @@ class InfoWriter:
             "terms": True,
             "testimony": True,
             "ahead": True,
+            "optimizer": True,
+            "memory": self._miner.usable_memory,
             "log": self._miner.writes_log,
             "name": "" if readable and self._offers["tls"] else self._name,
             **self._offers,

@@ -182,7 +182,9 @@ async def serve(
 ) -> int:
     """Work until `stop` is set, then close `journal`. Raises PortInUseError, DiskFullError, RunDirectoryError."""
     metrics = MinerMetrics()
-    miner = Miner(context, journal, config.limits, say, metrics, config.model.shape)
+    with hardware.device_errors(context.trainer.device):
+        memory = await off_loop(hardware.usable_memory, context.trainer.device)
+    miner = Miner(context, journal, config.limits, say, metrics, config.model.shape, memory)
     called = _called(config)
     # on a subnet, nobody is accepted until the chain has named its validators
     allowed = frozenset((*config.axon.validators, *(each.hotkey for each in called))) or (

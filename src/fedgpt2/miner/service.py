@@ -56,8 +56,12 @@ class Miner:
         say: Callable[[str], None],
         metrics: MinerMetrics,
         only: ModelShape | None = None,
+        device_memory: int | None = None,
     ) -> None:
-        """`say` prints a line for the operator; `only`: the one model size that the miner accepts, None for any."""
+        """`say` prints a line for the operator; `only`: the one model size that the miner accepts, None for any.
+
+        `device_memory`: the bytes that it can use on its device, if that is not the host.
+        """
         self.failed: asyncio.Future[None] = asyncio.get_running_loop().create_future()  # error that ends the program
         self.turns = Turns()
         self.testimonies = Testimonies()
@@ -71,6 +75,8 @@ class Miner:
         self._metrics = metrics
         self._workspaces = Workspaces(limits.header_bytes, context.trainer.device)
         self._memory = physical_memory()
+        # what it announces; `check_order` also compares the buffers of a GPU with the host's memory
+        self.usable_memory = self._memory if device_memory is None else min(self._memory, device_memory)
         self._current: Job | None = None
         self._previous: Job | None = None  # the job before, if its answer is still in the buffer and no receipt came
         self._turn_ended = asyncio.Event()

@@ -46,6 +46,7 @@ __all__ = [
     "supports_bf16",
     "trim_heap_if_due",
     "usable_cores",
+    "usable_memory",
     "why_no_gpu",
 ]
 
@@ -227,6 +228,13 @@ def _read(path: Path) -> str:
 def peak_memory() -> int:
     """Return the most bytes of memory that this process has used so far."""
     return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * (1 if sys.platform == "darwin" else 1024)
+
+
+def usable_memory(device: torch.device) -> int:
+    """Return the bytes that this process can use on `device`: on a GPU, those that other programs leave at present."""
+    if device.type == "cuda":
+        return int(torch.cuda.mem_get_info(device)[0] + torch.cuda.memory_reserved(device))
+    return int(torch.mps.recommended_max_memory()) if device.type == "mps" else physical_memory()
 
 
 def physical_memory() -> int:

@@ -288,6 +288,17 @@ class Info(Message, frozen=True, kw_only=True):
         return most if isinstance(most, int) else math.inf
 
     @property
+    def memory(self) -> float:
+        """Bytes that the miner can use on its device: `memory` of `ext`; infinite if it does not say."""
+        stated = _entry(self.ext, "memory")
+        return stated if isinstance(stated, int) and 0 <= stated < 2**63 else math.inf
+
+    @property
+    def reads_optimizer(self) -> bool:
+        """Whether the miner's steps follow `optimizer` in an order: `optimizer` of `ext`."""
+        return _entry(self.ext, "optimizer") is True
+
+    @property
     def architectures(self) -> tuple[str, ...] | None:
         """Those that the miner can build: `architectures` of `ext`; None if it does not say, and knows only GPT-2."""
         listed = _entry(self.ext, "architectures")

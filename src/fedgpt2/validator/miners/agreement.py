@@ -15,11 +15,13 @@ from itertools import takewhile
 
 from fedgpt2 import codec
 from fedgpt2.config import Codec, ValidatorConfig
+from fedgpt2.config.conditions import may_stream
 from fedgpt2.config.training import PLANNED_ANSWERS, PLANNED_UPDATES
 from fedgpt2.data.pages import NEWEST
 from fedgpt2.errors import printable
 from fedgpt2.link.base import SOFTWARE, ConnectedMiner, Substitutes
 from fedgpt2.model.families.spec import INSTALL
+from fedgpt2.observe.text import volume
 from fedgpt2.protocol.messages import (
     PROTOCOL_VERSION,
     REQUIRED_CODEC,
@@ -28,10 +30,21 @@ from fedgpt2.protocol.messages import (
     BlobRef,
     Info,
 )
+from fedgpt2.protocol.streaming import STREAMING
 from fedgpt2.types import ModelShape
-from fedgpt2.ways import way_of
+from fedgpt2.validator.miners.memory import miner_bytes
+from fedgpt2.ways import all_ways, way_of, way_of_strategy
 
-__all__ = ["differences", "lacking", "state_for", "substitute_for", "substitutes", "unsupported"]
+__all__ = [
+    "can_stream",
+    "differences",
+    "lacking",
+    "limits_of_steps",
+    "state_for",
+    "substitute_for",
+    "substitutes",
+    "unsupported",
+]
 
 
 def unsupported(config: ValidatorConfig, info: Info, scheme: int = 1) -> str | None:
@@ -69,6 +82,28 @@ def _lacks_architecture(shape: ModelShape, info: Info) -> str | None:
     if info.architectures is None or info.package != SOFTWARE:
         return _lacks(info, f"the architecture {shape.architecture}", "" if info.architectures is None else INSTALL)
     return f"it lacks transformers 5, which the architecture {shape.architecture} needs: on that miner, {INSTALL}"
+
+
+def can_stream(config: ValidatorConfig, info: Info) -> bool:
+    """Whether the miner offers streaming, and has the memory for it in this run."""
+    return STREAMING in info.strategies and _streaming_bytes(config) <= info.memory
+
+
+def _streaming_bytes(config: ValidatorConfig) -> int:
+    return miner_bytes(config, 1, way_of_strategy(STREAMING))  # a miner halves its micro-batch until it fits
+
+
+def limits_of_steps(config: ValidatorConfig, info: Info) -> list[str]:
+    """Describe what keeps a miner from taking local steps as the run may order them. It takes part nonetheless."""
+    remarks = []
+    if may_stream(config) and STREAMING in info.strategies and not can_stream(config, info):
+        needed = volume(_streaming_bytes(config))
+        remarks.append(f"sends only gradients, because streaming needs {needed} and it has {volume(info.memory)}")
+    offered = [way for way in all_ways() if way.strategy in info.strategies]
+    flags = [f"--optimizer.{name}" for way in offered for name in way.miner_settings(config)]
+    if flags and not info.reads_optimizer:
+        remarks.append(f"cannot follow {', '.join(flags)} in local steps, and uses the default: update that miner")
+    return remarks
 
 
 def substitutes(run: Codec, info: Info) -> Substitutes:

@@ -60,6 +60,7 @@ async def connected_miners(
             named=partial(_named, ledger, observer),
             gets_text=door.gets_text if door else lambda _hotkey: None,
             shared=shared,
+            run=config,
         )
         discovery.follow(addresses)
         if listener and door:

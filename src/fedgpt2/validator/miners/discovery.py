@@ -22,10 +22,16 @@ from fedgpt2.link.shared.channel import SUPPORTED
 from fedgpt2.link.shared.client import SharedMemory
 from fedgpt2.protocol.messages import Info
 from fedgpt2.protocol.names import clean_name
-from fedgpt2.protocol.streaming import STREAMING
 from fedgpt2.protocol.work_log import MOST_PARTS, log_bytes
 from fedgpt2.types import Hotkey
-from fedgpt2.validator.miners.agreement import differences, lacking, substitutes, unsupported
+from fedgpt2.validator.miners.agreement import (
+    can_stream,
+    differences,
+    lacking,
+    limits_of_steps,
+    substitutes,
+    unsupported,
+)
 from fedgpt2.validator.miners.collector import Collector
 from fedgpt2.validator.miners.left_out import left_out_receipt
 
@@ -92,6 +98,7 @@ class Discovery:
         named: Callable[[Hotkey, str], Awaitable[None]] | None = None,
         gets_text: Callable[[Hotkey], bool | None] = lambda _hotkey: None,
         shared: SharedMemory | None = None,
+        run: ValidatorConfig | None = None,
     ) -> None:
         """`record` stores the hotkey (public key) of the miner at an axon. It and `check_miner` run in a thread.
 
@@ -99,9 +106,10 @@ class Discovery:
         `check_miner`: the miner's `Info`, connected hotkeys -> why the miner cannot take part; None if it can.
         `longest_pause`: the pause after a failed attempt to connect a miner doubles each time, up to so many seconds.
         `named` gets the name of each miner that is connected. `gets_text`: see `ConnectedMiner`.
-        `shared`: for the miners on this machine that offer it.
+        `shared`: for the miners on this machine that offer it. `run`: its settings; without them no miner streams.
         """
         self.shared = shared
+        self._run = run
         self._session = session
         self._signer = signer
         self._accept_new = axons.accept_new
@@ -214,7 +222,11 @@ class Discovery:
         hotkey, client = Hotkey(info.hotkey), copy.copy(axon.client)  # which later introductions do not change
         axon.missing.clear()
         axon.quiet, axon.reader = False, client if info.reads_news else None
-        remarks = differences(self._codecs, info), "the connection is not encrypted" if client.is_readable else None
+        remarks = (
+            differences(self._codecs, info),
+            *(limits_of_steps(self._run, info) if self._run else ()),
+            "the connection is not encrypted" if client.is_readable else None,
+        )
         told, axon.differences = axon.differences, "; ".join(filter(None, remarks))
         if axon.differences not in (told, ""):
             self._notice(f"{axon.name}: {axon.differences}")
@@ -223,8 +235,13 @@ class Discovery:
         miner = ConnectedMiner(
             hotkey, axon.name, substitutes(self._codecs, info), *abilities, lacking(self._codecs, info), writes_log
         )
-        miner = replace(miner, streams=STREAMING in info.strategies, loopback=parse(axon.name).loopback)
-        miner = replace(miner, gets_text=self._gets_text(hotkey))
+        miner = replace(
+            miner,
+            streams=self._run is not None and can_stream(self._run, info),
+            reads_optimizer=info.reads_optimizer,
+            loopback=parse(axon.name).loopback,
+            gets_text=self._gets_text(hotkey),
+        )
         offered = SUPPORTED and miner.loopback and info.shares_memory
         shared = self.shared.client(hotkey, client.address.port) if self.shared and offered else None
         self._collector.connect(DialLink(client, miner, self._limits, lambda why: self._lost(axon, why), shared))

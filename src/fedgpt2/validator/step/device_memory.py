@@ -14,6 +14,7 @@ from torch import Tensor
 
 from fedgpt2 import codec
 from fedgpt2.aggregation.sparse import Row, Sparse
+from fedgpt2.model.hardware import usable_memory
 from fedgpt2.protocol.streaming import Fragment
 from fedgpt2.storage.pinned import PinnedPool
 from fedgpt2.types import ModelShape, Schema
@@ -43,10 +44,7 @@ _LIMITS: dict[torch.device, int] = {}  # most bytes of this process's tensors, s
 def free_bytes(device: torch.device) -> int:
     """Return the bytes that this process can still allocate on a GPU, those in torch's cache of freed ones included."""
     held = _held_bytes(device)
-    if device.type == "mps":
-        most = torch.mps.recommended_max_memory()
-    else:
-        most = torch.cuda.mem_get_info(device)[0] + torch.cuda.memory_reserved(device)
+    most = usable_memory(device)
     return int(min(most, _LIMITS.get(device, most)) - held)
 
 
