@@ -3,6 +3,7 @@
 import inspect
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, fields, is_dataclass, replace
+from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
@@ -142,9 +143,17 @@ class Settings(metaclass=_Group):
             return object.__getattribute__(self, name)  # raises Python's own error
 
     def __post_init__(self) -> None:
-        for each in fields(self):
-            default = each.default
-            value, kind = getattr(self, each.name), type(plain(default) if isinstance(default, Auto) else default)
+        for name, kind, default in _declared(type(self)):
+            value = getattr(self, name)
             if not isinstance(value, (int, float) if kind is float else kind):
-                wanted = f"not of type {kind.__name__}, such as {each.default!r}"
-                raise UsageError(f"{type(self).__name__}({each.name}={value!r}): {wanted}")
+                wanted = f"not of type {kind.__name__}, such as {default!r}"
+                raise UsageError(f"{type(self).__name__}({name}={value!r}): {wanted}")
+
+
+@cache
+def _declared(group: type) -> tuple[tuple[str, type, object], ...]:
+    """Return name, type and default of each setting. Resolving the defaults of a run builds hundreds of groups."""
+    return tuple(
+        (each.name, type(plain(each.default) if isinstance(each.default, Auto) else each.default), each.default)
+        for each in fields(group)
+    )

@@ -12,6 +12,7 @@ import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from decimal import Decimal
+from functools import cache
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from fedgpt2.errors import UsageError
@@ -150,7 +151,14 @@ def changed_flags(settings: "DataclassInstance") -> list[str]:
 
 def values_of(settings: "DataclassInstance", prefix: str = "") -> dict[str, Any]:
     """Return key -> value for each setting of `settings` and its groups."""
-    return {flag.key: flag.default for flag in flags_of(settings, prefix)}
+    values: dict[str, Any] = {}
+    for field in dataclasses.fields(settings):
+        value = getattr(settings, field.name)
+        if dataclasses.is_dataclass(type(value)):
+            values |= values_of(value, f"{_key(field, prefix)}.")
+        elif field.metadata:
+            values[_key(field, prefix)] = value
+    return values
 
 
 def replace_values(settings: S, values: Mapping[str, Any], prefix: str = "") -> S:
@@ -165,6 +173,7 @@ def replace_values(settings: S, values: Mapping[str, Any], prefix: str = "") -> 
     return dataclasses.replace(settings, **changes)
 
 
+@cache
 def _key(field: dataclasses.Field[Any], prefix: str) -> str:
     """Return the key of a field: `prefix`, then `flag` from its metadata if set, else its name."""
     return prefix + str(field.metadata.get("flag", field.name))
