@@ -54,8 +54,9 @@ def pytest_collection_finish() -> None:
     gc.enable()
 
 
-def pytest_runtest_setup() -> None:
-    """What is checked in a test must not depend on the tests before it."""
+@pytest.fixture(autouse=True, scope="module")
+def _signatures_anew() -> None:
+    """What is checked in a file must not depend on the files that ran before it."""
     forget_calls()
 
 
@@ -70,6 +71,23 @@ def _arithmetic() -> None:
 
     route_fp32()
     torch.set_num_threads(1)
+
+
+@pytest.fixture(autouse=True, scope="session")
+def _sample_tokenised_once() -> None:
+    from tests.sample_text import remember_tokens  # after the import hook is installed
+
+    remember_tokens()
+
+
+@pytest.fixture
+def preset(request: pytest.FixtureRequest) -> str:
+    """The model `tiny`, but with 300 tokens: with GPT-2's, its embedding has 99 % of its parameters.
+
+    Tests marked `gpt2_vocabulary` get `tiny` itself, and so do the long ones.
+    """
+    marks = {mark.name for mark in request.node.iter_markers()}
+    return "tiny" if marks & {"gpt2_vocabulary", "long"} else "2x2x16x64x300"
 
 
 @pytest.fixture(autouse=True)

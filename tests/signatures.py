@@ -1,7 +1,7 @@
 """Check the types and tensor shapes in signatures, with jaxtyping and beartype.
 
 jaxtyping's import hook checks every call, and compiles a new checker whenever a nested function is defined. For a small
-model that takes several times as long as the arithmetic. So a call is not checked if the same test has already called
+model that takes several times as long as the arithmetic. So a call is not checked if a test of the same file has called
 the function with arguments of the same types, shapes and dtypes.
 """
 

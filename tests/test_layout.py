@@ -6,7 +6,7 @@ import re
 import subprocess
 import sys
 import tomllib
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator, Mapping
 from importlib.metadata import packages_distributions
 from pathlib import Path
 
@@ -146,17 +146,25 @@ def test_what_is_imported_is_asked_for() -> None:
     ]
     extras = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]
     optional = {_name(line) for extra, lines in extras.items() if extra != "test" for line in lines}
-    assert not _imported(path for path in SOURCES if comparing not in path.parents) - run - optional
-    assert not _imported([*comparing.glob("*.py"), *outside]) - run - tests - plots
+    installed = packages_distributions()
+    assert not _imported((path for path in SOURCES if comparing not in path.parents), installed) - run - optional
+    assert not _imported([*comparing.glob("*.py"), *outside], installed) - run - tests - plots
 
 
-def _imported(paths: Iterable[Path]) -> set[str]:
+def _imported(paths: Iterable[Path], installed: Mapping[str, list[str]]) -> set[str]:
     """Names of the installed distributions whose modules these files import."""
-    nodes = [node for path in paths for node in ast.walk(ast.parse(path.read_text()))]
+    nodes = [node for path in paths for node in _imports(ast.parse(path.read_text()))]
     names = {alias.name for node in nodes if isinstance(node, ast.Import) for alias in node.names}
     names |= {node.module for node in nodes if isinstance(node, ast.ImportFrom) and node.module and not node.level}
-    installed = packages_distributions()
     return {installed[top][0] for top in ({name.partition(".")[0] for name in names} & {*installed}) - OURS}
+
+
+def _imports(node: ast.AST) -> Iterator[ast.Import | ast.ImportFrom]:
+    for child in ast.iter_child_nodes(node):
+        if isinstance(child, ast.Import | ast.ImportFrom):
+            yield child
+        elif not isinstance(child, ast.expr):
+            yield from _imports(child)
 
 
 def test_every_pin_is_exact() -> None:

@@ -41,9 +41,10 @@ _FORKS.set_forkserver_preload(
         "fedgpt2.dashboard.program",
         "fedgpt2.followers.roles",
         "fedgpt2.gradient.registry",
-        "preloaded",
         "pytest",
+        "torch.distributed.tensor",  # torch imports it, for seconds, when it meets a tensor of the emulated GPU
         "uvloop",
+        "preloaded",
     ]
 )
 
@@ -51,7 +52,7 @@ _FORKS.set_forkserver_preload(
 def start_server():
     """Start the process that later ones are forked from; it finds the package by the environment alone."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setenv("PYTHONPATH", f"{SRC}{os.pathsep}{HERE}")
+        patch.setenv("PYTHONPATH", os.pathsep.join(map(str, (SRC, SRC.parent, HERE))))
         ensure_running()
 
 
@@ -87,6 +88,7 @@ class Program:
         self._out.touch()
         self._err.touch()
         usual = {"HOME": str(folder), "PATH": os.environ["PATH"], "FEDGPT2_DASHBOARD__PORT": "0"}
+        usual["OPENBLAS_NUM_THREADS"] = "1"
         self.pid = self._start(folder, {**usual, **environment}, program)
 
     @property

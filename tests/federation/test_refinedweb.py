@@ -45,7 +45,7 @@ def miner_of(federation, endpoint, number=1, port=0):
 def validator_of(federation, endpoint, ports, rounds):
     """A validator as README starts it, with the few flags that make the test short."""
     asked = ("validator", "--wallet.name", "validator", "--wallet.hotkey", "default", "--axons", *ports)
-    run = ("--model.preset", "tiny", "--rounds", rounds, "--run.eval_windows", 4, "--ranking.tokens", 128)
+    run = ("--model.preset", "tiny", "--rounds", rounds, "--run.eval_windows", 4, "--ranking.rule", "off")
     return start(federation, endpoint, "validator", (*asked, *run, "--round.min_miners", len(ports), *flags()))
 
 

@@ -9,7 +9,6 @@ from pathlib import Path
 import torch
 
 from tests.federation.program import Forked, start_server
-from tests.gpu.dtensor import skip_dtensor
 
 
 def isolated(test):
@@ -33,7 +32,5 @@ def call(argv):
     """What the process runs."""
     module, name, arguments = argv
     torch.set_num_threads(1)
-    test = getattr(importlib.import_module(module), name)
-    skip_dtensor()  # unless the test's module has imported it, as transformers' models do
-    test.__wrapped__(**json.loads(arguments))
+    getattr(importlib.import_module(module), name).__wrapped__(**json.loads(arguments))
     return 0

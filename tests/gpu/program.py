@@ -23,7 +23,6 @@ from fedgpt2.model import gpt2
 from fedgpt2.validator.round_state import RoundState
 from fedgpt2.validator.step import evaluation
 from tests.gpu import second_device
-from tests.gpu.dtensor import skip_dtensor
 
 
 def main(argv):
@@ -32,7 +31,6 @@ def main(argv):
     if not gpu["real"]:
         second_device.install(kind=gpu["kind"], memory=gpu.get("memory"))
         _label_rounds()
-        skip_dtensor()
         evaluation._SAMPLE_TOKENS = 2
         background._Running = _TrialWithoutTriton
     elif "memory" in gpu:

@@ -169,6 +169,7 @@ def test_an_export_starts_another_run(gpus):
 def test_a_simulation(gpus, flags):
     small = ("--model.preset", "tiny", "--data.source", gpus.source, "--data.windows", 2, "--data.seq_len", 16)
     argv = ("simulate", "--device", gpus.first, "--rounds", 3, "--miners", 4, "--run.threads", 1, "--json")
+    argv += ("--run.eval_windows", 8)
     assert json.loads(gpus.command(*argv, *small, *flags.split()))["final_val_loss"] < 10.8
 
 

@@ -97,7 +97,7 @@ def test_a_run_keeps_the_tokeniser_and_exports_it(published, tmp_path):
     data = Data(source=str(tmp_path / "text.txt"), cache=str(tmp_path / "cache"), max_slots=2)
     simulate(
         SimulationConfig(
-            miners=1, rounds=2, model=Model(init=str(folder)), data=data, run=Run(dir=str(tmp_path / "run"))
+            miners=1, rounds=2, model=Model(init=str(folder)), data=data, run=Run(dir=str(tmp_path / "run"), threads=1)
         )
     )
     trained = open_any(tmp_path / "run")

@@ -35,7 +35,7 @@ def config(tmp_path):
         byzantine=1,
         rounds=2,
         model=Model("tiny"),
-        data=Data(source="sample", windows=2, cache=str(tmp_path)),
+        data=Data(source="sample", windows=2, seq_len=16, cache=str(tmp_path)),
         optimizer=Optimizer(name="adamw", lr=3e-3, min_lr=6e-4, beta1=0.5),
         run=Run(dir="", threads=1, eval_windows=2, plain=True),
     )

@@ -17,7 +17,7 @@ from fedgpt2.plan.schedule import Position, learning_rate
 
 
 @pytest.fixture(autouse=True)
-def _elsewhere(tmp_path, monkeypatch):
+def _elsewhere(tmp_path, monkeypatch, short_samples):
     monkeypatch.chdir(tmp_path)
     monkeypatch.delenv("FEDGPT2_DASHBOARD__PORT", raising=False)
 
@@ -29,6 +29,7 @@ def settings(command, line):
 def simulated(tmp_path, name, line):
     """The lines of rounds.jsonl of a short simulation."""
     usual = f"simulate --model.preset tiny --miners 4 --rounds 2 --run.threads 1 --data.cache {tmp_path}/cache"
+    usual += " --data.seq_len 8"
     assert main(f"{usual} --data.windows 4 --run.eval_windows 2 --run.dir {name} {line}".split()) == 0
     return [json.loads(each) for each in (tmp_path / name / "rounds.jsonl").read_text().splitlines()]
 

@@ -1,4 +1,4 @@
-"""Simulations small enough for tests: `tiny` over a short text of its own."""
+"""Simulations small enough for tests: a tiny model over a short text of its own."""
 
 from dataclasses import replace
 
@@ -17,13 +17,13 @@ def text(words):
 
 
 @pytest.fixture
-def small(text, monkeypatch, short_samples):
+def small(text, preset, monkeypatch, short_samples):
     """`small(miners=4, run={"seed": 2}, ...)`: a simulation's settings, groups changed field by field."""
     monkeypatch.setattr(program, "prepare", lambda device, threads: torch.device(device))
     base = SimulationConfig(
         miners=4,
         rounds=2,
-        model=Model(preset="tiny"),
+        model=Model(preset=preset),
         data=text,
         gradient=Gradient(precision="fp32"),
         ranking=Ranking(tokens=64),

@@ -14,6 +14,8 @@ from fedgpt2.observe.observer import Observer
 from fedgpt2.ranking.replay import differences, replay
 from fedgpt2.simulate.program import simulate
 
+pytestmark = pytest.mark.gpt2_vocabulary
+
 LONG = pytest.mark.long
 
 

@@ -14,7 +14,7 @@ import torch
 from fedgpt2.aggregation.pipeline import Pipeline
 from fedgpt2.aggregation.rules import Mean, Median
 from fedgpt2.api.models import open_any
-from fedgpt2.config import PRESETS, Data
+from fedgpt2.config import Data
 from fedgpt2.data.pages import Pool
 from fedgpt2.data.sources import open_corpus, open_source
 from fedgpt2.errors import NoMinersError, Reason, Refused, SetupError, UsageError
@@ -132,10 +132,11 @@ def test_which_miners_are_hostile_is_drawn(small):
     assert len(set(map(tuple, drawn))) > 1
 
 
+@pytest.mark.gpt2_vocabulary
 def test_miners_at_one_step_are_one_big_batch(small, tmp_path):
     config = small(rounds=5, optimizer=SGD, aggregation=MEAN, run={"dir": str(tmp_path / "run"), "eval_every": 9})
     assert simulate(config).finished
-    shape = PRESETS["tiny"]
+    shape = config.model.shape
     name = checkpoints.checkpoint_name(5)
     kept = checkpoints.load(tmp_path / "run" / "checkpoints", name, shape.schema(), None).model
     weights = initialise(shape, config.run.seed)
@@ -179,6 +180,7 @@ def test_honest_miners_have_the_same_text_without_the_hostile_ones(small):
         assert np.array_equal(kept, windows["late"][hotkey])
 
 
+@pytest.mark.gpt2_vocabulary
 def test_absent_miners_are_not_asked_and_none_are_honest(small):
     absent = simulate(small(attack="absent", byzantine=2))
     assert sorted(m.weight > 0 for m in absent.miners) == [False, False, True, True]
@@ -264,7 +266,7 @@ REFUSALS = {
     "wrong shape": (
         lambda view, i: replace(
             minus_the_mean(view, i),
-            header=minus_the_mean(view, i).header.replace(b"[50257,16]", b"[16,50257]"),
+            header=minus_the_mean(view, i).header.replace(b"[300,16]", b"[16,300]"),
         ),
         "refused",
         "wrong_shape",
@@ -371,7 +373,7 @@ def test_honest_bodies_are_received_where_they_were_computed(small, monkeypatch)
         ({"codec": {"update": "int4", "state": "bf16"}}, "--codec.update int4: needs --codec.state fp32"),
         ({"model": {"preset": "giant"}}, "--model.preset giant: no such preset"),
         ({"gradient": {"strategy": "guess"}}, "--gradient.strategy guess: no such strategy; one of"),
-        ({"data": {"seq_len": 65}}, "--data.seq_len 65: tiny reads 64 tokens"),
+        ({"data": {"seq_len": 65}}, "--data.seq_len 65: 2x2x16x64x300 reads 64 tokens"),
     ],
 )
 def test_settings_that_make_no_run_are_one_line(small, changes, line):

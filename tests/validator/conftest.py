@@ -1,6 +1,6 @@
 """A validator without sockets: real training, ledger, checkpoints and text, and miners with scripted answers."""
 
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from dataclasses import dataclass, field, replace
 
 import msgspec
@@ -12,10 +12,15 @@ from fedgpt2 import codec
 from fedgpt2.config import Aggregation, Checkpoint, Data, Model, Ranking, ValidatorConfig
 from fedgpt2.config import Run as RunConfig
 from fedgpt2.data.corpus import Corpus
-from fedgpt2.data.sources import open_corpus
+from fedgpt2.data.pages import Pool
+from fedgpt2.data.sample import SampleSource
+from fedgpt2.data.sources import divide, open_corpus
 from fedgpt2.errors import MinerFault, NetworkError, Reason
 from fedgpt2.identity.signing import Signer
 from fedgpt2.link.base import ConnectedMiner, OrderResult, ReceivedContribution, Traffic
+from fedgpt2.model.tokenizer.base import END_OF_TEXT
+from fedgpt2.model.tokenizer.bpe import train_bpe
+from fedgpt2.model.tokenizer.custom import CustomTokenizer
 from fedgpt2.protocol.messages import BlobRef, Contribution, Receipt, decode
 from fedgpt2.protocol.tensors import blob_digest, read_header, write_header
 from fedgpt2.storage.files import MemoryPool
@@ -142,17 +147,28 @@ def connected(collector, behaviours):
 
 
 @pytest.fixture(scope="session")
-def corpus():
-    opened = open_corpus(Data(source="sample", max_slots=4, max_pages=2, seq_len=16), 64, 1337)
-    yield opened
-    opened.close()
+def corpora():
+    """The embedded text, by the size of the vocabulary."""
+    data = Data(source="sample", max_slots=4, max_pages=2, seq_len=16)
+    source = SampleSource.load()
+    few_tokens = CustomTokenizer(train_bpe(source.documents(Pool.ASSIGN, 0), 300), END_OF_TEXT)
+    with (
+        closing(open_corpus(data, 64, 1337)) as usual,
+        closing(divide(source, data, 64, 1337, tokenizer=few_tokens)) as small,
+    ):
+        yield {corpus.tokenizer.size: corpus for corpus in (usual, small)}
 
 
 @pytest.fixture
-def config(tmp_path):
+def corpus(corpora, preset):
+    return corpora[Model(preset).shape.vocab_size]
+
+
+@pytest.fixture
+def config(tmp_path, preset):
     return ValidatorConfig(
         data=Data(source="sample", max_slots=4, max_pages=2, windows=4, seq_len=16),
-        model=Model(preset="tiny"),
+        model=Model(preset=preset),
         aggregation=Aggregation(rule="mean", gate=False),
         ranking=Ranking(rule="verified", tokens=128, audits=5),
         checkpoint=Checkpoint(every=1),
@@ -166,7 +182,7 @@ class FailingCorpus(Corpus):
     """The same text as `corpus`. Each use first calls `check` with the number of the round, which may raise."""
 
     def __init__(self, corpus, check):
-        super().__init__(corpus.source, corpus.manifest)
+        super().__init__(corpus.source, corpus.manifest, corpus.tokenizer)
         self.cache, self.check = corpus.cache, check
 
     def assign(self, round, *more):
@@ -188,7 +204,7 @@ def opened(corpus):
 
     @contextmanager
     def open_(config):
-        with open_run_directory(config, corpus.manifest) as directory:
+        with open_run_directory(config, corpus.manifest, tokenizer=corpus.tokenizer) as directory:
             training = Training(config, torch.device("cpu"))
             open_.notices.clear()
             yield directory, training, directory.resume(config, training, open_.notices.append)

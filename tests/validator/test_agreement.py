@@ -154,6 +154,7 @@ def train(running, config, tmp_path):
     return run
 
 
+@pytest.mark.gpt2_vocabulary
 async def test_miners_with_only_fp32_change_neither_the_weights_nor_anybodys_share(train):
     usual, _ = await train("usual", [(Substitutes(), seed) for seed in range(4)])
     plain = Substitutes("fp32", "fp32")
@@ -166,6 +167,7 @@ async def test_miners_with_only_fp32_change_neither_the_weights_nor_anybodys_sha
 
 
 @pytest.mark.parametrize("name", ["fp32", "bf16"])
+@pytest.mark.gpt2_vocabulary
 async def test_a_copy_in_another_codec_is_still_a_copy(train, name):
     records, _ = await train("run", [*((Substitutes(), seed) for seed in range(3)), (Substitutes("fp32", name), 0)])
     for record in records:

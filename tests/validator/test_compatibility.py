@@ -23,6 +23,8 @@ INFO = Info(
     challenge="0" * 64,
 )
 
+pytestmark = pytest.mark.gpt2_vocabulary
+
 
 @pytest.fixture
 def ledger(tmp_path):

@@ -79,6 +79,7 @@ def test_each_miner_gets_the_windows_of_the_plan(corpus, config):
     assert [issued.tokens for issued in orders] == [64, 32, 64]
 
 
+@pytest.mark.gpt2_vocabulary
 def test_an_order_names_only_what_its_miner_reads(corpus, config):
     config = with_settings(config, codec={"gradient": "int4", "update": "int4"})
     state = (*STATE, BlobRef(digest="5" * 64, length=200, codec="int4", base="1" * 64))

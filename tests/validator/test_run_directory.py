@@ -284,7 +284,7 @@ async def test_an_earlier_key_ends_where_the_run_goes_on(train, opened, config):
 
 
 OTHERS = {
-    "model": ({"model": {"preset": "nano"}}, "--model.preset tiny, not nano"),
+    "model": ({"model": {"preset": "nano"}}, "--model.preset 2x2x16x64x300, not nano"),
     "codec": ({"codec": {"state": "bf16"}}, "--codec.state fp32, not bf16"),
     "optimizer": ({"optimizer": {"name": "sgd"}}, "--optimizer.name muon, not sgd"),
     "seed": ({"run": {"seed": 7}}, "--run.seed 1337, not 7"),
@@ -338,6 +338,7 @@ async def test_a_run_keeps_the_model_it_began_with(train, opened, config, corpus
         pass
 
 
+@pytest.mark.gpt2_vocabulary
 async def test_a_run_may_get_more_slots_and_pages_and_says_until_when_it_had_fewer(train, opened, config, corpus):
     await train(config, 2)
     other = open_corpus(Data(source="sample", max_slots=6, max_pages=3, span=2, seq_len=16), 64, 1337)
