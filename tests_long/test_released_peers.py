@@ -242,6 +242,23 @@ def test_the_fourth_release_streams_with_todays_on_whole_documents_and_another_t
     assert not (peers.folder / "copy" / "evidence").exists()
 
 
+@pytest.mark.parametrize(("one", "other"), [(FOURTH, TODAY), (TODAY, FOURTH)])
+def test_the_fourth_release_streams_with_a_typed_clip_and_returns_to_gradients_with_todays(peers, one, other):
+    miners = [peers.miner(one, "first"), peers.miner(other, "second")]
+    flags = ("--optimizer.name", "adamw", "--optimizer.clip", 0.5, "--model.vocabulary", 300)
+    validator = peers.train(other, miners, *flags, "--round.streaming", "on", windows=None)
+    assert "streaming" in peers.rows()[-1]["plan"]
+    assert [miner["status"] for miner in peers.rows()[-1]["miners"]] == ["admitted"] * 2
+    assert len(validator.lines("cannot follow --optimizer.clip")) == (other == TODAY)
+
+    follower = peers.follower(one, miners)
+    last = ROUNDS + FOLLOWED_ROUNDS
+    peers.train(other, miners, *follower.serving, *flags, "--round.streaming", "off", rounds=last, windows=None)
+    follower.ended()
+    assert follower.lines(f"round {last}/")
+    assert not (peers.folder / "copy" / "evidence").exists()
+
+
 def test_a_miner_without_local_steps_is_named_and_the_run_goes_on(peers):
     old, new = peers.miner(FIRST, "old"), peers.miner(TODAY, "new")
     validator = peers.train(TODAY, [old, new], *PROFILES["wan"], needed=1)

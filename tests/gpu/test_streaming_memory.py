@@ -16,7 +16,9 @@ from fedgpt2.optim.own_weights import OwnWeights
 from fedgpt2.protocol.messages import Assignment, Caps, Order
 from fedgpt2.types import ModelShape
 from fedgpt2.ways import way_of_order
+from tests.federation.test_streaming import STREAMING
 from tests.gpu import second_device
+from tests.gpu.federation import kinds
 from tests.gpu.isolated import isolated
 
 SHAPE = ModelShape(2, 2, 64, 4, 700)  # the embedding has the same share as in `small`
@@ -62,3 +64,12 @@ def test_the_peak_exceeds_that_of_a_gradient_by_at_most_the_stated_buffers(optim
     further = peak_after(order) - before
     stated = way_of_order(order).buffers(sparse=False)
     assert stated - 2 < further <= stated, further
+
+
+@pytest.mark.long
+@kinds("cuda")
+def test_miners_with_room_stream_to_a_validator_on_a_gpu(gpus):
+    gpus.validator([gpus.miner("M0"), gpus.miner("M1")], *STREAMING, rounds=4).ended(0)
+    for row in gpus.rows()[1:]:
+        assert "streaming" in row["plan"]
+        assert [miner["status"] for miner in row["miners"]] == ["admitted"] * 2
