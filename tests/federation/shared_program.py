@@ -13,18 +13,18 @@ import threading
 import torch
 
 from fedgpt2.cli.main import main as fedgpt2
+from fedgpt2.config import conditions
 from fedgpt2.link.shared.answers import SharedAnswers
 from fedgpt2.miner import axon
 from fedgpt2.miner.service import Miner
 from fedgpt2.miner.speculation import Speculation
 from fedgpt2.validator import leading
-from fedgpt2.validator.miners import connections
 from fedgpt2.validator.step import evaluation
 from tests.gpu import second_device
 
 
 def main(argv):
-    connections._SHARED_PARAMETERS = 0
+    conditions._SHARED_PARAMETERS = 0
     evaluation._SAMPLE_TOKENS = 1
     if "cuda:0" in argv:
         second_device.install()

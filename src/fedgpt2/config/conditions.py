@@ -1,5 +1,6 @@
 """The conditions on which defaults depend. `config.defaults` has the table that uses them."""
 
+import sys
 from operator import attrgetter
 
 from fedgpt2.config.model import PRESETS
@@ -33,10 +34,13 @@ __all__ = [
     "TOKENS_GIVEN",
     "TUNING",
     "equals",
+    "may_share_memory",
     "may_stream",
     "not_given",
     "streaming_obstacle",
 ]
+
+_SHARED_PARAMETERS = 10_000_000  # a smaller model crosses a socket within some hundredths of a second
 
 
 def equals(key: str, *values: str) -> Condition:
@@ -60,6 +64,12 @@ def streaming_obstacle(config: RunConfig) -> str | None:
         "--optimizer.name": config.optimizer.name not in ("muon", "muon_whitened", "adamw"),  # which all miners have
     }
     return next((flag for flag, holds in obstacles.items() if holds), None)
+
+
+def may_share_memory(config: ValidatorConfig) -> bool:
+    """Whether the validator shares memory with the miners on its machine that offer it."""
+    large = config.model.shape.spec().parameters >= _SHARED_PARAMETERS
+    return sys.platform == "linux" and config.axons.shared_memory and large
 
 
 def may_stream(config: RunConfig) -> bool:

@@ -8,6 +8,8 @@ with small gradients could otherwise be left out unnoticed.
 Letters: d parameters, k = 1,024.
 """
 
+from functools import lru_cache
+
 import numpy as np
 import torch
 from blake3 import blake3
@@ -16,11 +18,21 @@ from torch import Tensor
 
 from fedgpt2.protocol.work_log import BUCKETS, SECTIONS
 
-__all__ = ["Sketcher"]
+__all__ = ["Sketcher", "sign_bits"]
 
 _VALUES = SECTIONS * BUCKETS
 _CPU_ROWS = 256  # of k weights at a time, so that the products stay in the cache
 _DEVICE_ROWS = 8192  # many, for fewer kernel launches
+
+
+@lru_cache(maxsize=2)
+def sign_bits(seed: str, round: int, count: int) -> Tensor:
+    """Return the `count` random bits of a round's sketches, as read-only uint8 on the host.
+
+    Those of two rounds are kept, so that a miner can draw the next ones while its GPU computes.
+    """
+    stream = blake3(round.to_bytes(8, "little"), key=bytes.fromhex(seed))
+    return torch.frombuffer(bytearray(stream.digest(-(-count // 8))), dtype=torch.uint8)
 
 
 class Sketcher:
@@ -40,17 +52,19 @@ class Sketcher:
         whole = rows * _VALUES
         values = gradient[:whole].view(SECTIONS, rows, BUCKETS)
         signs = self._signs[:whole].view_as(values)
-        size = _CPU_ROWS if gradient.device.type == "cpu" else _DEVICE_ROWS
+        on_cpu = gradient.device.type == "cpu"
+        size = _CPU_ROWS if on_cpu else _DEVICE_ROWS
         sketch = gradient.new_zeros(_VALUES)
         sketch[:rest] = gradient[whole:] * self._signs[whole:]
         for some_values, some_signs in zip(torch.split(values, size, 1), torch.split(signs, size, 1), strict=True):
-            sketch += some_signs.float().mul_(some_values).sum(1).flatten()
+            # a GPU converts the signs within the product's kernel, which saves two fifths of the memory traffic
+            products = some_signs.float().mul_(some_values) if on_cpu else some_values * some_signs
+            sketch += products.sum(1).flatten()
         return sketch
 
     def _draw_signs(self, count: int, device: torch.device) -> Tensor:
         """Return int8 [count]: -1 for each bit of BLAKE3's output that is set, the lowest bit of a byte first."""
-        stream = blake3(self.round.to_bytes(8, "little"), key=bytes.fromhex(self.seed))
-        random = torch.frombuffer(bytearray(stream.digest(-(-count // 8))), dtype=torch.uint8)
+        random = sign_bits(self.seed, self.round, count)
         bits = np.unpackbits(np.arange(256, dtype=np.uint8), bitorder="little").astype(np.int8)
         by_byte = torch.from_numpy((1 - 2 * bits).view(np.int64))  # eight signs in one value
         return by_byte.to(device).index_select(0, random.to(device).int()).view(torch.int8)[:count]

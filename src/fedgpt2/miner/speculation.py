@@ -12,12 +12,14 @@ from msgspec.structs import replace
 
 from fedgpt2 import codec
 from fedgpt2.event_loop import off_loop
+from fedgpt2.gradient.sketch import sign_bits
 from fedgpt2.link.shared.bodies import SharedBody
 from fedgpt2.miner.core import TrainingCore
 from fedgpt2.miner.corpus import Windows
 from fedgpt2.miner.threads import in_thread, read_error
 from fedgpt2.miner.work import ComputeResult
 from fedgpt2.protocol.messages import Order
+from fedgpt2.protocol.work_log import log_request
 from fedgpt2.state.replica import Replica
 from fedgpt2.types import Digest
 from fedgpt2.ways import way_of_order
@@ -74,6 +76,13 @@ class Speculation:
         return self._replica.hash_candidate(self._codec, self._layout, candidate.data)
 
 
+def _prepare(read: ReadWindows, draft: Order, stop: threading.Event) -> Windows:
+    """Do the host's work that needs no weights, and return the draft's windows."""
+    if request := log_request(draft):
+        sign_bits(request.seed, draft.round, draft.model.spec().parameters)
+    return read(draft, stop)
+
+
 class Speculations:
     """A miner's latest draft, and the speculation that uses its buffers. Call it only on the event loop's thread."""
 
@@ -91,7 +100,7 @@ class Speculations:
         """Begin to read the text of a checked draft, in place of an earlier one."""
         self._drop_draft()
         if read := self._readers.get(draft.assignment.manifest):
-            reading = asyncio.create_task(in_thread(read, draft))
+            reading = asyncio.create_task(in_thread(_prepare, read, draft))
             reading.add_done_callback(read_error)
             self._draft = (draft, reading)
 

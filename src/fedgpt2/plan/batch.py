@@ -6,7 +6,9 @@ https://arxiv.org/abs/1812.06162). studies/batch.md has the measurements on the 
 """
 
 import math
+from collections.abc import Sequence
 from dataclasses import dataclass
+from statistics import median_low
 
 __all__ = ["Overheads", "fastest_batch", "token_factor"]
 
@@ -19,6 +21,15 @@ class Overheads:
 
     pause: float  # from the last gradient to the candidate weights; the miners wait for this
     cycle: float  # from the last gradient until its round is checked, audited and committed
+
+    @classmethod
+    def usual(cls, rounds: Sequence["Overheads"]) -> "Overheads":
+        """Return the median pause and the upper quartile of the cycles, which vary with the audits.
+
+        Waiting for the validator costs about four times as much as computing for longer than it needs.
+        """
+        cycles = sorted(each.cycle for each in rounds)
+        return cls(median_low(each.pause for each in rounds), cycles[3 * (len(cycles) - 1) // 4])
 
 
 def token_factor(multiple: float) -> float:

@@ -17,7 +17,6 @@ from collections import deque
 from collections.abc import AsyncIterator, Callable, Collection, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
-from statistics import median_low
 
 from fedgpt2.event_loop import Threads, off_loop
 from fedgpt2.link.base import IssuedOrder
@@ -32,7 +31,7 @@ from fedgpt2.types import Hotkey
 
 __all__ = ["NextRound", "Speculator"]
 
-_REMEMBERED = 7  # rounds whose times are kept; their median ignores evaluations and checkpoints
+_REMEMBERED = 9  # rounds whose times are kept; so many that an evaluation or a checkpoint does not count
 _THREADS = Threads()
 
 ComputeCandidate = Callable[[Sequence[SharedBody], SharedScratch], SharedBody | None]
@@ -65,9 +64,7 @@ class Speculator:
     def overheads(self) -> Overheads | None:
         """The usual times of the last rounds; None before one is measured."""
         measured = self._measured.copy()
-        if not measured:
-            return None
-        return Overheads(median_low(each.pause for each in measured), median_low(each.cycle for each in measured))
+        return Overheads.usual(measured) if measured else None
 
     def take_plan(self, position: Position, miners: Collection[Hotkey]) -> Plan | None:
         """Return the plan of the drafts, if the run has come to their `position` with the same miners."""

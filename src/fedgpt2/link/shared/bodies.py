@@ -61,10 +61,16 @@ class SharedBody:
         connection = incoming.claim()
         incoming.restart()
         incoming.feed(self.header)
-        data = self.data
+        source = np.frombuffer(self.data, np.uint8)
+        target = np.frombuffer(incoming.rest(), np.uint8)
+        if len(source) != len(target):
+            incoming.restart()
+            raise ProtocolError(f"{len(source)} bytes of data, not {len(target)}", Reason.WRONG_LENGTH)
         # in slices on the event loop: a thread would go on writing after this call is cancelled
-        for start in range(0, len(data), LONGEST_SLICE):
-            incoming.feed(data[start : start + LONGEST_SLICE])
+        for start in range(0, len(source), LONGEST_SLICE):
+            part = slice(start, start + LONGEST_SLICE)
+            np.positive(source[part], out=target[part])  # a copy; memcpy takes half as long again on an EPYC
+            incoming.filled(len(source[part]))
             await asyncio.sleep(0)
             if not incoming.is_latest(connection):
                 raise NetworkError(Reason.CUT_OFF, "a newer transfer sends the rest")

@@ -6,6 +6,7 @@ from contextlib import asynccontextmanager, nullcontext
 from functools import partial
 
 from fedgpt2.config import ValidatorConfig
+from fedgpt2.config.conditions import may_share_memory
 from fedgpt2.event_loop import off_loop
 from fedgpt2.identity.pins import KeyBook
 from fedgpt2.identity.signing import Signer
@@ -25,8 +26,6 @@ from fedgpt2.validator.step.admission import Lease
 
 __all__ = ["connected_miners"]
 
-_SHARED_PARAMETERS = 10_000_000  # a smaller model crosses a socket within some hundredths of a second
-
 
 @asynccontextmanager
 async def connected_miners(
@@ -42,7 +41,7 @@ async def connected_miners(
     ledger, addresses, wait = directory.ledger, addresses_of(config), config.axons.wait_seconds
     collector = Collector(signer, directory.outbox, lease, observer.notice, wait_seconds=wait, tenure=tenure)
     door = await _open_door(config, signer, directory, observer) if listener and config.validator.invite else None
-    shares = config.axons.shared_memory and config.model.shape.spec().parameters >= _SHARED_PARAMETERS
+    shares = may_share_memory(config)
     shared = SharedMemory(signer, observer.notice, config.limits.progress_seconds) if shares else None
     async with open_session(config.limits, listener) as session:
         discovery = Discovery(

@@ -18,7 +18,6 @@ from fedgpt2.ledger.ledger import Ledger
 from fedgpt2.link.base import ConnectedMiner
 from fedgpt2.link.client import Address, AxonClient, InterceptedError, parse
 from fedgpt2.link.dial import DialLink
-from fedgpt2.link.shared.channel import SUPPORTED
 from fedgpt2.link.shared.client import SharedMemory
 from fedgpt2.protocol.messages import Info
 from fedgpt2.protocol.names import clean_name
@@ -242,7 +241,7 @@ class Discovery:
             loopback=parse(axon.name).loopback,
             gets_text=self._gets_text(hotkey),
         )
-        offered = SUPPORTED and miner.loopback and info.shares_memory
+        offered = miner.loopback and info.shares_memory
         shared = self.shared.client(hotkey, client.address.port) if self.shared and offered else None
         self._collector.connect(DialLink(client, miner, self._limits, lambda why: self._lost(axon, why), shared))
 

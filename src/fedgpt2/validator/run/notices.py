@@ -4,6 +4,7 @@ from collections import Counter
 
 from fedgpt2 import codec
 from fedgpt2.config import ValidatorConfig
+from fedgpt2.config.conditions import REMOTE, may_share_memory
 from fedgpt2.errors import Culprit
 from fedgpt2.observe.observer import Observer
 from fedgpt2.observe.text import duration, loss, many
@@ -41,7 +42,9 @@ class Watch:
     def __init__(self, config: ValidatorConfig, observer: Observer) -> None:
         self._config = config
         self._rule = config.aggregation.rule
-        self._advise = not config.codec.sends_updates and way_of(config).is_gradient
+        # with shared memory, the advised codecs would only end the speculation
+        shares = config.axons.addresses and not REMOTE.holds(config) and may_share_memory(config)
+        self._advise = not shares and not config.codec.sends_updates and way_of(config).is_gradient
         self._observer = observer
         self._told: set[tuple[str, str]] = set()
         self._limits: Counter[Limit] = Counter()

@@ -13,6 +13,7 @@ import torch
 from fedgpt2 import codec
 from fedgpt2.codec import Codec
 from fedgpt2.config import ValidatorConfig, path_of
+from fedgpt2.config.conditions import may_share_memory
 from fedgpt2.errors import DeviceError, SetupError
 from fedgpt2.gradient.strategy import CPU_TOKENS
 from fedgpt2.model.families.options import FAMILIES
@@ -184,6 +185,9 @@ def _run_needs(config: ValidatorConfig, device: torch.device, miners: int) -> Ne
         on_cpu=device.type == "cpu",
         sparse=kept_bytes(config.codec.gradient, schema) if codec.sparse(config.codec.gradient) else 0,
     )
+    if miners and may_share_memory(config):  # a segment for the weights, and with a GPU one for the candidate
+        segment = codec.get(config.codec.state, "state").longest_body(schema)
+        needed = replace(needed, memory=needed.memory + segment * (2 if device.type == "cuda" else 1))
     if updates:  # also on disk: the updates, and complete weights for new miners, at times two versions of them
         needed = replace(needed, checkpoints=needed.checkpoints + 3 * codec.decoded_bytes(schema))
     if device.type != "cpu" and is_lean(config, free_bytes(device)):

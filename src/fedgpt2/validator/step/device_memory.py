@@ -35,6 +35,7 @@ Lease = Callable[[str, int], memoryview]  # the buffer's name and size in bytes 
 
 PINNED_BODIES = 4  # host memory for receiving: two rounds of two miners in fp32, of four in bf16, of 15 in int4
 
+_WITH_HEADERS = 1.01
 _GROWTH = 10  # bytes of a sparse gradient in memory for each byte received; 5.6 to 9.1 for the codecs topN
 _TEMPORARY = 3  # bodies for the optimizer's temporary values or, at other times, the activations of a gradient
 _LOGITS = 9_950  # bytes per token of the vocabulary
@@ -105,7 +106,8 @@ class Contributions:
         """Return a function like `files`, which gives a buffer for a name and a size, but prefers pinned memory."""
         if self._device.type == "cpu":
             return files
-        return PinnedPool(self._device, PINNED_BODIES * self._body, files).lease
+        # each buffer also has room for a header; without the margin, the last one would be a file
+        return PinnedPool(self._device, int(_WITH_HEADERS * PINNED_BODIES * self._body), files).lease
 
 
 class RoundMemory:
