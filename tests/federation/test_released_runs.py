@@ -207,7 +207,8 @@ def scheduled(row):
 @pytest.mark.parametrize(
     ("name", "bare"),
     [
-        *[("first", True), ("default", False)],
+        ("first", True),
+        ("default", False),
         *(pytest.param(*case, marks=pytest.mark.long) for case in [("first", False), ("default", True)]),
         *(pytest.param("wan", bare, marks=pytest.mark.long) for bare in (False, True)),
     ],
@@ -242,7 +243,7 @@ def test_it_goes_on_as_its_version_did(federation, name, bare):
 
 @pytest.mark.parametrize(
     "name",
-    ["planned", "follower", *(pytest.param(run, marks=pytest.mark.long) for run in ("third", "leader"))],
+    ["planned", *(pytest.param(run, marks=pytest.mark.long) for run in ("third", "leader", "follower"))],
     indirect=True,
 )
 def test_a_run_with_planned_orders_goes_on_as_its_version_did(federation, name):

@@ -41,7 +41,7 @@ def check_miner(miner, rounds, most):
     assert report["contexts"] == [1 if "cuda:1" in miner.argv else 0]
 
 
-@kinds()
+@kinds("cuda")
 def test_the_commands_of_the_readme(gpus):
     """Besides their flags only a small model, a local text and an end: the orders are planned."""
     text, ports = ("--data.source", gpus.source, "--run.threads", 1), free_ports(2)

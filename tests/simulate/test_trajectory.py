@@ -60,7 +60,9 @@ def coarse(rounds):
     return [(each["rule"], each["f"], [miner[:3] for miner in each["miners"]]) for each in rounds]
 
 
-@pytest.mark.parametrize("name", RUNS)
+@pytest.mark.parametrize(
+    "name", [pytest.param(name, marks=pytest.mark.long) if name == "home-links" else name for name in RUNS]
+)
 def test_a_run_keeps_its_trajectory(name, words, short_samples):
     seen, file = Trajectory(), GOLDEN / f"trajectory-{name}.json"
     usual = {
