@@ -1,30 +1,28 @@
-"""Project the share of a round in which the miners' GPUs would compute, from a run of real processes without GPUs.
+"""Project how much sooner the README's validator and miners reach a loss than one bare A100; it needs no GPU.
 
-    python benchmarks/busy.py [--before CHECKOUT] [--json] [-- FLAGS of the validator]
-    python benchmarks/busy.py --speeds 2000 8000 32000 --rule mean --seconds 150
+    python benchmarks/busy.py [--miners 4] [--json] [-- FLAGS of the validator]
+    python benchmarks/busy.py --speeds 4000 16000 64000 -- --aggregation.rule mean
 
-A validator and its miners run with default flags on emulated GPUs. They read parquet files, and sign, hash, send and
-save everything at its real size; a miner waits as long as an A100 would compute. The host's time is measured. The
-device's time is a projection from its counted work. benchmarks/README.md has the method.
+The real programs train `small` with default flags on emulated GPUs, for some rounds at each stage of the batch schedule
+of 2.5B tokens. They read parquet files, and sign, hash, copy and audit everything at its real size. The host's time is
+measured; the device's is a projection from its counted work. benchmarks/README.md has the method and its assumptions.
 
-It holds if the GPUs would compute for 80 % of the time and 2.5B tokens would write at most 1 TB. With unequal speeds it
-holds if each miner computes for 80 % of every round from round 10 on. Needs Linux, 8 GB of memory and 15 GB of disk.
+It holds if, with a core for each process, two miners would be 1.5 times as fast, and four 2.2 times. With `--speeds`,
+it holds if each miner would compute for 80 % of the time. Four miners need Linux, 12 GB of memory and 15 GB of disk.
 """
 
 import argparse
 import json
 import os
 import signal
-import socket
 import subprocess
 import sys
 import tempfile
 import time
 from collections.abc import Iterator, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
+from dataclasses import asdict
 from pathlib import Path
-from statistics import median
 from typing import Any
 
 ROOT = Path(__file__).resolve().parents[1]
@@ -32,45 +30,42 @@ sys.path.insert(0, str(ROOT))  # for the emulator and the text of the tests
 
 from tests.data.refinedweb import rows, shard  # noqa: E402
 
-from busy_report import Round, lines, rounds_of, summary  # noqa: E402
+from busy_report import A100, GOAL, STAGES, WARM_UP, Event, lines, project, proportional_bytes, rounds_of  # noqa: E402
 from fedgpt2.bench.report import commit, hardware  # noqa: E402
+from fedgpt2.config import Model, ValidatorConfig  # noqa: E402
+from fedgpt2.config.defaults import resolve  # noqa: E402
+from fedgpt2.launch.local_miners import free_ports  # noqa: E402
 
-A100 = 135_000.0  # tokens a second for GPT-2 small
-SHARE, MOST_TB, SETTLED = 0.8, 1.0, 10
-GROUPS, ROWS, SENTENCES = (
-    10,
-    1000,
-    22,
-)  # row groups of a file; rows of a group and about 600 tokens a row, as RefinedWeb
-_ROUNDS_BEFORE = 6
+TARGETS = {2: 1.5, 4: 2.2}  # by the number of miners
+SHARE = 0.8
+# row groups of a file, rows of a group, and about 600 tokens a row, as in RefinedWeb
+GROUPS = 10
+ROWS = 1000
+SENTENCES = 22
 _LONGEST_ROUND = 300.0  # seconds; then the benchmark gives up
 
 
 def main() -> int:
     """Measure, print; 0 when it holds."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--speeds", type=float, nargs="+", default=[A100, A100], help="tokens a second of each miner")
-    parser.add_argument("--rule", default="default", help="the validator's --aggregation.rule")
+    parser.add_argument("--miners", type=int, default=2, help="each as fast as an A100")
+    parser.add_argument("--speeds", type=float, nargs="+", help="instead: tokens a second of each miner")
     parser.add_argument("--model", default="small")
-    parser.add_argument("--seconds", type=float, default=560.0, help="of training; the first checkpoint is after 530")
+    parser.add_argument("--rounds", type=int, default=8, help="at each of the five stages")
     parser.add_argument("--files", type=int, default=24, help="of text, with 6M tokens each")
-    parser.add_argument("--before", type=Path, metavar="CHECKOUT", help="also measure the code of another checkout")
     parser.add_argument("--folder", type=Path, help="for the run's temporary files, on the disk to be measured")
     parser.add_argument("--json", action="store_true")
-    parser.add_argument("flags", nargs="*", help="FLAGS of the validator")
+    parser.add_argument("flags", nargs="*", help="FLAGS of the validator; the audits must stay on")
     given = parser.parse_args()
-    if given.before and not (given.before / "src" / "fedgpt2").is_dir():
-        parser.error(f"--before {given.before}: not a checkout; make one with git worktree add FOLDER COMMIT")
-    if min(given.speeds) <= 0 or given.files < 2:
-        parser.error("--speeds must be above 0, and --files at least 2")
-    document: dict[str, Any] = {"bench": "busy", "commit": commit(), "hardware": hardware(), "speeds": given.speeds}
+    speeds = given.speeds or [A100] * given.miners
+    if min(speeds, default=0) <= 0 or given.rounds < 1 or given.files < 2:
+        parser.error("--miners, --speeds and --rounds must be above 0, and --files at least 2")
+    document: dict[str, Any] = {"bench": "busy", "commit": commit(), "hardware": hardware(), "speeds": speeds}
     with tempfile.TemporaryDirectory(dir=given.folder) as name:
         folder = Path(name).resolve()
         write_text(folder / "text", given.files)
-        document["now"] = measure(ROOT, folder / "now", given, given.flags, seconds=given.seconds, least=3)
-        if given.before:
-            document["before"] = measure(given.before.resolve(), folder / "before", given, (), least=_ROUNDS_BEFORE)
-    document["holds"] = holds(document["now"], equal=len(set(given.speeds)) == 1)
+        document |= measure(folder, speeds, given.model, given.rounds, given.flags)
+    document["holds"] = holds(document)
     print(json.dumps(document, indent=2) if given.json else "\n".join(lines(document)))
     return 0 if document["holds"] else 1
 
@@ -84,39 +79,65 @@ def write_text(folder: Path, files: int) -> None:
     os.sync()  # else the disk would write them during the measurement
 
 
-def measure(
-    checkout: Path, folder: Path, given: argparse.Namespace, flags: Sequence[str], *, least: int, seconds: float = 0.0
-) -> dict[str, Any]:
-    """Train with the code of `checkout` for `seconds` and at least `least` rounds; returns the figures."""
-    folder.mkdir()
-    common = ("--model.preset", given.model, "--data.source", f"parquet:{folder.parent}/text/*.parquet")
-    ports, records = [str(port) for port in free_ports(len(given.speeds))], folder / "run" / "rounds.jsonl"
+def measure(folder: Path, speeds: Sequence[float], model: str, rounds: int, flags: Sequence[str]) -> dict[str, Any]:
+    """Train on the text in `folder`, for so many `rounds` at each stage; return the figures."""
+    with running(folder / "bare", 0, ("bare", model)) as bare:
+        if bare.wait():
+            raise SystemExit("the bare loop failed")
+    # with one thread for torch, no work of a step escapes that step's CPU time
+    common = ("--model.preset", model, "--data.source", f"parquet:{folder}/text/*.parquet", "--run.threads", "1")
+    ports = [str(port) for port in free_ports(len(speeds))]
+    records = folder / "run" / "rounds.jsonl"
+    # one more round of each stage is not measured: it drafts the jump to the next batch, which no real run makes
+    length = rounds + 1
+    last = WARM_UP + length * len(STAGES) - 1
     with ExitStack() as stack:
-        for port, speed in zip(ports, given.speeds, strict=True):
+        programs = []
+        for port, speed in zip(ports, speeds, strict=True):
             own = ("--wallet.name", "miners", "--wallet.hotkey", port, "--device", "cuda:1", "--axon.port", port)
-            stack.enter_context(running(checkout, folder / port, speed, ("miner", *common, *own)))
-        mine = ("--wallet.name", "validator", "--run.dir", "run", "--device", "cuda:0", "--axons", *ports)
-        words = ("validator", *common, *mine, "--aggregation.rule", given.rule, "--dashboard.port", "0", *flags)
-        wait(stack.enter_context(running(checkout, folder / "validator", 0.0, words)), records, seconds, least)
+            programs.append(stack.enter_context(running(folder / port, speed, ("miner", *common, *own))))
+        own = ("--wallet.name", "validator", "--run.dir", "run", "--device", "cuda:0", "--axons", *ports)
+        words = ("validator", *common, *own, "--tokens", str(GOAL), "--dashboard.port", "0", *flags)
+        programs.append(stack.enter_context(running(folder / "validator", length, words)))
+        host_bytes = wait(programs, records, last)
+
     validator, *miners = (read(folder / f"{name}.events") for name in ("validator", *ports))
-    rounds = rounds_of(validator, miners, read(records))
-    found = summary(rounds, validator)
-    found["bare_tcp_seconds"] = round(bare_tcp(len(ports), **found["bytes_per_miner"]), 3)
-    return {**found, "each_round": [_row(each) for each in rounds]}
+    found = rounds_of(validator, miners, read(records)[:last])
+    stages = [found[first : first + rounds] for first in range(0, len(found), length)]
+    measured = [each for stage in stages for each in stage]
+    seconds = sum(each.seconds for each in measured)
+    return {
+        **project(resolve(ValidatorConfig(model=Model(model))), stages, validator),
+        "shares": [round(sum(each.computing[i] for each in measured) / seconds, 3) for i in range(len(speeds))],
+        "memory": memory(read(folder / "bare.events")[-1], validator[-1], [each[-1] for each in miners], host_bytes),
+        "each_round": [json.loads(json.dumps(asdict(each)), parse_float=_to_milliseconds) for each in measured],
+    }
 
 
-def _row(one: Round) -> dict[str, Any]:
-    seconds = {name: round(getattr(one, name), 3) for name in ("host", "device", "projected")}
-    shares = [round(share, 3) for share in one.shares]
-    return {"round": one.number, "tokens": one.tokens, **seconds, "shares": shares, "checkpoint": one.saving}
+def _to_milliseconds(seconds: str) -> float:
+    return round(float(seconds), 3)
+
+
+def memory(bare: Event, validator: Event, miners: Sequence[Event], host_bytes: int) -> dict[str, dict[str, float]]:
+    """Compare peak memory with the bare loop's. The miners run no pass, so they are charged the loop's activations."""
+    devices = [validator["device_bytes"], *(each["device_bytes"] + bare["activation_bytes"] for each in miners)]
+    sizes = {
+        "fullest_gpu": (max(devices), bare["device_bytes"]),
+        "all_gpus": (sum(devices), bare["device_bytes"]),
+        "host": (host_bytes, bare["host_bytes"]),
+    }
+    return {
+        place: {"gb": round(ours / 1e9, 2), "bare_gb": round(plain / 1e9, 2), "ratio": round(ours / plain, 2)}
+        for place, (ours, plain) in sizes.items()
+    }
 
 
 @contextmanager
-def running(checkout: Path, name: Path, speed: float, words: Sequence[str]) -> Iterator[subprocess.Popen[bytes]]:
+def running(name: Path, number: float, words: Sequence[str]) -> Iterator[subprocess.Popen[bytes]]:
     """Run a program in the folder of `name`, which is its home, too. At the end it is stopped as by Ctrl-C."""
-    command = [sys.executable, str(Path(__file__).with_name("busy_program.py")), f"{name}.events", str(speed), *words]
+    command = [sys.executable, str(Path(__file__).with_name("busy_program.py")), f"{name}.events", str(number), *words]
     inherited = {key: value for key, value in os.environ.items() if not key.startswith("FEDGPT2_")}
-    environment = {**inherited, "HOME": str(name.parent), "PYTHONPATH": f"{checkout / 'src'}{os.pathsep}{ROOT}"}
+    environment = {**inherited, "HOME": str(name.parent), "PYTHONPATH": f"{ROOT / 'src'}{os.pathsep}{ROOT}"}
     with subprocess.Popen(command, cwd=name.parent, env=environment, stdout=sys.stderr) as process:
         try:
             yield process
@@ -128,18 +149,22 @@ def running(checkout: Path, name: Path, speed: float, words: Sequence[str]) -> I
                 process.kill()
 
 
-def wait(validator: subprocess.Popen[bytes], records: Path, seconds: float, least: int) -> None:
-    """Wait until `seconds` after the first round and for `least` rounds, or until the validator has ended its run."""
-    done, changed, first = 0, time.monotonic(), float("inf")
-    while done < least or time.monotonic() < first + seconds:
+def wait(programs: Sequence[subprocess.Popen[bytes]], records: Path, rounds: int) -> int:
+    """Wait until so many `rounds` are committed; return the most memory that the `programs` were seen to hold."""
+    done = 0
+    peak = 0
+    changed = time.monotonic()
+    while done < rounds:
         time.sleep(0.5)
-        ended = validator.poll()
+        codes = [program.poll() for program in programs]
+        if any(code is not None for code in codes) or time.monotonic() > changed + _LONGEST_ROUND:
+            raise SystemExit(f"only {done} rounds were done; the exit codes of miners and validator: {codes}")
         if (now := records.read_bytes().count(b"\n") if records.exists() else 0) > done:
-            done, changed, first = now, time.monotonic(), min(first, time.monotonic())
-        if ended == 0 and done >= least:
-            return
-        if ended is not None or time.monotonic() > changed + _LONGEST_ROUND:
-            raise SystemExit(f"the validator did only {done} rounds; its exit code: {ended}")
+            done = now
+            changed = time.monotonic()
+            if not WARM_UP <= done < rounds:  # reading it would slow the measured rounds
+                peak = max(peak, sum(proportional_bytes(program.pid) for program in programs))
+    return peak
 
 
 def read(path: Path) -> list[dict[str, Any]]:
@@ -147,42 +172,12 @@ def read(path: Path) -> list[dict[str, Any]]:
     return [json.loads(line) for line in path.read_text().splitlines()]
 
 
-def free_ports(count: int) -> list[int]:
-    """Return ports of loopback on which nothing listens."""
-    with ExitStack() as stack:
-        return [stack.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1] for _ in range(count)]
-
-
-def bare_tcp(miners: int, down: int, up: int) -> float:
-    """Measure the seconds to send `down` bytes to each miner and `up` back over plain sockets; the median of five."""
-
-    def move(pair: tuple[socket.socket, socket.socket], source: memoryview, target: memoryview) -> None:
-        sending = pool.submit(pair[0].sendall, source)
-        while target.nbytes:
-            target = target[pair[1].recv_into(target) :]
-        sending.result()
-
-    def trip() -> float:
-        began = time.perf_counter()
-        for size in (down, up):
-            list(pool.map(move, pairs, [sent[:size]] * miners, [each[:size] for each in received]))
-        return time.perf_counter() - began
-
-    sent, *received = (memoryview(bytearray(b"1") * max(down, up)) for _ in range(miners + 1))
-    with ExitStack() as stack, ThreadPoolExecutor(2 * miners) as pool:
-        server, pairs = stack.enter_context(socket.create_server(("127.0.0.1", 0))), []
-        for _ in range(miners):
-            client = stack.enter_context(socket.create_connection(server.getsockname()))
-            pairs.append((client, stack.enter_context(server.accept()[0])))
-        return median(trip() for _ in range(5))
-
-
-def holds(now: Mapping[str, Any], *, equal: bool) -> bool:
-    """Whether the claim holds; `equal`: all miners have the same speed."""
-    if equal:
-        return bool(min(now["share"], now["whole_run"]["share"]) >= SHARE and now["whole_run"]["written_tb"] <= MOST_TB)
-    settled = [min(each["shares"]) for each in now["each_round"] if each["round"] >= SETTLED]
-    return bool(settled) and min(settled) >= SHARE
+def holds(document: Mapping[str, Any]) -> bool:
+    """Whether the claim holds. Other numbers of A100s than two and four must beat the bare loop."""
+    speeds = document["speeds"]
+    if set(speeds) == {A100}:
+        return bool(document["cpu"]["speedup"] >= TARGETS.get(len(speeds), 1.0))
+    return bool(min(document["shares"]) >= SHARE)
 
 
 if __name__ == "__main__":

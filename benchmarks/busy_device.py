@@ -116,6 +116,8 @@ def install(clock: Callable[[], float] = time.perf_counter) -> None:
         return result
 
     second_device._copy, second_device._dispatch = _timed(carrying, clock), _timed(converting, clock)
+    entry = second_device.OnDevice.__torch_dispatch__.__func__  # its checks take as long as the rest
+    second_device.OnDevice.__torch_dispatch__ = classmethod(_timed(entry, clock))
     for name in second_device._FACTORIES:
         setattr(torch, name, _timed(getattr(torch, name), clock, only="device"))
     second_device._pin = lambda tensor: pin(tensor.zero_())

@@ -1,151 +1,206 @@
 """Compute the figures of `busy.py` from the events that `busy_program.py` has written.
 
-A round lasts from one optimizer step to the next. Its measured time has three parts: the computing of the slowest
-miner, the emulator's own time, and the rest, which is host time. The projected round has the device's time at an A100's
-rates in place of the emulator's.
+benchmarks/README.md defines the two clocks, and lists the assumptions.
 """
 
+import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
+from pathlib import Path
 from statistics import fmean
 from typing import Any
 
-from fedgpt2.observe.text import volume
+from fedgpt2.config import ValidatorConfig
+from fedgpt2.plan.batch import token_factor
+from fedgpt2.plan.schedule import Position, evaluation_due, round_tokens
 from fedgpt2.storage.budget import WriteBudget
 
-__all__ = ["GOAL", "Round", "lines", "rounds_of", "summary"]
+__all__ = [
+    "A100",
+    "GOAL",
+    "STAGES",
+    "WARM_UP",
+    "Round",
+    "lines",
+    "project",
+    "proportional_bytes",
+    "rounds_of",
+    "stage_of",
+]
 
 Event = Mapping[str, Any]
 
-GOAL = 2_500_000_000  # tokens of the projected run
-_FULL = 0.98  # a round with this fraction of the largest batch counts as full
-_PHASES = ("snapshot", "send", "wait", "receive", "admit", "aggregate", "gate", "step")
+A100 = 135_000.0  # tokens a second for GPT-2 small
+BARE_STEP = 0.03  # seconds of the bare loop's optimizer step
+GOAL = 2_500_000_000  # tokens of the bare loop
+_GRAIN = 5_000_000  # tokens within which the scheduled batch is taken as constant
+WARM_UP = 14  # rounds in which orders grow, buffers are allocated, and new miners are audited every time
+
+
+@dataclass(frozen=True)
+class Stage:
+    """A part of the bare loop's run, in tokens."""
+
+    start: int
+    end: int
+
+    def steps(self, config: ValidatorConfig) -> int:
+        """Count the bare loop's steps, by the batch schedule of `config`."""
+        steps = 0.0
+        for trained in range(self.start, self.end, _GRAIN):
+            steps += _GRAIN / round_tokens(config, trained + _GRAIN // 2)
+        return round(steps)
+
+    def batch(self, config: ValidatorConfig) -> int:
+        """Return the mean tokens of these steps."""
+        return (self.end - self.start) // self.steps(config)
+
+
+STAGES = [Stage(*ends) for ends in pairwise((0, 50_000_000, 200_000_000, 600_000_000, 1_400_000_000, GOAL))]
+
+
+def stage_of(number: int, rounds: int) -> int:
+    """Return the index of the stage to which round `number` belongs, if each has so many `rounds`."""
+    return min(max(0, (number - WARM_UP - 1) // rounds), len(STAGES) - 1)
+
+
+def proportional_bytes(process: int) -> int:
+    """Return a process's resident memory, with its share of the pages that several processes map (PSS)."""
+    found = re.findall(r"^Pss: +(\d+) kB", Path(f"/proc/{process}/smaps_rollup").read_text(), re.MULTILINE)
+    return 1024 * sum(map(int, found))
 
 
 @dataclass(frozen=True)
 class Round:
-    """One round; times in seconds."""
+    """One round. Except for `wall`, its seconds are CPU time plus the device's projected time."""
 
     number: int
-    ended: float  # by the monotonic clock
     tokens: int
-    computing: tuple[float, ...]  # of each miner
-    host: float
-    device: float  # that the miners wait for
-    beside: float  # of the validator's device, while the miners compute
-    overhead: float  # of the emulator
-    written: int  # bytes that all programs wrote to the disk
-    saving: bool  # a checkpoint was being written
-    record: Event  # the line of rounds.jsonl
+    wall: float  # from the last optimizer step to this one
+    computing: tuple[float, ...]  # each miner's gradient
+    log: float  # the work log on top of it
+    pause: float  # between two gradients of a miner, if the validator keeps up
+    cycle: float  # the work of the busiest process, one thing after the other, without `reading`
+    speculated: bool
+    host: float = 0.0  # the validator's CPU time alone, without `reading`
+    reading: float = 0.0  # its CPU time for reading text ahead, which may run while it waits
 
     @property
-    def projected(self) -> float:
-        """The time of the round with real GPUs."""
-        return max(*self.computing, self.beside) + self.host + self.device
-
-    @property
-    def shares(self) -> list[float]:
-        """The share of the projected round in which each miner computes."""
-        return [seconds / self.projected for seconds in self.computing]
+    def seconds(self) -> float:
+        """The round's time with a core for each process."""
+        return max(max(self.computing) + self.log + self.pause, self.cycle)
 
 
 def rounds_of(validator: Sequence[Event], miners: Sequence[Sequence[Event]], records: Sequence[Event]) -> list[Round]:
-    """Return the committed rounds from the second on. Raises SystemExit if a miner did not contribute to one."""
-    steps, saves = (_only(kind, validator) for kind in ("round", "checkpoint"))
+    """Return the committed rounds after the warm-up. Raises SystemExit if a miner did not contribute to one."""
+    steps = _by_round(validator)
+    answers = [_by_round(events) for events in miners]
     found = []
-    for (last, this), record in zip(pairwise(steps), records[1:], strict=False):
+    for record in records[WARM_UP:]:
+        number = record["round"]
         if sum(each["status"] == "admitted" for each in record["miners"]) < len(miners) or not record["applied"]:
-            raise SystemExit(f"round {record['round']} lacks a gradient or a step: {record['miners']}")
-        earlier, now = ([_latest(events, step["time"]) for events in miners] for step in (last, this))
-        overhead = this["between"]["overhead"] + min(each["overhead"] for each in now)
-        computing = tuple(each["seconds"] for each in now)
-        found.append(
-            Round(
-                number=this["number"],
-                ended=this["time"],
-                tokens=record["tokens"],
-                computing=computing,
-                host=this["time"] - last["time"] - max(computing) - overhead,
-                device=this["between"]["device"] + max(each["device"] for each in now),
-                beside=this["beside"]["device"],
-                overhead=overhead,
-                written=sum(each["written"] for each in (this, *now))
-                - sum(each["written"] for each in (last, *earlier)),
-                saving=any(each["began"] < this["time"] and each["time"] > last["time"] for each in saves),
-                record=record,
-            )
-        )
+            raise SystemExit(f"round {number} lacks a gradient or a step: {record['miners']}")
+        found.append(_round(record, steps[number], [each[number] for each in answers]))
     return found
 
 
-def _only(kind: str, events: Sequence[Event]) -> list[Event]:
-    return [each for each in events if each["event"] == kind]
+def _by_round(events: Sequence[Event]) -> dict[int, dict[str, Event]]:
+    """Group events by round and name. A round ends with the event "round", which is the next one's "start"."""
+    rounds = {}
+    current = {}
+    for event in events:
+        current[event["event"]] = event
+        if event["event"] == "round":
+            rounds[event["number"]] = current
+            current = {"start": event}
+    return rounds
 
 
-def _latest(events: Sequence[Event], time: float) -> Event:
-    return [each for each in events if each["time"] < time][-1]
+def _round(record: Event, validator: Mapping[str, Event], miners: Sequence[Mapping[str, Event]]) -> Round:
+    def longest(programs: Sequence[Mapping[str, Event]], first: str, last: str, clock: str = "thread") -> float:
+        return max(events[last][clock] - events[first][clock] for events in programs)
 
-
-def summary(rounds: Sequence[Round], validator: Sequence[Event]) -> dict[str, Any]:
-    """Return the means over the rounds with the largest batch, and the projection for `GOAL` tokens."""
-    full = [each for each in rounds if each.tokens >= _FULL * max(each.tokens for each in rounds)]
-    usual = [each for each in full if not each.saving] or full
-    seconds = {
-        "computing": fmean(fmean(each.computing) for each in usual),
-        **{name: fmean(getattr(each, name) for each in usual) for name in ("host", "device", "beside", "overhead")},
-        "projected": fmean(each.projected for each in usual),
-    }
-    return {
-        "rounds": len(rounds),
-        "full_rounds": len(usual),
-        "tokens_per_round": round(fmean(each.tokens for each in usual)),
-        "bytes_per_miner": {way: usual[-1].record["miners"][0][f"bytes_{way}"] for way in ("down", "up")},
-        "seconds": {name: round(value, 3) for name, value in seconds.items()},
-        "validator_phases": {name: round(fmean(each.record["seconds"][name] for each in usual), 3) for name in _PHASES},
-        "share": round(seconds["computing"] / seconds["projected"], 4),
-        "whole_run": _whole_run(rounds, usual, _only("checkpoint", validator)),
-    }
-
-
-def _whole_run(rounds: Sequence[Round], usual: Sequence[Round], saves: Sequence[Event]) -> dict[str, float]:
-    """Project a run of `GOAL` tokens: the rounds as measured, then usual ones, with checkpoints as often as allowed."""
-    size, took = saves[-1]["bytes"], fmean(each["time"] - each["began"] for each in saves)
-    always = usual[0].saving  # then the rounds contain the time and the bytes of the checkpoints
-    plain = [each for each in rounds if always or not each.saving]
-    further = max(0, GOAL - sum(each.tokens for each in plain)) / sum(each.tokens for each in usual)
-    computing, seconds, written = (
-        sum(map(value, plain)) + further * sum(map(value, usual))
-        for value in (lambda each: fmean(each.computing), lambda each: each.projected, lambda each: each.written)
+    of_validator = longest([validator], "start", "round", "process")
+    of_miner = longest(miners, "start", "round", "process")
+    log = longest(miners, "gradient begins", "gradient ends")
+    sending = longest(miners, "gradient ends", "announcement ends")
+    # a miner whose speculation has failed fetches the order's weights
+    speculated = "candidate ends" in validator and all(it["bytes_down"] < it["bytes_up"] / 2 for it in record["miners"])
+    if speculated:
+        candidate = longest([validator], "candidate begins", "candidate ends")
+        hashing = longest(miners, "announcement ends", "round")
+        pause = sending + max(candidate, hashing) + longest(miners, "start", "gradient begins")
+    else:
+        pause = of_validator + of_miner - log
+    return Round(
+        number=record["round"],
+        tokens=record["tokens"],
+        wall=longest([validator], "start", "round", "time"),
+        computing=tuple(events["gradient ends"]["seconds"] for events in miners),
+        log=log,
+        pause=pause,
+        cycle=max(of_validator + sending, of_miner),
+        speculated=speculated,
+        host=of_validator - longest([validator], "start", "round", "device"),
+        reading=longest([validator], "start", "round", "reading"),
     )
-    count, delay = round(GOAL / usual[0].tokens), 0.0
-    if not always:
-        count, delay = _checkpoints(seconds, took, size), _delay(rounds, usual, saves, took)
-        seconds, written = seconds + count * delay, written + count * size
+
+
+def project(config: ValidatorConfig, stages: Sequence[Sequence[Round]], validator: Sequence[Event]) -> dict[str, Any]:
+    """Project the time to the bare loop's loss from the rounds of each stage; `config`: the run's resolved settings."""
+    last = {event["event"]: event for event in validator}
+    measured = [each for rounds in stages for each in rounds]
+    reading = sum(each.reading for each in measured) / sum(each.tokens for each in measured)
+    rows = [_stage(config, stage, rounds, reading) for stage, rounds in zip(STAGES, stages, strict=True)]
+    bare = sum(row["bare_seconds"] for row in rows)
+    evaluation = sum(last[f"{part} ends"]["thread"] - last[f"{part} begins"]["thread"] for part in ("loss", "sample"))
+    saving = last["checkpoint"]["time"] - last["checkpoint"]["began"]
+    found: dict[str, Any] = {"bare_hours": round(bare / 3600, 2)}
+    tokens = sum(row["rounds"] * row["batch"] for row in rows)
+    for clock in ("cpu", "wall"):
+        # the miners are taken to wait for the whole of each evaluation and checkpoint
+        seconds = sum(row["rounds"] * row[clock] for row in rows) + evaluation * _evaluations(config, tokens)
+        seconds += saving * _checkpoints(seconds, saving, last["checkpoint"]["bytes"])
+        found[clock] = {
+            "speedup": round(bare / seconds, 3),
+            "hours": round(seconds / 3600, 2),
+            "token_factor": round(tokens / GOAL, 3),
+        }
+    return found | {"evaluation_seconds": round(evaluation, 2), "checkpoint_seconds": round(saving, 2), "stages": rows}
+
+
+def _stage(config: ValidatorConfig, stage: Stage, rounds: Sequence[Round], reading: float) -> dict[str, Any]:
+    """Project one stage; `reading`: the validator's CPU seconds for reading a token."""
+    scheduled = stage.batch(config)
+    batch = round(fmean(each.tokens for each in rounds))
+    tokens = stage.end - stage.start
+    one_core = fmean(each.host for each in rounds) + reading * batch
+    # the tokens of the bare loop that a round is worth; a smaller batch than the scheduled one earns no credit
+    progress = fmean(each.tokens / token_factor(max(1.0, each.tokens / scheduled)) for each in rounds)
     return {
-        "tokens": GOAL,
-        "hours": round(seconds / 3600, 2),
-        "share": round(computing / seconds, 4),
-        "checkpoints": count,
-        "checkpoint_gb": round(size / 1e9, 2),
-        "checkpoint_seconds": round(took, 2),
-        "checkpoint_delay": round(delay, 2),
-        "written_tb": round(written / 1e12, 3),
+        "until": stage.end,
+        "scheduled": scheduled,
+        "bare_seconds": round(tokens / A100 + stage.steps(config) * BARE_STEP, 1),
+        "batch": batch,
+        "rounds": round(tokens / progress),
+        "pause": round(fmean(each.pause for each in rounds), 3),
+        "cycle": round(fmean(each.cycle for each in rounds), 3),
+        "cpu": round(max(one_core, fmean(each.seconds for each in rounds)), 3),
+        "wall": round(fmean(each.wall for each in rounds), 3),
     }
 
 
-def _delay(rounds: Sequence[Round], usual: Sequence[Round], saves: Sequence[Event], took: float) -> float:
-    """Return the seconds by which a checkpoint delays the miners; all of its time, `took`, if no round had one."""
-    saving = [each for each in rounds if each.saving]
-    if not saving:
-        return took
-    count = sum(each["began"] < saving[-1].ended for each in saves)
-    return float(max(0.0, sum(each.host - fmean(other.host for other in usual) for each in saving) / count))
+def _evaluations(config: ValidatorConfig, tokens: int) -> int:
+    batch = round_tokens(config, GOAL)
+    starts = enumerate(range(0, tokens, batch), 1)
+    return sum(evaluation_due(config, Position(number, before, batch)) for number, before in starts)
 
 
 def _checkpoints(seconds: float, took: float, size: int) -> int:
     """Count the checkpoints of a run of `seconds` by the validator's own rule, the one at the end included."""
-    budget, count = WriteBudget(began=0.0), 1
+    budget = WriteBudget(began=0.0)
+    count = 1
     while budget.due(seconds + count * took, size):
         budget.add(took, size)
         count += 1
@@ -154,31 +209,15 @@ def _checkpoints(seconds: float, took: float, size: int) -> int:
 
 def lines(document: Mapping[str, Any]) -> Iterator[str]:
     """Yield the report as text."""
-    yield "round     tokens  host s  device s  round s  share in which each miner would compute"
-    for each in document["now"]["each_round"]:
-        times = f"{each['host']:7.3f} {each['device']:9.3f} {each['projected']:8.3f}"
-        shares = " ".join(f"{share:6.1%}" for share in each["shares"])
-        yield f"{each['round']:5} {each['tokens']:10,} {times}  {shares}{'  checkpoint' if each['checkpoint'] else ''}"
-    for name in ("now", "before"):
-        if name in document:
-            yield from _figures(name, document[name])
-    yield "\nDevice seconds, and so all shares, are a projection from counted work at an A100's rates; no GPU was used."
+    yield "        until  scheduled      batch  pause s  cycle s  round s   wall s"
+    for row in document["stages"]:
+        seconds = "".join(f"{row[name]:9.3f}" for name in ("pause", "cycle", "cpu", "wall"))
+        yield f"{row['until']:13,}{row['scheduled']:11,}{row['batch']:11,}{seconds}"
+    yield f"\nOne bare A100 takes {document['bare_hours']} hours. {len(document['speeds'])} miners reach its loss"
+    for clock, name in (("cpu", "with a core for each process"), ("wall", "by this machine's wall time")):
+        found = document[clock]
+        yield f"  {found['speedup']:.2f} times as soon {name}, with {found['token_factor']:.2f} times the tokens"
+    for place, memory in document["memory"].items():
+        yield f"Peak memory, {place.replace('_', ' ')}: {memory['gb']} GB, {memory['ratio']} times the bare loop's"
+    yield "The device's times and memory are a projection from counted work at an A100's rates; no GPU was used."
     yield "It holds." if document["holds"] else "It does not hold."
-
-
-def _figures(name: str, found: Mapping[str, Any]) -> Iterator[str]:
-    seconds, whole = found["seconds"], found["whole_run"]
-    down, up = (volume(found["bytes_per_miner"][way]) for way in ("down", "up"))
-    saved = f"{whole['checkpoints']:,} checkpoints of {whole['checkpoint_gb']:g} GB"
-    rows = {
-        "computing": f"{seconds['computing']:.3f} s",
-        "host, measured": f"{seconds['host']:.3f} s, without {seconds['overhead']:.3f} s of the emulator",
-        "bare TCP": f"{found['bare_tcp_seconds']:.3f} s for the same {down} to and {up} from each miner",
-        "device, projected": f"{seconds['device']:.3f} s, and {seconds['beside']:.3f} s while the miners compute",
-        "GPUs would compute": f"{found['share']:.1%} of a round of {seconds['projected']:.3f} s",
-        "2.5B tokens": f"{whole['share']:.1%} of {whole['hours']:g} hours, with the first rounds and the checkpoints",
-        "disk writes": f"{whole['written_tb']:g} TB, with {saved}, each written in {whole['checkpoint_seconds']:g} s",
-        "validator's phases": ", ".join(f"{phase} {spent:g}" for phase, spent in found["validator_phases"].items()),
-    }
-    yield f"\n{name}: the {found['full_rounds']} rounds with the largest batch, {found['tokens_per_round']:,} tokens"
-    yield from (f"  {what:19}{text}" for what, text in rows.items())

@@ -1,83 +1,89 @@
-"""The benchmark of busy GPUs: its arithmetic, and a short run of its programs."""
+"""The projection of the README's validator and miners: its arithmetic, and a short run of its programs."""
 
 import json
 import subprocess
 import sys
-from collections import defaultdict
+from dataclasses import replace
 
 import pytest
 
 import busy
-from busy_report import GOAL, rounds_of, summary
+from busy_report import A100, STAGES, WARM_UP, Round, project, rounds_of
+from fedgpt2.config import ValidatorConfig
+from fedgpt2.config.defaults import resolve
 
-TOKENS, SIZE = 1_000_000, 2_000_000_000
-
-
-def run(hosts, saves):
-    """Events of rounds with these host seconds, 4 and 3 s of computing, 0.25 of the device and 0.5 of the emulator."""
-    validator, miners, records, now = [], [[], []], [], 0.0
-    for number, host in enumerate(hosts, 1):
-        for events, seconds in zip(miners, (4.0, 3.0), strict=True):
-            events.append({"time": now + seconds, "seconds": seconds, "device": 0.05, "overhead": 0.1, "written": 0})
-        now += 4.0 + host + 0.5
-        work = {"between": {"device": 0.2, "overhead": 0.4}, "beside": {"device": 1.0}}
-        validator.append({"event": "round", "time": now, "number": number, "written": 1_000_000 * number, **work})
-        sent = [{"status": "admitted", "bytes_down": 7, "bytes_up": 9}] * 2
-        records.append({"round": number, "applied": True, "tokens": TOKENS, "miners": sent})
-        records[-1]["seconds"] = defaultdict(float)
-    validator += [{"event": "checkpoint", "began": began, "time": began + 5.0, "bytes": SIZE} for began in saves]
-    return validator, miners, records
+CONFIG = resolve(ValidatorConfig())
 
 
-def summarised(hosts, saves):
-    validator, miners, records = run(hosts, saves)
-    return summary(rounds_of(validator, miners, records), validator)
+def events(*readings):
+    """The events of round 2, each a name and the reading of all clocks."""
+    common = {"number": 2, "seconds": 1.0, "device": 0.0, "reading": 0.0}
+    found = [{"event": name, "time": at, "thread": at, "process": at, **common} for name, at in readings]
+    return [common | {"event": "round", "number": 1, "time": 0.0, "thread": 0.0, "process": 0.0}, *found]
 
 
-def test_the_emulators_time_is_replaced_by_that_of_the_device():
-    found = summarised([9.0, 0.75, 0.75], [100.0])
-    wanted = {"computing": 3.5, "host": 0.75, "device": 0.25, "beside": 1.0, "overhead": 0.5, "projected": 5.0}
-    assert (found["seconds"], found["share"]) == (wanted, 0.7)
+def one_round(**answer):
+    validator = events(("candidate begins", 0.1), ("candidate ends", 0.3), ("round", 0.8))
+    miner = events(("gradient begins", 0.01), ("gradient ends", 0.05), ("announcement ends", 0.07), ("round", 0.15))
+    answers = [{"status": "admitted", "bytes_down": 1, "bytes_up": 100} | answer]
+    record = {"round": 2, "applied": True, "tokens": 1000, "miners": answers}
+    (found,) = rounds_of(validator, [miner], [record] * (WARM_UP + 1))
+    return found
 
 
-def test_a_checkpoint_that_no_round_saw_delays_the_miners_by_its_whole_time():
-    whole = summarised([0.75] * 3, [100.0])["whole_run"]
-    assert whole["share"] == pytest.approx(0.7 * 0.99, abs=0.001)
-    assert whole["written_tb"] == pytest.approx((whole["checkpoints"] * SIZE + GOAL) / 1e12, abs=0.001)
+def test_miners_wait_for_the_candidate_or_for_all_of_the_validators_work():
+    assert one_round().seconds == pytest.approx(1.0 + 0.04 + 0.02 + 0.2 + 0.01)
+    assert replace(one_round(), computing=(0.1,)).seconds == pytest.approx(0.8 + 0.02)
 
 
-def test_a_checkpoint_beside_a_round_delays_the_miners_as_measured():
-    found = summarised([0.75, 0.75, 2.75, 0.75], [10.6, 100.0])
-    assert (found["full_rounds"], found["share"], found["whole_run"]["checkpoint_delay"]) == (2, 0.7, 2.0)
-
-
-def test_a_checkpoint_in_every_round_is_counted_once():
-    whole = summarised([5.75] * 3, [10.3, 20.6])["whole_run"]
-    assert (whole["checkpoints"], whole["share"]) == (GOAL // TOKENS, 0.35)
+def test_nothing_overlaps_in_a_round_whose_weights_had_to_be_sent():
+    assert one_round(bytes_down=100).seconds == pytest.approx(1.0 + 0.8 + 0.15)
 
 
 def test_a_round_without_all_gradients_ends_the_benchmark():
-    validator, miners, records = run([1.0, 1.0], [])
-    records[1]["miners"] = [{"status": "failed"}, {"status": "admitted"}]
     with pytest.raises(SystemExit, match="round 2 lacks a gradient"):
-        rounds_of(validator, miners, records)
+        one_round(status="failed")
 
 
-def test_unequal_miners_must_all_be_busy_from_round_ten_on():
-    rounds = [{"round": 9, "shares": [0.1, 0.9]}, {"round": 10, "shares": [0.8, 0.9]}]
-    assert busy.holds({"each_round": rounds}, equal=False)
-    assert not busy.holds({"each_round": rounds[:1]}, equal=False)
-    assert not busy.holds({"each_round": [*rounds, {"round": 11, "shares": [0.9, 0.79]}]}, equal=False)
+def projected(multiple, pause, evaluation=0.0, saving=0.0):
+    """The projection for two miners with this multiple of the scheduled batch."""
+    stages = []
+    for stage in STAGES:
+        tokens = multiple * stage.batch(CONFIG)
+        computing = tokens / 2 / A100
+        stages.append([Round(1, tokens, computing + pause, (computing,) * 2, 0.0, pause, pause, speculated=True)])
+    checkpoint = {"event": "checkpoint", "began": 0.0, "time": saving, "bytes": 10**9}
+    evaluated = events(("loss begins", 0.0), ("loss ends", evaluation), ("sample begins", 9.0), ("sample ends", 9.0))
+    return project(CONFIG, stages, [*evaluated, checkpoint])
+
+
+@pytest.mark.parametrize("pause", [0.0, 0.3, 0.93])
+def test_five_stages_stand_for_all_steps_of_the_schedule(pause):
+    exact = (2.5e9 / A100 + 9792 * 0.03) / (2.5e9 / 2 / A100 + 9792 * pause)
+    for clock in ("cpu", "wall"):
+        assert projected(1, pause)[clock]["speedup"] == pytest.approx(exact, rel=0.003)
+
+
+def test_larger_batches_evaluations_and_checkpoints_are_charged():
+    hours = projected(1, 0.0)["wall"]["hours"]
+    assert projected(2, 0.0)["wall"]["hours"] == pytest.approx(1.2 * hours, abs=0.01)
+    assert projected(1, 0.0, evaluation=3.6)["wall"]["hours"] == pytest.approx(hours + 0.15, abs=0.015)
+    assert projected(1, 0.0, saving=5.0)["wall"]["hours"] == pytest.approx(1.01 * hours, abs=0.01)
+
+
+def test_the_claim_is_a_speedup_for_a100s_and_a_share_for_unequal_miners():
+    assert busy.holds({"speeds": [A100] * 2, "cpu": {"speedup": 2.0}})
+    assert not busy.holds({"speeds": [A100] * 4, "cpu": {"speedup": 2.0}})
+    assert busy.holds({"speeds": [1, 2], "shares": [0.8, 0.9]})
+    assert not busy.holds({"speeds": [1, 2], "shares": [0.9, 0.79]})
 
 
 @pytest.mark.long
 @pytest.mark.skipif(sys.platform != "linux", reason="it reads /proc")
-def test_the_programs_send_new_weights_and_gradients_in_every_round(tmp_path):
-    flags = ["--model", "tiny", "--speeds", "4000", "8000", "16000", "--seconds", "3", "--files", "2", "--json"]
-    command = [sys.executable, busy.__file__, *flags, "--folder", tmp_path]
-    ran = subprocess.run(command, capture_output=True, check=False)
+def test_the_programs_speculate_at_the_size_of_a_real_model(tmp_path):
+    flags = ["--model", "1x4x256x1024", "--rounds", "1", "--files", "2", "--json", "--folder", tmp_path]
+    ran = subprocess.run([sys.executable, busy.__file__, *flags], capture_output=True, check=False)
     assert ran.stdout, ran.stderr.decode()
-    now = json.loads(ran.stdout)["now"]
-    assert min(now["bytes_per_miner"].values()) > 3_200_000
-    assert min(now["seconds"].values()) > 0
-    assert 0 < now["share"] < 1
+    rounds = json.loads(ran.stdout)["each_round"]
+    assert any(each["speculated"] for each in rounds)
+    assert all(min(each["pause"], each["cycle"], each["log"]) > 0 for each in rounds)
