@@ -23,7 +23,6 @@ from fedgpt2.protocol.work_log import log_request
 from fedgpt2.state.replica import Replica
 from fedgpt2.types import Digest
 from fedgpt2.ways import way_of_order
-from fedgpt2.ways.one_gradient import OneGradient
 
 __all__ = ["ReadWindows", "Speculation", "Speculations"]
 
@@ -110,7 +109,7 @@ class Speculations:
             return None
         draft, reading = self._draft
         same_run = all(getattr(draft, name) == getattr(answered, name) for name in ("sender", "run_id", "model"))
-        stateless = all(type(way_of_order(each)) is OneGradient for each in (answered, draft))
+        stateless = all(way_of_order(each).stateless for each in (answered, draft))
         if not (same_run and stateless and draft.round == answered.round + 1):
             return None
         self._draft = None

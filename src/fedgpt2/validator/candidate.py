@@ -19,7 +19,6 @@ from fedgpt2.validator.step.judging import trust_of
 from fedgpt2.validator.step.seed import RoundSeed
 from fedgpt2.validator.step.update import aggregate, choose_rule, prepare_step
 from fedgpt2.ways import way_of
-from fedgpt2.ways.one_gradient import OneGradient
 
 __all__ = ["candidate_weights", "is_predictable"]
 
@@ -30,7 +29,7 @@ def is_predictable(ctx: RunContext, plan: PlanRecord, miners: int) -> bool:
     """Whether the weights after a round with this `plan` can be predicted, and a second step is cheap enough."""
     config = ctx.config
     dense = all(isinstance(codec.find(name), Dense) for name in (config.codec.state, config.codec.gradient))
-    plain = type(way_of(config, plan)) is OneGradient and dense and not config.codec.sends_updates
+    plain = way_of(config, plan).stateless and dense and not config.codec.sends_updates
     on_gpu = ctx.training.weights.device.type == "cuda" and miners <= ctx.training.contributions.room
     return plain and on_gpu and config.round.overlap and config.aggregation.rule in _RULES and not ctx.mirror
 

@@ -84,6 +84,7 @@ class Way(ABC):
     flag: ClassVar[str] = ""  # the setting that asks for it
     strategy: ClassVar[str]  # `Order.strategy`; a miner lists those that it knows in its info
     is_gradient: ClassVar[bool]  # whether the answer is the mean gradient of the text, on which audits can rely
+    stateless: ClassVar[bool] = False  # whether an order leaves nothing at the miner, so that it can be tried in vain
     takes_steps: ClassVar[bool] = False  # whether a miner steps an optimizer
     keeps_optimizer: ClassVar[bool] = False  # whether it saves that after each round, to be able to repeat the round
     keeps_residual: ClassVar[bool] = True  # whether the miner's encoder adds what it lost to the next answer

@@ -25,6 +25,7 @@ class ComputingAhead(OneGradient):
 
     name = "computing ahead"
     flag = "--round.ahead"
+    stateless = False
 
     def fits(self, config: RunConfig, plan: PlanRecord | None) -> bool:
         """If it is asked for, or if the planner chooses the codecs; then the plan decides in each round."""

@@ -17,6 +17,7 @@ class OneGradient(Way):
     name = "one gradient"
     strategy = STRATEGY
     is_gradient = True
+    stateless = True
 
     def fits(self, config: RunConfig, plan: PlanRecord | None) -> bool:
         """Always."""
