@@ -34,11 +34,13 @@ from fedgpt2.gradient.sketch import Sketcher
 from fedgpt2.gradient.strategy import Exact, Result, check_stop
 from fedgpt2.launch.process import exit_process
 from fedgpt2.link.shared.answers import SharedAnswers
+from fedgpt2.miner import core
 from fedgpt2.miner.work import HonestEncoder
 from fedgpt2.model.network import build_network, random_weights
 from fedgpt2.model.state import FlatState
 from fedgpt2.optim.flat import FlatOptimizer
 from fedgpt2.plan import planner
+from fedgpt2.state import versions
 from fedgpt2.storage import checkpoints
 from fedgpt2.validator import evaluating, leading, speculation
 from fedgpt2.validator.round_state import RoundState
@@ -156,6 +158,7 @@ def main() -> int:
         watch_miner(float(number), meter)
     else:
         find_traces()
+        versions._DIGEST_THREADS = (1, 1)  # as on one core
         skip_through_schedule(int(number))
         watch_validator(meter)
         # the planner chooses the batch by the times that the validator would have with a core of its own
@@ -175,6 +178,7 @@ def spare_the_emulator() -> None:
 
 def watch_miner(speed: float, meter: Meter) -> None:
     """Make a gradient take the time of `speed` tokens a second, and that of its work log on top."""
+    paused = 0.0
 
     def sketched(
         _self: Exact,
@@ -185,9 +189,11 @@ def watch_miner(speed: float, meter: Meter) -> None:
         out: FlatState,
         stop: Any,  # noqa: ANN401
     ) -> tuple[Result, torch.Tensor]:
+        nonlocal paused
         tokens = sum(piece[:, 1:].size for piece in pieces)
         meter.write("gradient begins")
         stop.wait(tokens / speed)
+        paused += tokens / speed
         check_stop(stop)
         sketches = torch.stack([sketcher(out.flat) for _ in pieces])
         busy_device.set_first_value(out.flat, distinct(os.getpid() * 256 + int(time.monotonic() * 10) % 256))
@@ -202,6 +208,8 @@ def watch_miner(speed: float, meter: Meter) -> None:
     encode = HonestEncoder.encode
     HonestEncoder.encode = encoded
     Exact.sketched = sketched
+    # the miner reports the seconds that it would need with a core of its own
+    core.time = SimpleNamespace(monotonic=lambda: meter.clocks()["thread"] + paused)
     SharedAnswers.announce = meter.timed(SharedAnswers.announce, "announcement")
 
 
