@@ -40,6 +40,8 @@ def _checked(typechecker, function):
     @functools.wraps(function)
     def call(*args, **kwargs):
         nonlocal checking
+        if jaxtyping.config.jaxtyping_disable:
+            return function(*args, **kwargs)
         key = (place, *map(_kind, args), *kwargs, *map(_kind, kwargs.values()))
         if key in _passed:
             return function(*args, **kwargs)

@@ -54,6 +54,7 @@ FORBIDDEN_CALLS = re.compile(
 @pytest.mark.parametrize("path", SOURCES, ids=lambda path: str(path.relative_to(ROOT)))
 def test_a_source_keeps_the_house_rules(path: Path) -> None:
     tree = ast.parse(path.read_text())
+    _check_docstring_and_exports(path, tree)
     code = ast.unparse(_without_docstrings(tree))
     assert not FORBIDDEN_CALLS.search(code)
     for node in ast.walk(tree):
@@ -98,9 +99,7 @@ def _without_docstrings(tree: ast.Module) -> ast.Module:
     return tree
 
 
-@pytest.mark.parametrize("path", SOURCES, ids=lambda path: str(path.relative_to(ROOT)))
-def test_a_module_says_what_it_is_and_what_it_offers(path: Path) -> None:
-    tree = ast.parse(path.read_text())
+def _check_docstring_and_exports(path: Path, tree: ast.Module) -> None:
     assert ast.get_docstring(tree), "no docstring"
     public = [n for n in tree.body if isinstance(n, ast.ClassDef | ast.FunctionDef) and not n.name.startswith("_")]
     if public and path.parent.name != "src":
