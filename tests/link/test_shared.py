@@ -6,9 +6,10 @@ import os
 import socket
 import sys
 
+import numpy as np
 import pytest
 
-from fedgpt2.errors import ProtocolError
+from fedgpt2.errors import NetworkError, ProtocolError
 from fedgpt2.link.blobs import LONGEST_SLICE, Blob, Incoming
 from fedgpt2.link.shared.bodies import SharedBody, SharedScratch
 from fedgpt2.link.shared.channel import Channel
@@ -23,7 +24,7 @@ WORK = "ab" * 32
 
 
 def answer():
-    """A blob of three slices as its miner holds it and as the validator maps it, and the validator's receiver."""
+    """A blob of several slices as its miner holds it and as the validator maps it, and the validator's receiver."""
     size = 3 * LONGEST_SLICE
     blob = Blob.of("fp32", write_header({"w": (size // 4,)}, "F32"), memoryview(bytes(size)))
     written = SharedScratch(pytest.fail).share("fp32", blob.header, blob.data)
@@ -40,15 +41,49 @@ async def test_a_miner_cannot_change_bytes_that_were_checked():
     assert Blob.of("fp32", checked.header, checked.data).ref == incoming.ref
 
 
-async def test_bytes_that_change_during_the_copy_fail_the_digest():
+def after_each_slice(monkeypatch, action):
+    copy = np.positive
+
+    def copying(source, out):
+        copy(source, out=out)
+        action()
+
+    monkeypatch.setattr(np, "positive", copying)
+
+
+async def test_wrong_bytes_fail_the_digest_although_the_miner_restores_them_once_they_are_copied(monkeypatch):
     written, mapped, incoming = answer()
+    written.data[0] = 1
+    after_each_slice(monkeypatch, lambda: written.segment.bytes[:1].fill(0))
+    with pytest.raises(ProtocolError, match="arrived as"):
+        await mapped.copy_to(incoming)
+    assert not incoming.verified.is_set()
+
+
+async def test_a_cancelled_copy_leaves_nothing_and_can_be_repeated():
+    _, mapped, incoming = answer()
     copying = asyncio.create_task(mapped.copy_to(incoming))
     await asyncio.sleep(0)
-    assert 0 < incoming.have < incoming.ref.length
-    written.data[-1] = 1
-    with pytest.raises(ProtocolError, match="arrived as"):
+    copying.cancel()
+    await asyncio.wait({copying})
+    assert incoming.have == 0
+    assert (await mapped.copy_to(incoming)).ref == incoming.ref
+
+
+async def test_a_copy_gives_way_to_a_newer_connection():
+    _, mapped, incoming = answer()
+    copying = asyncio.create_task(mapped.copy_to(incoming))
+    await asyncio.sleep(0)
+    incoming.claim()
+    with pytest.raises(NetworkError, match="newer"):
         await copying
-    assert not incoming.verified.is_set()
+    assert incoming.have == 0
+
+
+async def test_a_body_of_another_length_is_refused():
+    _, mapped, incoming = answer()
+    with pytest.raises(ProtocolError, match="bytes, not"):
+        await incoming.copy(mapped.header, mapped.data[1:])
 
 
 def test_a_segment_has_no_name_and_is_closed_to_other_users():

@@ -9,17 +9,20 @@ The HTTP parser does not see those bytes. So the connection cannot carry another
 """
 
 import asyncio
+import threading
 import time
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 
+import numpy as np
 from aiohttp import ClientError, StreamReader
 from aiohttp.http import HttpProcessingError
 from aiohttp.web import RequestPayloadError
 from blake3 import blake3
 
 from fedgpt2.errors import NetworkError, PeerError, ProtocolError, Reason
+from fedgpt2.event_loop import off_loop
 from fedgpt2.protocol.messages import MANIFEST_CODEC, PAGE_CODEC, BlobRef
 from fedgpt2.protocol.tensors import PREFIX, blob_digest, header_length
 
@@ -33,6 +36,7 @@ _FAST_SECONDS = 0.1  # a link is fast if it sends a slice within this time
 _READ_BYTES = 4 << 20  # maximum per read, so that other connections are served and hashing keeps up
 _HASH_BYTES = 4 << 20  # minimum hashed at a time: enough to be worth a call in a thread, few enough for the CPU's cache
 _INLINE_BYTES = 1 << 20  # so few are hashed on the event loop, in 0.2 ms: a call in a thread would take as long
+_CACHED_BYTES = 1 << 20  # copied at a time, so that they are hashed while the CPU's cache still holds them
 
 Progress = Callable[[], None]
 
@@ -89,6 +93,7 @@ class Incoming:
         self._header_limit = header_limit
         self._open_data = open_data
         self._connection = 0  # number of the latest connection that sends this blob
+        self._copying = threading.Lock()  # held while the thread of `copy` writes a slice
         self.claim()
         self.restart()
 
@@ -111,7 +116,8 @@ class Incoming:
         """
         self._connection += 1
         self._progress = progress
-        return self._connection
+        with self._copying:  # waits for one slice at most
+            return self._connection
 
     def is_latest(self, connection: int) -> bool:
         """Whether `connection` is the number that the latest `claim` returned."""
@@ -130,6 +136,45 @@ class Incoming:
             raise
         self.rest()[: view.nbytes] = view
         self.filled(view.nbytes)
+
+    async def copy(self, header: bytes, data: memoryview) -> None:
+        """Receive the whole blob from memory that may change meanwhile; the digest is that of the copy.
+
+        Raises ProtocolError as `feed` does, and NetworkError(cut_off) if a newer connection takes over.
+        """
+        connection = self.claim()
+        self.restart()
+        self.feed(header)
+        head = self._head
+        target = self._data
+        fits = self._hash is not None and not self._filled and target.nbytes == data.nbytes
+        self.restart()  # until the copy is complete, another connection must begin anew
+        if not fits:
+            raise ProtocolError(f"{len(header) + data.nbytes} bytes, not {self.ref.length}", Reason.WRONG_LENGTH)
+        hashing = _Hash(header, target)
+        try:
+            await off_loop(self._copy_slices, connection, data, target, hashing)
+        except asyncio.CancelledError:
+            if self.is_latest(connection):
+                self.claim()  # stops the thread, whose buffer may soon hold another blob
+            raise
+        if not self.is_latest(connection):
+            raise NetworkError(Reason.CUT_OFF, "a newer connection sends the blob")
+        self._head = head
+        self._data = target
+        self._hash = hashing
+        self.filled(target.nbytes)
+
+    def _copy_slices(self, connection: int, data: memoryview, target: memoryview, hashing: "_Hash") -> None:
+        source = np.frombuffer(data, np.uint8)
+        copied = np.frombuffer(target, np.uint8)
+        for start in range(0, len(source), _CACHED_BYTES):
+            end = min(start + _CACHED_BYTES, len(source))
+            with self._copying:
+                if not self.is_latest(connection):
+                    return
+                np.positive(source[start:end], out=copied[start:end])  # memcpy takes half as long again on an EPYC
+            hashing.catch_up(end)
 
     def rest(self) -> memoryview:
         """The part of the buffer that is not filled yet; empty before the header is complete."""
@@ -194,14 +239,18 @@ class _Hash:
         if filled - self._hashed >= _HASH_BYTES and (self._running is None or self._running.done()):
             self._launch(filled)
 
+    def catch_up(self, filled: int) -> None:
+        """Hash the new bytes in the calling thread; no segment may be under way."""
+        self._blake.update(self._data[self._hashed : filled])
+        self._hashed = filled
+
     async def finish(self) -> str:
         """Return the digest. The buffer must be full. If this call is cancelled, a later one goes on."""
         if self._running is not None:
             await asyncio.shield(self._running)
         if self._data.nbytes - self._hashed > _INLINE_BYTES:
             await asyncio.shield(self._launch(self._data.nbytes))
-        self._blake.update(self._data[self._hashed :])
-        self._hashed = self._data.nbytes
+        self.catch_up(self._data.nbytes)
         return self._blake.hexdigest()
 
     def _launch(self, end: int) -> "asyncio.Future[object]":

@@ -1,6 +1,5 @@
 """Write encoded tensors to a shared segment, and copy them out of one."""
 
-import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass
 
@@ -9,8 +8,8 @@ import torch
 from torch import Tensor
 
 from fedgpt2.codec import Codec, Scratch
-from fedgpt2.errors import NetworkError, ProtocolError, Reason
-from fedgpt2.link.blobs import LONGEST_SLICE, Blob, Incoming
+from fedgpt2.errors import ProtocolError, Reason
+from fedgpt2.link.blobs import Blob, Incoming
 from fedgpt2.protocol.shared_memory import Body
 from fedgpt2.protocol.tensors import PREFIX, Layout
 from fedgpt2.protocol.work_log import without_log
@@ -56,24 +55,9 @@ class SharedBody:
     async def copy_to(self, incoming: Incoming) -> Blob:
         """Receive the body as from a socket; the result is a private copy with the right digest.
 
-        Raises the errors of `Incoming`, and NetworkError(cut_off) if another transfer takes this one's place.
+        Raises the errors of `Incoming.copy` and `Incoming.finish`.
         """
-        connection = incoming.claim()
-        incoming.restart()
-        incoming.feed(self.header)
-        source = np.frombuffer(self.data, np.uint8)
-        target = np.frombuffer(incoming.rest(), np.uint8)
-        if len(source) != len(target):
-            incoming.restart()
-            raise ProtocolError(f"{len(source)} bytes of data, not {len(target)}", Reason.WRONG_LENGTH)
-        # in slices on the event loop: a thread would go on writing after this call is cancelled
-        for start in range(0, len(source), LONGEST_SLICE):
-            part = slice(start, start + LONGEST_SLICE)
-            np.positive(source[part], out=target[part])  # a copy; memcpy takes half as long again on an EPYC
-            incoming.filled(len(source[part]))
-            await asyncio.sleep(0)
-            if not incoming.is_latest(connection):
-                raise NetworkError(Reason.CUT_OFF, "a newer transfer sends the rest")
+        await incoming.copy(self.header, self.data)
         return await incoming.finish()
 
 
