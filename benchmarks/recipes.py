@@ -28,6 +28,8 @@ from fedgpt2.api.runs import open_run
 from fedgpt2.api.settings import from_python
 from fedgpt2.bench.report import commit, hardware
 from fedgpt2.config import TrainConfig
+from fedgpt2.data.pages import Pool
+from fedgpt2.data.sample import SampleSource
 from fedgpt2.plan.schedule import Position, evaluation_due, learning_rate
 from fedgpt2.pretrained.download import find_model
 from fedgpt2.validator.direct.batches import read_batch, step_windows
@@ -105,7 +107,7 @@ def loop_job(folder: Path, model: str) -> dict[str, object]:
             step = at.round + 1
             batch = read_batch(corpus, step, step_windows(config, corpus.manifest.seq_len, step, at.after))
             at = Position(step, at.after, batch[:, 1:].size)
-            is_due = evaluation_due(config, at)
+            is_due = evaluation_due(config, at, corpus.training_tokens())
             steps.append({"tokens": batch.tolist(), "lr": learning_rate(config, at), "evaluate": is_due})
     settings = config.optimizer
     adamw = {"betas": [settings.momentum, settings.beta2], "eps": settings.eps, "weight_decay": settings.weight_decay}
@@ -138,8 +140,10 @@ def emulated(what: str, model: str, folder: Path) -> dict[str, Any]:
     return json.loads((folder / "result.json").read_text())
 
 
-def gpu_speed(folder: Path) -> Row:
-    """Project the first minute of gpt2 on an A100."""
+def gpu_speed(folder: Path, *, long_text: bool) -> Row:
+    """Project the first minute of gpt2 on an A100. A `long_text`, all included speeches, is evaluated less often."""
+    if long_text:
+        (folder / "my.txt").write_text("\n\n".join(SampleSource.load().texts[Pool.ASSIGN]), encoding="utf-8")
     found = emulated("speed", GPT2, folder)
     remark = f"projected; {found['share']:.1%} of the loop's tokens a second in the first minute"
     return Row(1 / found["share"], None, found["share"] >= 0.9, remark, found)
@@ -173,7 +177,8 @@ def founding(miners: int, _folder: Path) -> Row:
 RECIPES: dict[str, Callable[[Path], Row]] = {
     "distilgpt2": partial(fine_tune, "distilbert/distilgpt2"),
     "smollm2": partial(fine_tune, "HuggingFaceTB/SmolLM2-135M"),
-    "gpu-speed": gpu_speed,
+    "gpu-speed": partial(gpu_speed, long_text=True),
+    "gpu-short": partial(gpu_speed, long_text=False),
     "gpu-memory": gpu_memory,
     "two-miners": partial(founding, 2),
     "four-miners": partial(founding, 4),

@@ -15,3 +15,10 @@ def test_the_mean_age_is_a_ninth_of_all_steps(steps: int) -> None:
     for step in range(1, steps + 1):
         add_weights(average, FlatState(SCHEMA, torch.full((2,), float(step))), step)
     assert average.flat.tolist() == pytest.approx([steps * 8 / 9] * 2, abs=1.0)
+
+
+def test_an_average_of_fewer_steps_is_as_old():
+    average = FlatState(SCHEMA)
+    for step in range(1, 901):
+        add_weights(average, FlatState(SCHEMA, torch.full((2,), float(step))), step, sparingly=True)
+    assert average.flat.tolist() == pytest.approx([800, 800], abs=4.0)

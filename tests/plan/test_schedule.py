@@ -150,6 +150,12 @@ def test_earlier_fine_tuning_keeps_its_defaults(version):
     assert learning_rate(config, Position(50, 10**6, 8192)) == 1e-5
 
 
+def test_the_first_pass_over_a_text_needs_few_evaluations():
+    config = flags("--model.init x --run.patience 3")
+    evaluated = [at.after // 1024 for at in positions(1024, 192) if evaluation_due(config, at, first_pass=100_000)]
+    assert evaluated == [4, 16, 64, 112, 128, 160, 192]
+
+
 def test_with_patience_a_small_text_is_evaluated_in_every_pass():
     config = flags("--model.init x --run.patience 3")
     evaluated = [at.after // 1024 for at in positions(1024, 8192) if evaluation_due(config, at)]

@@ -76,21 +76,25 @@ def most_windows(config: ValidatorConfig) -> int:
     return config.data.windows or max(1, _full_round(config) // seq_len)
 
 
-def evaluation_due(config: ValidatorConfig, at: Position) -> bool:
+def evaluation_due(config: ValidatorConfig, at: Position, first_pass: int = 0) -> bool:
     """Whether the held-out loss is measured after this round.
 
     By tokens, that is every 16 full batches, and before the first 16 whenever the tokens have passed a power of four.
     A run that keeps its best weights measures more often at first, because a small text is soon learnt by heart.
+    That cannot happen within the tokens of the `first_pass` over the text, so these further evaluations can wait.
     """
     if is_over(config, at):
         return True
     if config.run.eval_every:
         return at.round % config.run.eval_every == 0
     every = _EVALUATE * _full_round(config)
+    has_quadrupled = (at.after.bit_length() + 1) // 2 > (at.before.bit_length() + 1) // 2
+    if at.after < first_pass and not has_quadrupled and at.after // every == at.before // every:
+        return False
     if config.run.patience:
         every = min(every, max(_OFTEN * round_tokens(config, 0), (1 << at.after.bit_length()) // (2 * _OFTEN), 1))
     elif at.after < every:
-        return (at.after.bit_length() + 1) // 2 > (at.before.bit_length() + 1) // 2
+        return has_quadrupled
     return at.after // every > at.before // every
 
 

@@ -11,13 +11,13 @@ __all__ = ["evaluate_latest", "evaluate_round"]
 
 
 async def evaluate_round(
-    ctx: RunContext, now: RoundState, *, with_sample: bool = True
+    ctx: RunContext, now: RoundState, *, with_sample: bool = True, first_pass: int = 0
 ) -> tuple[float | None, str | None]:
     """If it is due, compute the validation loss, keep the weights if they are the best, and let the model write a text.
 
-    Returns None for both otherwise, or if stopped.
+    Returns None for both otherwise, or if stopped. For `first_pass`, see `evaluation_due`.
     """
-    if ctx.stop.is_set() or not evaluation_due(ctx.config, now.position):
+    if ctx.stop.is_set() or not evaluation_due(ctx.config, now.position, first_pass):
         return None, None
     evaluation = ctx.training.evaluation
     best = ctx.training.best

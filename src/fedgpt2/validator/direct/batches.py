@@ -55,11 +55,12 @@ def read_batch(corpus: Corpus, step: int, windows: int, stop: threading.Event | 
     return np.concatenate(parts)
 
 
-def ends_round(config: ValidatorConfig, step: Position) -> bool:
+def ends_round(config: ValidatorConfig, step: Position, first_pass: int) -> bool:
     """Whether a round must end with this step, however little time it has taken.
 
     A setting that counts rounds was chosen for rounds of one step, so rounds stay that short while it has an effect.
+    For `first_pass`, see `evaluation_due`.
     """
     counts_rounds = config.rounds or config.optimizer.horizon or config.run.eval_every or config.checkpoint.every
     is_warming_up = step.round <= config.optimizer.warmup
-    return bool(counts_rounds or config.data.windows or is_warming_up or evaluation_due(config, step))
+    return bool(counts_rounds or config.data.windows or is_warming_up or evaluation_due(config, step, first_pass))

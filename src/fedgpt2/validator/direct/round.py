@@ -53,10 +53,12 @@ class OwnDevice:
 class DirectRound:
     """One direct round. Call `train`, then `commit`."""
 
-    def __init__(self, ctx: RunContext, own: OwnDevice, number: int, attempt: int) -> None:
+    def __init__(self, ctx: RunContext, own: OwnDevice, number: int, attempt: int, first_pass: int) -> None:
+        """`first_pass`: the tokens of one pass over the training data."""
         self.now = RoundState(number, attempt)
         self._ctx = ctx
         self._own = own
+        self._first_pass = first_pass
         self._taken: list[TakenStep] = []
         self._checkpoint: str | None = None
 
@@ -81,7 +83,7 @@ class DirectRound:
         parent = await now.work("snapshot", training.end_steps)
         now.position = Position(now.number, ctx.workload.tokens, sum(step.tokens for step in self._taken))
 
-        val_loss, sample = await evaluate_round(ctx, now, with_sample=with_sample)
+        val_loss, sample = await evaluate_round(ctx, now, with_sample=with_sample, first_pass=self._first_pass)
         if ctx.directory.checkpoint_due(now.number, ctx.config.checkpoint.every, training):
             self._checkpoint = await now.work("checkpoint", ctx.directory.save, now.number, now.attempt, training)
         now.record = replace(self._record(parent), initial_val_loss=initial_loss, val_loss=val_loss, sample=sample)
@@ -145,7 +147,7 @@ class DirectRound:
             windows = read_batch(ctx.corpus, step, step_windows(ctx.config, seq_len, step, before), halt)
             at = Position(self.now.number, before, len(windows) * seq_len)
             yield windows, learning_rate(ctx.config, at)
-            if ends_round(ctx.config, at) or at.after >= last_token or time.monotonic() >= end:
+            if ends_round(ctx.config, at, self._first_pass) or at.after >= last_token or time.monotonic() >= end:
                 return
             before = at.after
 

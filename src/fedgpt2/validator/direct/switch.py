@@ -62,6 +62,7 @@ class Switch:
         self._checked_until = time.monotonic() + _RETURN_SECONDS if len(ctx.workload.asked) > 1 else -math.inf
         self._ignored_until: dict[Hotkey, float] = {}
         self._next_sample = -math.inf
+        self._first_pass = 0  # tokens; counted before the first direct round
 
     async def aclose(self) -> None:
         """End the processes of the operator's devices."""
@@ -83,8 +84,9 @@ class Switch:
             return None
         if self._own is None:
             self._own = await until_stopped(ctx.stop, self._working.enter_async_context(self._machine.computing()))
+        self._first_pass = self._first_pass or await off_loop(ctx.corpus.training_tokens)
         while True:
-            direct = DirectRound(ctx, self._own, number, attempt)
+            direct = DirectRound(ctx, self._own, number, attempt, self._first_pass)
             try:
                 await direct.train(judged, with_sample=time.monotonic() >= self._next_sample)
             except CorpusError as error:

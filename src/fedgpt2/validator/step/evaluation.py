@@ -67,7 +67,7 @@ class Evaluation:
         """Compute the loss of `weights`, which must be on the optimizer's device. It may be NaN or infinite."""
         micro_batch = max(1, _LOSS_TOKENS // windows.shape[1])
         with self._measuring:
-            return mean_loss(self._model.bind(weights), windows, micro_batch=micro_batch, precision=self.loss_precision)
+            return mean_loss(self.network(weights), windows, micro_batch=micro_batch, precision=self.loss_precision)
 
     @one_at_a_time()
     def sample(self, tokenizer: Tokenizer) -> str:
@@ -106,7 +106,7 @@ class Evaluation:
     def network(self, weights: FlatState) -> Network:
         """Return a model with `weights`. Those of a lean run get their own, as each keeps memory on its device."""
         if weights.device == self.scratch.device:
-            return self._model.bind(weights)
+            return self._model if self._model.weights is weights else self._model.bind(weights)
         self._on_host = self._on_host or build_network(self._model.shape, weights)
         return self._on_host.bind(weights)
 

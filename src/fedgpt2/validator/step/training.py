@@ -198,7 +198,7 @@ class Training:
 
     def _add_to_average(self) -> None:
         if self.average:
-            add_weights(self.average, self.weights, self.optimizer.steps)
+            add_weights(self.average, self.weights, self.optimizer.steps, sparingly=self.is_direct)
 
     # --- direct rounds ---
 
