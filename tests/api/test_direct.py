@@ -162,6 +162,7 @@ def with_a_friend(train, tmp_path, leaves_after, ends_after, **changes):
 @pytest.mark.parametrize("device", ["cpu", pytest.param("cpu,cpu", marks=pytest.mark.long)])
 def test_rounds_are_checked_for_as_long_as_a_friend_takes_part(train, tmp_path, monkeypatch, device):
     monkeypatch.setattr("fedgpt2.validator.direct.switch._RETURN_SECONDS", 0.0)
+    monkeypatch.setattr("fedgpt2.plan.choice._WORTH", 1e-9)  # the planner keeps the friend, however slow
     shared = []
     states = []
 
@@ -187,6 +188,21 @@ def test_rounds_are_checked_for_as_long_as_a_friend_takes_part(train, tmp_path, 
     assert shared[0].gate
     assert shared[0].evidence.checks
     assert len({miner.hotkey for record in records for miner in record.miners}) == 2
+
+
+@pytest.mark.long
+@pytest.mark.federation
+def test_rounds_are_direct_again_if_the_planner_leaves_the_friend_out(train, tmp_path, monkeypatch):
+    monkeypatch.setattr("fedgpt2.validator.direct.switch._RETURN_SECONDS", 0.0)
+    monkeypatch.setattr("fedgpt2.plan.choice._WORTH", 1e9)
+    kinds = []
+
+    def ends_after(record):
+        kinds.append(is_direct(record))
+        return not all(kinds) and all(kinds[-3:])
+
+    run = with_a_friend(train, tmp_path, lambda _record: False, ends_after)
+    assert [record for record in run.records() if not is_direct(record)][-1].plan.left_out
 
 
 @pytest.mark.federation

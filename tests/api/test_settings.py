@@ -13,6 +13,7 @@ from fedgpt2.api.settings import from_python
 from fedgpt2.cli.parsing import parse
 from fedgpt2.config import PRESETS, Codec, MinerConfig, Model, Round, SimulationConfig, TrainConfig, ValidatorConfig
 from fedgpt2.config.defaults import PROFILES, resolve, with_profile
+from fedgpt2.config.direct import decide_direct
 from fedgpt2.config.flags import flags_of, replace_values, variable
 from fedgpt2.errors import UsageError
 
@@ -102,8 +103,15 @@ def test_any_settings_give_the_same_run_by_every_way(defaults, tmp_path, data):
     chosen = data.draw(st.lists(st.sampled_from(deciding) | st.sampled_from(flags_of(defaults)), max_size=8))
     values = {flag.key: data.draw(values_of(flag), label=flag.key) for flag in chosen}
     values = {key: value for key, value in values.items() if value != 0 or key not in AMBIGUOUS}
+    if isinstance(defaults, TrainConfig) and any(values.get(flag.key) == flag.default for flag in chosen):
+        values["direct"] = "off"  # a dataclass cannot tell that a default of the checks was typed
     found = by_every_way(defaults, values, tmp_path / "settings.toml")
     assert found == dict.fromkeys(found, found["flags"])
+
+
+def with_values(defaults, values):
+    config = replace_values(defaults, values)
+    return decide_direct(config, values, was_checked=False) if isinstance(config, TrainConfig) else config
 
 
 AMBIGUOUS = ("optimizer.lr", "ranking.tokens")  # their 0 has a test of its own, in tests/released
@@ -124,7 +132,7 @@ def test_every_setting_arrives_by_every_way(defaults, tmp_path):
         if flag.group == "chain":
             values = {"chain.netuid": 1, "chain.network": "test"} | values
         found = by_every_way(defaults, values, tmp_path / "settings.toml")
-        expected = resolved(lambda values=values: replace_values(defaults, values))
+        expected = resolved(lambda values=values: with_values(defaults, values))
         assert expected is not None, flag.key
         assert found == dict.fromkeys(found, expected), flag.key
 

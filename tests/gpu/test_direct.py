@@ -1,6 +1,5 @@
 """Direct rounds on an emulated GPU: what crosses to the host, and how they fit a small card."""
 
-import sys
 import tempfile
 import threading
 
@@ -70,8 +69,6 @@ def test_a_smaller_card_gives_up_the_average_and_then_the_optimizers_state():
 
 @isolated
 def test_a_sequence_that_does_not_fit_is_recomputed_with_the_same_gradient():
-    # checkpointing imports torch's compiler, which needs the real module
-    del sys.modules["torch.distributed.tensor"], torch.distributed.tensor
     second_device.install()
     shape = Model("6x2x16x128", vocabulary=300).shape
     model = build_network(shape, random_weights(shape, 0).to(GPU))

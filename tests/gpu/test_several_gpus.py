@@ -43,10 +43,9 @@ def test_two_gpus_give_the_gradient_of_one_cpu():
 def test_nccl_is_told_its_gpu():
     second_device.install()
     told = {}
-    dist.rendezvous = lambda *_args, **_kwargs: iter([(dist.HashStore(), 1, 2)])
     dist.init_process_group = lambda backend, **settings: told.update(settings, backend=backend)
-    processes._call = lambda _store: ("secret", [])
-    processes._connect(torch.device("cuda:1"))
+    processes._call = lambda _store, _host: ("secret", [])
+    processes._connect(torch.device("cuda:1"), dist.HashStore(), 1, 2, local=True)
     assert (told["backend"], told["device_id"], torch.cuda.current_device()) == ("nccl", torch.device("cuda:1"), 1)
 
 
