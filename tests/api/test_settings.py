@@ -19,6 +19,7 @@ from fedgpt2.errors import UsageError
 
 PROGRAMS = [MinerConfig(), ValidatorConfig(), TrainConfig(), SimulationConfig()]
 WORDS = {  # the values that decide other settings
+    "direct": ["auto", "off"],
     "codec.profile": [*PROFILES],
     "codec.state": ["fp32", "bf16"],
     "codec.update": ["none", "int8"],

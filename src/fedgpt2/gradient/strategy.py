@@ -81,6 +81,7 @@ class Exact:
     say: Callable[[str], None] = _LOGGER.info  # prints a line for the operator
     _halved: dict[tuple[ModelShape, int], int] = field(default_factory=dict, init=False)  # by model and window length
     _recomputed: set[tuple[ModelShape, int]] = field(default_factory=set, init=False)
+    _said_not_compiled: bool = field(default=False, init=False)
     _scales: defaultdict[ModelShape, LossScale] = field(default_factory=lambda: defaultdict(LossScale), init=False)
 
     @classmethod
@@ -142,6 +143,8 @@ class Exact:
         while True:
             size, kernels = self.windows_at_once(model, length), None
             is_full = sum(map(len, pieces)) >= size
+            if not is_full:
+                self._say_not_compiled(size)
             size = min(size, len(longest))
             precision, factor = self._arithmetic(model.shape)
             run = partial(self._accumulate, model, grads, size, precision, factor, check, note)
@@ -165,6 +168,12 @@ class Exact:
                 if self.precision == "fp16":
                     self._scales[model.shape].succeeded()
                 return loss
+
+    def _say_not_compiled(self, size: int) -> None:
+        """Say once that `--gradient.compile on` has no effect on a batch of fewer than `size` windows."""
+        if self.compiler is not None and self.compiler.always and not self._said_not_compiled:
+            self._said_not_compiled = True
+            self.say(f"batches of fewer than {size} sequences are not compiled; --gradient.micro_batch lowers that")
 
     def _use_less_memory(self, model: Network, length: int, size: int) -> bool:
         """Adapt after `size` windows of `length` tokens did not fit; returns False if nothing is left to try."""
