@@ -230,7 +230,7 @@ def skip_through_schedule(rounds: int) -> None:
         return plan_for(config, *args, number=number, **kwargs)
 
     leading.plan_for = at_stage
-    evaluating.evaluation_due = lambda _config, at: at.round == _EVALUATED
+    evaluating.evaluation_due = lambda _config, at, *_: at.round == _EVALUATED
     RunDirectory.checkpoint_due = lambda *_: False  # the one at the end is timed, and the report adds the others
 
 
