@@ -1,7 +1,7 @@
 """Write the pages with measured figures from the records: `python benchmarks/figures.py`.
 
-The words are in `templates/`, as format strings. A field such as `{busy_small[now][share]:.0%}` reads the record
-`results/busy-small-DATE.json`; `figures` adds what has to be computed. A test checks that the pages are current.
+The words are in `templates/`, as format strings. A field such as `{busy_two[cpu][speedup]:.2f}` reads the record
+`results/busy-two-DATE.json`; `figures` adds what has to be computed. A test checks that the pages are current.
 """
 
 import json
@@ -33,7 +33,6 @@ MARKERS = ("<!-- figures: written by benchmarks/figures.py -->", "<!-- /figures 
 PAGES = (ROOT / "docs" / "results.md", ROOT / "studies" / "pay.md", ROOT / "studies" / "measurements.md")
 _KILLS = 200  # of `crash.py`, unless its command names another number
 _MODES = ("gradients", "local", "streaming")  # of `pay.py`
-_SETTLED = 10  # first round that counts for miners of unequal speed; orders grow in the rounds before it
 _DEFAULT_MUON = optimizers.Trial("muon", -6, 24, momentum=0.8, beta2=0.99)  # the defaults for `nano`
 
 Figures = dict[str, Any]
@@ -77,9 +76,8 @@ def figures(results: Path) -> Figures:
         each["source"] = (
             f"{each['date']}, commit {each['commit']}, machine {_listed(map(letters.get, each['machines']))}"
         )
-    rounds = found["busy_unequal"]["now"]["each_round"]
-    shares = [share for each in rounds if each["round"] >= _SETTLED for share in each["shares"]]
-    found["busy_unequal"] |= {"settled": _SETTLED, "least": min(shares), "most": max(shares)}
+    shares = found["busy_unequal"]["shares"]
+    found["busy_unequal"] |= {"least": min(shares), "most": max(shares)}
     found["links_small"] |= {name: float(value.partition(",")[0]) for name, value in _measured(found["links_small"])}
     for name in ("crash", "crash_planned"):
         typed = re.search(r"--kills (\d+)", found[name]["command"])
