@@ -142,9 +142,7 @@ class Exact:
         length = longest.shape[1] - 1
         while True:
             size, kernels = self.windows_at_once(model, length), None
-            is_full = sum(map(len, pieces)) >= size
-            if not is_full:
-                self._say_not_compiled(size)
+            is_full = self._fills(pieces, size)
             size = min(size, len(longest))
             precision, factor = self._arithmetic(model.shape)
             run = partial(self._accumulate, model, grads, size, precision, factor, check, note)
@@ -169,11 +167,13 @@ class Exact:
                     self._scales[model.shape].succeeded()
                 return loss
 
-    def _say_not_compiled(self, size: int) -> None:
-        """Say once that `--gradient.compile on` has no effect on a batch of fewer than `size` windows."""
-        if self.compiler is not None and self.compiler.always and not self._said_not_compiled:
+    def _fills(self, pieces: Sequence[Tensor], size: int) -> bool:
+        """Whether there is a whole micro-batch to compile. If not, a user who asked for compiling is told once."""
+        is_full = sum(map(len, pieces)) >= size
+        if not is_full and self.compiler is not None and self.compiler.always and not self._said_not_compiled:
             self._said_not_compiled = True
             self.say(f"batches of fewer than {size} sequences are not compiled; --gradient.micro_batch lowers that")
+        return is_full
 
     def _use_less_memory(self, model: Network, length: int, size: int) -> bool:
         """Adapt after `size` windows of `length` tokens did not fit; returns False if nothing is left to try."""
