@@ -6,7 +6,7 @@ from typing import Any
 import blake3
 import msgspec
 
-__all__ = ["MOST_BYTES", "PLAIN", "ChatTemplate", "Conversation", "Message"]
+__all__ = ["MOST_BYTES", "PLAIN", "ChatTemplate", "Conversation", "Message", "plain_template"]
 
 MOST_BYTES = 1 << 20  # of a template's source; published ones have less than 20 kB
 
@@ -29,16 +29,54 @@ class ChatTemplate(msgspec.Struct, frozen=True):
     tokens: tuple[tuple[str, str], ...] = ()  # its variables, such as ("eos_token", "</s>")
     day: str = ""  # YYYY-MM-DD for `strftime_now`, so that a resumed run has the same text; empty: today
 
+    @property
+    def built_in(self) -> bool:
+        """Whether its program is one of this module, which a miner may run whoever names it."""
+        return self.source in (PLAIN.source, _TURNS, _BEGIN + _TURNS)
+
     def digest(self) -> str:
         """Return a digest (BLAKE3, hex) that differs between templates, for the keys of caches."""
         return blake3.blake3(msgspec.json.encode(self)).hexdigest()
 
 
-# For models without a template. It has no special token, so it suits every tokeniser; and its prompt ends without a
-# space, which belongs to the first token of the answer.
+# What scheme 3 gives a model without a template. Stored runs depend on every character of it.
 PLAIN = ChatTemplate(
     "{% for message in messages %}"
     "{{ ('' if loop.first else '\\n\\n') + (message['role'] | capitalize) + ': ' + message['content'] }}"
     "{% endfor %}"
     "{% if add_generation_prompt %}{{ '\\n\\nAssistant:' }}{% endif %}"
 )
+
+# Exports carry this program, so it keeps to the Jinja that llama.cpp knows too. Its prompt ends without a space, which
+# belongs to the first token of the answer.
+_TURNS = r"""
+{%- if tools %}
+    {{- 'Tools:' }}
+    {%- for tool in tools %}{{ '\n' + (tool | tojson) }}{% endfor %}
+    {{- '\n\n' }}
+{%- endif %}
+{%- for message in messages %}
+    {{- ('' if loop.first else '\n\n') + (message['role'] | capitalize) + ':' }}
+    {%- if message['reasoning_content'] %}{{ ' <think>' + message['reasoning_content'] + '</think>' }}{% endif %}
+    {%- if message['content'] %}{{ ' ' + message['content'] }}{% endif %}
+    {%- if message['tool_calls'] %}
+        {%- for call in message['tool_calls'] %}
+            {{- ' <tool_call>{"name": ' + (call['function']['name'] | tojson) }}
+            {{- ', "arguments": ' + (call['function']['arguments'] | tojson) + '}</tool_call>' }}
+        {%- endfor %}
+    {%- endif %}
+    {%- if message['role'] == 'assistant' %}{{ eos_token }}{% endif %}
+{%- endfor %}
+{%- if add_generation_prompt %}{{ '\n\nAssistant:' }}{% endif %}
+""".strip()
+_BEGIN = "{{- bos_token }}\n"
+
+
+def plain_template(end: str = "<|endoftext|>", begin: str = "") -> ChatTemplate:
+    """Return the template for a model without one, which writes `User: Hi`, an empty line, and `Assistant: Hello`.
+
+    `end`: the tokeniser's end-of-text token, which ends each answer. `begin`: the BOS token, if the tokeniser adds one.
+    """
+    if begin:
+        return ChatTemplate(_BEGIN + _TURNS, (("bos_token", begin), ("eos_token", end)))
+    return ChatTemplate(_TURNS, (("eos_token", end),))

@@ -1,5 +1,6 @@
 """Turn the conversations among a file's documents into text, by the run's chat template."""
 
+from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 
 from fedgpt2.chat.render import Rejection, render_each
@@ -15,9 +16,11 @@ _REASONING = ("reasoning_content", "thinking", "reasoning")  # `chat.render` off
 
 
 class Rendered(str):
-    """The text of a conversation."""
+    """The text of a conversation. Under `Rules.whole` it knows where its answers are, in characters."""
 
-    __slots__ = ()
+    learnt: tuple[tuple[int, int], ...] = ()  # start and stop of each answer to learn, with its end token
+    unwanted: tuple[tuple[int, int], ...] = ()  # of the answers that are marked as bad, which no loss may count
+    turns: tuple[int, ...] = ()  # the end of each turn of the assistant, where the text may be cut
 
 
 class Renderer:
@@ -27,6 +30,7 @@ class Renderer:
         self.conversations = 0
         self.rejected = 0
         self.reason = ""  # of the first rejection
+        self.left_out: Counter[str] = Counter()  # conversations beside the rejected ones, by reason
         self._file = file
 
     def texts(self, batches: Iterable[Batch]) -> Iterator[Sequence[str] | LongDocument]:

@@ -15,6 +15,7 @@ class Rules:
     former: bool = False  # only those of schemes 1 and 2, for a run that began with them
     cuts: bool = False  # whether running text is cut into documents of 2.5 kB, as `text:` asks
     template: ChatTemplate | None = None  # of conversations; None: to meet one raises ConversationsError
+    whole: bool = False  # whether conversations keep their tools and their answers' spans; False: as in scheme 3
 
 
 @dataclass(frozen=True)

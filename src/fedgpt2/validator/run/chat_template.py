@@ -4,7 +4,7 @@ from pathlib import Path
 
 import msgspec
 
-from fedgpt2.chat.template import PLAIN, ChatTemplate
+from fedgpt2.chat.template import PLAIN, ChatTemplate, plain_template
 from fedgpt2.config import Model, ValidatorConfig, path_of
 from fedgpt2.data.pages import read_manifest
 from fedgpt2.errors import RunDirectoryError
@@ -16,7 +16,7 @@ __all__ = ["new_template", "run_template", "store_template", "stored_template"]
 _FILE = "chat_template.json"
 
 
-def run_template(config: ValidatorConfig) -> ChatTemplate:
+def run_template(config: ValidatorConfig, *, masks: bool = False) -> ChatTemplate:
     """Return the template with which the run in `--run.dir` began, or that of a new run.
 
     Blocking. Raises RunDirectoryError, or UsageError for the files of `--model.init`.
@@ -24,16 +24,26 @@ def run_template(config: ValidatorConfig) -> ChatTemplate:
     path = path_of("--run.dir", config.run.dir)
     with disk_errors(path):
         begun = has_checkpoint(path)
-    return (stored_template(path) or PLAIN) if begun else new_template(config.model)
+    return (stored_template(path) or PLAIN) if begun else new_template(config.model, masks=masks)
 
 
-def new_template(model: Model) -> ChatTemplate:
-    """Return the template of `model.origin`, or the plain one. Blocking. Raises UsageError."""
+def new_template(model: Model, *, masks: bool = False) -> ChatTemplate:
+    """Return the template of `model.origin`, or the plain one. Blocking. Raises UsageError.
+
+    Without `masks` the plain one is that of scheme 3, which released peers know.
+    """
     if not model.origin:
-        return PLAIN
-    from fedgpt2.pretrained.folder import initial_template  # imports torch, which `fedgpt2 data` seldom needs
+        return plain_template() if masks else PLAIN
+    from fedgpt2.pretrained import folder  # imports torch, which `fedgpt2 data` seldom needs
 
-    return initial_template(model) or PLAIN
+    template = folder.initial_template(model) or PLAIN
+    if not masks or "eos_token" in dict(template.tokens):
+        return template
+    tokenizer = folder.initial_tokenizer(model)
+    end = tokenizer.decode([tokenizer.end_of_text]).decode(errors="replace")
+    if template != PLAIN:  # only config.json names the token, which an answer may need
+        return msgspec.structs.replace(template, tokens=(*template.tokens, ("eos_token", end)))
+    return plain_template(end)
 
 
 def store_template(path: Path, template: ChatTemplate) -> None:
