@@ -10,7 +10,6 @@ from msgspec import UNSET
 from fedgpt2 import codec as codecs
 from fedgpt2.config import Limits
 from fedgpt2.conformance.orders import Orders
-from fedgpt2.data.assignment import Assignment
 from fedgpt2.data.tokens import Tokens
 from fedgpt2.errors import Reason, Refused
 from fedgpt2.identity.signing import Signer
@@ -84,8 +83,7 @@ class MinerUnderTest:
             log=log,
         )
         blobs = {Digest(blob.ref.digest): blob for blob in (*state, self.orders.manifest)}
-        share = issued.order.assignment
-        assigned = Assignment(Digest(share.manifest), share.slot, share.pages, share.windows)
+        assigned = issued.order.assignment
         return Work(issued, blobs, versions.broadcast(), self.orders.corpus.windows(assigned))
 
     async def answer(self, work: Work) -> ReceivedContribution:

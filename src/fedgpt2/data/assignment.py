@@ -1,4 +1,6 @@
-"""Choose the windows of text on which each miner trains, and those on which the validator measures losses.
+"""Choose the windows on which the validator measures losses, and those of each miner in data schemes 1 to 3.
+
+New runs give out their training sequences by `data.dealing`; only stored runs and released miners need `assign`.
 
 The text is divided into pages, and a page into windows (training sequences). Each page belongs to one pool: the assign
 pool is for training, the score and report pools are for measurements. A slot is a miner's number in the run. It keeps
@@ -263,7 +265,10 @@ def _draw(manifest: Manifest, pool: Pool, seed: bytes, read_page: PageTokens, n:
             break
         block = _hmac(seed, i.to_bytes(8, "big"))
         page = int.from_bytes(block[:8], "big") % manifest.pools[pool]
-        count = window_count(read_page(page), manifest.seq_len, tail=manifest.keeps_tail)
+        tokens = read_page(page)
+        count = window_count(tokens, manifest.seq_len, tail=manifest.keeps_tail)
+        if manifest.packed:
+            count = len(tokens) // (manifest.seq_len + 1)
         if count:
             picks[Pick(page, int.from_bytes(block[8:16], "big") % count)] = None
     if n and not picks:

@@ -1,12 +1,12 @@
 """The text of a run: where it comes from, its manifest, and a cache of tokenised pages, which are fetched in advance.
 
 A page is a group of documents. The manifest states which text a run uses, and how its pages are divided among the
-miners. A slot is a miner's number in the run. Its pages stay the same for a span of rounds.
+miners: in shuffled epochs or, for stored runs and released miners, by slots that keep their pages for a span of rounds.
 """
 
 import threading
 import time
-from collections.abc import Callable, Hashable, Iterable, Iterator, Sized
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sized
 from contextlib import suppress
 from functools import cached_property, partial
 from heapq import heappop, heappush
@@ -16,26 +16,30 @@ from threading import Event
 import numpy as np
 from numpy.typing import NDArray
 
+from fedgpt2.batch import Batch
 from fedgpt2.data.assignment import (
     Assignment,
     PageTokens,
     Permutation,
     Pick,
     assign,
-    gather_picks,
     gather_windows,
     report_windows,
     score_windows,
 )
-from fedgpt2.data.pages import Manifest, PageSource, Pool, check_manifest, has_row_groups
+from fedgpt2.data.dealing import deal
+from fedgpt2.data.epochs import Epochs
+from fedgpt2.data.pages import Manifest, PageSource, Pool, check_manifest, has_row_groups, usual_page_tokens
 from fedgpt2.data.store import Store
-from fedgpt2.data.tokens import TokenCache, Tokens
-from fedgpt2.errors import CorpusError, Refused, UsageError
+from fedgpt2.data.tokens import TokenCache, Tokens, page_windows
+from fedgpt2.errors import CorpusError, Reason, Refused, UsageError
 from fedgpt2.model.tokenizer.base import Tokenizer
 from fedgpt2.model.tokenizer.gpt2 import GPT2_TOKENIZER, GPT2Tokenizer
+from fedgpt2.protocol import messages
+from fedgpt2.protocol.deal import Deal, Deck, Range
 from fedgpt2.types import Digest
 
-__all__ = ["BigramModel", "Corpus", "Prefetcher", "counted_pages", "unigram_model"]
+__all__ = ["BigramModel", "Corpus", "Prefetcher", "batch_of", "counted_pages", "unigram_model"]
 
 _THREADS = 4  # simultaneous requests; the Hugging Face hub allows hundreds per minute
 _MOST_JOBS = 4096  # maximum number of jobs waiting or running
@@ -115,7 +119,7 @@ def counted_pages(manifest: Manifest, read_page: PageTokens) -> Iterator[Tokens]
     order = Permutation(f"fedgpt2\n1\nunigram\n{manifest.digest()}".encode("ascii"), pages)
     for place in range(pages):
         tokens = read_page(order(place))
-        yield tokens
+        yield Batch.from_marked(tokens).tokens.astype(tokens.dtype) if manifest.packed else tokens
         read += len(tokens)
         if read >= _UNIGRAM_TOKENS:
             return
@@ -160,6 +164,20 @@ _LEAST_AHEAD = 16  # rounds, or a whole span if it is shorter: large orders have
 _DELAY = 0.5  # seconds; tokenising for later rounds would slow down the transfer of this round's weights
 _MOST_HELD_OUT = 512  # most pages of the score pool to prefetch
 _COUNTED_PAGES = 64  # most pages whose tokens are counted to estimate those of all
+_COUNTED_TOKENS = 1 << 31  # most tokens of a data set that is tokenised whole to count the sequences of an epoch
+_NO_COUNTS: Mapping[int, int] = {}
+
+
+def batch_of(manifest: Manifest, rows: Tokens) -> Batch:
+    """Return the batch of sequences as the pages have them, [n, seq_len + 1]."""
+    if manifest.packed:
+        return Batch.from_marked(rows)
+    if manifest.begin is None:
+        return Batch(rows)
+    # Some models, such as Gemma, fail without this token at position 0. The one that it replaces is no target.
+    tokens = rows.copy()
+    tokens[tokens[:, 1] != manifest.begin, 0] = manifest.begin
+    return Batch(tokens)
 
 
 class Corpus:
@@ -176,7 +194,13 @@ class Corpus:
         check_manifest(manifest, source, self.tokenizer)
         self.manifest = manifest
         self.source = source
-        self.cache = TokenCache(source, tokenizer=self.tokenizer, spare_store=store)
+        self.released = manifest.released()  # that of the orders for miners that lack data scheme 4
+        self.cache = TokenCache(source, tokenizer=self.tokenizer, spare_store=store, begin=manifest.begin)
+        self._without_begin = TokenCache(source, tokenizer=self.tokenizer, spare_store=store)
+        if manifest.shuffled and has_row_groups(manifest.source):  # each batch reads all pages of a buffer
+            buffer_tokens = manifest.pools[Pool.ASSIGN] // manifest.buffers * usual_page_tokens(source)
+            self.cache.capacity = max(self.cache.capacity, min(2 * buffer_tokens * manifest.dtype.itemsize, 1 << 30))
+        self._epoch_sequences: int | None = None
         self.prefetcher = Prefetcher()
         self._closed = Event()
 
@@ -184,13 +208,67 @@ class Corpus:
         """Return the tokens of a page, read-only [t]. Raises as `TokenCache.get` does."""
         return self.cache.get(pool, page, stop)
 
+    # --- shuffled epochs ---
+
+    @cached_property
+    def epochs(self) -> Epochs:
+        """The sequences of data scheme 4."""
+        return Epochs(self.manifest, self.cache, self._prefetch_pages)
+
+    def deal(
+        self, deck: Deck, wanted: Mapping[int, int], ahead: Mapping[int, int] = _NO_COUNTS, stop: Event | None = None
+    ) -> Deal:
+        """Give out sequences (`data.dealing.deal`), and prefetch the buffers that come next. Raises CorpusError."""
+        dealt = deal(deck, wanted, ahead, buffers=self.manifest.buffers, size=partial(self.epochs.size, stop=stop))
+        self.prefetch_buffers(dealt.rest.unread)
+        return dealt
+
+    def sequences(self, ranges: Iterable[Range], stop: Event | None = None) -> Batch:
+        """Read sequences. Raises CorpusError, and Refused if one does not exist or `stop` is set."""
+        if not self.manifest.shuffled:
+            raise Refused(Reason.WRONG_ASSIGNMENT, f"data scheme {self.manifest.scheme} has no ranges of sequences")
+        return batch_of(self.manifest, self.epochs.read(ranges, stop))
+
+    def prefetch_buffers(self, buffers: Iterable[int]) -> None:
+        """Fetch and tokenise shuffle buffers in the background."""
+        for buffer in buffers:
+            self.prefetcher.submit(("buffer", buffer), partial(self.epochs.size, buffer, self._closed))
+
+    def count_epoch(self, progress: Callable[[float], None] | None = None) -> int | None:
+        """Tokenise all training data, and return its sequences; None if it is too large. Raises CorpusError."""
+        buffers = self.manifest.buffers
+        if self._epoch_sequences is None and buffers and (buffers == 1 or self.training_tokens() <= _COUNTED_TOKENS):
+            sequences = 0
+            for buffer in range(buffers):
+                sequences += self.epochs.size(buffer, self._closed)
+                if progress:
+                    progress((buffer + 1) / buffers)
+            self._epoch_sequences = sequences
+        return self._epoch_sequences
+
+    def _prefetch_pages(self, pages: Iterable[int]) -> None:
+        for page in pages if has_row_groups(self.manifest.source) else ():
+            self.prefetcher.submit(("page", page), partial(self.cache.length, Pool.ASSIGN, page, self._closed))
+
+    # --- slots, for stored runs and released miners ---
+
+    def slot_page(self, page: int) -> Tokens:
+        """Return the tokens of a page for training as data schemes 1 to 3 have them. Raises CorpusError."""
+        return self._slot_cache.get(Pool.ASSIGN, page)
+
+    @property
+    def _slot_cache(self) -> TokenCache:
+        return self.cache if self.manifest.begin is None else self._without_begin
+
     def assign(self, round: int, slot: int, n: int, stop: Event | None = None) -> Assignment:
         """Assign up to `n` windows of text to miner number `slot` in a round; see `fedgpt2.data.assignment.assign`."""
 
         def length(page: int) -> Sized:
-            return range(self.cache.length(Pool.ASSIGN, page, stop))
+            return range(self._slot_cache.length(Pool.ASSIGN, page, stop))
 
-        return assign(self.manifest, length, round, slot, n)
+        if self.released is None:
+            raise UsageError("this data set needs data scheme 4, in which a slot has no pages of its own")
+        return assign(self.released, length, round, slot, n)
 
     def prefetch(self, round: int, slots: Iterable[int], n: int, delay: float = 0.0) -> None:
         """Fetch the pages that `assign` needs for these slots, in the background, if the source has a disk cache.
@@ -212,6 +290,8 @@ class Corpus:
         for later in (round + 1, round + max(span // _AHEAD, min(span, _LEAST_AHEAD))):
             self.prefetch(later, slots, n, _DELAY)
 
+    # --- all schemes ---
+
     def prefetch_held_out(self) -> None:
         """Prefetch up to 512 held-out pages for scoring, at low priority; a round may need any of them."""
         pages = min(self.manifest.pools[Pool.SCORE], _MOST_HELD_OUT) if self.source.store is not None else 0
@@ -223,10 +303,25 @@ class Corpus:
         self._closed.set()
         self.prefetcher.close()
 
-    def windows(self, assignment: Assignment) -> Tokens:
-        """Read the assigned windows, [n, seq_len + 1]. Raises Refused if one does not exist."""
-        pages = partial(self.tokens, Pool.ASSIGN)
-        return gather_windows(pages, assignment, self.manifest.seq_len, tail=self.manifest.keeps_tail)
+    def batch(self, assignment: Assignment | messages.Assignment) -> Batch:
+        """Read the assigned sequences. Raises CorpusError, and Refused if one does not exist."""
+        if isinstance(assignment, messages.Assignment) and assignment.sequences:
+            return self.sequences(assignment.sequences)
+        if self.manifest.packed:
+            raise Refused(Reason.WRONG_ASSIGNMENT, "packed conversations are assigned as ranges of sequences")
+        share = Assignment(Digest(assignment.manifest), assignment.slot, assignment.pages, assignment.windows)
+        return Batch(gather_windows(self.slot_page, share, self.manifest.seq_len, tail=self.manifest.keeps_tail))
+
+    def windows(self, assignment: Assignment | messages.Assignment) -> Tokens:
+        """Return the tokens of `batch`, [n, seq_len + 1]."""
+        return self._ids(self.batch(assignment))
+
+    def page_rows(self, pool: Pool, page: int) -> Tokens:
+        """Return the windows of one page as `batch_of` takes them, [n, seq_len + 1]. Raises CorpusError."""
+        tokens = self.tokens(pool, page)
+        if self.manifest.packed:
+            return tokens.reshape(-1, self.manifest.seq_len + 1)
+        return page_windows(tokens, self.manifest.seq_len, tail=self.manifest.keeps_tail)
 
     def score_picks(self, key: bytes, round: int, digests: Iterable[Digest], n: int) -> tuple[Pick, ...]:
         """Draw up to `n` held-out windows on which the miners' contributions to a round are measured.
@@ -235,19 +330,31 @@ class Corpus:
         """
         return score_windows(self.manifest, key, round, digests, partial(self.tokens, Pool.SCORE), n)
 
-    def score_tokens(self, picks: Iterable[Pick]) -> Tokens:
-        """Read the held-out windows that `score_picks` drew, [n, seq_len + 1]."""
+    def score_batch(self, picks: Iterable[Pick]) -> Batch:
+        """Read the held-out windows that `score_picks` drew."""
         return self._picked(Pool.SCORE, picks)
 
+    def score_tokens(self, picks: Iterable[Pick]) -> Tokens:
+        """Return the tokens of `score_batch`, [n, seq_len + 1]."""
+        return self._ids(self.score_batch(picks))
+
     def report(self, key: bytes, n: int) -> Tokens:
-        """Read the windows on which val_loss is measured throughout the run, [at most n, seq_len + 1]."""
+        """Return the tokens of `report_batch`, [at most n, seq_len + 1]."""
+        return self._ids(self.report_batch(key, n))
+
+    def report_batch(self, key: bytes, n: int) -> Batch:
+        """Read up to `n` windows, on which val_loss is measured throughout the run."""
         return self._picked(Pool.REPORT, report_windows(self.manifest, key, partial(self.tokens, Pool.REPORT), n))
 
     def training_tokens(self) -> int:
-        """Return the tokens of one pass over the text for training; estimated if it has more than 64 pages.
+        """Return the tokens of an epoch; an estimate unless it is one local buffer, or `count_epoch` has counted them.
 
         Row groups are large and may be remote, so their tokens are estimated from the footers. Raises CorpusError.
         """
+        if self.manifest.buffers == 1 and not has_row_groups(self.manifest.source):
+            self.count_epoch()
+        if self._epoch_sequences is not None:
+            return self._epoch_sequences * self.manifest.seq_len
         pages = self.manifest.pools[Pool.ASSIGN]
         if has_row_groups(self.manifest.source):
             return pages * self.cache.usual_tokens
@@ -266,8 +373,12 @@ class Corpus:
         pages = counted_pages(self.manifest, partial(self.tokens, Pool.ASSIGN))
         return BigramModel(pages, self._unigram).loss(windows)
 
-    def _picked(self, pool: Pool, picks: Iterable[Pick]) -> Tokens:
-        return gather_picks(partial(self.tokens, pool), picks, self.manifest.seq_len, tail=self.manifest.keeps_tail)
+    def _picked(self, pool: Pool, picks: Iterable[Pick]) -> Batch:
+        rows = [self.page_rows(pool, pick.page)[pick.window] for pick in picks]
+        return batch_of(self.manifest, np.array(rows, self.manifest.dtype).reshape(-1, self.manifest.seq_len + 1))
+
+    def _ids(self, batch: Batch) -> Tokens:
+        return batch.tokens.astype(self.tokenizer.dtype, copy=False)
 
     @cached_property
     def _unigram(self) -> NDArray[np.float64]:

@@ -18,6 +18,7 @@ import blake3
 import msgspec
 import numpy as np
 
+from fedgpt2.batch import MARKED
 from fedgpt2.chat.template import ChatTemplate
 from fedgpt2.config import Data
 from fedgpt2.data.reading import reading_of
@@ -30,7 +31,9 @@ from fedgpt2.settings import Auto
 from fedgpt2.types import AddedToken, Digest
 
 __all__ = [
+    "CONVERSATIONS",
     "DOCUMENTS",
+    "EPOCHS",
     "MANIFEST_BYTES",
     "NEWEST",
     "SCHEMES",
@@ -141,8 +144,10 @@ def page_number(pool: Pool, page: int) -> int:
 
 
 VERSION = 1  # version of the manifest's fields
-SCHEMES = (1, 2, 3)  # versions of the rules in docs/data-scheme.md: documents, pages, tokens, assignment, windows
+SCHEMES = (1, 2, 3, 4)  # versions of the rules in docs/data-scheme.md: documents, pages, tokens, assignment, windows
 NEWEST = 3  # the scheme of other tokenisers than GPT-2's, and of files from which schemes 1 and 2 read other documents
+EPOCHS = 4  # the scheme of new runs: shuffled epochs over the pages of an earlier scheme, or over packed conversations
+CONVERSATIONS = "conversations"  # name of the source whose pages are whole sequences with marks (`Batch.marked`)
 DOCUMENTS = "documents"  # name of the source whose pools are streams of documents; scheme 1 lacks it
 
 _SHA256 = re.compile(r"[0-9a-f]{64}")
@@ -151,6 +156,9 @@ _PAGES = 8  # least pages of a slot, if the text has enough
 _PLANNED_PAGES = 32  # the same if orders vary in size: a small order then uses much of the few pages that it fetches
 MANIFEST_BYTES = 8 << 20  # maximum size of a manifest; a list of RefinedWeb's 5,534 files would take 0.7 MB
 _MOST_PAGES = 1 << 32  # most pages of a pool; limits the memory that a miner allocates for a validator's manifest
+_BUFFER_TOKENS = (1 << 23, 1 << 25)  # of a shuffle buffer: usually, and at most if its pages are large
+_BUFFER_PAGES = (16, 1 << 13)  # the same in pages; a buffer may have twice as many
+_EPOCH_FIELDS: Mapping[str, Any] = {"buffers": 0, "released_scheme": 0, "begin": None, "loss": "all"}  # before scheme 4
 _BOUNDS = {
     "version": (VERSION, VERSION),
     "scheme": (min(SCHEMES), max(SCHEMES)),
@@ -185,17 +193,39 @@ class Manifest:
     scheme: int = 1  # the lowest that has what the run needs, so that the most miners can take part
     added_tokens: tuple[AddedToken, ...] = ()  # that the tokeniser has beside GPT-2's; not in the bytes of scheme 1
     template: ChatTemplate | None = None  # a model's, if it has rendered conversations; else not in the bytes
+    # only in the bytes of scheme 4, where `max_pages` and `span` serve only `released`
+    buffers: int = 0  # shuffle buffers of an epoch
+    released_scheme: int = 0  # the earlier scheme that has the same pages; 0: there is none
+    begin: int | None = None  # the token that begins each document and sequence of plain text (BOS)
+    loss: str = "all"  # which tokens of conversations are learnt: "assistant" or "all"
 
     def __post_init__(self) -> None:
         for name, (low, high) in _BOUNDS.items():
             if not low <= getattr(self, name) <= high:
                 raise CorpusError(f"manifest: {name} is {getattr(self, name)}, not in {low}..{high}")
-        lowest = _scheme(self.source, self.tokenizer, self.added_tokens, new_rules=self.scheme == NEWEST)
-        if self.scheme != lowest or (self.template and (self.source, self.scheme) != (DOCUMENTS, NEWEST)):
+        if not _has_fields_of_scheme(self):
             raise CorpusError(f"manifest: its fields are not those of scheme {self.scheme}")
         _check_files(self)
         _check_pools(self)
         _check_tokens(self)
+
+    @property
+    def shuffled(self) -> bool:
+        """Whether sequences are given out in shuffled epochs; otherwise each slot walks its own pages."""
+        return self.scheme == EPOCHS
+
+    @property
+    def packed(self) -> bool:
+        """Whether the pages are packed conversations, with a loss mask and document boundaries."""
+        return self.source == CONVERSATIONS
+
+    def released(self) -> "Manifest | None":
+        """Return the manifest of the same pages for peers that lack scheme 4; None if they cannot take part."""
+        if not self.shuffled:
+            return self
+        if not self.released_scheme or self.epoch_spans < 1:
+            return None
+        return replace(self, scheme=self.released_scheme, **_EPOCH_FIELDS)
 
     @property
     def own_tokenizer(self) -> TokenizerRef | None:
@@ -205,6 +235,8 @@ class Manifest:
     @property
     def dtype(self) -> np.dtype[np.unsignedinteger[Any]]:
         """The type of the tokens of a page."""
+        if self.packed:
+            return MARKED
         return token_dtype(self.own_tokenizer.size if self.own_tokenizer else MOST_WITH_ADDED)
 
     @property
@@ -245,11 +277,14 @@ class Manifest:
 
     def text_digest(self) -> Digest:
         """The digest with 1 for max_slots, max_pages and span, which may change during a run."""
-        return replace(self, max_slots=1, max_pages=1, span=1).digest()
+        text = replace(self, max_slots=1, max_pages=1, span=1)
+        return (text.released() or text).digest()  # a released follower that takes over goes on with the same run
 
     @cached_property
     def _bytes(self) -> bytes:
         fields = {name: value for name, value in asdict(self).items() if name != "added_tokens" or self.scheme > 1}
+        if not self.shuffled:
+            fields = {name: value for name, value in fields.items() if name not in _EPOCH_FIELDS}
         if template := fields.pop("template"):
             fields["template"] = msgspec.to_builtins(template)
         text = json.dumps(fields, sort_keys=True, separators=(",", ":"), ensure_ascii=False)
@@ -291,12 +326,18 @@ def build_manifest(
     tokenizer: Tokenizer = GPT2_TOKENIZER,
     page_tokens: int = 0,
     begun: Manifest | None = None,
+    *,
+    shuffled: bool = False,
+    released: bool = True,
+    begin: int | None = None,
+    loss: str = "all",
 ) -> Manifest:
     """Make the manifest of a run. If there is little text, a miner gets fewer pages than `--data.max_pages`.
 
     `windows`: those of the largest order; 0: `config.windows`. `page_tokens`: the usual tokens of a page; 0:
-    `usual_page_tokens`. `begun`: the manifest of a resumed run, which keeps its scheme. Raises CorpusError if there are
-    fewer pages than slots, or too many files.
+    `usual_page_tokens`. `begun`: the manifest of a resumed run, which keeps its scheme. `shuffled`: whether another run
+    has scheme 4, with `begin` and `loss`; it always has if no `released` scheme reads these pages.
+    Raises CorpusError if there are too many files or, before scheme 4, fewer pages than slots.
     """
     pages, windows = source.pools[Pool.ASSIGN], windows or config.windows or 1
     page_tokens = page_tokens or usual_page_tokens(source)
@@ -310,7 +351,19 @@ def build_manifest(
             max_pages,
         )
     reading = reading_of(source)
-    new_rules = bool(reading.template) or (begun.scheme == NEWEST if begun else reading.new_rules)
+    new_rules = bool(reading.template) or (
+        NEWEST in (begun.scheme, begun.released_scheme) if begun else reading.new_rules
+    )
+    scheme = _scheme(source.name, tokenizer.name, tokenizer.added, new_rules=new_rules)
+    released = released and source.name != CONVERSATIONS
+    epochs: dict[str, Any] = {}
+    if not released or (begun.shuffled if begun else shuffled):
+        epochs = {
+            "buffers": min(begun.buffers, pages) if begun and begun.shuffled else _buffers(pages, page_tokens),
+            "released_scheme": scheme if released else 0,
+            "begin": begun.begin if begun else begin,
+            "loss": loss,
+        }
     manifest = Manifest(
         source=source.name,
         files=tuple(source.files()),
@@ -322,9 +375,10 @@ def build_manifest(
         span=config.span or _default_span(source, page_tokens, config, windows, seq_len, max_pages),
         page_documents=source.page_documents,
         pools=dict(source.pools),
-        scheme=_scheme(source.name, tokenizer.name, tokenizer.added, new_rules=new_rules),
+        scheme=EPOCHS if epochs else scheme,
         added_tokens=tokenizer.added,
         template=reading.template,
+        **epochs,
     )
     if len(manifest.to_bytes()) > MANIFEST_BYTES:
         raise CorpusError(f"{len(manifest.files):,} files are too many to list them for miners; join them into fewer")
@@ -335,6 +389,24 @@ def _scheme(source: str, tokenizer: str | TokenizerRef, added: tuple[AddedToken,
     if isinstance(tokenizer, TokenizerRef) or (new_rules and source == DOCUMENTS):
         return NEWEST
     return 2 if source == DOCUMENTS or added else 1
+
+
+def _has_fields_of_scheme(manifest: Manifest) -> bool:
+    scheme = manifest.released_scheme if manifest.shuffled else manifest.scheme
+    if not manifest.shuffled and any(getattr(manifest, name) != value for name, value in _EPOCH_FIELDS.items()):
+        return False
+    if not scheme:
+        return True
+    if manifest.packed or (manifest.template and (manifest.source, scheme) != (DOCUMENTS, NEWEST)):
+        return False
+    return scheme == _scheme(manifest.source, manifest.tokenizer, manifest.added_tokens, new_rules=scheme == NEWEST)
+
+
+def _buffers(pages: int, page_tokens: int) -> int:
+    """Return the number of shuffle buffers. Larger ones mix better, but more must be read before the first step."""
+    usual, most = (tokens // max(1, page_tokens) for tokens in _BUFFER_TOKENS)
+    least = max(2, min(_BUFFER_PAGES[0], most))
+    return max(1, pages // min(max(least, usual), _BUFFER_PAGES[1]))
 
 
 def has_row_groups(source: str) -> bool:
@@ -410,6 +482,9 @@ def _check_files(manifest: Manifest) -> None:
 
 def _check_tokens(manifest: Manifest) -> None:
     added, end, most = manifest.added_tokens, GPT2_TOKENIZER.end_of_text, MOST_WITH_ADDED
+    size = manifest.own_tokenizer.size if manifest.own_tokenizer else most
+    if manifest.begin is not None and not 0 <= manifest.begin < size:
+        raise CorpusError(f"manifest: the tokeniser has no token {manifest.begin} to begin a text")
     if added and manifest.own_tokenizer:
         raise CorpusError("manifest: only GPT-2's tokeniser has added tokens beside it")
     if not all(0 <= token.id < most and token.id != end and token.content for token in added):
@@ -423,7 +498,10 @@ def _check_pools(manifest: Manifest) -> None:
     for pool, pages in pools.items():
         if not 1 <= pages <= _MOST_PAGES:
             raise CorpusError(f"manifest: the {pool} pool has {pages} pages, not 1 to {_MOST_PAGES}")
-    if manifest.epoch_spans < 1:
+    if manifest.shuffled:
+        if not manifest.buffers <= pools[Pool.ASSIGN] <= manifest.buffers * 2 * _BUFFER_PAGES[1]:
+            raise CorpusError(f"manifest: {pools[Pool.ASSIGN]} pages do not suit {manifest.buffers} shuffle buffers")
+    elif manifest.epoch_spans < 1:
         raise CorpusError(
             f"corpus too small: {pools[Pool.ASSIGN]} pages for {manifest.max_slots} slots of {manifest.max_pages}; "
             f"take more text or lower --data.max_slots to {max(1, pools[Pool.ASSIGN] // manifest.max_pages)}"

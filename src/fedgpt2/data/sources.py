@@ -92,7 +92,7 @@ def _readings(files: Files, manifest: Manifest) -> Iterator[Callable[[], PageSou
         yield partial(files.row_groups, column)
         yield partial(files.row_groups, column, only_training=True)
         yield partial(former.row_groups, column, only_training=True)
-    variants = [files] if manifest.scheme == NEWEST else [files, former]
+    variants = [files] if NEWEST in (manifest.scheme, manifest.released_scheme) else [files, former]
     variants.append(files.by(Rules(cuts=not files.rules.cuts)))  # the validator's source has `text:`, or only this one
     for variant in variants:
         yield variant.open
@@ -183,12 +183,13 @@ def divide(
     tokenizer: Tokenizer = GPT2_TOKENIZER,
     eval_windows: int = 16,
     begun: Manifest | None = None,
+    shuffled: bool = False,
 ) -> Corpus:
     """Build the manifest of a run, which states how the text is divided among the miners. Raises CorpusError.
 
     `seq_len`: most tokens per window; a small text gets shorter ones (`fitted_length`), unless `--data.seq_len` sets
     them. `windows`: those of the largest order, if they have `seq_len` tokens; 0: `config.windows`. `begun`: the
-    manifest of the run, if it is resumed.
+    manifest of the run, if it is resumed. `shuffled`: whether another run has data scheme 4.
     """
     if isinstance(tokenizer, GPT2Tokenizer):
         tokenizer = GPT2Tokenizer(begun.added_tokens if begun else occurring(source, tokenizer.added))
@@ -198,5 +199,7 @@ def divide(
     check_length(pages, length)
     if not config.seq_len and not config.windows:  # a planned order has the same tokens in shorter windows
         windows = windows * seq_len // length
-    manifest = build_manifest(source, config, length, seed, windows, tokenizer, pages.usual_tokens, begun)
+    manifest = build_manifest(
+        source, config, length, seed, windows, tokenizer, pages.usual_tokens, begun, shuffled=shuffled
+    )
     return Corpus(source, manifest, tokenizer, store)

@@ -79,6 +79,7 @@ class TokenCache:
     capacity: int = 64 << 20
     tokenizer: Tokenizer = GPT2_TOKENIZER
     spare_store: Store | None = None  # for a source that has none
+    begin: int | None = None  # see `Manifest.begin`
     fetched: int = 0  # number of tokens read from the source, because they were not cached
     _lengths: dict[tuple[Pool, int], int] = field(default_factory=dict, repr=False)
     _pages: OrderedDict[tuple[Pool, int], Tokens] = field(default_factory=OrderedDict, repr=False)

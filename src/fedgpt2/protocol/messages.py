@@ -11,6 +11,7 @@ import msgspec
 from msgspec import UNSET, Meta, Struct, UnsetType
 
 from fedgpt2.errors import LINE_LENGTH, Culprit, ProtocolError, Reason
+from fedgpt2.protocol.deal import Range, count_sequences, joined, split
 from fedgpt2.protocol.terms import NO_TERM, Term
 from fedgpt2.types import ModelShape
 
@@ -63,6 +64,7 @@ Word = Annotated[str, Meta(min_length=1, max_length=128)]
 Line = Annotated[str, Meta(max_length=LINE_LENGTH)]
 Share = Annotated[float, Meta(ge=0, le=1)]
 MessageBytes = Annotated[int, Meta(ge=1 << 20, le=2**53 - 1)]  # every miner accepts messages of 1 MiB
+_Ranges = Annotated[tuple[Range, ...], Meta(max_length=_MOST_PAGES)]
 Extensions = dict[str, object]  # further entries; readers ignore those that they do not know
 Kind = Literal[
     "info",
@@ -99,9 +101,23 @@ class Assignment(Message, frozen=True, kw_only=True):
 
     manifest: Hex64  # digest of the manifest, which describes the whole text
     manifest_length: Natural
-    slot: Natural  # the miner's number in the run; decides which pages of text it gets
+    slot: Natural  # the miner's number in the run; before data scheme 4, it decides which pages it gets
     pages: Annotated[tuple[Natural, ...], Meta(max_length=_MOST_PAGES)]
     windows: Annotated[tuple[tuple[Natural, ...], ...], Meta(max_length=_MOST_PAGES)]  # one row per page
+    sequences: _Ranges | UnsetType = UNSET  # in data scheme 4, where `pages` and `windows` are empty
+
+    @property
+    def pieces(self) -> tuple[int | Range, ...]:
+        """The parts of the data that a validator sends as one blob each: ranges of sequences, or else pages."""
+        return self.sequences or self.pages
+
+    def begins_like(self, other: "Assignment") -> bool:
+        """Whether of two assignments of one round, the smaller is the beginning of the larger."""
+        ours = self.sequences or ()
+        theirs = other.sequences or ()
+        common = min(count_sequences(ours), count_sequences(theirs))
+        same_start = joined(split(ours, common)[0]) == joined(split(theirs, common)[0])
+        return same_start and (self.manifest, self.slot) == (other.manifest, other.slot)
 
 
 class Caps(Message, frozen=True, kw_only=True):
@@ -122,6 +138,7 @@ class _Ahead(Struct, frozen=True):
 
     pages: Annotated[tuple[Natural, ...], Meta(max_length=_MOST_PAGES)]
     windows: Annotated[tuple[tuple[Natural, ...], ...], Meta(max_length=_MOST_PAGES)]
+    sequences: _Ranges | UnsetType = UNSET
     blobs: tuple[tuple[Hex64, Natural], ...] = ()  # as `pages` of `ext`
     log: Extensions | None = None  # as `log` of `ext`, see `work_log`
 
@@ -199,9 +216,19 @@ class Order(Message, frozen=True, kw_only=True):
             raise ProtocolError(f"ext.ahead: {error}") from error
         if part is None:
             return None
-        text = msgspec.structs.replace(self.assignment, pages=part.pages, windows=part.windows)
+        text = msgspec.structs.replace(
+            self.assignment, pages=part.pages, windows=part.windows, sequences=part.sequences
+        )
         ext: Extensions = {"pages": part.blobs, "log": part.log}
         return msgspec.structs.replace(self, round=self.round + 1, assignment=text, ext=ext)
+
+    @property
+    def prefetch(self) -> tuple[int, ...]:
+        """The shuffle buffers that the next orders will use: `prefetch` of `ext`. Raises ProtocolError."""
+        try:
+            return msgspec.convert(_entry(self.ext, "prefetch", []), tuple[Natural, ...])
+        except msgspec.ValidationError as error:
+            raise ProtocolError(f"ext.prefetch: {error}") from error
 
     @property
     def parts(self) -> "tuple[Order, ...]":
@@ -230,7 +257,7 @@ class Order(Message, frozen=True, kw_only=True):
     @property
     def n_windows(self) -> int:
         """Number of windows assigned."""
-        return sum(len(row) for row in self.assignment.windows)
+        return sum(len(row) for row in self.assignment.windows) + count_sequences(self.assignment.sequences or ())
 
 
 class Contribution(Message, frozen=True, kw_only=True):

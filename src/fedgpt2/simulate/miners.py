@@ -22,7 +22,6 @@ from torch import Tensor
 from fedgpt2 import codec
 from fedgpt2.aggregation.registry import pipeline, terms
 from fedgpt2.config import SimulationConfig
-from fedgpt2.data.assignment import Assignment
 from fedgpt2.data.corpus import Corpus
 from fedgpt2.data.tokens import Tokens
 from fedgpt2.errors import MinerFault, PeerError, Reason, Refused
@@ -273,8 +272,7 @@ class SimulatedMiners:
         )
 
     def _windows(self, order: Order) -> Tokens:
-        stated = order.assignment
-        return self._corpus.windows(Assignment(Digest(stated.manifest), stated.slot, stated.pages, stated.windows))
+        return self._corpus.windows(order.assignment)
 
     def _rng(self, *what: str | int) -> torch.Generator:
         return torch.Generator().manual_seed(derive_seed(self.config.run.seed, *what))

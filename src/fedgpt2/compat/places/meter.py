@@ -19,7 +19,6 @@ from fedgpt2.aggregation.sparse import Row
 from fedgpt2.compat.places.audits import Shared, budget, draw_sample, window_shape
 from fedgpt2.compat.places.outcomes import RECENT, is_zero
 from fedgpt2.config import Ranking, ValidatorConfig
-from fedgpt2.data.assignment import Assignment
 from fedgpt2.data.corpus import Corpus
 from fedgpt2.data.tokens import Tokens
 from fedgpt2.errors import CorpusError, Refused
@@ -28,7 +27,7 @@ from fedgpt2.optim.server import ServerOptimizer
 from fedgpt2.protocol.messages import Order
 from fedgpt2.protocol.round_record import Audit, BaselineVector, Evidence, Products
 from fedgpt2.ranking.table import no_evidence
-from fedgpt2.types import Digest, Hotkey
+from fedgpt2.types import Hotkey
 from fedgpt2.validator.step.admission import AdmittedGradient
 from fedgpt2.validator.step.held_out import draw_held_out
 from fedgpt2.validator.step.measuring import MeasuredRound, Meter
@@ -160,7 +159,7 @@ def _assigned_part(
     Returns the numbers of the drawn windows, the place in each at which the part starts, and the parts [n, l + 1].
     """
     assigned, whole = order.assignment, corpus.manifest.seq_len
-    windows = corpus.windows(Assignment(Digest(assigned.manifest), assigned.slot, assigned.pages, assigned.windows))
+    windows = corpus.windows(assigned)
     count, length = window_shape(tokens, whole)
     numbers = sorted(rng.permutation(len(windows))[:count].tolist())
     start = int(rng.integers(whole - length + 1))  # random, so that a miner cannot train on the audited part only

@@ -3,12 +3,11 @@
 import logging
 from collections.abc import Iterable
 
-from fedgpt2.data.assignment import Assignment
 from fedgpt2.data.corpus import Corpus
 from fedgpt2.data.tokens import Tokens
 from fedgpt2.errors import CorpusError, Refused
 from fedgpt2.protocol.messages import Order
-from fedgpt2.types import Digest, Hotkey
+from fedgpt2.types import Hotkey
 
 __all__ = ["assigned_texts"]
 
@@ -19,10 +18,8 @@ def assigned_texts(corpus: Corpus, orders: Iterable[Order]) -> dict[Hotkey, Toke
     """Return each miner's windows, [n, seq_len + 1]. Those that cannot be read are left out, with a warning."""
     texts = {}
     for order in orders:
-        stated = order.assignment
         try:
-            assignment = Assignment(Digest(stated.manifest), stated.slot, stated.pages, stated.windows)
-            texts[Hotkey(order.receiver)] = corpus.windows(assignment)
+            texts[Hotkey(order.receiver)] = corpus.windows(order.assignment)
         except (CorpusError, Refused) as error:
             _LOGGER.warning("%s is not audited in round %d: %s", order.receiver, order.round, error)
     return texts
