@@ -11,9 +11,10 @@ from numpy.typing import NDArray
 from fedgpt2.model.tokenizer.ref import TokenizerRef
 from fedgpt2.types import AddedToken
 
-__all__ = ["END_OF_TEXT", "Tokenizer", "Tokens", "token_dtype"]
+__all__ = ["END_OF_TEXT", "Offsets", "Tokenizer", "Tokens", "token_dtype"]
 
 Tokens = NDArray[np.unsignedinteger[Any]]  # token ids, of the type `token_dtype`
+Offsets = NDArray[np.int64]  # [t, 2]: the characters [start, stop) of each token; several may share one character
 
 END_OF_TEXT = "<|endoftext|>"  # the usual name of the token between documents
 
@@ -48,6 +49,10 @@ class Tokenizer(ABC):
     @abstractmethod
     def encode_each(self, texts: Sequence[str]) -> list[Tokens]:
         """Return the tokens of each text, [t]. Raises TokenizerError."""
+
+    @abstractmethod
+    def encode_with_offsets(self, texts: Sequence[str]) -> list[tuple[Tokens, Offsets]]:
+        """Return what `encode_each` does, with the place of each token in its text. Raises TokenizerError."""
 
     @abstractmethod
     def decode(self, tokens: Iterable[int]) -> bytes:

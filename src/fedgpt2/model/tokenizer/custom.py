@@ -7,7 +7,7 @@ import blake3
 import numpy as np
 
 from fedgpt2.errors import TokenizerError
-from fedgpt2.model.tokenizer.base import Tokenizer, Tokens
+from fedgpt2.model.tokenizer.base import Offsets, Tokenizer, Tokens
 from fedgpt2.model.tokenizer.process import LIMITS, Limits, TokenizerProcess
 from fedgpt2.model.tokenizer.ref import MOST_BYTES, TokenizerRef
 from fedgpt2.types import AddedToken
@@ -57,14 +57,24 @@ class CustomTokenizer(Tokenizer):
 
     def encode_each(self, texts: Sequence[str]) -> list[Tokens]:
         """See `Tokenizer`."""
+        return [self._checked(ids) for ids in self._encode(texts, offsets=False)]
+
+    def encode_with_offsets(self, texts: Sequence[str]) -> list[tuple[Tokens, Offsets]]:
+        """See `Tokenizer`."""
+        replies = (np.split(words, [len(words) // 3]) for words in self._encode(texts, offsets=True))
+        return [(self._checked(ids), offsets.reshape(-1, 2).astype(np.int64)) for ids, offsets in replies]
+
+    def _encode(self, texts: Sequence[str], *, offsets: bool) -> list[Tokens]:
         with self._lock:
             if not self._process.running:
                 self._process = TokenizerProcess(self.file, self._limits)
-            encoded = self._process.encode([text.encode(errors="replace") for text in texts])
-        each = [np.frombuffer(ids, np.uint32) for ids in encoded]
-        if any(ids.max(initial=0) >= self.size for ids in each):
+            encoded = self._process.encode([text.encode(errors="replace") for text in texts], offsets=offsets)
+        return [np.frombuffer(words, np.uint32) for words in encoded]
+
+    def _checked(self, ids: Tokens) -> Tokens:
+        if ids.max(initial=0) >= self.size:
             raise TokenizerError("the tokeniser gives a token that is not in its vocabulary")
-        return [ids.astype(self.dtype) for ids in each]
+        return ids.astype(self.dtype)
 
     def decode(self, tokens: Iterable[int]) -> bytes:
         """See `Tokenizer`."""

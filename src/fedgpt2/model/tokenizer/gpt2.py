@@ -14,12 +14,14 @@ from collections.abc import Iterable, Iterator, Sequence
 from functools import cache
 from importlib.resources import files
 from itertools import chain, pairwise
+from typing import NamedTuple
 
 import numpy as np
 import tiktoken
+from numpy.typing import NDArray
 
 from fedgpt2.errors import CorpusError
-from fedgpt2.model.tokenizer.base import END_OF_TEXT, Tokenizer, Tokens
+from fedgpt2.model.tokenizer.base import END_OF_TEXT, Offsets, Tokenizer, Tokens
 from fedgpt2.model.tokenizer.worker import byte_symbols
 from fedgpt2.types import AddedToken
 
@@ -46,7 +48,15 @@ _SPACE = r"[^\S\x1c-\x1f]"  # white space as tiktoken and the `tokenizers` libra
 _SPACES, _LONG_SPACE = re.compile(f"{_SPACE}*"), re.compile(f"{_SPACE}{{100000,}}")
 _WORD_CATEGORIES = ("L", "M", "Nd", "Nl", "Pc")  # of Unicode: letters, marks, digits, and connectors such as _
 
-_Piece = str | int  # text that is still to be tokenised, or the id of an added token
+
+class _Found(NamedTuple):
+    """An added token in a text."""
+
+    id: int
+    text: str  # with the white space that the token strips
+
+
+_Piece = str | _Found  # a string is still to be tokenised
 
 
 class GPT2Tokenizer(Tokenizer):
@@ -79,12 +89,34 @@ class GPT2Tokenizer(Tokenizer):
         """See `Tokenizer`. `<|endoftext|>` is ordinary text, unless `END_TOKEN` was added."""
         return [self._encode(text) for text in texts]
 
+    def encode_with_offsets(self, texts: Sequence[str]) -> list[tuple[Tokens, Offsets]]:
+        """See `Tokenizer`."""
+        return [self._encode_with_offsets(text) for text in texts]
+
     def _encode(self, text: str) -> Tokens:
+        parts = (_merge(piece) if isinstance(piece, str) else [piece.id] for piece in self._pieces(text))
+        return np.fromiter(chain.from_iterable(parts), dtype=self.dtype)
+
+    def _encode_with_offsets(self, text: str) -> tuple[Tokens, Offsets]:
+        ids: list[int] = []
+        added: dict[int, int] = {}  # the place of each added token -> its characters
+        for piece in self._pieces(text):
+            if isinstance(piece, str):
+                ids += _merge(piece)
+            else:
+                added[len(ids)] = len(piece.text)
+                ids.append(piece.id)
+        tokens = np.array(ids, dtype=self.dtype)
+        begun, continued = _characters()[:, tokens]
+        begun[list(added)] = list(added.values())
+        stops = np.cumsum(begun)
+        return tokens, np.column_stack([stops - begun - continued, stops])
+
+    def _pieces(self, text: str) -> Iterable[_Piece]:
         pieces: Iterable[_Piece] = [text]
         for finder in self._finders:
             pieces = chain.from_iterable(map(finder.split, pieces))
-        parts = (_merge(piece) if isinstance(piece, str) else [piece] for piece in pieces)
-        return np.fromiter(chain.from_iterable(parts), dtype=self.dtype)
+        return pieces
 
     def decode(self, tokens: Iterable[int]) -> bytes:
         """See `Tokenizer`."""
@@ -100,8 +132,8 @@ class _Finder:
         self._pattern = re.compile("|".join(map(re.escape, sorted(self._tokens, key=len, reverse=True))))
 
     def split(self, piece: _Piece) -> Iterator[_Piece]:
-        """Yield the ids of the added tokens in a text, and the text between them."""
-        if isinstance(piece, int):
+        """Yield the added tokens in a text, and the text between them."""
+        if isinstance(piece, _Found):
             yield piece
             return
         done = 0
@@ -109,10 +141,13 @@ class _Finder:
             token, (start, end) = self._tokens[found[0]], found.span()
             if token.single_word and any(map(_in_word, piece[start - 1 : start] + piece[end : end + 1])):
                 continue
-            before = piece[done:start]
-            yield before[: len(before) - _spaces(before[::-1], 0)] if token.lstrip else before
-            yield token.id
-            done = _spaces(piece, end) if token.rstrip else end
+            if token.lstrip:
+                start -= _spaces(piece[done:start][::-1], 0)
+            if token.rstrip:
+                end = _spaces(piece, end)
+            yield piece[done:start]
+            yield _Found(token.id, piece[max(start, done) : end])
+            done = end
         yield piece[done:]
 
 
@@ -134,6 +169,17 @@ def _merge(text: str) -> Iterator[int]:
     ends = (space.end() for space in _LONG_SPACE.finditer(text))
     cuts = [0, *(end - 1 for end in ends if end < len(text)), len(text)]
     return chain.from_iterable(load().encode_ordinary(text[start:end]) for start, end in pairwise(cuts))
+
+
+@cache
+def _characters() -> NDArray[np.int64]:
+    """Return for each id the characters that begin in its token, and 1 if it continues one before them; [2, ids]."""
+    following = bytes(range(0x80, 0xC0))  # the bytes of UTF-8 that begin no character
+    tokens = load().decode_tokens_bytes(range(EOT))
+    table = np.zeros((2, MOST_WITH_ADDED), dtype=np.int64)
+    table[0, :EOT] = [len(token.translate(None, following)) for token in tokens]
+    table[1, :EOT] = [token[0] in following for token in tokens]
+    return table
 
 
 @cache

@@ -60,12 +60,13 @@ class TokenizerProcess:
         """Whether it can encode."""
         return self._end.alive and self._process.poll() is None
 
-    def encode(self, texts: Sequence[bytes]) -> list[bytes]:
-        """Return the ids of each text (UTF-8) as uint32. Raises TokenizerError. Blocking."""
+    def encode(self, texts: Sequence[bytes], *, offsets: bool = False) -> list[bytes]:
+        """Return the ids of each text (UTF-8) as uint32, and then its `offsets`. Raises TokenizerError. Blocking."""
         size, limits = sum(map(len, texts)), self._limits
         seconds = limits.encode_seconds + limits.seconds_per_megabyte * size / 1e6
         most_tokens = limits.tokens_per_byte * size + _SPARE_TOKENS * (len(texts) + 1)
-        return cast("list[bytes]", self._ask(f"encode {size:,} bytes", (seconds, texts), _ID_BYTES * most_tokens))
+        most_bytes = _ID_BYTES * most_tokens * (3 if offsets else 1)
+        return cast("list[bytes]", self._ask(f"encode {size:,} bytes", (seconds, texts, offsets), most_bytes))
 
     def _ask(self, task: str, request: _Request, most_bytes: int) -> object:
         """Send a request, which begins with its time limit, and return the reply."""

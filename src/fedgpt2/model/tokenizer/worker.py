@@ -2,7 +2,7 @@
 
 Requests and replies are MessagePack, each after its length (`LENGTH`). The first request is the file, and its reply
 has the bytes of each token and the ids of the added ones. Each later request is a list of texts, and its reply has
-their ids as uint32. The reply to a request that fails is a string, and the last one.
+their ids as uint32, and their offsets if it asks. The reply to a request that fails is a string, and the last one.
 
 The kernel ends this process if a request takes too much CPU time or memory, also in the middle of native code.
 """
@@ -14,6 +14,7 @@ import sys
 from array import array
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from itertools import chain
 from typing import IO, TYPE_CHECKING
 
 import msgspec
@@ -85,6 +86,11 @@ class _Worker:
         encodings = self._tokenizer.encode_batch_fast([text.decode() for text in texts], add_special_tokens=False)
         return [array("I", encoding.ids).tobytes() for encoding in encodings]
 
+    def encode_with_offsets(self, texts: list[bytes]) -> list[bytes]:
+        """Return for each text its ids, and then the start and stop of each token in characters, as uint32."""
+        encodings = self._tokenizer.encode_batch([text.decode() for text in texts], add_special_tokens=False)
+        return [array("I", chain(encoding.ids, *encoding.offsets)).tobytes() for encoding in encodings]
+
     def _spelling(self) -> Callable[[int], bytes]:
         """Return a function that gives the bytes of a token within a text. The library decodes whole characters."""
         tokenizer = self._tokenizer
@@ -122,9 +128,9 @@ def _serve(requests: IO[bytes], replies: IO[bytes]) -> None:
     with _limited(seconds, _MEMORY):
         write_frame(replies, worker.load(file, most_tokens))
     while True:
-        seconds, texts = msgspec.msgpack.decode(read_frame(requests))
+        seconds, texts, offsets = msgspec.msgpack.decode(read_frame(requests))
         with _limited(seconds, _MEMORY + _MEMORY_PER_BYTE * sum(map(len, texts))):
-            write_frame(replies, worker.encode(texts))
+            write_frame(replies, worker.encode_with_offsets(texts) if offsets else worker.encode(texts))
 
 
 def _report(kind: type[BaseException], error: BaseException, _traceback: object) -> None:
