@@ -42,6 +42,11 @@ class Tokenizer(ABC):
         """The tokens that a manifest lists beside `name`."""
 
     @property
+    def begin(self) -> int | None:
+        """The BOS token that transformers puts before a text; None if it adds none. `encode` never adds it."""
+        return None
+
+    @property
     def dtype(self) -> np.dtype[np.unsignedinteger[Any]]:
         """The type of its tokens."""
         return token_dtype(self.size)
@@ -66,9 +71,15 @@ class Tokenizer(ABC):
         """Return the tokens of a text, [t]. Raises TokenizerError."""
         return self.encode_each([text])[0]
 
+    def encode_prompt(self, text: str) -> list[int]:
+        """Return the tokens of a text after `begin`, unless the text itself starts with it. Raises TokenizerError."""
+        tokens: list[int] = self.encode(text).tolist()
+        return tokens if self.begin is None or tokens[:1] == [self.begin] else [self.begin, *tokens]
+
     def text_bytes(self, tokens: Tokens) -> int:
-        """Count the bytes of text for which tokens of any shape stand; the end of a text has none."""
-        return len(self.decode(tokens[tokens != self.end_of_text].tolist()))
+        """Count the bytes of text for which tokens of any shape stand; the start and end of a text have none."""
+        is_text = (tokens != self.end_of_text) & (tokens != self.begin)
+        return len(self.decode(tokens[is_text].tolist()))
 
     def bits_per_byte(self, loss: float, targets: Tokens) -> float:
         """Convert a mean loss on the tokens `targets`, in nats per token, to a unit that suits all tokenisers."""

@@ -1,18 +1,25 @@
 """Any tokeniser other than GPT-2's: a tokenizer.json, the format of Hugging Face's `tokenizers` library."""
 
 from collections.abc import Iterable, Mapping, Sequence
+from functools import cached_property
 from threading import Lock
 
 import blake3
+import msgspec
 import numpy as np
 
 from fedgpt2.errors import TokenizerError
 from fedgpt2.model.tokenizer.base import Offsets, Tokenizer, Tokens
+from fedgpt2.model.tokenizer.post_processor import begin_of
 from fedgpt2.model.tokenizer.process import LIMITS, Limits, TokenizerProcess
 from fedgpt2.model.tokenizer.ref import MOST_BYTES, TokenizerRef
 from fedgpt2.types import AddedToken
 
 __all__ = ["CustomTokenizer"]
+
+
+class _File(msgspec.Struct):
+    post_processor: object = None
 
 
 class CustomTokenizer(Tokenizer):
@@ -54,6 +61,12 @@ class CustomTokenizer(Tokenizer):
     def added(self) -> tuple[AddedToken, ...]:
         """None, since the file has them all."""
         return ()
+
+    @cached_property
+    def begin(self) -> int | None:
+        """See `Tokenizer`. Since version 5, transformers follows the file alone, and ignores `add_bos_token`."""
+        begin = begin_of(msgspec.json.decode(self.file, type=_File).post_processor)
+        return begin if begin is not None and begin < self.size else None
 
     def encode_each(self, texts: Sequence[str]) -> list[Tokens]:
         """See `Tokenizer`."""
