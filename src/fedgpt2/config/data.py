@@ -2,6 +2,7 @@
 
 from dataclasses import KW_ONLY, dataclass
 
+from fedgpt2.errors import UsageError
 from fedgpt2.settings import Settings, auto, setting
 
 __all__ = ["Data", "DataSource"]
@@ -35,7 +36,8 @@ class Data(DataSource):
 
     seq_len: int = setting(
         auto(0),
-        "tokens per training window; 0: the model's context, or fewer for a small text",
+        "tokens per training sequence; 0: by the data set, the model's context and the memory",
+        note="See data.md.",
         least=0,
     )
     windows: int = setting(
@@ -68,3 +70,11 @@ class Data(DataSource):
         least=0,
         most=0.5,
     )
+    _: KW_ONLY
+    loss: str = setting("assistant", "tokens of conversations that are learnt: assistant (the answers) or all")
+
+    def __post_init__(self) -> None:
+        """Raise UsageError for an unknown loss."""
+        super().__post_init__()
+        if self.loss not in ("assistant", "all"):
+            raise UsageError(f"--data.loss {self.loss}: one of assistant, all")

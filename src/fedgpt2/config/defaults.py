@@ -6,6 +6,7 @@ change of a value needs a new version, and a frozen copy of the former table in 
 """
 
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from operator import attrgetter
 from typing import TypeVar
 
@@ -37,11 +38,11 @@ from fedgpt2.config.conditions import (
 )
 from fedgpt2.config.model import PRESETS
 from fedgpt2.config.programs import SimulationConfig, ValidatorConfig
-from fedgpt2.config.table import Condition, Default, Formula, RunConfig, Value, fill
+from fedgpt2.config.table import Condition, Default, Formula, RunConfig, Value, fill, is_open
 from fedgpt2.config.training import PLANNED
 from fedgpt2.errors import UsageError
 from fedgpt2.registry import Registry
-from fedgpt2.settings import plain
+from fedgpt2.settings import auto, plain
 
 __all__ = [
     "DEFAULTS",
@@ -182,9 +183,9 @@ TABLE: Sequence[Default] = (
     Default(
         {"data.seq_len": _TUNING_WINDOW},
         TUNING & ON_CPU & PLANNED_ORDERS & GRADIENTS,
-        "on a CPU, evaluating whole contexts takes longer than fine-tuning",
+        "on a CPU, evaluating whole contexts takes longer than fine-tuning; conversations get what they need",
     ),
-    Default({"data.seq_len": 0}, ALWAYS, "the model's context; at most 1,024 except for GPT-2"),
+    Default({"data.seq_len": 0}, ALWAYS, "the model's context; for plain text at most 1,024, except for GPT-2"),
     Default({"data.trial_share": 0.25}, ON_SUBNET, "as many newcomers as the aggregation tolerates to be hostile"),
     Default({"data.trial_share": 0.0}, ALWAYS, "named miners keep their slots"),
     # the batch
@@ -270,10 +271,15 @@ def resolve(config: ValidatorConfig, version: int = DEFAULTS) -> ValidatorConfig
 
     `config.model` must name the model's size. `version`: that of the defaults with which the run began; a later one
     than today's counts as today's. Raises UsageError for an unknown profile.
+
+    Only a sequence length from the table keeps the mark `Auto`, because the data set may need another.
     """
     _check_profile(config)
     filled, _ = fill(config, TABLES[str(min(max(version, 1), DEFAULTS))])
-    return plain(filled)
+    resolved = plain(filled)
+    if is_open(config, "data.seq_len") and resolved.data.seq_len:
+        return replace(resolved, data=replace(resolved.data, seq_len=auto(resolved.data.seq_len)))
+    return resolved
 
 
 def with_profile(config: C) -> C:

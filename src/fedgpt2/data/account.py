@@ -1,18 +1,64 @@
 """What became of the documents of a text: each is trained on, held out, or left out for a reason."""
 
+from collections import Counter
 from collections.abc import Mapping, Sequence
 
-from msgspec import Struct
+from msgspec import Struct, structs
 
-__all__ = ["COPIES", "EMPTY", "IN_COPIED_FILE", "LAST", "REJECTED", "Account"]
+__all__ = [
+    "COPIES",
+    "CUT_AT_TURN",
+    "CUT_IN_TURN",
+    "EMPTY",
+    "IN_COPIED_FILE",
+    "LAST",
+    "NO_ANSWER",
+    "NO_ROOM",
+    "REJECTED",
+    "Account",
+    "Packing",
+]
 
 EMPTY = "without text"
 COPIES = "that repeat a held-out document"
 IN_COPIED_FILE = "in a file that repeats another"
 LAST = "at the end, too few for a page"
 REJECTED = "that the chat template rejects"
+NO_ANSWER = "without an answer to learn"
+NO_ROOM = "whose question fills a whole sequence"
+CUT_AT_TURN = "cut after an answer, without their later turns"
+CUT_IN_TURN = "cut within their first exchange, without an end token"
 _NAMED_FILES = 3
 _NAMED_COLUMNS = 8
+
+
+class Packing(Struct, frozen=True, kw_only=True):
+    """How conversations were packed into sequences."""
+
+    seq_len: int
+    loss: str  # `--data.loss`
+    sequences: int  # for training
+    targets: int  # their tokens that are learnt
+    padding: int  # their tokens that belong to no conversation
+    cut: Mapping[str, int]  # conversations of all pools, by the kind of cut
+    lost_targets: int  # tokens that longer sequences would learn, too
+    longest: int  # tokens of the longest conversation that does not fit; 0 if all do
+
+    def lines(self, left_out: int) -> dict[str, str]:
+        """Return a line for each subject. `left_out`: the conversations that are too long to be cut."""
+        computed = self.sequences * self.seq_len
+        lines = {
+            "packed": f"{self.sequences:,} sequences of {self.seq_len:,} tokens; {100 * self.targets / computed:.0f} % "
+            f"of the tokens are learnt (--data.loss {self.loss}), {100 * self.padding / computed:.0f} % are padding"
+        }
+        if self.longest:
+            fates = {**self.cut, "left out": left_out}
+            counts = "; ".join(f"{count:,} {fate}" for fate, count in fates.items() if count)
+            lines["too long"] = (
+                f"{sum(fates.values()):,} of the conversations, which lose {self.lost_targets:,} target tokens "
+                f"({counts}); --data.seq_len {self.longest - 1} keeps all whole, if context and memory allow it"
+            )
+        return lines
 
 
 class Account(Struct, frozen=True, kw_only=True):
@@ -28,6 +74,17 @@ class Account(Struct, frozen=True, kw_only=True):
     unread: Mapping[str, int] = {}  # columns that are left out -> records that have a value in them
     changes: Mapping[str, int] = {}  # other guesses, each as the words after its amount
     titles: Sequence[str] = ()  # files that are trained on, although a word of their names is that of a split
+    packing: Packing | None = None  # of conversations
+
+    def after(self, packed: "Account") -> "Account":
+        """Return this account with the changes of its numbers that packing has made."""
+        return structs.replace(
+            self,
+            trained=self.trained + packed.trained,
+            held_out=self.held_out + packed.held_out,
+            left_out=dict(Counter(self.left_out) + Counter(packed.left_out)),
+            packing=packed.packing,
+        )
 
     def lines(self) -> dict[str, str]:
         """Return a line for each subject on which there is something to say."""
@@ -43,6 +100,7 @@ class Account(Struct, frozen=True, kw_only=True):
             "changed": "; ".join(f"{count:,} {what}" for what, count in self.changes.items() if count),
             "trained on": _some(self.titles, ", although their names mention a split; --data.held_out overrides that"),
             "documents": f"{self.trained + self.held_out + left_out:,}: {counts}",
+            **(self.packing.lines(self.left_out.get(NO_ROOM, 0)) if self.packing else {}),
             "note": self.note,
         }
         return {subject: line for subject, line in lines.items() if line}

@@ -9,16 +9,17 @@ from itertools import pairwise
 import numpy as np
 from numpy.typing import NDArray
 
-from fedgpt2.data.account import COPIES, EMPTY, IN_COPIED_FILE, LAST, REJECTED, Account
+from fedgpt2.data.account import COPIES, EMPTY, IN_COPIED_FILE, LAST, Account
 from fedgpt2.data.pages import Pool, pool_of
 from fedgpt2.data.splits import Split
-from fedgpt2.data.spool import ENTRY, START, Entries, Spool
+from fedgpt2.data.spool import ENTRY, SPANS, START, Entries, Spool
 from fedgpt2.data.text import LEAST_DOCUMENTS, PAGE_DOCUMENTS
 from fedgpt2.errors import UnreadableTextError
 
-__all__ = ["Division", "Mask", "in_groups", "in_one_stream", "in_streams", "trains_on_held_out"]
+__all__ = ["Division", "Mask", "in_conversations", "in_groups", "in_one_stream", "in_streams", "trains_on_held_out"]
 
-_LEAST_BYTES = 10_000  # of a text
+_LEAST_BYTES = 400  # of a text
+_LEAST_RELEASED = 10_000  # in scheme 3
 _LEAST_FORMERLY = 50_000  # in scheme 2
 _LEAST_MEAN = 1000  # bytes of a document in scheme 1; with shorter ones, most of a page may be in no window
 _HELD_OUT = (16 << 10, 4 << 20)  # least and most bytes
@@ -88,9 +89,81 @@ def trains_on_held_out(spool: Spool, is_held_out: Callable[[NDArray[np.int64]], 
 
 def in_one_stream(spool: Spool) -> Division:
     """Put all of a text into the pages of the assign pool, for a model to be measured on."""
-    pages = _pages(spool, 0, spool.size, max(1, spool.size // _PAGE_BYTES[1]))
+    if spool.has_spans:
+        pages = _whole_pages(spool, 0, spool.size)
+    else:
+        pages = _pages(spool, 0, spool.size, max(1, spool.size // _PAGE_BYTES[1]))
     account = _account(spool, spool.documents, 0, {})
     return Division({Pool.ASSIGN: pages, Pool.SCORE: [], Pool.REPORT: []}, spool.starts, account)
+
+
+def in_conversations(spool: Spool, name: str) -> Division:
+    """Divide a text without cutting a conversation. The report pool gets all held-out ones, which packing deals out.
+
+    The index of the spool is then void. Raises UnreadableTextError if the source `name` has too few conversations.
+    """
+    chosen = _held_out_conversations(spool)
+    held = []
+    for offset, size, answered in chosen[["offset", "size", "answered"]].tolist():
+        is_huge = size > 2 * _HELD_OUT[1] and not answered
+        stop = _cut(spool.read, offset + _HELD_OUT[1], _LEAST_END) if is_huge else offset + size
+        held.append(spool.read(offset, stop - offset))
+    size, starts, account = _keep_training(spool, chosen, _NO_ENDS, cut=False)
+    if not size:
+        documents = account.lines()["documents"]
+        raise UnreadableTextError(f"{name}: too small: no conversation is left of {documents}; use more, which differ")
+    spool.text.truncate(spool.text.seek(size))
+    spool.text.writelines(held)
+    spool.text.flush()
+    pages = {
+        Pool.ASSIGN: _whole_pages(spool, 0, size),
+        Pool.SCORE: [],
+        Pool.REPORT: _whole_pages(spool, size, spool.text.tell()),
+    }
+    return Division(pages, starts, account)
+
+
+def _held_out_conversations(spool: Spool) -> Entries:
+    """Return the different documents of the best held-out split, or else a tenth of all; two at least, for two pools.
+
+    Those with the lowest hashes are taken, so the order of the documents does not matter.
+    """
+
+    def unsuited(entries: Entries) -> Mask:
+        is_book = (entries["answered"] == 0) & (entries["size"] > _HELD_OUT[0]) & (entries["split"] == Split.TRAIN)
+        found: Mask = is_book | (entries["answered"] < 0)
+        return found
+
+    best: Entries = np.empty(0, dtype=ENTRY)
+    for _, entries in spool.entries():
+        ranked = np.concatenate([best, entries[entries["size"] > 0]])
+        ranked = ranked[np.lexsort((ranked["hash"], ranked["split"], unsuited(ranked)))]
+        ranked = ranked[np.sort(np.unique(ranked["hash"], return_index=True)[1])]
+        best = ranked[: max(2, len(_first_bytes(ranked, _HELD_OUT_PART * _HELD_OUT[1])))]
+    if not len(best):
+        return best
+    split = best["split"][0]
+    poor = unsuited(best)
+    there = int(((best["split"] == split) & (poor == poor[0])).sum())
+    wanted = there // _HELD_OUT_PART if split == Split.TRAIN else there
+    return best[: max(2, min(wanted, len(_first_bytes(best, _HELD_OUT[1]))))]
+
+
+def _whole_pages(spool: Spool, start: int, stop: int) -> list[Span]:
+    """Cut bytes [start, stop) into pages between documents. Only a long plain document is cut within."""
+    size = _PAGE_BYTES[1]
+    cuts = [start]
+    place = start  # beyond the last cut only within a long conversation
+    while stop - place > size:
+        if (last := spool.read(place + 1, size - 1).rfind(START)) >= 0:
+            place += 1 + last
+            cuts.append(place)
+        elif spool.read(cuts[-1], 2) == START + SPANS:
+            place += size - 1
+        else:
+            place = _cut(spool.read, place + size * 3 // 4, size // 4)
+            cuts.append(place)
+    return list(pairwise([*cuts, stop]))
 
 
 def in_streams(spool: Spool, name: str) -> Division:
@@ -99,7 +172,9 @@ def in_streams(spool: Spool, name: str) -> Division:
     Raises UnreadableTextError if the text of the source `name` is too small.
     """
     spool.new_rules |= spool.size < _LEAST_FORMERLY and not spool.former
-    least = _LEAST_BYTES if spool.new_rules else _LEAST_FORMERLY
+    released = _LEAST_RELEASED if spool.new_rules else _LEAST_FORMERLY
+    least = _LEAST_BYTES if spool.whole else released
+    spool.released = spool.size >= released
     if spool.size < least:
         raise UnreadableTextError(f"{name}: too small: {spool.size:,} bytes of text, at least {least:,} are needed")
     chosen, wanted = _choose_held_out(spool)
@@ -110,7 +185,8 @@ def in_streams(spool: Spool, name: str) -> Division:
         end = _cut(lambda offset, size: held[offset : offset + size], wanted, wanted // 4)
     rest = START + held[end:] if end < len(held) and chosen["split"][-1] == Split.TRAIN else b""
     size, starts, account = _keep_training(spool, chosen, ends, cut=bool(rest))
-    if size + len(rest) < (least // 2 if spool.new_rules else least - _HELD_OUT[0] * 3 // 2):
+    spool.released &= size + len(rest) >= (released // 2 if spool.new_rules else released - _HELD_OUT[0] * 3 // 2)
+    if not spool.released and (not spool.whole or size + len(rest) < least // 2):
         raise UnreadableTextError(
             f"{name}: too small: {size + len(rest):,} bytes are left to train on, beside the held-out text and its "
             "copies; use more text"
@@ -120,7 +196,7 @@ def in_streams(spool: Spool, name: str) -> Division:
     spool.text.flush()
     size += len(rest)
     score, report = _pages(spool, size, size + end, 2)
-    count = max(_PAGES[0], min(_PAGES[1], size // _PAGE_BYTES[0]), size // _PAGE_BYTES[1])
+    count = max(_PAGES[0] if spool.released else 1, min(_PAGES[1], size // _PAGE_BYTES[0]), size // _PAGE_BYTES[1])
     pages = {Pool.ASSIGN: _pages(spool, 0, size, count)}
     for pool, (start, stop) in ((Pool.SCORE, score), (Pool.REPORT, report)):
         pages[pool] = _pages(spool, start, stop, max(1, (stop - start) // _PAGE_BYTES[1]))
@@ -144,7 +220,8 @@ def _choose_held_out(spool: Spool) -> tuple[Entries, int]:
     there = int(best["size"][best["split"] == split].sum())
     least = _HELD_OUT[0]
     if spool.new_rules:
-        least = min(least, max(int(best["size"].sum()) // _SMALL_PART, _FEWEST_HELD_OUT))
+        fewest = _FEWEST_HELD_OUT if spool.released else _LEAST_END
+        least = min(least, max(int(best["size"].sum()) // _SMALL_PART, fewest))
     wanted = min(max(least, there // _HELD_OUT_PART if split == Split.TRAIN else there), _HELD_OUT[1])
     return _first_bytes(best, wanted), wanted
 
@@ -258,7 +335,7 @@ def _account(spool: Spool, trained: int, held_out: int, left_out: Mapping[str, i
     return Account(
         trained=trained,
         held_out=held_out,
-        left_out={**left_out, IN_COPIED_FILE: spool.copied, REJECTED: spool.rejected},
+        left_out={**left_out, IN_COPIED_FILE: spool.copied, **spool.left_out},
         readings=dict(spool.readings),
         held_out_files=spool.held_out_files,
         left_out_files=spool.left_out_files,

@@ -29,13 +29,13 @@ import numpy as np
 
 from fedgpt2.chat.template import ChatTemplate
 from fedgpt2.config import DataSource
-from fedgpt2.data.division import in_groups, in_streams, trains_on_held_out
+from fedgpt2.data.division import Division, in_conversations, in_groups, in_streams, trains_on_held_out
 from fedgpt2.data.formats.base import SEPARATOR
 from fedgpt2.data.formats.columns import USUAL_NAMES
 from fedgpt2.data.formats.parquet import SUFFIXES
 from fedgpt2.data.listing import Listing, list_files
 from fedgpt2.data.pages import DOCUMENTS, PageSource, Pool
-from fedgpt2.data.prepared import PreparedSource, finish
+from fedgpt2.data.prepared import RENDERED, PreparedSource, finish
 from fedgpt2.data.reading import Rules
 from fedgpt2.data.splits import Split
 from fedgpt2.data.spool import Progress, Spool, check_files, splits_in
@@ -69,12 +69,14 @@ class Files:
     template: ChatTemplate | None = None
 
     @classmethod
-    def of(cls, config: DataSource, progress: Progress, template: ChatTemplate | None = None) -> "Files":
-        """List the files; `progress` is called while they are read. Conversations need a `template`."""
+    def of(
+        cls, config: DataSource, progress: Progress, template: ChatTemplate | None = None, *, whole: bool = True
+    ) -> "Files":
+        """List the files; `progress` is called while they are read. `template` and `whole`: see `Rules`."""
         store = Store.open(config.cache, config.cache_gb)
         if config.source.startswith("parquet:"):
             config = replace(config, format=config.format or "parquet")
-        rules = Rules(cuts=config.source.startswith("text:"))
+        rules = Rules(cuts=config.source.startswith("text:"), whole=whole)
         return cls(config, store, list_files(config, store), progress, rules, template)
 
     def by(self, rules: Rules) -> "Files":
@@ -116,7 +118,7 @@ class Files:
     def could_be_prepared_otherwise(self) -> bool:
         """Whether `open` has not read them by scheme 2, though it could; another format of a text may have been."""
         prepared = self._cached(self._key)
-        return prepared.name != DOCUMENTS if prepared else self._are_parquet and not self.too_large
+        return prepared.name == "text" if prepared else self._are_parquet and not self.too_large
 
     def as_documents(self) -> PageSource:
         """Open them by scheme 2, whatever they are."""
@@ -150,6 +152,7 @@ class Files:
         facts = [_VERSION, [(file.path, file.size, file.version) for file in self.listing.files]]
         facts += [config.column, config.format, config.encoding, config.held_out]
         facts += [rules.former, rules.cuts, rules.template and rules.template.digest()]
+        facts += ["whole"] * rules.whole
         return blake3.blake3(json.dumps(facts).encode()).hexdigest()[:32]
 
     @cached_property
@@ -227,9 +230,8 @@ class Files:
                 if groups and _is_right(groups, spool):
                     self.store.put(_CHECKED, key, b"")
                     return groups
-                division = None if streams else in_groups(spool)
-                name = "text" if division else DOCUMENTS
-                finish(spool, division or in_streams(spool, self.listing.name), name, self.rules.template)
+                division, name = _divided(spool, self.listing.name, streams=streams)
+                finish(spool, division, name, self.rules.template)
                 draft.keep()
                 if prepared := self._prepared(draft.file, key):
                     return prepared
@@ -259,6 +261,15 @@ class _SharedProgress:
         if changed:
             self.progress(percent / 100)
         return changed
+
+
+def _divided(spool: Spool, title: str, *, streams: bool) -> tuple[Division, str]:
+    """Return the division that suits the text `title`, and the name of such a source. `streams`: never scheme 1's."""
+    if spool.has_spans:
+        return in_conversations(spool, title), RENDERED
+    if not streams and (groups := in_groups(spool)):
+        return groups, "text"
+    return in_streams(spool, title), DOCUMENTS
 
 
 def _is_right(groups: "ParquetSource", spool: Spool) -> bool:

@@ -1,15 +1,17 @@
 """Fit a run to its text: the length of the windows, and the added tokens that the manifest must list."""
 
 from fedgpt2.data.pages import DOCUMENTS, PageSource, Pool, has_row_groups
+from fedgpt2.data.reading import reading_of
 from fedgpt2.data.tokens import TokenCache, window_count
 from fedgpt2.errors import CorpusError
 from fedgpt2.types import AddedToken
 
-__all__ = ["check_length", "fitted_length", "occurring"]
+__all__ = ["check_length", "fitted_length", "occurring", "suits_slots"]
 
 _SHORTEST = 32  # tokens
 _MOST_WANTED = 8  # held-out windows; more would not be worth shorter ones
 _SHORT = (128, 2)  # tokens, and the held-out windows that then suffice; shorter windows tear a question from its answer
+_FEWEST_SEQUENCES = 32  # of an epoch, so that several miners have some in several steps
 _PLENTY = 8  # pages that seem to have so many times the windows that are needed are not read
 _MOST_READ = 64  # pages of a pool
 _MOST_SOUGHT = 16  # added tokens; to search a large text for more takes too long
@@ -20,6 +22,8 @@ def fitted_length(pages: TokenCache, longest: int, eval_windows: int) -> int:
 
     Raises CorpusError if the text cannot be read.
     """
+    if not reading_of(pages.source).released:  # so small that a page need not hold a sequence
+        return min(longest, _short_length(pages))
     if longest < 2 * _SHORTEST:
         return longest
     source = pages.source
@@ -37,10 +41,30 @@ def fitted_length(pages: TokenCache, longest: int, eval_windows: int) -> int:
     return length
 
 
-def check_length(pages: TokenCache, seq_len: int) -> None:
-    """Raise CorpusError if a page for training is too short for a window of `seq_len` tokens."""
-    if (room := _room(pages, seq_len)) < seq_len:
+def _short_length(pages: TokenCache) -> int:
+    """Return the largest power of two that leaves a tiny text a window in each pool, and several to train on."""
+    wanted = max(_SHORTEST, sum(_lengths(pages, Pool.ASSIGN)) // _FEWEST_SEQUENCES)
+    return 1 << (max(1, min(wanted, _shuffled_room(pages))).bit_length() - 1)
+
+
+def check_length(pages: TokenCache, seq_len: int, *, shuffled: bool = False) -> None:
+    """Raise CorpusError if the text is too small for sequences of `seq_len` tokens. `shuffled`: in data scheme 4."""
+    if suits_slots(pages, seq_len):
+        return
+    room = _shuffled_room(pages) if shuffled or not reading_of(pages.source).released else _room(pages, seq_len)
+    if room < seq_len:
         raise CorpusError(f"text too small for windows of {seq_len} tokens; use more text, or --data.seq_len {room}")
+
+
+def suits_slots(pages: TokenCache, seq_len: int) -> bool:
+    """Whether the text is large enough for the schemes before 4, in which no sequence spans two pages."""
+    return reading_of(pages.source).released and _room(pages, seq_len) >= seq_len
+
+
+def _shuffled_room(pages: TokenCache) -> int:
+    """Return the longest sequence that every pool has in scheme 4. Only those for training may span pages."""
+    held_out = (max(_lengths(pages, pool)) for pool in (Pool.SCORE, Pool.REPORT))
+    return min(sum(_lengths(pages, Pool.ASSIGN)), *held_out) - 1
 
 
 def _room(pages: TokenCache, seq_len: int) -> int:

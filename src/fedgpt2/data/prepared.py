@@ -1,6 +1,6 @@
 """A text that was read once and lies in the cache as one file, from which any page can be read at once.
 
-the pages, as UTF-8 with a byte 0xFF before each document
+the pages, as UTF-8 with a byte 0xFF before each document (`data.spool`), or as rows of tokens (`data.packed`)
 for each page of the pools assign, score and report: its start, its size, and its BLAKE3 (`_PAGE`)
 the `Header`, as JSON
 the BLAKE3 of the header, and its size (`_END`)
@@ -18,18 +18,20 @@ from typing import IO
 import blake3
 import msgspec
 
+from fedgpt2.batch import MARKED
 from fedgpt2.chat.template import PLAIN, ChatTemplate
 from fedgpt2.data.account import Account
 from fedgpt2.data.division import Division
-from fedgpt2.data.pages import DOCUMENTS, Pool, SourceFile, check_page
+from fedgpt2.data.pages import CONVERSATIONS, Pool, SourceFile, check_page
 from fedgpt2.data.reading import Reading
-from fedgpt2.data.spool import START, Spool
+from fedgpt2.data.spool import START, Spool, decoded
 from fedgpt2.data.store import Store
 from fedgpt2.data.text import PAGE_DOCUMENTS
 from fedgpt2.errors import CorpusError
 
-__all__ = ["PreparedSource", "finish"]
+__all__ = ["RENDERED", "Header", "PreparedSource", "append_header", "append_table", "finish"]
 
+RENDERED = "rendered"  # name of a source of whole conversations as text, which no run uses before it is packed
 _PAGE = struct.Struct("<QQ16s")
 _END = struct.Struct("<16sQ")
 _BYTES_PER_TOKEN = 6  # more than most texts have, so that few pages have fewer tokens than estimated
@@ -48,22 +50,38 @@ class Header(msgspec.Struct, frozen=True):
 
 
 def finish(spool: Spool, division: Division, name: str, template: ChatTemplate | None) -> None:
-    """Append the table of pages and the header to the text of a spool. `name`: "text" or `DOCUMENTS`."""
-    table, streams = spool.text.seek(0, os.SEEK_END), []
+    """Append the table of pages and the header to the text of a spool. `name`: "text", `DOCUMENTS` or `RENDERED`."""
+    table, streams = append_table(spool.text, division.pages)
+    pools = {pool: len(division.pages[pool]) for pool in Pool}
+    forms = spool.clean_forms if name == "text" else streams
+    reading = Reading(spool.new_rules, template if spool.rendered and template != PLAIN else None, spool.released)
+    append_header(spool.text, Header(name, forms, pools, table, division.starts, division.account, reading))
+
+
+def append_table(
+    file: IO[bytes], pages: Mapping[Pool, Sequence[tuple[int, int]]]
+) -> tuple[int, list[tuple[SourceFile, ...]]]:
+    """Append the table of the `pages`, bytes [start, stop) of `file`; return its offset, and the pools as `forms`."""
+    file.flush()
+    table = file.seek(0, os.SEEK_END)
+    streams: list[tuple[SourceFile, ...]] = []
     for pool in Pool:
-        whole, size = hashlib.sha256(), 0
-        for start, stop in division.pages[pool]:
-            page = spool.read(start, stop - start)
-            spool.text.write(_PAGE.pack(start, len(page), _digest(page)))
+        whole = hashlib.sha256()
+        size = 0
+        for start, stop in pages[pool]:
+            page = os.pread(file.fileno(), stop - start, start)
+            file.write(_PAGE.pack(start, len(page), _digest(page)))
             whole.update(page)
             size += len(page)
         streams.append((SourceFile(pool.value, size, whole.hexdigest()),))
-    pools = {pool: len(division.pages[pool]) for pool in Pool}
-    forms = sorted(streams) if name == DOCUMENTS else spool.clean_forms
-    reading = Reading(spool.new_rules, template if spool.rendered and template != PLAIN else None)
-    header = msgspec.json.encode(Header(name, forms, pools, table, division.starts, division.account, reading))
-    spool.text.writelines((header, _END.pack(_digest(header), len(header))))
-    spool.text.flush()
+    return table, sorted(streams)
+
+
+def append_header(file: IO[bytes], header: Header) -> None:
+    """Append the header, which completes the file."""
+    raw = msgspec.json.encode(header)
+    file.writelines((raw, _END.pack(_digest(raw), len(raw))))
+    file.flush()
 
 
 class _File:
@@ -105,7 +123,7 @@ class PreparedSource:
 
     @property
     def name(self) -> str:
-        """`DOCUMENTS`, or "text" for pages of scheme 1."""
+        """`DOCUMENTS`, `RENDERED`, `CONVERSATIONS`, or "text" for pages of scheme 1."""
         return self.header.name
 
     @property
@@ -121,12 +139,19 @@ class PreparedSource:
     @property
     def page_documents(self) -> int:
         """Number of documents per page; 0 if it varies."""
-        return 0 if self.name == DOCUMENTS else PAGE_DOCUMENTS
+        return PAGE_DOCUMENTS if self.name == "text" else 0
 
     @property
     def page_tokens(self) -> int:
         """A low estimate of the tokens of a page for training, if `page_documents` is 0; otherwise 0."""
-        return 0 if self.page_documents else self.listed[0].size // self.pools[Pool.ASSIGN] // _BYTES_PER_TOKEN
+        token_bytes = MARKED.itemsize if self.name == CONVERSATIONS else _BYTES_PER_TOKEN
+        return 0 if self.page_documents else self.listed[0].size // self.pools[Pool.ASSIGN] // token_bytes
+
+    @property
+    def seq_len(self) -> int:
+        """The sequence length of packed conversations; 0 for text."""
+        packing = self.header.account.packing
+        return packing.seq_len if packing else 0
 
     def files(self) -> list[SourceFile]:
         """The pools, or in scheme 1 the files as they would be in UTF-8 with LF line ends."""
@@ -137,7 +162,7 @@ class PreparedSource:
         same = len(files) == len(self.listed) and all(
             file[1:] in (form[1:] for form in forms) for file, forms in zip(files, self.header.forms, strict=True)
         )
-        return replace(self, listed=files) if same and self.name != DOCUMENTS else self
+        return replace(self, listed=files) if same and self.name == "text" else self
 
     def beside(self, left_out: Sequence[str]) -> "PreparedSource":
         """Return this source with more left-out files in its account: those that were never opened."""
@@ -146,12 +171,21 @@ class PreparedSource:
         return replace(self, header=msgspec.structs.replace(self.header, account=account))
 
     def file_of(self, page: int) -> str:
-        """Return the path of the file in which a page for training begins."""
+        """Return the path of the file in which a page for training begins; "all" for conversations, which are mixed."""
         start = self._place(Pool.ASSIGN, page)[0]
-        return next(path for path, offset in reversed([*self.header.starts.items()]) if offset <= start)
+        return next((path for path, offset in reversed([*self.header.starts.items()]) if offset <= start), "all")
 
     def documents(self, pool: Pool, page: int) -> list[str]:
-        """Read the documents of a page; of `DOCUMENTS`, the first is the rest of an earlier one, and may be empty.
+        """Read the documents of a page; except in scheme 1, the first is the rest of an earlier one, and may be empty.
+
+        Raises CorpusError as `read` does, and for `CONVERSATIONS`.
+        """
+        if self.name == CONVERSATIONS:
+            raise CorpusError("packed conversations have tokens, and no text")
+        return [decoded(document) for document in self.read(pool, page).split(START)[self.name == "text" :]]
+
+    def read(self, pool: Pool, page: int) -> bytes:
+        """Read the bytes of a page.
 
         Raises CorpusError if there is no such page, or if it is damaged; the file is then removed from the cache.
         """
@@ -160,7 +194,7 @@ class PreparedSource:
         if _digest(raw) != digest:
             self.store.remove(path.parent.name, path.name)
             raise CorpusError(f"{path}: was damaged and is removed; start again, so that the text is read anew")
-        return [document.decode() for document in raw.split(START)[self.name != DOCUMENTS :]]
+        return raw
 
     def _place(self, pool: Pool, page: int) -> tuple[int, int, bytes]:
         """Return a page's entry in the table."""

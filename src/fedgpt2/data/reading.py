@@ -24,6 +24,7 @@ class Reading:
 
     new_rules: bool = False  # whether schemes 1 and 2 read other documents from its files
     template: ChatTemplate | None = None  # the model's own, if it has rendered any of them
+    released: bool = True  # whether the schemes before 4 accept it
 
 
 @runtime_checkable

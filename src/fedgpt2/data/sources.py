@@ -3,31 +3,35 @@
 import logging
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from typing import Protocol, runtime_checkable
 
-from fedgpt2.chat.template import PLAIN, ChatTemplate
+from fedgpt2.chat.template import PLAIN, ChatTemplate, plain_template
 from fedgpt2.config import Data, DataSource
 from fedgpt2.data.account import Account
 from fedgpt2.data.corpus import Corpus
 from fedgpt2.data.files import Files
-from fedgpt2.data.fitting import check_length, fitted_length, occurring
+from fedgpt2.data.fitting import check_length, fitted_length, occurring, suits_slots
+from fedgpt2.data.packed import pack
 from fedgpt2.data.pages import DOCUMENTS, NEWEST, Manifest, PageSource, Pool, build_manifest, difference
-from fedgpt2.data.prepared import PreparedSource
+from fedgpt2.data.prepared import RENDERED, PreparedSource
 from fedgpt2.data.reading import Rules
 from fedgpt2.data.sample import DealtSample, SampleSource
 from fedgpt2.data.spool import Progress, check_files
 from fedgpt2.data.store import Store
 from fedgpt2.data.text import open_text
 from fedgpt2.data.tokens import TokenCache
-from fedgpt2.errors import ConversationsError, CorpusError, UnreadableTextError
+from fedgpt2.errors import ConversationsError, CorpusError, UnreadableTextError, UsageError
 from fedgpt2.model.tokenizer.base import Tokenizer
 from fedgpt2.model.tokenizer.gpt2 import GPT2_TOKENIZER, GPT2Tokenizer
 from fedgpt2.model.tokenizer.ref import TokenizerRef
+from fedgpt2.settings import Auto
 
 __all__ = ["Progress", "check_source", "corpus_for", "divide", "notices", "open_corpus", "open_source"]
 
 _LOGGER = logging.getLogger(__name__)
+_BUILT_IN = plain_template()
 
 
 @runtime_checkable
@@ -41,12 +45,15 @@ def open_source(
     config: DataSource,
     manifest: Manifest | None = None,
     progress: Progress | None = None,
-    template: ChatTemplate | None = PLAIN,
+    template: ChatTemplate | None = _BUILT_IN,
+    *,
+    whole: bool = True,
 ) -> PageSource:
     """Open the source that `--data.source` names; `progress` is called while files are read into the cache.
 
     The files are read as `manifest` describes them, if they can be: a run keeps the reading with which it began.
-    Without one, `template` renders conversations; if it is None, they raise ConversationsError.
+    Without one, `template` renders conversations; if it is None, they raise ConversationsError. They stay `whole`, for
+    `divide` to pack; otherwise the files are read as in scheme 3, which released peers know.
     Raises UsageError for an unknown source, CorpusError if its text or the cache cannot be read.
     """
     if config.source == "sample":
@@ -55,8 +62,13 @@ def open_source(
         from fedgpt2.data.parquet import open_refinedweb  # imported here, since importing pyarrow takes 0.5 s
 
         return open_refinedweb(config)
-    files = Files.of(config, progress or (lambda _: None), (manifest.template or PLAIN) if manifest else template)
-    return files.open() if manifest is None else _nearest(files, manifest)
+    if manifest:
+        template = manifest.template or PLAIN
+        whole = manifest.packed
+    elif template and template.built_in and not whole:
+        template = PLAIN
+    files = Files.of(config, progress or (lambda _: None), template, whole=whole)
+    return files.open() if manifest is None or manifest.packed else _nearest(files, manifest)
 
 
 def _sample(manifest: Manifest | None) -> PageSource:
@@ -94,6 +106,10 @@ def _readings(files: Files, manifest: Manifest) -> Iterator[Callable[[], PageSou
         yield partial(former.row_groups, column, only_training=True)
     variants = [files] if NEWEST in (manifest.scheme, manifest.released_scheme) else [files, former]
     variants.append(files.by(Rules(cuts=not files.rules.cuts)))  # the validator's source has `text:`, or only this one
+    if manifest.shuffled:  # as a new run reads plain text; conversations that are not packed were read as in scheme 3
+        today = replace(files, template=None)
+        variants.insert(0, today.by(Rules(cuts=files.rules.cuts, whole=True)))
+        variants.append(today.by(Rules(cuts=not files.rules.cuts, whole=True)))
     for variant in variants:
         yield variant.open
         if kind == DOCUMENTS and variant.could_be_prepared_otherwise():
@@ -113,7 +129,7 @@ def check_source(config: DataSource, progress: Progress | None = None) -> PageSo
     except ConversationsError:
         return None
     except UnreadableTextError as error:
-        source = _as_formerly(Files.of(config, progress or (lambda _: None)))
+        source = _as_formerly(Files.of(config, progress or (lambda _: None), PLAIN, whole=False))
         if source is None:
             raise
         _LOGGER.warning("%s; as it is, this text serves only runs that read it as an earlier version did", error)
@@ -121,9 +137,10 @@ def check_source(config: DataSource, progress: Progress | None = None) -> PageSo
 
 
 def _as_formerly(files: Files) -> PageSource | None:
-    """Open files by the rules of scheme 2, or if `text:` names them, as plain text; None if neither can."""
-    with suppress(CorpusError):
-        return files.by(Rules(former=True)).open()
+    """Open files by the rules of scheme 3 or 2, or if `text:` names them, as plain text; None if none can."""
+    for rules in (files.rules, Rules(former=True)):
+        with suppress(CorpusError):
+            return files.by(rules).open()
     if files.rules.cuts:
         with suppress(CorpusError):
             check_files(files.listing, files.config, files.rules)
@@ -148,7 +165,13 @@ def corpus_for(config: DataSource, manifest: Manifest, tokenizer: Tokenizer | No
 
     Raises Refused(WRONG_MANIFEST), with the first difference, if it is another text; else as `open_source` does.
     """
-    return Corpus(open_source(config, manifest), manifest, tokenizer, _token_store(config, manifest.tokenizer))
+    source = open_source(config, manifest)
+    if isinstance(source, PreparedSource) and source.name == RENDERED:
+        tokenizer = tokenizer or GPT2Tokenizer(manifest.added_tokens)
+        source = pack(
+            source, tokenizer, seq_len=manifest.seq_len, seed=manifest.seed, loss=manifest.loss, begin=manifest.begin
+        )
+    return Corpus(source, manifest, tokenizer, _token_store(config, manifest.tokenizer))
 
 
 def _token_store(config: DataSource, tokenizer: str | TokenizerRef) -> Store | None:
@@ -166,10 +189,11 @@ def open_corpus(
     eval_windows: int = 16,
     begun: Manifest | None = None,
     progress: Progress | None = None,
-    template: ChatTemplate = PLAIN,
+    template: ChatTemplate = _BUILT_IN,
+    whole: bool = True,
 ) -> Corpus:
     """Open the text of a run (`open_source`) and `divide` it. Raises as these do."""
-    source = open_source(config, begun, progress, template)
+    source = open_source(config, begun, progress, template, whole=whole)
     return divide(source, config, seq_len, seed, windows, tokenizer=tokenizer, eval_windows=eval_windows, begun=begun)
 
 
@@ -184,22 +208,61 @@ def divide(
     eval_windows: int = 16,
     begun: Manifest | None = None,
     shuffled: bool = False,
+    longest: int = 0,
+    progress: Progress | None = None,
 ) -> Corpus:
-    """Build the manifest of a run, which states how the text is divided among the miners. Raises CorpusError.
+    """Choose the sequence length, pack conversations, and build the manifest. Raises CorpusError or UsageError.
 
-    `seq_len`: most tokens per window; a small text gets shorter ones (`fitted_length`), unless `--data.seq_len` sets
-    them. `windows`: those of the largest order, if they have `seq_len` tokens; 0: `config.windows`. `begun`: the
-    manifest of the run, if it is resumed. `shuffled`: whether another run has data scheme 4.
+    `seq_len`: the model's usual length. Unless `--data.seq_len` is typed, a small text gets shorter sequences
+    (`fitted_length`), and conversations what they need, up to `longest` (0: `seq_len`). `windows`: those of the largest
+    order, at the usual length; 0: `config.windows`. `begun`: the manifest of the run, if it is resumed. `shuffled`:
+    whether another run has data scheme 4. `progress` is called while packing.
     """
     if isinstance(tokenizer, GPT2Tokenizer):
         tokenizer = GPT2Tokenizer(begun.added_tokens if begun else occurring(source, tokenizer.added))
+    usual = int(config.seq_len) or seq_len
+    length = 0 if isinstance(config.seq_len, Auto) else config.seq_len
+    if begun:
+        length = length or begun.seq_len
+        shuffled = begun.shuffled
+    begin = begun.begin if begun else tokenizer.begin
+
+    loss = "all"
+    if isinstance(source, PreparedSource) and source.name == RENDERED:
+        loss = config.loss
+        if begun and loss != begun.loss:
+            raise UsageError(f"--data.loss {loss}: the run began with {begun.loss}; choose another --run.dir")
+        longest = 0 if length else longest or seq_len
+        source = pack(
+            source,
+            tokenizer,
+            seq_len=length or usual,
+            longest=longest,
+            seed=seed,
+            loss=loss,
+            begin=begin,
+            progress=progress,
+        )
+        length = source.seq_len
+
     store = _token_store(config, tokenizer.name)
     pages = TokenCache(source, tokenizer=tokenizer, spare_store=store)
-    length = config.seq_len or (begun.seq_len if begun else fitted_length(pages, seq_len, eval_windows))
-    check_length(pages, length)
-    if not config.seq_len and not config.windows:  # a planned order has the same tokens in shorter windows
-        windows = windows * seq_len // length
+    length = length or fitted_length(pages, usual, eval_windows)
+    check_length(pages, length, shuffled=shuffled)
+    if not config.windows:  # a planned order has the same tokens at any length
+        windows = windows * usual // length
     manifest = build_manifest(
-        source, config, length, seed, windows, tokenizer, pages.usual_tokens, begun, shuffled=shuffled
+        source,
+        config,
+        length,
+        seed,
+        windows,
+        tokenizer,
+        pages.usual_tokens,
+        begun,
+        shuffled=shuffled,
+        released=suits_slots(pages, length),
+        begin=begin,
+        loss=loss,
     )
     return Corpus(source, manifest, tokenizer, store)

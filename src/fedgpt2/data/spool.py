@@ -14,11 +14,13 @@ from pathlib import PurePosixPath
 from typing import IO
 
 import blake3
+import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
 from fedgpt2.chat.template import PLAIN
 from fedgpt2.config import DataSource
+from fedgpt2.data.account import REJECTED
 from fedgpt2.data.advice import with_advice
 from fedgpt2.data.conversations import Rendered, Renderer
 from fedgpt2.data.formats import format_of
@@ -32,13 +34,19 @@ from fedgpt2.data.splits import Split, splits_by_words, splits_of
 from fedgpt2.data.text import DOCUMENT_BYTES
 from fedgpt2.errors import UnreadableTextError
 
-__all__ = ["ENTRY", "START", "Entries", "Progress", "Spool", "check_files", "splits_in"]
+__all__ = ["ENTRY", "SPANS", "START", "Entries", "Progress", "Spool", "check_files", "decoded", "splits_in"]
 
 START = b"\xff"  # stands before each document; UTF-8 has no such byte
+SPANS = b"\xfe"  # nor this one; under `Rules.whole`, a conversation begins with its spans, as JSON between two
+_UNANSWERED = SPANS + b"[[],"  # how a conversation without a learnt span begins
 # `size`: bytes in the spool, 0 for a document without text; `hash`: of the text without white space at its ends
-ENTRY = np.dtype([("offset", "<i8"), ("size", "<i8"), ("hash", "<u8"), ("split", "u1")])
+# `answered`: 1 for a conversation with an answer to learn, -1 for another one, 0 for plain text
+ENTRY = np.dtype([("offset", "<i8"), ("size", "<i8"), ("hash", "<u8"), ("split", "u1"), ("answered", "i1")])
 _LEAST_ADVISED = 10_000  # bytes of files, perhaps compressed; smaller ones describe a text, and are none
 _ENTRIES = 1 << 17  # of the index that are read at a time
+
+_Spans = tuple[tuple[int, int], ...]
+_DECODER = msgspec.json.Decoder(tuple[_Spans, _Spans, tuple[int, ...]])
 
 Entries = NDArray[np.void]
 Progress = Callable[[float], None]  # gets the share of the work that is done, 0 to 1
@@ -53,10 +61,12 @@ class Spool:
     size: int = 0  # bytes of `text`
     documents: int = 0  # entries of `index`
     copied: int = 0  # documents of files that repeat another; they are not in the index
-    rejected: int = 0  # conversations that the chat template rejects; nor are they
+    left_out: Counter[str] = field(default_factory=Counter)  # conversations, by reason; nor are they
     rendered: bool = False  # whether it has conversations
     former: bool = False  # see `Rules`
+    whole: bool = False  # see `Rules`
     new_rules: bool = False  # see `Reading`
+    released: bool = True  # see `Reading`
     cleaned: bool = False  # whether a record had a separator or other line ends
     readings: Counter[str] = field(default_factory=Counter)  # see `Account`
     unread: Counter[str] = field(default_factory=Counter)
@@ -67,6 +77,11 @@ class Spool:
     starts: dict[str, int] = field(default_factory=dict)  # path of each file that is used -> offset of its text
     clean_forms: list[tuple[SourceFile, ...]] = field(default_factory=list)  # of each file, the one to list first
     _files: dict[tuple[Split, bytes], str] = field(default_factory=dict)  # split and hash of the documents -> path
+
+    @property
+    def has_spans(self) -> bool:
+        """Whether it has conversations that are to stay whole."""
+        return self.whole and self.rendered
 
     def fill(self, listing: Listing, config: DataSource, rules: Rules, progress: Progress) -> None:
         """Read the files. Raises UnreadableTextError for one that is damaged or not text, CorpusError."""
@@ -80,6 +95,7 @@ class Spool:
         splits = splits_in(listing, config, rules)
         by_words = splits_by_words([file.path for file in listing.files])
         self.former = rules.former
+        self.whole = rules.whole
         self.new_rules = splits != by_words
         for listed, split, mentioned in zip(listing.files, splits, by_words, strict=True):
             with _opened(listing, listed, config, rules, on_read) as file:
@@ -119,7 +135,7 @@ class Spool:
         self.readings[_reading(file, kind)] += 1
         self.held_out_files += [f"{file.name} ({self.size - before[0]:,} bytes)"] * (split is not Split.TRAIN)
         self.rendered |= bool(renderer.conversations)
-        self.rejected += renderer.rejected
+        self.left_out.update({REJECTED: renderer.rejected, **renderer.left_out})
         self.unread += file.unread
         self.changes += file.changes
         # scheme 1 reads UTF-8 with a byte order mark rightly, and lists it as it is
@@ -138,12 +154,15 @@ class Spool:
             encoded = [text.encode() for text in batch]
         except UnicodeEncodeError:  # half of a surrogate pair, as JSON has where a text was cut within an emoji
             encoded = [text.encode("utf-16", "surrogatepass").decode("utf-16", "replace").encode() for text in batch]
+        if self.whole and file.layouts:
+            encoded = [_spans(text) + raw for text, raw in zip(batch, encoded, strict=True)]
         return [b"" if text.isspace() else text for text in encoded]
 
     def _add(self, documents: Sequence[bytes], split: Split) -> bytes:
         """Append documents; returns their hashes."""
-        hashes = b"".join([blake3.blake3(text.strip()).digest(8) for text in documents])
+        hashes = b"".join([blake3.blake3(text.rpartition(SPANS)[2].strip()).digest(8) for text in documents])
         entries = np.empty(len(documents), dtype=ENTRY)
+        entries["answered"] = [text[:1] == SPANS and (-1 if text.startswith(_UNANSWERED) else 1) for text in documents]
         lengths = np.fromiter(map(len, documents), np.int64, len(documents))
         sizes = lengths + (lengths > 0)
         entries["offset"], entries["size"] = self.size + np.cumsum(sizes) - sizes, sizes
@@ -161,7 +180,7 @@ class Spool:
             whole.update(raw)
             size += self.text.write(raw)
         digest = whole.digest(8)
-        self.index.write(np.array([(self.size, size, int.from_bytes(digest, "little"), split)], ENTRY).tobytes())
+        self.index.write(np.array([(self.size, size, int.from_bytes(digest, "little"), split, 0)], ENTRY).tobytes())
         self.size += size
         self.documents += 1
         return digest
@@ -172,9 +191,26 @@ class Spool:
         self.index.truncate(self.index.seek(documents * ENTRY.itemsize))
 
 
+def _spans(text: str) -> bytes:
+    """Return what stands before the text of a conversation; nothing for another document."""
+    if not isinstance(text, Rendered):
+        return b""
+    return SPANS + msgspec.json.encode((text.learnt, text.unwanted, text.turns)) + SPANS
+
+
+def decoded(document: bytes) -> str:
+    """Return the text of a document in a spool; that of a conversation with its spans is `Rendered`."""
+    if not document.startswith(SPANS):
+        return document.decode()
+    _, spans, raw = document.split(SPANS)
+    text = Rendered(raw.decode())
+    text.learnt, text.unwanted, text.turns = _DECODER.decode(spans)
+    return text
+
+
 def _parts(file: OpenFile, text: str) -> list[str]:
     """Return the documents of a text, with LF line ends. What a model's own template has written stays as it is."""
-    if isinstance(text, Rendered) and file.rules.template != PLAIN:
+    if isinstance(text, Rendered) and (file.rules.whole or file.rules.template != PLAIN):
         return [text]
     text = with_line_feeds(text)
     return (separated(text) or [""]) if SEPARATOR in text else [text]
@@ -182,7 +218,7 @@ def _parts(file: OpenFile, text: str) -> list[str]:
 
 def _reading(file: OpenFile, kind: Format) -> str:
     encoding = "" if kind.binary or file.encoding == "utf-8" else f" in {file.encoding}"
-    template = "the plain" if file.rules.template == PLAIN else "the model's"
+    template = "the plain" if file.rules.template and file.rules.template.built_in else "the model's"
     parts = [f"{kind.title}{encoding}{file.compression and ' under '}{file.compression}"]
     parts += [f"column {' or '.join(file.columns)}"] * bool(file.columns)
     parts += [f"conversations of {' or '.join(file.layouts)} in {template} chat template"] * bool(file.layouts)

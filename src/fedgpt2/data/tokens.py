@@ -10,7 +10,9 @@ from threading import Event, Lock
 import blake3
 import numpy as np
 
-from fedgpt2.data.pages import DOCUMENTS, PageSource, Pool, has_row_groups, usual_page_tokens
+from fedgpt2.batch import MARKED
+from fedgpt2.data.pages import CONVERSATIONS, DOCUMENTS, PageSource, Pool, has_row_groups, usual_page_tokens
+from fedgpt2.data.prepared import PreparedSource
 from fedgpt2.data.reading import reading_of
 from fedgpt2.data.store import Store
 from fedgpt2.model.tokenizer.base import Tokenizer, Tokens
@@ -102,7 +104,10 @@ class TokenCache:
                 self._pages.move_to_end((pool, page))
                 return self._pages[pool, page]
         store = self.store
-        tokens = self._fetch(pool, page) if store is None else self._stored(store, pool, page, stop)
+        if isinstance(self.source, PreparedSource) and self.source.name == CONVERSATIONS:  # on disk as tokens already
+            tokens: Tokens = np.frombuffer(self.source.read(pool, page), MARKED)
+        else:
+            tokens = self._fetch(pool, page) if store is None else self._stored(store, pool, page, stop)
         tokens.flags.writeable = False
         self._keep((pool, page), tokens)
         return tokens

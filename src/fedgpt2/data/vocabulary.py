@@ -5,6 +5,7 @@ from collections.abc import Iterator
 from importlib import metadata
 
 from fedgpt2.data.assignment import Permutation
+from fedgpt2.data.conversations import Rendered
 from fedgpt2.data.pages import PageSource, Pool
 from fedgpt2.data.store import Store
 from fedgpt2.data.tokens import identity
@@ -57,4 +58,6 @@ def _pieces(source: PageSource) -> Iterator[str]:
     order = Permutation(b"fedgpt2\n1\nvocabulary", pages)
     for place in range(pages):
         for document in source.documents(Pool.ASSIGN, order(place)):
-            yield from (document[start : start + _PIECE] for start in range(0, len(document), _PIECE))
+            # the end of each answer is a token already; its letters would waste merges
+            for text in document.split(END_OF_TEXT) if isinstance(document, Rendered) else [document]:
+                yield from (text[start : start + _PIECE] for start in range(0, len(text), _PIECE))

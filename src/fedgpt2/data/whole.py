@@ -25,7 +25,7 @@ _COUNTED_PAGES = 256  # of about 64 kB, from which the simple models learn
 
 def read_whole(files: Files, template: ChatTemplate) -> PreparedSource:
     """Read all documents, in their order, into the pages of the assign pool. Blocking. Raises as `Files.open` does."""
-    config, rules = replace(files.config, held_out="none"), replace(files.rules, template=template)
+    config, rules = replace(files.config, held_out="none"), replace(files.rules, template=template, whole=False)
     check_files(files.listing, config, rules)
     with files.store.writing(_KIND, _NAME) as draft, tempfile.TemporaryFile(dir=draft.folder) as index:
         spool = Spool(draft.file, index)

@@ -44,6 +44,7 @@ __all__ = [
     "select",
     "set_threads",
     "supports_bf16",
+    "total_memory",
     "trim_heap_if_due",
     "usable_cores",
     "usable_memory",
@@ -235,6 +236,11 @@ def usable_memory(device: torch.device) -> int:
     if device.type == "cuda":
         return int(torch.cuda.mem_get_info(device)[0] + torch.cuda.memory_reserved(device))
     return int(torch.mps.recommended_max_memory()) if device.type == "mps" else physical_memory()
+
+
+def total_memory(device: torch.device) -> int:
+    """Return the bytes of memory that `device` has, whoever uses them."""
+    return int(torch.cuda.mem_get_info(device)[1]) if device.type == "cuda" else usable_memory(device)
 
 
 def physical_memory() -> int:

@@ -16,7 +16,7 @@ __all__ = ["new_template", "run_template", "store_template", "stored_template"]
 _FILE = "chat_template.json"
 
 
-def run_template(config: ValidatorConfig, *, masks: bool = False) -> ChatTemplate:
+def run_template(config: ValidatorConfig, *, masks: bool = True) -> ChatTemplate:
     """Return the template with which the run in `--run.dir` began, or that of a new run.
 
     Blocking. Raises RunDirectoryError, or UsageError for the files of `--model.init`.
@@ -27,7 +27,7 @@ def run_template(config: ValidatorConfig, *, masks: bool = False) -> ChatTemplat
     return (stored_template(path) or PLAIN) if begun else new_template(config.model, masks=masks)
 
 
-def new_template(model: Model, *, masks: bool = False) -> ChatTemplate:
+def new_template(model: Model, *, masks: bool = True) -> ChatTemplate:
     """Return the template of `model.origin`, or the plain one. Blocking. Raises UsageError.
 
     Without `masks` the plain one is that of scheme 3, which released peers know.

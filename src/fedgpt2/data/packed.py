@@ -1,0 +1,268 @@
+"""Prepare the pages of packed conversations, once, as a file in the cache (`data.prepared`).
+
+1. Tokenise the rendered conversations. Their lengths decide the sequence length (`data.packing`).
+2. Shorten those that are too long, and leave out those with nothing to learn (`data.examples`).
+3. Shuffle each pool, and pack it into rows of `Batch.marked`.
+
+The tokens wait in temporary files. Memory holds a page, and a few numbers for each conversation.
+"""
+
+import json
+import os
+from array import array
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import ExitStack
+from dataclasses import dataclass, field, replace
+from functools import cached_property
+from itertools import islice
+from typing import IO
+
+import blake3
+import msgspec
+import numpy as np
+
+from fedgpt2.batch import MARKED, Batch
+from fedgpt2.data.account import COPIES, CUT_AT_TURN, CUT_IN_TURN, NO_ANSWER, NO_ROOM, Account, Packing
+from fedgpt2.data.examples import Example, examples_of, in_pieces, shortened
+from fedgpt2.data.packing import packed_length, shuffled_rows
+from fedgpt2.data.pages import CONVERSATIONS, Pool
+from fedgpt2.data.prepared import Header, PreparedSource, append_header, append_table
+from fedgpt2.data.spool import Progress
+from fedgpt2.data.tokens import identity
+from fedgpt2.errors import CorpusError
+from fedgpt2.model.tokenizer.base import Tokenizer
+
+__all__ = ["pack"]
+
+_VERSION = 1  # raise it whenever the same conversations would give another file
+_PACKED = "packed"  # the kind of files in the cache
+_PAGE_TOKENS = 1 << 14
+_TOKENISING = 0.8  # its share of the time
+
+
+def pack(
+    source: PreparedSource,
+    tokenizer: Tokenizer,
+    *,
+    seq_len: int,
+    longest: int = 0,
+    seed: int = 0,
+    loss: str = "assistant",
+    begin: int | None = None,
+    progress: Progress | None = None,
+) -> PreparedSource:
+    """Return the `CONVERSATIONS` of a `RENDERED` source. Blocking.
+
+    With `longest`, the conversations decide the length up to that, and `seq_len` is only the usual one.
+    `loss` and `begin`: see `Manifest`. Raises CorpusError, also if a pool would have nothing to learn.
+    """
+    store = source.store
+    facts = [_VERSION, identity(source, tokenizer), loss, begin]
+    with store.lock(_PACKED, _key(facts)), ExitStack() as files:
+        packer = _Packer(source, tokenizer, loss, begin, progress or (lambda _: None), files)
+        if longest:
+            choice = _key([*facts, "length", seq_len, longest])
+            seq_len = int(store.get(_PACKED, choice) or packer.fitted_length(seq_len, longest))
+            store.put(_PACKED, choice, str(seq_len).encode())
+        name = _key([*facts, seq_len, seed])
+        path = store.folder / _PACKED / name
+        with store.reading(_PACKED, name) as file:
+            packed = None if file is None else PreparedSource.open(file, path, store)
+        if packed is None:
+            with store.writing(_PACKED, name) as draft:
+                packer.write(draft.file, seq_len, seed)
+                draft.keep()
+                packed = PreparedSource.open(draft.file, path, store)
+    if packed is None:
+        raise CorpusError(f"{store.folder}: does not keep what is written; --data.cache names another folder")
+    # Other files may have given the same conversations, so the cached file says nothing of how they were read.
+    account = source.header.account.after(packed.header.account)
+    return replace(packed, header=msgspec.structs.replace(packed.header, account=account, reading=source.reading))
+
+
+def _key(facts: object) -> str:
+    return blake3.blake3(json.dumps(facts).encode()).hexdigest()[:32]
+
+
+class _ExampleFile:
+    """A list of examples in a temporary file."""
+
+    def __init__(self, file: IO[bytes]) -> None:
+        self.lengths = array("q")
+        self.plain = array("b")  # whether each is plain text
+        self._offsets = array("q", [0])
+        self._file = file
+
+    def append(self, example: Example) -> None:
+        """Add an example at the end."""
+        fields = example.tokens.astype(MARKED).tobytes(), example.learnt.tobytes(), example.turns
+        self._offsets.append(self._offsets[-1] + self._file.write(msgspec.msgpack.encode(fields)))
+        self.lengths.append(len(example))
+        self.plain.append(example.turns is None)
+
+    def __len__(self) -> int:
+        return len(self.lengths)
+
+    def __getitem__(self, number: int) -> Example:
+        self._file.flush()
+        start, stop = self._offsets[number : number + 2]
+        tokens, learnt, turns = msgspec.msgpack.decode(os.pread(self._file.fileno(), stop - start, start))
+        return Example(np.frombuffer(tokens, MARKED), np.frombuffer(learnt, np.bool_), turns)
+
+
+@dataclass
+class _Packer:
+    """Takes the three steps, and counts what they change. It tokenises only when a step needs it."""
+
+    source: PreparedSource
+    tokenizer: Tokenizer
+    loss: str
+    begin: int | None
+    progress: Progress
+    files: ExitStack  # removes the temporary ones
+    _left_out: Counter[str] = field(default_factory=Counter)  # conversations, by reason
+    _removed: Counter[Pool] = field(default_factory=Counter)  # the same by the pool of `source`
+    _cut: Counter[str] = field(default_factory=Counter)
+    _lost_targets: int = 0
+    _longest: int = 0  # tokens of the longest conversation that does not fit
+
+    def fitted_length(self, usual: int, longest: int) -> int:
+        """Return the sequence length that suits the examples; see `packed_length`."""
+        lengths = np.concatenate([each.lengths for each in self._tokenised.values()])
+        plain = np.concatenate([each.plain for each in self._tokenised.values()]).astype(bool)
+        return packed_length(lengths[~plain], int(lengths[plain].sum()), usual, longest)
+
+    def write(self, file: IO[bytes], seq_len: int, seed: int) -> None:
+        """Write the prepared file. Its account has only the differences from that of `source`."""
+        room = seq_len + 1
+        pools = self._fitted(room)
+        self._check(pools, seq_len)
+
+        pages: dict[Pool, list[tuple[int, int]]] = {pool: [] for pool in Pool}
+        sequences: Counter[Pool] = Counter()
+        targets: Counter[Pool] = Counter()
+        total = sum(map(len, pools.values()))
+        done = 0
+        for pool, examples in pools.items():
+            rows = shuffled_rows(np.asarray(examples.lengths), room, seed)
+            while page := list(islice(rows, max(1, _PAGE_TOKENS // seq_len))):
+                batch = _batch([[examples[number] for number in row] for row in page], room, self.tokenizer.end_of_text)
+                start = file.tell()
+                file.write(batch.marked().astype(MARKED).tobytes())
+                pages[pool].append((start, file.tell()))
+                sequences[pool] += len(batch)
+                targets[pool] += batch.n_targets
+                done += sum(map(len, page))
+                self.progress(_TOKENISING + (1 - _TOKENISING) * done / total)
+
+        packing = Packing(
+            seq_len=seq_len,
+            loss=self.loss,
+            sequences=sequences[Pool.ASSIGN],
+            targets=targets[Pool.ASSIGN],
+            padding=sequences[Pool.ASSIGN] * room - sum(pools[Pool.ASSIGN].lengths),
+            cut=self._cut,
+            lost_targets=self._lost_targets,
+            longest=self._longest,
+        )
+        account = Account(
+            trained=-self._removed[Pool.ASSIGN],
+            held_out=-self._removed[Pool.REPORT],
+            left_out=self._left_out,
+            packing=packing,
+        )
+        table, streams = append_table(file, pages)
+        counts = {pool: len(spans) for pool, spans in pages.items()}
+        append_header(file, Header(CONVERSATIONS, streams, counts, table, {}, account, self.source.reading))
+
+    @cached_property
+    def _tokenised(self) -> dict[Pool, _ExampleFile]:
+        """The examples that have something to learn. All held-out ones are in the report pool."""
+        total = sum(self.source.pools.values())
+        done = 0
+
+        def pages(pool: Pool) -> Iterator[list[str]]:
+            nonlocal done
+            for page in range(self.source.pools[pool]):
+                yield self.source.documents(pool, page)
+                done += 1
+                self.progress(_TOKENISING * done / total)
+
+        pools = {pool: self._new_file() for pool in (Pool.ASSIGN, Pool.REPORT)}
+        for pool, examples in pools.items():
+            for example in examples_of(pages(pool), self.tokenizer, self.loss, self.begin):
+                if example.learnt.any():
+                    examples.append(example)
+                else:
+                    self._leave_out(pool, NO_ANSWER)
+        return pools
+
+    def _fitted(self, room: int) -> dict[Pool, _ExampleFile]:
+        """Return the examples of each pool, none with more than `room` tokens."""
+        pools = {pool: self._new_file() for pool in Pool}
+        held_out = set()
+        for number, example in enumerate(self._within(Pool.REPORT, room)):
+            pools[Pool.SCORE if number % 2 else Pool.REPORT].append(example)
+            held_out.add(example.tokens.tobytes())
+        for example in self._within(Pool.ASSIGN, room):
+            if example.turns is not None and example.tokens.tobytes() in held_out:  # they differed after the cut
+                self._leave_out(Pool.ASSIGN, COPIES)
+            else:
+                pools[Pool.ASSIGN].append(example)
+        return pools
+
+    def _within(self, pool: Pool, room: int) -> Iterator[Example]:
+        examples = self._tokenised[pool]
+        for number in range(len(examples)):
+            example = examples[number]
+            if len(example) <= room:
+                yield example
+            elif example.turns is None:
+                yield from in_pieces(example, room, self.begin)
+            else:
+                kept = shortened(example, room)
+                self._longest = max(self._longest, len(example))
+                self._lost_targets += int(example.learnt[len(kept) :].sum())
+                if kept.learnt.any():
+                    self._cut[CUT_AT_TURN if len(kept) in example.turns else CUT_IN_TURN] += 1
+                    yield kept
+                else:
+                    self._leave_out(pool, NO_ROOM)
+
+    def _check(self, pools: dict[Pool, _ExampleFile], seq_len: int) -> None:
+        """Raise CorpusError if a pool that the source asks for is empty."""
+        if pools[Pool.ASSIGN] and (pools[Pool.SCORE] or not self.source.pools[Pool.REPORT]):
+            return
+        lacking = "fewer than two held-out conversations are" if pools[Pool.ASSIGN] else "no conversation is"
+        causes = " and ".join(f"{count:,} {reason}" for reason, count in self._left_out.items())
+        advice = "use more conversations"
+        if self._longest:
+            advice = f"they need up to --data.seq_len {self._longest - 1}, not {seq_len}, and a model with that context"
+        elif self._left_out[NO_ANSWER] and self.loss != "all":
+            advice = "--data.loss all learns the other turns too"
+        raise CorpusError(f"{lacking} left beside {causes}; {advice}")
+
+    def _leave_out(self, pool: Pool, reason: str) -> None:
+        self._left_out[reason] += 1
+        self._removed[pool] += 1
+
+    def _new_file(self) -> _ExampleFile:
+        return _ExampleFile(self.files.enter_context(self.source.store.writing(_PACKED, "examples")).file)
+
+
+def _batch(rows: list[list[Example]], room: int, padding: int) -> Batch:
+    """Put the examples of each row side by side. The token `padding` fills the rest, as a document of its own."""
+    tokens = np.full((len(rows), room), padding, dtype=MARKED)
+    learnt = np.zeros(tokens.shape, dtype=bool)
+    starts = np.zeros(tokens.shape, dtype=bool)
+    for row, examples in enumerate(rows):
+        start = 0
+        for example in examples:
+            stop = start + len(example)
+            tokens[row, start:stop] = example.tokens
+            learnt[row, start:stop] = example.learnt
+            starts[row, start] = True
+            start = stop
+        starts[row, start : start + 1] = True
+    return Batch(tokens, learnt, starts)

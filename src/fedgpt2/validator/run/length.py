@@ -1,0 +1,44 @@
+"""The sequence length of a run: the most that its device allows, and its settings once the data set has decided."""
+
+from dataclasses import replace
+
+from fedgpt2.config import ValidatorConfig
+from fedgpt2.data.pages import Manifest
+from fedgpt2.types import ModelShape
+
+__all__ = ["longest_sequence", "longest_within", "with_length"]
+
+_PARAMETER_BYTES = 20  # in fp32: the weight, its average, its gradient, and AdamW's two moments
+
+
+def longest_sequence(config: ValidatorConfig) -> int:
+    """Return the most tokens that long conversations may give a sequence on `config.device`. Raises DeviceError."""
+    shape = config.model.shape
+    if shape.block_size == shape.window:
+        return shape.window
+    from fedgpt2.model.hardware import resolve, total_memory  # imports torch, which `fedgpt2 data` seldom needs
+
+    # not the free memory, or the same command would give other sequences at another time
+    return longest_within(shape, total_memory(resolve(config.device)))
+
+
+def longest_within(shape: ModelShape, memory: int) -> int:
+    """Return the model's context, halved until a sequence needs at most half of what the model leaves of `memory`.
+
+    It is at least the length for plain text, for which a device that is too small recomputes activations.
+    """
+    spec = shape.spec()
+    budget = (memory - _PARAMETER_BYTES * spec.parameters) // 2
+    length = shape.block_size
+    # beside the activations, each layer keeps the attention mask of a packed sequence, [length, length] in fp32
+    while length > shape.window and length * (spec.activation_bytes + 4 * shape.n_layer * length) > budget:
+        length //= 2
+    return max(length, shape.window)
+
+
+def with_length(config: ValidatorConfig, manifest: Manifest) -> ValidatorConfig:
+    """Return resolved settings with the length of the run's sequences, from which batches and memory are computed."""
+    is_usual = manifest.seq_len == config.model.shape.window
+    if not config.data.seq_len and (is_usual or not manifest.shuffled):  # earlier schemes keep their largest order
+        return config
+    return replace(config, data=replace(config.data, seq_len=manifest.seq_len))
