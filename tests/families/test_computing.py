@@ -16,7 +16,7 @@ from fedgpt2.model.families.options import FAMILIES, options_of
 from fedgpt2.model.head import softmax_gradient
 from fedgpt2.model.network import Kernels, build_network, random_weights
 from fedgpt2.model.sample import generate
-from fedgpt2.pretrained.folder import write_model
+from fedgpt2.pretrained.writing import write_model
 from fedgpt2.types import ARCHITECTURES
 from tests.families.models import CONTEXT, MODELS, in_transformers
 

@@ -7,7 +7,7 @@ from safetensors.torch import load_file, save_file
 
 from fedgpt2.config import Model
 from fedgpt2.model.gpt2 import initialise
-from fedgpt2.pretrained.config import config_files
+from fedgpt2.pretrained.config import model_config
 
 SIZE = "2x2x4x32"
 
@@ -18,7 +18,7 @@ def bare_model(folder, vocabulary=50257):
     tensors = {name: view.bfloat16().half().float() for name, view in initialise(shape, 0).views.items()}
     folder.mkdir(exist_ok=True)
     save_file(tensors, folder / "model.safetensors", {"format": "pt"})
-    (folder / "config.json").write_text(config_files(shape, 50256, {})["config.json"])
+    (folder / "config.json").write_text(json.dumps(model_config(shape)))
     return tensors
 
 

@@ -13,8 +13,8 @@ from fedgpt2.api.models import open_any
 from fedgpt2.errors import UsageError
 from fedgpt2.model.tokenizer.gpt2 import GPT2_TOKENIZER
 from fedgpt2.model.tokenizer.ref import MOST_BYTES
-from fedgpt2.pretrained.folder import write_model
 from fedgpt2.pretrained.tokenizer import read_tokenizer, tokenizer_files
+from fedgpt2.pretrained.writing import write_model
 from fedgpt2.types import AddedToken
 from tests.pretrained.folders import bare_model
 

@@ -19,7 +19,7 @@ from fedgpt2.storage.files import disk_errors
 __all__ = ["backup"]
 
 _FILES = (
-    *("config.json", "manifest.json", "tokenizer.json", "chat_template.json"),
+    *("config.json", "manifest.json", "tokenizer.json", "chat_template.json", "model_extras.json"),
     *("evaluation.key", "scores.json", "invitations.json"),
 )
 _ATTEMPTS = 5  # a validator may remove the checkpoint before it is secured

@@ -5,6 +5,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from fedgpt2.chat.template import PLAIN, ChatTemplate
 from fedgpt2.config.model import ModelSize
 from fedgpt2.model.families.options import FAMILIES
 from fedgpt2.scores.score import Score
@@ -67,10 +68,15 @@ Pay is the share of the payout after the miner's last round. Miners choose their
 
 The model continues text with likely words; nothing it writes was checked. `run.json` holds all facts.
 The tokeniser is {tokenizer_origin}.
+{stopping}"""
+# In generation_config.json, stop strings would make `pipeline` and every `generate` without a tokeniser fail.
+_STOPPING = r"""
+No token ends a turn in this chat template. For conversations, give `generate` the arguments
+`stop_strings="\n\nUser:", tokenizer=tokenizer`, and llama.cpp the flag `--reverse-prompt "User:"`.
 """
 
 
-def card(facts: Mapping[str, Any], scores: Sequence[Score]) -> str:
+def card(facts: Mapping[str, Any], scores: Sequence[Score], template: ChatTemplate | None = None) -> str:
     """Return the model card in Markdown. `facts`: the content of run.json."""
     losses = [f"{point['loss']:.3f} (round {point['round']})" for point in facts["val_loss"]]
     losses = [f"{facts['initial_loss']:.3f} (before training)", *losses] if facts["initial_loss"] else losses
@@ -88,6 +94,7 @@ def card(facts: Mapping[str, Any], scores: Sequence[Score]) -> str:
         model_class=family.model_class if family else "GPT2LMHeadModel",
         losses=" → ".join(losses[:1] + losses[1:][-1:]) or "not measured",
         scores=_scores(scores),
+        stopping=_STOPPING if template == PLAIN else "",
         source=source,
         text=_TEXTS.get(source, "text supplied by whoever ran the training; ask them for its licence"),
         table="\n".join(map(_miner_row, facts["miners"])),

@@ -21,7 +21,7 @@ class Dialogue:
         self._tokenizer = model.tokenizer.for_prompts()
         self._template = model.template or PLAIN
         self._sampling = sampling
-        self._stops = stops_of(self._template)
+        self._stops = [*stops_of(self._template), *model.generation.stops]
         self._messages = [Message("system", system)] if system else []
 
     def answer(self, question: str) -> Iterator[str]:
@@ -36,8 +36,11 @@ class Dialogue:
         self._messages = [*asked, Message("assistant", answer)]
 
     def _prompt(self, messages: list[Message]) -> list[int]:
-        """Return the tokens of `apply_chat_template`; the plain template begins a document, as it does in training."""
+        """Return the tokens of `apply_chat_template`, which adds no BOS token: that is the template's task."""
         tokens: list[int] = self._tokenizer.encode(render(self._template, messages, prompt=True)).tolist()
         if not tokens:
             raise ChatTemplateError("the model's chat template makes no text of the conversation; leave --chat out")
-        return [self._tokenizer.end_of_text, *tokens] if self._template == PLAIN else tokens
+        if self._template != PLAIN:
+            return tokens
+        begin = self._tokenizer.begin  # this template has no special token, and its text is trained on as a document
+        return [self._tokenizer.end_of_text if begin is None else begin, *tokens]

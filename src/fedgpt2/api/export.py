@@ -2,11 +2,10 @@
 
 model.safetensors       the weights after the exported round, as miners receive them (their digest is in the ledger);
                         or, if the learning rate does not decay, the average of the weights over the last rounds.
-                        Tensors are fp32 and named as in the published GPT-2 checkpoints; there is none for the output
-                        head, which uses the token embedding
-config.json generation_config.json
-tokenizer.json tokenizer_config.json
-vocab.json merges.txt added_tokens.json special_tokens_map.json     only for GPT-2's tokeniser
+                        Tensors are named as in the published checkpoints; there is none for a tied output head
+config.json generation_config.json      with the initial model's generation settings, and the end of a turn
+tokenizer.json tokenizer_config.json special_tokens_map.json
+vocab.json merges.txt added_tokens.json tokenizer.model     for GPT-2's tokeniser, or if the initial model has them
 chat_template.jinja     the template of the initial model, or the plain one
 README.md run.json      model card, and data of the run
 scores.json             the scores of these weights, if `fedgpt2 evaluate --tasks` has measured any
@@ -26,9 +25,9 @@ from fedgpt2.errors import UsageError
 from fedgpt2.ledger.ledger import Ledger
 from fedgpt2.observe.board import Board, MinerStats
 from fedgpt2.observe.names import Names
-from fedgpt2.pretrained.chat_template import write_template
-from fedgpt2.pretrained.folder import write_model
 from fedgpt2.pretrained.json_files import to_json
+from fedgpt2.pretrained.weights import DTYPES
+from fedgpt2.pretrained.writing import with_end_of_turn, write_model
 from fedgpt2.scores.score import add_scores, read_scores
 from fedgpt2.storage.files import write_durably
 from fedgpt2.version import __version__
@@ -54,24 +53,33 @@ class Export:
 
 
 def export(
-    run: str | os.PathLike[str], out: str | os.PathLike[str], *, round: int | None = None, overwrite: bool = False
+    run: str | os.PathLike[str],
+    out: str | os.PathLike[str],
+    *,
+    round: int | None = None,
+    overwrite: bool = False,
+    dtype: str = "fp32",
 ) -> Export:
     """Write a run's model, tokenizer and model card to the folder `out`, as `fedgpt2 export` does.
 
     `round`: that of the checkpoint; None: the newest. `overwrite`: write into a folder that is not empty.
+    `dtype`: fp32, or bf16 for half the size; the run's scores are not those of rounded weights, and are then left out.
     """
+    if dtype not in DTYPES:
+        raise UsageError(f"--dtype {dtype}: one of {', '.join(DTYPES)}")
     out = path_of("--out", os.fspath(out))
     if out.exists() and (not out.is_dir() or any(out.iterdir())) and not overwrite:
         raise UsageError(f"--out {out}: exists and is not empty; --overwrite writes into it")
     stored, network, number = open_model(open_run(run), round)
     model = model_of(stored, network)
     weights = model.digest()
-    facts, scores = _facts(stored, number), read_scores(stored.path, weights)
-    write_model(out, model.settings, model.tokenizer, network.weights)
-    write_template(out, model.template)
+    facts = _facts(stored, number) | {"dtype": dtype}
+    scores = read_scores(stored.path, weights) if dtype == "fp32" else []
+    usage = with_end_of_turn(model.usage, model.tokenizer)
+    write_model(out, model.settings, model.tokenizer, network.weights, usage, dtype)
     if scores:
         add_scores(out, weights, scores)
-    for name, text in {"run.json": to_json(facts), "README.md": card(facts, scores)}.items():
+    for name, text in {"run.json": to_json(facts), "README.md": card(facts, scores, model.template)}.items():
         write_durably(out / name, text.encode())
     return Export(out, stored.path, number)
 

@@ -1,44 +1,64 @@
 """Open a model wherever it is: in a run, in a folder that transformers reads, or on the Hugging Face hub."""
 
 import os
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
+import msgspec
 import torch
 
 from fedgpt2.api.runs import StoredRun, find_run, open_model, open_run
+from fedgpt2.api.settings import warn
 from fedgpt2.chat.template import ChatTemplate
 from fedgpt2.config import Model
 from fedgpt2.errors import UsageError
 from fedgpt2.model.hardware import device_errors
 from fedgpt2.model.network import Network, build_network
 from fedgpt2.model.tokenizer.base import Tokenizer
-from fedgpt2.pretrained.folder import initial_template, initial_tokenizer, initial_weights, sized
+from fedgpt2.pretrained.download import local_model
+from fedgpt2.pretrained.extras import Usage
+from fedgpt2.pretrained.folder import initial_extras, initial_template, initial_tokenizer, initial_weights, sized
+from fedgpt2.pretrained.generation import Generation, end_tokens, known_settings
 from fedgpt2.pretrained.tokenizer import role_ids
 from fedgpt2.protocol.tensors import model_digest
 from fedgpt2.types import Digest
-from fedgpt2.validator.run.chat_template import stored_template
 from fedgpt2.validator.run.settings import stored_model
 from fedgpt2.validator.run.tokenizer import stored_tokenizer
+from fedgpt2.validator.run.usage import EXTRAS_FILE, stored_usage
 
 __all__ = ["LanguageModel", "model_of", "open_any"]
 
 
 @dataclass(frozen=True)
 class LanguageModel:
-    """A model with its tokeniser, and its chat template if it has one."""
+    """A model with its tokeniser, its generation settings, and its chat template if it has one."""
 
     network: Network
     settings: Model
     tokenizer: Tokenizer
-    template: ChatTemplate | None = None
+    usage: Usage = field(default_factory=Usage)
+
+    @property
+    def template(self) -> ChatTemplate | None:
+        """The chat template."""
+        return self.usage.template
+
+    @property
+    def generation(self) -> Generation:
+        """The settings for sampling that the model states."""
+        return known_settings(self.usage.extras.generation)
 
     @property
     def first_token(self) -> int:
-        """The token before a text. Llama and Gemma were trained with one of their own, and a run keeps that habit."""
-        published = self.settings.init and self.network.shape.architecture
-        roles = role_ids(self.tokenizer, self.settings.token_roles) if published else {}
-        return roles.get("bos_token", self.tokenizer.end_of_text)
+        """The token from which transformers generates and scores a text that has no context."""
+        if self.tokenizer.begin is not None:
+            return self.tokenizer.begin
+        return role_ids(self.tokenizer, self.settings.token_roles).get("bos_token", self.tokenizer.end_of_text)
+
+    @property
+    def end_tokens(self) -> list[int]:
+        """The tokens at which generation stops."""
+        return end_tokens(self.network.shape, self.tokenizer, self.settings.token_roles, self.generation)
 
     def digest(self) -> Digest:
         """Compute the digest of the weights, which must be on the CPU."""
@@ -63,10 +83,22 @@ def open_any(model: str | os.PathLike[str], round_: int | None = None) -> Langua
         raise UsageError(f"--round {round_}: {name} is no run, so it has no rounds; leave --round out")
     settings = sized(Model(init=name))
     network = build_network(settings.shape, initial_weights(settings))
-    return LanguageModel(network, settings, initial_tokenizer(settings), initial_template(settings))
+    usage = Usage(initial_extras(settings), initial_template(settings))
+    return LanguageModel(network, settings, initial_tokenizer(settings), usage)
 
 
 def model_of(run: StoredRun, network: Network) -> LanguageModel:
     """Return weights of a run together with its tokeniser and chat template."""
     settings = stored_model(run.facts.get("settings", {}), run.shape)
-    return LanguageModel(network, settings, stored_tokenizer(run.path, settings), stored_template(run.path))
+    tokenizer = stored_tokenizer(run.path, settings)
+    usage = stored_usage(run.path)
+    init = run.facts["identity"].get("init")
+    # Runs of earlier releases and of followers have kept no extras, but their initial model may still be here.
+    if init and not (run.path / EXTRAS_FILE).exists() and (folder := local_model(init)):
+        initial = Model(init=str(folder))
+        try:
+            if initial_tokenizer(initial).name == tokenizer.name:
+                usage = msgspec.structs.replace(usage, extras=initial_extras(initial))
+        except UsageError as error:
+            warn(f"going on without the generation settings of the initial model: {error}")
+    return LanguageModel(network, settings, tokenizer, usage)

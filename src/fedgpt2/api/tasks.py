@@ -31,13 +31,16 @@ def score_tasks(
     place, named, name = resolve(device), parse_tasks(tasks), find_run(model)
     check_harness()
     found = open_any(name, round_)
+    from fedgpt2.scores.adapter import HarnessModel
     from fedgpt2.scores.harness import load_tasks, run_task
 
     loaded, weights, scores = load_tasks(named), found.digest(), []
     found.to(place)
+    tokenizer = found.tokenizer.for_prompts()
     for task in named:
         with _progress(task.name) as progress:
-            new = run_task(task, loaded[task], found.network, found.tokenizer.for_prompts(), limit, progress)
+            adapter = HarnessModel(found.network, tokenizer, progress, found.first_token, found.end_tokens)
+            new = run_task(task, loaded[task], adapter, limit)
         _keep(Path(os.path.expanduser(name)), weights, new)  # the next task may fail
         scores += new
     return scores

@@ -5,7 +5,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from fedgpt2.chat.render import Rejection, render_each
 from fedgpt2.chat.template import ChatTemplate, Message
 
-__all__ = ["stops_of", "until"]
+__all__ = ["end_of_turn", "stops_of", "until"]
 
 _ANSWER, _QUESTION = "answer7319", "question7319"  # no template has these words
 
@@ -13,15 +13,30 @@ _ANSWER, _QUESTION = "answer7319", "question7319"  # no template has these words
 def stops_of(template: ChatTemplate) -> list[str]:
     """Return the texts with which a template closes an answer, or begins the user's next turn.
 
-    A model's end-of-text token is not enough: the plain template has none between turns, and Gemma's has another token.
+    A model's end-of-text token is not enough: some templates have none between turns, and Gemma's has another token.
     Blocking. Raises as `render_each` does.
     """
+    return [stop for stop in _after_answer(template) if stop]
+
+
+def end_of_turn(template: ChatTemplate, tokens: Iterable[str]) -> str | None:
+    """Return the one of the added `tokens` with which a template closes an answer, such as `<|im_end|>`, if any.
+
+    Blocking. Raises as `render_each` does.
+    """
+    closing, _ = _after_answer(template)
+    found = [token for token in tokens if token.strip() and token in closing]  # Gemma's include runs of white space
+    return min(found, key=lambda token: (closing.index(token), -len(token)), default=None)
+
+
+def _after_answer(template: ChatTemplate) -> tuple[str, str]:
+    """Return the first line after the last answer, and the text between an answer and the next question."""
     answered = [Message("user", "Hello"), Message("assistant", _ANSWER)]
     texts = render_each(template, [answered, [*answered, Message("user", _QUESTION)]])
     last, continued = ("" if isinstance(text, Rejection) else text.partition(_ANSWER)[2] for text in texts)
     closing = last.strip().partition("\n")[0]
     next_turn = continued.partition(_QUESTION)[0].rstrip()
-    return [stop for stop in (closing, next_turn) if stop]
+    return closing, next_turn
 
 
 def until(pieces: Iterable[str], stops: Sequence[str]) -> Iterator[str]:

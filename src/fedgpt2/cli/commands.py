@@ -28,7 +28,7 @@ from fedgpt2.config.inviting import InviteSettings
 from fedgpt2.config.programs import JoinConfig
 from fedgpt2.conformance.settings import ConformanceSettings
 from fedgpt2.doctor.settings import DoctorMinerSettings, DoctorValidatorSettings
-from fedgpt2.settings import LARGEST_SEED, part_of
+from fedgpt2.settings import LARGEST_SEED, auto, part_of
 
 if TYPE_CHECKING:
     from _typeshed import DataclassInstance
@@ -136,9 +136,19 @@ class SampleSettings:
     )
     chat: bool = setting(False, "answer the prompt, or hold a conversation, in the model's chat template")
     system: str = setting("", "system message of --chat; empty: that of the template, if it has one")
-    tokens: int = setting(100, "maximum number of new tokens to print", least=1)
-    temperature: float = setting(0.8, "softmax temperature; 0: always the most likely token", least=0)
-    top_k: int = setting(50, "number of most likely tokens to draw from; 0: all", least=0)
+    tokens: int = setting(auto(100), "maximum number of new tokens to print; auto: the model's, or 100", least=1)
+    temperature: float = setting(
+        auto(0.8), "softmax temperature; 0: always the most likely token; auto: the model's, or 0.8", least=0
+    )
+    top_k: int = setting(
+        auto(50), "number of most likely tokens to draw from; 0: all; auto: the model's, or 50", least=0
+    )
+    top_p: float = setting(
+        auto(1.0), "total probability of the tokens to draw from; auto: the model's, or 1", least=0, most=1
+    )
+    repetition_penalty: float = setting(
+        auto(1.0), "penalty on tokens that have occurred; 1: none; auto: the model's, or 1", least=0.01
+    )
     seed: int = setting(0, "seed of the random draws", least=0, most=LARGEST_SEED)
     round: int = setting(0, "round of the checkpoint to use; 0: the best or newest", least=0)
     device: str = setting("cpu", _DEVICE_HELP)
@@ -202,6 +212,7 @@ class ExportSettings:
     out: str = setting("", "folder for the model (required)")
     round: int = setting(0, "round of the checkpoint to export; 0: the best or newest", least=0)
     overwrite: bool = setting(False, "write into a folder that is not empty")
+    dtype: str = setting("fp32", "type of the weights: fp32, or bf16 for half the size")
 
 
 @dataclass(frozen=True)

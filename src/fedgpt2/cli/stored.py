@@ -15,12 +15,12 @@ from fedgpt2.api.evaluate import evaluate
 from fedgpt2.api.export import export
 from fedgpt2.api.models import LanguageModel, open_any
 from fedgpt2.api.runs import find_run, run_folder
-from fedgpt2.api.sample import check_chat, continuation
+from fedgpt2.api.sample import check_chat, continuation, sampling_of
 from fedgpt2.cli.commands import BackupSettings, EvaluateSettings, ExportSettings, SampleSettings
 from fedgpt2.config import DataSource, path_of
 from fedgpt2.errors import UsageError
 from fedgpt2.model.hardware import device_errors, prepare, resolve
-from fedgpt2.model.sample import Sampling
+from fedgpt2.settings import Auto
 
 __all__ = ["run_backup", "run_evaluate", "run_export", "run_sample"]
 
@@ -35,7 +35,9 @@ def run_backup(settings: BackupSettings) -> int:
 def run_export(settings: ExportSettings) -> int:
     """Write a folder that transformers opens; return the exit code."""
     out = _named(settings.out)
-    found = export(settings.run_dir, out, round=settings.round or None, overwrite=settings.overwrite)
+    found = export(
+        settings.run_dir, out, round=settings.round or None, overwrite=settings.overwrite, dtype=settings.dtype
+    )
     print(f"{found.path}: round {found.round} of {found.run}")
     return 0
 
@@ -101,10 +103,11 @@ def run_sample(settings: SampleSettings) -> int:
 
 def _replier(model: LanguageModel, settings: SampleSettings) -> Callable[[str], Iterable[str]]:
     """Return the function that gives what is printed for a prompt."""
-    generator = torch.Generator().manual_seed(settings.seed)
-    sampling = Sampling(
-        tokens=settings.tokens, temperature=settings.temperature, top_k=settings.top_k, generator=generator
-    )
+    flags = {
+        name: getattr(settings, name) for name in ("tokens", "temperature", "top_k", "top_p", "repetition_penalty")
+    }
+    given = {name: value for name, value in flags.items() if not isinstance(value, Auto)}
+    sampling = sampling_of(model, settings.seed, **given)
     if not settings.chat:
         return lambda prompt: chain([prompt], continuation(model, prompt, sampling))
     if model.template is None:

@@ -1,15 +1,17 @@
 """Show the news of a run, and keep its final model.
 
-The miner writes the model's folder itself, from the weights and the tokeniser alone; so no file that could name code
-comes from the validator.
+The miner writes the model's folder itself, and takes only settings and files with known names; so nothing that could
+name code comes from the validator. The miner stores the chat template, but does not run it.
 """
 
 from collections.abc import Callable
 from pathlib import Path
 
+import msgspec
+
 from fedgpt2.config import Model
 from fedgpt2.config.model import preset_of
-from fedgpt2.errors import FedGPT2Error, Reason, Refused
+from fedgpt2.errors import FedGPT2Error, Reason, Refused, printable
 from fedgpt2.event_loop import off_loop
 from fedgpt2.identity.signing import open_envelope
 from fedgpt2.link.blobs import Incoming
@@ -18,7 +20,10 @@ from fedgpt2.model.state import FlatState
 from fedgpt2.model.tokenizer.base import Tokenizer
 from fedgpt2.model.tokenizer.custom import CustomTokenizer
 from fedgpt2.model.tokenizer.gpt2 import GPT2Tokenizer
-from fedgpt2.pretrained.folder import write_model
+from fedgpt2.model.tokenizer.ref import MOST_BYTES
+from fedgpt2.pretrained.extras import Usage
+from fedgpt2.pretrained.generation import known_settings
+from fedgpt2.pretrained.writing import write_model
 from fedgpt2.protocol.messages import MANIFEST_CODEC, Accepted, BlobRef, Envelope, Lack, Order
 from fedgpt2.protocol.news import FinalModel, News
 from fedgpt2.types import Hotkey
@@ -95,9 +100,16 @@ class _Download:
         strange = any(not 0 <= token.id < order.model.vocab_size for token in model.added_tokens)
         if strange or model.tokenizer != order.tokenizer or model.weights.length != self._weights.memory().nbytes:
             raise Refused(Reason.WRONG_STATE, "the final model is not that of the orders")
+        if model.usage and model.usage.length > MOST_BYTES:
+            raise Refused(Reason.WRONG_STATE, f"the final model's further files have more than {MOST_BYTES:,} bytes")
         self._file = bytearray(model.tokenizer.length if model.tokenizer else 0)
-        buffers = zip(model.blobs, (self._weights.memory(), memoryview(self._file)), strict=False)
-        self.blobs = {ref.digest: _receiving(ref, buffer) for ref, buffer in buffers}
+        self._usage_json = bytearray(model.usage.length if model.usage else 0)
+        buffers = [
+            (model.weights, self._weights.memory()),
+            (model.tokenizer, memoryview(self._file)),
+            (model.usage, memoryview(self._usage_json)),
+        ]
+        self.blobs = {ref.digest: _receiving(ref, buffer) for ref, buffer in buffers if ref}
 
     @property
     def lacks(self) -> tuple[Lack, ...]:
@@ -109,10 +121,15 @@ class _Download:
         """Write the model as transformers reads it; returns the line that tells the result. Blocking."""
         settings = Model(preset_of(self.order.model), token_roles=self.model.token_roles)
         try:
-            write_model(folder, settings, self._tokenizer(), self._weights)
-        except FedGPT2Error as error:
-            return f"the model cannot be kept: {error}"
+            write_model(folder, settings, self._tokenizer(), self._weights, self._usage())
+        except (FedGPT2Error, msgspec.DecodeError, UnicodeError, RecursionError) as error:
+            return f"the model cannot be kept: {printable(str(error))}"
         return f"transformers opens the model in {folder}"
+
+    def _usage(self) -> Usage:
+        usage = msgspec.json.decode(self._usage_json or b"{}", type=Usage)
+        generation = msgspec.to_builtins(known_settings(usage.extras.generation))
+        return msgspec.structs.replace(usage, extras=msgspec.structs.replace(usage.extras, generation=generation))
 
     def _tokenizer(self) -> Tokenizer:
         if self.model.tokenizer is None:

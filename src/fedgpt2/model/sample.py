@@ -26,10 +26,13 @@ class Sampling:
     top_k: int
     generator: torch.Generator
     top_p: float = 1.0
+    min_p: float = 0.0
+    repetition_penalty: float = 1.0
+    ends: Sequence[int] = ()  # tokens that end the text, beside the tokeniser's end of text
 
 
 def write(model: Network, tokenizer: Tokenizer, prompt: Sequence[int], sampling: Sampling) -> Iterator[str]:
-    """Yield the text that continues `prompt`, in pieces, up to an end-of-text token. Raises as `generate` does."""
+    """Yield the text that continues `prompt`, in pieces, up to a token that ends it. Raises as `generate` does."""
     drawn = generate(
         model,
         torch.tensor(prompt),
@@ -37,10 +40,13 @@ def write(model: Network, tokenizer: Tokenizer, prompt: Sequence[int], sampling:
         temperature=sampling.temperature,
         top_k=sampling.top_k,
         top_p=sampling.top_p,
+        min_p=sampling.min_p,
+        repetition_penalty=sampling.repetition_penalty,
         generator=sampling.generator,
     )
     decoder = codecs.getincrementaldecoder("utf-8")("replace")  # a character may be split into several tokens
-    for token in takewhile(lambda token: token != tokenizer.end_of_text, drawn):
+    ends = {tokenizer.end_of_text, *sampling.ends}
+    for token in takewhile(lambda token: token not in ends, drawn):
         yield decoder.decode(tokenizer.decode([token]))
     yield decoder.decode(b"", final=True)
 
@@ -53,17 +59,23 @@ def generate(
     temperature: float = 1.0,
     top_k: int = 0,
     top_p: float = 1.0,
+    min_p: float = 0.0,
+    repetition_penalty: float = 1.0,
     generator: torch.Generator,
 ) -> Iterator[int]:
     """Yield `n` sampled tokens that continue `prompt`, each as soon as it is drawn.
 
     `temperature` 0 takes the most likely token; `top_k` 0 allows all tokens. Of these, only the fewest that have the
-    probability `top_p` together are drawn. The model has a context of at most `block_size` tokens; when it is full,
-    only the last `block_size` / 2 tokens are kept. `generator` must be on the CPU. Raises UsageError for an empty
-    prompt, and if `n`, `temperature` or `top_k` is negative or infinite.
+    probability `top_p` together are drawn, and none with less than `min_p` times the highest probability. As in
+    transformers, `repetition_penalty` lowers the logits of all tokens so far, those of the prompt too.
+
+    The model has a context of at most `block_size` tokens; when it is full, only the last `block_size` / 2 tokens are
+    kept. `generator` must be on the CPU. Raises UsageError for an empty prompt, and for a setting out of its range.
     """
     if len(prompt) == 0 or n < 0 or top_k < 0 or not 0 <= temperature < math.inf:
         raise UsageError("sampling needs a prompt; length, temperature and top_k must be finite and not negative")
+    if not (0 <= top_p <= 1 and 0 <= min_p <= 1 and 0 < repetition_penalty < math.inf):
+        raise UsageError("top_p and min_p must be from 0 to 1, and repetition_penalty must be above 0")
 
     def draws() -> Iterator[int]:
         most = model.shape.block_size
@@ -73,7 +85,10 @@ def generate(
             if length + len(unread) > most:
                 unread, read, length = tokens[-max(1, most // 2) :], model.reader(), 0
             length += len(unread)
-            unread = _draw(_next_logits(model, read, unread), temperature, top_k, top_p, generator)
+            scores = _next_logits(model, read, unread)
+            seen = scores[tokens]
+            scores[tokens] = torch.where(seen < 0, seen * repetition_penalty, seen / repetition_penalty)
+            unread = _draw(scores, temperature, top_k, top_p, min_p, generator)
             tokens = torch.cat([tokens, unread])
             yield int(unread)
 
@@ -86,7 +101,9 @@ def _next_logits(model: Network, read: Reader, tokens: Int[Tensor, " t"]) -> Flo
     return model.logits(read(tokens.to(model.device)))[0].float().cpu()
 
 
-def _draw(scores: Tensor, temperature: float, top_k: int, top_p: float, generator: torch.Generator) -> Int[Tensor, "1"]:
+def _draw(
+    scores: Tensor, temperature: float, top_k: int, top_p: float, min_p: float, generator: torch.Generator
+) -> Int[Tensor, "1"]:
     if temperature == 0:
         return scores.argmax()[None]
     tokens = scores.topk(top_k).indices if 0 < top_k < len(scores) else torch.arange(len(scores))
@@ -96,4 +113,5 @@ def _draw(scores: Tensor, temperature: float, top_k: int, top_p: float, generato
     if top_p < 1:
         ordered, order = chances.sort(descending=True)
         chances[order[1:][ordered.cumsum(0)[:-1] >= top_p]] = 0
+    chances[chances < min_p * chances.max()] = 0
     return tokens[torch.multinomial(chances, 1, generator=generator)]

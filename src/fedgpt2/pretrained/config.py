@@ -5,13 +5,13 @@ from pathlib import Path
 from typing import Any
 
 from fedgpt2.errors import UsageError
-from fedgpt2.model.families.options import FAMILIES
+from fedgpt2.model.families.options import FAMILIES, library_config
 from fedgpt2.model.tokenizer.gpt2 import GPT2_TOKENIZER
-from fedgpt2.pretrained.family_config import family_files, family_shape
-from fedgpt2.pretrained.json_files import read_json, to_json
+from fedgpt2.pretrained.family_config import family_shape
+from fedgpt2.pretrained.json_files import read_json
 from fedgpt2.types import ModelShape
 
-__all__ = ["config_files", "read_config", "stated_shape"]
+__all__ = ["model_config", "read_config", "stated_shape"]
 
 _TYPES = ("gpt2", *FAMILIES)
 _MOST_BYTES = 16 << 20
@@ -25,7 +25,6 @@ _FIXED: Mapping[str, object] = {
     "add_cross_attention": False,
 }
 _SAME_ACTIVATION = ("gelu_pytorch_tanh", "gelu_fast", "gelu_python_tanh", "gelu_accurate")  # all are gelu_new's formula
-_SMALL_CONTEXT = 512  # tokens; without `max_length`, `pipeline` adds 256 to a prompt, also beyond the context
 # in the order of `ModelShape`: name, the other name that transformers accepts, default
 _SIZES = (
     ("n_layer", "num_hidden_layers", 12),
@@ -84,18 +83,14 @@ def stated_shape(folder: Path, config: Mapping[str, Any], name: str = "config.js
     return shape
 
 
-def config_files(shape: ModelShape, end_of_text: int, roles: Mapping[str, int]) -> dict[str, str]:
-    """Return config.json and generation_config.json (name -> content). `roles`: such as "pad_token" -> its id."""
+def model_config(shape: ModelShape) -> dict[str, Any]:
+    """Return the content of config.json, without the weights' type and the tokens that begin and end a text."""
     if shape.architecture:
-        return family_files(shape, end_of_text, roles)
-    named = {f"{role}_id": roles[role] for role in ("bos_token", "eos_token", "pad_token") if role in roles}
-    ids = {"bos_token_id": end_of_text, "eos_token_id": end_of_text} | named
-    config = {
+        return library_config(shape)
+    return {
         **{name: _FIXED[name] for name in ("model_type", "activation_function", "layer_norm_epsilon")},
         **dict.fromkeys(("attn_pdrop", "embd_pdrop", "resid_pdrop"), 0.0),
-        **ids,
         "architectures": ["GPT2LMHeadModel"],
-        "dtype": "float32",
         "initializer_range": 0.02,
         "n_ctx": shape.block_size,
         "n_embd": shape.n_embd,
@@ -105,7 +100,3 @@ def config_files(shape: ModelShape, end_of_text: int, roles: Mapping[str, int]) 
         "tie_word_embeddings": True,
         "vocab_size": shape.vocab_size,
     }
-    # training puts `end_of_text` between documents, also if the model has an end token of its own
-    ends = {} if ids["eos_token_id"] == end_of_text else {"eos_token_id": [ids["eos_token_id"], end_of_text]}
-    length = {"max_length": shape.block_size} if shape.block_size <= _SMALL_CONTEXT else {}
-    return {"config.json": to_json(config), "generation_config.json": to_json({**ids, **ends, **length})}

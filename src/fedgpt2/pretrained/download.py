@@ -1,6 +1,7 @@
 """Find a model's folder: on this machine, or on the Hugging Face hub."""
 
 import logging
+import os
 import re
 import sys
 import threading
@@ -15,7 +16,7 @@ from fedgpt2.pretrained.config import read_config
 from fedgpt2.pretrained.tokenizer_files import FILES, FOREIGN
 from fedgpt2.settings import path_of
 
-__all__ = ["find_model"]
+__all__ = ["find_model", "local_model"]
 
 _LOGGER = logging.getLogger(__name__)
 _CONFIGS = ("config.json", "generation_config.json", "adapter_config.json")
@@ -50,6 +51,18 @@ def find_model(name: str, *, with_weights: bool = True, progress: Callable[[floa
         raise weights.only_pickles(name, "FOLDER")
     missing = [file for file in weights.weight_files(folder, config) if not (folder / file).is_file()]
     return _download(name, missing, progress) if missing else folder
+
+
+def local_model(name: str) -> Path | None:
+    """Return the folder that `find_model` has found for `name`, if it is still on this machine."""
+    if os.path.isdir(name):
+        return Path(name)
+    if not _REPOSITORY.fullmatch(name):
+        return None
+    from huggingface_hub import try_to_load_from_cache
+
+    cached = try_to_load_from_cache(name, "config.json")
+    return Path(cached).parent if isinstance(cached, str) else None
 
 
 def _unshown(_share: float) -> None:

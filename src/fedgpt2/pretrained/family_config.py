@@ -1,4 +1,4 @@
-"""config.json of a model of `FAMILIES`: reduce it to a `ModelShape`, and write it again."""
+"""config.json of a model of `FAMILIES`, reduced to a `ModelShape`."""
 
 from collections.abc import Mapping
 from pathlib import Path
@@ -7,12 +7,12 @@ from typing import Any
 import msgspec
 
 from fedgpt2.errors import UsageError, printable
-from fedgpt2.model.families.options import FAMILIES, LAYER_TYPES, Options, library_config, options_of
+from fedgpt2.model.families.options import FAMILIES, LAYER_TYPES, Options, options_of
 from fedgpt2.model.families.spec import require_library
-from fedgpt2.pretrained.json_files import read_json, to_json
+from fedgpt2.pretrained.json_files import read_json
 from fedgpt2.types import MOST_LAYERS, MOST_WIDTH, ModelShape
 
-__all__ = ["family_files", "family_shape"]
+__all__ = ["family_shape"]
 
 _SIZES = ("num_hidden_layers", "num_attention_heads", "hidden_size", "max_position_embeddings", "vocab_size")
 _ATTRIBUTES = (
@@ -116,12 +116,3 @@ def _ends(*configs: Mapping[str, Any]) -> list[int]:
     stated = [msgspec.convert(config.get("eos_token_id"), int | list[int] | None) for config in configs]
     lists = [[each] if isinstance(each, int) else each or [] for each in stated]
     return list(dict.fromkeys(token for tokens in lists for token in tokens))
-
-
-def family_files(shape: ModelShape, end_of_text: int, roles: Mapping[str, int]) -> dict[str, str]:
-    """Return config.json and generation_config.json, as `config.config_files` does for a GPT-2."""
-    config = library_config(shape)
-    ends = list(dict.fromkeys([end_of_text, *options_of(shape).eos_token_id]))
-    ids = {"bos_token_id": roles.get("bos_token", end_of_text), "eos_token_id": ends if ends[1:] else end_of_text}
-    generation = ids | {"pad_token_id": roles.get("pad_token", end_of_text)}
-    return {"config.json": to_json(config | ids | {"dtype": "float32"}), "generation_config.json": to_json(generation)}

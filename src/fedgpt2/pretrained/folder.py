@@ -1,4 +1,4 @@
-"""A model with its tokeniser in a folder, as transformers reads and writes it."""
+"""Read a model with its tokeniser from a folder that transformers wrote."""
 
 import logging
 from collections.abc import Callable
@@ -10,22 +10,21 @@ import msgspec
 from fedgpt2.chat.template import ChatTemplate
 from fedgpt2.config.model import Model, preset_of
 from fedgpt2.errors import SetupError, UsageError
-from fedgpt2.model.families.options import FAMILIES
 from fedgpt2.model.hardware import physical_memory
 from fedgpt2.model.state import FlatState
 from fedgpt2.model.tokenizer.base import Tokenizer
 from fedgpt2.model.tokenizer.custom import CustomTokenizer
 from fedgpt2.pretrained.chat_template import read_template
-from fedgpt2.pretrained.config import config_files, read_config, stated_shape
+from fedgpt2.pretrained.config import read_config, stated_shape
 from fedgpt2.pretrained.download import find_model
-from fedgpt2.pretrained.tokenizer import read_tokenizer, role_ids, tokenizer_files
-from fedgpt2.pretrained.tokenizer_files import FILES, FOREIGN, has_vocabulary
-from fedgpt2.pretrained.weights import SINGLE, file_header, read_weights
+from fedgpt2.pretrained.extras import Extras, read_extras
+from fedgpt2.pretrained.tokenizer import read_tokenizer
+from fedgpt2.pretrained.tokenizer_files import FOREIGN, has_vocabulary
+from fedgpt2.pretrained.weights import read_weights
 from fedgpt2.settings import path_of
-from fedgpt2.storage.files import disk_errors, replace_durably, write_durably
 from fedgpt2.types import ModelShape
 
-__all__ = ["initial_template", "initial_tokenizer", "initial_weights", "sized", "write_model"]
+__all__ = ["initial_extras", "initial_template", "initial_tokenizer", "initial_weights", "sized"]
 
 _LOGGER = logging.getLogger(__name__)
 _PADDING = 64  # trainers pad the embedding to a multiple of this many rows, for speed
@@ -62,6 +61,11 @@ def initial_tokenizer(model: Model) -> Tokenizer:
 def initial_template(model: Model) -> ChatTemplate | None:
     """Read the chat template of the model that `model.origin` names, if it has one. Raises UsageError. Blocking."""
     return read_template(_described_in(model))
+
+
+def initial_extras(model: Model) -> Extras:
+    """Read the generation settings and further files of `model.origin`. Raises UsageError. Blocking."""
+    return read_extras(_described_in(model))
 
 
 def _described_in(model: Model) -> Path:
@@ -120,24 +124,3 @@ def initial_weights(model: Model, progress: Callable[[float], None] | None = Non
     if msgspec.structs.replace(stored, vocab_size=model.shape.vocab_size) != model.shape:
         raise UsageError(f"{model.init} has the size {preset_of(stored)}, not {model.preset}")
     return read_weights(folder, config, stored, model.shape)
-
-
-def write_model(folder: Path, model: Model, tokenizer: Tokenizer, weights: FlatState) -> None:
-    """Write weights, configuration and tokeniser. Raises DiskFullError or RunDirectoryError.
-
-    The tensors are fp32 and named as in the published checkpoints; there is none for a tied output head. Raises
-    UsageError for an architecture that is not of transformers.
-    """
-    if model.shape.architecture and model.shape.architecture not in FAMILIES:
-        raise UsageError(f"only a model of transformers can be exported, and this one is a {model.shape.architecture}")
-    with disk_errors(folder):
-        folder.mkdir(parents=True, exist_ok=True)
-        replace_durably(folder / SINGLE, [file_header(weights.schema), weights.memory()])
-    roles = model.token_roles
-    files = tokenizer_files(model.shape.block_size, tokenizer, roles)
-    files |= config_files(model.shape, tokenizer.end_of_text, role_ids(tokenizer, roles))
-    with disk_errors(folder):
-        for name in {*FILES} - files.keys():  # an earlier export may have had another tokeniser
-            (folder / name).unlink(missing_ok=True)
-    for name, text in files.items():
-        write_durably(folder / name, text.encode())

@@ -9,7 +9,7 @@ import msgspec
 
 from fedgpt2.errors import UsageError
 
-__all__ = ["read_json", "read_text", "to_json"]
+__all__ = ["read_bytes", "read_json", "read_text", "to_json"]
 
 T = TypeVar("T")
 
@@ -18,7 +18,7 @@ _MOST_BYTES = 1 << 28
 
 def read_json(file: Path, kind: type[T], most_bytes: int = _MOST_BYTES) -> T | None:
     """Read a file as a value of the type `kind`; None if it is missing. Raises UsageError if it is something else."""
-    raw = _read(file, most_bytes)
+    raw = read_bytes(file, most_bytes)
     if raw is None:
         return None
     try:
@@ -29,7 +29,7 @@ def read_json(file: Path, kind: type[T], most_bytes: int = _MOST_BYTES) -> T | N
 
 def read_text(file: Path, most_bytes: int) -> str | None:
     """Read a file in UTF-8 or UTF-16; None if it is missing. Raises UsageError if it is something else."""
-    raw = _read(file, most_bytes)
+    raw = read_bytes(file, most_bytes)
     if raw is None:
         return None
     try:
@@ -38,7 +38,8 @@ def read_text(file: Path, most_bytes: int) -> str | None:
         raise UsageError(f"{file} cannot be read: {error}") from error
 
 
-def _read(file: Path, most_bytes: int) -> bytes | None:
+def read_bytes(file: Path, most_bytes: int) -> bytes | None:
+    """Read a file; None if it is missing. Raises UsageError if it is unreadable or too large."""
     try:
         with file.open("rb") as stream:
             raw = stream.read(min(most_bytes, file.stat().st_size) + 1)

@@ -14,10 +14,11 @@ from fedgpt2.model.tokenizer import gpt2
 from fedgpt2.model.tokenizer.base import END_OF_TEXT, Tokenizer
 from fedgpt2.model.tokenizer.custom import CustomTokenizer
 from fedgpt2.model.tokenizer.gpt2 import END_TOKEN, GPT2_TOKENIZER, MOST_WITH_ADDED, GPT2Tokenizer
+from fedgpt2.model.tokenizer.post_processor import beginning_with
 from fedgpt2.pretrained.tokenizer_files import FOREIGN, Roles, TokenizerFiles, read_files
 from fedgpt2.types import AddedToken
 
-__all__ = ["read_tokenizer", "role_ids", "tokenizer_files"]
+__all__ = ["added_ids", "read_tokenizer", "role_ids", "stated_roles", "tokenizer_files"]
 
 _USUAL_ROLES = dict.fromkeys(("bos_token", "eos_token", "unk_token"), END_OF_TEXT)
 _OTHER_ENDS = ("</s>", "[SEP]")  # of SentencePiece and WordPiece
@@ -48,6 +49,8 @@ def read_tokenizer(folder: Path, end_id: object = None) -> tuple[Tokenizer, Role
 
 def _is_gpt2(files: TokenizerFiles, known: Mapping[str, int], added: Sequence[AddedToken]) -> bool:
     """Whether the files state nothing but GPT-2's tokens, merges and rules, and tokens that can be added to them."""
+    if files.adds_bos and files.vocabulary is not None:
+        return False
     for token in added:
         right = known.get(token.content, max(token.id, GPT2_TOKENIZER.size))
         if not token.content or token.id != right or token.id >= MOST_WITH_ADDED:
@@ -75,6 +78,9 @@ def _custom(files: TokenizerFiles, end_id: object) -> CustomTokenizer:
     added = files.added(files.vocabulary, also_special=[end])
     document = files.document or _tokenizer_json(files.vocabulary, files.merges, ())
     document = document | {"added_tokens": [asdict(token) for token in added], "padding": None, "truncation": None}
+    if files.adds_bos and files.document is None:
+        begin = files.roles.get("bos_token") or end
+        document["post_processor"] = beginning_with(begin, next(each.id for each in added if each.content == begin))
     splitting = document.get("pre_tokenizer") or {}
     if files.add_prefix_space is not None and splitting.get("type") == "ByteLevel":
         document["pre_tokenizer"] = splitting | {"add_prefix_space": files.add_prefix_space}
@@ -102,44 +108,71 @@ def _end_of_text(files: TokenizerFiles, vocabulary: Mapping[str, int], end_id: o
     return files.roles.get("eos_token") or next(present, END_OF_TEXT)
 
 
+def added_ids(tokenizer: Tokenizer) -> Mapping[str, int]:
+    """Return the id of each added token, among which are all special ones."""
+    if isinstance(tokenizer, CustomTokenizer):
+        return tokenizer.added_ids
+    return {token.content: token.id for token in (END_TOKEN, *tokenizer.added)}
+
+
 def role_ids(tokenizer: Tokenizer, roles: Roles) -> dict[str, int]:
     """Return role -> id of its token."""
-    if isinstance(tokenizer, CustomTokenizer):
-        ids = tokenizer.added_ids
-    else:
-        ids = {token.content: token.id for token in (END_TOKEN, *tokenizer.added)}
+    ids = added_ids(tokenizer)
     return {role: ids[content] for role, content in roles if content in ids}
 
 
-def tokenizer_files(context: int = 1024, tokenizer: Tokenizer = GPT2_TOKENIZER, roles: Roles = ()) -> dict[str, str]:
-    """Return the files (name -> content) from which transformers builds the tokeniser; `context` is in tokens."""
+def stated_roles(tokenizer: Tokenizer, roles: Roles) -> dict[str, str]:
+    """Return role -> token as an export states them: `roles`, and always a `bos_token` and an `eos_token`."""
+    begin = tokenizer.end_of_text if tokenizer.begin is None else tokenizer.begin
+    usual = {"bos_token": begin, "eos_token": tokenizer.end_of_text}
+    return {role: tokenizer.decode([token]).decode(errors="replace") for role, token in usual.items()} | dict(roles)
+
+
+def tokenizer_files(
+    context: int = 1024,
+    tokenizer: Tokenizer = GPT2_TOKENIZER,
+    roles: Roles = (),
+    settings: Iterable[tuple[str, object]] = (),
+) -> dict[str, str]:
+    """Return the files (name -> content) from which transformers builds the tokeniser.
+
+    `context` is in tokens. `settings` are further entries of tokenizer_config.json.
+    """
+    config = dict(settings, model_max_length=context)
     if isinstance(tokenizer, CustomTokenizer):
-        return _custom_files(context, tokenizer, roles)
-    return _gpt2_files(context, tokenizer.added, roles)
+        return _custom_files(config, tokenizer, roles)
+    return _gpt2_files(config, tokenizer.added, roles)
 
 
-def _custom_files(context: int, tokenizer: CustomTokenizer, roles: Roles) -> dict[str, str]:
-    end = tokenizer.decode([tokenizer.end_of_text]).decode(errors="replace")
+def _custom_files(settings: Mapping[str, object], tokenizer: CustomTokenizer, roles: Roles) -> dict[str, str]:
+    special = stated_roles(tokenizer, roles)
+    added = json.loads(tokenizer.file).get("added_tokens", [])
     config = {
-        **dict.fromkeys(("bos_token", "eos_token"), end),
-        **dict(roles),
+        **settings,
+        **special,
+        # transformers finds these two in tokenizer.json; llama.cpp needs them here if there is a tokenizer.model
+        "add_bos_token": tokenizer.begin is not None,
+        "added_tokens_decoder": {token.pop("id"): token for token in added},
         "model_input_names": ["input_ids", "attention_mask"],
-        "model_max_length": context,
         "tokenizer_class": "PreTrainedTokenizerFast",  # GPT2Tokenizer would replace the rules of tokenizer.json
     }
-    return {"tokenizer.json": tokenizer.file.decode(), "tokenizer_config.json": json.dumps(config, ensure_ascii=False)}
+    return {
+        "tokenizer.json": tokenizer.file.decode(),
+        "tokenizer_config.json": json.dumps(config, ensure_ascii=False),
+        "special_tokens_map.json": json.dumps(special, ensure_ascii=False),
+    }
 
 
-def _gpt2_files(context: int, added: Sequence[AddedToken], roles: Roles) -> dict[str, str]:
+def _gpt2_files(settings: Mapping[str, object], added: Sequence[AddedToken], roles: Roles) -> dict[str, str]:
     vocab, merges, tokens = gpt2.vocabulary(), gpt2.merges(), sorted((END_TOKEN, *added), key=lambda token: token.id)
     named = _USUAL_ROLES | dict(roles)
     others = [token.content for token in added if token.special and token.content not in named.values()]
     special = {**named, **({"additional_special_tokens": others} if others else {})}
     config = {
+        **settings,
         **special,
         "add_prefix_space": False,
         "added_tokens_decoder": {t.id: {name: v for name, v in asdict(t).items() if name != "id"} for t in tokens},
-        "model_max_length": context,
         "tokenizer_class": "GPT2Tokenizer",
     }
     values = {

@@ -14,6 +14,7 @@ import msgspec
 from msgspec import Struct
 
 from fedgpt2.errors import UsageError
+from fedgpt2.model.tokenizer.post_processor import begin_of
 from fedgpt2.model.tokenizer.ref import MOST_BYTES
 from fedgpt2.pretrained.json_files import read_json, read_text
 from fedgpt2.types import AddedToken
@@ -59,6 +60,7 @@ class _Config(Struct):
     """tokenizer_config.json, or special_tokens_map.json."""
 
     add_prefix_space: bool | None = None
+    add_bos_token: object = None
     added_tokens_decoder: dict[int, _Token] = {}
     additional_special_tokens: list[str | _Token] | None = None
     extra_special_tokens: list[str | _Token] | dict[str, str | _Token] | None = None
@@ -82,6 +84,7 @@ class TokenizerFiles:
     roles: Mapping[str, str]  # such as "pad_token" -> its token
     special: tuple[str, ...]  # all special tokens, with or without a role
     add_prefix_space: bool | None
+    adds_bos: bool  # whether transformers puts a token before each text
 
     def added(self, known: Mapping[str, int], also_special: Iterable[str] = ()) -> list[AddedToken]:
         """Return the added tokens in order of id; `known`: the vocabulary.
@@ -115,7 +118,8 @@ def read_files(folder: Path) -> TokenizerFiles:
     if len({token.content for token in added}) < len(added):
         raise UsageError(f"{folder}: the files of the tokeniser give one added token two ids; save the tokeniser again")
     vocabulary, merges = _of_model(whole.model) if whole else _of_older_files(folder)
-    return TokenizerFiles(document, vocabulary, merges, added, roles, tuple(special), config.add_prefix_space)
+    adds_bos = begin_of(document.get("post_processor")) is not None if document else bool(config.add_bos_token)
+    return TokenizerFiles(document, vocabulary, merges, added, roles, tuple(special), config.add_prefix_space, adds_bos)
 
 
 def read_roles(folder: Path) -> Roles:

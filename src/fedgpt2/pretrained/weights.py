@@ -3,6 +3,7 @@
 import json
 import struct
 from collections.abc import Iterator, Mapping
+from itertools import chain
 from pathlib import Path
 from typing import Any
 
@@ -15,10 +16,12 @@ from fedgpt2.errors import UsageError
 from fedgpt2.model.state import FlatState
 from fedgpt2.pretrained.json_files import read_json
 from fedgpt2.protocol.tensors import PREFIX, write_header
+from fedgpt2.storage.files import replace_durably
 from fedgpt2.types import ModelShape, Schema
 
-__all__ = ["INDEX", "SINGLE", "file_header", "only_pickles", "read_weights", "weight_files"]
+__all__ = ["DTYPES", "INDEX", "SINGLE", "only_pickles", "read_weights", "weight_files", "write_weights"]
 
+DTYPES = {"fp32": torch.float32, "bf16": torch.bfloat16}  # of an export
 SINGLE, INDEX = "model.safetensors", "model.safetensors.index.json"
 _HEAD = "lm_head.weight"  # the other name of a tied embedding
 _BLOCKS = ("h.", "model.layers.")  # how the names of their tensors begin
@@ -144,9 +147,20 @@ def _check_tensors(folder: Path, tensors: Mapping[str, Tensor], schema: Schema) 
         raise UsageError(f"{folder}: has the tensor {further[0]}, which the model of its config.json lacks")
 
 
-def file_header(schema: Schema) -> bytes:
-    """Return the bytes before the fp32 values in model.safetensors, with the `format` that transformers requires."""
-    entries = json.loads(write_header(schema, "F32")[PREFIX:])
+def write_weights(folder: Path, weights: FlatState, dtype: str) -> None:
+    """Write model.safetensors in one of `DTYPES`. Raises DiskFullError or RunDirectoryError.
+
+    The tensors are named as in the published checkpoints; there is none for a tied output head.
+    """
+    header = _file_header(weights.schema, "BF16" if dtype == "bf16" else "F32")
+    parts = torch.split(weights.flat.detach(), 1 << 24)  # rounded one by one, so that no second model is in memory
+    values = (part.to(DTYPES[dtype]).view(torch.uint8).numpy().data for part in parts)
+    replace_durably(folder / SINGLE, chain([header], values))
+
+
+def _file_header(schema: Schema, dtype: str) -> bytes:
+    """Return the bytes before the values in model.safetensors, with the `format` that transformers requires."""
+    entries = json.loads(write_header(schema, dtype)[PREFIX:])
     text = json.dumps({"__metadata__": {"format": "pt"}, **entries}, separators=(",", ":")).encode()
     text += b" " * (-(PREFIX + len(text)) % 64)
     return struct.pack("<Q", len(text)) + text

@@ -21,11 +21,12 @@ class FinalModel(Struct, frozen=True, kw_only=True):
     end_of_text: Natural
     added_tokens: Annotated[tuple[AddedToken, ...], Meta(max_length=512)] = ()
     token_roles: Annotated[tuple[tuple[_Role, str], ...], Meta(max_length=64)] = ()
+    usage: BlobRef | None = None  # chat template, generation settings and further files of the tokeniser, as JSON
 
     @property
     def blobs(self) -> tuple[BlobRef, ...]:
         """All that it names."""
-        return (self.weights, self.tokenizer) if self.tokenizer else (self.weights,)
+        return tuple(blob for blob in (self.weights, self.tokenizer, self.usage) if blob)
 
 
 class News(Struct, frozen=True, kw_only=True):

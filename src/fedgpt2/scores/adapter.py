@@ -26,25 +26,47 @@ _NEUTRAL = {"num_beams": 1, "num_return_sequences": 1, "repetition_penalty": 1, 
 class HarnessModel(TemplateLM):  # type: ignore[misc]  # the harness has no types
     """Answers the three kinds of request: likelihood of a continuation, likelihood of a text, and generation."""
 
-    def __init__(self, model: Network, tokenizer: Tokenizer, progress: Callable[[float], None]) -> None:
-        """`progress` gets the share of the current requests that is done."""
+    def __init__(
+        self,
+        model: Network,
+        tokenizer: Tokenizer,
+        progress: Callable[[float], None],
+        first_token: int | None = None,
+        end_tokens: Sequence[int] = (),
+    ) -> None:
+        """`progress` gets the share of the current requests that is done.
+
+        `first_token` stands before a text without context, and `end_tokens` end an answer; by default the end of text.
+        """
         super().__init__()
-        self._model, self._tokenizer, self._progress = model, tokenizer, progress
+        self._model = model
+        self._tokenizer = tokenizer
+        self._progress = progress
+        self._first_token = tokenizer.end_of_text if first_token is None else first_token
+        self._end_tokens = end_tokens
         self._generator = torch.Generator().manual_seed(0)  # so that the scores can be repeated
 
     @property
     def eot_token_id(self) -> int:
-        """The token before a text without context."""
+        """The end of a text."""
         return self._tokenizer.end_of_text
 
-    def tok_encode(self, string: str, **_options: object) -> list[int]:
-        """Tokenise a text."""
+    @property
+    def prefix_token_id(self) -> int:
+        """The token before a text without context."""
+        return self._first_token
+
+    def tok_encode(self, string: str, add_special_tokens: bool | None = None, **_options: object) -> list[int]:
+        """Tokenise a text, by default with the BOS token that transformers adds."""
+        if add_special_tokens is not False:
+            return self._tokenizer.encode_prompt(string)
         tokens: list[int] = self._tokenizer.encode(string).tolist()
         return tokens
 
     def loglikelihood_rolling(self, requests: Sequence[Instance]) -> list[float]:
         """Return the log-likelihood of each whole text."""
-        texts = [(None, [self._tokenizer.end_of_text], self.tok_encode(request.args[0])) for request in requests]
+        # The harness's own model puts its prefix even before a BOS token, and scores compare only if we do the same.
+        texts = [(None, [self._first_token], self.tok_encode(request.args[0])) for request in requests]
         return [found.log_probability for found in self._loglikelihood_tokens(texts)]
 
     def generate_until(self, requests: Sequence[Instance]) -> list[str]:
@@ -59,7 +81,7 @@ class HarnessModel(TemplateLM):  # type: ignore[misc]  # the harness has no type
     def _loglikelihood_tokens(
         self, requests: Sequence[tuple[object, list[int], list[int]]], **_options: object
     ) -> list[Likelihood]:
-        pairs = [(context or [self._tokenizer.end_of_text], continuation) for _, context, continuation in requests]
+        pairs = [(context or [self._first_token], continuation) for _, context, continuation in requests]
         with device_errors(self._model.device):
             return likelihoods(self._model, pairs, self._progress)
 
@@ -67,12 +89,13 @@ class HarnessModel(TemplateLM):  # type: ignore[misc]  # the harness has no type
         _check(options)
         most = options["max_gen_toks"]
         room = self._model.shape.block_size - most  # for the prompt, if the whole answer is to fit the context
-        start = (self.tok_encode(prompt) or [self._tokenizer.end_of_text])[-room if room > 0 else 0 :]
+        start = (self.tok_encode(prompt) or [self._first_token])[-room if room > 0 else 0 :]
         sampling = Sampling(
             tokens=max(0, options["max_length"] - len(start)) if "max_length" in options else most,
             temperature=float(options.get("temperature", 0.0)),
             top_k=max(0, options.get("top_k", _TOP_K) or 0),
             top_p=options.get("top_p") or 1.0,
+            ends=self._end_tokens,
             generator=self._generator,
         )
         return "".join(until(write(self._model, self._tokenizer, start, sampling), options["until"]))

@@ -7,7 +7,7 @@ import io
 import math
 import os
 import sys
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, redirect_stderr, redirect_stdout
 from pathlib import Path
 from typing import Any
@@ -18,8 +18,6 @@ from lm_eval.defaults import DEFAULT_OTHER_SEED
 
 from fedgpt2.config.flags import suggestion
 from fedgpt2.errors import CorpusError, FedGPT2Error, UsageError
-from fedgpt2.model.network import Network
-from fedgpt2.model.tokenizer.base import Tokenizer
 from fedgpt2.registry import plugin_errors
 from fedgpt2.scores.adapter import HarnessModel
 from fedgpt2.scores.examples import read_examples
@@ -72,18 +70,10 @@ def _with_file(name: str, file: Path) -> dict[str, object]:
     return {"group": "local", "task": [{"task": name, "custom_dataset": lambda **_: {"test": examples}, **splits}]}
 
 
-def run_task(
-    task: Task,
-    loaded: Loaded,
-    model: Network,
-    tokenizer: Tokenizer,
-    limit: int | None,
-    progress: Callable[[float], None],
-) -> list[Score]:
+def run_task(task: Task, loaded: Loaded, model: HarnessModel, limit: int | None) -> list[Score]:
     """Score a model on the first `limit` examples of a task (None: all). Raises CorpusError if they do not fit it."""
-    adapter = HarnessModel(model, tokenizer, progress)
     with _contained(), _failures(task):
-        found = lm_eval.evaluate(adapter, loaded, limit=limit, bootstrap_iters=_RESAMPLES, log_samples=False)
+        found = lm_eval.evaluate(model, loaded, limit=limit, bootstrap_iters=_RESAMPLES, log_samples=False)
     return [score for name in found["results"] for score in _scores(name, found, task.file.name if task.file else "")]
 
 

@@ -5,11 +5,14 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 
+import msgspec
+
 from fedgpt2.errors import PeerError
 from fedgpt2.event_loop import Stopped, off_loop, until_stopped
 from fedgpt2.link.blobs import Blob
 from fedgpt2.link.client import AxonClient
 from fedgpt2.observe.observer import Observer
+from fedgpt2.pretrained.writing import with_end_of_turn
 from fedgpt2.protocol.messages import MANIFEST_CODEC, Envelope
 from fedgpt2.protocol.news import FinalModel, News, RunState
 from fedgpt2.protocol.round_record import RoundRecord
@@ -17,6 +20,7 @@ from fedgpt2.ranking.rank import Rank
 from fedgpt2.ranking.table import ranks
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.context import RunContext
+from fedgpt2.validator.run.usage import stored_usage
 
 __all__ = ["Newsroom"]
 
@@ -124,11 +128,14 @@ def _final_model(ctx: RunContext) -> tuple[FinalModel, dict[str, Blob]]:
     best = training.best.weights if training.best and training.best.state else None
     chosen = best or training.average or training.versions.on_device()
     weights = Blob.of(MANIFEST_CODEC, b"", chosen.to("cpu").memory())
+    stated = with_end_of_turn(stored_usage(ctx.directory.path), ctx.corpus.tokenizer)
+    usage = Blob.of(MANIFEST_CODEC, b"", memoryview(msgspec.json.encode(stated)))
     model = FinalModel(
         weights=weights.ref,
         tokenizer=tokenizer.ref if tokenizer else None,
         end_of_text=ctx.corpus.tokenizer.end_of_text,
         added_tokens=tuple(ctx.corpus.tokenizer.added),
         token_roles=ctx.config.model.token_roles,
+        usage=usage.ref,
     )
-    return model, {blob.ref.digest: blob for blob in (weights, tokenizer) if blob}
+    return model, {blob.ref.digest: blob for blob in (weights, tokenizer, usage) if blob}

@@ -44,6 +44,7 @@ from fedgpt2.validator.run.chat_template import store_template
 from fedgpt2.validator.run.round_lines import append_round, mend_lines
 from fedgpt2.validator.run.settings import earlier_schedule, has_checkpoint, settings_json
 from fedgpt2.validator.run.tokenizer import store_tokenizer
+from fedgpt2.validator.run.usage import store_extras
 from fedgpt2.validator.step.checkpoint_state import read_state
 from fedgpt2.validator.step.training import Training
 from fedgpt2.ways import way_of
@@ -295,6 +296,7 @@ def open_run_directory(
             store_tokenizer(path, tokenizer)
             if template and not has_checkpoint(path):
                 store_template(path, template)
+                store_extras(path, config.model)
             write_durably(path / "manifest.json", msgspec.json.format(manifest.to_bytes(), indent=2) + b"\n")
             directory = RunDirectory(path, config, manifest, ledger, key, found)
             directory.locked = locked

@@ -1,0 +1,41 @@
+"""What a run keeps of its initial model for its exports, since that model's folder may be gone by then."""
+
+from pathlib import Path
+
+import msgspec
+
+from fedgpt2.config import Model
+from fedgpt2.data.pages import read_manifest
+from fedgpt2.errors import RunDirectoryError
+from fedgpt2.pretrained.extras import Extras, Usage
+from fedgpt2.pretrained.folder import initial_extras
+from fedgpt2.storage.files import disk_errors, write_durably
+from fedgpt2.validator.run.chat_template import stored_template
+
+__all__ = ["EXTRAS_FILE", "store_extras", "stored_usage"]
+
+EXTRAS_FILE = "model_extras.json"
+
+
+def store_extras(path: Path, model: Model) -> None:
+    """Copy the extras of `model.origin` into the directory of a new run.
+
+    Blocking. Raises UsageError for that model's files, DiskFullError or RunDirectoryError.
+    """
+    if model.origin:
+        write_durably(path / EXTRAS_FILE, msgspec.json.encode(initial_extras(model)))
+    else:
+        with disk_errors(path):
+            (path / EXTRAS_FILE).unlink(missing_ok=True)  # of an earlier start that reached no checkpoint
+
+
+def stored_usage(path: Path) -> Usage:
+    """Return how the model of the run in `path` is to be used. Raises RunDirectoryError."""
+    file = path / EXTRAS_FILE
+    try:
+        with disk_errors(file):
+            extras = msgspec.json.decode(file.read_bytes(), type=Extras) if file.exists() else Extras()
+    except (msgspec.DecodeError, UnicodeError) as error:
+        raise RunDirectoryError(f"{file} is damaged: {error}; restore it from a backup, or delete it") from error
+    manifest = read_manifest(path)
+    return Usage(extras, stored_template(path), learnt_template=bool(manifest and manifest.template))
