@@ -15,8 +15,8 @@ from fedgpt2.data.corpus import Corpus
 from fedgpt2.data.files import Files
 from fedgpt2.data.pages import Pool
 from fedgpt2.data.prepared import PreparedSource
-from fedgpt2.data.sources import open_corpus
-from fedgpt2.data.tokens import TokenCache, Tokens, page_windows
+from fedgpt2.data.sources import divide, open_source
+from fedgpt2.data.tokens import TokenCache, Tokens, page_windows, with_begin
 from fedgpt2.data.whole import Stream, read_whole
 from fedgpt2.errors import CorpusError, UsageError
 
@@ -71,7 +71,7 @@ def _whole_files(source: DataSource) -> Files | None:
 def _whole(model: LanguageModel, files: Files, windows: int | None, seq_len: int) -> EvaluatedText:
     source = read_whole(files, model.template or PLAIN)
     _tell_reading(source)
-    stream = Stream(TokenCache(source, tokenizer=model.tokenizer))
+    stream = Stream(TokenCache(source, tokenizer=model.tokenizer, begin=model.tokenizer.begin))
     whole = windows is None or stream.fits(seq_len, windows)
     part = "all" if whole else f"{windows:,} evenly spaced windows"
     advice = "" if windows else "; --windows N takes a sample"
@@ -92,7 +92,9 @@ def _tell_reading(source: PreparedSource) -> None:
 
 
 def _held_out(model: LanguageModel, config: Data, windows: int, longest: int) -> EvaluatedText:
-    corpus = open_corpus(config, longest, seed=0, tokenizer=model.tokenizer, template=model.template or PLAIN)
+    source = open_source(config, template=model.template or PLAIN, whole=False)
+    has_begin = model.tokenizer.begin is not None  # only data scheme 4 knows that token
+    corpus = divide(source, config, longest, seed=0, tokenizer=model.tokenizer, shuffled=has_begin)
     with closing(corpus):
         text = _report_windows(corpus, windows)
         warn(f"measuring {len(text):,} held-out windows of {config.source}")
@@ -111,4 +113,4 @@ def _report_windows(corpus: Corpus, most: int) -> Tokens:
     if len(pages) > most or any(count >= most for count in counts):
         return corpus.report(_KEY, most)
     every = np.concatenate([windows_of(page) for page in pages])
-    return every if len(every) else corpus.report(_KEY, 1)  # which says why there is none
+    return with_begin(every, manifest.begin) if len(every) else corpus.report(_KEY, 1)  # which says why there is none

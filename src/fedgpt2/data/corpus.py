@@ -31,7 +31,7 @@ from fedgpt2.data.dealing import deal
 from fedgpt2.data.epochs import Epochs
 from fedgpt2.data.pages import Manifest, PageSource, Pool, check_manifest, has_row_groups, usual_page_tokens
 from fedgpt2.data.store import Store
-from fedgpt2.data.tokens import TokenCache, Tokens, page_windows
+from fedgpt2.data.tokens import TokenCache, Tokens, page_windows, with_begin
 from fedgpt2.errors import CorpusError, Reason, Refused, UsageError
 from fedgpt2.model.tokenizer.base import Tokenizer
 from fedgpt2.model.tokenizer.gpt2 import GPT2_TOKENIZER, GPT2Tokenizer
@@ -172,12 +172,7 @@ def batch_of(manifest: Manifest, rows: Tokens) -> Batch:
     """Return the batch of sequences as the pages have them, [n, seq_len + 1]."""
     if manifest.packed:
         return Batch.from_marked(rows)
-    if manifest.begin is None:
-        return Batch(rows)
-    # Some models, such as Gemma, fail without this token at position 0. The one that it replaces is no target.
-    tokens = rows.copy()
-    tokens[tokens[:, 1] != manifest.begin, 0] = manifest.begin
-    return Batch(tokens)
+    return Batch(with_begin(rows, manifest.begin))
 
 
 class Corpus:

@@ -19,7 +19,17 @@ from fedgpt2.model.tokenizer.base import Tokenizer, Tokens
 from fedgpt2.model.tokenizer.gpt2 import GPT2_TOKENIZER
 from fedgpt2.model.tokenizer.ref import TokenizerRef
 
-__all__ = ["TOKENS_VERSION", "TokenCache", "Tokens", "encode", "identity", "pack", "page_windows", "window_count"]
+__all__ = [
+    "TOKENS_VERSION",
+    "TokenCache",
+    "Tokens",
+    "encode",
+    "identity",
+    "pack",
+    "page_windows",
+    "window_count",
+    "with_begin",
+]
 
 TOKENS_VERSION = 1  # of the rules by which a page becomes tokens; programs of all releases share a cache
 _MEASURED_PAGES = 16  # whose tokens are counted to estimate those of a page
@@ -37,6 +47,26 @@ def pack(documents: Sequence[str], tokenizer: Tokenizer = GPT2_TOKENIZER) -> Tok
     return np.concatenate([start[:0], *parts])
 
 
+def _pack_with_begin(before: str, documents: Sequence[str], tokenizer: Tokenizer, begin: int) -> Tokens:
+    """Return the tokens of a page whose first text continues `before`, with end-of-text and BOS between documents.
+
+    Neither is doubled: they may be one token, and text that was formatted for a model may have them already.
+    """
+    end = tokenizer.end_of_text
+    name = tokenizer.decode([end]).decode(errors="replace")
+    first, *others = tokenizer.encode_each(documents)
+    parts = [first]
+    for previous, tokens in zip([before + documents[0], *documents[1:]], others, strict=False):
+        has_ended = previous.rstrip(" \t\n").endswith(name)
+        has_begun = tokens[:1].tolist() == [begin]
+        if begin == end:
+            between = [] if has_ended or has_begun else [end]
+        else:
+            between = ([] if has_ended else [end]) + ([] if has_begun else [begin])
+        parts += [np.array(between, tokenizer.dtype), tokens]
+    return np.concatenate(parts)
+
+
 def _pack_rendered(before: str, documents: Sequence[str], tokenizer: Tokenizer) -> Tokens:
     """Return the tokens of a page whose first text continues `before`, without a second end-of-text token.
 
@@ -50,6 +80,18 @@ def _pack_rendered(before: str, documents: Sequence[str], tokenizer: Tokenizer) 
         ended = previous.rstrip(" \t\n").endswith(name) or tokens[:1].tolist() == end.tolist()
         parts += [tokens] if ended else [end, tokens]
     return np.concatenate(parts)
+
+
+def with_begin(windows: Tokens, begin: int | None) -> Tokens:
+    """Return windows, [n, l], whose first token is `begin`, unless their second is.
+
+    Some models, such as Gemma, fail without their BOS token at position 0. The token that it replaces is no target.
+    """
+    if begin is None:
+        return windows
+    begun = windows.copy()
+    begun[begun[:, 1] != begin, 0] = begin
+    return begun
 
 
 def window_count(tokens: Sized, seq_len: int, *, tail: bool = False) -> int:
@@ -132,19 +174,26 @@ class TokenCache:
     @cached_property
     def kind(self) -> str:
         """Folder of this source's pages in the store."""
-        return f"pages/{identity(self.source, self.tokenizer)[:32]}"
+        begin = "" if self.begin is None else f"-begin-{self.begin}"
+        return f"pages/{identity(self.source, self.tokenizer)[:32]}{begin}"
 
     def _fetch(self, pool: Pool, page: int) -> Tokens:
         continued = self.source.name == DOCUMENTS  # its first text is no new document
         documents = self.source.documents(pool, page)
         if reading_of(self.source).template:
-            before = self.source.documents(pool, page - 1)[-1] if page else ""
-            tokens = _pack_rendered(before, documents, self.tokenizer.for_prompts())
-        else:
+            tokens = _pack_rendered(self._text_before(pool, page), documents, self.tokenizer.for_prompts())
+        elif self.begin is None:
             tokens = pack(documents, self.tokenizer)[continued:]
+        elif continued:
+            tokens = _pack_with_begin(self._text_before(pool, page), documents, self.tokenizer, self.begin)
+        else:
+            tokens = _pack_with_begin("", ["", *documents], self.tokenizer, self.begin)
         with self._lock:
             self.fetched += len(tokens)
         return tokens
+
+    def _text_before(self, pool: Pool, page: int) -> str:
+        return self.source.documents(pool, page - 1)[-1] if page else ""
 
     def _stored(self, store: Store, pool: Pool, page: int, stop: Event | None) -> Tokens:
         dtype = self.tokenizer.dtype

@@ -14,7 +14,7 @@ from fedgpt2.data.files import Files
 from fedgpt2.data.pages import DOCUMENTS, Pool
 from fedgpt2.data.prepared import PreparedSource, finish
 from fedgpt2.data.spool import Spool, check_files
-from fedgpt2.data.tokens import TokenCache, Tokens
+from fedgpt2.data.tokens import TokenCache, Tokens, with_begin
 from fedgpt2.errors import CorpusError, UnreadableTextError
 
 __all__ = ["Stream", "read_whole"]
@@ -52,7 +52,7 @@ class Stream:
 
     def fits(self, length: int, windows: int) -> bool:
         """Whether so many windows that predict `length` tokens each are enough for all of it."""
-        lengths = (self.cache.length(Pool.ASSIGN, page) for page in range(self.pages))
+        lengths = (len(self._page(page)) for page in range(self.pages))
         return all(total <= windows * length + 1 for total in accumulate(lengths))
 
     def windows(self, length: int, most: int | None = None) -> Iterator[Tokens]:
@@ -65,7 +65,7 @@ class Stream:
             return
         for number in range(most):
             page, share = divmod(number * self.pages, most)
-            start = (self.cache.length(Pool.ASSIGN, page) - 1) * share // most
+            start = (len(self._page(page)) - 1) * share // most
             yield next(self._from(page, start, length))
 
     def simple_losses(self) -> tuple[float, float]:
@@ -83,7 +83,9 @@ class Stream:
         return float(unigram), float(bigram)
 
     def _page(self, page: int) -> Tokens:
-        return self.cache.get(Pool.ASSIGN, page)
+        tokens = self.cache.get(Pool.ASSIGN, page)
+        ends_nothing = page == 0 and tokens[:2].tolist() == [self.cache.tokenizer.end_of_text, self.cache.begin]
+        return tokens[1:] if ends_nothing else tokens
 
     def _from(self, first: int, start: int, length: int) -> Iterator[Tokens]:
         """Yield the windows from token `start` of the page `first` on; neighbours share one token."""
@@ -91,10 +93,10 @@ class Stream:
         for page in range(first, self.pages):
             rest = np.concatenate([rest, self._page(page)[start if page == first else 0 :]])
             while len(rest) > length:
-                yield rest[: length + 1]
+                yield with_begin(rest[None, : length + 1], self.cache.begin)[0]
                 rest = rest[length:]
         if len(rest) > 1:
-            yield rest
+            yield with_begin(rest[None], self.cache.begin)[0]
 
 
 def _simple_losses(known: Tokens, unknown: Tokens, size: int) -> tuple[float, float]:
