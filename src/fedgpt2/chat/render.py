@@ -13,15 +13,34 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from fedgpt2.chat.template import ChatTemplate, Conversation, Message
+from fedgpt2.chat.template import Chat, ChatTemplate, Conversation, Message
 from fedgpt2.errors import ChatTemplateError, printable
 
-__all__ = ["Rejection", "render", "render_each"]
+__all__ = ["OTHER_TEMPLATE", "Failure", "Output", "Rejection", "Span", "render", "render_chats", "render_each"]
 
 _WORKER = Path(__file__).with_name("worker.py")
 _BATCH_BYTES = 8 << 20  # of conversations for one process, which takes 0.1 s to start
 _REASONING = ("reasoning_content", "thinking", "reasoning")  # names of one field; templates read the first two
-_ADVICE = "put another chat_template.jinja into the model's folder or export; an empty one selects the plain template"
+OTHER_TEMPLATE = (
+    "put another chat_template.jinja into the model's folder or export; an empty one selects the plain template"
+)
+
+Span = tuple[int, int]  # start and stop in a text, in characters
+
+
+@dataclass(frozen=True)
+class Output:
+    """What a template has written for one conversation."""
+
+    text: str
+    marked: Sequence[Span]  # what stood in {% generation %}
+
+
+@dataclass(frozen=True)
+class Failure:
+    """An error of a template on one conversation, such as for a key that a message lacks."""
+
+    reason: str  # printable
 
 
 @dataclass(frozen=True)
@@ -47,16 +66,29 @@ def render_each(
     `prompt`: end each text with the start of the assistant's turn (`add_generation_prompt`).
     Raises ChatTemplateError if the template is invalid, fails, or exceeds a limit of `chat.worker`.
     """
+    chats = (Chat(messages, variables={"add_generation_prompt": prompt}) for messages in conversations)
+    for reply in render_chats(template, chats):
+        if isinstance(reply, Failure):
+            raise ChatTemplateError(f"the chat template fails: {reply.reason}; {OTHER_TEMPLATE}")
+        yield reply.text if isinstance(reply, Output) else reply
+
+
+def render_chats(template: ChatTemplate, chats: Iterable[Chat]) -> Iterator[Output | Rejection | Failure]:
+    """Yield what the template makes of each conversation with its tools, in order; reads 8 MB ahead. Blocking.
+
+    Raises ChatTemplateError if the template is invalid, or exceeds a limit of `chat.worker`.
+    """
     batch: list[bytes] = []
     size = 0
-    for conversation in conversations:
-        batch.append(_line([_fields(message) for message in conversation]))
+    for chat in chats:
+        messages = [_fields(message) for message in chat.messages]
+        batch.append(_line({"tools": chat.tools or None, **chat.variables, "messages": messages}))
         size += len(batch[-1])
         if size >= _BATCH_BYTES:
-            yield from _render_batch(template, batch, prompt)
+            yield from _render_batch(template, batch)
             batch, size = [], 0
     if batch:
-        yield from _render_batch(template, batch, prompt)
+        yield from _render_batch(template, batch)
 
 
 def _fields(message: Message) -> dict[str, Any]:
@@ -73,12 +105,17 @@ def _line(value: object) -> bytes:
     return json.dumps(value).encode() + b"\n"
 
 
-def _render_batch(template: ChatTemplate, batch: Sequence[bytes], prompt: bool) -> Iterator[str | Rejection]:
-    variables = {**dict(template.tokens), "add_generation_prompt": prompt, "tools": None, "documents": None}
+def _render_batch(template: ChatTemplate, batch: Sequence[bytes]) -> Iterator[Output | Rejection | Failure]:
+    variables = {**dict(template.tokens), "add_generation_prompt": False, "documents": None}
     head = _line({"source": template.source, "day": template.day, "variables": variables})
     for line in _run_worker(b"".join([head, *batch])).splitlines():
         reply = json.loads(line)
-        yield reply if isinstance(reply, str) else Rejection(printable(reply["rejected"]))
+        if "rejected" in reply:
+            yield Rejection(printable(reply["rejected"]))
+        elif "failed" in reply:
+            yield Failure(printable(reply["failed"]))
+        else:
+            yield Output(reply["text"], [(start, stop) for start, stop in reply["marked"]])
 
 
 def _run_worker(request: bytes) -> bytes:
@@ -94,8 +131,8 @@ def _run_worker(request: bytes) -> bytes:
     except OSError as error:
         raise ChatTemplateError(f"the chat template's process cannot be started: {error.strerror}") from error
     if ended.returncode == -signal.SIGPROF:
-        raise ChatTemplateError(f"the chat template takes too much time; {_ADVICE}")
+        raise ChatTemplateError(f"the chat template takes too much time; {OTHER_TEMPLATE}")
     if ended.returncode:
         said = ended.stderr.decode(errors="replace").splitlines() or ["its process crashed"]
-        raise ChatTemplateError(f"the chat template fails: {printable(said[-1])}; {_ADVICE}")
+        raise ChatTemplateError(f"the chat template fails: {printable(said[-1])}; {OTHER_TEMPLATE}")
     return ended.stdout

@@ -1,14 +1,23 @@
 """Messages, and the chat template of a model."""
 
 from collections.abc import Sequence
+from enum import Enum, auto
 from typing import Any
 
 import blake3
 import msgspec
 
-__all__ = ["MOST_BYTES", "PLAIN", "ChatTemplate", "Conversation", "Message", "plain_template"]
+__all__ = ["MOST_BYTES", "PLAIN", "Chat", "ChatTemplate", "Conversation", "Message", "Use", "plain_template"]
 
 MOST_BYTES = 1 << 20  # of a template's source; published ones have less than 20 kB
+
+
+class Use(Enum):
+    """What training does with a message of the assistant."""
+
+    LEARNT = auto()
+    CONTEXT = auto()  # it is a part of the prompt
+    UNWANTED = auto()  # it is marked as bad
 
 
 class Message(msgspec.Struct, frozen=True):
@@ -17,9 +26,34 @@ class Message(msgspec.Struct, frozen=True):
     role: str  # "system", "user", "assistant", or another that the template knows
     content: str
     further: dict[str, Any] = {}  # JSON values that some templates read, such as "tool_calls"
+    use: Use = Use.LEARNT
+
+    @property
+    def calls(self) -> Sequence[dict[str, Any]]:
+        """Its tool calls. In a `Chat`, each has the form {"function": {"name": ..., "arguments": ...}}."""
+        return self.further.get("tool_calls") or ()
+
+    @property
+    def reasoning(self) -> str:
+        """What the assistant thinks before it answers."""
+        return self.further.get("reasoning_content") or ""
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether it has no text, no call and no reasoning."""
+        return not (self.content.strip() or self.calls or self.reasoning.strip())
 
 
 Conversation = Sequence[Message]
+
+
+class Chat(msgspec.Struct, frozen=True):
+    """A conversation with all else that its record gives to a template."""
+
+    messages: Conversation
+    tools: Sequence[dict[str, Any]] = ()  # the JSON schemas of the functions that the assistant may call
+    variables: dict[str, Any] = {}  # `chat_template_kwargs`, such as {"enable_thinking": False}
+    place: str = ""  # in its file, such as "line 7"
 
 
 class ChatTemplate(msgspec.Struct, frozen=True):

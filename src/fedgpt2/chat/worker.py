@@ -1,21 +1,23 @@
 """The program that runs a chat template for `chat.render`. It imports nothing of this package.
 
-Input and output are lines of JSON. The first line has the template; each further one is a conversation, and its reply
-is the text or {"rejected": REASON}. After any other failure, the cause is on stderr and the exit code is 1. The kernel
-ends the process with SIGPROF if it takes too much CPU time.
+Input and output are lines of JSON. The first line has the template; each further one has the variables of a
+conversation, and its reply is {"text": TEXT, "marked": SPANS}, {"rejected": REASON} or {"failed": REASON}. After any
+other failure, the cause is on stderr and the exit code is 1. The kernel ends the process with SIGPROF if it takes too
+much CPU time.
 
 The template finds the filters, tags and functions that transformers 5 offers (utils/chat_template_utils.py).
 """
 
+import io
 import json
 import resource
 import signal
 import sys
 from collections.abc import Callable
 from datetime import datetime
-from typing import IO, Any, NoReturn
+from typing import IO, Any, NoReturn, cast
 
-from jinja2 import Template, nodes
+from jinja2 import Environment, Template, UndefinedError, nodes
 from jinja2.ext import Extension, loopcontrols
 from jinja2.parser import Parser
 from jinja2.sandbox import ImmutableSandboxedEnvironment
@@ -36,9 +38,14 @@ class _RejectedError(Exception):
 
 
 class _Generation(Extension):
-    """The tag {% generation %}, which marks the assistant's text for a masked loss; here it changes nothing."""
+    """The tag {% generation %}, which marks the assistant's text for a masked loss."""
 
     tags = {"generation"}  # noqa: RUF012  (Jinja declares it)
+
+    def __init__(self, environment: Environment) -> None:
+        super().__init__(environment)
+        self.written = io.StringIO()  # of the current conversation
+        self.bodies: list[tuple[int, str]] = []  # each with the length of the text that was written before it
 
     def parse(self, parser: Parser) -> nodes.Node:
         line = next(parser.stream).lineno
@@ -46,7 +53,24 @@ class _Generation(Extension):
         return nodes.CallBlock(self.call_method("_body"), [], [], body).set_lineno(line)
 
     def _body(self, caller: Callable[[], str]) -> str:
-        return caller()
+        body = caller()
+        self.bodies.append((self.written.tell(), body))
+        return body
+
+    def render(self, template: Template, variables: dict[str, Any]) -> tuple[str, list[tuple[int, int]]]:
+        """Return the text, and the start and stop of each marked part."""
+        self.written = io.StringIO()
+        self.bodies = []
+        self.written.writelines(template.generate(variables))
+        text = self.written.getvalue()
+        spans = []
+        stop = 0
+        for earliest, body in self.bodies:
+            start = text.find(body, max(earliest, stop))  # later than `earliest` if a macro holds its output back
+            if body and start >= 0:
+                stop = start + len(body)
+                spans.append((start, stop))
+        return text, spans
 
 
 def _reject(reason: object) -> NoReturn:
@@ -86,13 +110,16 @@ def _limit(size: int) -> None:
 
 
 def _reply(template: Template, variables: dict[str, Any], line: bytes) -> object:
+    generation = cast("_Generation", template.environment.extensions[_Generation.identifier])
     try:
-        text = template.render(variables, messages=json.loads(line))
+        text, marked = generation.render(template, variables | json.loads(line))
     except _RejectedError as error:
         return {"rejected": str(error)[:200]}
+    except (UndefinedError, TypeError, ValueError, LookupError, AttributeError) as error:
+        return {"failed": " ".join(str(error)[:200].split())}
     if len(text) > _SPARE_CHARACTERS + _CHARACTERS_PER_BYTE * len(line):
         raise OverflowError(f"it makes {len(text):,} characters of a conversation of {len(line):,} bytes")
-    return text
+    return {"text": text, "marked": marked}
 
 
 def _serve(requests: IO[bytes], replies: IO[bytes]) -> None:

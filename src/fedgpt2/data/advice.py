@@ -5,8 +5,9 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import IO, Any
 
+from fedgpt2.chat.template import Chat
 from fedgpt2.data.formats import format_of
-from fedgpt2.data.formats.base import LongDocument, OpenFile
+from fedgpt2.data.formats.base import Document, LongDocument, OpenFile
 from fedgpt2.errors import Remedy, UnreadableTextError
 
 __all__ = ["with_advice"]
@@ -54,12 +55,25 @@ def _try(file: OpenFile, reopen: Reopen, limit: int, settings: dict[str, Any]) -
         try:
             again = OpenFile(file.name, raw, replace(file.config, **settings), file.rules)
             for batch in format_of(again).read(again):
+                if "column" in settings and not isinstance(batch, LongDocument):
+                    _check_sound(file, batch)
                 for _ in batch.parts if isinstance(batch, LongDocument) else [batch]:
                     if not raw.closed and raw.tell() > limit:
                         return None
         except UnreadableTextError as error:
             return error
     return None
+
+
+def _check_sound(file: OpenFile, documents: Sequence[Document]) -> None:
+    """Raise UnreadableTextError unless most conversations have a question, and an answer that does not repeat it."""
+    chats = [each for each in documents if isinstance(each, Chat)]
+    sound = 0
+    for chat in chats:
+        said = {message.role: message.content.strip() for message in chat.messages if not message.is_empty}
+        sound += "user" in said and "assistant" in said and said["user"] != said["assistant"]
+    if 2 * sound < len(chats):
+        raise UnreadableTextError(f"{file.name}: most records lack a question, or an answer that differs from it")
 
 
 def _flag(remedy: Remedy) -> str:

@@ -1,25 +1,35 @@
 """Turn the conversations among a file's documents into text, by the run's chat template."""
 
+import re
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 
-from fedgpt2.chat.render import Rejection, render_each
-from fedgpt2.chat.template import ChatTemplate, Conversation
+from fedgpt2.chat.render import OTHER_TEMPLATE, Failure, Rejection, Span, render_each
+from fedgpt2.chat.template import Chat, ChatTemplate, Conversation, Use
+from fedgpt2.chat.transcript import Omission, Transcript, transcribe
 from fedgpt2.data.formats.base import Batch, Document, LongDocument, OpenFile
-from fedgpt2.errors import ConversationsError, UnreadableTextError
+from fedgpt2.errors import ChatTemplateError, ConversationsError, UnreadableTextError, printable
 
 __all__ = ["Rendered", "Renderer"]
 
 _BATCH_CHARACTERS = 8 << 20  # each batch starts a process
 _MESSAGE_CHARACTERS = 200  # memory of a message beside its content
 _REASONING = ("reasoning_content", "thinking", "reasoning")  # `chat.render` offers each under the others' names
+_CHECKED = (
+    "tool_calls",
+    "tool_call_id",
+    "reasoning_content",
+)  # keys whose loss `transcribe` finds, or that say nothing
+_SURROGATE = re.compile("[\ud800-\udfff]")  # as JSON has where a text was cut within an emoji
+_ROLES = {"system", "user", "assistant", "tool"}
+_BAD = "whose answers are marked as bad"
 
 
 class Rendered(str):
     """The text of a conversation. Under `Rules.whole` it knows where its answers are, in characters."""
 
-    learnt: tuple[tuple[int, int], ...] = ()  # start and stop of each answer to learn, with its end token
-    unwanted: tuple[tuple[int, int], ...] = ()  # of the answers that are marked as bad, which no loss may count
+    learnt: tuple[Span, ...] = ()  # start and stop of each answer to learn, with its end token
+    unwanted: tuple[Span, ...] = ()  # of the answers that are marked as bad, which no loss may count
     turns: tuple[int, ...] = ()  # the end of each turn of the assistant, where the text may be cut
 
 
@@ -37,7 +47,7 @@ class Renderer:
         """Yield the batches with text for each conversation, without those that the template rejects.
 
         Raises ConversationsError if the rules have no template, ChatTemplateError if it fails, and UnreadableTextError
-        if it rejects most conversations.
+        if it rejects most conversations or, under `Rules.whole`, leaves out a message.
         """
         waiting: list[Document] = []
         size = 0
@@ -60,6 +70,10 @@ class Renderer:
                 f"{self._file.name}: the model's chat template rejects {self.rejected:,} of {self.conversations:,} "
                 f"conversations ({self.reason})"
             )
+        if self.rejected and self._file.rules.whole:
+            self._file.changes[f"conversations are rejected in {self._file.name} (the first in {self.reason})"] += (
+                self.rejected
+            )
 
     def _template(self) -> ChatTemplate:
         if self._file.rules.template is None:
@@ -67,30 +81,93 @@ class Renderer:
         return self._file.rules.template
 
     def _render(self, template: ChatTemplate, documents: Sequence[Document]) -> list[str]:
-        conversations = [each for each in documents if not isinstance(each, str)]
-        self.conversations += len(conversations)
-        self._count_unread(template, conversations)
-        replies = render_each(template, conversations)
+        wanted = [each for each in documents if not (isinstance(each, Chat) and _is_bad(each))]
+        self.left_out += Counter({_BAD: len(documents) - len(wanted)})
+        self.conversations += sum(not isinstance(each, str) for each in documents)
+        if self._file.rules.whole:
+            replies = self._whole(template, [each for each in wanted if isinstance(each, Chat)])
+        else:
+            replies = self._as_text(template, [each for each in wanted if not isinstance(each, str | Chat)])
         texts: list[str] = []
-        for document in documents:
+        for document in wanted:
             if isinstance(document, str):
                 texts.append(document)
             elif isinstance(reply := next(replies), Rejection):
                 self.rejected += 1
                 self.reason = self.reason or reply.reason
             else:
-                texts.append(Rendered(reply))
+                texts.append(reply)
         return texts
 
-    def _count_unread(self, template: ChatTemplate, conversations: Iterable[Conversation]) -> None:
-        """Count the further keys of messages, such as `tool_calls`, that the template never names."""
+    def _whole(self, template: ChatTemplate, chats: Sequence[Chat]) -> Iterator[Rendered | Rejection]:
+        self._count_unread(template, (chat.messages for chat in chats), _CHECKED)
+        for chat, result in zip(chats, transcribe(template, chats), strict=True):
+            where = f"{self._file.name}: {chat.place}"
+            if isinstance(result, Failure):
+                raise ChatTemplateError(f"{where}: the chat template fails: {result.reason}; {OTHER_TEMPLATE}")
+            if isinstance(result, Omission):
+                raise UnreadableTextError(
+                    f"{where}: the chat template leaves out {printable(result.what)}; "
+                    f"change or remove the record, or {OTHER_TEMPLATE}"
+                )
+            if isinstance(result, Rejection):
+                yield Rejection(f"{chat.place}: {result.reason}")
+            else:
+                self._file.changes.update(_remarks(chat, result))
+                yield _rendered(chat, result)
+
+    def _as_text(self, template: ChatTemplate, conversations: Sequence[Conversation]) -> Iterator[Rendered | Rejection]:
+        """Render as scheme 3 does: without tools, spans or a check."""
+        self._count_unread(template, conversations, ())
+        for reply in render_each(template, conversations):
+            yield reply if isinstance(reply, Rejection) else Rendered(reply)
+
+    def _count_unread(self, template: ChatTemplate, conversations: Iterable[Conversation], but: Sequence[str]) -> None:
+        """Count the further keys of messages, such as `name`, that the template never names."""
         for conversation in conversations:
-            for key in {key for message in conversation for key in message.further}:
+            for key in sorted({key for message in conversation for key in message.further}.difference(but)):
                 if not any(name in template.source for name in (_REASONING if key in _REASONING else [key])):
                     self._file.changes[f"conversations lose the key {key[:40]}, which the template does not read"] += 1
+
+
+def _is_bad(chat: Chat) -> bool:
+    """Whether marks leave no answer to learn."""
+    uses = {message.use for message in chat.messages if message.role == "assistant"}
+    return Use.UNWANTED in uses and Use.LEARNT not in uses
+
+
+def _rendered(chat: Chat, transcript: Transcript) -> Rendered:
+    def spans(use: Use) -> tuple[Span, ...]:
+        return tuple(span for i, each in transcript.answers.items() if chat.messages[i].use is use for span in each)
+
+    text = Rendered(_SURROGATE.sub("\ufffd", transcript.text))
+    text.learnt = spans(Use.LEARNT)
+    text.unwanted = spans(Use.UNWANTED)
+    text.turns = tuple(each[-1][1] for each in transcript.answers.values())
+    return text
+
+
+def _remarks(chat: Chat, transcript: Transcript) -> list[str]:
+    """Return what the user should know of a conversation, each as the words after a number."""
+    roles = {message.role for message in chat.messages if not message.is_empty}
+    answered = "assistant" in roles
+    has_empty = any(message.role == "assistant" and message.is_empty for message in chat.messages)
+    remarks = {
+        "have an empty answer, which is not learnt": has_empty,
+        "have an answer but no question": answered and roles <= {"system", "assistant"},
+        "end with a message that gets no answer": answered and chat.messages[-1].role != "assistant",
+        "have a role other than system, user, assistant and tool, which is no answer": not roles <= _ROLES,
+        "get an end token after an answer, where the template writes none": transcript.added_ends,
+        "lose reasoning that the template leaves out": transcript.lost_reasoning,
+        "lose their tools, which the template leaves out and no answer calls": transcript.lost_tools,
+    }
+    return [f"conversations {remark}" for remark, applies in remarks.items() if applies]
 
 
 def _characters(document: Document) -> int:
     if isinstance(document, str):
         return len(document) + 1
+    if isinstance(document, Chat):
+        beside = [document.tools, *(message.further for message in document.messages)]
+        return _characters(document.messages) + len(str(beside))
     return sum(len(message.content) + _MESSAGE_CHARACTERS for message in document)

@@ -2,14 +2,14 @@
 
 import io
 from collections import Counter
-from collections.abc import Callable, Container, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from itertools import chain
 from pathlib import PurePosixPath
-from typing import IO
+from typing import IO, TypeVar
 
-from fedgpt2.chat.template import Conversation
+from fedgpt2.chat.template import Chat, Conversation
 from fedgpt2.config import DataSource
 from fedgpt2.data.formats.compression import ERRORS, decompressed, without_compression
 from fedgpt2.data.formats.decoding import decode, encoding_of, known_encoding
@@ -18,7 +18,18 @@ from fedgpt2.data.pages import SourceFile
 from fedgpt2.data.reading import Rules
 from fedgpt2.errors import Remedy, UnreadableTextError
 
-__all__ = ["AS_TEXT", "LONGEST", "SEPARATOR", "Batch", "Document", "Format", "LongDocument", "OpenFile", "too_long"]
+__all__ = [
+    "AS_TEXT",
+    "LONGEST",
+    "SEPARATOR",
+    "Batch",
+    "Document",
+    "Format",
+    "LongDocument",
+    "Numbered",
+    "OpenFile",
+    "too_long",
+]
 
 LONGEST = 16_000_000  # characters of a record, and of a document that is kept in memory
 SEPARATOR = "<|endoftext|>"  # between two documents, in every format
@@ -28,6 +39,8 @@ _BLOCK_BYTES = 1 << 20
 _MOST_COLUMNS = 1000  # that are counted; the keys of records may all differ
 _TODAY = Rules()
 
+_Record = TypeVar("_Record")
+
 
 @dataclass(frozen=True)
 class LongDocument:
@@ -36,7 +49,15 @@ class LongDocument:
     parts: Iterator[str]
 
 
-Document = str | Conversation  # "" for a record without text
+class Numbered(list[_Record]):
+    """A batch of records that knows the line in which each begins."""
+
+    def __init__(self, records: Iterable[_Record], lines: Sequence[int]) -> None:
+        super().__init__(records)
+        self.lines = lines
+
+
+Document = str | Chat | Conversation  # "" for a record without text; a Chat under `Rules.whole`
 Batch = Sequence[Document] | LongDocument
 
 

@@ -1,34 +1,46 @@
 """Find the column with the text, or the columns with a conversation, among those of a file's records."""
 
+import re
 from collections.abc import Sequence
 from statistics import fmean
 
+from fedgpt2.data.formats import former_layouts, layouts
 from fedgpt2.data.formats.base import AS_TEXT, OpenFile
-from fedgpt2.data.formats.layouts import Columns, Layout, Turns, layout_of, named_layout, turns_of
+from fedgpt2.data.formats.cells import Columns
 from fedgpt2.errors import Remedy, UnreadableTextError
 
-__all__ = ["SAMPLE_ROWS", "USUAL_NAMES", "choose_column", "find_layout"]
+__all__ = ["SAMPLE_ROWS", "USUAL_NAMES", "AnyLayout", "AnyTurns", "choose_column", "find_layout"]
 
 SAMPLE_ROWS = 200  # records by which the column is chosen
 USUAL_NAMES = ("content", "text")
 _LEAST_CHARACTERS = 20  # of prose, on average
 _MOST_TRIED = 3  # columns
+# Words in the names of columns
+_ASKING = {*layouts.QUESTIONS, "q", "questions", "request", "context", "passage", "system", "frage", "pregunta"}
+_ANSWERING = {*layouts.ANSWERS, "a", "answers", "reply", "summary", "antwort", "respuesta", "réponse"}
+_GOOD = {"chosen", "preferred", "accepted", "good", "better", "best", "correct", "positive", "winner"}
+_BAD = {"rejected", "reject", "dispreferred", "bad", "worse", "worst", "wrong", "incorrect", "negative", "loser"}
+
+AnyLayout = layouts.Layout | former_layouts.Layout
+AnyTurns = layouts.Turns | former_layouts.Turns
 
 
-def find_layout(file: OpenFile, columns: Columns) -> Layout | Turns | None:
+def find_layout(file: OpenFile, columns: Columns) -> AnyLayout | AnyTurns | None:
     """Return the layout of conversations that `--data.column` names, or that records without a text column have.
 
     It is told to `file`.
     """
-    layout: Layout | Turns | None
+    known = layouts if file.rules.whole else former_layouts
+    layout: AnyLayout | AnyTurns | None
     if file.config.column:
-        layout = named_layout(file.config.column, columns)
+        layout = known.named_layout(file.config.column, columns)
     else:
         has_text = any(name.lower() in USUAL_NAMES and _strings(values) for name, values in columns.items())
-        layout = turns_of(columns) or (None if has_text else layout_of(columns))
+        layout = known.turns_of(columns) or (None if has_text else known.layout_of(columns))
     if layout is None or not file.new_rule():
         return None
-    file.layouts.setdefault(" + ".join(layout.columns) or "lists of messages")
+    shown = layout.text_columns if isinstance(layout, layouts.Layout) else layout.columns
+    file.layouts.setdefault(" + ".join(shown))
     return layout
 
 
@@ -45,15 +57,40 @@ def choose_column(file: OpenFile, columns: Columns, *, binary: bool = False) -> 
     longest = sorted(
         fitting or filter(lambda name: _strings(columns[name]), columns), key=lambda name: -_size(columns[name])
     )
+    longest = [name for name in longest if not _is_bad(name)]
     likely = [name for name in longest if name.lower() == wanted.lower()] + longest[:_MOST_TRIED]
     remedies = [Remedy("column", name, "choose one with {}") for name in likely]
     if fitting:
-        pair = Remedy("column", ",".join(fitting), "read them as question and answer with {}")
-        raise UnreadableTextError(f"{file.name}: text in {', '.join(fitting)[:300]}", remedies=[*remedies, pair])
+        if pair := _question_and_answer(fitting):
+            remedies.append(Remedy("column", ",".join(pair), "read them as question and answer with {}"))
+        raise UnreadableTextError(f"{file.name}: text in {', '.join(fitting)[:300]}", remedies=remedies)
     raise UnreadableTextError(
         f"{file.name}: no text column{wanted and ' '}{wanted}, it has {', '.join(columns)[:300] or 'none'}",
         remedies=remedies if binary else [*remedies, AS_TEXT],
     )
+
+
+def _question_and_answer(names: Sequence[str]) -> list[str]:
+    """Return the columns of a prompt and then that of its answer; none if the names leave the answer in doubt."""
+    usable = [name for name in names if not _is_bad(name)]
+    if len({re.sub(r"(\d+|[\W_][ab])$", "", name.lower()) for name in usable}) < len(usable):
+        return []  # alternatives, such as response_a and response_b
+    answers = [name for name in usable if _words(name) & (_ANSWERING | _GOOD)]
+    answers = answers or [name for name in usable if not _words(name) & _ASKING]
+    if len(usable) == 2 and not any(_words(name) & (_ASKING | _ANSWERING | _GOOD) for name in usable):
+        return usable
+    prompt = [name for name in usable if name not in answers]
+    if len(prompt) > 1 and not all(_words(name) & _ASKING for name in prompt):
+        return []  # one may be an explanation, which would give the answer away
+    return prompt + answers if prompt and len(answers) == 1 else []
+
+
+def _words(name: str) -> set[str]:
+    return {*re.split(r"[\W\d_]+", re.sub(r"(?<=[a-z])(?=[A-Z])", " ", name).lower())}
+
+
+def _is_bad(name: str) -> bool:
+    return name.lower() in layouts.REJECTED or bool(_words(name) & _BAD)
 
 
 def _strings(values: Sequence[object]) -> list[str]:

@@ -10,7 +10,7 @@ from itertools import chain, islice
 from statistics import fmean
 from typing import NamedTuple
 
-from fedgpt2.data.formats.base import AS_TEXT, LONGEST, Document, Format, OpenFile, too_long
+from fedgpt2.data.formats.base import AS_TEXT, LONGEST, Document, Format, Numbered, OpenFile, too_long
 from fedgpt2.data.formats.columns import SAMPLE_ROWS, USUAL_NAMES, choose_column, find_layout
 from fedgpt2.data.formats.records import conversations_of
 from fedgpt2.errors import UnreadableTextError
@@ -182,7 +182,7 @@ def _read(delimiters: str, file: OpenFile) -> Iterator[Sequence[Document]]:
     batches = _full_rows(file, chain([sample], iter(lambda: _batch(rows, _BATCH_CHARACTERS), [])), header, width)
     if layout := find_layout(file, columns):
         records = (
-            [dict(zip(names, row, strict=False)) for row in batch]
+            Numbered((dict(zip(names, row, strict=False)) for row in batch), batch.lines)
             for batch in _counted(file, batches, names, layout.columns)
         )
         yield from conversations_of(file, layout, records)
@@ -195,12 +195,15 @@ def _read(delimiters: str, file: OpenFile) -> Iterator[Sequence[Document]]:
 
 def _full_rows(
     file: OpenFile, batches: Iterable[list[tuple[int, Row]]], header: Row, width: int
-) -> Iterator[list[Row]]:
+) -> Iterator[Numbered[Row]]:
     for batch in batches:
-        yield [_full(file, line, row, width) for line, row in batch if row != header]  # joined files repeat the header
+        rows = {line: row for line, row in batch if row != header}  # joined files repeat the header
+        yield Numbered((_full(file, line, row, width) for line, row in rows.items()), list(rows))
 
 
-def _counted(file: OpenFile, batches: Iterable[list[Row]], names: Row, read: Sequence[str]) -> Iterator[list[Row]]:
+def _counted(
+    file: OpenFile, batches: Iterable[Numbered[Row]], names: Row, read: Sequence[str]
+) -> Iterator[Numbered[Row]]:
     """Yield the batches, and count the cells of the columns that are not `read`."""
     others = {name: place for place, name in enumerate(names) if name not in read}
     for batch in batches:

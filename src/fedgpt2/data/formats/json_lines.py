@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import msgspec
 
-from fedgpt2.data.formats.base import AS_TEXT, Document, Format, OpenFile
+from fedgpt2.data.formats.base import AS_TEXT, Document, Format, Numbered, OpenFile
 from fedgpt2.data.formats.records import documents_of
 from fedgpt2.errors import UnreadableTextError
 
@@ -25,7 +25,15 @@ def _recognises(file: OpenFile) -> bool:
 
 
 def _read(file: OpenFile) -> Iterator[list[Document]]:
-    return documents_of(file, (_records(file, first, text) for first, text in file.whole_lines()))
+    return documents_of(file, (_numbered(file, first, text) for first, text in file.whole_lines()))
+
+
+def _numbered(file: OpenFile, first: int, text: str) -> list[object]:
+    records = _records(file, first, text)
+    if len(records) == text.count("\n"):
+        return Numbered(records, range(first, first + len(records)))
+    lines = [number for number, line in enumerate(text.split("\n"), first) if line.strip()]
+    return Numbered(records, lines) if len(lines) == len(records) else records
 
 
 def _records(file: OpenFile, first: int, text: str) -> list[object]:

@@ -6,9 +6,9 @@ from collections.abc import Container, Iterator, Sequence
 from itertools import chain, islice
 from typing import Any
 
-from fedgpt2.data.formats.base import AS_TEXT, LONGEST, Document, Format, OpenFile
+from fedgpt2.data.formats import former_layouts, layouts
+from fedgpt2.data.formats.base import AS_TEXT, LONGEST, Document, Format, Numbered, OpenFile
 from fedgpt2.data.formats.columns import SAMPLE_ROWS, USUAL_NAMES
-from fedgpt2.data.formats.layouts import layout_of
 from fedgpt2.data.formats.records import documents_of
 from fedgpt2.errors import UnreadableTextError
 
@@ -29,6 +29,9 @@ class _Values:
         self.read = 0  # characters of all values
         self._name, self._parts = file.name, file.text()
         self._text, self._place, self._line = "", 0, 1  # `_line`: the number of the line in which `_text` begins
+        self.first_line = 1  # of the last value
+        self._counted = 0  # the place in `_text` that lies in `_counted_line`
+        self._counted_line = 1
 
     def peek(self) -> str:
         """Skip white space; return the next character, "" at the end of the file."""
@@ -47,6 +50,9 @@ class _Values:
     def value(self) -> object:
         """Parse the next value. Raises UnreadableTextError."""
         self.peek()
+        self._counted_line += self._text.count("\n", self._counted, self._place)
+        self._counted = self._place
+        self.first_line = self._counted_line
         while True:
             try:
                 value, end = _DECODER.raw_decode(self._text, self._place)
@@ -75,6 +81,8 @@ class _Values:
         if part is not None:
             self._line += self._text.count("\n", 0, self._place)
             self._text, self._place = self._text[self._place :] + part, 0
+            self._counted = 0
+            self._counted_line = self._line
         return part is not None
 
 
@@ -89,12 +97,21 @@ def _read(file: OpenFile) -> Iterator[list[Document]]:
 def _batches(file: OpenFile) -> Iterator[list[object]]:
     values = _Values(file)
     batch: list[object] = []
+    lines: list[int] = []
     for record in _records(values, file):
         batch.append(record)
+        lines.append(values.first_line)
         if len(batch) >= SAMPLE_ROWS * 50 or values.read > _BATCH_CHARACTERS:
-            yield batch
-            batch, values.read = [], 0
-    yield batch
+            yield _numbered(batch, lines)
+            batch = []
+            lines = []
+            values.read = 0
+    yield _numbered(batch, lines)
+
+
+def _numbered(records: list[object], lines: list[int]) -> list[object]:
+    """Return the records with their lines, unless they stand in one line or in one object."""
+    return Numbered(records, lines) if lines and lines[-1] > 1 else records
 
 
 def _records(values: _Values, file: OpenFile) -> Iterator[object]:
@@ -124,7 +141,7 @@ def _table(whole: Any, file: OpenFile) -> Sequence[object]:  # noqa: ANN401
         named = name == column if column else name.lower() in USUAL_NAMES
         if named and (isinstance(value, str) or _holds(value, str)):
             return [whole] if isinstance(value, str) else _chosen(file, whole, [name], _rows({name: value}))
-    if layout_of({name: [value] for name, value in whole.items()}) and file.new_rule():
+    if _is_conversation(whole, file) and file.new_rule():
         return [whole]
     if isinstance(whole.get("columns"), list) and _holds(whole.get("data"), list):
         return [dict(zip(map(str, whole["columns"]), row, strict=False)) for row in whole["data"]]
@@ -132,6 +149,15 @@ def _table(whole: Any, file: OpenFile) -> Sequence[object]:  # noqa: ANN401
         numbered = all(key.isdecimal() for key in islice(chain.from_iterable(whole.values()), SAMPLE_ROWS))
         return _rows(whole) if numbered else list(whole.values())
     return _wrapped(whole, file)
+
+
+def _is_conversation(whole: dict[str, Any], file: OpenFile) -> bool:
+    """Whether an object is one conversation; with lists of questions and of answers, it is a table by column."""
+    columns = {name: [value] for name, value in whole.items()}
+    if former_layouts.layout_of(columns):
+        return True
+    layout = layouts.layout_of(columns) if file.rules.whole else None
+    return layout is not None and any(isinstance(whole[name], str) for name in layout.text_columns if name != "system")
 
 
 def _wrapped(whole: dict[str, Any], file: OpenFile) -> Sequence[object]:

@@ -1,69 +1,154 @@
-"""The usual layouts of conversations and instructions: which columns have them, and their messages. No I/O."""
+"""The usual layouts of conversations, instructions and preferences: their columns, and their messages. No I/O."""
 
-import ast
-import json
-import math
-import warnings
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+import os
+from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any
 
-import msgspec
+from msgspec.structs import replace
 
-from fedgpt2.chat.template import Conversation, Message
+from fedgpt2.chat.template import Chat, Message, Use
+from fedgpt2.data.formats.cells import Columns, Record, as_json, as_text, first_named, is_missing, parsed, truth
+from fedgpt2.data.formats.messages import (
+    CONTENTS,
+    MARKS,
+    SPEAKERS,
+    as_turns,
+    in_transcript,
+    joined,
+    messages_of,
+    role_of,
+)
+from fedgpt2.data.formats.tools import tools_of
 
-__all__ = ["Columns", "Layout", "Record", "Turns", "layout_of", "named_layout", "turns_of"]
+__all__ = ["ANSWERS", "CHOSEN", "QUESTIONS", "REJECTED", "Layout", "Turns", "layout_of", "named_layout", "turns_of"]
 
-Columns = Mapping[str, Sequence[object]]  # name -> its first values
-Record = Mapping[str, Any]
-
-# Names of columns and keys, in any case; of several, the first counts.
-_LISTS = ("messages", "conversations", "conversation", "chat", "dialogue", "dialog", "turns")
-_SYSTEM = ("system", "system_prompt")
-_QUESTIONS = ("instruction", "prompt", "question", "query", "problem", "input", "inputs", "user", "human")
+# Names of columns, in any case; of several, the first counts.
+_LISTS = ("messages", "conversations", "conversation", "chat", "dialogue", "dialog", "turns", "contents")
+_SYSTEM = ("system", "system_prompt", "system_message", "system_instruction", "systeminstruction")
+QUESTIONS = ("instruction", "prompt", "question", "query", "problem", "input", "inputs", "user", "human")
 _CONTEXTS = ("input", "context")
-_ANSWERS = ("output", "response", "completion", "answer", "solution", "target", "targets", "assistant")
-_SPEAKERS = ("role", "from", "speaker")
-_CONTENTS = ("content", "value", "text", "message")
+ANSWERS = ("output", "response", "completion", "answer", "solution", "target", "targets", "assistant")
+_SPELLINGS = ("{}", "{}_messages", "{}_response", "{}_answer", "{}_output", "{}_completion", "response_{}", "text_{}")
+CHOSEN = [name.format(word) for word in ("chosen", "preferred", "accepted") for name in _SPELLINGS]
+REJECTED = [name.format(word) for word in ("rejected", "non_preferred", "dispreferred") for name in _SPELLINGS]
+CHOSEN.append("response_j")  # as in stack-exchange-paired
+REJECTED.append("response_k")
+_RECORD_MARKS = (*MARKS, "desirable", "correct", "is_correct", "chosen", "accepted", "rejected")
 _GROUPS = ("conversation_id", "dialog_id", "dialogue_id", "chat_id", "thread_id", "session_id", "conv_id")
-_ROLES = {
-    **dict.fromkeys(("user", "human", "prompter"), "user"),
-    **dict.fromkeys(("assistant", "gpt", "chatgpt", "bot", "model", "ai"), "assistant"),
-    **{name: name for name in ("system", "developer", "tool")},
-}
+_OF_A_MESSAGE = ("tool_calls", "tool_call_id", "function_call", "reasoning_content", "weight", "train", "loss")
 _BETWEEN = "\n\n"  # an instruction and its input
+_PREFERENCE = "rejected answers are left out"
+_AS_JSON = "conversations have an object or a list in {}, which is written as JSON"
 
 
 @dataclass(frozen=True)
 class Layout:
-    """Each record is a conversation. A column holds the text of one message, or a list of messages."""
+    """Each record is a conversation. The fields name columns, and are empty where there is none."""
 
-    roles: tuple[tuple[str, str], ...]  # each column, in order, with the role of its text
+    # The columns before the answer. Each holds messages, or a text of this role; without a role, only messages.
+    roles: tuple[tuple[str, str], ...]
+    answer: str = ""  # if there is one, the assistant's messages in `roles` are only context
+    rejected: str = ""
+    history: str = ""  # earlier exchanges, as Alpaca's pairs of question and answer
+    tools: str = ""
+    variables: str = ""
+    marks: tuple[str, ...] = ()  # false or 0 in one of these marks the record as bad; in `rejected`, true does
+
+    @property
+    def text_columns(self) -> list[str]:
+        """The columns whose values become text."""
+        return [*filter(None, (self.history, *(column for column, _ in self.roles), self.answer, self.tools))]
 
     @property
     def columns(self) -> list[str]:
         """The columns that it reads."""
-        return [column for column, _ in self.roles]
+        return [*dict.fromkeys(filter(None, (*self.text_columns, self.rejected, self.variables, *self.marks)))]
 
-    def conversation(self, record: Record) -> Conversation:
-        """Return the messages of a record; none if it has no text. Raises ValueError for a value of another kind."""
+    def chat(self, record: Record, changes: set[str]) -> Chat:
+        """Return the conversation of a record, and add to `changes` what the user should know. Raises ValueError."""
+        messages = self._prompt(record, changes)
+        if self.answer:
+            messages = self._answered(messages, record, changes)
+        if self.history:
+            first = sum(message.role == "system" for message in messages[:1])
+            messages[first:first] = self._earlier(record, changes)
+        for mark in self.marks:
+            if truth(record.get(mark)) is (mark.lower() == "rejected"):
+                changes.add(f"conversations are not learnt, as their column {mark} asks")
+                messages = [replace(message, use=Use.UNWANTED) for message in messages]
+
+        tools = tools_of(record.get(self.tools)) if self.tools else []
+        for column, _ in self.roles:
+            if request := _request(record.get(column)):
+                tools += tools_of(request.get("tools"))
+        given = record.get(self.variables) if self.variables else None
+        variables = {} if is_missing(given) else as_json(parsed(given))
+        if not isinstance(variables, dict):
+            raise ValueError(f"{self.variables} is no JSON object, but {given!r:.40}")
+        return Chat(joined(messages), tools, variables)
+
+    def _prompt(self, record: Record, changes: set[str]) -> list[Message]:
         messages: list[Message] = []
         joins = ""  # the role of the last message, if a further text of that role belongs to it
         for column, role in self.roles:
             value = record.get(column)
-            if (turns := _as_turns(value)) is not None:
-                messages += (_message(turn) for turn in turns)
+            if role == "system" and isinstance(value, dict) and "parts" in value:  # Gemini's
+                value = value | {"role": role}
+            if listed := self._listed(value, changes, any_role=not role):
+                repeats = messages == listed[: len(messages)]  # as a column with the system message may
+                messages = listed if repeats else messages + listed
                 joins = ""
-            elif not (text := _text(value, column)).strip():
+            elif value in ([], "[]") or not as_text(value).strip():
                 continue
             elif not role:
-                raise ValueError(f"{column} is no list of messages, but {value!r:.40}")
+                messages += _without_content(column, value, changes)
             elif role == joins:
-                messages[-1] = Message(role, messages[-1].content + _BETWEEN + text)
+                messages[-1] = Message(role, messages[-1].content + _BETWEEN + _text(column, value, changes))
             else:
-                messages.append(Message(role, text))
+                messages.append(Message(role, _text(column, value, changes)))
                 joins = role
-        return messages if any(message.content.strip() or message.further for message in messages) else []
+        return messages
+
+    def _answered(self, prompt: list[Message], record: Record, changes: set[str]) -> list[Message]:
+        """Return the prompt as context, and the answer."""
+        value = record.get(self.answer)
+        rejected = record.get(self.rejected) if self.rejected else None
+        if not is_missing(rejected):
+            changes.add(_PREFERENCE)
+        if prompt and prompt[-1].role == "assistant" and prompt[-1].is_empty:  # a transcript that ends "Assistant:"
+            prompt = prompt[:-1]
+            value = value.lstrip() if isinstance(value, str) else value
+        if value == [] and any(as_turns(record.get(column)) for column, _ in self.roles):
+            value = None  # no messages, where otherwise the answer is an empty list
+        answer = self._listed(value, changes) or [Message("assistant", _text(self.answer, value, changes))]
+
+        said = {message.content.strip() for message in answer}
+        questions = [message.content.strip() for message in prompt if message.role == "user"]
+        if answer[0].role in ("system", "user") and all(any(asked in each for each in said) for asked in questions[:1]):
+            # The answer's column has the whole conversation, and `prompt` at most repeats a part of it.
+            shared = max(_shared(answer, self._listed(rejected, set())), _shared(answer, prompt))
+            system = [message for message in prompt if message.role == "system" and message.content.strip() not in said]
+            prompt = system + answer[:shared]
+            answer = answer[shared:]
+        elif not self.roles and (beginning := _shared_words(value, rejected)):  # TRL's implicit prompt
+            prompt = [Message("user", beginning.rstrip())]
+            answer = [Message("assistant", answer[0].content.removeprefix(beginning))]
+        return [replace(each, use=Use.CONTEXT) if each.use is Use.LEARNT else each for each in prompt] + answer
+
+    def _earlier(self, record: Record, changes: set[str]) -> list[Message]:
+        pairs = parsed(record.get(self.history))
+        messages = self._listed(pairs, changes)
+        if not messages and not is_missing(pairs):
+            if not isinstance(pairs, list) or not all(map(_is_pair, pairs)):
+                raise ValueError(f"{self.history} is no list of [question, answer], but {pairs!r:.40}")
+            for question, answer in pairs:
+                messages += [Message("user", as_text(question)), Message("assistant", as_text(answer))]
+        return messages
+
+    def _listed(self, value: object, changes: set[str], *, any_role: bool = False) -> list[Message]:
+        """Return the messages of a value; none if it is something else, such as a text."""
+        turns = _turns(value, any_role=any_role) or (in_transcript(value) if self.rejected else None)
+        return [message for turn in turns or () for message in messages_of(turn, changes)]
 
 
 @dataclass(frozen=True)
@@ -73,121 +158,176 @@ class Turns:
     speaker: str
     content: str
     group: str  # the column that tells conversations apart; empty if there is none
+    further: tuple[str, ...]  # such as tool_calls and weight
 
     @property
     def columns(self) -> list[str]:
         """The columns that it reads."""
-        return [column for column in (self.group, self.speaker, self.content) if column]
+        return [*filter(None, (self.group, self.speaker, self.content, *self.further))]
 
-    def messages(self, records: Iterable[Record]) -> Iterator[tuple[object, Message]]:
-        """Yield the value of `group` and the message of each record but blank ones. Raises ValueError."""
-        for record in records:
-            turn = {"role": record.get(self.speaker), "content": record.get(self.content)}
-            if any(turn.values()):
-                yield record.get(self.group), _message(turn)
+    def messages(self, record: Record, changes: set[str]) -> list[Message]:
+        """Return the messages of a record; none for a blank one. Raises ValueError."""
+        turn = {"role": record.get(self.speaker), "content": record.get(self.content)}
+        further = {name.lower(): value for name, value in record.items() if name.lower() in _OF_A_MESSAGE}
+        return messages_of(turn | further, changes) if any(turn.values()) else []
 
 
 def layout_of(columns: Columns) -> Layout | None:
     """Return the usual layout that these columns have; None if there is none."""
-    lists = [name for name, values in columns.items() if _holds_turns(values)]
-    usable = [name for name, values in columns.items() if name in lists or all(map(_is_cell, values))]
-    system = [(name, "system") for name in _first(usable, _SYSTEM)]
-    question, answer = _first(usable, _QUESTIONS), _first(usable, _ANSWERS)
-    if whole := _first(lists, _LISTS) or (lists if len(lists) == 1 and not (question and answer) else []):
-        return Layout((*system, (whole[0], "")))
-    if not question or not answer:
-        return None
-    context = _first([name for name in usable if name not in question], _CONTEXTS)
-    return Layout((*system, *((name, "user") for name in question + context), (answer[0], "assistant")))
+    lists = [name for name, values in columns.items() if _holds_turns(values) and name.lower() not in REJECTED]
+    system = first_named(columns, _SYSTEM)
+    question = first_named(columns, QUESTIONS)
+    context = first_named(columns.keys() - {question}, _CONTEXTS)
+    chosen = first_named((name for name in columns if not _holds_marks(columns[name])), CHOSEN)
+    answer = chosen or first_named(columns, ANSWERS)
+    others = [name for name in lists if name not in (system, answer)]
+    whole = first_named(lists, _LISTS) or (others[0] if len(others) == 1 and not (question and answer) else "")
+
+    roles = [(system, "system")] if system else []
+    if whole:
+        # Beside a finished conversation, a column such as `answer` only repeats or summarises its end.
+        finished = 2 * sum(map(_is_answered, columns[whole])) >= len(columns[whole])
+        if chosen and _holds_questions(columns[chosen]):
+            return _layout(columns, roles, chosen)
+        return _layout(columns, [*roles, (whole, "")], "" if finished else answer)
+    if question and answer:
+        return _layout(columns, [*roles, *((name, "user") for name in (question, context) if name)], answer)
+    if answer and (
+        _holds_questions(columns[answer]) if answer in lists else chosen and _implies_prompt(columns, chosen)
+    ):
+        return _layout(columns, roles, answer)
+    return None
 
 
 def named_layout(wanted: str, columns: Columns) -> Layout | None:
     """Return the layout that `--data.column` names: a column of messages, or several, the last with the answer."""
     if wanted in columns:
-        return Layout(((wanted, ""),)) if _holds_turns(columns[wanted]) else None
-    *asking, answer = (name.strip() for name in wanted.split(","))
-    if not asking or not {*asking, answer} <= columns.keys():
+        return _layout(columns, [(wanted, "")], "") if _holds_turns(columns[wanted]) else None
+    names = [name.strip() for name in wanted.split(",")]
+    if len(names) < 2 or not {*names} <= columns.keys():
         return None
-    roles = ((name, "system" if name.lower() in _SYSTEM else "user") for name in asking)
-    return Layout((*roles, (answer, "assistant")))
+    if first_named(names, CHOSEN):  # else prompt,chosen,rejected would teach the rejected answer
+        names = [name for name in names if name.lower() not in REJECTED]
+    *asking, answer = names
+    return _layout(columns, [(name, "system" if name.lower() in _SYSTEM else "user") for name in asking], answer)
 
 
 def turns_of(columns: Columns) -> Turns | None:
     """Return the columns of records that are single messages of a user and an assistant; None for other records."""
-    speaker, content = _first(columns, _SPEAKERS), _first(columns, _CONTENTS)
-    if not speaker or not content:
+    speaker = first_named(columns, SPEAKERS)
+    content = first_named(columns, CONTENTS)
+    if not speaker or not content or not {"user", "assistant"} <= {*map(role_of, columns[speaker])}:
         return None
-    if not {"user", "assistant"} <= {_ROLES.get(str(value).lower()) for value in columns[speaker[0]]}:
-        return None
-    return Turns(speaker[0], content[0], "".join(_first(columns, _GROUPS)))
+    further = tuple(name for name in columns if name.lower() in _OF_A_MESSAGE)
+    return Turns(speaker, content, first_named(columns, _GROUPS), further)
 
 
-def _has_speaker(value: object) -> bool:
-    return isinstance(value, dict) and any(isinstance(value.get(key), str) for key in _SPEAKERS)
+def _layout(columns: Columns, roles: Sequence[tuple[str, str]], answer: str) -> Layout:
+    """Return the layout of these columns, with those of the others that belong to a conversation."""
+    others = {name: values for name, values in columns.items() if name not in (answer, *dict(roles))}
+    nested = [name for name, values in others.items() if _holds_nested(values)]
+    answers = columns[answer] if answer else [(_turns(value) or [])[-1:] for value in columns[roles[-1][0]]]
+    marks = [name for name in others if name.lower() in _RECORD_MARKS and _marks_answers(name, others[name], answers)]
+    return Layout(
+        tuple(roles),
+        answer,
+        rejected=first_named((name for name in others if answer and not _holds_marks(others[name])), REJECTED),
+        history=first_named(nested, ("history",)) if answer else "",
+        tools=first_named(nested, ("tools", "functions", "available_tools")),
+        variables=first_named(others, ("chat_template_kwargs",)),
+        marks=tuple(marks),
+    )
 
 
-def _first(names: Iterable[str], usual: Sequence[str]) -> list[str]:
-    """Return the name that comes first in `usual`, if there is one."""
-    return sorted((name for name in names if name.lower() in usual), key=lambda name: usual.index(name.lower()))[:1]
+def _marks_answers(name: str, values: Sequence[object], answers: Sequence[object]) -> bool:
+    """Whether a column says which answers are good. A `label` may instead be the class that the answer names."""
+    if name.lower() in (*CHOSEN, *REJECTED):
+        return _holds_marks(values)
+    if name.lower() != "label":
+        return True
+    if any(truth(value) is None for value in values if not is_missing(value)):
+        return False
+    if all(str(value).lower() in ("true", "false") for value in values if not is_missing(value)):
+        return True
+    classes = {(truth(value), str(answer)) for value, answer in zip(values, answers, strict=False)}
+    return not (len(classes) == len(dict(classes)) and len(values) > 2 * len(classes))
+
+
+def _holds_marks(values: Sequence[object]) -> bool:
+    given = [value for value in values if not is_missing(value)]
+    return bool(given) and all(str(value).lower() in ("true", "false", "0", "1") for value in given)
+
+
+def _holds_nested(values: Sequence[object]) -> bool:
+    """Whether a column has objects or pairs, unlike the `tools` of a craft. One that is empty so far may."""
+    given = [parsed(value) for value in values if not is_missing(value)]
+    firsts = [parsed(value[0]) if isinstance(value, list) else value for value in given if value != []]
+    return not firsts or any(isinstance(each, dict) or _is_pair(each) or str(each).startswith("[{") for each in firsts)
 
 
 def _holds_turns(values: Sequence[object]) -> bool:
-    """Whether some value is a list of messages. One with a content is needed, since people in a list have roles too."""
-    firsts = (turns[0] for value in values if (turns := _as_turns(value)))
-    return any(key in turn for turn in firsts for key in _CONTENTS)
+    return any(_turns(value, any_role=True) for value in values if isinstance(parsed(value), list) or _request(value))
 
 
-def _as_turns(value: object) -> list[Record] | None:
-    """Return a list of messages, which a table's cell has as JSON or as pandas prints it; None for another value."""
-    if isinstance(value, str) and value.startswith("[") and value[1:20].lstrip().startswith("{"):
-        value = _parsed(value)
-    if not isinstance(value, list) or (value and not _has_speaker(value[0])):
-        return None
-    return value
+def _holds_questions(values: Sequence[object]) -> bool:
+    return any(_role(turn) == "user" for value in values for turn in _turns(value) or ())
 
 
-def _parsed(cell: str) -> object:
-    """Return the value that a cell spells in JSON or Python; else the cell."""
-    try:
-        return json.loads(cell, strict=False)
-    except (ValueError, RecursionError):
-        try:
-            with warnings.catch_warnings(action="ignore"):  # of unknown escapes
-                return ast.literal_eval(cell)
-        except (ValueError, SyntaxError, TypeError, RecursionError, MemoryError):
-            return cell
+def _implies_prompt(columns: Columns, chosen: str) -> bool:
+    """Whether the chosen and the rejected strings begin with their prompt."""
+    rejected = first_named(columns, REJECTED)
+    if not rejected:
+        return False
+    pairs = zip(columns[chosen], columns[rejected], strict=False)
+    shared = [len(_shared_words(one, other).split()) > 1 for one, other in pairs if one and other]
+    return any(map(in_transcript, columns[chosen])) or sum(shared) > 0.9 * len(shared)
 
 
-def _is_cell(value: object) -> bool:
-    return value is None or isinstance(value, str | int | float)
+def _is_answered(value: object) -> bool:
+    return any(_role(turn) == "assistant" for turn in (_turns(value) or [])[-1:])
 
 
-def _message(turn: object) -> Message:
-    if not isinstance(turn, dict) or not (speaker := next((key for key in _SPEAKERS if turn.get(key)), None)):
-        raise ValueError(f"a message has no role: {turn!r:.40}")
-    content = next((key for key in _CONTENTS if turn.get(key) is not None), _CONTENTS[0])
-    role = str(turn[speaker])
-    further = {str(key): value for key, value in turn.items() if key not in (speaker, content) and value is not None}
-    try:  # tables have dates and bytes, which JSON lacks
-        plain = further and msgspec.to_builtins(further, enc_hook=str, str_keys=True)
-    except TypeError as error:
-        raise ValueError(f"a message has a key that is no string: {further!r:.40}") from error
-    return Message(_ROLES.get(role.lower(), role), _content(turn.get(content)), plain)
+def _is_pair(value: object) -> bool:
+    return isinstance(value, list | tuple) and len(value) == 2
 
 
-def _content(value: object) -> str:
-    """Return the text of a message, which OpenAI's format may give in parts."""
-    if not isinstance(value, list):
-        return _text(value, "a message's content")
-    parts = [part.get("text") if isinstance(part, dict) else part for part in value]
-    if not all(isinstance(part, str) for part in parts):
-        raise ValueError("a message has a part that is no text, such as an image")
-    return "".join(map(str, parts))
+def _role(turn: object) -> str | None:
+    return next((role_of(turn[key]) for key in SPEAKERS if turn.get(key)), None) if isinstance(turn, dict) else None
 
 
-def _text(value: object, what: str) -> str:
-    if value is None or (isinstance(value, float) and math.isnan(value)):
+def _request(value: object) -> Record | None:
+    """Return an object with messages and perhaps tools, which is the `input` of OpenAI's preference files."""
+    return value if isinstance(value, dict) and as_turns(value.get("messages")) else None
+
+
+def _turns(value: object, *, any_role: bool = False) -> list[Record] | None:
+    request = _request(value)
+    return as_turns(request["messages"] if request else value, any_role=any_role)
+
+
+def _text(column: str, value: object, changes: set[str]) -> str:
+    if isinstance(value, list | dict):
+        changes.add(_AS_JSON.format(column[:40]))
+    return as_text(value)
+
+
+def _without_content(column: str, value: object, changes: set[str]) -> list[Message]:
+    """Return the messages of a list in which none has both a role and a content. Raises ValueError, with the cause."""
+    turns = parsed(value)
+    if not isinstance(turns, list):
+        raise ValueError(f"{column} is no list of messages, but {value!r:.40}")
+    return [message for turn in turns for message in messages_of(turn, changes)]
+
+
+def _shared(messages: Sequence[Message], others: Sequence[Message]) -> int:
+    """Count the messages, but the last, with which `others` begins too."""
+    same = [one == other for one, other in zip(messages[:-1], others, strict=False)]
+    return [*same, False].index(False)
+
+
+def _shared_words(one: object, other: object) -> str:
+    """Return the words with which two strings begin, through the white space after the last."""
+    if not isinstance(one, str) or not isinstance(other, str):
         return ""
-    if not _is_cell(value):
-        raise ValueError(f"{what} is no string, but {value!r:.40}")
-    return str(value)
+    shared = os.path.commonprefix([one, other])  # noqa: RUF071  (they are no paths)
+    return shared[: max(shared.rfind(" "), shared.rfind("\n")) + 1]

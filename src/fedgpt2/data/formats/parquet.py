@@ -6,8 +6,8 @@ from contextlib import ExitStack
 from typing import Any
 
 from fedgpt2.data.formats.base import Document, Format, OpenFile
+from fedgpt2.data.formats.cells import Columns
 from fedgpt2.data.formats.columns import SAMPLE_ROWS
-from fedgpt2.data.formats.layouts import Columns
 from fedgpt2.data.formats.typed_tables import first_line, table_documents
 from fedgpt2.errors import UnreadableTextError
 

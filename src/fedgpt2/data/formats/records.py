@@ -1,18 +1,22 @@
 """Make a document of each record of a file: a text, or a conversation. What a record has beside it is counted."""
 
-import math
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import chain, islice
+from itertools import chain, count, islice, repeat
+from typing import TypeVar
 
-from fedgpt2.chat.template import Conversation, Message
-from fedgpt2.data.formats.base import Document, OpenFile
-from fedgpt2.data.formats.columns import SAMPLE_ROWS, USUAL_NAMES, choose_column, find_layout
-from fedgpt2.data.formats.layouts import Columns, Layout, Record, Turns
+from msgspec.structs import replace
+
+from fedgpt2.chat.template import Chat, Conversation, Message
+from fedgpt2.data.formats.base import Document, Numbered, OpenFile
+from fedgpt2.data.formats.cells import Columns, Record, is_missing
+from fedgpt2.data.formats.columns import SAMPLE_ROWS, USUAL_NAMES, AnyLayout, AnyTurns, choose_column, find_layout
+from fedgpt2.data.formats.layouts import Layout, Turns
+from fedgpt2.data.formats.messages import joined
 from fedgpt2.errors import UnreadableTextError
 
 __all__ = ["conversations_of", "documents_of"]
 
-_MESSAGES = Layout((("", ""),))  # of a record that is a list of messages
+_BARE = "lists of messages"  # as the column of a record that is such a list
 _MOST_SHAPES = 1000  # sets of keys whose layout is remembered
 _ONE_CONVERSATION = 100  # most messages of a file that is taken for one
 _GROUPING = "a column conversation_id tells where your conversations begin"
@@ -21,28 +25,42 @@ _BY_SYSTEM = f"conversations are begun at a system message; {_GROUPING}"
 _BY_EXCHANGE = f"conversations are begun at a new question; {_GROUPING}"
 
 
+_Record = TypeVar("_Record")
+_Place = tuple[int, int]  # the number of a record and of its line, from 1; the line is 0 where it is unknown
+
+
 def documents_of(file: OpenFile, batches: Iterable[Sequence[object]]) -> Iterator[list[Document]]:
     """Yield the documents of JSON records: objects, strings or lists of messages. Raises UnreadableTextError."""
-    rest, before = iter(batches), 0
+    rest = _placed(batches)
     for batch in rest:
-        if sample := [*islice((each for each in batch if isinstance(each, dict)), SAMPLE_ROWS)]:
-            yield from _objects(file, _columns(sample), chain([batch], rest), before)
+        if sample := [*islice((each for _, each in batch if isinstance(each, dict)), SAMPLE_ROWS)]:
+            yield from _objects(file, _columns(sample), chain([batch], rest))
             return
-        yield [_bare(file, number, value) for number, value in enumerate(batch, before + 1)]
-        before += len(batch)
+        yield [_bare(file, place, value) for place, value in batch]
 
 
 def conversations_of(
-    file: OpenFile, layout: Layout | Turns, batches: Iterable[Sequence[Record]]
+    file: OpenFile, layout: AnyLayout | AnyTurns, batches: Iterable[Sequence[Record]]
 ) -> Iterator[list[Document]]:
     """Yield the conversations of a table's rows, which have the columns of `layout`. Raises UnreadableTextError."""
-    if isinstance(layout, Turns):
-        yield from _grouped(file, layout, batches)
+    if isinstance(layout, AnyTurns):
+        yield from _grouped(file, layout, _placed(batches))
         return
+    for batch in _placed(batches):
+        yield [_conversation(file, layout, place, row) for place, row in batch]
+
+
+def _placed(batches: Iterable[Sequence[_Record]]) -> Iterator[list[tuple[_Place, _Record]]]:
     before = 0
     for batch in batches:
-        yield [_conversation(file, layout, number, row) for number, row in enumerate(batch, before + 1)]
+        places = zip(count(before + 1), batch.lines if isinstance(batch, Numbered) else repeat(0))
+        yield list(zip(places, batch, strict=False))
         before += len(batch)
+
+
+def _named(place: _Place) -> str:
+    number, line = place
+    return f"line {line}" if line else f"record {number}"
 
 
 def _columns(records: Sequence[Record]) -> Columns:
@@ -51,16 +69,15 @@ def _columns(records: Sequence[Record]) -> Columns:
 
 
 def _objects(
-    file: OpenFile, columns: Columns, batches: Iterable[Sequence[object]], before: int
+    file: OpenFile, columns: Columns, batches: Iterable[Sequence[tuple[_Place, object]]]
 ) -> Iterator[list[Document]]:
     layout = find_layout(file, columns)
-    if isinstance(layout, Turns):
+    if isinstance(layout, AnyTurns):
         yield from _grouped(file, layout, (_turns(file, layout, batch) for batch in batches))
         return
-    reader = _Reader(file, layout or choose_column(file, _without_alternative(file, columns)))
+    reader = _Reader(file, layout or choose_column(file, _without_alternative(file, columns)), columns)
     for batch in batches:
-        yield [reader.document(number, record) for number, record in enumerate(batch, before + 1)]
-        before += len(batch)
+        yield [reader.document(place, record) for place, record in batch]
 
 
 def _without_alternative(file: OpenFile, columns: Columns) -> Columns:
@@ -74,29 +91,33 @@ def _without_alternative(file: OpenFile, columns: Columns) -> Columns:
 class _Reader:
     """Reads records as the first ones are read; but one with other keys by its own, as joined files need."""
 
-    def __init__(self, file: OpenFile, first: Layout | str) -> None:
-        self._file, self._first = file, first
-        self._shapes: dict[tuple[str, ...], Layout | str] = {}
+    def __init__(self, file: OpenFile, first: AnyLayout | str, sample: Columns) -> None:
+        self._file = file
+        self._first = first
+        self._sample = sample
+        # Beside named columns too, tools and marks may first appear in a later record.
+        self._fixed = file.rules.former or (bool(file.config.column) and not isinstance(first, Layout))
+        self._shapes: dict[tuple[str, ...], AnyLayout | str] = {}
 
-    def document(self, number: int, record: object) -> Document:
+    def document(self, place: _Place, record: object) -> Document:
         """Return the document of a record; "" if it has none. Raises UnreadableTextError."""
         if not isinstance(record, dict):
-            return _bare(self._file, number, record)
+            return _bare(self._file, place, record)
         how = self._first
         if isinstance(how, str) and (text := record.get(how)) and isinstance(text, str):  # the usual case, kept fast
             if len(record) > 1:
                 self._file.leave_out(record, (how,))
             return text
-        how = how if self._file.config.column or self._file.rules.former else self._own(record)
-        if isinstance(how, Layout):
+        how = how if self._fixed else self._own(record)
+        if isinstance(how, AnyLayout):
             self._file.leave_out(record, how.columns)
-            return _conversation(self._file, how, number, record)
+            return _conversation(self._file, how, place, record)
         self._file.leave_out(record, (how,))
-        return _text(self._file, f"{how} of record {number}", record.get(how))
+        return _text(self._file, f"{how} of record {place[0]}", record.get(how))
 
-    def _own(self, record: Record) -> Layout | str:
+    def _own(self, record: Record) -> AnyLayout | str:
         """Return the usual column or layout that this record has; else that of the first records."""
-        keys = tuple(name for name, value in record.items() if not _is_missing(value))
+        keys = tuple(name for name, value in record.items() if not is_missing(value))
         if isinstance(self._first, str) and self._first in keys:
             return self._first
         if keys not in self._shapes:
@@ -105,30 +126,31 @@ class _Reader:
             self._shapes[keys] = self._choose({name: [record[name]] for name in keys})
         return self._shapes[keys]
 
-    def _choose(self, columns: Columns) -> Layout | str:
+    def _choose(self, columns: Columns) -> AnyLayout | str:
         usual = [name for name in columns if name.lower() in USUAL_NAMES and isinstance(columns[name][0], str)]
-        if usual and self._file.new_rule():
+        if usual and not self._file.config.column and self._file.new_rule():
             self._file.columns.setdefault(usual[0])
             return usual[0]
+        if self._file.rules.whole:  # one record cannot show what a column such as `label` means
+            alike = [
+                row for row in zip(*(self._sample.get(name, ()) for name in columns), strict=False) if None not in row
+            ]
+            columns = {name: [*columns[name], *(row[i] for row in alike)] for i, name in enumerate(columns)}
         layout = find_layout(self._file, columns)
-        return layout if isinstance(layout, Layout) else self._first
+        return layout if isinstance(layout, AnyLayout) else self._first
 
 
-def _is_missing(value: object) -> bool:
-    return value is None or value == "" or (isinstance(value, float) and math.isnan(value))  # NaN: as pandas writes it
-
-
-def _bare(file: OpenFile, number: int, value: object) -> Document:
+def _bare(file: OpenFile, place: _Place, value: object) -> Document:
     """Return the document of a record that is no object."""
-    if isinstance(value, list) and find_layout(file, {"": [value]}):
-        return _conversation(file, _MESSAGES, number, {"": value})
-    return _text(file, f"record {number}", value)
+    if isinstance(value, list) and isinstance(layout := find_layout(file, {_BARE: [value]}), AnyLayout):
+        return _conversation(file, layout, place, {_BARE: value})
+    return _text(file, f"record {place[0]}", value)
 
 
 def _text(file: OpenFile, what: str, value: object) -> str:
     if isinstance(value, str):
         return value
-    if _is_missing(value):
+    if is_missing(value):
         return ""
     if file.columns and type(value) in (int, float):  # spreadsheets make a number of a text such as "1984"
         return str(value)
@@ -137,45 +159,76 @@ def _text(file: OpenFile, what: str, value: object) -> str:
     )
 
 
-def _conversation(file: OpenFile, layout: Layout, number: int, record: Record) -> Document:
+def _conversation(file: OpenFile, layout: AnyLayout, place: _Place, record: Record) -> Document:
+    changes: set[str] = set()
     try:
-        return layout.conversation(record) or ""
-    except ValueError as error:
-        raise UnreadableTextError(f"{file.name}: record {number}: {error}; mend or remove it") from error
+        if not isinstance(layout, Layout):
+            return layout.conversation(record) or ""
+        chat = layout.chat(record, changes)
+    except (ValueError, RecursionError) as error:
+        raise _refusal(file, place, error) from error
+    file.changes.update(sorted(changes))
+    return "" if all(message.is_empty for message in chat.messages) else replace(chat, place=_named(place))
 
 
-def _turns(file: OpenFile, layout: Turns, batch: Sequence[object]) -> list[Record]:
-    records = [record for record in batch if isinstance(record, dict)]
+def _refusal(file: OpenFile, place: _Place, error: Exception) -> UnreadableTextError:
+    return UnreadableTextError(f"{file.name}: {_named(place)}: {error}; mend or remove it")
+
+
+def _turns(file: OpenFile, layout: AnyTurns, batch: Sequence[tuple[_Place, object]]) -> list[tuple[_Place, Record]]:
+    records: list[tuple[_Place, Record]] = [(place, record) for place, record in batch if isinstance(record, dict)]
     if len(records) < len(batch):
         raise UnreadableTextError(f"{file.name}: has other values among its messages; remove them")
-    for record in records:
+    for _, record in records:
         file.leave_out(record, layout.columns)
-    return list(records)
+    return records
 
 
-def _grouped(file: OpenFile, layout: Turns, batches: Iterable[Sequence[Record]]) -> Iterator[list[Document]]:
+def _grouped(
+    file: OpenFile, layout: AnyTurns, batches: Iterable[Sequence[tuple[_Place, Record]]]
+) -> Iterator[list[Document]]:
     """Join single messages to conversations; `_begins` tells where."""
-    current: list[Message] = []
-    group: object = None
     rest = iter(batches)
-    first: list[Record] = []
+    first: list[tuple[_Place, Record]] = []
     while len(first) <= _ONE_CONVERSATION and (batch := next(rest, None)) is not None:
         first += batch
     few = len(first) <= _ONE_CONVERSATION
     file.changes[_JOINED] += few and not layout.group
+
+    current: list[Message] = []
+    counted: set[str] = set()  # its changes
+    start = (0, 0)
+    group: object = None
+
+    def finished() -> Document:
+        file.changes.update(sorted(counted))
+        counted.clear()
+        return Chat(joined(current), place=_named(start)) if file.rules.whole else current
+
     for batch in chain([first], rest):
         ended: list[Document] = []
-        try:
-            for its_group, message in layout.messages(batch):
+        for place, record in batch:
+            changes: set[str] = set()
+            its_group = record.get(layout.group)
+            for message in _messages(file, layout, place, record, changes):
                 if current and (its_group != group if layout.group else not few and _begins(file, current, message)):
-                    ended.append(current)
+                    ended.append(finished())
                     current = []
+                start = start if current else place
                 current.append(message)
+                counted.update(changes)
                 group = its_group
-        except ValueError as error:
-            raise UnreadableTextError(f"{file.name}: {error}; mend or remove it") from error
         yield ended
-    yield [current] if current else []
+    yield [finished()] if current else []
+
+
+def _messages(file: OpenFile, layout: AnyTurns, place: _Place, record: Record, changes: set[str]) -> list[Message]:
+    try:
+        if isinstance(layout, Turns):
+            return layout.messages(record, changes)
+        return [message for _, message in layout.messages([record])]
+    except (ValueError, RecursionError) as error:
+        raise _refusal(file, place, error) from error
 
 
 def _begins(file: OpenFile, current: Conversation, message: Message) -> bool:

@@ -4,8 +4,8 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any
 
 from fedgpt2.data.formats.base import Document, OpenFile
+from fedgpt2.data.formats.cells import Columns
 from fedgpt2.data.formats.columns import USUAL_NAMES, choose_column, find_layout
-from fedgpt2.data.formats.layouts import Columns
 from fedgpt2.data.formats.records import conversations_of
 
 __all__ = ["first_line", "table_documents"]
@@ -29,9 +29,12 @@ def table_documents(
     named = [name for name in wanted if name in strings or kinds.get(name, "").endswith("binary")][:1]
     first = sample(strings + [name for name in kinds if name.endswith("_id")] if named else list(kinds))
     layout = None if named and file.config.column else find_layout(file, first)
+    if layout and named and file.rules.whole:  # single messages, whose calls and weights the sample has left out
+        file.layouts.clear()
+        layout = find_layout(file, sample(list(kinds)))
     if layout:
         rows = (batch.to_pylist() for batch in _counted(file, kinds, layout.columns, batches))
-        yield from conversations_of(file, layout, rows)
+        yield from conversations_of(file, layout, map(_without_nulls, rows) if file.rules.whole else rows)
         return
     shown = {name if name in strings else f"{name} ({kinds[name]})": values for name, values in first.items()}
     column = choose_column(file, {named[0]: []} if named else shown, binary=True)
@@ -42,6 +45,13 @@ def table_documents(
 def first_line(error: Exception) -> str:
     """Return the beginning of an error's message."""
     return (str(error).splitlines() or [type(error).__name__])[0][:200]
+
+
+def _without_nulls(value: Any) -> Any:  # noqa: ANN401
+    """Remove the nulls with which Arrow gives each object of a column the keys of all others, such as arguments."""
+    if isinstance(value, dict):
+        return {key: _without_nulls(each) for key, each in value.items() if each is not None}
+    return [_without_nulls(each) for each in value] if isinstance(value, list) else value
 
 
 def _is_nested(kind: str) -> bool:

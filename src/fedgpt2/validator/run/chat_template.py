@@ -43,7 +43,8 @@ def new_template(model: Model, *, masks: bool = True) -> ChatTemplate:
     end = tokenizer.decode([tokenizer.end_of_text]).decode(errors="replace")
     if template != PLAIN:  # only config.json names the token, which an answer may need
         return msgspec.structs.replace(template, tokens=(*template.tokens, ("eos_token", end)))
-    return plain_template(end)
+    begin = b"" if tokenizer.begin is None else tokenizer.decode([tokenizer.begin])
+    return plain_template(end, begin.decode(errors="replace"))
 
 
 def store_template(path: Path, template: ChatTemplate) -> None:

@@ -1,0 +1,68 @@
+"""The values of a record, which a table may have as strings: lists, objects, and marks such as `false`. No I/O."""
+
+import ast
+import json
+import math
+import warnings
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any
+
+import msgspec
+
+__all__ = ["Columns", "Record", "as_json", "as_text", "first_named", "is_missing", "parsed", "truth"]
+
+Columns = Mapping[str, Sequence[object]]  # name -> its first values
+Record = Mapping[str, Any]
+
+_TRUTHS = {
+    **dict.fromkeys(("true", "1", "1.0", "yes", "good", "chosen", "desirable", "correct"), True),
+    **dict.fromkeys(("false", "0", "0.0", "-1", "-1.0", "no", "bad", "rejected", "undesirable", "incorrect"), False),
+    **dict.fromkeys(("wahr", "vrai", "verdadero"), True),  # spreadsheets write them in their user's language
+    **dict.fromkeys(("falsch", "faux", "falso"), False),
+}
+
+
+def first_named(names: Iterable[str], usual: Sequence[str]) -> str:
+    """Return the name that comes first in `usual`, in any case; "" if there is none."""
+    found = (name for name in names if name.lower() in usual)
+    return min(found, key=lambda name: usual.index(name.lower()), default="")
+
+
+def is_missing(value: object) -> bool:
+    """Whether a value is null, empty, or NaN, which pandas writes for these."""
+    return value is None or value == "" or (isinstance(value, float) and math.isnan(value))
+
+
+def truth(value: object) -> bool | None:
+    """Return what a mark such as false, 0 or "no" says; None for any other value."""
+    return _TRUTHS.get(str(value).strip().lower())
+
+
+def parsed(value: object) -> object:
+    """Return the list or object that a string spells in JSON, or as pandas prints it; else the value itself."""
+    if not isinstance(value, str) or not value.lstrip().startswith(("[", "{")):
+        return value
+    try:
+        return json.loads(value, strict=False)
+    except (ValueError, RecursionError):
+        try:
+            with warnings.catch_warnings(action="ignore"):  # of unknown escapes
+                return ast.literal_eval(value)
+        except (ValueError, SyntaxError, TypeError, RecursionError, MemoryError):
+            return value
+
+
+def as_json(value: object) -> Any:  # noqa: ANN401
+    """Return a value with strings for what JSON lacks, such as the dates of a table. Raises ValueError."""
+    try:
+        return msgspec.to_builtins(value, enc_hook=str, str_keys=True)
+    except TypeError as error:
+        raise ValueError(f"an object has a key that is no string: {value!r:.40}") from error
+
+
+def as_text(value: object) -> str:
+    """Return a string as it is, "" for a missing value, and any other as JSON. Raises ValueError."""
+    if is_missing(value):
+        return ""
+    plain = value.decode() if isinstance(value, bytes) else as_json(value)
+    return plain if isinstance(plain, str) else json.dumps(plain, ensure_ascii=False)
