@@ -103,7 +103,7 @@ def _has_fixed_orders(config: RunConfig) -> bool:
 
 
 def _counts_tokens(config: RunConfig) -> bool:
-    return bool(config.tokens) or not _has_fixed_orders(config)
+    return bool(config.tokens or config.epochs) or not _has_fixed_orders(config)
 
 
 def _sets_places(config: RunConfig) -> bool:
@@ -133,7 +133,7 @@ FIXED_ORDERS = Condition("`data.windows` given", _has_fixed_orders)
 PLANNED_ORDERS = Condition("planned orders", lambda config: not _has_fixed_orders(config))
 NO_STREAMING = Condition("no streaming", lambda config: not may_stream(config))
 PLANNED_CODECS = Condition("planned codecs", lambda config: config.codec.planned)
-TOKENS_GIVEN = Condition("`tokens` given", lambda config: bool(config.tokens))
+TOKENS_GIVEN = Condition("`tokens` or `epochs` given", lambda config: bool(config.tokens or config.epochs))
 BY_TOKENS = Condition("planned orders or `tokens`", _counts_tokens)
 PLACES_SET = Condition("`tau`, `clean_rounds` or `power` changed", _sets_places)
 

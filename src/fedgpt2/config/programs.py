@@ -2,7 +2,7 @@
 
 # ruff: noqa: RUF009  (groups of settings are immutable, so they can be defaults)
 
-from dataclasses import dataclass
+from dataclasses import KW_ONLY, dataclass
 
 from fedgpt2.config.data import Data, DataSource
 from fedgpt2.config.following import Followers
@@ -15,6 +15,7 @@ from fedgpt2.settings import Settings, auto, setting
 
 __all__ = ["JoinConfig", "MinerConfig", "SimulationConfig", "TrainConfig", "ValidatorConfig"]
 
+_EPOCHS = "number of passes over the training data; 0: no limit"
 _DEVICE = "PyTorch device for computing: cpu, cuda, cuda:N, mps, or auto: cuda if there is one"
 
 
@@ -88,6 +89,8 @@ class ValidatorConfig(Settings):
     )
     followers: Followers = Followers()
     takeover: Takeover = Takeover()
+    _: KW_ONLY
+    epochs: float = setting(0.0, _EPOCHS, common=True, least=0, most=1e9)
 
 
 @dataclass(frozen=True)
@@ -147,3 +150,4 @@ class SimulationConfig(Settings):
     tokens: int = setting(
         0, "number of tokens to train on, such as 3.7M; 0: no limit", common=True, least=0, suffixes=True
     )
+    epochs: float = setting(0.0, _EPOCHS, least=0, most=1e9)

@@ -219,6 +219,11 @@ class Manifest:
         """Whether the pages are packed conversations, with a loss mask and document boundaries."""
         return self.source == CONVERSATIONS
 
+    @property
+    def must_be_sent(self) -> bool:
+        """Whether miners need the data from the validator: a model's chat template is a program that none runs."""
+        return self.template is not None and not self.template.built_in
+
     def released(self) -> "Manifest | None":
         """Return the manifest of the same pages for peers that lack scheme 4; None if they cannot take part."""
         if not self.shuffled:

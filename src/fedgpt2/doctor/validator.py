@@ -93,7 +93,9 @@ async def _check(config: ValidatorConfig, stored: str, stop: Stop, report: Repor
         addresses = [*addresses, *(listed or ())]
     if keypair and addresses:
         try:
-            await _check_miners(report, config, Signer(keypair), addresses, manifest.scheme if manifest else 1)
+            await _check_miners(
+                report, config, Signer(keypair), addresses, (manifest.released() or manifest).scheme if manifest else 1
+            )
         except SetupError as error:  # --validator.port is in use
             report.add("port", str(error), Severity.ERROR)
     if trial and not report.errors:

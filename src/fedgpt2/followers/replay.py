@@ -169,7 +169,7 @@ class Replay:
         """Repeat the step, and take over the weights that miners got. Raises InvalidRoundError if there are none."""
         record, training = signed.record, self._training
         position = Position(record.round, self.tokens, sum(each.issued.tokens for each in gradients))
-        self.tokens = position.after
+        self.tokens = position.before if record.is_void else position.after
         if not record.applied:
             if record.model != record.parent:
                 raise InvalidRoundError("the weights have changed without a step")

@@ -80,6 +80,7 @@ class ConnectedMiner:
     loopback: bool = field(default=False, compare=False)  # whether the validator calls it on its own machine
     gets_text: bool | None = field(default=None, compare=False)  # by its link; None: as `--data.share` says
     reads_optimizer: bool = field(default=False, compare=False)  # whether its steps follow `optimizer` in an order
+    knows_epochs: bool = field(default=True, compare=False)  # whether it reads orders in data scheme 4
 
     def reads(self, name: str) -> bool:
         """Whether it knows the codec `name`, if that is one which the run may use."""

@@ -8,9 +8,10 @@ from functools import partial
 
 import numpy as np
 
+from fedgpt2.batch import Batch
 from fedgpt2.config import DataSource
-from fedgpt2.data.assignment import Assignment, PageTokens, gather_windows, verify
-from fedgpt2.data.corpus import Corpus
+from fedgpt2.data.assignment import Assignment, gather_windows, verify
+from fedgpt2.data.corpus import Corpus, batch_of
 from fedgpt2.data.pages import Manifest, PageSource, Pool
 from fedgpt2.data.sources import corpus_for
 from fedgpt2.data.tokens import Tokens
@@ -18,6 +19,7 @@ from fedgpt2.errors import CorpusError, Reason, Refused
 from fedgpt2.miner.retention import Kept, surplus
 from fedgpt2.model.tokenizer.base import Tokenizer
 from fedgpt2.model.tokenizer.custom import CustomTokenizer
+from fedgpt2.protocol.deal import Range
 from fedgpt2.protocol.messages import Order
 from fedgpt2.types import Digest
 
@@ -26,6 +28,10 @@ __all__ = ["MinerCorpus", "Windows", "default_source"]
 Windows = Tokens  # [n, seq_len + 1]
 Opener = Callable[[Manifest, Tokenizer | None], Corpus]  # opens the miner's own text; None: with GPT-2's tokeniser
 
+Received = Mapping[int | Range, memoryview]  # the bytes that the validator has sent for `Assignment.pieces`
+
+_MOST_TOKENS = 1 << 28  # of an order; a few bytes can name any number of sequences
+_MOST_PREFETCHED = 2  # shuffle buffers for each order
 _SHARE = "start the validator with --data.share"
 _OTHER_TEXTS = 7  # most that stay open beside that of the latest order
 _DIFFERENCE = 300  # characters, so that the advice after them still fits into a message
@@ -77,33 +83,28 @@ class MinerCorpus:
         order: Order,
         manifest: bytes,
         stop: threading.Event,
-        received: Mapping[int, memoryview] | None = None,
+        received: Received | None = None,
         *,
         tokenizer: memoryview | None = None,
     ) -> Windows:
-        """Check an order's assignment and read its windows; `received`: page number -> bytes from the validator.
+        """Check an order's assignment and read its windows.
 
         After `stop` is set it raises Refused(cancelled), at the latest before the next page. Also raises Refused:
         wrong_manifest, wrong_assignment, or data_unavailable if the text cannot be read.
         """
         text = self._opened(order, manifest, tokenizer, offered=received is not None)
-
-        def page(number: int) -> Tokens:
-            if stop.is_set():
-                raise Refused(Reason.CANCELLED, "the order was cancelled")
-            if text.own is not None:
-                return text.own.tokens(Pool.ASSIGN, number, stop)
-            if not received or number not in received:
-                raise Refused(Reason.DATA_UNAVAILABLE, f"the order does not offer page {number}")
-            return _tokens(received[number], text.manifest)
-
+        model = order.model
+        if text.manifest.seq_len > model.block_size:
+            detail = f"windows of {text.manifest.seq_len} tokens for a model with a context of {model.block_size}"
+            raise Refused(Reason.WRONG_ASSIGNMENT, detail)
+        read = _by_ranges if text.manifest.shuffled else _by_slot
         try:
-            windows = _assigned_windows(order, text.manifest, page)
+            batch = read(order, text, received or {}, stop)
         except CorpusError as error:
             raise Refused(Reason.DATA_UNAVAILABLE, str(error)) from error
-        if text.own is not None:
-            text.own.prefetch_next(order.round, [order.assignment.slot], order.n_windows)
-        return windows
+        if (largest := int(batch.tokens.max())) >= model.vocab_size:
+            raise Refused(Reason.WRONG_ASSIGNMENT, f"token {largest} for a vocabulary of {model.vocab_size}")
+        return batch.tokens.astype(text.manifest.dtype)
 
     def close(self) -> None:
         """Stop prefetching. Call it before the program ends."""
@@ -125,9 +126,9 @@ class MinerCorpus:
         ref = manifest.own_tokenizer
         if (ref is None) != (file is None):
             raise Refused(Reason.WRONG_MANIFEST, "order and manifest do not name the same tokeniser")
-        if manifest.template and not offered:  # it is a stranger's program, which no miner runs
+        if manifest.must_be_sent and not offered:
             raise Refused(Reason.DATA_UNAVAILABLE, f"only the validator applies the model's chat template; {_SHARE}")
-        if manifest.template:
+        if manifest.must_be_sent:
             return _Text(manifest, None)
         try:
             tokenizer = CustomTokenizer.named(ref, bytes(file)) if ref and file else None
@@ -164,15 +165,45 @@ def _with_advice(error: CorpusError | Refused) -> Refused:
     return Refused(error.reason, f"{error.detail[:_DIFFERENCE]}; {copy}, or {_SHARE}")
 
 
-def _assigned_windows(order: Order, manifest: Manifest, read_page: PageTokens) -> Windows:
-    """Read the windows of an order. Raises Refused(wrong_assignment) unless they fit scheme and model."""
-    stated, model = order.assignment, order.model
-    if manifest.seq_len > model.block_size:
-        detail = f"windows of {manifest.seq_len} tokens for a model with a context of {model.block_size}"
-        raise Refused(Reason.WRONG_ASSIGNMENT, detail)
+def _by_ranges(order: Order, text: _Text, received: Received, stop: threading.Event) -> Batch:
+    """Read the sequences of an order in data scheme 4."""
+    manifest = text.manifest
+    ranges = order.assignment.sequences
+    if not ranges or order.n_windows * manifest.seq_len > _MOST_TOKENS:
+        raise Refused(Reason.WRONG_ASSIGNMENT, f"data scheme 4 needs sequences, with at most {_MOST_TOKENS} tokens")
+    if text.own is not None:
+        batch = text.own.sequences(ranges, stop)
+        text.own.prefetch_buffers(order.prefetch[:_MOST_PREFETCHED])
+        return batch
+
+    length = manifest.seq_len + 1
+    parts = []
+    for each in ranges:
+        if each not in received:
+            raise Refused(Reason.DATA_UNAVAILABLE, f"the order does not offer the sequences {list(each)}")
+        parts.append(_tokens(received[each], manifest))
+        if len(parts[-1]) != (each.stop - each.start) * length:
+            raise Refused(Reason.WRONG_ASSIGNMENT, f"ext.pages needs {length} tokens for each sequence")
+    return batch_of(manifest, np.concatenate(parts).reshape(-1, length))
+
+
+def _by_slot(order: Order, text: _Text, received: Received, stop: threading.Event) -> Batch:
+    """Read the windows of an order in data schemes 1 to 3, which must be those of its slot and round."""
+    manifest = text.manifest
+    stated = order.assignment
+
+    def page(number: int) -> Tokens:
+        if stop.is_set():
+            raise Refused(Reason.CANCELLED, "the order was cancelled")
+        if text.own is not None:
+            return text.own.tokens(Pool.ASSIGN, number, stop)
+        if number not in received:
+            raise Refused(Reason.DATA_UNAVAILABLE, f"the order does not offer page {number}")
+        return _tokens(received[number], manifest)
+
     assignment = Assignment(Digest(stated.manifest), stated.slot, stated.pages, stated.windows)
-    verify(manifest, assignment, order.round, read_page)
-    windows = gather_windows(read_page, assignment, manifest.seq_len, tail=manifest.keeps_tail)
-    if (largest := int(windows.max())) >= model.vocab_size:
-        raise Refused(Reason.WRONG_ASSIGNMENT, f"token {largest} for a vocabulary of {model.vocab_size}")
-    return windows
+    verify(manifest, assignment, order.round, page)
+    windows = gather_windows(page, assignment, manifest.seq_len, tail=manifest.keeps_tail)
+    if text.own is not None:
+        text.own.prefetch_next(order.round, [stated.slot], order.n_windows)
+    return Batch(windows)

@@ -23,6 +23,7 @@ from fedgpt2.types import ARCHITECTURES, MOST_LAYERS, MOST_WIDTH, Hotkey, ModelS
 from fedgpt2.ways import all_ways, way_of_order
 
 __all__ = ["Plan", "answer_codec", "architectures", "check_order", "state_codec"]
+_MOST_SEQUENCES = 1 << 20  # of an order
 
 
 @dataclass(frozen=True)
@@ -167,8 +168,12 @@ def _check_assignment(order: Order) -> None:
         raise Refused(Reason.WRONG_ASSIGNMENT, "needs one row of windows per page, and at least one window")
     if any(len(set(row)) != len(row) for row in (assignment.pages, *assignment.windows)):
         raise Refused(Reason.WRONG_ASSIGNMENT, "a page or a window is named twice")
+    if assignment.sequences and (assignment.pages or any(each.start >= each.stop for each in assignment.sequences)):
+        raise Refused(Reason.WRONG_ASSIGNMENT, "sequences need ranges that are not empty, and no pages beside them")
+    if assignment.sequences and order.n_windows > _MOST_SEQUENCES:
+        raise Refused(Reason.TOO_LARGE, f"{order.n_windows} sequences, at most {_MOST_SEQUENCES}")
     pages = order.pages
-    if pages and (len(pages) != len(assignment.pages) or any(ref.length % 2 for ref in pages)):
+    if pages and (len(pages) != len(assignment.pieces) or any(ref.length % 2 for ref in pages)):
         raise Refused(Reason.WRONG_ASSIGNMENT, "ext.pages needs one blob of whole tokens per page")
 
 

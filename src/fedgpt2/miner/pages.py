@@ -2,6 +2,8 @@
 
 The pages of the latest order are in memory, all others in the cache on disk. A page serves only the validator that has
 sent it: another one could otherwise name its digest, and learn about the text from the gradient.
+
+In data scheme 4, an order brings exactly its own sequences. No later one needs them, so they never reach the disk.
 """
 
 from collections.abc import Callable
@@ -15,6 +17,7 @@ from fedgpt2.data.store import Store
 from fedgpt2.errors import CorpusError
 from fedgpt2.event_loop import off_loop
 from fedgpt2.link.blobs import Incoming
+from fedgpt2.protocol.deal import Range
 from fedgpt2.protocol.messages import BlobRef, Order
 from fedgpt2.protocol.tensors import blob_digest
 
@@ -53,22 +56,25 @@ class PageCache:
         if not refs or not self._fit(refs):
             return None
         held = {ref: data for ref, data in before.held.items() if ref in refs}
-        held |= await off_loop(self._load, order.sender, refs - held.keys() - before.incoming.keys())
+        if not order.assignment.sequences:
+            held |= await off_loop(self._load, order.sender, refs - held.keys() - before.incoming.keys())
         incoming = {ref: before.incoming.get(ref) or _incoming(ref) for ref in order.every_page if ref not in held}
         self._latest = OrderPages(order, held, incoming)
         return self._latest
 
-    async def receive(self, pages: OrderPages) -> dict[int, memoryview]:
-        """Wait for the missing pages, and store each; returns page number -> its bytes, for all `Order.parts`."""
+    async def receive(self, pages: OrderPages) -> dict[int | Range, memoryview]:
+        """Wait for the missing pages, and store each; returns the bytes of each piece of all `Order.parts`."""
         order = pages.order
-        self._say_once(f"getting the text from validator {order.sender[:12]}; it is kept in {self._config.cache}")
+        kept = "" if order.assignment.sequences else f"; it is kept in {self._config.cache}"
+        self._say_once(f"getting the text from validator {order.sender[:12]}{kept}")
         for ref, incoming in pages.incoming.items():
             await incoming.verified.wait()
             data = (await incoming.finish()).data
-            await off_loop(self._store, order.sender, ref, data)
+            if kept:
+                await off_loop(self._store, order.sender, ref, data)
             pages.held[ref] = data
         parts = reversed(order.parts)  # for a page that is named twice, the order's own blob counts
-        numbered = (each for part in parts for each in zip(part.assignment.pages, part.pages, strict=False))
+        numbered = (each for part in parts for each in zip(part.assignment.pieces, part.pages, strict=False))
         return {number: pages.held[ref] for number, ref in numbered}
 
     def _fit(self, refs: set[BlobRef]) -> bool:

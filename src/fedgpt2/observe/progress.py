@@ -22,7 +22,8 @@ class Progress:
 
     def add(self, record: RoundRecord) -> None:
         """Add a round. While the orders grow, earlier rounds say little about later ones, and are forgotten."""
-        self._rounds, self._tokens = self._rounds + 1, self._tokens + record.tokens
+        self._rounds += 1
+        self._tokens += record.progress
         if record.plan is not None and record.plan.limit == "growth":
             self._recent.clear()
         self._recent.append((record.tokens, record.seconds.total))

@@ -9,7 +9,7 @@ the round. These limits come first; `PlanRecord.limit` names the one that kept t
                or than reach a loss soonest if the miners speculate (`batch`)
     share      under a robust rule, each of n miners gets at most 4 / (3 n) of the tokens: a quarter at most a third;
                the bound rises to all tokens as audits verify the miner's work (`Trust.history`)
-    text       a miner's slot has only so much text in a round
+    text       a round has at most one epoch; before data scheme 4, a miner has only the pages of its slot
     deadline   an order is planned for at most half of `--round.deadline`
     end        the last round has the tokens that are left of `--tokens`
 

@@ -25,7 +25,15 @@ from statistics import median_low
 
 from fedgpt2.errors import Reason
 from fedgpt2.plan.link import Link
-from fedgpt2.protocol.round_record import MinerRecord, PhaseSeconds, PlanRecord, StreamRecord, TransferRecord
+from fedgpt2.protocol.deal import Deck
+from fedgpt2.protocol.round_record import (
+    MinerRecord,
+    PhaseSeconds,
+    PlanRecord,
+    RoundRecord,
+    StreamRecord,
+    TransferRecord,
+)
 from fedgpt2.types import Hotkey
 
 __all__ = ["GROWTH", "UNNEEDED_SECONDS", "Lead", "Speed", "Workload", "exceptions", "latest"]
@@ -129,7 +137,7 @@ class Speed:
 class Workload:
     """The measurements from which the next round is planned."""
 
-    tokens: int = 0  # of all admitted contributions
+    tokens: int = 0  # of all admitted contributions, except in void rounds
     speeds: dict[Hotkey, Speed] = field(default_factory=dict)
     asked: tuple[Hotkey, ...] = ()  # the miners of the last round
     pauses: tuple[float, ...] = ()  # seconds of the last rounds in which all miners waited for the validator
@@ -142,9 +150,24 @@ class Workload:
     stream: StreamRecord | None = None  # of the last round, if it was streaming
     leads: dict[Hotkey, Lead] = field(default_factory=dict)  # the next orders that it has named
     unneeded: dict[Hotkey, float] = field(default_factory=dict)  # miners that would slow the run -> seconds left out
+    deck: Deck = field(default_factory=Deck)  # the sequences that are still to be given out
+    failed: tuple[Hotkey, ...] = ()  # the miners of the last round whose orders were lost, the latest last
+
+    def add_round(self, record: RoundRecord) -> None:
+        """Add a round, whose step must be taken. Ranking, evaluation and checkpoint need not have ended."""
+        self.add(record.miners, record.seconds, record.plan)
+        self.tokens -= record.tokens - record.progress
+        self.failed = tuple(miner.hotkey for miner in record.miners if not miner.admitted)
+        if record.deal:
+            trained = {miner.slot for miner in record.miners if miner.admitted and not record.is_void}
+            self.deck = record.deal.deck_after(trained)
+
+    def add_failures(self, hotkeys: Sequence[Hotkey]) -> None:
+        """Note the miners of a round in which nobody was admitted. Such a round has no record."""
+        self.failed = (*(hotkey for hotkey in self.failed if hotkey not in hotkeys), *hotkeys)
 
     def add(self, miners: Sequence[MinerRecord], seconds: PhaseSeconds, plan: PlanRecord | None = None) -> None:
-        """Add a round, whose step must be taken. Ranking, evaluation and checkpoint need not have ended."""
+        """Add the tokens and times of a round."""
         self.tokens += sum(miner.tokens for miner in miners if miner.admitted)
         stream = plan.streaming or None if plan else None
         self.speeds |= {each.hotkey: self._speed_after(each, streaming=stream is not None) for each in miners}

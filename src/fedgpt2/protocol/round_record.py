@@ -15,6 +15,7 @@ import msgspec
 from msgspec import UNSET, Meta, Struct, UnsetType
 
 from fedgpt2.config import Ranking
+from fedgpt2.protocol.deal import Deal
 from fedgpt2.protocol.miner_status import MinerStatus
 from fedgpt2.protocol.streaming import Fragment
 from fedgpt2.settings import plain
@@ -146,6 +147,13 @@ class PlanRecord(Record, frozen=True, kw_only=True):
     forecast: ForecastRecord | UnsetType = UNSET  # if the planner may choose streaming
 
     @property
+    def next_tokens(self) -> dict[Hotkey, int]:
+        """The tokens of the next round that each order names."""
+        if self.streaming:
+            return self.streaming.next_tokens
+        return self.transfers.ahead if self.transfers else {}
+
+    @property
     def left_out(self) -> dict[Hotkey, str]:
         """Why some miners get no orders."""
         return (self.transfers.left_out if self.transfers else {}) | (self.forecast.left_out if self.forecast else {})
@@ -210,7 +218,7 @@ class MinerRecord(Record, frozen=True, kw_only=True):
 
     hotkey: Hotkey
     axon: str
-    slot: int  # number that decides which text the miner gets
+    slot: int  # the miner's number in the run
     work_id: WorkId  # empty if a migrated round did not record it
     status: Status
     fault: str | None = None  # MINER | VALIDATOR | NETWORK; None if admitted
@@ -385,6 +393,7 @@ class RoundRecord(Record, frozen=True, kw_only=True):
     gate: GateRecord | None = None
     tokens: int  # number of tokens assigned to the admitted miners
     plan: PlanRecord | None = None  # None if the sizes of the orders were not planned
+    deal: Deal | UnsetType = UNSET  # the sequences of the orders in data scheme 4
     seconds: PhaseSeconds
     bytes: Bytes
     miners: tuple[MinerRecord, ...]
@@ -406,6 +415,16 @@ class RoundRecord(Record, frozen=True, kw_only=True):
             <= admitted
         ):
             raise ValueError(f"round {self.round} measures a contribution that was not admitted")
+
+    @property
+    def is_void(self) -> bool:
+        """Whether too few miners answered for a step, so that all sequences of its `deal` are given out again."""
+        return self.deal is not UNSET and self.reason == "too_few"
+
+    @property
+    def progress(self) -> int:
+        """The tokens by which the round advances the run and its schedules."""
+        return 0 if self.is_void else self.tokens
 
     @property
     def learning_rate(self) -> float:

@@ -49,6 +49,7 @@ from fedgpt2.validator.program import (
 )
 from fedgpt2.validator.run.chat_template import run_template
 from fedgpt2.validator.run.directory import open_run_directory
+from fedgpt2.validator.run.epochs import with_epochs
 from fedgpt2.validator.run.initial_weights import fetch_initial_weights
 from fedgpt2.validator.run.requirements import check_model
 from fedgpt2.validator.run.settings import change_notices, resolve_for_run
@@ -119,6 +120,7 @@ async def run_simulation(
             try:
                 for line in notices(corpus.source):
                     observer.notice(line)
+                settings = await until_stopped(stop, off_loop(with_epochs, settings, corpus))
                 made = attack() if attack else None
                 with device_errors(device):
                     miners = SimulatedMiners(config, participants, corpus, device, made, behaviours)
@@ -134,8 +136,8 @@ def _check(config: SimulationConfig) -> None:
     known = (NONE, ABSENT, *ATTACKS.names)
     if config.attack not in known and ":" not in config.attack:
         raise UsageError(f"--attack {config.attack}: no such attack; one of {', '.join(known)}")
-    if not config.rounds and not config.tokens:
-        raise UsageError("--rounds 0: at least 1, unless --tokens ends the simulation")
+    if not (config.rounds or config.tokens or config.epochs):
+        raise UsageError("--rounds 0: at least 1, unless --tokens or --epochs ends the simulation")
     if config.engine not in ("local", "ray"):
         raise UsageError(f"--engine {config.engine}: no such engine; one of local, ray")
     if config.engine == "ray":

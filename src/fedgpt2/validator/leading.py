@@ -22,6 +22,7 @@ from fedgpt2.link.base import ConnectedMiner, IssuedOrder, OrderResult
 from fedgpt2.plan.planner import Plan
 from fedgpt2.plan.schedule import Position, instructions, is_over, server_rate
 from fedgpt2.plan.workload import Lead
+from fedgpt2.protocol.deal import Deal, Deck
 from fedgpt2.protocol.messages import Receipt
 from fedgpt2.protocol.miner_status import MinerStatus
 from fedgpt2.protocol.round_record import Bytes, RoundRecord
@@ -33,6 +34,7 @@ from fedgpt2.validator.miners.choosing import joining
 from fedgpt2.validator.miners.outage import NoGradientError
 from fedgpt2.validator.miners.planning import encode_plan, fair_orders, offers_of, plan_for, planned_miners, stored_plan
 from fedgpt2.validator.miners.roster import Known, Roster, select
+from fedgpt2.validator.miners.supply import Supply
 from fedgpt2.validator.miners.time_limit import wait_limit
 from fedgpt2.validator.roles import Stated
 from fedgpt2.validator.round_state import Clock, RoundState
@@ -56,6 +58,7 @@ class Leading:
     # set by the methods, in this order
     _roster: Roster
     _plan: Plan
+    _deal: Deal | None
     _snapshot: Snapshot
     _scoring: Scoring
     _initial_val_loss: float | None = None  # before the first step; only in round 1
@@ -79,16 +82,17 @@ class Leading:
         connected = {miner.hotkey: miner for miner in await ctx.collector.present(ctx.config.round.min_miners)}
         now.clock = Clock()  # the wait for miners is no part of the round
 
-        # each selected miner gets a slot, which decides its text; its speed and link decide the order's size and codec
+        # each selected miner gets a slot and the next sequences of the epoch; its speed and link decide how many
         self._roster = await now.work("snapshot", self._select, [*connected.values()])
         miners = [connected[hotkey] for hotkey in self._roster.slots]
         self._plan = await now.work("snapshot", self._make_plan, miners)
+        self._deal = await now.work("snapshot", self._deal_out, ctx.workload.deck, self._plan, miners)
 
         # encode the weights once for all miners, and write the orders
         self._snapshot = await now.work("snapshot", ctx.training.snapshot, miners)
         mirror = await ctx.mirror.publish(self._snapshot.blobs) if ctx.mirror else ""
         position = Position(now.number, ctx.workload.tokens)
-        orders = await now.work("snapshot", self._write_orders, position, self._plan, miners, mirror)
+        orders = await now.work("snapshot", self._write_orders, position, self._plan, self._deal, miners, mirror)
         slow = self._plan.record.left_out
         self._roster = self._roster.with_orders({issued.miner.hotkey for issued in orders}, slow)
         self._tell_excluded(connected, slow)
@@ -184,9 +188,8 @@ class Leading:
         return plan_for(
             ctx.config,
             dataclasses.replace(ctx.workload, tokens=position.before),
-            ctx.corpus,
+            self._supply(miners),
             number=position.round,
-            slots=self._roster.slots,
             timed=ctx.timed,
             trust=trust_of(ctx, self._roster.slots) or {},
             offers=offers_of(ctx.config, miners),
@@ -195,12 +198,24 @@ class Leading:
             overheads=speculator.overheads if speculator else None,
         )
 
+    def _supply(self, miners: Sequence[ConnectedMiner]) -> Supply:
+        corpus = self._ctx.corpus
+        dealt_to = {miner.hotkey for miner in miners if miner.knows_epochs and corpus.manifest.shuffled}
+        return Supply(corpus, self._roster.slots, dealt_to, self._ctx.workload.failed)
+
+    def _deal_out(self, deck: Deck, plan: Plan, miners: Sequence[ConnectedMiner]) -> Deal | None:
+        """Take the sequences of the planned orders from `deck`. Blocking."""
+        seq_len = self._ctx.corpus.manifest.seq_len
+        named = plan.record.next_tokens
+        ahead = {miner.hotkey: named.get(miner.hotkey, 0) // seq_len for miner in miners if miner.computes_ahead}
+        return self._supply(miners).deal(deck, plan.windows, ahead)
+
     def _can_stream(self, plan: Plan, miners: Sequence[ConnectedMiner]) -> bool:
         """Whether a stored plan for streaming is still possible; settings and software may have changed."""
         return self._adapts and all(each.streams for each in miners if plan.windows[each.hotkey])
 
     def _write_orders(
-        self, position: Position, plan: Plan, miners: Sequence[ConnectedMiner], mirror: str
+        self, position: Position, plan: Plan, deal: Deal | None, miners: Sequence[ConnectedMiner], mirror: str
     ) -> list[IssuedOrder]:
         """Write the orders of the plan; `mirror`: web address of copies of the snapshot. Blocking."""
         ctx = self._ctx
@@ -221,6 +236,7 @@ class Leading:
             substitutes=[blob.ref for blob in snapshot.substitutes],
             transfers=plan.record.transfers or None,
             logs=logs,
+            deal=deal,
         )
 
     def _speculator(self) -> Speculator | None:
@@ -253,7 +269,8 @@ class Leading:
         stored = stored_plan(self._ctx.directory.ledger.plan(position.round), self._roster.slots)
         try:
             plan = stored or self._new_plan(position, miners)
-            return NextRound(position, plan, self._write_orders(position, plan, miners, mirror=""))
+            deal = self._deal_out(self._deal.rest if self._deal else self._ctx.workload.deck, plan, miners)
+            return NextRound(position, plan, self._write_orders(position, plan, deal, miners, mirror=""))
         except CorpusError:  # the present round has its text; the next one meets this error itself, and reports it
             return None
 
@@ -307,6 +324,7 @@ class Leading:
             gate=now.step.gate,
             tokens=sum(miner.tokens for miner in miners if miner.admitted),
             plan=self._plan.record,
+            deal=self._deal or UNSET,
             seconds=now.clock.seconds(),
             bytes=Bytes(down=sum(miner.bytes_down for miner in miners), up=sum(miner.bytes_up for miner in miners)),
             miners=miners,

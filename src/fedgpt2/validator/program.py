@@ -43,6 +43,7 @@ from fedgpt2.validator.parts import build_context, check_names, check_sequence, 
 from fedgpt2.validator.roles import RoundListener
 from fedgpt2.validator.run.chat_template import run_template
 from fedgpt2.validator.run.directory import RunDirectory, begun_manifest, open_run_directory
+from fedgpt2.validator.run.epochs import shuffles, with_epochs
 from fedgpt2.validator.run.initial_weights import fetch_initial_weights
 from fedgpt2.validator.run.notices import best_notice
 from fedgpt2.validator.run.requirements import check_direct, check_machine, check_model
@@ -68,7 +69,7 @@ __all__ = [
 
 
 def open_text(config: ValidatorConfig, progress: Progress | None = None) -> Corpus:
-    """Open the text of a run, divided so that a slot has enough for the largest order; `config` must be resolved."""
+    """Open the text of a run; `config` must be resolved."""
     begun = begun_manifest(config)
     if _is_run_directory(config):
         raise UsageError(f"--run.dir {config.run.dir} is the folder of the text; name another, which may lie inside it")
@@ -82,6 +83,7 @@ def open_text(config: ValidatorConfig, progress: Progress | None = None) -> Corp
         tokenizer=run_tokenizer(config, source),
         eval_windows=config.run.eval_windows,
         begun=begun,
+        shuffled=shuffles(config),
     )
 
 
@@ -154,6 +156,9 @@ async def _train(
     async with announced("reading the text", observer.waiting) as progress:
         corpus = await until_stopped(stop, off_loop(open_text, config, progress))
     try:
+        async with announced("tokenising the text", observer.waiting) as progress:
+            config = await until_stopped(stop, off_loop(with_epochs, config, corpus, progress))
+            await until_stopped(stop, off_loop(corpus.training_tokens))
         return await _train_on(corpus, config, device, addresses, subnet, stop, observer, leadership)
     finally:
         await off_loop(corpus.close)
@@ -172,7 +177,7 @@ async def _train_on(
     check_sequence(config, corpus.manifest)
     for line in notices(corpus.source):
         observer.notice(line)
-    if corpus.manifest.template and not config.data.share:
+    if corpus.manifest.must_be_sent and not config.data.share:
         observer.notice("no miner applies the model's chat template, so all but --axons.own need --data.share")
     loopback = all(address.loopback for address in addresses) and subnet is None
     signer = Signer(await off_loop(open_hotkey, config.wallet, create=loopback, notice=observer.notice))

@@ -67,6 +67,7 @@ async def take_step(ctx: RunContext, role: Role) -> None:
     now = role.now
     await now.work("step", ctx.training.keep_start)  # the audits need the weights that the miners had
     now.record = await role.take_step()
+    now.position = Position(now.number, now.position.before, now.record.progress)
     ctx.training.history = now.combined.history
     note_round(ctx, now.record)
 

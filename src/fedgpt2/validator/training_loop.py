@@ -125,6 +125,10 @@ async def _next_round(ctx: RunContext, number: int, attempt: int, judged: Judged
 
 async def _next_attempt(ctx: RunContext, number: int, attempt: int, error: NoGradientError) -> int:
     """Return the attempt number after a round without gradients. Planned orders that took too long become smaller."""
+    ctx.workload.add_failures(error.miners)
+    if ctx.config.epochs and error.asked < len(ctx.collector.miners):  # others must get the last sequences
+        await off_loop(ctx.directory.ledger.drop_plans, number)
+        attempt += 1
     if ctx.config.data.windows or not error.late:
         return error.next_attempt(attempt)
     ctx.workload.shrink((issued.miner.hotkey, issued.tokens) for issued in error.late)
@@ -152,6 +156,8 @@ def _announce(ctx: RunContext, done: int, observer: Observer) -> None:
     config, tokens = ctx.config, ctx.workload.tokens
     if is_over(config, Position(done, tokens)):
         ended = f"{tokens:,} tokens are trained, --tokens is {config.tokens:,}"
+        if config.epochs and tokens >= config.epochs * ctx.corpus.training_tokens():
+            ended = f"{tokens:,} tokens are trained, --epochs is {config.epochs:g}"
         ended = f"round {done} is done, --rounds is {config.rounds}" if 0 < config.rounds <= done else ended
         observer.notice(f"nothing to do: {ended}; a higher one continues, another --run.dir starts a new run")
         return

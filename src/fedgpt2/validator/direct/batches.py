@@ -1,44 +1,55 @@
 """The batch and the learning rate of each step of a direct round. Blocking: it reads the data.
 
-Both follow from the number of the step and the tokens before it. So the weights do not depend on how the steps are
+Both follow from the steps before it. So the weights do not depend on how the steps are
 divided into rounds, which varies with the speed of the machine.
 """
 
 import threading
 
-import numpy as np
-
+from fedgpt2.batch import Batch
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.data.corpus import Corpus
-from fedgpt2.data.tokens import Tokens
 from fedgpt2.errors import EmptyShareError
 from fedgpt2.plan.planner import FIRST_WINDOWS
 from fedgpt2.plan.schedule import Position, evaluation_due, round_tokens
+from fedgpt2.protocol.deal import Deal, Deck
 
-__all__ = ["ends_round", "read_batch", "step_windows"]
+__all__ = ["ends_round", "read_batch", "read_by_slots", "step_windows"]
 
 
 def step_windows(config: ValidatorConfig, seq_len: int, step: int, before: int) -> int:
     """Return the number of sequences in `step`, counted from 1, after `before` tokens."""
+    left = -((before - config.tokens) // seq_len)
     if config.data.windows:
-        return config.data.windows
+        return min(config.data.windows, left) if config.epochs else config.data.windows
     windows = max(1, round_tokens(config, before) // seq_len)
     if step <= windows.bit_length():  # it doubles as a new miner's orders do, so a slow device shows a first step soon
         windows = min(windows, FIRST_WINDOWS << (step - 1))
     if config.tokens:
-        left = -((before - config.tokens) // seq_len)
         windows = min(windows, left)
     return windows
 
 
-def read_batch(corpus: Corpus, step: int, windows: int, stop: threading.Event | None = None) -> Tokens:
-    """Read the sequences of `step`, [at most `windows`, seq_len + 1].
+def read_batch(corpus: Corpus, deck: Deck, windows: int, stop: threading.Event | None = None) -> tuple[Batch, Deal]:
+    """Read the next `windows` sequences of `deck`, but at most an epoch. They are dealt to the last slot.
+
+    Raises CorpusError, and Refused(cancelled) if `stop` ends a download.
+    """
+    slot = corpus.manifest.max_slots - 1
+    if corpus.manifest.buffers == 1:
+        windows = min(windows, max(1, corpus.epochs.size(0, stop)))
+    deal = corpus.deal(deck, {slot: windows}, stop=stop)
+    return corpus.sequences(deal.orders[slot], stop), deal
+
+
+def read_by_slots(corpus: Corpus, step: int, windows: int, stop: threading.Event | None = None) -> Batch:
+    """Read at most `windows` sequences for `step` of a run that began before data scheme 4.
 
     They are those that the last slot would have in the round with the step's number. Miners get the first slots, so
     they do not repeat this data when they join. If the slot has too few sequences, the slots before it add theirs.
     Raises CorpusError, and Refused(cancelled) if `stop` ends a download.
     """
-    parts: list[Tokens] = []
+    parts: list[Batch] = []
     missing = windows
     for slot in reversed(range(corpus.manifest.max_slots)):
         try:
@@ -48,11 +59,11 @@ def read_batch(corpus: Corpus, step: int, windows: int, stop: threading.Event | 
                 raise
             continue
         corpus.prefetch_next(step, [slot], missing)
-        parts.append(corpus.windows(share))
+        parts.append(corpus.batch(share))
         missing -= share.n_windows
         if not missing:
             break
-    return np.concatenate(parts)
+    return Batch.join(parts)
 
 
 def ends_round(config: ValidatorConfig, step: Position, first_pass: int) -> bool:

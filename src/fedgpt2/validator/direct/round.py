@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from msgspec import UNSET
 from msgspec.structs import replace
 
+from fedgpt2.batch import Batch
 from fedgpt2.data.tokens import Tokens
 from fedgpt2.errors import CorpusError, Reason, Refused, SetupError
 from fedgpt2.event_loop import Stopped, off_loop, until_stopped
@@ -21,13 +22,14 @@ from fedgpt2.gradient.strategy import Strategy
 from fedgpt2.link.base import ConnectedMiner
 from fedgpt2.plan.planner import Plan
 from fedgpt2.plan.schedule import Position, learning_rate
+from fedgpt2.protocol.deal import Deal, joined
 from fedgpt2.protocol.messages import Envelope
 from fedgpt2.protocol.round_record import Bytes, MinerRecord, PlanRecord, RoundRecord
 from fedgpt2.ranking.table import no_evidence
 from fedgpt2.storage.mps import one_at_a_time
 from fedgpt2.types import Digest, WorkId
 from fedgpt2.validator.context import RunContext
-from fedgpt2.validator.direct.batches import ends_round, read_batch, step_windows
+from fedgpt2.validator.direct.batches import ends_round, read_batch, read_by_slots, step_windows
 from fedgpt2.validator.evaluating import evaluate_round
 from fedgpt2.validator.leading import Judged
 from fedgpt2.validator.miners.planning import encode_plan, stored_plan
@@ -60,6 +62,7 @@ class DirectRound:
         self._own = own
         self._first_pass = first_pass
         self._taken: list[TakenStep] = []
+        self._deals: list[Deal] = []  # of each step that was begun
         self._checkpoint: str | None = None
 
     async def train(self, judged: Judged | None, *, with_sample: bool) -> None:
@@ -144,12 +147,27 @@ class DirectRound:
         before = ctx.workload.tokens
         while True:
             step = ctx.training.optimizer.steps + 1
-            windows = read_batch(ctx.corpus, step, step_windows(ctx.config, seq_len, step, before), halt)
+            windows = self._read(step, step_windows(ctx.config, seq_len, step, before), halt)
             at = Position(self.now.number, before, len(windows) * seq_len)
-            yield windows, learning_rate(ctx.config, at)
+            yield windows.tokens.astype(ctx.corpus.manifest.dtype), learning_rate(ctx.config, at)
             if ends_round(ctx.config, at, self._first_pass) or at.after >= last_token or time.monotonic() >= end:
                 return
             before = at.after
+
+    def _read(self, step: int, windows: int, halt: threading.Event) -> Batch:
+        corpus = self._ctx.corpus
+        if not corpus.manifest.shuffled:
+            return read_by_slots(corpus, step, windows, halt)
+        deck = self._deals[-1].rest if self._deals else self._ctx.workload.deck
+        batch, deal = read_batch(corpus, deck, windows, halt)
+        self._deals.append(deal)
+        return batch
+
+    def _whole_deal(self, slot: int) -> Deal | None:
+        """Return the sequences of the steps that were finished, as one order."""
+        deals = self._deals[: len(self._taken)]
+        ranges = joined([each for deal in deals for each in deal.orders[slot]])
+        return Deal({slot: ranges}, deals[-1].rest) if deals else None
 
     def _record(self, parent: Digest) -> RoundRecord:
         """Return the record of the steps; `_complete` puts the digest of the new weights into it."""
@@ -189,6 +207,7 @@ class DirectRound:
             f=0,
             tokens=tokens,
             seconds=seconds,
+            deal=self._whole_deal(miner.slot) or UNSET,
             bytes=Bytes(),
             miners=(miner,),
             evidence=no_evidence(ctx.config.ranking),

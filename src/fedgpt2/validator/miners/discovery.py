@@ -10,6 +10,7 @@ import aiohttp
 from msgspec import UNSET
 
 from fedgpt2.config import Axons, Codec, Limits, ValidatorConfig
+from fedgpt2.data.pages import EPOCHS
 from fedgpt2.errors import NetworkError, PeerError
 from fedgpt2.event_loop import off_loop
 from fedgpt2.identity.pins import KeyBook
@@ -237,6 +238,7 @@ class Discovery:
         miner = replace(
             miner,
             streams=self._run is not None and can_stream(self._run, info),
+            knows_epochs=info.reads_scheme(EPOCHS),
             reads_optimizer=info.reads_optimizer,
             loopback=parse(axon.name).loopback,
             gets_text=self._gets_text(hotkey),

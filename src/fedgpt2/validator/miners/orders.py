@@ -1,18 +1,18 @@
 """Write the orders of a round: signed requests to compute a gradient on assigned text.
 
 An order depends only on the settings, the plan of the round, the round, the attempt number, the model's digest,
-the miner, its codecs, and its slot (a number that decides its part of the text). So a restarted validator that repeats
-an attempt writes the same orders, with the same work ids, and miners answer with the gradients they already have.
+the miner, its codecs, and its data. So a restarted validator that repeats an attempt
+writes the same orders, with the same work ids, and miners answer with the gradients they already have.
 """
 
 from collections.abc import Mapping, Sequence
+from typing import NamedTuple
 
 from msgspec import UNSET, to_builtins
 
 from fedgpt2 import codec
 from fedgpt2.audit.logs.parts import asking_for_log
 from fedgpt2.config import ValidatorConfig
-from fedgpt2.data.assignment import Assignment as Share
 from fedgpt2.data.corpus import Corpus
 from fedgpt2.errors import EmptyShareError
 from fedgpt2.identity.signing import Signer
@@ -20,6 +20,7 @@ from fedgpt2.link.base import ConnectedMiner, IssuedOrder
 from fedgpt2.link.blobs import Blob
 from fedgpt2.link.client import parse
 from fedgpt2.model.tokenizer.custom import CustomTokenizer
+from fedgpt2.protocol.deal import Deal, Ranges
 from fedgpt2.protocol.messages import (
     MANIFEST_CODEC,
     Assignment,
@@ -32,12 +33,20 @@ from fedgpt2.protocol.tensors import work_id
 from fedgpt2.protocol.terms import NO_TERM, Term
 from fedgpt2.types import Digest, Hotkey
 from fedgpt2.validator.miners.agreement import state_for
-from fedgpt2.validator.miners.pages import SharedPages
+from fedgpt2.validator.miners.pages import Piece, SharedPages
 from fedgpt2.ways.base import Instructions
 
 __all__ = ["OrderBook"]
 
 _ONE_GRADIENT = Instructions()
+
+
+class _Data(NamedTuple):
+    """What an order says about the training data."""
+
+    now: Assignment
+    ahead: Assignment | None  # the beginning of the next order
+    prefetch: tuple[int, ...] = ()  # shuffle buffers
 
 
 class OrderBook:
@@ -49,14 +58,17 @@ class OrderBook:
         self.signer = signer
         self.term = term
         self.manifest = Blob.of(MANIFEST_CODEC, b"", memoryview(corpus.manifest.to_bytes()))
+        released = corpus.released or corpus.manifest
+        self.released_manifest = Blob.of(MANIFEST_CODEC, b"", memoryview(released.to_bytes()))
         own = corpus.tokenizer.file if isinstance(corpus.tokenizer, CustomTokenizer) else None
         self.tokenizer = None if own is None else Blob.of(MANIFEST_CODEC, b"", memoryview(own))
-        self.documents = tuple(filter(None, (self.manifest, self.tokenizer)))  # the blobs that every order names
+        named = {blob.ref: blob for blob in (self.manifest, self.released_manifest, self.tokenizer) if blob}
+        self.documents = tuple(named.values())  # the blobs that orders name beside the weights
         self._config = config
         self._corpus = corpus
         self._pages = SharedPages(corpus)
-        # no miner applies a chat template, so the operator's own get the pages that it has made
-        self._need_pages = {str(parse(axon)) for axon in config.axons.own} if corpus.manifest.template else set()
+        # no miner applies a model's chat template, so the operator's own get the tokens that it has made
+        self._need_pages = {str(parse(axon)) for axon in config.axons.own} if corpus.manifest.must_be_sent else set()
         self._run_id = run_id
         self._shape = config.model.shape
 
@@ -73,6 +85,7 @@ class OrderBook:
         substitutes: Sequence[BlobRef] = (),
         transfers: TransferRecord | None = None,
         logs: Mapping[Hotkey, int] | None = None,
+        deal: Deal | None = None,
     ) -> list[IssuedOrder]:
         """Write a signed order for each (miner, slot) in `chosen`, unless the slot has no text in this round.
 
@@ -80,32 +93,61 @@ class OrderBook:
         of training; `windows`: for each miner, None: `--data.windows` for all; `mirror`: web address of
         copies of `state`; `substitutes`: the complete weights for the miners that cannot read `state`;
         `transfers`: the planned codecs; `logs`: the miners that must send a work log, with the tokens that each may
-        have computed ahead.
+        have computed ahead. `deal`: the sequences of the slots that it names; the others get their own pages.
         Raises CorpusError if the text cannot be read, or if no slot has text.
         """
-        counts = {slot: self._config.data.windows if windows is None else windows[m.hotkey] for m, slot in chosen}
-        shares = [self._share(number, slot, counts[slot]) for _, slot in chosen]
-        for slot, count in counts.items():
-            for later in (number, number + 1) if instructions.next_tokens else (number,):
-                self._corpus.prefetch_next(later, [slot], max(1, count))
-        dealt = [(miner, share) for (miner, _), share in zip(chosen, shares, strict=True) if share is not None]
+        dealt = []
+        for miner, slot in chosen:
+            if deal is not None and slot in deal.orders:
+                dealt.append((miner, self._from_deal(deal, slot)))
+                continue
+            count = self._config.data.windows if windows is None else windows[miner.hotkey]
+            next_tokens = instructions.next_tokens.get(miner.hotkey, 0) if miner.computes_ahead else 0
+            if count and (data := self._from_slot(number, slot, count, next_tokens)):
+                dealt.append((miner, data))
         if chosen and not dealt:
             raise EmptyShareError(f"round {number}: none of the slots' pages holds text; lower --data.span")
         orders = []
-        for miner, share in dealt:
+        for miner, data in dealt:
             sent = state_for(miner, state, substitutes)
             copies = mirror if {*sent} <= {*state} and miner.reads_ext and not miner.substitutes.state else ""
-            order, pages = self._order(number, attempt, parent, sent, miner, share, instructions, copies, transfers)
+            order, pages = self._order(number, attempt, parent, sent, miner, data, instructions, copies, transfers)
             if logs and miner.hotkey in logs:
                 order = asking_for_log(order, self._corpus.manifest.seq_len, logs[miner.hotkey])
             orders.append(self._issue(miner, order, pages))
         return orders
 
-    def _share(self, number: int, slot: int, windows: int) -> Share | None:
+    def _from_deal(self, deal: Deal, slot: int) -> _Data:
+        ref = self.manifest.ref
+
+        def assignment(sequences: Ranges) -> Assignment:
+            return Assignment(
+                manifest=ref.digest, manifest_length=ref.length, slot=slot, pages=(), windows=(), sequences=sequences
+            )
+
+        ahead = deal.rest.ahead.get(slot)
+        in_use = {each.buffer for each in deal.orders[slot]}
+        prefetch = tuple(buffer for buffer in deal.rest.fetched.get(slot, ()) if buffer not in in_use)
+        return _Data(assignment(deal.orders[slot]), assignment(ahead) if ahead else None, prefetch)
+
+    def _from_slot(self, number: int, slot: int, windows: int, next_tokens: int) -> _Data | None:
+        """Return a slot's data by data schemes 1 to 3; None if it has none in this round."""
+        now = self._share(number, slot, windows)
+        for later in (number, number + 1) if next_tokens else (number,):
+            self._corpus.prefetch_next(later, [slot], windows)
+        if now is None:
+            return None
+        return _Data(now, self._share(number + 1, slot, next_tokens // self._corpus.manifest.seq_len))
+
+    def _share(self, number: int, slot: int, windows: int) -> Assignment | None:
         try:
-            return self._corpus.assign(number, slot, windows) if windows else None
+            share = self._corpus.assign(number, slot, windows)
         except EmptyShareError:
             return None
+        ref = self.released_manifest.ref
+        return Assignment(
+            manifest=ref.digest, manifest_length=ref.length, slot=slot, pages=share.pages, windows=share.windows
+        )
 
     def _order(
         self,
@@ -114,23 +156,23 @@ class OrderBook:
         parent: Digest,
         state: Sequence[BlobRef],
         miner: ConnectedMiner,
-        share: Share,
+        data: _Data,
         instructions: Instructions,
         mirror: str,
         transfers: TransferRecord | None,
-    ) -> tuple[Order, tuple[int, ...]]:
+    ) -> tuple[Order, tuple[Piece, ...]]:
         """Return a miner's order, and the pages that it offers."""
         names = [instructions.answer_codec] if instructions.answer_codec else self._answer_codecs(miner, transfers)
         answer_codecs = [codec.get(name, "gradient") for name in names]
         longest = max(each.size_bounds(self._shape.schema())[1] for each in answer_codecs)
-        tokens = instructions.next_tokens.get(miner.hotkey, 0) if miner.computes_ahead else 0
-        ahead = self._share(number + 1, share.slot, tokens // self._corpus.manifest.seq_len)
-        offered, later = self._offered(miner, share), self._offered(miner, ahead)
+        offered = self._offered(miner, data.now)
+        later = self._offered(miner, data.ahead)
         ext = {
             "mirror": mirror,
             "tokenizer": self.tokenizer and [self.tokenizer.ref.digest, self.tokenizer.ref.length],
             "pages": self._listed(offered),
-            "ahead": ahead and {"pages": ahead.pages, "windows": ahead.windows, "blobs": self._listed(later)},
+            "ahead": data.ahead and self._ahead(data.ahead, later),
+            "prefetch": list(data.prefetch),
             "optimizer": instructions.optimizer if miner.reads_optimizer else None,
             "term": to_builtins(self.term) if miner.knows_terms and self.term != NO_TERM else None,
         }
@@ -143,7 +185,7 @@ class OrderBook:
             parent=parent,
             model=self._shape,
             state=tuple(state),
-            assignment=self._assignment(share),
+            assignment=data.now,
             strategy=instructions.strategy,
             local=instructions.local,
             answer_codecs=tuple(each.name for each in answer_codecs),
@@ -153,7 +195,7 @@ class OrderBook:
         )
         return order, offered + later
 
-    def _issue(self, miner: ConnectedMiner, order: Order, pages: Sequence[int]) -> IssuedOrder:
+    def _issue(self, miner: ConnectedMiner, order: Order, pages: Sequence[Piece]) -> IssuedOrder:
         envelope = self.signer.seal("order", order)
         tokens = order.n_windows * self._corpus.manifest.seq_len
         return IssuedOrder(miner, order, envelope, work_id(envelope.payload), tokens, self._pages.readers(pages))
@@ -166,19 +208,16 @@ class OrderBook:
         planned = transfers.gradients[miner.hotkey] if transfers else finest
         return [finest if planned in miner.lacks else planned]
 
-    def _offered(self, miner: ConnectedMiner, share: Share | None) -> tuple[int, ...]:
+    def _offered(self, miner: ConnectedMiner, share: Assignment | None) -> tuple[Piece, ...]:
         allowed = self._config.data.share if miner.gets_text is None else miner.gets_text
         allowed = allowed or miner.axon in self._need_pages
-        return share.pages if share and allowed and miner.takes_pages else ()
+        return share.pieces if share and allowed and miner.takes_pages else ()
 
-    def _listed(self, pages: Sequence[int]) -> list[list[str | int]]:
+    def _listed(self, pages: Sequence[Piece]) -> list[list[str | int]]:
         return [[ref.digest, ref.length] for ref in self._pages.refs(pages)]
 
-    def _assignment(self, share: Share) -> Assignment:
-        return Assignment(
-            manifest=self.manifest.ref.digest,
-            manifest_length=self.manifest.ref.length,
-            slot=share.slot,
-            pages=share.pages,
-            windows=share.windows,
-        )
+    def _ahead(self, share: Assignment, offered: Sequence[Piece]) -> dict[str, object]:
+        entry: dict[str, object] = {"pages": share.pages, "windows": share.windows, "blobs": self._listed(offered)}
+        if share.sequences:
+            entry["sequences"] = share.sequences
+        return entry

@@ -51,6 +51,7 @@ class NoGradientError(SetupError):
         whys = "; ".join(map(str, first.values()))
         super().__init__(f"round {number}: no gradient from {many(len(failures), 'miner')} ({whys}); {advice}")
         self.asked = len(failures)
+        self.miners = [each.result.issued.miner.hotkey for each in results]
         self.late = [each.result.issued for each in results if each.failure and each.failure.reason is Reason.LATE]
         self.reasons = frozenset(first)
         # a miner that refuses a request for its time has not read the order

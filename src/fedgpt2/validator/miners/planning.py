@@ -1,4 +1,4 @@
-"""Make the plan of a round: ask the planner, and see that the slots have the text. Blocking.
+"""Make the plan of a round: ask the planner, and see that there is enough data. Blocking.
 
 A plan depends on measured times. A restarted validator repeats the rounds after its last checkpoint, and would measure
 other times. So it follows the stored plans, as long as the same miners take part, and trains on the same text again.
@@ -16,8 +16,6 @@ from fedgpt2.audit.traces.estimate import fair_tokens
 from fedgpt2.audit.traces.spans import manner_for
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.config.training import PLANNED, PLANNED_ANSWERS, PLANNED_UPDATES
-from fedgpt2.data.corpus import Corpus
-from fedgpt2.errors import EmptyShareError
 from fedgpt2.link.base import ConnectedMiner
 from fedgpt2.plan.batch import Overheads
 from fedgpt2.plan.bounds import Bound
@@ -29,6 +27,7 @@ from fedgpt2.protocol.messages import REQUIRED_CODEC, ROUNDED_CODEC
 from fedgpt2.protocol.round_record import PlanRecord
 from fedgpt2.types import Hotkey, Trust
 from fedgpt2.validator.miners.choosing import body_bytes, choice_for, forecast_of, run_of
+from fedgpt2.validator.miners.supply import Supply
 from fedgpt2.ways import way_of
 
 __all__ = ["encode_plan", "fair_orders", "offers_of", "plan_for", "planned_miners", "stored_plan"]
@@ -37,10 +36,9 @@ __all__ = ["encode_plan", "fair_orders", "offers_of", "plan_for", "planned_miner
 def plan_for(
     config: ValidatorConfig,
     workload: Workload,
-    corpus: Corpus,
+    supply: Supply,
     *,
     number: int,
-    slots: Mapping[Hotkey, int],
     timed: bool = True,
     trust: Mapping[Hotkey, Trust] | None = None,
     offers: Mapping[Hotkey, Offer] | None = None,
@@ -48,13 +46,16 @@ def plan_for(
     miners: Collection[ConnectedMiner] = (),
     overheads: Overheads | None = None,
 ) -> Plan:
-    """Plan round `number` for the miners with these `slots`; for the further arguments see `plan_round`.
+    """Plan round `number` for the miners of `supply`; for the further arguments see `plan_round`.
 
     With the `miners`, the plan may leave some out, or choose streaming local steps.
     Raises CorpusError if the text cannot be read.
     """
     room: dict[Hotkey, int] = {}
+    corpus = supply.corpus
+    slots = supply.slots
     seq_len = corpus.manifest.seq_len
+    left = -((workload.tokens - config.tokens) // seq_len) if config.epochs else None
     robust = rule_of(config.aggregation.rule).robust
     run = run_of(config, seq_len, workload.pause, corpus.training_tokens if config.model.init and miners else None)
     choice = choice_for(config, workload, run, miners, unlogged=bounds or ())
@@ -72,12 +73,11 @@ def plan_for(
             )
         else:
             plan = gradients(room, offers=offers, bounds=bounds, overheads=overheads)
-        for hotkey, windows in plan.windows.items():
-            corpus.prefetch(number, [slots[hotkey]], windows)
-        found = {hotkey: _windows(corpus, number, slots[hotkey], n) for hotkey, n in plan.windows.items()}
+        found = supply.available(number, plan.windows, left)
         if found == plan.windows:
             record = msgspec.structs.replace(plan.record, forecast=forecast_of(run, choice) if choice else UNSET)
-            return Plan(dict.fromkeys(slots, 0) | plan.windows, _within_next_text(record, corpus, number + 1, slots))
+            later = None if left is None else left - sum(found.values())
+            return Plan(dict.fromkeys(slots, 0) | found, _within_next_text(record, supply, number + 1, later))
         room |= {hotkey: windows for hotkey, windows in found.items() if windows < plan.windows[hotkey]}
 
 
@@ -136,22 +136,22 @@ def planned_miners(text: str | None) -> set[Hotkey]:
     return set(msgspec.json.decode(text, type=Plan).windows) if text else set()
 
 
-def _within_next_text(record: PlanRecord, corpus: Corpus, number: int, slots: Mapping[Hotkey, int]) -> PlanRecord:
-    """Cut the orders that a streaming round names for round `number` to the text that their slots then have.
+def _within_next_text(record: PlanRecord, supply: Supply, number: int, left: int | None) -> PlanRecord:
+    """Cut what a round names of the orders of round `number` to the data that there is; `left`: see `Supply`.
 
     A miner whose order differs from the named one counts as not having begun it, and would seem to need no time.
     """
-    if not record.streaming:
-        return record
-    seq_len, named = corpus.manifest.seq_len, record.streaming.next_tokens
-    found = {key: seq_len * _windows(corpus, number, slots[key], tokens // seq_len) for key, tokens in named.items()}
-    stream = msgspec.structs.replace(record.streaming, next_tokens={key: n for key, n in found.items() if n})
-    return msgspec.structs.replace(record, streaming=stream, limit=record.limit if found == named else "text")
+    seq_len = supply.corpus.manifest.seq_len
+    replace = msgspec.structs.replace
 
+    def available(tokens: Mapping[Hotkey, int]) -> dict[Hotkey, int]:
+        found = supply.available(number, {hotkey: count // seq_len for hotkey, count in tokens.items()}, left)
+        return {hotkey: count * seq_len for hotkey, count in found.items() if count}
 
-def _windows(corpus: Corpus, number: int, slot: int, wanted: int) -> int:
-    """Return how many of the `wanted` windows a slot has in a round."""
-    try:
-        return corpus.assign(number, slot, wanted).n_windows
-    except EmptyShareError:
-        return 0
+    if record.streaming and (tokens := available(record.streaming.next_tokens)) != record.streaming.next_tokens:
+        is_last = left is not None and sum(tokens.values()) >= left * seq_len
+        stream = replace(record.streaming, next_tokens=tokens)
+        record = replace(record, streaming=stream, limit=record.limit if is_last else "text")
+    if record.transfers and left is not None:
+        record = replace(record, transfers=replace(record.transfers, ahead=available(record.transfers.ahead)))
+    return replace(record, limit="end") if left is not None and left <= 0 else record

@@ -16,7 +16,7 @@ __all__ = ["commit_round", "note_round"]
 def note_round(ctx: RunContext, record: RoundRecord) -> None:
     """Note the miners' conduct and times, which the next round needs for its roster and its plan."""
     ctx.suspensions.add(record.round, record.reason, record.miners, record.plan)
-    ctx.workload.add(record.miners, record.seconds, record.plan)
+    ctx.workload.add_round(record)
 
 
 def commit_round(

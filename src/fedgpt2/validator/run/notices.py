@@ -194,6 +194,8 @@ def _advice(config: ValidatorConfig, record: RoundRecord, limit: Limit) -> str |
             typed = f", not the {config.data.windows} windows of --data.windows" if config.data.windows else ""
             given = [name for name in ("max_pages", "span") if getattr(config.data, name)]
             also = f", leave out {' and '.join(f'--data.{name}' for name in given)}" if given else ""
+            if record.deal and len(record.deal.orders) == len(record.miners):
+                return f"round {record.round} has a whole epoch, so its orders have only {sizes} tokens{typed}"
             return (
                 f"the text limits the orders of round {record.round} to {sizes} tokens{typed}: "
                 f"lower --data.max_slots to the number of miners{also}, or use more text"

@@ -42,7 +42,7 @@ _KEPT = (
 )
 _NOT_KEPT = ("data.cache", "data.cache_gb")
 _FEW_MINERS = 3  # config.json describes the ranking of a round with at least so many
-_END = ("rounds", "tokens")
+_END = ("rounds", "tokens", "epochs")
 # if the user gives one of a pair, the kept value of the other might take its effect away
 _PAIRS = (_END, ("optimizer.warmup", "optimizer.warmup_tokens"), ("ranking.rule", "ranking.tokens"))
 

@@ -55,7 +55,7 @@ def read_rounds(config: ValidatorConfig, ledger: Ledger) -> tuple[Suspensions, W
         ranking.table = summary.table
     for table, record in replay(ledger.records(ranking.table.round), table=ranking.table):
         suspensions.add(record.round, record.reason, record.miners, record.plan)
-        workload.add(record.miners, record.seconds, record.plan)
+        workload.add_round(record)
         ranking.table = table
     return suspensions, workload, ranking
 

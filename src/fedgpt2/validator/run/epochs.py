@@ -1,0 +1,33 @@
+"""Decide whether a run has shuffled epochs, and turn `--epochs` into the tokens at which it ends. Blocking."""
+
+import math
+from dataclasses import replace
+
+from fedgpt2.config import ValidatorConfig, path_of
+from fedgpt2.data.corpus import Corpus
+from fedgpt2.data.sources import Progress
+from fedgpt2.ledger.run_info import read_info
+from fedgpt2.storage.files import disk_errors
+from fedgpt2.validator.run.settings import has_checkpoint
+
+__all__ = ["shuffles", "with_epochs"]
+
+_FIRST_DEFAULTS = 5  # version of the defaults since which new runs have data scheme 4
+
+
+def shuffles(config: ValidatorConfig) -> bool:
+    """Whether the run in `--run.dir` has data scheme 4, if it is new or has lost its manifest."""
+    path = path_of("--run.dir", config.run.dir)
+    with disk_errors(path):
+        found = read_info(path) if has_checkpoint(path) else None
+    return found is None or found.defaults >= _FIRST_DEFAULTS
+
+
+def with_epochs(config: ValidatorConfig, corpus: Corpus, progress: Progress | None = None) -> ValidatorConfig:
+    """Return `config` with the `tokens` of its epochs, unless it ends sooner. Raises CorpusError."""
+    if not config.epochs:
+        return config
+    seq_len = corpus.manifest.seq_len
+    sequences = corpus.count_epoch(progress) or corpus.training_tokens() // seq_len
+    tokens = max(1, math.ceil(config.epochs * sequences)) * seq_len
+    return replace(config, tokens=min(tokens, config.tokens or tokens))
