@@ -229,6 +229,7 @@ class DataSettings:
         least=0,
         most=LARGEST_SEED,
     )
+    device: str = setting("auto", "device of the run, on which the sequence length may depend")
 
 
 @dataclass(frozen=True)
@@ -252,7 +253,8 @@ class PrefetchSettings(DataSettings):
 class ShowSettings(DataSettings):
     """Settings of `fedgpt2 data show`."""
 
-    text: int = setting(3, "number of windows to show; only the beginning of each is printed", common=True, least=0)
+    text: int = setting(3, "number of sequences whose text is shown", common=True, least=0)
+    run_dir: str = setting("", "run whose records to use; empty: a new run of equal miners", flag="run.dir")
 
 
 @dataclass(frozen=True)
@@ -398,7 +400,7 @@ COMMANDS: Mapping[str, Command] = {
     "data verify": Command(
         VerifySettings(),
         "cli.data:verify",
-        "Show the files, schema and licence of the text; read some pages; check the cache.",
+        "Show the files and licence of a data set, count an epoch, and check the cache.",
         "--data.source sample",
     ),
     "data prefetch": Command(
@@ -409,8 +411,8 @@ COMMANDS: Mapping[str, Command] = {
     ),
     "data show": Command(
         ShowSettings(),
-        "cli.data:show",
-        "Show the text assigned to a slot (the number of a miner) in a round.",
+        "cli.data_show:show",
+        "Show the sequences of a slot (a miner) in a round, and which tokens are learnt.",
         "3 0 --data.source sample",
         "ROUND SLOT",
     ),

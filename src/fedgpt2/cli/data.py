@@ -1,7 +1,7 @@
-"""`fedgpt2 data verify | prefetch | show`: inspect the text of a run, and fill its cache."""
+"""`fedgpt2 data verify | prefetch`: inspect the text of a run, and fill its cache."""
 
 from collections.abc import Sequence
-from pathlib import Path
+from contextlib import closing
 
 from rich.console import Console
 from rich.progress import (
@@ -13,114 +13,132 @@ from rich.progress import (
     TextColumn,
     TimeRemainingColumn,
 )
-from rich.table import Table
 
 from fedgpt2.api.run_export import exported_init
 from fedgpt2.api.settings import warn
-from fedgpt2.cli.commands import DataSettings, PrefetchSettings, ShowSettings, VerifySettings
+from fedgpt2.batch import Batch
+from fedgpt2.cli.commands import DataSettings, PrefetchSettings, VerifySettings
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.config.defaults import resolve
-from fedgpt2.data.account import Account
 from fedgpt2.data.corpus import Corpus
-from fedgpt2.data.pages import PageSource, Pool
+from fedgpt2.data.epochs import buffer_pages
+from fedgpt2.data.pages import Pool
 from fedgpt2.data.parquet import ParquetSource
 from fedgpt2.data.prepared import PreparedSource
 from fedgpt2.data.sample import SampleSource
 from fedgpt2.data.sources import divide, notices, open_source
-from fedgpt2.data.tokens import Tokens, window_count
-from fedgpt2.errors import EmptyShareError, UsageError
-from fedgpt2.observe.text import volume
-from fedgpt2.plan.planner import FIRST_WINDOWS
+from fedgpt2.data.tokens import Tokens
+from fedgpt2.errors import UsageError
+from fedgpt2.observe.text import many, volume
 from fedgpt2.plan.schedule import most_windows
+from fedgpt2.protocol.deal import Deck
 from fedgpt2.validator.run.chat_template import new_template
+from fedgpt2.validator.run.length import longest_sequence, with_length
 from fedgpt2.validator.run.tokenizer import new_tokenizer
 
-__all__ = ["prefetch", "show", "verify"]
-
-_EXCERPT = 160  # characters of a window that are shown
+__all__ = ["describe", "open_new", "prefetch", "print_notices", "verify"]
 
 
 def verify(settings: VerifySettings) -> int:
-    """Describe the text and account for its documents, read `settings.pages` pages of each pool, check the cache."""
-    corpus = _open(settings)
-    _describe(corpus)
-    for subject, line in _account(corpus.source).lines().items():
-        _print_line(subject, line)
-    _read_pages(corpus, settings.pages)
-    _verify_cache(corpus)
+    """Describe the data set, account for its documents, count an epoch, read some pages, and check the cache."""
+    _, corpus = open_new(settings)
+    with closing(corpus):
+        describe(corpus)
+        if isinstance(corpus.source, ParquetSource | SampleSource):
+            for subject, line in corpus.source.account().lines().items():
+                _print_line(subject, line)
+        else:
+            print_notices(corpus)
+        _print_epoch(corpus, remote=settings.data.source == "refinedweb" or "hf://" in settings.data.source)
+        _read_pages(corpus, settings.pages)
+        _verify_cache(corpus)
     return 0
 
 
 def prefetch(settings: PrefetchSettings) -> int:
-    """Fill the cache with the pages that miners need in the given rounds; with `held_out`, also the held-out pages."""
-    corpus = _open(settings)
+    """Fill the cache with the pages that equal miners need in the given rounds; with `held_out`, also those pages."""
+    config, corpus = open_new(settings)
     _print_licence(corpus)
-    config = _resolved(settings)
-    windows = config.data.windows or -(-most_windows(config) // settings.slots)  # planned orders: for equal miners
-    rounds = range(settings.first, settings.first + settings.rounds)
-    shares = [(round, slot) for round in rounds for slot in range(settings.slots)]
+    if settings.slots > config.data.max_slots:
+        raise UsageError(f"--slots {settings.slots}: --data.max_slots is {config.data.max_slots}; raise it")
+    windows = config.data.windows or -(-most_windows(config) // settings.slots)
+    wanted = dict.fromkeys(range(settings.slots), windows)
     pages = [(pool, page) for pool in (Pool.SCORE, Pool.REPORT) for page in range(corpus.manifest.pools[pool])]
-    for round, slot in shares:
-        corpus.prefetch(round, [slot], windows)
-    empty = 0
-    with _progress() as progress:
-        for round, slot in progress.track(shares, description="fetching for rounds"):
-            try:
-                corpus.assign(round, slot, windows)
-            except EmptyShareError:
-                empty += 1
+    deck = Deck()
+    fetched: set[int] = set()
+    with closing(corpus), _progress() as progress:
+        # the earlier rounds decide where the first one begins; the cache knows the size of each buffer that was read
+        rounds = range(min(1, settings.first), settings.first + settings.rounds)
+        for number in progress.track(rounds, description="fetching for rounds"):
+            deal = corpus.deal(deck, wanted)
+            deck = deal.rest
+            buffers = {each.buffer for ranges in deal.orders.values() for each in ranges}
+            for buffer in buffers - fetched if number >= settings.first else ():
+                fetched.add(buffer)
+                for page in buffer_pages(corpus.manifest, buffer):
+                    corpus.cache.length(Pool.ASSIGN, page)
         for pool, page in progress.track(pages if settings.held_out else [], description="fetching held-out pages"):
             corpus.tokens(pool, page)
-    corpus.close()
     store = corpus.cache.store
     kept = f"kept in {store.folder}" if store is not None else "this text is not cached"
-    none = f"; {empty} slots have no text" if empty else ""
-    _print_line("fetched", f"{corpus.cache.fetched:,} tokens for {len(shares)} shares; {kept}{none}")
+    _print_line("fetched", f"{corpus.cache.fetched:,} tokens for {settings.rounds * settings.slots} shares; {kept}")
     return 0
 
 
-def show(settings: ShowSettings, *numbers: str) -> int:
-    """Print which windows (training examples) a slot (miner) gets in a round, from which pages, and how some begin."""
-    if len(numbers) != 2 or not all(word.isascii() and word.isdecimal() for word in numbers):
-        raise UsageError("give two whole numbers, the round and the slot")
-    round, slot = map(int, numbers)
-    corpus = _open(settings)
-    _describe(corpus)
-    for line in () if corpus.source.attribution else notices(corpus.source):
-        _print_line(*line.split(": ", 1))
-    share = corpus.assign(round, slot, _resolved(settings).data.windows or FIRST_WINDOWS)
-    table = Table(title=f"round {round}, slot {slot}: {share.n_windows} windows of {corpus.manifest.seq_len} tokens")
-    for column in ("page", "file", "row group", "windows used", "of"):
-        table.add_column(column, justify="left" if column in ("file", "windows used") else "right", overflow="fold")
-    for page, chosen in zip(share.pages, share.windows, strict=True):
-        total = _windows(corpus, corpus.tokens(Pool.ASSIGN, page))
-        table.add_row(str(page), *_place(corpus, page), " ".join(map(str, chosen)), str(total))
-    console = Console()
-    console.print(table)
-    for number, window in enumerate(corpus.windows(share)[: settings.text]):
-        text = " ".join(corpus.tokenizer.decode(window.tolist()).decode(errors="replace").split())
-        console.print(f"window {number}: {text[:_EXCERPT]}…", markup=False, highlight=False)
-    return 0
-
-
-def _open(settings: DataSettings) -> Corpus:
+def open_new(settings: DataSettings) -> tuple[ValidatorConfig, Corpus]:
+    """Return the settings and the data that `fedgpt2 train` would have in a new run on this machine."""
     config = _resolved(settings)
     with _progress(TaskProgressColumn()) as progress:
         task = progress.add_task("reading the text", total=1.0)
-        template = new_template(config.model)
-        source = open_source(config.data, None, lambda share: progress.update(task, completed=share), template)
-        sizes = config.model.shape.window, settings.seed, most_windows(config)
-        return divide(source, config.data, *sizes, tokenizer=new_tokenizer(config, source))
+
+        def report(share: float) -> None:
+            progress.update(task, completed=share)
+
+        source = open_source(config.data, None, report, new_template(config.model))
+        corpus = divide(
+            source,
+            config.data,
+            config.model.shape.window,
+            settings.seed,
+            most_windows(config),
+            tokenizer=new_tokenizer(config, source),
+            eval_windows=config.run.eval_windows,
+            shuffled=True,
+            longest=longest_sequence(config),
+            progress=report,
+        )
+    return with_length(config, corpus.manifest), corpus
 
 
 def _resolved(settings: DataSettings) -> ValidatorConfig:
-    """Return the settings of a new run of this model on this text."""
     model = settings.model
-    if model.origin:
-        from fedgpt2.pretrained.folder import sized  # imports torch
+    device = settings.device.split(",")[0]
+    if model.origin:  # only then does the device decide the sequence length
+        from fedgpt2.model import hardware  # these import torch
+        from fedgpt2.pretrained.folder import sized
 
         model = sized(exported_init(model, warn))
-    return resolve(ValidatorConfig(model=model, data=settings.data))
+        device = str(hardware.resolve(device))
+    return resolve(ValidatorConfig(model=model, data=settings.data, device=device))
+
+
+def print_notices(corpus: Corpus) -> None:
+    """Print how a user's files were read."""
+    for line in () if corpus.source.attribution else notices(corpus.source):
+        _print_line(*line.split(": ", 1))
+
+
+def _print_epoch(corpus: Corpus, *, remote: bool) -> None:
+    """Print the size of an epoch; it is estimated for row groups that would have to be downloaded."""
+    seq_len = corpus.manifest.seq_len
+    counted = None
+    if not (remote and isinstance(corpus.source, ParquetSource)):
+        with _progress(TaskProgressColumn()) as progress:
+            task = progress.add_task("counting the tokens", total=1.0)
+            counted = corpus.count_epoch(lambda share: progress.update(task, completed=share))
+    sequences = corpus.training_tokens() // seq_len
+    about = "about " if counted is None else ""
+    _print_line("epoch", f"{about}{sequences * seq_len:,} tokens in {sequences:,} sequences of {seq_len:,}")
 
 
 def _print_licence(corpus: Corpus) -> None:
@@ -129,7 +147,7 @@ def _print_licence(corpus: Corpus) -> None:
         _print_line("licence", corpus.source.attribution)
 
 
-def _describe(corpus: Corpus) -> None:
+def describe(corpus: Corpus) -> None:
     """Print source, licence, files, schema, row groups, pools and manifest."""
     source, manifest = corpus.source, corpus.manifest
     _print_line("source", source.shards.name if isinstance(source, ParquetSource) else source.name)
@@ -147,8 +165,8 @@ def _describe(corpus: Corpus) -> None:
     _print_line("scheme", str(manifest.scheme))
     _print_line(
         "manifest",
-        f"{manifest.digest()}, {len(manifest.to_bytes())} bytes: windows of {manifest.seq_len} tokens, a page lasts "
-        f"{manifest.span} rounds, {manifest.max_slots} slots, at most {manifest.max_pages} pages each",
+        f"{manifest.digest()}, {len(manifest.to_bytes())} bytes: windows of {manifest.seq_len} tokens, "
+        f"{many(manifest.buffers, 'shuffle buffer')}",
     )
 
 
@@ -167,14 +185,6 @@ def _describe_files(source: ParquetSource) -> None:
     )
 
 
-def _account(source: PageSource) -> Account:
-    if isinstance(source, PreparedSource):
-        return source.header.account
-    if isinstance(source, ParquetSource | SampleSource):
-        return source.account()
-    raise TypeError(f"a new run has no source of the type {type(source).__name__}")
-
-
 def _read_pages(corpus: Corpus, count: int) -> None:
     """Read the first `count` pages of each `Pool`; print how many documents, tokens and windows they have."""
     todo = [(pool, page) for pool in Pool for page in range(min(count, corpus.manifest.pools[pool]))]
@@ -183,13 +193,16 @@ def _read_pages(corpus: Corpus, count: int) -> None:
         for pool, page in progress.track(todo, description="reading pages"):
             stream = corpus.tokens(pool, page)
             tokens += len(stream)
-            documents += int((stream == corpus.tokenizer.end_of_text).sum())
-            windows += _windows(corpus, stream)
+            documents += _documents(corpus, stream)
+            windows += len(corpus.page_rows(pool, page))
     _print_line("read", f"{len(todo)} pages: {documents:,} documents, {tokens:,} tokens, {windows:,} windows")
 
 
-def _windows(corpus: Corpus, tokens: Tokens) -> int:
-    return window_count(tokens, corpus.manifest.seq_len, tail=corpus.manifest.keeps_tail)
+def _documents(corpus: Corpus, page: Tokens) -> int:
+    batch = Batch.from_marked(page) if corpus.manifest.packed else Batch(page)
+    if batch.starts is None:
+        return int((page == corpus.tokenizer.end_of_text).sum())
+    return len(set(batch.starts.cumsum()[batch.learnt].tolist()))  # padding has no learnt token
 
 
 def _verify_cache(corpus: Corpus) -> None:
@@ -207,17 +220,6 @@ def _verify_cache(corpus: Corpus) -> None:
             size += len(data or b"")
     damaged = f"; {len(names) - whole} were damaged and removed" if whole < len(names) else ", all intact"
     _print_line("cache", f"{store.folder}: {whole} pages of this text, {volume(size)}{damaged}")
-
-
-def _place(corpus: Corpus, page: int) -> tuple[str, str]:
-    """Return file name and row group of a page, as far as it has them."""
-    source = corpus.source
-    if isinstance(source, PreparedSource):
-        return source.file_of(page), ""
-    if not isinstance(source, ParquetSource):
-        return "", ""
-    place = source.place(Pool.ASSIGN, page)
-    return Path(source.shards.entries[place.file].path).name, str(place.group)
 
 
 def _range(values: Sequence[int]) -> str:
