@@ -3,9 +3,8 @@
     apt-get install dict-gcide
     .venv/bin/python benchmarks/dictionary.py runs/gcide.txt
 
-It has enough text for the scale model to read no window twice. The entries are shuffled, as documents of the web are:
-in alphabetical order a page has one subject, and a run learns the less the fewer pages its batches mix. Prints the size
-and the SHA-256 of the file.
+It has enough text for the scale model to read no window twice. The entries are in alphabetical order. Prints the
+size and the SHA-256 of the file.
 """
 
 import gzip
@@ -18,14 +17,18 @@ SOURCE = Path("/usr/share/dictd/gcide.dict.dz")
 EDITION = re.compile(r"\[(1913 Webster|Webster 1913 Suppl\.|WordNet 1\.5|PJC)[^]]*\]")  # ends nearly every paragraph
 
 
-def main(out: Path) -> None:
-    """Write each entry in one line, without the names of its editions."""
+def text() -> bytes:
+    """Return each entry in one line, without the names of its editions."""
     whole = EDITION.sub("", gzip.decompress(SOURCE.read_bytes()).decode("latin-1"))
     entries = [" ".join(entry.split()) for entry in re.split(r"\n(?=\S)", whole)]
-    entries.sort(key=lambda entry: hashlib.sha256(entry.encode()).digest())
-    text = "\n\n".join(filter(None, entries)).encode()
-    out.write_bytes(text)
-    print(f"{out}: {len(text):,} bytes, sha256 {hashlib.sha256(text).hexdigest()}")
+    return "\n\n".join(filter(None, entries)).encode()
+
+
+def main(out: Path) -> None:
+    """Write the file."""
+    content = text()
+    out.write_bytes(content)
+    print(f"{out}: {len(content):,} bytes, sha256 {hashlib.sha256(content).hexdigest()}")
 
 
 if __name__ == "__main__":

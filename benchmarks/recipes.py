@@ -32,6 +32,7 @@ from fedgpt2.data.pages import Pool
 from fedgpt2.data.sample import SampleSource
 from fedgpt2.plan.schedule import Position, evaluation_due, learning_rate
 from fedgpt2.pretrained.download import find_model
+from fedgpt2.protocol.deal import Deck
 from fedgpt2.validator.direct.batches import read_batch, step_windows
 from fedgpt2.validator.program import open_text
 from fedgpt2.validator.run.settings import resolve_for_run
@@ -101,14 +102,16 @@ def loop_job(folder: Path, model: str) -> dict[str, object]:
     config = replace(config, tokens=TOKENS)
     steps = []
     at = Position(0)
+    deck = Deck()
     with closing(open_text(config)) as corpus:
         validation = corpus.report(bytes.fromhex(run.facts["evaluation_key"]), config.run.eval_windows)
         while at.after < TOKENS:
             step = at.round + 1
-            batch = read_batch(corpus, step, step_windows(config, corpus.manifest.seq_len, step, at.after))
-            at = Position(step, at.after, batch[:, 1:].size)
+            batch, deal = read_batch(corpus, deck, step_windows(config, corpus.manifest.seq_len, step, at.after))
+            deck = deal.rest
+            at = Position(step, at.after, batch.n_tokens)
             is_due = evaluation_due(config, at, corpus.training_tokens())
-            steps.append({"tokens": batch.tolist(), "lr": learning_rate(config, at), "evaluate": is_due})
+            steps.append({"tokens": batch.tokens.tolist(), "lr": learning_rate(config, at), "evaluate": is_due})
     settings = config.optimizer
     adamw = {"betas": [settings.momentum, settings.beta2], "eps": settings.eps, "weight_decay": settings.weight_decay}
     return {"model": model, "adamw": adamw, "clip": settings.clip, "steps": steps, "validation": validation.tolist()}

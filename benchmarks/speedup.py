@@ -151,8 +151,7 @@ def measure(group: str, config: SimulationConfig, until: float) -> dict[str, Any
 def configured(text: str, group: str, seed: int, tokens: str, further: str = "") -> SimulationConfig:
     """Return the settings of a run; `further`: more flags."""
     flags = f"--model.preset scale --run.threads 1 --run.seed {seed} --tokens {tokens} {GROUPS[group]}"
-    source = f"text:{text}"  # cut into documents, since the dictionary's entries are shuffled
-    config = parse(SimulationConfig(), [*flags.split(), "--data.source", source, *further.split()], prog="")
+    config = parse(SimulationConfig(), [*flags.split(), "--data.source", text, *further.split()], prog="")
     if group.endswith("2"):
         config = replace(config, data=replace(config.data, max_slots=config.miners))
     return replace(config, run=replace(config.run, eval_windows=2048, eval_every=50))
