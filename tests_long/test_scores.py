@@ -10,6 +10,7 @@ import sys
 import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
+from tests.families.chat_model import save_chat_model
 
 import fedgpt2
 from fedgpt2.api.models import open_any
@@ -53,20 +54,23 @@ def home(tmp_path_factory):
     return home
 
 
-def test_every_kind_of_request_is_answered_as_by_the_model_of_the_harness(home):
+@pytest.mark.parametrize("adds_bos", [False, True])
+def test_every_kind_of_request_is_answered_as_by_the_model_of_the_harness(home, tmp_path, adds_bos):
     from lm_eval.api.instance import Instance
     from lm_eval.models.huggingface import HFLM
 
     from fedgpt2.scores.adapter import HarnessModel
 
-    model, theirs = open_any(home / "export"), HFLM(str(home / "export"), device="cpu")
-    ours = HarnessModel(model.network, model.tokenizer.for_prompts(), lambda _: None)
+    folder = save_chat_model(tmp_path) if adds_bos else home / "export"
+    model = open_any(folder)
+    theirs = HFLM(str(folder), device="cpu")
+    ours = HarnessModel(model.network, model.tokenizer.for_prompts(), lambda _: None, model.first_token)
     texts = [row["text"] for row in passages()]
 
     def both(kind, arguments):
         return (getattr(each, kind)([Instance(kind, {}, args, 0) for args in arguments]) for each in (ours, theirs))
 
-    pairs = [(each, " peace to") for each in (*texts, "", "war ", "a<|endoftext|>b")]
+    pairs = [(each, " peace to") for each in (*texts, "", "war ", "<go>war", "a<|endoftext|>b")]
     found, expected = both("loglikelihood", pairs)
     assert [value for value, _ in found] == pytest.approx([value for value, _ in expected], abs=1e-3)
     assert [greedy for _, greedy in found] == [greedy for _, greedy in expected]

@@ -16,8 +16,10 @@ from fedgpt2.cli.main import main
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.errors import SetupError
 from fedgpt2.identity.links import split_link
+from tests.chat.templates import CHATML
 from tests.federation.federation import free_port
 from tests.link.test_tls import Middle, answer_with, ordinary_context, strip
+from tests.pretrained.folders import bare_model
 from tests.waiting import TIMEOUT
 
 pytestmark = pytest.mark.usefixtures("short_samples")
@@ -154,6 +156,20 @@ def test_a_friend_sees_the_end_and_keeps_the_model_if_allowed(party, allowed, vo
     assert bool(kept) == allowed
     assert ({file.name for file in kept} >= {"model.safetensors", "tokenizer.json", "config.json"}) == allowed
     assert all(file.read_bytes() == (exported / file.name).read_bytes() for file in kept)
+
+
+def test_a_friends_copy_has_the_template_and_the_known_generation_settings(party):
+    initial = party.folder / "initial"
+    bare_model(initial)
+    (initial / "chat_template.jinja").write_text(CHATML)
+    (initial / "generation_config.json").write_text('{"do_sample": true, "top_p": 0.9, "custom_generate": "a/b"}')
+    party.join("Ada", party.host(2, share=True, share_model=True, model={"init": str(initial)})).wait()
+    party.running.wait()
+    (kept,) = (party.folder / "homes" / "Ada").glob("models/*")
+    generation = json.loads((kept / "generation_config.json").read_text())
+    assert (kept / "chat_template.jinja").read_text() == CHATML
+    assert generation["top_p"] == 0.9
+    assert "custom_generate" not in generation
 
 
 def test_a_link_without_the_text_gets_none_even_if_the_run_shares_it(party):
