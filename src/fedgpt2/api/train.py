@@ -4,7 +4,7 @@ import asyncio
 import os
 import sys
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -41,6 +41,8 @@ from fedgpt2.observe.observer import Observer
 from fedgpt2.observe.text import many
 from fedgpt2.settings import Auto, part_of
 from fedgpt2.storage.files import exclusive
+from fedgpt2.validator.program import open_text
+from fedgpt2.validator.run.length import longest_sequence, with_length
 from fedgpt2.validator.step.device_memory import leaving
 
 __all__ = ["train"]
@@ -74,7 +76,7 @@ def train(
     with exclusive(folder / "logs", "is in use by another run; choose another --run.dir"), ExitStack() as shares:
         validator = _validator(chosen, miners)
         if chosen.direct == "off":
-            validator, miners = _sharing(validator, miners, shares)
+            validator, miners = _sharing(validator, miners, shares, last)
         try:  # the export comes after the live display has ended, so that its line is the last one
             with observing(observer, sys.stdout, chosen.log.format, chosen.run.scalars) as shown:
                 if cause and cause != NO_GPU:  # a GPU that could be used
@@ -133,7 +135,7 @@ def _devices(name: str) -> list[str]:
 
 
 def _sharing(
-    validator: ValidatorConfig, miners: Sequence[MinerConfig], shares: ExitStack
+    validator: ValidatorConfig, miners: Sequence[MinerConfig], shares: ExitStack, shown: Observer
 ) -> tuple[ValidatorConfig, list[MinerConfig]]:
     """Fit the miners on the validator's GPU into their share, which it leaves them until `shares` is closed."""
     device = resolve(validator.device)
@@ -141,6 +143,10 @@ def _sharing(
         return validator, list(miners)
     first = miners[0]
     config = resolved(validator)
+    if not config.data.seq_len and longest_sequence(config) > config.model.shape.window:
+        shown.notice("reading the text")  # long conversations need a larger share; the run finds them in the cache
+        with closing(open_text(config)) as corpus:
+            config = with_length(config, corpus.manifest)
     share = share_gpu(config, first.gradient, device, sum(miner.device == first.device for miner in miners))
     shares.enter_context(leaving(device, share.size))
     if share.validator != device:  # the miners still have a GPU, so the short sequences of a CPU are not needed

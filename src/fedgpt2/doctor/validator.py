@@ -44,6 +44,7 @@ from fedgpt2.validator.program import (
     open_text,
 )
 from fedgpt2.validator.run.directory import check_same_run
+from fedgpt2.validator.run.length import with_length
 from fedgpt2.validator.run.requirements import check_machine
 from fedgpt2.validator.run.settings import has_checkpoint, resolve_for_run
 
@@ -75,6 +76,7 @@ async def _check(config: ValidatorConfig, stored: str, stop: Stop, report: Repor
         with suppress(FedGPT2Error):  # the checks of the text and of the folder report it
             resumed = await off_loop(resolve_for_run, resumed)
         manifest = await report.check("text", off_loop(_read_text, resumed), _describe_text)
+        resumed = with_length(resumed, manifest) if manifest else resumed
         config = replace(resumed, run=replace(resumed.run, dir=config.run.dir))
     in_use = "is in use by another validator; choose another --run.dir"
     usable = await check_folder(report, config.run.dir, "", in_use)

@@ -51,6 +51,7 @@ from fedgpt2.validator.run.chat_template import run_template
 from fedgpt2.validator.run.directory import open_run_directory
 from fedgpt2.validator.run.epochs import with_epochs
 from fedgpt2.validator.run.initial_weights import fetch_initial_weights
+from fedgpt2.validator.run.length import with_length
 from fedgpt2.validator.run.requirements import check_model
 from fedgpt2.validator.run.settings import change_notices, resolve_for_run
 from fedgpt2.validator.step.training import Training
@@ -120,6 +121,8 @@ async def run_simulation(
             try:
                 for line in notices(corpus.source):
                     observer.notice(line)
+                settings = with_length(settings, corpus.manifest)
+                config = replace(config, data=replace(config.data, seq_len=settings.data.seq_len))
                 settings = await until_stopped(stop, off_loop(with_epochs, settings, corpus))
                 made = attack() if attack else None
                 with device_errors(device):

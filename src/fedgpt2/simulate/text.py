@@ -12,6 +12,7 @@ from fedgpt2.plan.schedule import most_windows
 from fedgpt2.validator.run.chat_template import run_template
 from fedgpt2.validator.run.directory import begun_manifest
 from fedgpt2.validator.run.epochs import shuffles
+from fedgpt2.validator.run.length import longest_sequence
 from fedgpt2.validator.run.tokenizer import run_tokenizer
 
 __all__ = ["open_text"]
@@ -21,7 +22,7 @@ def open_text(settings: ValidatorConfig) -> Corpus:
     """Open the text for resolved settings. Blocking. Raises as `open_source`, `run_tokenizer` and `divide` do."""
     data, begun = settings.data, begun_manifest(settings)
     shuffled = begun.shuffled if begun else shuffles(settings)
-    source = open_source(data, begun, template=run_template(settings))
+    source = open_source(data, begun, template=run_template(settings), whole=shuffled)
     divided = partial(
         divide,
         seq_len=settings.model.shape.window,
@@ -31,6 +32,7 @@ def open_text(settings: ValidatorConfig) -> Corpus:
         eval_windows=settings.run.eval_windows,
         begun=begun,
         shuffled=shuffled,
+        longest=longest_sequence(settings),
     )
     if begun and isinstance(source, DealtSample):
         return divided(source, replace(data, max_pages=data.max_pages or begun.max_pages, span=data.span or begun.span))

@@ -45,6 +45,7 @@ from fedgpt2.validator.run.chat_template import run_template
 from fedgpt2.validator.run.directory import RunDirectory, begun_manifest, open_run_directory
 from fedgpt2.validator.run.epochs import shuffles, with_epochs
 from fedgpt2.validator.run.initial_weights import fetch_initial_weights
+from fedgpt2.validator.run.length import longest_sequence, with_length
 from fedgpt2.validator.run.notices import best_notice
 from fedgpt2.validator.run.requirements import check_direct, check_machine, check_model
 from fedgpt2.validator.run.settings import change_notices, resolve_for_run
@@ -68,12 +69,16 @@ __all__ = [
 ]
 
 
-def open_text(config: ValidatorConfig, progress: Progress | None = None) -> Corpus:
-    """Open the text of a run; `config` must be resolved."""
+def open_text(config: ValidatorConfig, progress: Progress | None = None, *, masks: bool = True) -> Corpus:
+    """Open the text of a run; `config` must be resolved, and `with_length` then fits it to the text.
+
+    Without `masks`, a new run reads conversations as running text, as released peers do.
+    """
     begun = begun_manifest(config)
     if _is_run_directory(config):
         raise UsageError(f"--run.dir {config.run.dir} is the folder of the text; name another, which may lie inside it")
-    source = open_source(config.data, begun, progress, run_template(config))
+    shuffled = shuffles(config)
+    source = open_source(config.data, begun, progress, run_template(config, masks=masks), whole=masks and shuffled)
     return divide(
         source,
         config.data,
@@ -83,7 +88,9 @@ def open_text(config: ValidatorConfig, progress: Progress | None = None) -> Corp
         tokenizer=run_tokenizer(config, source),
         eval_windows=config.run.eval_windows,
         begun=begun,
-        shuffled=shuffles(config),
+        shuffled=shuffled,
+        longest=longest_sequence(config),
+        progress=progress,
     )
 
 
@@ -155,6 +162,7 @@ async def _train(
 ) -> bool:
     async with announced("reading the text", observer.waiting) as progress:
         corpus = await until_stopped(stop, off_loop(open_text, config, progress))
+    config = with_length(config, corpus.manifest)
     try:
         async with announced("tokenising the text", observer.waiting) as progress:
             config = await until_stopped(stop, off_loop(with_epochs, config, corpus, progress))

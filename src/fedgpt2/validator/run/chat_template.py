@@ -8,10 +8,11 @@ from fedgpt2.chat.template import PLAIN, ChatTemplate, plain_template
 from fedgpt2.config import Model, ValidatorConfig, path_of
 from fedgpt2.data.pages import read_manifest
 from fedgpt2.errors import RunDirectoryError
+from fedgpt2.model.tokenizer.base import Tokenizer
 from fedgpt2.storage.files import disk_errors, write_durably
 from fedgpt2.validator.run.settings import has_checkpoint
 
-__all__ = ["new_template", "run_template", "store_template", "stored_template"]
+__all__ = ["new_template", "run_template", "store_template", "stored_template", "with_end_token"]
 
 _FILE = "chat_template.json"
 
@@ -39,7 +40,13 @@ def new_template(model: Model, *, masks: bool = True) -> ChatTemplate:
     template = folder.initial_template(model) or PLAIN
     if not masks or "eos_token" in dict(template.tokens):
         return template
-    tokenizer = folder.initial_tokenizer(model)
+    return with_end_token(template, folder.initial_tokenizer(model))
+
+
+def with_end_token(template: ChatTemplate, tokenizer: Tokenizer) -> ChatTemplate:
+    """Return a model's template as whole conversations need it; for `PLAIN`, the plain one whose answers end."""
+    if "eos_token" in dict(template.tokens):
+        return template
     end = tokenizer.decode([tokenizer.end_of_text]).decode(errors="replace")
     if template != PLAIN:  # only config.json names the token, which an answer may need
         return msgspec.structs.replace(template, tokens=(*template.tokens, ("eos_token", end)))
