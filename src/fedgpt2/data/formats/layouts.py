@@ -245,10 +245,11 @@ def _marks_answers(name: str, values: Sequence[object], answers: Sequence[object
         return _holds_marks(values)
     if name.lower() != "label":
         return True
-    if any(truth(value) is None for value in values if not is_missing(value)):
-        return False
-    if all(str(value).lower() in ("true", "false") for value in values if not is_missing(value)):
+    given = [str(value).strip().lower() for value in values if not is_missing(value)]
+    if 2 * sum(value in ("true", "false") for value in given) >= len(given):
         return True
+    if any(truth(value) is None for value in given):
+        return False
     classes = {(truth(value), str(answer)) for value, answer in zip(values, answers, strict=False)}
     return not (len(classes) == len(dict(classes)) and len(values) > 2 * len(classes))
 

@@ -32,7 +32,8 @@ _Place = tuple[int, int]  # the number of a record and of its line, from 1; the 
 def documents_of(file: OpenFile, batches: Iterable[Sequence[object]]) -> Iterator[list[Document]]:
     """Yield the documents of JSON records: objects, strings or lists of messages. Raises UnreadableTextError."""
     rest = _placed(batches)
-    for batch in rest:
+    for placed in rest:
+        batch = list(placed)
         if sample := [*islice((each for _, each in batch if isinstance(each, dict)), SAMPLE_ROWS)]:
             yield from _objects(file, _columns(sample), chain([batch], rest))
             return
@@ -50,11 +51,11 @@ def conversations_of(
         yield [_conversation(file, layout, place, row) for place, row in batch]
 
 
-def _placed(batches: Iterable[Sequence[_Record]]) -> Iterator[list[tuple[_Place, _Record]]]:
+def _placed(batches: Iterable[Sequence[_Record]]) -> Iterator[Iterable[tuple[_Place, _Record]]]:
     before = 0
     for batch in batches:
         places = zip(count(before + 1), batch.lines if isinstance(batch, Numbered) else repeat(0))
-        yield list(zip(places, batch, strict=False))
+        yield zip(places, batch, strict=False)
         before += len(batch)
 
 
@@ -69,7 +70,7 @@ def _columns(records: Sequence[Record]) -> Columns:
 
 
 def _objects(
-    file: OpenFile, columns: Columns, batches: Iterable[Sequence[tuple[_Place, object]]]
+    file: OpenFile, columns: Columns, batches: Iterable[Iterable[tuple[_Place, object]]]
 ) -> Iterator[list[Document]]:
     layout = find_layout(file, columns)
     if isinstance(layout, AnyTurns):
@@ -175,17 +176,18 @@ def _refusal(file: OpenFile, place: _Place, error: Exception) -> UnreadableTextE
     return UnreadableTextError(f"{file.name}: {_named(place)}: {error}; mend or remove it")
 
 
-def _turns(file: OpenFile, layout: AnyTurns, batch: Sequence[tuple[_Place, object]]) -> list[tuple[_Place, Record]]:
-    records: list[tuple[_Place, Record]] = [(place, record) for place, record in batch if isinstance(record, dict)]
-    if len(records) < len(batch):
-        raise UnreadableTextError(f"{file.name}: has other values among its messages; remove them")
-    for _, record in records:
+def _turns(file: OpenFile, layout: AnyTurns, batch: Iterable[tuple[_Place, object]]) -> list[tuple[_Place, Record]]:
+    records: list[tuple[_Place, Record]] = []
+    for place, record in batch:
+        if not isinstance(record, dict):
+            raise UnreadableTextError(f"{file.name}: has other values among its messages; remove them")
         file.leave_out(record, layout.columns)
+        records.append((place, record))
     return records
 
 
 def _grouped(
-    file: OpenFile, layout: AnyTurns, batches: Iterable[Sequence[tuple[_Place, Record]]]
+    file: OpenFile, layout: AnyTurns, batches: Iterable[Iterable[tuple[_Place, Record]]]
 ) -> Iterator[list[Document]]:
     """Join single messages to conversations; `_begins` tells where."""
     rest = iter(batches)
