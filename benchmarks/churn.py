@@ -21,8 +21,7 @@ from typing import Any
 
 from fedgpt2.bench.report import commit, hardware
 from fedgpt2.codec import decoded_bytes
-from fedgpt2.config import PRESETS, Data
-from fedgpt2.data.sources import open_corpus
+from fedgpt2.config import PRESETS
 from fedgpt2.launch.local_miners import LOCAL, free_ports, start_miner
 from fedgpt2.launch.process_group import ProcessGroup
 
@@ -90,9 +89,8 @@ def committed(folder: Path) -> list[dict[str, Any]]:
 
 def overlap(row: dict[str, Any]) -> bool:
     """Whether two miners of a round shared a window."""
-    corpus = open_corpus(Data(source="sample", max_slots=SLOTS, windows=WINDOWS), 64, 1337)
-    shares = [corpus.assign(row["round"], miner["slot"], WINDOWS) for miner in row["miners"]]
-    texts = [{(page, w) for page, ws in zip(s.pages, s.windows, strict=True) for w in ws} for s in shares]
+    orders = row["deal"]["orders"].values()
+    texts = [{(buffer, at) for buffer, start, stop in ranges for at in range(start, stop)} for ranges in orders]
     return any(one & other for one, other in combinations(texts, 2))
 
 

@@ -31,12 +31,14 @@ from fedgpt2.bench.federation import Federation, federation
 from fedgpt2.bench.report import commit, hardware
 from fedgpt2.config import Data, Model, Optimizer, Run
 from fedgpt2.data.corpus import Corpus
+from fedgpt2.data.pages import read_manifest
 from fedgpt2.data.sources import open_corpus
 from fedgpt2.errors import FedGPT2Error
 from fedgpt2.model.gpt2 import GPT2, initialise
 from fedgpt2.model.loss import mean_loss
 from fedgpt2.model.state import FlatState
 from fedgpt2.optim.server import ServerOptimizer
+from fedgpt2.protocol.deal import Range
 from fedgpt2.storage.checkpoints import checkpoint_name, load
 
 SGD = Optimizer(name="sgd", lr=0.3, min_lr_factor=1.0, warmup=0, momentum=0.0, clip=0.0)
@@ -95,7 +97,7 @@ def compare(run: Path, setting: Setting, optimizer: Optimizer, miners: int) -> C
     check_complete(rounds, setting, miners)
     facts = json.loads((run / "config.json").read_text())
     shape, seed = Model(setting.preset).shape, Run().seed
-    corpus = open_corpus(setting.data, shape.block_size, seed)
+    corpus = open_corpus(setting.data, shape.block_size, seed, begun=read_manifest(run))
     if corpus.manifest.digest() != facts["manifest_digest"]:
         raise FedGPT2Error("the run assigned other text than this setting")
     start = initialise(shape, seed)
@@ -123,9 +125,8 @@ def big_batch(
     model.bind(weights, gradient)
     step = muon(model, gradient, optimizer) if optimizer.name == "muon" else torch_optimizer(model, optimizer).step
     for row in rounds:
-        counts = {miner["slot"]: miner["tokens"] // corpus.manifest.seq_len for miner in row["miners"]}
-        shares = (corpus.assign(row["round"], slot, count) for slot, count in counts.items())
-        tokens = torch.from_numpy(np.concatenate([corpus.windows(share) for share in shares]).astype(np.int64))
+        ranges = [Range(*each) for order in row["deal"]["orders"].values() for each in order]
+        tokens = torch.from_numpy(corpus.sequences(ranges).tokens.astype(np.int64))
         gradient.flat.zero_()
         logits = model.logits(model(tokens[:, :-1]))
         F.cross_entropy(logits.flatten(0, 1), tokens[:, 1:].flatten()).backward()  # type: ignore[no-untyped-call]

@@ -17,9 +17,6 @@ from pathlib import Path
 from typing import Any
 
 from fedgpt2.bench.report import commit, hardware
-from fedgpt2.config import Data
-from fedgpt2.data.corpus import Corpus
-from fedgpt2.data.sources import open_corpus
 from fedgpt2.ledger.ledger import Ledger
 from fedgpt2.protocol.round_record import RoundRecord
 
@@ -42,7 +39,7 @@ def main() -> int:
         replayed = fedgpt2("ranking", "--replay", "--run.dir", folder).returncode == 0
         with closing(Ledger(Path(folder) / "ledger.sqlite", reading=True)) as ledger:
             records = list(ledger.records())
-    found = summary(records, open_corpus(Data(**data), 64, SEED)) | {"miners": given.miners, "replayed": replayed}
+    found = summary(records) | {"miners": given.miners, "replayed": replayed}
     whole = found["miners_admitted"] == given.miners and found["steps"] == given.rounds
     found["holds"] = whole and replayed and not found["rounds_with_overlap"]
     print(json.dumps({"bench": "rotation", "commit": commit(), "hardware": hardware(), **found}, indent=2))
@@ -54,7 +51,7 @@ def fedgpt2(*words: object) -> subprocess.CompletedProcess[bytes]:
     return subprocess.run([sys.executable, "-m", "fedgpt2", *map(str, words)], stdout=subprocess.DEVNULL, check=False)
 
 
-def summary(records: list[RoundRecord], corpus: Corpus) -> dict[str, Any]:
+def summary(records: list[RoundRecord]) -> dict[str, Any]:
     """Return what the rounds show."""
     first = {miner.hotkey: each.round for each in reversed(records) for miner in each.miners if miner.admitted}
     return {
@@ -64,14 +61,14 @@ def summary(records: list[RoundRecord], corpus: Corpus) -> dict[str, Any]:
         "miners_admitted": len(first),
         "last_newcomer": max(first.values()),
         "miners_paid": len({miner.hotkey for each in records for miner in each.miners if miner.pay}),
-        "rounds_with_overlap": sum(overlap(each, corpus) for each in records),
+        "rounds_with_overlap": sum(overlap(each) for each in records),
     }
 
 
-def overlap(record: RoundRecord, corpus: Corpus) -> bool:
+def overlap(record: RoundRecord) -> bool:
     """Whether two miners of a round shared a window."""
-    shares = [corpus.assign(record.round, miner.slot, WINDOWS) for miner in record.miners]
-    windows = [(page, w) for share in shares for page, row in zip(share.pages, share.windows, strict=True) for w in row]
+    orders = record.deal.orders.values()
+    windows = [(buffer, at) for ranges in orders for buffer, start, stop in ranges for at in range(start, stop)]
     return len(set(windows)) < len(windows)
 
 
