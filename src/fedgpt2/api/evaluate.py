@@ -18,6 +18,7 @@ from fedgpt2.api.models import LanguageModel, open_any
 from fedgpt2.api.runs import StoredRun
 from fedgpt2.api.tasks import score_tasks
 from fedgpt2.config import Data, DataSource
+from fedgpt2.data.corpus import Corpus
 from fedgpt2.data.pages import read_manifest
 from fedgpt2.data.sources import open_corpus
 from fedgpt2.data.tokens import Tokens
@@ -29,7 +30,7 @@ from fedgpt2.settings import part_of
 from fedgpt2.validator.run.settings import stored_model
 from fedgpt2.validator.run.tokenizer import stored_tokenizer
 
-__all__ = ["Evaluation", "evaluate", "simple_models"]
+__all__ = ["Evaluation", "corpus_of", "evaluate", "simple_models"]
 
 _BATCH_TOKENS = 4096  # in one forward pass, unless one window is longer
 
@@ -138,12 +139,19 @@ def simple_models(run: StoredRun) -> tuple[float, float]:
 
     Raises CorpusError if the text cannot be read, or has changed since the run.
     """
-    settings, key = run.facts["settings"], bytes.fromhex((run.path / "evaluation.key").read_text())
+    key = bytes.fromhex((run.path / "evaluation.key").read_text())
+    corpus = corpus_of(run)
+    windows = corpus.report(key, run.facts["settings"]["run"]["eval_windows"])
+    return corpus.unigram(windows), corpus.bigram(windows)
+
+
+def corpus_of(run: StoredRun) -> Corpus:
+    """Open the data of a run. Raises CorpusError if it cannot be read, or has changed since the run."""
+    settings = run.facts["settings"]
     chosen = {name: run.facts[name] for name in ("max_pages", "span") if run.facts.get(name)}  # as in the manifest
     config, begun = Data(**settings["data"] | chosen), read_manifest(run.path)
     tokenizer = stored_tokenizer(run.path, stored_model(settings, run.shape))
     corpus = open_corpus(config, run.shape.window, run.facts["seed"], tokenizer=tokenizer, begun=begun)
     if corpus.manifest.digest() != run.facts["manifest_digest"]:
         raise CorpusError("the text has changed since the run")
-    windows = corpus.report(key, settings["run"]["eval_windows"])
-    return corpus.unigram(windows), corpus.bigram(windows)
+    return corpus
