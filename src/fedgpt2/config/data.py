@@ -48,19 +48,19 @@ class Data(DataSource):
     )
     span: int = setting(
         0,
-        "number of successive rounds in which a miner gets the same pages of text; 0: automatic",
+        "before data scheme 4: rounds for which a miner keeps its pages; 0: automatic",
         least=0,
     )
     max_slots: int = setting(
-        16, "number of slots; each miner needs one, and its number decides the miner's text", least=1, most=2**20
+        16, "largest number of miners in a round; each has a number, its slot", least=1, most=2**20
     )
     lease: int = setting(100, "rounds after which an absent miner's slot is free for another miner", least=1)
     max_pages: int = setting(
-        auto(8), "most pages (groups of documents) per miner and round; auto or 0: as needed", least=0, most=4096
+        auto(8), "before data scheme 4: most pages per miner and round; auto or 0: as needed", least=0, most=4096
     )
     share: bool = setting(
         False,
-        "send miners that lack the text their pages of it, so that nobody has to copy files",
+        "send miners that lack the text their sequences, so that nobody has to copy files",
         note="See threats.md.",
     )
     trial_share: float = setting(
