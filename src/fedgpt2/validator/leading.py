@@ -56,6 +56,7 @@ class Leading:
     """The `Role` of the leader in one round. Raises a SetupError, such as NoMinersError or NoGradientError."""
 
     # set by the methods, in this order
+    _shuffles: bool  # whether the round deals out sequences of the epoch
     _roster: Roster
     _plan: Plan
     _deal: Deal | None
@@ -81,6 +82,7 @@ class Leading:
         ctx, now = self._ctx, self.now
         connected = {miner.hotkey: miner for miner in await ctx.collector.present(ctx.config.round.min_miners)}
         now.clock = Clock()  # the wait for miners is no part of the round
+        self._shuffles = ctx.corpus.manifest.shuffled and ctx.listener.reads_deals
 
         # each selected miner gets a slot and the next sequences of the epoch; its speed and link decide how many
         self._roster = await now.work("snapshot", self._select, [*connected.values()])
@@ -200,7 +202,7 @@ class Leading:
 
     def _supply(self, miners: Sequence[ConnectedMiner]) -> Supply:
         corpus = self._ctx.corpus
-        dealt_to = {miner.hotkey for miner in miners if miner.knows_epochs and corpus.manifest.shuffled}
+        dealt_to = {miner.hotkey for miner in miners if miner.knows_epochs and self._shuffles}
         return Supply(corpus, self._roster.slots, dealt_to, self._ctx.workload.failed)
 
     def _deal_out(self, deck: Deck, plan: Plan, miners: Sequence[ConnectedMiner]) -> Deal | None:

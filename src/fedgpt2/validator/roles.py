@@ -59,6 +59,11 @@ class RoundListener:
         """Whether all who get the rounds can read those of streaming local steps, and the planner's forecasts."""
         return True
 
+    @property
+    def reads_deals(self) -> bool:
+        """Whether they can read orders and records of data scheme 4; otherwise each miner gets its slot's pages."""
+        return True
+
     def received(self, results: Sequence[OrderResult]) -> None:
         """The answers are in; admission will decode their bodies in place. Called in a thread."""
 
