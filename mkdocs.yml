@@ -31,6 +31,7 @@ nav:
       - Run a validator: run-a-validator.md
       - Run a miner: run-a-miner.md
       - Use your own text: data.md
+      - Train on conversations: conversations.md
       - Load, export and score a model: models.md
       - Plan a run: planning.md
       - Use GPUs: gpus.md
