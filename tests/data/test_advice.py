@@ -154,7 +154,7 @@ BY_AN_EDIT = {
         lambda content, _: content.replace('\\"', '""'),
         [*PLAIN, QUOTED],
     ),
-    "small.jsonl": (json_lines(PLAIN[:9]), "at least 10,000", lambda *_: json_lines(PLAIN[:30]), PLAIN[:30]),
+    "small.jsonl": (json_lines(["Too few."]), "at least 400", lambda *_: json_lines(PLAIN[:30]), PLAIN[:30]),
     "same.jsonl": (json_lines(PLAIN[:5] * 100), "more text", lambda *_: json_lines(PLAIN), PLAIN),
 }
 

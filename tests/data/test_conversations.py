@@ -67,7 +67,8 @@ LAYOUTS = {
 
 @pytest.mark.parametrize("name", LAYOUTS)
 def test_a_question_and_its_answer_are_one_document(tmp_path, name):
-    assert has_tokens_of(opened(save(tmp_path / name, LAYOUTS[name]), tmp_path), DOCUMENTS)
+    for whole in (True, False):
+        assert has_tokens_of(opened(save(tmp_path / name, LAYOUTS[name]), tmp_path, whole=whole), DOCUMENTS)
 
 
 def test_an_instruction_has_its_system_message_and_its_input(tmp_path):
@@ -93,9 +94,9 @@ def test_where_single_messages_are_joined_is_told(tmp_path):
     assert any("6 files" in line and "conversation_id" in line for line in notices(corpus.source))
 
 
-def test_a_few_hundred_short_ones_are_enough_and_most_are_trained_on(tmp_path):
+def test_in_scheme_3_a_few_hundred_short_ones_are_enough_and_most_are_trained_on(tmp_path):
     config = config_of(save(tmp_path / "a.jsonl", lines(MESSAGES)), tmp_path)
-    corpus = open_corpus(config, 1024, seed=1)
+    corpus = open_corpus(config, 1024, seed=1, whole=False)
     assert len(texts(corpus.source, Pool.ASSIGN)) > 240
     assert corpus.manifest.seq_len >= 128
     assert all(corpus.assign(0, slot, 1).n_windows for slot in range(corpus.manifest.max_slots))
@@ -108,10 +109,10 @@ def template(body):
     return ChatTemplate(f"{{% for m in messages %}}{body}{{% endfor %}}", (("eos_token", "<|endoftext|>"),))
 
 
-def test_a_models_template_gives_its_own_tokens_and_no_second_end(tmp_path):
+def test_in_scheme_3_a_models_template_gives_its_own_tokens_and_no_second_end(tmp_path):
     own = template("[{{ m.role }}] {{ m.content }}{{ eos_token }}")
     config = config_of(save(tmp_path / "a.jsonl", lines(MESSAGES)), tmp_path)
-    corpus = open_corpus(config, 32, seed=1, template=own)
+    corpus = open_corpus(config, 32, seed=1, template=own, whole=False)
     rendered = [f"[user] {question}<|endoftext|>[assistant] {answer}<|endoftext|>" for question, answer in PAIRS]
     trained = texts(corpus.source, Pool.ASSIGN)
     assert {*trained} < {*rendered}
@@ -121,14 +122,14 @@ def test_a_models_template_gives_its_own_tokens_and_no_second_end(tmp_path):
     assert tokens_of(follower, [Pool.ASSIGN]).tolist() == expected
 
 
-def test_what_a_template_rejects_or_ignores_is_counted(tmp_path):
+def test_in_scheme_3_what_a_template_rejects_or_ignores_is_counted(tmp_path):
     own = template("{{ raise_exception('no system') if m.role == 'system' }}{{ m.role }}: {{ m.content }}\n")
     system = {"messages": turns(PAIRS[0], roles=("system", "user"))}
     calling = {"messages": [{"role": "assistant", "content": "", "tool_calls": [{"name": "add"}]}]}
     config = config_of(save(tmp_path / "a.jsonl", lines([*MESSAGES, *[system] * 7, calling])), tmp_path)
-    said = "\n".join(notices(open_corpus(config, 32, seed=1, template=own).source))
+    said = "\n".join(notices(open_corpus(config, 32, seed=1, template=own, whole=False).source))
     assert "7 that the chat template rejects" in said
     assert "1 conversations lose the key tool_calls" in said
     save(tmp_path / "a.jsonl", lines([*MESSAGES, *[system] * 400]))
     with pytest.raises(CorpusError, match=r"400 of 700 .*no system"):
-        open_corpus(config, 32, seed=1, template=own)
+        open_corpus(config, 32, seed=1, template=own, whole=False)

@@ -13,10 +13,11 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.parquet as pq
 
+from fedgpt2.batch import Batch
 from fedgpt2.chat.template import PLAIN
 from fedgpt2.config import Data
 from fedgpt2.data.pages import Pool
-from fedgpt2.data.sources import open_corpus
+from fedgpt2.data.sources import divide, open_source
 from fedgpt2.model.tokenizer.gpt2 import EOT, load
 
 WORDS = ["the", "a", "mill", "river", "goat", "baker", "lamp", "road", "winter", "carries", "finds", "slowly", "under"]
@@ -134,8 +135,9 @@ def config_of(path, cache, **settings):
     return Data(source=str(path), cache=str(cache / ".cache"), **settings)
 
 
-def opened(path, cache, seq_len=32, template=PLAIN, **settings):
-    return open_corpus(config_of(path, cache, **settings), seq_len, seed=1, template=template)
+def opened(path, cache, seq_len=32, template=PLAIN, whole=True, **settings):
+    config = config_of(path, cache, **settings)
+    return divide(open_source(config, template=template, whole=whole), config, seq_len, seed=1, longest=4096)
 
 
 def texts(source, *pools):
@@ -149,9 +151,13 @@ def tokens_of(corpus, pools=Pool):
 
 
 def has_tokens_of(corpus, documents):
-    """Whether the pools have the tokens of just these documents, each after an end-of-text token."""
+    """Whether the pools have the tokens of just these documents: packed, or each after an end-of-text token."""
     tokens = tokens_of(corpus)
-    read = [part[1:].tolist() for part in np.split(tokens, np.flatnonzero(tokens == EOT))[1:]]
+    if corpus.manifest.packed:
+        batch = Batch.from_marked(tokens)
+        read = [part.tolist() for part in np.split(batch.tokens, np.flatnonzero(batch.starts)) if any(part != EOT)]
+    else:
+        read = [part[1:].tolist() for part in np.split(tokens, np.flatnonzero(tokens == EOT))[1:]]
     return sorted(read) == sorted(map(load().encode_ordinary, documents))
 
 

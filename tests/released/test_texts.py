@@ -40,7 +40,7 @@ def test_a_run_that_began_with_a_misreading_keeps_it_and_a_new_one_has_scheme_3(
     check_source(config)  # a miner starts
     for corpus in (open_corpus(config, SEQ_LEN, SEED, begun=manifest), corpus_for(config, manifest)):
         assert (corpus.manifest, tokens_digest(corpus), manifest.scheme) == (manifest, digest, WRONG[name])
-    new = open_corpus(config, SEQ_LEN, SEED)
+    new = open_corpus(config, SEQ_LEN, SEED, whole=False)
     assert new.manifest.scheme == 3
     assert (
         tokens_digest(corpus_for(config, Manifest.from_bytes(new.manifest.to_bytes()))) == tokens_digest(new) != digest
