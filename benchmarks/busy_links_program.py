@@ -20,6 +20,7 @@ from tests.gpu import second_device
 
 import busy_device
 import busy_sparse
+from fedgpt2.batch import Batch
 from fedgpt2.cli.main import main as fedgpt2
 from fedgpt2.codec import Payload
 from fedgpt2.codec.base import Packed
@@ -114,11 +115,11 @@ def slowed(factor: float) -> None:
 def pace(pacer: Pacer, speed: float) -> None:
     """Make a gradient take the time of `speed` tokens a second, and time the miner's further threads."""
 
-    def paced(_self: Exact, _model: GPT2, windows: Tokens, *, out: FlatState, stop: threading.Event) -> Result:
-        stop.wait(pacer.owed(windows[:, 1:].size / speed))
+    def paced(_self: Exact, _model: GPT2, windows: Batch, *, out: FlatState, stop: threading.Event) -> Result:
+        stop.wait(pacer.owed(windows.n_tokens / speed))
         check_stop(stop)
         pacer.restart()
-        return Result(1.0, windows[:, 1:].size)
+        return Result(1.0, windows.n_tokens)
 
     replace_gradients(paced)
     Replica.check, RecentStates._keep = pacer.timed(Replica.check), pacer.timed(RecentStates._keep)  # type: ignore[method-assign]

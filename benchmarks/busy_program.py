@@ -24,10 +24,10 @@ from tests.gpu import second_device
 
 import busy_device
 from busy_report import STAGES, proportional_bytes, stage_of
+from fedgpt2.batch import Batch
 from fedgpt2.cli.main import main as fedgpt2
 from fedgpt2.config import Gradient, Model, Optimizer, ValidatorConfig
 from fedgpt2.data.corpus import Prefetcher
-from fedgpt2.data.tokens import Tokens
 from fedgpt2.event_loop import Threads
 from fedgpt2.gradient import strategy
 from fedgpt2.gradient.sketch import Sketcher
@@ -168,8 +168,12 @@ def main() -> int:
 
 def spare_the_emulator() -> None:
     """Count the work of passes, sketches and optimizer steps once for each size."""
-    Evaluation.loss_of = busy_device.counted_once(Evaluation.loss_of, lambda _self, _weights, windows: windows.shape)
-    strategy.add_gradient = busy_device.counted_once(strategy.add_gradient, lambda _model, batch, *_, **__: batch.shape)
+    Evaluation.loss_of = busy_device.counted_once(
+        Evaluation.loss_of, lambda _self, _weights, windows: Batch.of(windows).tokens.shape
+    )
+    strategy.add_gradient = busy_device.counted_once(
+        strategy.add_gradient, lambda _model, batch, *_, **__: batch.tokens.shape
+    )
     FlatOptimizer.prepare = busy_device.counted_once(FlatOptimizer.prepare, lambda *_: None)
     first = Sketcher.__call__  # of a round, which puts the signs on the device
     further = busy_device.counted_once(first, lambda *_: None)
@@ -183,14 +187,14 @@ def watch_miner(speed: float, meter: Meter) -> None:
     def sketched(
         _self: Exact,
         _model: object,
-        pieces: Sequence[Tokens],
+        pieces: Sequence[Batch],
         sketcher: Sketcher,
         *,
         out: FlatState,
         stop: Any,  # noqa: ANN401
     ) -> tuple[Result, torch.Tensor]:
         nonlocal paused
-        tokens = sum(piece[:, 1:].size for piece in pieces)
+        tokens = sum(piece.n_tokens for piece in pieces)
         meter.write("gradient begins")
         stop.wait(tokens / speed)
         paused += tokens / speed

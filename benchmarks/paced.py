@@ -2,9 +2,9 @@
 
 from collections.abc import Callable, Sequence
 
-import numpy as np
 import torch
 
+from fedgpt2.batch import Batch
 from fedgpt2.gradient.strategy import Exact, Result
 from fedgpt2.protocol.work_log import BUCKETS, SECTIONS
 
@@ -13,9 +13,9 @@ def replace_gradients(paced: Callable[..., Result]) -> None:
     """Call `paced` in place of `Exact`. Work logs have their real length, but hold zeros and take no time."""
 
     def sketched(
-        exact: Exact, model: object, pieces: Sequence[np.ndarray], _sketcher: object, **more: object
+        exact: Exact, model: object, pieces: Sequence[Batch], _sketcher: object, **more: object
     ) -> tuple[Result, torch.Tensor]:
-        return paced(exact, model, np.concatenate(pieces), **more), torch.zeros(len(pieces), SECTIONS * BUCKETS)
+        return paced(exact, model, Batch.join(pieces), **more), torch.zeros(len(pieces), SECTIONS * BUCKETS)
 
     Exact.__call__ = paced  # type: ignore[method-assign]
     Exact.sketched = sketched  # type: ignore[method-assign,assignment]

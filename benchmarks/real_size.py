@@ -32,6 +32,7 @@ from fedgpt2.audit.base import AuditedRound, Findings, Submission
 from fedgpt2.audit.logs.checks import usual_chance
 from fedgpt2.audit.logs.parts import asking_for_log
 from fedgpt2.audit.round import audit_round
+from fedgpt2.batch import Batch
 from fedgpt2.bench.report import commit, hardware
 from fedgpt2.codec.base import SparseCodec
 from fedgpt2.config import Model, Ranking
@@ -84,14 +85,14 @@ class Gradients:
         self._model = model
         self._kept: dict[bytes, Tensor] = {}
 
-    def __call__(self, windows: Tokens) -> Tensor:
+    def __call__(self, windows: Batch) -> Tensor:
         """Return the mean gradient, which must not be changed."""
         if (known := self._kept.get(windows.tobytes())) is not None:
             return known
         began = time.process_time()
         out = self._model.weights.empty_like()
         Exact(1, "fp32")(self._model, windows, out=out, stop=threading.Event())
-        if windows.shape[1] > self._model.shape.block_size:
+        if windows.seq_len >= self._model.shape.block_size:
             self._kept[windows.tobytes()] = out.flat
             self.seconds.append(time.process_time() - began)
         return out.flat
@@ -130,7 +131,9 @@ def measure(model: Network, windows: int) -> Row:
         honest, upload = answer("honest", model, order, text, Exact(1, "bf16"))
     half_windows, _ = answer("half_windows", model, order, repeated, in_fp32)
     half_tokens, _ = answer("half_tokens", model, order, text[:, : model.shape.block_size // 2 + 1], in_fp32)
-    audited = AuditedRound([honest, half_windows, half_tokens], text.shape[1] - 1, lambda _: text, unused, true, unused)
+    audited = AuditedRound(
+        [honest, half_windows, half_tokens], text.shape[1] - 1, lambda _: Batch(text), unused, true, unused
+    )
 
     began = time.process_time() - sum(true.seconds)
     runs = [[*audit(audited, key)] for key in range(KEYS)]

@@ -80,7 +80,7 @@ def project_work(clock: Projection) -> None:
 
     def gradient(*arguments: Any) -> float:  # noqa: ANN401
         *_, pieces, _kernels = arguments
-        clock.seconds["gradient"] += sum(piece[:, 1:].numel() for piece in pieces) / A100
+        clock.seconds["gradient"] += sum(piece.tokens[:, 1:].numel() for piece in pieces) / A100
         clock.steps += 1
         return 1.0
 

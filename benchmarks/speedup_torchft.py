@@ -56,7 +56,7 @@ class Text:
 def read_text(file: str, seed: int, steps: int) -> Text:
     """Return the text that a simulation with this seed assigns, and holds out."""
     config = replace(configured(file, "eight", seed, "1"), rounds=1)
-    with mock.patch.object(Corpus, "report", autospec=True, side_effect=Corpus.report) as report:
+    with mock.patch.object(Corpus, "report_batch", autospec=True, side_effect=Corpus.report_batch) as report:
         simulate(config, Observer())
     corpus, key, count = report.call_args.args
     assigned = [[corpus.assign(1 + step, slot, _WINDOWS) for slot in range(PEERS)] for step in range(steps)]

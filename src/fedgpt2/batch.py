@@ -8,27 +8,34 @@ Conversations are packed side by side, and the rest of the sequence is padding:
     starts   x  .  .  .  .    x  .  .    x    .
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, TypeVar
 
 import numpy as np
 from numpy.typing import NDArray
 
-__all__ = ["MARKED", "Batch"]
+__all__ = ["MARKED", "Batch", "BatchLike", "mean_over_targets", "takes_batch"]
 
 MARKED = np.dtype("<u4")  # of a token with its two marks, as it is stored and sent
 _LEARNT = np.uint32(1 << 31)
 _START = np.uint32(1 << 30)
+
+_Function = TypeVar("_Function", bound=Callable[..., object])
 
 
 @dataclass(frozen=True, eq=False)
 class Batch:
     """n sequences of l tokens. `learnt` and `starts` are both None for plain text, and both arrays otherwise."""
 
-    tokens: NDArray[np.integer[Any]]  # ids, [n, l]
+    tokens: NDArray[Any]  # ids of any integer type, [n, l]
     learnt: NDArray[np.bool_] | None = None  # [n, l]: whether the token counts in the loss; never a document's first
     starts: NDArray[np.bool_] | None = None  # [n, l]: whether it has position 0, and attention stops before it
+
+    @classmethod
+    def of(cls, batch: "BatchLike") -> "Batch":
+        """Return `batch`; an array of token ids, [n, l], is taken for plain text."""
+        return batch if isinstance(batch, Batch) else cls(batch)
 
     def __len__(self) -> int:
         """Return the number of sequences."""
@@ -56,6 +63,53 @@ class Batch:
         """The number of tokens over which the loss is averaged."""
         return self.n_tokens if self.learnt is None else int(self.learnt[:, 1:].sum())
 
+    @property
+    def weight(self) -> float:
+        """The targets, counted in sequences of plain text. Mean gradients are added up in this proportion."""
+        return self.n_targets / self.seq_len
+
+    @property
+    def is_masked(self) -> bool:
+        """Whether it has a loss mask and document boundaries."""
+        return self.learnt is not None
+
+    @property
+    def loss_mask(self) -> NDArray[np.bool_]:
+        """Which of the predictions of `tokens[:, 1:]` count, [n, t]."""
+        return np.ones((len(self), self.seq_len), np.bool_) if self.learnt is None else self.learnt[:, 1:]
+
+    @property
+    def targets(self) -> NDArray[Any]:
+        """The ids of the tokens that count, [n_targets]."""
+        return self.tokens[:, 1:][self.loss_mask]
+
+    @property
+    def positions(self) -> NDArray[np.int64]:
+        """The position of each of `tokens[:, :-1]` in its document, [n, t]. It attends to so many earlier tokens."""
+        columns = np.tile(np.arange(self.seq_len, dtype=np.int64), (len(self), 1))
+        if self.starts is not None:
+            columns -= np.maximum.accumulate(columns * self.starts[:, :-1], axis=1)
+        return columns
+
+    def split(self, sections: int | Sequence[int]) -> "list[Batch]":
+        """Divide the sequences as `numpy.array_split` does: into so many parts, or before these rows."""
+        return [self[rows] for rows in np.array_split(np.arange(len(self)), sections)]
+
+    def prefix(self, seq_len: int) -> "Batch":
+        """Return the beginning of each sequence, of which a model reads at most `seq_len` tokens."""
+        kept = np.s_[:, : seq_len + 1]
+        if self.learnt is None or self.starts is None:
+            return Batch(self.tokens[kept])
+        return Batch(self.tokens[kept], self.learnt[kept], self.starts[kept])
+
+    def prefix_with(self, targets: int) -> "Batch":
+        """Return the shortest `prefix` that has so many targets; the whole batch if that has fewer."""
+        return self.prefix(int(np.searchsorted(self.loss_mask.sum(0).cumsum(), targets)) + 1)
+
+    def tobytes(self) -> bytes:
+        """Return bytes that tell batches of one shape apart."""
+        return (self.marked() if self.is_masked else self.tokens).tobytes()
+
     def marked(self) -> NDArray[np.uint32]:
         """Return the tokens, [n, l], with `learnt` in bit 31 and `starts` in bit 30."""
         words = self.tokens.astype(np.uint32)
@@ -78,3 +132,24 @@ class Batch:
         if all(batch.learnt is None for batch in batches):
             return cls(np.concatenate([batch.tokens for batch in batches]))
         return cls.from_marked(np.concatenate([batch.marked() for batch in batches]))
+
+
+BatchLike = Batch | NDArray[np.integer[Any]]  # see `Batch.of`
+
+
+def mean_over_targets(losses: Iterable[tuple[float, int]]) -> float:
+    """Join the mean losses of several batches, each given with its number of targets; 0 if there is no target."""
+    pairs = list(losses)
+    return sum(loss * targets for loss, targets in pairs) / max(1, sum(targets for _, targets in pairs))
+
+
+def takes_batch(function: _Function) -> _Function:
+    """Declare that a gradient plugin or strategy takes a `Batch`, and obeys its loss mask and document boundaries.
+
+        @takes_batch
+        def gradient(weights, batch, shape): ...
+
+    Without this it gets an array of token ids, and its miner cannot take part in a run with masks.
+    """
+    function.takes_masks = True  # type: ignore[attr-defined]
+    return function

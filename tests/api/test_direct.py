@@ -75,7 +75,7 @@ def test_it_trains_as_a_loop_with_torchs_adamw_does(train, monkeypatch):
     groups = [{"params": [each], "weight_decay": 0.1 * (each.ndim > 1)} for each in model.parameters()]
     optimizer = torch.optim.AdamW(groups, betas=(0.8, 0.99))
     for windows, lr in batches:
-        tokens = torch.tensor(windows).long()
+        tokens = torch.tensor(windows.tokens).long()
         torch.nn.functional.cross_entropy(model.logits(model(tokens[:, :-1])).mT, tokens[:, 1:]).backward()
         torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)
         for group in optimizer.param_groups:

@@ -8,6 +8,7 @@ import torch
 
 from fedgpt2.audit.base import AuditedRound, Findings, Submission
 from fedgpt2.audit.round import audit_round
+from fedgpt2.batch import Batch
 from fedgpt2.protocol.round_record import Trace
 from tests.link.orders import issue
 
@@ -43,7 +44,7 @@ def submission(hotkey, values, tokens=100):
 
 
 def held_out(count):
-    return tuple((0, i) for i in range(count)), np.zeros((count, SEQ_LEN + 1), np.uint16)
+    return tuple((0, i) for i in range(count)), Batch(np.zeros((count, SEQ_LEN + 1), np.uint16))
 
 
 ROUND = AuditedRound(

@@ -2,6 +2,7 @@
 
 import threading
 
+import jaxtyping
 import numpy as np
 import pytest
 import torch
@@ -58,7 +59,8 @@ def test_the_gradient_in_bf16_is_near_that_in_fp32(pair):
 
 
 @pytest.mark.long
-def test_each_block_is_traced_whole_and_blocks_of_one_kind_only_once(pair):
+def test_each_block_is_traced_whole_and_blocks_of_one_kind_only_once(pair, monkeypatch):
+    monkeypatch.setattr(jaxtyping.config, "jaxtyping_disable", True)  # the tests' type checks would be traced too
     graphs = []
 
     def backend(graph, _inputs):

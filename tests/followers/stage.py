@@ -154,7 +154,7 @@ async def leader(config, *, signer=VALIDATORS[0], port=0, term=0, miners=2, host
             abilities = dict.fromkeys(("computes_ahead", "writes_log", "streams"), config.round.streaming == "on")
             miner = ConnectedMiner(each.signer.hotkey, f"miner-{number}", **abilities)
             collector.connect((Timed if miner.streams else MemoryLink)(each, miner, 1 << 20))
-        report = corpus.report(directory.key, config.run.eval_windows)
+        report = corpus.report_batch(directory.key, config.run.eval_windows)
         ctx = build_context(config, directory, training, corpus, signer, collector, report, Stop())
         ctx = replace(ctx, orders=OrderBook(config, corpus, signer, directory.run_id, Term(term, ())), timed=False)
         try:

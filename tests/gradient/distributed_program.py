@@ -13,6 +13,7 @@ import time
 import numpy as np
 import torch
 
+from fedgpt2.batch import Batch, takes_batch
 from fedgpt2.config import PRESETS, Optimizer
 from fedgpt2.errors import FedGPT2Error
 from fedgpt2.gradient.distributed import Distributed, compute_parts
@@ -25,12 +26,14 @@ from fedgpt2.protocol.messages import LocalSteps
 from fedgpt2.protocol.work_log import LogRequest
 from fedgpt2.ways.base import Work
 from fedgpt2.ways.local_steps import train
+from tests.packed import unequal
 
 SHAPE = PRESETS["tiny"]
 FAILS, HANGS, ENDS = 0, 1, 2
 EXACT = Exact(8, "fp32")
 
 
+@takes_batch
 class Strategy:
     """`EXACT`, but see the first lines."""
 
@@ -38,7 +41,7 @@ class Strategy:
         self.rank = rank
 
     def __call__(self, model, windows, *, out, stop):
-        first = windows[0, 0] if self.rank else None
+        first = windows.tokens[0, 0] if self.rank else None
         if first == FAILS:
             raise MemoryError("no memory left\non this device")
         if first == ENDS:
@@ -71,7 +74,7 @@ def local_steps(model, windows, strategy):
     """The result of three local steps, and the change of the weights."""
     out, optimizer = model.weights.empty_like(), ServerOptimizer(Optimizer(), model.weights.clone(), model.shape.spec())
     plan = LocalSteps(steps=3, lr=0.01)
-    loss = train(plan, Work(model, windows, strategy, out, threading.Event(), optimizer))
+    loss = train(plan, Work(model, Batch.of(windows), strategy, out, threading.Event(), optimizer))
     return Result(loss, windows.size - len(windows)), out
 
 
@@ -110,5 +113,9 @@ with connected("cpu") as processes:
     for count in (1, 2, 3, 7):
         found[str(count)] = difference(lambda strategy, n=count: gradient(gpt2, tokens[:n], strategy))
     found["log"] = np.abs(log(gpt2, tokens, EXACT) - log(gpt2, tokens, DISTRIBUTED)).max()
+    masked = unequal(16)
+    masked.tokens[:, 0] = ENDS + 1
+    found["masked"] = difference(lambda strategy: gradient(gpt2, masked, strategy))
+    found["log"] = max(found["log"], np.abs(log(gpt2, masked, EXACT) - log(gpt2, masked, DISTRIBUTED)).max())
     found["ends"] = failure(gpt2, ENDS)
     json.dump(found, sys.stdout)

@@ -17,13 +17,14 @@ HERE = Path(__file__).parent
 def found():
     """What `distributed_program.py` prints."""
     command = [sys.executable, "-m", "torch.distributed.run", "--nproc-per-node", "2", HERE / "distributed_program.py"]
-    environment = {**os.environ, "PYTHONPATH": str(HERE.parents[1] / "src"), "OMP_NUM_THREADS": "1"}
+    path = os.pathsep.join(map(str, [HERE.parents[1] / "src", HERE.parents[1]]))
+    environment = {**os.environ, "PYTHONPATH": path, "OMP_NUM_THREADS": "1"}
     done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=TIMEOUT)
     assert (done.returncode, done.stderr) == (0, "")
     return json.loads(done.stdout)
 
 
-@pytest.mark.parametrize("case", ["1", "2", "3", "7", "local steps"])
+@pytest.mark.parametrize("case", ["1", "2", "3", "7", "local steps", "masked"])
 def test_two_processes_compute_the_gradient_of_one(found, case):
     """The numbers are those of windows: 1, 3 and 7 cannot be divided equally, and for 1 one process has none."""
     difference = found[case]

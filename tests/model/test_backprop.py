@@ -9,6 +9,7 @@ import torch
 from fedgpt2.errors import Reason, Refused, UsageError
 from fedgpt2.gradient.strategy import Exact
 from fedgpt2.model.backprop import small_loss
+from fedgpt2.model.device_batch import DeviceBatch
 from fedgpt2.model.gpt2 import GPT2, initialise
 from fedgpt2.model.loss import mean_loss, window_loss
 from fedgpt2.types import ModelShape
@@ -30,7 +31,7 @@ def windows(count, length):
 def by_autograd(model, text, precision):
     grads = model.weights.empty_like()
     model.bind_grads(grads)
-    loss = window_loss(model, torch.from_numpy(text), divisor=text[:, 1:].size, precision=precision)
+    loss = window_loss(model, DeviceBatch(torch.from_numpy(text)), divisor=text[:, 1:].size, precision=precision)
     loss.backward()
     model.bind_grads(None)
     return float(loss.detach()), grads

@@ -9,6 +9,7 @@ import torch
 
 from fedgpt2.config import PRESETS
 from fedgpt2.errors import UsageError
+from fedgpt2.model.device_batch import DeviceBatch
 from fedgpt2.model.gpt2 import GPT2, initialise
 from fedgpt2.model.head import head_loss
 from fedgpt2.model.loss import mean_loss, window_loss
@@ -58,7 +59,7 @@ def tokens():
 def gradient(weights, tokens, precision):
     grads = weights.empty_like()
     model = GPT2(SHAPE, weights).bind(weights, grads)
-    loss = window_loss(model, tokens, divisor=tokens[:, 1:].numel(), precision=precision)
+    loss = window_loss(model, DeviceBatch(tokens), divisor=tokens[:, 1:].numel(), precision=precision)
     loss.backward()
     return float(loss.detach()), grads
 
@@ -144,7 +145,7 @@ def test_backward_adds_in_place(weights, tokens):
     grads = weights.empty_like()
     model = GPT2(SHAPE, weights).bind(weights, grads)
     for _ in range(2):
-        window_loss(model, tokens, divisor=tokens[:, 1:].numel(), precision="fp32").backward()
+        window_loss(model, DeviceBatch(tokens), divisor=tokens[:, 1:].numel(), precision="fp32").backward()
     torch.testing.assert_close(grads.flat, 2 * once.flat)
     assert all(p.grad.data_ptr() == grads.views[name].data_ptr() for name, p in model.named_parameters())
 

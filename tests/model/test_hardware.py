@@ -20,6 +20,7 @@ import resource, threading, torch
 from fedgpt2.config import PRESETS
 from fedgpt2.model.gpt2 import GPT2, initialise
 from fedgpt2.model.hardware import keep_freed_memory
+from fedgpt2.model.device_batch import DeviceBatch
 from fedgpt2.model.loss import window_loss
 
 assert keep_freed_memory()
@@ -31,7 +32,7 @@ tokens = torch.zeros(8, 65, dtype=torch.long)
 def compute():
     for _ in range(6):
         before = resource.getrusage(resource.RUSAGE_SELF).ru_minflt
-        window_loss(model, tokens, divisor=512, precision="fp32").backward()
+        window_loss(model, DeviceBatch(tokens), divisor=512, precision="fp32").backward()
         print(resource.getrusage(resource.RUSAGE_SELF).ru_minflt - before)
 
 thread = threading.Thread(target=compute)

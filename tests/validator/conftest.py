@@ -223,7 +223,7 @@ def running(opened, corpus, short_samples):
             collector = Collector(SIGNER, directory.outbox, MemoryPool().lease, start.notices.append)
             start.links = {link.miner.hotkey: link for link in connected(collector, behaviours)}
             orders = order_book(corpus, config, directory.run_id)
-            report = corpus.report(directory.key, config.run.eval_windows)
+            report = corpus.report_batch(directory.key, config.run.eval_windows)
             suspensions = Suspensions(deadline=config.round.deadline)
             yield RunContext(config, directory, training, corpus, orders, collector, report, suspensions=suspensions)
 

@@ -144,7 +144,7 @@ async def test_it_takes_part_in_rounds_next_to_a_dialled_miner(opened, corpus, c
             discovery.follow([parse(port)])
             collector.connect(link)
             orders = order_book(corpus, config, directory.run_id)
-            report = corpus.report(directory.key, config.run.eval_windows)
+            report = corpus.report_batch(directory.key, config.run.eval_windows)
             ctx = RunContext(config, directory, training, corpus, orders, collector, report)
             records = [await run_whole_round(ctx, number, 0) for number in (1, 2)]
             await collector.close()

@@ -6,6 +6,7 @@ import numpy as np
 import pytest
 import torch
 
+from fedgpt2.batch import Batch
 from fedgpt2.config import Gradient, Optimizer
 from fedgpt2.errors import Reason, Refused
 from fedgpt2.gradient.strategy import Exact
@@ -28,7 +29,7 @@ def model():
 
 def change(model, steps, lr, optimizer, stop=None):
     out, plan = model.weights.empty_like(), LocalSteps(steps=steps, lr=lr)
-    return train(plan, Work(model, WINDOWS, EXACT, out, stop or threading.Event(), optimizer)), out
+    return train(plan, Work(model, Batch(WINDOWS), EXACT, out, stop or threading.Event(), optimizer)), out
 
 
 def sgd(model):

@@ -20,6 +20,7 @@ from fedgpt2.miner.work import HonestEncoder, Trainer
 from fedgpt2.model.network import build_network, random_weights
 from fedgpt2.optim.flat import FlatOptimizer
 from fedgpt2.optim.own_weights import OwnWeights
+from fedgpt2.protocol.deal import Range
 from fedgpt2.protocol.messages import BlobRef
 from fedgpt2.protocol.round_record import PlanRecord, StreamRecord
 from fedgpt2.protocol.work_log import log_request, read_log
@@ -111,6 +112,20 @@ def test_each_window_is_trained_once(core, order, ahead, changes, kept):
     torch.testing.assert_close(core.own.optimizer.weights.flat, plain_loop([*TEXT[1, :4], *TEXT[2, :4]]))
     assert contribution.tokens == 16 * second.n_windows
     assert len(read_log(second, body.header)) == len(log_request(second).parts(second.n_windows))
+
+
+@pytest.mark.parametrize(("first", "fits"), [(0, True), (4, False)])
+def test_work_ahead_counts_only_for_the_sequences_that_it_was_on(core, order, first, fits):
+    def from_sequence(stated, number):
+        text = structs.replace(stated.assignment, pages=(), windows=(), sequences=(Range(0, number, number + 4),))
+        return structs.replace(stated, assignment=text)
+
+    head = HeadStart(from_sequence(HeadStart.after(order(1)).order, 0))
+    core.work_ahead(head, start(), TEXT[2, :4], GO)
+    second = from_sequence(order(2), first)
+    assert head.expect(second) is fits
+    answer(core, second)
+    assert core.own.optimizer.steps == (4 if fits else 8)
 
 
 def test_a_round_whose_answer_was_lost_is_trained_again(core, order):

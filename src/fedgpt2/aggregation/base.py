@@ -28,7 +28,7 @@ class Admitted:
     hotkeys: Sequence[Hotkey]
     rows: Sequence[Row]
     norms: Sequence[float]  # Euclidean
-    tokens: Sequence[int]  # assigned
+    tokens: Sequence[int]  # the assigned ones that are targets
     seed: int = field(default=0, repr=False)  # for random draws; no miner knows it before all contributions are in
     key: bytes = field(default=bytes(32), repr=False)  # a secret that stays the same in all rounds
     trust: Sequence[Trust] = ()  # empty in a run without audits
@@ -79,7 +79,7 @@ class Rule(Protocol):
 
     @property
     def robust(self) -> bool:
-        """Whether it tolerates hostile miners; if not, each contribution weighs as much as its assigned tokens."""
+        """Whether it tolerates hostile miners; if not, each contribution weighs as much as its target tokens."""
 
     @property
     def has_weights(self) -> bool:

@@ -141,7 +141,7 @@ def simple_models(run: StoredRun) -> tuple[float, float]:
     """
     key = bytes.fromhex((run.path / "evaluation.key").read_text())
     corpus = corpus_of(run)
-    windows = corpus.report(key, run.facts["settings"]["run"]["eval_windows"])
+    windows = corpus.report_batch(key, run.facts["settings"]["run"]["eval_windows"])
     return corpus.unigram(windows), corpus.bigram(windows)
 
 

@@ -12,7 +12,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from fedgpt2.aggregation.sparse import Row
-from fedgpt2.data.tokens import Tokens
+from fedgpt2.batch import Batch
 from fedgpt2.model.factors import Factors
 from fedgpt2.protocol.messages import Order
 from fedgpt2.protocol.round_record import Check, Trace
@@ -47,13 +47,13 @@ class AuditedRound:
 
     submissions: Sequence[Submission]  # at least one
     seq_len: int
-    assigned: Callable[[Order], Tokens | None]  # an order's windows; None if they cannot be read
-    held_out: Callable[[int], tuple[Picks, Tokens]]  # so many secret windows; may raise CorpusError
-    gradient: Callable[[Tokens], Tensor]  # windows -> the gradient of their loss, fp32 [d]
-    factors: Callable[[Tokens, Chosen, Sequence[str]], Mapping[str, Factors]]  # see `token_factors`
+    assigned: Callable[[Order], Batch | None]  # an order's windows; None if they cannot be read
+    held_out: Callable[[int], tuple[Picks, Batch]]  # so many secret windows; may raise CorpusError
+    gradient: Callable[[Batch], Tensor]  # windows -> the gradient of their loss, fp32 [d]
+    factors: Callable[[Batch, Chosen, Sequence[str]], Mapping[str, Factors]]  # see `token_factors`
     signal: float | None = None  # the usual `Trace.signal` of the last rounds; None before the first audit
     # a change [d], a factor, windows -> like `gradient`, at those weights less so much of the change; may hold NaN
-    gradient_along: Callable[[Tensor, float, Tokens], Tensor] | None = None
+    gradient_along: Callable[[Tensor, float, Batch], Tensor] | None = None
 
 
 @dataclass(frozen=True)

@@ -7,7 +7,7 @@ from torch import Tensor
 
 from fedgpt2.aggregation.gram import inner
 from fedgpt2.audit.base import Submission
-from fedgpt2.data.tokens import Tokens
+from fedgpt2.batch import Batch
 from fedgpt2.types import Hotkey
 
 __all__ = ["cosines", "effects"]
@@ -17,12 +17,12 @@ _TOKENS = (64, 2048)  # fewest and most
 
 
 def effects(
-    submissions: Sequence[Submission], gradient: Callable[[Tokens], Tensor], held_out: Tokens
+    submissions: Sequence[Submission], gradient: Callable[[Batch], Tensor], held_out: Batch
 ) -> dict[Hotkey, float]:
     """Return the cosine of each contribution with the `gradient` on the beginnings of the `held_out` windows."""
     tokens = _SHARE * sum(each.tokens for each in submissions)
     length = math.ceil(min(_TOKENS[1], max(_TOKENS[0], tokens)) / len(held_out))
-    return cosines(submissions, gradient(held_out[:, : length + 1]))
+    return cosines(submissions, gradient(held_out.prefix_with(length * len(held_out))))
 
 
 def cosines(submissions: Sequence[Submission], gradient: Tensor) -> dict[Hotkey, float]:

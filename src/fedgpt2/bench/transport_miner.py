@@ -7,10 +7,9 @@ import sys
 import threading
 from collections.abc import Sequence
 
-import numpy as np
 import torch
-from numpy.typing import NDArray
 
+from fedgpt2.batch import Batch, takes_batch
 from fedgpt2.config import PRESETS, MinerConfig
 from fedgpt2.config.flags import flags_of, replace_values
 from fedgpt2.data.tokens import encode
@@ -25,6 +24,7 @@ __all__ = ["Idle", "main"]
 _SCALE = 1e-3  # standard deviation of the gradient's values; 124M of them have norm 11
 
 
+@takes_batch
 class Idle:
     """A `Strategy` that computes no gradient: it fills `out` with random numbers, once for each new buffer."""
 
@@ -32,14 +32,12 @@ class Idle:
         self._generator = torch.Generator().manual_seed(seed)
         self._filled: FlatState | None = None
 
-    def __call__(
-        self, model: Network, windows: NDArray[np.integer], *, out: FlatState, stop: threading.Event
-    ) -> Result:
+    def __call__(self, model: Network, windows: Batch, *, out: FlatState, stop: threading.Event) -> Result:
         """Fill `out` if it is a new buffer; return a loss of 0 and the number of tokens. See `Strategy`."""
         if self._filled is not out:
             out.flat.normal_(0.0, _SCALE, generator=self._generator)
             self._filled = out
-        return Result(0.0, windows.shape[0] * (windows.shape[1] - 1))
+        return Result(0.0, windows.n_tokens)
 
 
 def main(argv: Sequence[str]) -> int:

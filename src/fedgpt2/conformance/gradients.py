@@ -10,6 +10,7 @@ import torch
 from torch import Tensor
 
 from fedgpt2 import codec as codecs
+from fedgpt2.batch import Batch
 from fedgpt2.config import Gradient, Model
 from fedgpt2.conformance.exchange import MinerUnderTest, Work
 from fedgpt2.conformance.report import Report
@@ -115,7 +116,9 @@ def _weights() -> FlatState:
 def _exact(work: Work) -> FlatState:
     gradient = work.weights.empty_like()
     strategy = build(Gradient(precision="fp32"), gradient.device)
-    strategy(build_network(work.issued.order.model, work.weights), work.windows, out=gradient, stop=threading.Event())
+    strategy(
+        build_network(work.issued.order.model, work.weights), Batch(work.windows), out=gradient, stop=threading.Event()
+    )
     return gradient
 
 

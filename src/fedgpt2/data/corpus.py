@@ -16,7 +16,7 @@ from threading import Event
 import numpy as np
 from numpy.typing import NDArray
 
-from fedgpt2.batch import Batch
+from fedgpt2.batch import Batch, BatchLike
 from fedgpt2.data.assignment import (
     Assignment,
     PageTokens,
@@ -107,19 +107,20 @@ _UNIGRAM_TOKENS = 4_000_000  # after this many tokens counting stops; the embedd
 def unigram_model(manifest: Manifest, read_page: PageTokens, size: int = GPT2_TOKENIZER.size) -> NDArray[np.float64]:
     """Compute each token's log-probability, [size], from counts in `counted_pages` with add-one smoothing."""
     counts = np.ones(size, dtype=np.int64)
-    for tokens in counted_pages(manifest, read_page):
+    for page in counted_pages(manifest, read_page):
+        tokens = page.targets if isinstance(page, Batch) else page
         counts += np.bincount(tokens, minlength=len(counts))
     log_probabilities: NDArray[np.float64] = np.log(counts / counts.sum())
     return log_probabilities
 
 
-def counted_pages(manifest: Manifest, read_page: PageTokens) -> Iterator[Tokens]:
+def counted_pages(manifest: Manifest, read_page: PageTokens) -> Iterator[Tokens | Batch]:
     """Yield the tokens of training pages in a fixed random order, until 4,000,000 tokens or all pages were read."""
     pages, read = manifest.pools[Pool.ASSIGN], 0
     order = Permutation(f"fedgpt2\n1\nunigram\n{manifest.digest()}".encode("ascii"), pages)
     for place in range(pages):
         tokens = read_page(order(place))
-        yield Batch.from_marked(tokens).tokens.astype(tokens.dtype) if manifest.packed else tokens
+        yield Batch.from_marked(tokens.reshape(-1, manifest.seq_len + 1)) if manifest.packed else tokens
         read += len(tokens)
         if read >= _UNIGRAM_TOKENS:
             return
@@ -133,7 +134,7 @@ class BigramModel:
     and Bell, "The Zero-Frequency Problem", IEEE Transactions on Information Theory 37(4), 1991, method C, interpolated.
     """
 
-    def __init__(self, pages: Iterable[Tokens], unigram: NDArray[np.float64]) -> None:
+    def __init__(self, pages: Iterable[Tokens | Batch], unigram: NDArray[np.float64]) -> None:
         """Count the pairs of neighbouring tokens in `pages`; `unigram`: log-probability of each token, [vocabulary]."""
         pairs = np.concatenate([_pairs(tokens) for tokens in pages])
         self._pairs, self._counts = np.unique(pairs, return_counts=True)
@@ -142,21 +143,25 @@ class BigramModel:
         self._different = np.bincount(first, minlength=len(unigram))  # t(v)
         self._unigram = unigram
 
-    def loss(self, windows: Tokens) -> float:
-        """Compute the loss on `windows`, [n, seq_len + 1], in nats per token."""
-        wanted = np.stack([_pairs(window) for window in windows])
+    def loss(self, windows: BatchLike) -> float:
+        """Compute the loss on the targets of `windows`, in nats per token."""
+        batch = Batch.of(windows)
+        wanted = _pairs(batch)
         place = np.minimum(np.searchsorted(self._pairs, wanted), len(self._pairs) - 1)
         seen = np.where(self._pairs[place] == wanted, self._counts[place], 0)
-        before, fallback = windows[:, :-1], np.exp(self._unigram[windows[:, 1:]])
+        before = wanted >> 32
+        fallback = np.exp(self._unigram[batch.targets])
         different = np.maximum(self._different[before], 1)  # after an unseen token, only the unigram model counts
         likely = (seen + different * fallback) / (self._after[before] + different)
         return float(-np.log(likely).mean())
 
 
-def _pairs(tokens: Tokens) -> NDArray[np.int64]:
-    """Return a number for each pair of neighbouring tokens, int64 [t - 1]; different pairs have different numbers."""
-    wide = tokens.astype(np.int64)
-    return (wide[:-1] << 32) + wide[1:]
+def _pairs(text: Tokens | Batch) -> NDArray[np.int64]:
+    """Return a number for each pair of a target and the token before it; different pairs have different numbers."""
+    batch = text if isinstance(text, Batch) else Batch(text[None])
+    wide = batch.tokens.astype(np.int64)
+    pairs = (wide[:, :-1] << 32) + wide[:, 1:]
+    return pairs[batch.loss_mask] if batch.is_masked else pairs.ravel()
 
 
 _AHEAD = 8  # the pages of a span are fetched an eighth of a span before it begins
@@ -356,14 +361,14 @@ class Corpus:
         read = min(pages, _COUNTED_PAGES)
         return sum(self.cache.length(Pool.ASSIGN, i * pages // read) for i in range(read)) * pages // read
 
-    def unigram(self, windows: Tokens) -> float:
-        """Compute the loss of a unigram model on `windows`, [n, seq_len + 1], in nats per token.
+    def unigram(self, windows: BatchLike) -> float:
+        """Compute the loss of a unigram model on the targets of `windows`, in nats per token.
 
         The model knows only how often each token occurs in pages of the assign pool.
         """
-        return float(-self._unigram[windows[:, 1:]].mean())
+        return float(-self._unigram[Batch.of(windows).targets].mean())
 
-    def bigram(self, windows: Tokens) -> float:
+    def bigram(self, windows: BatchLike) -> float:
         """Compute a bigram model's loss on `windows`, in nats per token; it learns from the same pages as `unigram`."""
         pages = counted_pages(self.manifest, partial(self.tokens, Pool.ASSIGN))
         return BigramModel(pages, self._unigram).loss(windows)

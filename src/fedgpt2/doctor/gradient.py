@@ -9,6 +9,7 @@ from dataclasses import dataclass, replace
 import numpy as np
 import torch
 
+from fedgpt2.batch import Batch
 from fedgpt2.codec import decoded_bytes
 from fedgpt2.config import Gradient, MinerConfig, Model
 from fedgpt2.data.tokens import Tokens
@@ -79,9 +80,9 @@ def _measure(
         out, strategy = model.weights.empty_like(), build(config.gradient, device, processes, say, waits=True)
         # the first call is slower: it allocates, and may compile or halve the micro-batch; a CPU does only the first
         compiles = device.type != "cpu" or config.gradient.compile == "on"
-        strategy(model, windows if compiles else windows[:size], out=out, stop=threading.Event())
+        strategy(model, Batch(windows if compiles else windows[:size]), out=out, stop=threading.Event())
         start = time.perf_counter()
-        result = strategy(model, windows, out=out, stop=threading.Event())
+        result = strategy(model, Batch(windows), out=out, stop=threading.Event())
     return Speed(preset, each, result.tokens / (time.perf_counter() - start))
 
 

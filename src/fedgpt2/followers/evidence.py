@@ -12,6 +12,7 @@ import msgspec
 import torch
 
 from fedgpt2.config import ValidatorConfig
+from fedgpt2.data.pages import Manifest
 from fedgpt2.errors import PeerError, ProtocolError, UsageError, printable
 from fedgpt2.followers.blob_folder import BlobFolder
 from fedgpt2.followers.contradictions import omission, other_receipt, two_records
@@ -120,16 +121,21 @@ def _repeated(
     config = settings_for(run, own)
     check_names(config)
     other = "" if run.package == __version__ else f" (by fedgpt2 {__version__}; the leader ran {run.package})"
+    manifest = run.manifest.digest
+    is_plain = blobs.has(manifest) and not Manifest.from_bytes(bytes(blobs.data(manifest))).packed
     with TemporaryDirectory(prefix="fedgpt2-evidence-") as scratch:
         replay = Replay(run, Training(config, device), blobs, BufferPool(Path(scratch)).lease)
-        for number, finding in _replayed(replay, report.messages, report.leader, blobs):
+        for number, finding in _replayed(replay, report.messages, report.leader, blobs, is_plain=is_plain):
             yield number, finding._replace(detail=finding.detail + other)
 
 
 def _replayed(
-    replay: Replay, messages: Sequence[Envelope], leader: str, blobs: BlobFolder
+    replay: Replay, messages: Sequence[Envelope], leader: str, blobs: BlobFolder, *, is_plain: bool
 ) -> Iterator[tuple[int, Finding]]:
-    """Repeat the rounds after the first checkpoint. Raises PeerError unless the leader has chained the messages so."""
+    """Repeat the rounds after the first checkpoint. Raises PeerError unless the leader has chained the messages so.
+
+    `is_plain`: whether the evidence shows that the run's data has no masks.
+    """
     run, start = statement_digest(messages[0]), _checkpoint(messages[1], leader)
     if start.run != run:
         raise ProtocolError("the checkpoint has other settings")
@@ -148,7 +154,11 @@ def _replayed(
         number, last = number + 1, statement_digest(message)
         try:
             results, findings = replay.admit(signed, replay.results(signed))
-            findings += replay.step(signed, [each.gradient for each in results if each.gradient])
+            gradients = [each.gradient for each in results if each.gradient]
+            # released followers keep no manifest, but their data schemes have neither masks nor ranges
+            may_have_masks = not is_plain and any(each.issued.order.assignment.sequences for each in gradients)
+            targets = None if may_have_masks else [each.issued.tokens for each in gradients]
+            findings += replay.step(signed, gradients, targets)
         except InvalidRoundError as error:
             yield number, Finding("wrong_step", str(error))
             return

@@ -169,7 +169,8 @@ class Follower:
         number, trail = signed.record.round, self._trail
         for finding in findings:
             if finding.proof and trail.messages:
-                await self._reporter.report(number, finding, [self._run, *trail.messages], trail.blobs)
+                manifest = self.ctx.corpus.manifest.to_bytes()  # it shows whether all tokens are targets
+                await self._reporter.report(number, finding, [self._run, *trail.messages], trail.blobs, manifest)
             else:
                 await self._reporter.report(number, finding._replace(proof=False), [signed.envelope])
 

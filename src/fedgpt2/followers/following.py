@@ -19,6 +19,7 @@ from fedgpt2.validator.context import RunContext
 from fedgpt2.validator.roles import Stated
 from fedgpt2.validator.round_state import RoundState
 from fedgpt2.validator.step.admission import AdmissionResult
+from fedgpt2.validator.step.assigned import assigned_targets
 from fedgpt2.validator.step.update import Step
 
 __all__ = ["Following"]
@@ -72,7 +73,8 @@ class Following:
     async def take_step(self) -> RoundRecord:
         """Repeat the leader's step with the leader's weights, and compare these with this validator's own."""
         now, record, own = self.now, self._signed.record, self.now.combined
-        self.findings += await now.work("step", self._replay.step, self._signed, now.admitted)
+        targets = await now.work("step", assigned_targets, self._ctx.corpus, [each.issued for each in now.admitted])
+        self.findings += await now.work("step", self._replay.step, self._signed, now.admitted, targets)
         stated = {miner.hotkey: miner.weight for miner in record.miners if miner.admitted}
         if record.applied and own.weights:
             theirs = {each.hotkey: stated[each.hotkey] * each.norm for each in now.admitted}

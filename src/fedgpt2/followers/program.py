@@ -198,7 +198,9 @@ class _Program:
             training = await off_loop(Training, config, self.device)
             with suppress(CheckpointError):  # the leader's checkpoint replaces all but history and best weights
                 await off_loop(directory.restore, training, self.observer.notice)
-            report = await until_stopped(self.stop, off_loop(corpus.report, directory.key, config.run.eval_windows))
+            report = await until_stopped(
+                self.stop, off_loop(corpus.report_batch, directory.key, config.run.eval_windows)
+            )
             collector = Collector(self.signer, directory.outbox, directory.buffers.lease, self.observer.notice)
             parts = config, directory, training, corpus, self.signer, collector, report, self.stop
             ctx = await off_loop(build_context, *parts)

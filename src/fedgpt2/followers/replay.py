@@ -165,8 +165,13 @@ class Replay:
                 raise
             raise InvalidRoundError(f"blob {ref.digest[:16]} cannot be decoded: {error}") from error
 
-    def step(self, signed: SignedRound, gradients: Sequence[AdmittedGradient]) -> list[Finding]:
-        """Repeat the step, and take over the weights that miners got. Raises InvalidRoundError if there are none."""
+    def step(
+        self, signed: SignedRound, gradients: Sequence[AdmittedGradient], targets: Sequence[int] | None
+    ) -> list[Finding]:
+        """Repeat the step, and take over the weights that miners got. Raises InvalidRoundError if there are none.
+
+        `targets`: those of each gradient's order; None if they are unknown, because masked data is not at hand.
+        """
         record, training = signed.record, self._training
         position = Position(record.round, self.tokens, sum(each.issued.tokens for each in gradients))
         self.tokens = position.before if record.is_void else position.after
@@ -178,7 +183,7 @@ class Replay:
             raise InvalidRoundError("the step lacks its result")
         training.follow(record.plan)
         blob, rounded = self._decode(signed.details.weights, record)
-        findings = list(self._stated_wrongly(record, gradients, position))
+        findings = list(self._stated_wrongly(record, gradients, position, targets))
         self._adopt_outer_steps(signed.details.outer_steps or 0)
         same_rule = self._aggregate(signed, gradients)
         for finding in self._take_step(blob, record, bf16=signed.details.precision == "bf16"):
@@ -212,7 +217,11 @@ class Replay:
         return blob, rounded
 
     def _stated_wrongly(
-        self, record: RoundRecord, gradients: Sequence[AdmittedGradient], position: Position
+        self,
+        record: RoundRecord,
+        gradients: Sequence[AdmittedGradient],
+        position: Position,
+        targets: Sequence[int] | None,
     ) -> Iterator[Finding]:
         """Check the learning rate, and what all rules of the package keep: they form a mean of shortened vectors."""
         config, weights = self._training.config, [miner.weight for miner in record.miners if miner.admitted]
@@ -224,9 +233,10 @@ class Replay:
             yield Finding("wrong_step", f"its settings and miners do not allow an outer momentum of {stream.momentum}")
         if not is_plugin(config.aggregation.rule) and (min(weights) < -_ROUNDING or sum(weights) > 1 + _ROUNDING):
             yield Finding("wrong_step", "the weights of the contributions are negative, or their sum is above 1")
-        by_tokens = token_weights([each.issued.tokens for each in gradients])
-        if not rule_of(config.aggregation.rule).robust and not _alike(weights, by_tokens):
-            yield Finding("wrong_step", "under the rule mean, the weights of the contributions are not their tokens")
+        if targets and not rule_of(config.aggregation.rule).robust and not _alike(weights, token_weights(targets)):
+            detail = "under the rule mean, the weights of the contributions are not their tokens"
+            # evidence holds no data, so nobody else could count the targets under a mask
+            yield Finding("wrong_step", detail, proof=list(targets) == [each.issued.tokens for each in gradients])
 
     def _aggregate(self, signed: SignedRound, gradients: Sequence[AdmittedGradient]) -> bool:
         """Write the aggregate that the record states; returns whether it has the stated weights."""

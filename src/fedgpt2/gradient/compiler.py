@@ -40,6 +40,7 @@ class Trial:
     windows: int  # of a micro-batch
     length: int  # tokens of a window
     precision: str
+    masked: bool = False  # see `Batch.is_masked`
 
 
 class Compiler:

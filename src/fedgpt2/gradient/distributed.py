@@ -2,7 +2,7 @@
 
 The process with rank 0 runs the miner, the others only compute. For each gradient, rank 0 divides the windows of text
 among all processes, and sends them the weights. Each process computes the mean gradient over its windows. The sum of
-these gradients, weighted by the number of windows, arrives at rank 0.
+these gradients, weighted by the number of targets, arrives at rank 0.
 """
 
 import threading
@@ -14,15 +14,16 @@ from typing import cast
 import numpy as np
 import torch
 import torch.distributed as dist
-from jaxtyping import Float32, Shaped
+from jaxtyping import Float32
 from msgspec import Struct, msgpack
 from torch import Tensor
 
+from fedgpt2.batch import MARKED, Batch, BatchLike, mean_over_targets
 from fedgpt2.errors import PeerError, Reason, Refused, SetupError
 from fedgpt2.gradient.log_writer import sketched
 from fedgpt2.gradient.processes import Processes, transfer
 from fedgpt2.gradient.sketch import Sketcher
-from fedgpt2.gradient.strategy import Result, Strategy, check_stop
+from fedgpt2.gradient.strategy import Result, Strategy, check_stop, for_batches, obeys_masks
 from fedgpt2.model.hardware import check_alive, first_line, trim_heap_if_due
 from fedgpt2.model.network import Network, build_network
 from fedgpt2.model.state import FlatState
@@ -51,7 +52,8 @@ class _Task(Struct, frozen=True):
 
     shape: ModelShape
     parameters: int  # their number
-    windows: bytes  # token ids, int64
+    windows: bytes  # `Batch.marked`
+    masked: bool
     length: int  # tokens of a window
     share: float  # weight of this process's gradient in the sum
     log: _Log | None = None
@@ -62,6 +64,7 @@ class _PartResult(Struct, frozen=True):
 
     loss: float = 0.0
     tokens: int = 0
+    targets: int = 0
     reason: Reason | None = None
     detail: str = ""
     sketches: dict[int, list[float]] = {}  # of its share of each piece
@@ -72,26 +75,26 @@ class Distributed:
 
     def __init__(self, strategy: Strategy, processes: Processes, *, alone: int = 0) -> None:
         """`strategy`: that of rank 0, which computes a gradient of up to `alone` windows by itself."""
+        self.takes_masks = obeys_masks(strategy)
         self._alone = alone
-        self._strategy = strategy
+        self._strategy = for_batches(strategy)
         self._processes = processes
 
-    def __call__(
-        self, model: Network, windows: Shaped[np.ndarray, "n l"], *, out: FlatState, stop: threading.Event
-    ) -> Result:
+    def __call__(self, model: Network, windows: BatchLike, *, out: FlatState, stop: threading.Event) -> Result:
         """See `Strategy`. Also raises SetupError if another process has ended or does not respond."""
+        windows = Batch.of(windows)
         if 0 < len(windows) <= self._alone:
             return self._strategy(model, windows, out=out, stop=stop)
         return _together(self._divide(model, windows, [None] * self._processes.size, out, stop))
 
     def sketched(
-        self, model: Network, pieces: Sequence[np.ndarray], sketcher: Sketcher, *, out: FlatState, stop: threading.Event
+        self, model: Network, pieces: Sequence[Batch], sketcher: Sketcher, *, out: FlatState, stop: threading.Event
     ) -> tuple[Result, Float32[Tensor, "p k"]]:
         """See `log_writer.sketched`. Each process sketches its own windows, so gradients are added up only once."""
         numbers = np.repeat(np.arange(len(pieces)), [len(piece) for piece in pieces])
         shares = np.array_split(numbers, self._processes.size)
         logs = [_Log(sketcher.seed, sketcher.round, share.tolist()) for share in shares]
-        results = self._divide(model, np.concatenate(pieces), logs, out, stop)
+        results = self._divide(model, Batch.join(pieces), logs, out, stop)
         sums = []
         for number in range(len(pieces)):
             found = sorted(each.sketches[number] for each in results if number in each.sketches)  # whoever came first
@@ -99,29 +102,31 @@ class Distributed:
         return _together(results), torch.stack(sums)
 
     def _divide(
-        self, model: Network, windows: np.ndarray, logs: Sequence[_Log | None], out: FlatState, stop: threading.Event
+        self, model: Network, windows: Batch, logs: Sequence[_Log | None], out: FlatState, stop: threading.Event
     ) -> list[_PartResult]:
         """Let all processes compute, each with its entry of `logs`, and write the mean gradient to `out`."""
         check_stop(stop)
         if not len(windows):
             raise Refused(Reason.COMPUTE_FAILED, "no windows to compute on")
-        own, *others = np.array_split(windows, self._processes.size)
+        own, *others = windows.split(self._processes.size)
+        targets = max(1, windows.n_targets)
         # first, because the others would wait for a rank 0 that has no memory
         gradient = out if out.device == model.device else model.weights.empty_like()
-        self._send(model, others, logs[1:], len(windows))
+        self._send(model, others, logs[1:], targets)
         results = self._gather(_compute(self._strategy, model, own, logs[0], gradient, stop), stop)
-        _add_up(gradient, len(own) / len(windows))
+        _add_up(gradient, own.n_targets / targets)
         if gradient is not out:
             out.copy_(gradient)
         return results
 
-    def _send(self, model: Network, parts: list[np.ndarray], logs: Sequence[_Log | None], total: int) -> None:
-        """Send each of the other processes its part of `total` windows, and the weights."""
+    def _send(self, model: Network, parts: list[Batch], logs: Sequence[_Log | None], total: int) -> None:
+        """Send each of the other processes its part of a batch with `total` targets, and the weights."""
         weights = model.weights.flat
         with transfer():
             for connection, part, log in zip(self._processes.connections, parts, logs, strict=True):
-                tokens, length = part.astype(np.int64).tobytes(), part.shape[1]
-                task = _Task(model.shape, len(weights), tokens, length, len(part) / total, log)
+                words = part.marked().astype(MARKED).tobytes()
+                share = part.n_targets / total
+                task = _Task(model.shape, len(weights), words, part.is_masked, part.seq_len + 1, share, log)
                 connection.send_bytes(msgpack.encode(task))
             dist.broadcast(weights, 0)
 
@@ -153,7 +158,7 @@ class Distributed:
 
 def _together(results: Sequence[_PartResult]) -> Result:
     tokens = sum(result.tokens for result in results)
-    return Result(sum(result.loss * result.tokens for result in results) / tokens, tokens)
+    return Result(mean_over_targets((result.loss, result.targets) for result in results), tokens)
 
 
 def compute_parts(processes: Processes, strategy: Strategy, device: torch.device) -> int:
@@ -176,7 +181,7 @@ class _Worker:
 
     def __init__(self, connection: Connection, strategy: Strategy, device: torch.device) -> None:
         self._connection = connection
-        self._strategy = strategy
+        self._strategy = for_batches(strategy)
         self._device = device
         self._kept: tuple[Network, FlatState] | None = None  # the model and its gradient
         self._tasks = 0
@@ -186,7 +191,8 @@ class _Worker:
         model, gradient = self._buffers(task)
         with transfer():
             dist.broadcast(model.weights.flat, 0)
-        windows = np.frombuffer(task.windows, np.int64).reshape(-1, task.length)
+        marked = Batch.from_marked(np.frombuffer(task.windows, MARKED).reshape(-1, task.length))
+        windows = marked if task.masked else Batch(marked.tokens)
         result = _compute(self._strategy, model, windows, task.log, gradient, _Message(self._connection))
         self._connection.send_bytes(msgpack.encode(result))
         answer = self._connection.recv_bytes()
@@ -219,7 +225,7 @@ class _Message(threading.Event):
 def _compute(
     strategy: Strategy,
     model: Network,
-    windows: Shaped[np.ndarray, "n l"],
+    windows: Batch,
     log: _Log | None,
     gradient: FlatState,
     stop: threading.Event,
@@ -234,9 +240,9 @@ def _compute(
     try:
         if log is None:
             result = strategy(model, windows, out=gradient, stop=stop)
-            return _PartResult(result.loss, result.tokens)
+            return _PartResult(result.loss, result.tokens, windows.n_targets)
         numbers, starts = np.unique(log.pieces, return_index=True)
-        pieces = np.split(windows, starts[1:])
+        pieces = windows.split(starts[1:].tolist())
         result, sketches = sketched(strategy, model, pieces, Sketcher(log.seed, log.round), out=gradient, stop=stop)
         by_piece = dict(zip(numbers.tolist(), sketches.tolist(), strict=True))
     except PeerError as error:
@@ -244,7 +250,7 @@ def _compute(
     except (MemoryError, RuntimeError) as error:  # torch raises RuntimeError if a device is out of memory
         check_alive(model.device)
         return _PartResult(reason=Reason.COMPUTE_FAILED, detail=f"{type(error).__name__}: {first_line(error)}")
-    return _PartResult(result.loss, result.tokens, sketches=by_piece)
+    return _PartResult(result.loss, result.tokens, windows.n_targets, sketches=by_piece)
 
 
 def _add_up(gradient: FlatState, share: float) -> None:

@@ -3,20 +3,20 @@
 A way of training calls its strategy on consecutive windows: once, or once for each local step. Each call is cut into
 pieces where a part of the log ends. Sketches are linear, so a part's sketch is the sum of those of its pieces.
 
-Letters: n windows of l tokens, p pieces, k values of a sketch.
+Letters: p pieces, k values of a sketch.
 """
 
 import threading
 from collections.abc import Sequence
 from functools import partial
-from itertools import pairwise
 from typing import Protocol, runtime_checkable
 
 import numpy as np
 import torch
-from jaxtyping import Float32, Shaped
+from jaxtyping import Float32
 from torch import Tensor
 
+from fedgpt2.batch import Batch, BatchLike, mean_over_targets
 from fedgpt2.config import Gradient
 from fedgpt2.errors import Reason, Refused, UsageError
 from fedgpt2.gradient.sketch import Sketcher
@@ -34,7 +34,7 @@ class Sketching(Protocol):
     """A `Strategy` that sketches pieces faster than by a call for each."""
 
     def sketched(
-        self, model: Network, pieces: Sequence[np.ndarray], sketcher: Sketcher, *, out: FlatState, stop: threading.Event
+        self, model: Network, pieces: Sequence[Batch], sketcher: Sketcher, *, out: FlatState, stop: threading.Event
     ) -> tuple[Result, Float32[Tensor, "p k"]]:
         """See the function `sketched`."""
         ...
@@ -51,26 +51,26 @@ def writes_log(config: Gradient, *, own_strategy: bool = False) -> bool:
 def sketched(
     strategy: Strategy,
     model: Network,
-    pieces: Sequence[np.ndarray],
+    pieces: Sequence[Batch],
     sketcher: Sketcher,
     *,
     out: FlatState,
     stop: threading.Event,
 ) -> tuple[Result, Float32[Tensor, "p k"]]:
-    """Do what `strategy` does for the windows of all `pieces`; also sketch the sum of each piece's window gradients."""
+    """Do what `strategy` does for all `pieces` together; also sketch each one's mean gradient times its `weight`."""
     if isinstance(strategy, Sketching):
         return strategy.sketched(model, pieces, sketcher, out=out, stop=stop)
-    windows = sum(map(len, pieces))
+    whole = Batch.join(pieces)
     gradient = out.empty_like()
     out.flat.zero_()
-    results, sketches = [], []
+    losses = []
+    sketches = []
     for piece in pieces:
-        results.append(strategy(model, piece, out=gradient, stop=stop))
-        out.flat.add_(gradient.flat, alpha=len(piece) / windows)
-        sketches.append(sketcher(gradient.flat) * len(piece))
-    tokens = sum(each.tokens for each in results)
-    loss = sum(each.loss * each.tokens for each in results) / tokens
-    return Result(loss, tokens), torch.stack(sketches)
+        result = strategy(model, piece, out=gradient, stop=stop)
+        losses.append((result.loss, piece.n_targets))
+        out.flat.add_(gradient.flat, alpha=piece.n_targets / max(1, whole.n_targets))
+        sketches.append(sketcher(gradient.flat) * piece.weight)
+    return Result(mean_over_targets(losses), whole.n_tokens), torch.stack(sketches)
 
 
 class LogWriter:
@@ -80,6 +80,7 @@ class LogWriter:
         self._request = request
         self._sketcher = Sketcher(request.seed, round)
         self._bounds = [0]  # of the pieces so far, in windows
+        self._weights: list[float] = []  # `Batch.weight` of each piece
         self._sketches: list[Tensor] = []  # [p, k] for each call
 
     @classmethod
@@ -107,23 +108,26 @@ class LogWriter:
         if not np.isfinite(pieces).all():
             raise Refused(Reason.COMPUTE_FAILED, "the gradient holds NaN or Inf")
         parts = self._request.parts(self._bounds[-1])
-        sums = np.add.reduceat(pieces, [self._bounds.index(part.start) for part in parts])
-        means: Sketches = sums / np.array([[part.stop - part.start] for part in parts])
+        firsts = [self._bounds.index(part.start) for part in parts]
+        sums = np.add.reduceat(pieces, firsts)
+        weights = np.add.reduceat(self._weights, firsts)[:, None]
+        means: Sketches = np.divide(sums, weights, out=np.zeros_like(sums), where=weights > 0)
         return means
 
     def _compute(
         self,
         strategy: Strategy,
         model: Network,
-        windows: Shaped[np.ndarray, "n l"],
+        windows: BatchLike,
         *,
         out: FlatState,
         stop: threading.Event,
     ) -> Result:
         done = self._bounds[-1]
         ends = [part.stop for part in self._request.parts(done + len(windows)) if part.stop > done]
-        pieces = [windows[first - done : end - done] for first, end in pairwise([done, *ends])]
+        pieces = Batch.of(windows).split([end - done for end in ends[:-1]])
         result, sketches = sketched(strategy, model, pieces, self._sketcher, out=out, stop=stop)
         self._bounds += ends
+        self._weights += [piece.weight for piece in pieces]
         self._sketches.append(sketches)
         return result

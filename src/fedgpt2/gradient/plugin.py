@@ -10,6 +10,9 @@ examples/plugin_gradient.py) and has this signature:
 the model reads the first l - 1 tokens of a window and predicts the last l - 1. The function returns the mean gradient,
 with the names and shapes of the weights, and the mean loss (nats per token).
 
+A function with the decorator `fedgpt2.batch.takes_batch` gets a `Batch` in place of `tokens`. It has at least one
+target, and both means are over the targets. Only such a function can take part in a run with masks.
+
 It runs in a process of its own, which is killed if the validator's order is cancelled or its time is over.
 """
 
@@ -25,14 +28,13 @@ from collections.abc import Callable
 from contextlib import suppress
 
 import msgspec
-import numpy as np
 import torch
-from jaxtyping import Shaped
 
+from fedgpt2.batch import Batch, BatchLike
 from fedgpt2.config import Gradient
 from fedgpt2.errors import Reason, Refused, UsageError
 from fedgpt2.gradient.plugin_process import HEAD
-from fedgpt2.gradient.strategy import Result, check_stop
+from fedgpt2.gradient.strategy import Result, check_stop, masks_refused
 from fedgpt2.model.network import Network
 from fedgpt2.model.state import FlatState
 
@@ -58,20 +60,25 @@ class Plugin:
         except Refused as error:
             raise UsageError(error.detail) from error
 
-    def __call__(
-        self, model: Network, windows: Shaped[np.ndarray, "n l"], *, out: FlatState, stop: threading.Event
-    ) -> Result:
+    def __call__(self, model: Network, windows: BatchLike, *, out: FlatState, stop: threading.Event) -> Result:
         """See `Strategy`."""
         check_stop(stop)
         if not self._kill.alive:
             self._start(stop)
-        head = json.dumps({"shape": msgspec.to_builtins(model.shape), "windows": windows.shape}).encode().ljust(HEAD)
+        batch = Batch.of(windows)
+        if batch.is_masked and not self.takes_masks:
+            raise masks_refused(self._name)
+        if not batch.n_targets:
+            out.flat.zero_()
+            return Result(0.0, batch.n_tokens)
+        request = {"shape": msgspec.to_builtins(model.shape), "windows": batch.tokens.shape, "masked": batch.is_masked}
+        head = json.dumps(request).encode().ljust(HEAD)
         weights, gradient = self._on_host("weights", model.weights), self._on_host("gradient", out)
         weights.copy_(model.weights)  # does nothing on the CPU
-        tokens = windows.astype(np.int64).tobytes()
+        tokens = batch.marked().tobytes()
         loss = self._ask(stop, head, weights.memory(), tokens, array=gradient.memory())["loss"]
         out.copy_(gradient)
-        return Result(loss, windows.shape[0] * (windows.shape[1] - 1))
+        return Result(loss, batch.n_tokens)
 
     def _on_host(self, role: str, state: FlatState) -> FlatState:
         """Return `state` if it is on the CPU; otherwise a buffer of its size there, the same in every round."""
@@ -95,11 +102,11 @@ class Plugin:
                 start_new_session=True,  # a terminal's Ctrl-C does not reach it
             )
         self._kill = weakref.finalize(self, _kill, process, self._socket)
-        self._ask(stop)
+        self.takes_masks = bool(self._ask(stop)["takes_masks"])
 
     def _ask(
         self, stop: threading.Event, *request: bytes | memoryview, array: memoryview = _NOTHING
-    ) -> dict[str, float]:
+    ) -> dict[str, float | bool]:
         """Send a request and return the answer's JSON head; write the numbers that follow the head to `array`.
 
         Raises Refused, after killing the process: `cancelled` soon after `stop` is set, `compute_failed` if the
@@ -110,7 +117,7 @@ class Plugin:
             for part in request:
                 self._transfer(self._socket.send, memoryview(part), stop)
             self._transfer(self._socket.recv_into, head, stop)
-            answer: dict[str, float] = json.loads(bytes(head))
+            answer: dict[str, float | bool] = json.loads(bytes(head))
             if "failure" in answer:
                 raise Refused(Reason.COMPUTE_FAILED, str(answer["failure"]))
             self._transfer(self._socket.recv_into, array, stop)

@@ -16,6 +16,7 @@ from typing import BinaryIO, cast
 
 import numpy as np
 
+from fedgpt2.batch import Batch
 from fedgpt2.errors import UsageError, printable
 from fedgpt2.registry import load, plugin_errors
 from fedgpt2.types import ModelShape, Schema
@@ -40,13 +41,16 @@ def main(name: str, descriptor: int) -> None:
     except UsageError as error:
         _send(stream, {"failure": printable(str(error))})
         return
-    _send(stream, {})
+    takes_masks = bool(getattr(function, "takes_masks", False))
+    _send(stream, {"takes_masks": takes_masks})
     while head := stream.read(HEAD):
         request = json.loads(head)
         shape = ModelShape(**request["shape"])
         weights = {key: _read(stream, np.float32, sizes) for key, sizes in shape.schema().items()}
-        tokens = _read(stream, np.int64, request["windows"]).copy()  # writable
-        compute = partial(function, weights, tokens, shape)
+        marked = Batch.from_marked(_read(stream, np.uint32, request["windows"]))
+        tokens = marked.tokens.astype(np.int64)
+        batch = Batch(tokens, marked.learnt, marked.starts) if request["masked"] else Batch(tokens)
+        compute = partial(function, weights, batch if takes_masks else tokens, shape)
         threading.Thread(target=_answer, args=(stream, name, compute, shape.schema()), daemon=True).start()
     _end()
 

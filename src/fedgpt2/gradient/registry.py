@@ -10,10 +10,10 @@ from fedgpt2.gradient.background import BackgroundCompiler
 from fedgpt2.gradient.distributed import Distributed
 from fedgpt2.gradient.plugin import Plugin
 from fedgpt2.gradient.processes import Processes
-from fedgpt2.gradient.strategy import Exact, Strategy
+from fedgpt2.gradient.strategy import Exact, Strategy, obeys_masks
 from fedgpt2.registry import Registry
 
-__all__ = ["STRATEGIES", "build"]
+__all__ = ["STRATEGIES", "build", "takes_masks"]
 
 STRATEGIES: Registry[Callable[[Gradient, torch.device], Strategy]] = Registry("strategy")
 STRATEGIES.register("exact", Exact.build)
@@ -42,3 +42,11 @@ def build(
     if isinstance(strategy, Exact) and strategy.compiler is not None and not waits:
         strategy.compiler = BackgroundCompiler(always=strategy.compiler.always)
     return Distributed(strategy, processes) if processes else strategy
+
+
+def takes_masks(config: Gradient) -> bool:
+    """Whether a miner with these settings takes batches with masks.
+
+    Blocking: a plugin is loaded, in a process that ends at once. Raises UsageError if that fails.
+    """
+    return config.strategy == "exact" or obeys_masks(build(config, torch.device("cpu")))

@@ -7,26 +7,27 @@ from collections import defaultdict
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Protocol, runtime_checkable
+from typing import ClassVar, Protocol, runtime_checkable
 
-import numpy as np
 import torch
-from jaxtyping import Float32, Shaped
+from jaxtyping import Float32
 from torch import Tensor
 
+from fedgpt2.batch import Batch, BatchLike
 from fedgpt2.config import Gradient
 from fedgpt2.errors import Reason, Refused, UsageError
 from fedgpt2.gradient.compiler import Compiler, Trial
 from fedgpt2.gradient.loss_scale import LossScale, ScaleOverflowError
 from fedgpt2.gradient.sketch import Sketcher
+from fedgpt2.model.device_batch import DeviceBatch
 from fedgpt2.model.hardware import first_line, gradient_precision, out_of_memory
 from fedgpt2.model.head import Check, new_sum
-from fedgpt2.model.loss import add_gradient, arithmetic, to_tokens
+from fedgpt2.model.loss import add_gradient, arithmetic
 from fedgpt2.model.network import Kernels, Network
 from fedgpt2.model.state import FlatState
 from fedgpt2.types import ModelShape
 
-__all__ = ["CPU_TOKENS", "Exact", "Result", "Strategy", "check_stop"]
+__all__ = ["CPU_TOKENS", "Exact", "Result", "Strategy", "check_stop", "for_batches", "masks_refused", "obeys_masks"]
 
 _LOGGER = logging.getLogger(__name__)
 
@@ -36,7 +37,7 @@ _Note = Callable[[int, Tensor, float], None]
 
 @dataclass(frozen=True)
 class Result:
-    """What a strategy returns: mean loss (nats per token) over the target tokens, and the number of these tokens."""
+    """What a strategy returns: mean loss (nats per token) over the target tokens, and the tokens computed."""
 
     loss: float
     tokens: int
@@ -44,17 +45,42 @@ class Result:
 
 @runtime_checkable
 class Strategy(Protocol):
-    """Computes a gradient. Miners may use any method that gives the mean gradient of the next-token loss."""
+    """Computes a gradient. Miners may use any method that gives the mean gradient of the next-token loss.
 
-    def __call__(
-        self, model: Network, windows: Shaped[np.ndarray, "n l"], *, out: FlatState, stop: threading.Event
-    ) -> Result:
-        """Overwrite `out` with the mean gradient over the n * (l - 1) target tokens of `windows`.
+    Its attribute `takes_masks`, which `takes_batch` sets, says whether it obeys a batch's masks; see `for_batches`.
+    """
 
-        `windows`: token ids [n, l] of any integer type. Raises Refused(cancelled) soon after `stop` is set, and
-        Refused(compute_failed) if the gradient cannot be computed; `out` is then undefined.
+    def __call__(self, model: Network, batch: Batch, /, *, out: FlatState, stop: threading.Event) -> Result:
+        """Overwrite `out` with the mean gradient over the targets of `batch`; with zeros if there is none.
+
+        Raises Refused(cancelled) soon after `stop` is set, and Refused(compute_failed) if the gradient cannot be
+        computed; `out` is then undefined.
         """
         ...
+
+
+def obeys_masks(strategy: Strategy) -> bool:
+    """Whether a strategy has declared that it obeys loss masks and document boundaries."""
+    return getattr(strategy, "takes_masks", False)
+
+
+def masks_refused(name: str) -> Refused:
+    """Return the refusal of a masked batch by the function with this `name`."""
+    advice = "use --gradient.strategy exact, or take a Batch as examples/plugin_gradient.py does"
+    return Refused(Reason.UNSUPPORTED_STRATEGY, f"this run has loss masks, but {name} takes only tokens; {advice}")
+
+
+def for_batches(strategy: Callable[..., Result]) -> Strategy:
+    """Return a strategy that takes a `Batch`. One without `takes_masks` gets token ids [n, l], and only plain text."""
+    if hasattr(strategy, "takes_masks"):
+        return strategy
+
+    def with_tokens(model: Network, batch: Batch, *, out: FlatState, stop: threading.Event) -> Result:
+        if batch.is_masked:
+            raise masks_refused("the miner's strategy")
+        return strategy(model, batch.tokens, out=out, stop=stop)
+
+    return with_tokens
 
 
 def check_stop(stop: threading.Event) -> None:
@@ -75,6 +101,8 @@ class Exact:
     A gradient that overflows in fp16 is computed again, see `LossScale`.
     """
 
+    takes_masks: ClassVar[bool] = True
+
     micro_batch: int  # windows
     precision: str  # bf16, fp16 or fp32
     compiler: Compiler | None = None  # None: nothing is compiled
@@ -93,14 +121,12 @@ class Exact:
         arithmetic(device, precision)
         return cls(config.micro_batch, precision, Compiler.build(config.compile, device))
 
-    def __call__(
-        self, model: Network, windows: Shaped[np.ndarray, "n l"], *, out: FlatState, stop: threading.Event
-    ) -> Result:
+    def __call__(self, model: Network, batch: BatchLike, *, out: FlatState, stop: threading.Event) -> Result:
         """See `Strategy`; checks `stop` between micro-batches and between transformer blocks."""
-        return self._compute(model, [windows], lambda _piece, _total, _scale: None, out, stop)
+        return self._compute(model, [Batch.of(batch)], lambda _piece, _total, _scale: None, out, stop)
 
     def sketched(
-        self, model: Network, pieces: Sequence[np.ndarray], sketcher: Sketcher, *, out: FlatState, stop: threading.Event
+        self, model: Network, pieces: Sequence[Batch], sketcher: Sketcher, *, out: FlatState, stop: threading.Event
     ) -> tuple[Result, Float32[Tensor, "p k"]]:
         """See `log_writer.sketched`. A piece's sketch is the difference of the accumulated gradient's around it."""
         after: dict[int, Tensor] = {}  # by piece, so that a second attempt replaces those of the first
@@ -110,36 +136,37 @@ class Exact:
 
         result = self._compute(model, pieces, note, out, stop)
         totals = torch.stack([torch.zeros_like(after[0]), *after.values()])
-        return result, (totals[1:] - totals[:-1]) * sum(map(len, pieces))
+        return result, (totals[1:] - totals[:-1]) * sum(piece.weight for piece in pieces)
 
     def _compute(
-        self, model: Network, pieces: Sequence[np.ndarray], note: _Note, out: FlatState, stop: threading.Event
+        self, model: Network, pieces: Sequence[Batch], note: _Note, out: FlatState, stop: threading.Event
     ) -> Result:
-        windows = np.concatenate(pieces)
-        tokens = windows.shape[0] * (windows.shape[1] - 1)
-        if tokens < 1:
+        batch = Batch.join(pieces)
+        if batch.n_tokens < 1:
             raise Refused(Reason.COMPUTE_FAILED, "no windows to compute on")
         grads = out if out.device == model.device else model.weights.empty_like()
         if grads.schema != model.weights.schema:
             raise ValueError("the state is of another model")
         model.bind_grads(grads)
         try:
-            on_device = torch.split(to_tokens(windows, model.device), [len(piece) for piece in pieces])
+            on_device = list(DeviceBatch.of(batch, model.device).split([len(piece) for piece in pieces]))
             loss = self._retrying(model, on_device, note, grads, partial(check_stop, stop))
         finally:
             model.bind_grads(None)
         if grads is not out:
             out.copy_(grads)
-        return Result(loss, tokens)
+        return Result(loss, batch.n_tokens)
 
     def windows_at_once(self, model: Network, length: int) -> int:
         """Return the number of windows of `length` tokens in a micro-batch of `model`."""
         return self._halved.get((model.shape, length)) or self._windows_at_once(model.device, length)
 
-    def _retrying(self, model: Network, pieces: Sequence[Tensor], note: _Note, grads: FlatState, check: Check) -> float:
+    def _retrying(
+        self, model: Network, pieces: Sequence[DeviceBatch], note: _Note, grads: FlatState, check: Check
+    ) -> float:
         """Run `_accumulate`; if it fails, again with a lower loss scale, less memory or plain kernels."""
         longest = max(pieces, key=len)
-        length = longest.shape[1] - 1
+        length = longest.seq_len
         while True:
             size, kernels = self.windows_at_once(model, length), None
             is_full = self._fills(pieces, size)
@@ -150,8 +177,9 @@ class Exact:
                 if (model.shape, length) in self._recomputed:
                     kernels = Kernels.recomputing()
                 elif self.compiler is not None and is_full:
-                    trial = Trial(model.shape, size, length, precision)
-                    kernels = self.compiler.kernels(trial, partial(run, [longest[:size]]), grads, self.say)
+                    trial = Trial(model.shape, size, length, precision, longest.is_masked)
+                    first = next(longest.split(size))
+                    kernels = self.compiler.kernels(trial, partial(run, [first]), grads, self.say)
                 loss = run(pieces, kernels)
             except ScaleOverflowError:
                 self._lower_scale(model.shape)
@@ -167,7 +195,7 @@ class Exact:
                     self._scales[model.shape].succeeded()
                 return loss
 
-    def _fills(self, pieces: Sequence[Tensor], size: int) -> bool:
+    def _fills(self, pieces: Sequence[DeviceBatch], size: int) -> bool:
         """Whether there is a whole micro-batch to compile. If not, a user who asked for compiling is told once."""
         is_full = sum(map(len, pieces)) >= size
         if not is_full and self.compiler is not None and self.compiler.always and not self._said_not_compiled:
@@ -209,7 +237,7 @@ class Exact:
         factor: float | None,
         check: Check,
         note: _Note,
-        pieces: Sequence[Tensor],
+        pieces: Sequence[DeviceBatch],
         kernels: Kernels | None,
     ) -> float:
         """Write the mean gradient to `grads`, `size` windows at a time; returns the mean loss.
@@ -218,13 +246,16 @@ class Exact:
         waits after each, so that little is computed in vain, and raises ScaleOverflowError.
         """
         grads.flat.zero_()
-        total = sum(piece.numel() - len(piece) for piece in pieces)
-        scale = factor * total / (size * (pieces[0].shape[1] - 1)) if factor else 1.0
+        total = max(1, sum(piece.n_targets for piece in pieces))
+        # in fp16, a target's gradient has the same size however few targets there are
+        scale = factor * total / (size * pieces[0].seq_len) if factor else 1.0
         add = partial(add_gradient, divisor=total, precision=precision, check=check, scale=scale)
         loss = new_sum(model.device)
         for number, piece in enumerate(pieces):
-            for batch in torch.split(piece, size):
+            for batch in piece.split(size):
                 check()
+                if not batch.n_targets:
+                    continue
                 chosen = kernels if len(batch) == size else None  # another shape would be compiled anew
                 loss += add(model, batch, grads, kernels=chosen)
                 if factor and not math.isfinite(grads.flat.sum()):

@@ -10,11 +10,14 @@ import threading
 from functools import partial
 
 import msgspec
+import numpy as np
 import torch
 
+from fedgpt2.batch import Batch
 from fedgpt2.errors import DeviceError
 from fedgpt2.gradient.background import Request, Verdict
 from fedgpt2.gradient.compiler import FAILURES, Compiler, failure_in_words
+from fedgpt2.model.device_batch import DeviceBatch
 from fedgpt2.model.hardware import prepare
 from fedgpt2.model.loss import add_gradient
 from fedgpt2.model.network import Kernels, build_network, random_weights
@@ -36,10 +39,16 @@ def judge(request: Request) -> Verdict:
     gradient = model.weights.empty_like()
     model.bind_grads(gradient)
     draws = torch.Generator().manual_seed(0)
-    tokens = torch.randint(shape.vocab_size, (trial.windows, trial.length + 1), generator=draws).to(device)
-    targets = trial.windows * trial.length
+    tokens = torch.randint(shape.vocab_size, (trial.windows, trial.length + 1), generator=draws)
+    text = Batch(tokens.numpy())
+    if trial.masked:  # two documents in each sequence
+        starts = np.zeros(tokens.shape, np.bool_)
+        starts[:, [0, trial.length // 2]] = True
+        text = Batch(text.tokens, ~starts, starts)
+    batch = DeviceBatch.of(text, device)
+    targets = batch.n_targets
     scale = float(targets) if trial.precision == "fp16" else 1.0
-    add = partial(add_gradient, model, tokens, gradient, divisor=targets, precision=trial.precision, scale=scale)
+    add = partial(add_gradient, model, batch, gradient, divisor=targets, precision=trial.precision, scale=scale)
 
     def compute(kernels: Kernels | None) -> float:
         gradient.flat.zero_()

@@ -8,9 +8,9 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable
 
+from fedgpt2.batch import Batch
 from fedgpt2.errors import PeerError
 from fedgpt2.miner.core import HeadStart
-from fedgpt2.miner.corpus import Windows
 from fedgpt2.protocol.messages import Order
 
 __all__ = ["WorkAhead"]
@@ -26,7 +26,7 @@ class WorkAhead:
         self._started = False  # whether its windows are read
         self._task: asyncio.Task[None] | None = None
 
-    def start(self, head: HeadStart, reading: Awaitable[Windows], run: Callable[[Windows], Awaitable[None]]) -> None:
+    def start(self, head: HeadStart, reading: Awaitable[Batch], run: Callable[[Batch], Awaitable[None]]) -> None:
         """Call `run`, which works on `head`, when the windows are read. Call `finish` before the next start."""
 
         async def work() -> None:

@@ -19,11 +19,11 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, replace
 
+from fedgpt2.batch import Batch, BatchLike, mean_over_targets
 from fedgpt2.errors import Reason, Refused
 from fedgpt2.gradient.log_writer import LogWriter
-from fedgpt2.gradient.strategy import check_stop
+from fedgpt2.gradient.strategy import check_stop, for_batches
 from fedgpt2.link.blobs import Blob
-from fedgpt2.miner.corpus import Windows
 from fedgpt2.miner.local_state import LocalState
 from fedgpt2.miner.orders import answer_codec
 from fedgpt2.miner.work import AnswerEncoder, ComputeResult, Trainer
@@ -63,7 +63,8 @@ class HeadStart:
         needed = order.needed_state(self.order.parent)
         one_update = len(needed) <= 1 and all(ref.base for ref in needed)
         self.most = min(self.most, way_of_order(order).most_ahead(order))
-        return one_update and _identity(order) == _identity(self.order)
+        same_data = order.assignment.begins_like(self.order.assignment)
+        return one_update and same_data and _identity(order) == _identity(self.order)
 
     def continue_for(self, order: Order) -> bool:
         """Make this the beginning of `order`; False if it is empty or too long, or its log does not fit."""
@@ -78,7 +79,7 @@ class HeadStart:
 
 @dataclass(frozen=True)
 class TrainingCore:
-    """One miner in one run. Windows are token ids [n, seq_len + 1], and the broadcast weights stay as they are.
+    """One miner in one run. The broadcast weights stay as they are.
 
     The methods raise Refused: cancelled, soon after `stop` is set; compute_failed; non_finite; unsupported_strategy.
     """
@@ -92,7 +93,7 @@ class TrainingCore:
         order: Order,
         work_id: WorkId,
         weights: AbstractContextManager[FlatState],
-        windows: Windows,
+        windows: BatchLike,
         encoder: AnswerEncoder,
         stop: threading.Event,
         head: HeadStart | None = None,
@@ -109,7 +110,7 @@ class TrainingCore:
         return encoder.encode(order, work_id, result, self.out)
 
     def compute(
-        self, order: Order, weights: FlatState, windows: Windows, stop: threading.Event, head: HeadStart | None = None
+        self, order: Order, weights: FlatState, windows: BatchLike, stop: threading.Event, head: HeadStart | None = None
     ) -> ComputeResult:
         """After `prepare_state`, write the answer for all `windows` to `out`. `head` must have expected `order`."""
         if head is None or not head.continue_for(order):
@@ -118,7 +119,7 @@ class TrainingCore:
         result = _joined([*head.results, rest]) if head.results else rest
         return replace(result, log=head.log.sketches()) if head.log else result
 
-    def work_ahead(self, head: HeadStart, weights: FlatState, windows: Windows, stop: threading.Event) -> None:
+    def work_ahead(self, head: HeadStart, weights: FlatState, windows: BatchLike, stop: threading.Event) -> None:
         """Compute the `windows` of `head.order` part by part, up to `head.most`, at the last answer's `weights`."""
         way = way_of_order(head.order)
         for end in way.part_ends(head.order):
@@ -133,7 +134,7 @@ class TrainingCore:
         compute: Callable[[Order, Work], float],
         order: Order,
         weights: FlatState,
-        windows: Windows,
+        windows: BatchLike,
         stop: threading.Event,
         head: HeadStart,
     ) -> ComputeResult:
@@ -141,10 +142,13 @@ class TrainingCore:
         start = time.monotonic()
         trainer = self.trainer
         model = trainer.model_with(order.model, weights)
-        strategy = head.log.logging(trainer.strategy) if head.log else trainer.strategy
+        batch = Batch.of(windows)
+        strategy = for_batches(trainer.strategy)
+        if head.log:
+            strategy = head.log.logging(strategy)
         optimizer = trainer.local.optimizer if trainer.local and way_of_order(order).keeps_optimizer else None
         try:
-            loss = compute(order, Work(model, windows, strategy, self.out, stop, optimizer, self.own, head.early))
+            loss = compute(order, Work(model, batch, strategy, self.out, stop, optimizer, self.own, head.early))
         except Refused as refusal:
             if refusal.reason == Reason.NON_FINITE:  # then the optimizer's state may not be finite either
                 self.own.forget()
@@ -153,7 +157,7 @@ class TrainingCore:
             raise
         if not math.isfinite(loss):
             raise Refused(Reason.COMPUTE_FAILED, f"the loss is {loss}")
-        return ComputeResult(loss, windows.size - len(windows), time.monotonic() - start)
+        return ComputeResult(loss, batch.n_tokens, time.monotonic() - start, targets=batch.n_targets)
 
 
 def prepare_state(order: Order, own: OwnWeights, local: LocalState | None) -> None:
@@ -172,12 +176,11 @@ def prepare_state(order: Order, own: OwnWeights, local: LocalState | None) -> No
 
 
 def _identity(order: Order) -> tuple[object, ...]:
-    """Return what two orders share if the windows of one are the first ones of the other, and are computed alike."""
-    text = order.assignment
-    return order.sender, order.run_id, order.round, order.model, order.strategy, text.manifest, text.slot
+    """Return what two orders share if their windows are computed alike."""
+    return order.sender, order.run_id, order.round, order.model, order.strategy
 
 
 def _joined(parts: list[ComputeResult]) -> ComputeResult:
     tokens = sum(each.tokens for each in parts)
-    loss = sum(each.loss * each.tokens for each in parts) / tokens
-    return ComputeResult(loss, tokens, sum(each.seconds for each in parts))
+    loss = mean_over_targets((each.loss, each.targets) for each in parts)
+    return ComputeResult(loss, tokens, sum(each.seconds for each in parts), targets=sum(each.targets for each in parts))

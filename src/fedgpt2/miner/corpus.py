@@ -23,9 +23,9 @@ from fedgpt2.protocol.deal import Range
 from fedgpt2.protocol.messages import Order
 from fedgpt2.types import Digest
 
-__all__ = ["MinerCorpus", "Windows", "default_source"]
+__all__ = ["MinerCorpus", "default_source"]
 
-Windows = Tokens  # [n, seq_len + 1]
+
 Opener = Callable[[Manifest, Tokenizer | None], Corpus]  # opens the miner's own text; None: with GPT-2's tokeniser
 
 Received = Mapping[int | Range, memoryview]  # the bytes that the validator has sent for `Assignment.pieces`
@@ -86,7 +86,7 @@ class MinerCorpus:
         received: Received | None = None,
         *,
         tokenizer: memoryview | None = None,
-    ) -> Windows:
+    ) -> Batch:
         """Check an order's assignment and read its windows.
 
         After `stop` is set it raises Refused(cancelled), at the latest before the next page. Also raises Refused:
@@ -104,7 +104,7 @@ class MinerCorpus:
             raise Refused(Reason.DATA_UNAVAILABLE, str(error)) from error
         if (largest := int(batch.tokens.max())) >= model.vocab_size:
             raise Refused(Reason.WRONG_ASSIGNMENT, f"token {largest} for a vocabulary of {model.vocab_size}")
-        return batch.tokens.astype(text.manifest.dtype)
+        return batch
 
     def close(self) -> None:
         """Stop prefetching. Call it before the program ends."""

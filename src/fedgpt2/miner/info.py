@@ -51,6 +51,8 @@ class InfoWriter:
             "name": "" if readable and self._offers["tls"] else self._name,
             **self._offers,
         }
+        if self._miner.takes_masks:
+            ext["masks"] = True
         if self._miner.shares_memory:
             ext["shared_memory"] = True
         reads_ext = challenge.startswith(READS_EXT) or not self._other_form_due(connection)

@@ -14,6 +14,7 @@ from functools import partial
 from msgspec import UNSET
 from msgspec.structs import replace
 
+from fedgpt2.batch import Batch
 from fedgpt2.errors import PeerError, Reason, Refused
 from fedgpt2.event_loop import off_loop
 from fedgpt2.identity.signing import Signer
@@ -23,7 +24,7 @@ from fedgpt2.link.shared.answers import SharedAnswers
 from fedgpt2.link.shared.bodies import SharedBody
 from fedgpt2.miner.ahead import WorkAhead
 from fedgpt2.miner.core import HeadStart, TrainingCore
-from fedgpt2.miner.corpus import MinerCorpus, Windows
+from fedgpt2.miner.corpus import MinerCorpus
 from fedgpt2.miner.orders import Plan
 from fedgpt2.miner.pages import OrderPages, PageCache
 from fedgpt2.miner.speculation import ReadWindows, Speculation, Speculations
@@ -190,7 +191,7 @@ class Job:
         if (result := self.result) is not None and result.contribution is not None and result.blob is not None:
             self._handed_over = self._signed(result.contribution, result.blob)
 
-    def speculate(self, draft: Order, windows: Windows, candidate: SharedBody) -> None:
+    def speculate(self, draft: Order, windows: Batch, candidate: SharedBody) -> None:
         """Compute the `draft` of the next order in this job's buffers, if the job has its answer. Raises PeerError."""
         if self.result is not None and self.result.blob is not None:
             self._context.speculations.start(draft, windows, candidate, self._core, self._workspace.replica)
@@ -253,7 +254,7 @@ class Job:
         corpus = self._context.corpus  # the reader outlives this job, and must not keep its buffers
         return lambda order, stop: corpus.windows(order, manifest, stop, received, tokenizer=tokenizer)
 
-    async def _answer(self, windows: Windows, read: ReadWindows) -> tuple[Contribution, Blob]:
+    async def _answer(self, windows: Batch, read: ReadWindows) -> tuple[Contribution, Blob]:
         """Compute what was not computed ahead; then begin with the next round, if the order names its first windows."""
         done = await self._context.ahead.finish(self.plan.order)
         head = HeadStart.after(self.plan.order)
@@ -277,7 +278,7 @@ class Job:
         finally:
             self.downloaded.set_result(None)
 
-    def _compute(self, windows: Windows, done: HeadStart | None, stop: threading.Event) -> tuple[Contribution, Blob]:
+    def _compute(self, windows: Batch, done: HeadStart | None, stop: threading.Event) -> tuple[Contribution, Blob]:
         """Compute and encode the answer. Runs in a thread."""
         plan = self.plan
         with self._context.trainer.using_device():
@@ -294,7 +295,7 @@ class Job:
         trim_heap_if_due(plan.order.round)
         return answer
 
-    def _work_ahead(self, head: HeadStart, windows: Windows, stop: threading.Event) -> None:
+    def _work_ahead(self, head: HeadStart, windows: Batch, stop: threading.Event) -> None:
         with self._context.trainer.using_device():
             self._core.work_ahead(head, self._workspace.latest, windows, stop)
 

@@ -15,6 +15,7 @@ from functools import partial
 from fedgpt2.config import MinerLimits
 from fedgpt2.errors import DeviceError, Reason, Refused, printable
 from fedgpt2.event_loop import off_loop
+from fedgpt2.gradient.strategy import obeys_masks
 from fedgpt2.identity.signing import open_envelope
 from fedgpt2.link.blobs import Blob, Incoming
 from fedgpt2.link.shared.bodies import SharedBody
@@ -104,6 +105,11 @@ class Miner:
     def writes_log(self) -> bool:
         """Whether the miner offers a work log."""
         return self._context.trainer.writes_log
+
+    @property
+    def takes_masks(self) -> bool:
+        """Whether the miner's strategy obeys loss masks and document boundaries."""
+        return obeys_masks(self._context.trainer.strategy)
 
     @property
     def takes_pages(self) -> bool:

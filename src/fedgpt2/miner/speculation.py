@@ -11,11 +11,11 @@ from collections.abc import Callable
 from msgspec.structs import replace
 
 from fedgpt2 import codec
+from fedgpt2.batch import Batch
 from fedgpt2.event_loop import off_loop
 from fedgpt2.gradient.sketch import sign_bits
 from fedgpt2.link.shared.bodies import SharedBody
 from fedgpt2.miner.core import TrainingCore
-from fedgpt2.miner.corpus import Windows
 from fedgpt2.miner.threads import in_thread, read_error
 from fedgpt2.miner.work import ComputeResult
 from fedgpt2.protocol.messages import Order
@@ -26,7 +26,7 @@ from fedgpt2.ways import way_of_order
 
 __all__ = ["ReadWindows", "Speculation", "Speculations"]
 
-ReadWindows = Callable[[Order, threading.Event], Windows]
+ReadWindows = Callable[[Order, threading.Event], Batch]
 
 
 class Speculation:
@@ -36,7 +36,7 @@ class Speculation:
     """
 
     def __init__(
-        self, draft: Order, windows: Windows, candidate: SharedBody, core: TrainingCore, replica: Replica
+        self, draft: Order, windows: Batch, candidate: SharedBody, core: TrainingCore, replica: Replica
     ) -> None:
         """Begin to compute. Raises PeerError if `candidate` does not hold weights of this model."""
         self._draft = draft
@@ -62,7 +62,7 @@ class Speculation:
         return False
 
     def _compute(
-        self, core: TrainingCore, candidate: SharedBody, windows: Windows, stop: threading.Event
+        self, core: TrainingCore, candidate: SharedBody, windows: Batch, stop: threading.Event
     ) -> ComputeResult:
         with core.trainer.using_device():
             candidate.segment.pin(core.trainer.device)
@@ -75,7 +75,7 @@ class Speculation:
         return self._replica.hash_candidate(self._codec, self._layout, candidate.data)
 
 
-def _prepare(read: ReadWindows, draft: Order, stop: threading.Event) -> Windows:
+def _prepare(read: ReadWindows, draft: Order, stop: threading.Event) -> Batch:
     """Do the host's work that needs no weights, and return the draft's windows."""
     if request := log_request(draft):
         sign_bits(request.seed, draft.round, draft.model.spec().parameters)
@@ -87,7 +87,7 @@ class Speculations:
 
     def __init__(self) -> None:
         self._readers: dict[str, ReadWindows] = {}  # only that of the latest order, by its manifest
-        self._draft: tuple[Order, asyncio.Task[Windows]] | None = None
+        self._draft: tuple[Order, asyncio.Task[Batch]] | None = None
         self._running: Speculation | None = None
         self._claimed = False  # whether a job has it
 
@@ -103,7 +103,7 @@ class Speculations:
             reading.add_done_callback(read_error)
             self._draft = (draft, reading)
 
-    async def draft_after(self, answered: Order) -> tuple[Order, Windows] | None:
+    async def draft_after(self, answered: Order) -> tuple[Order, Batch] | None:
         """Return the draft that follows an order, once its text is read; None if there is none. Raises Refused."""
         if self._draft is None:
             return None
@@ -115,9 +115,7 @@ class Speculations:
         self._draft = None
         return draft, await reading
 
-    def start(
-        self, draft: Order, windows: Windows, candidate: SharedBody, core: TrainingCore, replica: Replica
-    ) -> None:
+    def start(self, draft: Order, windows: Batch, candidate: SharedBody, core: TrainingCore, replica: Replica) -> None:
         """Begin a `Speculation`, unless one waits for its order. No job may be computing."""
         if self._running is None or self._claimed:
             self._running = Speculation(draft, windows, candidate, core, replica)

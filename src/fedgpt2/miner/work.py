@@ -28,12 +28,13 @@ __all__ = ["AnswerEncoder", "ComputeResult", "HonestEncoder", "KeptModel", "Trai
 
 @dataclass(frozen=True)
 class ComputeResult:
-    """What a miner reports about its computation: mean loss (nats per token), number of target tokens, seconds."""
+    """What a miner reports about its computation: mean loss (nats per token), tokens computed, seconds."""
 
     loss: float
     tokens: int
     seconds: float
     log: Sketches | None = None  # if the order asks for a work log
+    targets: int = 0  # over which `loss` is the mean
 
 
 class AnswerEncoder(Protocol):

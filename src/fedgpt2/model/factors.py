@@ -10,14 +10,16 @@ Letters: n windows of l = t + 1 tokens, m chosen tokens, i rows and o columns of
 from collections.abc import Sequence
 from contextlib import ExitStack
 from functools import partial
+from itertools import islice
 
 import numpy as np
 import torch
-from jaxtyping import Bool, Float32, Shaped
+from jaxtyping import Bool, Float32
 from torch import Tensor, nn
 
+from fedgpt2.batch import Batch, BatchLike
+from fedgpt2.model.device_batch import DeviceBatch
 from fedgpt2.model.head import head_loss
-from fedgpt2.model.loss import to_tokens
 from fedgpt2.model.network import Network
 
 __all__ = ["Factors", "token_factors"]
@@ -30,7 +32,7 @@ _ON_A_GPU = 3, 20  # least and most multiples of that, for fewer kernel launches
 
 def token_factors(
     model: Network,
-    windows: Shaped[np.ndarray, "n l"],
+    windows: BatchLike,
     chosen: Bool[np.ndarray, "n t"],
     names: Sequence[str],
     spare: int = 0,
@@ -41,7 +43,9 @@ def token_factors(
     is computed, and the backward pass ends at the lowest of the matrices. `model` must be bound without gradients.
     `spare`: bytes of a GPU that may be used for fewer, larger passes.
     """
-    windows, chosen = windows[chosen.any(1)], chosen[chosen.any(1)]
+    rows = np.flatnonzero(chosen.any(1))
+    windows = Batch.of(windows)[rows]
+    chosen = chosen[rows]
     least, most = (1, 1) if model.device.type == "cpu" else _ON_A_GPU
     width, fitting = model.shape.n_embd, spare // model.shape.spec().activation_bytes
     tokens = min(max(least * _VALUES // width, fitting), most * _VALUES // width)
@@ -55,32 +59,36 @@ def token_factors(
 
 
 def _factors(
-    model: Network, windows: Shaped[np.ndarray, "n l"], chosen: Bool[np.ndarray, "n t"], names: Sequence[str]
+    model: Network, windows: Batch, chosen: Bool[np.ndarray, "n t"], names: Sequence[str]
 ) -> dict[str, Factors]:
     length = int(np.flatnonzero(chosen.any(0))[-1]) + 1  # later tokens have no effect
-    tokens = to_tokens(windows[:, : length + 1], model.device)
+    batch = DeviceBatch.of(windows.prefix(length), model.device)
     places = torch.from_numpy(np.flatnonzero(chosen[:, :length])).to(model.device)
-    read: dict[str, Tensor] = {}
-    written: dict[str, Tensor] = {}
+    # for each call of a matrix: a network may compute packed documents one by one
+    read: dict[str, list[Tensor]] = {name: [] for name in names}
+    written: dict[str, list[Tensor]] = {name: [] for name in names}
 
-    def at_chosen(values: Tensor) -> Tensor:
+    def at_chosen(*calls: Tensor) -> Tensor:
+        values = calls[0] if len(calls) == 1 else torch.cat(calls, 1)
         return values.flatten(0, 1).index_select(0, places)
 
     def keep(name: str, _module: nn.Module, inputs: tuple[Tensor], output: Tensor) -> Tensor:
-        read[name] = at_chosen(inputs[0].detach())
-        written[name] = output if output.requires_grad else output.detach().requires_grad_()
-        return written[name]
+        read[name].append(inputs[0].detach())
+        written[name].append(output if output.requires_grad else output.detach().requires_grad_())
+        return written[name][-1]
 
     with ExitStack() as hooks, torch.enable_grad():
         for name in names:
             module = model.get_submodule(name.rpartition(".")[0])
             hooks.enter_context(module.register_forward_hook(partial(keep, name)))
-        hidden, targets = at_chosen(model(tokens[:, :-1]))[None], at_chosen(tokens[:, 1:])[None]
+        hidden = at_chosen(model(batch.tokens[:, :-1], positions=batch.positions))[None]
+        targets = at_chosen(batch.tokens[:, 1:])[None]
+        inputs = {name: at_chosen(*read.pop(name)) for name in names}
         scores = model.scores(torch.float32)
         loss = head_loss(hidden, model.head, targets, divisor=1, scores=scores, cap=model.logit_cap)
-        errors = torch.autograd.grad(loss, [written[name] for name in names])
-    tensors = model.shape.spec().tensors
-    return {
-        name: (read[name], at_chosen(error)) if tensors[name].output_axis else (at_chosen(error), read[name])
-        for name, error in zip(names, errors, strict=True)
-    }
+        errors = iter(torch.autograd.grad(loss, [output for name in names for output in written[name]]))
+    factors = {}
+    for name in names:
+        error = at_chosen(*islice(errors, len(written[name])))
+        factors[name] = (inputs[name], error) if model.shape.spec().tensors[name].output_axis else (error, inputs[name])
+    return factors

@@ -14,7 +14,7 @@ from typing import Any
 
 import torch
 import torch.nn.functional as F
-from jaxtyping import Float, Int
+from jaxtyping import Bool, Float, Int
 from torch import Tensor, nn
 
 from fedgpt2.model.backprop import is_small, small_loss
@@ -27,18 +27,24 @@ __all__ = ["GPT2", "causal_attention", "initialise", "uniform_weights"]
 
 _QUERIES = 256  # queries per block; keys after the block's last query are masked, so they are skipped
 
+Visible = Bool[Tensor, "b 1 t t"]  # whether a query (row) may attend to a key (column); never to a later one
 
-def causal_attention(qkv: Float[Tensor, "b t 3 h e"]) -> Float[Tensor, "b t c"]:
-    """Compute softmax(q k^T / sqrt(e)) v for each head, with a causal mask; e is the width of a head."""
+
+def causal_attention(qkv: Float[Tensor, "b t 3 h e"], visible: Visible | None = None) -> Float[Tensor, "b t c"]:
+    """Compute softmax(q k^T / sqrt(e)) v for each head, over the `visible` keys: by default all up to the query."""
     if qkv.device.type == "cuda" or torch.compiler.is_compiling():
-        return _attend(qkv)
-    attended: Tensor = _Attention.apply(qkv)  # type: ignore[no-untyped-call]
+        return _attend(qkv, visible)
+    attended: Tensor = _Attention.apply(qkv, visible)  # type: ignore[no-untyped-call]
     return attended
 
 
-def _attend(qkv: Float[Tensor, "b t 3 h e"]) -> Float[Tensor, "b t c"]:
+def _attend(qkv: Float[Tensor, "b t 3 h e"], visible: Visible | None) -> Float[Tensor, "b t c"]:
     q, k, v = qkv.permute(2, 0, 3, 1, 4).unbind(0)
-    return F.scaled_dot_product_attention(q, k, v, is_causal=True).transpose(1, 2).flatten(2)
+    if visible is None:
+        attended = F.scaled_dot_product_attention(q, k, v, is_causal=True)
+    else:  # FlashAttention takes no mask, so torch chooses its memory-efficient kernel
+        attended = F.scaled_dot_product_attention(q, k, v, attn_mask=visible)
+    return attended.transpose(1, 2).flatten(2)
 
 
 class _Attention(torch.autograd.Function):
@@ -51,38 +57,38 @@ class _Attention(torch.autograd.Function):
     """
 
     @staticmethod
-    def forward(ctx: Any, qkv: Float[Tensor, "b t 3 h e"]) -> Float[Tensor, "b t c"]:  # noqa: ANN401
+    def forward(ctx: Any, qkv: Float[Tensor, "b t 3 h e"], visible: Visible | None) -> Float[Tensor, "b t c"]:  # noqa: ANN401
         b, t, _, h, e = qkv.shape
         q, k, v = _heads(qkv)
         out = torch.empty_like(q)
         kept = []
         for rows in _blocks(t):
-            p = _probabilities(q[:, rows], k[:, : rows.stop])
+            p = _probabilities(q[:, rows], k[:, : rows.stop], visible)
             out[:, rows] = p @ v[:, : rows.stop]
             kept += [p] if t <= _QUERIES else []
-        ctx.save_for_backward(qkv, *kept)
+        ctx.save_for_backward(qkv, visible, *kept)
         return out.view(b, h, t, e).transpose(1, 2).flatten(2)
 
     @staticmethod
-    def backward(ctx: Any, d_out: Float[Tensor, "b t c"]) -> Float[Tensor, "b t 3 h e"]:  # noqa: ANN401
+    def backward(ctx: Any, d_out: Float[Tensor, "b t c"]) -> tuple[Float[Tensor, "b t 3 h e"], None]:  # noqa: ANN401
         """Compute dv = p^T dy, dp = dy v^T, ds = p * (dp - rowsum(dp * p)), dq = ds k, dk = ds^T q; * is elementwise.
 
         dx stands for the gradient with respect to x; q are the scaled queries, s = q k^T, p = softmax(s), and y = p v.
         """
-        qkv, *kept = ctx.saved_tensors
+        qkv, visible, *kept = ctx.saved_tensors
         b, t, _, h, e = qkv.shape
         q, k, v = _heads(qkv)
         d_y = d_out.reshape(b, t, h, e).transpose(1, 2).reshape(b * h, t, e)
         d_q, d_k, d_v = d_qkv = torch.zeros(3, b * h, t, e, dtype=qkv.dtype, device=qkv.device)
         for rows in _blocks(t):
             seen = slice(0, rows.stop)
-            p = kept[0] if kept else _probabilities(q[:, rows], k[:, seen])
+            p = kept[0] if kept else _probabilities(q[:, rows], k[:, seen], visible)
             d_s = torch._softmax_backward_data(d_y[:, rows] @ v[:, seen].transpose(1, 2), p, -1, p.dtype)
             d_q[:, rows] = d_s @ k[:, seen]
             d_k[:, seen] += d_s.transpose(1, 2) @ q[:, rows]
             d_v[:, seen] += p.transpose(1, 2) @ d_y[:, rows]
         d_q.mul_(1.0 / math.sqrt(e))
-        return d_qkv.view(3, b, h, t, e).permute(1, 3, 0, 2, 4)
+        return d_qkv.view(3, b, h, t, e).permute(1, 3, 0, 2, 4), None
 
 
 def _heads(qkv: Float[Tensor, "b t 3 h e"]) -> tuple[Float[Tensor, "bh t e"], ...]:
@@ -96,11 +102,16 @@ def _blocks(t: int) -> list[slice]:
     return [slice(first, min(first + _QUERIES, t)) for first in range(0, t, _QUERIES)]
 
 
-def _probabilities(queries: Float[Tensor, "bh r e"], keys: Float[Tensor, "bh s e"]) -> Float[Tensor, "bh r s"]:
+def _probabilities(
+    queries: Float[Tensor, "bh r e"], keys: Float[Tensor, "bh s e"], visible: Visible | None
+) -> Float[Tensor, "bh r s"]:
     """Compute the attention probabilities. The r scaled queries belong to the last r of the s positions in `keys`."""
     scores = queries @ keys.transpose(1, 2)
-    r = scores.shape[1]
-    scores[..., -r:] += scores.new_full((r, r), -math.inf).triu_(1)
+    _, r, s = scores.shape
+    if visible is None:
+        scores[..., -r:] += scores.new_full((r, r), -math.inf).triu_(1)
+    else:
+        scores.view(len(visible), -1, r, s).masked_fill_(~visible[..., s - r : s, :s], -math.inf)
     return torch.softmax(scores, -1)
 
 
@@ -126,6 +137,19 @@ class GPT2(Network):
         x: Tensor = self.wte(tokens) + self.wpe(positions)
         for block in self.h:
             x = run(block, x)
+        return self.ln_f(x)  # type: ignore[no-any-return]
+
+    def packed_states(
+        self, tokens: Int[Tensor, "b t"], positions: Int[Tensor, "b t"], run: RunBlock
+    ) -> Float[Tensor, "b t c"]:
+        """See `Network`."""
+        columns = torch.arange(tokens.shape[1], device=tokens.device)
+        distances = columns[:, None] - columns
+        visible = (distances >= 0) & (distances <= positions[:, None, :, None])
+        attend = partial(causal_attention, visible=visible)
+        x: Tensor = self.wte(tokens) + self.wpe(positions)
+        for block in self.h:
+            x = run(block, x, attend=attend)
         return self.ln_f(x)  # type: ignore[no-any-return]
 
     def can_fuse(self, length: int) -> bool:

@@ -11,7 +11,9 @@ import torch
 from jaxtyping import Float, Int, Shaped
 from torch import Tensor
 
+from fedgpt2.batch import Batch, BatchLike
 from fedgpt2.errors import UsageError
+from fedgpt2.model.device_batch import DeviceBatch
 from fedgpt2.model.head import Check, head_loss, new_sum
 from fedgpt2.model.network import Kernels, Network
 from fedgpt2.model.state import FlatState
@@ -28,7 +30,7 @@ def to_tokens(windows: Shaped[np.ndarray, "n l"], device: torch.device) -> Int[T
 
 def window_loss(
     model: Network,
-    tokens: Int[Tensor, "b l"],
+    batch: DeviceBatch,
     *,
     divisor: int,
     precision: str,
@@ -36,22 +38,23 @@ def window_loss(
     kernels: Kernels | None = None,
     boost: float = 1.0,
 ) -> Float[Tensor, ""]:
-    """Sum the next-token losses (nats) of windows of l = t + 1 tokens, and divide by `divisor`.
+    """Sum the next-token losses (nats) of the targets of `batch`, and divide by `divisor`.
 
     If `divisor` is the number of target tokens of all micro-batches, their losses and gradients add up to the mean over
     all windows. `check`: see `Network.forward`. `kernels`: compiled ones, if any. `boost`: see `head_loss`.
     """
     with arithmetic(model.device, precision):
-        hidden = model(tokens[:, :-1], check, kernels)
+        hidden = model(batch.tokens[:, :-1], check, kernels, batch.positions)
     dtype = dtype_of(precision)
-    scores, softmax = model.scores(dtype), kernels.softmax if kernels else None
+    # The head is computed only for the targets. Under a mask their number varies, and each would be compiled anew.
+    softmax = kernels.softmax if kernels and not batch.is_masked else None
     return head_loss(
-        hidden,
+        batch.at_targets(hidden),
         model.head,
-        tokens[:, 1:],
+        batch.at_targets(batch.tokens[:, 1:]),
         divisor=divisor,
         dtype=dtype,
-        scores=scores,
+        scores=model.scores(dtype),
         check=check,
         softmax=softmax,
         boost=boost,
@@ -61,7 +64,7 @@ def window_loss(
 
 def add_gradient(
     model: Network,
-    tokens: Int[Tensor, "b l"],
+    batch: DeviceBatch,
     grads: FlatState,
     *,
     divisor: int,
@@ -75,34 +78,36 @@ def add_gradient(
     In fp16, and only there, the gradient is multiplied by `scale`; it is not finite if that is too large.
     """
     if precision == "fp16":
-        scaled = partial(window_loss, model, tokens, divisor=divisor, precision=precision, boost=scale / divisor)
+        scaled = partial(window_loss, model, batch, divisor=divisor, precision=precision, boost=scale / divisor)
         loss = scaled(check=check, kernels=kernels)
         (loss * scale).backward()  # type: ignore[no-untyped-call]
         return loss.detach()
-    if kernels is None and model.can_fuse(tokens.shape[1] - 1):
+    if kernels is None and not batch.is_masked and model.can_fuse(batch.seq_len):
         dtype = dtype_of(precision)
-        return model.fused_loss(tokens[None], divisor=divisor, dtype=dtype, grads=grads.flat[None], check=check)[0]
-    loss = window_loss(model, tokens, divisor=divisor, precision=precision, check=check, kernels=kernels)
+        groups = batch.tokens[None]
+        return model.fused_loss(groups, divisor=divisor, dtype=dtype, grads=grads.flat[None], check=check)[0]
+    loss = window_loss(model, batch, divisor=divisor, precision=precision, check=check, kernels=kernels)
     loss.backward()  # type: ignore[no-untyped-call]
     return loss.detach()
 
 
 @torch.no_grad()
-def mean_loss(model: Network, windows: Shaped[np.ndarray, "n l"], *, micro_batch: int, precision: str) -> float:
-    """Compute the mean next-token loss (nats per token) of `windows` [n, t + 1], in micro-batches.
+def mean_loss(model: Network, windows: BatchLike, *, micro_batch: int, precision: str) -> float:
+    """Compute the mean next-token loss (nats per token) over the targets of `windows`, in micro-batches.
 
     Raises UsageError if there is no window.
     """
     if len(windows) == 0:
         raise UsageError("no windows to measure the loss on")
-    total = windows.shape[0] * (windows.shape[1] - 1)
+    whole = DeviceBatch.of(Batch.of(windows), model.device)
+    total = whole.n_targets
     loss = new_sum(model.device)
-    for tokens in torch.split(to_tokens(windows, model.device), micro_batch):
-        if model.can_fuse(tokens.shape[1] - 1):
+    for batch in whole.split(micro_batch):
+        if not batch.is_masked and model.can_fuse(batch.seq_len):
             dtype = dtype_of(precision)
-            loss += model.fused_loss(tokens[None], divisor=total, dtype=dtype, grads=None, check=lambda: None)[0]
-        else:
-            loss += window_loss(model, tokens, divisor=total, precision=precision)
+            loss += model.fused_loss(batch.tokens[None], divisor=total, dtype=dtype, grads=None, check=lambda: None)[0]
+        elif batch.n_targets:
+            loss += window_loss(model, batch, divisor=total, precision=precision)
     return float(loss)
 
 

@@ -88,6 +88,17 @@ class Network(nn.Module, ABC):
     def hidden_states(self, tokens: Int[Tensor, "b t"], run: RunBlock) -> Float[Tensor, "b t c"]:
         """Compute what the output head reads. Each block must be applied as `run(block, x)`."""
 
+    def packed_states(
+        self, tokens: Int[Tensor, "b t"], positions: Int[Tensor, "b t"], run: RunBlock
+    ) -> Float[Tensor, "b t c"]:
+        """Like `hidden_states`, but a document begins at each position 0, and attends only to itself.
+
+        This one computes the documents one by one; an attention mask is faster.
+        """
+        starts = (positions.flatten() == 0).nonzero().flatten().tolist()
+        documents = tokens.reshape(1, -1).tensor_split(starts[1:], 1)
+        return torch.cat([self.hidden_states(each, run) for each in documents], 1).view(*tokens.shape, -1)
+
     def can_fuse(self, length: int) -> bool:
         """Whether the network has a `fused_loss`, faster than autograd, for windows of `length` tokens to read."""
         return False
@@ -152,12 +163,16 @@ class Network(nn.Module, ABC):
             parameter.grad = None if grads is None else grads.views[name]
 
     def forward(
-        self, tokens: Int[Tensor, "b t"], check: Check | None = None, kernels: Kernels | None = None
+        self,
+        tokens: Int[Tensor, "b t"],
+        check: Check | None = None,
+        kernels: Kernels | None = None,
+        positions: Int[Tensor, "b t"] | None = None,
     ) -> Float[Tensor, "b t c"]:
         """Compute the hidden states that the output head reads.
 
         `check` is called after each block, in the forward and in the backward pass. Raises UsageError if t is more than
-        `block_size`.
+        `block_size`. `positions`: see `packed_states`; None for plain text.
         """
         if tokens.shape[1] > self.shape.block_size:
             raise UsageError(
@@ -172,7 +187,7 @@ class Network(nn.Module, ABC):
                 _attach(check, result)
             return result
 
-        return self.hidden_states(tokens, run)
+        return self.hidden_states(tokens, run) if positions is None else self.packed_states(tokens, positions, run)
 
     def logits(self, hidden: Float[Tensor, "*n c"]) -> Float[Tensor, "*n v"]:
         """Compute the logits of every token of the vocabulary."""

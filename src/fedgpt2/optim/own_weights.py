@@ -25,7 +25,7 @@ class OwnWeights:
     def __init__(self) -> None:
         self.parent = ""  # digest of the broadcast weights that it follows
         # The steps on an order stay in the weights whatever becomes of it, so they must not be taken again.
-        self.trained: dict[tuple[int, str, int], int] = {}  # first windows of open orders, by round, manifest and slot
+        self.trained: dict[tuple[object, ...], int] = {}  # first windows of open orders, by round and data
 
     def follow(self, broadcast: FlatState, parent: str, settings: Optimizer, spec: ModelSpec) -> None:
         """Move the unsent steps onto the `broadcast` weights, whose digest is `parent`; take on the `settings`."""

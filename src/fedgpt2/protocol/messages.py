@@ -362,6 +362,11 @@ class Info(Message, frozen=True, kw_only=True):
         return _entry(self.ext, "log") is True
 
     @property
+    def takes_masks(self) -> bool:
+        """Whether the miner obeys loss masks and document boundaries: `masks` of `ext`."""
+        return _entry(self.ext, "masks") is True
+
+    @property
     def encrypts(self) -> bool:
         """Whether the miner takes TLS connections: `tls` of `ext`."""
         return _entry(self.ext, "tls") is True

@@ -8,7 +8,7 @@ weights or other labels, or that do not always answer:
 
     simulate(config, behaviours={0: half})
 
-Such a miner sends no work log.
+Such a miner sends no work log. In a run with masks, `task.gradient` applies those of the assigned windows.
 
 Letters: h honest miners, d parameters.
 """
@@ -24,6 +24,7 @@ from jaxtyping import Float32
 from msgspec import structs
 from torch import Tensor
 
+from fedgpt2.batch import Batch
 from fedgpt2.data.tokens import Tokens
 from fedgpt2.errors import NetworkError, Reason
 from fedgpt2.link.blobs import Blob
@@ -35,6 +36,7 @@ from fedgpt2.optim.own_weights import OwnWeights
 from fedgpt2.protocol.messages import Contribution, Order
 from fedgpt2.protocol.tensors import PREFIX
 from fedgpt2.protocol.work_log import without_log
+from fedgpt2.simulate.marks import with_marks
 from fedgpt2.types import Schema, WorkId
 
 __all__ = ["Behaviour", "HonestMiners", "Task", "as_asked", "computed"]
@@ -68,7 +70,7 @@ def computed(
     trainer: Trainer,
     order: Order,
     weights: Float32[Tensor, " d"],
-    windows: Tokens,
+    windows: Batch,
     stop: threading.Event,
     *,
     own: OwnWeights | None = None,
@@ -89,7 +91,7 @@ class HonestMiners:
         behaviours: Sequence[Behaviour],
         trainers: Sequence[Trainer],
         schema: Schema,
-        read: Callable[[Order], Tokens],
+        read: Callable[[Order], Batch],
     ) -> None:
         """`behaviours` and `trainers`: one per miner; `read` returns the windows of an order."""
         self._behaviours = behaviours
@@ -157,17 +159,18 @@ class HonestMiners:
         losses = [0.0]
 
         def gradient(at: Tensor, on: Tokens) -> Tensor:
-            as_ordered = at is weights and on is windows
-            row, result = computed(core.trainer, order, at, on, stop, head=head if as_ordered else None)
+            as_ordered = at is weights and on is windows.tokens
+            batch = with_marks(on, [windows])
+            row, result = computed(core.trainer, order, at, batch, stop, head=head if as_ordered else None)
             losses.append(result.loss)
             return row
 
         prepare_state(order, core.own, core.trainer.local)
-        values = self._behaviours[place](Task(order.round, order, weights, windows, gradient, rng))
+        values = self._behaviours[place](Task(order.round, order, weights, windows.tokens, gradient, rng))
         if values is None:
             raise NetworkError(Reason.UNREACHABLE, "not there this round")
         core.out.flat.copy_(values)
-        return ComputeResult(losses[-1], windows.size - len(windows), 0.0)
+        return ComputeResult(losses[-1], windows.n_tokens, 0.0)
 
     def gradients(self) -> Float32[Tensor, "h d"]:
         """Return the gradients sent this round, as the validator decodes them; not copied if all miners answered."""

@@ -11,15 +11,14 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from itertools import cycle, islice
 
-import numpy as np
 import torch
-from jaxtyping import Float32, Shaped
+from jaxtyping import Float32
 from torch import Tensor
 
 from fedgpt2.aggregation.registry import pipeline
-from fedgpt2.data.tokens import Tokens
+from fedgpt2.batch import Batch, BatchLike
 from fedgpt2.errors import PeerError, Reason, Refused, UsageError
-from fedgpt2.gradient.strategy import Result, Strategy
+from fedgpt2.gradient.strategy import Result, Strategy, for_batches, obeys_masks
 from fedgpt2.link.blobs import Blob
 from fedgpt2.miner.work import ComputeResult
 from fedgpt2.model.network import Network
@@ -28,6 +27,7 @@ from fedgpt2.protocol.messages import Contribution, Order
 from fedgpt2.simulate.attacks.base import RoundView, answer, encode, submissions
 from fedgpt2.simulate.attacks.noise import NoisePool
 from fedgpt2.simulate.attacks.registry import ALONE, FLAG, build_attack
+from fedgpt2.simulate.marks import with_marks
 from fedgpt2.types import WorkId
 
 __all__ = ["Hostile"]
@@ -53,22 +53,21 @@ class Hostile:
         for name in attacks:
             if name not in ALONE and ":" not in name:
                 raise UsageError(f"{FLAG} {name}: no attack of a miner alone; one of {', '.join(ALONE)}")
-        self._strategy = strategy
+        self.takes_masks = obeys_masks(strategy)
+        self._strategy = for_batches(strategy)
         self._attacks = {name: build_attack(name) for name in attacks}
         self._turns = cycle(attacks)
         self._noise = NoisePool()
         self._before: Tensor | None = None
         self._task: _Task | None = None
 
-    def __call__(
-        self, model: Network, windows: Shaped[np.ndarray, "n l"], *, out: FlatState, stop: threading.Event
-    ) -> Result:
+    def __call__(self, model: Network, windows: BatchLike, *, out: FlatState, stop: threading.Event) -> Result:
         """Record weights and windows of the order; returns an invented loss, and leaves `out` as it is."""
         weights = model.weights.to("cpu")
         if self._task is not None and not torch.equal(self._task.weights, weights.flat):
             self._before = self._task.weights
-        self._task = _Task(model, self._strategy, weights.flat.clone(), windows, stop)
-        return Result(_CLAIMED_LOSS, windows.shape[0] * (windows.shape[1] - 1))
+        self._task = _Task(model, self._strategy, weights.flat.clone(), Batch.of(windows), stop)
+        return Result(_CLAIMED_LOSS, self._task.windows.n_tokens)
 
     def encode(
         self, order: Order, work_id: WorkId, result: ComputeResult, gradient: FlatState
@@ -96,19 +95,19 @@ class _Task:
     model: Network
     strategy: Strategy
     weights: Float32[Tensor, " d"]
-    windows: Tokens
+    windows: Batch
     stop: threading.Event
 
-    def gradient(self, weights: Float32[Tensor, " d"], windows: Tokens) -> Float32[Tensor, " d"]:
+    def gradient(self, weights: Float32[Tensor, " d"], windows: BatchLike) -> Float32[Tensor, " d"]:
         """Compute the gradient of any weights on any windows. Raises Refused(cancelled) soon after `stop` is set."""
         out = FlatState(self.model.shape.schema())
         self.model.bind(FlatState(out.schema, weights).to(self.model.device))
-        self.strategy(self.model, windows, out=out, stop=self.stop)
+        self.strategy(self.model, with_marks(windows, [self.windows]), out=out, stop=self.stop)
         return out.flat
 
     def honest(self) -> Float32[Tensor, "h d"]:
         """Compute gradients on parts of the miner's own text, in place of those of honest miners."""
-        parts = np.array_split(self.windows, min(_PARTS, len(self.windows)))
+        parts = self.windows.split(min(_PARTS, len(self.windows)))
         return torch.stack([self.gradient(self.weights, part) for part in parts])
 
     def view(self, order: Order, name: WorkId, before: Tensor | None, pool: NoisePool) -> RoundView:
@@ -122,7 +121,7 @@ class _Task:
             shares=(1.0 / (1 + min(_PARTS, len(self.windows))),),
             honest=self.honest,
             gradient=self.gradient,
-            windows=lambda i: self.windows,
+            windows=lambda i: self.windows.tokens,
             pipeline=pipeline("default"),
             pool=pool,
             rng=torch.Generator().manual_seed(int(name[:15], 16)),

@@ -10,7 +10,8 @@ from msgspec import structs
 from torch import Tensor
 
 from fedgpt2 import codec
-from fedgpt2.data.tokens import Tokens
+from fedgpt2.batch import Batch, BatchLike
+from fedgpt2.gradient.strategy import for_batches
 from fedgpt2.miner.core import prepare_state
 from fedgpt2.miner.orders import answer_codec
 from fedgpt2.miner.work import KeptModel, Trainer
@@ -20,6 +21,7 @@ from fedgpt2.protocol.messages import Order
 from fedgpt2.simulate.attacks.base import Logged, Shortcut
 from fedgpt2.simulate.attacks.false_logs import taking
 from fedgpt2.simulate.honest_miners import computed
+from fedgpt2.simulate.marks import with_marks
 from fedgpt2.ways import way_of_order
 
 __all__ = ["HostileWork"]
@@ -33,7 +35,7 @@ class HostileWork:
     _weights: Tensor
     _halt: threading.Event
 
-    def __init__(self, trainer: Trainer, read: Callable[[Order], Tokens]) -> None:
+    def __init__(self, trainer: Trainer, read: Callable[[Order], Batch]) -> None:
         """`read` returns the windows of an order."""
         self._trainer = trainer
         self._read = read
@@ -59,17 +61,19 @@ class HostileWork:
             self._fragments[i] = self._work(order, shortcut)
         return Logged(self._fragments[i].row.clone(), self._fragments[i].log)
 
-    def gradient(self, weights: Tensor, windows: Tokens) -> Tensor:
+    def gradient(self, weights: Tensor, windows: BatchLike) -> Tensor:
         """See `RoundView.gradient`.
 
         If answers are fragments, a miner's own text gives its answer, and other text that fragment of its gradient.
         """
         order = self._orders[0]
+        assigned = [self._read(each) for each in self._orders]
+        windows = with_marks(windows, assigned)
         if not way_of_order(order).fragment(order):
             unlogged = structs.replace(order, ext={**(order.ext or {}), "log": None})
             return computed(self._trainer, unlogged, weights, windows, self._halt)[0]
-        for i, each in enumerate(self._orders):
-            if np.array_equal(windows, self._read(each)):
+        for i, each in enumerate(assigned):
+            if np.array_equal(windows.tokens, each.tokens):
                 return self.work(i, None).row
         schema = order.model.schema()
         row = self._plain_gradient(weights, windows)
@@ -84,9 +88,9 @@ class HostileWork:
         row, result = computed(trainer, order, self._weights, self._read(order), self._halt, own=own)
         return Logged(row, result.log)
 
-    def _plain_gradient(self, weights: Tensor, windows: Tokens) -> Tensor:
+    def _plain_gradient(self, weights: Tensor, windows: Batch) -> Tensor:
         shape = self._orders[0].model
         out = FlatState(shape.schema())
         model = self._trainer.model_with(shape, FlatState(out.schema, weights))
-        self._trainer.strategy(model, windows, out=out, stop=self._halt)
+        for_batches(self._trainer.strategy)(model, windows, out=out, stop=self._halt)
         return out.flat

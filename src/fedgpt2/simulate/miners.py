@@ -21,9 +21,9 @@ from torch import Tensor
 
 from fedgpt2 import codec
 from fedgpt2.aggregation.registry import pipeline, terms
+from fedgpt2.batch import Batch
 from fedgpt2.config import SimulationConfig
 from fedgpt2.data.corpus import Corpus
-from fedgpt2.data.tokens import Tokens
 from fedgpt2.errors import MinerFault, PeerError, Reason, Refused
 from fedgpt2.event_loop import off_loop
 from fedgpt2.gradient import registry
@@ -217,7 +217,7 @@ class SimulatedMiners:
             plain = filter(self._is_plain_gradient, orders)
             self._strategy.expect(weights, (part for order in plain for part in self._parts(order)))
 
-    def _parts(self, order: Order) -> list[Tokens]:
+    def _parts(self, order: Order) -> list[Batch]:
         windows, request = self._windows(order), log_request(order)
         return [windows[part] for part in request.parts(len(windows))] if request else [windows]
 
@@ -263,7 +263,7 @@ class SimulatedMiners:
             shares=tuple(self._shares.get(order.receiver, 0.0) for order in orders),
             honest=self._honest.gradients,
             gradient=self._hostile.gradient,
-            windows=lambda i: self._windows(orders[i]),
+            windows=lambda i: self._windows(orders[i]).tokens,
             pipeline=pipeline(terms(self.config.aggregation.rule, asked, 0).rule),
             pool=self._noise,
             rng=self._rng("liars", self._number),
@@ -271,8 +271,8 @@ class SimulatedMiners:
             work=self._hostile.work,
         )
 
-    def _windows(self, order: Order) -> Tokens:
-        return self._corpus.windows(order.assignment)
+    def _windows(self, order: Order) -> Batch:
+        return self._corpus.batch(order.assignment)
 
     def _rng(self, *what: str | int) -> torch.Generator:
         return torch.Generator().manual_seed(derive_seed(self.config.run.seed, *what))

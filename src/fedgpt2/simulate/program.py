@@ -178,7 +178,7 @@ async def _train(
         training = await off_loop(_WatchedTraining, settings, miners, weights)
         del weights  # or this copy would stay in memory for the whole run
         done = await off_loop(directory.resume, settings, training, observer.notice)
-        report = await until_stopped(stop, off_loop(corpus.report, directory.key, config.run.eval_windows))
+        report = await until_stopped(stop, off_loop(corpus.report_batch, directory.key, config.run.eval_windows))
         signer = validator_signer(config.run.seed)
         collector = _collector(miners, signer, directory.outbox, observer)
         try:

@@ -6,6 +6,7 @@ bit if the processors are of the same kind.
 
 import threading
 from collections.abc import Sequence
+from copy import deepcopy
 from dataclasses import dataclass
 from queue import SimpleQueue
 from typing import Any
@@ -14,13 +15,13 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from fedgpt2.batch import Batch, BatchLike
 from fedgpt2.config import Gradient
-from fedgpt2.data.tokens import Tokens
 from fedgpt2.errors import PeerError, Reason, Refused, SetupError, UsageError
 from fedgpt2.gradient import registry
 from fedgpt2.gradient.log_writer import sketched
 from fedgpt2.gradient.sketch import Sketcher
-from fedgpt2.gradient.strategy import Result, check_stop
+from fedgpt2.gradient.strategy import Result, check_stop, for_batches
 from fedgpt2.model.hardware import prepare
 from fedgpt2.model.network import Network, build_network
 from fedgpt2.model.state import FlatState
@@ -53,22 +54,22 @@ class _Worker:
     def __init__(self, shape: ModelShape, settings: Gradient, threads: int) -> None:
         device = prepare("cpu", threads)
         self._model = build_network(shape, FlatState(shape.schema()))
-        self._strategy = registry.build(settings, device)
+        self._strategy = for_batches(registry.build(settings, device))
 
     def ready(self) -> None:
         """Return once the process has started."""
 
     def gradient(
-        self, weights: np.ndarray, pieces: Sequence[Tokens], sketcher: Sketcher | None
+        self, weights: np.ndarray, pieces: Sequence[Batch], sketcher: Sketcher | None
     ) -> tuple[np.ndarray, Result, np.ndarray] | _Failure:
         """Compute the mean gradient of all `pieces`, and their sketches if there is a `sketcher`."""
         out = FlatState(self._model.shape.schema())
         self._model.bind(FlatState(out.schema, torch.tensor(weights)))
-        pieces = [each.copy() for each in pieces]  # the arrays that Ray passes are read-only
+        pieces = deepcopy(pieces)  # the arrays that Ray passes are read-only
         stop = threading.Event()
         try:
             if sketcher is None:
-                result = self._strategy(self._model, np.concatenate(pieces), out=out, stop=stop)
+                result = self._strategy(self._model, Batch.join(pieces), out=out, stop=stop)
                 sketches = torch.empty(0)
             else:
                 result, sketches = sketched(self._strategy, self._model, pieces, sketcher, out=out, stop=stop)
@@ -91,6 +92,7 @@ class RayEngine:
             raise UsageError("--engine ray needs a library; install it with: pip install ray") from None
         if not ray.is_initialized():
             ray.init(include_dashboard=False, log_to_driver=False, configure_logging=False)
+        self.takes_masks = registry.takes_masks(settings)
         self._ray: Any = ray
         kind: Any = ray.remote(num_cpus=threads)(_Worker)
         count = max(1, int(ray.cluster_resources().get("CPU", 1)) // threads)
@@ -110,14 +112,14 @@ class RayEngine:
         for each in started:
             self._free.put(workers[each])
 
-    def __call__(self, model: Network, windows: Tokens, *, out: FlatState, stop: threading.Event) -> Result:
+    def __call__(self, model: Network, windows: BatchLike, *, out: FlatState, stop: threading.Event) -> Result:
         """See `Strategy`."""
-        return self.sketched(model, [windows], None, out=out, stop=stop)[0]
+        return self.sketched(model, [Batch.of(windows)], None, out=out, stop=stop)[0]
 
     def sketched(
         self,
         model: Network,
-        pieces: Sequence[Tokens],
+        pieces: Sequence[Batch],
         sketcher: Sketcher | None,
         *,
         out: FlatState,

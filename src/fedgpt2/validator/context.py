@@ -2,9 +2,9 @@
 
 from dataclasses import dataclass, field
 
+from fedgpt2.batch import Batch
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.data.corpus import Corpus
-from fedgpt2.data.tokens import Tokens
 from fedgpt2.event_loop import Stop
 from fedgpt2.link.mirror import Mirror
 from fedgpt2.plan.workload import Workload
@@ -37,7 +37,7 @@ class RunContext:
     corpus: Corpus
     orders: OrderBook
     collector: Collector
-    report: Tokens  # held-out windows on which val_loss is measured, [n, seq_len + 1]
+    report: Batch  # held-out windows on which val_loss is measured
     stop: Stop = field(default_factory=Stop)
     suspensions: Suspensions = field(default_factory=Suspensions)
     workload: Workload = field(default_factory=Workload)

@@ -5,10 +5,10 @@ from collections.abc import Sequence
 
 from fedgpt2 import codec
 from fedgpt2.aggregation.registry import rule_of
+from fedgpt2.batch import Batch
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.data.corpus import Corpus
 from fedgpt2.data.pages import Manifest, Pool, has_row_groups
-from fedgpt2.data.tokens import Tokens
 from fedgpt2.errors import UsageError
 from fedgpt2.event_loop import Stop
 from fedgpt2.identity.signing import Signer
@@ -65,7 +65,7 @@ def build_context(
     corpus: Corpus,
     signer: Signer,
     collector: Collector,
-    report: Tokens,
+    report: Batch,
     stop: Stop,
     term: Term = NO_TERM,
 ) -> RunContext:

@@ -197,7 +197,7 @@ async def _train_on(
         config = replace(config, model=replace(config.model, init=directory.init))
         training, done = await _load(config, device, directory, stop, observer)
         async with announced("preparing the run", observer.waiting):
-            report = await until_stopped(stop, off_loop(corpus.report, directory.key, config.run.eval_windows))
+            report = await until_stopped(stop, off_loop(corpus.report_batch, directory.key, config.run.eval_windows))
         corpus.prefetch_held_out()
         lease = training.contributions.receiving(directory.buffers.lease)
         port, tenure = leadership.miners_port, leadership.tenure

@@ -87,7 +87,7 @@ async def judge_round(ctx: RunContext, role: Role) -> RoundRecord:
     due = role.must_save or directory.checkpoint_due(now.number, ctx.config.checkpoint.every, ctx.training)
     checkpoint = await now.work("checkpoint", directory.save, now.number, now.attempt, ctx.training) if due else None
 
-    bits = UNSET if val_loss is None else ctx.corpus.tokenizer.bits_per_byte(val_loss, ctx.report[:, 1:])
+    bits = UNSET if val_loss is None else ctx.corpus.tokenizer.bits_per_byte(val_loss, ctx.report.targets)
     record = replace(record, val_bits_per_byte=bits, seconds=now.clock.seconds())
     signed, settled = role.stated or (published, delivered)
     record, receipts = await off_loop(commit_round, ctx, record, signed, checkpoint, settled)

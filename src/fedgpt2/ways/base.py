@@ -23,8 +23,7 @@ from fedgpt2.protocol.streaming import Fragment
 from fedgpt2.types import Hotkey
 
 if TYPE_CHECKING:
-    import numpy as np
-
+    from fedgpt2.batch import Batch
     from fedgpt2.gradient.strategy import Strategy
     from fedgpt2.model.network import Network
     from fedgpt2.model.state import FlatState
@@ -60,7 +59,8 @@ class Early:
     """The first windows of an order, which a miner has computed before the order arrived."""
 
     windows: int = 0
-    total: "FlatState | None" = None  # the sum of their gradients, if the way needs it
+    total: "FlatState | None" = None  # their mean gradient times `weight`, if the way needs it
+    weight: float = 0.0  # see `Batch.weight`
 
 
 @dataclass(frozen=True)
@@ -68,7 +68,7 @@ class Work:
     """What a real or simulated miner has for one order."""
 
     model: "Network"  # bound to the order's weights, which must stay as they are
-    windows: "np.ndarray"  # token ids [n, seq_len + 1]; those of the order that follow the `early` ones
+    windows: "Batch"  # those of the order that follow the `early` ones
     strategy: "Strategy"  # computes a gradient
     out: "FlatState"  # for the answer; it may be on another device than the model
     stop: threading.Event

@@ -8,8 +8,7 @@ Douillard et al., "DiLoCo", 2023, https://arxiv.org/abs/2311.08105, algorithm 1,
 import math
 from dataclasses import astuple
 
-import numpy as np
-
+from fedgpt2.batch import mean_over_targets
 from fedgpt2.config import Optimizer, ValidatorConfig
 from fedgpt2.config.table import RunConfig
 from fedgpt2.config.training import PLANNED
@@ -127,7 +126,7 @@ def train(plan: LocalSteps, work: Work) -> float:
     start = model.weights
     local = optimizer.weights.copy_(model.weights)
     gradient = out if out.device == start.device else start.empty_like()
-    batches = [(part, plan.lr) for part in np.array_split(work.windows, min(plan.steps, len(work.windows)))]
+    batches = [(part, plan.lr) for part in work.windows.split(min(plan.steps, len(work.windows)))]
     model.bind(local)
     try:
         steps = [
@@ -138,4 +137,4 @@ def train(plan: LocalSteps, work: Work) -> float:
     out.flat.copy_(gradient.flat.copy_(start.flat).sub_(local.flat))
     if not math.isfinite(out.flat.norm()):  # also infinite for values above 1e19
         raise Refused(Reason.NON_FINITE, f"the weights after {plan.steps} steps with learning rate {plan.lr:g}")
-    return sum(step.loss * step.tokens for step in steps) / sum(step.tokens for step in steps)
+    return mean_over_targets((step.loss, step.targets) for step in steps)

@@ -28,11 +28,11 @@ class OneGradient(Way):
         return True
 
     def compute(self, order: Order, work: Work) -> float:
-        """Compute the mean gradient over all windows."""
+        """Compute the mean gradient over the targets of all windows."""
         loss = work.strategy(work.model, work.windows, out=work.out, stop=work.stop).loss
-        if work.early.total is not None:
-            windows = work.early.windows + len(work.windows)
-            work.out.flat.mul_(len(work.windows) / windows).add_(work.early.total.flat, alpha=1 / windows)
+        if work.early.total is not None and work.early.weight:
+            weight = work.early.weight + work.windows.weight
+            work.out.flat.mul_(work.windows.weight / weight).add_(work.early.total.flat, alpha=1 / weight)
         return loss
 
     def most_ahead(self, order: Order) -> int:
@@ -50,5 +50,6 @@ class OneGradient(Way):
         """Add the gradients of the windows to `work.early`."""
         loss = work.strategy(work.model, work.windows, out=work.out, stop=work.stop).loss
         work.early.total = work.early.total or work.out.empty_like()
-        work.early.total.flat.add_(work.out.flat, alpha=len(work.windows))
+        work.early.total.flat.add_(work.out.flat, alpha=work.windows.weight)
+        work.early.weight += work.windows.weight
         return loss

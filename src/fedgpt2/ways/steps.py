@@ -7,9 +7,9 @@ import threading
 from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, NamedTuple
 
-if TYPE_CHECKING:
-    import numpy as np
+from fedgpt2.batch import Batch, BatchLike
 
+if TYPE_CHECKING:
     from fedgpt2.gradient.strategy import Strategy
     from fedgpt2.model.network import Network
     from fedgpt2.model.state import FlatState
@@ -21,15 +21,16 @@ __all__ = ["TakenStep", "take_steps"]
 class TakenStep(NamedTuple):
     """What one optimizer step has trained on."""
 
-    loss: float  # mean over its batch, before the step, in nats per token
-    tokens: int
+    loss: float  # mean over its targets, before the step, in nats per token
+    tokens: int  # computed
+    targets: int
     norm: float  # of the gradient before clipping
     lr: float
 
 
 def take_steps(
     model: "Network",
-    batches: "Iterable[tuple[np.ndarray, float]]",
+    batches: "Iterable[tuple[BatchLike, float]]",
     *,
     strategy: "Strategy",
     optimizer: "FlatOptimizer",
@@ -38,12 +39,13 @@ def take_steps(
 ) -> Iterator[TakenStep]:
     """Take one step in place for each of the `batches`, and yield after it.
 
-    A batch is a pair of token ids [n, seq_len + 1] and a learning rate. `model` must be bound to `optimizer.weights`,
+    Each batch comes with the learning rate of its step. `model` must be bound to `optimizer.weights`,
     and `gradient` is a buffer on their device. Raises the errors of `strategy`, such as Refused(cancelled) after
     `stop`, and Refused(non_finite) for a gradient with NaN or Inf. The weights are then those of the last whole step.
     """
     for windows, lr in batches:
-        result = strategy(model, windows, out=gradient, stop=stop)
+        batch = Batch.of(windows)
+        result = strategy(model, batch, out=gradient, stop=stop)
         norm = optimizer.clip(gradient)
         optimizer.update(gradient, lr)
-        yield TakenStep(result.loss, result.tokens, norm, lr)
+        yield TakenStep(result.loss, result.tokens, batch.n_targets, norm, lr)

@@ -14,7 +14,6 @@ from dataclasses import replace
 from itertools import repeat
 from typing import TYPE_CHECKING, cast
 
-import numpy as np
 from msgspec import structs, to_builtins
 
 from fedgpt2.config import Optimizer
@@ -126,20 +125,20 @@ class Streaming(Way):
         repeated = work.windows[: max(0, own.trained.get(_text(order), 0) - work.early.windows)]
         losses = 0.0
         if len(repeated):
-            losses += len(repeated) * work.strategy(work.model, repeated, out=work.out, stop=work.stop).loss
+            losses += repeated.weight * work.strategy(work.model, repeated, out=work.out, stop=work.stop).loss
         if len(repeated) < len(work.windows):
             losses += self._train(order, work, skipped=len(repeated))
-        return losses / max(1, len(work.windows))
+        return losses / (work.windows.weight or 1.0)
 
     def _train(self, order: Order, work: Work, *, skipped: int) -> float:
-        """Step the miner's own weights on `work.windows[skipped:]`; return the sum of these windows' losses."""
+        """Step the miner's own weights on `work.windows[skipped:]`; return their mean loss times their `weight`."""
         own = _own(work)
         model = work.model
         broadcast = model.weights
         gradient = work.out if work.out.device == broadcast.device else broadcast.empty_like()
         windows = work.windows[skipped:]
         done = work.early.windows + skipped
-        parts = np.split(windows, [end - done for end in self.part_ends(order) if done < end < done + len(windows)])
+        parts = windows.split([end - done for end in self.part_ends(order) if done < end < done + len(windows)])
         batches = zip(parts, repeat(stream_request(order).lr))
         losses = 0.0
         model.bind(own.optimizer.weights)
@@ -148,7 +147,7 @@ class Streaming(Way):
                 model, batches, strategy=work.strategy, optimizer=own.optimizer, gradient=gradient, stop=work.stop
             )
             for part, step in zip(parts, steps, strict=True):
-                losses += len(part) * step.loss
+                losses += part.weight * step.loss
                 done += len(part)
                 own.trained[_text(order)] = done
         finally:
@@ -226,9 +225,11 @@ def _own(work: Work) -> "OwnWeights":
     return work.own
 
 
-def _text(order: Order) -> tuple[int, str, int]:
+def _text(order: Order) -> tuple[object, ...]:
     """Return the key of `OwnWeights.trained`. Of two orders with the same one, the smaller begins the larger."""
-    return order.round, order.assignment.manifest, order.assignment.slot
+    text = order.assignment
+    first = (text.sequences[0].buffer, text.sequences[0].start) if text.sequences else None
+    return order.round, text.manifest, text.slot, first
 
 
 def _request(optimizer: Optimizer, stream: StreamRecord, rate: float) -> StreamRequest:

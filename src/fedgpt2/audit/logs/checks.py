@@ -23,7 +23,7 @@ from fedgpt2 import codec
 from fedgpt2.audit.base import AuditedRound, Findings, Submission
 from fedgpt2.audit.effects import cosines
 from fedgpt2.audit.logs.compare import cosine, coverage, without
-from fedgpt2.data.tokens import Tokens
+from fedgpt2.batch import Batch
 from fedgpt2.gradient.sketch import Sketcher
 from fedgpt2.protocol.messages import Order
 from fedgpt2.protocol.round_record import Check
@@ -48,7 +48,7 @@ class _Sample:
     chance: float
     sketcher: Sketcher
     parts: Sequence[int]  # two, unless the log has only one
-    texts: Sequence[Tokens]
+    texts: Sequence[Batch]
     claimed: Sketches
     others: Sketches  # the rest of the log
     steps: int  # see `Check`
@@ -130,7 +130,7 @@ class LogAudit:
         clipping = longest / submission.norm if submission.norm > longest else 1.0
         return clipping * before / order.n_windows
 
-    def _gradient(self, sample: _Sample, windows: Tokens) -> Tensor:
+    def _gradient(self, sample: _Sample, windows: Batch) -> Tensor:
         if sample.moved and self._audited.gradient_along:
             return self._audited.gradient_along(sample.submission.values.to_dense(), sample.moved, windows)
         return self._audited.gradient(windows)
@@ -144,19 +144,20 @@ class LogAudit:
     def _recompute(self, sample: _Sample) -> tuple[Sketches, Tensor]:
         """Return sketches [m, k] whose sum is the difference of the parts, and the sum of their gradients [d].
 
-        If the miner had other weights, each window is two spans, cut at a secret token near its middle.
+        If the miner had other weights, each window is two spans, cut at a secret token near its middle target.
         """
-        length = self._audited.seq_len
-        cut = round(length * self._rng.uniform(3 / 8, 5 / 8)) if sample.steps else 0
+        share = self._rng.uniform(3 / 8, 5 / 8) if sample.steps else 0.0
         spans: list[np.ndarray] = []
         total: Tensor | None = None
         for factor, windows in _groups(sample):
             gradient = self._gradient(sample, windows)
             total = gradient.clone() if total is None else total.add_(gradient)
             whole = factor * _on_host(sample.sketcher(gradient))
-            if 0 < cut < length:
-                gradient = self._gradient(sample, windows[:, : cut + 1])
-                beginning = factor * cut / length * _on_host(sample.sketcher(gradient))
+            cut = round(share * windows.n_targets / len(windows))
+            first = windows.prefix_with(cut * len(windows))
+            if cut and first.n_targets < windows.n_targets:
+                gradient = self._gradient(sample, first)
+                beginning = factor * first.n_targets / windows.n_targets * _on_host(sample.sketcher(gradient))
                 spans += [beginning, whole - beginning]
             else:
                 spans.append(whole)
@@ -192,11 +193,11 @@ def _steps_away(order: Order, request: LogRequest, part: slice) -> int:
     return way.unsent_steps(order) + int(part.stop - 1) // way.step_windows(order)
 
 
-def _groups(sample: _Sample) -> Iterator[tuple[float, Tokens]]:
+def _groups(sample: _Sample) -> Iterator[tuple[float, Batch]]:
     """Yield the windows that are sketched together, with the factor of their mean gradient in the difference."""
     for factor, text in zip(_FACTORS, sample.texts, strict=False):
-        for windows in np.array_split(text, min(len(text), _MOST_GROUPS) if sample.steps else 1):
-            yield factor * len(windows) / len(text), windows
+        for windows in text.split(min(len(text), _MOST_GROUPS) if sample.steps else 1):
+            yield factor * windows.n_targets / max(1, text.n_targets), windows
 
 
 def _on_host(sketch: Tensor) -> np.ndarray:

@@ -1,10 +1,12 @@
 """Draw spans of each miner's text and of held-out text, and match them against the miner's contribution.
 
+A span consists of consecutive targets of one window; other tokens have no loss, and so leave no trace of their own.
+
 Letters: n windows of t tokens.
 """
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import pairwise
 
 import numpy as np
@@ -17,7 +19,7 @@ from fedgpt2.audit.base import AuditedRound, Chosen, Findings, Submission
 from fedgpt2.audit.effects import effects
 from fedgpt2.audit.traces.estimate import EXACT, LOCAL, Audit, Manner, adapted, plan_audit, read_trace, thinned
 from fedgpt2.audit.traces.matching import Query, token_matches, token_squares, whiten
-from fedgpt2.data.tokens import Tokens
+from fedgpt2.batch import Batch
 from fedgpt2.model.factors import Factors
 from fedgpt2.protocol.messages import Order
 from fedgpt2.protocol.round_record import Trace
@@ -39,7 +41,7 @@ class _Sample:
     submission: Submission
     manner: Manner
     audit: Audit
-    windows: Tokens
+    windows: Batch
     chosen: Chosen
 
 
@@ -58,14 +60,17 @@ class TraceAudit:
 
     def add(self, submission: Submission, tokens: int, drawn: float) -> None:
         """Draw the windows and spans of a contribution; it is left out if its text cannot be read."""
-        order, seq_len = submission.order, self._audited.seq_len
+        order = submission.order
         text = self._audited.assigned(order)
-        if text is None:
+        if text is None or not text.n_targets:
             return
         manner = adapted(manner_of(order), self._audited.signal)
-        size = plan_audit(order.model, manner, order.n_windows, seq_len, doubt=submission.doubt, tokens=tokens)
-        windows = text[_spread(len(text), size.windows, self._rng)]
-        chosen = _choose(len(windows), seq_len, size.spans, size.span, self._rng)
+        targets = max(1, text.n_targets // len(text))
+        size = plan_audit(order.model, manner, order.n_windows, targets, doubt=submission.doubt, tokens=tokens)
+        usable = np.flatnonzero(text.loss_mask.sum(1) >= size.span)
+        size = replace(size, windows=min(size.windows, len(usable)))
+        windows = text[usable[_spread(len(usable), size.windows, self._rng)]]
+        chosen = _choose(windows, size.spans, size.span, self._rng)
         self._samples.append(_Sample(submission, manner, size, windows, chosen))
 
     def check(self) -> Findings:
@@ -75,17 +80,20 @@ class TraceAudit:
             return Findings()
         span, spans = self._held_out_spans()
         fewest, most = _HELD_OUT_WINDOWS
-        wanted = -(-2 * spans * span // audited.seq_len)  # the spans fill at most half of them
+        targets = min((each.windows.n_targets // len(each.windows) for each in self._samples), default=audited.seq_len)
+        wanted = -(-2 * spans * span // targets)  # the spans fill at most half of them
         picks, held_out = audited.held_out(min(most, max(fewest, wanted)))
         traces = tuple(self._find(held_out))
         submissions = sorted(audited.submissions, key=lambda each: each.hotkey)
         return Findings(picks, traces, effects=effects(submissions, audited.gradient, held_out))
 
-    def _find(self, held_out: Tokens) -> Iterator[Trace]:
+    def _find(self, held_out: Batch) -> Iterator[Trace]:
         if not self._samples:
             return
         span, spans = self._held_out_spans()
-        chosen = _choose(len(held_out), self._audited.seq_len, spans, span, self._rng)
+        chosen = _choose(held_out, spans, span, self._rng)
+        if not chosen.any():
+            return
         names = self._samples[0].submission.order.model.spec().names("matrix", layer=self._layer)
         for group, factors in _factors(_groups(self._samples), held_out, chosen, self._audited, names):
             yield from _traces(group, factors, layer=self._layer, null_span=span)
@@ -116,13 +124,17 @@ def _spread(count: int, drawn: int, rng: np.random.Generator) -> NDArray[np.int6
     return (rng.integers(bounds[:-1], bounds[1:]) + rng.integers(count)) % count
 
 
-def _choose(windows: int, seq_len: int, spans: int, span: int, rng: np.random.Generator) -> Chosen:
-    """Choose up to `spans` spans of `span` tokens, as evenly as possible from all windows."""
-    places = seq_len // span
-    chosen = np.zeros((windows, places), dtype=np.bool_)
-    for row, part in zip(chosen, np.array_split(np.arange(min(spans, chosen.size)), windows), strict=True):
-        row[_spread(places, len(part), rng) if len(part) else []] = True
-    return np.pad(chosen.repeat(span, 1), ((0, 0), (0, seq_len - places * span)))
+def _choose(windows: Batch, spans: int, span: int, rng: np.random.Generator) -> Chosen:
+    """Choose up to `spans` spans of `span` targets, as evenly as possible from all windows."""
+    room = windows.loss_mask.sum(1) // span
+    _, turns = np.nonzero(np.arange(room.max())[:, None] < room)  # the windows take turns while they have room
+    counts = np.bincount(turns[:spans], minlength=len(windows))
+    chosen = np.zeros_like(windows.loss_mask)
+    for row, mask, places, count in zip(chosen, windows.loss_mask, room, counts, strict=True):
+        if count:
+            columns = np.flatnonzero(mask)[: places * span].reshape(places, span)
+            row[columns[_spread(places, count, rng)]] = True
+    return chosen
 
 
 def _groups(samples: Sequence[_Sample]) -> Iterator[list[_Sample]]:
@@ -136,7 +148,7 @@ def _groups(samples: Sequence[_Sample]) -> Iterator[list[_Sample]]:
 
 
 def _factors(
-    groups: Iterable[list[_Sample]], held_out: Tokens, chosen: Chosen, audited: AuditedRound, names: Sequence[str]
+    groups: Iterable[list[_Sample]], held_out: Batch, chosen: Chosen, audited: AuditedRound, names: Sequence[str]
 ) -> Iterator[tuple[list[_Sample], Mapping[str, Factors]]]:
     """Yield each group with the factors of the `chosen` held-out tokens, followed by those of its own.
 
@@ -146,8 +158,8 @@ def _factors(
     held = int(chosen.sum())
     for group in groups:
         texts = [(held_out, chosen)] * (not null) + [(each.windows, each.chosen) for each in group]
-        windows, tokens = (np.concatenate(each) for each in zip(*texts, strict=True))
-        found = dict(audited.factors(windows, tokens, names))
+        windows, tokens = zip(*texts, strict=True)
+        found = dict(audited.factors(Batch.join(windows), np.concatenate(tokens), names))
         for name, (read, error) in null.items():
             found[name] = (torch.cat([read, found[name][0]]), torch.cat([error, found[name][1]]))
         null = null or {name: (read[:held].clone(), error[:held].clone()) for name, (read, error) in found.items()}

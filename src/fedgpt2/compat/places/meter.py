@@ -16,11 +16,11 @@ from torch import Tensor
 
 from fedgpt2.aggregation.gram import inner
 from fedgpt2.aggregation.sparse import Row
+from fedgpt2.batch import Batch
 from fedgpt2.compat.places.audits import Shared, budget, draw_sample, window_shape
 from fedgpt2.compat.places.outcomes import RECENT, is_zero
 from fedgpt2.config import Ranking, ValidatorConfig
 from fedgpt2.data.corpus import Corpus
-from fedgpt2.data.tokens import Tokens
 from fedgpt2.errors import CorpusError, Refused
 from fedgpt2.model.state import FlatState
 from fedgpt2.optim.server import ServerOptimizer
@@ -101,7 +101,7 @@ def _measure(rule: Ranking, measured: MeasuredRound, baseline: Sequence[tuple[Ba
         _LOGGER.warning("the miners of round %d are not ranked: %s", seed.round, error)
         return unmeasured
     hotkeys, rows = [each.hotkey for each in gradients], [each.values for each in gradients]
-    products = measure_products(hotkeys, rows, baseline, measured.gradient(windows[:, : length + 1]))
+    products = measure_products(hotkeys, rows, baseline, measured.gradient(windows.prefix_with(length * len(windows))))
     able = [each for each in gradients if _can_be_audited(each, measured.weights)]
     drawn = draw_sample(measured.table.accounts, [each.hotkey for each in able], plan.audits, seed.for_sample())
     audits = _audits(drawn, able, measured.aggregate, measured, tokens=plan.audit, seed=seed.for_audits())
@@ -153,17 +153,19 @@ def _shared(gradients: Sequence[AdmittedGradient], aggregate: Tensor) -> Shared 
 
 def _assigned_part(
     corpus: Corpus, order: Order, tokens: int, rng: np.random.Generator
-) -> tuple[tuple[int, ...], int, Tokens]:
+) -> tuple[tuple[int, ...], int, Batch]:
     """Draw `tokens` tokens of an order's text. Raises CorpusError or Refused if it cannot be read.
 
     Returns the numbers of the drawn windows, the place in each at which the part starts, and the parts [n, l + 1].
     """
     assigned, whole = order.assignment, corpus.manifest.seq_len
-    windows = corpus.windows(assigned)
+    windows = corpus.batch(assigned)
     count, length = window_shape(tokens, whole)
     numbers = sorted(rng.permutation(len(windows))[:count].tolist())
+    if windows.is_masked:  # a part could lack targets, or their questions
+        return tuple(numbers), 0, windows[numbers]
     start = int(rng.integers(whole - length + 1))  # random, so that a miner cannot train on the audited part only
-    return tuple(numbers), start, windows[numbers][:, start : start + length + 1]
+    return tuple(numbers), start, Batch(windows.tokens[numbers, start : start + length + 1])
 
 
 def measure_products(

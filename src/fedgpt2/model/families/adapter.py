@@ -52,6 +52,13 @@ class Adapter(Network):
         hidden: Tensor = self.model(tokens, use_cache=False, run=run).last_hidden_state
         return hidden
 
+    def packed_states(
+        self, tokens: Int[Tensor, "b t"], positions: Int[Tensor, "b t"], run: RunBlock
+    ) -> Float[Tensor, "b t c"]:
+        """See `Network`. Without a cache, transformers derives its masks from the positions, sliding ones too."""
+        hidden: Tensor = self.model(tokens, position_ids=positions, use_cache=False, run=run).last_hidden_state
+        return hidden
+
     def reader(self) -> Reader:
         """See `Network`; it keeps keys and values."""
         from transformers import DynamicCache

@@ -15,6 +15,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from fedgpt2.batch import Batch, takes_batch
 from fedgpt2.data.tokens import Tokens
 from fedgpt2.errors import UsageError
 from fedgpt2.gradient.strategy import Result, Strategy
@@ -23,6 +24,7 @@ from fedgpt2.model.state import FlatState
 from fedgpt2.model_spec import TensorRole
 from fedgpt2.protocol.work_log import log_request
 from fedgpt2.simulate.attacks.base import Attack, Gradients, Logged, LoggedAttack, RoundView, Shortcut
+from fedgpt2.simulate.marks import with_marks
 from fedgpt2.ways import way_of_order
 
 __all__ = ["CHEATS", "taking", "with_honest_log"]
@@ -31,12 +33,16 @@ _Cheat = Callable[[RoundView, Gradients, Tensor, Tokens], Tensor]  # a `Shortcut
 _Send = Callable[[RoundView], Sequence[Logged]]
 
 
-def taking(shortcut: Shortcut, gradients: Gradients) -> Strategy:
+def taking(shortcut: Shortcut, gradients: Callable[[Tensor, Batch], Tensor]) -> Strategy:
     """Return a strategy that takes a shortcut."""
 
-    def strategy(model: Network, windows: Tokens, *, out: FlatState, stop: threading.Event) -> Result:
-        out.flat.copy_(shortcut(gradients, model.weights.flat.cpu(), windows))
-        return Result(0.0, windows[:, 1:].size)
+    @takes_batch
+    def strategy(model: Network, batch: Batch, *, out: FlatState, stop: threading.Event) -> Result:
+        def true(weights: Tensor, windows: Tokens) -> Tensor:
+            return gradients(weights, with_marks(windows, [batch]))
+
+        out.flat.copy_(shortcut(true, model.weights.flat.cpu(), batch.tokens))
+        return Result(0.0, batch.n_tokens)
 
     return strategy
 

@@ -14,8 +14,7 @@ from dataclasses import dataclass
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from fedgpt2.batch import Batch
-from fedgpt2.data.tokens import Tokens
+from fedgpt2.batch import Batch, mean_over_targets
 from fedgpt2.errors import CorpusError, Reason, Refused, SetupError
 from fedgpt2.event_loop import Stopped, off_loop, until_stopped
 from fedgpt2.gradient.strategy import Strategy
@@ -135,7 +134,7 @@ class DirectRound:
                 raise diverged(f"the loss is {step.loss}")
             self._taken.append(step)
 
-    def _batches(self, halt: threading.Event) -> Iterator[tuple[Tokens, float]]:
+    def _batches(self, halt: threading.Event) -> Iterator[tuple[Batch, float]]:
         """Yield the sequences and the learning rate of each step, until the round is long enough."""
         ctx = self._ctx
         seq_len = ctx.corpus.manifest.seq_len
@@ -149,7 +148,7 @@ class DirectRound:
             step = ctx.training.optimizer.steps + 1
             windows = self._read(step, step_windows(ctx.config, seq_len, step, before), halt)
             at = Position(self.now.number, before, len(windows) * seq_len)
-            yield windows.tokens.astype(ctx.corpus.manifest.dtype), learning_rate(ctx.config, at)
+            yield windows, learning_rate(ctx.config, at)
             if ends_round(ctx.config, at, self._first_pass) or at.after >= last_token or time.monotonic() >= end:
                 return
             before = at.after
@@ -175,7 +174,7 @@ class DirectRound:
         now = self.now
         seconds = now.clock.seconds()
         tokens = now.position.tokens
-        loss = sum(step.loss * step.tokens for step in self._taken) / tokens
+        loss = mean_over_targets((step.loss, step.targets) for step in self._taken)
         last = ctx.training.optimizer.steps
         work = f"{ctx.directory.run_id} {now.number} {now.attempt} {parent}"
         miner = MinerRecord(
@@ -220,5 +219,5 @@ class DirectRound:
         windows = {ctx.orders.signer.hotkey: record.tokens // ctx.corpus.manifest.seq_len}
         ctx.directory.ledger.store_plan(record.round, encode_plan(Plan(windows, PlanRecord(limit="time"))))
         loss = record.val_loss
-        bits = UNSET if loss is None else ctx.corpus.tokenizer.bits_per_byte(loss, ctx.report[:, 1:])
+        bits = UNSET if loss is None else ctx.corpus.tokenizer.bits_per_byte(loss, ctx.report.targets)
         return replace(record, model=ctx.training.versions.digest(), val_bits_per_byte=bits)

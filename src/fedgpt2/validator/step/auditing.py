@@ -18,7 +18,7 @@ from fedgpt2.ranking.rule import Doubts
 from fedgpt2.ranking.table import doubts_in, no_evidence
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.step.admission import AdmittedGradient
-from fedgpt2.validator.step.assigned import assigned_texts
+from fedgpt2.validator.step.assigned import assigned_batches
 from fedgpt2.validator.step.held_out import draw_held_out
 from fedgpt2.validator.step.measuring import MeasuredRound, Meter
 
@@ -65,7 +65,7 @@ def _audited(measured: MeasuredRound) -> AuditedRound:
     return AuditedRound(
         submissions=[_submission(each, doubts) for each in measured.gradients],
         seq_len=corpus.manifest.seq_len,
-        assigned=lambda order: assigned_texts(corpus, [order]).get(Hotkey(order.receiver)),
+        assigned=lambda order: assigned_batches(corpus, [order]).get(Hotkey(order.receiver)),
         held_out=partial(draw_held_out, corpus, measured.seed),
         gradient=measured.gradient,
         factors=measured.factors,

@@ -10,7 +10,7 @@ import torch
 from msgspec.structs import replace
 from torch import Tensor
 
-from fedgpt2.data.tokens import Tokens
+from fedgpt2.batch import BatchLike
 from fedgpt2.model.state import FlatState
 from fedgpt2.plan.schedule import Position
 from fedgpt2.protocol.tensors import blob_digest
@@ -48,7 +48,7 @@ class BestWeights:
         return max(self.state.tokens, self.state.later_tokens) if self.state else 0
 
     @one_at_a_time()
-    def compare(self, at: Position, windows: Tokens, loss: float, steps: int = 0) -> Best:
+    def compare(self, at: Position, windows: BatchLike, loss: float, steps: int = 0) -> Best:
         """Return the state after an evaluation, in which the miners' weights had `loss`; `keep` makes it the state.
 
         `steps`: those of the optimizer so far, if they are more than the rounds.

@@ -1,6 +1,6 @@
 """Compute the loss of model weights on windows of text, and the gradient of this loss. All calls block the thread.
 
-Letters: n windows, d parameters.
+Letters: d parameters.
 """
 
 import math
@@ -13,7 +13,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from fedgpt2.data.tokens import Tokens
+from fedgpt2.batch import Batch, BatchLike
 from fedgpt2.errors import SetupError, printable
 from fedgpt2.gradient.strategy import Exact
 from fedgpt2.model.factors import Factors, token_factors
@@ -52,8 +52,8 @@ class Evaluation:
         self._model.scores(torch.float32)
 
     @one_at_a_time()
-    def loss(self, windows: Tokens) -> float:
-        """Compute the loss of the broadcast weights on `windows` [n, seq_len + 1], in nats per token.
+    def loss(self, windows: BatchLike) -> float:
+        """Compute the loss of the broadcast weights on `windows`, in nats per token.
 
         Raises SetupError if the loss is not finite, because training has then diverged.
         """
@@ -63,9 +63,9 @@ class Evaluation:
         return loss
 
     @one_at_a_time()
-    def loss_of(self, weights: FlatState, windows: Tokens) -> float:
+    def loss_of(self, weights: FlatState, windows: BatchLike) -> float:
         """Compute the loss of `weights`, which must be on the optimizer's device. It may be NaN or infinite."""
-        micro_batch = max(1, _LOSS_TOKENS // windows.shape[1])
+        micro_batch = max(1, _LOSS_TOKENS // (Batch.of(windows).seq_len + 1))
         with self._measuring:
             return mean_loss(self.network(weights), windows, micro_batch=micro_batch, precision=self.loss_precision)
 
@@ -79,8 +79,8 @@ class Evaluation:
         text = tokenizer.decode(takewhile(lambda token: token != end, tokens)).decode(errors="replace")
         return printable(" ".join(text.split()))
 
-    def gradient(self, weights: FlatState, windows: Tokens) -> Tensor:
-        """Compute the gradient of the mean loss of `weights` on `windows` [n, seq_len + 1]; fp32 [d] on the device.
+    def gradient(self, weights: FlatState, windows: BatchLike) -> Tensor:
+        """Compute the gradient of the mean loss of `weights` on `windows`; fp32 [d] on the device.
 
         The result is in the buffer `scratch`, so the next call overwrites it. Raises SetupError if it is not finite.
         """
@@ -89,15 +89,15 @@ class Evaluation:
             raise diverged("the scoring gradient is not finite")
         return gradient
 
-    def gradient_of(self, weights: FlatState, windows: Tokens) -> Tensor:
+    def gradient_of(self, weights: FlatState, windows: BatchLike) -> Tensor:
         """Like `gradient`, but the result may hold NaN or Inf."""
         self.precision = self.precision or native_precision(weights.device)
-        exact = Exact(max(1, _GRADIENT_TOKENS // windows.shape[1]), self.precision)
+        exact = Exact(max(1, _GRADIENT_TOKENS // (Batch.of(windows).seq_len + 1)), self.precision)
         exact(self.network(weights), windows, out=self.scratch, stop=threading.Event())
         return self.scratch.flat
 
     def factors(
-        self, weights: FlatState, windows: Tokens, chosen: NDArray[np.bool_], names: Sequence[str]
+        self, weights: FlatState, windows: BatchLike, chosen: NDArray[np.bool_], names: Sequence[str]
     ) -> dict[str, Factors]:
         """Compute the factors of the gradients of single tokens at `weights`, in fp32; see `token_factors`."""
         spare = 0 if weights.device.type == "cpu" else free_bytes(weights.device) // 2  # a miner may share the GPU

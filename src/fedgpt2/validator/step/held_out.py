@@ -4,13 +4,13 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from fedgpt2.audit.base import Picks
+from fedgpt2.batch import Batch
 from fedgpt2.data.corpus import Corpus
-from fedgpt2.data.tokens import Tokens
 from fedgpt2.validator.step.seed import RoundSeed
 
 __all__ = ["Scoring", "draw_held_out", "draw_scoring"]
 
-_TESTED = 256  # most tokens of a window on which the loss gate tests a step; the miners wait for this test
+_TESTED = 256  # most targets per window on which the loss gate tests a step; the miners wait for this test
 
 
 @dataclass(frozen=True)
@@ -18,21 +18,21 @@ class Scoring:
     """Windows of text on which the loss gate tests a step, and the loss on them before the step, in nats per token."""
 
     picks: Picks
-    windows: Tokens  # [n, l + 1], where l is seq_len, but at most 256
+    windows: Batch  # their beginnings, if they have more than 256 targets each
     train_loss: float
 
 
-def draw_scoring(corpus: Corpus, seed: RoundSeed, count: int, loss: Callable[[Tokens], float]) -> Scoring:
+def draw_scoring(corpus: Corpus, seed: RoundSeed, count: int, loss: Callable[[Batch], float]) -> Scoring:
     """Draw the `count` windows on which the loss gate tests a step, and compute their `loss` before the step.
 
     Raises CorpusError if the text cannot be read.
     """
     picks, whole = draw_held_out(corpus, seed, count)
-    windows = whole[:, : _TESTED + 1]
+    windows = whole.prefix_with(_TESTED * len(whole))
     return Scoring(picks, windows, loss(windows))
 
 
-def draw_held_out(corpus: Corpus, seed: RoundSeed, count: int) -> tuple[Picks, Tokens]:
+def draw_held_out(corpus: Corpus, seed: RoundSeed, count: int) -> tuple[Picks, Batch]:
     """Draw windows of the score pool. A smaller `count` gives the first of the same windows. Raises CorpusError."""
     picks = corpus.score_picks(seed.key, seed.round, seed.digests, count)
-    return tuple((pick.page, pick.window) for pick in picks), corpus.score_tokens(picks)
+    return tuple((pick.page, pick.window) for pick in picks), corpus.score_batch(picks)

@@ -6,9 +6,9 @@ from dataclasses import dataclass
 from torch import Tensor
 
 from fedgpt2.audit.base import Chosen
+from fedgpt2.batch import BatchLike
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.data.corpus import Corpus
-from fedgpt2.data.tokens import Tokens
 from fedgpt2.link.base import ConnectedMiner
 from fedgpt2.model.factors import Factors
 from fedgpt2.model.state import FlatState
@@ -34,9 +34,9 @@ class MeasuredRound:
     seed: RoundSeed  # need not be the one that formed the aggregate
     corpus: Corpus
     # These use the weights that the miners had, if the meter has `needs_weights`.
-    gradient: Callable[[Tokens], Tensor]  # windows -> fp32 [d]; a call overwrites the result of the one before
-    factors: Callable[[Tokens, Chosen, Sequence[str]], Mapping[str, Factors]]  # see `token_factors`
-    gradient_along: Callable[[Tensor, float, Tokens], Tensor] | None = None  # see `Training.gradient_along`
+    gradient: Callable[[BatchLike], Tensor]  # windows -> fp32 [d]; a call overwrites the result of the one before
+    factors: Callable[[BatchLike, Chosen, Sequence[str]], Mapping[str, Factors]]  # see `token_factors`
+    gradient_along: Callable[[Tensor, float, BatchLike], Tensor] | None = None  # see `Training.gradient_along`
 
 
 class Meter:

@@ -23,9 +23,9 @@ from torch import Tensor
 
 from fedgpt2 import codec
 from fedgpt2.aggregation.history import History
+from fedgpt2.batch import BatchLike
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.config.training import PLANNED, PLANNED_UPDATES
-from fedgpt2.data.tokens import Tokens
 from fedgpt2.errors import CheckpointError
 from fedgpt2.gradient.strategy import Strategy
 from fedgpt2.link.base import ConnectedMiner
@@ -162,8 +162,8 @@ class Training:
         return norm
 
     @one_at_a_time()
-    def trial(self, lr: float, windows: Tokens) -> float:
-        """Compute the loss on `windows` [n, seq_len + 1] that `step(lr)` would lead to; may be NaN or infinite."""
+    def trial(self, lr: float, windows: BatchLike) -> float:
+        """Compute the loss on `windows` that `step(lr)` would lead to; may be NaN or infinite."""
         candidate = self.evaluation.scratch
         self.optimizer.preview(lr, candidate)
         self.versions.send(candidate)
@@ -176,11 +176,11 @@ class Training:
             self.before.copy_(self.versions.on_device())
         self.meter.before_step()
 
-    def gradient_before(self, windows: Tokens) -> Tensor:
+    def gradient_before(self, windows: BatchLike) -> Tensor:
         """Compute the gradient on `windows` at the weights that `keep_start` copied; see `Evaluation.gradient`."""
         return self.evaluation.gradient(self.before, windows)
 
-    def gradient_along(self, change: Tensor, factor: float, windows: Tokens) -> Tensor:
+    def gradient_along(self, change: Tensor, factor: float, windows: BatchLike) -> Tensor:
         """Like `gradient_before`, at those weights less `factor` times a miner's `change`; it need not be finite."""
         moved = torch.sub(self.before.flat, change.to(self.before.device), alpha=factor)
         return self.evaluation.gradient_of(FlatState(self.before.schema, moved), windows)
@@ -203,7 +203,7 @@ class Training:
     # --- direct rounds ---
 
     def take_steps(
-        self, batches: Iterable[tuple[Tokens, float]], strategy: Strategy, stop: threading.Event
+        self, batches: Iterable[tuple[BatchLike, float]], strategy: Strategy, stop: threading.Event
     ) -> Iterator[TakenStep]:
         """Train `weights` in place, as `ways.steps.take_steps` does. The digest stays the old one until `end_steps`."""
         model = self.evaluation.network(self.weights)

@@ -16,16 +16,16 @@ from fedgpt2.aggregation.base import Admitted, Terms
 from fedgpt2.aggregation.history import History
 from fedgpt2.aggregation.registry import combine, terms
 from fedgpt2.aggregation.sparse import Matrix
+from fedgpt2.batch import Batch
 from fedgpt2.config import Aggregation
 from fedgpt2.data.corpus import Corpus
-from fedgpt2.data.tokens import Tokens
 from fedgpt2.errors import MinerFault, Refused
 from fedgpt2.protocol.round_record import GateRecord
 from fedgpt2.protocol.streaming import Fragment
 from fedgpt2.storage.mps import one_at_a_time
 from fedgpt2.types import Hotkey, Trust
 from fedgpt2.validator.step.admission import AdmissionResult, AdmittedGradient
-from fedgpt2.validator.step.assigned import assigned_texts
+from fedgpt2.validator.step.assigned import assigned_batches, assigned_targets
 from fedgpt2.validator.step.seed import RoundSeed
 from fedgpt2.validator.step.training import Training
 
@@ -103,7 +103,8 @@ def aggregate(
     """Write the aggregate of `gradients` to `out`, fp32 [d], unless they are too few. Changes nothing else.
 
     `rule`: that of the run; `by`: the terms of the round; `history`: the running means of the miners' gradients before
-    it; `trust`: what audits have shown of the miners. Raises SetupError if a user's own rule fails.
+    it; `trust`: what audits have shown of the miners. Raises SetupError if a user's own rule fails, and CorpusError
+    if the targets of masked data cannot be counted.
     """
     if len(gradients) < by.least:
         return Combined(by, history, SkipReason.TOO_FEW)
@@ -113,7 +114,7 @@ def aggregate(
         hotkeys=hotkeys,
         rows=[each.values for each in gradients],
         norms=[each.norm for each in gradients],
-        tokens=[each.issued.tokens for each in gradients],
+        tokens=assigned_targets(corpus, [each.issued for each in gradients]),
         seed=seed.for_rule(),
         key=seed.key,
         trust=() if trust is None else [trust[hotkey] for hotkey in hotkeys],
@@ -133,9 +134,9 @@ def common_fragment(gradients: Sequence[AdmittedGradient]) -> Fragment | None:
     return fragments.pop() if len(fragments) == 1 else None
 
 
-def _heads(gradients: Sequence[AdmittedGradient], corpus: Corpus) -> dict[int, tuple[Matrix, Tokens]]:
+def _heads(gradients: Sequence[AdmittedGradient], corpus: Corpus) -> dict[int, tuple[Matrix, Batch]]:
     """Return `Admitted.heads`, without the contributions whose text cannot be read."""
-    texts = assigned_texts(corpus, [each.issued.order for each in gradients])
+    texts = assigned_batches(corpus, [each.issued.order for each in gradients])
     read = {i: each for i, each in enumerate(gradients) if each.hotkey in texts}
     head = gradients[0].issued.order.model.spec().head
     return {i: (each.tensors.matrix(head), texts[each.hotkey]) for i, each in read.items()}
