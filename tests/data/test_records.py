@@ -14,7 +14,7 @@ from fedgpt2.data.formats.base import OpenFile
 from fedgpt2.data.reading import Rules
 from fedgpt2.errors import UnreadableTextError
 
-from .test_conversations import as_csv, as_parquet
+from .test_conversations import LAYOUTS, PAIRS, as_csv, as_parquet
 from .writers import lines
 
 RULES = Rules(template=plain_template("</s>"), whole=True)
@@ -109,6 +109,7 @@ RECORDS = {
     "sharegpt pairs": ({"conversations": [*EARLIER, Q], "chosen": GOOD, "rejected": BAD}, LAST),
     "hh": ({"chosen": f"{HH} good", "rejected": f"{HH} bad"}, LAST),
     "hh prompt": ({"prompt": HH, "chosen": " good", "rejected": " bad"}, LAST),
+    "hh without rejected": ({"prompt": HH, "chosen": " good"}, LAST),
     "openai pairs": ({"input": chat(Q, tools=[]), "preferred_output": [GOOD], "non_preferred_output": [BAD]}, PAIR),
     "weight": (chat(EARLIER[0], say("assistant", "Ho", weight=0), Q, GOOD | {"weight": 1}), LAST),
     "train": (chat(EARLIER[0], say("assistant", "Ho", train=False), Q, GOOD), LAST),
@@ -143,6 +144,12 @@ def test_a_record_that_is_marked_as_bad_is_left_out_however_late_it_comes(mark, 
     renderer = Renderer(file)
     assert list(renderer.texts([documents(file)[-1:]])) == [[]]
     assert renderer.left_out.total() == 1
+
+
+@pytest.mark.parametrize("name", LAYOUTS)
+def test_the_layouts_of_stored_runs_give_the_same_messages(name):
+    chats = filter(None, documents(file_of(LAYOUTS[name], name)))
+    assert [tuple(message.content for message in each.messages) for each in chats] == PAIRS
 
 
 def test_a_label_that_names_a_class_marks_nothing():

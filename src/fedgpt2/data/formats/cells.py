@@ -18,7 +18,7 @@ _TRUTHS = {
     **dict.fromkeys(("true", "1", "1.0", "yes", "good", "chosen", "desirable", "correct"), True),
     **dict.fromkeys(("false", "0", "0.0", "-1", "-1.0", "no", "bad", "rejected", "undesirable", "incorrect"), False),
     **dict.fromkeys(("wahr", "vrai", "verdadero"), True),  # spreadsheets write them in their user's language
-    **dict.fromkeys(("falsch", "faux", "falso"), False),
+    **dict.fromkeys(("falsch", "faux", "falso"), False),  # codespell:ignore falso
 }
 
 

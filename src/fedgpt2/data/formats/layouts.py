@@ -147,7 +147,7 @@ class Layout:
 
     def _listed(self, value: object, changes: set[str], *, any_role: bool = False) -> list[Message]:
         """Return the messages of a value; none if it is something else, such as a text."""
-        turns = _turns(value, any_role=any_role) or (in_transcript(value) if self.rejected else None)
+        turns = _turns(value, any_role=any_role) or (in_transcript(value) if self.answer.lower() in CHOSEN else None)
         return [message for turn in turns or () for message in messages_of(turn, changes)]
 
 
