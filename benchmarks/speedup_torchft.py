@@ -17,7 +17,6 @@ from datetime import timedelta
 from typing import Any
 from unittest import mock
 
-import numpy as np
 import torch
 import torch.distributed
 import torch.multiprocessing
@@ -33,6 +32,7 @@ from fedgpt2.model.loss import mean_loss
 from fedgpt2.model.state import FlatState
 from fedgpt2.observe.observer import Observer
 from fedgpt2.optim.flat import FlatOptimizer
+from fedgpt2.protocol.deal import Deck
 from fedgpt2.simulate.program import simulate
 from speedup import EMULATION, SCALE, configured, heading
 from speedup_figures import SPEED
@@ -59,8 +59,9 @@ def read_text(file: str, seed: int, steps: int) -> Text:
     with mock.patch.object(Corpus, "report_batch", autospec=True, side_effect=Corpus.report_batch) as report:
         simulate(config, Observer())
     corpus, key, count = report.call_args.args
-    assigned = [[corpus.assign(1 + step, slot, _WINDOWS) for slot in range(PEERS)] for step in range(steps)]
-    return Text(np.array([[*map(corpus.windows, step)] for step in assigned]), corpus.report(key, count))
+    deal = corpus.deal(Deck(), {0: steps * PEERS * _WINDOWS})
+    tokens = corpus.sequences(deal.orders[0]).tokens
+    return Text(tokens.reshape(steps, PEERS, _WINDOWS, -1), corpus.report(key, count))
 
 
 def seconds_of(steps: int, between: int) -> float:

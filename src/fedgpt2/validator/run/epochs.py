@@ -30,4 +30,7 @@ def with_epochs(config: ValidatorConfig, corpus: Corpus, progress: Progress | No
     seq_len = corpus.manifest.seq_len
     sequences = corpus.count_epoch(progress) or corpus.training_tokens() // seq_len
     tokens = max(1, math.ceil(config.epochs * sequences)) * seq_len
-    return replace(config, tokens=min(tokens, config.tokens or tokens))
+    tokens = min(tokens, config.tokens or tokens)
+    # on a small data set the warm-up could outlast the run, and the learning rate would never decay
+    optimizer = replace(config.optimizer, warmup_tokens=min(config.optimizer.warmup_tokens, max(1, tokens // 2)))
+    return replace(config, tokens=tokens, optimizer=optimizer)
