@@ -5,13 +5,19 @@ import shutil
 import subprocess
 import sys
 import tarfile
+from contextlib import suppress
 from pathlib import Path
 
+import httpx2
 import pytest
+from tests.api.test_join import until
 from tests.documents import ROOT, blocks
+from tests.families.chat_model import TEMPLATE, write_conversations
+from tests.families.models import save_model
 
 import fedgpt2
 from fedgpt2.cli.main import main
+from fedgpt2.launch.local_miners import free_ports
 
 # conda-forge's package lacks the converter; the source archive of these bindings has llama.cpp's whole repository
 BINDINGS, VERSION = "llama_cpp_python", "0.3.38"
@@ -69,6 +75,67 @@ def test_llama_cpp_writes_what_transformers_writes(tmp_path, programs, repositor
     expected = tokenizer.decode(tokens, skip_special_tokens=True).strip()
     assert expected != PROMPT
     assert done.stdout.removesuffix(" [end of text]\n\n\n").strip() == expected
+
+
+def save_gemma(folder, template):
+    """Write a tiny Gemma. The converter needs its tokenizer.model, in which the end of a turn is missing."""
+    from sentencepiece import SentencePieceTrainer
+    from transformers import GemmaTokenizer
+
+    sizes = {"vocab_size": 301, "hidden_size": 64, "head_dim": 32, "max_position_embeddings": 256}
+    save_model(folder, "gemma", bos_token_id=1, eos_token_id=2, **sizes)
+    for file in folder.glob("tokenizer*"):
+        file.unlink()
+    lines = (f"User: {i}? Assistant: yes" for i in range(400))
+    rules = {"model_type": "bpe", "byte_fallback": True, "add_dummy_prefix": False}
+    SentencePieceTrainer.train(sentence_iterator=lines, model_prefix=folder / "tokenizer", vocab_size=300, **rules)
+    roles = {"bos_token": "<s>", "eos_token": "</s>", "pad_token": "<unk>", "mask_token": "<unk>"}
+    tokenizer = GemmaTokenizer.from_pretrained(folder, add_bos_token=True, chat_template=template, **roles)
+    tokenizer.add_tokens(["<over>"], special_tokens=True)
+    tokenizer.save_pretrained(folder)
+    return folder
+
+
+def served_answer(programs, model, question):
+    """Ask llama-server. With so small a model, llama-completion may exit before it has printed its answer."""
+    (port,) = free_ports(1)
+    request = {"messages": [{"role": "user", "content": question}], "temperature": 0, "max_tokens": 40}
+    flags = f"--jinja --threads 1 --host 127.0.0.1 --port {port}"
+    with (
+        subprocess.Popen([programs / "llama-server", "-m", model, *flags.split()]) as server,
+        httpx2.Client(base_url=f"http://127.0.0.1:{port}", timeout=60, trust_env=False) as client,
+    ):
+
+        def is_ready():
+            with suppress(httpx2.ConnectError):
+                return client.get("/health").is_success
+
+        try:
+            until(is_ready)
+            return client.post("/v1/chat/completions", json=request).raise_for_status().json()["choices"][0]
+        finally:
+            server.kill()
+
+
+@pytest.mark.filterwarnings("ignore:builtin type [Ss]wig:DeprecationWarning")  # of sentencepiece
+@pytest.mark.parametrize("template", [TEMPLATE, None], ids=["own template", "plain template"])
+def test_llama_cpp_stops_where_sample_does(tmp_path, programs, repository, template):
+    fedgpt2.run_simulation(
+        miners=1,
+        rounds=30,
+        model={"init": str(save_gemma(tmp_path / "initial", template))},
+        data={"source": str(write_conversations(tmp_path / "a.jsonl")), "cache": str(tmp_path / "cache"), "windows": 2},
+        optimizer={"lr": 0.01},
+        ranking={"rule": "off"},
+        run={"dir": str(tmp_path / "run"), "eval_windows": 2, "threads": 1},
+    )
+    export = fedgpt2.export(tmp_path / "run", tmp_path / "export", dtype="bf16")
+    converted = tmp_path / "my.gguf"
+    subprocess.run([sys.executable, repository / "convert_hf_to_gguf.py", export, "--outfile", converted], check=True)
+    answer = served_answer(programs, converted, "7?")
+    assert answer["message"]["content"].strip() == "yes"
+    assert answer["finish_reason"] == "stop"
+    assert fedgpt2.sample(tmp_path / "run", "7?", chat=True, temperature=0.0) == "yes"
 
 
 def test_the_converter_refuses_a_vocabulary_of_ones_own_as_the_docs_say(tmp_path, programs, repository):

@@ -38,7 +38,7 @@ def home(tmp_path_factory):
     (initial / "tokenizer.model").write_bytes(b"\xff\x00 pieces")
     fedgpt2.run_simulation(
         miners=1,
-        rounds=30,
+        rounds=15,
         model={"init": str(initial)},
         data={"source": str(write_conversations(home / "a.jsonl")), "cache": str(home / "cache"), "windows": 4},
         optimizer={"lr": 0.02},

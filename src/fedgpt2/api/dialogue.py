@@ -8,6 +8,7 @@ from fedgpt2.chat.stops import stops_of, until
 from fedgpt2.chat.template import PLAIN, Message
 from fedgpt2.errors import ChatTemplateError
 from fedgpt2.model.sample import Sampling, write
+from fedgpt2.pretrained.tokenizer import added_ids
 
 __all__ = ["Dialogue"]
 
@@ -21,7 +22,7 @@ class Dialogue:
         self._tokenizer = model.tokenizer.for_prompts()
         self._template = model.template or PLAIN
         self._sampling = sampling
-        self._stops = [*stops_of(self._template), *model.generation.stops]
+        self._stops = [*stops_of(self._template, added_ids(model.tokenizer)), *model.generation.stops]
         self._messages = [Message("system", system)] if system else []
 
     def answer(self, question: str) -> Iterator[str]:

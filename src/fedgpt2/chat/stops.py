@@ -10,13 +10,15 @@ __all__ = ["end_of_turn", "stops_of", "until"]
 _ANSWER, _QUESTION = "answer7319", "question7319"  # no template has these words
 
 
-def stops_of(template: ChatTemplate) -> list[str]:
+def stops_of(template: ChatTemplate, tokens: Iterable[str] = ()) -> list[str]:
     """Return the texts with which a template closes an answer, or begins the user's next turn.
 
     A model's end-of-text token is not enough: some templates have none between turns, and Gemma's has another token.
+    The `end_of_turn` among the added `tokens` is a stop by itself, since a model does not learn what follows it.
     Blocking. Raises as `render_each` does.
     """
-    return [stop for stop in _after_answer(template) if stop]
+    closing, next_turn = _after_answer(template)
+    return list(dict.fromkeys(stop for stop in (closing, _first_token(closing, tokens), next_turn) if stop))
 
 
 def end_of_turn(template: ChatTemplate, tokens: Iterable[str]) -> str | None:
@@ -25,6 +27,10 @@ def end_of_turn(template: ChatTemplate, tokens: Iterable[str]) -> str | None:
     Blocking. Raises as `render_each` does.
     """
     closing, _ = _after_answer(template)
+    return _first_token(closing, tokens)
+
+
+def _first_token(closing: str, tokens: Iterable[str]) -> str | None:
     found = [token for token in tokens if token.strip() and token in closing]  # Gemma's include runs of white space
     return min(found, key=lambda token: (closing.index(token), -len(token)), default=None)
 
