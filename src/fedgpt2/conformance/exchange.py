@@ -18,6 +18,7 @@ from fedgpt2.link.blobs import Blob
 from fedgpt2.link.client import AxonClient
 from fedgpt2.link.dial import DialLink
 from fedgpt2.model.state import FlatState
+from fedgpt2.protocol.deal import Ranges
 from fedgpt2.protocol.messages import Envelope, Info, Receipt
 from fedgpt2.state.versions import WeightVersions
 from fedgpt2.types import Digest, Hotkey
@@ -64,7 +65,8 @@ class MinerUnderTest:
         preset: str,
         weights: FlatState,
         *,
-        windows: int,
+        windows: int = 0,
+        sequences: Ranges = (),
         state_codec: str = "fp32",
         codec: str = "fp32",
         seconds: float = 0.0,
@@ -81,6 +83,7 @@ class MinerUnderTest:
             codec=codec,
             seconds=seconds or self._seconds,
             log=log,
+            sequences=sequences,
         )
         blobs = {Digest(blob.ref.digest): blob for blob in (*state, self.orders.manifest)}
         assigned = issued.order.assignment

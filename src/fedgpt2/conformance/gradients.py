@@ -14,6 +14,7 @@ from fedgpt2.batch import Batch
 from fedgpt2.config import Gradient, Model
 from fedgpt2.conformance.exchange import MinerUnderTest, Work
 from fedgpt2.conformance.report import Report
+from fedgpt2.data.pages import EPOCHS
 from fedgpt2.event_loop import off_loop
 from fedgpt2.gradient.registry import build
 from fedgpt2.gradient.sketch import Sketcher
@@ -21,19 +22,45 @@ from fedgpt2.model.gpt2 import uniform_weights
 from fedgpt2.model.network import build_network, random_weights
 from fedgpt2.model.state import FlatState
 from fedgpt2.model.tokenizer.gpt2 import GPT2_TOKENIZER
+from fedgpt2.protocol.deal import Range, Ranges
 from fedgpt2.protocol.work_log import log_request, read_log
 
-__all__ = ["check_codecs", "check_log", "check_tensors", "check_tokens"]
+__all__ = ["check_codecs", "check_epochs", "check_log", "check_tensors", "check_tokens"]
 
 _ERROR = 0.1  # largest relative error of a tensor's gradient; with bf16 arithmetic, it is about 0.01
 _PARALLEL = 0.99  # cosine above which only the length of a gradient is wrong
 _MODEL = "tiny"
 _SMALLEST = "1x1x1x16"  # one layer, one head, one value per position
 _EVERY_WINDOW = 1 << 20  # more windows than a round has
+_BUFFERS = 8  # shuffle buffers of an epoch
 _SHOWN = 3  # number of wrong tokens that are shown
 
 
 async def check_tokens(miner: MinerUnderTest, report: Report) -> None:
+    """Check the tokens of all windows that a slot has in a round."""
+    await _count_tokens(miner, report, "Tokens of the text", "docs/data-scheme.md#tokens")
+
+
+async def check_epochs(miner: MinerUnderTest, report: Report) -> None:
+    """If the miner announces data scheme 4, check the tokens of orders that name ranges of sequences."""
+    if not miner.info.reads_scheme(EPOCHS):
+        return
+    miner.begin_run()
+    try:
+        await off_loop(miner.orders.divide_text, buffers=_BUFFERS)
+        last = _BUFFERS - 1
+        size = await off_loop(miner.orders.corpus.epochs.size, last)
+        orders = {
+            "Sequences of the first shuffle buffer": (Range(0, 0, 24), Range(0, 100, 108)),
+            "Sequences at the turn of an epoch": (Range(last, size - 8, size), Range(last + 1, 0, 24)),
+        }
+        for rule, sequences in orders.items():
+            await _count_tokens(miner, report, rule, "docs/data-scheme.md", sequences)
+    finally:
+        miner.begin_run()
+
+
+async def _count_tokens(miner: MinerUnderTest, report: Report, rule: str, section: str, sequences: Ranges = ()) -> None:
     """Check which tokens the miner predicts, with weights at which its gradient counts them.
 
     All weights are 0, except the bias of the last normalisation, which is 1. So the model gives each of the V tokens of
@@ -41,7 +68,7 @@ async def check_tokens(miner: MinerUnderTest, report: Report) -> None:
     is the number of target tokens. Most tokens do not occur, so the median of these gradients belongs to the count 0.
     """
     shape = Model(_SMALLEST).shape
-    work = miner.order(_SMALLEST, uniform_weights(shape), windows=_EVERY_WINDOW)
+    work = miner.order(_SMALLEST, uniform_weights(shape), windows=_EVERY_WINDOW, sequences=sequences)
     targets = work.windows[:, 1:].ravel()
     rows = (await miner.gradient(work)).views[shape.spec().head].flatten().double()
     counts = ((1 - rows / rows.median()) * targets.size / len(rows)).numpy()
@@ -53,7 +80,7 @@ async def check_tokens(miner: MinerUnderTest, report: Report) -> None:
     shown = (f"{name!r} {counts[v]:.0f} times, not {expected[v]}" for v, name in names.items())
     whole = f"{targets.size:,} tokens"
     got = f"{len(wrong):,} tokens with another count, such as {', '.join(shown)}" if len(wrong) else whole
-    report.add("Tokens of the text", "docs/data-scheme.md#tokens", whole, got)
+    report.add(rule, section, whole, got)
 
 
 async def check_tensors(miner: MinerUnderTest, report: Report) -> None:

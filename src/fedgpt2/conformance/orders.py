@@ -4,10 +4,13 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from fedgpt2.config import Codec, Data, Model, Round, ValidatorConfig
+from fedgpt2.data.corpus import Corpus
+from fedgpt2.data.pages import EPOCHS
 from fedgpt2.data.sources import open_corpus
 from fedgpt2.identity.signing import Signer
 from fedgpt2.link.base import ConnectedMiner, IssuedOrder
 from fedgpt2.link.blobs import Blob
+from fedgpt2.protocol.deal import Deal, Deck, Ranges
 from fedgpt2.protocol.messages import MANIFEST_CODEC, BlobRef
 from fedgpt2.types import Digest
 from fedgpt2.validator.miners.orders import OrderBook
@@ -28,11 +31,17 @@ class Orders:
         self.miner = miner
         self._run_id = run_id
         self._round = 0
-        self.divide_text(_SEED)
+        self.divide_text()
 
-    def divide_text(self, seed: int) -> None:
-        """From now on, name the manifest with this `seed`. With a new one, the miner does not have that blob yet."""
+    def divide_text(self, seed: int = _SEED, *, buffers: int = 0) -> None:
+        """From now on, name the manifest with this `seed`. With a new one, the miner does not have that blob yet.
+
+        `buffers`: the shuffle buffers of a manifest in data scheme 4; 0: it has scheme 1.
+        """
         self.corpus = open_corpus(_TEXT, _SEQ_LEN, seed)
+        if buffers:
+            shuffled = replace(self.corpus.manifest, scheme=EPOCHS, released_scheme=1, buffers=buffers)
+            self.corpus = Corpus(self.corpus.source, shuffled)
         self.manifest = Blob.of(MANIFEST_CODEC, b"", memoryview(self.corpus.manifest.to_bytes()))
 
     def write(
@@ -45,12 +54,13 @@ class Orders:
         codec: str = "fp32",
         seconds: float = 600.0,
         log: bool = False,
+        sequences: Ranges = (),
     ) -> IssuedOrder:
         """Write and sign the next order.
 
         `preset`: size of the model; `parent`: digest of the weights; `state`: the encoded weights; `windows`: number of
         windows of text to assign; `codec`: encoding of the gradient; `seconds`: time limit for the answer;
-        `log`: whether to ask for a work log.
+        `log`: whether to ask for a work log; `sequences`: in data scheme 4, where they replace `windows`.
         """
         self._round += 1
         config = ValidatorConfig(
@@ -61,6 +71,12 @@ class Orders:
         )
         book = OrderBook(config, self.corpus, self.signer, self._run_id)
         (issued,) = book.write(
-            self._round, 0, parent, state, [(self.miner, 0)], logs={self.miner.hotkey: 0} if log else None
+            self._round,
+            0,
+            parent,
+            state,
+            [(self.miner, 0)],
+            logs={self.miner.hotkey: 0} if log else None,
+            deal=Deal({0: sequences}, Deck()) if sequences else None,
         )
         return issued

@@ -15,7 +15,7 @@ from fedgpt2 import codec, event_loop
 from fedgpt2.codec.base import Role
 from fedgpt2.config import Limits
 from fedgpt2.conformance.exchange import MinerUnderTest
-from fedgpt2.conformance.gradients import check_codecs, check_log, check_tensors, check_tokens
+from fedgpt2.conformance.gradients import check_codecs, check_epochs, check_log, check_tensors, check_tokens
 from fedgpt2.conformance.report import Report
 from fedgpt2.conformance.request_writer import Case, RequestWriter
 from fedgpt2.conformance.requests import requests
@@ -73,6 +73,7 @@ async def _response(address: Address, case: Case) -> tuple[str, bool]:
 
 _PARTS = (
     _Part("Tokens of the text", "docs/data-scheme.md", check_tokens),
+    _Part("Shuffled epochs", "docs/data-scheme.md", check_epochs),
     _Part("Gradient", "docs/protocol.md#gradient", check_tensors),
     _Part("Codecs", "docs/protocol.md#codecs", check_codecs),
     _Part("Work log", "docs/protocol.md#work-log", check_log),
@@ -150,5 +151,9 @@ def _optional_parts(info: Info) -> dict[str, bool]:
         for name in codec.names(role)
         if name != REQUIRED_CODEC
     }
-    text = {"pages": info.takes_pages, **{f"data scheme {number}": info.reads_scheme(number) for number in SCHEMES[1:]}}
+    text = {
+        "pages": info.takes_pages,
+        "masks": info.takes_masks,
+        **{f"data scheme {number}": info.reads_scheme(number) for number in SCHEMES[1:]},
+    }
     return {**codecs, "local steps": LOCAL_STEPS in info.strategies, "ext": info.ext is not UNSET, **text}
