@@ -12,6 +12,7 @@ from fedgpt2.config import PeerLimits
 from fedgpt2.errors import NetworkError, PeerError, Reason
 from fedgpt2.event_loop import off_loop
 from fedgpt2.followers.blob_folder import BlobFolder
+from fedgpt2.followers.versions import DEALS, OUTER_STEPS
 from fedgpt2.identity.signing import Signer, open_envelope
 from fedgpt2.link.blobs import Blob, Incoming
 from fedgpt2.link.client import Address, AxonClient
@@ -27,7 +28,8 @@ T = TypeVar("T")
 
 DOCUMENT_BYTES = 1 << 26  # most bytes of a manifest, or of a round's record
 _POLL_SECONDS = 10
-_READS = f"reads={STREAMING}&reads=outer_steps"  # without these, a leader keeps to rounds that earlier versions read
+# without these, a leader keeps to rounds that earlier versions read
+_READS = f"reads={STREAMING}&reads={OUTER_STEPS}&reads={DEALS}"
 _PAUSES = (0.1, 0.2, 0.5)  # seconds before each retry; the last one is repeated
 _QUIET_RETRIES = 4  # before the operator is told
 
@@ -103,7 +105,7 @@ class Leader:
         """Fetch up to `most` rounds after round `after`."""
 
         async def fetch() -> PastRounds:
-            envelope = decode(await self._client.get(f"/v1/history?after={after}&most={most}"), Envelope)
+            envelope = decode(await self._client.get(f"/v1/history?after={after}&most={most}&{_READS}"), Envelope)
             return open_envelope(envelope, "history", PastRounds, signer=self.hotkey)
 
         return await self._retried(fetch)

@@ -17,7 +17,7 @@ from fedgpt2.errors import PeerError, ProtocolError, UsageError, printable
 from fedgpt2.followers.blob_folder import BlobFolder
 from fedgpt2.followers.contradictions import omission, other_receipt, two_records
 from fedgpt2.followers.replay import Replay
-from fedgpt2.followers.shared_settings import settings_for
+from fedgpt2.followers.shared_settings import manifest_of, settings_for
 from fedgpt2.followers.signed_round import Finding, InvalidRoundError, read_round
 from fedgpt2.identity.signing import open_envelope, verify
 from fedgpt2.protocol.following import (
@@ -121,7 +121,7 @@ def _repeated(
     config = settings_for(run, own)
     check_names(config)
     other = "" if run.package == __version__ else f" (by fedgpt2 {__version__}; the leader ran {run.package})"
-    manifest = run.manifest.digest
+    manifest = manifest_of(run).digest
     is_plain = blobs.has(manifest) and not Manifest.from_bytes(bytes(blobs.data(manifest))).packed
     with TemporaryDirectory(prefix="fedgpt2-evidence-") as scratch:
         replay = Replay(run, Training(config, device), blobs, BufferPool(Path(scratch)).lease)

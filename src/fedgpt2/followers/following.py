@@ -5,6 +5,7 @@ from dataclasses import replace
 
 from fedgpt2.aggregation.base import Terms
 from fedgpt2.event_loop import off_loop
+from fedgpt2.followers.deals import check_deal
 from fedgpt2.followers.fairness import Fairness
 from fedgpt2.followers.joining import take_slots
 from fedgpt2.followers.replay import Replay, terms_of
@@ -52,8 +53,13 @@ class Following:
         self._before_saving = before_saving
 
     async def collect(self) -> list[OrderResult]:
-        """Return the results that the leader has published, with their signatures checked."""
-        return await self.now.work("receive", self._replay.results, self._signed)
+        """Return the results that the leader has published, with their signatures and sequences checked."""
+        ctx = self._ctx
+        results = await self.now.work("receive", self._replay.results, self._signed)
+        self.findings += await self.now.work(
+            "receive", check_deal, self._signed.record, ctx.workload.deck, ctx.corpus, ctx.directory.ledger
+        )
+        return results
 
     async def admit(self, received: Sequence[OrderResult]) -> list[AdmissionResult]:
         """Check the contributions again; those that the leader has admitted get a gradient."""

@@ -22,7 +22,8 @@ from fedgpt2.followers.client import DOCUMENT_BYTES, Leader, OutOfStepError, Val
 from fedgpt2.followers.follower import Follower
 from fedgpt2.followers.reports import Reporter
 from fedgpt2.followers.server import FollowerPort, named_validators
-from fedgpt2.followers.shared_settings import settings_for
+from fedgpt2.followers.shared_settings import manifest_of, settings_for
+from fedgpt2.followers.versions import keeping_epochs
 from fedgpt2.followers.witnesses import Witnesses
 from fedgpt2.identity.signing import Signer
 from fedgpt2.ledger.ledger import Ledger
@@ -38,7 +39,7 @@ from fedgpt2.validator.context import RunContext
 from fedgpt2.validator.miners.collector import Collector
 from fedgpt2.validator.miners.payment import PayWeights, miners_on
 from fedgpt2.validator.parts import build_context, check_names, check_sequence, most_miners, run_end, run_start
-from fedgpt2.validator.run.directory import open_run_directory
+from fedgpt2.validator.run.directory import begun_manifest, open_run_directory
 from fedgpt2.validator.run.requirements import check_machine
 from fedgpt2.validator.step.training import Training
 
@@ -161,7 +162,8 @@ class _Program:
 
     async def _text(self, config: ValidatorConfig, run: RunStatement) -> Corpus:
         """Open this machine's copy of the text, divided as the leader's is. Raises CorpusError if it is another."""
-        manifest = Manifest.from_bytes(await self._document(run.manifest, "manifest"))
+        stated = Manifest.from_bytes(await self._document(manifest_of(run), "manifest"))
+        manifest = keeping_epochs(stated, await off_loop(begun_manifest, config))
         if manifest.seq_len != run.seq_len:
             raise SetupError("the leader's settings do not agree with the manifest of its text")
         check_sequence(config, manifest)

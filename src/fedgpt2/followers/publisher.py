@@ -13,7 +13,7 @@ import math
 import shutil
 import time
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from typing import NamedTuple
@@ -28,6 +28,7 @@ from fedgpt2.followers.blob_folder import BlobFolder
 from fedgpt2.followers.handover import blobs_of, is_due, write_state
 from fedgpt2.followers.shared_settings import describe_run
 from fedgpt2.followers.signed_round import is_rounded_by_search
+from fedgpt2.followers.versions import DEALS, OUTER_STEPS
 from fedgpt2.ledger.hash_chain import next_head
 from fedgpt2.ledger.statements import Signed
 from fedgpt2.link.base import OrderResult
@@ -42,6 +43,7 @@ from fedgpt2.protocol.following import (
 )
 from fedgpt2.protocol.messages import MANIFEST_CODEC, BlobRef, Envelope, encode
 from fedgpt2.protocol.round_record import encode_record
+from fedgpt2.protocol.streaming import STREAMING
 from fedgpt2.state.versions import StateBlob
 from fedgpt2.storage.mps import one_at_a_time
 from fedgpt2.types import Digest, Hotkey, WorkId
@@ -81,8 +83,7 @@ class _Follower:
     has: int | None = None  # the last round in its ledger; None while it joins
     asked: int = -_ASKING_ROUNDS  # the round in which it last asked for a checkpoint
     knows_end: bool = False
-    reads_streaming: bool = True
-    reads_outer_steps: bool = False
+    reads: Collection[str] = (STREAMING, DEALS)  # see `versions`; until it says so, the rounds stay as they are
     slack: float = math.inf  # rounds by which it may lag before the leader waits, if it is a successor
 
     def lag(self, last: int) -> int:
@@ -112,10 +113,11 @@ class Publisher(RoundListener):
     ) -> None:
         """Blocking. `is_successor`: whether the follower with this hotkey could take over."""
         self.ledger = directory.ledger
+        self.manifest = directory.manifest
         self.folder = BlobFolder(directory.path / "published")
         self.folder.clear()
         term = max(orders.term.number, self.ledger.statements.term())
-        self.stated = describe_run(config, directory, orders.manifest, orders.signer.hotkey, term)
+        self.stated = describe_run(config, directory, orders, term)
         self.run = orders.signer.seal("run", self.stated)
         self._started = self.ledger.last_round()
         self.last = self._started  # the last round that is offered
@@ -141,6 +143,7 @@ class Publisher(RoundListener):
             self._started if training.optimizer.velocity else -1
         )  # the last round that not all followers can read
         self._counted = -1  # the last round that states `outer_steps`
+        self._dealt = -1  # the last round that has a deal
         self._held: deque[_Held] = deque()  # oldest first
         self._changed = asyncio.Event()
 
@@ -149,7 +152,12 @@ class Publisher(RoundListener):
     @property
     def reads_streaming(self) -> bool:
         """See `RoundListener`. Followers of version 0.2 do not."""
-        return all(each.reads_streaming for each in self._connected())
+        return all(STREAMING in each.reads for each in self._connected())
+
+    @property
+    def reads_deals(self) -> bool:
+        """See `RoundListener`."""
+        return all(DEALS in each.reads for each in self._connected())
 
     async def start(self, tokens: int) -> None:
         """Offer the state with which the leader starts; `tokens`: trained so far."""
@@ -163,7 +171,7 @@ class Publisher(RoundListener):
         wanted = self._expected or self._connected() or self.last < self._started + _ALWAYS_KEPT
         self._blobs = [] if wanted else None
         # a follower that has not called since this leader began may be of any version
-        readers = [each.reads_outer_steps for each in [*self._followers.values()]]
+        readers = [OUTER_STEPS in each.reads for each in [*self._followers.values()]]
         self._training.optimizer.counts_apart = not wanted or (bool(readers) and all(readers))
         self._store(Blob(got.contribution.blob, got.header, got.data) for each in results if (got := each.received))
 
@@ -236,6 +244,9 @@ class Publisher(RoundListener):
             self._streamed = now.number
         if self._outer_steps():
             self._counted = now.number
+        if now.record.deal:
+            self._dealt = now.number
+            self._wanted |= not self.reads_deals  # a follower that came during this round joins after it
         await self._offer(_Offered(now.number, signed.statement), now.position.after)
         self._weights = ()  # frees them
         return signed
@@ -344,13 +355,18 @@ class Publisher(RoundListener):
 
     # --- the requests of followers ---
 
-    def announce(self, hotkey: Hotkey, *, reads_streaming: bool, reads_outer_steps: bool) -> None:
+    def announce(self, hotkey: Hotkey, reads: Collection[str]) -> None:
         """Note what a follower says of its version."""
         follower = self._heard(hotkey)
-        if follower.reads_streaming and not reads_streaming and self._training.config.round.streaming != "off":
+        lacks = {*follower.reads}.difference(reads)
+        if STREAMING in lacks and self._training.config.round.streaming != "off":
             self._notice(f"follower {hotkey} lacks streaming local steps, so the run takes none: update it")
-        follower.reads_streaming = reads_streaming
-        follower.reads_outer_steps = reads_outer_steps
+        if DEALS in lacks and self.manifest.shuffled:
+            self._notice(
+                f"follower {hotkey} lacks shuffled epochs, so while it follows, each miner reads the shards of its "
+                "slot, and sequences may repeat: update it"
+            )
+        follower.reads = reads
 
     async def round(self, hotkey: Hotkey, number: int, seconds: float) -> Served:
         """Return round `number`; if it is the next one, wait up to `seconds` for it."""
@@ -360,6 +376,8 @@ class Publisher(RoundListener):
         await self._until(lambda: number != self.last + 1 or self._over, seconds)
         follower.knows_end = self._over and number >= self.last
         self._wake()
+        if DEALS not in follower.reads and number <= self._dealt:  # a deal would end it; without the round, it rejoins
+            return Served(last=self.last, over=self._over)
         found = next((each for each in self._offered if each.number == number), _Offered(number, None))
         return Served(last=self.last, statement=found.statement, checkpoint=found.checkpoint, over=self._over)
 
@@ -369,8 +387,9 @@ class Publisher(RoundListener):
         follower.has, follower.slack = None, math.inf
 
         def offered() -> list[_Offered]:
-            first = least if follower.reads_streaming else max(least, self._streamed + 1)
-            first = first if follower.reads_outer_steps else max(first, self._counted + 1)
+            first = least if STREAMING in follower.reads else max(least, self._streamed + 1)
+            first = first if OUTER_STEPS in follower.reads else max(first, self._counted + 1)
+            first = first if DEALS in follower.reads else max(first, self._dealt)
             return [each for each in self._offered if each.checkpoint and each.number >= first]
 
         def usable() -> list[_Offered]:

@@ -7,6 +7,8 @@ What a leader could do, and what shows it:
     use other weights or a rate than it states    the step is repeated with the stated ones (`tolerance`)
     state a rate that its schedule lacks          the schedule is in its signed settings
     change what miners do not see of its state    its next checkpoint is compared, too
+    order other sequences than it states          its signed orders (`signed_round`)
+    repeat or skip sequences of an epoch          only the follower's own records and data (`deals`)
     state unfair weights                          only the follower's own audits (`fairness`)
 
 All of it blocks.

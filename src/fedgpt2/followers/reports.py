@@ -24,6 +24,7 @@ CHARGES: Mapping[str, str] = {
     "two_records": "signed two records",
     "left_out": "left out a contribution",
     "unfair_weights": "weighs contributions unfairly",
+    "wrong_data": "gave out other sequences than were due",
 }
 _MOST_LARGE, _MOST_SMALL = 3, 100  # folders of one charge; a large one holds a checkpoint and several rounds
 

@@ -12,14 +12,12 @@ GET /v1/statements/N                      the statement of round N, or of the la
 import asyncio
 import hashlib
 import re
-from collections.abc import AsyncIterator, Callable, Iterable, Sequence
-from contextlib import asynccontextmanager, closing
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Sequence
+from contextlib import asynccontextmanager, closing, suppress
 from functools import cache
 from itertools import islice
 
 from aiohttp import web
-from msgspec import UNSET
-from msgspec.structs import replace
 
 from fedgpt2.chain.neurons import Neuron
 from fedgpt2.chain.subnet import Subnet, poll
@@ -27,6 +25,7 @@ from fedgpt2.config import Followers
 from fedgpt2.errors import PeerError, ProtocolError, Reason, Refused, RunDirectoryError, UsageError
 from fedgpt2.event_loop import off_loop
 from fedgpt2.followers.publisher import Publisher
+from fedgpt2.followers.versions import can_follow, shared_record
 from fedgpt2.identity.signing import Authenticator, Signer
 from fedgpt2.ledger.ledger import Ledger
 from fedgpt2.link.blobs import Blob
@@ -36,8 +35,7 @@ from fedgpt2.link.http_server import Server, authenticated, is_readable
 from fedgpt2.link.tls import server_context
 from fedgpt2.protocol.following import TLS_FAILED, PastRound, PastRounds, Served
 from fedgpt2.protocol.messages import MANIFEST_CODEC, BlobRef, encode
-from fedgpt2.protocol.round_record import RoundRecord, encode_record
-from fedgpt2.protocol.streaming import STREAMING
+from fedgpt2.protocol.round_record import encode_record
 from fedgpt2.types import Hotkey
 
 __all__ = ["FollowerPort", "named_validators", "serving"]
@@ -73,6 +71,8 @@ class FollowerPort:
         self.port = 0  # once it listens
         self._signer = signer
         self._named = frozenset(named)
+        self._reads: dict[str, Collection[str]] = {}  # what each follower that has called can read
+        self._called = asyncio.Event()
         self._authenticator = Authenticator(signer.hotkey, allowed=self._named, proxies=True)
         self.app.router.add_get("/v1/run", self._run)
         self.app.router.add_get("/v1/history", self._history)
@@ -86,6 +86,20 @@ class FollowerPort:
         """Let the hotkeys with a validator permit call, too."""
         self._authenticator.allowed = self._named | {neuron.hotkey for neuron in neurons if neuron.permit}
 
+    @property
+    def expected(self) -> frozenset[str]:
+        """The hotkeys of the other validators that the operator has named."""
+        return self._named - {self._signer.hotkey}
+
+    async def callers(self, seconds: float) -> dict[str, Collection[str]]:
+        """Wait up to `seconds` until all `expected` have called; return what each of those that have can read."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(seconds):
+                while not self.expected <= self._reads.keys():
+                    self._called.clear()
+                    await self._called.wait()
+        return {hotkey: reads for hotkey, reads in self._reads.items() if hotkey in self.expected}
+
     def caller(self, request: web.Request) -> Hotkey:
         """Authenticate a request without a body. Raises Refused."""
         caller = self._authenticator.verify(request.headers, _EMPTY, request.method, request.raw_path)
@@ -96,17 +110,28 @@ class FollowerPort:
             self._notice_once(f"follower {caller}: the connection is not encrypted")
         return caller
 
-    def _leader(self, request: web.Request) -> tuple[Publisher, Hotkey]:
-        caller = self.caller(request)
+    def _leading(self) -> Publisher:
         if self.publisher is None:
             raise Refused(Reason.BUSY, "this validator does not lead at present")
-        return self.publisher, caller
+        return self.publisher
+
+    def _leader(self, request: web.Request) -> tuple[Publisher, Hotkey]:
+        caller = self.caller(request)
+        return self._leading(), caller
 
     def _follower(self, request: web.Request) -> tuple[Publisher, Hotkey]:
         """Like `_leader`, for the requests in which a follower says what it can read."""
-        publisher, caller = self._leader(request)
+        caller = self.caller(request)
         reads = request.query.getall("reads", ())
-        publisher.announce(caller, reads_streaming=STREAMING in reads, reads_outer_steps="outer_steps" in reads)
+        self._reads[caller] = reads
+        self._called.set()
+        publisher = self._leading()
+        if not can_follow(reads, publisher.manifest):
+            scheme = (publisher.manifest.released() or publisher.manifest).scheme
+            why = f"follower {caller} lacks data scheme {scheme}, which this run's data needs: update it"
+            self._notice_once(why)
+            raise Refused(Reason.WRONG_MANIFEST, why)
+        publisher.announce(caller, reads)
         return publisher, caller
 
     async def _run(self, request: web.Request) -> web.Response:
@@ -117,7 +142,8 @@ class FollowerPort:
     async def _history(self, request: web.Request) -> web.Response:
         publisher, _ = self._leader(request)
         last = publisher.last_committed
-        rounds = await off_loop(_past, publisher.ledger, _number(request, "after"), _number(request, "most"))
+        reads = request.query.getall("reads", ())
+        rounds = await off_loop(_past, publisher.ledger, _number(request, "after"), _number(request, "most"), reads)
         stated = publisher.stated
         history = PastRounds(run_id=stated.run_id, sender=stated.sender, last=last, rounds=rounds)
         return message_response(self._signer.seal("history", history))
@@ -175,7 +201,7 @@ def _wait(request: web.Request) -> int:
     return min(_number(request, "wait"), _MOST_WAIT)
 
 
-def _past(ledger: Ledger, after: int, most: int) -> tuple[PastRound, ...]:
+def _past(ledger: Ledger, after: int, most: int, reads: Collection[str]) -> tuple[PastRound, ...]:
     """Read rounds from a snapshot, so that the leader's own commits never wait. Blocking."""
     rounds: list[PastRound] = []
     size = 0
@@ -183,20 +209,13 @@ def _past(ledger: Ledger, after: int, most: int) -> tuple[PastRound, ...]:
         for record in islice(snapshot.records(after), most):
             signed = snapshot.statements.of(record.round)
             statement = encode(signed.statement) if signed.statement else None
-            past = PastRound(record=encode_record(_shared(record)), ledger_head=signed.head, statement=statement)
+            body = encode_record(shared_record(record, reads))
+            past = PastRound(record=body, ledger_head=signed.head, statement=statement)
             size += len(past.record) + len(past.statement or b"")
             if rounds and size > _HISTORY_BYTES:
                 break
             rounds.append(past)
     return tuple(rounds)
-
-
-def _shared(record: RoundRecord) -> RoundRecord:
-    """Return a record without the fields that released followers refuse. A follower ranks it again anyway."""
-    works = (miner.work and replace(miner.work, total=UNSET, shortfall=UNSET) for miner in record.miners)
-    miners = (replace(each, work=work, claimed_seconds=UNSET) for each, work in zip(record.miners, works, strict=True))
-    plan = record.plan and replace(record.plan, streaming=UNSET, forecast=UNSET)
-    return replace(record, roster=UNSET, plan=plan, miners=tuple(miners))
 
 
 @asynccontextmanager

@@ -104,6 +104,9 @@ class SignedRound:
             miner.tokens,
         ):
             raise InvalidRoundError(f"the record does not state the order of {miner.hotkey}")
+        dealt = record.deal.orders.get(miner.slot, ()) if record.deal else ()
+        if (order.assignment.sequences or ()) != dealt:
+            raise InvalidRoundError(f"the order of {miner.hotkey} has other sequences than the record states")
         return _Order(ConnectedMiner(miner.hotkey, miner.axon), order, exchange.order, name, tokens)
 
 

@@ -33,7 +33,7 @@ __all__ = [
 
 TLS_FAILED = "tls=failed"  # ends the query of a follower that has tried TLS in vain
 
-Charge = Literal["wrong_step", "two_records", "left_out", "unfair_weights"]
+Charge = Literal["wrong_step", "two_records", "left_out", "unfair_weights", "wrong_data"]
 
 
 class RunStatement(Message, frozen=True, kw_only=True):
@@ -47,7 +47,7 @@ class RunStatement(Message, frozen=True, kw_only=True):
     defaults: Natural  # see `RunInfo.defaults`
     settings: dict[str, str | int | float | bool]  # by the keys of their flags, such as "optimizer.lr"
     model: dict[str, object]  # the fields of `config.Model`
-    manifest: BlobRef
+    manifest: BlobRef  # one that released followers read, if there is one; see `shared_settings.manifest_of`
     seq_len: Natural  # as in the manifest
 
 

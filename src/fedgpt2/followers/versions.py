@@ -1,0 +1,47 @@
+"""What a follower can read, by the words `reads=…` in its requests, and how earlier versions get a run. No I/O."""
+
+from collections.abc import Collection
+from dataclasses import replace
+
+from msgspec import UNSET, structs
+
+from fedgpt2.data.pages import NEWEST, Manifest
+from fedgpt2.protocol.round_record import RoundRecord
+from fedgpt2.protocol.streaming import STREAMING
+
+__all__ = ["DEALS", "OUTER_STEPS", "can_follow", "keeping_epochs", "shared_record"]
+
+OUTER_STEPS = "outer_steps"  # `RoundDetails.outer_steps`
+DEALS = "deals"  # data scheme 4: its manifest, `RoundRecord.deal`, orders with ranges, and masks
+
+
+def can_follow(reads: Collection[str], manifest: Manifest) -> bool:
+    """Whether a follower can open the data set of a run. The version that added streaming also added scheme 3."""
+    if DEALS in reads:
+        return True
+    released = manifest.released()
+    return released is not None and (released.scheme < NEWEST or STREAMING in reads)
+
+
+def shared_record(record: RoundRecord, reads: Collection[str]) -> RoundRecord:
+    """Return a record for the history, without the fields that a follower may refuse. It ranks the round again."""
+    miners = []
+    for miner in record.miners:
+        work = miner.work and structs.replace(miner.work, total=UNSET, shortfall=UNSET)
+        miners.append(structs.replace(miner, work=work, claimed_seconds=UNSET))
+    plan = record.plan and structs.replace(record.plan, streaming=UNSET, forecast=UNSET)
+    deal = record.deal if DEALS in reads else UNSET
+    return structs.replace(record, roster=UNSET, plan=plan, deal=deal, miners=tuple(miners))
+
+
+def keeping_epochs(stated: Manifest, own: Manifest | None) -> Manifest:
+    """Return the manifest with which to follow a leader; `own`: the one in this validator's run directory.
+
+    A released validator that has taken over states only `Manifest.released`. The others keep data scheme 4, so that
+    the epoch goes on when one of them leads again.
+    """
+    if own is None:
+        return stated
+    if own.shuffled:
+        own = replace(own, max_slots=stated.max_slots, max_pages=stated.max_pages, span=stated.span)
+    return own if own.released() == stated else stated

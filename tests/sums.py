@@ -1,0 +1,13 @@
+"""A data set of conversations that every release since 38efb05 can read."""
+
+import json
+
+
+def write_conversations(path, count=600):
+    """Write short sums as questions and answers; returns `path`."""
+    with path.open("w") as file:
+        for number in range(count):
+            question = {"role": "user", "content": f"What is {number} plus {number % 7}?"}
+            answer = {"role": "assistant", "content": f"It is {number + number % 7}."}
+            print(json.dumps({"messages": [question, answer]}), file=file)
+    return path
