@@ -39,6 +39,7 @@ nav:
       - Follow a leader: followers.md
       - Let a follower take over: takeover.md
       - Deploy: deploy.md
+      - Work with earlier releases: upgrading.md
       - Use it from Python: python.md
       - Simulate: simulation.md
       - Extend it: extend.md

@@ -71,7 +71,11 @@ class Data(DataSource):
         most=0.5,
     )
     _: KW_ONLY
-    loss: str = setting("assistant", "tokens of conversations that are learnt: assistant (the answers) or all")
+    loss: str = setting(
+        auto("assistant"),
+        "tokens of conversations that are learnt: assistant (the answers) or all",
+        note="By default `assistant`, unless a named miner or follower cannot take masks. See upgrading.md.",
+    )
 
     def __post_init__(self) -> None:
         """Raise UsageError for an unknown loss."""

@@ -179,6 +179,7 @@ TABLE: Sequence[Default] = (
     Default({"axons.wait_seconds": 24 * 3600.0}, ONLY_INVITED, "a link must be sent, and the program installed"),
     Default({"axons.wait_seconds": 60.0}, ALWAYS, "named miners start with the run"),
     # the text
+    Default({"data.loss": "assistant"}, ALWAYS, "a model should learn to answer, not to ask"),
     Default({"data.windows": 0, "data.max_pages": 0}, ALWAYS, "the planner sizes orders by each miner's speed"),
     Default(
         {"data.seq_len": _TUNING_WINDOW},

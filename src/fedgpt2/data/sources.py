@@ -26,7 +26,7 @@ from fedgpt2.errors import ConversationsError, CorpusError, UnreadableTextError,
 from fedgpt2.model.tokenizer.base import Tokenizer
 from fedgpt2.model.tokenizer.gpt2 import GPT2_TOKENIZER, GPT2Tokenizer
 from fedgpt2.model.tokenizer.ref import TokenizerRef
-from fedgpt2.settings import Auto
+from fedgpt2.settings import Auto, plain
 
 __all__ = ["Progress", "check_source", "corpus_for", "divide", "notices", "open_corpus", "open_source"]
 
@@ -229,7 +229,7 @@ def divide(
 
     loss = "all"
     if isinstance(source, PreparedSource) and source.name == RENDERED:
-        loss = config.loss
+        loss = plain(config.loss)
         if begun and loss != begun.loss:
             raise UsageError(f"--data.loss {loss}: the run began with {begun.loss}; choose another --run.dir")
         longest = 0 if length else longest or seq_len

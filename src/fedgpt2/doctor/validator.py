@@ -2,7 +2,7 @@
 
 import sys
 import tempfile
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -16,7 +16,7 @@ from fedgpt2.data.pages import Manifest, Pool
 from fedgpt2.doctor.machine import check_device, check_folder, check_wallet
 from fedgpt2.doctor.report import Report, Severity, run_checks
 from fedgpt2.doctor.settings import DoctorValidatorSettings
-from fedgpt2.errors import FedGPT2Error, NoMinersError, Reason, SetupError
+from fedgpt2.errors import CorpusError, FedGPT2Error, NoMinersError, Reason, SetupError, UsageError
 from fedgpt2.event_loop import Stop, off_loop
 from fedgpt2.followers.roles import run_validator
 from fedgpt2.identity.pins import KeyBook
@@ -33,8 +33,9 @@ from fedgpt2.pretrained.folder import sized
 from fedgpt2.protocol.round_record import MinerRecord
 from fedgpt2.storage.files import existing
 from fedgpt2.types import Hotkey
-from fedgpt2.validator.miners.agreement import differences, unsupported
+from fedgpt2.validator.miners.agreement import differences, overlap, why_left_out
 from fedgpt2.validator.miners.payment import miners_on, too_little_stake
+from fedgpt2.validator.miners.survey import ask_miners
 from fedgpt2.validator.program import (
     addresses_of,
     check_names,
@@ -45,12 +46,14 @@ from fedgpt2.validator.program import (
 )
 from fedgpt2.validator.run.directory import check_same_run
 from fedgpt2.validator.run.length import with_length
+from fedgpt2.validator.run.masks import NamedPeer, decide_masks, requires_masks
 from fedgpt2.validator.run.requirements import check_machine
 from fedgpt2.validator.run.settings import has_checkpoint, resolve_for_run
 
 __all__ = ["run"]
 
 _LEAST_DIFFERENCE = 1.0  # of two clocks, in seconds, that is reported
+_ANSWER_SECONDS = 10.0  # for the miners to say whether they take masks; they should be running already
 
 
 def run(settings: DoctorValidatorSettings, stored: str) -> int:
@@ -77,7 +80,8 @@ async def _check(config: ValidatorConfig, stored: str, stop: Stop, report: Repor
             resumed = await off_loop(resolve_for_run, resumed)
         manifest = await report.check("text", off_loop(_read_text, resumed), _describe_text)
         resumed = with_length(resumed, manifest) if manifest else resumed
-        config = replace(resumed, run=replace(resumed.run, dir=config.run.dir))
+        data = replace(resumed.data, loss=config.data.loss)  # unresolved, because a typed loss must be met
+        config = replace(resumed, data=data, run=replace(resumed.run, dir=config.run.dir))
     in_use = "is in use by another validator; choose another --run.dir"
     usable = await check_folder(report, config.run.dir, "", in_use)
     if device and addresses is not None and model and usable:
@@ -86,6 +90,7 @@ async def _check(config: ValidatorConfig, stored: str, stop: Stop, report: Repor
             await report.check("weights", off_loop(find_model, model.init), lambda folder: f"in {folder}")
     loopback = bool(addresses) and all(address.loopback for address in addresses or ()) and not config.chain.netuid
     keypair = await check_wallet(report, config.wallet, create=loopback)
+    named = addresses or []
     if config.chain.netuid and keypair and addresses is not None:
         looking_up = _look_up(report, config, Hotkey(keypair.ss58_address), addresses)
         listed = await report.check("subnet", looking_up, lambda found: f"lists {many(len(found), 'miner')}")
@@ -95,9 +100,7 @@ async def _check(config: ValidatorConfig, stored: str, stop: Stop, report: Repor
         addresses = [*addresses, *(listed or ())]
     if keypair and addresses:
         try:
-            await _check_miners(
-                report, config, Signer(keypair), addresses, (manifest.released() or manifest).scheme if manifest else 1
-            )
+            await _check_miners(report, config, stored, Signer(keypair), addresses, named, manifest)
         except SetupError as error:  # --validator.port is in use
             report.add("port", str(error), Severity.ERROR)
     if trial and not report.errors:
@@ -134,9 +137,9 @@ def _check_pay(report: Report, neurons: Sequence[Neuron]) -> None:
         report.add("pay", f"the miners with uid {', '.join(uids)} earn nothing: {BURNED}", Severity.NOTE)
 
 
-def _read_text(config: ValidatorConfig) -> Manifest:
+def _read_text(config: ValidatorConfig, *, masks: bool = True) -> Manifest:
     """Open the text, and read a part of it as a miner will. Raises CorpusError, UsageError or RunDirectoryError."""
-    corpus = open_text(config)
+    corpus = open_text(config, masks=masks)
     try:
         check_sequence(config, corpus.manifest)
         check_same_run(config, corpus.manifest, started=has_checkpoint(path_of("--run.dir", config.run.dir)))
@@ -151,27 +154,58 @@ def _describe_text(manifest: Manifest) -> str:
 
 
 async def _check_miners(
-    report: Report, config: ValidatorConfig, signer: Signer, addresses: Sequence[Address], scheme: int
+    report: Report,
+    config: ValidatorConfig,
+    stored: str,
+    signer: Signer,
+    addresses: Sequence[Address],
+    named: Sequence[Address],
+    manifest: Manifest | None,
 ) -> None:
+    """Connect to each of the `addresses`; the `named` ones, which no subnet has listed, decide on masks."""
     reserved = {address.hotkey: str(address) for address in addresses if address.hotkey is not None}
     book = KeyBook({}, reserved)
     async with (
         open_listener(config, addresses, signer.hotkey) as listener,
         open_session(config.limits, listener) as session,
     ):
+        if manifest:
+            brief = replace(config, axons=replace(config.axons, wait_seconds=_ANSWER_SECONDS))
+            ask = partial(ask_miners, brief, named, signer, listener)
+            manifest = await _check_masks(report, replace(config, run=replace(config.run, dir=stored)), manifest, ask)
         for address in addresses:
             name, client = f"miner {address}", AxonClient(session, signer, address, config.limits)
-            if await report.check(name, _connect(client, config, book, scheme), "answers as {}".format):
+            if await report.check(name, _connect(client, config, book, manifest), "answers as {}".format):
                 _check_clock(report, name, client.clock_ahead)
 
 
-async def _connect(client: AxonClient, config: ValidatorConfig, book: KeyBook, scheme: int) -> str:
+async def _check_masks(
+    report: Report, config: ValidatorConfig, manifest: Manifest, ask: Callable[[], Awaitable[Sequence[NamedPeer]]]
+) -> Manifest:
+    """Report if the run would do without masks; return the manifest that it would have."""
+    try:
+        masks = await decide_masks(
+            config,
+            manifest,
+            required=requires_masks(config),
+            ask=ask,
+            open_unmasked=partial(open_text, config, masks=False),
+            say=lambda line: report.add("masks", line, Severity.NOTE),
+        )
+    except (CorpusError, UsageError) as error:
+        report.add("masks", str(error), Severity.ERROR)
+        return manifest
+    return await off_loop(_read_text, config, masks=False) if manifest.packed and not masks else manifest
+
+
+async def _connect(client: AxonClient, config: ValidatorConfig, book: KeyBook, manifest: Manifest | None) -> str:
     """Connect to a miner, and describe it. Raises PeerError, and SetupError if the miner does not support the run."""
     info, address = await client.introduce(), client.address
     book.check(str(address), address.hotkey, Hotkey(info.hotkey), accept_new=True)
-    if why := unsupported(config, info, scheme):
+    if why := why_left_out(config, info, manifest):
         raise SetupError(why)
-    return f"{info.hotkey}, {differences(config.codec, info) or 'runs the same version'}"
+    remarks = differences(config.codec, info), overlap(info) if manifest and manifest.shuffled else None
+    return f"{info.hotkey}, {'; '.join(filter(None, remarks)) or 'runs the same version'}"
 
 
 def _check_clock(report: Report, name: str, ahead: float | None) -> None:

@@ -7,7 +7,7 @@ from dataclasses import replace
 from fedgpt2.chain.subnet import Subnet, open_subnet
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.event_loop import Stop, off_loop
-from fedgpt2.followers.leading import open_port, publishing
+from fedgpt2.followers.leading import ask_followers, open_port, publishing
 from fedgpt2.followers.program import follow, leader_of
 from fedgpt2.followers.switching import switch_roles
 from fedgpt2.identity.signing import Signer
@@ -17,8 +17,11 @@ from fedgpt2.observe.observer import Observer
 from fedgpt2.validator.context import RunContext
 from fedgpt2.validator.program import Leadership, lead
 from fedgpt2.validator.roles import RoundListener
+from fedgpt2.validator.run.masks import NamedPeer
 
 __all__ = ["run_validator"]
+
+_CALL_SECONDS = 1.0  # in which a follower that waits for its leader calls again
 
 
 async def run_validator(
@@ -45,9 +48,15 @@ async def _lead(config: ValidatorConfig, stop: Stop, observer: Observer, subnet:
             open_port(config, ctx.orders.signer, opened, observer.notice) as port,
             publishing(ctx, port, observer.notice) as publisher,
         ):
+            if port and ctx.corpus.manifest.shuffled:  # a released one can check the first round only without a deal
+                await port.callers(_CALL_SECONDS)
             yield publisher
 
-    await lead(config, stop, observer, subnet, Leadership(listener=listener))
+    async def followers(signer: Signer, seconds: float) -> list[NamedPeer]:
+        async with open_port(config, signer, None, observer.notice) as port:
+            return await ask_followers(port, seconds)
+
+    await lead(config, stop, observer, subnet, Leadership(listener=listener, ask_followers=followers))
 
 
 async def _follow(config: ValidatorConfig, stop: Stop, observer: Observer, subnet: Subnet | None) -> None:

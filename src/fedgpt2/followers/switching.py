@@ -11,7 +11,7 @@ from fedgpt2.config import ValidatorConfig, path_of
 from fedgpt2.config.defaults import with_profile
 from fedgpt2.errors import UsageError
 from fedgpt2.event_loop import Stop, off_loop
-from fedgpt2.followers.leading import open_port, publishing
+from fedgpt2.followers.leading import ask_followers, open_port, publishing
 from fedgpt2.followers.program import follow
 from fedgpt2.followers.server import FollowerPort
 from fedgpt2.followers.takeover.candidate import Candidate, Group, Role
@@ -32,6 +32,7 @@ from fedgpt2.validator.miners.tenure import Tenure
 from fedgpt2.validator.parts import check_names
 from fedgpt2.validator.program import Leadership, lead
 from fedgpt2.validator.roles import RoundListener
+from fedgpt2.validator.run.masks import NamedPeer
 from fedgpt2.validator.run.settings import has_checkpoint
 
 __all__ = ["switch_roles"]
@@ -122,7 +123,10 @@ class _Player:
         def listener(ctx: RunContext, _subnet: Subnet | None) -> AbstractAsyncContextManager[RoundListener]:
             return publishing(ctx, self.followers_port, self.observer.notice, candidate.is_successor)
 
-        leadership = Leadership(tenure, self.miners_port, listener)
+        async def followers(_signer: Signer, seconds: float) -> list[NamedPeer]:
+            return await ask_followers(self.followers_port, seconds)
+
+        leadership = Leadership(tenure, self.miners_port, listener, ask_followers=followers)
         return await lead(self.leading, ended, self.observer, self.subnet, leadership)
 
     async def _follow(self, number: int, leader: Address, ended: Stop) -> bool:

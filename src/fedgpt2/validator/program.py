@@ -4,13 +4,15 @@
 """
 
 import os
-from collections.abc import Callable, Sequence
-from contextlib import AbstractAsyncContextManager, aclosing, nullcontext
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, aclosing, nullcontext
 from dataclasses import dataclass, replace
+from functools import partial
 
 import torch
 
 from fedgpt2.chain.subnet import Subnet, open_subnet, poll
+from fedgpt2.chat.template import ChatTemplate
 from fedgpt2.config import ValidatorConfig, path_of
 from fedgpt2.config.defaults import with_profile
 from fedgpt2.data.corpus import Corpus
@@ -38,6 +40,7 @@ from fedgpt2.validator.miners.news import Newsroom
 from fedgpt2.validator.miners.outage import NoGradientError
 from fedgpt2.validator.miners.payment import Payment
 from fedgpt2.validator.miners.ports import addresses_of, open_listener
+from fedgpt2.validator.miners.survey import ask_miners, grace_seconds
 from fedgpt2.validator.miners.tenure import ALONE, Tenure
 from fedgpt2.validator.parts import build_context, check_names, check_sequence, most_miners, run_end, run_start
 from fedgpt2.validator.roles import RoundListener
@@ -46,6 +49,7 @@ from fedgpt2.validator.run.directory import RunDirectory, begun_manifest, open_r
 from fedgpt2.validator.run.epochs import shuffles, with_epochs
 from fedgpt2.validator.run.initial_weights import fetch_initial_weights
 from fedgpt2.validator.run.length import longest_sequence, with_length
+from fedgpt2.validator.run.masks import NamedPeer, decide_masks, requires_masks, with_loss_on_all
 from fedgpt2.validator.run.notices import best_notice
 from fedgpt2.validator.run.requirements import check_direct, check_machine, check_model
 from fedgpt2.validator.run.settings import change_notices, resolve_for_run
@@ -113,6 +117,7 @@ class Leadership:
     miners_port: ReverseListener | None = None  # if the caller keeps it open between terms
     listener: Callable[[RunContext, Subnet | None], AbstractAsyncContextManager[RoundListener]] = _unheard
     machine: OwnMachine | None = None  # for direct rounds, which no follower could check
+    ask_followers: Callable[[Signer, float], Awaitable[list[NamedPeer]]] | None = None  # within so many seconds
 
 
 _ALONE = Leadership()
@@ -142,10 +147,11 @@ async def lead(
             config = replace(config, model=await until_stopped(stop, off_loop(sized, config.model)))
         for line in await off_loop(change_notices, config):
             observer.notice(line)
+        needs_masks = requires_masks(config)
         config = await off_loop(resolve_for_run, config)
         with device_errors(device):
             await off_loop(check_model, config, device, direct=leadership.machine is not None)
-            return await _train(config, device, addresses, subnet, stop, observer, leadership)
+            return await _train(config, device, addresses, subnet, stop, observer, leadership, needs_masks=needs_masks)
     except Stopped:
         observer.notice("stopped before the first round")
         return False
@@ -159,21 +165,60 @@ async def _train(
     stop: Stop,
     observer: Observer,
     leadership: Leadership,
+    *,
+    needs_masks: bool,
 ) -> bool:
-    async with announced("reading the text", observer.waiting) as progress:
-        corpus = await until_stopped(stop, off_loop(open_text, config, progress))
-    config = with_length(config, corpus.manifest)
-    try:
+    """Open the data set and the wallet, decide on masks, and train."""
+    async with AsyncExitStack() as stack:
+        async with announced("reading the text", observer.waiting) as progress:
+            corpus = await until_stopped(stop, off_loop(open_text, config, progress))
+        stack.push_async_callback(off_loop, corpus.close)
+        check_sequence(config, corpus.manifest)
+        loopback = all(address.loopback for address in addresses) and subnet is None
+        signer = Signer(await off_loop(open_hotkey, config.wallet, create=loopback, notice=observer.notice))
+        _say_addresses(config, addresses, signer, observer)
+
+        # miners that connect themselves can be asked only through this port, and keep their connections for the run
+        if corpus.manifest.packed and not leadership.miners_port and any(each.connects_itself for each in addresses):
+            port = await stack.enter_async_context(open_listener(config, addresses, signer.hotkey))
+            leadership = replace(leadership, miners_port=port)
+        ask = partial(_named_peers, config, addresses, signer, leadership, observer)
+        unmasked = partial(open_text, config, masks=False)
+        deciding = decide_masks(
+            config, corpus.manifest, required=needs_masks, ask=ask, open_unmasked=unmasked, say=observer.notice
+        )
+        masks = await until_stopped(stop, deciding)
+        if not masks:
+            config = with_loss_on_all(config)
+        if not masks and corpus.manifest.packed:
+            corpus = await until_stopped(stop, off_loop(unmasked))
+            stack.push_async_callback(off_loop, corpus.close)
+
+        config = with_length(config, corpus.manifest)
         async with announced("tokenising the text", observer.waiting) as progress:
             config = await until_stopped(stop, off_loop(with_epochs, config, corpus, progress))
             await until_stopped(stop, off_loop(corpus.training_tokens))
-        return await _train_on(corpus, config, device, addresses, subnet, stop, observer, leadership)
-    finally:
-        await off_loop(corpus.close)
+        template = await off_loop(run_template, config, masks=masks)
+        return await _train_on(corpus, template, signer, config, device, addresses, subnet, stop, observer, leadership)
+
+
+async def _named_peers(
+    config: ValidatorConfig, addresses: Sequence[Address], signer: Signer, leadership: Leadership, observer: Observer
+) -> list[NamedPeer]:
+    """Return the miners and followers that the operator has named, and that answer in time."""
+    if leadership.machine:  # direct rounds rule out named miners, plugins and followers
+        return []
+    async with announced("asking the named miners and followers whether they take masks", observer.waiting):
+        peers = await ask_miners(config, addresses, signer, leadership.miners_port)
+        if leadership.ask_followers:
+            peers += await leadership.ask_followers(signer, grace_seconds(config))
+    return peers
 
 
 async def _train_on(
     corpus: Corpus,
+    template: ChatTemplate,
+    signer: Signer,
     config: ValidatorConfig,
     device: torch.device,
     addresses: list[Address],
@@ -182,15 +227,10 @@ async def _train_on(
     observer: Observer,
     leadership: Leadership,
 ) -> bool:
-    check_sequence(config, corpus.manifest)
     for line in notices(corpus.source):
         observer.notice(line)
     if corpus.manifest.must_be_sent and not config.data.share:
         observer.notice("no miner applies the model's chat template, so all but --axons.own need --data.share")
-    loopback = all(address.loopback for address in addresses) and subnet is None
-    signer = Signer(await off_loop(open_hotkey, config.wallet, create=loopback, notice=observer.notice))
-    _say_addresses(config, addresses, signer, observer)
-    template = await off_loop(run_template, config)
     opened = open_run_directory(config, corpus.manifest, tokenizer=corpus.tokenizer, template=template)
     async with entered_off_loop(opened) as directory:
         directory.direct = leadership.machine is not None

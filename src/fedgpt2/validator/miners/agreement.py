@@ -17,7 +17,7 @@ from fedgpt2 import codec
 from fedgpt2.config import Codec, ValidatorConfig
 from fedgpt2.config.conditions import may_stream
 from fedgpt2.config.training import PLANNED_ANSWERS, PLANNED_UPDATES
-from fedgpt2.data.pages import NEWEST
+from fedgpt2.data.pages import EPOCHS, NEWEST, Manifest, Pool
 from fedgpt2.errors import printable
 from fedgpt2.link.base import SOFTWARE, ConnectedMiner, Substitutes
 from fedgpt2.model.families.spec import INSTALL
@@ -40,11 +40,41 @@ __all__ = [
     "differences",
     "lacking",
     "limits_of_steps",
+    "overlap",
     "state_for",
     "substitute_for",
     "substitutes",
     "unsupported",
+    "why_left_out",
 ]
+
+
+def why_left_out(config: ValidatorConfig, info: Info, manifest: Manifest | None) -> str | None:
+    """Return why a miner cannot take part in a run with this `manifest` (None: unknown); None if it can."""
+    if manifest is None:
+        return unsupported(config, info)
+    if released := manifest.released():
+        return unsupported(config, info, released.scheme)
+    return _lacks_for_epochs(info, manifest) or unsupported(config, info, EPOCHS)
+
+
+def _lacks_for_epochs(info: Info, manifest: Manifest) -> str | None:
+    """Return what a miner lacks for data that only scheme 4 has."""
+    if info.reads_scheme(EPOCHS):
+        if manifest.packed and not info.takes_masks:
+            return "it takes no loss masks, which this run has: a gradient plugin needs @fedgpt2.batch.takes_batch"
+        return None
+    if manifest.packed:
+        return _lacks(info, f"whole conversations with loss masks (data scheme {EPOCHS})")
+    if manifest.released_scheme:
+        pages = manifest.pools[Pool.ASSIGN]
+        return _lacks(info, f"more slots than shards (data scheme {EPOCHS})", f"use --data.max_slots {pages}")
+    return _lacks(info, f"so small a data set (data scheme {EPOCHS})", "begin a run with more data")
+
+
+def overlap(info: Info) -> str | None:
+    """Return the remark on a miner that gets the pages of its slot in a run with shuffled epochs; else None."""
+    return None if info.reads_scheme(EPOCHS) else "lacks shuffled epochs, so its sequences may overlap the others'"
 
 
 def unsupported(config: ValidatorConfig, info: Info, scheme: int = 1) -> str | None:

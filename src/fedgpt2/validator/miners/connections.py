@@ -54,14 +54,13 @@ async def connected_miners(
             codecs=config.codec,
             notice=observer.notice,
             record=ledger.record_axon,
-            check_miner=partial(
-                check_miner, config, ledger, scheme=(directory.manifest.released() or directory.manifest).scheme
-            ),
+            check_miner=partial(check_miner, config, ledger, manifest=directory.manifest),
             longest_pause=config.chain.poll_seconds if config.chain.netuid else 0.0,  # a subnet has many dead addresses
             named=partial(_named, ledger, observer),
             gets_text=door.gets_text if door else lambda _hotkey: None,
             shared=shared,
             run=config,
+            shuffled=directory.manifest.shuffled,
         )
         discovery.follow(addresses)
         if listener and door:

@@ -10,7 +10,7 @@ import aiohttp
 from msgspec import UNSET
 
 from fedgpt2.config import Axons, Codec, Limits, ValidatorConfig
-from fedgpt2.data.pages import EPOCHS
+from fedgpt2.data.pages import EPOCHS, Manifest
 from fedgpt2.errors import NetworkError, PeerError
 from fedgpt2.event_loop import off_loop
 from fedgpt2.identity.pins import KeyBook
@@ -29,8 +29,9 @@ from fedgpt2.validator.miners.agreement import (
     differences,
     lacking,
     limits_of_steps,
+    overlap,
     substitutes,
-    unsupported,
+    why_left_out,
 )
 from fedgpt2.validator.miners.collector import Collector
 from fedgpt2.validator.miners.left_out import left_out_receipt
@@ -42,16 +43,15 @@ _PROBE_SECONDS = 1.0  # first pause between two attempts to connect to the same 
 
 
 def check_miner(
-    config: ValidatorConfig, ledger: Ledger, info: Info, connected: Collection[Hotkey], scheme: int = 1
+    config: ValidatorConfig, ledger: Ledger, info: Info, connected: Collection[Hotkey], manifest: Manifest | None = None
 ) -> str | None:
     """Return why the miner cannot take part in this run, or None if it can. Blocking: reads the ledger.
 
     `info`: the versions and codecs that the miner supports; `connected`: the miners connected already. Without trials
     (`rotation`), these keep their slots (a slot is the number that decides a miner's text), so the new miner needs a
-    free one. A miner that does not support the run gets no orders, so it is never blamed for refusing one. `scheme`:
-    that of the run's text.
+    free one. A miner that does not support the run gets no orders, so it is never blamed for refusing one.
     """
-    if why := unsupported(config, info, scheme):
+    if why := why_left_out(config, info, manifest):
         return why
     slots, lease, number = config.data.max_slots, config.data.lease, ledger.last_round() + 1
     if not config.data.trial_share and not ledger.has_slot(Hotkey(info.hotkey), number, slots, lease, connected):
@@ -99,6 +99,7 @@ class Discovery:
         gets_text: Callable[[Hotkey], bool | None] = lambda _hotkey: None,
         shared: SharedMemory | None = None,
         run: ValidatorConfig | None = None,
+        shuffled: bool = False,
     ) -> None:
         """`record` stores the hotkey (public key) of the miner at an axon. It and `check_miner` run in a thread.
 
@@ -107,9 +108,11 @@ class Discovery:
         `longest_pause`: the pause after a failed attempt to connect a miner doubles each time, up to so many seconds.
         `named` gets the name of each miner that is connected. `gets_text`: see `ConnectedMiner`.
         `shared`: for the miners on this machine that offer it. `run`: its settings; without them no miner streams.
+        `shuffled`: whether it has data scheme 4.
         """
         self.shared = shared
         self._run = run
+        self._shuffled = shuffled
         self._session = session
         self._signer = signer
         self._accept_new = axons.accept_new
@@ -224,6 +227,7 @@ class Discovery:
         axon.quiet, axon.reader = False, client if info.reads_news else None
         remarks = (
             differences(self._codecs, info),
+            overlap(info) if self._shuffled else None,
             *(limits_of_steps(self._run, info) if self._run else ()),
             "the connection is not encrypted" if client.is_readable else None,
         )
