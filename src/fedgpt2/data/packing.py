@@ -15,7 +15,6 @@ __all__ = ["Lengths", "best_fit", "packed_length", "shuffled_rows"]
 Lengths = NDArray[np.int64]  # tokens of each conversation, [n]
 
 _GROUP = 1 << 14  # conversations that are packed together; it bounds the open rows, and so time and memory
-_MULTIPLE = 8  # of a sequence length, as tensor cores want it
 _FEWEST_ROWS = 64  # rows get no longer than most conversations need if fewer would be left
 _AMPLE_ROWS = 512  # a data set that fills so many rows of the usual length gets that length
 _CHEAP = 1024  # tokens; up to here, attention is a small part of the cost of a token
@@ -87,4 +86,6 @@ def _shuffled(count: int, seed: int) -> NDArray[np.intp]:
 
 
 def _rounded(tokens: int) -> int:
-    return -(-tokens // _MULTIPLE) * _MULTIPLE
+    """Round a length up to the tiles in which GPUs compute; a short one more finely, or much of it would be padding."""
+    multiple = 32 if tokens > 128 else 8
+    return -(-tokens // multiple) * multiple
