@@ -10,10 +10,10 @@ import torch
 
 import fedgpt2
 from fedgpt2.api.models import open_any
-from fedgpt2.chat.template import PLAIN, ChatTemplate
+from fedgpt2.chat.template import ChatTemplate, plain_template
 from fedgpt2.cli.main import main
 from fedgpt2.config import Data
-from fedgpt2.data.pages import Pool, read_manifest
+from fedgpt2.data.pages import read_manifest
 from fedgpt2.data.sources import corpus_for, open_corpus
 from fedgpt2.errors import RunDirectoryError
 from fedgpt2.validator.run.chat_template import stored_template
@@ -54,7 +54,7 @@ def test_the_export_of_a_backup_has_the_template_and_generates_in_a_pipeline(hom
 def test_a_model_without_a_template_gets_the_plain_one(home, tmp_path):
     assert simulate(home, tmp_path / "run", "--model.preset", "1x1x2x16") == 0
     fedgpt2.export(tmp_path / "run", tmp_path / "export")
-    assert open_any(tmp_path / "export").template == PLAIN
+    assert open_any(tmp_path / "export").template.source == plain_template().source
 
 
 def test_a_run_is_the_start_of_another(home, tmp_path, capsys):
@@ -100,13 +100,13 @@ def test_a_run_refuses_a_looping_template_and_the_advice_gives_the_plain_tokens(
     assert simulate(tmp_path, tmp_path / "run", "--model.init", tmp_path / "initial") == 0
     source = Data(str(tmp_path / "a.txt"), cache=str(tmp_path / "cache"))
     with closing(corpus_for(source, read_manifest(tmp_path / "run"))) as corpus:
-        text = corpus.tokenizer.decode(corpus.tokens(Pool.ASSIGN, 0).tolist()).decode()
-    assert re.match(r"<\|endoftext\|>User: \d+\?\n\nAssistant: So\. ", text)
+        text = corpus.tokenizer.decode(corpus.report(bytes(32), 1)[0].tolist()).decode()
+    assert re.match(r"User: \d+\?\n\nAssistant: So\. ", text)
 
 
 def test_a_follower_s_directory_has_the_template_of_its_manifest(tmp_path):
     write_conversations(tmp_path / "a.jsonl")
     config = Data(str(tmp_path / "a.jsonl"), cache=str(tmp_path / "cache"))
-    with closing(open_corpus(config, 16, 0, template=ChatTemplate(CHATML))) as corpus:
+    with closing(open_corpus(config, 128, 0, template=ChatTemplate(CHATML))) as corpus:
         (tmp_path / "manifest.json").write_bytes(corpus.manifest.to_bytes())
     assert stored_template(tmp_path) == ChatTemplate(CHATML)
