@@ -9,7 +9,6 @@ from functools import partial
 from itertools import groupby, islice
 from typing import overload
 
-import numpy as np
 from rich.console import Console
 from rich.progress import track
 
@@ -17,11 +16,11 @@ from fedgpt2.api.evaluated_text import EvaluatedText, evaluated_text
 from fedgpt2.api.models import LanguageModel, open_any
 from fedgpt2.api.runs import StoredRun
 from fedgpt2.api.tasks import score_tasks
+from fedgpt2.batch import Batch
 from fedgpt2.config import Data, DataSource
 from fedgpt2.data.corpus import Corpus
 from fedgpt2.data.pages import read_manifest
 from fedgpt2.data.sources import open_corpus
-from fedgpt2.data.tokens import Tokens
 from fedgpt2.errors import CorpusError, UsageError
 from fedgpt2.model.hardware import device_errors, resolve
 from fedgpt2.model.loss import mean_loss
@@ -117,7 +116,7 @@ def _measure(model: LanguageModel, text: EvaluatedText) -> Evaluation:
     bar = partial(track, console=Console(stderr=True), transient=True, disable=not sys.stderr.isatty())
     nats, tokens, size = 0.0, 0, 0
     for batch in bar(_batches(text.windows, per_batch), "evaluating", total=steps):
-        predicted = batch[:, 1:]
+        predicted = batch.targets
         nats += predicted.size * mean_loss(model.network, batch, micro_batch=per_batch, precision="fp32")
         tokens += predicted.size
         size += model.tokenizer.text_bytes(predicted)
@@ -127,11 +126,11 @@ def _measure(model: LanguageModel, text: EvaluatedText) -> Evaluation:
     return Evaluation(loss, math.exp(loss), bits, text.unigram_loss, text.bigram_loss, tokens, size, text.seq_len)
 
 
-def _batches(windows: Iterable[Tokens], most: int) -> Iterator[Tokens]:
+def _batches(windows: Iterable[Batch], most: int) -> Iterator[Batch]:
     """Stack neighbouring windows of one length, [at most `most`, length]."""
-    for _, equal in groupby(windows, len):
+    for _, equal in groupby(windows, lambda window: window.seq_len):
         while batch := list(islice(equal, most)):
-            yield np.stack(batch)
+            yield Batch.join(batch)
 
 
 def simple_models(run: StoredRun) -> tuple[float, float]:

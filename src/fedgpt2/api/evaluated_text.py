@@ -9,29 +9,34 @@ import numpy as np
 
 from fedgpt2.api.models import LanguageModel
 from fedgpt2.api.settings import warn
-from fedgpt2.chat.template import PLAIN
+from fedgpt2.batch import Batch
+from fedgpt2.chat.template import PLAIN, ChatTemplate
 from fedgpt2.config import Data, DataSource
-from fedgpt2.data.corpus import Corpus
+from fedgpt2.data.corpus import Corpus, batch_of
 from fedgpt2.data.files import Files
+from fedgpt2.data.packed import pack
 from fedgpt2.data.pages import Pool
-from fedgpt2.data.prepared import PreparedSource
+from fedgpt2.data.prepared import RENDERED, PreparedSource
 from fedgpt2.data.sources import divide, open_source
-from fedgpt2.data.tokens import TokenCache, Tokens, page_windows, with_begin
-from fedgpt2.data.whole import Stream, read_whole
+from fedgpt2.data.tokens import TokenCache
+from fedgpt2.data.whole import PackedRows, Stream, read_whole
 from fedgpt2.errors import CorpusError, UsageError
+from fedgpt2.model.hardware import total_memory
+from fedgpt2.validator.run.chat_template import with_end_token
+from fedgpt2.validator.run.length import longest_within
 
 __all__ = ["EvaluatedText", "evaluated_text"]
 
 _KEY = bytes(32)  # determines the held-out windows, so that every model gets the same ones
 _HELD_OUT_WINDOWS = 16
-_READING = ("left out", "unread", "changed")  # the subjects of an account that concern a whole text
+_READING = ("left out", "unread", "changed", "too long")  # the subjects of an account that concern a whole text
 
 
 @dataclass(frozen=True)
 class EvaluatedText:
     """Windows, and the losses of simple models on the same text, in nats per token."""
 
-    windows: Iterable[Tokens]  # each [at most seq_len + 1]; they can be read once
+    windows: Iterable[Batch]  # each [1, at most seq_len + 1]; they can be read once
     seq_len: int
     tokens: int  # an estimate of those that the windows predict
     unigram_loss: float
@@ -46,13 +51,13 @@ def evaluated_text(
     if seq_len and seq_len > shape.block_size:
         raise UsageError(f"--seq_len {seq_len}: the model reads {shape.block_size} tokens")
     files = None if only_held_out else _whole_files(source)
-    if files:
-        return _whole(model, files, windows, seq_len or shape.window)
     config = Data(**vars(source), seq_len=seq_len or 0, max_slots=1, max_pages=1)
     try:
-        return _held_out(model, config, windows or _HELD_OUT_WINDOWS, shape.window)
-    except CorpusError as error:  # its advice must name the flag that this command has
-        raise type(error)(str(error).replace("--data.seq_len", "--seq_len")) from error
+        if files:
+            return _whole(model, files, windows, seq_len)
+        return _held_out(model, config, windows or _HELD_OUT_WINDOWS)
+    except CorpusError as error:  # its advice must name only flags that this command has
+        raise type(error)(_own_flags(str(error))) from error
 
 
 def _whole_files(source: DataSource) -> Files | None:
@@ -68,49 +73,76 @@ def _whole_files(source: DataSource) -> Files | None:
     return files
 
 
-def _whole(model: LanguageModel, files: Files, windows: int | None, seq_len: int) -> EvaluatedText:
-    source = read_whole(files, model.template or PLAIN)
+def _whole(model: LanguageModel, files: Files, windows: int | None, seq_len: int | None) -> EvaluatedText:
+    source = read_whole(files, _template(model))
+    tokenizer = model.tokenizer
+    length = seq_len or model.network.shape.window
+    if source.name == RENDERED:
+        longest = 0 if seq_len else _longest(model)
+        source = pack(source, tokenizer, seq_len=length, longest=longest, begin=tokenizer.begin)
+        rows = PackedRows(TokenCache(source, tokenizer=tokenizer), source.seq_len)
+        count = min(len(rows), windows or len(rows))
+        part = "all answers" if count == len(rows) else f"the answers in {count:,} evenly spaced windows"
+        text = EvaluatedText(rows.windows(windows), rows.seq_len, count * rows.seq_len, *rows.simple_losses())
+    else:
+        stream = Stream(TokenCache(source, tokenizer=tokenizer, begin=tokenizer.begin))
+        part = "all" if windows is None or stream.fits(length, windows) else f"{windows:,} evenly spaced windows"
+        tokens = stream.pages * stream.cache.length(Pool.ASSIGN, 0)
+        expected = min(tokens, windows * length) if windows else tokens
+        batches = (Batch(window[None]) for window in stream.windows(length, windows))
+        text = EvaluatedText(batches, length, expected, *stream.simple_losses())
     _tell_reading(source)
-    stream = Stream(TokenCache(source, tokenizer=model.tokenizer, begin=model.tokenizer.begin))
-    whole = windows is None or stream.fits(seq_len, windows)
-    part = "all" if whole else f"{windows:,} evenly spaced windows"
     advice = "" if windows else "; --windows N takes a sample"
     warn(f"measuring {part} of {files.config.source}{advice}; if the model was trained on it, add --only_held_out")
-    tokens = stream.pages * stream.cache.length(Pool.ASSIGN, 0)
-    expected = min(tokens, windows * seq_len) if windows else tokens
-    return EvaluatedText(stream.windows(seq_len, windows), seq_len, expected, *stream.simple_losses())
+    return text
+
+
+def _template(model: LanguageModel) -> ChatTemplate:
+    """Return the template in which the model was trained on conversations, or would be."""
+    return PLAIN if model.template == PLAIN else with_end_token(model.template or PLAIN, model.tokenizer)
+
+
+def _longest(model: LanguageModel) -> int:
+    return longest_within(model.network.shape, total_memory(model.network.device))
+
+
+def _own_flags(message: str) -> str:
+    return message.replace("--data.seq_len", "--seq_len").partition("; --data.loss")[0]
 
 
 def _tell_reading(source: PreparedSource) -> None:
     account = source.header.account
     for subject, line in account.lines().items():
         if subject in _READING:
-            warn(f"{subject}: {line}")
+            warn(f"{subject}: {_own_flags(line)}")
     for reason, count in account.left_out.items():
         if count:
             warn(f"left out: {count:,} documents {reason}")
 
 
-def _held_out(model: LanguageModel, config: Data, windows: int, longest: int) -> EvaluatedText:
-    source = open_source(config, template=model.template or PLAIN, whole=False)
+def _held_out(model: LanguageModel, config: Data, windows: int) -> EvaluatedText:
+    template = _template(model)
+    source = open_source(config, template=template, whole=template != PLAIN)  # scheme 3 holds out other conversations
     has_begin = model.tokenizer.begin is not None  # only data scheme 4 knows that token
-    corpus = divide(source, config, longest, seed=0, tokenizer=model.tokenizer, shuffled=has_begin)
+    usual = model.network.shape.window
+    corpus = divide(
+        source, config, usual, seed=0, tokenizer=model.tokenizer, shuffled=has_begin, longest=_longest(model)
+    )
     with closing(corpus):
         text = _report_windows(corpus, windows)
         warn(f"measuring {len(text):,} held-out windows of {config.source}")
-        return EvaluatedText(text, corpus.manifest.seq_len, text[:, 1:].size, corpus.unigram(text), corpus.bigram(text))
+        return EvaluatedText(
+            text.split(len(text)), text.seq_len, text.n_tokens, corpus.unigram(text), corpus.bigram(text)
+        )
 
 
-def _report_windows(corpus: Corpus, most: int) -> Tokens:
+def _report_windows(corpus: Corpus, most: int) -> Batch:
     """Draw held-out windows; but take all if they are fewer, for which drawing would go on in vain."""
-    manifest = corpus.manifest
-    pages = range(manifest.pools[Pool.REPORT])
-
-    def windows_of(page: int) -> Tokens:
-        return page_windows(corpus.tokens(Pool.REPORT, page), manifest.seq_len, tail=manifest.keeps_tail)
-
-    counts = accumulate(len(windows_of(page)) for page in pages)
+    pages = range(corpus.manifest.pools[Pool.REPORT])
+    counts = accumulate(len(corpus.page_rows(Pool.REPORT, page)) for page in pages)
     if len(pages) > most or any(count >= most for count in counts):
-        return corpus.report(_KEY, most)
-    every = np.concatenate([windows_of(page) for page in pages])
-    return with_begin(every, manifest.begin) if len(every) else corpus.report(_KEY, 1)  # which says why there is none
+        return corpus.report_batch(_KEY, most)
+    every = np.concatenate([corpus.page_rows(Pool.REPORT, page) for page in pages])
+    if not len(every):
+        return corpus.report_batch(_KEY, 1)  # which says why there is none
+    return batch_of(corpus.manifest, every)

@@ -1,4 +1,4 @@
-"""A user's files as one stream of tokens, on which a model is measured. Nothing is held out, and any size will do."""
+"""A user's files as a stream of tokens or packed conversations, to measure a model on. Nothing is held out."""
 
 import tempfile
 from collections.abc import Iterator
@@ -7,17 +7,18 @@ from itertools import accumulate
 
 import numpy as np
 
+from fedgpt2.batch import Batch
 from fedgpt2.chat.template import ChatTemplate
 from fedgpt2.data.corpus import BigramModel
 from fedgpt2.data.division import in_one_stream
 from fedgpt2.data.files import Files
 from fedgpt2.data.pages import DOCUMENTS, Pool
-from fedgpt2.data.prepared import PreparedSource, finish
+from fedgpt2.data.prepared import RENDERED, PreparedSource, finish
 from fedgpt2.data.spool import Spool, check_files
 from fedgpt2.data.tokens import TokenCache, Tokens, with_begin
 from fedgpt2.errors import CorpusError, UnreadableTextError
 
-__all__ = ["Stream", "read_whole"]
+__all__ = ["PackedRows", "Stream", "read_whole"]
 
 _KIND, _NAME = "prepared", "whole"  # of the temporary file in the cache
 _COUNTED_PAGES = 256  # of about 64 kB, from which the simple models learn
@@ -25,14 +26,14 @@ _COUNTED_PAGES = 256  # of about 64 kB, from which the simple models learn
 
 def read_whole(files: Files, template: ChatTemplate) -> PreparedSource:
     """Read all documents, in their order, into the pages of the assign pool. Blocking. Raises as `Files.open` does."""
-    config, rules = replace(files.config, held_out="none"), replace(files.rules, template=template, whole=False)
+    config, rules = replace(files.config, held_out="none"), replace(files.rules, template=template)
     check_files(files.listing, config, rules)
     with files.store.writing(_KIND, _NAME) as draft, tempfile.TemporaryFile(dir=draft.folder) as index:
         spool = Spool(draft.file, index)
         spool.fill(files.listing, config, rules, files.progress)
         if not spool.size:
             raise UnreadableTextError(f"{files.listing.name}: has no text")
-        finish(spool, in_one_stream(spool), DOCUMENTS, template)
+        finish(spool, in_one_stream(spool), RENDERED if spool.has_spans else DOCUMENTS, template)
         source = PreparedSource.open(draft.file, files.store.folder / _KIND / _NAME, files.store)
     if source is None:
         raise CorpusError(f"{files.store.folder}: does not keep what is written; --data.cache names another folder")
@@ -76,11 +77,7 @@ class Stream:
         count, size = min(self.pages, _COUNTED_PAGES), self.cache.tokenizer.size
         tokens = np.concatenate([self._page(i * self.pages // count) for i in range(count)])
         middle = len(tokens) // 2
-        first, second = tokens[: middle + 1], tokens[middle:]
-        if len(second) < 2:  # nothing to learn from
-            return float(np.log(size)), float(np.log(size))
-        unigram, bigram = np.mean([_simple_losses(first, second, size), _simple_losses(second, first, size)], axis=0)
-        return float(unigram), float(bigram)
+        return _crossed_losses(Batch(tokens[None, : middle + 1]), Batch(tokens[None, middle:]), size)
 
     def _page(self, page: int) -> Tokens:
         tokens = self.cache.get(Pool.ASSIGN, page)
@@ -99,7 +96,45 @@ class Stream:
             yield with_begin(rest[None], self.cache.begin)[0]
 
 
-def _simple_losses(known: Tokens, unknown: Tokens, size: int) -> tuple[float, float]:
-    counts = 1 + np.bincount(known, minlength=size)
+@dataclass(frozen=True)
+class PackedRows:
+    """The conversations of `read_whole` after `data.packed.pack`. Methods block, and raise CorpusError."""
+
+    cache: TokenCache
+    seq_len: int
+
+    def __len__(self) -> int:
+        """Return the number of rows."""
+        last = self.cache.source.pools[Pool.ASSIGN] - 1
+        return last * len(self._page(0)) + len(self._page(last))
+
+    def windows(self, most: int | None = None) -> Iterator[Batch]:
+        """Yield each row as a batch; if they are more than `most`, only so many, evenly spaced."""
+        rows = len(self)
+        count = min(rows, most or rows)
+        page_rows = len(self._page(0))
+        for number in range(count):
+            page, row = divmod(number * rows // count, page_rows)
+            yield Batch.from_marked(self._page(page)[row : row + 1])
+
+    def simple_losses(self) -> tuple[float, float]:
+        """Do as `Stream.simple_losses`, on the tokens that are learnt."""
+        batch = Batch.join(list(self.windows(_COUNTED_PAGES * len(self._page(0)))))
+        return _crossed_losses(batch[::2], batch[1::2], self.cache.tokenizer.size)
+
+    def _page(self, page: int) -> Tokens:
+        return self.cache.get(Pool.ASSIGN, page).reshape(-1, self.seq_len + 1)
+
+
+def _crossed_losses(first: Batch, second: Batch, size: int) -> tuple[float, float]:
+    """Return the mean losses of a unigram and a bigram model of each half on the other; `size`: of the vocabulary."""
+    if not second.n_targets:  # nothing to learn from
+        return float(np.log(size)), float(np.log(size))
+    unigram, bigram = np.mean([_simple_losses(first, second, size), _simple_losses(second, first, size)], axis=0)
+    return float(unigram), float(bigram)
+
+
+def _simple_losses(known: Batch, unknown: Batch, size: int) -> tuple[float, float]:
+    counts = 1 + np.bincount(known.targets if known.is_masked else known.tokens.ravel(), minlength=size)
     unigram = np.log(counts / counts.sum())
-    return float(-unigram[unknown[1:]].mean()), BigramModel([known], unigram).loss(unknown[None])
+    return float(-unigram[unknown.targets].mean()), BigramModel([known], unigram).loss(unknown)
