@@ -1,5 +1,6 @@
 """`fedgpt2 data`: what it prints, and what it leaves in the cache."""
 
+import json
 import os
 import re
 import subprocess
@@ -8,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from fedgpt2.api.runs import open_run
 from fedgpt2.cli.data import _range as span_of
 from fedgpt2.cli.main import main
 from fedgpt2.data.pages import Pool
@@ -97,11 +99,31 @@ def test_the_embedded_corpus_is_shown_too(tmp_path: Path, capsys: pytest.Capture
     assert " shares; this text is not cached" in said
 
 
-def test_slots_without_text_are_counted(serve, tmp_path: Path, capsys: pytest.CaptureFixture[str]):  # noqa: F811
+def test_missing_row_groups_leave_no_slot_without_text(serve, tmp_path: Path, capsys: pytest.CaptureFixture[str]):  # noqa: F811
     serve(repository([[2, 2]] + [[2]] * 33 + [[2, 2]] * 33 + [[2, 2], [2, 2]], pieces=1))
     words = ["--slots", "12", "--rounds", "1", "--data.max_slots", "12", "--data.max_pages", "1", "--data.seq_len", "8"]
     assert main(["data", "prefetch", *flags(tmp_path)[:6], *words]) == 0
-    assert " slots have no text" in capsys.readouterr().out
+    assert " tokens for 12 shares" in capsys.readouterr().out
+
+
+def test_a_run_ends_with_the_epochs_that_verify_counts_and_show_reads_its_records(tmp_path, capsys, short_samples):
+    pairs = [json.dumps({"question": f"What follows {n}?", "answer": f"It is {n + 1}."}) for n in range(50)]
+    (tmp_path / "a.jsonl").write_text("\n".join(pairs))
+    data = [*flags(tmp_path, str(tmp_path / "a.jsonl"))[:4], "--model.preset", "1x1x8x64", "--model.vocabulary", "280"]
+    run = ["--run.dir", str(tmp_path / "run")]
+    assert main(["data", "verify", *data]) == 0
+    tokens = int(re.search(r"epoch +([\d,]+) tokens", capsys.readouterr().out)[1].replace(",", ""))
+    assert main(["simulate", *data, *run, "--epochs", "2", "--miners", "2", "--data.windows", "8"]) == 0
+    assert sum(record.tokens for record in open_run(tmp_path / "run").records()) == 2 * tokens
+
+    capsys.readouterr()
+    assert main(["data", "show", "1", "1", *run]) == 0
+    recorded = re.findall(r"follows (\d+).*\n +learnt: «It is (\d+)\.<", capsys.readouterr().out)
+    assert recorded
+    assert all(int(answer) == int(question) + 1 for question, answer in recorded)
+    assert main(["data", "show", "1", "1", *data]) == 0
+    assert re.findall(r"follows (\d+)", capsys.readouterr().out) == [question for question, _ in recorded]
+    assert main(["data", "show", "1", "7", *run]) == main(["data", "show", "99", "0", *run]) == 2
 
 
 @pytest.mark.parametrize(

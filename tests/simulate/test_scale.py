@@ -11,6 +11,7 @@ from fedgpt2.config.flags import values_of
 from fedgpt2.data.pages import Pool, read_manifest
 from fedgpt2.data.sample import DealtSample, SampleSource
 from fedgpt2.data.sources import corpus_for
+from fedgpt2.protocol.deal import Range, joined
 from fedgpt2.validator.run.tokenizer import stored_tokenizer
 
 
@@ -77,7 +78,6 @@ def test_a_run_of_the_scale_model_resumes_and_repeats_no_window(tmp_path):
 
     config, manifest = result.config, read_manifest(run["dir"])
     corpus = corpus_for(config.data, manifest, stored_tokenizer(run["dir"], config.model))
-    rounds = range(1, -(-3_700_000 // config.optimizer.batch) + 1)
-    orders = [corpus.assign(number, slot, config.data.windows) for number in rounds for slot in range(8)]
-    windows = {(order.pages[0], window) for order in orders for window in order.windows[0]}
-    assert 64 * len(windows) == len(rounds) * config.optimizer.batch
+    deals = [record.deal for record in fedgpt2.open_run(run["dir"]).records()]
+    assert joined([each for deal in deals for order in deal.orders.values() for each in order]) == (Range(0, 0, 256),)
+    assert corpus.training_tokens() > 3_700_000

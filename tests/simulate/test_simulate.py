@@ -16,7 +16,7 @@ from fedgpt2.aggregation.rules import Mean, Median
 from fedgpt2.api.models import open_any
 from fedgpt2.config import Data
 from fedgpt2.data.pages import Pool
-from fedgpt2.data.sources import open_corpus, open_source
+from fedgpt2.data.sources import divide, open_source
 from fedgpt2.errors import NoMinersError, Reason, Refused, SetupError, UsageError
 from fedgpt2.event_loop import Stop
 from fedgpt2.gradient.strategy import Exact
@@ -24,6 +24,7 @@ from fedgpt2.identity.signing import is_hotkey
 from fedgpt2.model.gpt2 import GPT2, initialise
 from fedgpt2.model.state import FlatState
 from fedgpt2.observe.observer import Observer
+from fedgpt2.protocol.deal import Range, open_source
 from fedgpt2.protocol.tensors import model_digest
 from fedgpt2.simulate import honest_miners, program, text
 from fedgpt2.simulate.attacks.base import Submission, encode
@@ -149,13 +150,12 @@ def test_miners_at_one_step_are_one_big_batch(small, tmp_path):
 
 def _big_batch(config, weights):
     """Plain gradient descent over all miners' windows at once."""
-    corpus = open_corpus(config.data, 64, config.run.seed)
+    corpus = divide(open_source(config.data), config.data, 64, config.run.seed, shuffled=True)
     gradient = FlatState(weights.schema)
-    for number in range(1, config.rounds + 1):
-        windows = [corpus.windows(corpus.assign(number, slot, config.data.windows)) for slot in range(config.miners)]
-        Exact(64, "fp32")(
-            GPT2(config.model.shape, weights), np.concatenate(windows), out=gradient, stop=threading.Event()
-        )
+    size = config.miners * config.data.windows
+    for step in range(config.rounds):
+        batch = corpus.sequences([Range(0, step * size, (step + 1) * size)])
+        Exact(64, "fp32")(GPT2(config.model.shape, weights), batch, out=gradient, stop=threading.Event())
         weights.flat.sub_(gradient.flat, alpha=0.3)
     corpus.close()
 
@@ -166,18 +166,18 @@ def test_both_codecs_learn(small, codec):
     assert result.val_loss[-1] < result.val_loss[0] - 0.05
 
 
-def test_honest_miners_have_the_same_text_without_the_hostile_ones(small):
-    windows = {"absent": {}, "late": {}}
+def test_honest_miners_have_the_same_text_whatever_admitted_answers_the_others_send(small):
+    windows = {"none": {}, "sign_flip": {}}
     for attack, seen in windows.items():
 
         def note(task, seen=seen):
             seen[task.order.receiver] = task.windows
             return honest_miners.as_asked(task)
 
-        simulate(small(attack=attack, byzantine=2, rounds=1), behaviours=dict.fromkeys(range(4), note))
-    assert len(windows["late"]) == 2
-    for hotkey, kept in windows["absent"].items():
-        assert np.array_equal(kept, windows["late"][hotkey])
+        simulate(small(attack=attack, byzantine=1, rounds=2), behaviours=dict.fromkeys(range(4), note))
+    assert len(windows["sign_flip"]) == 3
+    for hotkey, kept in windows["sign_flip"].items():
+        assert np.array_equal(kept, windows["none"][hotkey])
 
 
 @pytest.mark.gpt2_vocabulary
