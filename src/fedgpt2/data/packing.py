@@ -15,7 +15,8 @@ __all__ = ["Lengths", "best_fit", "packed_length", "shuffled_rows"]
 Lengths = NDArray[np.int64]  # tokens of each conversation, [n]
 
 _GROUP = 1 << 14  # conversations that are packed together; it bounds the open rows, and so time and memory
-_FEWEST_ROWS = 64  # rows get no longer than most conversations need if fewer would be left
+_FEWEST_ROWS = 8  # that must be left if rows grow for an outlier
+_ENOUGH_ROWS = 64  # the same if they grow to save padding
 _AMPLE_ROWS = 512  # a data set that fills so many rows of the usual length gets that length
 _CHEAP = 1024  # tokens; up to here, attention is a small part of the cost of a token
 _LITTLE_PADDING = 0.05
@@ -66,7 +67,7 @@ def packed_length(lengths: Lengths, plain_tokens: int, usual: int, longest: int)
     shortest = min(_rounded(max(needed, min(usual, total // _AMPLE_ROWS))), longest)
 
     # Conversations of similar length leave large gaps in rows that take only one or two. Try longer rows on a sample.
-    limit = min(longest, 2 * _CHEAP, total // _FEWEST_ROWS)
+    limit = min(longest, 2 * _CHEAP, total // _ENOUGH_ROWS)
     longer = {_rounded(shortest * eighths // 8) for eighths in range(9, 25)}
     sample = lengths[_shuffled(len(lengths), seed=0)[:_GROUP]]
     padding: dict[int, float] = {}
