@@ -35,7 +35,7 @@ from fedgpt2.model.tokenizer.base import Tokenizer
 
 __all__ = ["pack"]
 
-_VERSION = 1  # raise it whenever the same conversations would give another file
+_VERSION = 2  # raise it whenever the same conversations would give another file
 _PACKED = "packed"  # the kind of files in the cache
 _PAGE_TOKENS = 1 << 14
 _TOKENISING = 0.8  # its share of the time
