@@ -143,7 +143,8 @@ def _sharing(
         return validator, list(miners)
     first = miners[0]
     config = resolved(validator)
-    if not config.data.seq_len and longest_sequence(config) > config.model.shape.window:
+    has_files = config.data.source not in ("sample", "refinedweb")
+    if has_files and not config.data.seq_len and longest_sequence(config) > config.model.shape.window:
         shown.notice("reading the text")  # long conversations need a larger share; the run finds them in the cache
         with closing(open_text(config)) as corpus:
             config = with_length(config, corpus.manifest)
