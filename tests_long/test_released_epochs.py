@@ -149,12 +149,13 @@ def test_a_run_does_without_masks_for_released_peers_that_call_it(chat):
     assert [row["model"] for row in chat.rows("copy")] == [row["model"] for row in chat.rows()]
 
 
-def test_train_does_without_masks_for_a_released_plugin(peers, monkeypatch):
+@pytest.mark.parametrize("command", [("train", "--validator.port", 0), ("simulate", "--miners", 1)])
+def test_a_run_does_without_masks_for_a_released_plugin(peers, monkeypatch, command):
     peers.source = str(write_conversations(peers.folder / "chat.jsonl"))
     monkeypatch.setenv("PYTHONPATH", str(ROOT / "tests" / "federation"))
     plugin = ("--gradient.strategy", "plugin", "--gradient.plugin", "thrifty_plugin:gradient")
-    flags = ("--model.preset", "tiny", "--rounds", 3, "--run.dir", peers.folder / "run", "--validator.port", 0)
-    training = peers.run("train", TODAY, "train", *plugin, *flags, *peers.common())
+    flags = ("--model.preset", "tiny", "--rounds", 3, "--run.dir", peers.folder / "run", "--device", "cpu")
+    training = peers.run("train", TODAY, *command, *plugin, *flags, "--data.source", peers.source)
     training.ended()
     assert training.lines(WITHOUT)
     assert json.loads((peers.folder / "run" / "config.json").read_text())["settings"]["data"]["loss"] == "all"

@@ -51,7 +51,12 @@ async def decided(typed, *names):
 
     unmasked = partial(open_text, config, masks=False)
     masks = await decide_masks(
-        config, manifest_of(typed), required=requires_masks(typed), ask=ask, open_unmasked=unmasked, say=lines.append
+        config,
+        manifest_of(typed),
+        required=requires_masks(typed.data),
+        ask=ask,
+        open_unmasked=unmasked,
+        say=lines.append,
     )
     return masks, lines
 

@@ -187,7 +187,7 @@ async def _check_masks(
         masks = await decide_masks(
             config,
             manifest,
-            required=requires_masks(config),
+            required=requires_masks(config.data),
             ask=ask,
             open_unmasked=partial(open_text, config, masks=False),
             say=lambda line: report.add("masks", line, Severity.NOTE),

@@ -14,6 +14,7 @@ from types import MappingProxyType
 
 import msgspec
 
+from fedgpt2.chat.template import ChatTemplate
 from fedgpt2.compat.simulation import todays_arguments
 from fedgpt2.config import Axons, Checkpoint, Emulation, SimulationConfig, ValidatorConfig, path_of
 from fedgpt2.config.defaults import with_simulation_defaults
@@ -36,7 +37,7 @@ from fedgpt2.simulate.miners import SimulatedMiners
 from fedgpt2.simulate.participants import draw_participants, seeded_bytes, validator_signer
 from fedgpt2.simulate.ray_engine import check_way
 from fedgpt2.simulate.result import Result, summarise
-from fedgpt2.simulate.text import open_text
+from fedgpt2.simulate.text import has_masks, open_text
 from fedgpt2.storage.files import disk_errors
 from fedgpt2.validator.miners.collector import Collector
 from fedgpt2.validator.miners.suspension import Suspensions
@@ -52,6 +53,7 @@ from fedgpt2.validator.run.directory import open_run_directory
 from fedgpt2.validator.run.epochs import with_epochs
 from fedgpt2.validator.run.initial_weights import fetch_initial_weights
 from fedgpt2.validator.run.length import with_length
+from fedgpt2.validator.run.masks import with_loss_on_all
 from fedgpt2.validator.run.requirements import check_model
 from fedgpt2.validator.run.settings import change_notices, resolve_for_run
 from fedgpt2.validator.step.training import Training
@@ -119,6 +121,12 @@ async def run_simulation(
         try:
             corpus = await until_stopped(stop, off_loop(open_text, settings))
             try:
+                masks = await until_stopped(stop, has_masks(typed, settings, corpus.manifest, observer.notice))
+                if not masks:
+                    settings = with_loss_on_all(settings)
+                    await off_loop(corpus.close)
+                    corpus = await until_stopped(stop, off_loop(open_text, settings, masks=False))
+                template = await off_loop(run_template, settings, masks=masks)
                 for line in notices(corpus.source):
                     observer.notice(line)
                 settings = with_length(settings, corpus.manifest)
@@ -127,7 +135,7 @@ async def run_simulation(
                 made = attack() if attack else None
                 with device_errors(device):
                     miners = SimulatedMiners(config, participants, corpus, device, made, behaviours)
-                    return await _train(settings, corpus, miners, stop, observer)
+                    return await _train(settings, corpus, template, miners, stop, observer)
             finally:
                 await off_loop(corpus.close)
         except Stopped:
@@ -161,14 +169,18 @@ def _check(config: SimulationConfig) -> None:
 
 
 async def _train(
-    settings: ValidatorConfig, corpus: Corpus, miners: SimulatedMiners, stop: Stop, observer: Observer
+    settings: ValidatorConfig,
+    corpus: Corpus,
+    template: ChatTemplate,
+    miners: SimulatedMiners,
+    stop: Stop,
+    observer: Observer,
 ) -> Result:
     """Run all rounds, or until `stop` is set. Raises Stopped if that happens before the first round begins."""
     check_sequence(settings, corpus.manifest)
     config, participants, data = miners.config, miners.participants, settings.data
     shown = config.run.dir or "a temporary folder"
     draw = seeded_bytes(config.run.seed)
-    template = run_template(settings)
     opened = open_run_directory(settings, corpus.manifest, draw, tokenizer=corpus.tokenizer, template=template)
     with opened as directory:
         settings = replace(settings, model=replace(settings.model, init=directory.init))

@@ -147,7 +147,7 @@ async def lead(
             config = replace(config, model=await until_stopped(stop, off_loop(sized, config.model)))
         for line in await off_loop(change_notices, config):
             observer.notice(line)
-        needs_masks = requires_masks(config)
+        needs_masks = requires_masks(config.data)
         config = await off_loop(resolve_for_run, config)
         with device_errors(device):
             await off_loop(check_model, config, device, direct=leadership.machine is not None)

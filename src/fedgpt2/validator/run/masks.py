@@ -9,7 +9,7 @@ from contextlib import closing
 from dataclasses import replace
 from typing import NamedTuple
 
-from fedgpt2.config import ValidatorConfig, path_of
+from fedgpt2.config import Data, ValidatorConfig, path_of
 from fedgpt2.data.corpus import Corpus
 from fedgpt2.data.pages import Manifest
 from fedgpt2.data.sources import check_source
@@ -32,9 +32,9 @@ class NamedPeer(NamedTuple):
     takes_part: Callable[[Manifest], bool]  # in a run with this manifest
 
 
-def requires_masks(config: ValidatorConfig) -> bool:
-    """Whether the user has typed `--data.loss assistant`. `config` must not be resolved."""
-    return config.data.loss == "assistant" and not isinstance(config.data.loss, Auto)
+def requires_masks(data: Data) -> bool:
+    """Whether the user has typed `--data.loss assistant`. The settings must not be resolved."""
+    return data.loss == "assistant" and not isinstance(data.loss, Auto)
 
 
 def with_loss_on_all(config: ValidatorConfig) -> ValidatorConfig:
