@@ -24,7 +24,7 @@ from fedgpt2.identity.signing import is_hotkey
 from fedgpt2.model.gpt2 import GPT2, initialise
 from fedgpt2.model.state import FlatState
 from fedgpt2.observe.observer import Observer
-from fedgpt2.protocol.deal import Range, open_source
+from fedgpt2.protocol.deal import Range
 from fedgpt2.protocol.tensors import model_digest
 from fedgpt2.simulate import honest_miners, program, text
 from fedgpt2.simulate.attacks.base import Submission, encode
