@@ -38,3 +38,9 @@ def small(text, preset, monkeypatch, short_samples):
         return replace(base, **groups)
 
     return changed
+
+
+@pytest.fixture
+def by_slots(monkeypatch):
+    """Simulations get their data as runs from before data scheme 4 do."""
+    monkeypatch.setattr("fedgpt2.simulate.text.shuffles", lambda config: False)

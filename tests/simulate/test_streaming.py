@@ -81,13 +81,13 @@ def test_each_miner_does_the_work_of_its_speed_and_is_weighted_by_it(run):
 
 
 @pytest.mark.xfail(raises=AssertionError, reason="known limit: so small a model drifts so much that honest checks fail")
-def test_each_miner_is_paid_by_its_speed(run):
+def test_each_miner_is_paid_by_its_speed(run, by_slots):
     told = run(miners=3, emulate={"speeds": ("0.5", "1", "2")}, ranking=AUDITED, tokens=6000)
     late = sorted(told.records[-3].miners, key=lambda miner: miner.tokens)
     assert [miner.pay for miner in late] == pytest.approx([1 / 7, 2 / 7, 4 / 7], abs=0.06)
 
 
-def test_miners_that_lack_text_for_a_whole_round_are_not_taken_to_be_faster(run, monkeypatch):
+def test_miners_that_lack_text_for_a_whole_round_are_not_taken_to_be_faster(run, by_slots, monkeypatch):
     assign = Corpus.assign
     monkeypatch.setattr(Corpus, "assign", lambda self, number, slot, n, *_: assign(self, number, slot, min(n, 3)))
     told = run(miners=4, tokens=1600)

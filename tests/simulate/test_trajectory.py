@@ -32,6 +32,8 @@ RUNS = {
         "optimizer": {"batch": 192, "lr": 0.01},
     },
 }
+# the others have the order of the data schemes before 4, which stored runs must keep
+RUNS |= {"epochs-streaming": RUNS["streaming"], "epochs-faults": RUNS["faults"] | {"model": RUNS["streaming"]["model"]}}
 OF_A_ROUND = ("round", "model", "applied", "reason", "train_loss", "val_loss", "lr", "rule", "f", "tokens", "plan")
 OF_A_MINER = ("slot", "status", "reason", "tokens", "bytes_up", "weight", "pay")
 
@@ -63,7 +65,9 @@ def coarse(rounds):
 @pytest.mark.parametrize(
     "name", [pytest.param(name, marks=pytest.mark.long) if name == "home-links" else name for name in RUNS]
 )
-def test_a_run_keeps_its_trajectory(name, words, short_samples):
+def test_a_run_keeps_its_trajectory(name, words, short_samples, request):
+    if not name.startswith("epochs"):
+        request.getfixturevalue("by_slots")
     seen, file = Trajectory(), GOLDEN / f"trajectory-{name}.json"
     usual = {
         "model": {"preset": "2x2x16x32"},
