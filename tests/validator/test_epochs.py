@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from fedgpt2.config import Aggregation, Checkpoint, Data, Ranking, Round
+from fedgpt2.config import Aggregation, Checkpoint, Data, Model, Optimizer, Ranking, Round, ValidatorConfig
 from fedgpt2.config.defaults import resolve
 from fedgpt2.data.sources import divide, open_source
 from fedgpt2.event_loop import Stop
@@ -18,7 +18,7 @@ from fedgpt2.storage.files import MemoryPool
 from fedgpt2.validator.miners.collector import Collector
 from fedgpt2.validator.miners.supply import within
 from fedgpt2.validator.parts import build_context
-from fedgpt2.validator.run.epochs import with_epochs
+from fedgpt2.validator.run.epochs import with_epochs, with_steps
 from fedgpt2.validator.training_loop import run_rounds
 from tests.validator.conftest import SIGNER, connected, gone, nan, noisy
 
@@ -121,6 +121,14 @@ async def test_a_round_has_at_most_an_epoch_and_slots_do_not_limit_an_order(open
     trained, records = await train(opened, config, corpus, {"first": noisy(1), "second": noisy(2)})
     assert len(records) == 3
     assert trained == {row: 3 * count for row, count in every_sequence(corpus).items()}
+
+
+def test_fine_tuning_on_little_data_takes_several_steps_an_epoch_unless_the_batch_is_typed(corpus, monkeypatch):
+    monkeypatch.setattr(corpus, "training_tokens", lambda: 1600)
+    usual = ValidatorConfig(model=Model("tiny", init="published"))
+    typed = replace(usual, optimizer=Optimizer(first_batch=1024))
+    assert with_steps(resolve(usual), usual, corpus).optimizer.first_batch == 200
+    assert with_steps(resolve(typed), typed, corpus).optimizer.first_batch == 1024
 
 
 @pytest.mark.parametrize("seed", range(20))

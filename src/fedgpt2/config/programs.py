@@ -90,7 +90,7 @@ class ValidatorConfig(Settings):
     followers: Followers = Followers()
     takeover: Takeover = Takeover()
     _: KW_ONLY
-    epochs: float = setting(0.0, _EPOCHS, common=True, least=0, most=1e9)
+    epochs: float = setting(0.0, _EPOCHS, least=0, most=1e9)
 
 
 @dataclass(frozen=True)
@@ -109,6 +109,8 @@ class TrainConfig(ValidatorConfig):
         "train as a plain loop while alone: on, off, or auto: unless a setting asks for checks",
         note="See fine-tune.md.",
     )
+    _: KW_ONLY
+    epochs: float = setting(0.0, _EPOCHS, common=True, least=0, most=1e9)
 
 
 @dataclass(frozen=True)

@@ -46,7 +46,7 @@ from fedgpt2.validator.parts import build_context, check_names, check_sequence, 
 from fedgpt2.validator.roles import RoundListener
 from fedgpt2.validator.run.chat_template import run_template
 from fedgpt2.validator.run.directory import RunDirectory, begun_manifest, open_run_directory
-from fedgpt2.validator.run.epochs import shuffles, with_epochs
+from fedgpt2.validator.run.epochs import shuffles, with_epochs, with_steps
 from fedgpt2.validator.run.initial_weights import fetch_initial_weights
 from fedgpt2.validator.run.length import longest_sequence, with_length
 from fedgpt2.validator.run.masks import NamedPeer, decide_masks, requires_masks, with_loss_on_all
@@ -147,11 +147,11 @@ async def lead(
             config = replace(config, model=await until_stopped(stop, off_loop(sized, config.model)))
         for line in await off_loop(change_notices, config):
             observer.notice(line)
-        needs_masks = requires_masks(config.data)
+        typed = config
         config = await off_loop(resolve_for_run, config)
         with device_errors(device):
             await off_loop(check_model, config, device, direct=leadership.machine is not None)
-            return await _train(config, device, addresses, subnet, stop, observer, leadership, needs_masks=needs_masks)
+            return await _train(config, device, addresses, subnet, stop, observer, leadership, typed=typed)
     except Stopped:
         observer.notice("stopped before the first round")
         return False
@@ -166,9 +166,9 @@ async def _train(
     observer: Observer,
     leadership: Leadership,
     *,
-    needs_masks: bool,
+    typed: ValidatorConfig,
 ) -> bool:
-    """Open the data set and the wallet, decide on masks, and train."""
+    """Open the data set and the wallet, decide on masks, and train. `typed`: `config` before it was resolved."""
     async with AsyncExitStack() as stack:
         async with announced("reading the text", observer.waiting) as progress:
             corpus = await until_stopped(stop, off_loop(open_text, config, progress))
@@ -184,8 +184,9 @@ async def _train(
             leadership = replace(leadership, miners_port=port)
         ask = partial(_named_peers, config, addresses, signer, leadership, observer)
         unmasked = partial(open_text, config, masks=False)
+        required = requires_masks(typed.data)
         deciding = decide_masks(
-            config, corpus.manifest, required=needs_masks, ask=ask, open_unmasked=unmasked, say=observer.notice
+            config, corpus.manifest, required=required, ask=ask, open_unmasked=unmasked, say=observer.notice
         )
         masks = await until_stopped(stop, deciding)
         if not masks:
@@ -198,6 +199,7 @@ async def _train(
         async with announced("tokenising the text", observer.waiting) as progress:
             config = await until_stopped(stop, off_loop(with_epochs, config, corpus, progress))
             await until_stopped(stop, off_loop(corpus.training_tokens))
+            config = await off_loop(with_steps, config, typed, corpus)
         template = await off_loop(run_template, config, masks=masks)
         return await _train_on(corpus, template, signer, config, device, addresses, subnet, stop, observer, leadership)
 

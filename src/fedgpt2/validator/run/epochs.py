@@ -1,18 +1,20 @@
-"""Decide whether a run has shuffled epochs, and turn `--epochs` into the tokens at which it ends. Blocking."""
+"""Decide whether a run has shuffled epochs, and fit its end and its batch to the size of one. Blocking."""
 
 import math
 from dataclasses import replace
 
 from fedgpt2.config import ValidatorConfig, path_of
+from fedgpt2.config.table import is_open
 from fedgpt2.data.corpus import Corpus
 from fedgpt2.data.sources import Progress
 from fedgpt2.ledger.run_info import read_info
 from fedgpt2.storage.files import disk_errors
 from fedgpt2.validator.run.settings import has_checkpoint
 
-__all__ = ["shuffles", "with_epochs"]
+__all__ = ["shuffles", "with_epochs", "with_steps"]
 
 _FIRST_DEFAULTS = 5  # version of the defaults since which new runs have data scheme 4
+_LEAST_STEPS = 8  # of an epoch; transformers' Trainer takes about as many for fifty examples
 
 
 def shuffles(config: ValidatorConfig) -> bool:
@@ -21,6 +23,17 @@ def shuffles(config: ValidatorConfig) -> bool:
     with disk_errors(path):
         found = read_info(path) if has_checkpoint(path) else None
     return found is None or found.defaults >= _FIRST_DEFAULTS
+
+
+def with_steps(config: ValidatorConfig, typed: ValidatorConfig, corpus: Corpus) -> ValidatorConfig:
+    """Lower the default first batch of fine-tuning, if an epoch would have only a few steps. Raises CorpusError.
+
+    `typed`: the same settings before they were resolved.
+    """
+    if not (config.model.init and corpus.manifest.shuffled and is_open(typed, "optimizer.first_batch")):
+        return config
+    most = max(corpus.manifest.seq_len, corpus.training_tokens() // _LEAST_STEPS)
+    return replace(config, optimizer=replace(config.optimizer, first_batch=min(config.optimizer.first_batch, most)))
 
 
 def with_epochs(config: ValidatorConfig, corpus: Corpus, progress: Progress | None = None) -> ValidatorConfig:
