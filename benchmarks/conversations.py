@@ -21,6 +21,7 @@ from typing import Any
 import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer, PreTrainedTokenizerBase
 
+import fedgpt2
 from fedgpt2.api.runs import open_run
 from fedgpt2.bench.report import commit, hardware
 from recipes import timed
@@ -128,11 +129,14 @@ def train_ours(folder: Path) -> dict[str, Any]:
     timed(["-m", "fedgpt2", "train", "--model.init", MODEL, "--data.source", "data", "--epochs", EPOCHS], folder)
     run = open_run(folder / "runs" / "default")
     export = run.path / "export"
+    steps = max(run.val_loss())
+    last = fedgpt2.export(run, folder / "last", round=steps, overwrite=True)
     return {
-        "steps": max(run.val_loss()),
+        "steps": steps,
         "exported_step": json.loads((export / "run.json").read_text())["rounds"],  # `train` keeps its best weights
         "own_losses": run.val_loss(),
         "loss": answer_loss(export, folder),
+        "last_loss": answer_loss(last.path, folder),
         "stopped": stopped_answers(export, folder),
         "answers": ANSWERS,
     }
