@@ -1,11 +1,9 @@
 """The founding commands on Falcon RefinedWeb, as far as a loopback hub and the embedded corpus' text can be it."""
 
-import json
-
 import pytest
 
 from fedgpt2.config import Data
-from fedgpt2.data.pages import Manifest, Pool
+from fedgpt2.data.pages import Pool, read_manifest
 from fedgpt2.data.sources import open_corpus
 
 from ..data.conftest import serve  # noqa: F401, TID252  (a fixture)
@@ -23,7 +21,7 @@ SHAPE = (
     [150, 270, 180, 240],
     [120, 180, 240, 150, 200],
 )
-SETTINGS = {"max_slots": 2, "max_pages": 4, "windows": 64}
+SETTINGS = {"max_slots": 2, "max_pages": 4, "windows": 256}
 SEQ_LEN = 64  # what tiny reads
 NOWHERE = "http://127.0.0.1:9"
 
@@ -42,11 +40,11 @@ def miner_of(federation, endpoint, number=1, port=0):
     return start(federation, endpoint, f"M{number}", (*asked, *thrift))
 
 
-def validator_of(federation, endpoint, ports, rounds):
+def validator_of(federation, endpoint, ports, rounds, *more):
     """A validator as README starts it, with the few flags that make the test short."""
     asked = ("validator", "--wallet.name", "validator", "--wallet.hotkey", "default", "--axons", *ports)
     run = ("--model.preset", "tiny", "--rounds", rounds, "--run.eval_windows", 4, "--ranking.rule", "off")
-    return start(federation, endpoint, "validator", (*asked, *run, "--round.min_miners", len(ports), *flags()))
+    return start(federation, endpoint, "validator", (*asked, *run, "--round.min_miners", len(ports), *flags(), *more))
 
 
 def start(federation, endpoint, name, argv):
@@ -60,40 +58,31 @@ def wait_for_requests(hub, count, *programs):
     wait_until(lambda: len(hub.requests) >= count, f"{count} requests", programs, 60)
 
 
-def test_three_spans(federation, serve, tmp_path):  # noqa: F811
+def test_an_epoch_trains_on_all_that_is_fetched(federation, serve, tmp_path):  # noqa: F811
     hub = serve(repository(SHAPE, pieces=1))
     corpus = open_corpus(Data(cache=str(tmp_path / "apart"), **SETTINGS), SEQ_LEN, 1337)
-    span, rounds = corpus.manifest.span, 3 * corpus.manifest.span - 1  # rounds count from 1, spans from round 0
-    assert 4 <= span <= 12
     hub.requests.clear()
     hub.sent = 0
 
     ports = [free_port(), free_port()]
     miners = [miner_of(federation, hub.url, number, port) for number, port in enumerate(ports, 1)]
-    validator = validator_of(federation, hub.url, ports, rounds)
+    validator = validator_of(federation, hub.url, ports, 0, "--epochs", 1)
     validator.ended()
     for miner in miners:
         miner.interrupt()
     asked, sent, requests = hub.ranges(), hub.sent, len(hub.requests)
 
     rows = federation.rows("runs/default")
-    assert [row["round"] for row in rows] == list(range(1, rounds + 1))
     assert all(miner["status"] == "admitted" for row in rows for miner in row["miners"])
     assert rows[-1]["val_loss"] < rows[0]["initial_val_loss"]
     assert "Open Data Commons Attribution License" in validator.out
-    manifest = Manifest.from_bytes(corpus.manifest.to_bytes())
-    stored = json.loads((federation.folder / "runs/default/manifest.json").read_text())
-    assert stored == json.loads(manifest.to_bytes())
+    assert read_manifest(federation.folder / "runs/default").released() == corpus.manifest
 
-    shares = [corpus.assign(round, slot, SETTINGS["windows"]) for round in range(1, rounds + 1) for slot in (0, 1)]
-    assert [row["tokens"] for row in rows] == [
-        (a.n_windows + b.n_windows) * SEQ_LEN for a, b in zip(shares[::2], shares[1::2], strict=True)
-    ]
-    cost_what_they_hold(asked, sent, requests, corpus, {page for share in shares for page in share.pages})
+    cost_what_they_hold(asked, sent, requests, corpus, range(corpus.manifest.pools[Pool.ASSIGN]))
     trained = sum(row["tokens"] for row in rows)
     (folder,) = (federation.folder / ".cache/fedgpt2/text/pages").iterdir()
     fetched = sum(path.stat().st_size // 2 for path in folder.glob("assign-*.u16"))
-    assert trained / fetched >= 0.8
+    assert trained / fetched == pytest.approx(1, abs=0.01)
 
 
 def cost_what_they_hold(asked, sent, requests, corpus, pages):
