@@ -43,7 +43,7 @@ def test_whoever_fails_joins_or_leaves_each_sequence_is_trained_on_once_in_each_
         assert {slot: count_sequences(ranges) for slot, ranges in dealt.orders.items()} == wanted
         waiting = [*(each.buffer for each in dealt.rest.free), *dealt.rest.unread, dealt.rest.next_buffer]
         for slot, ranges in dealt.orders.items():
-            named = positions(deck.ahead.get(slot, ()))[: wanted[slot]]
+            named = positions(deck.reserved.get(slot, ()))[: wanted[slot]]
             assert positions(ranges)[: len(named)] == named
             assert all(b // len(sizes) <= min(waiting) // len(sizes) for b, _ in positions(ranges)[len(named) :])
 

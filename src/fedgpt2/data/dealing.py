@@ -30,7 +30,7 @@ def deal(
     slots = sorted(slot for slot, count in wanted.items() if count)
     begun: dict[int, Ranges] = {}
     free = list(deck.free)
-    for slot, ranges in deck.ahead.items():
+    for slot, ranges in deck.reserved.items():
         begun[slot], unneeded = split(ranges, wanted.get(slot, 0))
         free += unneeded
 

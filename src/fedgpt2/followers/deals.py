@@ -43,8 +43,8 @@ def check_deal(record: RoundRecord, deck: Deck, corpus: Corpus, ledger: Ledger) 
 def _dealt_again(stated: Deal, deck: Deck, corpus: Corpus) -> Deal | None:
     """Deal the amounts of `stated` from `deck`; None if that needs other buffers. Raises CorpusError."""
     wanted = {slot: count_sequences(ranges) for slot, ranges in stated.orders.items()}
-    ahead = {slot: count_sequences(ranges) for slot, ranges in stated.rest.ahead.items()}
-    used = {each.buffer for ranges in (*stated.orders.values(), *stated.rest.ahead.values()) for each in ranges}
+    ahead = {slot: count_sequences(ranges) for slot, ranges in stated.rest.reserved.items()}
+    used = {each.buffer for ranges in (*stated.orders.values(), *stated.rest.reserved.values()) for each in ranges}
 
     def size(buffer: int) -> int:
         sequences = corpus.epochs.size(buffer)

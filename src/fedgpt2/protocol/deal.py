@@ -60,7 +60,7 @@ class Deck(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     next_buffer: _Natural = 0  # this one and all later ones are untouched
     unread: tuple[_Natural, ...] = ()  # earlier ones that are untouched too, and that miners fetch in advance
     free: Ranges = ()  # what is left of the others, sorted
-    ahead: dict[int, Ranges] = {}  # what each miner was told that its next order begins with
+    reserved: dict[int, Ranges] = {}  # what each miner was told that its next order begins with
     fetched: dict[int, tuple[_Natural, ...]] = {}  # the buffers that each miner has, or was told to fetch
 
 
@@ -75,4 +75,4 @@ class Deal(Struct, frozen=True, forbid_unknown_fields=True):
         rest = self.rest
         lost = [each for slot, ranges in self.orders.items() if slot not in trained for each in ranges]
         free = joined(sorted([*rest.free, *lost]))
-        return Deck(rest.next_buffer, rest.unread, free, rest.ahead, rest.fetched)
+        return Deck(rest.next_buffer, rest.unread, free, rest.reserved, rest.fetched)

@@ -45,7 +45,7 @@ class _Data(NamedTuple):
     """What an order says about the training data."""
 
     now: Assignment
-    ahead: Assignment | None  # the beginning of the next order
+    following: Assignment | None  # the beginning of the next order
     prefetch: tuple[int, ...] = ()  # shuffle buffers
 
 
@@ -125,7 +125,7 @@ class OrderBook:
                 manifest=ref.digest, manifest_length=ref.length, slot=slot, pages=(), windows=(), sequences=sequences
             )
 
-        ahead = deal.rest.ahead.get(slot)
+        ahead = deal.rest.reserved.get(slot)
         in_use = {each.buffer for each in deal.orders[slot]}
         prefetch = tuple(buffer for buffer in deal.rest.fetched.get(slot, ()) if buffer not in in_use)
         return _Data(assignment(deal.orders[slot]), assignment(ahead) if ahead else None, prefetch)
@@ -166,12 +166,12 @@ class OrderBook:
         answer_codecs = [codec.get(name, "gradient") for name in names]
         longest = max(each.size_bounds(self._shape.schema())[1] for each in answer_codecs)
         offered = self._offered(miner, data.now)
-        later = self._offered(miner, data.ahead)
+        later = self._offered(miner, data.following)
         ext = {
             "mirror": mirror,
             "tokenizer": self.tokenizer and [self.tokenizer.ref.digest, self.tokenizer.ref.length],
             "pages": self._listed(offered),
-            "ahead": data.ahead and self._ahead(data.ahead, later),
+            "ahead": data.following and self._ahead(data.following, later),
             "prefetch": list(data.prefetch),
             "optimizer": instructions.optimizer if miner.reads_optimizer else None,
             "term": to_builtins(self.term) if miner.knows_terms and self.term != NO_TERM else None,
