@@ -20,6 +20,7 @@ from fedgpt2.errors import UsageError
 PROGRAMS = [MinerConfig(), ValidatorConfig(), TrainConfig(), SimulationConfig()]
 WORDS = {  # the values that decide other settings
     "direct": ["auto", "off"],
+    "data.loss": ["assistant", "all"],
     "codec.profile": [*PROFILES],
     "codec.state": ["fp32", "bf16"],
     "codec.update": ["none", "int8"],

@@ -83,16 +83,16 @@ def test_both_ways_out_give_the_same_model_and_restarts_lose_nothing(pair):
     assert len(models(shared)) == 2
 
 
-def test_a_miner_behind_a_router_gets_many_pages_of_a_text_of_the_second_scheme(pair, words):
+def test_a_miner_behind_a_router_gets_its_sequences_and_stores_none(pair, words):
     pair.text = pair.folder / "words.jsonl"
     pair.text.write_text("".join(json.dumps({"text": line}) + "\n" for line in words.read_text().split("\n\n")))
     port = free_port()
     with pair.miner(validator=f"{pair.validator}@127.0.0.1:{port}") as miner:
         listening = {"host": "127.0.0.1", "port": port}
-        (record,) = pair.train(miner.address, 1, validator=listening, share=True, windows=10, span=128).records()
+        (record,) = pair.train(miner.address, 1, validator=listening, share=True, windows=10).records()
     assert [each.status for each in record.miners] == ["admitted"]
-    assert json.loads((pair.folder / "run" / "manifest.json").read_text())["scheme"] == 2
-    assert len(list(pair.folder.glob("cache-m/text/received/*"))) > 4
+    assert json.loads((pair.folder / "run" / "manifest.json").read_text())["scheme"] == 4
+    assert not list(pair.folder.glob("cache-m/text/received/*"))
 
 
 def test_a_miner_that_names_no_validator_needs_a_text_and_is_told_what_to_name(pair):

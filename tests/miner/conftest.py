@@ -28,6 +28,7 @@ from fedgpt2.miner.program import serve
 from fedgpt2.miner.work import HonestEncoder, Trainer
 from fedgpt2.model.gpt2 import initialise
 from fedgpt2.model.state import FlatState
+from fedgpt2.protocol.deal import Range
 from fedgpt2.protocol.messages import Assignment, Caps, Contribution, Failure, Order, Receipt
 from fedgpt2.protocol.tensors import PREFIX, model_digest, work_id
 from fedgpt2.types import ModelShape
@@ -74,7 +75,11 @@ class Validator:
         state = Blob.of(state_codec, body.header, body.data)
         manifest = Blob.of("json", b"", memoryview(self.corpus.manifest.to_bytes()))
         self.blobs |= {blob.ref.digest: blob for blob in (state, manifest)}
-        share = self.corpus.assign(round, slot, n)
+        if self.corpus.manifest.shuffled:
+            data = {"pages": (), "windows": (), "sequences": (Range(round, 0, n),)}
+        else:
+            share = self.corpus.assign(round, slot, n)
+            data = {"pages": share.pages, "windows": share.windows}
         order = Order(
             run_id=self.run_id,
             round=round,
@@ -84,13 +89,7 @@ class Validator:
             parent=model_digest(schema, weights.memory()),
             model=self.shape,
             state=(state.ref,),
-            assignment=Assignment(
-                manifest=share.manifest,
-                manifest_length=manifest.ref.length,
-                slot=share.slot,
-                pages=share.pages,
-                windows=share.windows,
-            ),
+            assignment=Assignment(manifest=manifest.ref.digest, manifest_length=manifest.ref.length, slot=slot, **data),
             answer_codecs=("fp32",),
             caps=Caps(answer_bytes=1 << 30),
             budget_seconds=60.0,

@@ -17,7 +17,9 @@ from hypothesis import strategies as st
 
 from fedgpt2.chat.template import ChatTemplate
 from fedgpt2.config import Axons, Data, DataSource, Limits, MinerLimits, Model, ValidatorConfig
+from fedgpt2.data.corpus import Corpus
 from fedgpt2.data.pages import Pool
+from fedgpt2.data.sources import open_corpus
 from fedgpt2.errors import PeerError, ProtocolError, Reason
 from fedgpt2.identity.signing import open_envelope
 from fedgpt2.link.base import ConnectedMiner, Traffic
@@ -26,11 +28,11 @@ from fedgpt2.link.dial import DialLink
 from fedgpt2.link.memory import Answer, MemoryLink
 from fedgpt2.miner.corpus import MinerCorpus, default_source
 from fedgpt2.miner.pages import PageCache
+from fedgpt2.protocol.deal import Deal, Deck, Range
 from fedgpt2.protocol.messages import NO_RUN, Accepted, BlobRef, Contribution, Envelope, Lack, Order, decode, encode
 from fedgpt2.protocol.tensors import PREFIX
 from fedgpt2.validator.miners.orders import OrderBook
-from tests.chat.templates import CHATML
-from tests.data.writers import lines, opened, save
+from tests.data.writers import config_of, lines, save
 
 from .conftest import SHAPE, Validator
 
@@ -48,7 +50,8 @@ def issue(validator, round=0, *, slot=0, share=True, takes_pages=True, own=()):
     config = ValidatorConfig(model=Model(preset=SIZE), data=Data(windows=4, share=share), axons=Axons(own=own))
     book = OrderBook(config, validator.corpus, validator.signer, validator.run_id)
     miner = ConnectedMiner(validator.miner.hotkey, "127.0.0.1:1", takes_pages=takes_pages)
-    return book.write(round, 0, plain.parent, plain.state, [(miner, slot)])[0]
+    deal = validator.corpus.deal(Deck(round), {slot: 4}) if validator.corpus.manifest.shuffled else None
+    return book.write(round, 0, plain.parent, plain.state, [(miner, slot)], deal=deal)[0]
 
 
 def lease(size):
@@ -83,6 +86,36 @@ async def test_the_gradient_is_that_of_a_miner_with_the_text_which_is_sent_nothi
     assert len(sent) == 1
 
 
+@pytest.fixture(scope="module")
+def shuffled(corpus):
+    return Corpus(corpus.source, replace(corpus.manifest, scheme=4, released_scheme=1, buffers=40))
+
+
+def leading(miner, corpus):
+    usual = miner.validator()
+    return Validator(usual.signer, usual.miner, corpus, usual.client)
+
+
+async def test_in_shuffled_epochs_a_friend_is_sent_only_the_tokens_on_which_it_trains(rig, shuffled):
+    async with rig() as miner:
+        own, _ = await offer(leading(miner, shuffled))
+    async with rig(text=NO_TEXT) as miner:
+        validator = leading(miner, shuffled)
+        gradient, sent = await offer(validator)
+    (ref,) = issue(validator).order.pages
+    assert (gradient, sent) == (own, [ref.digest])
+    assert ref.length == 2 * 4 * (shuffled.manifest.seq_len + 1)
+
+
+@pytest.mark.parametrize("wrong", [Range(0, 3, 3), Range(0, 0, 1 << 40), Range(0, 1 << 40, 1 + (1 << 40))])
+async def test_sequences_that_do_not_exist_are_refused(rig, shuffled, monkeypatch, wrong):
+    monkeypatch.setattr(shuffled, "deal", lambda deck, wanted: Deal({0: (Range(0, 0, 1), wrong)}, deck))
+    async with rig() as miner:
+        with pytest.raises(PeerError) as refusal:
+            await offer(leading(miner, shuffled), share=False)
+    assert refusal.value.reason in (Reason.WRONG_ASSIGNMENT, Reason.TOO_LARGE)
+
+
 async def test_a_page_is_sent_once_also_across_a_restart_unless_its_copy_is_damaged(rig, tmp_path, corpus):
     async with rig(text=NO_TEXT) as miner:
         gradient, sent = await offer(miner.validator())
@@ -114,7 +147,8 @@ async def test_without_the_operators_leave_the_miner_gets_one_line_with_both_way
 
 async def test_no_miner_runs_a_chat_template_so_the_operators_own_get_its_pages(rig, tmp_path):
     path = save(tmp_path / "a.jsonl", lines({"question": f"Who is {i}?", "answer": "A goat."} for i in range(300)))
-    corpus = opened(path, tmp_path, SHAPE.block_size, template=ChatTemplate(CHATML))
+    template = ChatTemplate("{% for message in messages %}{{ message.content }}<|endoftext|>{% endfor %}")
+    corpus = open_corpus(config_of(path, tmp_path), SHAPE.block_size, seed=1, template=template)
     async with rig(text=partial(pytest.fail, "the miner reads the files")) as miner:
         validator = miner.validator()
         validator = Validator(validator.signer, validator.miner, corpus, validator.client)

@@ -8,6 +8,7 @@ from fedgpt2.plan.planner import Plan
 from fedgpt2.plan.workload import Workload
 from fedgpt2.protocol.round_record import Evidence, PlanRecord, Trace
 from fedgpt2.validator.miners.planning import plan_for
+from fedgpt2.validator.miners.supply import Supply
 from fedgpt2.validator.program import open_text
 from fedgpt2.validator.run.notices import Watch
 from tests.plan.test_planner import A100, full_batch, run, windows
@@ -51,12 +52,12 @@ def test_a_miner_alone_is_not_said_to_wait_for_slower_ones():
     assert "--aggregation.rule" not in said(flags(""), [Plan({"a": 2}, record)] * 30)
 
 
-def test_fewer_slots_have_more_of_a_small_text(words, tmp_path):
+def test_fewer_slots_have_more_of_a_small_text_for_a_released_miner(words, tmp_path):
     def plan(more):
         config = flags(f"--model.preset tiny --data.source {words} --data.cache {tmp_path} --data.windows 500 {more}")
         corpus = open_text(config)
         try:
-            return config, plan_for(config, Workload(), corpus, number=1, slots={"a": 0})
+            return config, plan_for(config, Workload(), Supply(corpus, {"a": 0}), number=1)
         finally:
             corpus.close()
 

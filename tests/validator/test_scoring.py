@@ -35,7 +35,7 @@ async def measured(running, config, behaviours) -> tuple[Evidence, list[tuple[in
     """Evidence of round 1, and the shape of the windows of its scoring gradient and of each audit."""
     with running(config, behaviours) as ctx:
         shapes, gradient = [], ctx.training.gradient_before
-        ctx.training.gradient_before = lambda windows: shapes.append(windows.shape) or gradient(windows)
+        ctx.training.gradient_before = lambda windows: shapes.append(windows.tokens.shape) or gradient(windows)
         record = await run_whole_round(ctx, 1)
     return record.evidence, shapes
 
@@ -64,7 +64,7 @@ async def test_windows_come_from_the_score_pool_those_of_the_gate_first(running,
             ctx.corpus, RoundSeed(ctx.directory.key, 1, digests), 2, ctx.training.evaluation.loss
         ).windows
         assert [Pick(*pair) for pair in record.evidence.picks] == list(picks)
-        assert np.array_equal(gate, ctx.corpus.score_tokens(picks[:2]))
+        assert np.array_equal(gate.tokens, ctx.corpus.score_tokens(picks[:2]))
 
 
 async def test_changes_by_local_steps_are_measured_but_not_audited(running, config):

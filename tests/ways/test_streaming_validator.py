@@ -1,5 +1,7 @@
 """The validator's half of streaming: fragments stay small, a bias shows in them, and gradients can follow them."""
 
+from types import SimpleNamespace
+
 import pytest
 import torch
 from msgspec import structs
@@ -65,7 +67,8 @@ def noise(seed):
 def combined(gradients, history, rule="default", trust=None):
     by = terms(rule, len(MINERS), 0)
     seed = RoundSeed(bytes(32), 1, ())
-    return aggregate(rule, by, gradients, history, seed, out=torch.ones(SIZE), corpus=None, trust=trust)
+    plain_text = SimpleNamespace(manifest=SimpleNamespace(packed=False))
+    return aggregate(rule, by, gradients, history, seed, out=torch.ones(SIZE), corpus=plain_text, trust=trust)
 
 
 def test_a_constant_bias_of_an_established_miner_is_found(admitted):
