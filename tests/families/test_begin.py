@@ -100,6 +100,6 @@ def test_evaluate_gives_the_loss_of_transformers(initial, tmp_path):
 @pytest.mark.parametrize(("only_held_out", "most"), [(False, None), (False, 4), (True, 4), (True, 10_000)])
 def test_every_evaluated_window_begins_once(model, tmp_path, only_held_out, most):
     text = evaluated_text(model, DataSource(**documents(tmp_path)), most, 32, only_held_out=only_held_out)
-    windows = [window.tolist() for window in text.windows]
+    windows = [window for batch in text.windows for window in batch.tokens.tolist()]
     assert windows
     assert all(BEGIN in window[:2] and (BEGIN, BEGIN) not in pairwise(window) for window in windows)
