@@ -75,6 +75,9 @@ def _described_value(type_: inspect.Type) -> str:
             return "line"
         case inspect.StrType():
             return "text"
+        case inspect.NamedTupleType(fields=fields):
+            (kind,) = {_described_number(field.type) for field in fields}
+            return f"list of {len(fields)} {kind}"
         case inspect.BoolType():
             return "boolean"
     return _described_number(type_)

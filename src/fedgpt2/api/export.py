@@ -74,7 +74,7 @@ def export(
     model = model_of(stored, network)
     weights = model.digest()
     facts = _facts(stored, number) | {"dtype": dtype}
-    scores = read_scores(stored.path, weights) if dtype == "fp32" else []
+    scores = read_scores(stored.path, weights) if DTYPES[dtype] == network.weights.flat.dtype else []
     usage = with_end_of_turn(model.usage, model.tokenizer)
     write_model(out, model.settings, model.tokenizer, network.weights, usage, dtype)
     if scores:

@@ -152,7 +152,7 @@ def write_weights(folder: Path, weights: FlatState, dtype: str) -> None:
 
     The tensors are named as in the published checkpoints; there is none for a tied output head.
     """
-    header = _file_header(weights.schema, "BF16" if dtype == "bf16" else "F32")
+    header = _file_header(weights.schema, "BF16" if DTYPES[dtype] == torch.bfloat16 else "F32")
     parts = torch.split(weights.flat.detach(), 1 << 24)  # rounded one by one, so that no second model is in memory
     values = (part.to(DTYPES[dtype]).view(torch.uint8).numpy().data for part in parts)
     replace_durably(folder / SINGLE, chain([header], values))
