@@ -9,6 +9,7 @@ from tests.federation.federation import free_port, write_corpus
 from tests.federation.program import wait_until
 from tests.federation.test_refinedweb import SHAPE
 from tests.sums import write_conversations
+from tests.waiting import TIMEOUT
 
 import fedgpt2
 from fedgpt2.data.pages import read_manifest
@@ -149,6 +150,19 @@ def test_a_run_does_without_masks_for_released_peers_that_call_it(chat):
     assert [row["model"] for row in chat.rows("copy")] == [row["model"] for row in chat.rows()]
 
 
+@pytest.mark.parametrize("version", [FOURTH, TODAY])
+def test_a_validator_that_may_take_over_has_a_say_on_masks(chat, version):
+    miner = chat.miner(TODAY, "new")
+    listed = [f"{chat.hotkey(name)}@127.0.0.1:{free_port()}" for name in ("validator", "second")]
+    group = ("--takeover.validators", *listed, "--followers.host", "127.0.0.1", "--followers.port")
+    own = ("--wallet.name", "second", "--axons", miner.axon, "--run.dir", chat.folder / "copy", *chat.common())
+    second = chat.run("second", version, "validator", *own, *group, free_port())
+    validator_of(chat, [miner.axon], "--rounds", 3, *group, free_port()).ended()
+    second.ended()
+    assert read_manifest(chat.folder / "run").packed == (version == TODAY)
+    assert [row["model"] for row in chat.rows("copy")] == [row["model"] for row in chat.rows()]
+
+
 @pytest.mark.parametrize("command", [("train", "--validator.port", 0), ("simulate", "--miners", 1)])
 def test_a_run_does_without_masks_for_a_released_plugin(peers, monkeypatch, command):
     peers.source = str(write_conversations(peers.folder / "chat.jsonl"))
@@ -156,7 +170,7 @@ def test_a_run_does_without_masks_for_a_released_plugin(peers, monkeypatch, comm
     plugin = ("--gradient.strategy", "plugin", "--gradient.plugin", "thrifty_plugin:gradient")
     flags = ("--model.preset", "tiny", "--rounds", 3, "--run.dir", peers.folder / "run", "--device", "cpu")
     training = peers.run("train", TODAY, *command, *plugin, *flags, "--data.source", peers.source)
-    training.ended()
-    assert training.lines(WITHOUT)
+    assert training.exit_code(TIMEOUT) == 0, training.told()
+    assert WITHOUT in training.out + training.err  # a simulation reports on stderr
     assert json.loads((peers.folder / "run" / "config.json").read_text())["settings"]["data"]["loss"] == "all"
     assert statuses(peers.rows()[-1]) == ["admitted"]
