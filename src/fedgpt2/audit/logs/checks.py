@@ -7,6 +7,9 @@ Under local steps, the validator lacks the weights at which a part was computed.
 ended, so the part is recomputed on the straight line to there. A fragment says too little for that; such parts are
 recomputed at the broadcast weights, and all miners are checked in the same rounds, so that they show the usual drift.
 
+Under a loss mask, a part may have a few targets, such as the word "no", and oppose an honest answer that mostly learns
+"yes". The worth of an answer is then measured on a third part, which by the log is most like the whole order.
+
 Letters: d parameters, k values of a sketch, m spans of text.
 """
 
@@ -20,9 +23,10 @@ import numpy as np
 from torch import Tensor
 
 from fedgpt2 import codec
+from fedgpt2.aggregation.gram import norm
 from fedgpt2.audit.base import AuditedRound, Findings, Submission
 from fedgpt2.audit.effects import cosines
-from fedgpt2.audit.logs.compare import cosine, coverage, without
+from fedgpt2.audit.logs.compare import cosine, coverage, most_typical, without
 from fedgpt2.batch import Batch
 from fedgpt2.gradient.sketch import Sketcher
 from fedgpt2.protocol.messages import Order
@@ -53,6 +57,7 @@ class _Sample:
     others: Sketches  # the rest of the log
     steps: int  # see `Check`
     moved: float  # the share of the answer by which the weights are moved for the check
+    typical: Batch | None  # under a loss mask, the part on which the answer is judged
 
 
 def usual_chance(parts: int) -> float:
@@ -87,11 +92,13 @@ class LogAudit:
         chance = min(1.0, max(submission.chance, tokens / cost or usual_chance(len(log))))
         draw = self._common_draw if way_of_order(order).unsent_steps(order) else self._rng.random()
         text = self._audited.assigned(order) if draw < chance else None
-        if text is None:
+        if text is None or not text.n_targets:
             return
         parts = request.parts(order.n_windows)
         steps = [_steps_away(order, request, part) for part in parts]
-        pair = self._pair(int(self._rng.integers(order.n_windows)) // request.windows, steps)
+        weights = np.array([text[part].weight for part in parts])
+        rows = np.flatnonzero(text.loss_mask.any(1))  # the others have no gradient
+        pair = self._pair(int(rows[self._rng.integers(len(rows))]) // request.windows, steps, weights)
         moved = self._moved(submission, parts[pair[0]])
         sample = _Sample(
             submission=submission,
@@ -103,6 +110,7 @@ class LogAudit:
             others=np.delete(log, pair, axis=0),
             steps=1 if moved else max(steps[i] for i in pair),
             moved=moved,
+            typical=text[parts[most_typical(log, weights)]] if text.is_masked else None,
         )
         self._samples.append(sample)
 
@@ -114,7 +122,7 @@ class LogAudit:
         for sample in self._samples:
             spans, gradient = self._recompute(sample)
             if sample.moved:  # answers are judged at the order's weights
-                gradient = self._audited.gradient(sample.texts[0])
+                gradient.copy_(self._audited.gradient(sample.texts[0]))
             checks.append(self._compare(sample, spans, gradient))
         others = [each for each in self._audited.submissions if each is not self._samples[-1].submission]
         others.sort(key=lambda each: each.hotkey)
@@ -135,9 +143,9 @@ class LogAudit:
             return self._audited.gradient_along(sample.submission.values.to_dense(), sample.moved, windows)
         return self._audited.gradient(windows)
 
-    def _pair(self, first: int, steps: Sequence[int]) -> list[int]:
-        """Return the part `first`, and another that was computed at the same weights, or else at the nearest."""
-        others = [int(i) for i in self._rng.permutation(len(steps)) if i != first]
+    def _pair(self, first: int, steps: Sequence[int], weights: np.ndarray) -> list[int]:
+        """Return the part `first`, and another with targets that was computed at the same weights, or the nearest."""
+        others = [int(i) for i in self._rng.permutation(len(steps)) if i != first and weights[i]]
         others.sort(key=lambda i: (abs(steps[i] - steps[first]), abs(i - first) if steps[first] else 0))
         return [first, *others[:1]]
 
@@ -170,8 +178,12 @@ class LogAudit:
             # what all text shares changes with the weights, so it does not cancel; the other parts show it
             rest = without(np.vstack([claimed, spans]), sample.others)
             claimed, spans = rest[0], rest[1:]
+        usual_norm = self._usual_norm
+        if sample.typical is not None:
+            gradient = self._audited.gradient(sample.typical)
+            usual_norm = min(usual_norm, norm(gradient))  # answers that the model knows have next to no gradient
         alignment = cosines([submission], gradient).get(submission.hotkey, 0.0)
-        shortest = _SHORTEST * self._usual_norm
+        shortest = _SHORTEST * usual_norm
         if submission.norm < shortest:
             alignment *= submission.norm / shortest
         return Check(

@@ -12,7 +12,7 @@ from numpy.typing import NDArray
 
 from fedgpt2.protocol.work_log import SECTIONS
 
-__all__ = ["cosine", "coverage", "without"]
+__all__ = ["cosine", "coverage", "most_typical", "without"]
 
 Float64 = NDArray[np.float64]
 
@@ -39,6 +39,12 @@ def coverage(claimed: Float64, spans: Float64) -> float:
     by_spans = _explained(theirs, ours)
     by_chance = (float(theirs @ theirs) - by_spans) * (len(spans) - 1) / (len(claimed) - len(spans))
     return float(by_sum / max(by_spans - by_chance, by_sum, _TINY))
+
+
+def most_typical(sketches: Float64, weights: Float64) -> int:
+    """Return the index of the one of `sketches` [m, k] that has the largest cosine with their weighted sum."""
+    lengths = np.linalg.norm(sketches, axis=1).clip(min=_TINY)
+    return int(np.argmax(sketches @ (weights @ sketches) / lengths))
 
 
 def without(sketches: Float64, others: Float64) -> Float64:
