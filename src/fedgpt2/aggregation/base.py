@@ -35,6 +35,7 @@ class Admitted:
     # index of a contribution -> its part for the output head, and its assigned text; read only if a rule asks
     heads: Callable[[], Mapping[int, tuple[Matrix, Text]]] = dict
     fragment: Fragment | None = None  # the part of the weights that all rows cover; None: the whole model
+    masked: bool = False  # whether the data has a loss mask
 
 
 @dataclass(frozen=True)

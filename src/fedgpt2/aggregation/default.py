@@ -57,7 +57,11 @@ class VerifiedPipeline(Pipeline):
             history = updated(history, hotkeys, rows, norms, admitted.key, centred=bool(trust), fragment=fragment)
             biased = deviating(history, hotkeys, by.f, [each.history for each in trust], fragment=fragment)
             suspects = [*dict.fromkeys((*_teaching_other_text(admitted, by.f), *biased))][: by.f]
-        formed = verified_mean(rows, norms, by.f, out, tokens=tokens, trust=trust, left_out=suspects) if trust else None
+        formed = None
+        if trust:
+            formed = verified_mean(
+                rows, norms, by.f, out, tokens=tokens, trust=trust, left_out=suspects, masked=admitted.masked
+            )
         fallback = self.few if is_few else self
         return formed or fallback(rows, norms, by.f, out, admitted.seed, tokens, suspects), history
 

@@ -41,8 +41,12 @@ def verified_mean(
     tokens: Sequence[int],
     trust: Sequence[Trust],
     left_out: Collection[int] = (),
+    masked: bool = False,
 ) -> Aggregate | None:
     """Write the aggregate of `rows`, whose `norms` must be finite, into `out`; `left_out`: indices of rows not to use.
+
+    `masked`: whether the data has a loss mask. Short answers to like questions then give near-identical gradients,
+    so a miner that has proven its own work is not taken for a copy.
 
     Returns None, and writes nothing, if more miners lack weight than can be hostile, and they are not fewer than the
     others: the audits then say too little about this model.
@@ -56,6 +60,9 @@ def verified_mean(
     groups, lengths = clusters(vectors), vectors.norms()
     clipping = shrink(lengths, float(median(lengths[used])))
     proven = np.array([each.proven for each in trust])
+    if masked:
+        on_probation = (tuple(i for i in group if not proven[i]) for group in groups)
+        groups = sorted([*filter(None, on_probation), *((int(i),) for i in np.flatnonzero(proven))])
     used &= ~(proven & _opposing(vectors, used, f - int((~used).sum())))
     work *= used
     probation = ~proven & used

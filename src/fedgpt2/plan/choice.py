@@ -63,15 +63,18 @@ def choose(
     least: int = 1,
     present: Exchange | None = None,
     forced: bool = False,
+    may_stream: bool = True,
 ) -> Choice:
     """Choose for the last `left` tokens of the run, with at `least` so many miners.
 
     `present`: the exchange of the last round, None for gradients. `forced`: stream if the miners can.
+    `may_stream`: whether the data allows it.
     """
     options = [
         (estimate, group)
         for group in _groups(candidates, least)
-        for estimate in _estimates(run, [candidates[hotkey] for hotkey in group], left, forced=forced)
+        for estimate in _estimates(run, [candidates[hotkey] for hotkey in group], left, forced=forced and may_stream)
+        if may_stream or estimate.exchange is None
     ]
 
     def cost(option: tuple[Estimate, Sequence[Hotkey]]) -> tuple[bool, float]:

@@ -351,6 +351,7 @@ class Check(Record, frozen=True, kw_only=True):
     cosine: _Cosine  # of the miner's sketches and the validator's
     coverage: _Cosine = 1.0  # estimated share of the parts' text that was used; measured only if there are `steps`
     alignment: _Cosine  # of the contribution and the parts' gradient
+    short_answers: bool | UnsetType = UNSET  # whether the parts have only such; never in a run without masks
 
 
 class Evidence(Record, frozen=True, kw_only=True, forbid_unknown_fields=False):

@@ -187,6 +187,7 @@ class Leading:
     def _new_plan(self, position: Position, miners: Sequence[ConnectedMiner]) -> Plan:
         ctx = self._ctx
         speculator = self._speculator()
+        audited = ctx.training.meter.audits(miners)
         return plan_for(
             ctx.config,
             dataclasses.replace(ctx.workload, tokens=position.before),
@@ -195,7 +196,8 @@ class Leading:
             timed=ctx.timed,
             trust=trust_of(ctx, self._roster.slots) or {},
             offers=offers_of(ctx.config, miners),
-            bounds=fair_orders(ctx.config, miners) if ctx.training.meter.audits(miners) else {},
+            bounds=fair_orders(ctx.config, miners) if audited else {},
+            audited=audited,
             miners=miners if self._adapts else (),
             overheads=speculator.overheads if speculator else None,
         )

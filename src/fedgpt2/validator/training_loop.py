@@ -5,6 +5,7 @@ import time
 from collections.abc import Mapping
 from contextlib import suppress
 
+from fedgpt2.audit.logs.short_answers import has_short_answers
 from fedgpt2.errors import CorpusError, NoMinersError, Reason
 from fedgpt2.event_loop import Stop, Stopped, off_loop, until_stopped
 from fedgpt2.model.hardware import trim_heap_if_due
@@ -36,7 +37,9 @@ async def run_rounds(
     """
     attempt = await off_loop(ctx.directory.ledger.attempt)
     over = is_over(ctx.config, Position(done, ctx.workload.tokens)) or has_stalled(_best(ctx), ctx.config.run.patience)
-    number, watch, judged = done + 1, Watch(ctx.config, observer), None
+    number = done + 1
+    judged = None
+    watch = Watch(ctx.config, observer, short_answers=await off_loop(has_short_answers, ctx.corpus))
     _recall_names(await off_loop(ctx.directory.ledger.names), observer)
     _announce(ctx, done, observer)
     saying = asyncio.create_task(_say_saving(ctx.stop, observer))

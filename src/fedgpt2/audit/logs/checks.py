@@ -20,6 +20,7 @@ from statistics import median_low
 from typing import cast
 
 import numpy as np
+from msgspec import UNSET
 from torch import Tensor
 
 from fedgpt2 import codec
@@ -27,6 +28,7 @@ from fedgpt2.aggregation.gram import norm
 from fedgpt2.audit.base import AuditedRound, Findings, Submission
 from fedgpt2.audit.effects import cosines
 from fedgpt2.audit.logs.compare import cosine, coverage, most_typical, without
+from fedgpt2.audit.logs.short_answers import varied_rows
 from fedgpt2.batch import Batch
 from fedgpt2.gradient.sketch import Sketcher
 from fedgpt2.protocol.messages import Order
@@ -92,13 +94,16 @@ class LogAudit:
         chance = min(1.0, max(submission.chance, tokens / cost or usual_chance(len(log))))
         draw = self._common_draw if way_of_order(order).unsent_steps(order) else self._rng.random()
         text = self._audited.assigned(order) if draw < chance else None
-        if text is None or not text.n_targets:
+        if text is None:
             return
         parts = request.parts(order.n_windows)
         steps = [_steps_away(order, request, part) for part in parts]
         weights = np.array([text[part].weight for part in parts])
-        rows = np.flatnonzero(text.loss_mask.any(1))  # the others have no gradient
-        pair = self._pair(int(rows[self._rng.integers(len(rows))]) // request.windows, steps, weights)
+        part_of_row = np.arange(len(text)) // request.windows
+        can_be_checked = np.where(np.take(steps, part_of_row), varied_rows(text), text.loss_mask.any(1))
+        if not can_be_checked.any():
+            return
+        pair = self._pair(part_of_row[can_be_checked], steps)
         moved = self._moved(submission, parts[pair[0]])
         sample = _Sample(
             submission=submission,
@@ -143,9 +148,10 @@ class LogAudit:
             return self._audited.gradient_along(sample.submission.values.to_dense(), sample.moved, windows)
         return self._audited.gradient(windows)
 
-    def _pair(self, first: int, steps: Sequence[int], weights: np.ndarray) -> list[int]:
-        """Return the part `first`, and another with targets that was computed at the same weights, or the nearest."""
-        others = [int(i) for i in self._rng.permutation(len(steps)) if i != first and weights[i]]
+    def _pair(self, usable: np.ndarray, steps: Sequence[int]) -> list[int]:
+        """Draw one of the `usable` parts, and another that was computed at the same weights, or else at the nearest."""
+        first = int(usable[self._rng.integers(len(usable))])
+        others = [int(i) for i in self._rng.permutation(len(steps)) if i != first and i in usable]
         others.sort(key=lambda i: (abs(steps[i] - steps[first]), abs(i - first) if steps[first] else 0))
         return [first, *others[:1]]
 
@@ -194,6 +200,7 @@ class LogAudit:
             cosine=round(cosine(claimed, spans.sum(0)), 3),
             coverage=round(coverage(claimed, spans), 3),
             alignment=round(alignment, 4),
+            short_answers=not varied_rows(Batch.join(sample.texts)).any() or UNSET,
         )
 
 

@@ -16,6 +16,7 @@ from fedgpt2.protocol.round_record import Check
 __all__ = ["CheckHistory", "Usual", "usual_of"]
 
 _FULL = 0.95  # squared cosine that counts as all work; the rest is left for rounding
+_FULL_IF_SHORT = 0.8  # the gradients of short answers nearly cancel in a check, and their rounding errors do not
 _PENALTY = 2.0
 _KEPT = 8  # checks of a miner that are remembered, however old
 
@@ -111,7 +112,7 @@ def _drift(check: Check) -> float:
 def _confirmed(check: Check, usual: Usual) -> float:
     cosine = max(0.0, check.cosine)
     if not check.steps:
-        return min(1.0, cosine * cosine / _FULL)
+        return min(1.0, cosine * cosine / (_FULL_IF_SHORT if check.short_answers else _FULL))
     least, most = _COSINES
     enough = max(least, most / (1 + _DRIFT * usual.drift * check.steps))
     full_coverage = _FULL_COVERAGE * min(1.0, enough / _BLURRED)

@@ -58,6 +58,8 @@ def choice_for(
     run: Run,
     miners: Collection[ConnectedMiner],
     unlogged: Collection[Hotkey] = (),
+    *,
+    may_stream: bool = True,
 ) -> Choice | None:
     """Choose for the `miners`; None before a speed is known. Audits of the `unlogged` ones need whole answers."""
     machines = machines_of(workload, [each.hotkey for each in miners])
@@ -76,7 +78,9 @@ def choice_for(
     present = Exchange.of(workload.stream) if workload.stream else None
     left = max(1, run.tokens - workload.tokens) if config.tokens else run.tokens
     forced = config.round.streaming == "on"
-    return choose(run, candidates, left=left, least=config.round.min_miners, present=present, forced=forced)
+    return choose(
+        run, candidates, left=left, least=config.round.min_miners, present=present, forced=forced, may_stream=may_stream
+    )
 
 
 def forecast_of(run: Run, choice: Choice) -> ForecastRecord:

@@ -4,6 +4,7 @@ A plan depends on measured times. A restarted validator repeats the rounds after
 other times. So it follows the stored plans, as long as the same miners take part, and trains on the same text again.
 """
 
+import dataclasses
 from collections.abc import Collection, Mapping
 from functools import partial
 
@@ -12,6 +13,7 @@ from msgspec import UNSET
 
 from fedgpt2 import codec
 from fedgpt2.aggregation.registry import rule_of
+from fedgpt2.audit.logs.short_answers import has_short_answers
 from fedgpt2.audit.traces.estimate import fair_tokens
 from fedgpt2.audit.traces.spans import manner_for
 from fedgpt2.config import ValidatorConfig
@@ -45,10 +47,12 @@ def plan_for(
     bounds: Mapping[Hotkey, Bound] | None = None,
     miners: Collection[ConnectedMiner] = (),
     overheads: Overheads | None = None,
+    audited: bool = False,
 ) -> Plan:
     """Plan round `number` for the miners of `supply`; for the further arguments see `plan_round`.
 
     With the `miners`, the plan may leave some out, or choose streaming local steps.
+    If they are `audited` on short answers, they neither stream nor compute ahead.
     Raises CorpusError if the text cannot be read.
     """
     room: dict[Hotkey, int] = {}
@@ -58,9 +62,12 @@ def plan_for(
     left = -((workload.tokens - config.tokens) // seq_len) if config.epochs else None
     robust = rule_of(config.aggregation.rule).robust
     run = run_of(config, seq_len, workload.pause, corpus.training_tokens if config.model.init and miners else None)
-    choice = choice_for(config, workload, run, miners, unlogged=bounds or ())
+    same_weights = audited and has_short_answers(corpus)
+    choice = choice_for(config, workload, run, miners, unlogged=bounds or (), may_stream=not same_weights)
     asked = [hotkey for hotkey in slots if not (choice and hotkey in choice.left_out)]
     offers = {hotkey: offer for hotkey, offer in (offers or {}).items() if hotkey in asked}
+    if same_weights:
+        offers = {hotkey: dataclasses.replace(offer, ahead=False) for hotkey, offer in offers.items()}
     gradients = partial(plan_round, config, workload, asked, seq_len, timed=timed, robust=robust, trust=trust)
     own = {each.hotkey for each in miners if each.loopback}
     histories = {key: 1.0 if key in own else (trust or {}).get(key, Trust()).history for key in asked}
@@ -153,5 +160,5 @@ def _within_next_text(record: PlanRecord, supply: Supply, number: int, left: int
         stream = replace(record.streaming, next_tokens=tokens)
         record = replace(record, streaming=stream, limit=record.limit if is_last else "text")
     if record.transfers and left is not None:
-        record = replace(record, transfers=replace(record.transfers, ahead=available(record.transfers.ahead)))
+        record = replace(record, transfers=replace(record.transfers, ahead=available(record.next_tokens)))
     return replace(record, limit="end") if left is not None and left <= 0 else record

@@ -28,6 +28,10 @@ _LASTING = 3  # rounds in which that must happen first
 _SETTLED = 20  # the same with planned codecs, which need some rounds to follow the links
 _UNPAID = 8  # audited rounds in a row without pay for anybody that get a notice; a weak trace needs several
 _GRADIENTS = "a gradient a round"
+_SHORT_ANSWERS = (
+    "many answers in this data are too short for audits at other weights, so miners neither stream nor compute ahead, "
+    "and those without a work log may go unpaid; if you trust all miners, --ranking.audits 0 lifts both limits"
+)
 _JUMP = 1.5  # a learning rate that a restart multiplies by more than this gets a notice
 
 
@@ -39,7 +43,9 @@ class Watch:
     planner has chosen other codecs, another way of training or fewer miners.
     """
 
-    def __init__(self, config: ValidatorConfig, observer: Observer) -> None:
+    def __init__(self, config: ValidatorConfig, observer: Observer, *, short_answers: bool = False) -> None:
+        """`short_answers`: see `audit.logs.short_answers`."""
+        self._short_answers = short_answers
         self._config = config
         self._rule = config.aggregation.rule
         # with shared memory, the advised codecs would only end the speculation
@@ -99,7 +105,13 @@ class Watch:
 
     def _settings(self, record: RoundRecord) -> list[str]:
         """Say once which settings a way of training does not follow as typed."""
-        notices = [way.notice(self._config, record.plan) for way in all_ways()] if record.plan else []
+        is_audited = record.evidence.checks or record.evidence.traces or _SHORT_ANSWERS in self._about_settings
+        held_back = self._short_answers and is_audited
+        ways = [way for way in all_ways() if not (held_back and way.continuous)]  # it would name another cause
+        notices = [way.notice(self._config, record.plan) for way in ways] if record.plan else []
+        notices.append(_SHORT_ANSWERS if held_back else None)
+        if held_back and self._config.optimizer.local_steps > 1:
+            notices.append("on short answers, audits check only the first of the --optimizer.local_steps of an order")
         lines = [line for line in notices if line and line not in self._about_settings]
         self._about_settings.update(lines)
         return lines

@@ -121,6 +121,7 @@ def aggregate(
         # a fragment follows from the text of several rounds, and has few whole rows of the head
         heads=dict if fragment else partial(_heads, gradients, corpus),
         fragment=fragment,
+        masked=corpus.manifest.packed,
     )
     formed, history = combine(rule, by, admitted, history, out)
     weights = dict(zip(hotkeys, formed.weights, strict=True))

@@ -1,0 +1,37 @@
+"""Find data whose work logs can be checked only at the very weights that the miner had.
+
+The gradient of running text sums many different targets, and keeps its direction for some optimizer steps. That of
+answers such as "yes" and "no" has a few directions, whose sizes and signs change with every step. At other weights,
+honest work then looks like none (studies/work-logs.md).
+"""
+
+import numpy as np
+from numpy.typing import NDArray
+
+from fedgpt2.batch import Batch
+from fedgpt2.data.corpus import Corpus
+from fedgpt2.data.pages import Pool
+
+__all__ = ["has_short_answers", "varied_rows"]
+
+_DIFFERENT = 16  # fewest different targets of a varied sequence
+_LEAST_SHARE = 0.75  # of varied sequences; checks at other weights may overlook a quarter of plain text too
+_PAGES = 8  # that stand for the data set, whose conversations are packed in a random order
+
+
+def varied_rows(batch: Batch) -> NDArray[np.bool_]:
+    """Return for each sequence whether it can be checked at other weights, [n]. Plain text always can."""
+    if not batch.is_masked:
+        return np.ones(len(batch), np.bool_)
+    targets = np.sort(np.where(batch.loss_mask, batch.tokens[:, 1:].astype(np.int64), -1))
+    varied: NDArray[np.bool_] = np.count_nonzero(np.diff(targets, prepend=-1), axis=1) >= _DIFFERENT
+    return varied
+
+
+def has_short_answers(corpus: Corpus) -> bool:
+    """Whether so few sequences are varied that audited miners must compute at the order's weights. Blocking."""
+    if not corpus.manifest.packed:
+        return False
+    pages = range(min(_PAGES, corpus.manifest.pools[Pool.ASSIGN]))
+    rows = np.concatenate([corpus.page_rows(Pool.ASSIGN, page) for page in pages])
+    return bool(varied_rows(Batch.from_marked(rows)).mean() < _LEAST_SHARE)
