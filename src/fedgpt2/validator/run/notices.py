@@ -110,8 +110,8 @@ class Watch:
         ways = [way for way in all_ways() if not (held_back and way.continuous)]  # it would name another cause
         notices = [way.notice(self._config, record.plan) for way in ways] if record.plan else []
         notices.append(_SHORT_ANSWERS if held_back else None)
-        if held_back and self._config.optimizer.local_steps > 1:
-            notices.append("on short answers, audits check only the first of the --optimizer.local_steps of an order")
+        if held_back and way_of(self._config).steps(self._config) > 1:
+            notices.append("on short answers, audits check only the first local step of an order")
         lines = [line for line in notices if line and line not in self._about_settings]
         self._about_settings.update(lines)
         return lines
