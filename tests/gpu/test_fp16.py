@@ -7,6 +7,7 @@ import pytest
 import torch
 
 from fedgpt2.audit.logs.compare import cosine
+from fedgpt2.batch import Batch
 from fedgpt2.config import Gradient
 from fedgpt2.errors import UsageError
 from fedgpt2.gradient.compiler import Compiler, difference
@@ -27,7 +28,8 @@ WINDOWS = np.random.default_rng(0).integers(0, 400, (6, 17))
 def logged(strategy, weights, device):
     """The gradient, on the CPU, and the sketches of its three pieces."""
     model, out = GPT2(SHAPE, weights.to(device)), weights.empty_like()
-    _, sketches = strategy.sketched(model, np.split(WINDOWS, 3), Sketcher("a" * 64, 1), out=out, stop=threading.Event())
+    pieces = [Batch(part) for part in np.split(WINDOWS, 3)]
+    _, sketches = strategy.sketched(model, pieces, Sketcher("a" * 64, 1), out=out, stop=threading.Event())
     return out, sketches.cpu().double().numpy()
 
 
