@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from fedgpt2.config import Ranking
 from fedgpt2.errors import ProtocolError
 from fedgpt2.protocol.deal import Deal, Deck, Range, count_sequences, joined, split
-from fedgpt2.protocol.messages import Assignment, BlobRef, Caps, Order, decode, encode
+from fedgpt2.protocol.messages import Assignment, BlobRef, Caps, Info, Order, decode, encode
 from fedgpt2.protocol.round_record import (
     Bytes,
     PhaseSeconds,
@@ -115,3 +115,10 @@ def test_a_plan_names_the_next_tokens_of_its_way_of_training():
     assert PlanRecord(limit="time").next_tokens == {}
     assert PlanRecord(limit="time", transfers=transfers).next_tokens == {"m": 8}
     assert PlanRecord(limit="time", streaming=stream).next_tokens == {"m": 16}
+
+
+@pytest.mark.parametrize(("ext", "takes"), [({"masks": True}, True), ({"masks": "yes"}, False), (msgspec.UNSET, False)])
+def test_a_miner_takes_masks_only_if_it_says_so(ext, takes):
+    offers = {"versions": (1,), "state_codecs": (), "gradient_codecs": (), "strategies": ()}
+    info = Info(hotkey="m", package="p", message_bytes=1 << 20, challenge=HEX, ext=ext, **offers)
+    assert info.takes_masks is takes
