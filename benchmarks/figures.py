@@ -65,6 +65,7 @@ def figures(results: Path) -> Figures:
         "attacks_wan": _attacks(results / "robustness-wan.jsonl"),
         "pay": _pay(results / "pay.jsonl"),
         "speedup": speedup_figures.figures(speedup_figures.read(results / "speedup.jsonl")),
+        "sorted": speedup_figures.figures(speedup_figures.read(results / "speedup-sorted.jsonl")),
         "tuning": _tuning(results / "tuning.jsonl"),
         "optimizers": _optimizers(results / "optimizers-nano.jsonl"),
         "wan_loss": _wan_loss(ROOT / "studies" / "results" / "fewer-bytes.jsonl"),

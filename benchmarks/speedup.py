@@ -8,7 +8,7 @@ Each is `fedgpt2 simulate` with its defaults, rule, gate and audits. Times are t
 GPT-2 small: miners of 110,000 tokens/s on 100/20 Mbit/s and 40 ms, a validator with 1 Gbit/s and a pause of 0.5 s.
 `alone` is one machine without link or pause, on 20 tokens a parameter. The learning rate ends at 0 with the --tokens;
 --until ends a run earlier, at a loss. `alone2` and `eight2` have a model of twice the parameters, at the same speed.
-Prints a line of JSON for results/speedup.jsonl.
+Prints a line of JSON for results/speedup-sorted.jsonl.
 """
 
 import argparse
