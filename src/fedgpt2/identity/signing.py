@@ -3,6 +3,8 @@
 btauth/1 (`bittensor.http_auth`) signs method, request target, SHA-256 of the body, sender, receiver, and a nanosecond
 time stamp that is also the nonce. The receiver accepts a request only once, and only within 10 seconds. The SHA-256 of
 a POST's body is also sent in Content-Digest (RFC 9530), so that the signature can be verified before the body is read.
+
+Machines whose clocks differ by more than that use `identity.tickets` in place of the time stamp.
 """
 
 import base64
@@ -17,6 +19,7 @@ import bittensor_core as core
 from msgspec import Struct
 
 from fedgpt2.errors import ProtocolError, Reason, Refused, UsageError
+from fedgpt2.identity.tickets import TICKET, TICKET_FORMAT, StaleRequestError, TicketIssuer
 from fedgpt2.protocol.messages import Envelope, Kind, decode, encode, signed_bytes
 from fedgpt2.types import Hotkey
 
@@ -46,12 +49,14 @@ MAX_AHEAD = 2.0  # seconds by which a caller's clock may be ahead of the receive
 
 _SENDER, _RECEIVER = "x-bittensor-hotkey", "x-bittensor-receiver"
 _NONCE, _SCHEME, _SIGNATURE = "x-bittensor-nonce", "x-bittensor-crypto", "x-bittensor-signature"
+_TICKET = TICKET.lower()
 _FORMATS = {
     "x-bittensor-version": re.compile("1"),
     _SCHEME: re.compile("sr25519"),
     _NONCE: re.compile("[1-9][0-9]{0,19}"),
     _SIGNATURE: re.compile("0x[0-9a-f]{128}"),
     _RECEIVER: re.compile("[0-9A-Za-z]{1,60}"),
+    _TICKET: re.compile(f"({TICKET_FORMAT.pattern})?"),
 }
 _CONTENT_DIGEST = re.compile(r"sha-256=:([A-Za-z0-9+/]{43}=):")
 
@@ -100,14 +105,15 @@ class Signer:
         return Envelope(kind=kind, payload=payload, signer=self.hotkey, signature=signature.hex())
 
     def headers(
-        self, method: str, path: str, body: bytes = b"", *, receiver: Hotkey, nonce: int | None = None
+        self, method: str, path: str, body: bytes = b"", *, receiver: Hotkey, nonce: int | None = None, ticket: str = ""
     ) -> dict[str, str]:
         """Return btauth/1 headers, and Content-Digest if there is a body.
 
         `path`: request target with query, exactly as it is sent; `nonce`: by default, the current time in nanoseconds.
+        With a `ticket` of the receiver, the nonce must be its age (`TicketHolder.nonce`).
         """
         stamp = str(time.time_ns() if nonce is None else nonce)
-        signed = _signed(method, path, hashlib.sha256(body).hexdigest(), stamp, self.hotkey, receiver)
+        signed = _signed(method, path, hashlib.sha256(body).hexdigest(), stamp, self.hotkey, receiver, ticket)
         headers = {
             "X-Bittensor-Version": "1",
             "X-Bittensor-Hotkey": self.hotkey,
@@ -116,6 +122,8 @@ class Signer:
             "X-Bittensor-Crypto": "sr25519",
             "X-Bittensor-Signature": f"0x{bytes(self.keypair.sign(signed)).hex()}",
         }
+        if ticket:
+            headers[TICKET] = ticket
         return {**headers, "Content-Digest": content_digest(body)} if body else headers
 
 
@@ -168,6 +176,7 @@ class Authenticator:
         self.allowed = allowed
         self._proxies = proxies
         self._nonces = Nonces(MAX_AGE + MAX_AHEAD + 3.0)  # 3 s more, because the clock may be set back
+        self._tickets = TicketIssuer()
 
     def check_forwarded(self, headers: Mapping[str, str]) -> None:
         """Raise Refused(forwarded) for a request with headers that proxies add, unless proxies are allowed."""
@@ -187,49 +196,59 @@ class Authenticator:
         `body_digest`: SHA-256 of the body, as hex; `path`: request target with query. Raises Refused: forwarded,
         bad_message, wrong_receiver, unknown_caller, stale_request, replay, bad_signature.
         """
-        sender, nonce, signature = self._checked(headers, method, path)
-        if not verify(sender, _signed(method, path, body_digest, str(nonce), sender, self._hotkey), signature):
+        fields, sent = self._checked(headers, method, path)
+        sender = fields[_SENDER]
+        signed = _signed(method, path, body_digest, fields[_NONCE], sender, self._hotkey, fields[_TICKET])
+        if not verify(sender, signed, bytes.fromhex(fields[_SIGNATURE].removeprefix("0x"))):
             raise Refused(Reason.BAD_SIGNATURE, f"signature does not verify against {sender}")
-        self._nonces.record(sender, nonce)
+        self._nonces.record(sender, sent)
         return Hotkey(sender)
 
-    def _checked(self, headers: Mapping[str, str], method: str, path: str) -> tuple[str, int, bytes]:
-        """Return sender, nonce and signature of a request, if nothing else is wrong with it."""
+    def _checked(self, headers: Mapping[str, str], method: str, path: str) -> tuple[dict[str, str], int]:
+        """Return the signed headers of a request and its time, if nothing but the signature can be wrong with it."""
         self.check_forwarded(headers)
         if not (path.isascii() and method.isascii()):
             raise Refused(Reason.BAD_MESSAGE, "request target is not ASCII")
         fields = _auth_fields(headers)
-        sender, nonce = fields[_SENDER], int(fields[_NONCE])
+        sender = fields[_SENDER]
         if fields[_RECEIVER] != self._hotkey:
             raise Refused(Reason.WRONG_RECEIVER, f"request is for {fields[_RECEIVER]}")
         if self.allowed is not None and sender not in self.allowed:
             raise Refused(Reason.UNKNOWN_CALLER, f"{sender} is not among the callers of this axon")
-        age = (time.time_ns() - nonce) / 1e9
+        sent = int(fields[_NONCE])
+        now = time.time_ns()
+        if fields[_TICKET]:
+            sent += self._tickets.issued_at(fields[_TICKET])
+            now = self._tickets.now()
+        age = (now - sent) / 1e9
         if not -MAX_AHEAD <= age <= MAX_AGE:
-            raise Refused(Reason.STALE_REQUEST, f"request is {age:.1f} s old; check both clocks")
-        if self._nonces.seen(sender, nonce):
+            advice = "" if fields[_TICKET] else "; check both clocks"
+            raise StaleRequestError(f"request is {age:.1f} s old{advice}", self._tickets.issue())
+        if self._nonces.seen(sender, sent):
             raise Refused(Reason.REPLAY, "request was accepted before")
-        return sender, nonce, bytes.fromhex(fields[_SIGNATURE].removeprefix("0x"))
+        return fields, sent
 
 
-def _signed(method: str, path: str, body_digest: str, nonce: str, sender: str, receiver: str) -> bytes:
-    """Return the bytes that btauth/1 signs for a request."""
-    return "\n".join(("btauth/1", "sr25519", method.upper(), path, body_digest, nonce, sender, receiver)).encode()
+def _signed(method: str, path: str, body_digest: str, nonce: str, sender: str, receiver: str, ticket: str) -> bytes:
+    """Return the bytes that btauth/1 signs for a request; a ticket is a further line."""
+    lines = ["btauth/1", "sr25519", method.upper(), path, body_digest, nonce, sender, receiver]
+    return "\n".join([*lines, ticket] if ticket else lines).encode()
 
 
 def _auth_fields(headers: Mapping[str, str]) -> dict[str, str]:
     """Return the btauth/1 headers by lower-case name.
 
-    Raises Refused(bad_message) if one is repeated, malformed or missing; only X-Bittensor-Crypto is optional.
+    Raises Refused(bad_message) if one is repeated, malformed or missing; the scheme and the ticket are optional.
     """
     fields: dict[str, str] = {}
     for name, value in headers.items():
         key = name.lower()
         if key in fields:
             raise Refused(Reason.BAD_MESSAGE, f"{key} more than once")
-        if key.startswith("x-bittensor-"):
+        if key.startswith("x-bittensor-") or key == _TICKET:
             fields[key] = value
     fields.setdefault(_SCHEME, "sr25519")
+    fields.setdefault(_TICKET, "")
     malformed = [name for name, format_ in _FORMATS.items() if not format_.fullmatch(fields.get(name, ""))]
     if malformed or not is_hotkey(fields.get(_SENDER, "")):
         raise Refused(Reason.BAD_MESSAGE, f"{[*malformed, _SENDER][0]} is missing or malformed")

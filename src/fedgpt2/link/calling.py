@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from fedgpt2.errors import NetworkError, PeerError, ProtocolError, Reason, Refused, SetupError, UsageError
 from fedgpt2.identity.links import SCHEME, proof_of, split_link, without_secret
 from fedgpt2.identity.signing import Signer, parse_hotkey
+from fedgpt2.identity.tickets import TICKET, StaleRequestError, TicketHolder
 from fedgpt2.link.client import Address, parse
 from fedgpt2.link.http_server import OpenConnection, Server
 from fedgpt2.link.reverse import CONNECTIONS, HEAD_BYTES, PATH, PROOF, SECONDS, UPGRADE, keep_alive
@@ -27,6 +28,7 @@ __all__ = [
 
 _PAUSES = (1.0, 2.0, 4.0)  # seconds before a miner tries again; the last one is repeated
 _LEAVE_SECONDS = 2.0
+_OFFERED_TICKET = re.compile(rf"\r\n{TICKET}: *(\w+)", re.IGNORECASE)
 
 
 @dataclass(frozen=True)
@@ -39,6 +41,7 @@ class ValidatorAddress:
     prefix: str = field(default="", repr=False)  # path under which a reverse proxy serves the port
     encrypted: bool = False  # whether that proxy uses TLS
     secret: str = field(default="", repr=False)  # of the link that names this address
+    tickets: TicketHolder = field(default_factory=TicketHolder, init=False, repr=False, compare=False)
 
     @property
     def place(self) -> str:
@@ -107,6 +110,16 @@ async def open_connection(signer: Signer, to: ValidatorAddress) -> OpenConnectio
 
 
 async def _call(method: str, signer: Signer, to: ValidatorAddress, wanted: str, seconds: float) -> OpenConnection:
+    """Make an `_attempt`, and a second one with a ticket if the validator's clock differs from this machine's."""
+    try:
+        return await _attempt(method, signer, to, wanted, seconds)
+    except StaleRequestError as refusal:
+        if not to.tickets.renew(refusal.ticket):
+            raise
+    return await _attempt(method, signer, to, wanted, seconds)
+
+
+async def _attempt(method: str, signer: Signer, to: ValidatorAddress, wanted: str, seconds: float) -> OpenConnection:
     """Connect, send a request, and return the connection if the response has the status `wanted`."""
     loop, reader = asyncio.get_running_loop(), asyncio.StreamReader(HEAD_BYTES)
     try:
@@ -118,9 +131,10 @@ async def _call(method: str, signer: Signer, to: ValidatorAddress, wanted: str, 
                 failing.callback(transport.abort)
                 keep_alive(transport.get_extra_info("socket"))
                 transport.write(_request(method, signer, to))
-                status = (await reader.readuntil(b"\r\n\r\n")).decode("latin-1").partition(" ")[2][:3]
+                head = (await reader.readuntil(b"\r\n\r\n")).decode("latin-1")
+                status = head.partition(" ")[2][:3]
                 if status != wanted:
-                    raise _reason(status, await reader.read(HEAD_BYTES))
+                    raise _reason(status, head, await reader.read(HEAD_BYTES))
                 if transport.is_closing():
                     raise NetworkError(Reason.CUT_OFF, "the connection was closed")
                 transport.pause_reading()
@@ -135,19 +149,22 @@ async def _call(method: str, signer: Signer, to: ValidatorAddress, wanted: str, 
 
 
 def _request(method: str, signer: Signer, to: ValidatorAddress) -> bytes:
-    headers = signer.headers(method, PATH, receiver=to.hotkey)
+    headers = signer.headers(method, PATH, receiver=to.hotkey, nonce=to.tickets.nonce(), ticket=to.tickets.ticket)
     if to.secret:
         headers[PROOF] = proof_of(to.secret, to.hotkey, signer.hotkey)
     lines = "".join(f"{name}: {value}\r\n" for name, value in headers.items())
     return f"{method} {to.prefix}{PATH} HTTP/1.1\r\nHost: {to.place}\r\n{UPGRADE}{lines}\r\n".encode()
 
 
-def _reason(status: str, body: bytes) -> PeerError:
+def _reason(status: str, head: str, body: bytes) -> PeerError:
     """Return why the validator refused, or that a reverse proxy cannot reach it."""
     try:
         refused = decode(body, RefusalBody)
     except ProtocolError:
         return NetworkError(Reason.UNREACHABLE, f"status {status}, not from a validator")
+    if refused.reason == Reason.STALE_REQUEST:
+        offered = _OFFERED_TICKET.search(head)
+        return StaleRequestError(refused.detail, offered[1] if offered else "")
     known = refused.reason in set(Reason)
     return Refused(Reason(refused.reason) if known else Reason.BAD_MESSAGE, refused.detail)
 

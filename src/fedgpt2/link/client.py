@@ -13,6 +13,7 @@ from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
 from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass
 from email.utils import parsedate_to_datetime
+from http import HTTPStatus
 
 import aiohttp
 from aiohttp.abc import AbstractStreamWriter
@@ -23,6 +24,7 @@ from fedgpt2.config import PeerLimits
 from fedgpt2.config.network import is_loopback
 from fedgpt2.errors import Culprit, NetworkError, PeerError, ProtocolError, Reason, Refused, UsageError
 from fedgpt2.identity.signing import Signer, is_hotkey, open_envelope, parse_hotkey
+from fedgpt2.identity.tickets import TICKET, TicketHolder
 from fedgpt2.link.aiohttp_internals import Connector, Request
 from fedgpt2.link.base import USER_AGENT
 from fedgpt2.link.blobs import Blob, Incoming, Progress, progress_timeout, pump
@@ -148,6 +150,8 @@ class AxonClient:
         self.receiver = address.hotkey
         self.bytes_sent = 0  # bytes of blobs and messages, without HTTP headers
         self.bytes_received = 0
+        self.takes_tickets = False  # whether the miner's info says that the two clocks may differ
+        self._tickets = TicketHolder()
         self._session = session
         self._signer = signer
         self._limits = limits
@@ -184,6 +188,7 @@ class AxonClient:
         self._tls, self._query = None, ""
         info = await self._info(None)
         self.receiver, self._longest = Hotkey(info.hotkey), info.message_bytes
+        self.takes_tickets = info.takes_tickets
         if not (info.encrypts and self._limits.encrypts(loopback=self.address.loopback)):
             return info
         self._tls = Vouched.by(self.receiver)
@@ -299,7 +304,7 @@ class AxonClient:
 
         `seconds`: time limit between two calls of that function; if it is never called, for the whole exchange.
         """
-        sign = self._middleware(body if isinstance(body, bytes) else b"") if signed else None
+        middlewares = (self._renew_ticket, self._middleware(body if isinstance(body, bytes) else b"")) if signed else ()
         first = min(seconds, _CONTINUE_SECONDS) if headers and "Expect" in headers else seconds
         query = self._query and f"{'&' if '?' in target else '?'}{self._query}"
         with _typed_failures():
@@ -311,13 +316,26 @@ class AxonClient:
                     URL(self.address.url + target + query, encoded=True),
                     data=body or None,
                     headers=headers,
-                    middlewares=(sign,) if sign else (),
+                    middlewares=middlewares,
                     allow_redirects=False,
                     ssl=self._tls or True,
                 ) as response:
                     if not 200 <= response.status < 300:
                         raise await _refusal(response)
                     yield response, progress
+
+    async def _renew_ticket(
+        self, request: aiohttp.ClientRequest, send: aiohttp.ClientHandlerType
+    ) -> aiohttp.ClientResponse:
+        """A middleware that repeats a request once if its refusal offers a ticket."""
+        response = await send(request)
+        if response.status != HTTPStatus.UNAUTHORIZED:
+            return response
+        renewed = self._tickets.renew(response.headers.get(TICKET, ""))
+        if not renewed or isinstance(request.body, _Upload):  # its caller resumes an upload, as after any failure
+            return response
+        response.close()
+        return await send(request)
 
     def _middleware(self, signed_body: bytes) -> aiohttp.ClientMiddlewareType:
         """Return a middleware that signs each attempt anew: aiohttp may retry, and miners refuse a repeated nonce."""
@@ -327,7 +345,12 @@ class AxonClient:
 
         async def sign(request: aiohttp.ClientRequest, send: aiohttp.ClientHandlerType) -> aiohttp.ClientResponse:
             target = request.url.raw_path_qs
-            request.headers.update(self._signer.headers(request.method, target, signed_body, receiver=receiver))
+            held = self._tickets
+            headers = self._signer.headers(
+                request.method, target, signed_body, receiver=receiver, nonce=held.nonce(), ticket=held.ticket
+            )
+            request.headers.pop(TICKET, None)  # of the attempt before
+            request.headers.update(headers)
             return await send(request)
 
         return sign

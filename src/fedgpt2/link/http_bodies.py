@@ -15,6 +15,7 @@ from aiohttp.abc import AbstractStreamWriter
 from aiohttp.http import HttpProcessingError
 
 from fedgpt2.errors import NetworkError, PeerError, ProtocolError, Reason
+from fedgpt2.identity.tickets import TICKET, StaleRequestError
 from fedgpt2.link.blobs import Blob, Incoming, progress_timeout, pump
 from fedgpt2.protocol.messages import Message, RefusalBody, encode
 from fedgpt2.protocol.statuses import http_status
@@ -81,7 +82,8 @@ async def _linger(request: web.BaseRequest) -> None:
 def refusal_response(error: PeerError) -> web.Response:
     """Return the response to a refused request: a RefusalBody, with the HTTP status of the reason."""
     body = encode(RefusalBody(reason=error.reason.value, detail=error.detail))
-    return _Response(status=http_status(error.reason), body=body, content_type="application/json")
+    headers = {TICKET: error.ticket} if isinstance(error, StaleRequestError) else None
+    return _Response(status=http_status(error.reason), headers=headers, body=body, content_type="application/json")
 
 
 def message_response(message: Message, status: int = 200) -> web.Response:

@@ -23,6 +23,7 @@ from typing import NamedTuple
 
 from fedgpt2.errors import PeerError, ProtocolError, Reason, Refused
 from fedgpt2.identity.signing import Authenticator
+from fedgpt2.identity.tickets import TICKET, StaleRequestError
 from fedgpt2.link.floods import connection_to_close, max_strangers
 from fedgpt2.link.ports import listen
 from fedgpt2.protocol.messages import RefusalBody, encode
@@ -221,4 +222,6 @@ def _parse(request: bytes) -> tuple[str, str, Mapping[str, str]]:
 def _refusal(error: PeerError) -> bytes:
     body = encode(RefusalBody(reason=error.reason.value, detail=error.detail))
     status = f"HTTP/1.1 {http_status(error.reason)} Refused\r\nConnection: close\r\n"
+    if isinstance(error, StaleRequestError):
+        status += f"{TICKET}: {error.ticket}\r\n"
     return f"{status}Content-Type: application/json\r\nContent-Length: {len(body)}\r\n\r\n".encode() + body

@@ -200,7 +200,9 @@ class Axon:
         except PeerError as error:
             # a job that failed has said so, and followers also ask about rounds in which this miner had no order
             idle = error.reason is Reason.UNKNOWN_WORK and request.path.startswith("/v1/testimony")
-            if error.reason is not Reason.WRONG_MANIFEST and not idle:
+            # a validator of this version repeats a stale request with a ticket
+            repeated = error.reason is Reason.STALE_REQUEST and request.headers.get("User-Agent") == USER_AGENT
+            if error.reason is not Reason.WRONG_MANIFEST and not idle and not repeated:
                 self._log(request, error)
             return refusal_response(error)
         except web.HTTPException as error:

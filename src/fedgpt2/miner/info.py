@@ -44,6 +44,7 @@ class InfoWriter:
             "schemes": SCHEMES,
             "terms": True,
             "testimony": True,
+            "tickets": True,
             "ahead": True,
             "optimizer": True,
             "memory": self._miner.usable_memory,

@@ -372,6 +372,11 @@ class Info(Message, frozen=True, kw_only=True):
         return _entry(self.ext, "tls") is True
 
     @property
+    def takes_tickets(self) -> bool:
+        """Whether the miner offers a ticket to a caller whose clock differs: `tickets` of `ext`."""
+        return _entry(self.ext, "tickets") is True
+
+    @property
     def reads_news(self) -> bool:
         """Whether the miner wants to know how the run goes: `news` of `ext`."""
         return _entry(self.ext, "news") is True
