@@ -1,6 +1,7 @@
 """GPUs and drivers that the installed torch cannot use: what is said at the start, and what `auto` does."""
 
 import os
+import sys
 import tempfile
 from contextlib import contextmanager
 from pathlib import Path
@@ -54,6 +55,15 @@ def test_a_gpu_that_torch_cannot_use_is_named_with_the_build_that_can(capability
     assert [word for word in words if word not in cause] == []
     assert cause in str(caught.value)
     assert "\n" not in str(caught.value)
+
+
+@isolated
+def test_under_uvx_the_advice_is_its_flag():
+    with machine((6, 1), 580):
+        sys.prefix = "/home/ada/.cache/uv/archive-v0/WlcZC2VxvyXj8Hnk"
+        cause = hardware.why_no_gpu()
+    assert "--torch-backend cu126" in cause
+    assert "pip" not in cause
 
 
 @pytest.mark.parametrize(("capability", "driver", "cuda"), [((7, 5), 580, "13.0"), ((6, 1), 550, "12.6")])

@@ -5,7 +5,9 @@ driver 580. With an older driver torch sees no GPU at all, so these functions as
 """
 
 import subprocess
+import sys
 import warnings
+from pathlib import Path
 
 import torch
 
@@ -55,9 +57,11 @@ def _advice(capability: float | None, driver: int) -> str:
         return "look for a build that supports it at https://pytorch.org/get-started/locally"
     version = torch.__version__.partition("+")[0]
     build = "cu" + builds[0].replace(".", "")
-    command = f"pip install torch=={version}+{build} --extra-index-url https://download.pytorch.org/whl/{build}"
+    step = f"enter `pip install torch=={version}+{build} --extra-index-url https://download.pytorch.org/whl/{build}`"
+    if Path(sys.prefix).parent.name.startswith("archive-v"):  # an environment in uv's cache, which pip does not reach
+        step = f"start uvx with `--torch-backend {build}`"
     least = _least_driver(builds[0])
-    return f"enter `{command}`" if driver >= least else f"install driver {least} or later, and enter `{command}`"
+    return step if driver >= least else f"install driver {least} or later, and {step}"
 
 
 def _least_driver(cuda: str) -> int:
