@@ -84,7 +84,7 @@ class ReversePort(Settings):
     """The validator's port for miners that it cannot reach."""
 
     port: int = setting(0, "port for miners that connect themselves (--validator); 0: none", least=0, most=65535)
-    host: str = setting("0.0.0.0", "address to bind")  # noqa: S104  (such miners are on other machines)
+    host: str = setting("::", "address to bind; :: stands for all addresses, of IPv4 and IPv6")
     proxies: bool = setting(False, "accept connections that came through a reverse proxy")
     invite: bool = setting(False, "accept miners that have a link, and print one", note="See join.md.")
     address: str = setting("", "HOST:PORT that links name; empty: this machine")

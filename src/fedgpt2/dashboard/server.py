@@ -38,7 +38,7 @@ from fedgpt2.ledger import invitations
 from fedgpt2.ledger.ledger import Ledger
 from fedgpt2.ledger.run_info import read_info
 from fedgpt2.link.http_server import Server, authenticated
-from fedgpt2.link.ports import reachable
+from fedgpt2.link.ports import host_and_port, reachable
 from fedgpt2.observe.reasons import EXPLANATIONS
 from fedgpt2.protocol.miner_status import MinerStatus
 from fedgpt2.protocol.round_record import MinerRecord
@@ -93,7 +93,7 @@ async def serve(run: LiveRun, config: Dashboard) -> AsyncIterator[str]:
     server = Server(pages.app(), config.host, config.port, "--dashboard.port")
     await server.start()
     try:
-        yield f"http://{reachable(config.host)}:{server.port}/" + (f"?token={token}" if token else "")
+        yield f"http://{host_and_port(reachable(config.host), server.port)}/" + (f"?token={token}" if token else "")
     finally:
         await server.stop()
 

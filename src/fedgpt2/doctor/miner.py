@@ -23,7 +23,7 @@ from fedgpt2.gradient.processes import Processes, connected
 from fedgpt2.identity.signing import Signer
 from fedgpt2.link.calling import ValidatorAddress, open_connection
 from fedgpt2.link.http_server import Server
-from fedgpt2.link.ports import reachable
+from fedgpt2.link.ports import host_and_port, reachable
 from fedgpt2.miner.metrics import MinerMetrics
 from fedgpt2.miner.program import assist, check_network, needs_own_text, validator_addresses
 from fedgpt2.observe.factory import lines_for
@@ -66,7 +66,7 @@ async def _check(config: MinerConfig, processes: Processes | None, report: Repor
     if device:
         await check_gradient(report, config, device, processes)
     if keypair and port and not is_loopback(config.axon.host) and not config.chain.netuid:
-        axon = f"{keypair.ss58_address}@{reachable(config.axon.host)}:{port}"
+        axon = f"{keypair.ss58_address}@{host_and_port(reachable(config.axon.host), port)}"
         report.add("connection", f"start the miner, then enter elsewhere: fedgpt2 doctor validator --axons {axon}")
 
 

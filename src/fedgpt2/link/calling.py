@@ -12,6 +12,7 @@ from fedgpt2.identity.signing import Signer, parse_hotkey
 from fedgpt2.identity.tickets import TICKET, StaleRequestError, TicketHolder
 from fedgpt2.link.client import Address, parse
 from fedgpt2.link.http_server import OpenConnection, Server
+from fedgpt2.link.ports import connect, host_and_port
 from fedgpt2.link.reverse import CONNECTIONS, HEAD_BYTES, PATH, PROOF, SECONDS, UPGRADE, keep_alive
 from fedgpt2.protocol.messages import RefusalBody, decode
 from fedgpt2.types import Hotkey
@@ -46,7 +47,7 @@ class ValidatorAddress:
     @property
     def place(self) -> str:
         """Host and port, as in a URL."""
-        return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
+        return host_and_port(self.host, self.port)
 
     def __str__(self) -> str:
         return without_secret(f"{'https://' if self.encrypted else ''}{self.place}{self.prefix}")
@@ -125,7 +126,10 @@ async def _attempt(method: str, signer: Signer, to: ValidatorAddress, wanted: st
     try:
         async with asyncio.timeout(seconds):
             transport, _ = await loop.create_connection(
-                lambda: asyncio.StreamReaderProtocol(reader), to.host, to.port, ssl=to.encrypted or None
+                lambda: asyncio.StreamReaderProtocol(reader),
+                sock=await connect(to.host, to.port),
+                ssl=to.encrypted or None,
+                server_hostname=to.host if to.encrypted else None,
             )
             with ExitStack() as failing:
                 failing.callback(transport.abort)

@@ -29,6 +29,7 @@ from fedgpt2.link.aiohttp_internals import Connector, Request
 from fedgpt2.link.base import USER_AGENT
 from fedgpt2.link.blobs import Blob, Incoming, Progress, progress_timeout, pump
 from fedgpt2.link.http_bodies import READ_BUFFER, content_range
+from fedgpt2.link.ports import host_and_port
 from fedgpt2.link.reverse import ReverseListener
 from fedgpt2.link.tls import ForeignCertificateError, NoTlsError, Vouched
 from fedgpt2.protocol.messages import (
@@ -84,8 +85,7 @@ class Address:
     def __str__(self) -> str:
         if self.connects_itself:
             return str(self.hotkey)
-        host = f"[{self.host}]" if ":" in self.host else self.host
-        return f"{host}:{self.port}"
+        return host_and_port(self.host, self.port)
 
 
 def parse(text: str, flag: str = "--axons") -> Address:

@@ -6,12 +6,13 @@ together, the one that sent most is closed.
 """
 
 import asyncio
+import ipaddress
 import resource
 from collections import Counter
 from collections.abc import Mapping
 from typing import TypeVar
 
-__all__ = ["Strangers", "connection_to_close", "is_flood", "max_strangers"]
+__all__ = ["Strangers", "connection_to_close", "is_flood", "max_strangers", "network_of"]
 
 T = TypeVar("T")
 
@@ -33,6 +34,14 @@ def is_flood(data: bytes) -> bool:
     return data.count(b"\r\n\r\n") > _MOST_HEADS
 
 
+def network_of(address: str) -> str:
+    """Return what counts as one caller's address: in IPv6 the first 64 bits, since each home may choose the others."""
+    if ":" not in address:
+        return address
+    parsed = ipaddress.IPv6Address(address)
+    return str(parsed.ipv4_mapped or ipaddress.IPv6Network((int(parsed), 64), strict=False))
+
+
 def connection_to_close(addresses: Mapping[T, str]) -> T:
     """Return the oldest connection of the address that has most of them. `addresses`: the oldest connection first."""
     ((most, _),) = Counter(addresses.values()).most_common(1)
@@ -50,7 +59,7 @@ class Strangers:
 
     def add(self, connection: asyncio.Transport) -> None:
         """Add a new connection."""
-        self._addresses[connection] = str((connection.get_extra_info("peername") or [""])[0])
+        self._addresses[connection] = network_of((connection.get_extra_info("peername") or [""])[0])
         self._bytes[connection] = 0
         while len(self._addresses) > self.most:
             self._abort(connection_to_close(self._addresses))

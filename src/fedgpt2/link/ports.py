@@ -1,14 +1,33 @@
-"""Listen on a port, and find the address under which other machines reach it."""
+"""Listen on a port, connect to one, and find the address under which other machines reach it."""
 
 import errno
 import socket
 from contextlib import suppress
 
-from fedgpt2.errors import PortInUseError, SetupError
+import aiohappyeyeballs
 
-__all__ = ["QUEUE", "listen", "reachable"]
+from fedgpt2.errors import PortInUseError, SetupError
+from fedgpt2.event_loop import off_loop
+
+__all__ = ["QUEUE", "connect", "host_and_port", "listen", "reachable"]
 
 QUEUE = 1024  # connections that may wait to be accepted; the kernel ignores further clients, which retry after 1 s
+_NEXT_ADDRESS_SECONDS = 0.25  # RFC 8305, section 5
+
+
+def host_and_port(host: str, port: int) -> str:
+    """Return both as in a URL, where an IPv6 address stands in brackets."""
+    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+
+
+async def connect(host: str, port: int) -> socket.socket:
+    """Connect to whichever address of `host` responds first ("Happy Eyeballs"). Raises OSError.
+
+    A home router often drops IPv6 silently and forwards IPv4. uvloop would wait for the first address alone.
+    """
+    # as bytes, or a name with an empty label would raise UnicodeError
+    addresses = await off_loop(socket.getaddrinfo, host.encode(), port, type=socket.SOCK_STREAM)
+    return await aiohappyeyeballs.start_connection(addresses, happy_eyeballs_delay=_NEXT_ADDRESS_SECONDS)
 
 
 def reachable(host: str) -> str:
@@ -22,12 +41,17 @@ def reachable(host: str) -> str:
 
 
 def listen(host: str, port: int, flag: str) -> socket.socket:
-    """Open a listening socket. Raises PortInUseError or SetupError; `flag` is the setting for another port."""
-    family, both = socket.AF_INET6 if ":" in host else socket.AF_INET, host == "::" and socket.has_dualstack_ipv6()
+    """Open a listening socket; the host `::` stands for all addresses, of IPv4 and IPv6.
+
+    Raises PortInUseError or SetupError; `flag` is the setting for another port.
+    """
+    if host == "::" and not socket.has_dualstack_ipv6():
+        host = "0.0.0.0"  # noqa: S104  (all addresses of a machine without IPv6)
+    family = socket.AF_INET6 if ":" in host else socket.AF_INET
     try:
-        return socket.create_server((host, port), family=family, backlog=QUEUE, dualstack_ipv6=both)
+        return socket.create_server((host, port), family=family, backlog=QUEUE, dualstack_ipv6=host == "::")
     except OSError as error:
         if error.errno == errno.EADDRINUSE:
             raise PortInUseError(f"port {port} of {host} is in use; choose another with {flag}") from error
         why = (error.strerror or str(error)).partition(" (")[0]  # what follows repeats the address
-        raise SetupError(f"cannot listen on {host}:{port} ({flag}): {why}") from error
+        raise SetupError(f"cannot listen on {host_and_port(host, port)} ({flag}): {why}") from error

@@ -24,7 +24,7 @@ from typing import NamedTuple
 from fedgpt2.errors import PeerError, ProtocolError, Reason, Refused
 from fedgpt2.identity.signing import Authenticator
 from fedgpt2.identity.tickets import TICKET, StaleRequestError
-from fedgpt2.link.floods import connection_to_close, max_strangers
+from fedgpt2.link.floods import connection_to_close, max_strangers, network_of
 from fedgpt2.link.ports import listen
 from fedgpt2.protocol.messages import RefusalBody, encode
 from fedgpt2.protocol.statuses import http_status
@@ -123,7 +123,7 @@ class ReverseListener:
                     dropped.cancel()
                     await asyncio.wait([dropped])
                 task = asyncio.create_task(self._admit(caller))
-                self._handshakes[task] = caller, address[0]
+                self._handshakes[task] = caller, network_of(address[0])
                 task.add_done_callback(self._end_handshake)
 
     def _end_handshake(self, task: asyncio.Task[None]) -> None:
@@ -177,8 +177,15 @@ def _close_oldest(waiting: asyncio.Queue[socket.socket], keep: int) -> None:
 def keep_alive(connection: socket.socket) -> None:
     """Let the kernel close a connection if the other side is gone for about a minute."""
     connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-    options = {"TCP_NODELAY": 1, "TCP_KEEPIDLE": 30, "TCP_KEEPINTVL": 10, "TCP_KEEPCNT": 3}
-    for name, value in {**options, "TCP_USER_TIMEOUT": _UNREAD_MS}.items():
+    options = {
+        "TCP_NODELAY": 1,
+        "TCP_KEEPIDLE": 30,
+        "TCP_KEEPALIVE": 30,  # the same on macOS
+        "TCP_KEEPINTVL": 10,
+        "TCP_KEEPCNT": 3,
+        "TCP_USER_TIMEOUT": _UNREAD_MS,
+    }
+    for name, value in options.items():
         if hasattr(socket, name):  # not on all systems
             connection.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
 

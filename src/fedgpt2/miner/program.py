@@ -24,7 +24,7 @@ from fedgpt2.identity.wallet import open_hotkey
 from fedgpt2.link.calling import ValidatorAddress, keep_connected, take_leave, validator_address, validator_addresses
 from fedgpt2.link.http_server import Server
 from fedgpt2.link.mirror import Downloader
-from fedgpt2.link.ports import reachable
+from fedgpt2.link.ports import host_and_port, reachable
 from fedgpt2.link.shared.answers import SharedAnswers
 from fedgpt2.link.shared.channel import SUPPORTED
 from fedgpt2.link.tls import server_context
@@ -253,8 +253,8 @@ async def _open(config: MinerConfig, server: Server, hotkey: Hotkey, say: Callab
         )
         return hotkey
     await server.start()
-    address = f"{hotkey}@{reachable(config.axon.host)}:{server.port}"
-    where = f"listening on {config.axon.host}:{server.port}"
+    address = f"{hotkey}@{host_and_port(reachable(config.axon.host), server.port)}"
+    where = f"listening on {host_and_port(config.axon.host, server.port)}"
     if is_loopback(config.axon.host) or config.chain.netuid:
         say(f"{where} as {hotkey}")
     else:

@@ -14,6 +14,7 @@ from fedgpt2.ledger.ledger import Ledger
 from fedgpt2.link.client import Address, open_session, parse
 from fedgpt2.link.reverse import ReverseListener
 from fedgpt2.link.shared.client import SharedMemory
+from fedgpt2.link.wsl import wsl_advice
 from fedgpt2.observe.observer import Observer
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.miners.collector import Collector
@@ -79,6 +80,9 @@ async def connected_miners(
 async def _open_door(config: ValidatorConfig, signer: Signer, directory: RunDirectory, observer: Observer) -> Door:
     invitations = await off_loop(open_invitations, directory.path, config, signer.hotkey)
     observer.announce(invitation_line(invitations, shlex.join(["fedgpt2", "invite", "--run.dir", config.run.dir])))
+    own = None if config.validator.address else parse(invitations.place)
+    if own and not own.loopback and (advice := await off_loop(wsl_advice, own.host, own.port)):
+        observer.announce(advice)
     return Door(directory.path, invitations, observer.notice)
 
 
