@@ -189,7 +189,7 @@ def test_f_is_a_quarter_less_those_refused():
 )
 def test_those_left_out_count_in_f_and_not_in_the_quorum(miners: int, absent: int, f: int, least: int):
     by = terms("default", miners, 0, absent)
-    assert (by.f, by.least) == (f, least)
+    assert (by.f, by.ample) == (f, least)
     assert quorum("default", miners - absent, 0.0, absent) == least
 
 
@@ -199,12 +199,12 @@ def test_whoever_is_left_out_an_honest_majority_is_needed(miners: int, data: st.
     assert by.least >= 2 * by.f + 1
 
 
-def test_too_few_are_fewer_than_three_f_and_one():
+def test_too_few_are_those_without_an_honest_majority():
     assert enough(1, 0)
-    assert enough(4, 1)
-    assert not enough(3, 1)
-    assert not enough(12, 4)
-    assert enough(13, 4)
+    assert enough(3, 1)
+    assert not enough(2, 1)
+    assert not enough(8, 4)
+    assert enough(9, 4)
 
 
 @pytest.mark.parametrize("name", ["default", "nnm_trimmed_mean"])

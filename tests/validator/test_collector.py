@@ -253,7 +253,7 @@ async def test_a_round_waits_longer_for_the_last_quarter_if_its_step_needs_it(co
     monkeypatch.setattr(time_limit, "_TICK", 0.02)
     monkeypatch.setattr(time_limit, "_LEAST_SECONDS", 0.1)
     monkeypatch.setattr(time_limit, "latest", lambda usual: usual + 0.05)
-    async with Miners(link(0), link(1), link(2), link(3, seconds=0.6)) as miners:
+    async with Miners(link(0), link(1), link(2, fails(REFUSED)), link(3, seconds=0.6)) as miners:
         results, _ = await collect(miners, deadline=60.0, fewest=partial(fewest, "default", 4))
         assert results[3].received is not None
 
@@ -300,15 +300,13 @@ async def test_a_miner_that_left_before_its_order_is_unreachable(collect, corpus
 
 
 async def test_a_miner_that_comes_back_during_the_round_gets_its_order_again(collect):
-    """Else each restart of one of four miners would cost the work of all."""
-
     def leave(issued):
         miners.collector.disconnect(gone.miner.axon, "connection refused")
         asyncio.get_running_loop().call_later(0.1, miners.collector.connect, back)
         return OrderResult(issued, failure=REFUSED)
 
     gone, back = link(3, leave), link(3)
-    async with Miners(link(0), link(1), link(2), gone) as miners:
+    async with Miners(link(0), link(1), link(2, seconds=0.3), gone) as miners:
         results, _ = await collect(miners, fewest=partial(fewest, "default", 4))
         assert [result.received is not None for result in results] == [True] * 4
         assert back.offers == gone.offers

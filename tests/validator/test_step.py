@@ -6,7 +6,7 @@ import torch
 from fedgpt2.aggregation.registry import RULES, quorum, rule_of, terms
 from fedgpt2.config import Aggregation
 from fedgpt2.errors import UsageError
-from fedgpt2.validator.step.update import SkipReason, Step, try_step
+from fedgpt2.validator.step.update import Step, try_step
 
 from .conftest import MINERS, gone, named, nan, noisy, run_row, with_settings
 
@@ -61,7 +61,7 @@ async def test_by_default_four_miners_have_the_robust_rule(running, config):
     assert [miner["cluster"] for miner in row["miners"]] == [0, 1, 2, 3]
 
 
-async def test_with_one_of_four_missing_too_few_are_left_unless_it_was_its_own_fault(running, config):
+async def test_with_one_of_four_missing_the_step_is_taken_and_only_its_own_fault_lowers_f(running, config):
     config = with_settings(config, aggregation={"rule": "default"})
     rows = []
     for missing in (gone, nan):
@@ -69,10 +69,10 @@ async def test_with_one_of_four_missing_too_few_are_left_unless_it_was_its_own_f
         with running(with_settings(config, run={"dir": f"{config.run.dir}-{missing.__name__}"}), behaviours) as run:
             rows.append(await run_row(run, 1, 0))
     assert [(row["f"], row["applied"], row["reason"]) for row in rows] == [
-        (1, False, SkipReason.TOO_FEW),
+        (1, True, None),
         (0, True, None),
     ]
-    assert rows[0]["model"] == rows[0]["parent"]
+    assert rows[0]["model"] != rows[0]["parent"]
 
 
 async def test_one_gradient_under_two_hotkeys_is_one_cluster_with_one_vote(running, config):

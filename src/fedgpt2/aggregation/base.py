@@ -4,7 +4,7 @@ Letters: n contributions, of which f may be hostile; d parameters.
 """
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Protocol, runtime_checkable
 
 from jaxtyping import Float32
@@ -65,12 +65,20 @@ class Terms:
 
     @property
     def least(self) -> int:
-        """The fewest contributions that can be aggregated; with fewer, the model stays as it is.
+        """The fewest contributions among which most are honest; with fewer, the model stays as it is."""
+        return 2 * self.f + 1
 
-        It is 3 f + 1 minus `absent`, so that absent miners cannot block a round. But it is at least 2 f + 1, so that
-        most contributions are honest if f are hostile.
+    @property
+    def ample(self) -> int:
+        """The fewest contributions after which a round may cancel orders that are still in time.
+
+        The error of a robust rule grows as f nears half of them, so this is 3 f + 1, less the `absent` miners.
         """
-        return max(3 * self.f + 1 - self.absent, 2 * self.f + 1)
+        return max(3 * self.f + 1 - self.absent, self.least)
+
+    def among(self, strangers: int) -> "Terms":
+        """Return the terms if only so many contributions are from others than the operator, who is honest."""
+        return replace(self, f=min(self.f, strangers))
 
 
 @runtime_checkable

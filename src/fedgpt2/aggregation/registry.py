@@ -86,15 +86,15 @@ def terms(rule: str, miners: int, refused: int, absent: int = 0) -> Terms:
     return rule_of(rule).terms(rule, miners, refused, absent)
 
 
-def fewest(rule: str, miners: int, refused: int, absent: int) -> int:
-    """Return the fewest contributions that the rule can aggregate. For the arguments see `terms`."""
-    return terms(rule, miners, refused, absent).least
+def fewest(rule: str, miners: int, refused: int, strangers: int) -> int:
+    """Return the fewest contributions that the rule can aggregate. For the arguments see `terms` and `Terms.among`."""
+    return terms(rule, miners, refused).among(strangers).least
 
 
 def quorum(rule: str, asked: int, share: float, absent: int = 0) -> int:
-    """Return after how many contributions a round ends: `share` of the `asked` miners, but at least `Terms.least`."""
+    """Return after how many contributions a round ends: `share` of the `asked` miners, but at least `Terms.ample`."""
     wanted = math.ceil(round(share * asked, 6))  # rounded first: 0.28 * 25 is 7.000000000000001 in floats
-    return max(wanted, terms(rule, asked + absent, 0, absent).least)
+    return max(wanted, terms(rule, asked + absent, 0, absent).ample)
 
 
 def combine(

@@ -6,9 +6,11 @@ pyproject.toml allows only the tested releases of aiohttp. To allow another one,
 
 import asyncio
 import socket
+from collections import Counter, defaultdict
 from contextlib import suppress
 from functools import partial
 from typing import Protocol, cast
+from weakref import WeakSet
 
 import aiohttp
 from aiohttp.abc import AbstractStreamWriter
@@ -20,7 +22,7 @@ from aiohttp.web import RequestHandler
 from fedgpt2.link.floods import is_flood
 from fedgpt2.link.tls import TlsTransport, Vouched, encrypt
 
-__all__ = ["Connector", "Request", "ServerProtocol", "use_transport"]
+__all__ = ["Connector", "Request", "ServerProtocol", "has_hung_up", "use_transport"]
 
 _UNREAD_RESPONSES = 4  # of one connection; a request has one response, and perhaps 100 Continue before it
 
@@ -67,6 +69,9 @@ class Connector(aiohttp.TCPConnector):
         super().__init__(limit=0, keepalive_timeout=10.0)
         self._factory = cast("partial[ResponseHandler]", partial(_ClientProtocol, loop=asyncio.get_running_loop()))
         self._reverse = reverse
+        # by the host name of a miner that opens the connections itself
+        self.taken: defaultdict[str, WeakSet[ResponseHandler]] = defaultdict(WeakSet)
+        self.waiting: Counter[str] = Counter()  # requests for which it has no connection
 
     async def _create_connection(
         self, req: aiohttp.ClientRequest, traces: list[Trace], timeout: aiohttp.ClientTimeout
@@ -75,11 +80,28 @@ class Connector(aiohttp.TCPConnector):
         if self._reverse is None or not self._reverse.serves(host):
             protocol = await super()._create_connection(req, traces, timeout)
         else:
-            opened = await _take(self._reverse, host, timeout.sock_connect)
+            self.waiting[host] += 1
+            try:
+                opened = await _take(self._reverse, host, timeout.sock_connect)
+            finally:
+                self.waiting[host] -= 1
             _, protocol = await asyncio.get_running_loop().create_connection(self._factory, sock=opened)
+            self.taken[host].add(protocol)
         if isinstance(req.ssl, Vouched) and protocol.transport is not None:
             protocol.transport = await encrypt(protocol.transport, req.ssl, timeout.sock_connect)
         return protocol
+
+
+def has_hung_up(session: aiohttp.ClientSession, miner: str) -> bool:
+    """Whether a request waits for a connection of the hotkey `miner`, and all earlier ones are closed.
+
+    The request itself does not show that: aiohttp repeats it without an error if its connection was closed.
+    """
+    connector = session.connector
+    host = miner.lower()
+    if not isinstance(connector, Connector) or not connector.waiting[host]:
+        return False
+    return not any(protocol.is_connected() for protocol in connector.taken[host])
 
 
 async def _take(reverse: _Opened, host: str, seconds: float | None) -> socket.socket:

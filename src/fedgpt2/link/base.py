@@ -81,6 +81,7 @@ class ConnectedMiner:
     gets_text: bool | None = field(default=None, compare=False)  # by its link; None: as `--data.share` says
     reads_optimizer: bool = field(default=False, compare=False)  # whether its steps follow `optimizer` in an order
     knows_epochs: bool = field(default=True, compare=False)  # whether it reads orders in data scheme 4
+    own: bool = field(default=False, compare=False)  # whether the validator's operator runs it (`--axons.own`)
 
     def reads(self, name: str) -> bool:
         """Whether it knows the codec `name`, if that is one which the run may use."""
@@ -138,6 +139,7 @@ class Traffic:
     answer: Envelope | None = None  # the latest contribution or failure that the miner has signed for this order
     away: PeerError | None = None  # why the miner cannot be reached, while the validator waits for it to come back
     transfer: Callable[[], tuple[int, int]] = lambda: (0, 0)  # -> bytes moved and total bytes of the current transfer
+    gone: Callable[[float], PeerError | None] = lambda _usual: None  # see `link.liveness.Liveness.check`
 
     def elapsed(self) -> float:
         """Seconds since the orders were sent."""

@@ -3,7 +3,8 @@
 After a failure that the miner has not signed, the same order is sent again, with growing pauses (back-off), and
 transfers continue where they stopped. This includes refusals, because a single bit changed on the way can cause one.
 After progress in either direction, the pauses are short again. The retries end after four in a row without progress,
-after the same refusal twice in a row, or when the caller cancels.
+after the same refusal twice in a row, or when the caller cancels. Meanwhile `Traffic.gone` tells the caller whether
+the miner is still there.
 
 An order that the miner refuses as `busy` waits for its turn: it is repeated until the caller cancels.
 """
@@ -12,6 +13,7 @@ import asyncio
 import math
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
 from itertools import chain, repeat
 
 from fedgpt2.config import Limits
@@ -20,6 +22,7 @@ from fedgpt2.event_loop import off_loop
 from fedgpt2.link.base import ConnectedMiner, IssuedOrder, Lease, ReceivedContribution, Receiver, Traffic
 from fedgpt2.link.blobs import Blob, Incoming
 from fedgpt2.link.client import AxonClient
+from fedgpt2.link.liveness import Liveness
 from fedgpt2.link.shared.client import SharedClient
 from fedgpt2.protocol.messages import MANIFEST_CODEC, Accepted, Envelope, Lack
 from fedgpt2.types import Digest, WorkId
@@ -27,7 +30,6 @@ from fedgpt2.types import Digest, WorkId
 __all__ = ["DialLink"]
 
 _BACK_OFF = (0.2, 0.4, 0.8, 1.6)  # seconds before each retry without progress; after the last one the offer fails
-_POLL_SECONDS = 30.0  # time after which the miner responds "pending" if it has no answer yet
 _POLL_INTERVAL = 1.0  # minimum seconds from one poll to the next, even if the miner responds "pending" at once
 _BUSY_PAUSES = (0.0, 0.2, 0.5)  # least seconds between the repetitions of an order that waits; the last one repeats
 _MAX_SENT = 3.0  # give up if the miner still lacks a blob after 3 times the size of all blobs was sent
@@ -45,16 +47,19 @@ class DialLink:
         limits: Limits,
         lost: Callable[[str], None] = lambda _why: None,
         shared: SharedClient | None = None,
+        hung_up: Callable[[], bool] = lambda: False,
     ) -> None:
         """`lost` is called with the reason when the miner no longer responds at its address.
 
         `shared`: for a miner on this machine; complete weights and answers then bypass HTTP where they can.
+        `hung_up`: see `Liveness`.
         """
         self.miner = miner
         self._client = client
         self._limits = limits
         self._lost = lost
         self._shared = shared
+        self._liveness = Liveness(hung_up)
 
     async def offer(
         self, issued: IssuedOrder, blobs: Mapping[Digest, Blob], traffic: Traffic, lease: Lease
@@ -62,8 +67,16 @@ class DialLink:
         """See `Link`."""
         down, up = self._client.bytes_sent, self._client.bytes_received
         receiver = Receiver(issued, self._limits.header_bytes, traffic, lease)
+        liveness = self._liveness
+        liveness.begin()
+        traffic.gone = partial(self._gone, receiver)
         try:
-            return await _Exchange(self._client, receiver, blobs, self._shared).run()
+            received = await _Exchange(self._client, receiver, blobs, self._shared, liveness).run()
+        except asyncio.CancelledError:
+            if liveness.gone and not traffic.away:  # the next round should not count on this miner
+                traffic.away = liveness.gone
+                self._lost(str(liveness.gone))
+            raise
         except PeerError as error:
             if error.reason in _LOST and not isinstance(error, MinerFault):
                 self._lost(str(error))
@@ -71,6 +84,14 @@ class DialLink:
         finally:
             traffic.bytes_down += self._client.bytes_sent - down
             traffic.bytes_up += self._client.bytes_received - up
+            traffic.gone = Traffic.gone  # which does not keep the receiver's buffer
+        liveness.answer_seconds = traffic.elapsed()
+        return received
+
+    def _gone(self, receiver: Receiver, usual: float) -> PeerError | None:
+        moved = self._client.bytes_sent + self._client.bytes_received + receiver.have
+        # a miner may take its time to say that it is still busy with another run
+        return self._liveness.check(moved, math.inf if receiver.traffic.queued else usual)
 
     async def cancel(self, work_id: WorkId) -> None:
         """See `Link`."""
@@ -88,8 +109,14 @@ class _Exchange:
     """Sends one order and its blobs, and receives the contribution; tries again after a failure."""
 
     def __init__(
-        self, client: AxonClient, receiver: Receiver, blobs: Mapping[Digest, Blob], shared: SharedClient | None
+        self,
+        client: AxonClient,
+        receiver: Receiver,
+        blobs: Mapping[Digest, Blob],
+        shared: SharedClient | None,
+        liveness: Liveness,
     ) -> None:
+        self._liveness = liveness
         self._shared = shared
         self._client = client
         self._receiver = receiver
@@ -111,6 +138,7 @@ class _Exchange:
             except MinerFault:
                 raise
             except PeerError as error:
+                self._liveness.refused = error if error.reason is Reason.UNREACHABLE else None
                 if self._progress() != reached:
                     pauses = iter(_BACK_OFF)
                 self._late = error if error.reason is Reason.LATE else self._late
@@ -192,9 +220,11 @@ class _Exchange:
                     raise
                 if self._late is not None:
                     raise self._late from None
+                self._liveness.refused = None
                 traffic.waited, traffic.sent = traffic.elapsed(), 0.0
                 await asyncio.sleep(began + next(pauses) - time.monotonic())
             else:
+                self._liveness.refused = None
                 traffic.round_trip = traffic.round_trip or (0.0 if traffic.queued else time.monotonic() - began)
                 traffic.waited, traffic.queued = traffic.elapsed() if traffic.queued else traffic.waited, False
                 return accepted
@@ -233,7 +263,7 @@ class _Exchange:
     async def _poll(self) -> Envelope | None:
         """Return the miner's signed answer, or None if it has none yet."""
         began = time.monotonic()
-        status = await self._client.wait(self._receiver.issued.work_id, _POLL_SECONDS)
+        status = await self._client.wait(self._receiver.issued.work_id, self._liveness.heartbeat)
         if status.answer is None:
             self._advances += 1
             await asyncio.sleep(max(0.0, began + _POLL_INTERVAL - time.monotonic()))

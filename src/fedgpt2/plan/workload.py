@@ -36,11 +36,12 @@ from fedgpt2.protocol.round_record import (
 )
 from fedgpt2.types import Hotkey
 
-__all__ = ["GROWTH", "UNNEEDED_SECONDS", "Lead", "Speed", "Workload", "exceptions", "latest"]
+__all__ = ["GROWTH", "OVERTIME", "UNNEEDED_SECONDS", "Lead", "Speed", "Workload", "exceptions", "latest"]
 
 _REMEMBERED = 3  # number of rounds whose times are kept
 _SLOWER = 3.0  # the time of a miner that did not answer in time is multiplied by this
 GROWTH = 2  # an order has at most this many times the tokens of the miner's last one
+OVERTIME = 1.25  # periods after which a streaming miner's answer keeps the others from computing
 _SHRINK = 4  # if no miner answered in time, their orders are divided by this
 _ENCODING, _ENCODING_SHARE = 0.15, 0.05  # seconds, or share of a round, that a miner may need besides computing
 _LONGEST_ENCODING = 0.2  # share of a round that a miner with a slow host may need

@@ -289,10 +289,8 @@ class Leading:
 
     async def _send(self, orders: Sequence[IssuedOrder]) -> list[OrderResult]:
         """Send all orders at once; collect until enough miners have answered (the quorum) or the time is up."""
-        ctx, plan = self._ctx, self._plan.record
-        limit = wait_limit(
-            ctx.config, self._roster, usual=plan.seconds or 0.0, brief=way_of(ctx.config, plan).continuous
-        )
+        ctx = self._ctx
+        limit = wait_limit(ctx.config, self._roster, self._plan.record, ctx.workload)
         blobs = {Digest(blob.ref.digest): blob for blob in (*self._snapshot.every_blob, *ctx.orders.documents)}
         received = await ctx.collector.collect(orders, blobs, limit)
         self.now.clock.mark_collected([each.traffic for each in received])

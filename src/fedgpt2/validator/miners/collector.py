@@ -21,11 +21,10 @@ from fedgpt2.protocol.messages import Envelope, Receipt
 from fedgpt2.types import Digest, Hotkey
 from fedgpt2.validator.miners.left_out import left_out_receipt
 from fedgpt2.validator.miners.tenure import ALONE, Tenure
-from fedgpt2.validator.miners.time_limit import QuorumWait, WaitLimit
+from fedgpt2.validator.miners.time_limit import Awaited, QuorumWait, WaitLimit
 
 __all__ = ["Collector"]
 
-_RETURN_SECONDS = 120.0  # time for a miner to come back, for example after a restart, and get its order again
 _RECEIPT_SECONDS = 10.0  # longest time to deliver one receipt
 _CLOSING_SECONDS = 1.0  # longest time to deliver the remaining receipts when the program ends
 # a receipt that a miner refuses for one of these reasons is not sent again
@@ -206,10 +205,7 @@ class Collector:
             for issued, spent in zip(orders, traffic, strict=True)
         ]
         self._offers = list(zip(orders, tasks, traffic, strict=True))
-        miners = {task: each.miner.hotkey for task, each in zip(tasks, orders, strict=True)}
-        steady = {task for task, hotkey in miners.items() if hotkey not in limit.not_relied_on}
-        joining = {task for task, hotkey in miners.items() if hotkey in limit.joining}
-        wait = QuorumWait(dict(zip(tasks, traffic, strict=True)), steady, limit, joining)
+        wait = QuorumWait([Awaited(issued.miner, task, spent) for issued, task, spent in self._offers], limit)
         try:
             await wait.end(timed=self._deadlines)
         finally:
@@ -243,7 +239,8 @@ class Collector:
                 raise _RELEASED() if issued.miner.axon in self._released else _LOST()
             received = await link.offer(issued, blobs, traffic, partial(self._lease, issued.buffer))
         except PeerError as failure:
-            if failure.reason is Reason.UNREACHABLE and await self._returns(issued.miner, traffic, failure):
+            if failure.reason is Reason.UNREACHABLE and self._deadlines and self._link(issued.miner) is None:
+                await self._await_return(issued.miner, traffic, failure)
                 return await self._offer(issued, blobs, traffic)
             traffic.given_up = traffic.elapsed()
             failure.culprit = culprit(failure)
@@ -251,19 +248,14 @@ class Collector:
             return OrderResult(issued, failure=failure, answered=answered, traffic=traffic)
         return OrderResult(issued, received, answered=True, traffic=traffic)
 
-    async def _returns(self, miner: ConnectedMiner, traffic: Traffic, failure: PeerError) -> bool:
-        """If a miner's connection was lost, wait for it; returns whether there is a new one."""
-        if self._link(miner) is not None:
-            return False
+    async def _await_return(self, miner: ConnectedMiner, traffic: Traffic, failure: PeerError) -> None:
+        """Wait until a lost miner is connected again. The round does not: it cancels this when the others are done."""
         traffic.away = failure
-        with suppress(TimeoutError):
-            async with asyncio.timeout(_RETURN_SECONDS):
-                while self._link(miner) is None:
-                    await self._change()
-                traffic.away = None
-                if not traffic.answered:
-                    traffic.sent = 0.0  # it may need the weights again
-        return traffic.away is None
+        while self._link(miner) is None:
+            await self._change()
+        traffic.away = None
+        if not traffic.answered:
+            traffic.sent = 0.0  # it may need the weights again
 
     def _link(self, miner: ConnectedMiner) -> Link | None:
         link = self._links.get(miner.axon)

@@ -5,6 +5,7 @@ import copy
 from collections.abc import Awaitable, Callable, Collection, Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
+from functools import partial
 
 import aiohttp
 from msgspec import UNSET
@@ -16,6 +17,7 @@ from fedgpt2.event_loop import off_loop
 from fedgpt2.identity.pins import KeyBook
 from fedgpt2.identity.signing import Signer
 from fedgpt2.ledger.ledger import Ledger
+from fedgpt2.link.aiohttp_internals import has_hung_up
 from fedgpt2.link.base import ConnectedMiner
 from fedgpt2.link.client import Address, AxonClient, InterceptedError, parse
 from fedgpt2.link.dial import DialLink
@@ -241,11 +243,13 @@ class Discovery:
             knows_epochs=info.reads_scheme(EPOCHS),
             reads_optimizer=info.reads_optimizer,
             loopback=parse(axon.name).loopback,
+            own=axon.name in self._own,
             gets_text=self._gets_text(hotkey),
         )
         offered = miner.loopback and info.shares_memory
         shared = self.shared.client(hotkey, client.address.port) if self.shared and offered else None
-        self._collector.connect(DialLink(client, miner, self._limits, lambda why: self._lost(axon, why), shared))
+        hung_up = partial(has_hung_up, self._session, axon.name)
+        self._collector.connect(DialLink(client, miner, self._limits, partial(self._lost, axon), shared, hung_up))
 
     def _lost(self, axon: _Axon, why: str) -> None:
         if axon in self._axons:  # else it is no longer listed

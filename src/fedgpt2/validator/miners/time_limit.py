@@ -1,30 +1,39 @@
 """How long a round waits for the miners' contributions: less than its deadline, if few miners are missing.
 
+Once a step is possible, the round waits for no miner that is gone (`link.liveness`). For one that is merely slow, a
+streaming round waits until the others have used up the data that they were given ahead, which is two periods after its
+beginning. A round with gradients waits longer, because a late gradient is lost.
+
 An order may wait for its turn at a miner for as long as the round would wait for its answer. Then its time begins anew.
 """
 
 import asyncio
+import math
 import time
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
+from statistics import median_low
 
 from fedgpt2.aggregation.registry import fewest, quorum
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.errors import MinerFault
-from fedgpt2.link.base import OrderResult, Traffic
-from fedgpt2.plan.workload import exceptions, latest
+from fedgpt2.link.base import ConnectedMiner, OrderResult, Traffic
+from fedgpt2.plan.workload import OVERTIME, Workload, exceptions, latest
 from fedgpt2.protocol.miner_status import MinerStatus
+from fedgpt2.protocol.round_record import PlanRecord
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.miners.roster import Roster
 
-__all__ = ["QuorumWait", "WaitLimit", "wait_limit"]
+__all__ = ["Awaited", "QuorumWait", "WaitLimit", "wait_limit"]
 
 _LEAST_SECONDS = 20.0  # least time to answer for a miner that is usually in time, however fast the others are
 _JOINING_SECONDS = 1.0  # least time of a round for sending the complete weights to a miner that joins
+_JITTER = 1.0  # seconds by which any machine may be late, however short the streaming rounds are
 _TICK = 0.25  # seconds, at most, between two checks whether the time limit has passed
 Fewest = Callable[[int, int], int]
-"""Fewest contributions for an optimizer step, given the numbers of refused and of absent miners; see `Terms.least`."""
+"""Fewest contributions for an optimizer step, given the numbers of refused miners and of strangers that answered."""
 
 
 @dataclass(frozen=True)
@@ -35,125 +44,158 @@ class WaitLimit:
     for them. `fewest`: while a step needs more contributions, the round waits longer. `usual`: seconds that most miners
     are expected to compute. Without it, a round after a restart would end too early, because most miners
     then return stored answers at once. `joining`: those of them that may lack the weights; if they are few, the
-    round does not wait until they have them. `brief`: the miners have text for only one more round, so once a step is
-    possible, the round waits for nobody who is late.
+    round does not wait until they have them. `brief`: the miners stream, and `usual` is the period. `overdue`: those
+    that missed the last round or are often late; a streaming round gives them no second period.
     """
 
     deadline: float
     quorum: int
     not_relied_on: Collection[Hotkey] = ()
-    fewest: Fewest = lambda _refused, _absent: 1
+    fewest: Fewest = lambda _refused, _strangers: 1
     usual: float = 0.0
     joining: Collection[Hotkey] = ()
     brief: bool = False
+    overdue: Collection[Hotkey] = ()
 
 
-def wait_limit(config: ValidatorConfig, roster: Roster, *, usual: float, brief: bool = False) -> WaitLimit:
-    """Return the limit of a round in which the miners of `roster.slots` have orders; for the rest see `WaitLimit`."""
-    rule, asked, not_relied_on = config.aggregation.rule, len(roster.slots), roster.not_relied_on
-    absent = len(not_relied_on.difference(roster.slots))
+def wait_limit(config: ValidatorConfig, roster: Roster, plan: PlanRecord, workload: Workload) -> WaitLimit:
+    """Return the limit of a round in which the miners of `roster.slots` have orders by this `plan`."""
+    rule = config.aggregation.rule
+    asked = len(roster.slots)
+    absent = len(roster.not_relied_on.difference(roster.slots))
+    usual = plan.seconds or 0.0
+    if plan.streaming:  # the round before has sized these orders, perhaps for a longer period
+        usual = max(plan.streaming.seconds, workload.stream.seconds if workload.stream else usual)
     return WaitLimit(
         deadline=config.round.deadline,
         quorum=quorum(rule, asked, config.round.quorum, absent),
-        not_relied_on=not_relied_on,
+        not_relied_on=roster.not_relied_on,
         fewest=partial(fewest, rule, asked + absent),
         usual=usual,
         joining=roster.having(MinerStatus.JOINING),
-        brief=brief,
+        brief=bool(plan.streaming),
+        overdue=roster.having(MinerStatus.UNSTEADY).union(workload.failed),
     )
 
 
+@dataclass
+class Awaited:
+    """An order that is under way."""
+
+    miner: ConnectedMiner
+    task: asyncio.Task[OrderResult]
+    traffic: Traffic
+
+
 class QuorumWait:
-    """Waits until enough tasks have returned a contribution, and then cancels the others at once.
+    """Waits until enough orders have a contribution, and then cancels the others at once.
 
     A callback of each task does this, because more contributions could arrive before the event loop resumes `end`.
     """
 
-    def __init__(
-        self,
-        tasks: Mapping[asyncio.Task[OrderResult], Traffic],
-        steady: Collection[asyncio.Task[OrderResult]],
-        limit: WaitLimit,
-        joining: Collection[asyncio.Task[OrderResult]] = (),
-    ) -> None:
-        """`steady`: the tasks of miners that are usually in time; they get more time than the others."""
+    def __init__(self, orders: Sequence[Awaited], limit: WaitLimit) -> None:
         self.reached = False
-        self._tasks = tasks
-        self._steady = steady
-        self._joining = joining
+        self._orders = orders
         self._limit = limit
-        self._missing = limit.quorum  # contributions
-        self._ended: list[asyncio.Task[OrderResult]] = []
+        # the miners that are usually in time; they get more time than the others
+        self._steady = {each.miner.hotkey for each in orders}.difference(limit.not_relied_on)
+        self._given: list[Awaited] = []  # the orders with a contribution
+        self._refused = 0
         self._waited = 0.0
         self._answered = 0.0  # seconds waited until the latest contribution
-        for task in tasks:
-            task.add_done_callback(self._count)
+        self._changed = asyncio.Event()
+        for order in orders:
+            order.task.add_done_callback(partial(self._count, order))
 
     async def end(self, *, timed: bool = True) -> None:
         """Wait until all tasks have ended, or until the time is up; without `timed`, there is no time limit."""
-        if self._tasks and not timed:
-            await asyncio.wait(self._tasks)
+        if self._orders and not timed:
+            await asyncio.wait([each.task for each in self._orders])
         while timed and (left := self._left()) > 0.0:
             began = time.monotonic()
-            await asyncio.wait(self._tasks, timeout=min(left, _TICK))
+            self._changed.clear()
+            with suppress(TimeoutError):
+                async with asyncio.timeout(min(left, _TICK)):
+                    await self._changed.wait()
             self._waited += min(time.monotonic() - began, 2 * _TICK)  # time in suspension does not count
 
     def _left(self) -> float:
         """Return the seconds that are left to wait; cancel the orders whose turn has not come in time."""
-        seconds, waits = self._seconds(), [0.0]
-        for task, traffic in self._tasks.items():
-            if traffic.queued and self._waited >= seconds:
-                task.cancel()
-            elif not (traffic.queued or task.done()):
-                waits.append(traffic.waited)
-        return seconds + min(seconds, max(waits)) - self._waited
+        pending = [each for each in self._orders if not each.task.done()]
+        seconds = min(self._limit.deadline, self._seconds(pending))
+        for order in pending:
+            if order.traffic.queued and self._waited >= seconds:
+                order.task.cancel()
+        queued_for = max((each.traffic.waited for each in pending if not each.traffic.queued), default=0.0)
+        return seconds + min(seconds, queued_for) - self._waited
 
-    def _seconds(self) -> float:
-        """Return the seconds to wait in all: less than the deadline if few miners are missing and the rest are fast."""
-        deadline = self._limit.deadline
-        left = [task for task in self._tasks if not task.done()]
-        away = all(self._tasks[task].away for task in left)
-        if not left or (away and (not self._answered or self._enough())):
-            return 0.0
-        if not self._answered:
-            return deadline
-        receiving = all(task in self._joining and not self._tasks[task].sent for task in left)
-        if self._limit.brief and self._enough() and self._most_have_answered():
-            return min(deadline, _JOINING_SECONDS if receiving else latest(self._limit.usual))
-        if receiving and self._steady and len(left) <= exceptions(len(self._tasks)) and self._enough():
-            return min(deadline, _JOINING_SECONDS)
-        usual, steady = latest(max(self._answered, self._limit.usual)), any(map(self._is_relied_on, left))
-        if steady and len(left) > len(self._tasks) // 4:
-            return deadline
-        if not self._enough():  # a step needs them, but they may also never answer
-            return min(deadline, max(_LEAST_SECONDS, 16.0 * usual))
-        return min(deadline, max(_LEAST_SECONDS, 4.0 * usual) if steady else usual)
+    def _seconds(self, pending: Sequence[Awaited]) -> float:
+        """Return the seconds to wait in all for the `pending` orders, if there were no deadline."""
+        alive = [each for each in pending if not self._is_gone(each)]
+        if not self._given:  # nobody is kept waiting, so the links may go on trying
+            return 0.0 if all(each.traffic.away for each in pending) else math.inf
+        usual = latest(max(self._answered, self._limit.usual))
+        enough = self._enough()
+        if not alive:  # if the step needs them, one more round for a restart costs as much as giving up this one
+            return usual if pending and not enough else 0.0
+        if self._limit.brief and enough and self._most_have_ended(alive):
+            return self._streaming_seconds(alive)
+        are_few = len(alive) <= exceptions(len(self._orders))
+        if enough and self._steady and are_few and all(map(self._is_receiving, alive)):
+            return _JOINING_SECONDS
+        relied_on = any(map(self._is_relied_on, alive))
+        if relied_on and len(alive) > len(self._orders) // 4:
+            return math.inf
+        if not enough:  # a step needs them, but they may also never answer
+            return max(_LEAST_SECONDS, 16.0 * usual)
+        return max(_LEAST_SECONDS, 4.0 * usual) if relied_on else usual
 
-    def _most_have_answered(self) -> bool:
+    def _streaming_seconds(self, alive: Sequence[Awaited]) -> float:
+        """Return the seconds that a streaming round, whose step is possible, waits for these orders."""
+        computing = [each for each in alive if not self._is_receiving(each)]
+        if not computing:
+            return _JOINING_SECONDS
+        period = max(self._limit.usual, median_low(each.traffic.received for each in self._given))
+        seconds = period + max(period, _JITTER)
+        if any(each.miner.hotkey not in self._limit.overdue for each in computing):
+            return seconds
+        # After a long round the others answer at once, and have data for only one period from then on.
+        lag = median_low(max(0.0, each.traffic.described - each.traffic.sent) for each in self._given)
+        return min(seconds, lag + max(OVERTIME * period, _JITTER))
+
+    def _is_gone(self, order: Awaited) -> bool:
+        # A process on this machine does not fall asleep by itself, so its gradient is worth waiting for.
+        may_sleep = self._limit.brief or not order.miner.loopback
+        usual = max(self._answered, self._limit.usual) if self._given and may_sleep else math.inf
+        return bool(order.traffic.away or order.traffic.gone(usual))
+
+    def _is_receiving(self, order: Awaited) -> bool:
+        return order.miner.hotkey in self._limit.joining and not order.traffic.sent
+
+    def _most_have_ended(self, alive: Sequence[Awaited]) -> bool:
         """Whether at least half of the steady miners have; a few quick answers must not cut off all others."""
-        return 2 * sum(task in self._steady for task in self._ended) >= max(1, len(self._steady))
+        return bool(self._steady) and 2 * sum(each.miner.hotkey in self._steady for each in alive) <= len(self._steady)
 
-    def _is_relied_on(self, task: asyncio.Task[OrderResult]) -> bool:
+    def _is_relied_on(self, order: Awaited) -> bool:
         """Whether a miner is steady or, in a round of newcomers such as the first, is computing."""
-        traffic = self._tasks[task]
-        computing = traffic.sent > 0.0 and not traffic.described
-        return task in self._steady or (not self._steady and task in self._joining and computing)
+        hotkey = order.miner.hotkey
+        computing = order.traffic.sent > 0.0 and not order.traffic.described
+        return hotkey in self._steady or (not self._steady and hotkey in self._limit.joining and computing)
 
     def _enough(self) -> bool:
         """Whether the contributions so far allow an optimizer step."""
-        refused = sum(isinstance(task.result().failure, MinerFault) for task in self._ended)
-        given = [task for task in self._ended if task.result().received is not None]
-        absent = len(self._limit.not_relied_on) - sum(task not in self._steady for task in given)
-        return len(given) >= self._limit.fewest(refused, absent)
+        strangers = sum(not each.miner.own for each in self._given)
+        return len(self._given) >= self._limit.fewest(self._refused, strangers)
 
-    def _count(self, task: asyncio.Task[OrderResult]) -> None:
+    def _count(self, order: Awaited, task: asyncio.Task[OrderResult]) -> None:
         failed = not task.cancelled() and task.exception() is not None  # an error in this process: ends the round
         if not task.cancelled() and not failed:
-            self._ended.append(task)
+            self._refused += isinstance(task.result().failure, MinerFault)
             if task.result().received is not None:
-                self._missing -= 1
+                self._given.append(order)
                 self._answered = self._waited + _TICK
-                self.reached = self._missing <= 0
+                self.reached = len(self._given) >= self._limit.quorum
         if self.reached or failed:
-            for other in self._tasks:
-                other.cancel()
+            for other in self._orders:
+                other.task.cancel()
+        self._changed.set()

@@ -80,12 +80,13 @@ def choose_rule(name: str, results: Sequence[AdmissionResult], not_relied_on: Co
     """Return the aggregation rule of a round, and the number of its admitted gradients that may be hostile.
 
     `name`: the rule of the run; `not_relied_on`: see `Roster`. The result depends on the number of miners (these
-    included) and on how many were refused for a fault. A step needs fewer gradients if these miners sent none.
+    included) and on how many were refused for a fault. The operator's own miners are never hostile.
     """
     miners = {each.result.issued.miner.hotkey for each in results}.union(not_relied_on)
     refused = sum(isinstance(each.failure, MinerFault) for each in results)
-    absent = set(not_relied_on).difference(each.gradient.hotkey for each in results if each.gradient is not None)
-    return terms(name, len(miners), refused, len(absent))
+    strangers = sum(each.gradient is not None and not each.result.issued.miner.own for each in results)
+    by = terms(name, len(miners), refused)
+    return by.among(strangers)
 
 
 @one_at_a_time()

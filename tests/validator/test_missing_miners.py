@@ -1,0 +1,31 @@
+"""The step is taken with those who answered, as long as most of them must be honest."""
+
+from dataclasses import replace
+
+import pytest
+
+from fedgpt2.followers.replay import terms_of
+from fedgpt2.validator.round import run_whole_round
+from tests.validator.conftest import MINERS, gone, noisy, with_settings
+from tests.validator.test_collector import Miners, collect, link  # noqa: F401
+from tests.waiting import FOREVER
+
+
+@pytest.mark.parametrize(
+    ("own", "answering", "f", "applied"), [(1, 3, 1, True), (1, 2, 1, False), (1, 1, 0, True), (2, 2, 0, True)]
+)
+async def test_of_four_miners_the_operators_own_count_as_honest(running, config, own, answering, f, applied):
+    behaviours = {hotkey: noisy(place) if place < answering else gone for place, hotkey in enumerate(MINERS[:4])}
+    with running(with_settings(config, aggregation={"rule": "default"}), behaviours) as run:
+        for hotkey in MINERS[:own]:
+            running.links[hotkey].miner = replace(running.links[hotkey].miner, own=True)
+        record = await run_whole_round(run, 1)
+    assert (record.f, record.applied) == (f, applied)
+    assert terms_of(record, "default").f == f  # the check that followers of all releases make
+
+
+@pytest.mark.parametrize(("overdue", "admitted"), [((), True), (MINERS[2:], False)])
+async def test_a_streaming_round_gives_a_second_period_only_once(collect, steady_clock, overdue, admitted):  # noqa: F811
+    async with Miners(link(0), link(1), link(2, seconds=1.3), link(3, seconds=FOREVER)) as miners:
+        results, _ = await collect(miners, deadline=FOREVER, brief=True, usual=0.7, overdue=overdue)
+    assert [result.received is not None for result in results] == [True, True, admitted, False]
