@@ -36,7 +36,7 @@ from fedgpt2.event_loop import Stop, run
 from fedgpt2.gradient.strategy import Result
 from fedgpt2.identity.signing import Signer
 from fedgpt2.link.blobs import Blob
-from fedgpt2.link.mirror import Downloader
+from fedgpt2.link.download import Downloader
 from fedgpt2.miner import workspace
 from fedgpt2.miner.corpus import MinerCorpus
 from fedgpt2.miner.job import MinerContext

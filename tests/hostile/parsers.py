@@ -50,7 +50,10 @@ __all__ = ["PARSERS", "opened"]
 
 SCHEMA = {"a": (2, 3), "b": (4,)}
 VALUES = 10
-KINDS = [getattr(messages, name) for name in ("Accepted", "Envelope", "Info", "Receipt", "RefusalBody", "WorkStatus")]
+KINDS = [
+    getattr(messages, name)
+    for name in ("Accepted", "Download", "DownloadStatus", "Envelope", "Info", "Receipt", "RefusalBody", "WorkStatus")
+]
 FOLLOWING = [each for name in following.__all__ if isinstance(each := getattr(following, name), type)]
 ISSUED = issue()
 LOGGED = issue(ext={"log": {"seed": "0" * 64, "windows": 1}}).order

@@ -21,8 +21,8 @@ from fedgpt2.gradient.registry import build
 from fedgpt2.identity.signing import Authenticator, Signer
 from fedgpt2.link.calling import ValidatorAddress, open_connection
 from fedgpt2.link.client import Address, AxonClient, open_session
+from fedgpt2.link.download import Downloader
 from fedgpt2.link.http_server import Server
-from fedgpt2.link.mirror import Downloader
 from fedgpt2.link.reverse import ReverseListener
 from fedgpt2.miner.axon import Axon
 from fedgpt2.miner.corpus import MinerCorpus

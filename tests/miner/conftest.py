@@ -19,7 +19,7 @@ from fedgpt2.gradient import registry
 from fedgpt2.identity.signing import Signer, open_envelope
 from fedgpt2.link.blobs import Blob, Incoming
 from fedgpt2.link.client import Address, AxonClient, open_session
-from fedgpt2.link.mirror import Downloader
+from fedgpt2.link.download import Downloader
 from fedgpt2.miner.corpus import MinerCorpus
 from fedgpt2.miner.job import MinerContext
 from fedgpt2.miner.journal import OrderJournal

@@ -19,7 +19,7 @@ from fedgpt2.errors import CorpusError, DiskFullError, PeerError, Reason, Refuse
 from fedgpt2.gradient import registry
 from fedgpt2.gradient.strategy import Result
 from fedgpt2.link.blobs import Blob
-from fedgpt2.link.mirror import Downloader
+from fedgpt2.link.download import Downloader
 from fedgpt2.miner import service
 from fedgpt2.miner.corpus import MinerCorpus
 from fedgpt2.miner.job import MinerContext

@@ -98,6 +98,8 @@ PAYLOADS = {
 ENVELOPE = Envelope(kind="order", payload=encode(ORDER).decode(), signer=SIGNER, signature="ab" * 64)
 UNSIGNED = {
     "accepted": messages.Accepted(work_id=WORK, lacks=(messages.Lack(digest=STATE.digest, have=1 << 20),)),
+    "download": messages.Download(digest=STATE.digest, url=f"https://example.org/{STATE.digest}?signature=1"),
+    "download_status": messages.DownloadStatus(state="pending", have=1 << 20),
     "envelope": ENVELOPE,
     "refusal": messages.RefusalBody(reason="stale_order", detail="round 7 is over"),
     "work_status.pending": messages.WorkStatus(state="pending"),

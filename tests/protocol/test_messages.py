@@ -20,6 +20,8 @@ from fedgpt2.types import ModelShape
 KINDS = [
     messages.Accepted,
     messages.Contribution,
+    messages.Download,
+    messages.DownloadStatus,
     messages.Envelope,
     messages.Failure,
     messages.Info,
@@ -321,3 +323,10 @@ def test_malformed_pages_of_an_order_are_a_protocol_error(pages):
     order = msgspec.structs.replace(plain_order(), ext={"pages": pages})
     with pytest.raises(ProtocolError, match="pages"):
         _ = order.pages
+
+
+def test_a_miner_takes_urls_only_if_it_says_so():
+    lists = {"versions": (1,), "state_codecs": (), "gradient_codecs": (), "strategies": ()}
+    fields = {"hotkey": "a", "package": "b", "message_bytes": 1 << 20, "challenge": "0" * 64, **lists}
+    assert not messages.Info(**fields).downloads
+    assert messages.Info(**fields, ext={"downloads": True}).downloads

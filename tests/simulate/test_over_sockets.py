@@ -17,7 +17,7 @@ from fedgpt2.identity.signing import Signer
 from fedgpt2.link.base import Traffic
 from fedgpt2.link.client import Address, AxonClient, open_session
 from fedgpt2.link.dial import DialLink
-from fedgpt2.link.mirror import Downloader
+from fedgpt2.link.download import Downloader
 from fedgpt2.miner.ahead import WorkAhead
 from fedgpt2.miner.corpus import MinerCorpus
 from fedgpt2.miner.job import MinerContext

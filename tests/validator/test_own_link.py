@@ -16,7 +16,7 @@ from fedgpt2.identity.pins import KeyBook
 from fedgpt2.identity.signing import Signer, open_envelope
 from fedgpt2.link.base import ConnectedMiner, Receiver
 from fedgpt2.link.client import open_session, parse
-from fedgpt2.link.mirror import Downloader
+from fedgpt2.link.download import Downloader
 from fedgpt2.miner.corpus import MinerCorpus
 from fedgpt2.miner.job import MinerContext
 from fedgpt2.miner.journal import OrderJournal

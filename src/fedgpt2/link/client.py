@@ -36,6 +36,8 @@ from fedgpt2.protocol.messages import (
     PAGE_CODEC,
     READS_EXT,
     Accepted,
+    Download,
+    DownloadStatus,
     Envelope,
     Info,
     RefusalBody,
@@ -226,6 +228,11 @@ class AxonClient:
     async def post_news(self, news: Envelope) -> Accepted:
         """Tell the miner how the run goes; the response names the blobs of a final model that it wants."""
         return decode(await self._request("POST", "/v1/news", encode(news)), Accepted)
+
+    async def download(self, digest: str, url: str) -> DownloadStatus:
+        """Tell the miner to get a blob from `url`. While the response is "pending", call again."""
+        request = encode(Download(digest=digest, url=url))
+        return decode(await self._request("POST", "/v1/downloads", request, seconds=1.0), DownloadStatus)
 
     async def put_blob(self, blob: Blob, have: int) -> None:
         """Send a blob, or its rest if the miner holds `have` bytes of it.

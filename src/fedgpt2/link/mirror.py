@@ -10,25 +10,21 @@ import math
 import os
 import re
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, cast
 
-from aiohttp import ClientError, ClientSession
-
-from fedgpt2.config import MirrorStore, PeerLimits
-from fedgpt2.errors import NetworkError, PeerError, ProtocolError, Reason, UsageError, printable
-from fedgpt2.link.blobs import Blob, Incoming, progress_timeout, pump
-from fedgpt2.link.client import open_session
-from fedgpt2.protocol.messages import Order
+from fedgpt2.config import MirrorStore
+from fedgpt2.errors import UsageError
+from fedgpt2.link.blobs import Blob
 
 if TYPE_CHECKING:
     from obstore.store import ClientConfig, ObjectStore
 
-__all__ = ["Downloader", "Mirror", "open_store"]
+__all__ = ["DIRECT_SECONDS", "Mirror", "open_store"]
 
 _PAUSE_SECONDS = 600.0  # after a failure, mirrors are not used for so long
 _RETRIES = 3  # of a request to the store
-_PARTIAL = 206
+DIRECT_SECONDS = 600.0  # after a failed download, that miner gets its blobs from the validator for so long
 _PREFIXES = {"s3": "AWS", "s3a": "AWS", "https": "AWS", "gs": "GOOGLE"}  # of a store's variables; else AZURE
 _CLIENT_OPTIONS = re.compile(
     r"ALLOW_(HTTP|INVALID_CERTIFICATES)|(CONNECT_|READ_|POOL_IDLE_)?TIMEOUT|PROXY_(URL|CA_CERTIFICATE|EXCLUDES)"
@@ -120,61 +116,3 @@ def _client_options(store: str) -> dict[str, str]:
     prefix = _PREFIXES.get(store.partition(":")[0], "AZURE")
     named = {name.partition("_")[2]: value for name, value in os.environ.items() if name.startswith(f"{prefix}_")}
     return {name.lower(): value for name, value in named.items() if _CLIENT_OPTIONS.fullmatch(name)}
-
-
-class Downloader:
-    """The miner's side: gets blobs from mirrors. After a failure, it leaves them to the validator for some time."""
-
-    def __init__(self, limits: PeerLimits, say: Callable[[str], None], *, allowed: bool = True) -> None:
-        """`allowed`: whether to use mirrors at all."""
-        self._limits = limits
-        self._say = say
-        self._next = 0.0 if allowed else math.inf  # time from which mirrors are used (monotonic clock)
-
-    def uses(self, order: Order) -> bool:
-        """Whether to download the weights of this order."""
-        return bool(order.mirror) and time.monotonic() >= self._next
-
-    async def get(self, order: Order, blobs: Iterable[Incoming]) -> None:
-        """Download the missing bytes of the blobs, in at most half of the order's time.
-
-        The validator sends what is still missing then. If bytes were wrong, the digest shows it, and it sends them all.
-        """
-        try:
-            async with asyncio.timeout(order.budget_seconds / 2):
-                for blob in blobs:
-                    if not blob.verified.is_set():
-                        await self._download(order.mirror, blob)
-        except (PeerError, TimeoutError) as error:
-            self._next = time.monotonic() + _PAUSE_SECONDS
-            why = printable(str(error)) or "took too long"
-            self._say(f"mirror of the weights: {why}; getting them from the validator for ten minutes")
-
-    async def _download(self, address: str, blob: Incoming) -> None:
-        if not address.startswith(("http://", "https://")) or "?" in address or "#" in address:
-            raise ProtocolError(f"{address[:100]} is not the address of a folder")
-        url, before = f"{address}/{blob.ref.digest}", -1
-        async with open_session(self._limits) as session:
-            while blob.have < blob.ref.length:
-                try:
-                    await self._get(session, url, blob)
-                except NetworkError:
-                    if blob.have <= before:  # nothing new since the last attempt
-                        raise
-                before = blob.have
-        await blob.finish()
-
-    async def _get(self, session: ClientSession, url: str, blob: Incoming) -> None:
-        headers = {"Range": f"bytes={blob.have}-"} if blob.have else {}
-        try:
-            async with (
-                progress_timeout(self._limits.progress_seconds) as progress,
-                session.get(url, headers=headers, allow_redirects=False) as response,
-            ):
-                if response.status not in (200, _PARTIAL):
-                    raise NetworkError(Reason.UNREACHABLE, f"{url}: status {response.status}")
-                if response.status != _PARTIAL:
-                    blob.restart()  # the server sends the whole blob
-                await pump(response.content, blob, progress)
-        except (ClientError, OSError, ValueError) as error:  # ValueError: an address that is none
-            raise NetworkError(Reason.UNREACHABLE, f"{url}: {error}") from error

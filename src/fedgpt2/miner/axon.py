@@ -6,6 +6,7 @@
     DELETE /v1/work/{id}                cancel an order
     PUT    /v1/blobs/{digest}           send a blob of the order: the manifest, a page of text, or weights
     GET    /v1/blobs/{digest}           get the blob that the answer names: the encoded gradient
+    POST   /v1/downloads                name the URL of a blob of the order at a mirror
     POST   /v1/receipts                 send a receipt: the result of the order after the round
     POST   /v1/news                     tell how the run goes; at its end, PUT may then send the final model
     GET    /v1/testimony/{leader}/{run}/{round}    for followers: what became of another validator's order
@@ -41,7 +42,7 @@ from fedgpt2.link.http_server import authenticated, connection_of, is_readable
 from fedgpt2.miner.info import InfoWriter
 from fedgpt2.miner.news import NewsReader
 from fedgpt2.miner.service import Miner
-from fedgpt2.protocol.messages import Envelope, decode
+from fedgpt2.protocol.messages import Download, Envelope, decode
 from fedgpt2.types import Hotkey
 
 __all__ = ["Axon"]
@@ -49,7 +50,7 @@ __all__ = ["Axon"]
 _REQUEST = re.compile(  # the only requests allowed; even one further parameter is refused
     r"GET /v1/info\?challenge=HEX64|(GET|DELETE) /v1/work/HEX64|GET /v1/work/HEX64\?wait=[0-9]{1,4}"
     r"|GET /v1/testimony/[0-9A-Za-z]{1,64}/HEX64/[0-9]{1,15}"
-    r"|(GET|PUT) /v1/blobs/HEX64|POST /v1/(work|receipts|news)".replace("HEX64", "[0-9a-f]{64}")
+    r"|(GET|PUT) /v1/blobs/HEX64|POST /v1/(work|downloads|receipts|news)".replace("HEX64", "[0-9a-f]{64}")
 )
 _MAX_WAIT = 60.0  # maximum seconds of one long poll
 _QUIET_SECONDS = 10.0  # minimum time between two log lines about refusals for the same reason
@@ -96,6 +97,7 @@ class Axon:
         route("DELETE", "/v1/work/{id}", self._cancel)
         route("PUT", "/v1/blobs/{digest}", self._put, expect_handler=hold_body)
         route("GET", "/v1/blobs/{digest}", self._get)
+        route("POST", "/v1/downloads", self._download, expect_handler=hold_body)
         route("POST", "/v1/receipts", self._receipt, expect_handler=hold_body)
         route("GET", "/v1/testimony/{leader}/{run}/{round}", self._testify)
         route("POST", "/v1/news", self._read_news, expect_handler=hold_body)
@@ -135,6 +137,13 @@ class Axon:
         await receive_blob(request, incoming, progress_seconds=self._limits.progress_seconds)
         return empty_response()
 
+    async def _download(self, request: web.Request) -> web.Response:
+        caller, body = await self._signed_body(request)
+        download = decode(body, Download)
+        await self._miner.check_text(caller)
+        incoming = self._miner.incoming(download.digest, caller)
+        return message_response(await self._miner.downloader.fetch(incoming, download.url))
+
     async def _get(self, request: web.Request) -> web.StreamResponse:
         caller = self._caller(request)
         job, blob = self._miner.answered(request.match_info["digest"], caller)
@@ -163,7 +172,12 @@ class Axon:
         return message_response(self._signer.seal("testimony", testimony))
 
     async def _signed(self, request: web.Request) -> tuple[Hotkey, Envelope]:
-        """Read a signed request; returns its authenticated caller and its message.
+        """Read a signed request; returns its authenticated caller and its message."""
+        caller, body = await self._signed_body(request)
+        return caller, decode(body, Envelope)
+
+    async def _signed_body(self, request: web.Request) -> tuple[Hotkey, bytes]:
+        """Read a signed request; returns its authenticated caller and its body.
 
         The signature covers the body's digest. With the header Content-Digest, it is checked before the body is read.
         """
@@ -171,12 +185,12 @@ class Axon:
         if announced is None and 0 < (request.content_length or 0) <= _UNANNOUNCED_BYTES:
             self._authenticator.check_headers(request.headers, request.method, request.raw_path)
             body = await self._read(request)
-            return self._caller(request, hashlib.sha256(body).hexdigest()), decode(body, Envelope)
+            return self._caller(request, hashlib.sha256(body).hexdigest()), body
         caller = self._caller(request, announced or _EMPTY)
         body = await self._read(request)
         if hashlib.sha256(body).hexdigest() != (announced or _EMPTY):
             raise Refused(Reason.BAD_SIGNATURE, "the body is not the one that Content-Digest announced")
-        return caller, decode(body, Envelope)
+        return caller, body
 
     async def _read(self, request: web.Request) -> bytes:
         return await read_message(request, self._limits.message_bytes, seconds=self._limits.request_seconds)

@@ -41,6 +41,7 @@ class InfoWriter:
             "parameters": self._miner.largest_model,
             "architectures": architectures(),
             "pages": self._miner.takes_pages,
+            "downloads": self._miner.downloader.allowed,
             "schemes": SCHEMES,
             "terms": True,
             "testimony": True,

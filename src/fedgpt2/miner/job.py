@@ -19,7 +19,7 @@ from fedgpt2.errors import PeerError, Reason, Refused
 from fedgpt2.event_loop import off_loop
 from fedgpt2.identity.signing import Signer
 from fedgpt2.link.blobs import Blob, Incoming
-from fedgpt2.link.mirror import Downloader
+from fedgpt2.link.download import Downloader
 from fedgpt2.link.shared.answers import SharedAnswers
 from fedgpt2.link.shared.bodies import SharedBody
 from fedgpt2.miner.ahead import WorkAhead
@@ -147,6 +147,7 @@ class Job:
 
         Bytes that are still on their way over an old connection no longer count: the validator sends the rest anew.
         """
+        self._context.downloader.cancel()
         other = [] if self.downloaded.done() else self._states
         for incoming in self.blobs:
             if incoming not in other:
@@ -223,6 +224,7 @@ class Job:
             return self._failed(error)
         finally:
             self._limit = None
+            self._context.downloader.cancel()
             self._text_checked.set()
 
     async def _work(self) -> tuple[Contribution, Blob]:

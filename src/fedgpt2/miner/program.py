@@ -22,8 +22,8 @@ from fedgpt2.identity.pins import require_validators
 from fedgpt2.identity.signing import Authenticator, Signer, parse_hotkey
 from fedgpt2.identity.wallet import open_hotkey
 from fedgpt2.link.calling import ValidatorAddress, keep_connected, take_leave, validator_address, validator_addresses
+from fedgpt2.link.download import Downloader
 from fedgpt2.link.http_server import Server
-from fedgpt2.link.mirror import Downloader
 from fedgpt2.link.ports import host_and_port, reachable
 from fedgpt2.link.shared.answers import SharedAnswers
 from fedgpt2.link.shared.channel import SUPPORTED

@@ -68,6 +68,7 @@ class Miner:
         self.testimonies = Testimonies()
         self.last_order: Order | None = None  # that it has begun
         self.shares_memory = False  # whether `shared_server` listens
+        self.downloader = context.downloader
         self._context = context
         self._journal = journal
         self._limits = limits
@@ -252,6 +253,7 @@ class Miner:
         if self._current is not None:
             self._current.task.cancel()
             await asyncio.wait({self._current.task}, timeout=_STOP_SECONDS)
+        await self.downloader.close()
         if self._context.trainer.local is not None:
             await off_loop(self._context.trainer.local.close)
 

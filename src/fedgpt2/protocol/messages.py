@@ -31,6 +31,8 @@ __all__ = [
     "BlobRef",
     "Caps",
     "Contribution",
+    "Download",
+    "DownloadStatus",
     "Envelope",
     "Failure",
     "Info",
@@ -337,6 +339,11 @@ class Info(Message, frozen=True, kw_only=True):
         return _entry(self.ext, "pages") is True
 
     @property
+    def downloads(self) -> bool:
+        """Whether the miner gets blobs from the URLs that the validator names: `downloads` of `ext`."""
+        return _entry(self.ext, "downloads") is True
+
+    @property
     def shares_memory(self) -> bool:
         """Whether the miner shares memory with validators on its machine: `shared_memory` of `ext`."""
         return _entry(self.ext, "shared_memory") is True
@@ -472,6 +479,21 @@ class Accepted(Message, frozen=True, kw_only=True):
 
     work_id: Hex64
     lacks: tuple[Lack, ...]
+
+
+class Download(Message, frozen=True, kw_only=True):
+    """A request to get a blob of the current order from a mirror. The query of `url` may be a secret."""
+
+    digest: Hex64
+    url: Annotated[str, Meta(max_length=8192)]
+
+
+class DownloadStatus(Message, frozen=True, kw_only=True):
+    """Response to a `Download`. `have`: number of leading bytes that the miner has; `detail`: why it has failed."""
+
+    state: Literal["pending", "done", "failed"]
+    have: Natural
+    detail: Line = ""
 
 
 class WorkStatus(Message, frozen=True, kw_only=True):
