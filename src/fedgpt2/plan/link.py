@@ -7,6 +7,8 @@ an order. A transfer that the round did not wait for counts as far as it came.
 from dataclasses import dataclass
 from statistics import median_high
 
+from msgspec import UNSET
+
 from fedgpt2.protocol.round_record import MinerRecord
 
 __all__ = ["ROUND_TRIPS", "Link"]
@@ -48,12 +50,21 @@ class Link:
         # for its first order, a miner allocates memory, which may take seconds
         trips = (*self.round_trips, miner.round_trip)[-_REMEMBERED:] if self.downs or self.ups else ()
         trip = min(trips, default=0.0)
-        mirrored = miner.sent is not None and miner.bytes_down < update / 8
         receiving = (miner.sent or miner.seconds) - miner.waited - miner.round_trip
-        downs = _with(self.downs, update if mirrored else miner.bytes_down, receiving, 2 * trip)
+        downs = _with(self.downs, _received(miner, update), receiving, 2 * trip)
         if miner.committed is None:
             return Link(trips, downs, self.ups)
         return Link(trips, downs, _with(self.ups, miner.bytes_up, miner.seconds - miner.committed, trip))
+
+
+def _received(miner: MinerRecord, update: int) -> int:
+    """Return the bytes that the miner got from the validator and the mirror; 0 if they say nothing about its link."""
+    if miner.bytes_mirrored is UNSET:  # released miners use a mirror without reporting it
+        mirrored = miner.sent is not None and miner.bytes_down < update / 8
+        return update if mirrored else miner.bytes_down
+    if not miner.bytes_mirrored:  # it has waited for an upload that failed or is still under way
+        return 0
+    return miner.bytes_down + miner.bytes_mirrored
 
 
 def _with(known: tuple[float, ...], size: int, seconds: float, latency: float) -> tuple[float, ...]:

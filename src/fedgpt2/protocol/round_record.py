@@ -234,6 +234,7 @@ class MinerRecord(Record, frozen=True, kw_only=True):
     committed: float | None = None  # seconds from the order until the miner announced the digest of its gradient
     bytes_down: int = 0
     bytes_up: int = 0
+    bytes_mirrored: int | UnsetType = UNSET  # from the mirror, beside `bytes_down`, if the miner was to use it
     digest: Digest | None = None  # of the encoded gradient
     norm: float | None = None
     cluster: int | None = None  # miners of one cluster sent nearly identical gradients
