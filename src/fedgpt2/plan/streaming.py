@@ -13,7 +13,7 @@ from fedgpt2.plan.forecast import Exchange, Machine, Run, gap, outer_momentum
 from fedgpt2.plan.planner import DEADLINE_SHARE, FIRST_WINDOWS, Plan
 from fedgpt2.plan.schedule import Position, learning_rate, round_tokens
 from fedgpt2.plan.shares import bounded
-from fedgpt2.plan.workload import GROWTH, Workload
+from fedgpt2.plan.workload import GROWTH, Speed, Workload
 from fedgpt2.protocol.round_record import Limit, PlanRecord, StreamRecord
 from fedgpt2.types import Hotkey
 
@@ -49,6 +49,8 @@ def plan_streaming(
     for hotkey, machine in machines.items():
         # a miner that has not begun yet has only the time that the gap leaves, or the others would wait for it
         seconds = period - gap(run, machine, update_bytes, answer_bytes) if named else period
+        if named and workload.speed(hotkey).largest:
+            seconds /= GROWTH  # it was late or away, and first has to catch up
         fresh = min(_windows(seconds * machine.speed, seq_len), full[hotkey], _grown(workload, hotkey, seq_len))
         most = max(GROWTH * full[hotkey], longest * machine.speed / seq_len)
         begun = named.get(hotkey, math.inf) <= most  # else it has become much slower
@@ -57,7 +59,8 @@ def plan_streaming(
     asked = {hotkey: count for hotkey, count in windows.items() if count}
     if not asked:
         return Plan(windows, PlanRecord(limit="text"))
-    following = _following(workload, {key: min(full[key], GROWTH * n) for key, n in asked.items()}, histories)
+    sizes = {key: _next_windows(workload.speed(key), count, full[key], seq_len) for key, count in asked.items()}
+    following = _following(workload, sizes, histories)
     following, ends = _until_end(config, workload.tokens + seq_len * sum(asked.values()), following, seq_len)
     batch = round_tokens(config, workload.tokens) / seq_len
     steps = workload.stream.next_steps if named and workload.stream else _steps(asked, batch)
@@ -89,6 +92,13 @@ def _windows(tokens: float, seq_len: int) -> int:
 def _grown(workload: Workload, hotkey: Hotkey, seq_len: int) -> int:
     most = workload.speed(hotkey).most
     return FIRST_WINDOWS if most is None else _windows(most, seq_len)
+
+
+def _next_windows(speed: Speed, present: int, full: int, seq_len: int) -> int:
+    """Return the size of the order after one of `present` windows; `full`: what the miner computes in a period."""
+    if speed.is_guess:  # it may be slower still
+        return max(1, full // GROWTH)
+    return min(full, max(GROWTH * present, speed.largest // seq_len))
 
 
 def _steps(windows: Mapping[Hotkey, int], batch: float) -> int:

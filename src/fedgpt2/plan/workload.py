@@ -13,7 +13,8 @@ with a long one, so that miners that wait are not taken to be busy (`Workload.sp
 
 In streaming rounds a miner has begun all of its order ahead, so its time is that between two answers. Only if it
 answers at once does the clock not show for how long it was idle. Then its own claim counts, down to a quarter of that
-time; a false one gets it a larger order, whose time the clock shows.
+time; a false one gets it a larger order, whose time the clock shows. A miner that was slow or away is believed up to
+the largest order that it has answered before, so that it returns to its share in one step.
 
 A miner that may speculate begins before its order, and hashes beside its next gradient. It is a process of the
 validator's own user, so its claim counts.
@@ -81,6 +82,8 @@ class Speed:
     link: Link = field(default_factory=Link)
     codecs: tuple[str, ...] = ()  # that the planner chose for its answers
     speedups: tuple[float, ...] = ()  # how many times as fast as its pace says it may have been
+    largest: int = 0  # tokens of its largest admitted order for streaming
+    is_guess: bool = False  # whether the pace is from a streaming order that it did not finish
 
     @property
     def pace(self) -> float | None:
@@ -123,15 +126,31 @@ class Speed:
 
     def after_streaming(self, miner: MinerRecord, lead: Lead | None) -> "Speed":
         """Return the speed after an order for streaming; `lead`: what the order before has named of it."""
-        if not (lead and lead.tokens == miner.tokens and miner.admitted and miner.committed):
+        if miner.status == "failed":  # a lost connection or a slow transfer says nothing about its computing
+            was_computing = miner.reason in _UNFINISHED and miner.sent is not None and miner.committed is None
+            return replace(self.after(miner), is_guess=True) if was_computing else self
+        if not (miner.admitted and miner.committed):
             return self.after(miner)
-        seconds = lead.seconds + miner.committed - miner.waited
-        if miner.committed - (miner.sent or 0.0) < _AT_ONCE * seconds:
-            # the order that this sizes is the next but one, so it can have grown twice
-            seconds = min(seconds, max(miner.claimed_seconds or seconds, seconds / GROWTH**2))
-        pace = seconds / miner.tokens
-        steady = self.pace is not None and self.pace / _JUMP < pace < self.pace * GROWTH
-        return replace(self, most=GROWTH * miner.tokens, paces=_kept(self.paces, pace) if steady else (pace,))
+
+        computing = max(0.0, miner.committed - (miner.sent or 0.0))
+        now = replace(self, most=GROWTH * miner.tokens, largest=max(self.largest, miner.tokens), is_guess=False)
+        if lead and lead.tokens == miner.tokens:
+            seconds = lead.seconds + miner.committed - miner.waited
+            was_idle = computing < _AT_ONCE * seconds
+            pace = (self._claimed(miner, seconds) if was_idle else seconds) / miner.tokens
+            has_changed = self.pace is None or not self.pace / _JUMP < pace < self.pace * GROWTH
+        elif self.is_guess:
+            pace = self._claimed(miner, computing) / miner.tokens  # the clock includes applying the missed updates
+            has_changed = True
+        else:
+            return replace(self.after(miner), largest=now.largest)
+        return replace(now, paces=(pace,) if has_changed else _kept(self.paces, pace))
+
+    def _claimed(self, miner: MinerRecord, seconds: float) -> float:
+        """Return for how many of `seconds` the miner says that it has computed, as far as that is believed."""
+        # the order that this sizes is the next but one, so it can have grown twice
+        growth = max(GROWTH**2, self.largest / miner.tokens)
+        return min(seconds, max(miner.claimed_seconds or seconds, seconds / growth))
 
 
 @dataclass
@@ -181,7 +200,9 @@ class Workload:
         self.update_bytes = stream.update_bytes if stream else 0
         if plan is not None and plan.transfers:
             self._add_transfers(miners, plan.transfers, length)
-        self.stream, self.leads = stream, _leads(miners, stream.next_tokens if stream else {}, length)
+        self.stream = stream
+        in_time = [miner for miner in miners if miner.status != "failed"]
+        self.leads = _leads(in_time, stream.next_tokens if stream else {}, length)
         self._add_unneeded(plan.forecast.left_out if plan and plan.forecast else (), length)
         self.current = tuple(miner.hotkey for miner in miners if miner.sent is not None or miner.admitted)
 

@@ -6,6 +6,10 @@ rounds. If it then harms another round, it gets none for 15 rounds, and each lat
 orders again, but as long as it is unsteady, rounds do not need its answer, nor wait long for it. A pause changes
 neither the miner's reliability in the ranking nor the number of hostile miners that the aggregation tolerates.
 
+Where the planner sizes the orders, a slow or absent miner gets less work instead. It becomes unsteady in the same way,
+but does harm only from its third missed order in a row, when smaller orders have not helped. Streaming rounds lose
+little by such a miner, so its pauses do not grow.
+
 Waiting for a turn, while the miner works for other runs, is no harm and never leads to a pause. But anyone can say that
 it is busy. So a miner that keeps a round waiting much longer than most, or whose turn does not come, also becomes
 unsteady.
@@ -21,7 +25,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 
 from fedgpt2.errors import Reason
-from fedgpt2.plan.workload import latest
+from fedgpt2.plan.workload import OVERTIME, latest
 from fedgpt2.protocol.messages import MAX_UPDATES
 from fedgpt2.protocol.round_record import MinerRecord, PlanRecord, RoundRecord
 from fedgpt2.types import Hotkey
@@ -33,6 +37,7 @@ _MEMORY = 6  # a miner is judged by its last 6 rounds with an order
 _TOO_OFTEN = 2  # a miner that harmed at least so many of these rounds is unsteady
 _PAUSES = (3, 15, 31)  # length of a miner's first, second and each later pause, in rounds
 _FORGIVEN = 62  # a pause that begins more than so many rounds after the last one ended counts as the first again
+_SLOW = frozenset({None, Reason.LATE, Reason.TIMED_OUT, Reason.UNREACHABLE, Reason.CUT_OFF})  # or away; None: admitted
 _LAST_MOMENT = 0.8  # an answer after this fraction of the time limit is late
 
 _PROGRESS = 8 << 20  # bytes in a round; a miner that receives fewer may only pretend to (buffers on the way hold some)
@@ -58,6 +63,7 @@ class History:
     times: int = 0  # number of its pauses
     until: int = 0  # last round of its latest pause
     receiving: int = 0  # rounds in which it was still receiving the complete weights, less those with an answer since
+    missed: int = 0  # its last orders in a row without an admitted answer
     stay: Stay = field(default_factory=Stay)
 
     def add(
@@ -116,6 +122,9 @@ class Suspensions:
         least, patience = (_PLANNED_PROGRESS, 2 * MAX_UPDATES) if planned else (_PROGRESS, MAX_UPDATES)
         answered = [miner for miner in miners if miner.admitted]
         allowed = self._allowed([miner.seconds - miner.waited for miner in answered], len(miners))
+        if plan and plan.streaming:  # miners that are ahead answer at once, which makes nobody else late
+            allowed = max(allowed, OVERTIME * plan.streaming.seconds)
+        adapts = plan is not None and plan.limit != "fixed" and reason != "too_few"
         longest = latest(_usual([miner.seconds for miner in answered], len(miners)))
         for miner in miners:
             late = miner.admitted and miner.seconds - miner.waited > allowed
@@ -123,6 +132,11 @@ class Suspensions:
             cost = late or _missing(miner, step_lost=reason == "too_few")
             receiving = still_receiving(miner.reason, miner.sent, miner.bytes_down, mirror=self._mirror, least=least)
             history = self.histories.setdefault(miner.hotkey, History())
+            if cost and adapts and miner.reason in _SLOW and not miner.at_fault:
+                delay = True
+                cost = not miner.admitted and history.missed >= _TOO_OFTEN
+                history.times = 0 if streaming else history.times
+            history.missed = 0 if miner.admitted else history.missed + 1
             history.add(number, cost=cost, delay=delay, receiving=receiving and updates, patience=patience)
             history.stay = history.stay.after(number, miner)
 
