@@ -3,6 +3,8 @@
 A miner stays with a shuffle buffer until that is used up, so it trains on what it has downloaded. It then takes over
 what an absent miner has left, or begins a new buffer. Miners share a buffer only when the epoch has no other, which is
 the usual case for a data set that fits into one. No sequence of an epoch is given out while one of an earlier is free.
+
+Sequences that are held for a late miner go to nobody else, until they are the last ones of their epoch.
 """
 
 from collections.abc import Callable, Collection, Mapping
@@ -35,11 +37,13 @@ def deal(
         free += unneeded
 
     dealer = _Dealer(deck, joined(sorted(free)), slots, buffers, size)
-    orders = {}
-    for slot in slots:
+    again = {}
+    for slot in slots:  # before anybody reaches the end of the epoch
         first = begun.get(slot, ())  # they stay ranges of their own, because the miner may have their tokens already
-        orders[slot] = first + dealer.take(slot, wanted[slot] - count_sequences(first))
-    named = {slot: dealer.take(slot, ahead[slot]) for slot in slots if ahead.get(slot)}
+        begun[slot] = first + dealer.take_held(slot, wanted[slot] - count_sequences(first))
+        again[slot] = dealer.take_held(slot, ahead.get(slot, 0))
+    orders = {slot: dealer.fill(slot, begun[slot], wanted[slot]) for slot in slots}
+    named = {slot: dealer.fill(slot, again[slot], ahead[slot]) for slot in slots if ahead.get(slot)}
     if buffers > 1:
         for slot in slots:
             dealer.give_notice(slot, _NOTICE * wanted[slot])
@@ -56,17 +60,27 @@ class _Dealer:
         self._size = size
         self._next = deck.next_buffer
         self._unread = set(deck.unread)
+        self._late = dict(deck.held)
         self._free: dict[int, Ranges] = {}
         for each in free:
             self._free[each.buffer] = (*self._free.get(each.buffer, ()), each)
         self._fetched = {slot: self._open().intersection(held) for slot, held in deck.fetched.items()}
         self._in_use = {buffer for slot in slots for buffer in self._fetched.get(slot, ())}
 
-    def take(self, slot: int, count: int) -> Ranges:
-        """Remove `count` sequences for a slot."""
-        taken: list[Range] = []
+    def take_held(self, slot: int, count: int) -> Ranges:
+        """Remove up to `count` of the sequences that are held for a slot."""
+        first, rest = split(self._late.pop(slot, ()), count)
+        if rest:
+            self._late[slot] = rest
+        return first
+
+    def fill(self, slot: int, begun: Ranges, total: int) -> Ranges:
+        """Return `begun`, followed by free sequences up to a `total`, which are removed."""
+        taken = list(begun)
+        count = total - count_sequences(begun)
         empty = 0
         while count:
+            self._free_last_of_epoch()
             buffer = self._choose(slot, self._open())
             if buffer in self._unread:
                 self._unread.remove(buffer)
@@ -93,7 +107,16 @@ class _Dealer:
         """Return what is left."""
         free = tuple(each for buffer in sorted(self._free) for each in self._free[buffer])
         fetched = {slot: tuple(sorted(held)) for slot, held in sorted(self._fetched.items()) if held}
-        return Deck(self._next, tuple(sorted(self._unread)), free, ahead, fetched if self._buffers > 1 else {})
+        unread = tuple(sorted(self._unread))
+        return Deck(self._next, unread, free, ahead, fetched if self._buffers > 1 else {}, self._late)
+
+    def _free_last_of_epoch(self) -> None:
+        """Free what is held for late miners if its epoch has nothing else: they may never come back."""
+        epoch = min([*self._open(), self._next]) // self._buffers
+        for slot, ranges in list(self._late.items()):
+            if any(each.buffer // self._buffers < epoch for each in ranges):
+                for each in self._late.pop(slot):
+                    self._free[each.buffer] = joined(sorted([*self._free.get(each.buffer, ()), each]))
 
     def _open(self) -> set[int]:
         return self._unread | self._free.keys()

@@ -3,7 +3,15 @@
 The miner's weights are the broadcast weights plus the steps that it has not sent yet. When new broadcast weights
 arrive, it moves these steps onto them. Nothing here is saved: a miner that restarts begins with the broadcast weights,
 and loses at most the steps of one pass over the fragments.
+
+If an answer comes too late, the miner's next order begins with the same sequences. The miner then counts the steps of
+that answer as unsent again, and does not repeat them.
 """
+
+from collections.abc import Collection, Hashable
+from typing import NamedTuple
+
+from torch import Tensor
 
 from fedgpt2.codec.fragments import add_blocks, blocks_of, rounded
 from fedgpt2.config import Optimizer
@@ -13,6 +21,15 @@ from fedgpt2.optim.flat import FlatOptimizer
 from fedgpt2.protocol.streaming import Fragment
 
 __all__ = ["OwnWeights"]
+
+
+class _Answer(NamedTuple):
+    """What a miner has handed in last."""
+
+    round: int
+    sequences: Collection[Hashable]
+    fragment: Fragment
+    values: Tensor  # as the validator decodes them, [blocks, 64]; bf16 is far finer than their codec
 
 
 class OwnWeights:
@@ -25,7 +42,8 @@ class OwnWeights:
     def __init__(self) -> None:
         self.parent = ""  # digest of the broadcast weights that it follows
         # The steps on an order stay in the weights whatever becomes of it, so they must not be taken again.
-        self.trained: dict[tuple[object, ...], int] = {}  # first windows of open orders, by round and data
+        self.trained: set[Hashable] = set()  # the sequences with a step, but without an answer
+        self._answer: _Answer | None = None
 
     def follow(self, broadcast: FlatState, parent: str, settings: Optimizer, spec: ModelSpec) -> None:
         """Move the unsent steps onto the `broadcast` weights, whose digest is `parent`; take on the `settings`."""
@@ -40,21 +58,36 @@ class OwnWeights:
         self.optimizer.configure(settings)
         self.parent = parent
 
-    def hand_in(self, fragment: Fragment, out: FlatState) -> None:
+    def hand_in(self, fragment: Fragment, out: FlatState, round: int = 0, sequences: Collection[Hashable] = ()) -> None:
         """Write to `out` the unsent steps of a fragment, with the sign of a gradient, and count them as sent.
 
-        What the fragment's codec loses of them is added to its next answer.
+        What the fragment's codec loses of them is added to its next answer. `round`, `sequences`: of the order.
         """
         steps = blocks_of(self._origin.flat, fragment).sub_(blocks_of(self.optimizer.weights.flat, fragment))
         answer = blocks_of(self._lost.flat, fragment).add_(steps)
         add_blocks(self._origin.flat, fragment, steps, -1.0)
-        add_blocks(self._lost.flat, fragment, steps.sub_(rounded(answer, fragment.bits)))
+        sent = rounded(answer, fragment.bits)
+        add_blocks(self._lost.flat, fragment, steps.sub_(sent))
         add_blocks(out.flat.zero_(), fragment, answer.to(out.device))
+        self.trained.difference_update(sequences)
+        self._answer = _Answer(round, sequences, fragment, sent.bfloat16())
+
+    def settle(self, round: int, first: Hashable) -> None:
+        """Take back the last answer if it was late: the order of a later `round` has one of its sequences `first`.
+
+        If its own round or an earlier one is ordered again, the validator has lost it, and it is trained anew.
+        """
+        answer = self._answer
+        self._answer = None
+        if answer is not None and answer.round < round and first in answer.sequences:
+            add_blocks(self._origin.flat, answer.fragment, answer.values)
+            self.trained.update(answer.sequences)
 
     def forget(self) -> None:
         """Free the buffers, and begin again with the next broadcast weights."""
         self.parent = ""
-        self.trained = {}
+        self.trained = set()
+        self._answer = None
         for name in ("optimizer", "_origin", "_lost"):
             self.__dict__.pop(name, None)
 
@@ -64,4 +97,5 @@ class OwnWeights:
         if not self.parent:
             return 0
         vectors = (self.optimizer.weights.flat, self._origin.flat, self._lost.flat)
-        return sum(each.nbytes for each in (*vectors, *self.optimizer.tensors().values()))
+        sent = self._answer.values.nbytes if self._answer else 0
+        return sent + sum(each.nbytes for each in (*vectors, *self.optimizer.tensors().values()))

@@ -180,7 +180,8 @@ class Workload:
         self.failed = tuple(miner.hotkey for miner in record.miners if not miner.admitted)
         if record.deal:
             trained = {miner.slot for miner in record.miners if miner.admitted and not record.is_void}
-            self.deck = record.deal.deck_after(trained)
+            late = {miner.slot for miner in record.miners if miner.status == "failed" and not miner.at_fault}
+            self.deck = record.deal.deck_after(trained, late if self.stream else ())
 
     def add_failures(self, hotkeys: Sequence[Hotkey]) -> None:
         """Note the miners of a round in which nobody was admitted. Such a round has no record."""

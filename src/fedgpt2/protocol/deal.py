@@ -62,6 +62,7 @@ class Deck(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     free: Ranges = ()  # what is left of the others, sorted
     ahead: dict[int, Ranges] = {}  # what each miner was told that its next order begins with
     fetched: dict[int, tuple[_Natural, ...]] = {}  # the buffers that each miner has, or was told to fetch
+    held: dict[int, Ranges] = {}  # kept for miners that were late, whose local steps may have used them
 
 
 class Deal(Struct, frozen=True, forbid_unknown_fields=True):
@@ -70,9 +71,18 @@ class Deal(Struct, frozen=True, forbid_unknown_fields=True):
     orders: dict[int, Ranges]
     rest: Deck
 
-    def deck_after(self, trained: Collection[int]) -> Deck:
-        """Return the deck of the next round: the orders of all slots but the `trained` ones go back into it."""
+    def deck_after(self, trained: Collection[int], late: Collection[int] = ()) -> Deck:
+        """Return the deck of the next round: the orders of all slots but the `trained` ones go back into it.
+
+        The `late` slots keep their orders and what these have named ahead, in the order in which they began them.
+        """
         rest = self.rest
-        lost = [each for slot, ranges in self.orders.items() if slot not in trained for each in ranges]
-        free = joined(sorted([*rest.free, *lost]))
-        return Deck(rest.next_buffer, rest.unread, free, rest.ahead, rest.fetched)
+        ahead = dict(rest.ahead)
+        held = dict(rest.held)
+        free = list(rest.free)
+        for slot, ranges in self.orders.items():
+            if slot in late:
+                held[slot] = joined(ranges + ahead.pop(slot, ()) + held.get(slot, ()))
+            elif slot not in trained:
+                free += ranges
+        return Deck(rest.next_buffer, rest.unread, joined(sorted(free)), ahead, rest.fetched, held)

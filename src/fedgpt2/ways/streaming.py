@@ -10,8 +10,9 @@ studies/streaming.md has the measurements behind the laws here.
 """
 
 import math
+from collections.abc import Hashable
 from dataclasses import replace
-from itertools import repeat
+from itertools import repeat, takewhile
 from typing import TYPE_CHECKING, cast
 
 from msgspec import structs, to_builtins
@@ -109,20 +110,28 @@ class Streaming(Way):
 
     def compute(self, order: Order, work: Work) -> float:
         """Take the order's remaining steps, and write the unsent change of its fragment to `work.out`."""
-        loss = self.compute_ahead(order, work)
         own = _own(work)
-        own.hand_in(self.fragment(order), work.out)
-        # If this round or an earlier one is ordered again, the validator has lost the steps that were sent.
-        own.trained = {text: windows for text, windows in own.trained.items() if text[0] == order.round + 1}
+        sequences = _sequences(order)
+        own.settle(order.round, sequences[0])
+        loss = self._continue(order, work)
+        own.hand_in(self.fragment(order), work.out, order.round, sequences)
         return loss
 
     def compute_ahead(self, order: Order, work: Work) -> float:
         """Take the order's steps that fall on `work.windows`. Raises Refused(non_finite) for such a gradient."""
         own = _own(work)
+        if _sequences(order)[0] not in own.trained:  # the validator names held sequences first, so it holds no more
+            own.trained.clear()
+        return self._continue(order, work)
+
+    def _continue(self, order: Order, work: Work) -> float:
+        """Step on those of `work.windows` that have had no step yet; return the mean loss of all."""
+        own = _own(work)
         own.follow(work.model.weights, order.parent, self.miner_optimizer(order), order.model.spec())
-        # The miner may have dropped a head start that did not fit the order. The work log then needs the gradients of
-        # these windows again, but the weights have had their steps.
-        repeated = work.windows[: max(0, own.trained.get(_text(order), 0) - work.early.windows)]
+        # The miner may have been late, or have dropped a head start that did not fit the order. The work log then needs
+        # the gradients of these windows again, at weights that an audit knows, but the weights have had their steps.
+        stepped = list(takewhile(own.trained.__contains__, _sequences(order)[work.early.windows :]))
+        repeated = work.windows[: len(stepped)]
         losses = 0.0
         if len(repeated):
             losses += repeated.weight * work.strategy(work.model, repeated, out=work.out, stop=work.stop).loss
@@ -140,6 +149,7 @@ class Streaming(Way):
         done = work.early.windows + skipped
         parts = windows.split([end - done for end in self.part_ends(order) if done < end < done + len(windows)])
         batches = zip(parts, repeat(stream_request(order).lr))
+        sequences = _sequences(order)
         losses = 0.0
         model.bind(own.optimizer.weights)
         try:
@@ -148,8 +158,8 @@ class Streaming(Way):
             )
             for part, step in zip(parts, steps, strict=True):
                 losses += part.weight * step.loss
+                own.trained.update(sequences[done : done + len(part)])
                 done += len(part)
-                own.trained[_text(order)] = done
         finally:
             model.bind(broadcast)
         return losses
@@ -225,11 +235,14 @@ def _own(work: Work) -> "OwnWeights":
     return work.own
 
 
-def _text(order: Order) -> tuple[object, ...]:
-    """Return the key of `OwnWeights.trained`. Of two orders with the same one, the smaller begins the larger."""
+def _sequences(order: Order) -> list[Hashable]:
+    """Return a name for each window of an order. Before data scheme 4, a window belongs to its round and slot."""
     text = order.assignment
-    first = (text.sequences[0].buffer, text.sequences[0].start) if text.sequences else None
-    return order.round, text.manifest, text.slot, first
+    if text.sequences:
+        return [
+            (text.manifest, buffer, place) for buffer, start, stop in text.sequences for place in range(start, stop)
+        ]
+    return [(text.manifest, order.round, text.slot, place) for place in range(order.n_windows)]
 
 
 def _request(optimizer: Optimizer, stream: StreamRecord, rate: float) -> StreamRequest:
