@@ -40,7 +40,7 @@ class Group:
         return friend.tokens if friend.admitted else 0
 
     def answer(self, hotkey, tokens, speed, failure):
-        computing = tokens / FULL / speed
+        computing = 0.02 + tokens / FULL / speed
         lead = self.workload.leads.get(hotkey)
         seconds = max(0.001, computing - (lead.seconds if lead else 0.0))
         times = {"tokens": tokens, "sent": 0.001, "seconds": min(seconds, 2.0)}
@@ -57,18 +57,18 @@ def test_a_tenth_of_the_speed_gets_a_tenth_of_the_work_until_it_is_over():
     group = Group()
     slow = [group.round(speed=0.1) for _ in range(10)]
     assert all(slow[1:])
-    assert slow[-1] == pytest.approx(FULL / 10, rel=0.1)
-    assert [group.round() for _ in range(3)][-1] == pytest.approx(FULL, rel=0.1)
+    assert slow[-1] == pytest.approx(FULL / 10, rel=0.15)
+    assert [group.round() for _ in range(4)][1:] == pytest.approx([FULL] * 3, rel=0.1)
     assert not group.suspended_until
 
 
 @pytest.mark.parametrize("failures", [["unreachable"], ["late", "unreachable"]], ids=["killed", "asleep"])
-def test_a_machine_that_returns_has_its_share_in_the_third_round(failures):
+def test_a_machine_that_returns_has_its_share_in_the_second_round(failures):
     group = Group()
     for _ in range(3):
         for failure in failures:
             group.round(failure=failure)
-        assert [group.round() for _ in range(3)][-1] == pytest.approx(FULL, rel=0.1)
+        assert [group.round() for _ in range(2)][-1] == pytest.approx(FULL, rel=0.1)
     assert not group.suspended_until
 
 

@@ -49,8 +49,12 @@ def plan_streaming(
     for hotkey, machine in machines.items():
         # a miner that has not begun yet has only the time that the gap leaves, or the others would wait for it
         seconds = period - gap(run, machine, update_bytes, answer_bytes) if named else period
-        if named and workload.speed(hotkey).largest:
-            seconds /= GROWTH  # it was late or away, and first has to catch up
+        speed = workload.speed(hotkey)
+        if speed.has_recovered and hotkey in named:  # it has long finished the small order that it was told
+            further = _windows(seconds * machine.speed, seq_len)
+            named[hotkey] = min(named[hotkey] + further, full[hotkey], speed.largest // seq_len)
+        elif named and speed.largest:
+            seconds /= GROWTH  # if it was late or away, it first has to catch up
         fresh = min(_windows(seconds * machine.speed, seq_len), full[hotkey], _grown(workload, hotkey, seq_len))
         most = max(GROWTH * full[hotkey], longest * machine.speed / seq_len)
         begun = named.get(hotkey, math.inf) <= most  # else it has become much slower

@@ -83,6 +83,8 @@ class Speed:
     codecs: tuple[str, ...] = ()  # that the planner chose for its answers
     speedups: tuple[float, ...] = ()  # how many times as fast as its pace says it may have been
     largest: int = 0  # tokens of its largest admitted order for streaming
+    full_pace: float = 0.0  # its pace at that time
+    has_recovered: bool = False  # whether its last answer has shown that pace again, after slower ones
     is_guess: bool = False  # whether the pace is from a streaming order that it did not finish
 
     @property
@@ -126,25 +128,42 @@ class Speed:
 
     def after_streaming(self, miner: MinerRecord, lead: Lead | None) -> "Speed":
         """Return the speed after an order for streaming; `lead`: what the order before has named of it."""
-        if miner.status == "failed":  # a lost connection or a slow transfer says nothing about its computing
-            was_computing = miner.reason in _UNFINISHED and miner.sent is not None and miner.committed is None
-            return replace(self.after(miner), is_guess=True) if was_computing else self
         if not (miner.admitted and miner.committed):
-            return self.after(miner)
+            return replace(self._after_missing(miner), has_recovered=False)
+        now = self._after_answer(miner, miner.committed, lead)
+        pace = now.pace or 0.0
+        if miner.tokens > self.largest:
+            now = replace(now, largest=miner.tokens, full_pace=min(pace, self.pace or pace))
+        # Fixed costs make a small order seem slow, so a miner that is nearly as fast as before is taken to be so.
+        is_small = GROWTH * miner.tokens < self.largest
+        has_recovered = is_small and pace < _JUMP * self.full_pace < (self.pace or 0.0)
+        paces = (self.full_pace,) if has_recovered else now.paces
+        return replace(now, paces=paces, has_recovered=has_recovered, is_guess=False)
 
-        computing = max(0.0, miner.committed - (miner.sent or 0.0))
-        now = replace(self, most=GROWTH * miner.tokens, largest=max(self.largest, miner.tokens), is_guess=False)
+    def _after_missing(self, miner: MinerRecord) -> "Speed":
+        if miner.status != "failed":
+            return self.after(miner)
+        if miner.reason in _UNFINISHED and miner.sent is not None and miner.committed is None:
+            return replace(self.after(miner), is_guess=True)
+        if miner.reason == Reason.UNREACHABLE and self.is_guess and self.full_pace:  # it was asleep, and not slow
+            return replace(self, paces=(self.full_pace,), is_guess=False)
+        return self  # a lost connection or a slow transfer says nothing about its computing
+
+    def _after_answer(self, miner: MinerRecord, committed: float, lead: Lead | None) -> "Speed":
+        computing = max(0.0, committed - (miner.sent or 0.0))
         if lead and lead.tokens == miner.tokens:
-            seconds = lead.seconds + miner.committed - miner.waited
+            seconds = lead.seconds + committed - miner.waited
             was_idle = computing < _AT_ONCE * seconds
             pace = (self._claimed(miner, seconds) if was_idle else seconds) / miner.tokens
             has_changed = self.pace is None or not self.pace / _JUMP < pace < self.pace * GROWTH
         elif self.is_guess:
             pace = self._claimed(miner, computing) / miner.tokens  # the clock includes applying the missed updates
             has_changed = True
+        elif self.has_recovered:  # it had begun a part of this order, so the clock shows too little
+            return replace(self, most=GROWTH * miner.tokens)
         else:
-            return replace(self.after(miner), largest=now.largest)
-        return replace(now, paces=(pace,) if has_changed else _kept(self.paces, pace))
+            return self.after(miner)
+        return replace(self, most=GROWTH * miner.tokens, paces=(pace,) if has_changed else _kept(self.paces, pace))
 
     def _claimed(self, miner: MinerRecord, seconds: float) -> float:
         """Return for how many of `seconds` the miner says that it has computed, as far as that is believed."""
