@@ -39,14 +39,14 @@ def test_each_lie_meets_what_stops_it(federation, three):
 
 
 @pytest.mark.parametrize("name", ["late", pytest.param("slow_drip", marks=pytest.mark.long)])
-def test_who_never_finishes_costs_two_steps_and_is_left_out(federation, three, name, promised):
+def test_who_never_finishes_costs_no_step_and_is_left_out(federation, three, name, promised):
     liar = federation.miner("L2", "--attack", name, program=HOSTILE)
     deadline = ("--round.deadline", 4, *(("--limits.progress_seconds", 1) if name == "slow_drip" else ()))
     federation.validator([*three, liar], *deadline, rounds=3).ended()
     rows = federation.rows()
     told = [miner for row in rows for miner in row["miners"] if miner["hotkey"] == liar.hotkey]
     assert [(miner["status"], miner["reason"], miner["fault"]) for miner in told] == [("failed", "late", "NETWORK")] * 2
-    assert [(row["applied"], row["f"]) for row in rows] == [(False, 1), (False, 1), (True, 1)]
+    assert [(row["applied"], row["f"]) for row in rows] == [(True, 1)] * 3
     assert honest(federation, liar)[-1] == {"admitted"}
     assert max(row["seconds"]["total"] for row in rows) < promised(15)
     liar.interrupt()
