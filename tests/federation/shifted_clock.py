@@ -5,6 +5,7 @@ import time
 from pathlib import Path
 
 from fedgpt2.cli.main import main as real_main
+from fedgpt2.miner.info import InfoWriter
 
 true_time, true_nanoseconds = time.time, time.time_ns
 
@@ -14,3 +15,16 @@ def main(argv):
     time.time = lambda: true_time() + float(clock.read_text())
     time.time_ns = lambda: true_nanoseconds() + int(1e9 * float(clock.read_text()))  # requests are signed with it
     return real_main(argv)
+
+
+def without_tickets(argv):
+    """The same for a miner whose info is like that of the releases without tickets."""
+    write = InfoWriter.write
+
+    def released(*arguments, **options):
+        info = write(*arguments, **options)
+        del info.ext["tickets"]
+        return info
+
+    InfoWriter.write = released
+    return main(argv)

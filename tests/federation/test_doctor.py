@@ -28,14 +28,22 @@ def test_a_trial_round_measures_the_miners(doctor, miners, federation):
 
 
 @pytest.mark.parametrize(("ahead", "relation"), [(-5, "behind"), (60, "ahead of")])
-def test_a_wrong_clock(doctor, federation, tmp_path, ahead, relation, promised):
+def test_a_wrong_clock_without_tickets(doctor, federation, tmp_path, ahead, relation, promised):
     clock = tmp_path / "clock"
     clock.write_text(str(ahead))
-    miner = federation.miner("M1", program="shifted_clock:main", environment={"CLOCK": str(clock)})
+    miner = federation.miner("M1", program="shifted_clock:without_tickets", environment={"CLOCK": str(clock)})
     out = doctor([miner], code=1)
     said = re.search(rf"clock is at least (\d+) s {relation} this machine's, so it refuses all requests: set both", out)
     assert said, out
     assert abs(ahead) - promised(3) <= int(said[1]) <= abs(ahead)  # tests/link/test_requests.py has the exact values
+
+
+def test_a_clock_that_is_hours_off_does_no_harm(doctor, federation, tmp_path):
+    clock = tmp_path / "clock"
+    clock.write_text(str(-5 * 3600))
+    miner = federation.miner("M1", program="shifted_clock:main", environment={"CLOCK": str(clock)})
+    assert doctor([miner]).endswith("ready\n")
+    assert "refused" not in miner.out
 
 
 def test_a_link_that_works_in_one_direction(doctor):

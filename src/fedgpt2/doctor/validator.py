@@ -161,7 +161,8 @@ async def _check_miners(
     ):
         for address in addresses:
             name, client = f"miner {address}", AxonClient(session, signer, address, config.limits)
-            if await report.check(name, _connect(client, config, book, scheme), "answers as {}".format):
+            answers = await report.check(name, _connect(client, config, book, scheme), "answers as {}".format)
+            if answers and not client.takes_tickets:
                 _check_clock(report, name, client.clock_ahead)
 
 
