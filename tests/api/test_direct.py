@@ -5,7 +5,7 @@ import os
 import signal
 import weakref
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from itertools import groupby
 
 import psutil
@@ -18,7 +18,9 @@ from fedgpt2.cli.main import main
 from fedgpt2.config import Codec, Run, TrainConfig
 from fedgpt2.errors import SetupError, UsageError
 from fedgpt2.launch.local_miners import free_ports
+from fedgpt2.ledger.ledger import Ledger
 from fedgpt2.model.network import build_network, random_weights
+from fedgpt2.observe import progress
 from fedgpt2.observe.observer import Observer
 from fedgpt2.validator.step.training import Training
 
@@ -101,6 +103,13 @@ def test_the_length_of_the_rounds_does_not_change_the_weights(train, monkeypatch
     slow = train("slow")
     assert max(slow.checkpoints) > max(fast.checkpoints)
     assert torch.equal(last_weights(slow), last_weights(fast))
+
+
+def test_the_screens_know_direct_rounds_and_the_hosts_machine(train):
+    run = train(rounds=1)
+    assert [progress.is_direct(record) for record in run.records()] == [True]
+    with closing(Ledger(run.folder / "ledger.sqlite", reading=True)) as ledger:
+        assert list(ledger.names().values()) == ["host"]
 
 
 def test_typed_rounds_are_steps(train):

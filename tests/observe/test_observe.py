@@ -351,11 +351,11 @@ def test_an_announced_line_stays_on_the_terminal_unbroken() -> None:
     assert screen.getvalue().count(line) == 1
 
 
-@pytest.mark.parametrize(("text_tokens", "shown"), [(2000, ["2.50 passes"]), (10**9, []), (0, [])])
-def test_passes_over_the_text_include_earlier_starts(text_tokens: int, shown: list[str]) -> None:
+@pytest.mark.parametrize(("text_tokens", "shown"), [(2000, ["2.50 epochs"]), (10**9, []), (0, [])])
+def test_epochs_include_earlier_starts(text_tokens: int, shown: list[str]) -> None:
     record = row(4)
     line, _ = written(record, msgspec.structs.replace(START, text_tokens=text_tokens, trained=5000 - record.tokens))
-    assert [part for part in line.split("  ") if "passes" in part] == shown
+    assert [part for part in line.split("  ") if "epochs" in part] == shown
 
 
 @pytest.mark.parametrize("miners", [2, 60])

@@ -126,7 +126,7 @@ async def test_meanwhile_it_is_known_what_a_round_waits_for(collect):
         assert miners.collector.phase() is None
         round_ = asyncio.create_task(collect(miners, deadline=0.2))
         await asyncio.sleep(0.1)
-        assert miners.collector.phase().what == "round 1: sending the weights to 1 miner"
+        assert miners.collector.phase().what == f"round 1: sending the weights to {miners.collector.miners[0].axon}"
         await round_
         assert miners.collector.phase() is None
 
@@ -150,7 +150,8 @@ async def test_an_order_waits_for_its_turn_until_the_deadline_and_nobody_is_blam
     async with Miners(link(0, seconds=0.5, queued=0.4), link(1, queued=0.8)) as miners:
         round_ = asyncio.create_task(collect(miners, deadline=0.6))
         await asyncio.sleep(0.1)
-        assert miners.collector.phase().what == "round 1: waiting for a turn at 2 miners"
+        queued = ", ".join(miner.axon for miner in miners.collector.miners)
+        assert miners.collector.phase().what == f"round 1: waiting for a turn at {queued}"
         results, _ = await round_
         assert results[0].received is not None
         assert (results[1].failure.reason, results[1].failure.culprit) == (Reason.BUSY, Culprit.NETWORK)

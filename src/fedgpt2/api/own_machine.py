@@ -38,6 +38,7 @@ class LocalMachine:
     def __init__(self, miner: MinerConfig, devices: Sequence[str], logs: Path, notice: Callable[[str], None]) -> None:
         """`miner`: its settings, with the first of the `devices`; `logs`: the folder for the processes' output."""
         self.axon = str(parse(str(miner.axon.port)))
+        self.name = miner.name
         self._miner = miner
         self._devices = devices
         self._logs = logs

@@ -163,6 +163,7 @@ def _miners(config: TrainConfig, folder: Path, devices: Sequence[str]) -> list[M
     return [
         MinerConfig(
             wallet=Wallet("miners", f"M{i + 1}", str(folder / "wallets")),
+            name="host" if count == 1 else f"host {i + 1}",
             axon=Axon(port),
             data=part_of(config.data, DataSource),
             gradient=config.gradient,

@@ -6,7 +6,7 @@ ratings. So even a run of 2,000 rounds with 1,000 miners needs less than 100 MB,
 
 from array import array
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from statistics import fmean
 
 import msgspec
@@ -14,11 +14,12 @@ from msgspec import Raw, Struct
 from msgspec.structs import asdict
 
 from fedgpt2.observe.observer import RunStart
+from fedgpt2.observe.progress import Progress, is_direct
 from fedgpt2.protocol.miner_status import MinerStatus
 from fedgpt2.protocol.round_record import MinerRecord, PhaseSeconds, RoundRecord
 from fedgpt2.types import Hotkey
 
-__all__ = ["PHASES", "History", "MinerRow", "MinerSeries", "RoundRow", "RoundRows", "Totals", "Update"]
+__all__ = ["PHASES", "History", "MinerRow", "MinerSeries", "Pace", "RoundRow", "RoundRows", "Totals", "Update"]
 
 PHASES = tuple(name for name in PhaseSeconds.__struct_fields__ if name != "total")
 
@@ -45,6 +46,7 @@ class RoundRow(Struct, frozen=True, kw_only=True, array_like=True):
     computing: float | None  # mean share of the round in which miners computed; None if unknown
     sample: str | None  # text that the model wrote after the round
     forecast: tuple[float, float] | None = None  # estimated seconds of the whole run, and of its fastest miner alone
+    direct: bool = False  # see `is_direct`
 
 
 class RoundRows:
@@ -161,11 +163,25 @@ class MinerSeries:
         return {"round": list(self.rounds)} | {name: [round(each, 4) for each in row] for name, row in values.items()}
 
 
+class Pace(Struct, frozen=True):
+    """The figures of `Progress`, from which the console and the miners' news get theirs too."""
+
+    tokens: int
+    epochs: float | None
+    done: float | None
+    speed: float | None
+    speedup: float | None
+    seconds_left: float | None
+    round_seconds: float | None
+    stall_seconds: float | None
+
+
 class Update(Struct, frozen=True):
     """What changes on the page with a round."""
 
     round: RoundRow
     miners: list[MinerRow]
+    pace: Pace
 
 
 @dataclass
@@ -179,6 +195,14 @@ class History:
     totals: Totals = field(default_factory=Totals)
     miners: dict[str, MinerRow] = field(default_factory=dict)  # by hotkey
     series: dict[str, MinerSeries] = field(default_factory=dict)
+    _progress: Progress = field(default_factory=Progress)
+
+    @property
+    def pace(self) -> Pace:
+        """How far the run is, and how fast it goes."""
+        # a history also has the rounds before a restart
+        progress = replace(self._progress, start=msgspec.structs.replace(self.start, resumed_after=0, trained=0))
+        return msgspec.convert(progress, Pace, from_attributes=True)
 
     def add(self, record: RoundRecord) -> Update:
         """Add a round; returns what has changed."""
@@ -187,13 +211,14 @@ class History:
         row = _round_row(record)
         self.rounds.append(row)
         self.totals.add(row)
+        self._progress.add(record)
         self.held_out_loss = self.held_out_loss if row.val_loss is None else row.val_loss
         for miner in record.miners:
             known = self.miners.setdefault(miner.hotkey, MinerRow(hotkey=miner.hotkey, axon=miner.axon))
             known.add(record.round, miner)
             self.series.setdefault(miner.hotkey, MinerSeries()).add(record.round, miner)
         changed = dict.fromkeys([*(miner.hotkey for miner in record.miners), *self._set_statuses(record)])
-        return Update(row, [self.miners[hotkey] for hotkey in changed])
+        return Update(row, [self.miners[hotkey] for hotkey in changed], self.pace)
 
     def _set_statuses(self, record: RoundRecord) -> Iterator[str]:
         """Give each miner its status in the round, and yield those whose status has changed."""
@@ -227,6 +252,7 @@ def _round_row(record: RoundRecord) -> RoundRow:
         computing=_computing(record),
         sample=record.sample,
         forecast=(forecast.seconds, forecast.alone) if forecast else None,
+        direct=is_direct(record),
     )
 
 

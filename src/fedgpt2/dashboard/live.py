@@ -14,9 +14,10 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
-from fedgpt2.dashboard.history import PHASES, History, MinerRow, RoundRow
+from fedgpt2.dashboard.history import PHASES, History, MinerRow, Pace, RoundRow
 from fedgpt2.observe.names import Names
 from fedgpt2.observe.observer import Observer, RunEnd, RunStart
+from fedgpt2.observe.text import outlasts
 from fedgpt2.protocol.round_record import RoundRecord
 from fedgpt2.types import Hotkey
 
@@ -42,6 +43,9 @@ class PageData(Struct, frozen=True, kw_only=True):
     miners: list[MinerRow]
     names: dict[str, str]  # by hotkey, see `Names.shown`
     notices: list[str] = []
+    pace: Pace
+    now: float | None = None  # Unix time of the validator that trains the run; the browser's clock may differ
+    awaited: list[str] = []  # hotkeys of the miners that `state` names
 
     @classmethod
     def of(cls, history: History, names: Names, *, state: str, updated: float | None) -> "PageData":
@@ -56,6 +60,7 @@ class PageData(Struct, frozen=True, kw_only=True):
             rounds=history.rounds.encoded,
             miners=list(history.miners.values()),
             names=names.shown,
+            pace=history.pace,
         )
 
 
@@ -74,6 +79,7 @@ class LiveRun(Observer):
         self.ended = False
         self.state = "starting"  # what the run does or waits for
         self._usual = usual
+        self._awaited: list[str] = []
         self._loop = asyncio.get_running_loop()
         self._notices: deque[str] = deque(maxlen=_NOTICES)
         self._streams: set[asyncio.Queue[bytes]] = set()
@@ -89,16 +95,22 @@ class LiveRun(Observer):
 
     def waiting(self, message: str) -> None:
         """Show what the run waits for."""
-        self.state = message
-        self._send("state", message)
+        self.state, awaited = self.names.awaited(message)
+        self._send("state", self.state)
+        if awaited != self._awaited:
+            self._send("awaited", awaited)
+        self._awaited = awaited
 
     def round_done(self, record: RoundRecord) -> None:
         """Add a round."""
-        self.updated, self.state = time.time(), self._usual
+        self.updated = time.time()
+        self.names.locate(record.miners)
         if self._later is None:
             self._send("round", self.history.add(record))
         else:
             self._later.append(record)
+        if self.state != self._usual and not outlasts(self.state, record):
+            self.waiting(self._usual)
 
     def notice(self, line: str) -> None:
         """Add a notice. Any thread may call this."""
@@ -157,8 +169,16 @@ class LiveRun(Observer):
     def data(self) -> bytes:
         """Return a `PageData` as JSON."""
         data = PageData.of(self.history, self.names, state=self.state, updated=self.updated)
-        now = replace(data, ended=self.ended, complete=self._later is None, notices=list(self._notices))
-        return msgspec.json.encode(now)
+        now = None if self._folder else time.time()
+        data = replace(
+            data,
+            now=now,
+            awaited=self._awaited,
+            ended=self.ended,
+            complete=self._later is None,
+            notices=list(self._notices),
+        )
+        return msgspec.json.encode(data)
 
     async def events(self) -> AsyncIterator[bytes]:
         """Yield the events from now on, encoded as server-sent events, until the page is too far behind."""

@@ -23,6 +23,7 @@ from fedgpt2.errors import UsageError
 from fedgpt2.ledger.ledger import Ledger
 from fedgpt2.observe.names import Names
 from fedgpt2.observe.observer import RunStart
+from fedgpt2.observe.progress import is_direct
 from fedgpt2.protocol.round_record import MinerRecord, RoundRecord
 from fedgpt2.storage.files import disk_errors, write_durably
 
@@ -91,7 +92,10 @@ def _public_start(start: RunStart, text_tokens: int) -> RunStart:
 
 
 def _public_round(record: RoundRecord) -> RoundRecord:
-    miners = tuple(replace(miner, axon=miner.hotkey, detail=None) for miner in record.miners)
+    direct = is_direct(record)  # then the detail only counts the steps
+    miners = tuple(
+        replace(miner, axon=miner.hotkey, detail=miner.detail if direct else None) for miner in record.miners
+    )
     return replace(record, miners=miners, sample=None)
 
 

@@ -1,13 +1,16 @@
 """Collect the totals of a run for consoles and reports: the losses so far, and the results of each miner."""
 
 from collections import Counter, deque
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from operator import attrgetter
 
+from fedgpt2.observe.earlier import RoundLosses
 from fedgpt2.observe.names import Names
-from fedgpt2.observe.observer import Observer, RunStart
-from fedgpt2.observe.progress import Progress
+from fedgpt2.observe.observer import Observer, RunEnd, RunStart
+from fedgpt2.observe.progress import Progress, is_direct
 from fedgpt2.observe.text import PhaseTimes
+from fedgpt2.protocol.miner_status import MinerStatus
 from fedgpt2.protocol.round_record import MinerRecord, RoundRecord
 from fedgpt2.types import Hotkey
 
@@ -30,10 +33,12 @@ class MinerStats:
     seconds: float = 0.0  # from its last order until its answer was complete
     weight: float = 0.0  # sum over the rounds of its share in the aggregate
     last: MinerRecord | None = None
+    now: str = ""  # its result in the run's last round, or why it had no order
 
     def add(self, record: MinerRecord) -> None:
         """Add the miner's record of one round."""
         self.hotkey, self.last, self.seconds = record.hotkey, record, record.seconds
+        self.now = record.status
         self.statuses[record.status] += 1
         if record.reason is not None:
             self.reasons[record.reason] += 1
@@ -62,6 +67,7 @@ class Board(Observer):
     kept: int = 0  # rounds without an optimizer step
     notices: deque[str] = field(default_factory=lambda: deque(maxlen=_NOTICES))
     names: Names = field(default_factory=Names, compare=False, kw_only=True)
+    places: dict[str, int] = field(default_factory=dict, kw_only=True)  # by hotkey, once the run is over
 
     def started(self, start: RunStart) -> None:
         """Store the data of the run; miners are listed in the order of `start.axons`."""
@@ -80,12 +86,26 @@ class Board(Observer):
             self.bits_per_byte = record.val_bits_per_byte or None
         self.tokens += record.tokens
         self.progress.add(record)
-        self.times.add(record.seconds)
+        self.times.add(record.seconds, direct=is_direct(record))
+        self.names.locate(record.miners)
         self.bytes_down += record.bytes.down
         self.bytes_up += record.bytes.up
         self.kept += not record.applied
+        roster: dict[Hotkey, MinerStatus] = record.roster or {}
+        for known in self.miners.values():
+            status = roster.get(Hotkey(known.hotkey))
+            known.now = status.words if status else "no order"
         for miner in record.miners:
             self.miners.setdefault(miner.axon, MinerStats(miner.axon)).add(miner)
+
+    def recall(self, earlier: Sequence[RoundLosses]) -> None:
+        """Put the losses from before a restart in front of the others."""
+        self.train[:0] = [(each.round, each.train_loss) for each in earlier if each.train_loss is not None]
+        self.held_out[:0] = [(each.round, each.val_loss) for each in earlier if each.val_loss is not None]
+
+    def finished(self, end: RunEnd) -> None:
+        """Store the miners' places."""
+        self.places = {hotkey: place for place, hotkey in enumerate(end.verified_tokens, 1)}
 
     def notice(self, line: str) -> None:
         """Store the notice; only the newest ones are kept."""

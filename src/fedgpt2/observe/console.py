@@ -4,34 +4,43 @@ import math
 import sys
 import threading
 import time
-from collections import deque
-from collections.abc import Mapping, Sequence
-from contextlib import ExitStack
-from types import TracebackType
+from collections.abc import Collection, Mapping, Sequence
+from pathlib import Path
 
+import msgspec
 from rich.cells import cell_len
 from rich.console import Console, Group, RenderableType
-from rich.live import Live as RichLive
 from rich.progress_bar import ProgressBar
 from rich.table import Table
 from rich.text import Text
 
 from fedgpt2.observe.board import Board, MinerStats
-from fedgpt2.observe.captured import CapturedStream, captured
 from fedgpt2.observe.chart import loss_chart
-from fedgpt2.observe.names import Names
+from fedgpt2.observe.display import BAR_WIDTH, Display
+from fedgpt2.observe.earlier import read_losses
 from fedgpt2.observe.observer import Observer, RunEnd, RunStart
-from fedgpt2.observe.text import closing_line, count, duration, loss, pace, plan_line, short_key, step_line, volume
+from fedgpt2.observe.text import (
+    closing_line,
+    count,
+    duration,
+    loss,
+    outlasts,
+    pace,
+    plan_line,
+    short_key,
+    speedup_line,
+    stall_line,
+    step_line,
+    volume,
+)
 from fedgpt2.protocol.round_record import MinerRecord, RoundRecord
 from fedgpt2.types import Hotkey
 
 __all__ = ["Live", "miners_table", "rank_key"]
 
-_REDRAW_SECONDS = 0.25
 _CHART_HEIGHT = 10
 _LEAST_CHART = 4  # lines; if fewer are free, no chart is drawn
 _CHART_WIDTH = 78
-_BAR_WIDTH = 16
 _WORDS = ("miner", "hotkey", "now", "refusals")  # columns that are not numbers
 _DROPPED_FIRST = (
     "down",
@@ -47,65 +56,36 @@ _DROPPED_FIRST = (
     "verified",
 )
 _GAP = 2  # spaces between columns
-_COLOURS = {"admitted": "green", "refused": "red", "failed": "yellow"}
+_COLOURS = {"admitted": "green", "refused": "red", "failed": "yellow", "awaited": "cyan", "suspended": "yellow"}
 
 
-class Live(Observer):
-    """Shows a run on a terminal, redrawn in place. A context manager: it restores the terminal at the end.
-
-    Only one thread draws, because rich takes its locks in one order to print and in the other to redraw. Other threads
-    leave their lines in queues (`observe.captured`).
-    """
+class Live(Display, Observer):
+    """Shows a run on a terminal, redrawn in place."""
 
     def __init__(self, console: Console) -> None:
+        super().__init__(console)
         self.board = Board()
-        self._console = console
         self._message = "starting"
         self._announced: list[int] = []  # columns of each line above the display
         self._began = time.monotonic()
         self._lock = threading.Lock()
-        self._unprinted: deque[str] = deque()
-        self._streams: list[CapturedStream] = []
-        self._cleanup = ExitStack()
-        self._live = RichLive(console=console, auto_refresh=False, redirect_stdout=False, redirect_stderr=False)
-
-    def __enter__(self) -> "Live":
-        with ExitStack() as cleanup:
-            cleanup.enter_context(self._live)
-            cleanup.callback(self._draw)  # the final state, after the thread has ended
-            self._streams = [cleanup.enter_context(captured("stdout")), cleanup.enter_context(captured("stderr"))]
-            closed = threading.Event()
-            drawing = threading.Thread(target=self._draw_until, args=(closed,), name="console", daemon=True)
-            drawing.start()
-            cleanup.callback(drawing.join)
-            cleanup.callback(closed.set)
-            self._cleanup = cleanup.pop_all()
-        return self
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        self._cleanup.close()
-
-    def _draw_until(self, closed: threading.Event) -> None:
-        while not closed.wait(_REDRAW_SECONDS):
-            self._draw()
-
-    def _draw(self) -> None:
-        """Redraw the display, and print the queued lines above it."""
-        lines = [line for stream in self._streams for line in stream.take_lines()]
-        while self._unprinted:
-            lines.append(self._unprinted.popleft())
-        # First the display, which may have shrunk to leave room for the lines.
-        self._live.update(self.render(), refresh=True)
-        if lines:
-            self._console.print(Text("\n".join(lines)), soft_wrap=True)
-            self._live.refresh()  # `soft_wrap` has also applied to the display
+        self._last_round = math.inf  # when it ended, by the monotonic clock; infinite while no round is expected
 
     def started(self, start: RunStart) -> None:
         """Show the model and the settings of the run."""
         with self._lock:
             self.board.started(start)
+        if start.resumed_after and not self.board.train:
+            threading.Thread(target=self._recall, args=(start,), name="earlier losses", daemon=True).start()
+
+    def _recall(self, start: RunStart) -> None:
+        try:
+            earlier = read_losses(Path(start.run_dir), start.resumed_after)
+        except (OSError, msgspec.DecodeError) as error:
+            self.notice(f"earlier rounds are not shown: {error}")
+            return
+        with self._lock:
+            self.board.recall(earlier)
 
     def waiting(self, message: str) -> None:
         """Show what the run waits for."""
@@ -113,7 +93,9 @@ class Live(Observer):
 
     def round_done(self, record: RoundRecord) -> None:
         """Add the round to the totals shown."""
-        self._message = ""
+        self._last_round = time.monotonic()
+        if not outlasts(self._message, record):
+            self._message = ""
         with self._lock:
             self.board.round_done(record)
 
@@ -133,8 +115,11 @@ class Live(Observer):
             self.board.named(hotkey, name)
 
     def finished(self, end: RunEnd) -> None:
-        """Show the run directory, the peak memory and the mean time of each phase of a round."""
+        """Show the miners' places, the run directory, the peak memory and the mean time of each phase of a round."""
         self._message = closing_line(end, self.board.times)
+        self._last_round = math.inf
+        with self._lock:
+            self.board.finished(end)
 
     def render(self) -> RenderableType:
         """Return everything to be shown."""
@@ -147,20 +132,25 @@ class Live(Observer):
         top: list[RenderableType] = [_heading(board), _progress(board, time.monotonic() - self._began), _losses(board)]
         if board.last and (plan := plan_line(board.last)):
             top.append(Text(plan, style="dim"))
-        top.append(Text(self._message, style="cyan"))
+        if speedup := board.progress.speedup:
+            top.append(Text(speedup_line(speedup), style="dim"))
+        if stall := stall_line(board.progress, time.monotonic() - self._last_round):
+            top.append(Text(stall, style="yellow"))
+        message, awaited = board.names.awaited(self._message)
+        top.append(Text(message, style="cyan"))
         top += [Text(bar, style="dim", no_wrap=True) for stream in self._streams if (bar := stream.bar)]
-        miners = self._miners(self._room(*top))
+        miners = self._miners(self._room(*top), awaited)
         notices = [Text(board.names.within(line), style="dim") for line in board.notices]
         while (room := self._room(*top, *miners, *notices)) < _LEAST_CHART and notices:
             notices.pop(0)
         chart = [_chart(board, width, min(room, _CHART_HEIGHT))] if board.train and room >= _LEAST_CHART else []
         return [*top, *chart, *miners, *notices]
 
-    def _miners(self, room: int) -> list[RenderableType]:
+    def _miners(self, room: int, awaited: Collection[str]) -> list[RenderableType]:
         """Return the table of the best miners that fit into `room` lines, and a line that counts the others."""
         total = len(self.board.miners)
         most = total if total < room else max(1, room - 2)
-        table = [miners_table(self.board, self._console.width, most)] if total else []
+        table = [miners_table(self.board, self._console.width, most, awaited)] if total else []
         return [*table, Text(f"and {total - most} more", style="dim")] if most < total else [*table]
 
     def _room(self, *parts: RenderableType) -> int:
@@ -184,7 +174,7 @@ def _progress(board: Board, seconds: float) -> RenderableType:
     grid = Table.grid(padding=(0, 2))
     cells: list[RenderableType] = [Text(f"round {number}{f' of {rounds}' if rounds else ''}", style="bold")]
     if (done := board.progress.done) is not None:
-        cells.append(ProgressBar(total=1.0, completed=done, width=_BAR_WIDTH))
+        cells.append(ProgressBar(total=1.0, completed=done, width=BAR_WIDTH))
     trained = [] if board.start.tokens else [f"{board.progress.tokens:,} tokens"]
     cells += [Text(duration(seconds)), Text("  ".join([*trained, *pace(board.progress)]), style="dim")]
     grid.add_row(*cells)
@@ -223,9 +213,13 @@ def _chart(board: Board, width: int, height: int) -> RenderableType:
     return text
 
 
-def miners_table(board: Board, width: int, most: int | None = None) -> Table:
-    """Make a table of the `most` best miners (None: all), with as many columns as fit into `width`."""
-    rows = [_cells(miner, board.names) for miner in sorted(board.miners.values(), key=rank_key)[:most]]
+def miners_table(board: Board, width: int, most: int | None = None, awaited: Collection[str] = ()) -> Table:
+    """Make a table of the `most` best miners (None: all), with as many columns as fit into `width`.
+
+    When the run is over, their places replace their ranks. `awaited`: the hotkeys for which the round waits.
+    """
+    miners = sorted(board.miners.values(), key=lambda each: (board.places.get(each.hotkey, math.inf), rank_key(each)))
+    rows = [_cells(miner, board, awaited) for miner in miners[:most]]
     table = Table(box=None, pad_edge=False, header_style="dim")
     shown = _shown(rows, width)
     for name in shown:
@@ -267,16 +261,17 @@ def _rating(row: MinerRecord | None) -> str:
     return f"{row.rating:.1f}±{row.sigma:.1f}"
 
 
-def _cells(miner: MinerStats, names: Names) -> dict[str, Text]:
+def _cells(miner: MinerStats, board: Board, awaited: Collection[str]) -> dict[str, Text]:
     """Return the cells of a miner's row, by column."""
     rank = miner.last.rank if miner.last else None
-    status = miner.last.status if miner.last else ""
+    position = board.places.get(miner.hotkey) if board.places else rank
+    status = "awaited" if miner.hotkey in awaited else miner.now
     verified = miner.last.verified_tokens if miner.last else None
     reasons = ", ".join(f"{reason} {times}x" for reason, times in miner.reasons.items())
-    label = names.label(miner.hotkey, miner.axon)
+    label = board.names.label(miner.hotkey, miner.axon)
     key = short_key(miner.hotkey)
     return {
-        "rank": Text("-" if rank is None else str(rank)),
+        "place" if board.places else "rank": Text(str(position or "-")),
         "miner": Text(label),
         "hotkey": Text("" if key in label else key),
         "now": Text(status, style=_COLOURS.get(status, "dim")),

@@ -7,10 +7,11 @@ name (`clean_name`).
 
 import re
 import unicodedata
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 
 from fedgpt2.errors import printable
 from fedgpt2.protocol.names import clean_name
+from fedgpt2.protocol.round_record import MinerRecord
 from fedgpt2.types import Hotkey
 
 __all__ = ["Names", "short_key"]
@@ -32,6 +33,7 @@ class Names:
     def __init__(self, names: Mapping[Hotkey, str] | None = None) -> None:
         """`names`: in the order in which they were taken, as `Ledger.names` returns them."""
         self.shown: dict[str, str] = {}  # by hotkey, for the miners that have a name; no two are alike
+        self._hotkeys: dict[str, str] = {}  # by axon
         self._given: dict[str, str] = {}
         self._alike: dict[str, list[str]] = {}  # the hotkeys whose names have one look, earliest first
         for hotkey, name in (names or {}).items():
@@ -53,6 +55,23 @@ class Names:
         self.shown = {key: shown for key, shown in (self.shown | changed).items() if shown}
         return changed
 
+    def locate(self, miners: Iterable[MinerRecord]) -> None:
+        """Note the addresses of a round's miners, by which the validator's lines refer to them."""
+        for miner in miners:
+            self._hotkeys[miner.axon] = miner.hotkey
+
+    def awaited(self, message: str) -> tuple[str, list[str]]:
+        """Return a message of `Observer.waiting` with labels for the miners that it lists, and their hotkeys."""
+        hotkeys = []
+
+        def replaced(word: re.Match[str]) -> str:
+            if word[0] not in self._hotkeys and not _HOTKEY.fullmatch(word[0]):
+                return word[0]
+            hotkeys.append(self._hotkeys.get(word[0], word[0]))
+            return self.label(hotkeys[-1], word[0])
+
+        return re.sub(r"\S*\w", replaced, message), hotkeys
+
     def _numbered(self, alike: list[str]) -> dict[str, str]:
         return {key: self._given[key] + (f" #{place}" if place > 1 else "") for place, key in enumerate(alike, 1)}
 
@@ -63,7 +82,7 @@ class Names:
         return printable(axon if axon and not _HOTKEY.fullmatch(axon) else short_key(hotkey or axon))
 
     def within(self, line: str) -> str:
-        """Put labels in place of the hotkey with which a line begins, and of those that have a name.
+        """Put labels in place of the miner with which a line begins, and of the hotkeys that have a name.
 
         A hotkey after a flag or before `@` stays, because it is there to be copied.
         """
@@ -72,6 +91,9 @@ class Names:
             meant = not found.start() or found["key"] in self.shown
             return self.label(found["key"]) if meant and not found["flag"] else found[0]
 
+        axon, colon, rest = line.partition(": ")
+        if self._hotkeys.get(axon) in self.shown:
+            line = self._hotkeys[axon] + colon + rest
         return _HOTKEY.sub(replaced, line)
 
 

@@ -32,6 +32,7 @@ class RunEnd(Struct, frozen=True, kw_only=True):
     run_dir: str = ""
     rounds: int = 0
     peak_mb: float | None = None
+    verified_tokens: dict[Hotkey, int] = {}  # of each miner in the whole run, most first; empty if none were counted
 
 
 class Observer:

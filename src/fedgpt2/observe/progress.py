@@ -2,13 +2,20 @@
 
 from collections import deque
 from dataclasses import dataclass, field
+from statistics import median
 
 from fedgpt2.observe.observer import RunStart
 from fedgpt2.protocol.round_record import RoundRecord
 
-__all__ = ["Progress"]
+__all__ = ["RECENT", "Progress", "is_direct"]
 
-_RECENT = 10  # rounds from which the speed is taken
+RECENT = 10  # rounds from which the speed is taken
+_LEAST_DELAY = 3.0  # seconds by which a round must be late to count as stalled
+
+
+def is_direct(record: RoundRecord) -> bool:
+    """Whether `train` took the steps of this round by itself (`validator.direct`), without orders."""
+    return any(miner.admitted and (miner.detail or "").startswith("direct steps ") for miner in record.miners)
 
 
 @dataclass
@@ -18,7 +25,8 @@ class Progress:
     start: RunStart = field(default_factory=RunStart)
     _rounds: int = 0  # since the start
     _tokens: int = 0
-    _recent: deque[tuple[int, float]] = field(default_factory=lambda: deque(maxlen=_RECENT))  # tokens, seconds
+    _recent: deque[tuple[int, float]] = field(default_factory=lambda: deque(maxlen=RECENT))  # tokens, seconds
+    _speedups: deque[float] = field(default_factory=lambda: deque(maxlen=RECENT))
 
     def add(self, record: RoundRecord) -> None:
         """Add a round. While the orders grow, earlier rounds say little about later ones, and are forgotten."""
@@ -26,7 +34,20 @@ class Progress:
         self._tokens += record.progress
         if record.plan is not None and record.plan.limit == "growth":
             self._recent.clear()
-        self._recent.append((record.tokens, record.seconds.total))
+        self._recent.append((record.progress, record.seconds.total))
+        forecast = record.plan.forecast if record.plan else None
+        if forecast and forecast.seconds and len(record.miners) > 1:
+            self._speedups.append(forecast.alone / forecast.seconds)
+        else:
+            self._speedups.clear()
+
+    @property
+    def speedup(self) -> float | None:
+        """The group's speed in multiples of its fastest miner's, as the planner has lately estimated it.
+
+        Single estimates vary severalfold, above all after a miner has joined, so this is None until there are enough.
+        """
+        return median(self._speedups) if len(self._speedups) >= RECENT // 2 else None
 
     @property
     def tokens(self) -> int:
@@ -34,7 +55,7 @@ class Progress:
         return self.start.trained + self._tokens
 
     @property
-    def passes(self) -> float | None:
+    def epochs(self) -> float | None:
         """The tokens of all rounds, in multiples of the text for training; None if its size is not known."""
         return self.tokens / self.start.text_tokens if self.start.text_tokens else None
 
@@ -49,6 +70,17 @@ class Progress:
         """Tokens a second in the last rounds; None before the first."""
         seconds = sum(seconds for _, seconds in self._recent)
         return sum(tokens for tokens, _ in self._recent) / seconds if seconds else None
+
+    @property
+    def round_seconds(self) -> float | None:
+        """The usual length of the last rounds; None before the first."""
+        return median(seconds for _, seconds in self._recent) if self._recent else None
+
+    @property
+    def stall_seconds(self) -> float | None:
+        """Time without a finished round after which the run counts as stalled; None if no further round is due."""
+        usual = self.round_seconds
+        return None if usual is None or self.done == 1 else usual + max(_LEAST_DELAY, usual / 2)
 
     @property
     def seconds_left(self) -> float | None:

@@ -14,7 +14,7 @@ import msgspec
 from fedgpt2.errors import Culprit, printable
 from fedgpt2.observe.names import Names, short_key
 from fedgpt2.observe.observer import Observer, RunEnd, RunStart
-from fedgpt2.observe.progress import Progress
+from fedgpt2.observe.progress import Progress, is_direct
 from fedgpt2.observe.reasons import meaning_of
 from fedgpt2.protocol.round_record import MinerRecord, PhaseSeconds, RoundRecord
 from fedgpt2.types import Hotkey
@@ -30,11 +30,16 @@ __all__ = [
     "duration",
     "loss",
     "many",
+    "outlasts",
     "pace",
+    "places_line",
     "plan_line",
     "report_progress",
     "round_line",
     "short_key",
+    "some_of",
+    "speedup_line",
+    "stall_line",
     "step_line",
     "volume",
 ]
@@ -42,7 +47,9 @@ __all__ = [
 _WIDTH = 100  # most columns of the lines about a round
 _LONGEST = 4  # phases that the closing line lists
 _LEAST = 0.01  # phases that take less than this fraction of a round's time are not listed
-_FEWEST_PASSES = 0.01  # over the text; fewer are not shown
+_FEWEST_EPOCHS = 0.01  # fewer are not shown
+_MOST_AWAITED = 3  # miners that are named; further ones are counted
+_MOST_PLACES = 10
 _BAR = 20  # characters of a progress bar
 _MOST_FAULTS = 8  # failures listed one by one; if there are more, they are counted by reason
 _LIMITS = {  # `validator.run.notices` advises on these and on the deadline
@@ -72,6 +79,7 @@ _PHASES = {
     "rank_wait": "waiting for the ranking",
     "checkpoint_wait": "waiting for the disk",
 }
+_DIRECT_PHASES = _PHASES | {"wait": "training", "snapshot": "hashing the weights"}
 
 
 def volume(size: float) -> str:
@@ -94,6 +102,12 @@ def count(number: int) -> str:
 def many(number: int, what: str) -> str:
     """Format a number with its noun: `1 round`, `2 rounds`."""
     return f"{number} {what}{'s'[: number != 1]}"
+
+
+def some_of(miners: Sequence[str]) -> str:
+    """List the first few `miners`: `a, b, c and 5 more`."""
+    more = len(miners) - _MOST_AWAITED
+    return ", ".join(miners[:_MOST_AWAITED]) + (f" and {more} more" if more > 0 else "")
 
 
 def duration(seconds: float) -> str:
@@ -163,14 +177,17 @@ class PhaseTimes:
     rounds: int = 0
     total: float = 0.0
     phases: dict[str, float] = field(default_factory=dict)
+    by_words: dict[str, float] = field(default_factory=dict)  # the same, by what the phase was in its kind of round
 
-    def add(self, seconds: PhaseSeconds) -> None:
-        """Add the times of a round."""
+    def add(self, seconds: PhaseSeconds, *, direct: bool = False) -> None:
+        """Add the times of a round; `direct`: see `is_direct`."""
         self.rounds += 1
         self.total += seconds.total
         for phase, spent in msgspec.structs.asdict(seconds).items():
             if phase != "total":
                 self.phases[phase] = self.phases.get(phase, 0.0) + spent
+                words = (_DIRECT_PHASES if direct else _PHASES)[phase]
+                self.by_words[words] = self.by_words.get(words, 0.0) + spent
 
 
 class Lines(Observer):
@@ -194,12 +211,14 @@ class Lines(Observer):
             self._write(f"a unigram model of the same text has a held-out loss of {loss(start.unigram_loss)}{bigram}")
 
     def waiting(self, message: str) -> None:
-        """Write the message."""
-        self._write(message)
+        """Write the message, with the names of the miners in it."""
+        line, _ = self._names.awaited(message)
+        self._write(line)
 
     def round_done(self, record: RoundRecord) -> None:
         """Write the line that `round_line` returns, and indented ones about what went wrong."""
-        self._times.add(record.seconds)
+        self._times.add(record.seconds, direct=is_direct(record))
+        self._names.locate(record.miners)
         self._progress.add(record)
         self._write(round_line(record, self._progress.start.rounds, pace(self._progress)))
         missing = [miner for miner in record.miners if not miner.admitted]
@@ -220,7 +239,9 @@ class Lines(Observer):
         self._names.set(hotkey, name)
 
     def finished(self, end: RunEnd) -> None:
-        """Write the line that `closing_line` returns."""
+        """Write the miners' places, and the line that `closing_line` returns."""
+        if places := places_line(end, self._names):
+            self._write(places)
         self._write(closing_line(end, self._times))
 
 
@@ -252,11 +273,14 @@ def step_line(record: RoundRecord) -> str:
 
 
 def pace(progress: Progress) -> list[str]:
-    """Describe the passes over the text, the speed and what is left: `1.25 passes`, `2.0k tokens/s`, `51:04 left`."""
-    speed, left, end, passes = progress.speed, progress.seconds_left, progress.start.tokens, progress.passes
+    """Describe the epochs, the speed and what is left: `1.25 epochs`, `2.0k tokens/s`, `51:04 left`."""
+    end = progress.start.tokens
+    epochs = progress.epochs
+    speed = progress.speed
+    left = progress.seconds_left
     return [
         *([f"{count(progress.tokens)} of {count(end)} tokens"] if end else []),
-        *([f"{passes:.2f} passes"] if passes and passes >= _FEWEST_PASSES else []),
+        *([f"{epochs:.2f} epochs"] if epochs and epochs >= _FEWEST_EPOCHS else []),
         *([f"{count(round(speed))} tokens/s"] if speed else []),
         *([f"{duration(left)} left"] if left is not None else []),
     ]
@@ -273,15 +297,39 @@ def plan_line(record: RoundRecord) -> str:
     return f"a miner gets {sizes} tokens{computing}{_LIMITS.get(plan.limit, '')}"
 
 
+def speedup_line(speedup: float) -> str:
+    """Describe `Progress.speedup`."""
+    return f"the group's estimated speed is {speedup:.1f} times that of its fastest miner"
+
+
+def stall_line(progress: Progress, seconds: float) -> str:
+    """Say that the run stalls, `seconds` after its last round; empty if that time is still usual."""
+    if progress.stall_seconds is None or seconds < progress.stall_seconds:
+        return ""
+    return f"no round has ended for {duration(seconds)}; one usually takes {progress.round_seconds:.1f} s"
+
+
+def outlasts(message: str, record: RoundRecord) -> bool:
+    """Whether a message of `Observer.waiting` is about the next round, which runs while this one is judged."""
+    return message.startswith(f"round {record.round + 1}:")
+
+
+def places_line(end: RunEnd, names: Names) -> str:
+    """List the first places; empty unless several miners have verified tokens."""
+    first = list(end.verified_tokens.items())[:_MOST_PLACES]
+    places = [f"{place}. {names.label(hotkey)} {tokens:,}" for place, (hotkey, tokens) in enumerate(first, 1)]
+    return f"places by the verified tokens of the whole run: {'; '.join(places)}" if len(places) > 1 else ""
+
+
 def closing_line(end: RunEnd, times: PhaseTimes) -> str:
     """Describe a run in one line: its directory, peak memory, and mean seconds of a round and its longest phases."""
     parts = [f"{many(end.rounds, 'round')} in {end.run_dir}"]
     if end.peak_mb is not None:
         parts.append(f"peak memory {volume(end.peak_mb * 1e6)}")
     if times.total:
-        longest = sorted(times.phases.items(), key=lambda phase: -phase[1])[:_LONGEST]
+        longest = sorted(times.by_words.items(), key=lambda phase: -phase[1])[:_LONGEST]
         least = _LEAST * times.total
-        phases = [f"{_PHASES[name]} {took / times.rounds:.2f}" for name, took in longest if took >= least]
+        phases = [f"{name} {took / times.rounds:.2f}" for name, took in longest if took >= least]
         parts.append(f"{times.total / times.rounds:.2f} s a round: {', '.join(phases)}")
     return ", ".join(parts)
 
@@ -311,7 +359,7 @@ class Phase(NamedTuple):
     def words(self, rate: float) -> str:
         """Describe the phase in a line; `rate`: speed of the transfer in bytes a second.
 
-        For example `sending the weights to 1 miner: 120.5 MB of 498.1 MB, 1.1 MB/s, 5:43 left`. There is no
+        For example `sending the weights to Ada: 120.5 MB of 498.1 MB, 1.1 MB/s, 5:43 left`. There is no
         estimate of the time left until 0.1% of the bytes are transferred.
         """
         known = rate > 0 and self.done >= self.whole / 1000

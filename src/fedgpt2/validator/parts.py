@@ -15,7 +15,8 @@ from fedgpt2.identity.signing import Signer
 from fedgpt2.model.hardware import peak_memory
 from fedgpt2.observe.observer import RunEnd, RunStart
 from fedgpt2.protocol.terms import NO_TERM, Term
-from fedgpt2.ranking.table import check_ranking
+from fedgpt2.ranking.places import by_place
+from fedgpt2.ranking.table import check_ranking, ranks
 from fedgpt2.validator.context import RunContext
 from fedgpt2.validator.miners.collector import Collector
 from fedgpt2.validator.miners.orders import OrderBook
@@ -84,7 +85,7 @@ def run_start(ctx: RunContext, axons: Sequence[str], done: int) -> RunStart:
         model=ctx.config.model.title,
         parameters=ctx.training.weights.flat.numel(),
         source=ctx.config.data.source,
-        axons=tuple(axons),
+        axons=() if ctx.directory.direct else tuple(axons),  # direct rounds expect no miner
         rounds=ctx.config.rounds,
         tokens=ctx.config.tokens,
         resumed_after=done,
@@ -118,4 +119,5 @@ def run_end(ctx: RunContext) -> RunEnd:
         run_dir=str(ctx.directory.path),
         rounds=ctx.directory.ledger.last_round(),
         peak_mb=peak_memory() / 2**20,
+        verified_tokens={line.hotkey: line.total for line in by_place(ranks(ctx.ranking.table)) if line.total},
     )

@@ -1,5 +1,6 @@
 // Show the page that the address names, and draw it again when the run changes.
 
+import { seconds } from "./dom.js";
 import { MinerPage } from "./miner.js";
 import { Overview } from "./overview.js";
 import { Run, STATIC } from "./run.js";
@@ -29,14 +30,21 @@ const run = new Run(() => {
 
 function draw() {
   if (!run.data) return;
+  drawState();
+  page.update(run);
+}
+
+function drawState() {
+  if (!run.data) return;
   const { start, complete, ended } = run.data;
   about.textContent = [start.model, start.source, start.run_dir].filter(Boolean).join(" · ");
-  const age = run.data.updated ? `; last round ended ${ago(Date.now() / 1000 - run.data.updated)}` : "";
+  const last = run.data.updated ? `; last round ended ${ago(Date.now() / 1000 - run.data.updated)}` : "";
+  const { stalled } = run;
+  const age = stalled ? `; no round has ended for ${seconds(stalled)}; one usually takes ${seconds(run.data.pace.round_seconds)}` : last;
   const now = complete ? `${run.data.state}${age}` : "reading the earlier rounds";
   const text = run.connected || ended ? now : `no connection: the validator has ended or cannot be reached${age}`;
   if (state.textContent !== text) state.textContent = text;
-  state.className = run.connected ? (ended || STATIC ? "over" : "live") : "lost";
-  page.update(run);
+  state.className = run.connected ? (ended || STATIC ? "over" : stalled ? "stalled" : "live") : "lost";
 }
 
 function open() {
@@ -59,4 +67,5 @@ addEventListener("hashchange", () => {
 document.querySelector("nav").hidden = STATIC; // a copy has no settings
 open();
 run.follow();
-setInterval(draw, 30_000); // the time since the last round
+setInterval(drawState, 1000); // a stall sends no event
+setInterval(draw, 30_000); // nor does a new link

@@ -48,7 +48,7 @@ export class MinerPage {
     this.rating.parentNode.hidden = miner.percent && !verified; // without audits, there is no estimate
     const tiles = [
       [creditTitle(verified), count(credit(miner, verified)), "since round 1"],
-      ["Rank", miner.rank === null ? "–" : String(miner.rank), `of ${many(run.miners.size, "miner")}`],
+      ["Rank", miner.rank === null ? "–" : String(miner.rank), `of ${many(run.miners.size, "miner")}, by recent work`],
       ["Pay", miner.pay === null ? "–" : percent(miner.pay), miner.pay_sentence ?? "share of the payout"],
       ["Admitted", String(miner.admitted), `${miner.refused} refused, ${miner.failed} failed`],
       ["Transferred", volume(miner.bytes_down), `received; ${volume(miner.bytes_up)} sent`],

@@ -12,7 +12,7 @@ export const creditTitle = (verified) => (verified ? "Tokens verified" : "Tokens
 export const credit = (row, verified) => (verified ? row.verified_tokens ?? 0 : row.tokens);
 
 const COLUMNS = [
-  ["rank", "Rank", (row) => row.rank ?? Infinity],
+  ["rank", "Rank", (row) => row.position ?? Infinity],
   ["who", "Miner", (row, run) => run.name(row).toLowerCase()],
   ["credit", "Tokens", (row, _run, verified) => -credit(row, verified)],
   ["result", "Last result", (row) => row.status],
@@ -37,7 +37,7 @@ export class Miners {
       h("div", { class: "scroll", tabindex: "0", role: "region", "aria-labelledby": "miners-title" },
         h("table", { class: "miners" }, h("thead", {}, h("tr", {}, this.heads)), this.body)),
       this.more,
-      h("p", { class: "note" }, "The rank follows recent work. Miners choose their names; only the hotkey is proven."));
+      h("p", { class: "note" }, "While the run goes on, the rank follows recent work; the final place counts all of it. Miners choose their names; only the hotkey is proven."));
   }
 
   sort(column) {
@@ -47,7 +47,11 @@ export class Miners {
 
   update(run) {
     this.run = run;
-    const rows = [...run.miners.values()];
+    const placed = (run.over || !run.data.now) && audited([...run.miners.values()]); // no `now`: a run on disk
+    const rows = [...run.miners.values()]
+      .sort((a, b) => credit(b, true) - credit(a, true) || a.rank - b.rank)
+      .map((row, i) => ({ ...row, position: placed ? i + 1 : row.rank }));
+    this.heads[0].firstChild.textContent = placed ? "Place" : "Rank";
     this.heads.forEach((head, i) => head.setAttribute("aria-sort", i === this.sorted ? "ascending" : "none"));
     const verified = audited(rows);
     this.heads[CREDIT].firstChild.textContent = creditTitle(verified);
@@ -69,14 +73,15 @@ function line(run, row, verified) {
   const name = run.name(row);
   const key = short(row.hotkey);
   const status = run.status(row);
+  const awaited = !run.over && run.data.awaited.includes(row.hotkey);
   return h(
     "tr", { class: away ? "away" : null },
-    h("td", { class: "rank number" }, row.rank === null ? "–" : String(row.rank)),
+    h("td", { class: "rank number" }, String(row.position ?? "–")),
     h("th", { scope: "row", class: "who" }, h("a", { href: `#/miner/${row.hotkey}` }, isolated(name)), name === key ? null : h("small", {}, key)),
     h("td", { class: "credit number" }, h("strong", {}, count(credit(row, verified)))),
     h("td", { class: "result" },
-      h("span", { class: `status ${judged(row)}` }, row.status === "admitted" && row.unpaid ? "admitted, not paid" : row.status, away ? ` in round ${row.round}` : null),
-      h("small", {}, run.words(row)), status ? h("small", {}, status) : null),
+      awaited ? h("span", { class: "status warn" }, "awaited") : h("span", { class: `status ${judged(row)}` }, row.status === "admitted" && row.unpaid ? "admitted, not paid" : row.status, away ? ` in round ${row.round}` : null),
+      h("small", {}, awaited ? "the round waits for its answer" : run.words(row)), status ? h("small", {}, status) : null),
     h("td", { class: "extra number" }, seconds(row.seconds)),
     h("td", { class: "extra number" }, `${volume(row.bytes_down)}, ${volume(row.bytes_up)}`));
 }

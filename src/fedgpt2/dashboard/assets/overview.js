@@ -5,7 +5,7 @@ import { count, fixed, h, many, percent, roughly, seconds, volume } from "./dom.
 import { Invitation, Miners, audited } from "./miners.js";
 import { STATIC } from "./run.js";
 
-const RECENT = 20; // rounds over which times and bytes are averaged
+const RECENT = 10; // rounds over which times and bytes are averaged, as the speed is
 const SAMPLES = 5; // texts shown: the first one, and the newest
 const CHARTED = 6; // miners in the chart of ratings
 
@@ -17,30 +17,27 @@ class Tiles {
     this.element = h("dl", { class: "tiles" });
   }
 
-  update({ data, miners }) {
+  update({ data, over }) {
     const recent = data.rounds.slice(-RECENT);
     const last = recent.at(-1);
     const loss = data.rounds.findLast((row) => row.val_loss !== null)?.val_loss ?? data.initial_loss;
     const unigram = data.start.unigram_loss;
     const below = loss && unigram ? `${fixed(Math.abs(unigram - loss), 2)} ${loss < unigram ? "below" : "above"} a unigram model` : "nats per token";
-    const total = recent.reduce((sum, row) => sum + row.seconds, 0);
-    const tokens = recent.reduce((sum, row) => sum + row.tokens, 0);
     const computing = mean(recent.map((row) => row.computing).filter((share) => share !== null));
-    const trained = data.rounds.reduce((sum, row) => sum + row.tokens, 0);
-    const ends = [[data.start.rounds, last?.round, recent.length], [data.start.tokens, trained, tokens]];
-    const left = Math.min(...ends.filter(([end, , lately]) => end && lately).map(([end, done, lately]) => (Math.max(0, end - done) * total) / lately));
+    const { tokens, epochs, speed, speedup } = data.pace;
+    const left = over ? 0 : data.pace.seconds_left;
     const until = data.start.rounds ? `of ${data.start.rounds}` : data.start.tokens ? `until ${count(data.start.tokens)} tokens` : "until stopped";
-    const passes = data.start.text_tokens ? trained / data.start.text_tokens : 0;
     const tiles = [
       ["Held-out loss", fixed(loss, 3), below],
-      ["Round", last ? String(last.round) : "–", Number.isFinite(left) && left > 0 && !data.ended && !STATIC ? `${until}; ${seconds(left)} left` : until],
-      ["Miners", last ? `${last.admitted} of ${last.admitted + last.refused + last.failed}` : "–", last ? `admitted${last.f ? `; the rule tolerates ${many(last.f, "hostile one")}` : ""}` : "none has answered yet"],
-      ["Tokens per second", total ? count(tokens / total) : "–", `${count(trained)} tokens so far${passes >= 0.01 ? `, ${fixed(passes, 2)} passes over the text` : ""}`],
-      ["Miners compute", computing === null ? "–" : percent(computing), "of the time; the rest are transfers and waiting"],
+      ["Round", last ? String(last.round) : "–", left ? `${until}; ${seconds(left)} left` : until],
+      ["Miners", last ? `${last.admitted} of ${last.admitted + last.refused + last.failed}` : "–", last ? `admitted in round ${last.round}${last.f ? `; the rule tolerates ${many(last.f, "hostile one")}` : ""}` : "none has answered yet"],
+      ["Tokens per second", speed ? count(speed) : "–", `${count(tokens)} tokens so far${epochs >= 0.01 ? `, ${fixed(epochs, 2)} epochs` : ""}`],
+      ["Miners compute", computing === null ? "–" : percent(computing), last?.direct ? "of the time; the rest is evaluating and saving" : "of the time; when streaming, also during transfers"],
     ];
-    if (last?.forecast) {
-      const [together, alone] = last.forecast.map(roughly);
-      tiles.push(["Whole run", `≈ ${together}`, `the fastest miner alone would need ${alone}`]);
+    if (last && (left || speedup)) {
+      const spent = data.rounds.reduce((sum, row) => sum + row.seconds, 0);
+      const about = speedup ? `an estimated ${fixed(speedup, 1)} times the speed of the fastest miner` : `${seconds(spent)} so far`;
+      tiles.push([left ? "Whole run" : "Time trained", `≈ ${roughly(spent + (left ?? 0))}`, about]);
     }
     this.element.replaceChildren(...tiles.map(([name, value, about]) =>
       h("div", {}, h("dt", {}, name), h("dd", {}, h("strong", {}, value), h("small", {}, about)))));
@@ -48,10 +45,11 @@ class Tiles {
 }
 
 const PHASES = {
-  snapshot: "encode the weights", send: "send the weights", wait: "miners compute", receive: "receive gradients",
+  snapshot: "encode the weights", send: "send the weights", wait: "wait for answers", receive: "receive gradients",
   admit: "check gradients", rank: "rank miners", aggregate: "aggregate", gate: "test the step", step: "take the step",
   evaluate: "evaluate", checkpoint: "save", rank_wait: "wait for the last ranking", checkpoint_wait: "wait for the last checkpoint",
 };
+const DIRECT_PHASES = { ...PHASES, wait: "train", snapshot: "hash the weights" };
 
 /** Where the time and the bytes of a round go. */
 class Costs {
@@ -62,8 +60,10 @@ class Costs {
   }
 
   update({ data }) {
-    const recent = data.rounds.slice(-RECENT);
-    const times = data.phases.map((name, i) => [PHASES[name] ?? name, mean(recent.map((row) => row.phases[i])) ?? 0]);
+    const direct = data.rounds.at(-1)?.direct;
+    const recent = data.rounds.slice(-RECENT).filter((row) => row.direct === direct);
+    const words = direct ? DIRECT_PHASES : PHASES;
+    const times = data.phases.map((name, i) => [words[name] ?? name, mean(recent.map((row) => row.phases[i])) ?? 0]);
     const longest = Math.max(...times.map(([, time]) => time), 1e-9);
     const shown = times.filter(([, time]) => time >= longest / 200).sort((a, b) => b[1] - a[1]);
     this.bars.replaceChildren(...shown.map(([name, time]) => {

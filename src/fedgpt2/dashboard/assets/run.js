@@ -36,6 +36,7 @@ export class Run {
     on("round", (update) => this.addRound(update));
     on("finished", (state) => this.data && this.set({ data: { ...this.data, state, ended: true } }));
     on("state", (state) => this.data && (this.data.state = state, this.changed()));
+    on("awaited", (hotkeys) => this.data && (this.data.awaited = hotkeys, this.drawAgain()));
     on("names", (names) => this.data && (Object.assign(this.data.names, names), this.drawAgain()));
     on("notice", (line) => this.data && (this.data.notices.push(line), this.drawAgain()));
   }
@@ -44,21 +45,36 @@ export class Run {
     const parts = STATIC ? [await fetchJson("page.json")] : await Promise.all([fetchJson("run"), fetchJson("settings")]);
     const { settings = {}, reasons, statuses } = parts.at(-1);
     const data = STATIC ? parts[0].run : parts[0];
+    if (data.now && data.updated) data.updated += Date.now() / 1000 - data.now; // by this browser's clock
     data.rounds = data.rounds.map((row) => named(data.columns.rounds, row));
     this.miners = new Map(data.miners.map((row) => [row[0], named(data.columns.miners, row)]));
     this.set({ data, settings, reasons, statuses, connected: true });
   }
 
-  addRound({ round: row, miners }) {
+  addRound({ round: row, miners, pace }) {
     if (!this.data) return undefined; // the history, which is on its way, has this round
     const round = named(this.data.columns.rounds, row);
     const last = this.data.rounds.at(-1)?.round ?? 0;
     if (round.round <= last) return undefined;
     if (round.round > last + 1) return this.load(); // some rounds are missing
     this.data.rounds.push(round);
+    this.data.pace = pace;
     this.data.updated = Date.now() / 1000;
     for (const miner of miners) this.miners.set(miner[0], named(this.data.columns.miners, miner));
     return this.drawAgain();
+  }
+
+  /** Whether no further rounds will appear. */
+  get over() {
+    return STATIC || this.data.ended || this.data.pace.done === 1;
+  }
+
+  /** The seconds since the last round, if a validator trains the run and they are unusually many; else 0. */
+  get stalled() {
+    const { now, updated, pace } = this.data;
+    if (!now || !updated || !pace.stall_seconds || this.over) return 0;
+    const seconds = Date.now() / 1000 - updated;
+    return seconds > pace.stall_seconds ? seconds : 0;
   }
 
   drawAgain() {

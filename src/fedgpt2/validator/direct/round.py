@@ -183,7 +183,7 @@ class DirectRound:
             slot=ctx.corpus.manifest.max_slots - 1,
             work_id=WorkId(hashlib.sha256(work.encode()).hexdigest()),
             status="admitted",
-            # released followers refuse a record with a new field
+            # released followers refuse a record with a new field, so `observe.progress.is_direct` reads this
             detail=f"direct steps {last - len(self._taken) + 1} to {last}",
             claimed_loss=loss,
             tokens=tokens,

@@ -39,6 +39,7 @@ class OwnMachine(Protocol):
     """The operator's devices. They work in one of two ways, for as long as its context lasts."""
 
     axon: str  # the address of their miner
+    name: str  # by which the screens show it
 
     def computing(self) -> AbstractAsyncContextManager[OwnDevice]:
         """Let them compute for this process."""
@@ -84,6 +85,8 @@ class Switch:
             return None
         if self._own is None:
             self._own = await until_stopped(ctx.stop, self._working.enter_async_context(self._machine.computing()))
+            await off_loop(ctx.directory.ledger.record_name, self._own.miner.hotkey, self._machine.name)
+            self._observer.named(self._own.miner.hotkey, self._machine.name)
         self._first_pass = self._first_pass or await off_loop(ctx.corpus.training_tokens)
         while True:
             direct = DirectRound(ctx, self._own, number, attempt, self._first_pass)

@@ -16,7 +16,7 @@ from fedgpt2.identity.signing import Signer
 from fedgpt2.ledger.receipts import MAX_WAITING, Outbox
 from fedgpt2.link.base import ConnectedMiner, IssuedOrder, Link, OrderResult, Traffic, culprit
 from fedgpt2.link.blobs import Blob
-from fedgpt2.observe.text import Phase, many
+from fedgpt2.observe.text import Phase, some_of
 from fedgpt2.protocol.messages import Envelope, Receipt
 from fedgpt2.types import Digest, Hotkey
 from fedgpt2.validator.miners.left_out import left_out_receipt
@@ -223,14 +223,21 @@ class Collector:
         return results
 
     def phase(self) -> Phase | None:
-        """Describe what the round waits for, with the progress of transfers; None if no order is under way."""
-        waiting = [traffic for _, task, traffic in self._offers if not task.done()]
-        if queued := sum(traffic.queued for traffic in waiting):
-            return Phase(f"round {self._offers[0][0].order.round}: waiting for a turn at {many(queued, 'miner')}")
-        sending = [traffic for traffic in waiting if not traffic.sent]
-        what = f"{'sending the weights to' if sending else 'waiting for'} {many(len(sending or waiting), 'miner')}"
-        done, whole = (sum(each.transfer()[i] for each in sending or waiting) for i in (0, 1))
-        return Phase(f"round {self._offers[0][0].order.round}: {what}", done, whole) if waiting else None
+        """Describe whom the round waits for, with the progress of transfers; None if no order is under way."""
+        waiting = {issued.miner.axon: traffic for issued, task, traffic in self._offers if not task.done()}
+        if not waiting:
+            return None
+        name = f"round {self._offers[0][0].order.round}"
+        # a miner that is gone holds up the round only if nobody else does
+        present = [axon for axon, traffic in waiting.items() if not traffic.away]
+        if queued := [axon for axon in present if waiting[axon].queued]:
+            return Phase(f"{name}: waiting for a turn at {some_of(queued)}")
+        sending = [axon for axon in present if not waiting[axon].sent]
+        awaited = sending or present or [*waiting]
+        done, whole = (sum(waiting[axon].transfer()[i] for axon in awaited) for i in (0, 1))
+        return Phase(
+            f"{name}: {'sending the weights to' if sending else 'waiting for'} {some_of(awaited)}", done, whole
+        )
 
     async def _offer(self, issued: IssuedOrder, blobs: Mapping[Digest, Blob], traffic: Traffic) -> OrderResult:
         """Send an order; if the miner cannot be reached, send it again when it has come back."""

@@ -20,6 +20,7 @@ __all__ = ["Watch", "best_notice", "rate_notice", "stalled_notice"]
 
 _MAX_COMPLAINTS = 8  # largest number of failures reported after a round; further ones are reported if they happen again
 _SLOW_SECONDS, _SLOW_SHARE = 5.0, 1 / 3  # transfers are slow if they take more than 5 s and a third of the round
+_LEAST_SEND_SECONDS = 1.0
 _FEWER_BYTES = "--codec.update int4 --codec.gradient int4 sends at most 27 % of the bytes (docs/planning.md)"
 _LINK_FAILED = ("unreachable", "timed_out", "cut_off")  # no notice here: the collector reports unreachable miners
 _IDLE = 0.8  # miners that are planned to compute for less of a round get a notice
@@ -51,7 +52,7 @@ class Watch:
         self._choices: str | None = None
         self._way = _GRADIENTS
         self._left_out: set[Hotkey] = set()
-        self._advised = False
+        self._slow_sends = 0  # rounds that bear out the planner's advice on the uplink
         self._about_settings: set[str] = set()
         self._unpaid = 0  # audited rounds
 
@@ -141,9 +142,11 @@ class Watch:
         if self._way != before:
             times = f"about {duration(forecast.seconds)} in all, and {duration(forecast.alone)} for the fastest miner"
             lines.append(f"round {record.round}: {self._way}; the estimate is {times}")
-        if forecast.advice and not self._advised:
-            self._advised = True
-            lines.append(forecast.advice)
+        # The rates of small transfers are mostly noise, so the advice waits until sending really costs time.
+        if forecast.advice and record.seconds.send > max(_LEAST_SEND_SECONDS, _SLOW_SHARE * record.seconds.total):
+            self._slow_sends += 1
+            if self._slow_sends == _LASTING:
+                lines.append(forecast.advice)
         return lines
 
     def _small_orders(self, record: RoundRecord) -> list[str]:
