@@ -11,6 +11,7 @@ from fedgpt2.config import MinerConfig
 from fedgpt2.gradient.processes import connected
 from fedgpt2.miner import program
 from fedgpt2.observe.factory import lines_for
+from fedgpt2.observe.miner_screen import MinerScreen
 from fedgpt2.observe.observer import Observer
 
 __all__ = ["RunningMiner", "run_miner", "start_miner"]
@@ -29,11 +30,15 @@ def run_miner(
     """
     chosen = from_python(MinerConfig(), config, settings)
     say = (observer or lines_for(sys.stdout, chosen.log.format)).notice
+    screen = observer if isinstance(observer, MinerScreen) else None
     with connected(chosen.device) as processes:
         if processes is not None and processes.rank:
             program.assist(chosen, processes)
         else:
-            run(lambda stop: program.run_miner(chosen, stop, say, processes=processes), handle_signals=handle_signals)
+            run(
+                lambda stop: program.run_miner(chosen, stop, say, processes=processes, screen=screen),
+                handle_signals=handle_signals,
+            )
 
 
 class RunningMiner:

@@ -9,7 +9,7 @@ from fedgpt2.config.programs import JoinConfig
 from fedgpt2.errors import UsageError
 from fedgpt2.identity.links import split_link
 from fedgpt2.model.hardware import resolve, why_no_gpu
-from fedgpt2.observe.factory import lines_for
+from fedgpt2.observe.factory import miner_observer_for
 from fedgpt2.settings import part_of
 
 __all__ = ["run"]
@@ -21,8 +21,9 @@ def run(config: JoinConfig, link: str = "") -> int:
     if not link:
         raise UsageError("name the link that the run's operator has sent you: fedgpt2 join LINK")
     split_link(link)
-    shown, device = lines_for(sys.stdout, config.log.format), resolve(config.device)
+    device = resolve(config.device)
     on_cpu = config.device == "auto" and device.type == "cpu"
-    shown.notice(f"computing on the CPU, because {why_no_gpu()}" if on_cpu else f"computing on {device}")
-    run_miner(replace(part_of(config, MinerConfig), validator=link), observer=shown, handle_signals=True)
+    with miner_observer_for(sys.stdout, config.log.format) as shown:
+        shown.notice(f"computing on the CPU, because {why_no_gpu()}" if on_cpu else f"computing on {device}")
+        run_miner(replace(part_of(config, MinerConfig), validator=link), observer=shown, handle_signals=True)
     return 0

@@ -2,7 +2,7 @@
 
 import asyncio
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
 
@@ -53,16 +53,19 @@ class ValidatorAddress:
         return without_secret(f"{'https://' if self.encrypted else ''}{self.place}{self.prefix}")
 
 
-async def keep_connected(server: Server, signer: Signer, to: ValidatorAddress, say: Callable[[str], None]) -> None:
+async def keep_connected(
+    server: Server, signer: Signer, to: ValidatorAddress, say: Callable[[str], None], closing: Container[Hotkey] = ()
+) -> None:
     """Keep connections to a validator open until cancelled; `server` responds to the requests that arrive on them.
 
+    `closing`: the validators that have announced their end by now, so that their absence is no news.
     Raises SetupError if the validator does not, or no longer, accept the link.
     """
     said = _Said(f"validator {to}", say)
     try:
         async with asyncio.TaskGroup() as group:
             for _ in range(CONNECTIONS):
-                group.create_task(_keep_one(server, signer, to, said))
+                group.create_task(_keep_one(server, signer, to, said, closing))
     except ExceptionGroup as failures:
         raise failures.exceptions[0] from None
 
@@ -81,7 +84,9 @@ class _Said:
         self._last = state
 
 
-async def _keep_one(server: Server, signer: Signer, to: ValidatorAddress, said: _Said) -> None:
+async def _keep_one(
+    server: Server, signer: Signer, to: ValidatorAddress, said: _Said, closing: Container[Hotkey]
+) -> None:
     loop, pauses = asyncio.get_running_loop(), iter(_PAUSES)
     while True:
         try:
@@ -89,7 +94,9 @@ async def _keep_one(server: Server, signer: Signer, to: ValidatorAddress, said: 
         except (PeerError, OSError) as error:
             if to.secret and isinstance(error, Refused) and error.reason is Reason.UNKNOWN_CALLER:
                 raise SetupError(f"validator {to}: {error.detail}; ask its operator for a new link") from error
-            said(f"cannot connect: {error}; trying again")
+            if to.hotkey not in closing:
+                why = "no run listens there at present" if isinstance(error, ConnectionRefusedError) else error
+                said(f"cannot connect: {why}; trying again")
         else:
             said("connected")
             began, pauses = loop.time(), iter(_PAUSES)

@@ -21,6 +21,7 @@ from fedgpt2.model.tokenizer.base import Tokenizer
 from fedgpt2.model.tokenizer.custom import CustomTokenizer
 from fedgpt2.model.tokenizer.gpt2 import GPT2Tokenizer
 from fedgpt2.model.tokenizer.ref import MOST_BYTES
+from fedgpt2.observe.miner_screen import MinerScreen
 from fedgpt2.pretrained.extras import Usage
 from fedgpt2.pretrained.generation import known_settings
 from fedgpt2.pretrained.writing import write_model
@@ -28,32 +29,19 @@ from fedgpt2.protocol.messages import MANIFEST_CODEC, Accepted, BlobRef, Envelop
 from fedgpt2.protocol.news import FinalModel, News
 from fedgpt2.types import Hotkey
 
-__all__ = ["NewsReader", "news_line"]
-
-
-def news_line(news: News) -> str:
-    """Return the line that a miner shows."""
-    state = {"running": "the run is at", "stopped": "the run was stopped after", "ended": "the run has ended after"}
-    progress = "" if news.progress is None else f" ({100 * news.progress:.0f} %)"
-    run = [f"{state[news.state]} round {news.round}{progress}", f"{news.tokens:,} tokens"]
-    run += [] if news.val_loss is None else [f"held-out loss {news.val_loss:.3f}"]
-    own = [] if news.verified_tokens is None else [f"{news.verified_tokens:,} verified tokens"]
-    own += [] if news.place is None else [f"place {news.place} of {news.miners}"]
-    return ", ".join(run) + (f"; you have {', '.join(own)}" if own else "")
+__all__ = ["NewsReader"]
 
 
 class NewsReader:
     """Handles the news of authenticated validators. Call its methods only on the event loop's thread."""
 
-    def __init__(
-        self, miner: Miner, folder: Path | None, say: Callable[[str], None], ended: Callable[[Hotkey], None]
-    ) -> None:
+    def __init__(self, miner: Miner, folder: Path | None, screen: MinerScreen, ended: Callable[[Hotkey], None]) -> None:
         """`folder`: for final models, None: take none. `ended` gets the validator whose run is over for this miner."""
+        self.closing: set[Hotkey] = set()  # validators whose last news said that their run is stopped or over
         self._miner = miner
         self._folder = folder
-        self._say = say
+        self._screen = screen
         self._ended = ended
-        self._shown = ""
         self._download: _Download | None = None
 
     async def read(self, envelope: Envelope, caller: Hotkey) -> Accepted:
@@ -61,9 +49,11 @@ class NewsReader:
         news = open_envelope(envelope, "news", News, signer=caller)
         if news.receiver != self._miner.hotkey:
             raise Refused(Reason.WRONG_RECEIVER, f"the news are for {news.receiver[:60]}")
-        if (line := news_line(news)) != self._shown:
-            self._say(line)
-        self._shown = line
+        self._screen.news(news)
+        if news.state == "running":
+            self.closing.discard(caller)
+        else:
+            self.closing.add(caller)
         lacks = await self._take_model(news) if news.state == "ended" else ()
         if news.state == "ended" and not lacks:
             self._ended(caller)
@@ -84,7 +74,7 @@ class NewsReader:
         download = self._download
         if not download.lacks and not download.is_written:
             download.is_written = True
-            self._say(await off_loop(download.write, self._folder / f"run-{news.run_id[:8]}"))
+            self._screen.notice(await off_loop(download.write, self._folder / f"run-{news.run_id[:8]}"))
         return download.lacks
 
 

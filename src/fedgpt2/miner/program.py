@@ -41,6 +41,7 @@ from fedgpt2.miner.service import Miner
 from fedgpt2.miner.shared_server import serve_shared
 from fedgpt2.miner.work import AnswerEncoder, HonestEncoder, Trainer
 from fedgpt2.model import hardware
+from fedgpt2.observe.miner_screen import MinerScreen
 from fedgpt2.observe.text import announced, report_progress
 from fedgpt2.settings import Auto
 from fedgpt2.storage.budget import WriteBudget
@@ -70,11 +71,12 @@ async def run_miner(
     processes: Processes | None = None,
     subnet: Subnet | None = None,
     ready: Callable[[str], None] | None = None,
+    screen: MinerScreen | None = None,
 ) -> int:
     """Serve until `stop` is set; returns the exit code. `encoder`, `strategy` and `subnet` replace the default ones.
 
     With an `encoder`, the miner takes no local steps, whose residual the default encoder keeps, and sends no work log.
-    `say` prints a line.
+    `say` prints a line; a `screen` gets the news and the routine of the rounds instead.
     `processes`: the processes that compute the gradients, if there are several; all but this one run `assist`.
     `ready` gets the miner's entry for `--axons` when it accepts orders.
     Raises, before the port opens: DeviceError, UsageError (validators, model, strategy or wallet), CorpusError,
@@ -110,7 +112,7 @@ async def run_miner(
     context = MinerContext(signer, corpus, trainer, encoder, downloader, pages, answers=answers)
     with exclusive(folder, "is in use by another miner with this hotkey; choose another --wallet.hotkey"):
         journal = await off_loop(OrderJournal, folder)
-        return await serve(config, context, journal, stop, say, subnet, ready)
+        return await serve(config, context, journal, stop, say, subnet, ready, screen=screen)
 
 
 def _called(config: MinerConfig) -> list[ValidatorAddress]:
@@ -179,12 +181,15 @@ async def serve(
     say: Callable[[str], None],
     subnet: Subnet | None = None,
     ready: Callable[[str], None] | None = None,
+    *,
+    screen: MinerScreen | None = None,
 ) -> int:
     """Work until `stop` is set, then close `journal`. Raises PortInUseError, DiskFullError, RunDirectoryError."""
+    screen = screen or MinerScreen(say)
     metrics = MinerMetrics()
     with hardware.device_errors(context.trainer.device):
         memory = await off_loop(hardware.usable_memory, context.trainer.device)
-    miner = Miner(context, journal, config.limits, say, metrics, config.model.shape, memory)
+    miner = Miner(context, journal, config.limits, say, metrics, config.model.shape, memory, routine=screen.routine)
     called = _called(config)
     # on a subnet, nobody is accepted until the chain has named its validators
     allowed = frozenset((*config.axon.validators, *(each.hotkey for each in called))) or (
@@ -193,7 +198,7 @@ async def serve(
     authenticator = Authenticator(miner.hotkey, allowed=allowed, proxies=config.axon.proxies)
     behind_proxy = config.axon.proxies and not called  # which reads the requests
     encrypts = config.limits.encrypts() and not behind_proxy
-    news = _news_reader(config, miner, stop, say)
+    news = _news_reader(config, miner, stop, screen)
     axon = Axon(miner, context.signer, authenticator, config.limits, say, name=config.name, tls=encrypts, news=news)
     tls = await off_loop(server_context, context.signer) if encrypts else None
     server = Server(axon.app(), config.axon.host, config.axon.port, tls=tls)
@@ -204,13 +209,13 @@ async def serve(
         task.add_done_callback(partial(_fail, miner))
         background.append(task)
 
-    spawn(report_progress(miner.phase, say))
+    spawn(report_progress(miner.phase, screen.waiting))
     try:
         address = await _open(config, server, miner.hotkey, say)
         if context.answers:
             spawn(serve_shared(miner, context.answers, authenticator, server.port, say))
         for validator in called:
-            spawn(keep_connected(server, context.signer, validator, say))
+            spawn(keep_connected(server, context.signer, validator, say, news.closing))
         if subnet:
             registration = Registration(config, subnet, context.signer, authenticator, miner.turns, server.port, say)
             spawn(poll(subnet, registration.update, say))
@@ -225,16 +230,16 @@ async def serve(
         await asyncio.gather(miner.close(), _leave(server, context.signer, called))
         await off_loop(journal.close)  # after the server, because its requests may still store receipts
         await off_loop(context.corpus.close)
-    say("stopped")
+    screen.stopped()
     return 0
 
 
-def _news_reader(config: MinerConfig, miner: Miner, stop: Stop, say: Callable[[str], None]) -> NewsReader:
+def _news_reader(config: MinerConfig, miner: Miner, stop: Stop, screen: MinerScreen) -> NewsReader:
     def ended(_validator: Hotkey) -> None:
         if _is_guest(config):
             asyncio.get_running_loop().call_later(_LAST_RECEIPT_SECONDS, stop.set)
 
-    return NewsReader(miner, path_of("--keep", config.keep) if config.keep else None, say, ended)
+    return NewsReader(miner, path_of("--keep", config.keep) if config.keep else None, screen, ended)
 
 
 async def _leave(server: Server, signer: Signer, called: Sequence[ValidatorAddress]) -> None:

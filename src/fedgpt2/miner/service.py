@@ -58,10 +58,13 @@ class Miner:
         metrics: MinerMetrics,
         only: ModelShape | None = None,
         device_memory: int | None = None,
+        *,
+        routine: Callable[[str], None] | None = None,
     ) -> None:
         """`say` prints a line for the operator; `only`: the one model size that the miner accepts, None for any.
 
         `device_memory`: the bytes that it can use on its device, if that is not the host.
+        `routine` replaces `say` for the lines about rounds that go as usual.
         """
         self.failed: asyncio.Future[None] = asyncio.get_running_loop().create_future()  # error that ends the program
         self.turns = Turns()
@@ -74,6 +77,7 @@ class Miner:
         self._limits = limits
         self._only = only
         self._say = say
+        self._routine = routine or say
         self._metrics = metrics
         self._workspaces = Workspaces(limits.header_bytes, context.trainer.device)
         self._memory = physical_memory()
@@ -238,7 +242,8 @@ class Miner:
             why = ": ".join(filter(None, (receipt.reason, receipt.detail)))
             status = printable(f"{receipt.status} by {caller[:12]}{f' ({why})' if why else ''}")
             self._metrics.count_receipt(receipt)
-            self._say(f"round {receipt.round}: {status}, weight {receipt.weight:.3f}")
+            say = self._routine if receipt.status == "admitted" else self._say
+            say(f"round {receipt.round}: {status}, weight {receipt.weight:.3f}")
         for job in self._jobs(caller):
             if job.plan.work_id == receipt.work_id:
                 await self._drop(job)
@@ -373,7 +378,9 @@ class Miner:
         self.turns.begin(_run(plan.order), time.monotonic())
         job.task.add_done_callback(partial(self._report, job))
         order = self.last_order = plan.order
-        self._say(f"round {order.round}: {order.n_windows} windows from {order.sender[:12]}, run {order.run_id[:8]}")
+        self._routine(
+            f"round {order.round}: {order.n_windows} windows from {order.sender[:12]}, run {order.run_id[:8]}"
+        )
         return job
 
     async def _workspace(self, plan: Plan) -> Workspace:
@@ -406,7 +413,7 @@ class Miner:
         self._metrics.count_result(task.result())
         self.testimonies.answered(job.plan.work_id, task.result().envelope)
         if (made := task.result().contribution) is not None:
-            self._say(
+            self._routine(
                 f"round {number}: answered in {made.seconds:.1f} s, {made.tokens} tokens, "
                 f"loss {made.claimed_loss:.3f}, {made.blob.length / 1e6:.1f} MB"
             )

@@ -14,7 +14,7 @@ from fedgpt2.observe.text import Lines, SafeStream
 if TYPE_CHECKING:
     from rich.console import Console
 
-__all__ = ["lines_for", "observer_for"]
+__all__ = ["lines_for", "miner_observer_for", "observer_for"]
 
 _FORMATS = {"auto": Lines, "lines": Lines, "json": JsonLines}
 
@@ -45,6 +45,19 @@ def _display(stream: TextIO, format_: str) -> Iterator[Observer]:
 
     with Live(console) as live:
         yield live
+
+
+@contextmanager
+def miner_observer_for(stream: TextIO, format_: str) -> Iterator[Observer]:
+    """Yield the observer of a miner that works for one run: a display or lines, as `observer_for` chooses."""
+    console = _console(SafeStream(stream, sys.stderr)) if format_ == "auto" else None
+    if console is None:
+        yield lines_for(stream, format_)
+        return
+    from fedgpt2.observe.miner_display import MinerDisplay
+
+    with MinerDisplay(console) as display:
+        yield display
 
 
 def lines_for(stream: TextIO, format_: str) -> Observer:

@@ -4,11 +4,12 @@ from typing import Annotated, Literal
 
 from msgspec import Meta, Struct
 
-from fedgpt2.protocol.messages import PROTOCOL_VERSION, BlobRef, Hex64, Natural, Word
+from fedgpt2.protocol.messages import PROTOCOL_VERSION, BlobRef, Hex64, Line, Natural, Word
 from fedgpt2.types import AddedToken
 
-__all__ = ["FinalModel", "News", "RunState"]
+__all__ = ["NEWS_SECONDS", "FinalModel", "News", "RunState"]
 
+NEWS_SECONDS = 5.0  # between two news of a running run
 RunState = Literal["running", "stopped", "ended"]  # a stopped run may go on
 _Role = Annotated[str, Meta(pattern="^[a-z]{1,16}_token\\Z")]  # becomes a key in the settings of a tokeniser
 
@@ -42,6 +43,15 @@ class News(Struct, frozen=True, kw_only=True):
     progress: Annotated[float, Meta(ge=0, le=1)] | None = None  # None: the run has no fixed length
     val_loss: float | None = None  # the latest held-out loss, in nats per token
     verified_tokens: Natural | None = None  # of this miner in the whole run; None without audits
-    place: Natural | None = None  # of this miner in the ranking, from 1
+    place: Natural | None = None  # of this miner by these tokens, from 1
     miners: Natural = 0  # in the ranking
+    title: Line = ""  # the model's name
+    parameters: Natural = 0
+    seconds_left: Natural | None = None
+    stall: Line = ""  # says for how long no round has ended, if that is unusual
+    share: Annotated[float, Meta(ge=0, le=1)] | None = None  # of this miner in the tokens that the last rounds used
+    idle: Line = ""  # why this miner gets no orders
+    speedup: float | None = None  # the group's estimated speed, in multiples of its fastest miner's
+    bytes_down: Natural = 0  # that this miner received in the last round
+    bytes_up: Natural = 0
     model: FinalModel | None = None

@@ -2,35 +2,39 @@
 
 import asyncio
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections import Counter, deque
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from pathlib import PurePath
 
 import msgspec
 
-from fedgpt2.errors import PeerError
+from fedgpt2.errors import PeerError, printable
 from fedgpt2.event_loop import Stopped, off_loop, until_stopped
 from fedgpt2.link.blobs import Blob
 from fedgpt2.link.client import AxonClient
-from fedgpt2.observe.observer import Observer
+from fedgpt2.observe.observer import Observer, RunStart
+from fedgpt2.observe.progress import RECENT, Progress
+from fedgpt2.observe.text import stall_line
 from fedgpt2.pretrained.writing import with_end_of_turn
 from fedgpt2.protocol.messages import MANIFEST_CODEC, Envelope
-from fedgpt2.protocol.news import FinalModel, News, RunState
+from fedgpt2.protocol.news import NEWS_SECONDS, FinalModel, News, RunState
 from fedgpt2.protocol.round_record import RoundRecord
-from fedgpt2.ranking.rank import Rank
-from fedgpt2.ranking.table import ranks
+from fedgpt2.ranking.places import by_place
+from fedgpt2.ranking.table import Table, ranks
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.context import RunContext
 from fedgpt2.validator.run.usage import stored_usage
 
-__all__ = ["Newsroom"]
+__all__ = ["Newsroom", "personal_news"]
 
-_PAUSE = 10.0  # least seconds between two news of a running run
+_POLL_SECONDS = 0.5  # between two looks for miners that have just connected
 _LAST_SECONDS = 2.0  # for the last news, without a model
 _ATTEMPTS = 4  # to send the model; each goes on where the one before has stopped
 
 
 class Newsroom(Observer):
-    """Sends news after a round, at most every few seconds. A miner that misses one gets the next."""
+    """Sends news every few seconds, also while the run stalls. A miner that misses one gets the next."""
 
     def __init__(self, ctx: RunContext, done: int, readers: Callable[[], Mapping[Hotkey, AxonClient]]) -> None:
         """`done`: the last round so far; `readers` returns the connected miners that want news."""
@@ -38,21 +42,24 @@ class Newsroom(Observer):
         self._readers = readers
         self._round = done
         self._val_loss: float | None = None
-        self._due = 0.0
-        self._sending: asyncio.Task[None] | None = None
+        config = ctx.config
+        start = RunStart(rounds=config.rounds, tokens=config.tokens, resumed_after=done, trained=ctx.workload.tokens)
+        self._progress = Progress(start)
+        self._recent: deque[RoundRecord] = deque(maxlen=RECENT)
+        self._round_ended = time.monotonic()
+        self._sending = ctx.collector.spawn(self._keep_telling())
 
     def round_done(self, record: RoundRecord) -> None:
-        """Begin to send news, if they are due."""
+        """Note a round for the next news."""
         self._round = record.round
+        self._round_ended = time.monotonic()
         self._val_loss = self._val_loss if record.val_loss is None else record.val_loss
-        if time.monotonic() >= self._due and (self._sending is None or self._sending.done()):
-            self._due = time.monotonic() + _PAUSE
-            self._sending = self._ctx.collector.spawn(self._tell_all("running"))
+        self._progress.add(record)
+        self._recent.append(record)
 
     async def close(self, state: RunState, notice: Callable[[str], None]) -> None:
         """Say that the run has stopped or ended. With `--validator.share_model`, wait until all have the model."""
-        if self._sending is not None:
-            self._sending.cancel()
+        self._sending.cancel()
         if state == "ended" and self._ctx.config.validator.share_model and self._readers():
             notice("sending the model to the miners that want it; Ctrl-C skips that")
             with suppress(Stopped):
@@ -62,15 +69,29 @@ class Newsroom(Observer):
             async with asyncio.timeout(_LAST_SECONDS):
                 await self._tell_all(state)
 
+    async def _keep_telling(self) -> None:
+        """Send news until cancelled. Each miner has a task of its own, so a silent one delays nobody else's."""
+        busy: dict[Hotkey, asyncio.Task[None]] = {}
+        try:
+            while True:
+                await asyncio.sleep(_POLL_SECONDS)
+                busy = {miner: task for miner, task in busy.items() if not task.done()}
+                due = {miner: client for miner, client in self._readers().items() if miner not in busy}
+                for miner, news in zip(due, await self._sealed([*due], "running"), strict=True):
+                    busy[miner] = self._ctx.collector.spawn(_tell(due[miner], news, pause=NEWS_SECONDS))
+        finally:
+            for task in busy.values():
+                task.cancel()
+
     async def _tell_all(self, state: RunState) -> None:
         readers = self._readers()
-        news = await off_loop(self._sealed, [*readers], state)
+        news = await self._sealed([*readers], state)
         await asyncio.gather(*map(_tell, readers.values(), news))
 
     async def _send_models(self, notice: Callable[[str], None]) -> None:
         readers = self._readers()
         model, blobs = await off_loop(_final_model, self._ctx)
-        news = await off_loop(self._sealed, [*readers], "ended", model)
+        news = await self._sealed([*readers], "ended", model)
         failures = await asyncio.gather(
             *(_send_model(*each, blobs) for each in zip(readers.values(), news, strict=True))
         )
@@ -78,33 +99,78 @@ class Newsroom(Observer):
             if failure:
                 notice(f"{miner} did not get the model: {failure}")
 
-    def _sealed(self, miners: Sequence[Hotkey], state: RunState, model: FinalModel | None = None) -> list[Envelope]:
-        """Return the signed news for each miner. Blocking."""
-        lines = {line.hotkey: line for line in ranks(self._ctx.ranking.table)} if miners else {}
-        return [self._ctx.orders.signer.seal("news", self._news(each, lines, state, model)) for each in miners]
+    async def _sealed(
+        self, miners: Sequence[Hotkey], state: RunState, model: FinalModel | None = None
+    ) -> list[Envelope]:
+        """Return the signed news for each miner."""
+        if not miners:
+            return []
+        # Rounds end on the event loop, so the thread, which runs this generator, gets copies.
+        news = personal_news(miners, self._common(state, model), self._ctx.ranking.table, [*self._recent])
+        return await off_loop(lambda: [self._ctx.orders.signer.seal("news", each) for each in news])
 
-    def _news(self, miner: Hotkey, lines: Mapping[Hotkey, Rank], state: RunState, model: FinalModel | None) -> News:
-        config, tokens, line = self._ctx.config, self._ctx.workload.tokens, lines.get(miner)
-        shares = [done / whole for done, whole in ((self._round, config.rounds), (tokens, config.tokens)) if whole]
+    def _common(self, state: RunState, model: FinalModel | None) -> News:
+        """Return what all miners are told, without a receiver."""
+        trained = self._ctx.config.model
+        left = self._progress.seconds_left if state == "running" else None
+        # only the last part of a path, since the folders of this machine are private
+        title = PurePath(trained.init).name.partition("@")[0] or trained.title
         return News(
             run_id=self._ctx.directory.run_id,
             sender=self._ctx.orders.signer.hotkey,
-            receiver=miner,
+            receiver="",
             state=state,
             round=self._round,
-            tokens=tokens,
-            progress=min(1.0, max(shares)) if shares else None,
+            tokens=self._progress.tokens,
+            progress=self._progress.done,
             val_loss=self._val_loss,
-            verified_tokens=line.total if line else None,
-            place=line.rank if line else None,
-            miners=len(lines),
+            title=printable(title),
+            parameters=trained.shape.spec().parameters,
+            seconds_left=None if left is None else int(left),
+            stall=stall_line(self._progress, time.monotonic() - self._round_ended),
+            speedup=self._progress.speedup,
             model=model,
         )
 
 
-async def _tell(client: AxonClient, news: Envelope) -> None:
+def personal_news(
+    miners: Sequence[Hotkey], common: News, table: Table, recent: Sequence[RoundRecord]
+) -> Iterator[News]:
+    """Add each miner's credit to the `common` news, and its part in the `recent` rounds."""
+    lines = by_place(ranks(table))
+    places = {line.hotkey: place for place, line in enumerate(lines, 1)}
+    totals = {line.hotkey: line.total for line in lines}
+    used: Counter[Hotkey] = Counter()
+    for record in recent:
+        used.update({each.hotkey: each.tokens for each in record.miners if each.admitted and each.weight})
+    all_used = used.total()
+    orders = {each.hotkey: each for each in recent[-1].miners} if recent else {}
+    for miner in miners:
+        order = orders.get(miner)
+        yield msgspec.structs.replace(
+            common,
+            receiver=miner,
+            verified_tokens=totals.get(miner),
+            place=places.get(miner),
+            miners=len(lines),
+            share=used[miner] / all_used if all_used else None,
+            idle=_why_idle(miner, recent[-1]) if recent and not order else "",
+            bytes_down=order.bytes_down if order else 0,
+            bytes_up=order.bytes_up if order else 0,
+        )
+
+
+def _why_idle(miner: Hotkey, record: RoundRecord) -> str:
+    if record.plan and miner in record.plan.left_out:
+        return printable(record.plan.left_out[miner])
+    status = record.roster.get(miner) if record.roster else None
+    return status.meaning if status else "it waits for an order"
+
+
+async def _tell(client: AxonClient, news: Envelope, pause: float = 0.0) -> None:
     with suppress(PeerError):  # the orders show whether the miner is there
         await client.post_news(news)
+    await asyncio.sleep(pause)
 
 
 async def _send_model(client: AxonClient, news: Envelope, blobs: Mapping[str, Blob]) -> PeerError | None:
