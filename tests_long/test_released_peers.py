@@ -59,20 +59,21 @@ class Peers(Federation):
     def __init__(self, folder, sources):
         super().__init__(folder, None)
         self.source, self._sources, self._port = "sample", sources, free_port()
-        self._validator = self._hotkey("validator")
+        self.environment = {}  # of all programs
+        self._validator = self.hotkey("validator")
 
-    def _hotkey(self, name):
+    def hotkey(self, name):
         return open_hotkey(Wallet(name, "default", str(self.wallets)), create=True, notice=str).ss58_address
 
     def run(self, name, version, *argv):
         paths = [str(self._sources[version]), *filter(None, [os.environ.get("PYTHONPATH")])]
-        environment = {"PYTHONPATH": os.pathsep.join(paths), "OMP_NUM_THREADS": "1"}
+        environment = {"PYTHONPATH": os.pathsep.join(paths), "OMP_NUM_THREADS": "1", **self.environment}
         unset = ("env", "-u", "FEDGPT2_DASHBOARD__PORT") if version == FIRST else ()  # it refuses unknown settings
         return self.start(name, [*unset, sys.executable, "-m", "fedgpt2", *argv], kind=Command, environment=environment)
 
     def miner(self, version, name, *more, connects=False):
         """A miner with `.hotkey`, and with `.axon` for `--axons`."""
-        hotkey = self._hotkey(name)
+        hotkey = self.hotkey(name)
         where = ("--validator", f"{self._validator}@127.0.0.1:{self._port}") if connects else ("--axon.port", 0)
         flags = ("--wallet.name", name, "--gradient.precision", "fp32", "--run.dir", self.folder / name)
         started = self.run(name, version, "miner", *where, *flags, *self.common(), *more)
@@ -98,7 +99,7 @@ class Peers(Federation):
 
     def follower(self, version, miners):
         """A follower that waits for its leader; `.serving` has the flags that the leader needs for it."""
-        hotkey, port = self._hotkey("follower"), free_port()
+        hotkey, port = self.hotkey("follower"), free_port()
         argv = ["--wallet.name", "follower", "--follow", f"{self._validator}@127.0.0.1:{port}"]
         argv += ["--axons", *(miner.axon for miner in miners), "--run.dir", self.folder / "copy"]
         started = self.run("follower", version, "validator", *argv, *self.common())

@@ -1,6 +1,7 @@
 """Miners download the weights from a web server; what does not arrive there intact, the validator sends."""
 
 import re
+import socket
 import threading
 from collections import defaultdict
 from contextlib import contextmanager
@@ -64,20 +65,33 @@ def test_the_validator_sends_only_what_the_mirror_did_not_deliver(federation, tm
     rows = [row["miners"][0] for row in federation.rows()]
     assert [row["status"] for row in rows] == ["admitted"] * 2
     assert [row["bytes_down"] < 100_000 for row in rows] == from_mirror
-    assert len(list(folder.glob("*/*"))) == 1  # the weights of the first round were deleted
+    # the weights of the first round were deleted, and those of the second uploaded only if the miner could use them
+    assert len(list(folder.glob("*/*"))) == int(from_mirror[1])
     if faults == ("cut",):
         assert all(starts[0] == 0 < starts[1] for starts in server.requests.values())  # only the rest came again
     assert ("getting them from the validator" in miner.out) == (False in from_mirror)
 
 
 def test_an_unusable_mirror_only_costs_its_advantage(federation):
-    flags = ("--mirror.store", "s3://bucket/folder", "--mirror.url", "http://127.0.0.1:9")
-    keys = {"AWS_ACCESS_KEY_ID": "a", "AWS_SECRET_ACCESS_KEY": "b", "AWS_ENDPOINT": "http://127.0.0.1:9"}
-    environment = {**keys, "AWS_ALLOW_HTTP": "true"}
-    validator = federation.validator([federation.miner()], *flags, rounds=2, environment=environment)
-    validator.ended()
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        keys = {"AWS_ACCESS_KEY_ID": "a", "AWS_SECRET_ACCESS_KEY": "b", "AWS_ALLOW_HTTP": "true"}
+        environment = {**keys, "AWS_ENDPOINT": f"http://127.0.0.1:{closed.getsockname()[1]}"}
+        flags = ("--mirror.store", "s3://bucket/folder")
+        validator = federation.validator([federation.miner()], *flags, rounds=2, environment=environment)
+        validator.ended()
     assert "sending the weights directly" in validator.out
     assert [row["miners"][0]["status"] for row in federation.rows()] == ["admitted"] * 2
+
+
+def test_nothing_is_uploaded_for_the_own_miner(federation, tmp_path):
+    folder = tmp_path / "www"
+    miner = federation.miner()
+    with web_server(folder) as server:
+        flags = ("--mirror.store", folder.as_uri(), "--mirror.url", f"http://127.0.0.1:{server.server_port}")
+        federation.validator([miner], *flags, "--axons.own", miner.port, rounds=1).ended()
+    assert federation.rows()[0]["applied"]
+    assert not list(folder.glob("*/*"))
 
 
 def test_a_store_needs_an_address(federation, tmp_path):

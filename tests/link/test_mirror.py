@@ -3,31 +3,9 @@
 import obstore
 from aiohttp import web
 from aiohttp.test_utils import TestServer
-from obstore.store import MemoryStore
 
 from fedgpt2.config import MirrorStore
 from fedgpt2.link import mirror
-from fedgpt2.link.blobs import Blob
-from fedgpt2.link.mirror import Mirror
-
-
-async def test_after_a_failure_the_orders_of_a_round_stay_the_same(monkeypatch):
-    """Miners refuse an order that was changed, so a repeated round must not name a mirror that has come back."""
-    monkeypatch.setattr(mirror, "_PAUSE_SECONDS", 0.0)
-    first, second = ([Blob.of("json", b"", memoryview(text))] for text in (b"{}", b"[]"))
-    says = []
-    copies = Mirror(MemoryStore(), "http://there", "run", 5.0, says.append)
-    with monkeypatch.context() as broken:
-        broken.setattr(obstore, "put_async", _fail)
-        assert await copies.publish(first) == ""
-    assert len(says) == 1
-    assert await copies.publish(first) == ""
-    assert await copies.publish(second) == "http://there/run"
-    assert await copies.publish(second) == "http://there/run"
-
-
-def _fail(*_):
-    raise OSError("no space")
 
 
 async def test_a_request_to_the_store_may_take_as_long_as_the_round(monkeypatch):

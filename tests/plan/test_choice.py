@@ -95,6 +95,7 @@ def test_the_present_exchange_stays_while_it_is_nearly_the_best():
 def test_a_run_is_told_if_the_validators_uplink_is_the_limit():
     shared, own = (forecast_of(run(), chosen([remote(down)] * 8)) for down in (2.5, 100))
     assert "--mirror.store" in shared.advice
+    assert not forecast_of(run(), chosen([remote(2.5)] * 8), mirror=True).advice
     assert not own.advice
     assert own.seconds < own.alone / 4
 

@@ -1,10 +1,14 @@
 """Orders are a function of the round: a restarted validator writes the same bytes."""
 
+import asyncio
+
 import pytest
 from bittensor_core import Keypair
+from obstore.store import MemoryStore
 
 from fedgpt2.identity.signing import Signer, open_envelope
 from fedgpt2.link.base import ConnectedMiner, Substitutes
+from fedgpt2.link.mirror import Mirror
 from fedgpt2.protocol.messages import BlobRef, Order
 
 from .conftest import MINERS, order_book, with_settings
@@ -90,9 +94,22 @@ def test_an_order_names_only_what_its_miner_reads(corpus, config):
         ConnectedMiner(MINERS[2], "c", Substitutes("fp32", "bf16")),
     ]
     chosen = [(miner, slot) for slot, miner in enumerate(miners)]
-    issued = order_book(corpus, config).write(3, 0, PARENT, state, chosen, mirror="http://m", substitutes=[complete])
+    mirrors = dict.fromkeys(MINERS, mirror_at("http://m"))
+    issued = order_book(corpus, config).write(3, 0, PARENT, state, chosen, mirrors=mirrors, substitutes=[complete])
     assert [(each.order.state, each.order.answer_codecs, '"ext"' in each.envelope.payload) for each in issued] == [
         (state, ("int4",), True),
         (state, ("int4",), False),
         ((complete,), ("int4", "bf16"), False),
     ]
+
+
+def mirror_at(address):
+    return Mirror(MemoryStore(), address, "run", 1.0, print, asyncio.create_task)
+
+
+@pytest.mark.parametrize(("address", "downloads"), [("", True), ("", False), ("http://m", True)])
+def test_a_mirror_changes_an_order_only_if_it_is_public_and_the_miner_released(corpus, config, address, downloads):
+    chosen = [(ConnectedMiner(MINERS[0], "a", downloads=downloads), 0)]
+    (plain,) = order_book(corpus, config).write(3, 0, PARENT, STATE, chosen)
+    (mirrored,) = order_book(corpus, config).write(3, 0, PARENT, STATE, chosen, mirrors={MINERS[0]: mirror_at(address)})
+    assert mirrored.work_id == plain.work_id

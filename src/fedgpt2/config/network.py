@@ -100,7 +100,7 @@ class MirrorStore(Settings):
         "where the validator copies the weights: s3://BUCKET/FOLDER, gs://, az:// or file:///FOLDER",
         note="The environment has the credentials, such as `AWS_ACCESS_KEY_ID`.",
     )
-    url: str = setting("", "web address at which miners find these copies")
+    url: str = setting("", "public address of these copies; without it, miners get signed URLs of the bucket")
 
 
 @dataclass(frozen=True)

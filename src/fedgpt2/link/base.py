@@ -22,6 +22,7 @@ from fedgpt2.event_loop import off_loop
 from fedgpt2.identity.signing import Verify, open_envelope
 from fedgpt2.identity.signing import verify as verify_signature
 from fedgpt2.link.blobs import Blob, Incoming
+from fedgpt2.link.mirror import Mirror
 from fedgpt2.protocol.messages import BlobRef, Contribution, Envelope, Failure, Order
 from fedgpt2.protocol.streaming import Fragment
 from fedgpt2.protocol.tensors import PREFIX, Layout
@@ -78,6 +79,7 @@ class ConnectedMiner:
     writes_log: bool = field(default=False, compare=False)  # whether it sends a work log that this validator can take
     streams: bool = field(default=False, compare=False)  # whether it takes streaming local steps, and reads fragments
     loopback: bool = field(default=False, compare=False)  # whether the validator calls it on its own machine
+    downloads: bool = field(default=False, compare=False)  # whether it takes the URL of each blob at a mirror
     gets_text: bool | None = field(default=None, compare=False)  # by its link; None: as `--data.share` says
     reads_optimizer: bool = field(default=False, compare=False)  # whether its steps follow `optimizer` in an order
     knows_epochs: bool = field(default=True, compare=False)  # whether it reads orders in data scheme 4
@@ -99,6 +101,7 @@ class IssuedOrder:
     tokens: int
     # the pages of text that the order offers, for this miner alone; each function reads one, and blocks
     pages: Mapping[Digest, Callable[[], Blob]] = field(default_factory=dict, compare=False)
+    mirror: Mirror | None = field(default=None, compare=False)  # through which this miner should get the weights
 
     @property
     def buffer(self) -> str:
@@ -127,6 +130,7 @@ class Traffic:
     began: float = field(default_factory=time.monotonic)  # when the orders of the round were sent
     bytes_down: int = 0  # bodies and messages to the miner
     bytes_up: int = 0  # from the miner
+    bytes_mirrored: int | None = None  # from the mirror to the miner; None: it was not to download any by URL
     queued: bool = False  # the order waits for its turn, because the miner works for another run
     waited: float = 0.0  # until when it did
     round_trip: float = 0.0  # seconds in which the miner first accepted the order, unless it had to wait for its turn

@@ -23,8 +23,9 @@ from fedgpt2.link.base import ConnectedMiner, IssuedOrder, Lease, ReceivedContri
 from fedgpt2.link.blobs import Blob, Incoming
 from fedgpt2.link.client import AxonClient
 from fedgpt2.link.liveness import Liveness
+from fedgpt2.link.mirror import Mirror
 from fedgpt2.link.shared.client import SharedClient
-from fedgpt2.protocol.messages import MANIFEST_CODEC, Accepted, Envelope, Lack
+from fedgpt2.protocol.messages import MANIFEST_CODEC, Accepted, BlobRef, Envelope, Lack, Order
 from fedgpt2.types import Digest, WorkId
 
 __all__ = ["DialLink"]
@@ -60,6 +61,7 @@ class DialLink:
         self._lost = lost
         self._shared = shared
         self._liveness = Liveness(hung_up)
+        self._held: str | None = None  # digest of the last weights that the miner got over this link
 
     async def offer(
         self, issued: IssuedOrder, blobs: Mapping[Digest, Blob], traffic: Traffic, lease: Lease
@@ -71,6 +73,8 @@ class DialLink:
         liveness.begin()
         traffic.gone = partial(self._gone, receiver)
         try:
+            if issued.mirror and issued.order.mirror:
+                await self._fill_folder(issued.mirror, issued.order, blobs)
             received = await _Exchange(self._client, receiver, blobs, self._shared, liveness).run()
         except asyncio.CancelledError:
             if liveness.gone and not traffic.away:  # the next round should not count on this miner
@@ -84,9 +88,19 @@ class DialLink:
         finally:
             traffic.bytes_down += self._client.bytes_sent - down
             traffic.bytes_up += self._client.bytes_received - up
+            if traffic.sent:
+                self._held = issued.order.parent
             traffic.gone = Traffic.gone  # which does not keep the receiver's buffer
         liveness.answer_seconds = traffic.elapsed()
         return received
+
+    async def _fill_folder(self, mirror: Mirror, order: Order, blobs: Mapping[Digest, Blob]) -> None:
+        """Upload what a released miner will need. It looks into the order's folder at once, and only once."""
+        needed = order.needed_state(self._held)
+        mirror.upload(blobs[Digest(ref.digest)] for ref in needed)
+        with self._liveness.paused():
+            for ref in needed:
+                await mirror.url(ref.digest)
 
     def _gone(self, receiver: Receiver, usual: float) -> PeerError | None:
         moved = self._client.bytes_sent + self._client.bytes_received + receiver.have
@@ -175,7 +189,8 @@ class _Exchange:
         Returns whether the miner is downloading other blobs from the order's mirror. Progress is measured by these
         responses, because bytes that were sent may still be in buffers on the way.
         """
-        client, issued, lacks = self._client, self._receiver.issued, await self._post()
+        issued = self._receiver.issued
+        lacks = await self._post()
         if self._shared:
             await self._shared.open()  # in every round, because the miner may have been restarted
         documents = [lack for lack in lacks if self._is_document(lack)]
@@ -183,13 +198,45 @@ class _Exchange:
             await self._put_each(iter(documents))  # with these, the miner may find that it has the text itself
             lacks = await self._post()
         whole = sum(self._lengths[lack.digest] for lack in lacks)
-        start = whole - int(self._lacking) - client.bytes_sent
-        self._receiver.traffic.transfer = lambda: (start + client.bytes_sent, whole)
+        start = whole - int(self._lacking) - self._moved()
+        self._receiver.traffic.transfer = lambda: (start + self._moved(), whole)
         wanted = [lack for lack in lacks if not lack.downloading]
+        if mirror := self._mirror():
+            digests = {lack.digest for lack in wanted}
+            mirror.upload(self._blobs[Digest(ref.digest)] for ref in issued.order.state if ref.digest in digests)
         await self._put_pages([lack for lack in wanted if lack.digest in issued.pages])
         await self._put_each(lack for lack in wanted if lack.digest not in issued.pages)
         self._receiver.traffic.transfer = lambda: (0, 0)
         return len(wanted) < len(lacks)
+
+    def _moved(self) -> int:
+        """Return a counter of the bytes that have gone to the miner, from the validator or from the mirror."""
+        return self._client.bytes_sent + (self._receiver.traffic.bytes_mirrored or 0)
+
+    def _mirror(self) -> Mirror | None:
+        """Return the mirror, if the miner should get URLs now. One that shares memory is on this machine."""
+        issued = self._receiver.issued
+        if issued.mirror is None or not issued.miner.downloads or (self._shared and self._shared.is_open):
+            return None
+        return issued.mirror if issued.mirror.serves(issued.miner.axon) else None
+
+    async def _download(self, mirror: Mirror, ref: BlobRef, have: int) -> int:
+        """Let the miner get a blob from the mirror, from byte `have` on; return how many bytes it has then."""
+        traffic = self._receiver.traffic
+        before = traffic.bytes_mirrored = traffic.bytes_mirrored or 0
+        with self._liveness.paused():
+            url = await mirror.url(ref.digest)
+        if url is None:
+            return have
+        while True:
+            began = time.monotonic()
+            status = await self._client.download(ref.digest, url)
+            traffic.bytes_mirrored = before + max(0, min(status.have, ref.length) - have)
+            if status.state == "failed":
+                mirror.bypass(self._receiver.issued.miner.axon, status.detail)
+            if status.state != "pending":
+                return status.have
+            await asyncio.sleep(began + _POLL_INTERVAL - time.monotonic())
 
     def _is_document(self, lack: Lack) -> bool:
         """Whether the blob is the manifest or the tokeniser."""
@@ -248,11 +295,14 @@ class _Exchange:
             raise Refused(Reason.TIMED_OUT, f"was sent {_MAX_SENT:g} times state and manifest and still lacks some")
         read_page = self._receiver.issued.pages.get(Digest(lack.digest))
         blob = self._blobs[Digest(lack.digest)] if read_page is None else await off_loop(read_page)
-        is_weights = blob.ref in self._receiver.issued.order.state and blob.ref.base is None
-        if self._shared and is_weights and not lack.have and await self._shared.put(blob):
+        is_state = blob.ref in self._receiver.issued.order.state
+        if self._shared and is_state and blob.ref.base is None and not lack.have and await self._shared.put(blob):
             self._client.bytes_sent += blob.ref.length
             return
-        await self._client.put_blob(blob, lack.have)
+        have = lack.have
+        if is_state and (mirror := self._mirror()):
+            have = await self._download(mirror, blob.ref, have)
+        await self._client.put_blob(blob, have)  # sends nothing if the miner has it all
 
     async def _answer(self) -> Envelope:
         """Ask the miner repeatedly until it has an answer; returns the signed answer."""

@@ -5,7 +5,8 @@ its connections. A laptop that sleeps, or has lost its network, leaves them open
 """
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 
 from fedgpt2.errors import NetworkError, PeerError, Reason
 
@@ -25,6 +26,7 @@ class Liveness:
         self.gone: PeerError | None = None  # the result of the last `check`
         self.answer_seconds = _LONGEST_HEARTBEAT  # of its last order; the first one may keep a miner busy for long
         self._hung_up = hung_up
+        self._paused = False
         self._moved = 0
         self._silence = 0.0
         self._checked = time.monotonic()
@@ -39,13 +41,23 @@ class Liveness:
         self.refused = None
         self.gone = None
 
+    @contextmanager
+    def paused(self) -> Iterator[None]:
+        """Count no silence in this context, in which the miner is asked nothing because it waits for an upload."""
+        self._paused = True
+        try:
+            yield
+        finally:
+            self._paused = False
+
     def check(self, moved: int, usual: float) -> PeerError | None:
         """Return why the miner counts as gone, or None. Call it several times a second.
 
         `moved`: the bytes of the link so far, in both directions. `usual`: the seconds of a round.
         """
         now = time.monotonic()
-        self._silence = self._silence + min(now - self._checked, _LONGEST_TICK) if moved == self._moved else 0.0
+        tick = 0.0 if self._paused else min(now - self._checked, _LONGEST_TICK)
+        self._silence = self._silence + tick if moved == self._moved else 0.0
         self._moved = moved
         self._checked = now
 

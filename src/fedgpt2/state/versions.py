@@ -113,6 +113,11 @@ class WeightVersions:
         """Whether the broadcast weights are `weights` themselves."""
         return self._broadcast is self.weights
 
+    @property
+    def lasting(self) -> bool:
+        """Whether the present `blobs` stay valid when the weights change."""
+        return self._by_updates
+
     def adopt(self, broadcast: FlatState, blob: StateBlob, digest: Digest, *, rounded: bool = False) -> None:
         """Instead of `advance`, take the broadcast weights of another validator, whose `weights` differ by rounding.
 

@@ -31,7 +31,7 @@ def is_predictable(ctx: RunContext, plan: PlanRecord, miners: int) -> bool:
     dense = all(isinstance(codec.find(name), Dense) for name in (config.codec.state, config.codec.gradient))
     plain = way_of(config, plan).stateless and dense and not config.codec.sends_updates
     on_gpu = ctx.training.weights.device.type == "cuda" and miners <= ctx.training.contributions.room
-    return plain and on_gpu and config.round.overlap and config.aggregation.rule in _RULES and not ctx.mirror
+    return plain and on_gpu and config.round.overlap and config.aggregation.rule in _RULES
 
 
 def candidate_weights(

@@ -19,6 +19,7 @@ from fedgpt2.errors import CorpusError
 from fedgpt2.event_loop import beside
 from fedgpt2.ledger.ledger import Admission
 from fedgpt2.link.base import ConnectedMiner, IssuedOrder, OrderResult
+from fedgpt2.link.mirror import Mirror
 from fedgpt2.plan.planner import Plan
 from fedgpt2.plan.schedule import Position, instructions, is_over, server_rate
 from fedgpt2.plan.workload import Lead
@@ -92,9 +93,8 @@ class Leading:
 
         # encode the weights once for all miners, and write the orders
         self._snapshot = await now.work("snapshot", ctx.training.snapshot, miners)
-        mirror = await ctx.mirror.publish(self._snapshot.blobs) if ctx.mirror else ""
         position = Position(now.number, ctx.workload.tokens)
-        orders = await now.work("snapshot", self._write_orders, position, self._plan, self._deal, miners, mirror)
+        orders = await now.work("snapshot", self._write_orders, position, self._plan, self._deal, miners)
         slow = self._plan.record.left_out
         self._roster = self._roster.with_orders({issued.miner.hotkey for issued in orders}, slow)
         self._tell_excluded(connected, slow)
@@ -217,9 +217,9 @@ class Leading:
         return self._adapts and all(each.streams for each in miners if plan.windows[each.hotkey])
 
     def _write_orders(
-        self, position: Position, plan: Plan, deal: Deal | None, miners: Sequence[ConnectedMiner], mirror: str
+        self, position: Position, plan: Plan, deal: Deal | None, miners: Sequence[ConnectedMiner]
     ) -> list[IssuedOrder]:
-        """Write the orders of the plan; `mirror`: web address of copies of the snapshot. Blocking."""
+        """Write the orders of the plan. Blocking."""
         ctx = self._ctx
         snapshot = self._snapshot
         planned = Position(position.round, position.before, sum(plan.windows.values()) * ctx.corpus.manifest.seq_len)
@@ -234,12 +234,20 @@ class Leading:
             chosen=[(miner, self._roster.slots[miner.hotkey]) for miner in miners],
             instructions=instructions(ctx.config, planned, plan.record),
             windows=plan.windows,
-            mirror=mirror,
+            mirrors=self._mirrors(),
             substitutes=[blob.ref for blob in snapshot.substitutes],
             transfers=plan.record.transfers or None,
             logs=logs,
             deal=deal,
         )
+
+    def _mirrors(self) -> dict[Hotkey, Mirror]:
+        """Return the mirror for each miner that may use it."""
+        ctx = self._ctx
+        # The round does not wait for a joining miner. So an upload that must end with the round would give it nothing,
+        # while a part of a direct transfer tells the planner the speed of its link.
+        direct = () if ctx.training.versions.lasting else self._roster.having(MinerStatus.JOINING)
+        return {hotkey: ctx.mirror for hotkey in self._roster.slots if ctx.mirror and hotkey not in direct}
 
     def _speculator(self) -> Speculator | None:
         """Return the speculator, if all selected miners share memory and all followers can read their claimed times."""
@@ -272,7 +280,7 @@ class Leading:
         try:
             plan = stored or self._new_plan(position, miners)
             deal = self._deal_out(self._deal.rest if self._deal else self._ctx.workload.deck, plan, miners)
-            return NextRound(position, plan, self._write_orders(position, plan, deal, miners, mirror=""))
+            return NextRound(position, plan, self._write_orders(position, plan, deal, miners))
         except CorpusError:  # the present round has its text; the next one meets this error itself, and reports it
             return None
 
@@ -292,7 +300,9 @@ class Leading:
         ctx = self._ctx
         limit = wait_limit(ctx.config, self._roster, self._plan.record, ctx.workload)
         blobs = {Digest(blob.ref.digest): blob for blob in (*self._snapshot.every_blob, *ctx.orders.documents)}
-        received = await ctx.collector.collect(orders, blobs, limit)
+        lasting = ctx.training.versions.lasting
+        with ctx.mirror.serving(self._snapshot.refs, lasting=lasting) if ctx.mirror else nullcontext():
+            received = await ctx.collector.collect(orders, blobs, limit)
         self.now.clock.mark_collected([each.traffic for each in received])
         return received
 
@@ -307,6 +317,8 @@ class Leading:
 
     def _record(self, model: Digest) -> RoundRecord:
         ctx, now, miners = self._ctx, self.now, self.now.miners()
+        if self._deal is None:  # released followers can read such a record, but would refuse this field
+            miners = tuple(replace(miner, bytes_mirrored=UNSET) for miner in miners)
         return RoundRecord(
             round=now.number,
             attempt=now.attempt,

@@ -211,7 +211,7 @@ async def _train_on(
             del training, parts  # `Switch` must be able to free the buffers
             async with leadership.listener(ctx, subnet) as listener:
                 ctx.listener = listener
-                ctx.mirror = _mirror(config, directory.run_id, observer)
+                ctx.mirror = _mirror(ctx, observer)
                 ctx.speculator = Speculator(discovery.shared) if discovery.shared else None
                 await _report_start(ctx, addresses, done, observer)
                 if subnet:
@@ -265,11 +265,13 @@ async def _run(
     return unfinished
 
 
-def _mirror(config: ValidatorConfig, run_id: str, observer: Observer) -> Mirror | None:
+def _mirror(ctx: RunContext, observer: Observer) -> Mirror | None:
+    config = ctx.config
     if not config.mirror.store:
         return None
     limit = config.round.deadline
-    return Mirror(open_store(config.mirror, limit), config.mirror.url, run_id, limit, observer.notice)
+    store = open_store(config.mirror, limit)
+    return Mirror(store, config.mirror.url, ctx.directory.run_id, limit, observer.notice, ctx.collector.spawn)
 
 
 async def _report_start(ctx: RunContext, addresses: Sequence[Address], done: int, observer: Observer) -> None:

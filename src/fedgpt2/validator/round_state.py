@@ -159,6 +159,7 @@ def _miner_record(result: AdmissionResult, combined: Combined, step: Step, *, sp
         committed=traffic.described or None,
         bytes_down=traffic.bytes_down,
         bytes_up=traffic.bytes_up,
+        bytes_mirrored=UNSET if traffic.bytes_mirrored is None else traffic.bytes_mirrored,
         digest=Digest(received.contribution.blob.digest) if received else None,
         norm=result.gradient.norm if result.gradient else None,
         cluster=combined.clusters.get(issued.miner.hotkey),

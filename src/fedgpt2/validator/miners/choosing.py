@@ -79,8 +79,8 @@ def choice_for(
     return choose(run, candidates, left=left, least=config.round.min_miners, present=present, forced=forced)
 
 
-def forecast_of(run: Run, choice: Choice) -> ForecastRecord:
-    """Return what a round's record says of the choice."""
+def forecast_of(run: Run, choice: Choice, *, mirror: bool = False) -> ForecastRecord:
+    """Return what a round's record says of the choice; `mirror`: whether the run already has one."""
     machines = choice.machines.values()
     # at home a download is faster than an upload
     shared = len(machines) >= _SHARED_UPLINK and median_low(each.down - 1.5 * each.up for each in machines) > 0.0
@@ -88,7 +88,7 @@ def forecast_of(run: Run, choice: Choice) -> ForecastRecord:
         seconds=round(choice.estimate.seconds, 1),
         alone=round(run.tokens / choice.estimate.token_factor / max(each.speed for each in machines), 1),
         left_out=dict(choice.left_out),
-        advice=_UPLINK if shared and choice.estimate.exchange else "",
+        advice=_UPLINK if shared and choice.estimate.exchange and not mirror else "",
     )
 
 

@@ -244,6 +244,7 @@ class Discovery:
             reads_optimizer=info.reads_optimizer,
             loopback=parse(axon.name).loopback,
             own=axon.name in self._own,
+            downloads=info.downloads,
             gets_text=self._gets_text(hotkey),
         )
         offered = miner.loopback and info.shares_memory

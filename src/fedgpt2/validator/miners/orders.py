@@ -19,6 +19,7 @@ from fedgpt2.identity.signing import Signer
 from fedgpt2.link.base import ConnectedMiner, IssuedOrder
 from fedgpt2.link.blobs import Blob
 from fedgpt2.link.client import parse
+from fedgpt2.link.mirror import Mirror
 from fedgpt2.model.tokenizer.custom import CustomTokenizer
 from fedgpt2.protocol.deal import Deal, Ranges
 from fedgpt2.protocol.messages import (
@@ -81,7 +82,7 @@ class OrderBook:
         chosen: Sequence[tuple[ConnectedMiner, int]],
         instructions: Instructions = _ONE_GRADIENT,
         windows: Mapping[Hotkey, int] | None = None,
-        mirror: str = "",
+        mirrors: Mapping[Hotkey, Mirror] | None = None,
         substitutes: Sequence[BlobRef] = (),
         transfers: TransferRecord | None = None,
         logs: Mapping[Hotkey, int] | None = None,
@@ -90,8 +91,8 @@ class OrderBook:
         """Write a signed order for each (miner, slot) in `chosen`, unless the slot has no text in this round.
 
         `parent`: digest of the weights; `state`: references to the encoded weights; `instructions`: those of the way
-        of training; `windows`: for each miner, None: `--data.windows` for all; `mirror`: web address of
-        copies of `state`; `substitutes`: the complete weights for the miners that cannot read `state`;
+        of training; `windows`: for each miner, None: `--data.windows` for all; `mirrors`: for the miners that
+        may use one; `substitutes`: the complete weights for the miners that cannot read `state`;
         `transfers`: the planned codecs; `logs`: the miners that must send a work log, with the tokens that each may
         have computed ahead. `deal`: the sequences of the slots that it names; the others get their own pages.
         Raises CorpusError if the text cannot be read, or if no slot has text.
@@ -110,11 +111,15 @@ class OrderBook:
         orders = []
         for miner, data in dealt:
             sent = state_for(miner, state, substitutes)
-            copies = mirror if {*sent} <= {*state} and miner.reads_ext and not miner.substitutes.state else ""
+            is_local = miner.own and miner.loopback  # a loopback address alone may be a tunnel to another machine
+            shares_blobs = {*sent} <= {*state} and not miner.substitutes.state
+            mirror = mirrors.get(miner.hotkey) if mirrors and shares_blobs and not is_local else None
+            # Released miners know only public folders. It is named even while the store fails, so that orders repeat.
+            copies = mirror.public_folder if mirror and miner.reads_ext and not miner.downloads else ""
             order, pages = self._order(number, attempt, parent, sent, miner, data, instructions, copies, transfers)
             if logs and miner.hotkey in logs:
                 order = asking_for_log(order, self._corpus.manifest.seq_len, logs[miner.hotkey])
-            orders.append(self._issue(miner, order, pages))
+            orders.append(self._issue(miner, order, pages, mirror))
         return orders
 
     def _from_deal(self, deal: Deal, slot: int) -> _Data:
@@ -195,10 +200,12 @@ class OrderBook:
         )
         return order, offered + later
 
-    def _issue(self, miner: ConnectedMiner, order: Order, pages: Sequence[Piece]) -> IssuedOrder:
+    def _issue(self, miner: ConnectedMiner, order: Order, pages: Sequence[Piece], mirror: Mirror | None) -> IssuedOrder:
         envelope = self.signer.seal("order", order)
         tokens = order.n_windows * self._corpus.manifest.seq_len
-        return IssuedOrder(miner, order, envelope, work_id(envelope.payload), tokens, self._pages.readers(pages))
+        return IssuedOrder(
+            miner, order, envelope, work_id(envelope.payload), tokens, self._pages.readers(pages), mirror
+        )
 
     def _answer_codecs(self, miner: ConnectedMiner, transfers: TransferRecord | None) -> list[str]:
         """Return the codec that the miner should answer in and, if it lacks that, its substitute."""

@@ -73,7 +73,8 @@ def _receiving(each: AdmissionResult) -> bool:
     """Whether a miner is still receiving the weights."""
     traffic, order = each.result.traffic, each.result.issued.order
     reason = each.failure.reason if each.failure else None
-    return still_receiving(reason, traffic.sent, traffic.bytes_down, mirror=bool(order.mirror))
+    mirrored = bool(order.mirror) or traffic.bytes_mirrored is not None
+    return still_receiving(reason, traffic.sent, traffic.bytes_down, mirror=mirrored)
 
 
 class Outage:

@@ -75,7 +75,8 @@ def plan_for(
             plan = gradients(room, offers=offers, bounds=bounds, overheads=overheads)
         found = supply.available(number, plan.windows, left)
         if found == plan.windows:
-            record = msgspec.structs.replace(plan.record, forecast=forecast_of(run, choice) if choice else UNSET)
+            forecast = forecast_of(run, choice, mirror=bool(config.mirror.store)) if choice else UNSET
+            record = msgspec.structs.replace(plan.record, forecast=forecast)
             later = None if left is None else left - sum(found.values())
             return Plan(dict.fromkeys(slots, 0) | found, _within_next_text(record, supply, number + 1, later))
         room |= {hotkey: windows for hotkey, windows in found.items() if windows < plan.windows[hotkey]}
