@@ -60,7 +60,7 @@ class Deck(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     next_buffer: _Natural = 0  # this one and all later ones are untouched
     unread: tuple[_Natural, ...] = ()  # earlier ones that are untouched too, and that miners fetch in advance
     free: Ranges = ()  # what is left of the others, sorted
-    ahead: dict[int, Ranges] = {}  # what each miner was told that its next order begins with
+    reserved: dict[int, Ranges] = {}  # what each miner was told that its next order begins with
     fetched: dict[int, tuple[_Natural, ...]] = {}  # the buffers that each miner has, or was told to fetch
     held: dict[int, Ranges] = {}  # kept for miners that were late, whose local steps may have used them
 
@@ -77,12 +77,12 @@ class Deal(Struct, frozen=True, forbid_unknown_fields=True):
         The `late` slots keep their orders and what these have named ahead, in the order in which they began them.
         """
         rest = self.rest
-        ahead = dict(rest.ahead)
+        reserved = dict(rest.reserved)
         held = dict(rest.held)
         free = list(rest.free)
         for slot, ranges in self.orders.items():
             if slot in late:
-                held[slot] = joined(ranges + ahead.pop(slot, ()) + held.get(slot, ()))
+                held[slot] = joined(ranges + reserved.pop(slot, ()) + held.get(slot, ()))
             elif slot not in trained:
                 free += ranges
-        return Deck(rest.next_buffer, rest.unread, joined(sorted(free)), ahead, rest.fetched, held)
+        return Deck(rest.next_buffer, rest.unread, joined(sorted(free)), reserved, rest.fetched, held)
