@@ -226,7 +226,8 @@ class Discovery:
     def _connect(self, axon: _Axon, info: Info) -> None:
         hotkey, client = Hotkey(info.hotkey), copy.copy(axon.client)  # which later introductions do not change
         axon.missing.clear()
-        axon.quiet, axon.reader = False, client if info.reads_news else None
+        axon.quiet = False
+        axon.reader = copy.copy(client) if info.reads_news else None  # so that news do not count as an order's bytes
         remarks = (
             differences(self._codecs, info),
             overlap(info) if self._shuffled else None,
