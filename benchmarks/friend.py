@@ -73,7 +73,7 @@ def measure(folder: Path, given: argparse.Namespace) -> dict[str, Any]:
     return {
         "tokens_per_second": {"alone": alone, "joining": joining, "together": together},
         "token_factor": token_factor(forecast, len(rows[-1]["miners"])) if streaming else 1.0,
-        "ways": lines(host, "the estimate is"),
+        "ways": lines(host, "the run trains by"),
         "validator_says": lines(host, "gets no orders"),
         "friend_says": lines(friend, "has no orders"),
         "admitted": [sum(each["status"] == "admitted" for each in row["miners"]) for row in rows],

@@ -7,7 +7,7 @@ from fedgpt2.config import ValidatorConfig
 from fedgpt2.config.conditions import REMOTE, may_share_memory
 from fedgpt2.errors import Culprit
 from fedgpt2.observe.observer import Observer
-from fedgpt2.observe.text import duration, loss, many
+from fedgpt2.observe.text import loss, many
 from fedgpt2.plan.forecast import Exchange
 from fedgpt2.plan.planner import DEADLINE_SHARE
 from fedgpt2.plan.schedule import Position, learning_rate
@@ -152,8 +152,7 @@ class Watch:
         lines = [f"{hotkey} gets no orders: {forecast.left_out[hotkey]}" for hotkey in new]
         before, self._way, self._left_out = self._way, _way(record.plan), set(forecast.left_out)
         if self._way != before:
-            times = f"about {duration(forecast.seconds)} in all, and {duration(forecast.alone)} for the fastest miner"
-            lines.append(f"round {record.round}: {self._way}; the estimate is {times}")
+            lines.append(f"from round {record.round} on, the run trains by {self._way}")
         # The rates of small transfers are mostly noise, so the advice waits until sending really costs time.
         if forecast.advice and record.seconds.send > max(_LEAST_SEND_SECONDS, _SLOW_SHARE * record.seconds.total):
             self._slow_sends += 1
