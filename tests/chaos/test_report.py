@@ -72,6 +72,12 @@ def test_the_whole_time_includes_downtime(takeovers: int | None, violations: lis
     assert str(report).startswith("80.0%")
 
 
+@pytest.mark.parametrize(("alive", "violations"), [(4.0, []), (4.1, ["97.6%"])])
+def test_a_streaming_run_is_measured_by_the_machines_that_are_alive(alive: float, violations: list[str]) -> None:
+    periods = {"calm": [Period(1, 2, 2.0, alive=2.0)], "disturbed": [Period(3, 6, 8.0, alive=alive)]}
+    assert broken(make_report(replace(KEPT, streams=True, **periods), run(), [], MINERS)) == violations
+
+
 def test_nothing_is_proven_without_a_round_to_compare_with() -> None:
     report = make_report(replace(KEPT, calm=[Period(1, 0, 0.0)]), run(), [], MINERS)
     assert broken(report) == ["0.0%"]

@@ -17,7 +17,7 @@ from fedgpt2.chaos.federation import VALIDATOR, Member
 from fedgpt2.chaos.machine import CLOCK, DISK
 from fedgpt2.chaos.relay import BOTH, DOWN, UP, Direction, Relay
 
-__all__ = ["DEATH", "LINK", "MACHINE", "PlannedFault", "death", "schedule", "with_deaths"]
+__all__ = ["DEATH", "LINK", "MACHINE", "OUTAGES", "PlannedFault", "death", "schedule", "with_deaths"]
 
 _DELAY = 0.5  # seconds
 _RATE = 100_000  # bytes a second in each connection
@@ -136,6 +136,9 @@ MACHINE: Mapping[str, Callable[[Member], AbstractContextManager[None]]] = {
 
 DEATH = "death for good"
 """The leader is killed and its run directory deleted; at the end of the fault, it starts again with nothing."""
+
+OUTAGES = frozenset({"kill", "stop", "full disk", DEATH, *(name for name in LINK if name.startswith("partition"))})
+"""The faults during which a machine does not count as alive, because it cannot compute or cannot be reached."""
 
 
 @contextmanager

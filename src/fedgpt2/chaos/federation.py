@@ -10,7 +10,7 @@ import shutil
 import signal
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from fedgpt2.chaos import machine
@@ -23,13 +23,27 @@ from fedgpt2.launch.local_etcd import start_etcd
 from fedgpt2.launch.local_miners import LOCAL, free_ports, miner_flags
 from fedgpt2.launch.process_group import ProcessGroup
 from fedgpt2.link.client import Address
+from fedgpt2.settings import Auto, plain
 from fedgpt2.types import Hotkey
 
-__all__ = ["VALIDATOR", "Federation", "Member", "Miner", "create_federation"]
+__all__ = [
+    "VALIDATOR",
+    "WINDOWS",
+    "Federation",
+    "Member",
+    "Miner",
+    "create_federation",
+    "create_hotkey",
+    "streaming_flags",
+]
 
 VALIDATOR = "validator"
 """In a schedule, the name of the validator that leads at the time of a fault."""
 
+WINDOWS = 30
+"""Of a usual streaming order; a miner at a tenth of its speed can still get its share."""
+
+_SEQ_LEN = 16  # tokens of such a window; short, to save CPU time
 _DYING_SECONDS = 10.0
 _HOST = "127.0.0.1"
 _READY = ("looking for miners", "listening on", "uses this miner with")  # printed by a program that has started
@@ -174,7 +188,7 @@ def create_federation(settings: ChaosSettings, folder: Path, processes: ProcessG
     count = 1 + settings.followers
     ports = iter(free_ports(3 + 3 * count + (1 + count) * settings.miners))
     names = [f"{VALIDATOR}-{number}" for number in range(1, count + 1)] if settings.followers else [VALIDATOR]
-    hotkeys = [_hotkey(folder, name, "default") for name in names]
+    hotkeys = [create_hotkey(folder, name, "default") for name in names]
     reverse = {hotkey: next(ports) for hotkey in hotkeys}
     miners = [_miner(settings, folder, processes, number, reverse, ports) for number in range(1, settings.miners + 1)]
     addresses = [Address(_HOST, next(ports), hotkey) for hotkey in hotkeys if settings.followers]
@@ -209,8 +223,11 @@ def _miner(
         called = (f"{hotkey}@{_HOST}:{relay.port}" for hotkey, relay in zip(validators, relays, strict=True))
         flags += ["--validator", ",".join(called)]
     member = Member(processes, folder, f"miner-{number}", flags, next(ports) if pair else 0)
-    member.numbers[machine.PACE] = settings.pace
-    return Miner(member, _hotkey(folder, "miners", f"M{number}"), relays, connects)
+    if settings.streams:
+        member.numbers[machine.WINDOW] = settings.pace / WINDOWS
+    else:
+        member.numbers[machine.PACE] = settings.pace
+    return Miner(member, create_hotkey(folder, "miners", f"M{number}"), relays, connects)
 
 
 def _validator_flags(settings: ChaosSettings, folder: Path) -> list[str]:
@@ -218,14 +235,27 @@ def _validator_flags(settings: ChaosSettings, folder: Path) -> list[str]:
     flags += ["--dashboard.port", "0", "--run.seed", str(settings.seed), "--run.threads", "1"]
     flags += ["--optimizer.lr", "0.02"]  # with the default, later steps of `tiny` are often halved, which takes time
     flags += ["--checkpoint.every", "1"]  # no round is taken back
-    flags += ["--data.windows", "1", "--ranking.audits", "2"] if settings.pace else ["--data.windows", "8"]
-    flags += ["--codec.profile", "lan", "--data.max_slots", str(max(Data().max_slots, settings.miners))]
-    for flag in (*flags_of(settings.model, "model."), *flags_of(settings.round, "round.")):
+    flags += ["--data.max_slots", str(max(Data().max_slots, settings.miners))]
+    flags += ["--ranking.audits", "2"] if settings.pace else []
+    quorum = settings.round.quorum
+    if settings.streams:
+        flags += streaming_flags(settings.miners)
+        quorum = 1.0 if isinstance(quorum, Auto) else quorum  # a lower one would cut off some miners in every round
+    else:
+        flags += ["--codec.profile", "lan", "--data.windows", "1" if settings.pace else "8"]
+    timing = replace(settings.round, quorum=plain(quorum))
+    for flag in (*flags_of(settings.model, "model."), *flags_of(timing, "round.")):
         flags += [flag.name, flag.shown_default]
     return flags
 
 
-def _hotkey(folder: Path, name: str, hotkey: str) -> Hotkey:
+def streaming_flags(miners: int) -> list[str]:
+    """Return the validator's flags for a constant batch, of which each of so many equal miners gets `WINDOWS`."""
+    batch = str(miners * WINDOWS * _SEQ_LEN)
+    return ["--data.seq_len", str(_SEQ_LEN), "--optimizer.batch", batch, "--optimizer.first_batch", batch]
+
+
+def create_hotkey(folder: Path, name: str, hotkey: str) -> Hotkey:
     """Create a hotkey; return its address."""
     wallet = Wallet(name, hotkey, str(folder / "wallets"))
     return Hotkey(open_hotkey(wallet, create=True, notice=lambda _line: None).ss58_address)

@@ -1,24 +1,26 @@
 """`python -m fedgpt2.chaos.machine FILE COMMAND …`: run `fedgpt2 COMMAND …` with a bad clock and a slow disk.
 
-FILE holds three numbers. `fedgpt2 chaos` changes two while the program runs: by how many seconds the clock is ahead,
-and how many seconds longer it takes to flush a file to the disk. The third is a miner's least time for an order.
+FILE holds four numbers, which may change while the program runs: by how many seconds the clock is ahead, how many
+seconds longer it takes to flush a file to the disk, and a miner's least seconds for a gradient and for each window.
 """
 
 import mmap
 import os
 import runpy
 import sys
-import threading
 import time
+from collections.abc import Callable
+from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 from fedgpt2.launch.process_group import end_with_parent
 
-__all__ = ["CLOCK", "DISK", "PACE", "disturb", "pace", "shared_numbers"]
+__all__ = ["CLOCK", "DISK", "PACE", "WINDOW", "disturb", "pace", "shared_numbers"]
 
-CLOCK, DISK, PACE = range(3)  # places of the numbers
-_BYTES = 24
+CLOCK, DISK, PACE, WINDOW = range(4)  # places of the numbers
+_BYTES = 32
 
 
 def shared_numbers(file: Path) -> "memoryview[float]":
@@ -44,17 +46,30 @@ def disturb(numbers: "memoryview[float]") -> None:
         setattr(module, name, function)
 
 
-def pace(seconds: float) -> None:
-    """Let each computation of this miner take at least `seconds`, unless it is cancelled."""
+def pace(numbers: "memoryview[float]") -> None:
+    """Let each gradient of this miner take as long as on a slower machine, unless it is cancelled."""
+    from fedgpt2.batch import Batch
+    from fedgpt2.gradient.strategy import Result, check_stop
     from fedgpt2.miner.core import TrainingCore
+    from fedgpt2.protocol.messages import Order
+    from fedgpt2.ways.base import Work
 
-    compute = TrainingCore.compute_part
+    compute_part = TrainingCore.compute_part
 
-    def paced(*arguments: Any) -> object:  # noqa: ANN401
-        end, result = time.monotonic() + seconds, compute(*arguments)
-        stop = next(each for each in arguments if isinstance(each, threading.Event))
-        stop.wait(end - time.monotonic())
+    def gradient(work: Work, _model: object, windows: Batch, **more: Any) -> Result:  # noqa: ANN401
+        end = time.monotonic() + numbers[PACE]
+        result = work.strategy(work.model, windows, **more)
+        for _ in range(len(windows)):  # the speed may change meanwhile
+            end += numbers[WINDOW]
+            work.stop.wait(end - time.monotonic())
+        check_stop(work.stop)
         return result
+
+    def paced(core: TrainingCore, compute: Callable[[Order, Work], float], *more: Any) -> object:  # noqa: ANN401
+        def slowly(order: Order, work: Work) -> float:
+            return compute(order, replace(work, strategy=partial(gradient, work)))
+
+        return compute_part(core, slowly, *more)
 
     setattr(TrainingCore, "compute_part", paced)  # noqa: B010  (mypy refuses to assign to a method)
 
@@ -62,6 +77,6 @@ def pace(seconds: float) -> None:
 if __name__ == "__main__":
     end_with_parent()  # torchrun does not end its processes when it is killed
     disturb(shared := shared_numbers(Path(sys.argv.pop(1))))
-    if shared[PACE]:
-        pace(shared[PACE])
+    if shared[PACE] or shared[WINDOW]:
+        pace(shared)
     runpy.run_module("fedgpt2", run_name="__main__")

@@ -10,9 +10,10 @@ from functools import partial
 from importlib.util import find_spec
 from itertools import pairwise
 from pathlib import Path
+from statistics import fmean
 
 from fedgpt2 import event_loop
-from fedgpt2.chaos.faults import DEATH, LINK, MACHINE, PlannedFault, death, schedule, with_deaths
+from fedgpt2.chaos.faults import DEATH, LINK, MACHINE, OUTAGES, PlannedFault, death, schedule, with_deaths
 from fedgpt2.chaos.federation import VALIDATOR, Federation, create_federation
 from fedgpt2.chaos.leadership import Leadership, watch_leadership
 from fedgpt2.chaos.report import Fault, Observed, Period, make_report
@@ -36,7 +37,7 @@ _CALM = 0.2  # length of the time without faults, as a fraction of the time with
 _LEAST_CALM = 10.0  # seconds
 _PART_SECONDS = 300.0  # after so many seconds with faults, the run is measured again without faults
 _RECOVERY_ROUNDS = 2  # after faults, when all programs run again; they count as rounds with faults
-_FIRST_ROUNDS = 3  # not counted, because programs are slow at first
+_FIRST_ROUNDS = 8  # not counted, because programs are slow at first, and planned orders grow
 _LAST_ROUNDS = 5  # without faults and with all miners
 _END_SECONDS = 60.0  # time limit for the validator to end or start, without the rounds
 _TICK = 0.1  # seconds between two looks at the programs
@@ -93,6 +94,9 @@ class _Chaos:
         self._term = 0
         self._ran = 0.0  # seconds for which a validator ran and led
         self._waited = 0.0  # those since the last commit, or since the validator was started again
+        self._down: set[str] = set()  # the programs that have one of the `OUTAGES`
+        self._alive = 0.0  # see `Period.alive`; since the start
+        self._alive_at_commit = 0.0
         self._faults: list[Fault] = []
         self._late: list[str] = []
         self._crashes: list[str] = []
@@ -142,13 +146,17 @@ class _Chaos:
         restarts = [spent for member in self._federation.members for spent in member.start_seconds[1:]]
         takeovers = self._term - first_term if settings.followers else None
         last = await self._finish()
-        return Observed(calm, disturbed, last, self._faults, self._late, self._crashes, restarts, takeovers)
+        return Observed(
+            calm, disturbed, last, self._faults, self._late, self._crashes, restarts, takeovers, settings.streams
+        )
 
     async def _period(self, work: Awaitable[None]) -> Period:
         """Await `work`; return the rounds committed meanwhile, with the time between the commits."""
         first, before, began = self._rounds + 1, self._ran - self._waited, self._commit
+        alive_before = self._alive_at_commit
         await work
-        return Period(first, self._rounds, self._ran - self._waited - before, self._commit - began)
+        alive = self._alive_at_commit - alive_before
+        return Period(first, self._rounds, self._ran - self._waited - before, self._commit - began, alive)
 
     async def _disturb(self, planned: Sequence[PlannedFault], start: float, end: float) -> None:
         """Cause the faults from second `start` to `end` of the schedule, and wait until the run has recovered."""
@@ -183,13 +191,17 @@ class _Chaos:
     @contextmanager
     def _fault(self, planned: PlannedFault) -> Iterator[None]:
         miner = next((each for each in self._federation.miners if each.member.name == planned.member), None)
+        member = miner.member if miner else self._leadership.leader
         with ExitStack() as stack:
+            if planned.fault in OUTAGES:
+                self._down.add(member.name)
+                stack.callback(self._down.discard, member.name)
             if miner and planned.fault in LINK:
                 for relay in miner.relays:
                     stack.enter_context(LINK[planned.fault](relay))
             else:
                 fault = death if planned.fault == DEATH else MACHINE[planned.fault]
-                stack.enter_context(fault(miner.member if miner else self._leadership.leader))
+                stack.enter_context(fault(member))
             yield
 
     async def _pause(self, seconds: float) -> None:
@@ -241,8 +253,12 @@ class _Chaos:
         if not validator.held:
             self._ran += passed
             self._waited += passed
+        if validator.name not in self._down:
+            miners = [miner.member for miner in self._federation.miners]
+            self._alive += passed * fmean(each.ready() and each.name not in self._down for each in miners)
         if (rounds := self._leadership.committed()) > self._rounds:
             self._check_time(rounds)
+            self._alive_at_commit = self._alive
             self._rounds, self._waited, self._commit = rounds, 0.0, time.monotonic()
 
     def _check_time(self, number: int) -> None:

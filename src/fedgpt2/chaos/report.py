@@ -14,6 +14,7 @@ from fedgpt2.types import Hotkey
 __all__ = ["Fault", "Observed", "Period", "Promise", "Report", "make_report"]
 
 _LEAST_SHARE = 0.95
+_LEAST_OF_LIVING = 0.98
 _SHOWN = 5  # violations of a promise that are printed; the others are counted
 
 
@@ -25,6 +26,7 @@ class Period:
     last: int
     seconds: float
     whole: float = 0.0  # seconds, including those in which no validator ran
+    alive: float = 0.0  # seconds with a leader, each times the share of the miners that ran and could be reached
 
     def __contains__(self, number: int) -> bool:
         return self.first <= number <= self.last
@@ -50,6 +52,7 @@ class Observed:
     crashes: Sequence[str]  # programs that ended though no fault had hit their machine
     restarts: Sequence[float]  # CPU seconds of each
     takeovers: int | None = None  # None: there was no follower
+    streams: bool = False  # then every miner computes all the time, so none can stand in for one that is down
 
 
 @dataclass(frozen=True)
@@ -70,6 +73,7 @@ class Report:
     """The result of a run."""
 
     share: float  # of the fault-free tokens that were admitted over the whole time, downtime included
+    share_of_living: float  # of the tokens that the machines still alive could have computed
     seconds: float  # the whole time in which faults happened
     takeovers: int
     faults: int
@@ -87,6 +91,7 @@ class Report:
         return "\n".join(
             [
                 f"{self.share:.1%} as many tokens as without faults over the whole time, {self.seconds:.0f} s",
+                f"{self.share_of_living:.1%} of the tokens that the machines still alive could have computed",
                 f"{many(self.faults, 'fault')}, {many(self.takeovers, 'takeover')}; "
                 f"a validator led for {self.validator_seconds:.0f} s meanwhile",
                 f"{many(self.rounds, 'round')}, {self.rounds_lost} of them without a step for lack of contributions",
@@ -106,11 +111,14 @@ def make_report(
     seconds = _seconds(disturbed) - restart_seconds / usable_cores()
     tokens, expected = _tokens(disturbed, records), _tokens(calm, records) * seconds / max(_seconds(calm), 1.0)
     share = tokens / expected if expected > 0 else 0.0
+    possible = _tokens(calm, records) * _alive(disturbed) / max(_alive(calm), 1.0)
+    of_living = tokens / possible if possible else 0.0
+    if observed.streams:
+        throughput = _at_least(_LEAST_OF_LIVING, of_living, "of the living machines' tokens were admitted")
+    else:
+        throughput = _at_least(_LEAST_SHARE, share, "as many tokens were admitted as without faults")
     promises = [
-        Promise(
-            f"at least {_LEAST_SHARE:.0%} as many tokens were admitted as without faults",
-            [f"{share:.1%}"] if share < _LEAST_SHARE else [],
-        ),
+        throughput,
         Promise("no round ended more than 2 s after its deadline", observed.late),
         Promise("no contribution was lost that the validator had acknowledged", [*_lost(records, receipts, miners)]),
         Promise("no miner was blamed for its link or for the validator", [*_blamed(observed, records, miners)]),
@@ -124,6 +132,7 @@ def make_report(
     reasons = [record.reason for record in records if any(record.round in period for period in disturbed)]
     return Report(
         share=round(whole, 4),
+        share_of_living=round(of_living, 4),
         seconds=round(sum(period.whole for period in disturbed), 1),
         takeovers=observed.takeovers or 0,
         faults=len(observed.faults),
@@ -137,6 +146,14 @@ def make_report(
         promises=promises,
         holds=not any(promise.violations for promise in promises),
     )
+
+
+def _at_least(least: float, share: float, what: str) -> Promise:
+    return Promise(f"at least {least:.0%} {what}", [f"{share:.1%}"] if share < least else [])
+
+
+def _alive(periods: Sequence[Period]) -> float:
+    return sum(period.alive for period in periods)
 
 
 def _seconds(periods: Sequence[Period]) -> float:

@@ -22,7 +22,7 @@ class ChaosSettings:
         0.0,
         "seconds that each miner takes for an order, as on a machine of its own; 0: no waiting",
         common=True,
-        note="To save CPU time, orders then have one window, not eight, and two miners a round are audited.",
+        note="To save CPU time, two miners a round are then audited, and gradients have one window, not eight.",
         least=0,
     )
     lease: int = setting(2, "the validators' --takeover.lease, in seconds", least=2)
@@ -30,4 +30,9 @@ class ChaosSettings:
     run_dir: str = setting("", "run directory to create; empty: runs/chaos-DATE-TIME", common=True, flag="run.dir")
     json: bool = setting(False, "print JSON instead of lines", common=True)
     model: ModelSize = ModelSize("tiny")  # noqa: RUF009  (an immutable default)
-    round: Round = Round(deadline=20.0, quorum=0.75)  # noqa: RUF009  (an immutable default)
+    round: Round = Round(deadline=20.0, quorum=auto(0.75))  # noqa: RUF009  (an immutable default)
+
+    @property
+    def streams(self) -> bool:
+        """Whether the run streams, with planned orders; otherwise it has gradients on fixed ones."""
+        return self.round.streaming == "on"
