@@ -35,7 +35,12 @@ class AuditMeter(Meter):
 
     def audits(self, miners: Iterable[ConnectedMiner]) -> bool:
         """See `Meter`."""
-        return self.config.ranking.audits > 0 and not _all_own(self.config, miners)
+        config = self.config
+        asked = list(miners)
+        # A streaming miner begins its order a round early. Without a log, it would begin anew when a friend returns.
+        expects_others = config.validator.invite or len(config.axons.addresses) > len(config.axons.own)
+        stays_ready = expects_others and config.round.streaming == "on" and all(each.writes_log for each in asked)
+        return config.ranking.audits > 0 and (stays_ready or not _all_own(config, asked))
 
     def measure(self, measured: MeasuredRound) -> Evidence:
         """Measure nothing if all miners are the validator's own, or the held-out text cannot be read."""
