@@ -45,7 +45,8 @@ class WaitLimit:
     are expected to compute. Without it, a round after a restart would end too early, because most miners
     then return stored answers at once. `joining`: those of them that may lack the weights; if they are few, the
     round does not wait until they have them. `brief`: the miners stream, and `usual` is the period. `overdue`: those
-    that missed the last round or are often late; a streaming round gives them no second period.
+    that missed the last round or are often late; a streaming round gives them no second period. `min_miners`: those
+    that the next round needs in order to begin.
     """
 
     deadline: float
@@ -56,6 +57,7 @@ class WaitLimit:
     joining: Collection[Hotkey] = ()
     brief: bool = False
     overdue: Collection[Hotkey] = ()
+    min_miners: int = 1
 
 
 def wait_limit(config: ValidatorConfig, roster: Roster, plan: PlanRecord, workload: Workload) -> WaitLimit:
@@ -75,6 +77,7 @@ def wait_limit(config: ValidatorConfig, roster: Roster, plan: PlanRecord, worklo
         joining=roster.having(MinerStatus.JOINING),
         brief=bool(plan.streaming),
         overdue=roster.having(MinerStatus.UNSTEADY).union(workload.failed),
+        min_miners=config.round.min_miners,
     )
 
 
@@ -132,6 +135,9 @@ class QuorumWait:
     def _seconds(self, pending: Sequence[Awaited]) -> float:
         """Return the seconds to wait in all for the `pending` orders, if there were no deadline."""
         alive = [each for each in pending if not self._is_gone(each)]
+        if len(self._orders) - len(pending) + len(alive) < self._limit.min_miners:
+            # the next round would wait for them anyway, so they count until their links give up
+            alive = [each for each in pending if not each.traffic.away]
         if not self._given:  # nobody is kept waiting, so the links may go on trying
             return 0.0 if all(each.traffic.away for each in pending) else math.inf
         usual = latest(max(self._answered, self._limit.usual))
