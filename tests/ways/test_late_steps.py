@@ -2,6 +2,7 @@
 
 import random
 from contextlib import nullcontext
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -9,11 +10,12 @@ from msgspec import structs
 
 from fedgpt2.codec.fragments import blocks_of, rounded
 from fedgpt2.data.dealing import deal
+from fedgpt2.followers.deals import check_deal
 from fedgpt2.miner.core import HeadStart
 from fedgpt2.miner.work import HonestEncoder
 from fedgpt2.plan.workload import Workload
 from fedgpt2.protocol.deal import Deck, Range
-from fedgpt2.protocol.round_record import PlanRecord
+from fedgpt2.protocol.round_record import PlanRecord, decode_record, encode_record
 from fedgpt2.validator.miners.supply import within
 from tests.miner.conftest import corpus, signers, source  # noqa: F401
 from tests.records import miner_record, round_record
@@ -63,11 +65,16 @@ def test_each_sequence_of_an_epoch_is_admitted_once_whoever_is_late_or_never_ret
     every = [(buffer, place) for buffer in range(buffers) for place in range(90)]
     admitted = []
     deck = Deck()
+    ledger = SimpleNamespace(newest=lambda: iter(()))
+    manifest = SimpleNamespace(shuffled=True, buffers=buffers)
+    data_set = SimpleNamespace(manifest=manifest, epochs=SimpleNamespace(size=lambda buffer: 90), prefetch_buffers=len)
     while (left := len(every) - len(admitted)) > 0:
         slots = rng.sample(range(4 if len(admitted) < 40 else 3), 3)
         wanted = within({slot: rng.randint(1, 8) for slot in slots}, left)
         ahead = within({slot: rng.randint(1, 8) for slot in slots}, left - sum(wanted.values()))
         dealt = deal(deck, wanted, ahead, buffers=buffers, size=lambda buffer: 90)
+        record = round_record(1, deal=dealt)
+        assert check_deal(decode_record(encode_record(record)), deck, data_set, ledger) == []  # as a follower does
         late = {slot for slot in dealt.orders if slot == 3 or rng.random() < 0.3}
         trained = dealt.orders.keys() - late
         ranges = [each for slot in trained for each in dealt.orders[slot]]
