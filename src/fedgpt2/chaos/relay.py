@@ -93,7 +93,7 @@ class Relay:
     async def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         try:
             far_reader, far_writer = await asyncio.open_connection(_HOST, self._target, limit=_READ_BYTES)
-        except OSError:
+        except (OSError, asyncio.CancelledError):  # the latter when the program ends, as below
             writer.transport.abort()
             return
         connection = _Connection(writer, far_writer)
