@@ -126,7 +126,7 @@ async def test_meanwhile_it_is_known_what_a_round_waits_for(collect):
         assert miners.collector.phase() is None
         round_ = asyncio.create_task(collect(miners, deadline=0.2))
         await asyncio.sleep(0.1)
-        assert miners.collector.phase().what == "round 1: sending the weights to 1 miner"
+        assert miners.collector.phase().what == f"round 1: sending the weights to {miners.collector.miners[0].axon}"
         await round_
         assert miners.collector.phase() is None
 
@@ -150,7 +150,8 @@ async def test_an_order_waits_for_its_turn_until_the_deadline_and_nobody_is_blam
     async with Miners(link(0, seconds=0.5, queued=0.4), link(1, queued=0.8)) as miners:
         round_ = asyncio.create_task(collect(miners, deadline=0.6))
         await asyncio.sleep(0.1)
-        assert miners.collector.phase().what == "round 1: waiting for a turn at 2 miners"
+        queued = ", ".join(miner.axon for miner in miners.collector.miners)
+        assert miners.collector.phase().what == f"round 1: waiting for a turn at {queued}"
         results, _ = await round_
         assert results[0].received is not None
         assert (results[1].failure.reason, results[1].failure.culprit) == (Reason.BUSY, Culprit.NETWORK)
@@ -253,7 +254,7 @@ async def test_a_round_waits_longer_for_the_last_quarter_if_its_step_needs_it(co
     monkeypatch.setattr(time_limit, "_TICK", 0.02)
     monkeypatch.setattr(time_limit, "_LEAST_SECONDS", 0.1)
     monkeypatch.setattr(time_limit, "latest", lambda usual: usual + 0.05)
-    async with Miners(link(0), link(1), link(2), link(3, seconds=0.6)) as miners:
+    async with Miners(link(0), link(1), link(2, fails(REFUSED)), link(3, seconds=0.6)) as miners:
         results, _ = await collect(miners, deadline=60.0, fewest=partial(fewest, "default", 4))
         assert results[3].received is not None
 
@@ -300,15 +301,13 @@ async def test_a_miner_that_left_before_its_order_is_unreachable(collect, corpus
 
 
 async def test_a_miner_that_comes_back_during_the_round_gets_its_order_again(collect):
-    """Else each restart of one of four miners would cost the work of all."""
-
     def leave(issued):
         miners.collector.disconnect(gone.miner.axon, "connection refused")
         asyncio.get_running_loop().call_later(0.1, miners.collector.connect, back)
         return OrderResult(issued, failure=REFUSED)
 
     gone, back = link(3, leave), link(3)
-    async with Miners(link(0), link(1), link(2), gone) as miners:
+    async with Miners(link(0), link(1), link(2, seconds=0.3), gone) as miners:
         results, _ = await collect(miners, fewest=partial(fewest, "default", 4))
         assert [result.received is not None for result in results] == [True] * 4
         assert back.offers == gone.offers

@@ -84,7 +84,7 @@ class ReversePort(Settings):
     """The validator's port for miners that it cannot reach."""
 
     port: int = setting(0, "port for miners that connect themselves (--validator); 0: none", least=0, most=65535)
-    host: str = setting("0.0.0.0", "address to bind")  # noqa: S104  (such miners are on other machines)
+    host: str = setting("::", "address to bind; :: stands for all addresses, of IPv4 and IPv6")
     proxies: bool = setting(False, "accept connections that came through a reverse proxy")
     invite: bool = setting(False, "accept miners that have a link, and print one", note="See join.md.")
     address: str = setting("", "HOST:PORT that links name; empty: this machine")
@@ -100,7 +100,7 @@ class MirrorStore(Settings):
         "where the validator copies the weights: s3://BUCKET/FOLDER, gs://, az:// or file:///FOLDER",
         note="The environment has the credentials, such as `AWS_ACCESS_KEY_ID`.",
     )
-    url: str = setting("", "web address at which miners find these copies")
+    url: str = setting("", "public address of these copies; without it, miners get signed URLs of the bucket")
 
 
 @dataclass(frozen=True)

@@ -175,7 +175,8 @@ async def _check_miners(
             manifest = await _check_masks(report, replace(config, run=replace(config.run, dir=stored)), manifest, ask)
         for address in addresses:
             name, client = f"miner {address}", AxonClient(session, signer, address, config.limits)
-            if await report.check(name, _connect(client, config, book, manifest), "answers as {}".format):
+            answers = await report.check(name, _connect(client, config, book, manifest), "answers as {}".format)
+            if answers and not client.takes_tickets:
                 _check_clock(report, name, client.clock_ahead)
 
 

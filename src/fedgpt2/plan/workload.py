@@ -13,7 +13,8 @@ with a long one, so that miners that wait are not taken to be busy (`Workload.sp
 
 In streaming rounds a miner has begun all of its order ahead, so its time is that between two answers. Only if it
 answers at once does the clock not show for how long it was idle. Then its own claim counts, down to a quarter of that
-time; a false one gets it a larger order, whose time the clock shows.
+time; a false one gets it a larger order, whose time the clock shows. A miner that was slow or away is believed up to
+the largest order that it has answered before, so that it returns to its share in one step.
 
 A miner that may speculate begins before its order, and hashes beside its next gradient. It is a process of the
 validator's own user, so its claim counts.
@@ -36,11 +37,12 @@ from fedgpt2.protocol.round_record import (
 )
 from fedgpt2.types import Hotkey
 
-__all__ = ["GROWTH", "UNNEEDED_SECONDS", "Lead", "Speed", "Workload", "exceptions", "latest"]
+__all__ = ["GROWTH", "OVERTIME", "UNNEEDED_SECONDS", "Lead", "Speed", "Workload", "exceptions", "latest"]
 
 _REMEMBERED = 3  # number of rounds whose times are kept
 _SLOWER = 3.0  # the time of a miner that did not answer in time is multiplied by this
 GROWTH = 2  # an order has at most this many times the tokens of the miner's last one
+OVERTIME = 1.25  # periods after which a streaming miner's answer keeps the others from computing
 _SHRINK = 4  # if no miner answered in time, their orders are divided by this
 _ENCODING, _ENCODING_SHARE = 0.15, 0.05  # seconds, or share of a round, that a miner may need besides computing
 _LONGEST_ENCODING = 0.2  # share of a round that a miner with a slow host may need
@@ -80,6 +82,10 @@ class Speed:
     link: Link = field(default_factory=Link)
     codecs: tuple[str, ...] = ()  # that the planner chose for its answers
     speedups: tuple[float, ...] = ()  # how many times as fast as its pace says it may have been
+    largest: int = 0  # tokens of its largest admitted order for streaming
+    full_pace: float = 0.0  # its pace at that time
+    has_recovered: bool = False  # whether its last answer has shown that pace again, after slower ones
+    is_guess: bool = False  # whether the pace is from a streaming order that it did not finish
 
     @property
     def pace(self) -> float | None:
@@ -122,15 +128,48 @@ class Speed:
 
     def after_streaming(self, miner: MinerRecord, lead: Lead | None) -> "Speed":
         """Return the speed after an order for streaming; `lead`: what the order before has named of it."""
-        if not (lead and lead.tokens == miner.tokens and miner.admitted and miner.committed):
+        if not (miner.admitted and miner.committed):
+            return replace(self._after_missing(miner), has_recovered=False)
+        now = self._after_answer(miner, miner.committed, lead)
+        pace = now.pace or 0.0
+        if miner.tokens > self.largest:
+            now = replace(now, largest=miner.tokens, full_pace=min(pace, self.pace or pace))
+        # Fixed costs make a small order seem slow, so a miner that is nearly as fast as before is taken to be so.
+        is_small = GROWTH * miner.tokens < self.largest
+        has_recovered = is_small and pace < _JUMP * self.full_pace < (self.pace or 0.0)
+        paces = (self.full_pace,) if has_recovered else now.paces
+        return replace(now, paces=paces, has_recovered=has_recovered, is_guess=False)
+
+    def _after_missing(self, miner: MinerRecord) -> "Speed":
+        if miner.status != "failed":
             return self.after(miner)
-        seconds = lead.seconds + miner.committed - miner.waited
-        if miner.committed - (miner.sent or 0.0) < _AT_ONCE * seconds:
-            # the order that this sizes is the next but one, so it can have grown twice
-            seconds = min(seconds, max(miner.claimed_seconds or seconds, seconds / GROWTH**2))
-        pace = seconds / miner.tokens
-        steady = self.pace is not None and self.pace / _JUMP < pace < self.pace * GROWTH
-        return replace(self, most=GROWTH * miner.tokens, paces=_kept(self.paces, pace) if steady else (pace,))
+        if miner.reason in _UNFINISHED and miner.sent is not None and miner.committed is None:
+            return replace(self.after(miner), is_guess=True)
+        if miner.reason == Reason.UNREACHABLE and self.is_guess and self.full_pace:  # it was asleep, and not slow
+            return replace(self, paces=(self.full_pace,), is_guess=False)
+        return self  # a lost connection or a slow transfer says nothing about its computing
+
+    def _after_answer(self, miner: MinerRecord, committed: float, lead: Lead | None) -> "Speed":
+        computing = max(0.0, committed - (miner.sent or 0.0))
+        if lead and lead.tokens == miner.tokens:
+            seconds = lead.seconds + committed - miner.waited
+            was_idle = computing < _AT_ONCE * seconds
+            pace = (self._claimed(miner, seconds) if was_idle else seconds) / miner.tokens
+            has_changed = self.pace is None or not self.pace / _JUMP < pace < self.pace * GROWTH
+        elif self.is_guess:
+            pace = self._claimed(miner, computing) / miner.tokens  # the clock includes applying the missed updates
+            has_changed = True
+        elif self.has_recovered:  # it had begun a part of this order, so the clock shows too little
+            return replace(self, most=GROWTH * miner.tokens)
+        else:
+            return self.after(miner)
+        return replace(self, most=GROWTH * miner.tokens, paces=(pace,) if has_changed else _kept(self.paces, pace))
+
+    def _claimed(self, miner: MinerRecord, seconds: float) -> float:
+        """Return for how many of `seconds` the miner says that it has computed, as far as that is believed."""
+        # the order that this sizes is the next but one, so it can have grown twice
+        growth = max(GROWTH**2, self.largest / miner.tokens)
+        return min(seconds, max(miner.claimed_seconds or seconds, seconds / growth))
 
 
 @dataclass
@@ -160,7 +199,8 @@ class Workload:
         self.failed = tuple(miner.hotkey for miner in record.miners if not miner.admitted)
         if record.deal:
             trained = {miner.slot for miner in record.miners if miner.admitted and not record.is_void}
-            self.deck = record.deal.deck_after(trained)
+            late = {miner.slot for miner in record.miners if miner.status == "failed" and not miner.at_fault}
+            self.deck = record.deal.deck_after(trained, late if self.stream else ())
 
     def add_failures(self, hotkeys: Sequence[Hotkey]) -> None:
         """Note the miners of a round in which nobody was admitted. Such a round has no record."""
@@ -180,7 +220,9 @@ class Workload:
         self.update_bytes = stream.update_bytes if stream else 0
         if plan is not None and plan.transfers:
             self._add_transfers(miners, plan.transfers, length)
-        self.stream, self.leads = stream, _leads(miners, stream.next_tokens if stream else {}, length)
+        self.stream = stream
+        in_time = [miner for miner in miners if miner.status != "failed"]
+        self.leads = _leads(in_time, stream.next_tokens if stream else {}, length)
         self._add_unneeded(plan.forecast.left_out if plan and plan.forecast else (), length)
         self.current = tuple(miner.hotkey for miner in miners if miner.sent is not None or miner.admitted)
 

@@ -16,16 +16,15 @@ from fedgpt2.identity.signing import Signer
 from fedgpt2.ledger.receipts import MAX_WAITING, Outbox
 from fedgpt2.link.base import ConnectedMiner, IssuedOrder, Link, OrderResult, Traffic, culprit
 from fedgpt2.link.blobs import Blob
-from fedgpt2.observe.text import Phase, many
+from fedgpt2.observe.text import Phase, some_of
 from fedgpt2.protocol.messages import Envelope, Receipt
 from fedgpt2.types import Digest, Hotkey
 from fedgpt2.validator.miners.left_out import left_out_receipt
 from fedgpt2.validator.miners.tenure import ALONE, Tenure
-from fedgpt2.validator.miners.time_limit import QuorumWait, WaitLimit
+from fedgpt2.validator.miners.time_limit import Awaited, QuorumWait, WaitLimit
 
 __all__ = ["Collector"]
 
-_RETURN_SECONDS = 120.0  # time for a miner to come back, for example after a restart, and get its order again
 _RECEIPT_SECONDS = 10.0  # longest time to deliver one receipt
 _CLOSING_SECONDS = 1.0  # longest time to deliver the remaining receipts when the program ends
 # a receipt that a miner refuses for one of these reasons is not sent again
@@ -206,10 +205,7 @@ class Collector:
             for issued, spent in zip(orders, traffic, strict=True)
         ]
         self._offers = list(zip(orders, tasks, traffic, strict=True))
-        miners = {task: each.miner.hotkey for task, each in zip(tasks, orders, strict=True)}
-        steady = {task for task, hotkey in miners.items() if hotkey not in limit.not_relied_on}
-        joining = {task for task, hotkey in miners.items() if hotkey in limit.joining}
-        wait = QuorumWait(dict(zip(tasks, traffic, strict=True)), steady, limit, joining)
+        wait = QuorumWait([Awaited(issued.miner, task, spent) for issued, task, spent in self._offers], limit)
         try:
             await wait.end(timed=self._deadlines)
         finally:
@@ -227,14 +223,21 @@ class Collector:
         return results
 
     def phase(self) -> Phase | None:
-        """Describe what the round waits for, with the progress of transfers; None if no order is under way."""
-        waiting = [traffic for _, task, traffic in self._offers if not task.done()]
-        if queued := sum(traffic.queued for traffic in waiting):
-            return Phase(f"round {self._offers[0][0].order.round}: waiting for a turn at {many(queued, 'miner')}")
-        sending = [traffic for traffic in waiting if not traffic.sent]
-        what = f"{'sending the weights to' if sending else 'waiting for'} {many(len(sending or waiting), 'miner')}"
-        done, whole = (sum(each.transfer()[i] for each in sending or waiting) for i in (0, 1))
-        return Phase(f"round {self._offers[0][0].order.round}: {what}", done, whole) if waiting else None
+        """Describe whom the round waits for, with the progress of transfers; None if no order is under way."""
+        waiting = {issued.miner.axon: traffic for issued, task, traffic in self._offers if not task.done()}
+        if not waiting:
+            return None
+        name = f"round {self._offers[0][0].order.round}"
+        # a miner that is gone holds up the round only if nobody else does
+        present = [axon for axon, traffic in waiting.items() if not traffic.away]
+        if queued := [axon for axon in present if waiting[axon].queued]:
+            return Phase(f"{name}: waiting for a turn at {some_of(queued)}")
+        sending = [axon for axon in present if not waiting[axon].sent]
+        awaited = sending or present or [*waiting]
+        done, whole = (sum(waiting[axon].transfer()[i] for axon in awaited) for i in (0, 1))
+        return Phase(
+            f"{name}: {'sending the weights to' if sending else 'waiting for'} {some_of(awaited)}", done, whole
+        )
 
     async def _offer(self, issued: IssuedOrder, blobs: Mapping[Digest, Blob], traffic: Traffic) -> OrderResult:
         """Send an order; if the miner cannot be reached, send it again when it has come back."""
@@ -243,7 +246,8 @@ class Collector:
                 raise _RELEASED() if issued.miner.axon in self._released else _LOST()
             received = await link.offer(issued, blobs, traffic, partial(self._lease, issued.buffer))
         except PeerError as failure:
-            if failure.reason is Reason.UNREACHABLE and await self._returns(issued.miner, traffic, failure):
+            if failure.reason is Reason.UNREACHABLE and self._deadlines and self._link(issued.miner) is None:
+                await self._await_return(issued.miner, traffic, failure)
                 return await self._offer(issued, blobs, traffic)
             traffic.given_up = traffic.elapsed()
             failure.culprit = culprit(failure)
@@ -251,19 +255,14 @@ class Collector:
             return OrderResult(issued, failure=failure, answered=answered, traffic=traffic)
         return OrderResult(issued, received, answered=True, traffic=traffic)
 
-    async def _returns(self, miner: ConnectedMiner, traffic: Traffic, failure: PeerError) -> bool:
-        """If a miner's connection was lost, wait for it; returns whether there is a new one."""
-        if self._link(miner) is not None:
-            return False
+    async def _await_return(self, miner: ConnectedMiner, traffic: Traffic, failure: PeerError) -> None:
+        """Wait until a lost miner is connected again. The round does not: it cancels this when the others are done."""
         traffic.away = failure
-        with suppress(TimeoutError):
-            async with asyncio.timeout(_RETURN_SECONDS):
-                while self._link(miner) is None:
-                    await self._change()
-                traffic.away = None
-                if not traffic.answered:
-                    traffic.sent = 0.0  # it may need the weights again
-        return traffic.away is None
+        while self._link(miner) is None:
+            await self._change()
+        traffic.away = None
+        if not traffic.answered:
+            traffic.sent = 0.0  # it may need the weights again
 
     def _link(self, miner: ConnectedMiner) -> Link | None:
         link = self._links.get(miner.axon)
