@@ -122,3 +122,8 @@ def test_a_miner_takes_masks_only_if_it_says_so(ext, takes):
     offers = {"versions": (1,), "state_codecs": (), "gradient_codecs": (), "strategies": ()}
     info = Info(hotkey="m", package="p", message_bytes=1 << 20, challenge=HEX, ext=ext, **offers)
     assert info.takes_masks is takes
+
+
+def test_a_late_miner_keeps_its_order_and_what_it_has_begun_after_it():
+    deal = Deal({0: (Range(0, 0, 2),)}, Deck(1, reserved={0: (Range(0, 2, 4),)}))
+    assert deal.deck_after((), late={0}) == Deck(1, held={0: (Range(0, 0, 4),)})
