@@ -38,7 +38,7 @@ def causal_attention(qkv: Float[Tensor, "b t 3 h e"], visible: Visible | None = 
     return attended
 
 
-def _attend(qkv: Float[Tensor, "b t 3 h e"], visible: Visible | None) -> Float[Tensor, "b t c"]:
+def _attend(qkv: Float[Tensor, "b t 3 h e"], visible: Visible | None = None) -> Float[Tensor, "b t c"]:
     q, k, v = qkv.permute(2, 0, 3, 1, 4).unbind(0)
     if visible is None:
         attended = F.scaled_dot_product_attention(q, k, v, is_causal=True)
