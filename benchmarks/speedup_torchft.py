@@ -34,8 +34,8 @@ from fedgpt2.observe.observer import Observer
 from fedgpt2.optim.flat import FlatOptimizer
 from fedgpt2.protocol.deal import Deck
 from fedgpt2.simulate.program import simulate
-from speedup import EMULATION, SCALE, configured, heading
-from speedup_figures import SPEED
+from speedup import EMULATION, configured, heading
+from speedup_groups import SCALE, SPEED
 
 PEERS, FRAGMENTS = 8, 6
 MODEL = PRESETS["scale"]

@@ -58,6 +58,11 @@ class Trial:
     down: int = 4
     residual: int = 1  # 1: what encoding loses waits in a buffer; 0: it stays in the miner's weights
     ahead: float = 0.0  # share of the next outer momentum step that miners add to their weights in advance
+    late: int = 0  # steps of the next round after which the update arrives, if answers do not wait for it
+    ramp: float = 0.0  # the outer momentum rises from `mu - ramp` to `mu + ramp` during the run
+    power: float = 1.0  # of the factor by which the rate falls
+    up_gain: float = 1.0  # factor of the decoded values; the best quantiser shortens them
+    down_gain: float = 1.0
     seed: int = 1
 
 
@@ -143,7 +148,7 @@ def learning_rate(trial: Trial, step: int, steps: int) -> float:
     """Return the miners' rate in this one of all `steps`."""
     done = max(0, step - WARMUP) / (steps - WARMUP)
     left = 1 - done if trial.linear else (1 + math.cos(math.pi * done)) / 2
-    return trial.lr * min(1.0, (step + 1) / WARMUP) * (trial.floor + (1 - trial.floor) * left)
+    return trial.lr * min(1.0, (step + 1) / WARMUP) * (trial.floor + (1 - trial.floor) * left**trial.power)
 
 
 def train(trial: Trial, shape: ModelShape, windows: Tensor) -> Tensor:
@@ -153,6 +158,8 @@ def train(trial: Trial, shape: ModelShape, windows: Tensor) -> Tensor:
     miners = Miners(trial, shape, exact)
     shared, velocity, base, lost = exact.clone(), torch.zeros_like(exact), miners.own.clone(), 0 * miners.own
     steps, each = round(trial.tokens / trial.batch), trial.batch // shape.block_size
+    handed_in = torch.zeros_like(base)
+    travelling: dict[int, tuple[Tensor, Tensor]] = {}  # the updates, by the step after which they arrive
 
     def fragment(values: Tensor, index: int) -> Tensor:
         if trial.strided:
@@ -162,20 +169,26 @@ def train(trial: Trial, shape: ModelShape, windows: Tensor) -> Tensor:
     for step in range(steps):
         rate = learning_rate(trial, step, steps)
         miners.step(windows[step * each : (step + 1) * each].view(trial.miners, -1, shape.block_size + 1), rate, step)
+        if step in travelling:
+            target, sent_by_then = travelling.pop(step)
+            target = target - (handed_in - sent_by_then)
+            miners.own += target - base
+            base.copy_(target)
         if not trial.fragments or (step + 1) % trial.steps:
             continue
-        target = shared - trial.ahead * trial.outer * trial.mu**2 * velocity
-        miners.own += target - base  # the update of the round before has arrived
-        base.copy_(target)
+        mu = trial.mu + trial.ramp * (2 * step / steps - 1)
         index = step // trial.steps % trial.fragments
         change = fragment(base - miners.own, index)
-        sent = quantised(change + fragment(lost, index), trial.up)
+        sent = trial.up_gain * quantised(change + fragment(lost, index), trial.up)
         fragment(lost, index).add_(change - sent, alpha=trial.residual)
         fragment(base, index).sub_(change if trial.residual else sent)
+        fragment(handed_in, index).add_(change if trial.residual else sent)
         mean = sent.mean(0, keepdim=True)
-        moving = fragment(velocity, index).mul_(trial.mu).add_(mean)
-        fragment(exact, index).sub_(mean + trial.mu * moving, alpha=trial.outer)
-        fragment(shared, index).add_(quantised(fragment(exact - shared, index), trial.down))
+        moving = fragment(velocity, index).mul_(mu).add_(mean)
+        fragment(exact, index).sub_(mean + mu * moving, alpha=trial.outer)
+        fragment(shared, index).add_(quantised(fragment(exact - shared, index), trial.down), alpha=trial.down_gain)
+        target = shared - trial.ahead * trial.outer * mu**2 * velocity
+        travelling[step + trial.steps + trial.late] = (target, handed_in.clone())
     return shared if trial.fragments else miners.own
 
 

@@ -25,7 +25,7 @@ def remote(down=100, up=20, speed=SPEED, **more):
 
 def run(preset="small", tokens=2_500_000_000, **more):
     config = resolve(ValidatorConfig(model=Model(preset), tokens=tokens, **more))
-    return run_of(config, config.model.shape.block_size, 0.5)
+    return run_of(config, 0.5)
 
 
 def chosen(candidates, what=None, **more):
@@ -102,7 +102,7 @@ def test_a_run_is_told_if_the_validators_uplink_is_the_limit():
 
 def test_the_outer_momentum_follows_the_miners_that_count():
     assert outer_momentum([5]) == 0.0
-    assert outer_momentum([100, 1]) < outer_momentum([1, 1]) < outer_momentum([1] * 8) < outer_momentum([1] * 16) < 1
+    assert outer_momentum([100, 1]) < outer_momentum([1, 1]) < outer_momentum([1] * 8) == outer_momentum([1] * 16) < 1
 
 
 def test_the_batch_follows_the_tokens_unless_it_is_given_or_the_run_is_older():
@@ -115,10 +115,10 @@ def test_the_batch_follows_the_tokens_unless_it_is_given_or_the_run_is_older():
 
 def test_the_command_names_the_validators_link_and_what_helps(capsys):
     flags = ["plan", "--speeds", *[str(SPEED)] * 8, "--down", "100", "--up", "20", "--tokens", "2.5B"]
-    assert main([*flags, "--validator.down", "100", "--validator.up", "20"]) == 0
+    assert main(flags) == 0
     text = capsys.readouterr().out
     assert all(words in text for words in ("validator's link is the limit", "mirror", "estimate"))
-    assert main([*flags, "--json"]) == 0
+    assert main([*flags, "--json", "--step_tokens", "0", "--validator.down", "0", "--validator.up", "0"]) == 0
     found = json.loads(capsys.readouterr().out)
     assert found["hours_alone"] == pytest.approx(2.5e9 / SPEED / 3600)
     assert found["hours"] == pytest.approx(found["group_tokens"] / 8 / SPEED / 3600, rel=0.01)

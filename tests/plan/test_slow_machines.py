@@ -13,7 +13,7 @@ from fedgpt2.validator.miners.suspension import Suspensions
 from tests.records import miner_record
 
 CONFIG = resolve(ValidatorConfig(model=Model("tiny")))
-RUN = Run(10**6, 10**9, batch=2000, pause=0.0, weights_bytes=1, gradient_bytes=1, largest_order=10**6)
+RUN = Run(10**6, 10**9, batch=2000, pause=0.0, weights_bytes=1, gradient_bytes=1)
 FULL = 1000  # tokens a second, and of an order: the period is 1 s
 
 

@@ -55,7 +55,7 @@ def length(record):
 
 
 def test_miners_on_slow_links_learn_without_a_pause(run):
-    told = run(tokens=6500, round={"streaming": "planned"})
+    told = run(tokens=10_000, round={"streaming": "planned"})
     first, *later = told.records
     assert not first.plan.streaming
     assert all(record.plan.streaming for record in later)
@@ -66,7 +66,7 @@ def test_miners_on_slow_links_learn_without_a_pause(run):
     steady = later[4:-1]
     assert sum(each.tokens for each in steady) / 2 / SPEED > 0.95 * sum(map(length, steady))
     assert told.result.final_val_loss < first.initial_val_loss - 1.5
-    assert 6500 <= told.result.board.tokens < 6600
+    assert 10_000 <= told.result.board.tokens < 10_100
     assert 0 < later[-1].learning_rate < max(record.learning_rate for record in later) <= 0.03
     assert sum("fragments" in line for line in told.notices) == 1
 

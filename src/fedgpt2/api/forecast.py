@@ -2,6 +2,7 @@
 
 import os
 from dataclasses import dataclass, replace
+from statistics import fmean
 from typing import Any
 
 from fedgpt2.api.settings import from_python
@@ -13,8 +14,10 @@ from fedgpt2.errors import UsageError
 from fedgpt2.plan.choice import Candidate, Choice, choose
 from fedgpt2.plan.forecast import Machine, Run, shared_link
 from fedgpt2.plan.link import ROUND_TRIPS
+from fedgpt2.protocol.messages import ROUNDED_CODEC
+from fedgpt2.settings import Auto
 from fedgpt2.types import Hotkey
-from fedgpt2.validator.miners.choosing import run_of
+from fedgpt2.validator.miners.choosing import body_bytes, run_of
 
 __all__ = ["Forecast", "forecast"]
 
@@ -33,6 +36,7 @@ class Forecast:
     group_tokens: int  # that the group needs for the same loss: its `--tokens`
     way: str  # of training
     left_out: dict[int, str]  # place in `speeds`, from 1 -> why that machine would get no orders
+    round_seconds: float = 0.0
 
 
 def forecast(
@@ -46,30 +50,46 @@ def forecast(
         raise UsageError("--speeds is missing: give each machine's tokens a second, such as --speeds 110000 55000")
     validator = ValidatorConfig(model=Model(given.model.preset), codec=Codec(gradient=PLANNED, update=PLANNED))
     resolved = resolve(replace(validator, tokens=given.tokens))
-    run = run_of(resolved, resolved.model.shape.window, given.validator.pause)
-    choice, mirrored, unlimited = (
-        _choice(run, given, speeds, link)
-        for link in (given.validator, replace(given.validator, mirror=True), ValidatorLink(0.0, 0.0))
-    )
-    exchange = choice.estimate.exchange
+    run = run_of(resolved, given.validator.pause)
+    weights = body_bytes(resolved.model.shape, ROUNDED_CODEC, "state")
+    choice = _choice(run, given, speeds, given.validator)
+    mirrored = _choice(run, given, speeds, replace(given.validator, mirror=True))
+    unlimited = _choice(run, given, speeds, ValidatorLink(0.0, 0.0))
+    alone = run.tokens * (1 + given.step_tokens / run.batch) / max(speeds)
     return Forecast(
-        hours=choice.estimate.seconds / 3600,
-        hours_alone=run.tokens / max(speeds) / 3600,
-        hours_with_mirror=mirrored.estimate.seconds / 3600,
-        hours_with_fast_validator=unlimited.estimate.seconds / 3600,
+        hours=_hours(choice, weights, given.step_tokens),
+        hours_alone=alone / 3600,
+        hours_with_mirror=_hours(mirrored, weights, given.step_tokens),
+        hours_with_fast_validator=_hours(unlimited, weights, given.step_tokens),
         tokens=run.tokens,
         group_tokens=round(run.tokens * choice.estimate.token_factor),
-        way=str(exchange or "a gradient a round"),
+        way=str(choice.estimate.exchange or "a gradient a round"),
         left_out={int(place): why for place, why in choice.left_out.items()},
+        round_seconds=choice.estimate.period,
     )
+
+
+def _hours(choice: Choice, weights: int, step_tokens: float) -> float:
+    """Return the time of the whole run, with its optimizer steps and the first download of `weights` bytes."""
+    estimate = choice.estimate
+    machines = choice.machines.values()
+    steps = estimate.seconds / estimate.period * estimate.steps
+    stepping = steps * step_tokens / fmean(each.speed for each in machines)
+    download = weights * max(each.down for each in machines)
+    return (download + estimate.seconds + stepping) / 3600
 
 
 def _choice(run: Run, given: ForecastSettings, speeds: list[float], validator: ValidatorLink) -> Choice:
-    downs, ups = _each("--down", given.down, len(speeds)), _each("--up", given.up, len(speeds))
-    shared = Emulation(validator_down=validator.down, validator_up=validator.up, mirror=validator.mirror)
-    candidates = {}
-    for place, (speed, down, up) in enumerate(zip(speeds, downs, ups, strict=True), 1):
-        seconds_down, seconds_up = shared_link(replace(shared, down=down, up=up), len(speeds))
+    downs = _each("--down", given.down, len(speeds))
+    ups = _each("--up", given.up, len(speeds))
+    shared = Emulation(
+        validator_down=downs[0] if isinstance(validator.down, Auto) else validator.down,
+        validator_up=ups[0] if isinstance(validator.up, Auto) else validator.up,
+        mirror=validator.mirror,
+    )
+    candidates = {Hotkey("1"): Candidate(Machine(speeds[0]), loopback=True)}
+    for place, (speed, down, up) in enumerate(zip(speeds[1:], downs[1:], ups[1:], strict=True), 2):
+        seconds_down, seconds_up = shared_link(replace(shared, down=down, up=up), len(speeds) - 1)
         machine = Machine(speed, seconds_down, seconds_up, ROUND_TRIPS * given.delay / 1000)
         candidates[Hotkey(str(place))] = Candidate(machine)
     longer = run

@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 
 from fedgpt2.config.model import ModelSize
-from fedgpt2.settings import Settings, setting
+from fedgpt2.settings import Settings, auto, setting
 
 __all__ = ["ForecastSettings", "ValidatorLink"]
 
@@ -12,8 +12,12 @@ __all__ = ["ForecastSettings", "ValidatorLink"]
 class ValidatorLink(Settings):
     """The validator's own link and time."""
 
-    down: float = setting(1000.0, "Mbit/s to the validator; 0: no limit", common=True, least=0)
-    up: float = setting(1000.0, "Mbit/s from the validator; 0: no limit", common=True, least=0)
+    down: float = setting(
+        auto(100.0), "Mbit/s to the validator, if not the first machine's; 0: no limit", common=True, least=0
+    )
+    up: float = setting(
+        auto(20.0), "Mbit/s from the validator, if not the first machine's; 0: no limit", common=True, least=0
+    )
     mirror: bool = setting(False, "it uploads each update once, to a mirror (--mirror.store)", common=True)
     pause: float = setting(0.5, "seconds from the last answer of a round to the next orders", least=0)
 
@@ -23,11 +27,20 @@ class ForecastSettings(Settings):
     """Settings of `fedgpt2 plan`."""
 
     speeds: tuple[str, ...] = setting(
-        (), "tokens a second of each machine, as `fedgpt2 doctor miner` measures them (required)", common=True
+        (),
+        "tokens a second of each machine, as `fedgpt2 doctor miner` measures them (required)",
+        common=True,
+        note="The first machine also runs the validator.",
     )
     down: tuple[str, ...] = setting(("100",), "Mbit/s to the miners: one number, or one for each", common=True)
     up: tuple[str, ...] = setting(("20",), "Mbit/s from the miners: one number, or one for each", common=True)
     delay: float = setting(40.0, "round-trip time in ms", least=0)
+    step_tokens: float = setting(
+        3300.0,
+        "an optimizer step takes as long as so many tokens",
+        note="The default is an estimate for Muon on an RTX 4090.",
+        least=0,
+    )
     tokens: int = setting(
         0, "tokens that one machine would train on; 0: 20 for each parameter", common=True, least=0, suffixes=True
     )

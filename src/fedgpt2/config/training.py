@@ -85,6 +85,8 @@ class Emulation(Settings):
     validator_down: float = setting(0.0, "Mbit/s to the validator; 0: no limit", least=0)
     validator_up: float = setting(0.0, "Mbit/s from the validator; 0: no limit", least=0)
     mirror: bool = setting(False, "the validator uploads the weights once, to a mirror")
+    host: bool = setting(False, "the first miner is the operator's own, on the validator's machine")
+    step_tokens: float = setting(0.0, "a miner's optimizer step takes as long as so many tokens", least=0)
     scale: float = setting(
         1.0,
         "take the times of a run with so many times the parameters and tokens",

@@ -35,7 +35,7 @@ from fedgpt2.link.base import OrderResult
 from fedgpt2.link.blobs import Blob
 from fedgpt2.model.state import FlatState
 from fedgpt2.optim.server import ServerOptimizer
-from fedgpt2.plan.forecast import outer_momentum
+from fedgpt2.plan.forecast import most_momentum
 from fedgpt2.plan.schedule import Position, server_rate
 from fedgpt2.protocol.following import CheckpointStatement, Exchange, RunStatement
 from fedgpt2.protocol.messages import BlobRef
@@ -231,7 +231,7 @@ class Replay:
         if not any(math.isclose(record.lr, share * rate, rel_tol=_ROUNDING) for share in shares):
             yield Finding("wrong_step", f"its learning rate is {record.lr:.4g}, that of its schedule {rate:.4g}")
         stream = record.plan and record.plan.streaming
-        if stream and (config.round.streaming == "off" or stream.momentum > outer_momentum([1] * len(record.miners))):
+        if stream and (config.round.streaming == "off" or stream.momentum > most_momentum(len(record.miners))):
             yield Finding("wrong_step", f"its settings and miners do not allow an outer momentum of {stream.momentum}")
         if not is_plugin(config.aggregation.rule) and (min(weights) < -_ROUNDING or sum(weights) > 1 + _ROUNDING):
             yield Finding("wrong_step", "the weights of the contributions are negative, or their sum is above 1")

@@ -78,6 +78,7 @@ class ConnectedMiner:
     lacks: frozenset[str] = field(default=frozenset(), compare=False)  # of the codecs that a run may change to
     writes_log: bool = field(default=False, compare=False)  # whether it sends a work log that this validator can take
     streams: bool = field(default=False, compare=False)  # whether it takes streaming local steps, and reads fragments
+    duplex: bool = field(default=False, compare=False)  # whether it follows `StreamRequest.patience`
     loopback: bool = field(default=False, compare=False)  # whether the validator calls it on its own machine
     downloads: bool = field(default=False, compare=False)  # whether it takes the URL of each blob at a mirror
     gets_text: bool | None = field(default=None, compare=False)  # by its link; None: as `--data.share` says

@@ -8,8 +8,12 @@ Real miners (`miner.job`) and simulated ones (`simulate.honest_miners`) both run
     head.expect(next_order)                        # it has arrived; any other order drops the head start
     answer = core.answer(next_order, ..., head)    # compute the rest at the new weights
 
-They differ only in what ends the work ahead: the arrival of the update, or a calculated time. What is computed, a
-gradient or optimizer steps, is the business of the order's way of training (`ways`).
+In a duplex round (`Way.patience`), a miner that has done all of the order ahead does not wait for the update. It
+answers and goes on at the weights that it has, whose digest it gives as `held`, and calls `work_ahead` again with the
+new weights when they have arrived.
+
+Real and simulated miners differ only in what ends the work ahead: the arrival of the update, or a calculated time.
+What is computed, a gradient or optimizer steps, is the business of the order's way of training (`ways`).
 """
 
 import math
@@ -46,6 +50,7 @@ class HeadStart:
         self.order = order
         self.most = order.n_windows  # windows to compute; another thread may lower it during `work_ahead`
         self.early = Early()
+        self.held: str | None = None  # see `Work.held`
         self.log = LogWriter.of(order)
         self.results: list[ComputeResult] = []
 
@@ -97,6 +102,7 @@ class TrainingCore:
         encoder: AnswerEncoder,
         stop: threading.Event,
         head: HeadStart | None = None,
+        held: str | None = None,
     ) -> tuple[Contribution, Blob]:
         """Compute `order`, and return the message to be signed and the encoded answer.
 
@@ -104,24 +110,34 @@ class TrainingCore:
         """
         with weights as broadcast:
             prepare_state(order, self.own, self.trainer.local)
-            result = self.compute(order, broadcast, windows, stop, head)
+            result = self.compute(order, broadcast, windows, stop, head, held)
         if stop.is_set():
             raise Refused(Reason.CANCELLED, "the order was cancelled")
         return encoder.encode(order, work_id, result, self.out)
 
     def compute(
-        self, order: Order, weights: FlatState, windows: BatchLike, stop: threading.Event, head: HeadStart | None = None
+        self,
+        order: Order,
+        weights: FlatState,
+        windows: BatchLike,
+        stop: threading.Event,
+        head: HeadStart | None = None,
+        held: str | None = None,
     ) -> ComputeResult:
         """After `prepare_state`, write the answer for all `windows` to `out`. `head` must have expected `order`."""
         if head is None or not head.continue_for(order):
             head = HeadStart(order)
+        head.held = held
         rest = self.compute_part(way_of_order(order).compute, order, weights, windows[head.early.windows :], stop, head)
         result = _joined([*head.results, rest]) if head.results else rest
         return replace(result, log=head.log.sketches()) if head.log else result
 
-    def work_ahead(self, head: HeadStart, weights: FlatState, windows: BatchLike, stop: threading.Event) -> None:
+    def work_ahead(
+        self, head: HeadStart, weights: FlatState, windows: BatchLike, stop: threading.Event, held: str | None = None
+    ) -> None:
         """Compute the `windows` of `head.order` part by part, up to `head.most`, at the last answer's `weights`."""
         way = way_of_order(head.order)
+        head.held = held
         for end in way.part_ends(head.order):
             part = windows[head.early.windows : min(end, head.most)]
             if len(part):
@@ -147,8 +163,9 @@ class TrainingCore:
         if head.log:
             strategy = head.log.logging(strategy)
         optimizer = trainer.local.optimizer if trainer.local and way_of_order(order).keeps_optimizer else None
+        work = Work(model, batch, strategy, self.out, stop, optimizer, self.own, head.early, head.held)
         try:
-            loss = compute(order, Work(model, batch, strategy, self.out, stop, optimizer, self.own, head.early))
+            loss = compute(order, work)
         except Refused as refusal:
             if refusal.reason == Reason.NON_FINITE:  # then the optimizer's state may not be finite either
                 self.own.forget()

@@ -22,11 +22,16 @@ from fedgpt2.protocol.streaming import Fragment
 
 __all__ = ["OwnWeights"]
 
+# Rounding to few bits shortens the values, and error feedback sends the rest only a pass later. These factors, by bits,
+# send nearly all of it at once. They add noise, but the mean over the miners removes that, and no mean removes a delay.
+_GAIN = {1: 1.4, 2: 1.13, 4: 1.0}
+
 
 class _Answer(NamedTuple):
     """What a miner has handed in last."""
 
     round: int
+    parent: str  # digest of the weights of that round
     sequences: Collection[Hashable]
     fragment: Fragment
     values: Tensor  # as the validator decodes them, [blocks, 64]; bf16 is far finer than their codec
@@ -55,22 +60,28 @@ class OwnWeights:
         elif parent != self.parent:
             self.optimizer.weights.flat.sub_(self._origin.flat).add_(broadcast.flat)
             self._origin.copy_(broadcast)
+            if (answer := self._answer) and answer.parent == parent:
+                # The answer left before these weights arrived. Only the next ones contain it, so its steps stay.
+                for state in (self.optimizer.weights, self._origin):
+                    add_blocks(state.flat, answer.fragment, answer.values, -1.0)
         self.optimizer.configure(settings)
         self.parent = parent
 
-    def hand_in(self, fragment: Fragment, out: FlatState, round: int = 0, sequences: Collection[Hashable] = ()) -> None:
+    def hand_in(
+        self, fragment: Fragment, out: FlatState, round: int = 0, sequences: Collection[Hashable] = (), parent: str = ""
+    ) -> None:
         """Write to `out` the unsent steps of a fragment, with the sign of a gradient, and count them as sent.
 
-        What the fragment's codec loses of them is added to its next answer. `round`, `sequences`: of the order.
+        What the fragment's codec loses of them is added to its next answer. The other arguments are the order's.
         """
         steps = blocks_of(self._origin.flat, fragment).sub_(blocks_of(self.optimizer.weights.flat, fragment))
-        answer = blocks_of(self._lost.flat, fragment).add_(steps)
+        answer = blocks_of(self._lost.flat, fragment).add_(steps).mul_(_GAIN[fragment.bits])
         add_blocks(self._origin.flat, fragment, steps, -1.0)
         sent = rounded(answer, fragment.bits)
         add_blocks(self._lost.flat, fragment, steps.sub_(sent))
         add_blocks(out.flat.zero_(), fragment, answer.to(out.device))
         self.trained.difference_update(sequences)
-        self._answer = _Answer(round, sequences, fragment, sent.bfloat16())
+        self._answer = _Answer(round, parent, sequences, fragment, sent.bfloat16())
 
     def settle(self, round: int, first: Hashable) -> None:
         """Take back the last answer if it was late: the order of a later `round` has one of its sequences `first`.
@@ -78,8 +89,10 @@ class OwnWeights:
         If its own round or an earlier one is ordered again, the validator has lost it, and it is trained anew.
         """
         answer = self._answer
-        self._answer = None
-        if answer is not None and answer.round < round and first in answer.sequences:
+        if answer is None or answer.round >= round:
+            self._answer = None
+        elif first in answer.sequences:
+            self._answer = None
             add_blocks(self._origin.flat, answer.fragment, answer.values)
             self.trained.update(answer.sequences)
 

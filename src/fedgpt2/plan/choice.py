@@ -29,6 +29,7 @@ class Candidate:
     streams: bool = True  # whether it can take streaming local steps
     loopback: bool = False  # whether it is on the validator's machine
     joining: float = 0.0  # seconds until it has the weights
+    duplex: bool = True  # whether it can answer before it has the update
 
 
 @dataclass(frozen=True)
@@ -112,7 +113,8 @@ def _estimates(run: Run, group: Sequence[Candidate], left: int, *, forced: bool)
     ]
     streaming = all(each.streams for each in group) and (forced or not all(each.loopback for each in group))
     machines = [each.machine for each in group] if _all_new(group) else machines
-    return estimates(run, machines, streaming=streaming, forced=forced)
+    duplex = all(each.duplex for each in group)
+    return estimates(run, machines, streaming=streaming, duplex=duplex, forced=forced)
 
 
 def _all_new(group: Sequence[Candidate]) -> bool:

@@ -3,20 +3,24 @@
 With gradients, a token teaches as much as on one machine, but the miners wait after each batch for the gap: their
 upload, the validator's pause, their download. With streaming local steps they never wait, but need more tokens:
 
-    token factor = 1 + c (sqrt(n) - 1) (1 + 3 / fragments) / exchanges^0.8, times the cost of few bits
+    token factor = 1 + c (sqrt(n) - 1) (lag / length of the run)^0.8, times the cost of few bits
 
-n: the number of equal miners that the group amounts to; exchanges: how often each weight travels within the run's
-tokens. Neither depends on the model's size. The constants are fitted to small models (studies/streaming.md).
+n is the number of equal miners that the group amounts to. The lag is the mean time until the other miners have a local
+step: half a pass over the fragments, and then the gap. Neither depends on the model's size. The constants are fitted to
+the scale model (studies/streaming.md).
 """
 
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import product
 
+from msgspec import UNSET
+
 from fedgpt2.config import Emulation
+from fedgpt2.plan.workload import exceptions
 from fedgpt2.protocol.round_record import StreamRecord
-from fedgpt2.protocol.streaming import Fragment
+from fedgpt2.protocol.streaming import BITS, Fragment
 
 __all__ = [
     "Estimate",
@@ -25,17 +29,21 @@ __all__ = [
     "Run",
     "estimates",
     "gap",
+    "local_steps",
+    "most_momentum",
     "outer_momentum",
+    "patience",
     "shared_link",
     "streaming_estimate",
 ]
 
-_DRIFT = 12.0  # c
-_FRAGMENTS = (4, 6)
-_ANSWER_BITS = {1: 1.4, 2: 1.03, 4: 1.0}  # -> factor of the further tokens
-_UPDATE_BITS = {2: 1.3, 4: 1.0}
+_DRIFT = 33.0  # c
+_FRAGMENTS = 6
+_ANSWER_BITS = {1: 1.12, 2: 1.02, 4: 1.0}  # -> factor of the further tokens
+_UPDATE_BITS = {1: 1.45, 2: 1.15, 4: 1.0}
+_MOST_PARTS = 8  # into which miners divide one machine's batch; steps on less are mostly noise
 _LEAST_EXCHANGES = 8  # with fewer, much of what the miners learn would never be sent
-_MARGIN = 1.1  # a round is this much longer than the gap, so that few updates are late
+_MARGIN = 1.1  # a round is this much longer than its transfers, so that few updates are late
 
 
 @dataclass(frozen=True)
@@ -54,11 +62,10 @@ class Run:
 
     parameters: int
     tokens: int
-    batch: int  # tokens of a step, of all miners together
+    batch: int  # tokens of one machine's step
     pause: float  # seconds of the validator between two rounds
     weights_bytes: int  # that a miner gets in a round with gradients
     gradient_bytes: int
-    largest_order: int  # tokens
 
 
 @dataclass(frozen=True)
@@ -68,19 +75,22 @@ class Exchange:
     fragments: int
     answer_bits: int
     update_bits: int
+    duplex: bool = False  # whether a miner uploads its answer while it still downloads the last update
 
     @classmethod
     def of(cls, stream: StreamRecord) -> "Exchange":
         """Return that of a round."""
-        return cls(stream.fragments, stream.answer_bits, stream.update_bits)
+        return cls(stream.fragments, stream.answer_bits, stream.update_bits, stream.patience is not UNSET)
 
     def __str__(self) -> str:
         bits = f"{self.answer_bits} bit{'s' * (self.answer_bits > 1)} up and {self.update_bits} down"
-        return f"local steps that exchange one of {self.fragments} fragments a round, in {bits}"
+        when = " at the same time" if self.duplex else ""
+        return f"local steps that exchange one of {self.fragments} fragments a round, in {bits}{when}"
 
     def bytes(self, parameters: int) -> tuple[int, int]:
         """Return the most bytes of an update and of an answer."""
-        update, answer = (Fragment(0, self.fragments, bits) for bits in (self.update_bits, self.answer_bits))
+        update = Fragment(0, self.fragments, self.update_bits)
+        answer = Fragment(0, self.fragments, self.answer_bits)
         return update.data_bytes(parameters), answer.data_bytes(parameters)
 
 
@@ -92,6 +102,7 @@ class Estimate:
     period: float  # seconds of a round
     exchange: Exchange | None = None  # None: gradients
     token_factor: float = 1.0  # one machine reaches the same loss with the run's tokens divided by this
+    steps: int = 1  # optimizer steps in a round
 
     @property
     def cost(self) -> float:
@@ -100,7 +111,7 @@ class Estimate:
 
 
 def shared_link(links: Emulation, miners: int) -> tuple[float, float]:
-    """Return the seconds per byte to and from each of so many miners, which share the validator's link."""
+    """Return the seconds per byte to and from each of so many remote miners, which share the validator's link."""
     down, up, from_validator, to_validator = (
         8e-6 / (mbits or math.inf) for mbits in (links.down, links.up, links.validator_up, links.validator_down)
     )
@@ -114,35 +125,85 @@ def gap(run: Run, machine: Machine, update_bytes: int, answer_bytes: int) -> flo
 
 
 def estimates(
-    run: Run, machines: Sequence[Machine], *, streaming: bool = True, forced: bool = False
+    run: Run, machines: Sequence[Machine], *, streaming: bool = True, duplex: bool = True, forced: bool = False
 ) -> Iterator[Estimate]:
-    """Yield the estimate for gradients, then one for each exchange; unless `forced`, if the run is long enough."""
+    """Yield the estimate for gradients, then one for each exchange; unless `forced`, if the run is long enough.
+
+    `streaming`, `duplex`: whether all miners can do that.
+    """
     longest = max(gap(run, each, run.weights_bytes, run.gradient_bytes) for each in machines)
     period = run.batch / sum(each.speed for each in machines) + longest
     yield Estimate(run.tokens / run.batch * period, period)
-    for choice in product(_FRAGMENTS, _ANSWER_BITS, _UPDATE_BITS) if streaming else ():
-        found = streaming_estimate(run, machines, Exchange(*choice))
-        if forced or found.seconds >= _LEAST_EXCHANGES * found.period * choice[0]:
+    if not streaming:
+        return
+    # The fastest few count as the next, or a stranger that answers at once with junk would make the run look short.
+    credible = sorted(each.speed for each in machines)[-1 - exceptions(len(machines))]
+    length = run.tokens / sum(min(each.speed, credible) for each in machines)
+    for is_duplex, answer_bits, update_bits in product([False, True] if duplex else [False], BITS, BITS):
+        found = streaming_estimate(run, machines, Exchange(_FRAGMENTS, answer_bits, update_bits, is_duplex))
+        if forced or length >= _LEAST_EXCHANGES * _FRAGMENTS * found.period:
             yield found
 
 
 def streaming_estimate(run: Run, machines: Sequence[Machine], exchange: Exchange) -> Estimate:
     """Return the estimate for streaming local steps with this `exchange`."""
-    longest = max(gap(run, each, *exchange.bytes(run.parameters)) for each in machines)
-    period = max(_MARGIN * longest, run.batch / sum(each.speed for each in machines))
-    orders = [min(each.speed * period, run.largest_order) for each in machines]
-    exchanges = run.tokens / sum(orders) / exchange.fragments
-    drift = _DRIFT * (math.sqrt(_equivalent(orders)) - 1) * (1 + 3 / exchange.fragments) / math.pow(exchanges, 0.8)
+    update_bytes, answer_bytes = exchange.bytes(run.parameters)
+    longest_gap = max(gap(run, each, update_bytes, answer_bytes) for each in machines)
+    one_way = max(max(gap(run, each, update_bytes, 0), gap(run, each, 0, answer_bytes)) for each in machines)
+    speeds = [each.speed for each in machines]
+    transfers = _MARGIN * (one_way if exchange.duplex else longest_gap)
+    period = max(transfers, _least_step(speeds, run.batch) / sum(speeds))
+    steps = local_steps([speed * period for speed in speeds], run.batch)
+
+    # Slow miners lengthen a step, but the others' larger batches make up for that. So the lag is that of equal miners.
+    lag = (exchange.fragments / 2 + 1) * max(transfers, _least_step([1] * len(speeds), run.batch) / sum(speeds))
+    if longest_gap > period:  # the update arrives during a step of the next round, and counts from the step after that
+        step = period / steps
+        lag += step * math.ceil((longest_gap - period) / step)
+    seconds = run.tokens / sum(speeds)
+    drift = _DRIFT * (math.sqrt(_equivalent(speeds)) - 1) * math.pow(lag / seconds, 0.8)
     factor = 1 + drift * _ANSWER_BITS[exchange.answer_bits] * _UPDATE_BITS[exchange.update_bits]
-    return Estimate(run.tokens / sum(orders) * period, period, exchange, factor)
+    return Estimate(seconds, period, exchange, factor, steps)
+
+
+def patience(run: Run, machines: Collection[Machine], exchange: Exchange, period: float) -> float:
+    """Return the seconds after its order for which a miner can wait for the update, and still upload in time."""
+    _, answer_bytes = exchange.bytes(run.parameters)
+    return max(0.0, period / _MARGIN - max(gap(run, each, 0, answer_bytes) for each in machines))
+
+
+def local_steps(orders: Sequence[float], batch: float) -> int:
+    """Return the steps that each miner takes on its order. `batch` is that of one machine, in the orders' unit.
+
+    >>> local_steps([1024] * 4, batch=1024), local_steps([256] * 16, batch=1024)
+    (4, 2)
+    """
+    return max(1, int(_MARGIN * sum(orders) / _least_step(orders, batch))) if orders else 1
+
+
+def _least_step(orders: Sequence[float], batch: float) -> float:
+    """Return the least size of one step of all miners together, which they divide in proportion to their `orders`.
+
+    It is one machine's `batch`, or more if a miner would get too small a part of that. The slowest few have no say,
+    and a miner below half of the mean counts as that: it has little weight, and must not cost the others their steps.
+    """
+    slow = sorted(orders)[exceptions(len(orders))]
+    parts = min(sum(orders) / slow, 2 * len(orders))
+    return batch * max(1.0, parts / _MOST_PARTS)
 
 
 def outer_momentum(orders: Sequence[float]) -> float:
     """Return the momentum of the outer optimizer for orders of these sizes; 0 for one miner.
 
-    The mean of n noisy changes is much shorter than each of them, and the momentum makes up for that.
+    The mean of n noisy changes is much shorter than each of them, and the momentum makes up for that. Once the miners
+    have their least batch, further ones add no noise.
     """
-    return round(1 - math.pow(_equivalent(orders), -2 / 3), 3)
+    return most_momentum(min(_equivalent(orders), _MOST_PARTS))
+
+
+def most_momentum(miners: float) -> float:
+    """Return the outer momentum for so many miners that divide one batch. No version's planner chooses more."""
+    return round(1 - math.pow(miners, -2 / 3), 3)
 
 
 def _equivalent(orders: Sequence[float]) -> float:

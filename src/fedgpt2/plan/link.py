@@ -52,7 +52,7 @@ class Link:
         trip = min(trips, default=0.0)
         receiving = (miner.sent or miner.seconds) - miner.waited - miner.round_trip
         downs = _with(self.downs, _received(miner, update), receiving, 2 * trip)
-        if miner.committed is None:
+        if miner.committed is None or miner.seconds == miner.sent:  # then the upload ended first, at an unknown time
             return Link(trips, downs, self.ups)
         return Link(trips, downs, _with(self.ups, miner.bytes_up, miner.seconds - miner.committed, trip))
 

@@ -1,15 +1,17 @@
 """Size the orders of a round of streaming local steps.
 
 Each miner gets the text that it computes in one period, and all take the same number of steps, so that their changes
-are equally long and together divide one machine's batch. An order names the next one, which the miner begins at once;
+are equally long (`forecast.local_steps`). An order names the next one, which the miner begins at once;
 so this round's plan decides the sizes of the next.
 """
 
 import math
 from collections.abc import Mapping
 
+from msgspec import UNSET
+
 from fedgpt2.config import ValidatorConfig
-from fedgpt2.plan.forecast import Exchange, Machine, Run, gap, outer_momentum
+from fedgpt2.plan.forecast import Exchange, Machine, Run, gap, local_steps, outer_momentum, patience
 from fedgpt2.plan.planner import DEADLINE_SHARE, FIRST_WINDOWS, Plan
 from fedgpt2.plan.schedule import Position, learning_rate, round_tokens
 from fedgpt2.plan.shares import bounded
@@ -42,7 +44,7 @@ def plan_streaming(
     window = seq_len / max(each.speed for each in machines.values())  # seconds; so the fastest miner never waits
     period = min(window * math.ceil(period / window - _ROUNDING), DEADLINE_SHARE * config.round.deadline)
     update_bytes, answer_bytes = exchange.bytes(run.parameters)
-    full = {key: _windows(min(period * each.speed, run.largest_order), seq_len) for key, each in machines.items()}
+    full = {key: _windows(period * each.speed, seq_len) for key, each in machines.items()}
     named = {key: lead.tokens // seq_len for key, lead in workload.leads.items() if key in machines}
     longest = GROWTH * max(period, workload.stream.seconds if workload.stream else 0.0)
     windows = {}
@@ -67,7 +69,7 @@ def plan_streaming(
     following = _following(workload, sizes, histories)
     following, ends = _until_end(config, workload.tokens + seq_len * sum(asked.values()), following, seq_len)
     batch = round_tokens(config, workload.tokens) / seq_len
-    steps = workload.stream.next_steps if named and workload.stream else _steps(asked, batch)
+    steps = workload.stream.next_steps if named and workload.stream else local_steps([*asked.values()], batch)
     stream = StreamRecord(
         fragment=number % exchange.fragments,
         fragments=exchange.fragments,
@@ -76,14 +78,15 @@ def plan_streaming(
         steps=steps,
         momentum=outer_momentum([full[key] for key in asked if key in workload.current] or [1]),
         seconds=round(period, 3),
-        next_steps=_steps(following, batch),
+        next_steps=local_steps([*following.values()], batch),
         next_tokens={hotkey: count * seq_len for hotkey, count in following.items()},
         update_bytes=update_bytes,
+        patience=round(patience(run, machines.values(), exchange, period), 3) if exchange.duplex else UNSET,
         lr=learning_rate(config, Position(number, workload.tokens, seq_len * sum(asked.values()) // steps)),
     )
     busy = [count * seq_len / machines[hotkey].speed for hotkey, count in asked.items()]
     waits = max(gap(run, machines[hotkey], update_bytes, answer_bytes) for hotkey in asked)
-    length = max(*busy, waits) if named else max(busy) + waits
+    length = max(*busy, period if exchange.duplex else waits) if named else max(busy) + waits
     limit = "end" if ends else _limit(asked, full, following, room)
     computing = round(sum(busy) / len(busy) / length, 3)
     return Plan(windows, PlanRecord(limit=limit, seconds=round(max(busy), 4), computing=computing, streaming=stream))
@@ -103,10 +106,6 @@ def _next_windows(speed: Speed, present: int, full: int, seq_len: int) -> int:
     if speed.is_guess:  # it may be slower still
         return max(1, full // GROWTH)
     return min(full, max(GROWTH * present, speed.largest // seq_len))
-
-
-def _steps(windows: Mapping[Hotkey, int], batch: float) -> int:
-    return max(1, round(sum(windows.values()) / batch))
 
 
 def _following(

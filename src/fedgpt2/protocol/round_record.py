@@ -111,6 +111,7 @@ class StreamRecord(Record, frozen=True, kw_only=True):
     next_tokens: dict[Hotkey, int] = {}  # of the next round, with which each miner goes on after its answer
     update_bytes: int = 0
     lr: float = 0.0  # of the schedule, from which the miners' rate follows
+    patience: float | UnsetType = UNSET  # see `StreamRequest`
 
     def __post_init__(self) -> None:
         if Fragment.named(self.answers.name) is None or Fragment.named(self.update.name) is None:

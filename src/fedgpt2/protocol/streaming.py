@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from typing import Annotated, Literal
 
 import msgspec
-from msgspec import Meta, Struct
+from msgspec import UNSET, Meta, Struct, UnsetType
 
 from fedgpt2.errors import ProtocolError
 from fedgpt2.protocol.messages import Order
@@ -64,6 +64,9 @@ class StreamRequest(Struct, frozen=True):
     momentum: _Decay
     beta2: _Decay
     weight_decay: Annotated[float, Meta(ge=0)]
+    # Seconds after the order's arrival from which a miner that has taken its steps ahead answers without the update.
+    # Upload and download then overlap (a duplex round). Unset: it waits for the update.
+    patience: Annotated[float, Meta(ge=0)] | UnsetType = UNSET
 
 
 def stream_request(order: Order) -> StreamRequest:

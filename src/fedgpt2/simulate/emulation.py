@@ -1,7 +1,7 @@
 """Give simulated miners the times of stated speeds and links (`--emulate`), so that the planner can plan for them.
 
-Nobody waits: the times in the records of the miners are calculated, so a seed still decides the result. All miners
-share the validator's link equally, as if they all used it at the same time.
+Nobody waits: the times in the records of the miners are calculated, so a seed still decides the result. All remote
+miners share the validator's link equally, as if they all used it at the same time.
 """
 
 from collections.abc import Mapping, Sequence
@@ -19,16 +19,24 @@ from fedgpt2.protocol.messages import Envelope, Order
 from fedgpt2.types import Digest, WorkId
 from fedgpt2.ways import way_of_order
 
-__all__ = ["EmulatedLink", "Timetable"]
+__all__ = ["EmulatedLink", "Overtaking", "Timetable"]
 
 _BEHIND = 1e-4  # seconds by which a hostile miner is slower, so that an original comes before its copy
+_LOOPBACK = 1e-9  # seconds per byte within the validator's machine
 _MESSAGE_BYTES = 2000  # of a receipt or a contribution, with the headers of a round's requests
 
 
 class _Answered(NamedTuple):
     order: Order
     announced: float
-    received: float
+    ended: float  # when upload and download were complete
+
+
+class Overtaking(NamedTuple):
+    """An answer that leaves before the update of its round has arrived."""
+
+    held: str  # digest of the weights that the miner has until then
+    windows: int  # of its next order, which it still computes at these weights
 
 
 class Timetable:
@@ -40,6 +48,8 @@ class Timetable:
         speeds = config.speeds_of(len(hotkeys))
         seconds = (seq_len * config.scale / speed if speed else 0.0 for speed in speeds)
         self._window = dict(zip(hotkeys, seconds, strict=True))
+        self._step = config.step_tokens / config.scale / seq_len  # the windows that an optimizer step is worth
+        self.host = hotkeys[0] if config.host else None
         self._last: dict[str, _Answered] = {}
         self._before: dict[str, _Answered] = {}
         self._down = self._up = 0.0  # seconds per byte
@@ -49,7 +59,7 @@ class Timetable:
     def begin(self, miners: int) -> None:
         """Begin a round with so many miners."""
         self._before, self._last = self._last, {}
-        down, up = shared_link(self._config, miners)
+        down, up = shared_link(self._config, miners - (self.host is not None))
         self._down, self._up = down * self._config.scale, up * self._config.scale
 
     def head_start(self, order: Order) -> int:
@@ -62,21 +72,47 @@ class Timetable:
             return most
         # only the order tells the miner how many it can use, and only the weights end its work
         ordered = self._lead(order)
-        updated = ordered + self._receiving(self._needed(order))
+        updated = ordered + self._receiving(order, self._needed(order))
         return max(self._begun(named, ordered), min(most, self._begun(named, updated)))
+
+    def overtaking(self, order: Order) -> Overtaking | None:
+        """Return how the answer to `order` overtakes the update; None if the miner has the update first."""
+        answered = self._without_update(order)
+        if answered is None:
+            return None
+        following = way_of_order(order).following(order)
+        seconds = self._receiving(order, self._needed(order)) - answered
+        return Overtaking(self._held[order.receiver], self._begun(following, seconds) if following else 0)
+
+    def _without_update(self, order: Order) -> float | None:
+        """Return when the miner answers, if that is before the update arrives."""
+        patience = way_of_order(order).patience(order)
+        if patience is None or self.head_start(order) != order.n_windows:
+            return None
+        answered = max(self._round_trip + patience, self._seconds(order, order.n_windows) - self._lead(order))
+        return answered if answered < self._receiving(order, self._needed(order)) else None
+
+    def _seconds(self, order: Order, windows: int) -> float:
+        """Return the time for the first `windows` of an order, with their optimizer steps."""
+        way = way_of_order(order)
+        steps = round(way.order_steps(order) * windows / order.n_windows) if way.takes_steps else 0
+        return (windows + steps * self._step) * self._window[order.receiver]
 
     def _begun(self, named: Order, seconds: float) -> int:
         """Return the windows up to the end of the part that a miner is in after so many `seconds` of work ahead."""
         ends = way_of_order(named).part_ends(named)
-        return next((end for end in ends if end * self._window[named.receiver] >= seconds), named.n_windows)
+        return next((end for end in ends if self._seconds(named, end) >= seconds), named.n_windows)
 
     def still_receiving(self, order: Order, traffic: Traffic) -> bool:
         """Whether a newcomer needs further rounds for the weights. Streaming rounds do not wait for it."""
         hotkey = order.receiver
         if not (self._last and self._window[hotkey] and way_of_order(order).continuous):
             return False
-        seconds = max(each.received for each in self._last.values())
-        if hotkey in self._last or self._receiving(self._needed(order)) - self._spent.get(hotkey, 0.0) <= seconds:
+        seconds = max(each.ended for each in self._last.values())
+        if (
+            hotkey in self._last
+            or self._receiving(order, self._needed(order)) - self._spent.get(hotkey, 0.0) <= seconds
+        ):
             return False
         self._spent[hotkey] = self._spent.get(hotkey, 0.0) + seconds
         traffic.bytes_down = int(seconds / self._down * self._config.scale) if self._down else 0
@@ -92,21 +128,22 @@ class Timetable:
             traffic.bytes_down += round((len(issued.envelope.payload) + _MESSAGE_BYTES) / scale)
             traffic.bytes_up += round((len(header) + _MESSAGE_BYTES) / scale) - len(header)
             traffic.round_trip = self._round_trip
-            receiving = self._receiving(traffic.bytes_down) - self._spent.pop(order.receiver, 0.0)
-            traffic.sent = max(receiving, self._receiving(0))
-            traffic.described = self._computed(order, traffic.sent) + _BEHIND * hostile
-            traffic.received = traffic.described + self._round_trip + traffic.bytes_up * self._up
-        self._last[order.receiver] = _Answered(order, traffic.described, traffic.received)
+            receiving = self._receiving(order, traffic.bytes_down) - self._spent.pop(order.receiver, 0.0)
+            traffic.sent = max(receiving, self._receiving(order, 0))
+            computed = self._without_update(order) or self._computed(order, traffic.sent)
+            traffic.described = computed + _BEHIND * hostile
+            up = _LOOPBACK * scale if order.receiver == self.host else self._up
+            traffic.received = traffic.described + self._round_trip + traffic.bytes_up * up
+        self._last[order.receiver] = _Answered(order, traffic.described, max(traffic.sent, traffic.received))
         self._held[order.receiver] = order.parent
-        return order.n_windows * window
+        return self._seconds(order, order.n_windows)
 
     def _computed(self, order: Order, arrival: float) -> float:
         """Return when a miner has computed an order whose weights arrive at this time."""
-        window = self._window[order.receiver]
         early = self.head_start(order)
-        free = max(arrival, early * window - self._lead(order)) if early else arrival
+        free = max(arrival, self._seconds(order, early) - self._lead(order)) if early else arrival
         usable = early if early <= way_of_order(order).most_ahead(order) else 0
-        return free + (order.n_windows - usable) * window
+        return free + self._seconds(order, order.n_windows) - self._seconds(order, usable)
 
     def _named(self, order: Order) -> Order | None:
         """Return what the miner's last order has named of this one."""
@@ -118,14 +155,15 @@ class Timetable:
 
     def _lead(self, order: Order) -> float:
         """Return the seconds from the miner's last answer to this round's orders."""
-        ended = max(each.received for each in self._before.values())
+        ended = max(each.ended for each in self._before.values())
         return ended - self._before[order.receiver].announced + self._config.pause
 
     def _needed(self, order: Order) -> int:
         return sum(ref.length for ref in order.needed_state(self._held.get(order.receiver)))
 
-    def _receiving(self, size: int) -> float:
-        return 3 * self._round_trip + size * self._down
+    def _receiving(self, order: Order, size: int) -> float:
+        down = _LOOPBACK * self._config.scale if order.receiver == self.host else self._down
+        return 3 * self._round_trip + size * down
 
     @property
     def _round_trip(self) -> float:

@@ -36,6 +36,7 @@ from fedgpt2.optim.own_weights import OwnWeights
 from fedgpt2.protocol.messages import Contribution, Order
 from fedgpt2.protocol.tensors import PREFIX
 from fedgpt2.protocol.work_log import without_log
+from fedgpt2.simulate.emulation import Overtaking
 from fedgpt2.simulate.marks import with_marks
 from fedgpt2.types import Schema, WorkId
 
@@ -125,18 +126,33 @@ class HonestMiners:
             self._heads[place] = head if head.expect(order) else None
 
     def answer(
-        self, place: int, order: Order, name: WorkId, weights: FlatState, rng: torch.Generator, stop: threading.Event
+        self,
+        place: int,
+        order: Order,
+        name: WorkId,
+        weights: FlatState,
+        rng: torch.Generator,
+        stop: threading.Event,
+        overtaking: Overtaking | None = None,
     ) -> tuple[Contribution, Blob]:
-        """Compute the answer of the miner in row `place` to its order. Raises PeerError if it sends none."""
+        """Compute the answer of the miner in row `place` to its order. Raises PeerError if it sends none.
+
+        If it is `overtaking` the update, `weights` are those of the round before.
+        """
         core = self._cores[place]
         head = self._heads.pop(place, None)
         encoder = HonestEncoder(core.trainer.local)
         if self.works_as_asked(place):
-            contribution, body = core.answer(order, name, nullcontext(weights), self._read(order), encoder, stop, head)
+            held = overtaking.held if overtaking else None
+            windows = self._read(order)
+            contribution, body = core.answer(order, name, nullcontext(weights), windows, encoder, stop, head, held)
         else:
             result = self._behave(place, order, weights.flat, rng, stop, head)
             contribution, body = encoder.encode(order, name, result, core.out)
-        self._heads[place] = HeadStart.after(order)
+        following = self._heads[place] = HeadStart.after(order)
+        if following and overtaking:
+            following.most = overtaking.windows
+            core.work_ahead(following, weights, self._read(following.order), stop, overtaking.held)
         which = answer_codec(order, self._schema)
         if which.relative_error:  # replace the miner's row by the values that the validator will decode
             layout = which.open(without_log(body.header[PREFIX:]), self._schema, body.data.nbytes)

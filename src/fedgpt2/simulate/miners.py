@@ -116,7 +116,9 @@ class SimulatedMiners:
     def _link(self, miner: ConnectedMiner) -> EmulatedLink:
         place = self._places.get(miner.hotkey)
         streams = self.config.engine == "local" and (place is None or self._honest.works_as_asked(place))
-        miner = replace(miner, writes_log=self._writes_log(miner.hotkey), streams=streams)
+        miner = replace(miner, writes_log=self._writes_log(miner.hotkey), streams=streams, duplex=streams)
+        if miner.hotkey == self._timetable.host:
+            miner = replace(miner, loopback=True, own=place is not None)
         link = MemoryLink(self, miner, self.config.limits.header_bytes, verify=unsigned)
         return EmulatedLink(link, self._timetable, hostile=miner.hotkey not in self._places)
 
@@ -232,7 +234,9 @@ class SimulatedMiners:
         try:
             if early := self._timetable.head_start(order):
                 self._honest.work_ahead(place, order, FlatState(self._schema, self._before), early, halt)
-            return self._honest.answer(place, order, pending.work_id, weights, rng, halt)
+            if overtaking := self._timetable.overtaking(order):
+                weights = FlatState(self._schema, self._before)
+            return self._honest.answer(place, order, pending.work_id, weights, rng, halt, overtaking)
         except PeerError as failure:
             if isinstance(failure, Refused) and failure.reason == Reason.COMPUTE_FAILED:
                 return MinerFault(failure.reason, f"the miner says: {failure.detail}")

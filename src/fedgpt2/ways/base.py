@@ -75,6 +75,7 @@ class Work:
     optimizer: "FlatOptimizer | None" = None  # in its state before the round, if the way has `keeps_optimizer`
     own: "OwnWeights | None" = None  # they last from round to round, if the way has `unsent_steps`
     early: Early = field(default_factory=Early)
+    held: str | None = None  # digest of the model's weights while they are still those of the round before
 
 
 class Way(ABC):
@@ -181,6 +182,10 @@ class Way(ABC):
     def most_ahead(self, order: Order) -> int:
         """Return how many windows of `order` may be computed before it arrives."""
         return 0
+
+    def patience(self, order: Order) -> float | None:
+        """Return the seconds after which a miner that has worked ahead answers without the update; None: never."""
+        return None
 
     def part_ends(self, order: Order) -> Sequence[int]:
         """Return the numbers of windows, ascending, after which work ahead can stop and take up new weights."""

@@ -15,7 +15,7 @@ from dataclasses import replace
 from itertools import repeat, takewhile
 from typing import TYPE_CHECKING, cast
 
-from msgspec import structs, to_builtins
+from msgspec import UNSET, structs, to_builtins
 
 from fedgpt2.config import Optimizer
 from fedgpt2.config.conditions import may_stream, streaming_obstacle
@@ -114,7 +114,7 @@ class Streaming(Way):
         sequences = _sequences(order)
         own.settle(order.round, sequences[0])
         loss = self._continue(order, work)
-        own.hand_in(self.fragment(order), work.out, order.round, sequences)
+        own.hand_in(self.fragment(order), work.out, order.round, sequences, order.parent)
         return loss
 
     def compute_ahead(self, order: Order, work: Work) -> float:
@@ -127,7 +127,7 @@ class Streaming(Way):
     def _continue(self, order: Order, work: Work) -> float:
         """Step on those of `work.windows` that have had no step yet; return the mean loss of all."""
         own = _own(work)
-        own.follow(work.model.weights, order.parent, self.miner_optimizer(order), order.model.spec())
+        own.follow(work.model.weights, work.held or order.parent, self.miner_optimizer(order), order.model.spec())
         # The miner may have been late, or have dropped a head start that did not fit the order. The work log then needs
         # the gradients of these windows again, at weights that an audit knows, but the weights have had their steps.
         stepped = list(takewhile(own.trained.__contains__, _sequences(order)[work.early.windows :]))
@@ -178,6 +178,11 @@ class Streaming(Way):
     def most_ahead(self, order: Order) -> int:
         """Return all of them."""
         return order.n_windows
+
+    def patience(self, order: Order) -> float | None:
+        """Return the stated one."""
+        seconds = stream_request(order).patience
+        return None if seconds is UNSET else seconds
 
     def part_ends(self, order: Order) -> list[int]:
         """Return the ends of the steps."""
@@ -255,4 +260,5 @@ def _request(optimizer: Optimizer, stream: StreamRecord, rate: float) -> StreamR
         momentum=min(optimizer.momentum, max(0.0, 1 - 1 / (_MEMORY * stream.fragments * stream.steps))),
         beta2=optimizer.beta2,
         weight_decay=optimizer.weight_decay * (1 - stream.momentum),
+        patience=stream.patience,
     )

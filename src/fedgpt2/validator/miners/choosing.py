@@ -10,7 +10,7 @@ from fedgpt2.config import ValidatorConfig
 from fedgpt2.link.base import ConnectedMiner
 from fedgpt2.plan.choice import Candidate, Choice, choose, machines_of
 from fedgpt2.plan.forecast import Exchange, Run
-from fedgpt2.plan.schedule import most_windows, round_tokens
+from fedgpt2.plan.schedule import round_tokens
 from fedgpt2.plan.workload import Workload
 from fedgpt2.protocol.messages import ROUNDED_CODEC
 from fedgpt2.protocol.round_record import ForecastRecord
@@ -35,7 +35,7 @@ def joining(workload: Workload, miners: Collection[ConnectedMiner]) -> set[Hotke
     return {key for key in new if workload.current and (workload.stream or workload.speed(key).link.down is None)}
 
 
-def run_of(config: ValidatorConfig, seq_len: int, pause: float, text_tokens: Callable[[], int] | None = None) -> Run:
+def run_of(config: ValidatorConfig, pause: float, text_tokens: Callable[[], int] | None = None) -> Run:
     """Describe a run with resolved settings. Without `--tokens`, it lasts one pass over `text_tokens`, if given."""
     shape, finest = config.model.shape, config.codec.finest
     parameters = shape.spec().parameters
@@ -48,7 +48,6 @@ def run_of(config: ValidatorConfig, seq_len: int, pause: float, text_tokens: Cal
         pause=pause,
         weights_bytes=body_bytes(shape, *sent),
         gradient_bytes=body_bytes(shape, finest.gradient, "gradient"),
-        largest_order=most_windows(config) * seq_len,
     )
 
 
@@ -60,8 +59,12 @@ def choice_for(
     unlogged: Collection[Hotkey] = (),
     *,
     may_stream: bool = True,
+    duplex: bool = True,
 ) -> Choice | None:
-    """Choose for the `miners`; None before a speed is known. Audits of the `unlogged` ones need whole answers."""
+    """Choose for the `miners`; None before a speed is known. Audits of the `unlogged` ones need whole answers.
+
+    `may_stream`: whether the data allows that. `duplex`: whether the followers can read the record of a duplex round.
+    """
     machines = machines_of(workload, [each.hotkey for each in miners])
     if not machines:
         return None
@@ -71,6 +74,7 @@ def choice_for(
             machines[each.hotkey],
             streams=each.streams and each.hotkey not in unlogged,
             loopback=each.loopback,
+            duplex=duplex and each.duplex,
             joining=0.0 if each.hotkey in workload.current else whole * machines[each.hotkey].down,
         )
         for each in miners

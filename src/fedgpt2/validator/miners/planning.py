@@ -61,9 +61,10 @@ def plan_for(
     seq_len = corpus.manifest.seq_len
     left = -((workload.tokens - config.tokens) // seq_len) if config.epochs else None
     robust = rule_of(config.aggregation.rule).robust
-    run = run_of(config, seq_len, workload.pause, corpus.training_tokens if config.model.init and miners else None)
+    run = run_of(config, workload.pause, corpus.training_tokens if config.model.init and miners else None)
     same_weights = audited and has_short_answers(corpus)
-    choice = choice_for(config, workload, run, miners, unlogged=bounds or (), may_stream=not same_weights)
+    duplex = bool(supply.dealt_to)  # sequences are dealt only while no released validator follows
+    choice = choice_for(config, workload, run, miners, bounds or (), may_stream=not same_weights, duplex=duplex)
     asked = [hotkey for hotkey in slots if not (choice and hotkey in choice.left_out)]
     offers = {hotkey: offer for hotkey, offer in (offers or {}).items() if hotkey in asked}
     if same_weights:

@@ -1,0 +1,32 @@
+"""The groups of `speedup.py`, and the machine that they consist of."""
+
+from dataclasses import dataclass
+
+from fedgpt2.config import PRESETS
+
+SPEED = 110_000  # tokens a second of GPT-2 small on an RTX 4090
+SCALE = round(PRESETS["small"].spec().parameters / PRESETS["scale"].spec().parameters)
+# A step of Muon takes that card an estimated 30 ms. On 20 tokens a parameter, `small` takes 9,792 steps and the scale
+# model 904, so each step of the scale model is charged as 10.8 real ones.
+STEP_TOKENS = round(0.030 * SPEED * 9792 / 904)
+
+
+@dataclass(frozen=True)
+class Group:
+    """Miners on 100/20 Mbit/s."""
+
+    name: str
+    speeds: tuple[float, ...]  # as shares of `SPEED`
+    at_home: bool = False  # whether the first miner's machine runs the validator; otherwise that has 1 Gbit/s
+    mirror: bool = False
+
+
+GROUPS = {
+    "home": Group("8 equal", (1,) * 8, at_home=True),
+    "mirror": Group("8 equal, with a mirror", (1,) * 8, at_home=True, mirror=True),
+    "four": Group("4 of speeds 4, 2, 2, 1", (1, 0.5, 0.5, 0.25), at_home=True),
+    "eight": Group("8 equal", (1,) * 8),
+    "churn": Group("8 equal, one replaced in each tenth of the run", (1,) * 8),
+    "unequal": Group("8 of speeds 8, 8, 4, 4, 2, 2, 1, 1", (1, 1, 0.5, 0.5, 0.25, 0.25, 0.125, 0.125)),
+    "sixteen": Group("16 equal", (1,) * 16),
+}
