@@ -105,6 +105,34 @@ def test_the_outer_momentum_follows_the_miners_that_count():
     assert outer_momentum([100, 1]) < outer_momentum([1, 1]) < outer_momentum([1] * 8) == outer_momentum([1] * 16) < 1
 
 
+def test_a_host_at_home_sends_one_bit_while_the_answers_come_in():
+    estimate = chosen([LOCAL, *[remote(20 / 7, 100 / 7)] * 7]).estimate
+    assert (estimate.exchange.update_bits, estimate.exchange.duplex) == (1, True)
+    with_released = chosen([LOCAL, *[remote(20 / 7, 100 / 7, duplex=False)] * 7]).estimate
+    assert not with_released.exchange.duplex
+    assert with_released.period > estimate.period
+
+
+def test_a_small_batch_leaves_no_miner_idle():
+    what = run(optimizer=Optimizer(batch=1 << 15))
+    assert chosen([remote()] * 8, what).estimate.seconds == pytest.approx(what.tokens / 8 / SPEED)
+
+
+@pytest.mark.parametrize("shares", [[1] * 8, [1] * 32, [1, 1, 0.5, 0.5, 0.25, 0.25, 0.125, 0.125]])
+def test_most_miners_step_on_about_an_eighth_of_a_batch_or_more(shares):
+    choice = chosen([remote(speed=SPEED * share) for share in shares])
+    slow = SPEED * sorted(shares)[len(shares) // 4]
+    assert not choice.left_out
+    assert slow * choice.estimate.period / choice.estimate.steps > 0.9 * run().batch / 8
+
+
+def test_the_host_has_the_first_machines_link_unless_it_is_given():
+    group = {"speeds": [str(SPEED)] * 3, "down": ["50"], "up": ["40", "10", "10"]}
+    usual = fedgpt2.forecast(**group)
+    assert usual == fedgpt2.forecast(**group, validator={"down": 50.0, "up": 40.0})
+    assert usual.hours < fedgpt2.forecast(**group, validator={"down": 100.0, "up": 20.0}).hours
+
+
 def test_the_batch_follows_the_tokens_unless_it_is_given_or_the_run_is_older():
     new, old = resolve(ValidatorConfig()), resolve(ValidatorConfig(), 3)
     typed = resolve(ValidatorConfig(optimizer=Optimizer(batch=1 << 20)))

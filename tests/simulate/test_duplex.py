@@ -1,4 +1,4 @@
-"""A host on a slow uplink: updates in one bit, answers that overtake them, and orders of many batches."""
+"""A host on a slow uplink: answers that overtake the updates, and orders of more than a batch."""
 
 import pytest
 import torch
@@ -12,9 +12,9 @@ from tests.ways.test_streaming_miner import SHAPE, start
 
 
 def test_uploads_and_downloads_overlap_and_no_miner_waits(run):  # noqa: F811
-    home = {"host": True, "down": 100.0, "up": 1.5, "validator_up": 3.0}
-    told = run(miners=3, tokens=18_000, emulate=home, optimizer={"name": "muon", "batch": 192, "lr": 0.03})
-    steady = told.records[6:-2]
+    home = {"host": True, "down": 100.0, "up": 3.0, "validator_up": 30.0}
+    told = run(miners=3, tokens=11_000, emulate=home)
+    steady = told.records[7:-2]
     assert steady
     for record in steady:
         host, *friends = sorted(record.miners, key=lambda miner: miner.sent)

@@ -7,6 +7,7 @@ import pytest
 from fedgpt2.data.corpus import Corpus
 from fedgpt2.errors import UsageError
 from fedgpt2.observe.observer import Observer
+from fedgpt2.plan.forecast import Exchange
 from fedgpt2.plan.workload import Workload
 from fedgpt2.settings import auto
 from fedgpt2.simulate.program import simulate
@@ -68,7 +69,9 @@ def test_miners_on_slow_links_learn_without_a_pause(run):
     assert told.result.final_val_loss < first.initial_val_loss - 1.5
     assert 10_000 <= told.result.board.tokens < 10_100
     assert 0 < later[-1].learning_rate < max(record.learning_rate for record in later) <= 0.03
-    assert sum("fragments" in line for line in told.notices) == 1
+    exchanges = [Exchange.of(record.plan.streaming) for record in later]
+    assert len(set(exchanges[1:])) == 1  # the first was chosen before the round trips were known
+    assert sum("fragments" in line for line in told.notices) == len(set(exchanges))
 
 
 def test_each_miner_does_the_work_of_its_speed_and_is_weighted_by_it(run):
