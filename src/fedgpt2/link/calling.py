@@ -28,6 +28,7 @@ __all__ = [
 ]
 
 _PAUSES = (1.0, 2.0, 4.0)  # seconds before a miner tries again; the last one is repeated
+_REDIAL_PAUSES = (0.05, 0.1, 0.2, 0.4)  # seconds after the first connections in a row that did not last
 _LEAVE_SECONDS = 2.0
 _OFFERED_TICKET = re.compile(rf"\r\n{TICKET}: *(\w+)", re.IGNORECASE)
 
@@ -87,7 +88,9 @@ class _Said:
 async def _keep_one(
     server: Server, signer: Signer, to: ValidatorAddress, said: _Said, closing: Container[Hotkey]
 ) -> None:
-    loop, pauses = asyncio.get_running_loop(), iter(_PAUSES)
+    loop = asyncio.get_running_loop()
+    pauses = iter(_PAUSES)
+    redial_pauses = iter(_REDIAL_PAUSES)
     while True:
         try:
             opened = await open_connection(signer, to)
@@ -97,13 +100,16 @@ async def _keep_one(
             if to.hotkey not in closing:
                 why = "no run listens there at present" if isinstance(error, ConnectionRefusedError) else error
                 said(f"cannot connect: {why}; trying again")
-        else:
-            said("connected")
-            began, pauses = loop.time(), iter(_PAUSES)
-            await server.adopt(opened)
-            if loop.time() - began > SECONDS:  # else another miner may use the same hotkey
-                continue
-        await asyncio.sleep(next(pauses, _PAUSES[-1]))
+            await asyncio.sleep(next(pauses, _PAUSES[-1]))
+            continue
+        said("connected")
+        began = loop.time()
+        pauses = iter(_PAUSES)
+        await server.adopt(opened)
+        if loop.time() - began > _PAUSES[0]:
+            redial_pauses = iter(_REDIAL_PAUSES)
+        else:  # another miner may use the same hotkey, and the two would displace each other without end
+            await asyncio.sleep(next(redial_pauses, _PAUSES[0]))
 
 
 async def take_leave(signer: Signer, to: ValidatorAddress) -> None:

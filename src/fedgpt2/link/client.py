@@ -243,7 +243,8 @@ class AxonClient:
             return
         upload, seconds = _Upload(blob, have, self._count_sent), self._limits.progress_seconds
         headers = {"Content-Range": content_range(have, blob.ref.length)} if have else {}
-        if self._expects and blob.ref.codec != PAGE_CODEC:  # pages are many and small; waiting would double their time
+        # Pages and updates are many, and seldom refused. Waiting would add a round trip to each.
+        if self._expects and blob.ref.codec != PAGE_CODEC and blob.ref.base is None:
             headers["Expect"] = "100-continue"
         try:
             async with self._exchange("PUT", f"/v1/blobs/{blob.ref.digest}", seconds, upload, headers=headers):

@@ -6,15 +6,19 @@ After progress in either direction, the pauses are short again. The retries end 
 after the same refusal twice in a row, or when the caller cancels. Meanwhile `Traffic.gone` tells the caller whether
 the miner is still there.
 
+Before all that, a single request that seems to have been damaged is repeated at once. On a bad link, it gets through
+far more often than all requests of an order in a row.
+
 An order that the miner refuses as `busy` waits for its turn: it is repeated until the caller cancels.
 """
 
 import asyncio
 import math
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import chain, repeat
+from typing import TypeVar
 
 from fedgpt2.config import Limits
 from fedgpt2.errors import MinerFault, PeerError, ProtocolError, Reason, Refused
@@ -36,6 +40,19 @@ _BUSY_PAUSES = (0.0, 0.2, 0.5)  # least seconds between the repetitions of an or
 _MAX_SENT = 3.0  # give up if the miner still lacks a blob after 3 times the size of all blobs was sent
 _PAGE_CONNECTIONS = 3  # pages are sent over so many at once; a miner behind NAT has four, and receipts need one
 _LOST = (Reason.UNREACHABLE, Reason.WRONG_RECEIVER)  # nothing, or another hotkey, responds at this address
+_DAMAGED = (Reason.BAD_MESSAGE, Reason.BAD_SIGNATURE, Reason.DIGEST_MISMATCH)
+
+_Result = TypeVar("_Result")
+
+
+async def _twice(request: Callable[[], Awaitable[_Result]]) -> _Result:
+    """Make a request, and once more if it was damaged on the way."""
+    try:
+        return await request()
+    except PeerError as error:
+        if isinstance(error, MinerFault) or error.reason not in _DAMAGED:
+            raise
+    return await request()
 
 
 class DialLink:
@@ -174,8 +191,8 @@ class _Exchange:
         if answer is None or answer.kind != "failure":
             self._receiver.traffic.sent = self._receiver.traffic.sent or self._receiver.traffic.elapsed()
         await self._receiver.reserve()  # while the miner computes
-        incoming = self._receiver.answer(answer or await self._answer())
-        return self._receiver.contribution(await self._get(incoming))
+        incoming = self._receiver.answer(answer) if answer else await self._answer()
+        return self._receiver.contribution(await _twice(partial(self._get, incoming)))
 
     async def _get(self, incoming: Incoming) -> Blob:
         if self._shared and (blob := await self._shared.get(self._receiver.issued.work_id, incoming)):
@@ -302,13 +319,18 @@ class _Exchange:
         have = lack.have
         if is_state and (mirror := self._mirror()):
             have = await self._download(mirror, blob.ref, have)
-        await self._client.put_blob(blob, have)  # sends nothing if the miner has it all
+        await _twice(partial(self._client.put_blob, blob, have))  # sends nothing if the miner has it all
 
-    async def _answer(self) -> Envelope:
-        """Ask the miner repeatedly until it has an answer; returns the signed answer."""
+    async def _answer(self) -> Incoming:
+        """Ask the miner repeatedly until it has an answer, and check that; returns what receives its body."""
+
+        async def ask() -> Incoming | None:
+            answer = await self._poll()
+            return self._receiver.answer(answer) if answer else None
+
         while True:
-            if (answer := await self._poll()) is not None:
-                return answer
+            if (incoming := await _twice(ask)) is not None:
+                return incoming
 
     async def _poll(self) -> Envelope | None:
         """Return the miner's signed answer, or None if it has none yet."""

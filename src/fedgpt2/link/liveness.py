@@ -14,6 +14,7 @@ __all__ = ["Liveness"]
 
 _LONGEST_HEARTBEAT = 30.0  # seconds
 _SHORTEST_ROUND = 1.5  # seconds; polls last whole seconds, so a shorter silence says nothing
+_REDIAL_SECONDS = 0.5  # in which a running miner replaces its connections, if the network has reset them all
 _LONGEST_TICK = 0.5  # seconds between two checks; if there are more, it was the validator that stood still
 
 
@@ -29,12 +30,13 @@ class Liveness:
         self._paused = False
         self._moved = 0
         self._silence = 0.0
+        self._closed = 0.0  # seconds without a connection
         self._checked = time.monotonic()
 
     @property
     def heartbeat(self) -> int:
         """Seconds after which the miner should respond to a poll, even without an answer."""
-        return max(1, int(min(self.answer_seconds, _LONGEST_HEARTBEAT)))
+        return max(1, int(min(self.answer_seconds / 2, _LONGEST_HEARTBEAT)))
 
     def begin(self) -> None:
         """Note a new order, which may be cancelled before its first `check`."""
@@ -58,12 +60,13 @@ class Liveness:
         now = time.monotonic()
         tick = 0.0 if self._paused else min(now - self._checked, _LONGEST_TICK)
         self._silence = self._silence + tick if moved == self._moved else 0.0
+        self._closed = self._closed + tick if self._hung_up() else 0.0
         self._moved = moved
         self._checked = now
 
         # On a slow link, bytes may wait in buffers for as long as the miner's own orders take.
         patience = 2 * max(usual, self.answer_seconds, _SHORTEST_ROUND)
-        if self._hung_up():
+        if self._closed > _REDIAL_SECONDS:
             self.gone = NetworkError(Reason.UNREACHABLE, "it has closed its connections")
         elif self._silence > patience:
             self.gone = NetworkError(Reason.UNREACHABLE, f"it has been silent for {self._silence:.0f} s")

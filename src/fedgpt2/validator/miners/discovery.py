@@ -2,6 +2,7 @@
 
 import asyncio
 import copy
+import time
 from collections.abc import Awaitable, Callable, Collection, Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
@@ -178,9 +179,11 @@ class Discovery:
         pause = _PROBE_SECONDS
         while True:
             await axon.missing.wait()
+            began = time.monotonic()
             await self._try(axon)
             if axon.missing.is_set():
-                await asyncio.sleep(pause)
+                # An attempt that has timed out is repeated at once, so a machine that wakes up finds a request waiting.
+                await asyncio.sleep(began + pause - time.monotonic())
                 pause = max(pause, min(2 * pause, self._longest_pause))
             else:
                 pause = _PROBE_SECONDS
