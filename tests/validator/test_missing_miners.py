@@ -4,18 +4,29 @@ from dataclasses import replace
 
 import pytest
 
+from fedgpt2.errors import NetworkError, Reason
 from fedgpt2.followers.replay import terms_of
 from fedgpt2.validator.round import run_whole_round
 from tests.validator.conftest import MINERS, gone, noisy, with_settings
-from tests.validator.test_collector import Miners, collect, link  # noqa: F401
+from tests.validator.test_collector import Miners, collect, fails, link  # noqa: F401
 from tests.waiting import FOREVER
+
+LATE = fails(NetworkError(Reason.LATE, "no answer by the deadline"))
 
 
 @pytest.mark.parametrize(
-    ("own", "answering", "f", "applied"), [(1, 3, 1, True), (1, 2, 1, False), (1, 1, 0, True), (2, 2, 0, True)]
+    ("own", "answering", "others", "f", "applied"),
+    [
+        (1, 3, gone, 1, True),
+        (1, 2, gone, 0, True),
+        (1, 2, LATE, 1, False),
+        (0, 2, gone, 1, False),
+        (1, 1, LATE, 0, True),
+        (2, 2, gone, 0, True),
+    ],
 )
-async def test_of_four_miners_the_operators_own_count_as_honest(running, config, own, answering, f, applied):
-    behaviours = {hotkey: noisy(place) if place < answering else gone for place, hotkey in enumerate(MINERS[:4])}
+async def test_of_four_miners_the_operators_own_count_as_honest(running, config, own, answering, others, f, applied):
+    behaviours = {hotkey: noisy(place) if place < answering else others for place, hotkey in enumerate(MINERS[:4])}
     with running(with_settings(config, aggregation={"rule": "default"}), behaviours) as run:
         for hotkey in MINERS[:own]:
             running.links[hotkey].miner = replace(running.links[hotkey].miner, own=True)

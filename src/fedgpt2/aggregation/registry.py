@@ -86,9 +86,9 @@ def terms(rule: str, miners: int, refused: int, absent: int = 0) -> Terms:
     return rule_of(rule).terms(rule, miners, refused, absent)
 
 
-def fewest(rule: str, miners: int, refused: int, strangers: int) -> int:
-    """Return the fewest contributions that the rule can aggregate. For the arguments see `terms` and `Terms.among`."""
-    return terms(rule, miners, refused).among(strangers).least
+def fewest(rule: str, miners: int, refused: int, strangers: int, gone: int = 0) -> int:
+    """Return the fewest contributions for a step, if `gone` of the miners do not count; see `terms`, `Terms.among`."""
+    return terms(rule, miners - gone, refused).among(strangers).least
 
 
 def quorum(rule: str, asked: int, share: float, absent: int = 0) -> int:

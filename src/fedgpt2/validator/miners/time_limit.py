@@ -1,8 +1,9 @@
 """How long a round waits for the miners' contributions: less than its deadline, if few miners are missing.
 
 Once a step is possible, the round waits for no miner that is gone (`link.liveness`). For one that is merely slow, a
-streaming round waits until the others have used up the data that they were given ahead, which is two periods after its
-beginning. A round with gradients waits longer, because a late gradient is lost.
+streaming round waits two periods, for most of which the others have data that they were given ahead. When that is used
+up, it waits no longer for a miner that keeps missing its orders. A round with gradients waits
+longer, because a late gradient is lost.
 
 An order may wait for its turn at a miner for as long as the round would wait for its answer. Then its time begins anew.
 """
@@ -32,8 +33,8 @@ _LEAST_SECONDS = 20.0  # least time to answer for a miner that is usually in tim
 _JOINING_SECONDS = 1.0  # least time of a round for sending the complete weights to a miner that joins
 _JITTER = 1.0  # seconds by which any machine may be late, however short the streaming rounds are
 _TICK = 0.25  # seconds, at most, between two checks whether the time limit has passed
-Fewest = Callable[[int, int], int]
-"""Fewest contributions for an optimizer step, given the numbers of refused miners and of strangers that answered."""
+Fewest = Callable[[int, int, int], int]
+"""Fewest contributions for a step, given the numbers of refused miners, strangers that answered, and gone miners."""
 
 
 @dataclass(frozen=True)
@@ -45,19 +46,20 @@ class WaitLimit:
     are expected to compute. Without it, a round after a restart would end too early, because most miners
     then return stored answers at once. `joining`: those of them that may lack the weights; if they are few, the
     round does not wait until they have them. `brief`: the miners stream, and `usual` is the period. `overdue`: those
-    that missed the last round or are often late; a streaming round gives them no second period. `min_miners`: those
-    that the next round needs in order to begin.
+    that missed the last round or are often late; a streaming round gives them no second period. `failing`: those for
+    which both holds; they get no overtime either. `min_miners`: those that the next round needs in order to begin.
     """
 
     deadline: float
     quorum: int
     not_relied_on: Collection[Hotkey] = ()
-    fewest: Fewest = lambda _refused, _strangers: 1
+    fewest: Fewest = lambda _refused, _strangers, _gone: 1
     usual: float = 0.0
     joining: Collection[Hotkey] = ()
     brief: bool = False
     overdue: Collection[Hotkey] = ()
     min_miners: int = 1
+    failing: Collection[Hotkey] = ()
 
 
 def wait_limit(config: ValidatorConfig, roster: Roster, plan: PlanRecord, workload: Workload) -> WaitLimit:
@@ -78,6 +80,7 @@ def wait_limit(config: ValidatorConfig, roster: Roster, plan: PlanRecord, worklo
         brief=bool(plan.streaming),
         overdue=roster.having(MinerStatus.UNSTEADY).union(workload.failed),
         min_miners=config.round.min_miners,
+        failing=roster.having(MinerStatus.UNSTEADY).intersection(workload.failed),
     )
 
 
@@ -141,7 +144,7 @@ class QuorumWait:
         if not self._given:  # nobody is kept waiting, so the links may go on trying
             return 0.0 if all(each.traffic.away for each in pending) else math.inf
         usual = latest(max(self._answered, self._limit.usual))
-        enough = self._enough()
+        enough = self._enough(gone=len(pending) - len(alive))
         if not alive:  # if the step needs them, one more round for a restart costs as much as giving up this one
             return usual if pending and not enough else 0.0
         if self._limit.brief and enough and self._most_have_ended(alive):
@@ -161,13 +164,19 @@ class QuorumWait:
         computing = [each for each in alive if not self._is_receiving(each)]
         if not computing:
             return _JOINING_SECONDS
-        period = max(self._limit.usual, median_low(each.traffic.received for each in self._given))
+        period = self._period()
         seconds = period + max(period, _JITTER)
         if any(each.miner.hotkey not in self._limit.overdue for each in computing):
             return seconds
-        # After a long round the others answer at once, and have data for only one period from then on.
-        lag = median_low(max(0.0, each.traffic.described - each.traffic.sent) for each in self._given)
-        return min(seconds, lag + max(OVERTIME * period, _JITTER))
+        overtime = 1.0 if all(each.miner.hotkey in self._limit.failing for each in computing) else OVERTIME
+        return min(seconds, self._lag() + max(overtime * period, _JITTER))
+
+    def _period(self) -> float:
+        return max(self._limit.usual, median_low(each.traffic.received for each in self._given))
+
+    def _lag(self) -> float:
+        """Return for how long most miners computed in this round. They have data for one period from then on."""
+        return median_low(max(0.0, each.traffic.described - each.traffic.sent) for each in self._given)
 
     def _is_gone(self, order: Awaited) -> bool:
         # A process on this machine does not fall asleep by itself, so its gradient is worth waiting for.
@@ -188,10 +197,11 @@ class QuorumWait:
         computing = order.traffic.sent > 0.0 and not order.traffic.described
         return hotkey in self._steady or (not self._steady and hotkey in self._limit.joining and computing)
 
-    def _enough(self) -> bool:
-        """Whether the contributions so far allow an optimizer step."""
+    def _enough(self, gone: int) -> bool:
+        """Whether the contributions so far allow an optimizer step, as `step.update.choose_rule` will decide."""
         strangers = sum(not each.miner.own for each in self._given)
-        return len(self._given) >= self._limit.fewest(self._refused, strangers)
+        has_own = strangers < len(self._given)
+        return len(self._given) >= self._limit.fewest(self._refused, strangers, gone if has_own else 0)
 
     def _count(self, order: Awaited, task: asyncio.Task[OrderResult]) -> None:
         failed = not task.cancelled() and task.exception() is not None  # an error in this process: ends the round

@@ -19,7 +19,7 @@ from fedgpt2.aggregation.sparse import Matrix
 from fedgpt2.batch import Batch
 from fedgpt2.config import Aggregation
 from fedgpt2.data.corpus import Corpus
-from fedgpt2.errors import MinerFault, Refused
+from fedgpt2.errors import MinerFault, Reason, Refused
 from fedgpt2.protocol.round_record import GateRecord
 from fedgpt2.protocol.streaming import Fragment
 from fedgpt2.storage.mps import one_at_a_time
@@ -81,12 +81,24 @@ def choose_rule(name: str, results: Sequence[AdmissionResult], not_relied_on: Co
 
     `name`: the rule of the run; `not_relied_on`: see `Roster`. The result depends on the number of miners (these
     included) and on how many were refused for a fault. The operator's own miners are never hostile.
+
+    If too few have answered, but one of them is the operator's, the miners that are gone do not count. The next round
+    would have these terms anyway, so an attacker gains nothing new by cutting off honest miners.
     """
     miners = {each.result.issued.miner.hotkey for each in results}.union(not_relied_on)
     refused = sum(isinstance(each.failure, MinerFault) for each in results)
-    strangers = sum(each.gradient is not None and not each.result.issued.miner.own for each in results)
-    by = terms(name, len(miners), refused)
-    return by.among(strangers)
+    admitted = [each.result.issued.miner for each in results if each.gradient is not None]
+    strangers = sum(not miner.own for miner in admitted)
+    by = terms(name, len(miners), refused).among(strangers)
+    if strangers < len(admitted) < by.least:
+        gone = sum(_is_gone(each) for each in results)
+        return terms(name, len(miners) - gone, refused).among(strangers)
+    return by
+
+
+def _is_gone(each: AdmissionResult) -> bool:
+    """Whether a miner has left or cannot be reached. One that is merely late takes part in the next round."""
+    return bool(each.result.traffic.away or (each.failure and each.failure.reason is Reason.UNREACHABLE))
 
 
 @one_at_a_time()
