@@ -20,11 +20,10 @@ from tests.gpu import second_device
 
 import busy_device
 import busy_sparse
-from fedgpt2.batch import Batch
+from fedgpt2.batch import Batch, BatchLike
 from fedgpt2.cli.main import main as fedgpt2
 from fedgpt2.codec import Payload
 from fedgpt2.codec.base import Packed
-from fedgpt2.data.tokens import Tokens
 from fedgpt2.event_loop import Threads
 from fedgpt2.gradient.sketch import Sketcher
 from fedgpt2.gradient.strategy import Exact, Result, check_stop
@@ -98,8 +97,8 @@ def main() -> int:
 def spare_the_emulator() -> None:
     """Count the work of passes, sketches and optimizer steps once for each size."""
 
-    def by_windows(_self: Evaluation, _weights: FlatState, windows: Tokens) -> Hashable:
-        return windows.shape
+    def by_windows(_self: Evaluation, _weights: FlatState, windows: BatchLike) -> Hashable:
+        return Batch.of(windows).tokens.shape
 
     for name in ("loss_of", "gradient_of"):
         setattr(Evaluation, name, busy_device.counted_once(getattr(Evaluation, name), by_windows))
