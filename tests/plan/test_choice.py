@@ -133,6 +133,12 @@ def test_the_host_has_the_first_machines_link_unless_it_is_given():
     assert usual.hours < fedgpt2.forecast(**group, validator={"down": 100.0, "up": 20.0}).hours
 
 
+def test_a_host_whose_friends_cannot_help_takes_the_time_of_one_machine():
+    found = fedgpt2.forecast(speeds=[str(SPEED)] * 3, tokens=10**6)
+    assert found.left_out.keys() == {2, 3}
+    assert found.hours == found.hours_alone
+
+
 def test_the_batch_follows_the_tokens_unless_it_is_given_or_the_run_is_older():
     new, old = resolve(ValidatorConfig()), resolve(ValidatorConfig(), 3)
     typed = resolve(ValidatorConfig(optimizer=Optimizer(batch=1 << 20)))

@@ -55,12 +55,11 @@ def forecast(
     choice = _choice(run, given, speeds, given.validator)
     mirrored = _choice(run, given, speeds, replace(given.validator, mirror=True))
     unlimited = _choice(run, given, speeds, ValidatorLink(0.0, 0.0))
-    alone = run.tokens * (1 + given.step_tokens / run.batch) / max(speeds)
     return Forecast(
-        hours=_hours(choice, weights, given.step_tokens),
-        hours_alone=alone / 3600,
-        hours_with_mirror=_hours(mirrored, weights, given.step_tokens),
-        hours_with_fast_validator=_hours(unlimited, weights, given.step_tokens),
+        hours=_hours(run, choice, weights, given.step_tokens),
+        hours_alone=_hours_alone(run, max(speeds), given.step_tokens),
+        hours_with_mirror=_hours(run, mirrored, weights, given.step_tokens),
+        hours_with_fast_validator=_hours(run, unlimited, weights, given.step_tokens),
         tokens=run.tokens,
         group_tokens=round(run.tokens * choice.estimate.token_factor),
         way=str(choice.estimate.exchange or "a gradient a round"),
@@ -69,10 +68,16 @@ def forecast(
     )
 
 
-def _hours(choice: Choice, weights: int, step_tokens: float) -> float:
+def _hours_alone(run: Run, speed: float, step_tokens: float) -> float:
+    return run.tokens * (1 + step_tokens / run.batch) / speed / 3600
+
+
+def _hours(run: Run, choice: Choice, weights: int, step_tokens: float) -> float:
     """Return the time of the whole run, with its optimizer steps and the first download of `weights` bytes."""
     estimate = choice.estimate
     machines = choice.machines.values()
+    if len(machines) == 1:  # `train` then works as a plain loop, without the validator's pause
+        return _hours_alone(run, max(each.speed for each in machines), step_tokens)
     steps = estimate.seconds / estimate.period * estimate.steps
     stepping = steps * step_tokens / fmean(each.speed for each in machines)
     download = weights * max(each.down for each in machines)

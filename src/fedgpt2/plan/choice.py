@@ -123,7 +123,7 @@ def _all_new(group: Sequence[Candidate]) -> bool:
 
 def _why(candidate: Candidate, slowdown: float) -> str:
     machine = candidate.machine
-    effect = f"the run would take {slowdown:.2g} times as long with all machines as without this one"
+    effect = f"the run would take {slowdown:,.1f} times as long with all machines as without this one"
     if not candidate.streams:
         return f"{effect}, because it cannot stream with a work log: update that miner, or give it more memory"
     rates = f"{8e-6 / machine.down:.3g} Mbit/s down and {8e-6 / machine.up:.3g} up" if machine.down else "its link"
