@@ -16,11 +16,12 @@ from fedgpt2.errors import RunDirectoryError, UsageError
 from fedgpt2.ledger.ledger import Ledger
 from fedgpt2.ledger.receipt_file import compare, of_other_ledgers, read_receipts
 from fedgpt2.ledger.receipts import ranked
-from fedgpt2.observe.names import Names
+from fedgpt2.observe.names import Names, short_key
 from fedgpt2.observe.text import many
 from fedgpt2.protocol.names import columns as name_columns
 from fedgpt2.protocol.round_record import MinerRecord, RoundRecord
 from fedgpt2.ranking.columns import columns
+from fedgpt2.ranking.places import by_place
 from fedgpt2.ranking.rank import Rank
 from fedgpt2.ranking.registry import RULES, ranking_name
 from fedgpt2.ranking.replay import (
@@ -128,11 +129,25 @@ def _table_text(ledger: Ledger, again: _Again, replayed: Replayed | None, *, as_
         answer = {"round": number, "head": head, "miners": miners}
         return json.dumps(answer | ({"replay": asdict(replayed)} if replayed else {}))
     shown = [f"Ranking after round {number}", "", *_with_names(again.last_rule().table_text(lines), names)]
+    shown += _place_lines(lines, names)
     if again.changes:
         shown += ["", *_change_lines(again.changes, ranks(table_of(again.records())[0]), lines)]
     elif replayed:
         shown += ["", *difference_lines(replayed)]
     return "\n".join(shown + ([f"the hash chain is intact; its head is {head}"] if replayed else []))
+
+
+def _place_lines(lines: Sequence[Rank], names: Mapping[str, str]) -> list[str]:
+    """List the places, as the end of a run does; none unless several miners have verified tokens."""
+    placed = [line for line in by_place(lines) if line.total]
+    if len(placed) < 2:
+        return []
+    rows = [
+        (f"{place}.", names.get(line.hotkey) or short_key(line.hotkey), f"{line.total:,}")
+        for place, line in enumerate(placed, 1)
+    ]
+    heading = "These ranks follow the payout for recent work. Places by the verified tokens of the whole run:"
+    return ["", heading, "", *columns(rows)]
 
 
 def _with_names(table: Sequence[str], names: Mapping[str, str]) -> list[str]:

@@ -57,7 +57,7 @@ def credit_line(news: News) -> str:
     """Say what the miner has earned; empty if the run does not count that."""
     parts = [] if news.verified_tokens is None else [f"{news.verified_tokens:,} verified tokens"]
     if news.place is not None:
-        parts.append(f"place {news.place} of {news.miners}")
+        parts.append(f"place {news.place} of {news.miners} in the whole run")
     return f"you have {', '.join(parts)}" if parts else ""
 
 
