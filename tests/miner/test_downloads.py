@@ -136,7 +136,7 @@ async def test_a_miner_that_waits_for_an_upload_is_not_taken_for_gone(rig, monke
         traffic = Traffic()
         exchanging = asyncio.create_task(exchange(validator, mirror, order, traffic))
         await bucket.waiting.wait()
-        assert not any(traffic.gone(1.0) for _ in range(1000))
+        assert not any(traffic.gone(1.0, 2) for _ in range(1000))
         bucket.resume.set()
         await exchanging
 

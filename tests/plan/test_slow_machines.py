@@ -72,8 +72,17 @@ def test_a_machine_that_returns_has_its_share_in_the_second_round(failures):
     assert not group.suspended_until
 
 
+@pytest.mark.parametrize("failure", ["late", "timed_out", "bad_message"])
+def test_many_misses_in_a_row_bring_no_suspension(failure):
+    group = Group()
+    for _ in range(20):
+        group.round(failure=failure)
+    assert not group.suspended_until
+    assert [group.round() for _ in range(3)][-1] == pytest.approx(FULL, rel=0.1)
+
+
 def test_a_machine_that_never_answers_is_suspended_but_not_for_long():
     group = Group()
-    for _ in range(8):
+    for _ in range(140):
         group.round(failure="late")
     assert group.suspended_until == group.number + 3

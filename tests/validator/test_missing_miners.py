@@ -40,3 +40,9 @@ async def test_a_streaming_round_gives_a_second_period_only_once(collect, steady
     async with Miners(link(0), link(1), link(2, seconds=1.3), link(3, seconds=FOREVER)) as miners:
         results, _ = await collect(miners, deadline=FOREVER, brief=True, usual=0.7, overdue=overdue)
     assert [result.received is not None for result in results] == [True, True, admitted, False]
+
+
+async def test_a_miner_that_keeps_missing_gets_no_overtime(collect, steady_clock):  # noqa: F811
+    async with Miners(link(0), link(1), link(2, seconds=1.95)) as miners:
+        results, _ = await collect(miners, deadline=FOREVER, brief=True, usual=1.6, overdue=MINERS, failing=MINERS)
+    assert [result.received is not None for result in results] == [True, True, False]

@@ -144,7 +144,7 @@ class Traffic:
     answer: Envelope | None = None  # the latest contribution or failure that the miner has signed for this order
     away: PeerError | None = None  # why the miner cannot be reached, while the validator waits for it to come back
     transfer: Callable[[], tuple[int, int]] = lambda: (0, 0)  # -> bytes moved and total bytes of the current transfer
-    gone: Callable[[float], PeerError | None] = lambda _usual: None  # see `link.liveness.Liveness.check`
+    gone: Callable[[float, int], PeerError | None] = lambda _usual, _rounds: None  # see `Liveness.check`
 
     def elapsed(self) -> float:
         """Seconds since the orders were sent."""

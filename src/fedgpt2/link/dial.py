@@ -119,10 +119,10 @@ class DialLink:
             for ref in needed:
                 await mirror.url(ref.digest)
 
-    def _gone(self, receiver: Receiver, usual: float) -> PeerError | None:
+    def _gone(self, receiver: Receiver, usual: float, rounds: int) -> PeerError | None:
         moved = self._client.bytes_sent + self._client.bytes_received + receiver.have
         # a miner may take its time to say that it is still busy with another run
-        return self._liveness.check(moved, math.inf if receiver.traffic.queued else usual)
+        return self._liveness.check(moved, math.inf if receiver.traffic.queued else usual, rounds)
 
     async def cancel(self, work_id: WorkId) -> None:
         """See `Link`."""

@@ -52,10 +52,11 @@ class Liveness:
         finally:
             self._paused = False
 
-    def check(self, moved: int, usual: float) -> PeerError | None:
+    def check(self, moved: int, usual: float, rounds: int) -> PeerError | None:
         """Return why the miner counts as gone, or None. Call it several times a second.
 
         `moved`: the bytes of the link so far, in both directions. `usual`: the seconds of a round.
+        `rounds`: for how many the miner may be silent.
         """
         now = time.monotonic()
         tick = 0.0 if self._paused else min(now - self._checked, _LONGEST_TICK)
@@ -65,7 +66,7 @@ class Liveness:
         self._checked = now
 
         # On a slow link, bytes may wait in buffers for as long as the miner's own orders take.
-        patience = 2 * max(usual, self.answer_seconds, _SHORTEST_ROUND)
+        patience = rounds * max(usual, self.answer_seconds, _SHORTEST_ROUND)
         if self._closed > _REDIAL_SECONDS:
             self.gone = NetworkError(Reason.UNREACHABLE, "it has closed its connections")
         elif self._silence > patience:

@@ -7,8 +7,8 @@ orders again, but as long as it is unsteady, rounds do not need its answer, nor 
 neither the miner's reliability in the ranking nor the number of hostile miners that the aggregation tolerates.
 
 Where the planner sizes the orders, a slow or absent miner gets less work instead. It becomes unsteady in the same way,
-but does harm only from its third missed order in a row, when smaller orders have not helped. Streaming rounds lose
-little by such a miner, so its pauses do not grow.
+but does harm only from its third missed order in a row, when smaller orders have not helped. Streaming rounds wait for
+such a miner only while the others have work. They suspend it after 128 misses in a row, and its pauses do not grow.
 
 Waiting for a turn, while the miner works for other runs, is no harm and never leads to a pause. But anyone can say that
 it is busy. So a miner that keeps a round waiting much longer than most, or whose turn does not come, also becomes
@@ -132,9 +132,9 @@ class Suspensions:
             cost = late or _missing(miner, step_lost=reason == "too_few")
             receiving = still_receiving(miner.reason, miner.sent, miner.bytes_down, mirror=self._mirror, least=least)
             history = self.histories.setdefault(miner.hotkey, History())
-            if cost and adapts and miner.reason in _SLOW and not miner.at_fault:
+            if cost and adapts and (streaming or miner.reason in _SLOW) and not miner.at_fault:
                 delay = True
-                cost = not miner.admitted and history.missed >= _TOO_OFTEN
+                cost = not miner.admitted and history.missed >= (patience if streaming else _TOO_OFTEN)
                 history.times = 0 if streaming else history.times
             history.missed = 0 if miner.admitted else history.missed + 1
             history.add(number, cost=cost, delay=delay, receiving=receiving and updates, patience=patience)

@@ -2,7 +2,7 @@
 
 Once a step is possible, the round waits for no miner that is gone (`link.liveness`). For one that is merely slow, a
 streaming round waits two periods, for most of which the others have data that they were given ahead. When that is used
-up, it waits no longer for a miner that keeps missing its orders. A round with gradients waits
+up, it waits no longer for a miner that is silent, or that keeps missing its orders. A round with gradients waits
 longer, because a late gradient is lost.
 
 An order may wait for its turn at a miner for as long as the round would wait for its answer. Then its time begins anew.
@@ -48,6 +48,7 @@ class WaitLimit:
     round does not wait until they have them. `brief`: the miners stream, and `usual` is the period. `overdue`: those
     that missed the last round or are often late; a streaming round gives them no second period. `failing`: those for
     which both holds; they get no overtime either. `min_miners`: those that the next round needs in order to begin.
+    `pause`: the validator's seconds between two rounds.
     """
 
     deadline: float
@@ -60,6 +61,7 @@ class WaitLimit:
     overdue: Collection[Hotkey] = ()
     min_miners: int = 1
     failing: Collection[Hotkey] = ()
+    pause: float = 0.0
 
 
 def wait_limit(config: ValidatorConfig, roster: Roster, plan: PlanRecord, workload: Workload) -> WaitLimit:
@@ -81,6 +83,7 @@ def wait_limit(config: ValidatorConfig, roster: Roster, plan: PlanRecord, worklo
         overdue=roster.having(MinerStatus.UNSTEADY).union(workload.failed),
         min_miners=config.round.min_miners,
         failing=roster.having(MinerStatus.UNSTEADY).intersection(workload.failed),
+        pause=workload.pause,
     )
 
 
@@ -137,7 +140,8 @@ class QuorumWait:
 
     def _seconds(self, pending: Sequence[Awaited]) -> float:
         """Return the seconds to wait in all for the `pending` orders, if there were no deadline."""
-        alive = [each for each in pending if not self._is_gone(each)]
+        is_urgent = self._others_run_out()
+        alive = [each for each in pending if not self._is_gone(each, is_urgent=is_urgent)]
         if len(self._orders) - len(pending) + len(alive) < self._limit.min_miners:
             # the next round would wait for them anyway, so they count until their links give up
             alive = [each for each in pending if not each.traffic.away]
@@ -178,11 +182,19 @@ class QuorumWait:
         """Return for how long most miners computed in this round. They have data for one period from then on."""
         return median_low(max(0.0, each.traffic.described - each.traffic.sent) for each in self._given)
 
-    def _is_gone(self, order: Awaited) -> bool:
+    def _others_run_out(self) -> bool:
+        """Whether most miners have answered a streaming round, and would be idle unless it ended now."""
+        if not (self._limit.brief and 2 * len(self._given) > len(self._orders)):
+            return False
+        period = self._period()
+        return self._waited >= max(OVERTIME * period, self._lag() + period - self._limit.pause - _TICK)
+
+    def _is_gone(self, order: Awaited, *, is_urgent: bool) -> bool:
         # A process on this machine does not fall asleep by itself, so its gradient is worth waiting for.
         may_sleep = self._limit.brief or not order.miner.loopback
         usual = max(self._answered, self._limit.usual) if self._given and may_sleep else math.inf
-        return bool(order.traffic.away or order.traffic.gone(usual))
+        silent_rounds = 1 if is_urgent else 2
+        return bool(order.traffic.away or order.traffic.gone(usual, silent_rounds))
 
     def _is_receiving(self, order: Awaited) -> bool:
         return order.miner.hotkey in self._limit.joining and not order.traffic.sent
