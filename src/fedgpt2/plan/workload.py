@@ -27,6 +27,7 @@ from statistics import median_low
 from fedgpt2.errors import Reason
 from fedgpt2.plan.link import Link
 from fedgpt2.protocol.deal import Deck
+from fedgpt2.protocol.messages import MAX_UPDATES
 from fedgpt2.protocol.round_record import (
     MinerRecord,
     PhaseSeconds,
@@ -191,6 +192,8 @@ class Workload:
     unneeded: dict[Hotkey, float] = field(default_factory=dict)  # miners that would slow the run -> seconds left out
     deck: Deck = field(default_factory=Deck)  # the sequences that are still to be given out
     failed: tuple[Hotkey, ...] = ()  # the miners of the last round whose orders were lost, the latest last
+    vanished_in: StreamRecord | None = None  # the last round that lost a miner, while updates since then are kept
+    rounds_to_return: int = 0  # for which they are
 
     def add_round(self, record: RoundRecord) -> None:
         """Add a round, whose step must be taken. Ranking, evaluation and checkpoint need not have ended."""
@@ -221,6 +224,7 @@ class Workload:
         if plan is not None and plan.transfers:
             self._add_transfers(miners, plan.transfers, length)
         self.stream = stream
+        self._add_vanished(miners)
         in_time = [miner for miner in miners if miner.status != "failed"]
         self.leads = _leads(in_time, stream.next_tokens if stream else {}, length)
         self._add_unneeded(plan.forecast.left_out if plan and plan.forecast else (), length)
@@ -234,6 +238,14 @@ class Workload:
         if miner.admitted and miner.claimed_seconds:
             return speed.after_speculation(miner.tokens, miner.claimed_seconds)
         return speed.after(miner, self.ahead.get(hotkey))
+
+    def _add_vanished(self, miners: Sequence[MinerRecord]) -> None:
+        self.rounds_to_return = max(0, self.rounds_to_return - 1)
+        if any(miner.reason == Reason.UNREACHABLE for miner in miners):
+            self.vanished_in = self.stream
+            self.rounds_to_return = MAX_UPDATES
+        elif not (self.stream and self.rounds_to_return):
+            self.vanished_in = None
 
     def _add_unneeded(self, hotkeys: Iterable[Hotkey], seconds: float) -> None:
         self.unneeded = {hotkey: self.unneeded.get(hotkey, 0.0) + seconds for hotkey in hotkeys}

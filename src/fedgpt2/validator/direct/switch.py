@@ -112,7 +112,8 @@ class Switch:
                 del self._ignored_until[hotkey]
         if any(each.hotkey not in self._ignored_until for each in self._others()):
             self._checked_until = now + _RETURN_SECONDS
-        return now > self._checked_until
+        # a friend that has vanished from a streaming run can still return without the complete weights
+        return now > self._checked_until and (self._ctx.training.is_direct or not workload.vanished_in)
 
     def _others(self) -> list[ConnectedMiner]:
         return [each for each in self._ctx.collector.miners if each.axon != self._machine.axon]

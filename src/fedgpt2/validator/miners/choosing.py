@@ -1,6 +1,7 @@
 """Ask the planner for the way of training and the miners of a round, in a run that leaves these to it."""
 
 from collections.abc import Callable, Collection
+from dataclasses import replace
 from functools import cache
 from statistics import median_low
 
@@ -10,6 +11,7 @@ from fedgpt2.config import ValidatorConfig
 from fedgpt2.link.base import ConnectedMiner
 from fedgpt2.plan.choice import Candidate, Choice, choose, machines_of
 from fedgpt2.plan.forecast import Exchange, Run
+from fedgpt2.plan.joining import awaiting_return, with_time_to_join
 from fedgpt2.plan.schedule import round_tokens
 from fedgpt2.plan.workload import Workload
 from fedgpt2.protocol.messages import ROUNDED_CODEC
@@ -23,6 +25,7 @@ _UPLINK = (
     "run it on a faster one, or upload each update once with --mirror.store"
 )
 _TOKENS_PER_PARAMETER = 20  # of a run without an end (Hoffmann et al., 2022, https://arxiv.org/abs/2203.15556)
+_HOME_UPLINK = 8 / 20e6  # seconds per byte
 _SHARED_UPLINK = 3  # from so many miners on, slow downloads point to the validator's uplink
 
 
@@ -68,6 +71,10 @@ def choice_for(
     machines = machines_of(workload, [each.hotkey for each in miners])
     if not machines:
         return None
+    receiving = joining(workload, miners).intersection(workload.failed)
+    for hotkey in receiving if config.mirror.store else ():
+        if workload.speed(hotkey).link.down is None:  # the upload to the mirror is under way, and reports no progress
+            machines[hotkey] = replace(machines[hotkey], down=_HOME_UPLINK, up=_HOME_UPLINK)
     whole = body_bytes(config.model.shape, ROUNDED_CODEC, "state")
     candidates = {
         each.hotkey: Candidate(
@@ -79,12 +86,15 @@ def choice_for(
         )
         for each in miners
     }
+    if workload.vanished_in and may_stream and all(each.loopback and each.streams for each in candidates.values()):
+        return awaiting_return(run, candidates, workload.vanished_in)
     present = Exchange.of(workload.stream) if workload.stream else None
     left = max(1, run.tokens - workload.tokens) if config.tokens else run.tokens
     forced = config.round.streaming == "on"
-    return choose(
+    choice = choose(
         run, candidates, left=left, least=config.round.min_miners, present=present, forced=forced, may_stream=may_stream
     )
+    return with_time_to_join(choice, {hotkey: candidates[hotkey].joining for hotkey in receiving})
 
 
 def forecast_of(run: Run, choice: Choice, *, mirror: bool = False) -> ForecastRecord:
