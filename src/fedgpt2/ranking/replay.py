@@ -82,12 +82,12 @@ def replay(
 def _is_earlier(record: RoundRecord, table: Table) -> bool:
     """Whether an earlier revision ranked the round. A run never goes back to one, so no later round escapes a check."""
     earlier = table.revision <= record.evidence.revision < ranking_rule_of(record.evidence).revision
-    return earlier and all(miner.ranking for miner in record.miners)
+    return earlier and not is_current(record) and all(miner.ranking for miner in record.miners)
 
 
 def is_current(record: RoundRecord) -> bool:
-    """Whether this revision of its rule ranked the round."""
-    return record.evidence.revision == ranking_rule_of(record.evidence).revision
+    """Whether today's code of its rule ranks the round as the recorded revision did."""
+    return ranking_rule_of(record.evidence).reproduces(record.evidence.revision)
 
 
 def without_plugins(records: Iterable[RoundRecord], allowed: Collection[str] = ()) -> Iterator[RoundRecord]:

@@ -48,6 +48,10 @@ class RankingRule(ABC, Generic[A]):
     def lines(self, accounts: Mapping[Hotkey, A], settings: Ranking, number: int) -> list[Rank]:
         """Return a line for each account after round `number`, best first (see `lines_by_score`)."""
 
+    def reproduces(self, revision: int) -> bool:
+        """Whether `advance` ranks a round of this `Evidence.revision` as it was ranked then; replays check those."""
+        return revision == self.revision
+
     def restore(self, accounts: Mapping[Hotkey, A], record: RoundRecord) -> Mapping[Hotkey, A]:
         """Return the accounts after a round that an earlier revision has ranked, and whose record stays as it is."""
         return self.advance(accounts, record)[0]

@@ -1,6 +1,8 @@
 """What the rounds show of each miner's work, and the credit, pay and trust that follow from it (docs/ranking.md).
 
-A miner's latest audit decides by what it is judged: the `checks` of its work log, or the `traces` of its text.
+A miner's latest audit decides by what it is judged: the `checks` of its work log, those in `streaming` rounds, or the
+`traces` of its text.
+
 Only arithmetic and square roots are used, in a fixed order, so every machine computes the same bits.
 """
 
@@ -12,11 +14,14 @@ from statistics import median_high
 
 from fedgpt2.protocol.round_record import Check, MinerRecord, RoundRecord, Trace
 from fedgpt2.ranking.verified.checks import CheckHistory, Usual, usual_of
+from fedgpt2.ranking.verified.sequential import CONVICTED
+from fedgpt2.ranking.verified.streaming import Peer, StreamHistory
 from fedgpt2.ranking.verified.traces import Estimate, TraceHistory, is_clear
 from fedgpt2.types import Hotkey, Trust
 
-__all__ = ["Account", "Entry", "add_round", "usual_signal"]
+__all__ = ["SEQUENTIAL", "Account", "Entry", "add_round", "usual_signal"]
 
+SEQUENTIAL = 9  # the first revision that accumulates the checks of streaming rounds
 _PROVEN, _ESTABLISHED = 5, 10  # `Account.streak` that ends a miner's probation, and that lifts its bound on tokens
 _HARM_ROUNDS, _HARM = 5, -3.0  # fewest rounds, and the t statistic of the effects below which a miner harms the model
 
@@ -45,6 +50,12 @@ class Account:
     checks: CheckHistory = field(default_factory=CheckHistory)
     total: float = 0.0  # verified tokens since round 1; below 0, a debt
     pending: int = 0  # tokens that wait for the verdict of its first audits
+    stream: StreamHistory = field(default_factory=StreamHistory)  # at most one of this and `checks` has checks
+
+    @property
+    def log(self) -> CheckHistory | StreamHistory:
+        """The checks by which it is judged; empty if its last audit was without a work log."""
+        return self.stream or self.checks
 
     @property
     def tokens(self) -> int:
@@ -59,19 +70,21 @@ class Account:
     @property
     def audited(self) -> bool:
         """Whether there is a check or a trace."""
-        return bool(self.checks or self.traces)
+        return bool(self.log or self.traces)
 
     @property
     def estimate(self) -> Estimate:
         """The share of its tokens that it used; with a log, the mean of its checks, between the worst and the best."""
-        if not self.checks:
+        if not self.log:
             return self.traces.estimate
-        shares = self.checks.shares
+        shares = self.log.shares
         return Estimate(math.fsum(shares) / len(shares), min(shares), max(shares))
 
     @property
     def confirmed(self) -> float:
         """The share of its tokens that a further round earns if no audit says otherwise, and its answers do no harm."""
+        if self.stream:
+            return self.stream.confirmed
         return self.checks.earned(checked=False) if self.checks else self.traces.share
 
     @cached_property
@@ -84,7 +97,7 @@ class Account:
     @property
     def barred(self) -> bool:
         """Whether its answers earn nothing, however much work went into them."""
-        return self.harmful or self.checks.worthless
+        return self.harmful or self.log.worthless
 
     @cached_property
     def paid_share(self) -> float:
@@ -103,9 +116,9 @@ class Account:
         reasons = (
             (not self.tokens, "none of its recent contributions was admitted"),
             (not self.audited, "not audited yet"),
-            (not self.checks and not self.traces.traced, "audits find no trace of its assigned text"),
+            (not self.log and not self.traces.traced, "audits find no trace of its assigned text"),
             (self.harmful, "its contributions raise the loss on held-out text"),
-            (self.checks.worthless, "its contributions do not lower the loss on its assigned text"),
+            (self.log.worthless, "its contributions do not lower the loss on its assigned text"),
             (not self.paid_share, "failed checks of its work log outweigh its recent work"),
         )
         return next((words for holds, words in reasons if holds), None)
@@ -122,7 +135,7 @@ class Account:
     @property
     def doubt(self) -> bool:
         """Whether a larger audit could change the miner's pay."""
-        if self.checks or self.paid_share == 1.0:
+        if self.log or self.paid_share == 1.0:
             return self.streak < _PROVEN
         return self.traces.traced or len(self.traces) < _PROVEN
 
@@ -134,18 +147,22 @@ class Account:
     @property
     def chance(self) -> float:
         """The least chance of a check of its next log. At this one, cheating stakes as much pay as it could win."""
+        if self.stream:
+            return 1.0 if self.stream.suspicion.following_up else 1 / (1 + self.streak)
         if not self.checks:
             return 1.0
         return 0.0 if self.checks.hopeless else 1 / (1 + self.streak)
 
     @property
     def trust(self) -> Trust:
-        """How far the next round relies on the miner. A single audit that finds nothing takes its weight."""
-        if not self.checks and self.traces.missed:
+        """How far the next round relies on the miner. Without a log, one audit that finds nothing takes its weight."""
+        if not self.log and self.traces.missed:
             return Trust(share=0.0)
-        if not self.checks and self.traces.undecided:
+        if not self.log and self.traces.undecided:
             return Trust()
         share = 0.0 if self.barred else self.confirmed
+        if self.stream and self.stream.suspicion.on_probation:
+            return Trust(share)
         return Trust(share, proven=self.streak >= _PROVEN, history=share * min(1.0, self.streak / _ESTABLISHED))
 
 
@@ -171,13 +188,33 @@ def add_round(accounts: Mapping[Hotkey, Account], record: RoundRecord) -> dict[H
     checks = {check.hotkey: check for check in evidence.checks or ()}
     usual = usual_of((updated[miner.hotkey].checks, checks.get(miner.hotkey)) for miner in record.miners)
     usual_effect = median_high(evidence.effects.values() or [0.0])
+    streams = bool(record.plan and record.plan.streaming) and evidence.revision >= SEQUENTIAL
+    peers = _peers(updated, record, checks) if streams and checks else {}
     for miner in record.miners:
         hotkey = miner.hotkey
         effect = (evidence.effects[hotkey], usual_effect) if hotkey in evidence.effects else None
         entry = Entry(record.round, miner.tokens if miner.admitted else 0, miner.at_fault, traces.get(hotkey), effect)
-        account = _with_audit(_counted(updated[hotkey], miner), entry, checks.get(hotkey), usual)
+        account = _counted(updated[hotkey], miner)
+        check = checks.get(hotkey)
+        if check and streams:
+            account = _with_streamed(account, entry, check, [peer for key, peer in peers.items() if key != hotkey])
+        elif account.stream and entry.tokens and not (check or entry.trace):
+            account = _with_streamed(account, entry, None, ())
+        else:
+            account = _with_audit(account, entry, check, usual)
         updated[hotkey] = _credited(account)
     return updated
+
+
+def _peers(
+    accounts: Mapping[Hotkey, Account], record: RoundRecord, checks: Mapping[Hotkey, Check]
+) -> dict[Hotkey, Peer]:
+    """Return the miners of a streaming round that have been checked, in it or before."""
+    return {
+        miner.hotkey: accounts[miner.hotkey].stream.as_peer(record.round, miner.tokens, checks.get(miner.hotkey))
+        for miner in record.miners
+        if accounts[miner.hotkey].stream or miner.hotkey in checks
+    }
 
 
 def _aged(account: Account, forgotten: int) -> Account:
@@ -204,13 +241,31 @@ def _with_audit(account: Account, entry: Entry, check: Check | None, usual: Usua
     elif checks and entry.tokens:
         entry = replace(entry, credit=entry.tokens * checks.earned(checked=check is not None))
         streak = streak + 1 if checks.passed else 0
-    return replace(account, entries=(*account.entries, entry), streak=streak, checks=checks)
+    # The suspicion stays, or a miner could clear it by one round without a log.
+    stream = replace(account.stream, judged=(), rounds=0) if check or entry.trace else account.stream
+    return replace(account, entries=(*account.entries, entry), streak=streak, checks=checks, stream=stream)
+
+
+def _with_streamed(account: Account, entry: Entry, check: Check | None, peers: Sequence[Peer]) -> Account:
+    """Add an admitted entry of a streaming miner; its `check`, if any, is compared with the `peers`."""
+    stream = account.stream
+    if account.checks and not account.confirmed and not account.checks.judged[-1].check.steps:
+        # A check at the miner's own weights is exact, so its verdict holds when the run begins to stream.
+        stream = replace(stream, judged=account.checks.judged[-1:], suspicion=CONVICTED)
+    stream, credit = stream.after(entry.round, entry.tokens, check, peers)
+    return replace(
+        account,
+        entries=(*account.entries, replace(entry, credit=credit)),
+        streak=account.streak + (not stream.suspicion.following_up),
+        checks=CheckHistory(),
+        stream=stream,
+    )
 
 
 def _credited(account: Account) -> Account:
     """Add the newest entry to the total."""
     entry = account.entries[-1]
-    if not account.checks and account.traces.undecided:
+    if not account.log and account.traces.undecided:
         return replace(account, pending=account.pending + entry.tokens)
     credit = entry.tokens * account.confirmed if entry.credit is None else entry.credit
     credit += account.pending * account.confirmed

@@ -2,7 +2,7 @@
 
 Rounds without a check earn their tokens. A check that had the chance p stands for 1 / p rounds, and costs twice the
 work that it finds missing in them. So whoever skips a share s of the work, in whichever rounds, expects at most
-1 - 2 s of the pay, and chance costs an honest miner nothing.
+1 - 2 s of the pay, and chance costs an honest miner nothing. Streaming rounds have their own rule (`streaming`).
 
 Only arithmetic is used, in a fixed order, so every machine computes the same bits.
 """
@@ -13,12 +13,12 @@ from statistics import median_high, median_low
 
 from fedgpt2.protocol.round_record import Check
 
-__all__ = ["CheckHistory", "Usual", "usual_of"]
+__all__ = ["ALIGNMENT", "KEPT", "MISSES", "PENALTY", "CheckHistory", "Judged", "Usual", "usual_of"]
 
 _FULL = 0.95  # squared cosine that counts as all work; the rest is left for rounding
 _FULL_IF_SHORT = 0.8  # the gradients of short answers nearly cancel in a check, and their rounding errors do not
-_PENALTY = 2.0
-_KEPT = 8  # checks of a miner that are remembered, however old
+PENALTY = 2.0
+KEPT = 8  # checks of a miner that are remembered, however old
 
 # if the miner had other weights than the validator
 _FULL_COVERAGE = 0.9
@@ -26,8 +26,8 @@ _COSINES = (0.15, 0.92)  # needed after any drift, and without drift; other text
 _BLURRED = 0.6  # if a lower cosine is enough, honest coverage falls with it
 _DRIFT = 2.5  # most drift, as a multiple of the usual; miners with small orders have twice as much
 
-_ALIGNMENT = 0.125  # least `Check.alignment` of a useful answer, as a share of the usual
-_MISSES = 3  # so many remembered checks without a useful answer end the pay
+ALIGNMENT = 0.125  # least `Check.alignment` of a useful answer, as a share of the usual
+MISSES = 3  # so many remembered checks without a useful answer end the pay
 
 
 @dataclass(frozen=True)
@@ -39,13 +39,16 @@ class Usual:
 
 
 @dataclass(frozen=True)
-class _Judged:
+class Judged:
+    """A check, and what it shows."""
+
     check: Check
     share: float  # of the work that it confirms, 0 to 1
     useful: bool  # whether the answer lowers the loss of the checked text
 
     @property
     def passed(self) -> bool:
+        """Whether it found all work, and a useful answer."""
         return self.share == 1.0 and self.useful
 
 
@@ -53,7 +56,7 @@ class _Judged:
 class CheckHistory:
     """A miner's last checks, oldest first. `passed` and `earned` need at least one."""
 
-    judged: tuple[_Judged, ...] = ()
+    judged: tuple[Judged, ...] = ()
 
     def __bool__(self) -> bool:
         """Whether there is a check."""
@@ -61,8 +64,8 @@ class CheckHistory:
 
     def after(self, check: Check, usual: Usual) -> "CheckHistory":
         """Return the history with one more check."""
-        useful = check.alignment > _ALIGNMENT * max(0.0, usual.alignment)
-        return CheckHistory((*self.judged, _Judged(check, _confirmed(check, usual), useful))[-_KEPT:])
+        useful = check.alignment > ALIGNMENT * max(0.0, usual.alignment)
+        return CheckHistory((*self.judged, Judged(check, _confirmed(check, usual), useful))[-KEPT:])
 
     @property
     def shares(self) -> list[float]:
@@ -77,18 +80,18 @@ class CheckHistory:
     @property
     def worthless(self) -> bool:
         """Whether its answers, whatever its log shows, often do nothing for its own text."""
-        return sum(not each.useful for each in self.judged) >= _MISSES
+        return sum(not each.useful for each in self.judged) >= MISSES
 
     @property
     def hopeless(self) -> bool:
         """Whether so many checks in a row have earned nothing that more would be a waste."""
-        failed = [each for each in self.judged if not each.useful or _PENALTY * (1 - each.share) >= 1]
-        return len(failed) == _KEPT
+        failed = [each for each in self.judged if not each.useful or PENALTY * (1 - each.share) >= 1]
+        return len(failed) == KEPT
 
     def earned(self, *, checked: bool) -> float:
         """Return the share of a round's tokens that is credited; it is negative if earlier credit is taken back."""
         last = self.judged[-1]
-        lost = _PENALTY * (1 - last.share)
+        lost = PENALTY * (1 - last.share)
         return 1 - lost / last.check.chance if checked else max(0.0, 1 - lost)
 
 

@@ -8,8 +8,8 @@ import msgspec
 from fedgpt2.config import Ranking
 from fedgpt2.protocol.round_record import MinerRanking, MinerRecord, RoundRecord
 from fedgpt2.ranking.rank import Rank, lines_by_score, placed, plain_verdict
-from fedgpt2.ranking.rule import Doubts, RankingRule
-from fedgpt2.ranking.verified.accounts import Account, add_round, usual_signal
+from fedgpt2.ranking.rule import REVISION, Doubts, RankingRule
+from fedgpt2.ranking.verified.accounts import SEQUENTIAL, Account, add_round, usual_signal
 from fedgpt2.types import Hotkey, Trust
 
 __all__ = ["Verified"]
@@ -20,6 +20,11 @@ class Verified(RankingRule[Account]):
 
     account = Account
     meter = "audits"
+    revision = SEQUENTIAL
+
+    def reproduces(self, revision: int) -> bool:
+        """Also return True for the released revision, whose rounds `add_round` still ranks as it did."""
+        return revision in (REVISION, self.revision)
 
     def advance(
         self, accounts: Mapping[Hotkey, Account], record: RoundRecord

@@ -21,7 +21,7 @@ from fedgpt2.validator.miners.suspension import History, Suspensions
 __all__ = ["read_rounds", "summary_after"]
 
 _EVERY = 100  # rounds between summaries
-_VERSION = (10, REVISION)  # raise the first number if the same rounds give another summary
+_VERSION = (11, REVISION)  # raise the first number if the same rounds give another summary
 
 
 class _Summary(msgspec.Struct, frozen=True):
