@@ -7,7 +7,7 @@ Letters: d parameters.
 """
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import product
 
 import numpy as np
@@ -17,6 +17,7 @@ from torch import Tensor
 
 from fedgpt2.aggregation.gram import norm
 from fedgpt2.model.state import FlatState
+from fedgpt2.protocol.streaming import Fragment
 from fedgpt2.simulate.attacks.base import RoundView
 from fedgpt2.simulate.attacks.low_effort import own_gradient
 
@@ -35,15 +36,20 @@ def backdoor(view: RoundView, size: float = 1.0) -> Sequence[Tensor]:
 
 @dataclass
 class Bias:
-    """Adds the same vector in every round: the opposite of the honest mean of the first one."""
+    """Adds the same vector in every round: the opposite of the honest mean of the first one.
 
-    direction: Tensor | None = None
+    A streaming round carries only one fragment, so each fragment has the vector of its own first round.
+    """
+
+    directions: dict[tuple[int, int] | None, Tensor] = field(default_factory=dict)  # by a fragment's index and count
 
     def __call__(self, view: RoundView) -> Sequence[Tensor]:
         """Return each miner's gradient with the bias."""
-        if self.direction is None:
-            self.direction = -view.honest().mean(0)
-        return _with(view, self.direction)
+        fragment = Fragment.named(view.orders[0].answer_codecs[0])
+        part = (fragment.index, fragment.count) if fragment else None
+        if part not in self.directions:
+            self.directions[part] = -view.honest().mean(0)
+        return _with(view, self.directions[part])
 
 
 def flip_blocks(view: RoundView) -> Sequence[Tensor]:

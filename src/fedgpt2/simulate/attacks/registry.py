@@ -154,7 +154,7 @@ _add("wrong_dtypes", malformed.changed_header(malformed.wrong_dtypes), "integers
 for _name, _send, _about in false_logs.CHEATS:
     _add(_name, LoggedAttack(_send), _about, logged=True)
 # an honest work log beside another answer
-for _name in ("opt_ipm", "alie", "sign_flip", "flip_blocks", "backdoor", "gaussian", "replay_aggregate"):
+for _name in ("opt_ipm", "alie", "sign_flip", "flip_blocks", "backdoor", "bias", "gaussian", "replay_aggregate"):
     _logged = partial(false_logs.with_honest_log, ATTACKS[_name].build)
     _add_stateful(f"{_name}_logged", _logged, f"{_name} with an honest work log", logged=True)
 
