@@ -13,6 +13,7 @@ from torch import Tensor
 from fedgpt2.aggregation.foreign import Text
 from fedgpt2.aggregation.history import History
 from fedgpt2.aggregation.sparse import Matrix, Row
+from fedgpt2.model_spec import ModelSpec
 from fedgpt2.protocol.streaming import Fragment
 from fedgpt2.types import Hotkey, Trust
 
@@ -36,6 +37,8 @@ class Admitted:
     heads: Callable[[], Mapping[int, tuple[Matrix, Text]]] = dict
     fragment: Fragment | None = None  # the part of the weights that all rows cover; None: the whole model
     masked: bool = False  # whether the data has a loss mask
+    spec: ModelSpec | None = None  # the tensors that a row consists of; without it, fragments are not screened
+    muon: bool = False  # whether the steps in a fragment's matrices are Muon's
 
 
 @dataclass(frozen=True)

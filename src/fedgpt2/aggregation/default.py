@@ -3,6 +3,7 @@
 What hostile miners could do with admitted contributions, and what stops them:
 
     add the gradient of a phrase (a backdoor)     rows of tokens that their text lacks show it (`foreign`)
+    add it to a fragment of local steps           it is less even than an optimizer's steps (`uneven`)
     add the same small bias in every round        miners whose running mean deviates are left out (`history`)
     send values that are not from their text      no weight from the round after an audit (`verified`)
     prove the work, and then oppose the others    no weight in that round (`verified`)
@@ -17,8 +18,9 @@ from torch import Tensor
 
 from fedgpt2.aggregation.base import SMALLEST, Admitted, Aggregate, Terms
 from fedgpt2.aggregation.foreign import excesses, foreign
-from fedgpt2.aggregation.history import History, deviating, updated
+from fedgpt2.aggregation.history import History, deviating, quarantined, updated
 from fedgpt2.aggregation.pipeline import Pipeline
+from fedgpt2.aggregation.uneven import uneven, unevenness
 from fedgpt2.aggregation.verified import verified_mean
 
 __all__ = ["VerifiedPipeline"]
@@ -56,7 +58,10 @@ class VerifiedPipeline(Pipeline):
             fragment = admitted.fragment
             history = updated(history, hotkeys, rows, norms, admitted.key, centred=bool(trust), fragment=fragment)
             biased = deviating(history, hotkeys, by.f, [each.history for each in trust], fragment=fragment)
-            suspects = [*dict.fromkeys((*_teaching_other_text(admitted, by.f), *biased))][: by.f]
+            teaching = _teaching_other_text(admitted, by.f)
+            if fragment:  # a phrase shows in some fragments only, but the others would teach it too
+                teaching, history = quarantined(history, hotkeys, teaching)
+            suspects = [*dict.fromkeys((*teaching, *biased))][: by.f]
         formed = None
         if trust:
             formed = verified_mean(
@@ -67,8 +72,13 @@ class VerifiedPipeline(Pipeline):
 
 
 def _teaching_other_text(admitted: Admitted, f: int) -> list[int]:
-    """Return the indices of at most `f` contributions that teach tokens which their text lacks; none without audits."""
-    read = admitted.heads() if f and admitted.trust else {}
+    """Return the indices of at most `f` contributions that show other text than the assigned one."""
+    if not f:
+        return []
+    if admitted.fragment and admitted.spec:
+        scores = unevenness(admitted.rows, admitted.tokens, f, admitted.fragment, admitted.spec, muon=admitted.muon)
+        return [*uneven(scores)]
+    read = admitted.heads() if admitted.trust else {}  # a run without audits does not read the assigned text
     if not read:
         return []
     heads, texts = zip(*read.values(), strict=True)

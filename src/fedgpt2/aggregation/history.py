@@ -33,15 +33,18 @@ from fedgpt2.model.state import device_of
 from fedgpt2.protocol.streaming import Fragment
 from fedgpt2.types import Hotkey
 
-__all__ = ["History", "deviating", "project", "updated"]
+__all__ = ["History", "deviating", "project", "quarantined", "updated"]
 
 History = Mapping[str, Tensor]
 """For each miner k + 2 values (k = 4,096). The first k are a weighted sum, over the rounds, of the differences between
 the miner's projected gradient and the median of all projected gradients. Then follow the sum of the weights, and the
 norm that the first k values would have if these differences were independent noise. The key is the hotkey, and for a
-fragment also its place, as in "5F3sa... @0of6"."""
+fragment also its place, as in "5F3sa... @0of6". A miner in quarantine has a further key, "5F3sa... @quarantine",
+whose only value is the number of rounds left."""
 
 _AT = " @"
+_QUARANTINE = f"{_AT}quarantine"
+_QUARANTINE_ROUNDS = 12  # two passes over the fragments
 _DECAY = 0.9  # factor of all weights per round, so that a mean covers about ten rounds
 _LIMIT = 1.3  # largest deviation allowed, relative to independent noise; honest miners: 0.8 to 1.3, constant bias: 3
 _SLACK = 0.7  # added for a verified miner: an honest one reaches 1.9 while it stays on the same documents
@@ -124,7 +127,19 @@ def updated(
         sums = before[:-1] + (1 - _DECAY) * torch.cat([deviation, torch.ones(1)])
         noise = math.hypot(float(before[-1]), (1 - _DECAY) * length)
         now[_name(hotkey, fragment)] = torch.cat([sums, torch.tensor([noise])])
-    return {name: values for name, values in now.items() if values[-2] > _FORGOTTEN}
+    return {name: values for name, values in now.items() if name.endswith(_QUARANTINE) or values[-2] > _FORGOTTEN}
+
+
+def quarantined(history: History, hotkeys: Sequence[Hotkey], found: Sequence[int]) -> tuple[list[int], History]:
+    """Count a round, and begin a quarantine for the miners with the indices `found`.
+
+    Returns the indices of all `hotkeys` in quarantine, the `found` ones first, and the history after the round.
+    """
+    now = {name: values for name, values in history.items() if not name.endswith(_QUARANTINE)}
+    now |= {name: left - 1 for name, left in history.items() if name.endswith(_QUARANTINE) and left > 0}
+    earlier = [i for i, hotkey in enumerate(hotkeys) if hotkey + _QUARANTINE in now and i not in found]
+    now |= {hotkeys[i] + _QUARANTINE: torch.tensor([float(_QUARANTINE_ROUNDS)]) for i in found}
+    return [*found, *earlier], now
 
 
 def _name(hotkey: str, fragment: Fragment | None) -> str:

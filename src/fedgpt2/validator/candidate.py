@@ -63,6 +63,7 @@ def candidate_weights(
         out=training.aggregate.flat,
         corpus=ctx.corpus,
         trust=trust_of(ctx, [each.hotkey for each in gradients]),
+        optimizer=ctx.config.optimizer.name,
     )
     training.follow(plan)
     if prepare_step(training, combined).reason:

@@ -54,7 +54,9 @@ async def train_round(ctx: RunContext, role: Role) -> None:
 
     # weigh them by this validator's own audits, and tolerate f hostile miners
     trust = trust_of(ctx, [each.hotkey for each in now.admitted])
-    weigh = partial(aggregate, ctx.config.aggregation.rule, out=role.aggregate, corpus=ctx.corpus, trust=trust)
+    rule = ctx.config.aggregation.rule
+    optimizer = ctx.config.optimizer.name
+    weigh = partial(aggregate, rule, out=role.aggregate, corpus=ctx.corpus, trust=trust, optimizer=optimizer)
     now.combined = await now.work("aggregate", weigh, role.terms(), now.admitted, ctx.training.history, now.seed)
 
     # the loss gate: lower the learning rate until the step raises the loss on secret text little or not at all

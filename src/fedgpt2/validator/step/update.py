@@ -18,6 +18,7 @@ from fedgpt2.aggregation.registry import combine, terms
 from fedgpt2.aggregation.sparse import Matrix
 from fedgpt2.batch import Batch
 from fedgpt2.config import Aggregation
+from fedgpt2.config.defaults import MUONS
 from fedgpt2.data.corpus import Corpus
 from fedgpt2.errors import MinerFault, Reason, Refused
 from fedgpt2.protocol.round_record import GateRecord
@@ -112,12 +113,13 @@ def aggregate(
     out: Tensor,
     corpus: Corpus,
     trust: Mapping[Hotkey, Trust] | None = None,
+    optimizer: str = "",
 ) -> Combined:
     """Write the aggregate of `gradients` to `out`, fp32 [d], unless they are too few. Changes nothing else.
 
     `rule`: that of the run; `by`: the terms of the round; `history`: the running means of the miners' gradients before
-    it; `trust`: what audits have shown of the miners. Raises SetupError if a user's own rule fails, and CorpusError
-    if the targets of masked data cannot be counted.
+    it; `trust`: what audits have shown of the miners; `optimizer`: the name of the one with which they stream.
+    Raises SetupError if a user's own rule fails, and CorpusError if the targets of masked data cannot be counted.
     """
     if len(gradients) < by.least:
         return Combined(by, history, SkipReason.TOO_FEW)
@@ -131,10 +133,11 @@ def aggregate(
         seed=seed.for_rule(),
         key=seed.key,
         trust=() if trust is None else [trust[hotkey] for hotkey in hotkeys],
-        # a fragment follows from the text of several rounds, and has few whole rows of the head
-        heads=dict if fragment else partial(_heads, gradients, corpus),
+        heads=partial(_heads, gradients, corpus),
         fragment=fragment,
         masked=corpus.manifest.packed,
+        spec=gradients[0].issued.order.model.spec(),
+        muon=optimizer in MUONS,
     )
     formed, history = combine(rule, by, admitted, history, out)
     weights = dict(zip(hotkeys, formed.weights, strict=True))
