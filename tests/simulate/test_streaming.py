@@ -83,9 +83,13 @@ def test_each_miner_does_the_work_of_its_speed_and_is_weighted_by_it(run):
     assert [miner.weight for miner in late] == pytest.approx(by_work, abs=0.01)
 
 
-@pytest.mark.xfail(raises=AssertionError, reason="known limit: so small a model drifts so much that honest checks fail")
-def test_each_miner_is_paid_by_its_speed(run, by_slots):
-    told = run(miners=3, emulate={"speeds": ("0.5", "1", "2")}, ranking=AUDITED, tokens=6000)
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 6))])
+@pytest.mark.parametrize("order", ["by_slots", "by_epochs"])
+def test_each_miner_is_paid_by_its_speed(run, request, order, seed):
+    if order == "by_slots":
+        request.getfixturevalue(order)
+    told = run(miners=3, emulate={"speeds": ("0.5", "1", "2")}, ranking=AUDITED, tokens=6000, run={"seed": seed})
+    assert sum(miner.work.total for miner in told.records[-1].miners) == sum(each.tokens for each in told.records)
     late = sorted(told.records[-3].miners, key=lambda miner: miner.tokens)
     assert [miner.pay for miner in late] == pytest.approx([1 / 7, 2 / 7, 4 / 7], abs=0.06)
 
