@@ -59,6 +59,17 @@ def test_half_of_the_work_gets_about_half_of_the_pay_and_less_weight(run, attack
     assert hostile.weight < 0.65 * honest.weight
 
 
+def test_a_part_of_each_sequence_does_not_pass_for_a_whole_span(run):
+    def quarter(task):
+        return task.gradient(task.weights, task.windows[:, :17])
+
+    lossy = {"model": {"preset": "2x2x64x64x512"}, "codec": {"gradient": "int8"}}
+    _, miners, _ = run({0: quarter}, miners=2, rounds=8, data={"windows": 12, "seq_len": 64}, **lossy)
+    lazy, honest = sorted(miner.work.paid for miner in miners)
+    assert lazy == pytest.approx(0.25, abs=0.07)
+    assert honest == 1.0
+
+
 @pytest.mark.parametrize(
     "attack",
     [

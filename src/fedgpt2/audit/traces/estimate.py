@@ -13,10 +13,12 @@ the measurements behind the constants.
 """
 
 import math
+from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from statistics import NormalDist
 
 import numpy as np
+from msgspec import structs
 from numpy.typing import NDArray
 
 from fedgpt2.protocol.round_record import Trace
@@ -32,12 +34,14 @@ __all__ = [
     "fair_tokens",
     "plan_audit",
     "read_trace",
+    "refined",
     "thinned",
 ]
 
 Float64 = NDArray[np.float64]
 
 _STRENGTH = 3.0  # spans are made so long that honest work has about this d
+_CERTAIN = 5.0  # sigmas of an audit from which its estimate of d is more than noise
 _WEAKEST = 1.0  # with a smaller d, a weak trace of all text could not be told from a strong one of a part
 _THRESHOLD = 0.3  # t / d
 _MARGIN, _WEAKER = 0.7, 8  # a weak honest miner has this share of the usual signal; most factor below `Manner.signal`
@@ -129,11 +133,9 @@ def read_trace(
     hotkey: Hotkey, layer: int, audit: Audit, manner: Manner, *, assigned: Float64, held_out: Float64
 ) -> Trace:
     """Estimate the used share of a miner's text from the matches of `assigned` and of `held_out` spans."""
-    scale = float(held_out.std(ddof=1))
-    z = (assigned - held_out.mean()) / scale if scale > 0.0 else np.zeros(len(assigned))  # a matrix of zeros
+    z = _standardised(assigned, held_out)
     mean, cdf = float(z.mean()), NormalDist().cdf
-    measured = (float(np.square(z).mean()) - 1.0) / (mean * (1.0 + manner.spread**2)) if mean > 0.0 else 0.0
-    strength = max(audit.least, measured)
+    strength = max(audit.least, _strength(z, manner))
     threshold = _THRESHOLD * strength
     false = cdf(_LEAK * strength - threshold)
     spread = math.hypot(1.0, manner.spread * strength)
@@ -154,3 +156,33 @@ def read_trace(
         signal=round(mean / audit.scale, 4),
         full=manner.full,
     )
+
+
+def refined(trace: Trace, audit: Audit, manner: Manner, halves: Iterable[tuple[int, Float64, Float64]]) -> Trace:
+    """Count the used share again, on the shortest pieces of the spans that still leave a clear trace.
+
+    Spans are planned for a weak trace. In a strong one, a third of a span passes for all of it, so a miner could skip
+    the rest. `halves`: for ever shorter pieces, their tokens and the matches of the assigned and the held-out ones.
+    """
+    if trace.sigmas < _CERTAIN:
+        return trace
+    finest = trace
+    for span, assigned, held_out in halves:
+        if _strength(_standardised(assigned, held_out), manner) < _STRENGTH:
+            break
+        shorter = replace(audit, span=span)
+        finest = read_trace(trace.hotkey, trace.layer, shorter, manner, assigned=assigned, held_out=held_out)
+    # Pieces of one span are not independent, so they say no more about whether there is a trace.
+    return structs.replace(finest, sigmas=trace.sigmas, signal=trace.signal)
+
+
+def _standardised(assigned: Float64, held_out: Float64) -> Float64:
+    """Return z of each assigned span; zeros for a contribution of zeros."""
+    scale = float(held_out.std(ddof=1))
+    return (assigned - float(held_out.mean())) / scale if scale > 0.0 else np.zeros(len(assigned))
+
+
+def _strength(z: Float64, manner: Manner) -> float:
+    """Estimate d."""
+    mean = float(z.mean())
+    return (float(np.square(z).mean()) - 1.0) / (mean * (1.0 + manner.spread**2)) if mean > 0.0 else 0.0

@@ -17,7 +17,7 @@ from torch import Tensor
 from fedgpt2 import codec
 from fedgpt2.audit.base import AuditedRound, Chosen, Findings, Submission
 from fedgpt2.audit.effects import effects
-from fedgpt2.audit.traces.estimate import EXACT, LOCAL, Audit, Manner, adapted, plan_audit, read_trace, thinned
+from fedgpt2.audit.traces.estimate import EXACT, LOCAL, Audit, Manner, adapted, plan_audit, read_trace, refined, thinned
 from fedgpt2.audit.traces.matching import Query, token_matches, token_squares, whiten
 from fedgpt2.batch import Batch
 from fedgpt2.model.factors import Factors
@@ -181,12 +181,30 @@ def _traces(
     found = token_matches(white, queries)
     norms, *matches = np.split(torch.cat([squares, *found]).cpu().double().numpy(), _ends(len(squares), rows))
     for sample, each, values in zip(samples, rows, matches, strict=True):
-        span, tokens = sample.audit.span, np.stack([values, norms[each]])
-        blocks = tokens[:, :held].reshape(2, -1, null_span)[..., : null_span // span * span]
-        assigned, held_out = _span_matches(_sums(tokens[:, held:], span), _sums(blocks, span))
-        if len(assigned) and len(held_out) > 1 and np.isfinite(values).all():
+        tokens = np.stack([values, norms[each]])
+        lengths = _halving(tokens[:, held:], tokens[:, :held].reshape(2, -1, null_span), sample.audit.span)
+        if np.isfinite(values).all() and (planned := next(lengths, None)):
+            _, assigned, held_out = planned
             hotkey = sample.submission.hotkey
-            yield read_trace(hotkey, layer, sample.audit, sample.manner, assigned=assigned, held_out=held_out)
+            trace = read_trace(hotkey, layer, sample.audit, sample.manner, assigned=assigned, held_out=held_out)
+            yield refined(trace, sample.audit, sample.manner, lengths)
+
+
+def _halving(
+    own: NDArray[np.float64], null: NDArray[np.float64], longest: int
+) -> Iterator[tuple[int, NDArray[np.float64], NDArray[np.float64]]]:
+    """Yield a length, and the matches of assigned and of held-out pieces of it: whole spans, their halves, and so on.
+
+    `own` [2, tokens] and `null` [2, spans, tokens of each] are the matches and the squared norms of single tokens.
+    """
+    kinds = (own.reshape(2, -1, longest), null)
+    span = longest
+    while span:
+        assigned, held_out = _span_matches(*(_sums(each[..., : each.shape[2] // span * span], span) for each in kinds))
+        if not len(assigned) or len(held_out) <= 1:
+            return
+        yield span, assigned, held_out
+        span //= 2
 
 
 def _on(like: Tensor, rows: NDArray[np.int64]) -> Tensor:
