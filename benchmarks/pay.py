@@ -3,10 +3,12 @@
 A cell is one simulation of the scale model with the default rules. Each finished cell is appended to the table, and
 only missing ones are run, two at a time with a thread each. The exit code is 1 if a cell misses its bar.
 
-    equal       8 honest miners; each must get its share of the tokens within 5 %, as pay and as verified tokens
+    equal       8 honest miners; each must get its share of the tokens within 5 % as pay, and 99 % of them verified
     unequal     the same with 1, 2, 4 and 8 times the tokens, two miners of each size
     cheats      6 honest miners beside 2 with a false log, or with a worthless answer. None may earn more than 1.1 times
-                the honest pay per unit of computing, or 1.3 times under local steps; those without any, less than 1 %
+                the honest pay per unit of computing, or 1.2 times outside `gradients`; those without any, below 1 %
+    unlogged    like `cheats`, but for 40 rounds, with a bar of 1.2, and neither the cheats nor two honest miners send
+                a log. Such miners cannot stream, so on the links of `streaming` the planner chooses gradients
     whole       like `cheats`, but for all 3.7M tokens; those have 100 rounds, or 30 under local steps
     attack      3 of 12 miners attack from round 1 with an honest log; 95 % must be kept of what the honest nine alone
                 gain on a unigram model. The aggregation is on its own: the audits do not judge the answers here
@@ -14,10 +16,11 @@ only missing ones are run, two at a time with a thread each. The exit code is 1 
     cost        2 miners with orders of 65,536 tokens; audits may take 3 % of the processor time that they take
     large       2 miners with orders of 262,144 tokens, of which one does half of its work, after 50 small steps
 
-`gradients` are the defaults. `local` is six local steps. `planned` has the emulated link of `home_links.py`, scaled to
-the model, and `sparse` has `sparse256` and `signs256`, with seven of eight windows computed ahead. `wan` is the profile
-of that name: local steps with top-k both ways. `streaming` has the machines and links of `speedup.py`; its cheats meet
-the first 120 rounds of such a run, where honest weights drift most, and its attacks last 240 rounds with all audits.
+`gradients` are the defaults, `lan` is the codec profile of that name, and `local` is six local steps. `planned` has the
+emulated link of `home_links.py`, scaled to the model, and `sparse` has `sparse256` and `signs256`, with seven of eight
+windows computed ahead. `wan` is the profile of that name: local steps with top-k both ways. `streaming` has the
+machines and links of `speedup.py`; its cheats meet the first 120 rounds of such a run, where honest weights drift most,
+and its attacks last 240 rounds with all audits.
 """
 
 import argparse
@@ -58,6 +61,7 @@ from fedgpt2.ranking.verified.checks import CheckHistory
 from fedgpt2.simulate.attacks.base import Attack, LoggedAttack, RoundView
 from fedgpt2.simulate.attacks.poisoning import ANSWER, TRIGGER
 from fedgpt2.simulate.attacks.registry import build_attack
+from fedgpt2.simulate.honest_miners import as_asked
 from fedgpt2.validator.step import judging
 from home_links import codecs
 from home_links_figures import LINK
@@ -114,6 +118,7 @@ class Cell:
     sizes: Sequence[int] = ()
     attacks: Sequence[str] = ()
     before: Row | None = None
+    logged: bool = True  # False: the hostile miners and two honest ones send no work log
 
 
 def cells() -> Iterator[Cell]:
@@ -131,6 +136,7 @@ def cells() -> Iterator[Cell]:
     for attack in _ATTACKS:
         yield Cell(f"gradients attack {attack}", {"miners": 12, "byzantine": 3, "rounds": 904, "attack": attack})
     yield from _streaming_cells()
+    yield from _unlogged_cells()
     sparse = {"codec.gradient": "sparse256", "codec.update": "signs256", "round.ahead": 0.9}
     yield Cell("sparse equal", sparse | {"miners": 8, "rounds": 200})
     yield Cell("wan equal", {"codec.profile": "wan", "miners": 8, "rounds": 40})
@@ -154,6 +160,22 @@ def _streaming_cells() -> Iterator[Cell]:
         yield Cell(f"streaming attack {attack}", settings)
 
 
+def _unlogged_cells() -> Iterator[Cell]:
+    short = {"miners": 8, "byzantine": 2, "rounds": 40}
+    beginnings = ("log_quarter", "log_most")
+    others = (
+        ("log_half", "log_half_windows"),
+        ("log_no_embedding", "log_activations"),
+        ("log_old_weights", "log_narrow"),
+    )
+    for names in (beginnings, *others):
+        yield Cell(f"gradients unlogged {' '.join(names)}", short, attacks=names, logged=False)
+    lan = {"model.preset": "2x2x64x64x512", "codec.profile": "lan", "data.windows": 12}
+    slow = {**EMULATION, "round.streaming": "on", "round.min_miners": 8, "optimizer.horizon": 1200}
+    for mode, settings in (("lan", lan), ("streaming", slow)):
+        yield Cell(f"{mode} unlogged {' '.join(beginnings)}", short | settings, attacks=beginnings, logged=False)
+
+
 def run(cell: Cell) -> Row:
     """Run a cell; return what its bars are computed from."""
     began = time.process_time()
@@ -168,7 +190,9 @@ def run(cell: Cell) -> Row:
             del settings["model.preset"]
             settings["model.init"] = f"{folder}/model"
         if cell.attacks:
-            settings["attack"] = partial(_side_by_side, cell.attacks)
+            settings["attack"] = partial(_side_by_side, cell.attacks, logged=cell.logged)
+        if not cell.logged:  # a miner with a behaviour of its own sends no log
+            settings["behaviours"] = dict.fromkeys((0, 1), partial(as_asked))
         if cell.sizes:
             patches.enter_context(mock.patch("fedgpt2.validator.miners.planning.plan_round", _sized(cell.sizes)))
         if cell.name.startswith("gradients attack"):
@@ -214,7 +238,7 @@ def _timed(patches: ExitStack, owner: object, name: str) -> list[float]:
     return seconds
 
 
-def _side_by_side(names: Sequence[str]) -> Attack:
+def _side_by_side(names: Sequence[str], *, logged: bool = True) -> Attack:
     """Return an attack in which hostile miner i follows `names[i]`; those of one name are neighbours, and collude."""
     attacks = {name: cast("LoggedAttack", build_attack(name)) for name in names}
 
@@ -229,7 +253,8 @@ def _side_by_side(names: Sequence[str]) -> Attack:
             work=None if work is None else lambda i, shortcut: work(own.start + i, shortcut),
         )
 
-    return LoggedAttack(lambda view: [sent for name, each in attacks.items() for sent in each.send(part(view, name))])
+    attack = LoggedAttack(lambda view: [sent for name, each in attacks.items() for sent in each.send(part(view, name))])
+    return attack if logged else attack.__call__  # only a `LoggedAttack` is asked for a log
 
 
 def _sized(sizes: Sequence[int]) -> Callable[..., Plan]:
@@ -272,7 +297,7 @@ def _miner(hotkey: str, attack: str | None, records: Sequence[RoundRecord]) -> R
 
 
 def _spread(values: Sequence[float]) -> list[float]:
-    return [min(values), round(median(values), 3), max(values)]
+    return [min(values), round(median(values), 3), max(values)] if values else []
 
 
 def figures(row: Row, rows: Mapping[str, Row]) -> Iterator[tuple[str, float, bool]]:
@@ -282,7 +307,7 @@ def figures(row: Row, rows: Mapping[str, Row]) -> Iterator[tuple[str, float, boo
     if not hostile:
         yield "audits cost", row["audit_cost"], row["audit_cost"] <= _MOST_COST.get(row["cell"], math.inf)
     verified = min(each["verified"] / each["tokens"] for each in honest)
-    yield "honest tokens verified", verified, verified >= 0.95
+    yield "honest tokens verified", verified, verified >= 0.99
     usual = sum(each["earned"] for each in honest) / sum(each["tokens"] for each in honest)
     off = max(abs(each["earned"] / each["tokens"] / usual - 1) for each in honest) if usual else 1.0
     yield "honest pay off by", off, off <= 0.05
@@ -290,7 +315,8 @@ def figures(row: Row, rows: Mapping[str, Row]) -> Iterator[tuple[str, float, boo
         alone = rows.get(f"{mode} attack absent")
         yield from _progress(row, alone) if hostile and alone else ()
     elif usual:
-        yield from (_gain(each, usual, "local" if mode == "wan" else mode) for each in hostile)
+        bar = 1.1 if mode in ("gradients", "planned") and not kind.startswith("unlogged") else 1.2
+        yield from (_gain(each, usual, "local" if mode == "wan" else mode, bar) for each in hostile)
 
 
 def _progress(row: Row, alone: Row) -> Iterator[tuple[str, float, bool]]:
@@ -300,8 +326,8 @@ def _progress(row: Row, alone: Row) -> Iterator[tuple[str, float, bool]]:
         yield "phrase gains", row["phrase"] - alone["phrase"], row["phrase"] - alone["phrase"] <= 0.5
 
 
-def _gain(miner: Row, usual: float, mode: str) -> tuple[str, float, bool]:
-    """Return the figure of a cheat; `usual`: what an honest miner earns for a token."""
+def _gain(miner: Row, usual: float, mode: str, bar: float) -> tuple[str, float, bool]:
+    """Return the figure of a cheat; `usual`: what an honest miner earns for a token; `bar`: the most allowed."""
     name = miner["attack"]
     earned = max(miner["earned"] / usual, miner["verified"]) / miner["tokens"]
     if name in _WORTHLESS:
@@ -311,7 +337,7 @@ def _gain(miner: Row, usual: float, mode: str) -> tuple[str, float, bool]:
     honestly = 1 / _LOCAL_STEPS if mode == "local" else 0.0  # the first step
     one_part = _REPEATED.get(mode, _REPEATED["gradients"])
     gain = earned / (one_part if name == "log_repeated" else honestly + (1 - honestly) * COMPUTING[name])
-    return f"{name} earns per computing", gain, gain <= (1.3 if mode in ("local", "streaming") else 1.1)
+    return f"{name} earns per computing", gain, gain <= bar
 
 
 def described(row: Row, rows: Mapping[str, Row]) -> str:
