@@ -249,10 +249,12 @@ def _describe_miner(miner: MinerRecord) -> tuple[str, Severity]:
     if miner.reason is not None:
         meaning, remedy = EXPLANATIONS[Reason(miner.reason)]
         return f"{meaning}: {remedy} ({miner.reason}{f': {miner.detail}' if miner.detail else ''})", Severity.ERROR
-    sent, committed = miner.sent or 0.0, miner.committed or 0.0
+    sent = miner.sent or 0.0
+    committed = miner.committed or 0.0
+    computing = "ahead" if 0.0 < committed < sent else f"in {committed - sent:.1f} s"
     times = (
         f"received {volume(miner.bytes_down)} in {sent:.1f} s",
-        f"computed {miner.tokens:,} tokens in {committed - sent:.1f} s",
+        f"computed {miner.tokens:,} tokens {computing}",
         f"sent {volume(miner.bytes_up)} in {miner.seconds - committed:.1f} s",
     )
     return ", ".join(times), Severity.OK

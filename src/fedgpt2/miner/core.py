@@ -133,12 +133,17 @@ class TrainingCore:
         return replace(result, log=head.log.sketches()) if head.log else result
 
     def work_ahead(
-        self, head: HeadStart, weights: FlatState, windows: BatchLike, stop: threading.Event, held: str | None = None
+        self, head: HeadStart, weights: FlatState, windows: BatchLike, stop: threading.Event, held: str | None = None, until: Callable[[], bool] = lambda: False,
     ) -> None:
-        """Compute the `windows` of `head.order` part by part, up to `head.most`, at the last answer's `weights`."""
+        """Compute the `windows` of `head.order` part by part, up to `head.most`, at the last answer's `weights`.
+
+        It returns between two parts once `until` is true. Another call goes on from there.
+        """
         way = way_of_order(head.order)
         head.held = held
         for end in way.part_ends(head.order):
+            if until():
+                return
             part = windows[head.early.windows : min(end, head.most)]
             if len(part):
                 check_stop(stop)

@@ -47,6 +47,7 @@ class InfoWriter:
             "testimony": True,
             "tickets": True,
             "ahead": True,
+            "duplex": True,
             "optimizer": True,
             "memory": self._miner.usable_memory,
             "log": self._miner.writes_log,

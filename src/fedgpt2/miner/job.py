@@ -1,6 +1,9 @@
 """Work on one order (a request for a gradient): receive weights, read text, compute the gradient, sign the answer.
 
 Text and gradient are processed in threads, which end early when their stop event is set.
+
+In a duplex round (`Way.patience`), the answer may overtake the update. The job then goes on receiving that update, and
+the work ahead (`miner.ahead`) applies it.
 """
 
 import asyncio
@@ -22,7 +25,7 @@ from fedgpt2.link.blobs import Blob, Incoming
 from fedgpt2.link.download import Downloader
 from fedgpt2.link.shared.answers import SharedAnswers
 from fedgpt2.link.shared.bodies import SharedBody
-from fedgpt2.miner.ahead import WorkAhead
+from fedgpt2.miner.ahead import OvertakenUpdate, WorkAhead
 from fedgpt2.miner.core import HeadStart, TrainingCore
 from fedgpt2.miner.corpus import MinerCorpus
 from fedgpt2.miner.orders import Plan
@@ -98,6 +101,7 @@ class Job:
         self._states = [incoming for incoming in blobs if incoming not in self._documents]
         self._pages = pages
         self.touched = time.monotonic()  # time of the last request about this order
+        self._ordered = time.monotonic()
         self._context = context
         self._workspace = workspace
         self._core = TrainingCore(context.trainer, workspace.own, workspace.gradient)
@@ -108,6 +112,8 @@ class Job:
         self.downloaded = asyncio.get_running_loop().create_future()  # done when the download from the mirror has ended
         if not context.downloader.uses(plan.order):
             self.downloaded.set_result(None)
+        self._receiving: asyncio.Task[None] | None = None  # waits for the weights; it may outlast the work
+        self._overtaken: Incoming | None = None  # the update, if the answer is computed without it
         self._limit: asyncio.Timeout | None = None  # of the work, while it goes on
         self._connections: set[asyncio.Transport] = set()  # on which the validator waits for the answer or reads it
         self.task = asyncio.create_task(self._run(), name="job")
@@ -152,9 +158,26 @@ class Job:
         for incoming in self.blobs:
             if incoming not in other:
                 incoming.claim()
-        missing = [incoming for incoming in self.blobs if self.result is None and not incoming.verified.is_set()]
+        is_open = self.result is None or self._is_receiving()
+        missing = [incoming for incoming in self.blobs if is_open and not incoming.verified.is_set()]
         lacks = [Lack(digest=each.ref.digest, have=each.have, downloading=each in other or UNSET) for each in missing]
         return Accepted(work_id=self.plan.work_id, lacks=tuple(lacks))
+
+    def when_received(self, callback: Callable[[], None]) -> None:
+        """Call `callback` now or, if the answer has overtaken the update, if and when that arrives."""
+        if self._overtaken is None or self._receiving is None:
+            callback()
+        else:
+            self._receiving.add_done_callback(lambda task: None if task.cancelled() else callback())
+
+    def stop_receiving(self) -> None:
+        """No longer ask for the weights, nor download them. The workspace keeps the bytes for the next order."""
+        if self._receiving is not None and self._is_receiving():
+            self._receiving.cancel()
+            self._context.downloader.cancel()
+
+    def _is_receiving(self) -> bool:
+        return self._receiving is not None and not (self._receiving.done() or self._receiving.cancelling())
 
     async def check_text(self) -> None:
         """If manifest and tokeniser have arrived, wait for their check: if it fails, no weights are needed."""
@@ -181,7 +204,10 @@ class Job:
         """Whether this job computes, or has computed, what `plan` asks for."""
         under_way = self.computing and self.valid if self.result is None else self.result.blob is not None
         same_work = all(getattr(plan.order, name) == getattr(self.plan.order, name) for name in _WORK)
-        return under_way and same_work and log_request(plan.order) in (None, log_request(self._first_plan.order))
+        same_log = log_request(plan.order) in (None, log_request(self._first_plan.order))
+        # a successor may have only the complete weights, which take a new job
+        gets_weights = all(each.verified.is_set() or each.ref in plan.order.state for each in self._states)
+        return under_way and same_work and same_log and gets_weights
 
     def hand_over(self, plan: Plan) -> None:
         """Give the answer to the order `plan` instead, for which `answers` must be true."""
@@ -209,12 +235,12 @@ class Job:
 
     async def _run(self) -> JobResult:
         """Work on the order within its time limit; a failure becomes a signed answer, too."""
-        budget, began = min(self.plan.order.budget_seconds, _MAX_BUDGET), time.monotonic()
+        budget = min(self.plan.order.budget_seconds, _MAX_BUDGET)
         try:
             async with asyncio.timeout(budget) as self._limit:
                 return self._signed(*await self._work())
         except TimeoutError:
-            budget = min(budget, round(time.monotonic() - began, 1))
+            budget = min(budget, round(time.monotonic() - self._ordered, 1))
             if self._computing:
                 return self._failed(Refused(Reason.LATE, f"not computed within {budget:g} s"))
             return self._failed(Refused(Reason.TIMED_OUT, f"state or text was not here within {budget:g} s"))
@@ -224,7 +250,8 @@ class Job:
             return self._failed(error)
         finally:
             self._limit = None
-            self._context.downloader.cancel()
+            if not self._is_receiving():
+                self._context.downloader.cancel()
             self._text_checked.set()
 
     async def _work(self) -> tuple[Contribution, Blob]:
@@ -235,19 +262,37 @@ class Job:
             self._pages = None  # the miner has the text itself
         self._text_checked.set()
         download = asyncio.create_task(self._download(self._states))
-        try:
-            read = await self._reader(manifest, tokenizer)
-            self._context.speculations.read_with(self.plan.order, read)
-            windows = await in_thread(read, self.plan.order)
-            for state in self._states:
-                await state.verified.wait()
-        finally:
-            download.cancel()
+        self._receiving = asyncio.create_task(_verified(self._states))
+        self._receiving.add_done_callback(lambda _task: download.cancel())
+        read = await self._reader(manifest, tokenizer)
+        self._context.speculations.read_with(self.plan.order, read)
+        windows = await in_thread(read, self.plan.order)
+        if await self._overtakes(self._receiving):
+            self._overtaken = self._states[-1]
+        else:
+            await self._receiving
         self._computing = True
         self._before_compute()
         if self._speculation is not None:
             return await in_thread(self._encode, await self._speculation.task, computing=True)
         return await self._answer(windows, read)
+
+    async def _overtakes(self, receiving: asyncio.Task[None]) -> bool:
+        """Wait until it is clear whether the order is answered without the update that `receiving` waits for."""
+        order = self.plan.order
+        patience = way_of_order(order).patience(order)
+        if patience is None:
+            return False
+        await asyncio.wait({receiving}, timeout=min(self._ordered + patience - time.monotonic(), _MAX_BUDGET))
+        computed = asyncio.create_task(self._context.ahead.completes(order))
+        try:
+            await asyncio.wait({receiving, computed}, return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            computed.cancel()
+        if receiving.done() or not computed.result():
+            return False
+        needed = order.needed_state(self._workspace.replica.held)
+        return len(needed) == 1 and needed[0].base is not None
 
     async def _reader(self, manifest: bytes, tokenizer: memoryview | None) -> ReadWindows:
         """Wait for the pages that the validator sends; return a function that reads the windows of an order."""
@@ -268,8 +313,22 @@ class Job:
             unless_answered.callback(reading.cancel)
             answer = await in_thread(self._compute, windows, done, computing=True)
             unless_answered.pop_all()
-        self._context.ahead.start(head, reading, partial(in_thread, self._work_ahead, head, computing=True))
+        run = partial(in_thread, self._work_ahead, head, computing=True)
+        update = None
+        if (incoming := self._overtaken) is not None:
+            update = OvertakenUpdate(incoming, run_before=partial(run, incoming), apply=partial(self._apply, incoming))
+        self._context.ahead.start(head, reading, partial(run, None), update)
         return answer
+
+    async def _apply(self, update: Incoming) -> None:
+        """Add the overtaken update to the weights. Raises Refused(wrong_state) unless that gives the order's."""
+
+        def add(_stop: threading.Event) -> None:
+            with self._context.trainer.using_device():
+                self._workspace.add_update(update.ref, Digest(self.plan.order.parent))
+
+        async with self._workspace.updating:
+            await in_thread(add, computing=True)
 
     async def _download(self, states: Sequence[Incoming]) -> None:
         """Get the weights from the order's mirror, if it names one; what fails to arrive, the validator sends."""
@@ -283,9 +342,11 @@ class Job:
     def _compute(self, windows: Batch, done: HeadStart | None, stop: threading.Event) -> tuple[Contribution, Blob]:
         """Compute and encode the answer. Runs in a thread."""
         plan = self.plan
+        encoder = self._context.encoder
+        held = self._overtaken.ref.base if self._overtaken else None
         with self._context.trainer.using_device():
-            weights = self._weights(stop)
-            answer = self._core.answer(plan.order, plan.work_id, weights, windows, self._context.encoder, stop, done)
+            weights = nullcontext(self._workspace.latest) if held else self._weights(stop)
+            answer = self._core.answer(plan.order, plan.work_id, weights, windows, encoder, stop, done, held)
         trim_heap_if_due(plan.order.round)
         return answer
 
@@ -297,9 +358,14 @@ class Job:
         trim_heap_if_due(plan.order.round)
         return answer
 
-    def _work_ahead(self, head: HeadStart, windows: Batch, stop: threading.Event) -> None:
+    def _work_ahead(self, head: HeadStart, lacking: Incoming | None, windows: Batch, stop: threading.Event) -> None:
+        """Compute the next order; if an update is `lacking`, only until that has arrived. Runs in a thread."""
+        weights = self._workspace.latest
         with self._context.trainer.using_device():
-            self._core.work_ahead(head, self._workspace.latest, windows, stop)
+            if lacking is None:
+                self._core.work_ahead(head, weights, windows, stop)
+            else:
+                self._core.work_ahead(head, weights, windows, stop, lacking.ref.base, until=lacking.verified.is_set)
 
     def _weights(self, stop: threading.Event) -> AbstractContextManager[FlatState]:
         """Return a context with the order's weights. Their digest is checked at the latest when it ends.
@@ -318,6 +384,7 @@ class Job:
         return JobResult(self._context.signer.seal("contribution", contribution), contribution, blob)
 
     def _failed(self, error: PeerError) -> JobResult:
+        self.stop_receiving()
         order = self.plan.order
         failure = Failure(
             run_id=order.run_id,
@@ -330,6 +397,11 @@ class Job:
         )
         error.with_traceback(None)  # it refers to the tensors of the computation
         return JobResult(self._context.signer.seal("failure", failure), failure=error)
+
+
+async def _verified(blobs: Sequence[Incoming]) -> None:
+    for incoming in blobs:
+        await incoming.verified.wait()
 
 
 async def _received(incoming: Incoming) -> memoryview:

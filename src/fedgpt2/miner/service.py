@@ -200,9 +200,9 @@ class Miner:
         raise Refused(Reason.UNKNOWN_BLOB, f"no stored answer names {digest}")
 
     def answer_sent(self, job: Job) -> None:
-        """Note that the validator has the whole answer of `job`."""
-        self.end_turn(job)
-        self.testimonies.sent(job.plan.work_id)
+        """Note that the validator has the whole answer of `job`. It counts only once the miner has the update, too."""
+        job.when_received(partial(self.end_turn, job))
+        job.when_received(partial(self.testimonies.sent, job.plan.work_id))
 
     def expect_draft(self, draft: Order, caller: Hotkey) -> None:
         """Check the draft of an order like an order, and read its text. Raises Refused or ProtocolError."""
@@ -257,6 +257,7 @@ class Miner:
         self._context.speculations.close()
         if self._current is not None:
             self._current.task.cancel()
+            self._current.stop_receiving()
             await asyncio.wait({self._current.task}, timeout=_STOP_SECONDS)
         await self.downloader.close()
         if self._context.trainer.local is not None:
@@ -336,7 +337,9 @@ class Miner:
         """
         if job.result is not None and job.result.blob is not None:
             self.end_turn(job)
-            self._previous, self._current = job, None
+            job.stop_receiving()
+            self._previous = job
+            self._current = None
         elif not await self._drop(job):
             raise Refused(Reason.BUSY, "the previous computation has not ended yet")
 
@@ -354,6 +357,7 @@ class Miner:
     async def _drop(self, job: Job) -> bool:
         """Cancel and drop a job; returns False, and keeps the job, if it does not end within `_STOP_SECONDS`."""
         job.task.cancel()
+        job.stop_receiving()
         await asyncio.wait({job.task}, timeout=_STOP_SECONDS)
         if not job.task.done():
             return False
@@ -371,7 +375,9 @@ class Miner:
         speculation = await self._context.speculations.settle(plan.order)
         workspace = await self._workspace(plan)
         pages = await self._context.pages.expect(plan.order) if self._context.pages else None
-        blobs = workspace.expect(plan)
+        async with workspace.updating:
+            blobs = workspace.expect(plan)
+            self._context.ahead.expect_blobs(blobs)
         await off_loop(self._journal.record, plan.order, plan.work_id)
         self._check_open()  # `close` may have been called meanwhile
         job = self._current = Job(plan, self._context, workspace, blobs, pages, self._release_previous, speculation)

@@ -1,5 +1,6 @@
 """The memory that all orders of one run share: weights, gradient, and the blobs that are being received."""
 
+import asyncio
 import threading
 from collections.abc import Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
@@ -29,7 +30,7 @@ class Workspace:
     All orders share them. Receiving new weights overwrites the old ones, so no job may be computing at that time.
     """
 
-    latest: FlatState  # what `weights` or `checked_beside` has returned last
+    latest: FlatState  # what `weights`, `add_update` or `checked_beside` has loaded last
 
     def __init__(
         self, schema: Schema, header_limit: int, device: torch.device = _CPU, gradient: FlatState | None = None
@@ -42,6 +43,7 @@ class Workspace:
         self.replica = Replica(schema, device)
         self.gradient = allocate(schema, device) if gradient is None else gradient
         self.own = OwnWeights()
+        self.updating = asyncio.Lock()  # to be held for `add_update` and `expect`, which must not overlap
         self._header_limit = header_limit
         self._checking = ThreadPoolExecutor(1, "digest")
         self._blobs: Mapping[BlobRef, Incoming] = {}
@@ -67,6 +69,11 @@ class Workspace:
         """Apply the received weights or updates; return the weights. Blocking. Raises the errors of `Replica.swap`."""
         self.latest = self.replica.swap(parent, self._take_staged(), spare=self.gradient)
         return self.latest
+
+    def add_update(self, ref: BlobRef, parent: Digest) -> None:
+        """Like `weights`, but apply only the oldest update, `ref`. That of the next order may already be arriving."""
+        self._blobs = {other: incoming for other, incoming in self._blobs.items() if other != ref}
+        self.latest = self.replica.swap(parent, [self._staged.pop(ref)], spare=self.gradient)
 
     @contextmanager
     def checked_beside(self, parent: Digest, stop: threading.Event) -> Iterator[FlatState]:

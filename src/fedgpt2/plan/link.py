@@ -52,9 +52,13 @@ class Link:
         trip = min(trips, default=0.0)
         receiving = (miner.sent or miner.seconds) - miner.waited - miner.round_trip
         downs = _with(self.downs, _received(miner, update), receiving, 2 * trip)
-        if miner.committed is None or miner.seconds == miner.sent:  # then the upload ended first, at an unknown time
+        if miner.committed is None:
             return Link(trips, downs, self.ups)
-        return Link(trips, downs, _with(self.ups, miner.bytes_up, miner.seconds - miner.committed, trip))
+        ups = _with(self.ups, miner.bytes_up, miner.seconds - miner.committed, trip)
+        # In a duplex round the upload may end first, at an unknown time. Then it shows only a least rate.
+        ended_last = miner.sent is not None and miner.sent < miner.seconds
+        is_faster = self.up is not None and ups[-1] < self.up
+        return Link(trips, downs, ups if ended_last or is_faster else self.ups)
 
 
 def _received(miner: MinerRecord, update: int) -> int:

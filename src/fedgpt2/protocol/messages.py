@@ -364,6 +364,11 @@ class Info(Message, frozen=True, kw_only=True):
         return _entry(self.ext, "ahead") is True
 
     @property
+    def duplex(self) -> bool:
+        """Whether the miner can answer an order for streaming while it still receives the update: `duplex` of `ext`."""
+        return _entry(self.ext, "duplex") is True
+
+    @property
     def writes_log(self) -> bool:
         """Whether the miner sends a work log if an order asks for one: `log` of `ext`."""
         return _entry(self.ext, "log") is True

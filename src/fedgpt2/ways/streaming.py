@@ -12,6 +12,7 @@ studies/streaming.md has the measurements behind the laws here.
 import math
 from collections.abc import Hashable
 from dataclasses import replace
+from functools import lru_cache
 from itertools import repeat, takewhile
 from typing import TYPE_CHECKING, cast
 
@@ -21,7 +22,7 @@ from fedgpt2.config import Optimizer
 from fedgpt2.config.conditions import may_stream, streaming_obstacle
 from fedgpt2.config.table import RunConfig
 from fedgpt2.errors import Reason, Refused, UsageError
-from fedgpt2.protocol.messages import Order
+from fedgpt2.protocol.messages import Assignment, Order
 from fedgpt2.protocol.round_record import PlanRecord, StreamRecord
 from fedgpt2.protocol.streaming import STREAMING, Fragment, OptimizerName, StreamRequest, stream_request
 from fedgpt2.ways.base import Instructions, Way, Work
@@ -111,7 +112,7 @@ class Streaming(Way):
     def compute(self, order: Order, work: Work) -> float:
         """Take the order's remaining steps, and write the unsent change of its fragment to `work.out`."""
         own = _own(work)
-        sequences = _sequences(order)
+        sequences = _sequences(order.assignment, order.round)
         own.settle(order.round, sequences[0])
         loss = self._continue(order, work)
         own.hand_in(self.fragment(order), work.out, order.round, sequences, order.parent)
@@ -120,7 +121,7 @@ class Streaming(Way):
     def compute_ahead(self, order: Order, work: Work) -> float:
         """Take the order's steps that fall on `work.windows`. Raises Refused(non_finite) for such a gradient."""
         own = _own(work)
-        if _sequences(order)[0] not in own.trained:  # the validator names held sequences first, so it holds no more
+        if _sequences(order.assignment, order.round)[0] not in own.trained:  # the validator names held sequences first, so it holds no more
             own.trained.clear()
         return self._continue(order, work)
 
@@ -130,7 +131,9 @@ class Streaming(Way):
         own.follow(work.model.weights, work.held or order.parent, self.miner_optimizer(order), order.model.spec())
         # The miner may have been late, or have dropped a head start that did not fit the order. The work log then needs
         # the gradients of these windows again, at weights that an audit knows, but the weights have had their steps.
-        stepped = list(takewhile(own.trained.__contains__, _sequences(order)[work.early.windows :]))
+        done = work.early.windows
+        sequences = _sequences(order.assignment, order.round)[done : done + len(work.windows)]
+        stepped = list(takewhile(own.trained.__contains__, sequences))
         repeated = work.windows[: len(stepped)]
         losses = 0.0
         if len(repeated):
@@ -149,7 +152,7 @@ class Streaming(Way):
         done = work.early.windows + skipped
         parts = windows.split([end - done for end in self.part_ends(order) if done < end < done + len(windows)])
         batches = zip(parts, repeat(stream_request(order).lr))
-        sequences = _sequences(order)
+        sequences = _sequences(order.assignment, order.round)
         losses = 0.0
         model.bind(own.optimizer.weights)
         try:
@@ -240,14 +243,14 @@ def _own(work: Work) -> "OwnWeights":
     return work.own
 
 
-def _sequences(order: Order) -> list[Hashable]:
+@lru_cache(maxsize=2)  # every step needs them, and an order may have a thousand steps
+def _sequences(text: Assignment, round: int) -> tuple[Hashable, ...]:
     """Return a name for each window of an order. Before data scheme 4, a window belongs to its round and slot."""
-    text = order.assignment
     if text.sequences:
-        return [
+        return tuple(
             (text.manifest, buffer, place) for buffer, start, stop in text.sequences for place in range(start, stop)
-        ]
-    return [(text.manifest, order.round, text.slot, place) for place in range(order.n_windows)]
+        )
+    return tuple((text.manifest, round, text.slot, place) for place in range(sum(map(len, text.windows))))
 
 
 def _request(optimizer: Optimizer, stream: StreamRecord, rate: float) -> StreamRequest:

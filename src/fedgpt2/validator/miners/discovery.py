@@ -248,6 +248,7 @@ class Discovery:
         miner = replace(
             miner,
             streams=self._run is not None and can_stream(self._run, info),
+            duplex=info.duplex,
             knows_epochs=info.reads_scheme(EPOCHS),
             reads_optimizer=info.reads_optimizer,
             loopback=parse(axon.name).loopback,
