@@ -25,6 +25,7 @@ def changed(**fields):
 def test_only_true_announces_encryption_or_a_wish_for_news(value):
     assert info({"tls": value}).encrypts is (value is True)
     assert info({"news": value}).reads_news is (value is True)
+    assert info({"duplex": value}).duplex is (value is True)
     assert info({"tickets": value}).takes_tickets is (value is True)
 
 

@@ -5,8 +5,10 @@ Both runs take their times from the same timetable, so the miners have fixed spe
 
 import asyncio
 from contextlib import AsyncExitStack
+from dataclasses import replace
 from functools import partial
 
+import pytest
 import torch
 from bittensor_core import Keypair
 
@@ -48,7 +50,13 @@ class TimedWorkAhead(WorkAhead):
         self.shares = shares  # of each order, computed ahead
         self.windows = None
 
-    def start(self, head, reading, run):
+    def begin(self, order):
+        self.overtaking = self.timetable.overtaking(order)
+        self.update_due = asyncio.Event()
+        if not self.overtaking:
+            self.update_due.set()
+
+    def start(self, head, reading, run, update):
         self.windows = asyncio.Future()
         self.ended = asyncio.Event()
 
@@ -59,15 +67,37 @@ class TimedWorkAhead(WorkAhead):
             finally:
                 self.ended.set()
 
-        super().start(head, reading, timed)
+        async def before_update(windows):
+            head.most = self.overtaking.windows
+            await update.run_before(windows)
+            self.update_due.set()
 
-    async def finish(self, order):
+        super().start(head, reading, timed, update and replace(update, run_before=before_update))
+
+    async def completes(self, order):
+        if not self.overtaking:
+            return False
+        await self.catch_up(order)
+        return await super().completes(order)
+
+    async def catch_up(self, order):
         if self.windows and not self.windows.done():
             self.windows.set_result(self.timetable.head_start(order))
             await self.ended.wait()
+
+    async def finish(self, order):
+        await self.catch_up(order)
         head = await super().finish(order)
         self.shares.append(head.early.windows / order.n_windows if head else 0.0)
         return head
+
+
+class TimedClient(AxonClient):
+    """Holds an update back for as long as the timetable says."""
+
+    async def put_blob(self, blob, have):
+        await self.ahead.update_due.wait()
+        await super().put_blob(blob, have)
 
 
 class SocketLink:
@@ -77,12 +107,14 @@ class SocketLink:
         self.miner = miner
         self.signer = signer
         self.group = group
+        self.ahead = TimedWorkAhead(group.timetable, group.shares)
         self.link = None
         self.held = None
 
     async def offer(self, issued, blobs, traffic, lease):
         await self.group.begin(issued.order.round)
-        self.link = self.link or DialLink(await self.group.start(self.signer), self.miner, Limits(), print)
+        self.ahead.begin(issued.order)
+        self.link = self.link or DialLink(await self.group.start(self.signer, self.ahead), self.miner, Limits(), print)
         received = await self.link.offer(issued, blobs, Traffic(), lease)
         traffic.bytes_down = sum(ref.length for ref in issued.order.needed_state(self.held))
         traffic.bytes_up = received.contribution.blob.length
@@ -117,7 +149,7 @@ class RealMiners(miners.SimulatedMiners):
             self.round = number
             self.timetable.begin(len(SIGNERS))
 
-    async def start(self, signer):
+    async def start(self, signer, ahead):
         local = LocalState(None, CPU)
         context = MinerContext(
             signer,
@@ -125,7 +157,7 @@ class RealMiners(miners.SimulatedMiners):
             Trainer(CPU, EXACT, local, writes_log=True),
             HonestEncoder(local),
             Downloader(MinerLimits(), print),
-            ahead=TimedWorkAhead(self.timetable, self.shares),
+            ahead=ahead,
         )
         stop = Stop()
         said = asyncio.Queue()
@@ -136,16 +168,19 @@ class RealMiners(miners.SimulatedMiners):
         self.stack.callback(stop.set)
         port = int((await said.get()).split(":")[1].split()[0])
         session = await self.stack.enter_async_context(open_session(Limits()))
-        client = AxonClient(session, validator_signer(self.config.run.seed), Address("127.0.0.1", port), Limits())
+        client = TimedClient(session, validator_signer(self.config.run.seed), Address("127.0.0.1", port), Limits())
         client.receiver = signer.hotkey
+        client.ahead = ahead
         return client
 
 
-async def test_a_streaming_run_has_the_same_weights_over_sockets(small, tmp_path, monkeypatch):
+@pytest.mark.parametrize("duplex", [False, True])
+async def test_a_streaming_run_has_the_same_weights_over_sockets(small, tmp_path, monkeypatch, duplex):
     with_keys = Participants(tuple(each.hotkey for each in SIGNERS), frozenset())
     monkeypatch.setattr(program, "draw_participants", lambda *_: with_keys)
     monkeypatch.setattr(miners, "_strategy", lambda *_: EXACT)  # passes that several miners share round differently
     monkeypatch.setattr(Workload, "pause", 0.5)  # longer than the real one, so that updates arrive early
+    links = {"down": 2.0, "up": 2.0} if duplex else {}
     config = small(
         miners=2,
         rounds=8,
@@ -154,7 +189,7 @@ async def test_a_streaming_run_has_the_same_weights_over_sockets(small, tmp_path
         optimizer={"name": "muon", "batch": 64, "lr": 0.01, "clip": 0.5},
         ranking=AUDITED,
         round={"streaming": "on", "min_miners": 2},
-        emulate=LINK | {"speed": 60_000.0, "speeds": ("1", "2")},
+        emulate=LINK | links | {"speed": 60_000.0, "speeds": ("1", "2")},
         run={"eval_every": 1000},
     )
     simulated = Told()
@@ -169,4 +204,7 @@ async def test_a_streaming_run_has_the_same_weights_over_sockets(small, tmp_path
     assert [record.model for record in real.records] == [record.model for record in simulated.records]
     assert all(record.applied and record.plan.streaming for record in real.records[1:])
     assert len(shares) == 2 * 8
-    assert any(0 < share < 1 for share in shares)  # an update has arrived in the middle of an order
+    if duplex:
+        assert all(miner.committed < miner.sent for record in real.records[2:5] for miner in record.miners)
+    else:
+        assert any(0 < share < 1 for share in shares)  # an update has arrived in the middle of an order

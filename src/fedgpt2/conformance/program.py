@@ -156,4 +156,5 @@ def _optional_parts(info: Info) -> dict[str, bool]:
         "masks": info.takes_masks,
         **{f"data scheme {number}": info.reads_scheme(number) for number in SCHEMES[1:]},
     }
-    return {**codecs, "local steps": LOCAL_STEPS in info.strategies, "ext": info.ext is not UNSET, **text}
+    training = {"local steps": LOCAL_STEPS in info.strategies, "duplex rounds": info.duplex}
+    return {**codecs, **training, "ext": info.ext is not UNSET, **text}

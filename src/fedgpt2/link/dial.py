@@ -10,12 +10,15 @@ Before all that, a single request that seems to have been damaged is repeated at
 far more often than all requests of an order in a row.
 
 An order that the miner refuses as `busy` waits for its turn: it is repeated until the caller cancels.
+
+In a duplex round (`Way.patience`), the answer is fetched while the update is sent, and either may end first.
 """
 
 import asyncio
 import math
 import time
-from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
+from contextlib import asynccontextmanager
 from functools import partial
 from itertools import chain, repeat
 from typing import TypeVar
@@ -31,6 +34,7 @@ from fedgpt2.link.mirror import Mirror
 from fedgpt2.link.shared.client import SharedClient
 from fedgpt2.protocol.messages import MANIFEST_CODEC, Accepted, BlobRef, Envelope, Lack, Order
 from fedgpt2.types import Digest, WorkId
+from fedgpt2.ways import way_of_order
 
 __all__ = ["DialLink"]
 
@@ -53,6 +57,16 @@ async def _twice(request: Callable[[], Awaitable[_Result]]) -> _Result:
         if isinstance(error, MinerFault) or error.reason not in _DAMAGED:
             raise
     return await request()
+
+
+@asynccontextmanager
+async def _together() -> AsyncIterator[asyncio.TaskGroup]:
+    """Yield a group for transfers at the same time. The first failure cancels the others, and is raised."""
+    try:
+        async with asyncio.TaskGroup() as group:
+            yield group
+    except ExceptionGroup as failures:
+        raise failures.exceptions[0] from None
 
 
 class DialLink:
@@ -186,10 +200,43 @@ class _Exchange:
 
     async def _attempt(self) -> ReceivedContribution:
         answer = None
-        while answer is None and await self._send():
+        while answer is None:
+            lacks = await self._send_order()
+            if self._is_duplex(lacks):
+                return await self._fetch_while_sending(lacks)
+            await self._put_each(lack for lack in lacks if not lack.downloading)
+            self._receiver.traffic.transfer = Traffic.transfer
+            if not any(lack.downloading for lack in lacks):
+                break
             answer = await self._poll()  # returns when the miner has the rest from the mirror, or failed to get it
         if answer is None or answer.kind != "failure":
             self._receiver.traffic.sent = self._receiver.traffic.sent or self._receiver.traffic.elapsed()
+        return await self._fetch(answer)
+
+    def _is_duplex(self, lacks: Sequence[Lack]) -> bool:
+        """Whether the miner may answer before it has these blobs."""
+        order = self._receiver.issued.order
+        updates = {ref.digest for ref in order.state if ref.base is not None}
+        only_updates = all(lack.digest in updates and not lack.downloading for lack in lacks)
+        return only_updates and way_of_order(order).patience(order) is not None
+
+    async def _fetch_while_sending(self, updates: Sequence[Lack]) -> ReceivedContribution:
+        traffic = self._receiver.traffic
+        sending = traffic.transfer
+
+        async def fetch() -> ReceivedContribution:
+            received = await self._fetch(None)
+            traffic.transfer = sending
+            return received
+
+        async with _together() as group:
+            fetching = group.create_task(fetch())
+            await self._put_each(iter(updates))
+            traffic.sent = traffic.sent or traffic.elapsed()
+        return fetching.result()
+
+    async def _fetch(self, answer: Envelope | None) -> ReceivedContribution:
+        """Wait for the signed `answer` unless it is given, and get its body."""
         await self._receiver.reserve()  # while the miner computes
         incoming = self._receiver.answer(answer) if answer else await self._answer()
         return self._receiver.contribution(await _twice(partial(self._get, incoming)))
@@ -200,11 +247,10 @@ class _Exchange:
             return blob
         return await self._client.get_blob(incoming)
 
-    async def _send(self) -> bool:
-        """Send the order, then the blobs that the miner lacks according to its response.
+    async def _send_order(self) -> list[Lack]:
+        """Send the order, then the pages that the miner lacks according to its response; return what else it lacks.
 
-        Returns whether the miner is downloading other blobs from the order's mirror. Progress is measured by these
-        responses, because bytes that were sent may still be in buffers on the way.
+        Progress is measured by these responses, because bytes that were sent may still be in buffers on the way.
         """
         issued = self._receiver.issued
         lacks = await self._post()
@@ -222,9 +268,7 @@ class _Exchange:
             digests = {lack.digest for lack in wanted}
             mirror.upload(self._blobs[Digest(ref.digest)] for ref in issued.order.state if ref.digest in digests)
         await self._put_pages([lack for lack in wanted if lack.digest in issued.pages])
-        await self._put_each(lack for lack in wanted if lack.digest not in issued.pages)
-        self._receiver.traffic.transfer = lambda: (0, 0)
-        return len(wanted) < len(lacks)
+        return [lack for lack in lacks if lack.downloading or lack.digest not in issued.pages]
 
     def _moved(self) -> int:
         """Return a counter of the bytes that have gone to the miner, from the validator or from the mirror."""
@@ -296,12 +340,9 @@ class _Exchange:
     async def _put_pages(self, lacks: Sequence[Lack]) -> None:
         """Send pages over several connections, because each takes a round trip."""
         waiting = iter(lacks)
-        try:
-            async with asyncio.TaskGroup() as group:
-                for _ in lacks[:_PAGE_CONNECTIONS]:
-                    group.create_task(self._put_each(waiting))
-        except ExceptionGroup as failures:
-            raise failures.exceptions[0] from None
+        async with _together() as group:
+            for _ in lacks[:_PAGE_CONNECTIONS]:
+                group.create_task(self._put_each(waiting))
 
     async def _put_each(self, lacks: Iterator[Lack]) -> None:
         for lack in lacks:

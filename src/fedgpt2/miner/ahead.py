@@ -41,7 +41,13 @@ class WorkAhead:
         self._update: Incoming | None = None  # that the work has yet to apply
         self._task: asyncio.Task[None] | None = None
 
-    def start(self, head: HeadStart, reading: Awaitable[Batch], run: Callable[[Batch], Awaitable[None]], update: OvertakenUpdate | None = None) -> None:
+    def start(
+        self,
+        head: HeadStart,
+        reading: Awaitable[Batch],
+        run: Callable[[Batch], Awaitable[None]],
+        update: OvertakenUpdate | None = None,
+    ) -> None:
         """Call `run`, which works on `head`, when the windows are read. Call `finish` before the next start."""
 
         async def work() -> None:

@@ -133,7 +133,13 @@ class TrainingCore:
         return replace(result, log=head.log.sketches()) if head.log else result
 
     def work_ahead(
-        self, head: HeadStart, weights: FlatState, windows: BatchLike, stop: threading.Event, held: str | None = None, until: Callable[[], bool] = lambda: False,
+        self,
+        head: HeadStart,
+        weights: FlatState,
+        windows: BatchLike,
+        stop: threading.Event,
+        held: str | None = None,
+        until: Callable[[], bool] = lambda: False,
     ) -> None:
         """Compute the `windows` of `head.order` part by part, up to `head.most`, at the last answer's `weights`.
 

@@ -157,6 +157,8 @@ class Speed:
             was_idle = computing < _AT_ONCE * seconds
             pace = (self._claimed(miner, seconds) if was_idle else seconds) / miner.tokens
             has_changed = self.pace is None or not self.pace / _JUMP < pace < self.pace * GROWTH
+        elif miner.sent and committed < miner.sent:  # it has overtaken the update, and began at an unknown time
+            return replace(self, most=GROWTH * miner.tokens)
         elif self.is_guess:
             pace = self._claimed(miner, computing) / miner.tokens  # the clock includes applying the missed updates
             has_changed = True

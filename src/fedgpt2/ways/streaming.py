@@ -121,7 +121,9 @@ class Streaming(Way):
     def compute_ahead(self, order: Order, work: Work) -> float:
         """Take the order's steps that fall on `work.windows`. Raises Refused(non_finite) for such a gradient."""
         own = _own(work)
-        if _sequences(order.assignment, order.round)[0] not in own.trained:  # the validator names held sequences first, so it holds no more
+        if (
+            _sequences(order.assignment, order.round)[0] not in own.trained
+        ):  # the validator names held sequences first, so it holds no more
             own.trained.clear()
         return self._continue(order, work)
 

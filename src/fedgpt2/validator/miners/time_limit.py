@@ -176,7 +176,8 @@ class QuorumWait:
         return min(seconds, self._lag() + max(overtime * period, _JITTER))
 
     def _period(self) -> float:
-        return max(self._limit.usual, median_low(each.traffic.received for each in self._given))
+        ends = [max(each.traffic.sent, each.traffic.received) for each in self._given]  # in duplex rounds, either
+        return max(self._limit.usual, median_low(ends))
 
     def _lag(self) -> float:
         """Return for how long most miners computed in this round. They have data for one period from then on."""
