@@ -44,7 +44,7 @@ _BUSY_PAUSES = (0.0, 0.2, 0.5)  # least seconds between the repetitions of an or
 _MAX_SENT = 3.0  # give up if the miner still lacks a blob after 3 times the size of all blobs was sent
 _PAGE_CONNECTIONS = 3  # pages are sent over so many at once; a miner behind NAT has four, and receipts need one
 _LOST = (Reason.UNREACHABLE, Reason.WRONG_RECEIVER)  # nothing, or another hotkey, responds at this address
-_DAMAGED = (Reason.BAD_MESSAGE, Reason.BAD_SIGNATURE, Reason.DIGEST_MISMATCH)
+_DAMAGED = (Reason.BAD_MESSAGE, Reason.BAD_SIGNATURE, Reason.WRONG_RECEIVER, Reason.DIGEST_MISMATCH)
 
 _Result = TypeVar("_Result")
 

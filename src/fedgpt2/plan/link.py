@@ -4,14 +4,16 @@ A transfer takes some round trips, and some seconds for each byte. The round tri
 an order. A transfer that the round did not wait for counts as far as it came.
 """
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 from statistics import median_high
 
-from msgspec import UNSET
+from msgspec import UNSET, structs
 
+from fedgpt2.errors import Reason
 from fedgpt2.protocol.round_record import MinerRecord
 
-__all__ = ["ROUND_TRIPS", "Link"]
+__all__ = ["ROUND_TRIPS", "Link", "with_even_shares"]
 
 ROUND_TRIPS = 4  # of an exchange: the order, two for the update, one for the answer
 
@@ -59,6 +61,21 @@ class Link:
         ended_last = miner.sent is not None and miner.sent < miner.seconds
         is_faster = self.up is not None and ups[-1] < self.up
         return Link(trips, downs, ups if ended_last or is_faster else self.ups)
+
+
+def with_even_shares(miners: Sequence[MinerRecord]) -> list[MinerRecord]:
+    """Return the records of a round, in which all downloads that outlasted it have their mean number of bytes.
+
+    They compete for the validator's uplink, and TCP may give one of them ten times as much as another. That says
+    nothing about the miners' links. One that is really slow shows when the other downloads have ended.
+    """
+    unfinished = {
+        miner.hotkey: miner.bytes_down
+        for miner in miners
+        if miner.reason == Reason.TIMED_OUT and miner.sent is None and miner.bytes_down >= _LEAST_BYTES
+    }
+    mean = sum(unfinished.values()) // max(1, len(unfinished))
+    return [structs.replace(miner, bytes_down=mean) if miner.hotkey in unfinished else miner for miner in miners]
 
 
 def _received(miner: MinerRecord, update: int) -> int:

@@ -15,13 +15,15 @@ from fedgpt2.plan.forecast import Exchange, Machine, Run, gap, local_steps, oute
 from fedgpt2.plan.planner import DEADLINE_SHARE, FIRST_WINDOWS, Plan
 from fedgpt2.plan.schedule import Position, learning_rate, round_tokens
 from fedgpt2.plan.shares import bounded
-from fedgpt2.plan.workload import GROWTH, Speed, Workload
+from fedgpt2.plan.workload import GROWTH, Lead, Speed, Workload
 from fedgpt2.protocol.round_record import Limit, PlanRecord, StreamRecord
 from fedgpt2.types import Hotkey
 
 __all__ = ["plan_streaming"]
 
 _ROUNDING = 0.1  # windows; measured speeds differ a little, so a number that is missed by less counts as reached
+_IN_STEP = 0.25  # periods by which a miner may answer later than most
+_CATCHING_UP = 1 / 3  # of the rest, in each round; a smaller order shows two rounds later, so more would overshoot
 
 
 def plan_streaming(
@@ -66,7 +68,7 @@ def plan_streaming(
     if not asked:
         return Plan(windows, PlanRecord(limit="text"))
     sizes = {key: _next_windows(workload.speed(key), count, full[key], seq_len) for key, count in asked.items()}
-    following = _following(workload, sizes, histories)
+    following = _in_step(workload, _following(workload, sizes, histories), period)
     following, ends = _until_end(config, workload.tokens + seq_len * sum(asked.values()), following, seq_len)
     batch = round_tokens(config, workload.tokens) / seq_len
     steps = workload.stream.next_steps if named and workload.stream else local_steps([*asked.values()], batch)
@@ -117,6 +119,19 @@ def _following(
     present = [hotkey for hotkey in wanted if hotkey in workload.current]
     shares = bounded([wanted[hotkey] for hotkey in present], [histories[hotkey] for hotkey in present])
     return {**wanted, **{hotkey: max(1, count) for hotkey, count in zip(present, shares, strict=True)}}
+
+
+def _in_step(workload: Workload, windows: Mapping[Hotkey, int], period: float) -> dict[Hotkey, int]:
+    """Shorten the next orders of miners that have fallen behind, which loses none of their time.
+
+    After a delay, a miner would stay the last for ever. The others would get each order just as they run out of data,
+    and be idle during any further delay.
+    """
+    shortened = {}
+    for hotkey, count in windows.items():
+        behind = min(1.0, workload.leads.get(hotkey, Lead()).behind / period)
+        shortened[hotkey] = count - int(count * _CATCHING_UP * max(0.0, behind - _IN_STEP))
+    return shortened
 
 
 def _until_end(

@@ -22,10 +22,10 @@ validator's own user, so its claim counts.
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from statistics import median_low
+from statistics import median_high, median_low
 
 from fedgpt2.errors import Reason
-from fedgpt2.plan.link import Link
+from fedgpt2.plan.link import Link, with_even_shares
 from fedgpt2.protocol.deal import Deck
 from fedgpt2.protocol.messages import MAX_UPDATES
 from fedgpt2.protocol.round_record import (
@@ -71,6 +71,7 @@ class Lead:
 
     tokens: int = 0  # at most
     seconds: float = 0.0  # since its last answer
+    behind: float = 0.0  # seconds by which its computing has made that answer later than most
 
 
 @dataclass(frozen=True)
@@ -156,6 +157,8 @@ class Speed:
             seconds = lead.seconds + committed - miner.waited
             was_idle = computing < _AT_ONCE * seconds
             pace = (self._claimed(miner, seconds) if was_idle else seconds) / miner.tokens
+            # If the link has held up its last answer, it began earlier than the clock shows, and only seems faster.
+            pace = max(pace, min(self.pace or 0.0, (miner.claimed_seconds or 0.0) / miner.tokens))
             has_changed = self.pace is None or not self.pace / _JUMP < pace < self.pace * GROWTH
         elif miner.sent and committed < miner.sent:  # it has overtaken the update, and began at an unknown time
             return replace(self, most=GROWTH * miner.tokens)
@@ -215,7 +218,8 @@ class Workload:
         """Add the tokens and times of a round."""
         self.tokens += sum(miner.tokens for miner in miners if miner.admitted)
         stream = plan.streaming or None if plan else None
-        self.speeds |= {each.hotkey: self._speed_after(each, streaming=stream is not None) for each in miners}
+        for miner in with_even_shares(miners):
+            self.speeds[miner.hotkey] = self._speed_after(miner, streaming=stream is not None)
         self.asked = tuple(miner.hotkey for miner in miners)
         own = seconds.snapshot + seconds.admit + seconds.aggregate + seconds.gate + seconds.step
         self.pauses = _kept(self.pauses, own + seconds.rank_wait)
@@ -285,11 +289,13 @@ class Workload:
 
 def _leads(miners: Sequence[MinerRecord], tokens: Mapping[Hotkey, int], seconds: float) -> dict[Hotkey, Lead]:
     """Return the leads after a round of `seconds` whose orders named so many `tokens` of the next."""
-    return {
-        miner.hotkey: Lead(tokens[miner.hotkey], max(0.0, seconds - miner.committed))
-        for miner in miners
-        if miner.committed is not None and miner.hotkey in tokens
-    }
+    usual = median_high([miner.seconds for miner in miners] or [0.0])
+    leads = {}
+    for miner in miners:
+        if miner.committed is not None and miner.hotkey in tokens:
+            behind = min(miner.committed - (miner.sent or 0.0), miner.seconds - usual)
+            leads[miner.hotkey] = Lead(tokens[miner.hotkey], max(0.0, seconds - miner.committed), max(0.0, behind))
+    return leads
 
 
 def _kept(times: tuple[float, ...], new: float) -> tuple[float, ...]:
