@@ -22,7 +22,7 @@ class Group:
 
     def __init__(self, friends, store=""):
         codec = Codec(gradient="planned", update="planned")
-        self.config = resolve(ValidatorConfig(codec=codec, mirror=MirrorStore(store=store)))
+        self.config = resolve(ValidatorConfig(tokens=6 * 10**9, codec=codec, mirror=MirrorStore(store=store)))
         self.run = run_of(self.config, 0.5)
         self.friends = tuple(f"friend {number}" for number in range(friends))
         self.miners = [HOST, *(ConnectedMiner(key, key, streams=True, duplex=True) for key in self.friends)]
@@ -78,3 +78,17 @@ def test_the_host_keeps_the_pace_while_its_friends_can_return_by_updates():
     assert {each.exchange for each in waiting} == {group.usual.exchange}
     assert waiting[-1].period == pytest.approx(group.usual.period, rel=0.01)
     assert alone.exchange is None
+
+
+def test_nobody_is_left_out_for_a_small_share_of_the_hosts_uplink():
+    group = Group(7)
+    workload = group.workload
+    workload.speeds |= dict.fromkeys(group.friends, Speed())
+    failure = {"status": "failed", "reason": "timed_out", "seconds": 10.0, "round_trip": 0.1}
+    records = [
+        miner_record(hotkey, bytes_down=int(share * 10 * UPLINK), **failure)
+        for hotkey, share in zip(group.friends, (0.02, 0.05, 0.1, 0.13, 0.2, 0.2, 0.3), strict=True)
+    ]
+    workload.add([miner_record("host"), *records], PhaseSeconds(), group.plan)
+    workload.failed = group.friends
+    assert not choice_for(group.config, workload, group.run, group.miners).left_out

@@ -11,11 +11,12 @@ from typing import NamedTuple, TextIO
 
 import msgspec
 
-from fedgpt2.errors import Culprit, printable
+from fedgpt2.errors import Culprit, Reason, printable
 from fedgpt2.observe.names import Names, short_key
 from fedgpt2.observe.observer import Observer, RunEnd, RunStart
 from fedgpt2.observe.progress import Progress, is_direct
 from fedgpt2.observe.reasons import meaning_of
+from fedgpt2.protocol.miner_status import MinerStatus
 from fedgpt2.protocol.round_record import MinerRecord, PhaseSeconds, RoundRecord
 from fedgpt2.types import Hotkey
 
@@ -222,7 +223,10 @@ class Lines(Observer):
         self._progress.add(record)
         self._write(round_line(record, self._progress.start.rounds, pace(self._progress)))
         missing = [miner for miner in record.miners if not miner.admitted]
-        for fault in [step_line(record), *_faults(missing, self._names)]:
+        failed = [miner for miner in missing if not _is_joining(miner, record)]
+        joining = len(missing) - len(failed)
+        awaited = f"still receiving the weights: {many(joining, 'miner')}" if joining else ""
+        for fault in [step_line(record), *_faults(failed, self._names), awaited]:
             for line in textwrap.wrap(fault, _WIDTH, initial_indent="  ", subsequent_indent="    "):
                 self._write(line)
 
@@ -332,6 +336,12 @@ def closing_line(end: RunEnd, times: PhaseTimes) -> str:
         phases = [f"{name} {took / times.rounds:.2f}" for name, took in longest if took >= least]
         parts.append(f"{times.total / times.rounds:.2f} s a round: {', '.join(phases)}")
     return ", ".join(parts)
+
+
+def _is_joining(miner: MinerRecord, record: RoundRecord) -> bool:
+    """Whether the round has gone on without a newcomer, as planned. On a home uplink that lasts for minutes."""
+    is_new = (record.roster or {}).get(miner.hotkey) is MinerStatus.JOINING
+    return is_new and miner.reason == Reason.TIMED_OUT and miner.sent is None
 
 
 def _faults(miners: Sequence[MinerRecord], names: Names) -> list[str]:

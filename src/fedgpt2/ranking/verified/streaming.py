@@ -21,9 +21,7 @@ __all__ = ["Peer", "StreamHistory"]
 _NOISE = 0.08  # of a cosine: 2.5 standard deviations for two unrelated sketches
 _CLEAR = 0.5  # if honest work has at least this cosine, a check within twice the noise is blank
 _DRIFT = 1.3  # most drift, as a multiple of the usual, while that is small
-_SCATTER = (
-    12.0  # times the usual `_unevenness` is added to that multiple
-)
+_SCATTER = 12.0  # times the usual `_unevenness` is added to that multiple
 _UNEVEN = 2.5  # most `_unevenness`, as a multiple of the usual
 _UNEVENNESS = (0.015, 0.25)  # least and most that counts as usual: the sketches' noise, and that of a model of width 16
 _UNCOVERED = 0.04  # share of the text that any check may miss

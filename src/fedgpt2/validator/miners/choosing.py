@@ -72,9 +72,13 @@ def choice_for(
     if not machines:
         return None
     receiving = joining(workload, miners).intersection(workload.failed)
-    for hotkey in receiving if config.mirror.store else ():
-        if workload.speed(hotkey).link.down is None:  # the upload to the mirror is under way, and reports no progress
-            machines[hotkey] = replace(machines[hotkey], down=_HOME_UPLINK, up=_HOME_UPLINK)
+    for hotkey in receiving:
+        link = workload.speed(hotkey).link
+        machine = machines[hotkey]
+        if link.down is None and config.mirror.store:  # the upload to the mirror reports no progress
+            machines[hotkey] = replace(machine, down=_HOME_UPLINK, up=_HOME_UPLINK)
+        elif link.up is None and len(receiving) >= _SHARED_UPLINK:  # a slow download then implies no slower upload
+            machines[hotkey] = replace(machine, up=min(machine.up, machine.down))
     whole = body_bytes(config.model.shape, ROUNDED_CODEC, "state")
     candidates = {
         each.hotkey: Candidate(

@@ -233,6 +233,8 @@ class Collector:
         if queued := [axon for axon in present if waiting[axon].queued]:
             return Phase(f"{name}: waiting for a turn at {some_of(queued)}")
         sending = [axon for axon in present if not waiting[axon].sent]
+        if sending and all(waiting[axon].bytes_mirrored == 0 for axon in sending):
+            return Phase(f"{name}: uploading the weights to the mirror for {some_of(sending)}")
         awaited = sending or present or [*waiting]
         done, whole = (sum(waiting[axon].transfer()[i] for axon in awaited) for i in (0, 1))
         return Phase(

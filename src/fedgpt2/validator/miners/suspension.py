@@ -133,7 +133,7 @@ class Suspensions:
             receiving = still_receiving(miner.reason, miner.sent, miner.bytes_down, mirror=self._mirror, least=least)
             history = self.histories.setdefault(miner.hotkey, History())
             if cost and adapts and (streaming or miner.reason in _SLOW) and not miner.at_fault:
-                delay = True
+                delay = not (streaming and receiving)  # the round has not waited for a newcomer
                 cost = not miner.admitted and history.missed >= (patience if streaming else _TOO_OFTEN)
                 history.times = 0 if streaming else history.times
             history.missed = 0 if miner.admitted else history.missed + 1
