@@ -1,24 +1,27 @@
-"""Put a miner behind a slow link: a network namespace with limited rates, and a relay that adds a delay. Needs root.
+"""Put programs behind slow links: network namespaces with limited rates, and a relay that adds a delay. Needs root.
 
-    python benchmarks/namespaces.py HOST DELAY [CLOCK]
+    python benchmarks/namespaces.py HOST TARGET DELAY [CLOCK]
 
-is that relay. DELAY is the round-trip time in ms, CLOCK the file of a `slow_clock`.
+is that relay, from HOST to TARGET. DELAY is the round-trip time in ms, CLOCK the file of a `slow_clock`.
 """
 
 import asyncio
+import os
 import subprocess
 import sys
 from collections.abc import Iterator, Sequence
-from contextlib import closing, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass
 from itertools import count
 from pathlib import Path
 
 from slow_clock import SlowClock
 
-__all__ = ["PORT", "Namespace", "namespace"]
+__all__ = ["PORT", "Machine", "Namespace", "homes", "namespace"]
 
-PORT, _RELAYED = 8091, 9000
+PORT = 8091
+_RELAYED = 9000
+_QUEUE = "burst 128kb latency 200ms"
 
 
 @dataclass(frozen=True)
@@ -35,9 +38,8 @@ class Namespace:
 
     def limit(self, down: float, up: float) -> None:
         """Set the rates to and from the miner, in Mbit/s."""
-        queue = "burst 128kb latency 200ms"
-        _run(f"tc qdisc replace dev {self.name} root tbf rate {down}mbit {queue}")
-        _run(f"tc -n {self.name} qdisc replace dev eth0 root tbf rate {up}mbit {queue}")
+        _run(f"tc qdisc replace dev {self.name} root tbf rate {down}mbit {_QUEUE}")
+        _run(f"tc -n {self.name} qdisc replace dev eth0 root tbf rate {up}mbit {_QUEUE}")
 
 
 @contextmanager
@@ -55,7 +57,7 @@ def namespace(down: float, up: float, delay: float, clock: Path | None = None) -
         _run(f"ip -n {name} link set eth0 up")
         _run(f"ip -n {name} link set lo up")
         space.limit(down, up)
-        words = [there, str(delay), *([str(clock)] if clock else [])]
+        words = [there, "127.0.0.1", str(delay), *([str(clock)] if clock else [])]
         with subprocess.Popen([*space.inside, sys.executable, __file__, *words]) as process:
             try:
                 yield space
@@ -66,12 +68,56 @@ def namespace(down: float, up: float, delay: float, clock: Path | None = None) -
         subprocess.run(["ip", "netns", "del", name], check=False)
 
 
+@dataclass(frozen=True)
+class Machine:
+    """A namespace in the network of `homes`."""
+
+    name: str
+    host: str
+
+    @property
+    def inside(self) -> Sequence[str]:
+        """The words before a command that runs on the machine."""
+        return "ip", "netns", "exec", self.name
+
+    @contextmanager
+    def relay_to(self, other: "Machine", delay: float) -> Iterator[str]:
+        """Yield the HOST:PORT at which this machine reaches `PORT` of the `other`, with a round trip of `delay` ms."""
+        with subprocess.Popen([*self.inside, sys.executable, __file__, self.host, other.host, str(delay)]) as process:
+            try:
+                yield f"{self.host}:{_RELAYED}"
+            finally:
+                process.terminate()
+
+
+@contextmanager
+def homes(number: int, down: float, up: float) -> Iterator[list[Machine]]:
+    """Yield a server without limits, then `number` machines on links of these Mbit/s. They reach only each other."""
+    machines = [Machine(f"fedgpt2-{os.getpid()}-{index}", f"10.78.0.{index + 1}") for index in range(number + 1)]
+    server = machines[0].name
+    with ExitStack() as stack:
+        for index, machine in enumerate(machines):
+            _run(f"ip netns add {machine.name}")
+            stack.callback(_run, f"ip netns del {machine.name}")
+            if index:
+                _run(f"ip -n {server} link add home{index} type veth peer name eth0 netns {machine.name}")
+                _run(f"ip -n {server} link set home{index} master eth0 up")
+                _run(f"tc -n {server} qdisc add dev home{index} root tbf rate {down}mbit {_QUEUE}")
+                _run(f"tc -n {machine.name} qdisc add dev eth0 root tbf rate {up}mbit {_QUEUE}")
+            else:
+                _run(f"ip -n {server} link add eth0 type bridge")
+            _run(f"ip -n {machine.name} addr add {machine.host}/24 dev eth0")
+            _run(f"ip -n {machine.name} link set eth0 up")
+            _run(f"ip -n {machine.name} link set lo up")
+        yield machines
+
+
 def _run(line: str) -> None:
     subprocess.run(line.split(), check=True)
 
 
-async def relay(host: str, delay: float) -> None:
-    """Pass connections on to the miner; every byte arrives `delay` seconds later."""
+async def relay(host: str, target: str, delay: float) -> None:
+    """Pass connections on to `target`; every byte arrives `delay` seconds later."""
     loop = asyncio.get_running_loop()
 
     async def pump(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -93,14 +139,14 @@ async def relay(host: str, delay: float) -> None:
             await sending
 
     async def accept(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        with closing(writer), suppress(ConnectionError):  # the miner may not listen yet
-            there = await asyncio.open_connection("127.0.0.1", PORT)
+        with closing(writer), suppress(ConnectionError):  # the target may not listen yet
+            there = await asyncio.open_connection(target, PORT)
             await asyncio.gather(pump(reader, there[1]), pump(there[0], writer))
 
     await (await asyncio.start_server(accept, host, _RELAYED)).serve_forever()
 
 
 if __name__ == "__main__":
-    for path in sys.argv[3:]:
+    for path in sys.argv[4:]:
         SlowClock(Path(path))
-    asyncio.run(relay(sys.argv[1], float(sys.argv[2]) / 2000))
+    asyncio.run(relay(sys.argv[1], sys.argv[2], float(sys.argv[3]) / 2000))
