@@ -40,7 +40,7 @@ History = Mapping[str, Tensor]
 the miner's projected gradient and the median of all projected gradients. Then follow the sum of the weights, and the
 norm that the first k values would have if these differences were independent noise. The key is the hotkey, and for a
 fragment also its place, as in "5F3sa... @0of6". A miner in quarantine has a further key, "5F3sa... @quarantine",
-whose only value is the number of rounds left."""
+whose values are all the number of rounds left: a checkpoint holds only vectors of equal length."""
 
 _AT = " @"
 _QUARANTINE = f"{_AT}quarantine"
@@ -136,9 +136,9 @@ def quarantined(history: History, hotkeys: Sequence[Hotkey], found: Sequence[int
     Returns the indices of all `hotkeys` in quarantine, the `found` ones first, and the history after the round.
     """
     now = {name: values for name, values in history.items() if not name.endswith(_QUARANTINE)}
-    now |= {name: left - 1 for name, left in history.items() if name.endswith(_QUARANTINE) and left > 0}
+    now |= {name: left - 1 for name, left in history.items() if name.endswith(_QUARANTINE) and left[0] > 0}
     earlier = [i for i, hotkey in enumerate(hotkeys) if hotkey + _QUARANTINE in now and i not in found]
-    now |= {hotkeys[i] + _QUARANTINE: torch.tensor([float(_QUARANTINE_ROUNDS)]) for i in found}
+    now |= {hotkeys[i] + _QUARANTINE: torch.full((_VALUES + 2,), float(_QUARANTINE_ROUNDS)) for i in found}
     return [*found, *earlier], now
 
 
