@@ -233,6 +233,8 @@ class _Exchange:
             fetching = group.create_task(fetch())
             await self._put_each(iter(updates))
             traffic.sent = traffic.sent or traffic.elapsed()
+            if traffic.transfer is sending:  # else it shows the answer's progress
+                traffic.transfer = Traffic.transfer
         return fetching.result()
 
     async def _fetch(self, answer: Envelope | None) -> ReceivedContribution:
