@@ -1,5 +1,6 @@
 """The step is taken with those who answered, as long as most of them must be honest."""
 
+import asyncio
 from dataclasses import replace
 
 import pytest
@@ -7,8 +8,8 @@ import pytest
 from fedgpt2.errors import NetworkError, Reason
 from fedgpt2.followers.replay import terms_of
 from fedgpt2.validator.round import run_whole_round
-from tests.validator.conftest import MINERS, gone, noisy, with_settings
-from tests.validator.test_collector import Miners, collect, fails, link  # noqa: F401
+from tests.validator.conftest import MINERS, answer, gone, noisy, with_settings
+from tests.validator.test_collector import REFUSED, Miners, collect, fails, link  # noqa: F401
 from tests.waiting import FOREVER
 
 LATE = fails(NetworkError(Reason.LATE, "no answer by the deadline"))
@@ -46,3 +47,34 @@ async def test_a_miner_that_keeps_missing_gets_no_overtime(collect, steady_clock
     async with Miners(link(0), link(1), link(2, seconds=1.95)) as miners:
         results, _ = await collect(miners, deadline=FOREVER, brief=True, usual=1.6, overdue=MINERS, failing=MINERS)
     assert [result.received is not None for result in results] == [True, True, False]
+
+
+class WatchedLink:
+    """A miner that has the weights and its answer after `seconds`; until then it has been silent for `rounds`."""
+
+    def __init__(self, seconds, rounds):
+        self.miner = link(2).miner
+        self.cancel = link(2).cancel
+        self.seconds = seconds
+        self.rounds = rounds
+
+    async def offer(self, issued, blobs, traffic, lease):
+        traffic.gone = lambda _usual, allowed: REFUSED if self.rounds > allowed else None
+        await asyncio.sleep(self.seconds)
+        return answer(issued).received
+
+
+@pytest.mark.parametrize(
+    ("silent_rounds", "limit", "admitted"),
+    [
+        (0.0, {"usual": 0.9}, True),
+        (1.5, {"usual": 0.9}, False),
+        (0.0, {"usual": 3.0, "joining": MINERS[2:]}, True),
+        (0.0, {"usual": 3.0, "joining": MINERS[2:], "overdue": MINERS[2:]}, False),
+    ],
+    ids=["slow", "silent", "returning", "downloading"],
+)
+async def test_only_a_slow_miner_may_keep_the_others_idle(collect, steady_clock, silent_rounds, limit, admitted):  # noqa: F811
+    async with Miners(link(0), link(1), WatchedLink(1.6, silent_rounds)) as miners:
+        results, _ = await collect(miners, deadline=FOREVER, brief=True, **limit)
+    assert (results[-1].received is not None) == admitted

@@ -167,7 +167,9 @@ class QuorumWait:
         """Return the seconds that a streaming round, whose step is possible, waits for these orders."""
         computing = [each for each in alive if not self._is_receiving(each)]
         if not computing:
-            return _JOINING_SECONDS
+            # A miner that has just returned may be nearly ready. One that missed the last round has a long download.
+            is_new = any(each.miner.hotkey not in self._limit.overdue for each in alive)
+            return max(_JOINING_SECONDS, self._free_seconds() if is_new else 0.0)
         period = self._period()
         seconds = period + max(period, _JITTER)
         if any(each.miner.hotkey not in self._limit.overdue for each in computing):
@@ -183,12 +185,15 @@ class QuorumWait:
         """Return for how long most miners computed in this round. They have data for one period from then on."""
         return median_low(max(0.0, each.traffic.described - each.traffic.sent) for each in self._given)
 
+    def _free_seconds(self) -> float:
+        """Return how long the round can last, so that most miners still get their next orders before they are idle."""
+        return self._lag() + self._period() - self._limit.pause - _TICK
+
     def _others_run_out(self) -> bool:
         """Whether most miners have answered a streaming round, and would be idle unless it ended now."""
         if not (self._limit.brief and 2 * len(self._given) > len(self._orders)):
             return False
-        period = self._period()
-        return self._waited >= max(OVERTIME * period, self._lag() + period - self._limit.pause - _TICK)
+        return self._waited >= max(OVERTIME * self._period(), self._free_seconds())
 
     def _is_gone(self, order: Awaited, *, is_urgent: bool) -> bool:
         # A process on this machine does not fall asleep by itself, so its gradient is worth waiting for.
