@@ -96,6 +96,14 @@ def test_an_honest_step_on_very_few_targets_is_excused():
     assert uneven(unevenness(rows, [1, 64, 64, 64, 64], 1, fragment, SPEC, muon=True)) == ()
 
 
+def test_a_few_long_blocks_of_old_error_feedback_are_no_phrase():
+    fragment, rows = rounds("muon", 1)[-1]
+    honest = random_weights(SHAPE, 0)
+    honest.flat.copy_(rows[3])
+    honest.views[SPEC.names("matrix")[-1]][:8] *= 2.7
+    assert found([*rows[:3], honest.flat, rows[4]], fragment) == ()
+
+
 def test_a_single_row_of_the_head_is_found_among_adams_steps():
     fragment, rows = rounds("adamw", 2)[-1]
     hostile = random_weights(SHAPE, 0)

@@ -35,6 +35,7 @@ __all__ = ["uneven", "unevenness"]
 _LIMIT = 5.0  # largest peak or bulge allowed, relative to that of an honest miner
 _LONG = 2.0  # times its usual length puts a block into the bulge; Muon's rows can reach that if the sides are 4 : 1
 _LEAST_BULGE = 0.004  # an honest miner's counts as at least this
+_BROAD = 1.4  # a bulge counts if all blocks together differ so many times more from the usual ones than most miners' do
 _FEWEST = 64  # blocks; among fewer, a single one is a bulge
 _TINY = 1e-30
 
@@ -59,12 +60,9 @@ def unevenness(
         part = (part / part.mean(1, keepdim=True).clamp(min=_TINY)).nan_to_num(0.0)
         scores = np.maximum(scores, _relative(part.amax(1), f, least=1.0))
         if are_matrices and muon:
-            usual = part.median(0).values.clamp(min=1.0)
-            squares = part.square()
-            bulges = (squares * (part > _LONG * usual)).sum(1) / squares.sum(1).clamp(min=_TINY)
             # A gradient of far fewer targets than the model's width has a low rank, which Muon cannot even out.
             width = max(min(spec.tensors[name].shape) for name in spec.names("matrix"))
-            bulges *= torch.tensor([2 * count >= width for count in tokens], device=device)
+            bulges = _bulges(part) * torch.tensor([2 * count >= width for count in tokens], device=device)
             scores = np.maximum(scores, _relative(bulges, f, least=_LEAST_BULGE))
     return scores
 
@@ -72,6 +70,17 @@ def unevenness(
 def uneven(scores: NDArray[np.float64]) -> tuple[int, ...]:
     """Return the indices of the contributions whose `unevenness` is beyond the limit, the highest first."""
     return tuple(int(i) for i in np.argsort(-scores, kind="stable") if scores[i] > _LIMIT)
+
+
+def _bulges(lengths: Float32[Tensor, "n b"]) -> Float32[Tensor, " n"]:
+    """Return each contribution's bulge, from the lengths of its matrices' blocks relative to their mean."""
+    usual = lengths.median(0).values
+    squares = lengths.square()
+    shares = (squares * (lengths > _LONG * usual.clamp(min=1.0))).sum(1) / squares.sum(1).clamp(min=_TINY)
+    # While the learning rate falls, the error feedback of one bit keeps a few honest blocks long. A gradient changes
+    # the lengths of the other blocks too.
+    differences = (lengths - usual).abs().mean(1)
+    return shares * (differences > _BROAD * differences.median(0).values)
 
 
 def _relative(values: Float32[Tensor, " n"], f: int, *, least: float) -> NDArray[np.float64]:
