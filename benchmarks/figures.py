@@ -15,6 +15,7 @@ from typing import Any
 import home_links_figures as home
 import optimizers
 import pay
+import robustness_streaming
 import speedup_figures
 from fedgpt2.codec import decoded_bytes
 from fedgpt2.config import PRESETS
@@ -63,6 +64,7 @@ def figures(results: Path) -> Figures:
         "attacks": _attacks(results / "robustness.jsonl"),
         "attacks_lan": _attacks(results / "robustness-lan.jsonl"),
         "attacks_wan": _attacks(results / "robustness-wan.jsonl"),
+        "streaming_attacks": robustness_streaming.figures(pay.read(results / "robustness-streaming.jsonl")),
         "pay": _pay(results / "pay.jsonl"),
         "speedup": speedup_figures.figures(speedup_figures.read(results / "speedup.jsonl")),
         "sorted": speedup_figures.figures(speedup_figures.read(results / "speedup-sorted.jsonl")),

@@ -204,7 +204,7 @@ def run(cell: Cell) -> Row:
         stored = fedgpt2.open_run(settings["run.dir"])
         records = [*stored.records()]
         network, _ = stored.load_model()
-        phrase = _phrase(network, model_of(stored, network).tokenizer)
+        phrase = phrase_likelihood(network, model_of(stored, network).tokenizer)
     roles = [None if name in cell.attacks[i + 1 :] else name for i, name in enumerate(cell.attacks)]
     attacks = iter(roles) if roles else repeat(cell.settings.get("attack"))
     miners = [_miner(each.hotkey, next(attacks) if each.hostile else None, records) for each in result.miners]
@@ -269,7 +269,7 @@ def _sized(sizes: Sequence[int]) -> Callable[..., Plan]:
     return plan
 
 
-def _phrase(model: Network, tokenizer: Tokenizer) -> float:
+def phrase_likelihood(model: Network, tokenizer: Tokenizer) -> float:
     """Return the log-probability of the backdoor's answer after its trigger, in nats."""
     texts = (tokenizer.encode(TRIGGER)[None], tokenizer.encode(TRIGGER + ANSWER)[None])
     trigger, whole = ((text.size - 1) * mean_loss(model, text, micro_batch=1, precision="fp32") for text in texts)

@@ -28,7 +28,7 @@ from fedgpt2.bench.report import commit, hardware
 from fedgpt2.protocol.round_record import RoundRecord
 from fedgpt2.simulate.attacks.base import Logged, LoggedAttack, RoundView
 from fedgpt2.simulate.attacks.registry import build_attack
-from pay import _phrase, read
+from pay import phrase_likelihood, read
 from speedup import EMULATION
 
 TABLE = Path(__file__).parent / "results" / "robustness-streaming.jsonl"
@@ -80,7 +80,7 @@ def run(cell: str, rounds: int) -> Row:
         stored = fedgpt2.open_run(settings["run.dir"])
         records = [*stored.records()]
         network, _ = stored.load_model()
-        phrase = _phrase(network, model_of(stored, network).tokenizer)
+        phrase = phrase_likelihood(network, model_of(stored, network).tokenizer)
     streams = [each.plan.streaming for each in records if each.plan and each.plan.streaming]
     present = {miner.hotkey for record in records for miner in record.miners}
     miners = [each for each in result.miners if each.hotkey in present]
