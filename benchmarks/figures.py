@@ -139,8 +139,13 @@ def _pay(path: Path) -> Figures:
         return [value for cell, name, value in found if re.search(cells, cell) and name.endswith(figure)]
 
     return {
-        "off": {mode: max(values(f"^{mode}", "off by")) for mode in _MODES},
+        "off": {mode: max(values(f"^{mode} (?!unlogged)", "off by")) for mode in _MODES},
         "gain": {mode: max(values(f"^{mode} cheats", "per computing")) for mode in _MODES},
+        "unlogged_gain": max(values("^(gradients|lan) unlogged log_(quarter|half)", "per computing")),
+        "unlogged_narrow": max(values("unlogged", "log_narrow earns per computing")),
+        "unlogged_sparse": max(values("streaming unlogged", "per computing")),
+        "unlogged_verified": min(values("streaming unlogged", "verified")),
+        "streaming_verified": min(values("streaming cheats", "verified")),
         "whole_gain": max(values("whole", "per computing")),
         "large_gain": max(values("large", "per computing")),
         "attacks": len(values("gradients attack", "progress kept")),
