@@ -54,7 +54,7 @@ async def test_a_leader_that_changes_its_outer_momentum_is_reported(tmp_path):
         last = await first.rounds(3, second)
         stream = replace(last.plan.streaming, fragment=0)
         training = first.ctx.training
-        OuterStep(training.weights, training.optimizer.velocity, stream.update, 0.0).take(0.0, training.weights)
+        OuterStep(training.weights, training.optimizer.velocity, stream.update, 0.0, 1.0).take(0.0, training.weights)
         first.ctx.listener.ask_for_checkpoint(VALIDATORS[1].hotkey)
         await first.rounds(2)
         await second.says("wrong_step")

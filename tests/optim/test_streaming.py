@@ -32,7 +32,7 @@ def test_the_outer_steps_are_those_of_torch_on_their_fragment():
     theirs = blocks_of(ours.flat, fragment)
     reference = torch.optim.SGD([theirs], lr=0.5 * (1 - 0.6 / 4), momentum=0.6, nesterov=True)
     for seed in range(1, 4):
-        step, tried = OuterStep(weights(seed), velocity, fragment, 0.6), ours.clone()
+        step, tried = OuterStep(weights(seed), velocity, fragment, 0.6, 0.85), ours.clone()
         step.apply(0.5, tried)
         velocity = step.take(0.5, ours)
         assert torch.equal(tried.flat, ours.flat)
@@ -47,7 +47,7 @@ def test_a_change_that_is_not_finite_gives_no_step():
     change = weights(1)
     change.flat[0] = math.inf
     with pytest.raises(Refused, match="not finite"):
-        OuterStep(change, None, Fragment(0, 2, 4), 0.5)
+        OuterStep(change, None, Fragment(0, 2, 4), 0.5, 1.0)
 
 
 def test_unsent_steps_move_onto_new_weights_and_sent_ones_do_not():

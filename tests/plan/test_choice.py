@@ -2,8 +2,10 @@
 
 import json
 from dataclasses import replace
+from statistics import median
 
 import pytest
+from msgspec import UNSET
 
 import fedgpt2
 from fedgpt2.cli.main import main
@@ -11,7 +13,7 @@ from fedgpt2.config import Codec, Model, Optimizer, ValidatorConfig
 from fedgpt2.config.defaults import resolve
 from fedgpt2.errors import UsageError
 from fedgpt2.plan.choice import Candidate, choose
-from fedgpt2.plan.forecast import Machine, outer_momentum
+from fedgpt2.plan.forecast import Machine, outer_step
 from fedgpt2.plan.schedule import round_tokens
 from fedgpt2.validator.miners.choosing import forecast_of, run_of
 
@@ -100,9 +102,14 @@ def test_a_run_is_told_if_the_validators_uplink_is_the_limit():
     assert own.seconds < own.alone / 4
 
 
-def test_the_outer_momentum_follows_the_miners_that_count():
-    assert outer_momentum([5]) == 0.0
-    assert outer_momentum([100, 1]) < outer_momentum([1, 1]) < outer_momentum([1] * 8) == outer_momentum([1] * 16) < 1
+def test_the_outer_rate_follows_the_miners_that_count():
+    assert outer_step([5]) == (0.0, UNSET)
+    rates = [outer_step(orders)[1] for orders in ([100, 1], [1, 1], [1] * 8, [1] * 1000)]
+    assert rates[0] < rates[1] < rates[2] < rates[3] <= 1
+
+
+def test_released_followers_get_the_outer_step_that_they_know():
+    assert outer_step([1, 1], free_rate=False) == (0.37, UNSET)
 
 
 def test_a_host_at_home_sends_one_bit_while_the_answers_come_in():
@@ -119,11 +126,11 @@ def test_a_small_batch_leaves_no_miner_idle():
 
 
 @pytest.mark.parametrize("shares", [[1] * 8, [1] * 32, [1, 1, 0.5, 0.5, 0.25, 0.25, 0.125, 0.125]])
-def test_most_miners_step_on_about_an_eighth_of_a_batch_or_more(shares):
+def test_the_median_miner_steps_on_about_a_fifth_of_a_batch_or_more(shares):
     choice = chosen([remote(speed=SPEED * share) for share in shares])
-    slow = SPEED * sorted(shares)[len(shares) // 4]
+    usual = SPEED * median(shares)
     assert not choice.left_out
-    assert slow * choice.estimate.period / choice.estimate.steps > 0.9 * run().batch / 8
+    assert usual * choice.estimate.period / choice.estimate.steps > 0.9 * run().batch / 5
 
 
 def test_the_host_has_the_first_machines_link_unless_it_is_given():

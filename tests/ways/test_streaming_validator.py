@@ -107,7 +107,7 @@ def test_outer_steps_do_not_change_the_size_of_adams_steps(in_place):
     def weights_after(outer_steps):
         optimizer = ServerOptimizer(Optimizer("adamw"), random_weights(SHAPE, 0), SHAPE.spec())
         for _ in range(outer_steps):
-            optimizer.prepare_outer(optimizer.weights.empty_like(), Fragment(0, 6, 4), 0.5)
+            optimizer.prepare_outer(optimizer.weights.empty_like(), Fragment(0, 6, 4), 0.5, 1.0)
             optimizer.step(1.0)
         for seed in range(1, 4):
             if in_place:

@@ -2,7 +2,7 @@
 
 See Douillard et al., "Streaming DiLoCo with overlapping communication", 2025, https://arxiv.org/abs/2501.18512,
 algorithm 2. With v the velocity, g the aggregated change and mu the momentum: v <- mu v + g, w <- w - lr (g + mu v).
-The rate is 1 - mu / 4, times the share that the loss gate allows; so one miner's change is applied as it is.
+The rate is the planned one, times the share that the loss gate allows.
 """
 
 import math
@@ -18,7 +18,9 @@ __all__ = ["OuterStep"]
 class OuterStep:
     """One step of the outer optimizer, which can be tried with several rates before it is taken."""
 
-    def __init__(self, change: FlatState, velocity: FlatState | None, fragment: Fragment, momentum: float) -> None:
+    def __init__(
+        self, change: FlatState, velocity: FlatState | None, fragment: Fragment, momentum: float, rate: float
+    ) -> None:
         """Compute the direction. `velocity`: None before the first step. Raises Refused(non_finite)."""
         self.norm = change.norm()
         if not math.isfinite(self.norm):
@@ -27,7 +29,7 @@ class OuterStep:
         self._velocity = velocity or change.empty_like()
         mean, before = blocks_of(change.flat, fragment), blocks_of(self._velocity.flat, fragment)
         self._acceleration = mean.add(before, alpha=momentum - 1.0)
-        self._direction = mean.add_(before.add_(self._acceleration), alpha=momentum).mul_(1 - momentum / 4)
+        self._direction = mean.add_(before.add_(self._acceleration), alpha=momentum).mul_(rate)
 
     def apply(self, lr: float, weights: FlatState) -> None:
         """Change `weights`; nothing else changes."""

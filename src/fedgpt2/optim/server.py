@@ -39,10 +39,10 @@ class ServerOptimizer(FlatOptimizer):
         self._outer = None
         super().prepare(gradient)
 
-    def prepare_outer(self, change: FlatState, fragment: Fragment, momentum: float) -> float:
+    def prepare_outer(self, change: FlatState, fragment: Fragment, momentum: float, rate: float) -> float:
         """Prepare an `OuterStep`, and return the norm of `change`. Raises Refused(non_finite)."""
         self._outer = None  # frees its memory for the new one
-        self._outer = OuterStep(change, self.velocity, fragment, momentum)
+        self._outer = OuterStep(change, self.velocity, fragment, momentum, rate)
         return self._outer.norm
 
     @property

@@ -14,8 +14,9 @@ import math
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import product
+from statistics import median
 
-from msgspec import UNSET
+from msgspec import UNSET, UnsetType
 
 from fedgpt2.config import Emulation
 from fedgpt2.plan.workload import exceptions
@@ -30,8 +31,7 @@ __all__ = [
     "estimates",
     "gap",
     "local_steps",
-    "most_momentum",
-    "outer_momentum",
+    "outer_step",
     "patience",
     "shared_link",
     "streaming_estimate",
@@ -39,9 +39,11 @@ __all__ = [
 
 _DRIFT = 33.0  # c
 _FRAGMENTS = 6
-_ANSWER_BITS = {1: 1.12, 2: 1.02, 4: 1.0}  # -> factor of the further tokens
+_ANSWER_BITS = {1: 1.3, 2: 1.02, 4: 1.0}  # -> factor of the further tokens
 _UPDATE_BITS = {1: 1.45, 2: 1.15, 4: 1.0}
-_MOST_PARTS = 8  # into which miners divide one machine's batch; steps on less are mostly noise
+_MOST_PARTS = 5  # into which miners divide one machine's batch; steps on less are mostly noise
+_OUTER_MOMENTUM = 0.75
+_OUTER_RATE = 0.285  # times the root of the number of miners
 _LEAST_EXCHANGES = 8  # with fewer, much of what the miners learn would never be sent
 _MARGIN = 1.1  # a round is this much longer than its transfers, so that few updates are late
 
@@ -176,7 +178,7 @@ def local_steps(orders: Sequence[float], batch: float) -> int:
     """Return the steps that each miner takes on its order. `batch` is that of one machine, in the orders' unit.
 
     >>> local_steps([1024] * 4, batch=1024), local_steps([256] * 16, batch=1024)
-    (4, 2)
+    (4, 1)
     """
     return max(1, int(_MARGIN * sum(orders) / _least_step(orders, batch))) if orders else 1
 
@@ -184,26 +186,25 @@ def local_steps(orders: Sequence[float], batch: float) -> int:
 def _least_step(orders: Sequence[float], batch: float) -> float:
     """Return the least size of one step of all miners together, which they divide in proportion to their `orders`.
 
-    It is one machine's `batch`, or more if a miner would get too small a part of that. The slowest few have no say,
-    and a miner below half of the mean counts as that: it has little weight, and must not cost the others their steps.
+    It is one machine's `batch`, or more if the median miner would get too small a part of that. Miners below half of
+    the mean count as that: they have little weight, and must not cost the others their steps.
     """
-    slow = sorted(orders)[exceptions(len(orders))]
-    parts = min(sum(orders) / slow, 2 * len(orders))
+    parts = min(sum(orders) / median(orders), 2 * len(orders))
     return batch * max(1.0, parts / _MOST_PARTS)
 
 
-def outer_momentum(orders: Sequence[float]) -> float:
-    """Return the momentum of the outer optimizer for orders of these sizes; 0 for one miner.
+def outer_step(orders: Sequence[float], *, free_rate: bool = True) -> tuple[float, float | UnsetType]:
+    """Return momentum and learning rate of the outer optimizer for orders of these sizes.
 
-    The mean of n noisy changes is much shorter than each of them, and the momentum makes up for that. Once the miners
-    have their least batch, further ones add no noise.
+    The mean of n noisy changes is about sqrt(n) times shorter than each of them, and the rate makes up for that. The
+    momentum averages out further noise. One miner's change is applied as it is.
+
+    Released followers know no `free_rate`. It then follows from the momentum, which has to do both jobs.
     """
-    return most_momentum(min(_equivalent(orders), _MOST_PARTS))
-
-
-def most_momentum(miners: float) -> float:
-    """Return the outer momentum for so many miners that divide one batch. No version's planner chooses more."""
-    return round(1 - math.pow(miners, -2 / 3), 3)
+    miners = _equivalent(orders)
+    if len(orders) == 1 or not free_rate:
+        return round(1 - math.pow(miners, -2 / 3), 3), UNSET
+    return _OUTER_MOMENTUM, round(min(1.0, _OUTER_RATE * math.sqrt(miners)), 3)
 
 
 def _equivalent(orders: Sequence[float]) -> float:

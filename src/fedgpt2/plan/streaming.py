@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from msgspec import UNSET
 
 from fedgpt2.config import ValidatorConfig
-from fedgpt2.plan.forecast import Exchange, Machine, Run, gap, local_steps, outer_momentum, patience
+from fedgpt2.plan.forecast import Exchange, Machine, Run, gap, local_steps, outer_step, patience
 from fedgpt2.plan.planner import DEADLINE_SHARE, FIRST_WINDOWS, Plan
 from fedgpt2.plan.schedule import Position, learning_rate, round_tokens
 from fedgpt2.plan.shares import bounded
@@ -38,10 +38,12 @@ def plan_streaming(
     seq_len: int,
     room: Mapping[Hotkey, int],
     histories: Mapping[Hotkey, float] | None,
+    free_rate: bool = True,
 ) -> Plan:
     """Plan round `number`, which should take `period` seconds, in windows of `seq_len` tokens.
 
     `room`: the windows in the slots of some miners. `histories`: for `shares.bounded`; None if shares have no bound.
+    `free_rate`: see `outer_step`.
     """
     window = seq_len / max(each.speed for each in machines.values())  # seconds; so the fastest miner never waits
     period = min(window * math.ceil(period / window - _ROUNDING), DEADLINE_SHARE * config.round.deadline)
@@ -72,13 +74,16 @@ def plan_streaming(
     following, ends = _until_end(config, workload.tokens + seq_len * sum(asked.values()), following, seq_len)
     batch = round_tokens(config, workload.tokens) / seq_len
     steps = workload.stream.next_steps if named and workload.stream else local_steps([*asked.values()], batch)
+    working = [full[hotkey] for hotkey in asked if hotkey in workload.current]
+    momentum, outer_lr = outer_step(working or [1], free_rate=free_rate)
     stream = StreamRecord(
         fragment=number % exchange.fragments,
         fragments=exchange.fragments,
         answer_bits=exchange.answer_bits,
         update_bits=exchange.update_bits,
         steps=steps,
-        momentum=outer_momentum([full[key] for key in asked if key in workload.current] or [1]),
+        momentum=momentum,
+        outer_lr=outer_lr,
         seconds=round(period, 3),
         next_steps=local_steps([*following.values()], batch),
         next_tokens={hotkey: count * seq_len for hotkey, count in following.items()},

@@ -111,11 +111,17 @@ class StreamRecord(Record, frozen=True, kw_only=True):
     next_tokens: dict[Hotkey, int] = {}  # of the next round, with which each miner goes on after its answer
     update_bytes: int = 0
     lr: float = 0.0  # of the schedule, from which the miners' rate follows
+    outer_lr: Annotated[float, Meta(gt=0, le=1)] | UnsetType = UNSET  # see `outer_rate`
     patience: float | UnsetType = UNSET  # see `StreamRequest`
 
     def __post_init__(self) -> None:
         if Fragment.named(self.answers.name) is None or Fragment.named(self.update.name) is None:
             raise ValueError(f"there is no codec {self.answers.name} or {self.update.name}")
+
+    @property
+    def outer_rate(self) -> float:
+        """The learning rate of the outer optimizer. Unless it is stated, it follows from the momentum."""
+        return self.outer_lr or 1 - self.momentum / 4
 
     @property
     def answers(self) -> Fragment:

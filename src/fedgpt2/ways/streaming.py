@@ -222,7 +222,7 @@ class Streaming(Way):
     def prepare_step(self, optimizer: "ServerOptimizer", aggregate: "FlatState", plan: PlanRecord | None) -> float:
         """Prepare an outer step on the round's fragment. The miners have clipped their gradients."""
         stream = _stream(plan)
-        return optimizer.prepare_outer(aggregate, stream.update, stream.momentum)
+        return optimizer.prepare_outer(aggregate, stream.update, stream.momentum, stream.outer_rate)
 
     def update_codec(self, config: RunConfig, plan: PlanRecord | None) -> str:
         """Return that of the round's fragment."""
@@ -257,13 +257,14 @@ def _sequences(text: Assignment, round: int) -> tuple[Hashable, ...]:
 
 def _request(optimizer: Optimizer, stream: StreamRecord, rate: float) -> StreamRequest:
     """Return the miners' steps: those of the run's `optimizer`, damped for what the outer momentum adds."""
+    damping = (1 - stream.momentum) / (stream.outer_lr or 1.0)
     return StreamRequest(
         steps=stream.steps,
         next_steps=stream.next_steps,
-        lr=rate * (1 - stream.momentum) ** (1 / 3),
+        lr=rate * damping ** (1 / 3),
         optimizer=cast("OptimizerName", optimizer.name),
         momentum=min(optimizer.momentum, max(0.0, 1 - 1 / (_MEMORY * stream.fragments * stream.steps))),
         beta2=optimizer.beta2,
-        weight_decay=optimizer.weight_decay * (1 - stream.momentum),
+        weight_decay=optimizer.weight_decay * damping,
         patience=stream.patience,
     )

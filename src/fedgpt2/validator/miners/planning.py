@@ -63,8 +63,8 @@ def plan_for(
     robust = rule_of(config.aggregation.rule).robust
     run = run_of(config, workload.pause, corpus.training_tokens if config.model.init and miners else None)
     same_weights = audited and has_short_answers(corpus)
-    duplex = bool(supply.dealt_to)  # sequences are dealt only while no released validator follows
-    choice = choice_for(config, workload, run, miners, bounds or (), may_stream=not same_weights, duplex=duplex)
+    new_fields = bool(supply.dealt_to)  # sequences are dealt only while no released validator follows
+    choice = choice_for(config, workload, run, miners, bounds or (), may_stream=not same_weights, duplex=new_fields)
     asked = [hotkey for hotkey in slots if not (choice and hotkey in choice.left_out)]
     offers = {hotkey: offer for hotkey, offer in (offers or {}).items() if hotkey in asked}
     if same_weights:
@@ -77,7 +77,14 @@ def plan_for(
             chosen = run, choice.machines, exchange, choice.estimate.period
             shares = histories if robust else None
             plan = plan_streaming(
-                config, workload, *chosen, number=number, seq_len=seq_len, room=room, histories=shares
+                config,
+                workload,
+                *chosen,
+                number=number,
+                seq_len=seq_len,
+                room=room,
+                histories=shares,
+                free_rate=new_fields,
             )
         else:
             plan = gradients(room, offers=offers, bounds=bounds, overheads=overheads)
