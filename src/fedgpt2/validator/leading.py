@@ -217,9 +217,12 @@ class Leading:
     def _can_stream(self, plan: Plan, miners: Sequence[ConnectedMiner]) -> bool:
         """Whether a stored plan for streaming is still possible; settings and software may have changed."""
         asked = [each for each in miners if plan.windows[each.hotkey]]
-        is_duplex = plan.record.streaming and plan.record.streaming.patience is not UNSET
-        # released followers, which read no deals, also refuse the record of a duplex round
-        if is_duplex and not (self._shuffles and all(each.duplex for each in asked)):
+        stream = plan.record.streaming
+        is_duplex = stream and stream.patience is not UNSET
+        # released followers, which read no deals, also refuse a record with one of these fields
+        if stream and (is_duplex or stream.outer_lr) and not self._shuffles:
+            return False
+        if is_duplex and not all(each.duplex for each in asked):
             return False
         return self._adapts and all(each.streams for each in asked)
 
