@@ -55,7 +55,7 @@ async def check_epochs(miner: MinerUnderTest, report: Report) -> None:
             "Sequences at the turn of an epoch": (Range(last, size - 8, size), Range(last + 1, 0, 24)),
         }
         for rule, sequences in orders.items():
-            await _count_tokens(miner, report, rule, "docs/data-scheme.md", sequences)
+            await _count_tokens(miner, report, rule, "docs/data-scheme.md#epochs", sequences)
     finally:
         miner.begin_run()
 
