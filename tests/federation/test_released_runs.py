@@ -306,7 +306,10 @@ def check_outputs(federation, name, begun, then, done):
     rows, info = federation.rows(name), read(federation, f"{name}/config.json")
     replayed, facts = ranking(federation, name, "--replay"), exported(federation, name)
     assert (replayed["round"], replayed["replay"]["differences"]) == (then[-1]["round"], [])
-    # A fine-tuning run exports its best round, and the secret validation data decides which one that is.
+    if info["settings"]["run"]["patience"]:  # it exports its best round, which the secret validation data decides
+        assert facts["rounds"] in {row["round"] for row in rows if row["val_loss"] is not None}
+    else:
+        assert facts["rounds"] == rows[-1]["round"]
     assert facts["tokens"] == sum(row["tokens"] for row in rows if row["round"] <= facts["rounds"])
     ranked = f"{name}.ranking.json" if name in {"default", "wan"} else f"{name}.replay.json"
     released = keys(then, "rounds.jsonl") | keys(begun, "config.json")
