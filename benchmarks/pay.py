@@ -155,7 +155,7 @@ def _streaming_cells() -> Iterator[Cell]:
     for names in _CHEATS:
         settings = streaming | {"miners": 8, "byzantine": len(names), "rounds": 120, "optimizer.horizon": 1200}
         yield Cell(f"streaming cheats {names[0]} {names[1]}", settings, attacks=names)
-    for attack in ("absent", "opt_ipm_logged", "alie_logged", "backdoor_logged"):
+    for attack in ("absent", "opt_ipm_logged", "alie_logged"):
         settings = streaming | {"miners": 12, "byzantine": 3, "rounds": 240, "attack": attack}
         yield Cell(f"streaming attack {attack}", settings)
 

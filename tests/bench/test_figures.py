@@ -60,10 +60,12 @@ def test_the_readme_equals_the_records():
 def test_the_readme_has_the_worst_progress_and_the_cost_of_checks():
     text = headlines(README.read_text())
     cells = [json.loads(line) for line in (figures.RESULTS / "pay.jsonl").read_text().splitlines()]
-    for way, words in (("gradients", "{} attacks, {:.1f} % of the progress"), ("streaming", "{1:.1f} % with stream")):
-        falls = {row["cell"]: row["unigram"] - row["loss"] for row in cells if f"{way} attack " in row["cell"]}
-        alone = falls.pop(f"{way} attack absent")
-        assert words.format(len(falls), 100 * min(falls.values()) / alone) in text
+    falls = {row["cell"]: row["unigram"] - row["loss"] for row in cells if "gradients attack " in row["cell"]}
+    alone = falls.pop("gradients attack absent")
+    assert f"{len(falls)} attacks, {100 * min(falls.values()) / alone:.1f} % of the progress" in text
+    streamed = map(json.loads, (figures.RESULTS / "robustness-streaming.jsonl").read_text().splitlines())
+    falls = {row["cell"]: row["first_loss"] - row["loss"] for row in streamed}
+    assert f"{100 * min(falls.values()) / falls['absent']:.1f} % with streaming" in text
     largest = json.loads(record(figures.RESULTS, "real-size").read_text())["rows"][-1]
     assert f"checks for {100 * largest['honest_cost']:.1f} %" in text
     assert not any(row["commit"].endswith("-dirty") for row in cells)
