@@ -1,7 +1,7 @@
 """What the other parts may know of a model: the shape and role of each tensor, and what it costs. No torch."""
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cached_property
 from math import prod
 from typing import Literal
@@ -10,7 +10,8 @@ __all__ = ["ModelSpec", "TensorRole", "TensorSpec"]
 
 TensorRole = Literal["embedding", "head", "positions", "matrix", "vector"]
 """`embedding` and `head`: [vocabulary, width], to read and to predict tokens; a model without `head` uses `embedding`
-for both. `positions`: [context, width]. `matrix`: a linear layer of a block. `vector`: a bias or a gain."""
+for both. `positions`: [context, width]. `matrix`: a linear layer of a block. `vector`: a bias, a gain,
+or the few rows of an embedding that are trained beside adapters."""
 
 
 @dataclass(frozen=True)
@@ -32,11 +33,15 @@ class TensorSpec:
 
 @dataclass(frozen=True)
 class ModelSpec:
-    """The tensors of a model of one size, as `ModelShape.spec()` gives them."""
+    """The tensors of a model of one size, as `ModelShape.spec()` gives them.
+
+    `tensors` are trained: rounds, checkpoints and audits know only these. `frozen` are only loaded.
+    """
 
     tensors: Mapping[str, TensorSpec]  # by name; those of a block in the order in which it uses them
     attention_width: int  # values of a token's queries, summed over the blocks
     activation_bytes: int  # that a token leaves for the backward pass in fp32, without the logits; an estimate
+    frozen: Mapping[str, TensorSpec] = field(default_factory=dict)  # the base below adapters
 
     @cached_property
     def schema(self) -> Mapping[str, tuple[int, ...]]:
@@ -54,18 +59,32 @@ class ModelSpec:
 
     @cached_property
     def parameters(self) -> int:
-        """The number of values in all tensors."""
+        """The number of values in all trained tensors."""
         return sum(tensor.size for tensor in self.tensors.values())
 
     @cached_property
+    def frozen_parameters(self) -> int:
+        """The number of values in all frozen tensors."""
+        return sum(tensor.size for tensor in self.frozen.values())
+
+    @cached_property
+    def loaded(self) -> Mapping[str, TensorSpec]:
+        """All tensors with which the model computes, trained or frozen."""
+        return {**self.frozen, **self.tensors}
+
+    @cached_property
     def head(self) -> str:
-        """The name of the matrix [vocabulary, width] that turns hidden states into logits."""
-        return (self.names("head") or self.names("embedding"))[0]
+        """The name of the matrix [vocabulary, width] that turns hidden states into logits; it may be frozen."""
+        by_role = {tensor.role: name for name, tensor in self.loaded.items()}
+        return by_role.get("head") or by_role["embedding"]
 
     def flops(self, length: int) -> int:
         """Count the floating point operations of a gradient, per token in windows of `length` tokens.
 
         Only matrix products count, and attention as if it had no mask.
         """
-        matrices = self.count("matrix") + self.tensors[self.head].size
-        return 6 * (matrices + 2 * length * self.attention_width)
+        total = 12 * length * self.attention_width
+        for name, tensor in self.loaded.items():
+            if tensor.role == "matrix" or name == self.head:
+                total += (4 if name in self.frozen else 6) * tensor.size  # a frozen one needs no gradient of its own
+        return total

@@ -3,9 +3,9 @@
 from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import lru_cache
-from typing import Any, NewType, Protocol
+from typing import Annotated, Any, Literal, NewType, Protocol
 
-from msgspec import UNSET, Struct, UnsetType
+from msgspec import UNSET, Meta, Struct, UnsetType, structs
 
 from fedgpt2.model_spec import ModelSpec
 from fedgpt2.registry import Registry
@@ -13,7 +13,10 @@ from fedgpt2.registry import Registry
 __all__ = [
     "ARCHITECTURES",
     "MOST_LAYERS",
+    "MOST_NEW_TOKENS",
+    "MOST_RANK",
     "MOST_WIDTH",
+    "Adapters",
     "AddedToken",
     "Architecture",
     "Digest",
@@ -33,6 +36,8 @@ Schema = Mapping[str, tuple[int, ...]]  # tensor name -> shape, in ASCII name or
 
 MOST_LAYERS = 1024  # of a model that another machine or a file describes
 MOST_WIDTH = 1 << 20  # its largest width, context length and vocabulary size
+MOST_RANK = 1024  # of its adapters
+MOST_NEW_TOKENS = 512  # whose embeddings are trained beside adapters; every order lists them
 _USUAL_WINDOW = 1024  # newer models read up to 131,072 tokens, whose activations fit into no machine
 
 
@@ -57,6 +62,23 @@ class AddedToken:
     special: bool = False  # whether transformers may leave it out of decoded text
 
 
+class Adapters(Struct, frozen=True, forbid_unknown_fields=True):
+    """The low-rank adapters on all linear layers of a model's blocks; see `model.lora`."""
+
+    rank: Annotated[int, Meta(ge=1, le=MOST_RANK)]
+    alpha: Annotated[float, Meta(gt=0, le=1e6)] = 32.0  # their output is multiplied by alpha / rank
+    bits: Literal[4, 16] = 16  # 4: the base's matrices are quantised to NF4
+    # ascending ids of the tokens whose embeddings are trained too
+    tokens: Annotated[tuple[Annotated[int, Meta(ge=0)], ...], Meta(max_length=MOST_NEW_TOKENS)] = ()
+    # the digest of the frozen weights; empty while only their sizes are known
+    base: Annotated[str, Meta(pattern="^([0-9a-f]{64})?\\Z")] = ""
+
+    @property
+    def architecture(self) -> str:
+        """Their name in `ARCHITECTURES`, which a miner must announce beside that of the base."""
+        return "qlora" if self.bits == 4 else "lora"
+
+
 @dataclass(frozen=True)
 class _Sizes:
     n_layer: int
@@ -76,6 +98,7 @@ class ModelShape(Struct, frozen=True, forbid_unknown_fields=True):
     vocab_size: int = 50257
     architecture: str | UnsetType = UNSET  # a name in `ARCHITECTURES`; absent for GPT-2, which released peers assume
     options: str | UnsetType = UNSET  # a JSON object with what else the architecture must know; GPT-2 has none
+    lora: Adapters | UnsetType = UNSET  # if present, only these are trained; the other fields describe their base
 
     # It was released as a dataclass, so `dataclasses.asdict`, `fields` and `replace` work on its sizes.
     __dataclass_fields__ = vars(_Sizes)["__dataclass_fields__"]
@@ -86,13 +109,17 @@ class ModelShape(Struct, frozen=True, forbid_unknown_fields=True):
         """The tokens of a window unless the user says otherwise. Only a GPT-2 gets its whole context in any case."""
         return min(self.block_size, _USUAL_WINDOW) if self.architecture else self.block_size
 
+    def without_lora(self) -> "ModelShape":
+        """Return the shape of the base, which is also that of a merged export."""
+        return structs.replace(self, lora=UNSET)
+
     @lru_cache(maxsize=16)  # noqa: B019  (cached, because every gradient received needs it; at most 16 entries)
     def spec(self) -> ModelSpec:
         """Return shapes and roles of the tensors. Raises KeyError (unknown architecture) or UsageError (`options`)."""
         return architecture_of(self).spec(self)
 
     def schema(self) -> Schema:
-        """Return name and shape of each parameter, in ASCII name order."""
+        """Return name and shape of each trained parameter, in ASCII name order."""
         return self.spec().schema
 
 
@@ -116,8 +143,12 @@ ARCHITECTURES: Registry[Architecture] = Registry("architecture")  # no plugins: 
 ARCHITECTURES.register_lazily("gpt2", "fedgpt2.model.gpt2_spec:ARCHITECTURE")
 for _name in ("llama", "mistral", "qwen2", "qwen3", "gemma", "gemma2", "gemma3_text"):  # see `model.families`
     ARCHITECTURES.register_lazily(_name, "fedgpt2.model.families.spec:ARCHITECTURE")
+ARCHITECTURES.register_lazily("lora", "fedgpt2.model.lora.spec:UNQUANTISED")
+ARCHITECTURES.register_lazily("qlora", "fedgpt2.model.lora.spec:FOUR_BITS")
 
 
 def architecture_of(shape: ModelShape) -> Architecture:
     """Return the architecture that `shape` names. Raises KeyError if it is unknown."""
+    if shape.lora:
+        return ARCHITECTURES[shape.lora.architecture]
     return ARCHITECTURES["gpt2" if shape.architecture is UNSET else shape.architecture]

@@ -38,7 +38,7 @@ class MinerShare:
 def resolved(given: ValidatorConfig) -> ValidatorConfig:
     """Return the settings that the run will have. Blocking: it may ask the hub. Raises UsageError for wrong ones."""
     check_names(with_profile(given))
-    return resolve_for_run(replace(given, model=sized(given.model)))
+    return resolve_for_run(replace(given, model=sized(given.model, given.lora)))
 
 
 def share_gpu(config: ValidatorConfig, gradient: Gradient, device: torch.device, miners: int) -> MinerShare:

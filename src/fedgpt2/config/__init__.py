@@ -5,7 +5,7 @@
 
 from fedgpt2.config.data import Data, DataSource
 from fedgpt2.config.following import Followers
-from fedgpt2.config.model import PRESETS, MinerModel, Model, ModelSize
+from fedgpt2.config.model import PRESETS, Lora, MinerModel, Model, ModelSize
 from fedgpt2.config.network import (
     Axon,
     Axons,
@@ -40,6 +40,7 @@ __all__ = [
     "Gradient",
     "Limits",
     "Log",
+    "Lora",
     "Metrics",
     "MinerChain",
     "MinerConfig",

@@ -1,15 +1,16 @@
-"""Settings of the model: its size, and a trained model to start from."""
+"""Settings of the model: its size, a trained model to start from, and adapters on it."""
 
 from collections.abc import Mapping
 from dataclasses import KW_ONLY, dataclass, field
 
+import msgspec
 from msgspec import UNSET, structs
 
 from fedgpt2.errors import UsageError
 from fedgpt2.settings import Settings, setting
-from fedgpt2.types import ARCHITECTURES, AddedToken, ModelShape
+from fedgpt2.types import ARCHITECTURES, MOST_RANK, Adapters, AddedToken, ModelShape
 
-__all__ = ["PRESETS", "MinerModel", "Model", "ModelSize", "preset_of"]
+__all__ = ["PRESETS", "Lora", "MinerModel", "Model", "ModelSize", "preset_of"]
 
 PRESETS: Mapping[str, ModelShape] = {
     "tiny": ModelShape(n_layer=2, n_head=2, n_embd=16, block_size=64),
@@ -26,6 +27,7 @@ PRESETS: Mapping[str, ModelShape] = {
 _GPT2_TOKENS = PRESETS["small"].vocab_size
 _LEAST_TOKENS = 257  # of a trained vocabulary: the bytes, and the end of a text
 _MOST_TOKENS = 1 << 19
+_LORA = "+lora"  # in a preset, between the base and its adapters as JSON
 
 
 @dataclass(frozen=True)
@@ -43,7 +45,13 @@ class ModelSize(Settings):
 
     @property
     def shape(self) -> ModelShape:
-        """The model that `preset` names, in full as `ARCHITECTURE:SIZES{OPTIONS}`. Raises UsageError if unknown."""
+        """The model that `preset` names, in full as `ARCHITECTURE:SIZES{OPTIONS}+lora{ADAPTERS}`. Raises UsageError."""
+        base, has_lora, adapters = self.preset.partition(_LORA)
+        if has_lora:
+            try:
+                return structs.replace(ModelSize(base).shape, lora=msgspec.json.decode(adapters, type=Adapters))
+            except msgspec.DecodeError as error:
+                raise UsageError(f"--model.preset {self.title}: {error}; for adapters, use --lora.rank") from error
         if self.preset in PRESETS:
             return PRESETS[self.preset]
         architecture, _, sizes = self.title.rpartition(":")
@@ -64,7 +72,8 @@ class ModelSize(Settings):
     @property
     def title(self) -> str:
         """`preset` without the options of its architecture, which are too long to show."""
-        return self.preset.partition("{")[0]
+        base, lora, _ = self.preset.partition(_LORA)
+        return base.partition("{")[0] + lora
 
 
 @dataclass(frozen=True)
@@ -122,6 +131,36 @@ class Model(ModelSize):
 
 
 @dataclass(frozen=True)
+class Lora(Settings):
+    """Low-rank adapters (LoRA) on a frozen model."""
+
+    rank: int = setting(
+        0,
+        "train adapters of this rank on --model.init, such as 16; 0: train all weights",
+        note="See lora.md.",
+        least=0,
+        most=MOST_RANK,
+    )
+    bits: int = setting(
+        16,
+        "bits of the frozen weights on all machines: 16, or 4 (QLoRA)",
+        note="In place of 16, a CPU without fast bf16 uses 32.",
+    )
+    embeddings: str = setting(
+        "template",
+        "tokens whose embeddings are trained: template, or missing (only those that have none)",
+        note="`template` also trains the special tokens of the chat template.",
+    )
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        if self.bits not in (4, 16):
+            raise UsageError(f"--lora.bits {self.bits}: 16 or 4")
+        if self.embeddings not in ("template", "missing"):
+            raise UsageError(f"--lora.embeddings {self.embeddings}: template or missing")
+
+
+@dataclass(frozen=True)
 class MinerModel(Settings):
     """Model sizes a miner accepts."""
 
@@ -135,6 +174,8 @@ class MinerModel(Settings):
 
 def preset_of(shape: ModelShape) -> str:
     """Return the value of `--model.preset` that means `shape`."""
+    if shape.lora:
+        return preset_of(shape.without_lora()) + _LORA + msgspec.json.encode(shape.lora).decode()
     size = f"{shape.n_layer}x{shape.n_head}x{shape.n_embd}x{shape.block_size}"
     vocabulary = "" if shape.vocab_size == _GPT2_TOKENS else f"x{shape.vocab_size}"
     architecture = "" if shape.architecture is UNSET else f"{shape.architecture}:"

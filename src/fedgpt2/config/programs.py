@@ -6,7 +6,7 @@ from dataclasses import KW_ONLY, dataclass
 
 from fedgpt2.config.data import Data, DataSource
 from fedgpt2.config.following import Followers
-from fedgpt2.config.model import MinerModel, Model
+from fedgpt2.config.model import Lora, MinerModel, Model
 from fedgpt2.config.network import Axon, Axons, Chain, Limits, MinerChain, MinerLimits, MirrorStore, ReversePort, Wallet
 from fedgpt2.config.output import Checkpoint, Dashboard, Log, Metrics, MinerRun, Run
 from fedgpt2.config.takeover import Takeover
@@ -91,6 +91,7 @@ class ValidatorConfig(Settings):
     takeover: Takeover = Takeover()
     _: KW_ONLY
     epochs: float = setting(0.0, _EPOCHS, least=0, most=1e9)
+    lora: Lora = Lora()
 
 
 @dataclass(frozen=True)
@@ -153,3 +154,4 @@ class SimulationConfig(Settings):
         0, "number of tokens to train on, such as 3.7M; 0: no limit", common=True, least=0, suffixes=True
     )
     epochs: float = setting(0.0, _EPOCHS, least=0, most=1e9)
+    lora: Lora = Lora()

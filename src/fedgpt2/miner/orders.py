@@ -132,6 +132,8 @@ def _check_shape(shape: ModelShape, limits: MinerLimits) -> None:
             raise _unsupported(f"{name} {getattr(shape, name)} is more than {most}")
     if shape.architecture is not UNSET and shape.architecture not in architectures():
         raise _unsupported(f"architecture {shape.architecture[:40]!r}; known: {', '.join(architectures())}")
+    if shape.lora and shape.lora.architecture not in architectures():
+        raise _unsupported(f"architecture {shape.lora.architecture!r}; known: {', '.join(architectures())}")
     try:
         parameters = shape.spec().parameters
     except UsageError as error:

@@ -85,7 +85,9 @@ def _factors(
         targets = at_chosen(batch.tokens[:, 1:])[None]
         inputs = {name: at_chosen(*read.pop(name)) for name in names}
         scores = model.scores(torch.float32)
-        loss = head_loss(hidden, model.head, targets, divisor=1, scores=scores, cap=model.logit_cap)
+        loss = head_loss(
+            hidden, model.head, targets, divisor=1, scores=scores, cap=model.logit_cap, trained=model.trained_rows
+        )
         errors = iter(torch.autograd.grad(loss, [output for name in names for output in written[name]]))
     factors = {}
     for name in names:

@@ -1,18 +1,29 @@
 """The output head and its loss, computed a chunk of tokens at a time.
 
 Letters in shapes: b windows of t tokens, n tokens, m tokens of a chunk, c width (n_embd), v vocabulary, w the
-vocabulary with its padding (`logits_width`).
+vocabulary with its padding (`logits_width`), k trained rows of a frozen head.
 """
 
 import math
 from collections.abc import Callable
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from jaxtyping import Float, Int
 from torch import Tensor
 
-__all__ = ["CHUNK", "Check", "Softmax", "head_loss", "log_likelihood", "logits_width", "new_sum", "softmax_gradient"]
+__all__ = [
+    "CHUNK",
+    "FROZEN_ROWS",
+    "Check",
+    "Softmax",
+    "TrainedRows",
+    "head_loss",
+    "log_likelihood",
+    "logits_width",
+    "new_sum",
+    "softmax_gradient",
+]
 
 Check = Callable[[], None]  # called often during a computation; raises an exception to end it
 Softmax = Callable[[Tensor, Tensor, Tensor | None], tuple[Tensor, Tensor]]  # a function like `softmax_gradient`
@@ -24,6 +35,14 @@ _CPU_ROWS = 16  # but those of at least so many tokens
 _GPU_ROWS = 1024  # tokens on other devices: many, for fewer kernel launches
 _WORDS = {"cpu": 8192}  # rows of the head's gradient per matrix product; a product for all rows takes an eighth longer
 _ALIGNMENT = 64  # values; a GPU's fast matrix kernels need rows that begin at aligned addresses
+FROZEN_ROWS = 16_384  # of a head in 16 bits that are converted at once; a whole copy in fp32 can take 2 GB
+
+
+class TrainedRows(NamedTuple):
+    """Values that are added to some rows of a frozen matrix [v, c]."""
+
+    tokens: Int[Tensor, " k"]
+    values: Float[Tensor, "k c"]
 
 
 def logits_width(vocab_size: int, device: torch.device) -> int:
@@ -52,6 +71,7 @@ def head_loss(
     softmax: Softmax | None = None,
     boost: float = 1.0,
     cap: float | None = None,
+    trained: TrainedRows | None = None,
 ) -> Float[Tensor, ""]:
     """Sum -log softmax(hidden @ weight.T)[target], and divide by `divisor`; matmuls in `dtype`, softmax in fp32.
 
@@ -59,12 +79,18 @@ def head_loss(
     for the logits of a chunk; its width says how far the head is padded. `softmax`: a compiled `softmax_gradient`.
     `boost` multiplies the logits' gradient while it is in `dtype`, so that fp16 keeps small probabilities.
     With `cap`, each logit z becomes cap * tanh(z / cap), as in Gemma 2.
+    A frozen `weight` may have 16 bits, and `trained` rows.
     """
     size = chunk or CHUNK[dtype]
     if scores is None:
         scores = weight.new_empty(min(size, targets.numel()), logits_width(len(weight), weight.device), dtype=dtype)
     rows = hidden.flatten(0, 1)
-    loss: Tensor = _Head.apply(rows, weight, targets.flatten(), divisor, scores, size, check, softmax, boost, cap)  # type: ignore[no-untyped-call]
+    # Trained rows enter as offsets of their logits, so the head is not copied and needs no gradient.
+    offsets = rows @ trained.values.T if trained else None
+    columns = trained.tokens if trained else None
+    loss: Tensor = _Head.apply(  # type: ignore[no-untyped-call]
+        rows, weight, offsets, columns, targets.flatten(), divisor, scores, size, check, softmax, boost, cap
+    )
     return loss
 
 
@@ -82,6 +108,8 @@ class _Head(torch.autograd.Function):
         ctx: Any,  # noqa: ANN401  (torch's context has no type of its own)
         hidden: Float[Tensor, "n c"],
         weight: Float[Tensor, "v c"],
+        offsets: Float[Tensor, "n k"] | None,
+        columns: Int[Tensor, " k"] | None,
         targets: Int[Tensor, " n"],
         divisor: int,
         scores: Float[Tensor, "m w"],
@@ -91,15 +119,19 @@ class _Head(torch.autograd.Function):
         boost: float,
         cap: float | None,
     ) -> Float[Tensor, ""]:
-        head, loss = _padded(weight, scores.shape[1], scores.dtype), new_sum(hidden.device)
+        head = _padded(weight, scores.shape[1], scores.dtype) if weight.dtype == torch.float32 else weight
+        loss = new_sum(hidden.device)
         d_hidden = torch.empty_like(hidden) if any(ctx.needs_input_grad) else None
         d_weight = weight.new_zeros(head.shape) if ctx.needs_input_grad[1] else None
+        d_offsets = None if offsets is None else torch.empty_like(offsets)
         for first in range(0, len(hidden), chunk):
             if check is not None:
                 check()
             rows = slice(first, first + chunk)
             part = hidden[rows].to(scores.dtype)
-            z = torch.mm(part, head.T, out=scores[: len(part)])
+            z = _logits(part, head, out=scores[: len(part)])
+            if offsets is not None and columns is not None:
+                z.index_add_(1, columns, offsets[rows].to(z.dtype))
             slope = None if cap is None else _apply_cap(z, cap)
             z[:, len(weight) :].fill_(-math.inf)
             if softmax is None:
@@ -112,19 +144,43 @@ class _Head(torch.autograd.Function):
             if slope is not None:
                 z.mul_(slope)
             if d_hidden is not None:
-                d_hidden[rows] = z @ head
+                d_hidden[rows] = _hidden_gradient(z, head)
+            if d_offsets is not None and columns is not None:
+                d_offsets[rows] = z.index_select(1, columns)
             if d_weight is not None:
                 _add_products(d_weight, z, part)
         ctx.divisor, ctx.vocab_size = divisor * boost, len(weight)
-        ctx.save_for_backward(d_hidden, d_weight)
+        ctx.save_for_backward(d_hidden, d_weight, d_offsets)
         return (loss / divisor).float()
 
     @staticmethod
     def backward(ctx: Any, d_loss: Float[Tensor, ""]) -> tuple[Tensor | None, ...]:  # noqa: ANN401
-        d_hidden, d_weight = ctx.saved_tensors
+        d_hidden, d_weight, d_offsets = ctx.saved_tensors
         scale = d_loss / ctx.divisor
         d_head = None if d_weight is None else d_weight.mul_(scale)[: ctx.vocab_size]
-        return d_hidden * scale, d_head, None, None, None, None, None, None, None, None
+        return d_hidden * scale, d_head, None if d_offsets is None else d_offsets * scale, *[None] * 9
+
+
+def _logits(hidden: Float[Tensor, "m c"], head: Tensor, out: Float[Tensor, "m w"]) -> Float[Tensor, "m w"]:
+    """Write hidden @ head.T to `out`. A head of another type or without padding is multiplied block by block."""
+    if head.dtype == out.dtype and len(head) == out.shape[1]:
+        return torch.mm(hidden, head.T, out=out)
+    for first in range(0, len(head), FROZEN_ROWS):
+        block = head[first : first + FROZEN_ROWS].to(out.dtype)
+        out[:, first : first + len(block)] = hidden @ block.T
+    out[:, len(head) :].zero_()
+    return out
+
+
+def _hidden_gradient(d_logits: Float[Tensor, "m w"], head: Tensor) -> Float[Tensor, "m c"]:
+    """Return d_logits @ head, for the same heads as `_logits`."""
+    if head.dtype == d_logits.dtype and len(head) == d_logits.shape[1]:
+        return d_logits @ head
+    total = head.new_zeros(len(d_logits), head.shape[1], dtype=torch.float32)
+    for first in range(0, len(head), FROZEN_ROWS):
+        block = head[first : first + FROZEN_ROWS].to(d_logits.dtype)
+        total += d_logits[:, first : first + len(block)] @ block
+    return total
 
 
 def _apply_cap(z: Float[Tensor, "m w"], cap: float) -> Float[Tensor, "m w"]:

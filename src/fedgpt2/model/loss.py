@@ -59,6 +59,7 @@ def window_loss(
         softmax=softmax,
         boost=boost,
         cap=model.logit_cap,
+        trained=model.trained_rows,
     )
 
 

@@ -16,7 +16,7 @@ from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint
 
 from fedgpt2.errors import UsageError
-from fedgpt2.model.head import CHUNK, Check, Softmax, logits_width, softmax_gradient
+from fedgpt2.model.head import CHUNK, FROZEN_ROWS, Check, Softmax, TrainedRows, logits_width, softmax_gradient
 from fedgpt2.model.state import FlatState
 from fedgpt2.types import ModelShape, architecture_of
 
@@ -131,6 +131,11 @@ class Network(nn.Module, ABC):
         return self.get_parameter(self.shape.spec().head)
 
     @property
+    def trained_rows(self) -> TrainedRows | None:
+        """What is added to a few rows of a frozen `head`."""
+        return None
+
+    @property
     def device(self) -> torch.device:
         """The device of the weights."""
         return self.weights.device
@@ -155,6 +160,12 @@ class Network(nn.Module, ABC):
             self._owners[owner].register_parameter(leaf, parameter)
         self.weights = weights
         return self
+
+    def move_constants(self, device: torch.device) -> None:
+        """Move the buffers of all modules to `device`."""
+        for module in self.modules():
+            for name, constant in module.named_buffers(recurse=False):
+                setattr(module, name, constant.to(device))
 
     def bind_grads(self, grads: FlatState | None) -> None:
         """Like `bind` with the present weights, but without making new parameters; `grads` must be like `weights`."""
@@ -191,7 +202,13 @@ class Network(nn.Module, ABC):
 
     def logits(self, hidden: Float[Tensor, "*n c"]) -> Float[Tensor, "*n v"]:
         """Compute the logits of every token of the vocabulary."""
-        logits, cap = F.linear(hidden, self.head), self.logit_cap
+        if self.head.dtype == torch.float32:
+            logits = F.linear(hidden, self.head)
+        else:
+            logits = torch.cat([F.linear(hidden, rows.float()) for rows in torch.split(self.head, FROZEN_ROWS)], -1)
+        if trained := self.trained_rows:
+            logits = logits.index_add(-1, trained.tokens, F.linear(hidden, trained.values))
+        cap = self.logit_cap
         return logits if cap is None else cap * torch.tanh(logits / cap)
 
     def scores(self, dtype: torch.dtype) -> Float[Tensor, "n w"]:

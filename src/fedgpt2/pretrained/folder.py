@@ -8,7 +8,7 @@ from pathlib import Path
 import msgspec
 
 from fedgpt2.chat.template import ChatTemplate
-from fedgpt2.config.model import Model, preset_of
+from fedgpt2.config.model import Lora, Model, preset_of
 from fedgpt2.errors import SetupError, UsageError
 from fedgpt2.model.hardware import physical_memory
 from fedgpt2.model.state import FlatState
@@ -20,22 +20,26 @@ from fedgpt2.pretrained.download import find_model
 from fedgpt2.pretrained.extras import Extras, read_extras
 from fedgpt2.pretrained.tokenizer import read_tokenizer
 from fedgpt2.pretrained.tokenizer_files import FOREIGN, has_vocabulary
-from fedgpt2.pretrained.weights import read_weights
+from fedgpt2.pretrained.weights import read_weights, weight_files
 from fedgpt2.settings import path_of
-from fedgpt2.types import ModelShape
+from fedgpt2.storage.bases import register
+from fedgpt2.types import MOST_NEW_TOKENS, Adapters, ModelShape
 
-__all__ = ["initial_extras", "initial_template", "initial_tokenizer", "initial_weights", "sized"]
+__all__ = ["initial_extras", "initial_template", "initial_tokenizer", "initial_weights", "sized", "with_base"]
 
 _LOGGER = logging.getLogger(__name__)
 _PADDING = 64  # trainers pad the embedding to a multiple of this many rows, for speed
+_NO_LORA = Lora()
 
 
-def sized(model: Model) -> Model:
+def sized(model: Model, lora: Lora = _NO_LORA) -> Model:
     """Return the settings with the size and the added tokens of the model that `model.origin` names, if any.
 
     `config` stays set only if the run takes its tokeniser from there. No weights are downloaded. Raises UsageError
     unless the model can be built and has a usable tokeniser, and SetupError if it needs a missing package. Blocking.
+    With `lora`, the shape has adapters; `with_base` adds the digest of their base.
     """
+    _check_lora(model, lora)
     if not model.origin:
         return model
     folder = _described_in(model)
@@ -48,8 +52,55 @@ def sized(model: Model) -> Model:
         raise UsageError(f"{folder} has no tokenizer.json; save the model's tokeniser there with save_pretrained")
     tokenizer, roles = read_tokenizer(folder, config.get("eos_token_id"))
     size = _vocabulary_size(folder, stored, tokenizer)
-    preset = preset_of(msgspec.structs.replace(stored, vocab_size=size))
-    return replace(model, preset=preset, added_tokens=tokenizer.added, token_roles=roles)
+    shape = msgspec.structs.replace(stored, vocab_size=size)
+    if lora.rank:
+        tokens = _new_tokens(folder, stored, tokenizer, lora)
+        adapters = Adapters(lora.rank, bits=4 if lora.bits == 4 else 16, tokens=tokens)
+        shape = msgspec.structs.replace(shape, lora=adapters)
+    return replace(model, preset=preset_of(shape), added_tokens=tokenizer.added, token_roles=roles)
+
+
+def with_base(model: Model, progress: Callable[[float], None] | None = None) -> Model:
+    """Fetch the base of new adapters, and return the settings with its digest. Raises UsageError. Blocking."""
+    shape = model.shape
+    if not shape.lora or shape.lora.base:
+        return model
+    folder = find_model(model.init, progress=progress)
+    digest = register([folder / name for name in weight_files(folder, read_config(folder))])
+    adapters = msgspec.structs.replace(shape.lora, base=digest)
+    return replace(model, preset=preset_of(msgspec.structs.replace(shape, lora=adapters)))
+
+
+def _check_lora(model: Model, lora: Lora) -> None:
+    """Raise UsageError if settings of adapters would have no effect."""
+    if lora == _NO_LORA or model.shape.lora:  # a resumed run has its adapters
+        return
+    if not lora.rank:
+        raise UsageError("--lora.bits and --lora.embeddings are for adapters: add --lora.rank 16")
+    if not model.init:
+        raise UsageError("--lora.rank adapts a trained model: name one with --model.init")
+
+
+def _new_tokens(folder: Path, stored: ModelShape, tokenizer: Tokenizer, lora: Lora) -> tuple[int, ...]:
+    """Return the ids of the tokens whose embeddings are trained beside adapters. Raises UsageError if too many.
+
+    A base model often has rows for the special tokens of its template, but has never seen them. With these rows frozen,
+    it could not learn to end an answer. Only the weights would tell, so all such tokens count.
+    """
+    tokens = set(range(stored.vocab_size, tokenizer.size))
+    if lora.embeddings == "template" and (template := read_template(folder)):
+        listed = {token.content: token.id for token in tokenizer.added}
+        added = tokenizer.added_ids if isinstance(tokenizer, CustomTokenizer) else listed
+        by_variable = {text for variable, text in template.tokens if variable in template.source}
+        # some tokenisers also add runs of white space, which every template has
+        written = {text for text in added if text.strip() and text in template.source}
+        tokens.update(added[text] for text in added.keys() & (written | by_variable))
+    if len(tokens) > MOST_NEW_TOKENS:
+        raise UsageError(
+            f"{folder} has {len(tokens):,} new tokens, and adapters can train at most {MOST_NEW_TOKENS}: "
+            "add fewer, or leave out --lora.rank"
+        )
+    return tuple(sorted(tokens))
 
 
 def initial_tokenizer(model: Model) -> Tokenizer:
@@ -110,7 +161,7 @@ def initial_weights(model: Model, progress: Callable[[float], None] | None = Non
     `progress` gets the share of a download that is done, as in `find_model`.
     Raises UsageError, and SetupError before any download if they do not fit into memory. Blocking.
     """
-    if not model.init:
+    if not model.init or model.shape.lora:  # new adapters are drawn from the seed
         return None
     needed, memory = 4 * model.shape.spec().parameters, physical_memory()
     if needed > memory:

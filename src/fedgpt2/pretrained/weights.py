@@ -2,18 +2,17 @@
 
 import json
 import struct
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from itertools import chain
 from pathlib import Path
 from typing import Any
 
 import torch
 from msgspec import Struct
-from safetensors import SafetensorError, safe_open
-from torch import Tensor
 
 from fedgpt2.errors import UsageError
 from fedgpt2.model.state import FlatState
+from fedgpt2.model.stored import StoredTensors
 from fedgpt2.pretrained.json_files import read_json
 from fedgpt2.protocol.tensors import PREFIX, write_header
 from fedgpt2.storage.files import replace_durably
@@ -23,9 +22,6 @@ __all__ = ["DTYPES", "INDEX", "SINGLE", "only_pickles", "read_weights", "weight_
 
 DTYPES = {"fp32": torch.float32, "bf16": torch.bfloat16}  # of an export
 SINGLE, INDEX = "model.safetensors", "model.safetensors.index.json"
-_HEAD = "lm_head.weight"  # the other name of a tied embedding
-_BLOCKS = ("h.", "model.layers.")  # how the names of their tensors begin
-_WRAPPERS = ("module.", "_orig_mod.", "transformer.")  # of DistributedDataParallel, torch.compile and GPT2LMHeadModel
 _PICKLES = ("pytorch_model.bin", "pytorch_model.bin.index.json")
 
 
@@ -75,76 +71,12 @@ def read_weights(folder: Path, config: Mapping[str, Any], stored: ModelShape, sh
     of the others, so that their tokens start as unlikely ones. Raises UsageError if a file is missing or damaged, or a
     tensor is missing, has another shape or is not finite.
     """
-    tensors = dict(_tensors(folder, weight_files(folder, config)))
-    spec = stored.spec()
-    if not spec.names("head"):
-        if not config.get("tie_word_embeddings", True) and not {spec.head, _HEAD} <= tensors.keys():
-            raise UsageError(f"{folder}: no GPT-2 as published: tie_word_embeddings is False")
-        _tie(folder, tensors, stored)
-    _check_tensors(folder, tensors, stored.schema())
+    files = [folder / name for name in weight_files(folder, config)]
+    tensors = StoredTensors(files, stored, needs_head=not config.get("tie_word_embeddings", True))
     state = FlatState(shape.schema())
     for name, view in state.views.items():
-        rows = min(len(view), len(tensors[name]))
-        view[:rows] = tensors[name][:rows]
-        if rows < len(view):
-            view[rows:] = view[:rows].mean(0)
-        if not torch.isfinite(view).all():
-            raise UsageError(f"{folder}: {name} holds NaN or Inf")
+        tensors.read_into(name, view)
     return state
-
-
-def _tensors(folder: Path, files: list[str]) -> Iterator[tuple[str, Tensor]]:
-    """Yield the tensors, mapped from their files, under the names that they have in the published checkpoints."""
-    for file in (folder / name for name in files):
-        if not file.is_file():
-            raise UsageError(f"{file} is missing; copy or download the model again")
-        try:
-            with safe_open(file, "pt") as opened:
-                yield from ((_published_name(name), opened.get_tensor(name)) for name in opened.offset_keys())
-        except (SafetensorError, OSError) as error:
-            raise UsageError(f"{file}: {_damage(file, error)}") from error
-
-
-def _published_name(name: str) -> str:
-    while name.startswith(_WRAPPERS):
-        name = name.partition(".")[2]
-    return name
-
-
-def _damage(file: Path, error: Exception) -> str:
-    with file.open("rb") as opened:
-        pointer = opened.read(64).startswith(b"version https://git-lfs")
-    if pointer:
-        return "is a pointer of Git LFS; fetch the file with git lfs pull"
-    return f"damaged or incomplete ({error}); copy or download it again"
-
-
-def _tie(folder: Path, tensors: dict[str, Tensor], shape: ModelShape) -> None:
-    """Give the tied matrix the embedding's name. Raises UsageError if the output head is another matrix."""
-    head = tensors.pop(_HEAD, None)
-    if head is None:
-        return
-    name = shape.spec().head
-    embedding = tensors.setdefault(name, head)
-    if embedding is head or torch.equal(embedding.float(), head.float()):
-        return
-    if shape.architecture:
-        raise UsageError(f"{folder}: {_HEAD} is not tied to {name}; set tie_word_embeddings to false in config.json")
-    raise UsageError(f"{folder}: no GPT-2 as published: {_HEAD} is not tied to {name}")
-
-
-def _check_tensors(folder: Path, tensors: Mapping[str, Tensor], schema: Schema) -> None:
-    """Check the tensors against config.json. Attention masks and the heads of other tasks may be there, too."""
-    for name, size in schema.items():
-        value = tensors.get(name)
-        if value is None:
-            raise UsageError(f"{folder}: tensor {name} is missing")
-        if value.shape != size or not value.is_floating_point():
-            raise UsageError(f"{folder}: {name} is {value.dtype} {tuple(value.shape)}, not {size} as config.json says")
-    if further := [
-        name for name in tensors if name.startswith(_BLOCKS) and name.endswith("weight") and name not in schema
-    ]:
-        raise UsageError(f"{folder}: has the tensor {further[0]}, which the model of its config.json lacks")
 
 
 def write_weights(folder: Path, weights: FlatState, dtype: str) -> None:

@@ -51,7 +51,7 @@ from fedgpt2.validator.program import (
 from fedgpt2.validator.run.chat_template import run_template
 from fedgpt2.validator.run.directory import open_run_directory
 from fedgpt2.validator.run.epochs import with_epochs
-from fedgpt2.validator.run.initial_weights import fetch_initial_weights
+from fedgpt2.validator.run.initial_weights import fetch_base, fetch_initial_weights
 from fedgpt2.validator.run.length import with_length
 from fedgpt2.validator.run.masks import with_loss_on_all
 from fedgpt2.validator.run.requirements import check_model
@@ -98,7 +98,7 @@ async def run_simulation(
 ) -> Result:
     """Do the same as `simulate` inside an event loop. If `stop` is set, return the result of the rounds done so far."""
     config, observer = await todays_arguments(config, observer)
-    typed = replace(config, model=await off_loop(sized, config.model))
+    typed = replace(config, model=await off_loop(sized, config.model, config.lora))
     config = with_simulation_defaults(typed)
     _check(config)
     stop = stop or Stop()
@@ -116,9 +116,11 @@ async def run_simulation(
         for line in await off_loop(change_notices, typed):
             observer.notice(line)
         device = prepare(config.device, config.run.threads)
-        if settings.model.shape.architecture:  # many of these have billions of parameters
+        if settings.model.shape.architecture or settings.model.shape.lora:  # many have billions of parameters
             await off_loop(check_model, settings, device)
         try:
+            settings = replace(settings, model=await fetch_base(settings.model, stop, observer))
+            config = replace(config, model=settings.model)
             corpus = await until_stopped(stop, off_loop(open_text, settings))
             try:
                 masks = await until_stopped(stop, has_masks(typed, settings, corpus.manifest, observer.notice))

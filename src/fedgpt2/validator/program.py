@@ -47,7 +47,7 @@ from fedgpt2.validator.roles import RoundListener
 from fedgpt2.validator.run.chat_template import run_template
 from fedgpt2.validator.run.directory import RunDirectory, begun_manifest, open_run_directory
 from fedgpt2.validator.run.epochs import shuffles, with_epochs, with_steps
-from fedgpt2.validator.run.initial_weights import fetch_initial_weights
+from fedgpt2.validator.run.initial_weights import fetch_base, fetch_initial_weights
 from fedgpt2.validator.run.length import longest_sequence, with_length
 from fedgpt2.validator.run.masks import NamedPeer, decide_masks, requires_masks, with_loss_on_all
 from fedgpt2.validator.run.notices import best_notice
@@ -144,7 +144,7 @@ async def lead(
     subnet = subnet or await off_loop(open_subnet, config.chain)
     try:
         async with announced("loading the model", observer.waiting):
-            config = replace(config, model=await until_stopped(stop, off_loop(sized, config.model)))
+            config = replace(config, model=await until_stopped(stop, off_loop(sized, config.model, config.lora)))
         for line in await off_loop(change_notices, config):
             observer.notice(line)
         typed = config
@@ -233,6 +233,7 @@ async def _train_on(
         observer.notice(line)
     if corpus.manifest.must_be_sent and not config.data.share:
         observer.notice("no miner applies the model's chat template, so all but --axons.own need --data.share")
+    config = replace(config, model=await fetch_base(config.model, stop, observer))
     opened = open_run_directory(config, corpus.manifest, tokenizer=corpus.tokenizer, template=template)
     async with entered_off_loop(opened) as directory:
         directory.direct = leadership.machine is not None

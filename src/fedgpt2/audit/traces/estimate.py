@@ -108,7 +108,8 @@ def plan_audit(shape: ModelShape, manner: Manner, windows: int, seq_len: int, *,
     block = spec.count("matrix") / shape.n_layer
     per_token = manner.signal * manner.kept * math.sqrt(block / assigned)
     span = min(1 << max(0, math.ceil(2 * math.log2(_STRENGTH / per_token))), max(1, seq_len // 2), _LONGEST)
-    in_blocks = spec.count("matrix") / (spec.count("matrix") + spec.tensors[spec.head].size)
+    matrices = shape.without_lora().spec().count("matrix")  # frozen ones take time too
+    in_blocks = matrices / (matrices + spec.loaded[spec.head].size)
     budget, fewest = (each / (1 if doubt else 2) for each in (_COST / _BACKWARD, _FEWEST_TOKENS))
     wanted = tokens or max(fewest, _SPANS[0] * span, budget * assigned / (1 - in_blocks))
     spans = max(1, min(min(int(wanted), _MOST_TOKENS) // span, _SPANS[1], windows * (seq_len // span)))

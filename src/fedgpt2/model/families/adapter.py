@@ -42,9 +42,8 @@ class Adapter(Network):
 
     def bind(self, weights: FlatState, grads: FlatState | None = None) -> Network:
         """See `Network`; constants such as the rotary frequencies move to the device of the weights."""
-        for module in self.model.modules():
-            for name, constant in module.named_buffers(recurse=False):
-                setattr(module, name, constant.to(weights.device))
+        if weights.device.type != "meta":  # where they would lose their values
+            self.move_constants(weights.device)
         return super().bind(weights, grads)
 
     def hidden_states(self, tokens: Int[Tensor, "b t"], run: RunBlock) -> Float[Tensor, "b t c"]:

@@ -78,6 +78,8 @@ def forged_embeddings(view: RoundView, i: int) -> Float32[Tensor, " d"]:
     of frequent tokens towards that state, so their mean stands in for it.
     """
     shape = view.orders[i].model
+    if shape.lora:  # the head is frozen, so there are no rows to forge
+        return _free(view).clone()
     sent, tokens = FlatState(shape.schema(), _free(view).clone()), torch.from_numpy(view.windows(i).astype(np.int64))
     counts = torch.bincount(tokens[:, 1:].flatten(), minlength=shape.vocab_size).float()
     rows = torch.outer(-counts, counts @ FlatState(shape.schema(), view.weights).views[shape.spec().head])

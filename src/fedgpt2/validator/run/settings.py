@@ -13,7 +13,7 @@ from fedgpt2.config.defaults import DEFAULTS, MUONS, PROFILES, peak_rate, resolv
 from fedgpt2.config.flags import flags_of
 from fedgpt2.config.model import preset_of
 from fedgpt2.config.training import NO_UPDATES
-from fedgpt2.errors import RunDirectoryError
+from fedgpt2.errors import RunDirectoryError, UsageError
 from fedgpt2.ledger.run_info import RunInfo, read_info
 from fedgpt2.ranking.registry import describe_rule
 from fedgpt2.settings import Auto, part_of, plain
@@ -34,7 +34,7 @@ __all__ = [
 
 # The settings of the training. The others are those of the machine, such as device, wallet, miners and folders.
 _KEPT = (
-    *("model.preset", "model.vocabulary"),
+    *("model.preset", "model.vocabulary", "lora."),
     *("data.", "codec.", "optimizer.", "aggregation.", "ranking.", "checkpoint."),
     *("round.deadline", "round.quorum", "round.ahead", "round.streaming"),
     *("run.seed", "run.eval_", "run.score_windows", "run.patience"),
@@ -147,6 +147,7 @@ def resolve_for_run(config: ValidatorConfig) -> ValidatorConfig:
         found = read_info(path) if has_checkpoint(path) else None
     if found is None:
         return resolve(config)
+    _check_adapters(config, found.model)
     if found.identity.init:  # the run has its own vocabulary, whatever its initial model has by now
         preset = found.identity.preset if config.model.init else config.model.preset
         own = replace(stored_model(found.settings, found.model), preset=preset, init=config.model.init)
@@ -163,6 +164,15 @@ def resolve_for_run(config: ValidatorConfig) -> ValidatorConfig:
         ranking = replace(ranking, rule=rule)
     resolved = resolve(replace(config, model=model, codec=codec, optimizer=optimizer, ranking=ranking), found.defaults)
     return replace(resolved, model=config.model)
+
+
+def _check_adapters(config: ValidatorConfig, begun: ModelShape) -> None:
+    """Raise UsageError if `--lora.rank` or `--lora.bits` contradict the model with which a run began."""
+    asked = config.lora
+    own = begun.lora
+    if asked.rank and not (own and own.rank == asked.rank and own.bits == asked.bits):
+        how = f"with --lora.rank {own.rank} --lora.bits {own.bits}" if own else "without adapters"
+        raise UsageError(f"{config.run.dir} holds a run {how}: leave out the --lora flags, or name another --run.dir")
 
 
 def stored_model(settings: Mapping[str, Any], shape: ModelShape) -> Model:

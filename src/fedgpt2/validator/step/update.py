@@ -138,10 +138,12 @@ def common_fragment(gradients: Sequence[AdmittedGradient]) -> Fragment | None:
 
 def _heads(gradients: Sequence[AdmittedGradient], corpus: Corpus) -> dict[int, tuple[Matrix, Batch]]:
     """Return `Admitted.heads`, without the contributions whose text cannot be read."""
+    spec = gradients[0].issued.order.model.spec()
+    if spec.head in spec.frozen:
+        return {}
     texts = assigned_batches(corpus, [each.issued.order for each in gradients])
     read = {i: each for i, each in enumerate(gradients) if each.hotkey in texts}
-    head = gradients[0].issued.order.model.spec().head
-    return {i: (each.tensors.matrix(head), texts[each.hotkey]) for i, each in read.items()}
+    return {i: (each.tensors.matrix(spec.head), texts[each.hotkey]) for i, each in read.items()}
 
 
 def prepare_step(training: Training, combined: Combined) -> Combined:

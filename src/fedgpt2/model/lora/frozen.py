@@ -1,0 +1,173 @@
+"""The frozen base on a device, which all networks of a process share, and the layers that compute with it.
+
+The layers compute in the type of autocast, or else in fp32, whatever type the base is held in. They convert one matrix
+at a time, and again in the backward pass, so no second copy of the base ever exists.
+"""
+
+import threading
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any
+from weakref import WeakValueDictionary
+
+import torch
+import torch.nn.functional as F
+from jaxtyping import Float, Int
+from torch import Tensor, nn
+
+from fedgpt2.model.hardware import native_precision
+from fedgpt2.model.lora.spec import NF4_BLOCK, adapters_of
+from fedgpt2.model.stored import StoredTensors
+from fedgpt2.storage.bases import locate
+from fedgpt2.types import Digest, ModelShape
+
+__all__ = [
+    "FrozenBase",
+    "FrozenEmbedding",
+    "FrozenLinear",
+    "Quantised",
+    "base_dtype",
+    "is_loaded",
+    "load_base",
+    "stored_base",
+]
+
+
+@dataclass(frozen=True)
+class Quantised:
+    """A matrix in NF4 (Dettmers et al., "QLoRA", 2023, https://arxiv.org/abs/2305.14314), with unquantised scales.
+
+    It uses the functions of bitsandbytes, and not its `Linear4bit`. On a CPU with AVX512-BF16, an evaluation repacks
+    that layer for a kernel without a backward pass, and a validator both evaluates and computes gradients.
+    """
+
+    packed: Tensor  # two values in each byte
+    scales: Tensor  # one for each block
+    shape: torch.Size
+
+    @classmethod
+    def of(cls, matrix: Float[Tensor, "o i"], device: torch.device) -> "Quantised":
+        """Quantise a matrix on the CPU, so that all devices get the same bits, and move it to `device`."""
+        from bitsandbytes.functional import quantize_4bit
+
+        packed, state = quantize_4bit(matrix.contiguous(), blocksize=NF4_BLOCK, quant_type="nf4")
+        return cls(packed.to(device), state.absmax.to(device), matrix.shape)
+
+    def to(self, dtype: torch.dtype) -> Float[Tensor, "o i"]:
+        """Return the matrix in a floating type."""
+        from bitsandbytes.functional import QuantState, dequantize_4bit
+
+        # As one row: blocks cross the ends of rows unless the width is a multiple of theirs.
+        flat = (1, self.shape.numel())
+        state = QuantState(self.scales, flat, blocksize=NF4_BLOCK, quant_type="nf4", dtype=dtype)
+        values: Tensor = dequantize_4bit(self.packed, state)
+        return values.view(self.shape)
+
+
+@dataclass(frozen=True, eq=False)
+class FrozenBase:
+    """The tensors of a base on one device, by their published names."""
+
+    device: torch.device
+    matrices: dict[str, Tensor | Quantised]  # of the blocks, each [out, in]
+    others: dict[str, Tensor]  # embedding and head in `base_dtype`, the small ones in fp32
+
+
+_LOADED: WeakValueDictionary[object, FrozenBase] = WeakValueDictionary()
+_LOADING = threading.Lock()
+
+
+def base_dtype(device: torch.device) -> torch.dtype:
+    """Return the type of an unquantised base: bf16, except on a CPU that is faster in fp32."""
+    return torch.float32 if device.type == "cpu" and native_precision(device) == "fp32" else torch.bfloat16
+
+
+def stored_base(shape: ModelShape) -> StoredTensors:
+    """Open the files of the base of `shape`. Raises SetupError if they are missing, UsageError if they do not fit."""
+    return StoredTensors(locate(Digest(adapters_of(shape).base)), shape.without_lora(), any_vocabulary=True)
+
+
+def load_base(shape: ModelShape, device: torch.device) -> FrozenBase:
+    """Return the base of `shape` on `device`; it stays there as long as anybody keeps the result.
+
+    The host needs memory for only one tensor at a time. Raises as `stored_base` does. Blocking.
+    """
+    key = _key(shape, device)
+    with _LOADING:
+        base = _LOADED.get(key) or _read(shape, device)
+        _LOADED[key] = base
+    return base
+
+
+def is_loaded(shape: ModelShape, device: torch.device) -> bool:
+    """Whether this process holds the base of `shape` on `device`."""
+    return _key(shape, device) in _LOADED
+
+
+def _key(shape: ModelShape, device: torch.device) -> object:
+    adapters = adapters_of(shape)
+    return adapters.base, adapters.bits, shape.without_lora(), device
+
+
+def _read(shape: ModelShape, device: torch.device) -> FrozenBase:
+    stored = stored_base(shape)
+    base = FrozenBase(device, {}, {})
+    dtype = base_dtype(device)
+    is_quantised = adapters_of(shape).bits == 4
+    for name, spec in shape.spec().frozen.items():
+        if spec.role == "matrix":
+            matrix = stored.read_into(name, torch.empty(spec.shape, dtype=torch.float32 if is_quantised else dtype))
+            if spec.output_axis:
+                matrix = matrix.T.contiguous()
+            base.matrices[name] = Quantised.of(matrix, device) if is_quantised else matrix.to(device)
+        else:
+            is_large = spec.role in ("embedding", "head")
+            values = stored.read_into(name, torch.empty(spec.shape, dtype=dtype if is_large else torch.float32))
+            base.others[name] = values.to(device)
+    return base
+
+
+class FrozenLinear(nn.Linear):
+    """A layer that applies `matrix`. Its `weight` stays on the meta device, where it tells peft the sizes."""
+
+    matrix: Tensor | Quantised
+
+    def forward(self, x: Float[Tensor, "*n i"]) -> Float[Tensor, "*n o"]:
+        """Return x @ matrix.T + bias."""
+        if torch.is_autocast_enabled(x.device.type):
+            x = x.to(torch.get_autocast_dtype(x.device.type))
+        y: Tensor = _FrozenProduct.apply(x, self.matrix, self.bias)  # type: ignore[no-untyped-call]
+        return y
+
+
+class _FrozenProduct(torch.autograd.Function):
+    """`F.linear` that keeps nothing for the backward pass; autograd would keep each converted matrix."""
+
+    @staticmethod
+    def forward(ctx: Any, x: Tensor, matrix: Tensor | Quantised, bias: Tensor | None) -> Tensor:  # noqa: ANN401
+        ctx.matrix = matrix
+        return F.linear(x, matrix.to(x.dtype), None if bias is None else bias.to(x.dtype))
+
+    @staticmethod
+    def backward(ctx: Any, d_y: Tensor) -> tuple[Tensor, None, None]:  # noqa: ANN401
+        return d_y @ ctx.matrix.to(d_y.dtype), None, None
+
+
+class FrozenEmbedding(nn.Module):
+    """An embedding whose result is fp32, so that the residual stream is; a few of its rows may be trained."""
+
+    weight: Tensor
+
+    def __init__(self, scale: float, new_tokens: Any) -> None:  # noqa: ANN401  (a module's attributes have no types)
+        """`scale` multiplies the result, as in Gemma. `new_tokens`: a module with `ids` and `embedding`, or None."""
+        super().__init__()
+        self._scale = scale
+        # As a submodule, it would give its parameters a second name.
+        self._new_tokens: Callable[[], Any] = lambda: new_tokens
+
+    def forward(self, tokens: Int[Tensor, "*n"]) -> Float[Tensor, "*n c"]:
+        """Look the tokens up."""
+        x = F.embedding(tokens, self.weight).float()
+        if new := self._new_tokens():
+            x = x + (tokens[..., None] == new.ids).float() @ new.embedding
+        return x * self._scale

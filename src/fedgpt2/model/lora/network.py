@@ -1,0 +1,131 @@
+"""A network whose only trained parameters are peft's adapters, and the embeddings of new tokens.
+
+Letters in shapes: b windows of t tokens, c width, v vocabulary.
+"""
+
+import math
+from typing import Any
+
+import torch
+from jaxtyping import Float, Int
+from torch import Tensor, nn
+
+from fedgpt2.errors import SetupError
+from fedgpt2.model.head import TrainedRows
+from fedgpt2.model.lora.frozen import FrozenBase, FrozenEmbedding, FrozenLinear, load_base
+from fedgpt2.model.lora.spec import NEW_TOKENS, adapters_of, factor_names
+from fedgpt2.model.network import Network, Reader, RunBlock, build_network
+from fedgpt2.model.state import FlatState
+from fedgpt2.types import ModelShape
+
+__all__ = ["LoraNetwork", "initialise", "peft_config"]
+
+
+class LoraNetwork(Network):
+    """The modules of any other architecture, with frozen layers and adapters in place of its linear layers."""
+
+    def __init__(self, shape: ModelShape, weights: FlatState) -> None:
+        """Load the base on the device of `weights`, unless it is there. Raises as `load_base` does. Blocking."""
+        super().__init__(shape)
+        spec = shape.without_lora().spec()
+        plain = build_network(shape.without_lora(), FlatState(spec.schema, torch.empty(spec.parameters, device="meta")))
+        self.logit_cap = plain.logit_cap
+        self._base: FrozenBase | None = None
+
+        self.new_tokens: nn.Module | None = None
+        if tokens := adapters_of(shape).tokens:
+            self.new_tokens = nn.Module()
+            self.new_tokens.register_buffer("ids", torch.tensor(tokens))
+
+        for name in spec.names("embedding"):
+            path = name.removesuffix(".weight")
+            scale = float(getattr(plain.get_submodule(path), "embed_scale", 1.0))
+            plain.set_submodule(path, FrozenEmbedding(scale, self.new_tokens))
+        for name in spec.names("matrix"):
+            matrix = spec.tensors[name]
+            inputs = matrix.shape[1 - matrix.output_axis]
+            outputs = matrix.shape[matrix.output_axis]
+            plain.set_submodule(name.removesuffix(".weight"), FrozenLinear(inputs, outputs, bias=False, device="meta"))
+        # noted before peft wraps the layers, which changes their paths
+        self._frozen_owners = {name: plain.get_submodule(name.rpartition(".")[0]) for name in spec.tensors}
+        _inject_adapters(plain, shape)
+
+        # This network adopts the modules, so that their paths are those of the spec; `plain` still runs them.
+        for name, child in plain.named_children():
+            self.add_module(name, child)
+        self._hidden_states = plain.hidden_states
+        self._packed_states = plain.packed_states
+        self._reader = plain.reader
+        self.bind(weights)
+
+    def bind(self, weights: FlatState, grads: FlatState | None = None) -> Network:
+        """See `Network`; the base is loaded on the device of the weights."""
+        if self._base is None or self._base.device != weights.device:
+            self._base = load_base(self.shape, weights.device)
+            for name, owner in self._frozen_owners.items():
+                if isinstance(owner, FrozenLinear) and name in self._base.matrices:
+                    owner.matrix = self._base.matrices[name]
+                else:
+                    frozen = nn.Parameter(self._base.others[name], requires_grad=False)
+                    owner.register_parameter(name.rpartition(".")[2], frozen)
+            self.move_constants(weights.device)
+        return super().bind(weights, grads)
+
+    @property
+    def trained_rows(self) -> TrainedRows | None:
+        """See `Network`; a tied head shares them with the embedding."""
+        if self.new_tokens is None:
+            return None
+        spec = self.shape.spec()
+        values = self.get_parameter(NEW_TOKENS[spec.frozen[spec.head].role])
+        return TrainedRows(self.new_tokens.get_buffer("ids"), values)
+
+    def hidden_states(self, tokens: Int[Tensor, "b t"], run: RunBlock) -> Float[Tensor, "b t c"]:
+        """See `Network`."""
+        return self._hidden_states(tokens, run)
+
+    def packed_states(
+        self, tokens: Int[Tensor, "b t"], positions: Int[Tensor, "b t"], run: RunBlock
+    ) -> Float[Tensor, "b t c"]:
+        """See `Network`."""
+        return self._packed_states(tokens, positions, run)
+
+    def reader(self) -> Reader:
+        """See `Network`."""
+        return self._reader()
+
+
+def peft_config(shape: ModelShape, **more: object) -> Any:  # noqa: ANN401  (a class of peft)
+    """Return the `LoraConfig` of the adapters, with `more` of its fields. No dropout, so anyone can recompute."""
+    from peft import LoraConfig
+
+    adapters = adapters_of(shape)
+    layers = {name.split(".")[-2] for name in shape.without_lora().spec().names("matrix")}
+    return LoraConfig(r=adapters.rank, lora_alpha=adapters.alpha, target_modules=sorted(layers), **more)
+
+
+def _inject_adapters(plain: Network, shape: ModelShape) -> None:
+    """Wrap the linear layers in those of peft. Raises SetupError if their tensors are not those of the spec."""
+    from peft import inject_adapter_in_model
+    from peft.tuners.lora import LoraLayer
+
+    # Not peft's `low_cpu_mem_usage`, which patches `nn.Module` for all threads.
+    with torch.device("meta"):
+        inject_adapter_in_model(peft_config(shape), plain)
+    built = {name: tuple(parameter.shape) for name, parameter in plain.named_parameters()}
+    if any(built.get(name) != shape.schema()[name] for name in shape.spec().names("matrix")):
+        raise SetupError("the installed peft builds other adapters than the tested one; see requirements-test.txt")
+    for module in plain.modules():
+        if isinstance(module, LoraLayer):
+            module.cast_input_dtype_enabled = False  # autocast would only convert the fp32 copy back
+
+
+def initialise(shape: ModelShape, seed: int) -> FlatState:
+    """Draw adapters that change nothing yet, as peft does: A is uniform within 1 / sqrt(inputs), all else is 0."""
+    state = FlatState(shape.schema())
+    generator = torch.Generator().manual_seed(seed)
+    for matrix in shape.without_lora().spec().names("matrix"):
+        a = state.views[factor_names(matrix)[0]]
+        bound = 1 / math.sqrt(a.shape[1])
+        a.uniform_(-bound, bound, generator=generator)
+    return state

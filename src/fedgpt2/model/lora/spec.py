@@ -1,0 +1,108 @@
+"""The tensors that LoRA trains, and those that it only loads. No torch.
+
+A linear layer with the frozen matrix W computes W x + (alpha / rank) B A x, with A [rank, in] and B [out, rank].
+"""
+
+from dataclasses import replace
+from functools import cache
+from importlib import util
+from typing import TYPE_CHECKING
+
+from fedgpt2.errors import SetupError, UsageError
+from fedgpt2.model.families import spec as families
+from fedgpt2.model_spec import ModelSpec, TensorSpec
+from fedgpt2.types import Adapters, Architecture, ModelShape
+
+if TYPE_CHECKING:
+    from fedgpt2.model.network import Network
+    from fedgpt2.model.state import FlatState
+
+__all__ = [
+    "FOUR_BITS",
+    "INSTALL",
+    "NEW_TOKENS",
+    "NF4_BLOCK",
+    "UNQUANTISED",
+    "adapters_of",
+    "factor_names",
+    "require_libraries",
+]
+
+INSTALL = (
+    'run python -m pip install ".[transformers]" in the project\'s folder, '
+    'or give uvx --with "transformers<6" --with peft --with bitsandbytes'
+)
+NF4_BLOCK = 64  # values that share a scale
+NEW_TOKENS = {"embedding": "new_tokens.embedding", "head": "new_tokens.head"}
+"""By the role of a frozen matrix: the tensor [tokens, width] that is added to its rows `Adapters.tokens`."""
+
+
+def factor_names(matrix: str) -> tuple[str, str]:
+    """Return the names of A and B for the frozen `matrix`, as peft names them in a module."""
+    layer = matrix.removesuffix(".weight")
+    return f"{layer}.lora_A.default.weight", f"{layer}.lora_B.default.weight"
+
+
+def adapters_of(shape: ModelShape) -> Adapters:
+    """Return `shape.lora`. Raises UsageError if there is none, or if it does not suit the model."""
+    if not shape.lora:
+        raise UsageError("LoRA is no model of its own: name one with --model.init, and add --lora.rank")
+    tokens = list(shape.lora.tokens)
+    if tokens != sorted(set(tokens)) or any(token >= shape.vocab_size for token in tokens):
+        raise UsageError(f"the adapters' tokens are not ascending ids below {shape.vocab_size:,}")
+    if shape.lora.rank > shape.n_embd:
+        raise UsageError(f"--lora.rank {shape.lora.rank}: at most the model's width, {shape.n_embd}; 16 is usual")
+    return shape.lora
+
+
+@cache
+def _is_installed(package: str) -> bool:
+    return util.find_spec(package) is not None
+
+
+def require_libraries(adapters: Adapters) -> None:
+    """Raise SetupError unless the packages for these adapters are installed. They are not imported."""
+    if not UNQUANTISED.available():
+        raise SetupError(f"--lora.rank needs peft and transformers 5: {INSTALL}")
+    if adapters.bits == 4 and not FOUR_BITS.available():
+        raise SetupError(f"--lora.bits 4 needs bitsandbytes: {INSTALL}")
+
+
+class _LoraArchitecture:
+    """See `Architecture`. It is registered twice, so that a miner can announce whether it has bitsandbytes."""
+
+    def __init__(self, *packages: str) -> None:
+        self._packages = packages
+
+    def available(self) -> bool:
+        return families.ARCHITECTURE.available() and all(map(_is_installed, self._packages))
+
+    def spec(self, shape: ModelShape) -> ModelSpec:
+        adapters = adapters_of(shape)
+        base = shape.without_lora().spec()
+        tensors = {}
+        for name, frozen in base.tensors.items():
+            if frozen.role == "matrix":
+                outputs = frozen.shape[frozen.output_axis]
+                inputs = frozen.shape[1 - frozen.output_axis]
+                a, b = factor_names(name)
+                tensors[a] = TensorSpec((adapters.rank, inputs), "matrix", frozen.layer, output_axis=0)
+                tensors[b] = replace(frozen, shape=(outputs, adapters.rank), output_axis=0)
+            elif frozen.role in NEW_TOKENS and adapters.tokens:
+                tensors[NEW_TOKENS[frozen.role]] = TensorSpec((len(adapters.tokens), shape.n_embd), "vector")
+        return replace(base, tensors=tensors, frozen=base.tensors)
+
+    def network(self, shape: ModelShape, weights: "FlatState") -> "Network":
+        require_libraries(adapters_of(shape))
+        from fedgpt2.model.lora.network import LoraNetwork
+
+        return LoraNetwork(shape, weights)
+
+    def initialise(self, shape: ModelShape, seed: int) -> "FlatState":
+        from fedgpt2.model.lora.network import initialise
+
+        return initialise(shape, seed)
+
+
+UNQUANTISED: Architecture = _LoraArchitecture("peft")
+FOUR_BITS: Architecture = _LoraArchitecture("peft", "bitsandbytes")

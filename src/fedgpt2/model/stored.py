@@ -1,0 +1,119 @@
+"""Read a model's tensors from safetensors files, one at a time. The safetensors library checks the files."""
+
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import torch
+from safetensors import SafetensorError, safe_open
+from torch import Tensor
+
+from fedgpt2.errors import UsageError
+from fedgpt2.types import ModelShape
+
+__all__ = ["StoredTensors"]
+
+_HEAD = "lm_head.weight"  # the other name of a tied embedding
+_BLOCKS = ("h.", "model.layers.")  # how the names of their tensors begin
+_WRAPPERS = ("module.", "_orig_mod.", "transformer.")  # of DistributedDataParallel, torch.compile and GPT2LMHeadModel
+
+
+class StoredTensors:
+    """The tensors in a model's files, under the names that they have in the published checkpoints."""
+
+    def __init__(
+        self, files: Sequence[Path], shape: ModelShape, *, needs_head: bool = False, any_vocabulary: bool = False
+    ) -> None:
+        """Raises UsageError if a file is missing or damaged, or if the tensors are not those of `shape`.
+
+        `needs_head`: whether a tied head must be stored too. `any_vocabulary`: whether the embedding may have other
+        rows than `shape` says. Attention masks and the heads of other tasks may be in the files, too.
+        """
+        if not files:
+            raise UsageError("the model's index names no file with weights; copy or download the model again")
+        self._folder = files[0].parent
+        self._places: dict[str, tuple[Path, str]] = {}  # the file of each tensor, and its name there
+        for file in files:
+            with _opened(file) as opened:
+                self._places |= {_published_name(name): (file, name) for name in opened.offset_keys()}
+        spec = shape.spec()
+        if not spec.names("head"):
+            if needs_head and not {spec.head, _HEAD} <= self._places.keys():
+                raise UsageError(f"{self._folder}: no GPT-2 as published: tie_word_embeddings is False")
+            self._tie(shape)
+        self._check(shape, spec.names("embedding", "head") if any_vocabulary else ())
+
+    def read_into(self, name: str, out: Tensor) -> Tensor:
+        """Fill and return `out`, a CPU tensor of any floating type. Raises UsageError unless all values are finite.
+
+        Rows of an embedding beyond `out` are left out. Missing rows are the mean of the others, so that their tokens
+        start as unlikely ones.
+        """
+        stored = self._mapped(name)[: len(out)]
+        out[: len(stored)] = stored
+        if len(stored) < len(out):
+            out[len(stored) :] = stored.float().mean(0)
+        # The extremes show NaN too, and need no temporary of the tensor's size.
+        if not torch.stack(out.aminmax()).isfinite().all():
+            raise UsageError(f"{self._folder}: {name} holds NaN or Inf")
+        return out
+
+    def _mapped(self, name: str) -> Tensor:
+        """Map the file anew for each tensor, so that the pages read leave the process's memory with it."""
+        file, stored_name = self._places[name]
+        with _opened(file) as opened:
+            tensor: Tensor = opened.get_tensor(stored_name)
+        return tensor
+
+    def _tie(self, shape: ModelShape) -> None:
+        """Give the tied matrix the embedding's name. Raises UsageError if the output head is another matrix."""
+        if _HEAD not in self._places:
+            return
+        name = shape.spec().head
+        if name not in self._places:
+            self._places[name] = self._places[_HEAD]
+        elif not torch.equal(self._mapped(name).float(), self._mapped(_HEAD).float()):
+            untied = f"{_HEAD} is not tied to {name}"
+            if shape.architecture:
+                raise UsageError(f"{self._folder}: {untied}; set tie_word_embeddings to false in config.json")
+            raise UsageError(f"{self._folder}: no GPT-2 as published: {untied}")
+
+    def _check(self, shape: ModelShape, any_rows: Sequence[str]) -> None:
+        schema = shape.schema()
+        for name, size in schema.items():
+            if name not in self._places:
+                raise UsageError(f"{self._folder}: tensor {name} is missing")
+            value = self._mapped(name)
+            first = 1 if name in any_rows else 0
+            if value.shape[first:] != size[first:] or not value.is_floating_point():
+                found = f"{value.dtype} {tuple(value.shape)}"
+                raise UsageError(f"{self._folder}: {name} is {found}, not {size} as config.json says")
+        for name in self._places:
+            if name.startswith(_BLOCKS) and name.endswith("weight") and name not in schema:
+                raise UsageError(f"{self._folder}: has the tensor {name}, which the model of its config.json lacks")
+
+
+@contextmanager
+def _opened(file: Path) -> Iterator[Any]:
+    if not file.is_file():
+        raise UsageError(f"{file} is missing; copy or download the model again")
+    try:
+        with safe_open(file, "pt") as opened:
+            yield opened
+    except (SafetensorError, OSError) as error:
+        raise UsageError(f"{file}: {_damage(file, error)}") from error
+
+
+def _published_name(name: str) -> str:
+    while name.startswith(_WRAPPERS):
+        name = name.partition(".")[2]
+    return name
+
+
+def _damage(file: Path, error: Exception) -> str:
+    with file.open("rb") as opened:
+        pointer = opened.read(64).startswith(b"version https://git-lfs")
+    if pointer:
+        return "is a pointer of Git LFS; fetch the file with git lfs pull"
+    return f"damaged or incomplete ({error}); copy or download it again"
