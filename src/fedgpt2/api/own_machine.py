@@ -1,6 +1,7 @@
 """The devices of `fedgpt2 train` as one miner: in this process for direct rounds, in other ones for checked rounds.
 
-Either way, each device has a process, and `torch.distributed` adds up their gradients.
+Either way, each device has a process, and `torch.distributed` adds up their gradients. With adapters, the first
+device always computes in this process, which holds the base.
 """
 
 import tempfile
@@ -11,6 +12,7 @@ from pathlib import Path
 
 import torch
 
+from fedgpt2.api.miner_thread import MinerThread
 from fedgpt2.api.shared_gpu import share_gpu
 from fedgpt2.config import MinerConfig, ValidatorConfig
 from fedgpt2.config.flags import changed_flags
@@ -44,10 +46,11 @@ class LocalMachine:
         self._logs = logs
         self._notice = notice
         self._children: ProcessGroup | None = None  # while they are needed
+        self._thread: MinerThread | None = None
 
     def ended(self) -> list[str]:
         """Return the last words of each process that has ended although it is needed."""
-        return self._children.ended() if self._children else []
+        return [line for each in (self._children, self._thread) if each for line in each.ended()]
 
     @asynccontextmanager
     async def computing(self) -> AsyncIterator[OwnDevice]:
@@ -68,8 +71,20 @@ class LocalMachine:
                 miner = replace(miner, gradient=share.gradient)
                 device = share.validator
             self._notice(await off_loop(check_machine, config, device, 2))
-            async with self._started(miner, first_rank=0):
+            async with self._in_thread(miner) if config.model.shape.lora else self._started(miner, first_rank=0):
                 yield device
+
+    @asynccontextmanager
+    async def _in_thread(self, miner: MinerConfig) -> AsyncIterator[None]:
+        async with self._started(miner, first_rank=1) as rank:
+            thread = MinerThread(miner, self._logs / "miner-1.log", rank)
+            self._thread = thread
+            try:
+                yield
+            finally:
+                self._thread = None
+                self._children = None  # they end as soon as the miner disconnects
+                await off_loop(thread.close)
 
     @asynccontextmanager
     async def _started(self, miner: MinerConfig, first_rank: int) -> AsyncIterator[LocalRank]:

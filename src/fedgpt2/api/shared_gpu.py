@@ -2,6 +2,7 @@
 
 A miner halves its micro-batch only when the GPU is full, and the validator would then fail at its next step. So each
 gets its share before they start. If there is no room for both, the validator computes on the CPU.
+With adapters they are in one process and share the base, which a CPU would be too slow to audit.
 """
 
 from dataclasses import dataclass, replace
@@ -16,14 +17,16 @@ from fedgpt2.errors import DeviceError
 from fedgpt2.observe.text import many, volume
 from fedgpt2.pretrained.folder import sized
 from fedgpt2.protocol.streaming import STREAMING
-from fedgpt2.validator.miners.memory import miner_bytes
+from fedgpt2.validator.miners.memory import adapter_bytes, miner_bytes
 from fedgpt2.validator.parts import check_names
+from fedgpt2.validator.run.lora_advice import memory_advice
 from fedgpt2.validator.run.settings import resolve_for_run
 from fedgpt2.validator.step.device_memory import free_bytes
-from fedgpt2.validator.step.device_needs import fitting_bytes
-from fedgpt2.ways import way_of_strategy
+from fedgpt2.validator.step.device_needs import device_bytes, fitting_bytes
+from fedgpt2.ways import way_of, way_of_strategy
+from fedgpt2.ways.base import Way
 
-__all__ = ["MinerShare", "miner_bytes", "resolved", "share_gpu"]
+__all__ = ["MinerShare", "host_bytes", "miner_bytes", "resolved", "share_gpu"]
 
 
 @dataclass(frozen=True)
@@ -41,21 +44,38 @@ def resolved(given: ValidatorConfig) -> ValidatorConfig:
     return resolve_for_run(replace(given, model=sized(given.model, given.lora)))
 
 
+def host_bytes(config: ValidatorConfig, miners: int = 1) -> int:
+    """Return the least bytes on a GPU for the validator of a resolved run and its `miners`, beside the driver's."""
+    config = replace(config, codec=config.codec.finest)
+    way = _largest_way(config)
+    each = adapter_bytes(config, way) if config.model.shape.lora else miner_bytes(config, 1, way)
+    return device_bytes(config, lean=True) + miners * each
+
+
+def _largest_way(config: ValidatorConfig) -> Way:
+    """Another machine may make the run stream at any time, and the miners then keep weights and an optimizer."""
+    has_others = config.validator.invite or len(config.axons.addresses) > len(config.axons.own)
+    streams = may_stream(config) and (has_others or config.round.streaming == "on")
+    return way_of_strategy(STREAMING) if streams else way_of(config)
+
+
 def share_gpu(config: ValidatorConfig, gradient: Gradient, device: torch.device, miners: int) -> MinerShare:
     """Return the share of the `miners` on the `device` of a resolved run. Raises DeviceError if they do not fit."""
     config = replace(config, codec=config.codec.finest)
-    free = free_bytes(device)
-    if (needed := miners * miner_bytes(config, 1)) > free:
+    shape = config.model.shape
+    free = free_bytes(device, shape)
+    needed = host_bytes(config, miners) if shape.lora else miners * miner_bytes(config, 1)
+    if needed > free:
+        advice = memory_advice(config, lambda other: host_bytes(other, miners))
         raise DeviceError(
             f"the work of {many(miners, 'miner')} needs {volume(needed)} of memory on {device}, "
             f"{volume(free)} are free: use {'fewer --miners, ' if miners > 1 else ''}--device cpu, "
-            "or for a new run a smaller model or --data.seq_len"
+            f"or for a new run a smaller model or --data.seq_len{advice}"
         )
 
-    # another machine may make the run stream at any time, and the miners then keep weights and an optimizer
-    has_others = config.validator.invite or len(config.axons.addresses) > len(config.axons.own)
-    streams = may_stream(config) and (has_others or config.round.streaming == "on")
-    way = way_of_strategy(STREAMING) if streams else None
+    way = _largest_way(config)
+    if shape.lora:  # each pass fits itself into what is free at the time
+        return MinerShare(gradient, miners * adapter_bytes(config, way), device)
     least = miners * miner_bytes(config, 1, way)
     validator = fitting_bytes(config, free - least)
     if validator + least > free:

@@ -11,6 +11,7 @@ from typing import Any
 
 import torch
 
+from fedgpt2.api.miner_thread import MinerThread
 from fedgpt2.api.own_machine import LocalMachine
 from fedgpt2.api.run_export import current_export, with_exported_init
 from fedgpt2.api.running import observing, run
@@ -108,10 +109,22 @@ def _train_checked(
     devices = ", ".join(dict.fromkeys(miner.device for miner in miners))
     shown.notice(f"the validator computes on {validator.device}, {many(len(miners), 'miner')} on {devices}")
     shown.notice("every round is checked, which is slower than direct training (see --direct)")
-    with ProcessGroup(folder / "logs") as processes:
+    model = resolved(validator).model if validator.model.init else validator.model
+    with ProcessGroup(folder / "logs") as processes, ExitStack() as threads:
+        running: list[ProcessGroup | MinerThread] = [processes]
         for number, miner in enumerate(miners, 1):
-            processes.start(f"miner-{number}", "fedgpt2", ("miner", *changed_flags(miner)))
-        run(lambda stop: _supervised(validator, processes.ended, stop, shown), handle_signals=handle_signals)
+            name = f"miner-{number}"
+            if model.shape.lora and miner.device == validator.device:
+                # those who share a base take turns, each with all cores
+                beside = replace(miner, run=replace(miner.run, threads=validator.run.threads))
+                running.append(threads.enter_context(closing(MinerThread(beside, processes.log(name)))))
+            else:
+                processes.start(name, "fedgpt2", ("miner", *changed_flags(miner)))
+
+        def ended() -> list[str]:
+            return [line for each in running for line in each.ended()]
+
+        run(lambda stop: _supervised(validator, ended, stop, shown), handle_signals=handle_signals)
 
 
 def _export(folder: Path, shown: Observer) -> None:

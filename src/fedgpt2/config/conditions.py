@@ -19,6 +19,7 @@ __all__ = [
     "GRADIENTS",
     "LARGE",
     "LOCAL_STEPS",
+    "LORA",
     "NO_STREAMING",
     "ONLY_INVITED",
     "ON_CPU",
@@ -68,7 +69,8 @@ def streaming_obstacle(config: RunConfig) -> str | None:
 
 def may_share_memory(config: ValidatorConfig) -> bool:
     """Whether the validator shares memory with the miners on its machine that offer it."""
-    large = config.model.shape.spec().parameters >= _SHARED_PARAMETERS
+    shape = config.model.shape
+    large = shape.spec().parameters >= _SHARED_PARAMETERS and not shape.lora  # adapters are small beside their work
     return sys.platform == "linux" and config.axons.shared_memory and large
 
 
@@ -125,6 +127,7 @@ LARGE = Condition("`small` or wider", lambda config: config.model.shape.n_embd >
 BELOW_SMALL = Condition("narrower than `small`", lambda config: not LARGE.holds(config))
 FROM_SCRATCH = Condition("no `model.init`", lambda config: not config.model.init)
 TUNING = Condition("`model.init`", lambda config: bool(config.model.init))
+LORA = (TUNING & Condition("", lambda config: bool(config.model.shape.lora))).called("`lora.rank`")
 SCALE = (FROM_SCRATCH & Condition("", lambda config: config.model.shape == PRESETS["scale"])).called("`scale`")
 
 LOCAL_STEPS = Condition("local steps", lambda config: bool(config.optimizer.local_steps))

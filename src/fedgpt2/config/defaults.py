@@ -20,6 +20,7 @@ from fedgpt2.config.conditions import (
     GRADIENTS,
     LARGE,
     LOCAL_STEPS,
+    LORA,
     NO_STREAMING,
     ON_CPU,
     ON_SUBNET,
@@ -116,6 +117,8 @@ def _simulated(key: str, cause: str) -> Default:
 _BATCH = Formula("1,048,576; below `small` by layers * width², at least 4,096", _useful_batch)
 _TUNING_BATCH = Formula("at most 32,768", lambda config: min(_useful_batch(config), 1 << 15))
 _TUNING_RATE = Formula("1.2e-4 * 768 / width", lambda config: _by_width(1.2e-4, config))  # see benchmarks/tuning.py
+# Schulman et al., "LoRA Without Regret", 2025, https://thinkingmachines.ai/blog/lora/; with alpha 32, for any rank
+_LORA_RATE = Formula("1.2e-3 * 768 / width, at most 1.2e-3", lambda config: min(1.2e-3, _by_width(1.2e-3, config)))
 _TUNING_WINDOW = Formula("at most 128", lambda config: min(128, config.model.shape.block_size))
 _ALL_SLOTS = Formula("`data.max_slots`", lambda config: config.data.max_slots)
 _WHOLE_BATCH = Formula("`optimizer.batch`", lambda config: config.optimizer.batch)
@@ -207,6 +210,11 @@ TABLE: Sequence[Default] = (
         LARGE & _NO_FIRST_BATCH & not_given("optimizer.batch"),
         "the useful batch follows the tokens trained",
     ),
+    Default(
+        {"optimizer.critical_batch": 8192, "optimizer.batch": 65_536},
+        LORA & GRADIENTS & not_given("optimizer.batch"),
+        "adapters learn less from large steps, but a streaming order holds several",
+    ),
     Default({"optimizer.critical_batch": 0}, ALWAYS, "the batch is small, or given"),
     Default({"optimizer.batch": _TUNING_BATCH}, TUNING, "nanoGPT's batch for fine-tuning"),
     Default({"optimizer.batch": _BATCH}, ALWAYS, "twice the published batch; more teaches little more"),
@@ -216,6 +224,7 @@ TABLE: Sequence[Default] = (
     Default({"optimizer.name": "muon"}, LARGE, "modded-nanogpt's optimizer"),
     Default({"optimizer.name": "muon"}, FIXED_ORDERS, "muon_whitened is tuned for planned orders only"),
     Default({"optimizer.name": "muon_whitened"}, ALWAYS, "a small model's embedding learns faster if whitened"),
+    Default({"optimizer.lr": _LORA_RATE}, LORA, "adapters need ten times the rate of all weights"),
     Default({"optimizer.lr": _TUNING_RATE}, TUNING, "the best rate measured for fine-tuning"),
     Default({"optimizer.lr": 0.0}, RECIPE, "stands for the published rate, scaled to the width and each batch"),
     Default({"optimizer.lr": 0.0}, ALWAYS, "stands for 2 / width"),

@@ -14,6 +14,7 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import BinaryIO, cast
 
+import msgspec
 import numpy as np
 
 from fedgpt2.batch import Batch
@@ -45,7 +46,7 @@ def main(name: str, descriptor: int) -> None:
     _send(stream, {"takes_masks": takes_masks})
     while head := stream.read(HEAD):
         request = json.loads(head)
-        shape = ModelShape(**request["shape"])
+        shape = msgspec.convert(request["shape"], ModelShape)
         weights = {key: _read(stream, np.float32, sizes) for key, sizes in shape.schema().items()}
         marked = Batch.from_marked(_read(stream, np.uint32, request["windows"]))
         tokens = marked.tokens.astype(np.int64)

@@ -109,7 +109,7 @@ class Exact:
     say: Callable[[str], None] = _LOGGER.info  # prints a line for the operator
     _halved: dict[tuple[ModelShape, int], int] = field(default_factory=dict, init=False)  # by model and window length
     _recomputed: set[tuple[ModelShape, int]] = field(default_factory=set, init=False)
-    _said_not_compiled: bool = field(default=False, init=False)
+    _said: set[str] = field(default_factory=set, init=False)
     _scales: defaultdict[ModelShape, LossScale] = field(default_factory=lambda: defaultdict(LossScale), init=False)
 
     @classmethod
@@ -168,15 +168,16 @@ class Exact:
         longest = max(pieces, key=len)
         length = longest.seq_len
         while True:
-            size, kernels = self.windows_at_once(model, length), None
-            is_full = self._fills(pieces, size)
+            size, recomputing = self._fit(model, length)
+            kernels = None
+            is_compiled = self._may_compile(model, pieces, size)
             size = min(size, len(longest))
             precision, factor = self._arithmetic(model.shape)
             run = partial(self._accumulate, model, grads, size, precision, factor, check, note)
             try:
-                if (model.shape, length) in self._recomputed:
+                if recomputing:
                     kernels = Kernels.recomputing()
-                elif self.compiler is not None and is_full:
+                elif self.compiler is not None and is_compiled:
                     trial = Trial(model.shape, size, length, precision, longest.is_masked)
                     first = next(longest.split(size))
                     kernels = self.compiler.kernels(trial, partial(run, [first]), grads, self.say)
@@ -186,7 +187,7 @@ class Exact:
             except (MemoryError, RuntimeError) as error:
                 if out_of_memory(error) and self._use_less_memory(model, length, size):
                     continue
-                if self.compiler is None or kernels is None or (model.shape, length) in self._recomputed:
+                if self.compiler is None or kernels is None or recomputing:
                     raise
                 self.compiler = None
                 self.say(f"torch.compile is no longer used: {first_line(error)}")
@@ -195,13 +196,29 @@ class Exact:
                     self._scales[model.shape].succeeded()
                 return loss
 
-    def _fills(self, pieces: Sequence[DeviceBatch], size: int) -> bool:
+    def _fit(self, model: Network, length: int) -> tuple[int, bool]:
+        """Return the windows of a micro-batch, and whether activations are recomputed."""
+        size, recomputing = model.fit(length, self.windows_at_once(model, length))
+        if recomputing:
+            self._say_once(f"to fit the memory of {model.device}, activations are recomputed in a second forward pass")
+        return size, recomputing or (model.shape, length) in self._recomputed
+
+    def _may_compile(self, model: Network, pieces: Sequence[DeviceBatch], size: int) -> bool:
         """Whether there is a whole micro-batch to compile. If not, a user who asked for compiling is told once."""
-        is_full = sum(map(len, pieces)) >= size
-        if not is_full and self.compiler is not None and self.compiler.always and not self._said_not_compiled:
-            self._said_not_compiled = True
-            self.say(f"batches of fewer than {size} sequences are not compiled; --gradient.micro_batch lowers that")
-        return is_full
+        if not model.can_compile:
+            cause = "a model with adapters is not compiled"
+        elif sum(map(len, pieces)) < size:
+            cause = f"batches of fewer than {size} sequences are not compiled; --gradient.micro_batch lowers that"
+        else:
+            return True
+        if self.compiler is not None and self.compiler.always:
+            self._say_once(cause)
+        return False
+
+    def _say_once(self, line: str) -> None:
+        if line not in self._said:
+            self._said.add(line)
+            self.say(line)
 
     def _use_less_memory(self, model: Network, length: int, size: int) -> bool:
         """Adapt after `size` windows of `length` tokens did not fit; returns False if nothing is left to try."""
@@ -257,7 +274,8 @@ class Exact:
                 if not batch.n_targets:
                     continue
                 chosen = kernels if len(batch) == size else None  # another shape would be compiled anew
-                loss += add(model, batch, grads, kernels=chosen)
+                with model.turn():
+                    loss += add(model, batch, grads, kernels=chosen)
                 if factor and not math.isfinite(grads.flat.sum()):
                     raise ScaleOverflowError("the gradient is not finite in fp16")
             note(number, grads.flat, scale)

@@ -20,7 +20,7 @@ from torch import Tensor, nn
 from fedgpt2.batch import Batch, BatchLike
 from fedgpt2.model.device_batch import DeviceBatch
 from fedgpt2.model.head import head_loss
-from fedgpt2.model.network import Network
+from fedgpt2.model.network import Kernels, Network
 
 __all__ = ["Factors", "token_factors"]
 
@@ -49,9 +49,10 @@ def token_factors(
     least, most = (1, 1) if model.device.type == "cpu" else _ON_A_GPU
     width, fitting = model.shape.n_embd, spare // model.shape.spec().activation_bytes
     tokens = min(max(least * _VALUES // width, fitting), most * _VALUES // width)
-    size = max(1, tokens // chosen.shape[1])
+    size, recomputing = model.fit(chosen.shape[1], max(1, tokens // chosen.shape[1]))
+    kernels = Kernels.recomputing() if recomputing else None
     batches = [slice(first, first + size) for first in range(0, len(windows), size)]
-    parts = [_factors(model, windows[batch], chosen[batch], names) for batch in batches]
+    parts = [_factors(model, windows[batch], chosen[batch], names, kernels) for batch in batches]
     return {
         name: (torch.cat([part[name][0] for part in parts]), torch.cat([part[name][1] for part in parts]))
         for name in names
@@ -59,7 +60,7 @@ def token_factors(
 
 
 def _factors(
-    model: Network, windows: Batch, chosen: Bool[np.ndarray, "n t"], names: Sequence[str]
+    model: Network, windows: Batch, chosen: Bool[np.ndarray, "n t"], names: Sequence[str], kernels: Kernels | None
 ) -> dict[str, Factors]:
     length = int(np.flatnonzero(chosen.any(0))[-1]) + 1  # later tokens have no effect
     batch = DeviceBatch.of(windows.prefix(length), model.device)
@@ -73,15 +74,17 @@ def _factors(
         return values.flatten(0, 1).index_select(0, places)
 
     def keep(name: str, _module: nn.Module, inputs: tuple[Tensor], output: Tensor) -> Tensor:
-        read[name].append(inputs[0].detach())
-        written[name].append(output if output.requires_grad else output.detach().requires_grad_())
-        return written[name][-1]
+        output = output if output.requires_grad else output.detach().requires_grad_()
+        if name in read:  # and not when the backward pass computes the block again
+            read[name].append(inputs[0].detach())
+            written[name].append(output)
+        return output
 
-    with ExitStack() as hooks, torch.enable_grad():
+    with model.turn(), ExitStack() as hooks, torch.enable_grad():
         for name in names:
             module = model.get_submodule(name.rpartition(".")[0])
             hooks.enter_context(module.register_forward_hook(partial(keep, name)))
-        hidden = at_chosen(model(batch.tokens[:, :-1], positions=batch.positions))[None]
+        hidden = at_chosen(model(batch.tokens[:, :-1], kernels=kernels, positions=batch.positions))[None]
         targets = at_chosen(batch.tokens[:, 1:])[None]
         inputs = {name: at_chosen(*read.pop(name)) for name in names}
         scores = model.scores(torch.float32)

@@ -32,6 +32,7 @@ __all__ = [
     "device_errors",
     "first_line",
     "gradient_precision",
+    "held_memory",
     "keep_freed_memory",
     "native_precision",
     "out_of_memory",
@@ -236,6 +237,11 @@ def usable_memory(device: torch.device) -> int:
     if device.type == "cuda":
         return int(torch.cuda.mem_get_info(device)[0] + torch.cuda.memory_reserved(device))
     return int(torch.mps.recommended_max_memory()) if device.type == "mps" else physical_memory()
+
+
+def held_memory(device: torch.device) -> int:
+    """Return the bytes of this process's tensors on a GPU."""
+    return int(torch.mps.current_allocated_memory() if device.type == "mps" else torch.cuda.memory_allocated(device))
 
 
 def total_memory(device: torch.device) -> int:

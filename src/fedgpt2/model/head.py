@@ -75,13 +75,13 @@ def head_loss(
 ) -> Float[Tensor, ""]:
     """Sum -log softmax(hidden @ weight.T)[target], and divide by `divisor`; matmuls in `dtype`, softmax in fp32.
 
-    Computes `chunk` tokens at a time (0: a default for `dtype`) and calls `check` before each chunk. `scores` is memory
+    Computes `chunk` tokens at a time (0: by `scores` or `dtype`) and calls `check` before each. `scores` is memory
     for the logits of a chunk; its width says how far the head is padded. `softmax`: a compiled `softmax_gradient`.
     `boost` multiplies the logits' gradient while it is in `dtype`, so that fp16 keeps small probabilities.
     With `cap`, each logit z becomes cap * tanh(z / cap), as in Gemma 2.
     A frozen `weight` may have 16 bits, and `trained` rows.
     """
-    size = chunk or CHUNK[dtype]
+    size = chunk or (CHUNK[dtype] if scores is None else len(scores))
     if scores is None:
         scores = weight.new_empty(min(size, targets.numel()), logits_width(len(weight), weight.device), dtype=dtype)
     rows = hidden.flatten(0, 1)

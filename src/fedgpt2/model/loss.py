@@ -108,7 +108,8 @@ def mean_loss(model: Network, windows: BatchLike, *, micro_batch: int, precision
             dtype = dtype_of(precision)
             loss += model.fused_loss(batch.tokens[None], divisor=total, dtype=dtype, grads=None, check=lambda: None)[0]
         elif batch.n_targets:
-            loss += window_loss(model, batch, divisor=total, precision=precision)
+            with model.turn():
+                loss += window_loss(model, batch, divisor=total, precision=precision)
     return float(loss)
 
 

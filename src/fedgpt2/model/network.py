@@ -5,7 +5,8 @@ Letters in shapes: b windows of t tokens, n tokens, c width, v vocabulary, w the
 """
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from functools import partial
 
@@ -75,6 +76,8 @@ class Network(nn.Module, ABC):
 
     weights: FlatState
     logit_cap: float | None = None  # see `head.head_loss`
+    logit_tokens: Mapping[torch.dtype, int] = CHUNK  # whose logits are in memory at once
+    can_compile = True
 
     def __init__(self, shape: ModelShape) -> None:
         super().__init__()
@@ -98,6 +101,14 @@ class Network(nn.Module, ABC):
         starts = (positions.flatten() == 0).nonzero().flatten().tolist()
         documents = tokens.reshape(1, -1).tensor_split(starts[1:], 1)
         return torch.cat([self.hidden_states(each, run) for each in documents], 1).view(*tokens.shape, -1)
+
+    def turn(self) -> AbstractContextManager[object]:
+        """Return the context of a pass. Networks that share the memory for their activations take turns in it."""
+        return nullcontext()
+
+    def fit(self, length: int, most: int) -> tuple[int, bool]:
+        """Return how many of `most` windows a gradient should try at once, and whether with `Kernels.recomputing`."""
+        return most, False
 
     def can_fuse(self, length: int) -> bool:
         """Whether the network has a `fused_loss`, faster than autograd, for windows of `length` tokens to read."""
@@ -217,9 +228,10 @@ class Network(nn.Module, ABC):
         It is kept between calls. If it were freed, other data could take a part of it, and the next logits would need
         new memory.
         """
-        size, rows = logits_width(self.shape.vocab_size, self.device), CHUNK[dtype]
+        size = logits_width(self.shape.vocab_size, self.device)
+        rows = self.logit_tokens[dtype]
         if self._scores is None or self._scores.device != self.device:
-            most = max(count * each.itemsize for each, count in CHUNK.items())
+            most = max(count * each.itemsize for each, count in self.logit_tokens.items())
             self._scores = torch.empty(most * size, dtype=torch.uint8, device=self.device)
         return self._scores.view(dtype)[: rows * size].view(rows, size)
 

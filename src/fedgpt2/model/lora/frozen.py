@@ -6,7 +6,7 @@ at a time, and again in the backward pass, so no second copy of the base ever ex
 
 import threading
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 from weakref import WeakValueDictionary
 
@@ -71,6 +71,7 @@ class FrozenBase:
     device: torch.device
     matrices: dict[str, Tensor | Quantised]  # of the blocks, each [out, in]
     others: dict[str, Tensor]  # embedding and head in `base_dtype`, the small ones in fp32
+    turn: threading.Lock = field(default_factory=threading.Lock)  # see `Network.turn`
 
 
 _LOADED: WeakValueDictionary[object, FrozenBase] = WeakValueDictionary()

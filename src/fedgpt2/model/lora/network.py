@@ -4,6 +4,7 @@ Letters in shapes: b windows of t tokens, c width, v vocabulary.
 """
 
 import math
+from contextlib import AbstractContextManager
 from typing import Any
 
 import torch
@@ -11,18 +12,26 @@ from jaxtyping import Float, Int
 from torch import Tensor, nn
 
 from fedgpt2.errors import SetupError
-from fedgpt2.model.head import TrainedRows
-from fedgpt2.model.lora.frozen import FrozenBase, FrozenEmbedding, FrozenLinear, load_base
+from fedgpt2.model.hardware import held_memory, physical_memory, usable_memory
+from fedgpt2.model.head import CHUNK, TrainedRows
+from fedgpt2.model.lora.frozen import FrozenBase, FrozenEmbedding, FrozenLinear, base_dtype, load_base
+from fedgpt2.model.lora.memory import LOGIT_TOKENS, base_bytes, fit_pass
 from fedgpt2.model.lora.spec import NEW_TOKENS, adapters_of, factor_names
 from fedgpt2.model.network import Network, Reader, RunBlock, build_network
 from fedgpt2.model.state import FlatState
 from fedgpt2.types import ModelShape
 
-__all__ = ["LoraNetwork", "initialise", "peft_config"]
+__all__ = ["LoraNetwork", "fit_on_cpu", "initialise", "peft_config"]
+
+_CPU_TOKENS = 512  # of a pass; frozen matrices have no gradient to add up, so longer ones mostly cost memory
+_SPARE_BYTES = 32  # for each trained value, that a pass leaves to the other threads: eight vectors in fp32
 
 
 class LoraNetwork(Network):
     """The modules of any other architecture, with frozen layers and adapters in place of its linear layers."""
+
+    logit_tokens = dict.fromkeys(CHUNK, LOGIT_TOKENS)
+    can_compile = False  # the trial of the compiler has a process of its own, which would need a second base
 
     def __init__(self, shape: ModelShape, weights: FlatState) -> None:
         """Load the base on the device of `weights`, unless it is there. Raises as `load_base` does. Blocking."""
@@ -30,7 +39,6 @@ class LoraNetwork(Network):
         spec = shape.without_lora().spec()
         plain = build_network(shape.without_lora(), FlatState(spec.schema, torch.empty(spec.parameters, device="meta")))
         self.logit_cap = plain.logit_cap
-        self._base: FrozenBase | None = None
 
         self.new_tokens: nn.Module | None = None
         if tokens := adapters_of(shape).tokens:
@@ -56,20 +64,35 @@ class LoraNetwork(Network):
         self._hidden_states = plain.hidden_states
         self._packed_states = plain.packed_states
         self._reader = plain.reader
+        self._use(load_base(shape, weights.device))
         self.bind(weights)
 
     def bind(self, weights: FlatState, grads: FlatState | None = None) -> Network:
         """See `Network`; the base is loaded on the device of the weights."""
-        if self._base is None or self._base.device != weights.device:
-            self._base = load_base(self.shape, weights.device)
-            for name, owner in self._frozen_owners.items():
-                if isinstance(owner, FrozenLinear) and name in self._base.matrices:
-                    owner.matrix = self._base.matrices[name]
-                else:
-                    frozen = nn.Parameter(self._base.others[name], requires_grad=False)
-                    owner.register_parameter(name.rpartition(".")[2], frozen)
-            self.move_constants(weights.device)
+        if self._base.device != weights.device:
+            self._use(load_base(self.shape, weights.device))
         return super().bind(weights, grads)
+
+    def _use(self, base: FrozenBase) -> None:
+        self._base: FrozenBase = base
+        for name, owner in self._frozen_owners.items():
+            if isinstance(owner, FrozenLinear) and name in base.matrices:
+                owner.matrix = base.matrices[name]
+            else:
+                owner.register_parameter(name.rpartition(".")[2], nn.Parameter(base.others[name], requires_grad=False))
+        self.move_constants(base.device)
+
+    def turn(self) -> AbstractContextManager[object]:
+        """See `Network`; so a validator and its own miner need room for only one pass."""
+        return self._base.turn
+
+    def fit(self, length: int, most: int) -> tuple[int, bool]:
+        """See `Network`. It estimates, since a pass that tries and fills the GPU could make another thread fail."""
+        if self.device.type == "cpu":
+            return fit_on_cpu(self.shape, length, most)
+        with self.turn():
+            free = usable_memory(self.device) - held_memory(self.device)
+        return fit_pass(self.shape, length, most, free - _SPARE_BYTES * self.shape.spec().parameters)
 
     @property
     def trained_rows(self) -> TrainedRows | None:
@@ -95,6 +118,13 @@ class LoraNetwork(Network):
         return self._reader()
 
 
+def fit_on_cpu(shape: ModelShape, length: int, most: int) -> tuple[int, bool]:
+    """Return `Network.fit` for half of the memory that the base leaves: a full host raises no error, but kills."""
+    base = base_bytes(shape, base_dtype(torch.device("cpu")).itemsize)
+    free = physical_memory() - base - _SPARE_BYTES * shape.spec().parameters
+    return fit_pass(shape, length, min(most, max(1, _CPU_TOKENS // length)), free / 2)
+
+
 def peft_config(shape: ModelShape, **more: object) -> Any:  # noqa: ANN401  (a class of peft)
     """Return the `LoraConfig` of the adapters, with `more` of its fields. No dropout, so anyone can recompute."""
     from peft import LoraConfig
@@ -110,8 +140,7 @@ def _inject_adapters(plain: Network, shape: ModelShape) -> None:
     from peft.tuners.lora import LoraLayer
 
     # Not peft's `low_cpu_mem_usage`, which patches `nn.Module` for all threads.
-    with torch.device("meta"):
-        inject_adapter_in_model(peft_config(shape), plain)
+    inject_adapter_in_model(peft_config(shape), plain)
     built = {name: tuple(parameter.shape) for name, parameter in plain.named_parameters()}
     if any(built.get(name) != shape.schema()[name] for name in shape.spec().names("matrix")):
         raise SetupError("the installed peft builds other adapters than the tested one; see requirements-test.txt")

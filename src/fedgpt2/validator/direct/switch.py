@@ -18,6 +18,7 @@ from fedgpt2.errors import CorpusError, SetupError
 from fedgpt2.event_loop import off_loop, until_stopped
 from fedgpt2.link.base import ConnectedMiner
 from fedgpt2.model.hardware import release_memory
+from fedgpt2.model.lora.frozen import load_base
 from fedgpt2.model.state import FlatState
 from fedgpt2.observe.observer import Observer
 from fedgpt2.plan.workload import UNNEEDED_SECONDS
@@ -57,6 +58,8 @@ class Switch:
         self._discovery = discovery
         self._observer = observer
         self._device = ctx.training.weights.device
+        shape = ctx.config.model.shape
+        self._base = load_base(shape, self._device) if shape.lora else None  # kept, so that no change reads it again
         self._working = AsyncExitStack()  # holds one of the machine's two contexts
         self._own: OwnDevice | None = None  # while that is `computing`
         # Times by the monotonic clock. A resumed group gets the time to connect again.

@@ -2,11 +2,12 @@
 
 from fedgpt2.codec import decoded_bytes
 from fedgpt2.config import ValidatorConfig
+from fedgpt2.model.lora.memory import base_bytes, pass_bytes
 from fedgpt2.validator.step.device_memory import logits_bytes
 from fedgpt2.ways import way_of
 from fedgpt2.ways.base import Way
 
-__all__ = ["miner_bytes"]
+__all__ = ["adapter_bytes", "miner_bytes"]
 
 _CONTEXT = 400_000_000  # bytes that the driver and its libraries take in each process
 _BODIES = 3  # of a miner, in multiples of the model's size: weights, gradient, and the temporary values of the head
@@ -18,6 +19,17 @@ def miner_bytes(config: ValidatorConfig, windows: int, way: Way | None = None) -
     `way`: how it trains, if not as the run begins.
     """
     shape = config.model.shape
-    bodies = _BODIES + (way or way_of(config)).buffers(sparse=False)
-    activations = windows * (config.data.seq_len or shape.window) * shape.spec().activation_bytes
+    way = way or way_of(config)
+    tokens = windows * (config.data.seq_len or shape.window)
+    if shape.lora:
+        return _CONTEXT + base_bytes(shape) + adapter_bytes(config, way) + pass_bytes(shape, tokens, recomputing=True)
+    bodies = _BODIES + way.buffers(sparse=False)
+    activations = tokens * shape.spec().activation_bytes
     return _CONTEXT + bodies * decoded_bytes(shape.schema()) + logits_bytes(shape) + activations
+
+
+def adapter_bytes(config: ValidatorConfig, way: Way) -> int:
+    """Estimate the bytes that a miner of adapters cannot share with a validator in its process."""
+    shape = config.model.shape
+    bodies = 2 + way.buffers(sparse=False)  # with the weights and their gradient
+    return bodies * decoded_bytes(shape.schema()) + logits_bytes(shape)

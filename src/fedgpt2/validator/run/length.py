@@ -4,6 +4,7 @@ from dataclasses import replace
 
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.data.pages import Manifest
+from fedgpt2.model.lora.memory import base_bytes, pass_bytes
 from fedgpt2.types import ModelShape
 
 __all__ = ["longest_sequence", "longest_within", "with_length"]
@@ -28,10 +29,16 @@ def longest_within(shape: ModelShape, memory: int) -> int:
     It is at least the length for plain text, for which a device that is too small recomputes activations.
     """
     spec = shape.spec()
-    budget = (memory - _PARAMETER_BYTES * spec.parameters) // 2
+    budget = (memory - base_bytes(shape) - _PARAMETER_BYTES * spec.parameters) // 2
+
+    def needed(length: int) -> int:
+        mask = 4 * length * length  # of a packed sequence, which each layer keeps beside its activations
+        if shape.lora:  # recomputing is the usual case for a large base
+            return pass_bytes(shape, length, recomputing=True) + 2 * mask
+        return length * spec.activation_bytes + shape.n_layer * mask
+
     length = shape.block_size
-    # beside the activations, each layer keeps the attention mask of a packed sequence, [length, length] in fp32
-    while length > shape.window and length * (spec.activation_bytes + 4 * shape.n_layer * length) > budget:
+    while length > shape.window and needed(length) > budget:
         length //= 2
     return max(length, shape.window)
 

@@ -13,6 +13,7 @@ from fedgpt2.plan.planner import DEADLINE_SHARE
 from fedgpt2.plan.schedule import Position, learning_rate
 from fedgpt2.protocol.round_record import Limit, PlanRecord, RoundRecord, TransferRecord
 from fedgpt2.types import Hotkey
+from fedgpt2.validator.run.lora_advice import link_advice
 from fedgpt2.validator.step.checkpoint_state import Best
 from fedgpt2.ways import all_ways, way_of
 
@@ -150,6 +151,9 @@ class Watch:
             return []
         new = [hotkey for hotkey in forecast.left_out if hotkey not in self._left_out]
         lines = [f"{hotkey} gets no orders: {forecast.left_out[hotkey]}" for hotkey in new]
+        if new and (advice := link_advice(self._config)) and advice not in self._about_settings:
+            self._about_settings.add(advice)
+            lines.append(advice)
         before, self._way, self._left_out = self._way, _way(record.plan), set(forecast.left_out)
         if self._way != before:
             lines.append(f"from round {record.round} on, the run trains by {self._way}")

@@ -6,6 +6,7 @@ Here, `body` is the size in bytes of all model parameters in fp32, which is also
 import gc
 import shutil
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 
 import torch
@@ -19,12 +20,17 @@ from fedgpt2.gradient.strategy import CPU_TOKENS
 from fedgpt2.model.families.options import FAMILIES
 from fedgpt2.model.families.spec import require_library
 from fedgpt2.model.hardware import physical_memory
+from fedgpt2.model.lora.frozen import base_dtype
+from fedgpt2.model.lora.memory import base_bytes, pass_bytes
+from fedgpt2.model.lora.network import fit_on_cpu
+from fedgpt2.model.lora.spec import require_libraries
 from fedgpt2.observe.text import many, volume
 from fedgpt2.optim.server import state_bytes
-from fedgpt2.plan.schedule import decays
+from fedgpt2.plan.schedule import decays, most_windows
 from fedgpt2.storage.files import existing, memory_backed
 from fedgpt2.types import Schema
 from fedgpt2.validator.run.directory import scratch_folder
+from fedgpt2.validator.run.lora_advice import memory_advice
 from fedgpt2.validator.step.device_memory import PINNED_BODIES, free_bytes, kept_bytes
 from fedgpt2.validator.step.device_needs import device_bytes, direct_layout, fitting_bytes, is_lean
 from fedgpt2.validator.step.meters import meter_of
@@ -39,6 +45,7 @@ __all__ = [
     "check_machine",
     "check_model",
     "device_bytes",
+    "host_memory",
     "look_at",
     "needs",
     "statement",
@@ -134,15 +141,19 @@ def _direct_needs(config: ValidatorConfig, device: torch.device) -> tuple[Needs,
     best = body if config.run.patience else 0
     if device.type == "cpu":
         layout = direct_layout(config)
-        memory = layout.size + CPU_TOKENS * shape.spec().activation_bytes
+        if shape.lora:
+            memory = (2 + layout.has_average) * body + state
+        else:
+            memory = layout.size + CPU_TOKENS * shape.spec().activation_bytes
         words = ""
     else:
-        free = free_bytes(device)
+        free = free_bytes(device, shape)
         layout = direct_layout(config, free)
         if layout.size > free:
             raise DeviceError(
                 f"this run needs {volume(layout.size)} of memory on {device}, {volume(free)} are free: "
                 "use a GPU with more, --device cpu, or for a new run a smaller model"
+                + memory_advice(config, lambda other: direct_layout(other, free).size)
             )
         memory = 2 * body + (0 if layout.has_state else state)  # the initial weights, and the copy for the digest
         words = f"; on {device} it needs {volume(layout.size)} of {volume(free)} free"
@@ -151,7 +162,28 @@ def _direct_needs(config: ValidatorConfig, device: torch.device) -> tuple[Needs,
         if not layout.has_state:
             words += "; the optimizer's state is on the host, which is slower"
     saved = (1 + layout.has_average) * body + state + best
-    return Needs(_PROGRAM + memory + best, (config.checkpoint.keep + 1) * saved, contributions=0, miners=0), words
+    memory += _PROGRAM + best + _base_on_host(config, device)
+    return Needs(memory, (config.checkpoint.keep + 1) * saved, contributions=0, miners=0), words
+
+
+def _base_on_host(config: ValidatorConfig, device: torch.device) -> int:
+    """Return the bytes that a frozen base and a pass through it take of the host's memory; 0 without adapters."""
+    shape = config.model.shape
+    if not shape.lora:
+        return 0
+    if device.type != "cpu":  # while it is loaded: the largest tensor in the file, converted, and in fp32 for its mean
+        return 8 * max(tensor.size for tensor in shape.spec().frozen.values())
+    seq_len = config.data.seq_len or shape.window
+    windows, recomputing = fit_on_cpu(shape, seq_len, most_windows(config))
+    return base_bytes(shape, base_dtype(device).itemsize) + pass_bytes(
+        shape, windows * seq_len, recomputing=recomputing
+    )
+
+
+def host_memory(config: ValidatorConfig, device: torch.device, *, direct: bool) -> int:
+    """Estimate the bytes of the host's memory for a resolved run. Raises DeviceError if direct rounds do not fit."""
+    config = replace(config, codec=config.codec.finest)
+    return (_direct_needs(config, device)[0] if direct else _run_needs(config, device, 0)).memory
 
 
 def check_model(config: ValidatorConfig, device: torch.device, *, direct: bool = False) -> None:
@@ -162,12 +194,13 @@ def check_model(config: ValidatorConfig, device: torch.device, *, direct: bool =
     config = replace(config, codec=config.codec.finest)
     if config.model.shape.architecture in FAMILIES:
         require_library(str(config.model.shape.architecture))
-    if direct:
-        _check_memory(_direct_needs(config, device)[0].memory, physical_memory())
-        return
-    if device.type != "cpu":
+    if adapters := config.model.shape.lora:
+        require_libraries(adapters)
+    if device.type != "cpu" and not direct:
         check_device(config, device, 0)
-    _check_memory(_run_needs(config, device, 0).memory, physical_memory())
+    estimate = partial(host_memory, device=device, direct=direct)
+    if (needed := estimate(config)) > physical_memory():
+        raise _too_little_memory(needed, physical_memory(), memory_advice(config, estimate))
 
 
 def _run_needs(config: ValidatorConfig, device: torch.device, miners: int) -> Needs:
@@ -190,28 +223,31 @@ def _run_needs(config: ValidatorConfig, device: torch.device, miners: int) -> Ne
         needed = replace(needed, memory=needed.memory + segment * (2 if device.type == "cuda" else 1))
     if updates:  # also on disk: the updates, and complete weights for new miners, at times two versions of them
         needed = replace(needed, checkpoints=needed.checkpoints + 3 * codec.decoded_bytes(schema))
-    if device.type != "cpu" and is_lean(config, free_bytes(device)):
+    if device.type != "cpu" and is_lean(config, free_bytes(device, config.model.shape)):
         aside = 2 * optimizer + _LEAN_AUDITS * codec.decoded_bytes(schema)
         needed = replace(needed, memory=needed.memory + aside)
-    return needed
+    return replace(needed, memory=needed.memory + _base_on_host(config, device))
 
 
 def check_device(config: ValidatorConfig, device: torch.device, miners: int) -> str:
     """Return what the run needs on a GPU, as part of a line. Raises DeviceError if less is free."""
     gc.collect()  # a validator that changes its role may still have the buffers of the one before
-    free, body = free_bytes(device), codec.decoded_bytes(config.model.shape.schema())
+    free = free_bytes(device, config.model.shape)
+    body = codec.decoded_bytes(config.model.shape.schema())
     needed = fitting_bytes(config, free)
     if needed > free:
         unranked = fitting_bytes(replace(config, ranking=replace(config.ranking, rule="off")), free) <= free
         raise DeviceError(
             f"this run needs {volume(needed)} of memory on {device}, {volume(free)} are free: use a GPU with more, "
             f"{'--ranking.rule off, ' if unranked else ''}--device cpu, or for a new run a smaller --model.preset"
+            + memory_advice(config, lambda other: fitting_bytes(other, free))
         )
     each = kept_bytes(config.codec.finest.gradient, config.model.shape.schema())
     held = min(miners, (free - needed) // body * (body // each))
     others = f", and has room there for {held} of the contributions (the others are slower)" if held < miners else ""
     if is_lean(config, free):
-        others += f"; with less than {volume(device_bytes(config))}, the optimizer's state and audits are on the CPU"
+        aside = "is" if config.model.shape.lora else "and audits are"
+        others += f"; with less than {volume(device_bytes(config))}, the optimizer's state {aside} on the CPU"
     return f"on {device} it needs {volume(needed + -(-held * each // body) * body)} of {volume(free)} free{others}"
 
 
@@ -243,7 +279,8 @@ def check(needed: Needs, machine: Machine) -> None:
             f"this run needs {volume(needed.memory + needed.contributions)} of memory with contributions, whose folder "
             f"is on tmpfs, this machine has {volume(machine.memory)}: name a folder on a disk with --run.scratch"
         )
-    _check_memory(needed.memory, machine.memory)
+    if needed.memory > machine.memory:
+        raise _too_little_memory(needed.memory, machine.memory)
     beside = needed.contributions if machine.same_disk else 0
     if needed.checkpoints + beside > machine.run_disk:
         raise SetupError(
@@ -258,12 +295,11 @@ def check(needed: Needs, machine: Machine) -> None:
         )
 
 
-def _check_memory(needed: int, memory: int) -> None:
-    if needed > memory:
-        raise SetupError(
-            f"this run needs {volume(needed)} of memory, this machine has {volume(memory)}: "
-            "use a machine with more, or for a new run choose a smaller --model.preset or --model.init"
-        )
+def _too_little_memory(needed: int, memory: int, advice: str = "") -> SetupError:
+    return SetupError(
+        f"this run needs {volume(needed)} of memory, this machine has {volume(memory)}: "
+        f"use a machine with more, or for a new run choose a smaller --model.preset or --model.init{advice}"
+    )
 
 
 def statement(needed: Needs, machine: Machine) -> str:

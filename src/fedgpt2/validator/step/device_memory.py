@@ -14,7 +14,9 @@ from torch import Tensor
 
 from fedgpt2 import codec
 from fedgpt2.aggregation.sparse import Row, Sparse
-from fedgpt2.model.hardware import usable_memory
+from fedgpt2.model.hardware import held_memory, usable_memory
+from fedgpt2.model.lora import memory as lora
+from fedgpt2.model.lora.frozen import is_loaded
 from fedgpt2.protocol.streaming import Fragment
 from fedgpt2.storage.pinned import PinnedPool
 from fedgpt2.types import ModelShape, Schema
@@ -42,21 +44,22 @@ _LOGITS = 9_950  # bytes per token of the vocabulary
 _LIMITS: dict[torch.device, int] = {}  # most bytes of this process's tensors, see `leaving`
 
 
-def free_bytes(device: torch.device) -> int:
-    """Return the bytes that this process can still allocate on a GPU, those in torch's cache of freed ones included."""
-    held = _held_bytes(device)
+def free_bytes(device: torch.device, shape: ModelShape | None = None) -> int:
+    """Return the bytes that this process can still allocate on a GPU, those in torch's cache of freed ones included.
+
+    With `shape`, its base counts as free if it is loaded already, because all estimates include it.
+    """
+    held = held_memory(device)
+    if shape and shape.lora and is_loaded(shape, device):
+        held -= lora.base_bytes(shape)
     most = usable_memory(device)
     return int(min(most, _LIMITS.get(device, most)) - held)
-
-
-def _held_bytes(device: torch.device) -> int:
-    return int(torch.mps.current_allocated_memory() if device.type == "mps" else torch.cuda.memory_allocated(device))
 
 
 @contextmanager
 def leaving(device: torch.device, size: int) -> Iterator[None]:
     """Context in which `free_bytes` leaves `size` of the bytes that are free now to other programs."""
-    _LIMITS[device] = _held_bytes(device) + free_bytes(device) - size
+    _LIMITS[device] = held_memory(device) + free_bytes(device) - size
     try:
         yield
     finally:
@@ -65,12 +68,14 @@ def leaving(device: torch.device, size: int) -> Iterator[None]:
 
 def logits_bytes(shape: ModelShape) -> int:
     """Return the bytes on a GPU for the logits of one chunk of text, and for their softmax."""
-    return _LOGITS * shape.vocab_size
+    return lora.logits_bytes(shape) if shape.lora else _LOGITS * shape.vocab_size
 
 
-def working_bytes(shape: ModelShape) -> int:
+def working_bytes(shape: ModelShape, seq_len: int = 0) -> int:
     """Return the bytes that a round needs on a GPU for a short time, besides what is kept from round to round."""
-    return _TEMPORARY * codec.decoded_bytes(shape.schema()) + logits_bytes(shape)
+    # adapters are too small to stand for the activations
+    activations = lora.pass_bytes(shape, seq_len or shape.window, recomputing=True) if shape.lora else 0
+    return _TEMPORARY * codec.decoded_bytes(shape.schema()) + logits_bytes(shape) + activations
 
 
 def kept_bytes(name: str, schema: Schema) -> int:
@@ -86,12 +91,13 @@ class Contributions:
     Each round uses the same vectors, because the ranking of a round ends before the admission of the next begins.
     """
 
-    def __init__(self, shape: ModelShape, device: torch.device) -> None:
+    def __init__(self, shape: ModelShape, device: torch.device, seq_len: int = 0) -> None:
         """Create it after all other lasting buffers of the device: it counts on the memory that they leave."""
         self._device = device
         self._body = codec.decoded_bytes(shape.schema())
         self._rows: list[Tensor] = []
-        self.room = 0 if device.type == "cpu" else max(0, free_bytes(device) - working_bytes(shape)) // self._body
+        spare = 0 if device.type == "cpu" else free_bytes(device) - working_bytes(shape, seq_len)
+        self.room = max(0, spare) // self._body
 
     def row(self, index: int) -> Tensor | None:
         """Return the vector, fp32 [d], for a round's contribution `index`, from 0; None if the device has no room."""

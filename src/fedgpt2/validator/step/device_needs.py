@@ -1,7 +1,8 @@
 """What a validator needs of its GPU, in full and when it is lean, and for direct rounds.
 
 A lean validator keeps the optimizer's state on the host, and computes the gradients of its audits on the CPU. That is
-slower, but about halves its need, and all miners are audited and paid as before.
+slower, but about halves its need, and all miners are audited and paid as before. Audits of adapters stay on the GPU,
+where the base is.
 """
 
 import math
@@ -10,6 +11,7 @@ from dataclasses import dataclass
 from fedgpt2 import codec
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.config.conditions import may_stream
+from fedgpt2.model.lora.memory import base_bytes, pass_bytes
 from fedgpt2.optim.server import divide, state_bytes
 from fedgpt2.plan.schedule import decays
 from fedgpt2.validator.step.device_memory import logits_bytes, working_bytes
@@ -42,14 +44,18 @@ def direct_layout(config: ValidatorConfig, free: float = math.inf) -> DirectLayo
     body = codec.decoded_bytes(shape.schema())
     state = state_bytes(config.optimizer, spec)
     is_rounded = codec.get(config.codec.state, "state").relative_error > 0
-    lasting = (2 + is_rounded) * body + logits_bytes(shape)
+    lasting = (2 + is_rounded) * body + logits_bytes(shape) + base_bytes(shape)
 
     head = _HEAD_COPIES * 4 * shape.vocab_size * shape.n_embd
-    activations = (config.data.seq_len or shape.window) * spec.activation_bytes
+    seq_len = config.data.seq_len or shape.window
+    activations = seq_len * spec.activation_bytes
     group = max(4 * len(each.members) * math.prod(each.shape) for each in divide(spec))
     step = 0 if config.optimizer.name == "adamw" else _GROUP_COPIES * group
     storing = head + activations + body // 2  # autocast keeps the weights in 16 bits for the backward pass
     recomputing = head + 2 * activations // shape.n_layer
+    if shape.lora:  # an average of adapters is too small to be worth giving up for the activations
+        recomputing = pass_bytes(shape, seq_len, recomputing=True)
+        storing = recomputing
 
     average = 0 if decays(config) else body
     layouts = (
@@ -68,10 +74,11 @@ def device_bytes(config: ValidatorConfig, *, lean: bool = False) -> int:
     # always the weights, the aggregate, the direction of the step, and one buffer for scoring and loss gate
     vectors = 4 + meter.device_vectors(optimizer > 0) + rounded + (not decays(config))
     vectors += config.codec.planned and may_stream(config)  # the outer optimizer's momentum
-    if lean:
+    if lean and not shape.lora:
         vectors -= meter.needs_weights + meter.audit_vectors
     state = 0 if lean else 2 * optimizer  # before and after a step
-    return vectors * codec.decoded_bytes(shape.schema()) + state + working_bytes(shape)
+    lasting = base_bytes(shape) + vectors * codec.decoded_bytes(shape.schema()) + state
+    return lasting + working_bytes(shape, config.data.seq_len)
 
 
 def is_lean(config: ValidatorConfig, free: int) -> bool:

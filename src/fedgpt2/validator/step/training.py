@@ -93,15 +93,16 @@ class Training:
         """
         self.config = config
         self.is_direct = direct
-        weights = (start or random_weights(config.model.shape, config.run.seed)).to(device)
+        shape = config.model.shape
+        weights = (start or random_weights(shape, config.run.seed)).to(device)
         if start is None and config.codec.update == PLANNED:
             round_weights(weights)  # as random as before, and half the bytes for the first miners
-        free = math.inf if device.type == "cpu" else free_bytes(device) + weights.flat.nbytes
+        free = math.inf if device.type == "cpu" else free_bytes(device, shape) + weights.flat.nbytes
         layout = direct_layout(config, free) if direct else None
         lean = not layout.has_state if layout else device.type != "cpu" and is_lean(config, int(free))
         aside = torch.device("cpu") if lean else device  # for the optimizer's state and the audits
         settings = way_of(config).server_optimizer(config)
-        self.optimizer = ServerOptimizer(settings, weights, config.model.shape.spec(), aside)
+        self.optimizer = ServerOptimizer(settings, weights, shape.spec(), aside)
         if not direct:
             self.optimizer.reserve()
         has_average = layout.has_average if layout else not decays(config)
@@ -109,9 +110,9 @@ class Training:
         others = PLANNED_UPDATES if config.codec.update == PLANNED else ()
         self._plan: PlanRecord | None = None  # of the round in progress
         self.versions = WeightVersions(weights, codec.get(config.codec.state, "state"), self._update_codec(), others)
-        # training waits for the evaluations of direct rounds, and fp32 is several times slower on a GPU
-        precision = native_precision(device) if direct and device.type == "cuda" else "fp32"
-        self.evaluation = Evaluation(self.versions, config.model.shape, precision)
+        # training waits for the evaluations of direct rounds and of a shared base, and fp32 is slow on a GPU
+        precision = native_precision(device) if (direct or shape.lora) and device.type == "cuda" else "fp32"
+        self.evaluation = Evaluation(self.versions, shape, precision)
         self.best = BestWeights(self.versions, self.average, self.evaluation) if config.run.patience else None
         self.aggregate = self.evaluation.scratch if direct else weights.empty_like()
         meter = Meter if direct else meter_of(config.ranking.rule)
@@ -119,9 +120,10 @@ class Training:
         # copy of the broadcast weights before the last step; the ranking computes gradients at these weights
         self.before = weights
         if self.meter.needs_weights:
-            self.before = FlatState(weights.schema, torch.zeros(weights.flat.shape, device=aside))
+            audits = device if shape.lora else aside  # the CPU would need a base of its own
+            self.before = FlatState(weights.schema, torch.zeros(weights.flat.shape, device=audits))
         self.history: History = {}
-        self.contributions = Contributions(config.model.shape, device)
+        self.contributions = Contributions(shape, device, config.data.seq_len)
 
     @one_at_a_time()
     def snapshot(self, miners: Iterable[ConnectedMiner] = ()) -> Snapshot:
