@@ -27,6 +27,7 @@ nav:
   - Tutorial: tutorial.md
   - How to:
       - Fine-tune on your text: fine-tune.md
+      - Fine-tune with LoRA: lora.md
       - Train with friends: join.md
       - Run a validator: run-a-validator.md
       - Run a miner: run-a-miner.md
