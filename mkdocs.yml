@@ -29,6 +29,7 @@ nav:
       - Fine-tune on your text: fine-tune.md
       - Fine-tune with LoRA: lora.md
       - Train with friends: join.md
+      - Get the base model to friends: base-models.md
       - Run a validator: run-a-validator.md
       - Run a miner: run-a-miner.md
       - Use your own text: data.md

@@ -3,6 +3,9 @@
     FedGPT2Error                      its text is one line for the user; exit code 1
     ├── UsageError                    exit code 2
     ├── SetupError                    this machine cannot start or continue the run
+    │   ├── BaseModelError
+    │   │   ├── BaseUnavailableError
+    │   │   └── WrongBaseError
     │   ├── DeviceError
     │   ├── PortInUseError
     │   ├── CorpusError
@@ -34,6 +37,8 @@ from typing import NamedTuple
 
 __all__ = [
     "LINE_LENGTH",
+    "BaseModelError",
+    "BaseUnavailableError",
     "ChainError",
     "ChatTemplateError",
     "CheckpointError",
@@ -60,6 +65,7 @@ __all__ = [
     "TooEarlyError",
     "UnreadableTextError",
     "UsageError",
+    "WrongBaseError",
     "printable",
 ]
 
@@ -93,6 +99,7 @@ class Reason(StrEnum):
     UNSUPPORTED_STRATEGY = "unsupported_strategy"
     UNSUPPORTED_CODEC = "unsupported_codec"
     UNSUPPORTED_MODEL = "unsupported_model"
+    NO_BASE = "no_base"
     WRONG_MANIFEST = "wrong_manifest"
     WRONG_ASSIGNMENT = "wrong_assignment"
     WRONG_STATE = "wrong_state"
@@ -165,6 +172,18 @@ class UsageError(FedGPT2Error):
 
 class SetupError(FedGPT2Error):
     """This machine cannot start or continue the run."""
+
+
+class BaseModelError(SetupError):
+    """This machine cannot use the frozen base of a LoRA run. The text is also meant for the other side."""
+
+
+class BaseUnavailableError(BaseModelError):
+    """The hub does not give a base: it is local, private or gated, or the hub cannot be reached."""
+
+
+class WrongBaseError(BaseModelError):
+    """The files of a base are not those that the run names; fetching them again would not help."""
 
 
 class DeviceError(SetupError):

@@ -31,11 +31,13 @@ from fedgpt2.link.base import check_contribution
 from fedgpt2.link.blobs import Incoming
 from fedgpt2.link.client import Address, AxonClient, open_session
 from fedgpt2.miner.corpus import MinerCorpus
-from fedgpt2.miner.orders import check_order
+from fedgpt2.miner.orders import check_order, check_shape
+from fedgpt2.model.lora.memory import least_bytes
 from fedgpt2.model.tokenizer.custom import CustomTokenizer
 from fedgpt2.model.tokenizer.process import Limits as TokenizerLimits
 from fedgpt2.pretrained.tokenizer import read_tokenizer
 from fedgpt2.protocol import following, messages
+from fedgpt2.protocol.base_model import BaseOffer, BaseStatus
 from fedgpt2.protocol.messages import BlobRef, Contribution, Order, decode
 from fedgpt2.protocol.news import News
 from fedgpt2.protocol.shared_memory import decode_note
@@ -135,6 +137,14 @@ def _certificate(data: bytes) -> None:
     voucher_of(data)
 
 
+def _base(data: bytes) -> None:
+    with suppress(PeerError):
+        decode(data, BaseStatus)
+    offer = decode(data, BaseOffer)
+    check_shape(offer.model, MinerLimits(), None)
+    least_bytes(offer.model, offer.seq_len)
+
+
 def _news(data: bytes) -> None:
     decode(data, News)
 
@@ -221,6 +231,7 @@ _FUNCTIONS: dict[str, Callable[[bytes], object]] = {
     "signatures": _signature,
     "certificates": _certificate,
     "news": _news,
+    "bases": _base,
     "manifests": Manifest.from_bytes,
     "tokenizers": _tokenizer,
     "parquet": _parquet,

@@ -16,16 +16,16 @@ from fedgpt2.data import pages
 from fedgpt2.data import text as splitting
 from fedgpt2.errors import Culprit, ProtocolError, Reason
 from fedgpt2.miner.axon import Axon
-from fedgpt2.protocol import messages
+from fedgpt2.protocol import base_model, messages
 from fedgpt2.protocol.statuses import http_status
 from fedgpt2.protocol.tensors import PREFIX
-from fedgpt2.types import ModelShape
+from fedgpt2.types import Adapters, ModelShape
 
 ROOT = Path(__file__).parents[2]
 TEXT = (ROOT / "docs" / "protocol.md").read_text(encoding="utf-8")
 STRUCTS = [
     value
-    for value in vars(messages).values()
+    for value in (vars(messages) | vars(base_model)).values()
     if isinstance(value, type) and issubclass(value, messages.Message) and value is not messages.Message
 ]
 
@@ -51,8 +51,8 @@ def described(type_: inspect.Type) -> str:
         case inspect.UnionType(types=types):
             names = [described(part) for part in types if not isinstance(part, inspect.NoneType)]
             return f"{' or '.join(names)} or null"
-        case inspect.LiteralType():
-            return "word"
+        case inspect.LiteralType(values=values):
+            return "word" if isinstance(values[0], str) else "integer"
         case inspect.VarTupleType(item_type=item, min_length=least, max_length=most):
             if least and least == most:
                 return f"list of {least} {described(item)}"
@@ -67,7 +67,7 @@ def described(type_: inspect.Type) -> str:
 
 def _described_value(type_: inspect.Type) -> str:
     match type_:
-        case inspect.StrType(pattern=str(pattern)):
+        case inspect.StrType(pattern=str(pattern)) if "[0-9a-f]" in pattern:
             return "hex" + "".join(re.findall(r"\{(\d+)\}", pattern))
         case inspect.StrType(min_length=1, max_length=128):
             return "word"
@@ -113,7 +113,7 @@ def stated_fields(text: str) -> dict[str, str]:
     return {name: type_ for names, type_ in groups for name in re.findall(r"\w+", names)}
 
 
-@pytest.mark.parametrize("cls", [*STRUCTS, ModelShape], ids=lambda cls: cls.__name__)
+@pytest.mark.parametrize("cls", [*STRUCTS, ModelShape, Adapters], ids=lambda cls: cls.__name__)
 def test_protocol_document_states_every_field(cls: type) -> None:
     text, fields = section(cls.__name__), inspect.type_info(cls).fields
     common = stated_fields(section("Messages")) if "The common fields" in text else {}
@@ -124,7 +124,7 @@ def test_protocol_document_states_every_field(cls: type) -> None:
 
 def test_protocol_document_names_no_message_that_is_none() -> None:
     titles = re.findall(r"^### (\S+)$", TEXT, re.MULTILINE)
-    assert set(titles) == {cls.__name__ for cls in STRUCTS} | {"ModelShape"}
+    assert set(titles) == {cls.__name__ for cls in STRUCTS} | {"ModelShape", "Adapters"}
 
 
 def test_protocol_document_states_every_reason_with_its_status_and_culprit() -> None:

@@ -20,7 +20,7 @@ __all__ = ["backup"]
 
 _FILES = (
     *("config.json", "manifest.json", "tokenizer.json", "chat_template.json", "model_extras.json"),
-    *("evaluation.key", "scores.json", "invitations.json"),
+    *("evaluation.key", "scores.json", "invitations.json", "base.json"),
 )
 _ATTEMPTS = 5  # a validator may remove the checkpoint before it is secured
 

@@ -3,7 +3,7 @@
 import json
 import os
 import weakref
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -18,6 +18,8 @@ from fedgpt2.config import path_of
 from fedgpt2.errors import CheckpointError, RunDirectoryError
 from fedgpt2.ledger.ledger import Ledger
 from fedgpt2.model.network import Network, build_network
+from fedgpt2.model.state import FlatState
+from fedgpt2.pretrained.bases.origin import restore_base
 from fedgpt2.protocol.messages import ROUNDED_CODEC
 from fedgpt2.protocol.round_record import RoundRecord
 from fedgpt2.protocol.tensors import model_digest
@@ -28,7 +30,16 @@ from fedgpt2.storage import checkpoints
 from fedgpt2.types import ModelShape
 from fedgpt2.validator.step.checkpoint_state import read_state
 
-__all__ = ["StoredRun", "find_run", "holds_run", "open_model", "open_run", "run_folder", "stored_ranking"]
+__all__ = [
+    "StoredRun",
+    "find_run",
+    "holds_run",
+    "open_model",
+    "open_run",
+    "open_weights",
+    "run_folder",
+    "stored_ranking",
+]
 
 
 @dataclass(frozen=True)
@@ -71,31 +82,37 @@ class StoredRun:
         Without a round, they are the best ones if the run keeps them (`run.patience`), else the newest checkpoint's.
         Raises CheckpointError if the checkpoint is missing or damaged, or if its digest differs from the ledger.
         """
-        if not self.checkpoints:
-            raise CheckpointError(f"{self.path} has no checkpoint yet")
-        number = next(iter(self.checkpoints)) if round_ is None else round_
-        if number not in self.checkpoints:
-            kept = ", ".join(map(str, sorted(self.checkpoints)))
-            raise CheckpointError(f"{self.path} has no checkpoint of round {number}; kept are those of {kept}")
-        folder, name = self.folder / "checkpoints", self.checkpoints[number]
-        model = build_network(self.shape)
-        weights = model.weights
-        checkpoint = checkpoints.load(folder, name, weights.schema, None)
-        for tensor, values in checkpoint.further.get("broadcast", checkpoint.model).items():
-            weights.views[tensor].copy_(values)
-        with closing(Ledger(self.folder / "ledger.sqlite", reading=True)) as ledger:
-            named = ledger.model_after(number)
-        # encode and decode the weights as for miners; the digests and losses in the ledger are those of decoded weights
-        for sent_as in (self.codec, ROUNDED_CODEC):  # a run may have begun with bf16, and gone on with fp32
-            codec.round_trip(codec.get(sent_as, "state"), weights.schema, weights.flat)
-            if model_digest(weights.schema, weights.memory(), threads=2) == named:
-                break
-        else:
-            raise CheckpointError(f"{folder / name} is not the model that the ledger names")
-        best = read_state(checkpoint.state).best if round_ is None and "best" in checkpoint.further else None
-        for tensor, values in checkpoint.further.get("best" if best else "average", {}).items():
-            weights.views[tensor].copy_(values)
-        return model, best.round if best else number
+        weights, number = _load_weights(self, round_, ())
+        return build_network(self.shape, weights), number
+
+
+def _load_weights(run: StoredRun, round_: int | None, bases: Sequence[str]) -> tuple[FlatState, int]:
+    if not run.checkpoints:
+        raise CheckpointError(f"{run.path} has no checkpoint yet")
+    number = next(iter(run.checkpoints)) if round_ is None else round_
+    if number not in run.checkpoints:
+        kept = ", ".join(map(str, sorted(run.checkpoints)))
+        raise CheckpointError(f"{run.path} has no checkpoint of round {number}; kept are those of {kept}")
+    folder, name = run.folder / "checkpoints", run.checkpoints[number]
+    weights = FlatState(run.shape.schema())
+    checkpoint = checkpoints.load(folder, name, weights.schema, None)
+    for tensor, values in checkpoint.further.get("broadcast", checkpoint.model).items():
+        weights.views[tensor].copy_(values)
+    with closing(Ledger(run.folder / "ledger.sqlite", reading=True)) as ledger:
+        named = ledger.model_after(number)
+    # encode and decode the weights as for miners; the digests and losses in the ledger are those of decoded weights
+    for sent_as in (run.codec, ROUNDED_CODEC):  # a run may have begun with bf16, and gone on with fp32
+        codec.round_trip(codec.get(sent_as, "state"), weights.schema, weights.flat)
+        if model_digest(weights.schema, weights.memory(), threads=2) == named:
+            break
+    else:
+        raise CheckpointError(f"{folder / name} is not the model that the ledger names")
+    best = read_state(checkpoint.state).best if round_ is None and "best" in checkpoint.further else None
+    for tensor, values in checkpoint.further.get("best" if best else "average", {}).items():
+        weights.views[tensor].copy_(values)
+    if run.shape.lora:
+        restore_base(run.shape.lora.base, run.path, (*bases, run.facts["identity"].get("init") or ""))
+    return weights, best.round if best else number
 
 
 def stored_ranking(ledger: Ledger) -> list[Rank]:
@@ -151,8 +168,9 @@ def _read(path: Path, folder: Path) -> StoredRun:
     file = folder / "config.json"
     try:
         facts = json.loads(file.read_text(encoding="utf-8"))
-        shape, state_codec = ModelShape(**facts["model"]), str(facts["identity"]["codec.state"])
-    except (ValueError, KeyError, TypeError) as error:
+        shape = msgspec.convert(facts["model"], ModelShape)
+        state_codec = str(facts["identity"]["codec.state"])
+    except (ValueError, KeyError, TypeError, msgspec.ValidationError) as error:
         raise RunDirectoryError(f"{file} is damaged: {error}") from error
     with closing(Ledger(folder / "ledger.sqlite", reading=True)) as ledger:
         named = {number: name for number, name in ledger.checkpoints() if (folder / "checkpoints" / name).is_dir()}
@@ -160,14 +178,22 @@ def _read(path: Path, folder: Path) -> StoredRun:
 
 
 def open_model(run: StoredRun, round_: int | None = None) -> tuple[StoredRun, Network, int]:
-    """Load a model as `run.load_model` does, even while a validator removes old checkpoints.
+    """Do as `open_weights`, and build the model on the CPU."""
+    run, weights, number = open_weights(run, round_)
+    return run, build_network(run.shape, weights), number
+
+
+def open_weights(
+    run: StoredRun, round_: int | None = None, bases: Sequence[str] = ()
+) -> tuple[StoredRun, FlatState, int]:
+    """Load the trained weights as `run.load_model` does, even while a validator removes old checkpoints.
 
     If the checkpoint cannot be read and the run's list of checkpoints has changed, it retries with the new list.
-    Returns the run, the model and the round.
+    Returns the run, the weights and the round. `bases`: folders to which the base of adapters may have moved.
     """
     while True:
         try:
-            return run, *run.load_model(round_)
+            return run, *_load_weights(run, round_, bases)
         except RunDirectoryError:
             later = open_run(run)
             if later.checkpoints == run.checkpoints:

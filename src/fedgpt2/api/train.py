@@ -22,6 +22,7 @@ from fedgpt2.api.validator import serve_validator, trained_run
 from fedgpt2.compat.runs import run_info
 from fedgpt2.config import (
     Axon,
+    BaseConsent,
     DataSource,
     MinerConfig,
     MinerRun,
@@ -129,8 +130,13 @@ def _train_checked(
 
 def _export(folder: Path, shown: Observer) -> None:
     """Export the run if it has weights."""
-    if holds_run(folder) and open_run(folder).checkpoints:
-        shown.announce(f"transformers opens the model in {current_export(folder)}")
+    if not (holds_run(folder) and (stored := open_run(folder)).checkpoints):
+        return
+    out = current_export(folder)
+    if stored.shape.lora:
+        shown.announce(f"peft opens the adapter in {out}; `fedgpt2 export` merges it into its base")
+    else:
+        shown.announce(f"transformers opens the model in {out}")
 
 
 def _devices(name: str) -> list[str]:
@@ -183,6 +189,7 @@ def _miners(config: TrainConfig, folder: Path, devices: Sequence[str]) -> list[M
             gradient=config.gradient,
             run=MinerRun(str(folder / "miners"), threads),
             device=devices[i % len(devices)],
+            base=BaseConsent(allow=(str(folder),)),
         )
         for i, port in enumerate(_ports(config, folder, count))
     ]

@@ -3,6 +3,7 @@
 `sources` reads their values; `defaults` gives values to those that the user has left to the run.
 """
 
+from fedgpt2.config.base_model import BaseConsent, BaseSharing
 from fedgpt2.config.data import Data, DataSource
 from fedgpt2.config.following import Followers
 from fedgpt2.config.model import PRESETS, Lora, MinerModel, Model, ModelSize
@@ -29,6 +30,8 @@ __all__ = [
     "Aggregation",
     "Axon",
     "Axons",
+    "BaseConsent",
+    "BaseSharing",
     "Chain",
     "Checkpoint",
     "Codec",

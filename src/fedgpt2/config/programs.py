@@ -4,6 +4,7 @@
 
 from dataclasses import KW_ONLY, dataclass
 
+from fedgpt2.config.base_model import BaseConsent, BaseSharing
 from fedgpt2.config.data import Data, DataSource
 from fedgpt2.config.following import Followers
 from fedgpt2.config.model import Lora, MinerModel, Model
@@ -42,6 +43,8 @@ class MinerConfig(Settings):
     device: str = setting("cuda", _DEVICE, common=True)
     name: str = setting("", "name that others see", common=True)
     keep: str = setting("", "folder for final models that validators send; empty: take none")
+    _: KW_ONLY
+    base: BaseConsent = BaseConsent()
 
 
 @dataclass(frozen=True)
@@ -92,6 +95,7 @@ class ValidatorConfig(Settings):
     _: KW_ONLY
     epochs: float = setting(0.0, _EPOCHS, least=0, most=1e9)
     lora: Lora = Lora()
+    base: BaseSharing = BaseSharing()
 
 
 @dataclass(frozen=True)

@@ -5,18 +5,20 @@ from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from functools import partial
 from typing import TypeVar
+from urllib.parse import quote
 
 import aiohttp
 
 from fedgpt2.config import PeerLimits
-from fedgpt2.errors import NetworkError, PeerError, Reason
+from fedgpt2.errors import BaseModelError, NetworkError, PeerError, Reason, printable
 from fedgpt2.event_loop import off_loop
 from fedgpt2.followers.blob_folder import BlobFolder
-from fedgpt2.followers.versions import DEALS, OUTER_STEPS
+from fedgpt2.followers.versions import DEALS, LORA, OUTER_STEPS
 from fedgpt2.identity.signing import Signer, open_envelope
 from fedgpt2.link.blobs import Blob, Incoming
 from fedgpt2.link.client import Address, AxonClient
 from fedgpt2.link.tls import NoTlsError, Vouched
+from fedgpt2.protocol.base_model import BaseOffer
 from fedgpt2.protocol.following import TLS_FAILED, PastRounds, RunStatement, Served, Testimony
 from fedgpt2.protocol.messages import MANIFEST_CODEC, BlobRef, Envelope, decode
 from fedgpt2.protocol.streaming import STREAMING
@@ -29,7 +31,7 @@ T = TypeVar("T")
 DOCUMENT_BYTES = 1 << 26  # most bytes of a manifest, or of a round's record
 _POLL_SECONDS = 10
 # without these, a leader keeps to rounds that earlier versions read
-_READS = f"reads={STREAMING}&reads={OUTER_STEPS}&reads={DEALS}"
+_READS = f"reads={STREAMING}&reads={OUTER_STEPS}&reads={DEALS}&reads={LORA}"
 _PAUSES = (0.1, 0.2, 0.5)  # seconds before each retry; the last one is repeated
 _QUIET_RETRIES = 4  # before the operator is told
 
@@ -100,6 +102,25 @@ class Leader:
             return envelope, open_envelope(envelope, "run", RunStatement, signer=self.hotkey)
 
         return await self._retried(fetch)
+
+    async def base(self) -> BaseOffer:
+        """Fetch the description of a LoRA run's base. Raises BaseModelError or ProtocolError."""
+        return decode(await self._of_base("/v1/base"), BaseOffer)
+
+    async def base_piece(self, offset: int) -> bytes:
+        """Fetch a piece of a shared base. Raises BaseModelError."""
+        return await self._of_base(f"/v1/base/{offset}")
+
+    async def report_base(self, failure: str) -> None:
+        """Tell the leader why this follower cannot use the base, if it can be reached."""
+        with suppress(PeerError):
+            await self._client.get(f"/v1/base?failed={quote(printable(failure), safe='')}")
+
+    async def _of_base(self, target: str) -> bytes:
+        try:
+            return await self._retried(partial(self._client.get, target))
+        except OutOfStepError as error:
+            raise BaseModelError("the leader no longer sends it; let the host add --base.share") from error
 
     async def history(self, after: int, most: int) -> PastRounds:
         """Fetch up to `most` rounds after round `after`."""

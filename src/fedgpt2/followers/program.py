@@ -17,6 +17,7 @@ from fedgpt2.data.pages import Manifest, has_row_groups
 from fedgpt2.data.sources import corpus_for
 from fedgpt2.errors import CheckpointError, CorpusError, Refused, SetupError, UsageError, printable
 from fedgpt2.event_loop import Stop, Stopped, entered_off_loop, off_loop, until_stopped
+from fedgpt2.followers.base_model import fetch_leaders_base
 from fedgpt2.followers.blob_folder import BlobFolder
 from fedgpt2.followers.client import DOCUMENT_BYTES, Leader, OutOfStepError, ValidatorClient
 from fedgpt2.followers.follower import Follower
@@ -32,6 +33,7 @@ from fedgpt2.link.reverse import ReverseListener
 from fedgpt2.model.tokenizer.custom import CustomTokenizer
 from fedgpt2.model.tokenizer.ref import TokenizerRef
 from fedgpt2.observe.observer import Observer
+from fedgpt2.protocol.base_model import BaseRef
 from fedgpt2.protocol.following import Report, RunStatement
 from fedgpt2.protocol.messages import MANIFEST_CODEC, BlobRef, Envelope
 from fedgpt2.storage.files import MemoryPool
@@ -126,7 +128,13 @@ class _Program:
         async with AsyncExitStack() as stack:
             corpus = await until_stopped(self.stop, self._text(config, run[1]))
             stack.push_async_callback(off_loop, corpus.close)
-            ctx = await stack.enter_async_context(self._opened(config, corpus, run[1]))
+            base = None
+            if config.model.shape.lora:
+                fetching = fetch_leaders_base(
+                    config, own.model.init, self.leader, self.device, self.stop, self.observer
+                )
+                base = await until_stopped(self.stop, fetching)
+            ctx = await stack.enter_async_context(self._opened(config, corpus, run[1], base))
             folder = BlobFolder(ctx.directory.path / "followed")
             await off_loop(folder.clear)
             stack.push_async_callback(off_loop, shutil.rmtree, folder.path, ignore_errors=True)
@@ -190,10 +198,12 @@ class _Program:
             raise SetupError(f"the leader does not send the {what} of its text: {error}") from error
 
     @asynccontextmanager
-    async def _opened(self, config: ValidatorConfig, corpus: Corpus, run: RunStatement) -> AsyncIterator[RunContext]:
+    async def _opened(
+        self, config: ValidatorConfig, corpus: Corpus, run: RunStatement, base: BaseRef | None
+    ) -> AsyncIterator[RunContext]:
         """Yield the parts of a validator, whose collector has no miners; afterwards save the last round."""
         followed = run.run_id, run.defaults
-        opening = open_run_directory(config, corpus.manifest, followed=followed, tokenizer=corpus.tokenizer)
+        opening = open_run_directory(config, corpus.manifest, followed=followed, tokenizer=corpus.tokenizer, base=base)
         async with entered_off_loop(opening) as directory:
             miners = most_miners(config) or config.data.max_slots
             self.observer.notice(await off_loop(check_machine, config, self.device, miners))

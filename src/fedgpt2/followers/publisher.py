@@ -47,6 +47,7 @@ from fedgpt2.protocol.streaming import STREAMING
 from fedgpt2.state.versions import StateBlob
 from fedgpt2.storage.mps import one_at_a_time
 from fedgpt2.types import Digest, Hotkey, WorkId
+from fedgpt2.validator.miners.base_supply import offer_of
 from fedgpt2.validator.miners.orders import OrderBook
 from fedgpt2.validator.roles import RoundListener
 from fedgpt2.validator.round_state import RoundState
@@ -114,6 +115,7 @@ class Publisher(RoundListener):
         """Blocking. `is_successor`: whether the follower with this hotkey could take over."""
         self.ledger = directory.ledger
         self.manifest = directory.manifest
+        self.base = offer_of(config, directory, orders.term)
         self.folder = BlobFolder(directory.path / "published")
         self.folder.clear()
         term = max(orders.term.number, self.ledger.statements.term())

@@ -1,6 +1,8 @@
 """The port on which a validator serves the other validators of its run. All requests are signed.
 
 GET /v1/run                               the leader's settings
+GET /v1/base?failed=WHY                   where the base of its adapters is; `failed` says why the caller gives up
+GET /v1/base/OFFSET                       a piece of that base, with --base.share
 GET /v1/history?after=N&most=M            rounds of its ledger
 GET /v1/checkpoint?from=N&wait=SECONDS    its newest checkpoint, if that is of round N or later (long poll)
 GET /v1/rounds/N?wait=SECONDS             the statement of a recent round (long poll)
@@ -22,10 +24,19 @@ from aiohttp import web
 from fedgpt2.chain.neurons import Neuron
 from fedgpt2.chain.subnet import Subnet, poll
 from fedgpt2.config import Followers
-from fedgpt2.errors import PeerError, ProtocolError, Reason, Refused, RunDirectoryError, UsageError
+from fedgpt2.errors import (
+    PeerError,
+    ProtocolError,
+    Reason,
+    Refused,
+    RunDirectoryError,
+    SetupError,
+    UsageError,
+    printable,
+)
 from fedgpt2.event_loop import off_loop
 from fedgpt2.followers.publisher import Publisher
-from fedgpt2.followers.versions import can_follow, shared_record
+from fedgpt2.followers.versions import LORA, can_follow, shared_record
 from fedgpt2.identity.signing import Authenticator, Signer
 from fedgpt2.ledger.ledger import Ledger
 from fedgpt2.link.blobs import Blob
@@ -33,6 +44,7 @@ from fedgpt2.link.client import Address, parse
 from fedgpt2.link.http_bodies import Handler, empty_response, message_response, refusal_response, send_blob
 from fedgpt2.link.http_server import Server, authenticated, is_readable
 from fedgpt2.link.tls import server_context
+from fedgpt2.pretrained.bases.pieces import read_piece
 from fedgpt2.protocol.following import TLS_FAILED, PastRound, PastRounds, Served
 from fedgpt2.protocol.messages import MANIFEST_CODEC, BlobRef, encode
 from fedgpt2.protocol.round_record import encode_record
@@ -75,6 +87,8 @@ class FollowerPort:
         self._called = asyncio.Event()
         self._authenticator = Authenticator(signer.hotkey, allowed=self._named, proxies=True)
         self.app.router.add_get("/v1/run", self._run)
+        self.app.router.add_get("/v1/base", self._base)
+        self.app.router.add_get("/v1/base/{offset}", self._base_piece)
         self.app.router.add_get("/v1/history", self._history)
         self.app.router.add_get("/v1/checkpoint", self._checkpoint)
         self.app.router.add_get("/v1/rounds/{round}", self._round)
@@ -126,6 +140,10 @@ class FollowerPort:
         self._reads[caller] = reads
         self._called.set()
         publisher = self._leading()
+        if publisher.base and LORA not in reads:
+            why = f"follower {caller} does not support LoRA adapters, which this run trains: update it"
+            self._notice_once(why)
+            raise Refused(Reason.UNSUPPORTED_MODEL, why)
         if not can_follow(reads, publisher.manifest):
             scheme = (publisher.manifest.released() or publisher.manifest).scheme
             why = f"follower {caller} lacks data scheme {scheme}, which this run's data needs: update it"
@@ -138,6 +156,25 @@ class FollowerPort:
         publisher, caller = self._follower(request)
         await publisher.acknowledge(caller, None, "")  # so that the rounds are kept while it opens its text
         return message_response(publisher.run)
+
+    async def _base(self, request: web.Request) -> web.Response:
+        publisher, caller = self._leader(request)
+        if publisher.base is None:
+            raise Refused(Reason.UNKNOWN_BLOB, "this run has no base model")
+        if failure := request.query.get("failed"):
+            self._notice_once(f"follower {caller} cannot use the base model: {printable(failure)}")
+        return message_response(publisher.base)
+
+    async def _base_piece(self, request: web.Request) -> web.StreamResponse:
+        offer = self._leader(request)[0].base
+        if offer is None or not offer.shared:
+            raise Refused(Reason.UNKNOWN_BLOB, "this run shares no base model")
+        try:
+            piece = await off_loop(read_piece, offer.base, _number(request, "offset"))
+        except SetupError as error:
+            self._notice_once(f"the base model cannot be sent: {error}")
+            raise Refused(Reason.BUSY, "this validator cannot read its base model at present") from error
+        return await send_blob(request, Blob.of(MANIFEST_CODEC, b"", memoryview(piece)))
 
     async def _history(self, request: web.Request) -> web.Response:
         publisher, _ = self._leader(request)

@@ -32,6 +32,7 @@ from fedgpt2.link.http_bodies import READ_BUFFER, content_range
 from fedgpt2.link.ports import host_and_port
 from fedgpt2.link.reverse import ReverseListener
 from fedgpt2.link.tls import ForeignCertificateError, NoTlsError, Vouched
+from fedgpt2.protocol.base_model import BaseOffer, BaseStatus
 from fedgpt2.protocol.messages import (
     PAGE_CODEC,
     READS_EXT,
@@ -234,6 +235,14 @@ class AxonClient:
         request = encode(Download(digest=digest, url=url))
         return decode(await self._request("POST", "/v1/downloads", request, seconds=1.0), DownloadStatus)
 
+    async def offer_base(self, offer: BaseOffer) -> BaseStatus:
+        """Ask the miner to get ready for a LoRA run. Sending the offer again is harmless."""
+        return decode(await self._request("POST", "/v1/base", encode(offer), seconds=1.0), BaseStatus)
+
+    async def put_base(self, digest: str, offset: int, piece: bytes) -> BaseStatus:
+        """Send the piece of a base model that the miner wants next."""
+        return decode(await self._request("PUT", f"/v1/base/{_hex64(digest)}/{offset}", piece), BaseStatus)
+
     async def put_blob(self, blob: Blob, have: int) -> None:
         """Send a blob, or its rest if the miner holds `have` bytes of it.
 
@@ -288,7 +297,8 @@ class AxonClient:
             detail = f"message of {len(body)} bytes, the miner accepts {self._longest}"
             raise Refused(Reason.TOO_LARGE, detail, Culprit.VALIDATOR)
         allowed, sent = self._limits.request_seconds + seconds, time.time()
-        headers = {"Content-Type": "application/json"} if body else None
+        content_type = "application/octet-stream" if method == "PUT" else "application/json"
+        headers = {"Content-Type": content_type} if body else None
         async with self._exchange(method, target, allowed, body, headers=headers, signed=signed) as (response, _):
             self._dated = response.headers.get("Date", ""), sent, time.time()
             data = await _read(response, self._limits.message_bytes)

@@ -35,7 +35,8 @@ _POLL_INTERVAL = 1.0  # minimum seconds from one poll to the next, even if the m
 _BUSY_PAUSES = (0.0, 0.2, 0.5)  # least seconds between the repetitions of an order that waits; the last one repeats
 _MAX_SENT = 3.0  # give up if the miner still lacks a blob after 3 times the size of all blobs was sent
 _PAGE_CONNECTIONS = 3  # pages are sent over so many at once; a miner behind NAT has four, and receipts need one
-_LOST = (Reason.UNREACHABLE, Reason.WRONG_RECEIVER)  # nothing, or another hotkey, responds at this address
+# nothing, another hotkey, or a restarted miner that must load its base again responds at this address
+_LOST = (Reason.UNREACHABLE, Reason.WRONG_RECEIVER, Reason.NO_BASE)
 
 
 class DialLink:

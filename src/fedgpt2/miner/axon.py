@@ -7,6 +7,8 @@
     PUT    /v1/blobs/{digest}           send a blob of the order: the manifest, a page of text, or weights
     GET    /v1/blobs/{digest}           get the blob that the answer names: the encoded gradient
     POST   /v1/downloads                name the URL of a blob of the order at a mirror
+    POST   /v1/base                     offer the frozen base of a LoRA run, and ask whether it is loaded
+    PUT    /v1/base/{digest}/{offset}   send a piece of that base
     POST   /v1/receipts                 send a receipt: the result of the order after the round
     POST   /v1/news                     tell how the run goes; at its end, PUT may then send the final model
     GET    /v1/testimony/{leader}/{run}/{round}    for followers: what became of another validator's order
@@ -39,9 +41,11 @@ from fedgpt2.link.http_bodies import (
     send_blob,
 )
 from fedgpt2.link.http_server import authenticated, connection_of, is_readable
+from fedgpt2.miner.bases import Bases
 from fedgpt2.miner.info import InfoWriter
 from fedgpt2.miner.news import NewsReader
 from fedgpt2.miner.service import Miner
+from fedgpt2.protocol.base_model import BaseOffer
 from fedgpt2.protocol.messages import Download, Envelope, decode
 from fedgpt2.types import Hotkey
 
@@ -49,7 +53,7 @@ __all__ = ["Axon"]
 
 _REQUEST = re.compile(  # the only requests allowed; even one further parameter is refused
     r"GET /v1/info\?challenge=HEX64|(GET|DELETE) /v1/work/HEX64|GET /v1/work/HEX64\?wait=[0-9]{1,4}"
-    r"|GET /v1/testimony/[0-9A-Za-z]{1,64}/HEX64/[0-9]{1,15}"
+    r"|GET /v1/testimony/[0-9A-Za-z]{1,64}/HEX64/[0-9]{1,15}|POST /v1/base|PUT /v1/base/HEX64/[0-9]{1,15}"
     r"|(GET|PUT) /v1/blobs/HEX64|POST /v1/(work|downloads|receipts|news)".replace("HEX64", "[0-9a-f]{64}")
 )
 _MAX_WAIT = 60.0  # maximum seconds of one long poll
@@ -101,6 +105,8 @@ class Axon:
         route("POST", "/v1/receipts", self._receipt, expect_handler=hold_body)
         route("GET", "/v1/testimony/{leader}/{run}/{round}", self._testify)
         route("POST", "/v1/news", self._read_news, expect_handler=hold_body)
+        route("POST", "/v1/base", self._offer_base, expect_handler=hold_body)
+        route("PUT", "/v1/base/{digest}/{offset}", self._put_base, expect_handler=hold_body)
         return app
 
     async def _info(self, request: web.Request) -> web.Response:
@@ -143,6 +149,20 @@ class Axon:
         await self._miner.check_text(caller)
         incoming = self._miner.incoming(download.digest, caller)
         return message_response(await self._miner.downloader.fetch(incoming, download.url))
+
+    async def _offer_base(self, request: web.Request) -> web.Response:
+        caller, body = await self._signed_body(request)
+        return message_response(await self._bases().offer(decode(body, BaseOffer), caller))
+
+    async def _put_base(self, request: web.Request) -> web.Response:
+        caller, piece = await self._signed_body(request)
+        offset = int(request.match_info["offset"])
+        return message_response(await self._bases().receive(request.match_info["digest"], offset, piece, caller))
+
+    def _bases(self) -> Bases:
+        if self._miner.bases is None:
+            raise Refused(Reason.UNSUPPORTED_MODEL, "this miner trains no adapters")
+        return self._miner.bases
 
     async def _get(self, request: web.Request) -> web.StreamResponse:
         caller = self._caller(request)

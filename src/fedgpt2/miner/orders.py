@@ -22,7 +22,7 @@ from fedgpt2.protocol.work_log import log_request
 from fedgpt2.types import ARCHITECTURES, MOST_LAYERS, MOST_WIDTH, Hotkey, ModelShape, Schema, WorkId
 from fedgpt2.ways import all_ways, way_of_order
 
-__all__ = ["Plan", "answer_codec", "architectures", "check_order", "state_codec"]
+__all__ = ["Plan", "answer_codec", "architectures", "check_order", "check_shape", "state_codec"]
 _MOST_SEQUENCES = 1 << 20  # of an order
 
 
@@ -65,11 +65,7 @@ def check_order(
         raise Refused(Reason.BAD_MESSAGE, "budget_seconds is not finite")
     _ = order.term  # raises if it is malformed
     _check_tokenizer(order)
-    _check_shape(order.model, limits)
-    if only is not None and order.model != only:
-        raise _unsupported(
-            f"a model of {order.model.spec().parameters} parameters, --model.preset has {only.spec().parameters}"
-        )
+    check_shape(order.model, limits, only)
     schema = order.model.schema()
     _check_state(order, schema, limits)
     _check_memory(order, schema, memory)
@@ -120,7 +116,7 @@ def _check_tokenizer(order: Order) -> None:
         raise Refused(Reason.TOO_LARGE, f"tokeniser of {own.length} bytes, at most {MOST_BYTES}")
 
 
-def _check_shape(shape: ModelShape, limits: MinerLimits) -> None:
+def check_shape(shape: ModelShape, limits: MinerLimits, only: ModelShape | None) -> None:
     """Check the model's sizes. Call it before the schema is built, which could be huge with too many layers."""
     least = {"n_layer": 1, "n_head": 1, "n_embd": 1, "block_size": 1, "vocab_size": 1}
     small = [name for name, bound in least.items() if getattr(shape, name) < bound]
@@ -140,6 +136,8 @@ def _check_shape(shape: ModelShape, limits: MinerLimits) -> None:
         raise _unsupported(str(error)) from error
     if parameters > limits.model_parameters:
         raise _unsupported(f"{parameters} parameters, --limits.model_parameters is {limits.model_parameters}")
+    if only is not None and shape != only:
+        raise _unsupported(f"a model of {parameters} parameters, --model.preset has {only.spec().parameters}")
 
 
 def _check_memory(order: Order, schema: Schema, memory: int) -> None:

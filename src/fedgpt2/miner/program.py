@@ -29,6 +29,7 @@ from fedgpt2.link.shared.answers import SharedAnswers
 from fedgpt2.link.shared.channel import SUPPORTED
 from fedgpt2.link.tls import server_context
 from fedgpt2.miner.axon import Axon
+from fedgpt2.miner.bases import Bases
 from fedgpt2.miner.corpus import MinerCorpus, default_source
 from fedgpt2.miner.job import MinerContext
 from fedgpt2.miner.journal import OrderJournal
@@ -43,6 +44,7 @@ from fedgpt2.miner.work import AnswerEncoder, HonestEncoder, Trainer
 from fedgpt2.model import hardware
 from fedgpt2.observe.miner_screen import MinerScreen
 from fedgpt2.observe.text import announced, report_progress
+from fedgpt2.pretrained.bases.fetching import check_consent
 from fedgpt2.settings import Auto
 from fedgpt2.storage.budget import WriteBudget
 from fedgpt2.storage.files import exclusive
@@ -84,6 +86,7 @@ async def run_miner(
     """
     device = hardware.prepare(config.device, config.run.threads)
     check_network(config)
+    await off_loop(check_consent, config.base)
     subnet = subnet or await off_loop(open_subnet, config.chain)
     _ = config.model.shape  # raises UsageError for an unknown preset
     offers_log = writes_log(config.gradient, own_strategy=strategy is not None) and encoder is None
@@ -190,6 +193,7 @@ async def serve(
     with hardware.device_errors(context.trainer.device):
         memory = await off_loop(hardware.usable_memory, context.trainer.device)
     miner = Miner(context, journal, config.limits, say, metrics, config.model.shape, memory, routine=screen.routine)
+    miner.bases = Bases(config, context.trainer, memory, say)
     called = _called(config)
     # on a subnet, nobody is accepted until the chain has named its validators
     allowed = frozenset((*config.axon.validators, *(each.hotkey for each in called))) or (

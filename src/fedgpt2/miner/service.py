@@ -19,6 +19,7 @@ from fedgpt2.gradient.strategy import obeys_masks
 from fedgpt2.identity.signing import open_envelope
 from fedgpt2.link.blobs import Blob, Incoming
 from fedgpt2.link.shared.bodies import SharedBody
+from fedgpt2.miner.bases import Bases
 from fedgpt2.miner.job import Job, JobResult, MinerContext
 from fedgpt2.miner.journal import OrderJournal
 from fedgpt2.miner.metrics import MinerMetrics
@@ -71,6 +72,7 @@ class Miner:
         self.testimonies = Testimonies()
         self.last_order: Order | None = None  # that it has begun
         self.shares_memory = False  # whether `shared_server` listens
+        self.bases: Bases | None = None  # without them, it takes no orders with adapters
         self.downloader = context.downloader
         self._context = context
         self._journal = journal
@@ -130,7 +132,7 @@ class Miner:
         """What the miner does for the current order, as text and progress; None if it has nothing to do."""
         job = self._current
         if job is None or job.task.done():
-            return None
+            return self.bases.phase() if self.bases else None
         done, whole = sum(each.have for each in job.blobs), sum(each.ref.length for each in job.blobs)
         name = f"round {job.plan.order.round}"
         return Phase(f"{name}: receiving the weights", done, whole) if done < whole else Phase(f"{name}: computing")
@@ -147,7 +149,7 @@ class Miner:
         its `connection` is closed.
         """
         order, name = open_envelope(envelope, "order", Order, signer=caller), work_id(envelope.payload)
-        plan = check_order(order, name, me=self.hotkey, limits=self._limits, memory=self._memory, only=self._only)
+        plan = self._checked(order, name)
         self.testimonies.ordered(envelope, order)
         end = time.monotonic() + (_WAIT_SECONDS if self.turns.waits(_run(order), time.monotonic()) else 0.0)
         while (job := await self._job_for(plan)) is None:
@@ -208,7 +210,7 @@ class Miner:
         """Check the draft of an order like an order, and read its text. Raises Refused or ProtocolError."""
         if draft.sender != caller:
             raise Refused(Reason.UNKNOWN_CALLER, "the draft is another validator's")
-        check_order(draft, WorkId(""), me=self.hotkey, limits=self._limits, memory=self._memory, only=self._only)
+        self._checked(draft, WorkId(""))
         self._context.speculations.expect(draft)
 
     async def speculate(self, candidate: SharedBody, caller: Hotkey) -> None:
@@ -259,8 +261,16 @@ class Miner:
             self._current.task.cancel()
             await asyncio.wait({self._current.task}, timeout=_STOP_SECONDS)
         await self.downloader.close()
+        if self.bases:
+            await self.bases.close()
         if self._context.trainer.local is not None:
             await off_loop(self._context.trainer.local.close)
+
+    def _checked(self, order: Order, name: WorkId) -> Plan:
+        plan = check_order(order, name, me=self.hotkey, limits=self._limits, memory=self._memory, only=self._only)
+        if order.model.lora and not (self.bases and self.bases.is_ready(order)):
+            raise Refused(Reason.NO_BASE, "the base model must be offered first")
+        return plan
 
     def _jobs(self, caller: str) -> list[Job]:
         jobs = (self._current, self._previous)

@@ -12,7 +12,7 @@ from torch import Tensor
 from fedgpt2.errors import UsageError
 from fedgpt2.types import ModelShape
 
-__all__ = ["StoredTensors"]
+__all__ = ["StoredTensors", "open_tensors", "published_name"]
 
 _HEAD = "lm_head.weight"  # the other name of a tied embedding
 _BLOCKS = ("h.", "model.layers.")  # how the names of their tensors begin
@@ -35,14 +35,23 @@ class StoredTensors:
         self._folder = files[0].parent
         self._places: dict[str, tuple[Path, str]] = {}  # the file of each tensor, and its name there
         for file in files:
-            with _opened(file) as opened:
-                self._places |= {_published_name(name): (file, name) for name in opened.offset_keys()}
+            with open_tensors(file) as opened:
+                self._places |= {published_name(name): (file, name) for name in opened.offset_keys()}
         spec = shape.spec()
         if not spec.names("head"):
             if needs_head and not {spec.head, _HEAD} <= self._places.keys():
                 raise UsageError(f"{self._folder}: no GPT-2 as published: tie_word_embeddings is False")
             self._tie(shape)
         self._check(shape, spec.names("embedding", "head") if any_vocabulary else ())
+
+    @property
+    def weight_map(self) -> dict[str, str]:
+        """The file of each tensor, both by their stored names, as transformers' index lists them."""
+        return {stored_name: file.name for file, stored_name in self._places.values()}
+
+    def rows(self, name: str) -> int:
+        """Return the rows that are stored of an embedding."""
+        return len(self._mapped(name))
 
     def read_into(self, name: str, out: Tensor) -> Tensor:
         """Fill and return `out`, a CPU tensor of any floating type. Raises UsageError unless all values are finite.
@@ -62,7 +71,7 @@ class StoredTensors:
     def _mapped(self, name: str) -> Tensor:
         """Map the file anew for each tensor, so that the pages read leave the process's memory with it."""
         file, stored_name = self._places[name]
-        with _opened(file) as opened:
+        with open_tensors(file) as opened:
             tensor: Tensor = opened.get_tensor(stored_name)
         return tensor
 
@@ -95,7 +104,8 @@ class StoredTensors:
 
 
 @contextmanager
-def _opened(file: Path) -> Iterator[Any]:
+def open_tensors(file: Path) -> Iterator[Any]:
+    """Open a safetensors file. Raises UsageError if it is missing or damaged."""
     if not file.is_file():
         raise UsageError(f"{file} is missing; copy or download the model again")
     try:
@@ -105,7 +115,8 @@ def _opened(file: Path) -> Iterator[Any]:
         raise UsageError(f"{file}: {_damage(file, error)}") from error
 
 
-def _published_name(name: str) -> str:
+def published_name(name: str) -> str:
+    """Return the name of a tensor without the prefixes of modules that have wrapped its model."""
     while name.startswith(_WRAPPERS):
         name = name.partition(".")[2]
     return name

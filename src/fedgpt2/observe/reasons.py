@@ -63,6 +63,10 @@ EXPLANATIONS: Mapping[Reason, Explanation] = {
         "the model is too large for the miner, or not the one that it accepts",
         "use a machine with more memory, or check the miner's --model.preset and --limits.model_parameters",
     ),
+    Reason.NO_BASE: Explanation(
+        "the miner has not loaded the base model, as after a restart",
+        "wait: the validator offers it again",
+    ),
     Reason.WRONG_MANIFEST: Explanation(
         "validator and miner have different text",
         "copy the text to the miner and give both the same --data.source, or start the validator with --data.share",

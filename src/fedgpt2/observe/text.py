@@ -18,6 +18,7 @@ from fedgpt2.observe.progress import Progress, is_direct
 from fedgpt2.observe.reasons import meaning_of
 from fedgpt2.protocol.round_record import MinerRecord, PhaseSeconds, RoundRecord
 from fedgpt2.types import Hotkey
+from fedgpt2.units import volume
 
 __all__ = [
     "Lines",
@@ -80,15 +81,6 @@ _PHASES = {
     "checkpoint_wait": "waiting for the disk",
 }
 _DIRECT_PHASES = _PHASES | {"wait": "training", "snapshot": "hashing the weights"}
-
-
-def volume(size: float) -> str:
-    """Format a number of bytes in decimal units: `55.2 MB`."""
-    for unit in ("B", "kB", "MB", "GB"):
-        if size < 1000:
-            return f"{size:.0f} {unit}" if unit == "B" else f"{size:.1f} {unit}"
-        size /= 1000
-    return f"{size:.1f} TB"
 
 
 def count(number: int) -> str:

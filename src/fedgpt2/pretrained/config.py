@@ -7,6 +7,7 @@ from typing import Any
 from fedgpt2.errors import UsageError
 from fedgpt2.model.families.options import FAMILIES, library_config
 from fedgpt2.model.tokenizer.gpt2 import GPT2_TOKENIZER
+from fedgpt2.pretrained.adapter_config import ADAPTER_CONFIG, MERGE
 from fedgpt2.pretrained.family_config import family_shape
 from fedgpt2.pretrained.json_files import read_json
 from fedgpt2.types import ModelShape
@@ -38,8 +39,8 @@ _SIZES = (
 def read_config(folder: Path, name: str = "config.json") -> dict[str, Any]:
     """Read config.json. Raises UsageError unless it describes one of `FAMILIES`, or a GPT-2 as published."""
     config = read_json(folder / name, dict[str, Any], _MOST_BYTES)
-    if config is None and (folder / "adapter_config.json").is_file():
-        raise UsageError(f"{folder} holds an adapter, not a model; join them with merge_and_unload() of peft, and save")
+    if config is None and (folder / ADAPTER_CONFIG).is_file():
+        raise UsageError(f"{folder} holds an adapter, where a whole model is needed; {MERGE}")
     if config is None:
         raise UsageError(f"{folder} holds no model: config.json is missing; name another folder")
     kind = config.get("model_type")

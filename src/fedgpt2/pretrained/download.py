@@ -11,22 +11,29 @@ from typing import Any
 
 from fedgpt2.errors import UsageError
 from fedgpt2.pretrained import weights
+from fedgpt2.pretrained.adapter_config import ADAPTER_CONFIG, ADAPTER_WEIGHTS, is_adapter
 from fedgpt2.pretrained.chat_template import TEMPLATE_FILE
 from fedgpt2.pretrained.config import read_config
 from fedgpt2.pretrained.tokenizer_files import FILES, FOREIGN
 from fedgpt2.settings import path_of
 
-__all__ = ["find_model", "local_model"]
+__all__ = ["REPOSITORY", "find_model", "local_model", "reporting_to"]
 
 _LOGGER = logging.getLogger(__name__)
-_CONFIGS = ("config.json", "generation_config.json", "adapter_config.json")
-_REPOSITORY = re.compile(r"\w[\w.-]{0,95}/[\w.-]{1,96}", re.ASCII)
+_CONFIGS = ("config.json", "generation_config.json", ADAPTER_CONFIG)
+REPOSITORY = re.compile(r"\w[\w.-]{0,95}/[\w.-]{1,96}", re.ASCII)
 
 
-def find_model(name: str, *, with_weights: bool = True, progress: Callable[[float], None] | None = None) -> Path:
+def find_model(
+    name: str,
+    *,
+    with_weights: bool = True,
+    progress: Callable[[float], None] | None = None,
+    revision: str | None = None,
+) -> Path:
     """Return the folder `name`; if there is none, download the Hugging Face repository `name` and return its folder.
 
-    `with_weights`: False downloads only configuration and tokeniser.
+    `with_weights`: False downloads only configuration and tokeniser. Of an adapter, the base is not fetched.
     `progress` gets the share of the weights that has arrived, 0 to 1, from the hub's threads. Without it, the hub draws
     its own bars if stderr is a terminal.
     Raises UsageError if there is neither a folder nor a repository with this name.
@@ -36,28 +43,44 @@ def find_model(name: str, *, with_weights: bool = True, progress: Callable[[floa
         return folder
     if folder.is_file():
         raise UsageError(f"{name} is a file; name the model's folder, {folder.parent}")
-    if not _REPOSITORY.fullmatch(name):
+    if not REPOSITORY.fullmatch(name):
         hint = "; the GPT-2 models are openai-community/gpt2, gpt2-medium etc." if name.startswith("gpt2") else ""
         hint = "; did you mean distilbert/distilgpt2?" if name == "distilgpt2" else hint
         raise UsageError(f"{name}: no such folder, and no OWNER/NAME of the hub{hint}")
-    folder = _download(name, [*_CONFIGS, TEMPLATE_FILE, *FILES, *FOREIGN], _unshown)
+    folder = _download(name, [*_CONFIGS, TEMPLATE_FILE, *FILES, *FOREIGN], _unshown, revision)
+    if (folder / ADAPTER_CONFIG).is_file() and not _has_whole_model(name, folder):
+        needs_file = with_weights or not is_adapter(folder)  # beside a config.json, only the file shows what this is
+        return _download(name, [ADAPTER_WEIGHTS], progress or _unshown, revision) if needs_file else folder
     config = read_config(folder)  # refuses another architecture before its weights are fetched
     if not with_weights:
         return folder
     if progress is None and not sys.stderr.isatty():
         progress = _unshown
-    folder = _download(name, [weights.SINGLE, weights.INDEX], progress)
+    folder = _download(name, [weights.SINGLE, weights.INDEX], progress, revision)
     if not any(folder.glob("*.safetensors*")) and "transformers_weights" not in config:
         raise weights.only_pickles(name, "FOLDER")
     missing = [file for file in weights.weight_files(folder, config) if not (folder / file).is_file()]
-    return _download(name, missing, progress) if missing else folder
+    return _download(name, missing, progress, revision) if missing else folder
+
+
+def _has_whole_model(name: str, folder: Path) -> bool:
+    """Whether a repository with an adapter also has merged weights. `folder`: its snapshot in the cache."""
+    from httpx2 import HTTPError
+    from huggingface_hub import HfApi
+
+    if is_adapter(folder):
+        return False
+    try:
+        return bool({weights.SINGLE, weights.INDEX} & {*HfApi().list_repo_files(name, revision=folder.name)})
+    except (HTTPError, OSError):  # the cache has no adapter either, and the download reports the cause
+        return True
 
 
 def local_model(name: str) -> Path | None:
     """Return the folder that `find_model` has found for `name`, if it is still on this machine."""
     if os.path.isdir(name):
         return Path(name)
-    if not _REPOSITORY.fullmatch(name):
+    if not REPOSITORY.fullmatch(name):
         return None
     from huggingface_hub import try_to_load_from_cache
 
@@ -69,8 +92,8 @@ def _unshown(_share: float) -> None:
     """Ignore the progress of a download."""
 
 
-def _reporting_to(progress: Callable[[float], None]) -> type:
-    """Return a `tqdm_class` for one call of `snapshot_download`, which calls `progress` and draws nothing."""
+def reporting_to(progress: Callable[[float], None]) -> type:
+    """Return a `tqdm_class` for one download, which calls `progress` and draws nothing."""
     from huggingface_hub.utils import tqdm
 
     # The hub counts the bytes received and the bytes written. The first lags if chunks are cached, and the second on a
@@ -93,15 +116,15 @@ def _reporting_to(progress: Callable[[float], None]) -> type:
     return Counter
 
 
-def _download(name: str, files: Iterable[str], progress: Callable[[float], None] | None) -> Path:
+def _download(name: str, files: Iterable[str], progress: Callable[[float], None] | None, revision: str | None) -> Path:
     """Download those of the files that the repository has, unless they are cached; returns their folder."""
     from httpx2 import HTTPError
     from huggingface_hub import snapshot_download
     from huggingface_hub.errors import IncompleteSnapshotError
 
-    bars = _reporting_to(progress) if progress else None
+    bars = reporting_to(progress) if progress else None
     try:
-        return Path(snapshot_download(name, allow_patterns=list(files), tqdm_class=bars))
+        return Path(snapshot_download(name, revision=revision, allow_patterns=list(files), tqdm_class=bars))
     except IncompleteSnapshotError as error:
         _LOGGER.warning("%s: the hub cannot be reached; going on with the files in the cache", name)
         return Path(error.snapshot_path)

@@ -119,7 +119,7 @@ async def run_simulation(
         if settings.model.shape.architecture or settings.model.shape.lora:  # many have billions of parameters
             await off_loop(check_model, settings, device)
         try:
-            settings = replace(settings, model=await fetch_base(settings.model, stop, observer))
+            settings = replace(settings, model=await fetch_base(settings, stop, observer))
             config = replace(config, model=settings.model)
             corpus = await until_stopped(stop, off_loop(open_text, settings))
             try:

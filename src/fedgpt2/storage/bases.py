@@ -5,12 +5,12 @@ process finds it by the digest in a model's shape. It lies in the hub's cache fo
 
     ~/.cache/huggingface/assets/fedgpt2/DIGEST/copy-*.json      paths, digests and modification times of one copy
 
-Finding a base is no permission to compute on it for another machine; `pretrained.base_fetching` decides that.
+Finding a base is no permission to compute on it for another machine; `pretrained.bases.fetching` decides that.
 """
 
 import os
 import secrets
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -19,10 +19,11 @@ import msgspec
 from blake3 import blake3
 
 from fedgpt2.errors import SetupError
+from fedgpt2.protocol.base_model import base_digest
 from fedgpt2.storage.files import disk_errors
 from fedgpt2.types import Digest
 
-__all__ = ["StoredFile", "base_digest", "base_folder", "find", "hashed", "locate", "register", "remember"]
+__all__ = ["StoredFile", "base_folder", "copies", "find", "hashed", "locate", "register", "remember"]
 
 _READ_BYTES = 1 << 22
 
@@ -34,11 +35,6 @@ class StoredFile(msgspec.Struct, frozen=True):
     length: int
     modified: int  # in nanoseconds since the epoch
     digest: str
-
-
-def base_digest(files: Iterable[str]) -> Digest:
-    """Return the digest of a base: BLAKE3 of the concatenated hex digests of its files."""
-    return Digest(blake3("".join(files).encode()).hexdigest())
 
 
 def base_folder(digest: str) -> Path:
@@ -76,16 +72,21 @@ def register(files: Sequence[Path]) -> Digest:
     return remember([hashed(file) for file in files])
 
 
-def find(digest: str) -> list[StoredFile] | None:
-    """Return an intact copy of a base, or None. Blocking: files that were written since are hashed again."""
+def copies(digest: str) -> Iterator[list[StoredFile]]:
+    """Yield the intact copies of a base. Blocking: files that were written since are hashed again."""
     for entry in sorted(base_folder(digest).glob("copy-*.json")):
         with suppress(OSError, msgspec.DecodeError):  # this copy is gone
             stored = msgspec.json.decode(entry.read_bytes(), type=list[StoredFile])
             current = [_refreshed(file) for file in stored]
             if current == stored or remember(current) == digest:
-                return current
-            entry.unlink()
-    return None
+                yield current
+            else:
+                entry.unlink()
+
+
+def find(digest: str) -> list[StoredFile] | None:
+    """Return one of the `copies`, or None."""
+    return next(copies(digest), None)
 
 
 def _refreshed(file: StoredFile) -> StoredFile:
@@ -100,6 +101,6 @@ def locate(digest: str) -> list[Path]:
     if files is None:
         raise SetupError(
             f"the base model {digest[:12]} is not on this machine, or its files have changed; "
-            "name a copy of it with --model.init"
+            "put it back, or give train, validator or export a copy with --base.allow FOLDER"
         )
     return [Path(file.path) for file in files]

@@ -233,7 +233,7 @@ async def _train_on(
         observer.notice(line)
     if corpus.manifest.must_be_sent and not config.data.share:
         observer.notice("no miner applies the model's chat template, so all but --axons.own need --data.share")
-    config = replace(config, model=await fetch_base(config.model, stop, observer))
+    config = replace(config, model=await fetch_base(config, stop, observer))
     opened = open_run_directory(config, corpus.manifest, tokenizer=corpus.tokenizer, template=template)
     async with entered_off_loop(opened) as directory:
         directory.direct = leadership.machine is not None

@@ -21,6 +21,7 @@ from fedgpt2.data.pages import EPOCHS, NEWEST, Manifest, Pool
 from fedgpt2.errors import printable
 from fedgpt2.link.base import SOFTWARE, ConnectedMiner, Substitutes
 from fedgpt2.model.families.spec import INSTALL
+from fedgpt2.model.lora import spec as lora
 from fedgpt2.observe.text import volume
 from fedgpt2.protocol.messages import (
     PROTOCOL_VERSION,
@@ -51,6 +52,8 @@ __all__ = [
 
 def why_left_out(config: ValidatorConfig, info: Info, manifest: Manifest | None) -> str | None:
     """Return why a miner cannot take part in a run with this `manifest` (None: unknown); None if it can."""
+    if lack := _lacks_adapters(config.model.shape, info):  # first, since no other setting would help
+        return lack
     if manifest is None:
         return unsupported(config, info)
     if released := manifest.released():
@@ -104,6 +107,15 @@ def unsupported(config: ValidatorConfig, info: Info, scheme: int = 1) -> str | N
     if parameters > info.largest_model:
         return f"it accepts models of up to {info.largest_model:,} parameters; this one has {parameters:,}"
     return None
+
+
+def _lacks_adapters(shape: ModelShape, info: Info) -> str | None:
+    if not shape.lora or shape.lora.architecture in (info.architectures or ()):
+        return None
+    if info.package != SOFTWARE:
+        return _lacks(info, "LoRA adapters (--lora.rank)")
+    packages = "peft or bitsandbytes" if shape.lora.bits == 4 else "peft"
+    return f"it lacks {packages}, which the adapters of this run need: on that miner, {lora.INSTALL}"
 
 
 def _lacks_architecture(shape: ModelShape, info: Info) -> str | None:

@@ -7,8 +7,8 @@ is stored as that order's result, so one failing miner does not stop the round.
 
 import asyncio
 import time
-from collections.abc import Callable, Coroutine, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from functools import partial
 
 from fedgpt2.errors import Culprit, NetworkError, NoMinersError, PeerError, Reason, Refused
@@ -66,6 +66,7 @@ class Collector:
         self._absent: dict[str, str] = {}  # axon -> why its miner cannot be reached
         self._running: set[str] = set()  # those of these axons at which a miner answers
         self._released: set[str] = set()  # axons whose miners will not come back soon
+        self._preparing: set[str] = set()  # axons whose miners are fetching or loading a base model
         self._changed = asyncio.Event()
         self._delivering: set[Hotkey] = set()  # miners whose receipts are being sent
         self._undelivered: set[Hotkey] = set()  # miners to which a delivery failed since the last call of `deliver`
@@ -122,6 +123,23 @@ class Collector:
         self._links[axon], self._absent[axon] = None, why
         self._changed.set()
 
+    @contextmanager
+    def preparing(self, axon: str) -> Iterator[Callable[[], None]]:
+        """Yield a function that marks a miner as busy with its base model, until the block ends.
+
+        Rounds go on without it; but a run that has too few other miners does not give up meanwhile.
+        """
+
+        def mark() -> None:
+            self._preparing.add(axon)
+            self.disconnect(axon, "it is fetching the base model", running=True, quiet=True)
+
+        try:
+            yield mark
+        finally:
+            self._preparing.discard(axon)
+            self._changed.set()
+
     def release(self, axon: str, why: str, *, quiet: bool = False) -> None:
         """Disconnect a miner that has left or was sent away. The round no longer waits for it, and it has no fault."""
         self.disconnect(axon, why, quiet=quiet)
@@ -158,6 +176,8 @@ class Collector:
             async with asyncio.timeout(self._wait_seconds):
                 while self._error is None and (len(self.miners) < at_least or not self._all_known()):
                     await self._change()
+        while self._error is None and self._preparing and len(self.miners) < at_least:
+            await self._change()
         if self._error is not None:
             raise self._error
         if len(self.miners) < at_least:
@@ -246,7 +266,8 @@ class Collector:
                 raise _RELEASED() if issued.miner.axon in self._released else _LOST()
             received = await link.offer(issued, blobs, traffic, partial(self._lease, issued.buffer))
         except PeerError as failure:
-            if failure.reason is Reason.UNREACHABLE and self._deadlines and self._link(issued.miner) is None:
+            may_return = failure.reason in (Reason.UNREACHABLE, Reason.NO_BASE)
+            if may_return and self._deadlines and self._link(issued.miner) is None:
                 await self._await_return(issued.miner, traffic, failure)
                 return await self._offer(issued, blobs, traffic)
             traffic.given_up = traffic.elapsed()

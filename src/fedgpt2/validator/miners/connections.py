@@ -17,6 +17,7 @@ from fedgpt2.link.shared.client import SharedMemory
 from fedgpt2.link.wsl import wsl_advice
 from fedgpt2.observe.observer import Observer
 from fedgpt2.types import Hotkey
+from fedgpt2.validator.miners.base_supply import BaseSupply, offer_of
 from fedgpt2.validator.miners.collector import Collector
 from fedgpt2.validator.miners.discovery import Discovery, check_miner
 from fedgpt2.validator.miners.invitation import Door, invitation_line, open_invitations
@@ -44,6 +45,7 @@ async def connected_miners(
     door = await _open_door(config, signer, directory, observer) if listener and config.validator.invite else None
     shares = may_share_memory(config)
     shared = SharedMemory(signer, observer.notice, config.limits.progress_seconds) if shares else None
+    offer = offer_of(config, directory, tenure.term)
     async with open_session(config.limits, listener) as session:
         discovery = Discovery(
             session,
@@ -62,6 +64,7 @@ async def connected_miners(
             shared=shared,
             run=config,
             shuffled=directory.manifest.shuffled,
+            base=BaseSupply(offer, observer.notice) if offer else None,
         )
         discovery.follow(addresses)
         if listener and door:

@@ -12,7 +12,7 @@ from msgspec import UNSET
 
 from fedgpt2.config import Axons, Codec, Limits, ValidatorConfig
 from fedgpt2.data.pages import EPOCHS, Manifest
-from fedgpt2.errors import NetworkError, PeerError
+from fedgpt2.errors import BaseModelError, NetworkError, PeerError
 from fedgpt2.event_loop import off_loop
 from fedgpt2.identity.pins import KeyBook
 from fedgpt2.identity.signing import Signer
@@ -35,6 +35,7 @@ from fedgpt2.validator.miners.agreement import (
     substitutes,
     why_left_out,
 )
+from fedgpt2.validator.miners.base_supply import BaseSupply
 from fedgpt2.validator.miners.collector import Collector
 from fedgpt2.validator.miners.left_out import left_out_receipt
 
@@ -73,6 +74,7 @@ class _Axon:
     differences: str | None = None  # the last notice about its software and codecs
     told: str | None = None  # why it gets no orders, as its miner was told
     quiet: bool = False  # its absence is no news, because its miner is still starting or has taken leave
+    fetching: bool = False  # whether its miner is getting the base model
     reader: AxonClient | None = None  # for the news, if its miner wants them
 
     def allowed(self, pins: frozenset[Hotkey]) -> bool:
@@ -102,6 +104,7 @@ class Discovery:
         shared: SharedMemory | None = None,
         run: ValidatorConfig | None = None,
         shuffled: bool = False,
+        base: BaseSupply | None = None,
     ) -> None:
         """`record` stores the hotkey (public key) of the miner at an axon. It and `check_miner` run in a thread.
 
@@ -110,10 +113,11 @@ class Discovery:
         `longest_pause`: the pause after a failed attempt to connect a miner doubles each time, up to so many seconds.
         `named` gets the name of each miner that is connected. `gets_text`: see `ConnectedMiner`.
         `shared`: for the miners on this machine that offer it. `run`: its settings; without them no miner streams.
-        `shuffled`: whether it has data scheme 4.
+        `shuffled`: whether it has data scheme 4. `base`: what its miners must have loaded before they are connected.
         """
         self.shared = shared
         self._run = run
+        self._base = base
         self._shuffled = shuffled
         self._session = session
         self._signer = signer
@@ -169,8 +173,8 @@ class Discovery:
             self._collector.release(axon.name, why, quiet=quiet)
 
     def readers(self) -> dict[Hotkey, AxonClient]:
-        """Return the connected miners that want news."""
-        clients = (axon.reader for axon in self._axons if not axon.missing.is_set())
+        """Return the miners that want news, if they are connected or fetch the base model."""
+        clients = (axon.reader for axon in self._axons if axon.fetching or not axon.missing.is_set())
         return {client.receiver: client for client in clients if client and client.receiver}
 
     async def _watch(self, axon: _Axon) -> None:
@@ -189,8 +193,11 @@ class Discovery:
         """Try once to connect the miner at `axon`; on failure, report the reason to the collector."""
         try:
             info = await axon.client.introduce()
-            async with self._one_at_a_time:
-                why = await self._admit(axon, info)
+            with self._collector.preparing(axon.name) as waiting:
+                why = await self._provide_base(axon, info, waiting) or await self._admit(axon, info)
+        except BaseModelError as error:  # the miner has printed the same line
+            self._collector.disconnect(axon.name, str(error), running=True)
+            return
         except InterceptedError as error:
             why = error.detail
         except PeerError as error:
@@ -207,8 +214,35 @@ class Discovery:
         with suppress(PeerError):  # the validator's operator has the same line
             await axon.client.deliver_receipt(left_out_receipt(self._signer, miner, why))
 
+    async def _provide_base(self, axon: _Axon, info: Info, waiting: Callable[[], None]) -> str | None:
+        """Wait until a miner has the run's base, if any; or return why it cannot take part. Raises as `provide`."""
+        if self._base is None:
+            return None
+        async with self._one_at_a_time:
+            if why := await self._check(axon, info):
+                return why
+        if self._named:
+            await self._named(Hotkey(info.hotkey), clean_name(info.name))
+        axon.reader = copy.copy(axon.client) if info.reads_news else None
+        axon.fetching = True
+        try:
+            await self._base.provide(axon.client, waiting)
+        finally:
+            axon.fetching = False
+            self._book.release(axon.name)
+        return None
+
     async def _admit(self, axon: _Axon, info: Info) -> str | None:
         """Connect a miner, or return why it cannot take part in this run. Raises PeerError if its key is refused."""
+        async with self._one_at_a_time:
+            if why := await self._check(axon, info):
+                return why
+            if self._named:
+                await self._named(Hotkey(info.hotkey), clean_name(info.name))
+            self._connect(axon, info)
+        return None
+
+    async def _check(self, axon: _Axon, info: Info) -> str | None:
         hotkey = Hotkey(info.hotkey)
         pinned = hotkey if hotkey in axon.pins else next(iter(axon.pins), None)
         if self._book.check(axon.name, pinned, hotkey, self._accept_new):
@@ -217,11 +251,7 @@ class Discovery:
         why = await off_loop(self._check_miner, info, connected)
         if why is not None:
             self._book.release(axon.name)
-            return why
-        if self._named:
-            await self._named(hotkey, clean_name(info.name))
-        self._connect(axon, info)
-        return None
+        return why
 
     def _connect(self, axon: _Axon, info: Info) -> None:
         hotkey, client = Hotkey(info.hotkey), copy.copy(axon.client)  # which later introductions do not change

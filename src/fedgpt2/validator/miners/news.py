@@ -125,7 +125,7 @@ class Newsroom(Observer):
             progress=self._progress.done,
             val_loss=self._val_loss,
             title=printable(title),
-            parameters=trained.shape.spec().parameters,
+            parameters=trained.shape.without_lora().spec().parameters,
             seconds_left=None if left is None else int(left),
             stall=stall_line(self._progress, time.monotonic() - self._round_ended),
             speedup=self._progress.speedup,

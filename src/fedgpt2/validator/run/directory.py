@@ -31,6 +31,8 @@ from fedgpt2.ledger.run_info import Identity, RunInfo, package_versions, read_in
 from fedgpt2.ledger.statements import Signed
 from fedgpt2.model.tokenizer.base import Tokenizer
 from fedgpt2.model.tokenizer.gpt2 import GPT2_TOKENIZER
+from fedgpt2.pretrained.bases.origin import describe, read_origin, write_origin
+from fedgpt2.protocol.base_model import BaseRef
 from fedgpt2.protocol.messages import ROUNDED_CODEC, Receipt
 from fedgpt2.protocol.round_record import RoundRecord
 from fedgpt2.settings import plain
@@ -70,6 +72,7 @@ class RunDirectory:
         self.buffers = BufferPool(scratch_folder(config))
         self.outbox = Outbox(ledger.waiting_receipts())
         self.manifest = manifest
+        self.base: BaseRef | None = None  # where the frozen weights below its adapters come from
         self._blobs: set[str] | None = None  # digests of the blobs saved with the last checkpoint; None until `save`
         self.locked = True  # whether a file lock keeps other validators out
         self.direct = False  # see `RunInfo.direct`
@@ -273,6 +276,7 @@ def open_run_directory(
     followed: tuple[str, int] | None = None,
     tokenizer: Tokenizer = GPT2_TOKENIZER,
     template: ChatTemplate | None = None,
+    base: BaseRef | None = None,
 ) -> Iterator[RunDirectory]:
     """Create or open `--run.dir`. Raises RunDirectoryError if it holds another run or is in use.
 
@@ -280,6 +284,7 @@ def open_run_directory(
     `followed`: for a follower, the id of the leader's run and the version of its defaults.
     `tokenizer`: the one that the manifest names.
     `template`: the chat template to keep, unless the run has begun; a follower has none.
+    `base`: for a follower, the leader's description of the base model.
     """
     path = path_of("--run.dir", config.run.dir)
     with disk_errors(path):
@@ -300,6 +305,9 @@ def open_run_directory(
             write_durably(path / "manifest.json", msgspec.json.format(manifest.to_bytes(), indent=2) + b"\n")
             directory = RunDirectory(path, config, manifest, ledger, key, found)
             directory.locked = locked
+            if adapters := config.model.shape.lora:
+                directory.base = base or (found and read_origin(path, adapters.base)) or describe(adapters.base)
+                write_origin(path, directory.base)
             directory.defaults = followed[1] if followed else directory.defaults
             if found is None:  # `resume` rewrites an existing config.json
                 directory.write_info(config)

@@ -3,11 +3,13 @@
 from collections.abc import Callable
 from typing import TypeVar
 
-from fedgpt2.config import Model
+from fedgpt2.config import Model, ValidatorConfig, path_of
 from fedgpt2.event_loop import Stop, Stopped, off_loop, until_stopped
 from fedgpt2.model.state import FlatState
 from fedgpt2.observe.observer import Observer
 from fedgpt2.observe.text import announced
+from fedgpt2.pretrained.bases.fetching import check_consent
+from fedgpt2.pretrained.bases.origin import restore_base
 from fedgpt2.pretrained.folder import initial_weights, with_base
 
 __all__ = ["fetch_base", "fetch_initial_weights"]
@@ -20,15 +22,24 @@ async def fetch_initial_weights(model: Model, stop: Stop, observer: Observer) ->
     return await _fetch(initial_weights, model, stop, observer)
 
 
-async def fetch_base(model: Model, stop: Stop, observer: Observer) -> Model:
-    """Return the settings with the digest of the adapters' base, if any. Raises Stopped, and as `with_base` does."""
-    return await _fetch(with_base, model, stop, observer) if model.shape.lora else model
+async def fetch_base(config: ValidatorConfig, stop: Stop, observer: Observer) -> Model:
+    """Fetch the adapters' base, if any; return the model with its digest. Raises Stopped, UsageError or SetupError."""
+    adapters = config.model.shape.lora
+    if not adapters:
+        return config.model
+    check_consent(config.base)
+
+    def restored(model: Model, progress: Callable[[float], None]) -> Model:
+        restore_base(adapters.base, path_of("--run.dir", config.run.dir), (*config.base.allow, model.init), progress)
+        return model
+
+    return await _fetch(restored if adapters.base else with_base, config.model, stop, observer)
 
 
 async def _fetch(
     fetch: Callable[[Model, Callable[[float], None]], T], model: Model, stop: Stop, observer: Observer
 ) -> T:
-    async with announced(f"fetching the weights of {model.init}", observer.waiting) as show:
+    async with announced(f"fetching the weights of {model.init or 'the base model'}", observer.waiting) as show:
 
         def progress(share: float) -> None:
             # Python waits for the hub's threads when it exits, so they must end too.
