@@ -26,7 +26,7 @@ _CARD = """\
 ---
 {origin}
 language: en
-library_name: transformers
+library_name: {library}
 pipeline_tag: text-generation
 tags: [{model_type}, federated-learning, fedgpt2]
 ---
@@ -34,7 +34,7 @@ tags: [{model_type}, federated-learning, fedgpt2]
 # A {family} trained by federation
 
 A {family} ({preset}, {parameters:,} parameters) trained with {package}: miners computed gradients, a validator held the
-only optimizer.{start}
+only optimizer.{start}{lora}
 
 | | |
 |---|---|
@@ -63,7 +63,7 @@ Pay is the share of the payout after the miner's last round. Miners choose their
 
 ## Use
 
-    from transformers import AutoTokenizer, {model_class}
+    {imports}
     model, tokenizer = {model_class}.from_pretrained("."), AutoTokenizer.from_pretrained(".")
 
 The model continues text with likely words; nothing it writes was checked. `run.json` holds all facts.
@@ -76,22 +76,32 @@ No token ends a turn in this chat template. For conversations, give `generate` t
 """
 
 
-def card(facts: Mapping[str, Any], scores: Sequence[Score], template: ChatTemplate | None = None) -> str:
-    """Return the model card in Markdown. `facts`: the content of run.json."""
+def card(
+    facts: Mapping[str, Any], scores: Sequence[Score], template: ChatTemplate | None = None, *, adapter: bool = False
+) -> str:
+    """Return the model card in Markdown. `facts`: the content of run.json; `adapter`: if it is not merged."""
     losses = [f"{point['loss']:.3f} (round {point['round']})" for point in facts["val_loss"]]
     losses = [f"{facts['initial_loss']:.3f} (before training)", *losses] if facts["initial_loss"] else losses
     model, source = facts["settings"]["model"], facts["settings"]["data"].get("source", "unknown")
     init, preset = model.get("init"), ModelSize(model.get("preset", "unknown")).title
     model_type = preset.partition(":")[0]
     family = FAMILIES.get(model_type)
+    model_class = family.model_class if family else "GPT2LMHeadModel"
+    imports = f"from transformers import AutoTokenizer, {model_class}"
+    if adapter:
+        model_class = "AutoPeftModelForCausalLM"
+        imports = f"from peft import {model_class}\n    from transformers import AutoTokenizer"
     return _CARD.format(
         **facts,
+        library="peft" if adapter else "transformers",
+        imports=imports,
+        lora=_lora(facts["model"].get("lora"), adapter=adapter),
         origin=(f"base_model: {init}" if "/" in init else "license: other") if init else "license: mit",
         start=f" It is fine-tuned from `{init}`, whose licence applies." if init else "",
         preset=preset,
         model_type=model_type if family else "gpt2",
         family=family.title if family else "GPT-2",
-        model_class=family.model_class if family else "GPT2LMHeadModel",
+        model_class=model_class,
         losses=" → ".join(losses[:1] + losses[1:][-1:]) or "not measured",
         scores=_scores(scores),
         stopping=_STOPPING if template == PLAIN else "",
@@ -100,6 +110,14 @@ def card(facts: Mapping[str, Any], scores: Sequence[Score], template: ChatTempla
         table="\n".join(map(_miner_row, facts["miners"])),
         tokenizer_origin=_tokenizer_origin(facts.get("tokenizer"), model),
     )
+
+
+def _lora(adapters: Mapping[str, Any] | None, *, adapter: bool) -> str:
+    if not adapters:
+        return ""
+    base = "a base in 4 bits (NF4)" if adapters["bits"] == 4 else "a frozen base"
+    form = "This folder has only the adapters." if adapter else "They are merged into these weights."
+    return f"\nOnly LoRA adapters of rank {adapters['rank']} were trained, on {base}. {form}"
 
 
 def _miner_row(miner: Mapping[str, Any]) -> str:
@@ -121,7 +139,9 @@ def _tokenizer_origin(own: Mapping[str, Any] | None, model: Mapping[str, Any]) -
 
 def is_export(folder: Path) -> bool:
     """Whether `fedgpt2 export` wrote the folder."""
-    return all((folder / name).is_file() for name in ("run.json", "README.md", "model.safetensors"))
+    return all((folder / name).is_file() for name in ("run.json", "README.md")) and any(
+        folder.glob("*model.safetensors")
+    )
 
 
 def show_scores(folder: Path, scores: Sequence[Score]) -> None:

@@ -102,7 +102,7 @@ def evaluate(
     if windows is not None and windows < 1:
         raise UsageError(f"--windows {windows}: at least 1")
     place = resolve(device)
-    found = open_any(model, round or None).to(place)
+    found = open_any(model, round or None, place)
     source = DataSource(data) if isinstance(data, str) else part_of(data, DataSource)
     text = evaluated_text(found, source, windows, seq_len, only_held_out=only_held_out)
     with device_errors(place):

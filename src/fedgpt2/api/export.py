@@ -9,17 +9,21 @@ vocab.json merges.txt added_tokens.json tokenizer.model     for GPT-2's tokenise
 chat_template.jinja     the template of the initial model, or the plain one
 README.md run.json      model card, and data of the run
 scores.json             the scores of these weights, if `fedgpt2 evaluate --tasks` has measured any
+
+The adapters of a LoRA run are merged into their base. Exported alone, they are adapter_model.safetensors and
+adapter_config.json, in place of model.safetensors and config.json.
 """
 
 import os
+from collections.abc import Sequence
 from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path, PurePath
 from typing import Any
 
 from fedgpt2.api.card import card
-from fedgpt2.api.models import model_of
-from fedgpt2.api.runs import StoredRun, open_model, open_run
+from fedgpt2.api.models import text_parts
+from fedgpt2.api.runs import StoredRun, open_run, open_weights
 from fedgpt2.config import path_of
 from fedgpt2.errors import UsageError
 from fedgpt2.ledger.ledger import Ledger
@@ -28,7 +32,9 @@ from fedgpt2.observe.names import Names
 from fedgpt2.pretrained.json_files import to_json
 from fedgpt2.pretrained.weights import DTYPES
 from fedgpt2.pretrained.writing import with_end_of_turn, write_model
+from fedgpt2.protocol.tensors import model_digest
 from fedgpt2.scores.score import add_scores, read_scores
+from fedgpt2.storage.bases import copies
 from fedgpt2.storage.files import write_durably
 from fedgpt2.version import __version__
 
@@ -59,27 +65,37 @@ def export(
     round: int | None = None,
     overwrite: bool = False,
     dtype: str = "fp32",
+    adapter: bool = False,
+    bases: Sequence[str] = (),
 ) -> Export:
     """Write a run's model, tokenizer and model card to the folder `out`, as `fedgpt2 export` does.
 
     `round`: that of the checkpoint; None: the newest. `overwrite`: write into a folder that is not empty.
     `dtype`: fp32, or bf16 for half the size; the run's scores are not those of rounded weights, and are then left out.
+    `adapter`: write the adapters of a LoRA run as peft reads them, instead of merging them into their base.
+    `bases`: folders in which to look for that base, if it has moved.
     """
     if dtype not in DTYPES:
         raise UsageError(f"--dtype {dtype}: one of {', '.join(DTYPES)}")
     out = path_of("--out", os.fspath(out))
     if out.exists() and (not out.is_dir() or any(out.iterdir())) and not overwrite:
         raise UsageError(f"--out {out}: exists and is not empty; --overwrite writes into it")
-    stored, network, number = open_model(open_run(run), round)
-    model = model_of(stored, network)
-    weights = model.digest()
+    stored, weights, number = open_weights(open_run(run), round, bases)
+    lora = stored.shape.lora
+    if adapter and not lora:
+        raise UsageError(f"--adapter: {stored.path} has trained all weights, without --lora.rank; leave --adapter out")
+    if lora and any(Path(copy[0].path).parent.resolve() == out.resolve() for copy in copies(lora.base)):
+        raise UsageError(f"--out {out} holds the run's base model, which it still needs; name another folder")
+
+    settings, tokenizer, usage = text_parts(stored)
+    digest = model_digest(weights.schema, weights.memory())
     facts = _facts(stored, number) | {"dtype": dtype}
-    scores = read_scores(stored.path, weights) if DTYPES[dtype] == network.weights.flat.dtype else []
-    usage = with_end_of_turn(model.usage, model.tokenizer)
-    write_model(out, model.settings, model.tokenizer, network.weights, usage, dtype)
+    scores = read_scores(stored.path, digest) if DTYPES[dtype] == weights.flat.dtype else []
+    write_model(out, settings, tokenizer, weights, with_end_of_turn(usage, tokenizer), dtype, adapter=adapter)
     if scores:
-        add_scores(out, weights, scores)
-    for name, text in {"run.json": to_json(facts), "README.md": card(facts, scores, model.template)}.items():
+        add_scores(out, digest, scores)
+    texts = {"run.json": to_json(facts), "README.md": card(facts, scores, usage.template, adapter=adapter)}
+    for name, text in texts.items():
         write_durably(out / name, text.encode())
     return Export(out, stored.path, number)
 
@@ -102,7 +118,7 @@ def _facts(run: StoredRun, number: int) -> dict[str, Any]:
         **{name: run.facts.get(name) for name in ("run_id", "seed", "manifest_digest", "model", "versions")},
         "tokenizer": run.facts.get("tokenizer"),  # None: GPT-2's
         "ledger_head": run.head,
-        "parameters": run.shape.spec().parameters,
+        "parameters": run.shape.without_lora().spec().parameters,
         "settings": settings,
         "rounds": number,
         "rounds_that_kept_the_weights": board.kept,

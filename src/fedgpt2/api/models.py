@@ -7,26 +7,37 @@ from pathlib import Path
 import msgspec
 import torch
 
-from fedgpt2.api.runs import StoredRun, find_run, open_model, open_run
+from fedgpt2.api.runs import StoredRun, find_run, open_run, open_weights
 from fedgpt2.api.settings import warn
 from fedgpt2.chat.template import ChatTemplate
 from fedgpt2.config import Model
 from fedgpt2.errors import UsageError
 from fedgpt2.model.hardware import device_errors
 from fedgpt2.model.network import Network, build_network
+from fedgpt2.model.state import FlatState
 from fedgpt2.model.tokenizer.base import Tokenizer
 from fedgpt2.pretrained.download import local_model
 from fedgpt2.pretrained.extras import Usage
-from fedgpt2.pretrained.folder import initial_extras, initial_template, initial_tokenizer, initial_weights, sized
+from fedgpt2.pretrained.folder import (
+    initial_extras,
+    initial_template,
+    initial_tokenizer,
+    initial_weights,
+    sized,
+    stated_lora,
+    with_base,
+)
 from fedgpt2.pretrained.generation import Generation, end_tokens, known_settings
 from fedgpt2.pretrained.tokenizer import role_ids
 from fedgpt2.protocol.tensors import model_digest
-from fedgpt2.types import Digest
+from fedgpt2.types import Digest, ModelShape
 from fedgpt2.validator.run.settings import stored_model
 from fedgpt2.validator.run.tokenizer import stored_tokenizer
 from fedgpt2.validator.run.usage import EXTRAS_FILE, stored_usage
 
-__all__ = ["LanguageModel", "model_of", "open_any"]
+__all__ = ["LanguageModel", "model_of", "open_any", "text_parts"]
+
+_CPU = torch.device("cpu")
 
 
 @dataclass(frozen=True)
@@ -61,34 +72,41 @@ class LanguageModel:
         return end_tokens(self.network.shape, self.tokenizer, self.settings.token_roles, self.generation)
 
     def digest(self) -> Digest:
-        """Compute the digest of the weights, which must be on the CPU."""
-        return model_digest(self.network.weights.schema, self.network.weights.memory())
-
-    def to(self, device: torch.device) -> "LanguageModel":
-        """Move the weights to `device`; returns this model."""
-        with device_errors(device):
-            self.network.bind(self.network.weights.to(device))
-        return self
+        """Compute the digest of the trained weights."""
+        return model_digest(self.network.weights.schema, self.network.weights.to("cpu").memory())
 
 
-def open_any(model: str | os.PathLike[str], round_: int | None = None) -> LanguageModel:
-    """Load a model to the CPU. `round_`: that of a run's checkpoint; None: the newest. Raises UsageError if missing."""
+def open_any(model: str | os.PathLike[str], round_: int | None = None, device: torch.device = _CPU) -> LanguageModel:
+    """Load a model, or an adapter with its base, to `device`. Raises UsageError if it is missing.
+
+    `round_`: that of a run's checkpoint; None: the newest.
+    """
     name = find_run(model)
     if not name:
         raise UsageError("--model is empty: name a run, a model's folder, or OWNER/NAME on the Hugging Face hub")
     if Path(os.path.expanduser(name), "ledger.sqlite").is_file():
-        run, network, _ = open_model(open_run(name), round_)
-        return model_of(run, network)
+        run, weights, _ = open_weights(open_run(name), round_)
+        return model_of(run, _network(run.shape, weights, device))
     if round_:
         raise UsageError(f"--round {round_}: {name} is no run, so it has no rounds; leave --round out")
-    settings = sized(Model(init=name))
-    network = build_network(settings.shape, initial_weights(settings))
+    settings = with_base(sized(Model(init=name), stated_lora(name)))
+    network = _network(settings.shape, initial_weights(settings), device)
     usage = Usage(initial_extras(settings), initial_template(settings))
     return LanguageModel(network, settings, initial_tokenizer(settings), usage)
 
 
+def _network(shape: ModelShape, weights: FlatState | None, device: torch.device) -> Network:
+    with device_errors(device):  # built there, so that a base never has to fit into the host's memory
+        return build_network(shape, weights and weights.to(device))
+
+
 def model_of(run: StoredRun, network: Network) -> LanguageModel:
     """Return weights of a run together with its tokeniser and chat template."""
+    return LanguageModel(network, *text_parts(run))
+
+
+def text_parts(run: StoredRun) -> tuple[Model, Tokenizer, Usage]:
+    """Return all that a run's model has beside its weights."""
     settings = stored_model(run.facts.get("settings", {}), run.shape)
     tokenizer = stored_tokenizer(run.path, settings)
     usage = stored_usage(run.path)
@@ -101,4 +119,4 @@ def model_of(run: StoredRun, network: Network) -> LanguageModel:
                 usage = msgspec.structs.replace(usage, extras=initial_extras(initial))
         except UsageError as error:
             warn(f"going on without the generation settings of the initial model: {error}")
-    return LanguageModel(network, settings, tokenizer, usage)
+    return settings, tokenizer, usage

@@ -19,14 +19,15 @@ C = TypeVar("C", bound=ValidatorConfig | SimulationConfig)
 def current_export(folder: Path) -> Path:
     """Return the folder `export` of the run in `folder`, written anew unless it is of the same rounds.
 
-    So it keeps the scores that it may have got. Blocking. Raises as `export` does.
+    So it keeps the scores that it may have got. Of a LoRA run it has only the adapter: merged weights would take a
+    hundred times the space, after every start. Blocking. Raises as `export` does.
     """
     from fedgpt2.api.export import export  # imports torch, which `fedgpt2 data` seldom needs
     from fedgpt2.api.runs import open_run
 
     stored, out = open_run(folder), folder / "export"
     if _exported_head(out) != stored.head:
-        export(stored, out, overwrite=True)
+        export(stored, out, overwrite=True, adapter=bool(stored.shape.lora))
     return out
 
 

@@ -38,7 +38,7 @@ def sample(
     """
     check_chat(chat, system, has_question=bool(prompt))
     place = resolve(device)
-    found = open_any(model, round).to(place)
+    found = open_any(model, round, place)
     sampling = sampling_of(
         found,
         seed,

@@ -30,12 +30,11 @@ def score_tasks(
         raise UsageError(f"--limit {limit}: at least 1")
     place, named, name = resolve(device), parse_tasks(tasks), find_run(model)
     check_harness()
-    found = open_any(name, round_)
+    found = open_any(name, round_, place)
     from fedgpt2.scores.adapter import HarnessModel
     from fedgpt2.scores.harness import load_tasks, run_task
 
     loaded, weights, scores = load_tasks(named), found.digest(), []
-    found.to(place)
     tokenizer = found.tokenizer.for_prompts()
     for task in named:
         with _progress(task.name) as progress:

@@ -36,7 +36,13 @@ def run_export(settings: ExportSettings) -> int:
     """Write a folder that transformers opens; return the exit code."""
     out = _named(settings.out)
     found = export(
-        settings.run_dir, out, round=settings.round or None, overwrite=settings.overwrite, dtype=settings.dtype
+        settings.run_dir,
+        out,
+        round=settings.round or None,
+        overwrite=settings.overwrite,
+        dtype=settings.dtype,
+        adapter=settings.adapter,
+        bases=settings.bases,
     )
     print(f"{found.path}: round {found.round} of {found.run}")
     return 0
@@ -91,7 +97,7 @@ def run_sample(settings: SampleSettings) -> int:
     asks = not settings.prompt and sys.stdin.isatty() and sys.stdout.isatty()
     check_chat(settings.chat, settings.system, has_question=asks or bool(settings.prompt))
     device = resolve(settings.device)
-    model = open_any(settings.model or _run_or_export(settings.run_dir), settings.round or None).to(device)
+    model = open_any(settings.model or _run_or_export(settings.run_dir), settings.round or None, device)
     reply = _replier(model, settings)
     with device_errors(device):
         if asks:

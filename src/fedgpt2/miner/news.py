@@ -108,13 +108,14 @@ class _Download:
         return tuple(Lack(digest=each.ref.digest, have=each.have) for each in missing)
 
     def write(self, folder: Path) -> str:
-        """Write the model as transformers reads it; returns the line that tells the result. Blocking."""
+        """Write the model for transformers, or an adapter for peft; returns a line with the result. Blocking."""
         settings = Model(preset_of(self.order.model), token_roles=self.model.token_roles)
+        adapter = bool(self.order.model.lora)
         try:
-            write_model(folder, settings, self._tokenizer(), self._weights, self._usage())
+            write_model(folder, settings, self._tokenizer(), self._weights, self._usage(), adapter=adapter)
         except (FedGPT2Error, msgspec.DecodeError, UnicodeError, RecursionError) as error:
             return f"the model cannot be kept: {printable(str(error))}"
-        return f"transformers opens the model in {folder}"
+        return f"peft opens the adapter in {folder}" if adapter else f"transformers opens the model in {folder}"
 
     def _usage(self) -> Usage:
         usage = msgspec.json.decode(self._usage_json or b"{}", type=Usage)

@@ -1,9 +1,11 @@
-"""Read a model with its tokeniser from a folder that transformers wrote."""
+"""Read a model with its tokeniser from a folder that transformers or peft wrote."""
 
 import logging
+import os
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
+from typing import NamedTuple
 
 import msgspec
 
@@ -14,6 +16,8 @@ from fedgpt2.model.hardware import physical_memory
 from fedgpt2.model.state import FlatState
 from fedgpt2.model.tokenizer.base import Tokenizer
 from fedgpt2.model.tokenizer.custom import CustomTokenizer
+from fedgpt2.pretrained.adapter_config import ADAPTER_CONFIG, MERGE, is_adapter, read_adapter_config
+from fedgpt2.pretrained.adapter_weights import merged_tensors, read_adapter, trained_on
 from fedgpt2.pretrained.chat_template import read_template
 from fedgpt2.pretrained.config import read_config, stated_shape
 from fedgpt2.pretrained.download import find_model
@@ -25,11 +29,30 @@ from fedgpt2.settings import path_of
 from fedgpt2.storage.bases import register
 from fedgpt2.types import MOST_NEW_TOKENS, Adapters, ModelShape
 
-__all__ = ["initial_extras", "initial_template", "initial_tokenizer", "initial_weights", "sized", "with_base"]
+__all__ = [
+    "initial_extras",
+    "initial_template",
+    "initial_tokenizer",
+    "initial_weights",
+    "sized",
+    "stated_lora",
+    "with_base",
+]
 
 _LOGGER = logging.getLogger(__name__)
 _PADDING = 64  # trainers pad the embedding to a multiple of this many rows, for speed
 _NO_LORA = Lora()
+# adapters name their base as it was typed, and the hub still knows these without an owner
+_SHORT_NAMES = {f"gpt2{size}": f"openai-community/gpt2{size}" for size in ("", "-medium", "-large", "-xl")}
+_SHORT_NAMES["distilgpt2"] = "distilbert/distilgpt2"
+
+
+class _Folders(NamedTuple):
+    """Where the parts of a model are. They differ only for an adapter."""
+
+    base: Path  # with config.json
+    tokenizer: Path
+    adapter: Path | None = None
 
 
 def sized(model: Model, lora: Lora = _NO_LORA) -> Model:
@@ -42,9 +65,9 @@ def sized(model: Model, lora: Lora = _NO_LORA) -> Model:
     _check_lora(model, lora)
     if not model.origin:
         return model
-    folder = _described_in(model)
-    config = read_config(folder, _config_name(model))
-    stored = stated_shape(folder, config, _config_name(model))
+    base, folder, adapter = _described_in(model)
+    config = read_config(base, _config_name(model))
+    stored = stated_shape(base, config, _config_name(model))
     has_tokenizer = has_vocabulary(folder) or any((folder / name).is_file() for name in FOREIGN)
     if model.config and (model.vocabulary or not has_tokenizer):
         return replace(model, preset=preset_of(stored), config="")
@@ -55,6 +78,8 @@ def sized(model: Model, lora: Lora = _NO_LORA) -> Model:
     shape = msgspec.structs.replace(stored, vocab_size=size)
     if lora.rank:
         tokens = _new_tokens(folder, stored, tokenizer, lora)
+        if adapter:
+            tokens = _continuing(adapter, lora.rank, tokens)
         adapters = Adapters(lora.rank, bits=4 if lora.bits == 4 else 16, tokens=tokens)
         shape = msgspec.structs.replace(shape, lora=adapters)
     return replace(model, preset=preset_of(shape), added_tokens=tokenizer.added, token_roles=roles)
@@ -66,9 +91,61 @@ def with_base(model: Model, progress: Callable[[float], None] | None = None) -> 
     if not shape.lora or shape.lora.base:
         return model
     folder = find_model(model.init, progress=progress)
-    digest = register([folder / name for name in weight_files(folder, read_config(folder))])
+    digest = _base_digest(folder, progress) if is_adapter(folder) else _registered(folder)
     adapters = msgspec.structs.replace(shape.lora, base=digest)
     return replace(model, preset=preset_of(msgspec.structs.replace(shape, lora=adapters)))
+
+
+def stated_lora(name: str) -> Lora:
+    """Return the settings with which the adapter `name` was trained; the default for a whole model. Blocking."""
+    folder = find_model(name, with_weights=False)
+    if not is_adapter(folder):
+        return _NO_LORA
+    rank = read_adapter_config(folder).largest_rank
+    return Lora(rank, trained_on(find_model(name)).bits, embeddings="missing")
+
+
+def _registered(folder: Path) -> str:
+    return register([folder / name for name in weight_files(folder, read_config(folder))])
+
+
+def _base_digest(adapter: Path, progress: Callable[[float], None] | None) -> str:
+    """Fetch the base of an adapter. Raises UsageError if the adapter notes that it was trained on another."""
+    noted = trained_on(adapter).digest
+    folder = _base_of(adapter, with_weights=True, progress=progress)
+    digest = _registered(folder)
+    if noted not in ("", digest):
+        raise UsageError(
+            f"{adapter} was trained on other weights than those in {folder}; "
+            f"set base_model_name_or_path in its {ADAPTER_CONFIG} to an exact copy of its base"
+        )
+    return digest
+
+
+def _base_of(adapter: Path, *, with_weights: bool, progress: Callable[[float], None] | None = None) -> Path:
+    """Return the folder of an adapter's base; arguments as for `find_model`. Raises UsageError."""
+    config = read_adapter_config(adapter)
+    name = str(config.base_model_name_or_path)
+    if not os.path.isdir(name):  # peft reads a relative path from the working directory, which may have changed
+        nearby = (str(parent / name) for parent in (adapter, adapter.parent) if os.path.isdir(parent / name))
+        name = next(nearby, _SHORT_NAMES.get(name, name))
+    try:
+        folder = find_model(name, with_weights=with_weights, progress=progress, revision=config.revision or None)
+        read_config(folder)
+    except UsageError as error:
+        raise UsageError(f"{adapter / ADAPTER_CONFIG}: check base_model_name_or_path: {error}") from error
+    return folder
+
+
+def _continuing(adapter: Path, rank: int, tokens: tuple[int, ...]) -> tuple[int, ...]:
+    """Add the tokens of an adapter from which a run goes on. Raises UsageError if `rank` cannot hold it."""
+    config = read_adapter_config(adapter)
+    if rank < config.largest_rank:
+        raise UsageError(f"--lora.rank {rank}: the adapter {adapter} needs at least {config.largest_rank}")
+    together = config.tokens.union(tokens)
+    if len(together) > MOST_NEW_TOKENS:
+        raise UsageError(f"{adapter} trains more than {MOST_NEW_TOKENS} tokens; {MERGE}")
+    return tuple(sorted(together))
 
 
 def _check_lora(model: Model, lora: Lora) -> None:
@@ -105,25 +182,34 @@ def _new_tokens(folder: Path, stored: ModelShape, tokenizer: Tokenizer, lora: Lo
 
 def initial_tokenizer(model: Model) -> Tokenizer:
     """Read the tokeniser of the model that `model.origin` names. Raises UsageError. Blocking."""
-    folder = _described_in(model)
-    return read_tokenizer(folder, read_config(folder, _config_name(model)).get("eos_token_id"))[0]
+    folders = _described_in(model)
+    return read_tokenizer(folders.tokenizer, read_config(folders.base, _config_name(model)).get("eos_token_id"))[0]
 
 
 def initial_template(model: Model) -> ChatTemplate | None:
     """Read the chat template of the model that `model.origin` names, if it has one. Raises UsageError. Blocking."""
-    return read_template(_described_in(model))
+    folders = _described_in(model)
+    return (folders.adapter and read_template(folders.adapter)) or read_template(folders.base)
 
 
 def initial_extras(model: Model) -> Extras:
     """Read the generation settings and further files of `model.origin`. Raises UsageError. Blocking."""
-    return read_extras(_described_in(model))
+    folders = _described_in(model)
+    extras = read_extras(folders.tokenizer)
+    if folders.adapter and not (folders.adapter / "generation_config.json").is_file():
+        return msgspec.structs.replace(extras, generation=read_extras(folders.base).generation)
+    return extras
 
 
-def _described_in(model: Model) -> Path:
-    """Return the folder with the configuration and the tokeniser of `model.origin`."""
+def _described_in(model: Model) -> _Folders:
+    """Return the folders with the configuration and the tokeniser of `model.origin`."""
     if model.config and (file := path_of("--model.config", model.config)).is_file():
-        return file.parent
-    return find_model(model.origin, with_weights=False)
+        return _Folders(file.parent, file.parent)
+    folder = find_model(model.origin, with_weights=False)
+    if not is_adapter(folder):
+        return _Folders(folder, folder)
+    base = _base_of(folder, with_weights=False)
+    return _Folders(base, folder if has_vocabulary(folder) else base, folder)
 
 
 def _config_name(model: Model) -> str:
@@ -158,11 +244,17 @@ def _vocabulary_size(folder: Path, stored: ModelShape, tokenizer: Tokenizer) -> 
 def initial_weights(model: Model, progress: Callable[[float], None] | None = None) -> FlatState | None:
     """Read the weights that `--model.init` names, for settings from `sized`; None if it is not set.
 
+    An adapter is merged into its base, unless the settings have adapters: these then go on from it.
     `progress` gets the share of a download that is done, as in `find_model`.
     Raises UsageError, and SetupError before any download if they do not fit into memory. Blocking.
     """
-    if not model.init or model.shape.lora:  # new adapters are drawn from the seed
+    if not model.init:
         return None
+    if model.shape.lora:
+        if not is_adapter(find_model(model.init, with_weights=False)):
+            return None  # new adapters are drawn from the seed
+        folder = find_model(model.init, progress=progress)
+        return read_adapter(folder, read_adapter_config(folder), model.shape)
     needed, memory = 4 * model.shape.spec().parameters, physical_memory()
     if needed > memory:
         raise SetupError(
@@ -170,8 +262,25 @@ def initial_weights(model: Model, progress: Callable[[float], None] | None = Non
             f"this machine has {memory / 1e9:,.1f} GB: use a machine with more, or a smaller model"
         )
     folder = find_model(model.init, progress=progress)
+    if is_adapter(folder):
+        return _merged(model, folder, progress)
     config = read_config(folder)
     stored = stated_shape(folder, config)
     if msgspec.structs.replace(stored, vocab_size=model.shape.vocab_size) != model.shape:
         raise UsageError(f"{model.init} has the size {preset_of(stored)}, not {model.preset}")
     return read_weights(folder, config, stored, model.shape)
+
+
+def _merged(model: Model, adapter: Path, progress: Callable[[float], None] | None) -> FlatState:
+    lora = stated_lora(model.init)
+    _LOGGER.warning(
+        "%s is merged into its base, and all weights are trained; --lora.rank %d trains only the adapter",
+        model.init,
+        lora.rank,
+    )
+    shape = with_base(sized(model, lora), progress).shape
+    tensors = merged_tensors(shape, read_adapter(adapter, read_adapter_config(adapter), shape))
+    state = FlatState(model.shape.schema())
+    for view, values in zip(state.views.values(), tensors, strict=True):
+        view.copy_(values)
+    return state

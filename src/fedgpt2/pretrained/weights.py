@@ -2,7 +2,7 @@
 
 import json
 import struct
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from itertools import chain
 from pathlib import Path
 from typing import Any
@@ -79,13 +79,14 @@ def read_weights(folder: Path, config: Mapping[str, Any], stored: ModelShape, sh
     return state
 
 
-def write_weights(folder: Path, weights: FlatState, dtype: str) -> None:
+def write_weights(folder: Path, schema: Schema, tensors: Iterable[torch.Tensor], dtype: str) -> None:
     """Write model.safetensors in one of `DTYPES`. Raises DiskFullError or RunDirectoryError.
 
-    The tensors are named as in the published checkpoints; there is none for a tied output head.
+    `tensors`: the values of `schema` in its order. A tied output head is left out, as in the published checkpoints.
     """
-    header = _file_header(weights.schema, "BF16" if DTYPES[dtype] == torch.bfloat16 else "F32")
-    parts = torch.split(weights.flat.detach(), 1 << 24)  # rounded one by one, so that no second model is in memory
+    header = _file_header(schema, "BF16" if DTYPES[dtype] == torch.bfloat16 else "F32")
+    # rounded one by one, so that no second model is in memory
+    parts = (part for tensor in tensors for part in torch.split(tensor.detach().flatten(), 1 << 24))
     values = (part.to(DTYPES[dtype]).view(torch.uint8).numpy().data for part in parts)
     replace_durably(folder / SINGLE, chain([header], values))
 

@@ -14,6 +14,8 @@ from fedgpt2.errors import ChatTemplateError, UsageError
 from fedgpt2.model.families.options import FAMILIES
 from fedgpt2.model.state import FlatState
 from fedgpt2.model.tokenizer.base import Tokenizer
+from fedgpt2.pretrained.adapter_config import ADAPTER_CONFIG, ADAPTER_WEIGHTS
+from fedgpt2.pretrained.adapter_weights import adapter_files, merged_tensors
 from fedgpt2.pretrained.chat_template import write_template
 from fedgpt2.pretrained.config import model_config
 from fedgpt2.pretrained.extras import Usage
@@ -21,7 +23,7 @@ from fedgpt2.pretrained.generation import end_tokens, known_settings
 from fedgpt2.pretrained.json_files import to_json
 from fedgpt2.pretrained.tokenizer import added_ids, role_ids, stated_roles, tokenizer_files
 from fedgpt2.pretrained.tokenizer_files import FILES, FOREIGN
-from fedgpt2.pretrained.weights import DTYPES, write_weights
+from fedgpt2.pretrained.weights import DTYPES, SINGLE, write_weights
 from fedgpt2.storage.files import disk_errors, write_durably
 
 __all__ = ["with_end_of_turn", "write_model"]
@@ -37,12 +39,15 @@ def write_model(
     weights: FlatState,
     usage: Usage | None = None,
     dtype: str = "fp32",
+    *,
+    adapter: bool = False,
 ) -> None:
     """Write weights, configuration, tokeniser and chat template. `dtype` is a key of `DTYPES`. Blocking.
 
+    Adapters are merged into their base; with `adapter`, they are written alone, as peft reads them.
     Raises DiskFullError or RunDirectoryError, and UsageError for an architecture that is not of transformers.
     """
-    shape = model.shape
+    shape = model.shape.without_lora()
     if shape.architecture and shape.architecture not in FAMILIES:
         raise UsageError(f"only a model of transformers can be exported, and this one is a {shape.architecture}")
     usage = usage or Usage()
@@ -59,11 +64,18 @@ def write_model(
     texts |= _config_files(model, role_ids(tokenizer, named), ends, usage.extras.generation, dtype)
     files: dict[str, bytes] = dict(usage.extras.files.items())
     files |= {name: text.encode() for name, text in texts.items()}
+    if adapter:
+        del files["config.json"]  # with it, transformers would look for whole weights
+        files |= adapter_files(model.shape, weights, DTYPES[dtype])
 
     with disk_errors(folder):
         folder.mkdir(parents=True, exist_ok=True)
-        write_weights(folder, weights, dtype)
-        for name in {*FILES, *FOREIGN} - files.keys():  # an earlier export may have had another tokeniser
+        if not adapter:
+            tensors = merged_tensors(model.shape, weights) if model.shape.lora else [weights.flat]
+            write_weights(folder, shape.schema(), tensors, dtype)
+        # an earlier export may have been of the other kind, or have had another tokeniser
+        other_kind = (SINGLE, "config.json") if adapter else (ADAPTER_WEIGHTS, ADAPTER_CONFIG)
+        for name in {*other_kind, *FILES, *FOREIGN} - files.keys():
             (folder / name).unlink(missing_ok=True)
     for name, content in files.items():
         write_durably(folder / name, content)
