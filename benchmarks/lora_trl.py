@@ -3,7 +3,7 @@
     python benchmarks/lora_trl.py MODEL RANK RATE EPOCHS OUT
 
 It reads data/ and tokenizer/ in the current folder. The defaults are TRL's (AdamW, batches of 8, linear decay), but in
-fp32 and without recomputation, which is faster on a CPU. Like `fedgpt2 train`, it evaluates and saves merged weights.
+fp32 and without recomputation, which is faster on a CPU. Like `fedgpt2 train`, it evaluates and saves the adapter.
 """
 
 import json
@@ -46,7 +46,7 @@ def main() -> None:
         peft_config=LoraConfig(r=int(rank), lora_alpha=32, target_modules="all-linear", task_type="CAUSAL_LM"),
     )
     trainer.train()
-    trainer.model.merge_and_unload().save_pretrained(out)
+    trainer.save_model(out)
 
 
 if __name__ == "__main__":
