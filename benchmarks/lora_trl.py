@@ -32,7 +32,7 @@ def main() -> None:
         learning_rate=float(rate),
         use_cpu=True,
         bf16=False,
-        gradient_checkpointing=False,
+        activation_checkpointing=False,
         eval_strategy="epoch",
         save_strategy="no",
         disable_tqdm=True,

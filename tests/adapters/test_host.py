@@ -79,7 +79,6 @@ def test_the_base_stays_when_a_friend_comes_and_goes(train, lora, bases, tmp_pat
 def test_a_gpu_computes_the_gradient_of_the_cpu(kind):
     import bitsandbytes  # noqa: F401  (before the emulator, or it would look for the libraries of CUDA)
 
-    second_device.install(kind=kind)
     logging.disable_progress_bar()
     with tempfile.TemporaryDirectory() as folder:
         constants.HF_ASSETS_CACHE = folder
@@ -87,6 +86,7 @@ def test_a_gpu_computes_the_gradient_of_the_cpu(kind):
             adapted(save_base(Path(folder, name), name), bits=bits, tokens=(3, 7))
             for name, bits in [("gpt2", 16), ("untied", 4)]
         ]
+        second_device.install(kind=kind)
         expected = [gradient_of(build_network(shape, trained_weights(shape))).flat for shape in shapes]
         for shape, on_cpu in zip(shapes, expected, strict=True):
             network = build_network(shape, trained_weights(shape).to(torch.device(kind, 0)))

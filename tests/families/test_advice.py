@@ -148,5 +148,5 @@ def test_leave_out_one_of_two_origins(original):
 
 def test_the_extra_that_is_named_installs_transformers():
     extras = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]
-    (requirement,) = extras[re.search(r"\[(\w+)\]", INSTALL)[1]]
-    assert requirement.startswith("transformers>=5")
+    requirements = extras[re.search(r"\[(\w+)\]", INSTALL)[1]]
+    assert any(each.startswith("transformers>=5") for each in requirements)

@@ -39,7 +39,8 @@ def gradient_of(network, precision="fp32", stop=None):
 
 
 def test_every_family_that_a_miner_builds_is_tested():
-    assert {model["model_type"] for model in MODELS.values()} == set(FAMILIES) == set(ARCHITECTURES.names) - {"gpt2"}
+    assert {model["model_type"] for model in MODELS.values()} == set(FAMILIES)
+    assert set(ARCHITECTURES.names) == {*FAMILIES, "gpt2", "lora", "qlora"}
 
 
 def test_loss_and_gradient_are_those_of_transformers(pair):

@@ -42,7 +42,8 @@ def started(validate=lambda _config: None, **settings):
         seen.result = validate(seen.config)
         raise EndedError
 
-    module.serve_validator, shared_gpu.sized = serve, lambda model: model
+    module.serve_validator = serve
+    shared_gpu.sized = lambda model, _lora: model
     module.ProcessGroup.start = lambda _self, _name, _program, argv: seen.miners.append(
         " ".join(argv).replace("=", " ")
     )
