@@ -128,6 +128,7 @@ def test_an_adapter_comes_from_the_hub(base, hub, with_config):
         ({"use_dora": True}, {}, "use_dora"),
         ({"modules_to_save": ["norm"]}, {}, "merge_and_unload"),
         ({}, {"init_lora_weights": "pissa"}, "pissa"),
+        ({}, {"lora_alpha": float("nan")}, "lora_alpha"),
         ({}, {"r": 3}, "check the rank"),
         ({}, {"base_model_name_or_path": "gone"}, "base_model_name_or_path"),
     ],

@@ -78,6 +78,14 @@ def test_a_gated_base_needs_consent_even_if_it_is_cached(hub, offer, monkeypatch
     assert begin(offer, NAME) is None
 
 
+def test_a_folder_is_no_consent_for_a_repository_of_its_name(hub, offer, tmp_path, monkeypatch):
+    hub.gated = True
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / NAME).mkdir(parents=True)
+    assert "gated" in refusal(offer, NAME)
+    assert hub.tokens == {None}
+
+
 def test_a_local_base_needs_consent_and_an_exact_copy(base, move_to):
     offer = offer_of(base)
     with_copy = refusal(offer)

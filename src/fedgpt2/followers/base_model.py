@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import torch
 
-from fedgpt2.config import ValidatorConfig
+from fedgpt2.config import ValidatorConfig, path_of
 from fedgpt2.errors import BaseModelError, PeerError, SetupError
 from fedgpt2.event_loop import Stop, Stopped, off_loop
 from fedgpt2.followers.client import Leader
@@ -26,7 +26,8 @@ async def fetch_leaders_base(
     The operator's own `--model.init`, `own_init`, counts as consent, and so does the run that it has here.
     """
     check_consent(config.base)
-    consent = replace(config.base, allow=(config.run.dir, own_init, *config.base.allow))
+    own_run = str(path_of("--run.dir", config.run.dir).absolute())
+    consent = replace(config.base, allow=(own_run, own_init, *config.base.allow))
     try:
         await off_loop(check_model, config, device)
         offer = await leader.base()

@@ -22,6 +22,7 @@ MERGE = "merge it with merge_and_unload() of peft, save the result, and name tha
 
 _MOST_BYTES = 1 << 20
 _Rank = Annotated[int, Meta(ge=1, le=MOST_RANK)]
+_Alpha = Annotated[float, Meta(ge=0, le=1e6)]
 _Ids = list[Annotated[int, Meta(ge=0)]]
 # These change what the same tensors compute. Other variants show in tensors of their own, which the reader refuses.
 _VARIANTS = (
@@ -43,10 +44,10 @@ class AdapterConfig(Struct, frozen=True):
     base_model_name_or_path: str | None = None
     revision: str | None = None  # of the base
     r: _Rank = 8
-    lora_alpha: float = 8.0
+    lora_alpha: _Alpha = 8.0
     use_rslora: bool = False
     rank_pattern: dict[str, _Rank] | None = None
-    alpha_pattern: dict[str, float] | None = None
+    alpha_pattern: dict[str, _Alpha] | None = None
     trainable_token_indices: _Ids | dict[str, _Ids] | None = None
 
     @property
@@ -99,7 +100,8 @@ def read_adapter_config(folder: Path) -> AdapterConfig:
     stated = read_json(file, dict[str, Any], _MOST_BYTES) or {}
     if stated.get("peft_type") != "LORA":
         raise UsageError(
-            f"{folder} holds an adapter whose peft_type is {stated.get('peft_type')!r:.40}, not LORA; {MERGE}"
+            f"{folder} holds an adapter whose peft_type is {stated.get('peft_type')!r:.40}, not 'LORA'; "
+            f"correct {ADAPTER_CONFIG}, or {MERGE}"
         )
     unsupported = [name for name in _VARIANTS if stated.get(name)]
     if stated.get("init_lora_weights") not in _PLAIN_STARTS:

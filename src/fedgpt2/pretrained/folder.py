@@ -13,6 +13,7 @@ from fedgpt2.chat.template import ChatTemplate
 from fedgpt2.config.model import Lora, Model, preset_of
 from fedgpt2.errors import SetupError, UsageError
 from fedgpt2.model.hardware import physical_memory
+from fedgpt2.model.lora.spec import adapters_of
 from fedgpt2.model.state import FlatState
 from fedgpt2.model.tokenizer.base import Tokenizer
 from fedgpt2.model.tokenizer.custom import CustomTokenizer
@@ -82,6 +83,7 @@ def sized(model: Model, lora: Lora = _NO_LORA) -> Model:
             tokens = _continuing(adapter, lora.rank, tokens)
         adapters = Adapters(lora.rank, bits=4 if lora.bits == 4 else 16, tokens=tokens)
         shape = msgspec.structs.replace(shape, lora=adapters)
+        adapters_of(shape)  # raises if they do not suit the model
     return replace(model, preset=preset_of(shape), added_tokens=tokenizer.added, token_roles=roles)
 
 

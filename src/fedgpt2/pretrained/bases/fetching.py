@@ -128,7 +128,9 @@ class BaseFetch:
         if not base.repository:
             other = ", and nothing in --base.allow has its digest" if self._consent.allow else ""
             raise BaseUnavailableError(f"it is not on the hub{other}: name an exact copy with --base.allow FOLDER")
-        is_allowed = base.repository.lower() in {name.lower() for name in self._consent.allow}
+        # A folder such as models/mine is no consent for a repository of that name.
+        repositories = {name.lower() for name in self._consent.allow if not os.path.isdir(name)}
+        is_allowed = base.repository.lower() in repositories
         missing = hub.missing_bytes(base)
         if missing or not is_allowed:
             hub.check(base, with_token=is_allowed)
