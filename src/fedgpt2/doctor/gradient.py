@@ -3,7 +3,7 @@
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, replace
 
 import numpy as np
@@ -21,12 +21,13 @@ from fedgpt2.gradient.processes import Processes
 from fedgpt2.gradient.registry import build
 from fedgpt2.gradient.strategy import CPU_TOKENS, Exact
 from fedgpt2.model.hardware import check_alive, first_line, out_of_memory, physical_memory, select
+from fedgpt2.model.lora.frozen import random_base
 from fedgpt2.model.network import build_network, random_weights
 from fedgpt2.model.tokenizer.base import token_dtype
 from fedgpt2.observe.text import many, volume
 from fedgpt2.types import ModelShape
 
-__all__ = ["check_gradient"]
+__all__ = ["check_gradient", "measure_speed"]
 
 _MODEL_COPIES = 6  # memory of a miner in fp32 models: weights, gradient, the next weights, …
 _INTERPRETER_BYTES = 700_000_000  # of Python with torch
@@ -71,19 +72,34 @@ def _measure(
             f"a miner of {preset} needs {volume(needed)} of memory, this machine has {volume(memory)}; "
             "choose a smaller --model.preset"
         )
-    size, each = 1 if processes is None else processes.size, config.gradient.micro_batch
+    speed, windows = measure_speed(shape, shape.window, config.gradient, device, processes, say)
+    return Speed(preset, windows, speed)
+
+
+def measure_speed(
+    shape: ModelShape,
+    length: int,
+    gradient: Gradient,
+    device: torch.device,
+    processes: Processes | None,
+    say: Callable[[str], None],
+) -> tuple[float, int]:
+    """Return tokens a second with random weights, and each process's sequences of `length`. Raises SetupError."""
+    size = 1 if processes is None else processes.size
+    each = gradient.micro_batch
     if device.type == "cpu":
-        each = min(each, max(1, CPU_TOKENS // shape.window))
-    windows = _random(shape, size * each, shape.window)
-    with _computing(device):
+        each = min(each, max(1, CPU_TOKENS // length))
+    windows = _random(shape, size * each, length)
+    with _computing(device), random_base(shape, device) if shape.lora else nullcontext():
         model = build_network(shape, random_weights(shape, 0).to(device))
-        out, strategy = model.weights.empty_like(), build(config.gradient, device, processes, say, waits=True)
+        out = model.weights.empty_like()
+        strategy = build(gradient, device, processes, say, waits=True)
         # the first call is slower: it allocates, and may compile or halve the micro-batch; a CPU does only the first
-        compiles = device.type != "cpu" or config.gradient.compile == "on"
+        compiles = device.type != "cpu" or gradient.compile == "on"
         strategy(model, Batch(windows if compiles else windows[:size]), out=out, stop=threading.Event())
         start = time.perf_counter()
         result = strategy(model, Batch(windows), out=out, stop=threading.Event())
-    return Speed(preset, each, result.tokens / (time.perf_counter() - start))
+    return result.tokens / (time.perf_counter() - start), each
 
 
 def _describe_speed(speed: Speed) -> str:

@@ -4,17 +4,20 @@ import sys
 from contextlib import suppress
 from functools import partial
 
+import torch
 from aiohttp import web
 
 from fedgpt2 import event_loop
 from fedgpt2.chain.neurons import BURNED, Neuron, own_neuron
 from fedgpt2.chain.subnet import open_subnet
-from fedgpt2.config import Chain, MinerConfig
+from fedgpt2.config import Chain, Lora, MinerConfig, Model, ValidatorConfig
+from fedgpt2.config.defaults import resolve
 from fedgpt2.config.network import is_loopback
 from fedgpt2.data.pages import PageSource, Pool
 from fedgpt2.data.sources import check_source
 from fedgpt2.doctor.gradient import check_gradient
 from fedgpt2.doctor.machine import check_device, check_folder, check_wallet
+from fedgpt2.doctor.pretrained import check_pretrained
 from fedgpt2.doctor.report import Report, Severity, run_checks
 from fedgpt2.doctor.settings import DoctorMinerSettings
 from fedgpt2.errors import CorpusError, UsageError
@@ -27,6 +30,8 @@ from fedgpt2.link.ports import host_and_port, reachable
 from fedgpt2.miner.metrics import MinerMetrics
 from fedgpt2.miner.program import assist, check_network, needs_own_text, validator_addresses
 from fedgpt2.observe.factory import lines_for
+from fedgpt2.pretrained.bases.fetching import check_consent
+from fedgpt2.pretrained.folder import sized
 from fedgpt2.types import Hotkey
 
 __all__ = ["run"]
@@ -38,11 +43,11 @@ def run(settings: DoctorMinerSettings) -> int:
     with connected(config.device) as processes:
         if processes is not None and processes.rank:
             return assist(config, processes)
-        checks = partial(_check, config, processes)
+        checks = partial(_check, settings, processes)
         return event_loop.run(lambda stop: run_checks(checks, stop, as_json=settings.json))
 
 
-async def _check(config: MinerConfig, processes: Processes | None, report: Report) -> None:
+async def _check(config: DoctorMinerSettings, processes: Processes | None, report: Report) -> None:
     device = await check_device(report, config.device, config.run.threads)
     if processes is not None:
         report.add("torchrun", processes.describe())
@@ -64,16 +69,29 @@ async def _check(config: MinerConfig, processes: Processes | None, report: Repor
     elif not config.validator:
         port = await report.check("port", _listen(config), lambda port: f"{config.axon.host}:{port} is free")
     if device:
-        await check_gradient(report, config, device, processes)
+        await _check_speed(report, config, device, processes)
     if keypair and port and not is_loopback(config.axon.host) and not config.chain.netuid:
         axon = f"{keypair.ss58_address}@{host_and_port(reachable(config.axon.host), port)}"
         report.add("connection", f"start the miner, then enter elsewhere: fedgpt2 doctor validator --axons {axon}")
+
+
+async def _check_speed(
+    report: Report, config: DoctorMinerSettings, device: torch.device, processes: Processes | None
+) -> None:
+    if not config.model.init and config.lora == Lora():
+        await check_gradient(report, config, device, processes)
+        return
+    sizing = off_loop(sized, Model(init=config.model.init), config.lora)
+    if model := await report.check("model", sizing, lambda model: model.title):
+        run = resolve(ValidatorConfig(model=model, lora=config.lora, device=str(device), tokens=config.tokens))
+        await check_pretrained(report, run, config.gradient, device)
 
 
 def _settings(config: MinerConfig) -> str:
     """Check the settings that need no other machine. Raises UsageError."""
     lines_for(sys.stdout, config.log.format)
     check_network(config)
+    check_consent(config.base)
     accepted = ", ".join(filter(None, (config.validator, *config.axon.validators)))
     others = (
         f"the validators of subnet {config.chain.netuid}" if config.chain.netuid else "every validator on this machine"

@@ -2,10 +2,17 @@
 
 from dataclasses import dataclass
 
-from fedgpt2.config import MinerConfig, ValidatorConfig
+from fedgpt2.config import Lora, MinerConfig, MinerModel, ValidatorConfig
 from fedgpt2.settings import part_of, setting
 
 __all__ = ["DoctorMinerSettings", "DoctorValidatorSettings"]
+
+
+@dataclass(frozen=True)
+class MeasuredModel(MinerModel):
+    """The model whose speed is measured."""
+
+    init: str = setting("", "measure this model, without its weights: a folder, or OWNER/NAME on the hub", common=True)
 
 
 @dataclass(frozen=True)
@@ -13,6 +20,9 @@ class DoctorMinerSettings(MinerConfig):
     """Settings of `fedgpt2 doctor miner`."""
 
     json: bool = setting(False, "print JSON instead of lines", common=True)
+    model: MeasuredModel = MeasuredModel()
+    lora: Lora = Lora()  # noqa: RUF009  (an immutable default)
+    tokens: int = setting(0, "tokens for which the hours of --model.init are given; 0: 10M", least=0, suffixes=True)
 
     def config(self) -> MinerConfig:
         """The settings of the miner."""

@@ -7,13 +7,16 @@ from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 
+import torch
+
 from fedgpt2 import event_loop
 from fedgpt2.chain.neurons import BURNED, Neuron, check_permit
 from fedgpt2.chain.subnet import open_subnet
-from fedgpt2.config import Chain, MirrorStore, ValidatorConfig, path_of
+from fedgpt2.config import Chain, Gradient, MirrorStore, ValidatorConfig, path_of
 from fedgpt2.config.defaults import with_profile
 from fedgpt2.data.pages import Manifest, Pool
 from fedgpt2.doctor.machine import check_device, check_folder, check_wallet
+from fedgpt2.doctor.pretrained import check_pretrained
 from fedgpt2.doctor.report import Report, Severity, run_checks
 from fedgpt2.doctor.settings import DoctorValidatorSettings
 from fedgpt2.errors import CorpusError, FedGPT2Error, NoMinersError, Reason, SetupError, UsageError
@@ -72,7 +75,7 @@ def run(settings: DoctorValidatorSettings, stored: str) -> int:
 async def _check(config: ValidatorConfig, stored: str, stop: Stop, report: Report, *, trial: bool) -> None:
     device = await check_device(report, config.device, config.run.threads)
     addresses = await report.check("settings", off_loop(_settings, config), lambda found: many(len(found), "miner"))
-    model = await report.check("model", off_loop(sized, config.model), lambda model: model.title)
+    model = await report.check("model", off_loop(sized, config.model, config.lora), lambda model: model.title)
     manifest = None
     if model is not None:
         resumed = replace(config, model=model, run=replace(config.run, dir=stored))
@@ -85,9 +88,7 @@ async def _check(config: ValidatorConfig, stored: str, stop: Stop, report: Repor
     in_use = "is in use by another validator; choose another --run.dir"
     usable = await check_folder(report, config.run.dir, "", in_use)
     if device and addresses is not None and model and usable:
-        fits = await report.check("memory and disk", off_loop(check_machine, config, device, most_miners(config)), str)
-        if fits and model.init:
-            await report.check("weights", off_loop(find_model, model.init), lambda folder: f"in {folder}")
+        await _check_machine(report, config, device)
     loopback = bool(addresses) and all(address.loopback for address in addresses or ()) and not config.chain.netuid
     keypair = await check_wallet(report, config.wallet, create=loopback)
     named = addresses or []
@@ -105,6 +106,14 @@ async def _check(config: ValidatorConfig, stored: str, stop: Stop, report: Repor
             report.add("port", str(error), Severity.ERROR)
     if trial and not report.errors:
         await _try_round(report, config, stop)
+
+
+async def _check_machine(report: Report, config: ValidatorConfig, device: torch.device) -> None:
+    fits = await report.check("memory and disk", off_loop(check_machine, config, device, most_miners(config)), str)
+    if fits and config.model.shape.lora:  # only the trial downloads the base
+        await check_pretrained(report, config, Gradient(), device)
+    elif fits and config.model.init:
+        await report.check("weights", off_loop(find_model, config.model.init), lambda folder: f"in {folder}")
 
 
 def _settings(config: ValidatorConfig) -> list[Address]:
@@ -229,6 +238,9 @@ async def _try_round(report: Report, config: ValidatorConfig, stop: Stop) -> Non
     with tempfile.TemporaryDirectory(prefix=".doctor-", dir=existing(path)) as folder:
         run = replace(config.run, dir=folder, give_up_seconds=1.0)
         trial = replace(config, rounds=rounds, tokens=0, run=run, mirror=MirrorStore())  # it would stay in the store
+        if config.model.shape.lora:  # a round would not wait for a miner that is still fetching the base
+            everyone = min(len(config.axons.addresses), config.data.max_slots)
+            trial = replace(trial, round=replace(trial.round, min_miners=max(everyone, trial.round.min_miners)))
         training = run_validator(trial, stop, board)
         done = await report.check("round", training, partial(_describe_round, board), handles_stop=True)
     if done is not None and board.last:

@@ -5,7 +5,8 @@ at a time, and again in the backward pass, so no second copy of the base ever ex
 """
 
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any
 from weakref import WeakValueDictionary
@@ -29,6 +30,7 @@ __all__ = [
     "base_dtype",
     "is_loaded",
     "load_base",
+    "random_base",
     "stored_base",
 ]
 
@@ -95,9 +97,29 @@ def load_base(shape: ModelShape, device: torch.device) -> FrozenBase:
     """
     key = _key(shape, device)
     with _LOADING:
-        base = _LOADED.get(key) or _read(shape, device)
+        base = _LOADED.get(key) or _read(shape, device, stored_base(shape).read_into)
         _LOADED[key] = base
     return base
+
+
+@contextmanager
+def random_base(shape: ModelShape, device: torch.device) -> Iterator[None]:
+    """Within this context, networks of `shape` on `device` get random values for their base, to measure their speed."""
+    # One block is repeated, because drawing billions of values would take minutes.
+    block = 0.02 * torch.randn(1 << 20, generator=torch.Generator().manual_seed(0))
+
+    def fill(_name: str, out: Tensor) -> Tensor:
+        for part in torch.split(out.view(-1), len(block)):
+            part.copy_(block[: len(part)])
+        return out
+
+    key = _key(shape, device)
+    base = _read(shape, device, fill)
+    _LOADED[key] = base
+    try:
+        yield
+    finally:
+        del _LOADED[key]
 
 
 def is_loaded(shape: ModelShape, device: torch.device) -> bool:
@@ -110,20 +132,19 @@ def _key(shape: ModelShape, device: torch.device) -> object:
     return adapters.base, adapters.bits, shape.without_lora(), device
 
 
-def _read(shape: ModelShape, device: torch.device) -> FrozenBase:
-    stored = stored_base(shape)
+def _read(shape: ModelShape, device: torch.device, read_into: Callable[[str, Tensor], Tensor]) -> FrozenBase:
     base = FrozenBase(device, {}, {})
     dtype = base_dtype(device)
     is_quantised = adapters_of(shape).bits == 4
     for name, spec in shape.spec().frozen.items():
         if spec.role == "matrix":
-            matrix = stored.read_into(name, torch.empty(spec.shape, dtype=torch.float32 if is_quantised else dtype))
+            matrix = read_into(name, torch.empty(spec.shape, dtype=torch.float32 if is_quantised else dtype))
             if spec.output_axis:
                 matrix = matrix.T.contiguous()
             base.matrices[name] = Quantised.of(matrix, device) if is_quantised else matrix.to(device)
         else:
             is_large = spec.role in ("embedding", "head")
-            values = stored.read_into(name, torch.empty(spec.shape, dtype=dtype if is_large else torch.float32))
+            values = read_into(name, torch.empty(spec.shape, dtype=dtype if is_large else torch.float32))
             base.others[name] = values.to(device)
     return base
 
