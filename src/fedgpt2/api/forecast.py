@@ -1,11 +1,12 @@
 """Estimate, before a run, how long a group of machines would take, by the laws with which a validator plans."""
 
 import os
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Any
 
+from fedgpt2.api.planned_run import gpu_bytes, planned_model
 from fedgpt2.api.settings import from_python
-from fedgpt2.config import Codec, Emulation, Model, ValidatorConfig
+from fedgpt2.config import Codec, Emulation, ValidatorConfig
 from fedgpt2.config.defaults import resolve
 from fedgpt2.config.forecast import ForecastSettings, ValidatorLink
 from fedgpt2.config.training import PLANNED, positive_numbers
@@ -29,6 +30,7 @@ class Forecast:
     hours_alone: float  # of the fastest machine
     hours_with_mirror: float
     hours_with_fast_validator: float  # if its link had no limit
+    gpu_bytes: dict[str, int] = field(default_factory=dict, kw_only=True)  # at least, of the "host" and of a "miner"
     tokens: int
     group_tokens: int  # that the group needs for the same loss: its `--tokens`
     way: str  # of training
@@ -39,12 +41,12 @@ def forecast(
     config: ForecastSettings | str | os.PathLike[str] | None = None,
     **settings: Any,  # noqa: ANN401  (each has the type of its setting)
 ) -> Forecast:
-    """Estimate the hours of a run from random weights, as `fedgpt2 plan` does."""
+    """Estimate the hours and the memory of a run, as `fedgpt2 plan` does."""
     given = from_python(ForecastSettings(), config, settings)
     speeds = positive_numbers("--speeds", given.speeds)
     if not speeds:
         raise UsageError("--speeds is missing: give each machine's tokens a second, such as --speeds 110000 55000")
-    validator = ValidatorConfig(model=Model(given.model.preset), codec=Codec(gradient=PLANNED, update=PLANNED))
+    validator = ValidatorConfig(model=planned_model(given), codec=Codec(gradient=PLANNED, update=PLANNED))
     resolved = resolve(replace(validator, tokens=given.tokens))
     run = run_of(resolved, resolved.model.shape.window, given.validator.pause)
     choice, mirrored, unlimited = (
@@ -58,6 +60,7 @@ def forecast(
         hours_with_mirror=mirrored.estimate.seconds / 3600,
         hours_with_fast_validator=unlimited.estimate.seconds / 3600,
         tokens=run.tokens,
+        gpu_bytes=gpu_bytes(resolved),
         group_tokens=round(run.tokens * choice.estimate.token_factor),
         way=str(exchange or "a gradient a round"),
         left_out={int(place): why for place, why in choice.left_out.items()},

@@ -2,25 +2,43 @@
 
 import json
 from collections.abc import Iterator
-from dataclasses import asdict
+from dataclasses import asdict, replace
 
 from fedgpt2.api.forecast import Forecast, forecast
+from fedgpt2.config import Lora
 from fedgpt2.config.forecast import ForecastSettings
+from fedgpt2.errors import UsageError
 from fedgpt2.observe.text import count
+from fedgpt2.units import volume
 
 __all__ = ["run"]
 
 _WORTH = 0.9  # a change is advised if it leaves at most this share of the time
+_USUAL_RANK = 16
 
 
 def run(settings: ForecastSettings) -> int:
     """Print the forecast. Raises UsageError."""
     found = forecast(settings)
-    print(json.dumps(asdict(found)) if settings.json else "\n".join(_lines(found)))
+    print(json.dumps(asdict(found)) if settings.json else "\n".join(_lines(found, _with_adapters(settings))))
     return 0
 
 
-def _lines(found: Forecast) -> Iterator[str]:
+def _with_adapters(settings: ForecastSettings) -> Forecast | None:
+    """Return the forecast for LoRA in place of fine-tuning all weights; None if that is no choice."""
+    if settings.lora.rank:
+        return None
+    try:
+        return forecast(replace(settings, lora=Lora(_USUAL_RANK)))
+    except UsageError:  # the other settings have passed, so this model cannot have such adapters
+        return None
+
+
+def _memory(found: Forecast) -> str:
+    return f"{volume(found.gpu_bytes['host'])} on the host's GPU, and {volume(found.gpu_bytes['miner'])} on each other"
+
+
+def _lines(found: Forecast, adapted: Forecast | None) -> Iterator[str]:
     speedup = found.hours_alone / found.hours
     verdict = f"{speedup:.1f} times as soon" if speedup > 1 else "so train on that one alone"
     yield f"about {found.hours:.3g} hours; the fastest machine alone takes {found.hours_alone:.3g}: {verdict}"
@@ -32,4 +50,7 @@ def _lines(found: Forecast) -> Iterator[str]:
         helps = found.hours_with_mirror <= _WORTH * found.hours
         mirror = f", and {found.hours_with_mirror:.3g} with a mirror (--mirror.store)" if helps else ""
         yield f"the validator's link is the limit: {found.hours_with_fast_validator:.3g} hours on a fast one{mirror}"
+    yield f"the group needs at least {_memory(found)}"
+    if adapted:
+        yield f"with --lora.rank {_USUAL_RANK}: about {adapted.hours:.3g} hours at these speeds, {_memory(adapted)}"
     yield "This is an estimate, by laws that were fitted to much smaller models (docs/planning.md)."

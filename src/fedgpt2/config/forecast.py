@@ -2,10 +2,17 @@
 
 from dataclasses import dataclass
 
-from fedgpt2.config.model import ModelSize
+from fedgpt2.config.model import Lora, ModelSize
 from fedgpt2.settings import Settings, setting
 
-__all__ = ["ForecastSettings", "ValidatorLink"]
+__all__ = ["ForecastSettings", "PlannedModel", "ValidatorLink"]
+
+
+@dataclass(frozen=True)
+class PlannedModel(ModelSize):
+    """The model of the run."""
+
+    init: str = setting("", "trained model to start from; its weights are not downloaded", common=True)
 
 
 @dataclass(frozen=True)
@@ -31,6 +38,13 @@ class ForecastSettings(Settings):
     tokens: int = setting(
         0, "tokens that one machine would train on; 0: 20 for each parameter", common=True, least=0, suffixes=True
     )
-    model: ModelSize = ModelSize()  # noqa: RUF009  (an immutable default)
+    model: PlannedModel = PlannedModel()
     validator: ValidatorLink = ValidatorLink()
     json: bool = setting(False, "print one JSON object", common=True)
+    lora: Lora = Lora()  # noqa: RUF009  (an immutable default)
+
+    def __post_init__(self) -> None:
+        model: object = self.model
+        if isinstance(model, ModelSize) and not isinstance(model, PlannedModel):  # as released programs pass it
+            object.__setattr__(self, "model", PlannedModel(model.preset))
+        super().__post_init__()
