@@ -64,11 +64,12 @@ def follow_the_docs(home, programs, repository, *model):
     )
 
 
+@pytest.mark.parametrize("rank", ["0", "16"], ids=["all weights", "merged adapters"])
 @pytest.mark.parametrize("model", ["distilbert/distilgpt2", "HuggingFaceTB/SmolLM2-135M-Instruct"])
-def test_llama_cpp_writes_what_transformers_writes(tmp_path, programs, repository, model):
+def test_llama_cpp_writes_what_transformers_writes(tmp_path, programs, repository, model, rank):
     from transformers import AutoModelForCausalLM, AutoTokenizer
 
-    done = follow_the_docs(tmp_path, programs, repository, "--model.init", model)
+    done = follow_the_docs(tmp_path, programs, repository, "--model.init", model, "--lora.rank", rank)
     assert done.returncode == 0, done.stderr
     tokenizer, network = (kind.from_pretrained(tmp_path / "my-gpt2") for kind in (AutoTokenizer, AutoModelForCausalLM))
     (tokens,) = network.generate(**tokenizer(PROMPT, return_tensors="pt"), max_new_tokens=TOKENS, do_sample=False)

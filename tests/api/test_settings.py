@@ -21,6 +21,7 @@ PROGRAMS = [MinerConfig(), ValidatorConfig(), TrainConfig(), SimulationConfig()]
 WORDS = {  # the values that decide other settings
     "direct": ["auto", "off"],
     "data.loss": ["assistant", "all"],
+    "lora.embeddings": ["template", "missing"],
     "codec.profile": [*PROFILES],
     "codec.state": ["fp32", "bf16"],
     "codec.update": ["none", "int8"],
@@ -130,7 +131,7 @@ def test_every_setting_arrives_by_every_way(defaults, tmp_path):
         number = flag.kind(flag.most or flag.default + 1) if other is None and not flag.many else None
         word = [each for each in WORDS.get(flag.key, ["other"]) if each != flag.default][-1]
         value = (word,) if flag.many else word if flag.kind is str else other if number is None else number
-        values = {flag.key: value}
+        values = {flag.key: 4 if flag.key == "lora.bits" else value}
         if flag.group == "chain":
             values = {"chain.netuid": 1, "chain.network": "test"} | values
         found = by_every_way(defaults, values, tmp_path / "settings.toml")
