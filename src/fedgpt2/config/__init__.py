@@ -3,9 +3,10 @@
 `sources` reads their values; `defaults` gives values to those that the user has left to the run.
 """
 
+from fedgpt2.config.base_model import BaseConsent, BaseSharing
 from fedgpt2.config.data import Data, DataSource
 from fedgpt2.config.following import Followers
-from fedgpt2.config.model import PRESETS, MinerModel, Model, ModelSize
+from fedgpt2.config.model import PRESETS, Lora, MinerModel, Model, ModelSize
 from fedgpt2.config.network import (
     Axon,
     Axons,
@@ -29,6 +30,8 @@ __all__ = [
     "Aggregation",
     "Axon",
     "Axons",
+    "BaseConsent",
+    "BaseSharing",
     "Chain",
     "Checkpoint",
     "Codec",
@@ -40,6 +43,7 @@ __all__ = [
     "Gradient",
     "Limits",
     "Log",
+    "Lora",
     "Metrics",
     "MinerChain",
     "MinerConfig",

@@ -4,9 +4,10 @@
 
 from dataclasses import KW_ONLY, dataclass
 
+from fedgpt2.config.base_model import BaseConsent, BaseSharing
 from fedgpt2.config.data import Data, DataSource
 from fedgpt2.config.following import Followers
-from fedgpt2.config.model import MinerModel, Model
+from fedgpt2.config.model import Lora, MinerModel, Model
 from fedgpt2.config.network import Axon, Axons, Chain, Limits, MinerChain, MinerLimits, MirrorStore, ReversePort, Wallet
 from fedgpt2.config.output import Checkpoint, Dashboard, Log, Metrics, MinerRun, Run
 from fedgpt2.config.takeover import Takeover
@@ -42,6 +43,8 @@ class MinerConfig(Settings):
     device: str = setting("cuda", _DEVICE, common=True)
     name: str = setting("", "name that others see", common=True)
     keep: str = setting("", "folder for final models that validators send; empty: take none")
+    _: KW_ONLY
+    base: BaseConsent = BaseConsent()
 
 
 @dataclass(frozen=True)
@@ -91,6 +94,8 @@ class ValidatorConfig(Settings):
     takeover: Takeover = Takeover()
     _: KW_ONLY
     epochs: float = setting(0.0, _EPOCHS, least=0, most=1e9)
+    lora: Lora = Lora()
+    base: BaseSharing = BaseSharing()
 
 
 @dataclass(frozen=True)
@@ -153,3 +158,4 @@ class SimulationConfig(Settings):
         0, "number of tokens to train on, such as 3.7M; 0: no limit", common=True, least=0, suffixes=True
     )
     epochs: float = setting(0.0, _EPOCHS, least=0, most=1e9)
+    lora: Lora = Lora()

@@ -5,7 +5,8 @@ Letters in shapes: b windows of t tokens, n tokens, c width, v vocabulary, w the
 """
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from functools import partial
 
@@ -16,7 +17,7 @@ from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint
 
 from fedgpt2.errors import UsageError
-from fedgpt2.model.head import CHUNK, Check, Softmax, logits_width, softmax_gradient
+from fedgpt2.model.head import CHUNK, FROZEN_ROWS, Check, Softmax, TrainedRows, logits_width, softmax_gradient
 from fedgpt2.model.state import FlatState
 from fedgpt2.types import ModelShape, architecture_of
 
@@ -75,6 +76,8 @@ class Network(nn.Module, ABC):
 
     weights: FlatState
     logit_cap: float | None = None  # see `head.head_loss`
+    logit_tokens: Mapping[torch.dtype, int] = CHUNK  # whose logits are in memory at once
+    can_compile = True
 
     def __init__(self, shape: ModelShape) -> None:
         super().__init__()
@@ -98,6 +101,14 @@ class Network(nn.Module, ABC):
         starts = (positions.flatten() == 0).nonzero().flatten().tolist()
         documents = tokens.reshape(1, -1).tensor_split(starts[1:], 1)
         return torch.cat([self.hidden_states(each, run) for each in documents], 1).view(*tokens.shape, -1)
+
+    def turn(self) -> AbstractContextManager[object]:
+        """Return the context of a pass. Networks that share the memory for their activations take turns in it."""
+        return nullcontext()
+
+    def fit(self, length: int, most: int) -> tuple[int, bool]:
+        """Return how many of `most` windows a gradient should try at once, and whether with `Kernels.recomputing`."""
+        return most, False
 
     def can_fuse(self, length: int) -> bool:
         """Whether the network has a `fused_loss`, faster than autograd, for windows of `length` tokens to read."""
@@ -131,6 +142,11 @@ class Network(nn.Module, ABC):
         return self.get_parameter(self.shape.spec().head)
 
     @property
+    def trained_rows(self) -> TrainedRows | None:
+        """What is added to a few rows of a frozen `head`."""
+        return None
+
+    @property
     def device(self) -> torch.device:
         """The device of the weights."""
         return self.weights.device
@@ -155,6 +171,12 @@ class Network(nn.Module, ABC):
             self._owners[owner].register_parameter(leaf, parameter)
         self.weights = weights
         return self
+
+    def move_constants(self, device: torch.device) -> None:
+        """Move the buffers of all modules to `device`."""
+        for module in self.modules():
+            for name, constant in module.named_buffers(recurse=False):
+                setattr(module, name, constant.to(device))
 
     def bind_grads(self, grads: FlatState | None) -> None:
         """Like `bind` with the present weights, but without making new parameters; `grads` must be like `weights`."""
@@ -191,7 +213,13 @@ class Network(nn.Module, ABC):
 
     def logits(self, hidden: Float[Tensor, "*n c"]) -> Float[Tensor, "*n v"]:
         """Compute the logits of every token of the vocabulary."""
-        logits, cap = F.linear(hidden, self.head), self.logit_cap
+        if self.head.dtype == torch.float32:
+            logits = F.linear(hidden, self.head)
+        else:
+            logits = torch.cat([F.linear(hidden, rows.float()) for rows in torch.split(self.head, FROZEN_ROWS)], -1)
+        if trained := self.trained_rows:
+            logits = logits.index_add(-1, trained.tokens, F.linear(hidden, trained.values))
+        cap = self.logit_cap
         return logits if cap is None else cap * torch.tanh(logits / cap)
 
     def scores(self, dtype: torch.dtype) -> Float[Tensor, "n w"]:
@@ -200,9 +228,10 @@ class Network(nn.Module, ABC):
         It is kept between calls. If it were freed, other data could take a part of it, and the next logits would need
         new memory.
         """
-        size, rows = logits_width(self.shape.vocab_size, self.device), CHUNK[dtype]
+        size = logits_width(self.shape.vocab_size, self.device)
+        rows = self.logit_tokens[dtype]
         if self._scores is None or self._scores.device != self.device:
-            most = max(count * each.itemsize for each, count in CHUNK.items())
+            most = max(count * each.itemsize for each, count in self.logit_tokens.items())
             self._scores = torch.empty(most * size, dtype=torch.uint8, device=self.device)
         return self._scores.view(dtype)[: rows * size].view(rows, size)
 

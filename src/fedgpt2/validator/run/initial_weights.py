@@ -1,18 +1,45 @@
 """Fetch the weights with which a new run begins, with a progress bar, and so that Ctrl-C ends the download."""
 
-from fedgpt2.config import Model
+from collections.abc import Callable
+from typing import TypeVar
+
+from fedgpt2.config import Model, ValidatorConfig, path_of
 from fedgpt2.event_loop import Stop, Stopped, off_loop, until_stopped
 from fedgpt2.model.state import FlatState
 from fedgpt2.observe.observer import Observer
 from fedgpt2.observe.text import announced
-from fedgpt2.pretrained.folder import initial_weights
+from fedgpt2.pretrained.bases.fetching import check_consent
+from fedgpt2.pretrained.bases.origin import restore_base
+from fedgpt2.pretrained.folder import initial_weights, with_base
 
-__all__ = ["fetch_initial_weights"]
+__all__ = ["fetch_base", "fetch_initial_weights"]
+
+T = TypeVar("T")
 
 
 async def fetch_initial_weights(model: Model, stop: Stop, observer: Observer) -> FlatState | None:
     """Return the weights that `--model.init` names, if any. Raises Stopped, and what `initial_weights` raises."""
-    async with announced(f"fetching the weights of {model.init}", observer.waiting) as show:
+    return await _fetch(initial_weights, model, stop, observer)
+
+
+async def fetch_base(config: ValidatorConfig, stop: Stop, observer: Observer) -> Model:
+    """Fetch the adapters' base, if any; return the model with its digest. Raises Stopped, UsageError or SetupError."""
+    adapters = config.model.shape.lora
+    if not adapters:
+        return config.model
+    check_consent(config.base)
+
+    def restored(model: Model, progress: Callable[[float], None]) -> Model:
+        restore_base(adapters.base, path_of("--run.dir", config.run.dir), (*config.base.allow, model.init), progress)
+        return model
+
+    return await _fetch(restored if adapters.base else with_base, config.model, stop, observer)
+
+
+async def _fetch(
+    fetch: Callable[[Model, Callable[[float], None]], T], model: Model, stop: Stop, observer: Observer
+) -> T:
+    async with announced(f"fetching the weights of {model.init or 'the base model'}", observer.waiting) as show:
 
         def progress(share: float) -> None:
             # Python waits for the hub's threads when it exits, so they must end too.
@@ -20,4 +47,4 @@ async def fetch_initial_weights(model: Model, stop: Stop, observer: Observer) ->
                 raise Stopped
             show(share)
 
-        return await until_stopped(stop, off_loop(initial_weights, model, progress))
+        return await until_stopped(stop, off_loop(fetch, model, progress))
