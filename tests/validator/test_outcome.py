@@ -30,7 +30,8 @@ def test_a_run_is_not_blamed_if_its_loss_was_ever_lower_or_is_unknown(records):
         (rounds(None, applied=False, reason="non_finite"), "lower --optimizer.lr"),
         (rounds(6.0, 4.6), "lower --optimizer.lr"),
         (rounds(4.1, reason="halved"), "lower --optimizer.lr"),
-        (rounds(4.0, 3.9999999), "higher --optimizer.lr"),
+        (rounds(4.0, 3.9999999, lr=1e-9), "higher --optimizer.lr"),
+        (rounds(*[4.0] * 12, lr=1e-3), "higher --optimizer.lr"),
         (rounds(4.0, applied=False, reason="too_few"), "--aggregation.rule"),
     ],
 )
@@ -41,6 +42,10 @@ def test_the_likely_setting_is_named(records, advice):
 def test_a_short_trial_may_end_a_little_above_its_first_loss():
     assert why_nothing_learnt(rounds(4.6, 4.1)) is None
     assert why_nothing_learnt(rounds(*[4.1] * 12))
+
+
+def test_a_short_trial_with_a_usual_rate_may_end_where_it_began():
+    assert why_nothing_learnt(rounds(4.0, lr=1e-3)) is None
 
 
 @pytest.mark.federation

@@ -11,6 +11,7 @@ __all__ = ["why_nothing_learnt"]
 
 _ROUNDING = 1e-5  # nats; a held-out loss that moves less has not moved
 _TRIAL_STEPS, _TRIAL_RISE = 10, 1.1  # in so few steps, the loss may rise by this factor with the right settings
+_IDLE_RATE = 1e-6  # a few steps with this learning rate change next to nothing
 _TOO_HIGH = "The learning rate is likely too high: use a lower --optimizer.lr or leave it out, in another --run.dir"
 _TOO_LOW = "The learning rate is likely too low: use a higher --optimizer.lr or leave it out, in another --run.dir"
 _TOO_FEW = (
@@ -22,14 +23,16 @@ def why_nothing_learnt(records: Iterable[RoundRecord]) -> str | None:
     """Return the finding and advice if a run took no step, or its held-out loss was never below the first; else None.
 
     `records`: all rounds from the first. Those after the first lower loss are not read. A trial of a few steps may
-    end a little above its first loss, unless the loss gate objected to most of them.
+    end at or a little above its first loss, unless the loss gate objected to most of them.
     """
     first: float | None = None
     lowest: float | None = None
     skipped: Counter[str | None] = Counter()
     steps = halved = 0
+    highest_rate = 0.0
     for record in records:
         steps += record.applied
+        highest_rate = max(highest_rate, record.learning_rate)
         halved += record.reason == SkipReason.HALVED
         if not record.applied:
             skipped[record.reason] += 1
@@ -49,7 +52,8 @@ def why_nothing_learnt(records: Iterable[RoundRecord]) -> str | None:
     has_risen = lowest > first + _ROUNDING
     full_steps = steps - halved
     is_trial = steps <= _TRIAL_STEPS and full_steps >= halved + skipped[SkipReason.LOSS_GATE]
-    if has_risen and is_trial and lowest < _TRIAL_RISE * first:
+    could_move = has_risen or highest_rate > _IDLE_RATE  # the effects of a few real steps may cancel by chance
+    if could_move and is_trial and lowest < _TRIAL_RISE * first:
         return None
     advice = _TOO_HIGH if has_risen else _TOO_LOW
     return f"the run learnt nothing: its held-out loss began at {loss(first)}, and was {loss(lowest)} at best. {advice}"
