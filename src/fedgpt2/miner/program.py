@@ -243,8 +243,9 @@ def _news_reader(config: MinerConfig, miner: Miner, stop: Stop, screen: MinerScr
 
 
 async def _leave(server: Server, signer: Signer, called: Sequence[ValidatorAddress]) -> None:
-    await server.stop()  # first, or a validator would connect the miner again
-    await asyncio.gather(*(take_leave(signer, each) for each in called))
+    # The server stops first, or a validator would connect the miner again. But the farewell does not wait for its last
+    # requests: in that second, a validator would take the closed connections for a crash.
+    await asyncio.gather(server.stop(), *(take_leave(signer, each) for each in called))
 
 
 async def _open(config: MinerConfig, server: Server, hotkey: Hotkey, say: Callable[[str], None]) -> str:
