@@ -7,8 +7,8 @@ link nor pause, and the best of three settings. Times are calculated as if these
 the adapters those of Llama-3.2-1B. All have 100/20 Mbit/s and 40 ms, the host too, and there is no mirror.
 
 The group has the planner, rule, gate and audits of a real run, and --factor times the tokens. One sequence here stands
-for more than a whole default batch, so each miner's step gets one. The claim holds if the group reaches the single
-machine's last loss at least 2.2 times as soon.
+for more than a whole default batch, so each miner's step gets one. The claim holds if the group ends its whole run, at
+the single machine's last loss or below, at least 2.2 times as soon.
 """
 
 import argparse
@@ -44,13 +44,11 @@ SETTINGS = ("1.2e-3x1", "2.5e-3x1", "2.5e-3x2")
 def group_flags(model: str, speed: float) -> str:
     """Return the flags of four machines whose links are slower by as much as their adapters are smaller."""
     smaller = sized(Model(init=model), Lora(RANK)).shape.spec().parameters / REAL_MODEL.shape.spec().parameters
-    # The emulation divides the host's link among all miners, but the host's own does not use it.
-    host = smaller * MACHINES / (MACHINES - 1)
     return (
         f"--miners {MACHINES} --emulate.speed {speed} --emulate.delay 40 --emulate.pause {PAUSE} "
         f"--emulate.down {100 * smaller} --emulate.up {20 * smaller} "
-        f"--emulate.validator_down {100 * host} --emulate.validator_up {20 * host} "
-        f"--optimizer.critical_batch {MACHINES * SEQ_LEN} --run.eval_every 32"
+        f"--emulate.validator_down {100 * smaller} --emulate.validator_up {20 * smaller} --emulate.host true "
+        f"--optimizer.critical_batch {MACHINES * SEQ_LEN} --run.eval_every 64"
     )
 
 
@@ -59,9 +57,9 @@ def measure(given: argparse.Namespace, flags: str, speed: float) -> dict[str, An
     shared = f"--lora.rank {RANK} --data.seq_len {SEQ_LEN} --run.threads 1 --run.seed {given.seed}"
     words = f"{shared} --run.eval_windows {given.eval_windows} {flags}".split()
     config = parse(SimulationConfig(), ["--model.init", given.model, "--data.source", given.text, *words], prog="")
-    seen = Records(until=0.0)
+    seen = Records()
     began = time.process_time()
-    asyncio.run(run_simulation(config, seen.stop, seen))
+    asyncio.run(run_simulation(config, observer=seen))
 
     seconds = 0.0
     curve = [[seconds, seen.rounds[0].initial_val_loss]]
@@ -96,7 +94,7 @@ def main() -> int:
     parser.add_argument("--keep", type=Path, help="a folder for the single machine's runs, which a later start reuses")
     parser.add_argument("--model", default="distilbert/distilgpt2")
     parser.add_argument("--tokens", type=int, default=102_400)
-    parser.add_argument("--factor", type=float, default=1.75)
+    parser.add_argument("--factor", type=float, default=1.6)
     parser.add_argument("--settings", nargs="+", default=SETTINGS, help="of one machine: RATExSEQUENCES")
     parser.add_argument("--eval_windows", type=int, default=64)
     parser.add_argument("--seed", type=int, default=1)
@@ -117,10 +115,9 @@ def main() -> int:
 
     flags = f"{group_flags(given.model, speed)} --tokens {round(given.factor * given.tokens)} {given.flags}"
     group = measure(given, flags, speed)
-    reached = next((seconds for seconds, loss in group["curve"][1:] if loss <= best["loss"]), None)
-    speedup = best["seconds"] / reached if reached else None
+    speedup = best["seconds"] / group["seconds"]
     same_text = abs(group["curve"][0][1] - best["curve"][0][1]) < 1e-4  # or the losses could not be compared
-    holds = same_text and speedup is not None and speedup >= TARGET
+    holds = same_text and group["loss"] <= best["loss"] and speedup >= TARGET
     document = {"commit": commit(), "hardware": hardware(), "model": given.model, "alone": alone, "best": best}
     print(json.dumps(document | {"group": group, "same_text": same_text, "speedup": speedup, "holds": holds}))
     return 0 if holds else 1

@@ -54,14 +54,16 @@ def forecast(
     resolved = resolve(replace(validator, tokens=given.tokens))
     run = run_of(resolved, given.validator.pause)
     weights = body_bytes(resolved.model.shape, ROUNDED_CODEC, "state")
+    has_base = bool(resolved.model.shape.spec().frozen)  # a step on adapters takes next to no time
+    step_tokens = 0.0 if has_base and isinstance(given.step_tokens, Auto) else given.step_tokens
     choice = _choice(run, given, speeds, given.validator)
     mirrored = _choice(run, given, speeds, replace(given.validator, mirror=True))
     unlimited = _choice(run, given, speeds, ValidatorLink(0.0, 0.0))
     return Forecast(
-        hours=_hours(run, choice, weights, given.step_tokens),
-        hours_alone=_hours_alone(run, max(speeds), given.step_tokens),
-        hours_with_mirror=_hours(run, mirrored, weights, given.step_tokens),
-        hours_with_fast_validator=_hours(run, unlimited, weights, given.step_tokens),
+        hours=_hours(run, choice, weights, step_tokens),
+        hours_alone=_hours_alone(run, max(speeds), step_tokens),
+        hours_with_mirror=_hours(run, mirrored, weights, step_tokens),
+        hours_with_fast_validator=_hours(run, unlimited, weights, step_tokens),
         tokens=run.tokens,
         gpu_bytes=gpu_bytes(resolved),
         group_tokens=round(run.tokens * choice.estimate.token_factor),

@@ -213,7 +213,7 @@ TABLE: Sequence[Default] = (
     Default(
         {"optimizer.critical_batch": 8192, "optimizer.batch": 65_536},
         LORA & GRADIENTS & not_given("optimizer.batch"),
-        "adapters learn less from large steps, but a streaming order holds several",
+        "adapters learn less from large batches",
     ),
     Default({"optimizer.critical_batch": 0}, ALWAYS, "the batch is small, or given"),
     Default({"optimizer.batch": _TUNING_BATCH}, TUNING, "nanoGPT's batch for fine-tuning"),

@@ -43,9 +43,9 @@ class ForecastSettings(Settings):
     up: tuple[str, ...] = setting(("20",), "Mbit/s from the miners: one number, or one for each", common=True)
     delay: float = setting(40.0, "round-trip time in ms", least=0)
     step_tokens: float = setting(
-        3300.0,
+        auto(3300.0),
         "an optimizer step takes as long as so many tokens",
-        note="The default is an estimate for Muon on an RTX 4090.",
+        note="The default is an estimate for Muon on an RTX 4090, and 0 with `--lora.rank`.",
         least=0,
     )
     tokens: int = setting(
