@@ -7,7 +7,7 @@
 Each is `fedgpt2 simulate` with its defaults, rule, gate and audits. Times are those that `--emulate` calculates for
 GPT-2 small: miners of 110,000 tokens/s on 100/20 Mbit/s and 40 ms, and a validator with a pause of 0.5 s.
 `speedup_groups.py` has the groups, and the cost of an optimizer step. `alone` is one machine without link or pause, by
-default on 20 tokens a parameter. Prints a line of JSON for results/groups.jsonl.
+default on 20 tokens a parameter. Prints a line of JSON for results/speedup.jsonl.
 """
 
 import argparse
@@ -33,7 +33,7 @@ from fedgpt2.observe.observer import Observer
 from fedgpt2.protocol.round_record import RoundRecord
 from fedgpt2.simulate.program import run_simulation
 from fedgpt2.validator.miners.collector import Collector
-from speedup_groups import GROUPS, SCALE, SPEED, STEP_TOKENS
+from speedup_groups import GROUPS, SCALE, SPEED, STEP_TOKENS, seconds_alone
 
 PAUSE = 0.5
 EMULATION = {
@@ -91,7 +91,7 @@ def measure(group: str, config: SimulationConfig) -> dict[str, Any]:
     seconds, curve = 0.0, []
     for record in seen.rounds:
         longest = max(each.seconds for each in record.miners)
-        seconds += (record.tokens * SCALE + STEP_TOKENS) / SPEED if alone else config.emulate.pause + longest
+        seconds += seconds_alone(record.tokens, steps=1) if alone else config.emulate.pause + longest
         curve += [[round(seconds), round(record.val_loss, 4)]] if record.val_loss is not None else []
     answers = [miner for record in seen.rounds for miner in record.miners if miner.admitted]
     streams = [each.plan.streaming for each in seen.rounds if each.plan and each.plan.streaming]

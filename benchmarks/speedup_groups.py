@@ -11,6 +11,11 @@ SCALE = round(PRESETS["small"].spec().parameters / PRESETS["scale"].spec().param
 STEP_TOKENS = round(0.030 * SPEED * 9792 / 904)
 
 
+def seconds_alone(tokens: int, steps: int) -> float:
+    """Return the time that stands for so many tokens and optimizer steps of the scale model, on one machine."""
+    return (tokens * SCALE + steps * STEP_TOKENS) / SPEED
+
+
 @dataclass(frozen=True)
 class Group:
     """Miners on 100/20 Mbit/s."""
