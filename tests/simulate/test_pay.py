@@ -87,10 +87,8 @@ def test_a_free_rider_gets_neither_pay_nor_weight_and_takes_none_from_others(run
 
 @LONG
 def test_who_works_once_and_then_replays_is_paid_for_that_round(run):
-    (hostile,), honest, rounds = run(miners=3, byzantine=1, attack="replay_aggregate", rounds=4)
-    assert [miner.weight for miner in rounds[2].miners if miner.hotkey == hostile.hotkey] == [0.0]
-    # Noise in a later audit may look like a faint trace, which restores at most the verified share of the weight.
-    assert hostile.weight < 0.5 * max(miner.weight for miner in honest)
+    (hostile,), honest, _ = run(miners=3, byzantine=1, attack="replay_aggregate", rounds=4)
+    assert hostile.weight == 0.0
     assert hostile.pay / honest[0].pay == pytest.approx(1 / 4, abs=0.1)
 
 
