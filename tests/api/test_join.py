@@ -112,9 +112,7 @@ def party(tmp_path, words, monkeypatch, capsys):
         yield Party(tmp_path, f"text:{words}", stack, capsys)
 
 
-def test_friends_come_and_go_while_the_run_goes_on(party, monkeypatch):
-    # Only the farewell may end the wait for a friend here. On a busy machine, the failure detector could be first.
-    monkeypatch.setattr("fedgpt2.link.liveness.Liveness.check", lambda *_arguments, **_more: None)
+def test_friends_come_and_go_while_the_run_goes_on(party):
     assert party.host().endswith("--text")  # no link that would stall
     assert "--text" in party.invite(code=2)
     for_ada, for_bob = party.invite("--text", "--note", "Ada"), party.invite("--text", "--people", "2")

@@ -243,8 +243,8 @@ def _news_reader(config: MinerConfig, miner: Miner, stop: Stop, screen: MinerScr
 
 
 async def _leave(server: Server, signer: Signer, called: Sequence[ValidatorAddress]) -> None:
-    # The server stops first, or a validator would connect the miner again. But the farewell does not wait for its last
-    # requests: in that second, a validator would take the closed connections for a crash.
+    # The server begins to stop first, or a validator would connect the miner again. Its open requests may take another
+    # second. A validator that was told only then would already have taken the closed connections for a crash.
     await asyncio.gather(server.stop(), *(take_leave(signer, each) for each in called))
 
 
