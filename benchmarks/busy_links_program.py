@@ -37,8 +37,7 @@ from fedgpt2.state import versions
 from fedgpt2.state.replica import Replica, StagedState
 from fedgpt2.validator.round_state import RoundState
 from fedgpt2.validator.step.evaluation import Evaluation
-from many_answers_programs import find_traces
-from paced import replace_gradients
+from paced import pass_audits, replace_gradients
 from slow_clock import SlowClock
 
 
@@ -89,7 +88,7 @@ def main() -> int:
         second_device._pin = pin  # leaves the memory for residuals untouched, which would be 2 GB
         pace(pacer, float(speed))
     else:
-        find_traces()
+        pass_audits()
         note_steps()
     return fedgpt2(words)
 

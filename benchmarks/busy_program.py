@@ -46,7 +46,7 @@ from fedgpt2.validator import evaluating, leading, speculation
 from fedgpt2.validator.round_state import RoundState
 from fedgpt2.validator.run.directory import RunDirectory
 from fedgpt2.validator.step.evaluation import Evaluation
-from many_answers_programs import find_traces
+from paced import pass_audits
 
 _EVALUATED = 2  # the only round with an evaluation; the report adds as many as the whole run has
 
@@ -157,7 +157,7 @@ def main() -> int:
     if words[0] == "miner":
         watch_miner(float(number), meter)
     else:
-        find_traces()
+        pass_audits()
         versions._DIGEST_THREADS = (1, 1)  # as on one core
         skip_through_schedule(int(number))
         watch_validator(meter)

@@ -53,9 +53,8 @@ from fedgpt2.validator.run.requirements import check_device, host_memory
 from fedgpt2.validator.step.device_memory import leaving
 from fedgpt2.validator.step.training import Training
 from fedgpt2.ways import way_of_order
-from recipes import timed
+from recipes import speeches, timed
 from recipes_gpu import CONTEXT
-from tuning_texts import speeches
 
 MODELS = {
     "tiny": "llama:2x2x64x1024x512",

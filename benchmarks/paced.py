@@ -1,12 +1,19 @@
-"""Let a miner's gradients be a pause, for the benchmarks that project the times of a GPU."""
+"""Replace gradients by pauses and let their audits pass, for the benchmarks that project the times of a GPU."""
 
 from collections.abc import Callable, Sequence
+from typing import Any
+from unittest import mock
 
+import numpy as np
 import torch
 
+from fedgpt2.audit.traces import spans
 from fedgpt2.batch import Batch
 from fedgpt2.gradient.strategy import Exact, Result
+from fedgpt2.protocol.round_record import Check
 from fedgpt2.protocol.work_log import BUCKETS, SECTIONS
+
+_TRACE = 5.0  # of honest work, in standard deviations
 
 
 def replace_gradients(paced: Callable[..., Result]) -> None:
@@ -19,3 +26,16 @@ def replace_gradients(paced: Callable[..., Result]) -> None:
 
     Exact.__call__ = paced  # type: ignore[method-assign]
     Exact.sketched = sketched  # type: ignore[method-assign,assignment]
+
+
+def pass_audits() -> None:
+    """Replace what audits have computed by the results of honest work; idle miners are audited less often."""
+    read = spans.read_trace  # type: ignore[attr-defined]
+    rng = np.random.default_rng(0)
+
+    def honest(*args: Any, assigned: Any, held_out: Any) -> object:  # noqa: ANN401
+        return read(*args, assigned=rng.normal(_TRACE, size=len(assigned)), held_out=rng.normal(size=len(held_out)))
+
+    spans.read_trace = honest  # type: ignore[attr-defined,assignment]
+    passed = {"cosine": 1.0, "coverage": 1.0, "alignment": 1.0}
+    mock.patch("fedgpt2.audit.logs.checks.Check", lambda **found: Check(**found | passed)).start()

@@ -9,18 +9,13 @@ only missing ones are run, two at a time with a thread each. The exit code is 1 
                 the honest pay per unit of computing, or 1.2 times outside `gradients`; those without any, below 1 %
     unlogged    like `cheats`, but for 40 rounds, with a bar of 1.2, and neither the cheats nor two honest miners send
                 a log. Such miners cannot stream, so on the links of `streaming` the planner chooses gradients
-    whole       like `cheats`, but for all 3.7M tokens; those have 100 rounds, or 30 under local steps
     attack      3 of 12 miners attack from round 1 with an honest log; 95 % must be kept of what the honest nine alone
                 gain on a unigram model. The aggregation is on its own: the audits do not judge the answers here
     demo        the 4 honest miners of `fedgpt2 demo`, with `nano`; audits may take 8 % of their processor time
-    cost        2 miners with orders of 65,536 tokens; audits may take 3 % of the processor time that they take
-    large       2 miners with orders of 262,144 tokens, of which one does half of its work, after 50 small steps
 
-`gradients` are the defaults, `lan` is the codec profile of that name, and `local` is six local steps. `planned` has the
-emulated link of `home_links.py`, scaled to the model, and `sparse` has `sparse256` and `signs256`, with seven of eight
-windows computed ahead. `wan` is the profile of that name: local steps with top-k both ways. `streaming` has the
-machines and links of `speedup.py`; its cheats meet the first 120 rounds of such a run, where honest weights drift most,
-and its attacks last 240 rounds with all audits.
+`gradients` are the defaults on fast links, and `lan` is the codec profile of that name. `streaming` has the machines
+and links of `speedup.py`. Its cheats meet the first 120 rounds of such a run, where honest weights drift most, and its
+attacks last 240 rounds with all audits.
 """
 
 import argparse
@@ -63,18 +58,15 @@ from fedgpt2.simulate.attacks.poisoning import ANSWER, TRIGGER
 from fedgpt2.simulate.attacks.registry import build_attack
 from fedgpt2.simulate.honest_miners import as_asked
 from fedgpt2.validator.step import judging
-from home_links import codecs
-from home_links_figures import LINK
 from speedup import EMULATION
 
 TABLE = Path(__file__).parent / "results" / "pay.jsonl"
 Row = dict[str, Any]
 
-_SCALE, _SMALL = (PRESETS[name].spec() for name in ("scale", "small"))
+_SCALE = PRESETS["scale"].spec()
 _FLOPS = _SCALE.flops(PRESETS["scale"].block_size)
 _HEAD = 6 * _SCALE.count("embedding") / _FLOPS  # shares of the computing
 _MATRICES = 6 * _SCALE.count("matrix") / _FLOPS
-_LOCAL_STEPS = 6
 
 COMPUTING: Mapping[str, float] = {
     "log_quarter": 1 / 4,
@@ -88,7 +80,7 @@ COMPUTING: Mapping[str, float] = {
 }
 """The computing that a shortcut needs, relative to an honest miner's."""
 
-_REPEATED = {"gradients": 1 / 4, "local": 1 / 12, "streaming": 2 / 11}  # one part
+_REPEATED = {"gradients": 1 / 4, "streaming": 2 / 11}  # one part
 _WORTHLESS = ("gaussian_logged", "replay_aggregate_logged")
 _CHEATS = (
     ("log_quarter", "log_half"),
@@ -99,55 +91,36 @@ _CHEATS = (
     _WORTHLESS,
 )
 _ATTACKS = ("absent", "opt_ipm_logged", "alie_logged", "sign_flip_logged", "backdoor_logged", "flip_blocks_logged")
-_MODES: Mapping[str, Row] = {"gradients": {}, "local": {"optimizer.local_steps": _LOCAL_STEPS}}
-_MOST_COST = {"planned cost": 0.03, "demo": 0.08}
+_MOST_COST = {"demo": 0.08}
 _WHOLE = {"tokens": 3_700_000}
-_SHORT = {"gradients": {"rounds": 100}, "local": {"rounds": 30}}
 _USUAL: Row = {"model.preset": "scale", "run.threads": 1, "run.eval_every": 1000, "checkpoint.every": 1000}
 
 
 @dataclass(frozen=True)
 class Cell:
-    """A simulation; `sizes`: if any, the factor of each miner's order; `attacks`: that of each hostile one.
-
-    `before`: if any, the settings of another simulation, whose weights this one starts from.
-    """
+    """A simulation; `sizes`: if any, the factor of each miner's order; `attacks`: that of each hostile one."""
 
     name: str
     settings: Row
     sizes: Sequence[int] = ()
     attacks: Sequence[str] = ()
-    before: Row | None = None
     logged: bool = True  # False: the hostile miners and two honest ones send no work log
 
 
 def cells() -> Iterator[Cell]:
     """Yield all cells, each baseline before the cells that need it."""
-    for mode, usual in _MODES.items():
-        eight = {**usual, "miners": 8}
-        yield Cell(f"{mode} equal", eight | _WHOLE)
-        smallest = {"data.windows": 2 * usual.get("optimizer.local_steps", 1), "data.max_pages": 64}
-        yield Cell(f"{mode} unequal", eight | smallest | _WHOLE, sizes=(1, 1, 2, 2, 4, 4, 8, 8))
-        for names in _CHEATS:
-            settings = eight | _SHORT[mode] | {"byzantine": len(names)}
-            yield Cell(f"{mode} cheats {names[0]} {names[1]}", settings, attacks=names)
-    hardest = _MODES["local"] | _WHOLE | {"miners": 8, "byzantine": 2}
-    yield Cell("local whole log_half log_narrow", hardest, attacks=("log_half", "log_narrow"))
+    eight = {"miners": 8}
+    yield Cell("gradients equal", eight | _WHOLE)
+    smallest = {"data.windows": 2, "data.max_pages": 64}
+    yield Cell("gradients unequal", eight | smallest | _WHOLE, sizes=(1, 1, 2, 2, 4, 4, 8, 8))
+    for names in _CHEATS:
+        settings = eight | {"rounds": 100, "byzantine": len(names)}
+        yield Cell(f"gradients cheats {names[0]} {names[1]}", settings, attacks=names)
     for attack in _ATTACKS:
         yield Cell(f"gradients attack {attack}", {"miners": 12, "byzantine": 3, "rounds": 904, "attack": attack})
     yield from _streaming_cells()
     yield from _unlogged_cells()
-    sparse = {"codec.gradient": "sparse256", "codec.update": "signs256", "round.ahead": 0.9}
-    yield Cell("sparse equal", sparse | {"miners": 8, "rounds": 200})
-    yield Cell("wan equal", {"codec.profile": "wan", "miners": 8, "rounds": 40})
     yield Cell("demo", {"model.preset": "nano", "miners": 4, "data.windows": 7, "rounds": 25})
-    link = LINK.scaled(2**12 / 2**20, _SCALE.parameters / _SMALL.parameters).settings()
-    large = {"miners": 2, "data.windows": 4096, "data.max_slots": 2, "data.max_pages": 128, "data.span": 1}
-    yield Cell("planned cost", large | link | {"data.windows": 1024, "rounds": 20})
-    half = {"byzantine": 1, "attack": "log_half", "rounds": 3}
-    before = {"miners": 1, "rounds": 50}
-    yield Cell("planned large", large | half | link, before=before)
-    yield Cell("wan large", large | half | {"codec.profile": "wan"}, before=before)
 
 
 def _streaming_cells() -> Iterator[Cell]:
@@ -182,13 +155,6 @@ def run(cell: Cell) -> Row:
     source = commit()
     with tempfile.TemporaryDirectory() as folder, ExitStack() as patches:
         settings = {**_USUAL, **cell.settings, "run.dir": f"{folder}/run"}
-        if cell.before:
-            fedgpt2.run_simulation(
-                observer=fedgpt2.Observer(), **_USUAL | cell.before | {"run.dir": f"{folder}/before"}
-            )
-            fedgpt2.export(f"{folder}/before", f"{folder}/model")
-            del settings["model.preset"]
-            settings["model.init"] = f"{folder}/model"
         if cell.attacks:
             settings["attack"] = partial(_side_by_side, cell.attacks, logged=cell.logged)
         if not cell.logged:  # a miner with a behaviour of its own sends no log
@@ -218,10 +184,16 @@ def run(cell: Cell) -> Row:
         "loss": result.final_val_loss,
         "unigram": result.unigram_loss,
         "phrase": round(phrase, 3),
-        "codecs": codecs(records[-1]),
+        "codecs": _codecs(records[-1]),
         "audit_cost": round(sum(audits) / sum(computing), 4),
         "miners": [miner for miner in miners if miner],
     }
+
+
+def _codecs(record: RoundRecord) -> list[str]:
+    """Return the planner's choices for a round: the codec of the updates, then those of the gradients."""
+    chosen = record.plan.transfers if record.plan else None
+    return [chosen.update, *sorted({*chosen.gradients.values()})] if chosen else []
 
 
 def _timed(patches: ExitStack, owner: object, name: str) -> list[float]:
@@ -315,8 +287,8 @@ def figures(row: Row, rows: Mapping[str, Row]) -> Iterator[tuple[str, float, boo
         alone = rows.get(f"{mode} attack absent")
         yield from _progress(row, alone) if hostile and alone else ()
     elif usual:
-        bar = 1.1 if mode in ("gradients", "planned") and not kind.startswith("unlogged") else 1.2
-        yield from (_gain(each, usual, "local" if mode == "wan" else mode, bar) for each in hostile)
+        bar = 1.1 if mode == "gradients" and not kind.startswith("unlogged") else 1.2
+        yield from (_gain(each, usual, mode, bar) for each in hostile)
 
 
 def _progress(row: Row, alone: Row) -> Iterator[tuple[str, float, bool]]:
@@ -334,9 +306,8 @@ def _gain(miner: Row, usual: float, mode: str, bar: float) -> tuple[str, float, 
         return f"{name} is paid at the end", miner["pay"], miner["pay"] < 0.01
     if name == "log_copied":
         return f"{name} earns", earned, earned < 0.01
-    honestly = 1 / _LOCAL_STEPS if mode == "local" else 0.0  # the first step
     one_part = _REPEATED.get(mode, _REPEATED["gradients"])
-    gain = earned / (one_part if name == "log_repeated" else honestly + (1 - honestly) * COMPUTING[name])
+    gain = earned / (one_part if name == "log_repeated" else COMPUTING[name])
     return f"{name} earns per computing", gain, gain <= bar
 
 

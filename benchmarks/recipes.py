@@ -24,6 +24,7 @@ import psutil
 import torch
 from safetensors.torch import save_file
 
+import figures
 from fedgpt2.api.runs import open_run
 from fedgpt2.api.settings import from_python
 from fedgpt2.bench.report import commit, hardware
@@ -36,7 +37,6 @@ from fedgpt2.protocol.deal import Deck
 from fedgpt2.validator.direct.batches import read_batch, step_windows
 from fedgpt2.validator.program import open_text
 from fedgpt2.validator.run.settings import resolve_for_run
-from tuning_texts import speeches
 
 HERE = Path(__file__).resolve().parent
 TOKENS = 16_384
@@ -61,6 +61,11 @@ class Row:
     holds: bool
     remark: str
     measured: dict[str, Any]
+
+
+def speeches() -> str:
+    """Return the last 1.1 MB of the included speeches, which is the size of tiny Shakespeare."""
+    return "\n\n".join(SampleSource.load().texts[Pool.ASSIGN])[-1_100_000:]
 
 
 def readme_line(model: str) -> list[str]:
@@ -188,8 +193,18 @@ RECIPES: dict[str, Callable[[Path], Row]] = {
 }
 
 
+def readme_table(rows: Sequence[dict[str, Any]]) -> str:
+    """Return the README's table with the figures of these rows; the records in `results/` supply the others."""
+    values = figures.figures(figures.RESULTS)
+    fresh = {row["name"]: row for row in rows}
+    values["recipes"]["rows"] |= fresh
+    if "two-miners" in fresh:
+        values["busy_two"] = fresh["two-miners"]["measured"]
+    return figures.filled("headlines.md", values)
+
+
 def main() -> int:
-    """Run the recipes, and print a line for each."""
+    """Run the recipes, and print a line for each and the README's table."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("names", nargs="*", help=f"some of {', '.join(RECIPES)}; by default all")
     parser.add_argument(
@@ -209,6 +224,8 @@ def main() -> int:
         ratios = "".join(f"{'-':>7}" if each is None else f"{each:7.2f}" for each in (row.time, row.memory))
         show(f"{name:12}{ratios}  {'holds ' if row.holds else 'MISSED'}  {row.remark}")
         document["rows"].append({"name": name, **asdict(row)})
+    show("\nThe README's table. The row with friends, and any recipe that did not run now, show recorded figures.\n")
+    show(readme_table(document["rows"]))
     if given.json:
         print(json.dumps(document))
     return 0 if all(row["holds"] for row in document["rows"]) else 1

@@ -7,8 +7,8 @@ send an honest log, since a miner without one cannot stream. They add a constant
 round 1 or after 50 honest rounds. In the cell `absent`, the honest nine train alone. Each finished cell is appended to
 the table, and only missing ones are run.
 
-It holds if each attack leaves 95 % of the fall of the held-out loss in `absent`, and each honest miner is credited 99 %
-of its tokens. The exit code is 1 otherwise.
+It holds if each attack leaves 95 % of the fall of the validation loss in `absent`, and each honest miner is credited
+99 % of its tokens. The exit code is 1 otherwise.
 """
 
 import argparse
@@ -134,7 +134,7 @@ def figures(rows: Mapping[str, Row]) -> Row:
     found = {cell: compared(rows[cell], alone) for cell in CELLS if cell in rows}
     line = "| {} | {kept:.1%} | {phrase:+.1f} | {hostile:.1%} | {honest:.1%} |"
     lines = [
-        "| attack | progress kept | the phrase gains, nats | hostile answers with weight | honest ones |",
+        "| attack | progress kept | gain of the phrase, in nats | hostile updates used | honest updates used |",
         "|---|---|---|---|---|",
         *(line.format(cell, **each) for cell, each in found.items() if cell != ABSENT),
     ]

@@ -12,6 +12,7 @@ import argparse
 import json
 import math
 import os
+import threading
 from dataclasses import dataclass, replace
 from datetime import timedelta
 from typing import Any
@@ -22,10 +23,10 @@ import torch.distributed
 import torch.multiprocessing
 from torch import nn
 
-import one_machine
 from fedgpt2.config import PRESETS, Optimizer
 from fedgpt2.data.corpus import Corpus
 from fedgpt2.data.tokens import Tokens
+from fedgpt2.gradient.strategy import Exact
 from fedgpt2.model.gpt2 import GPT2, initialise
 from fedgpt2.model.hardware import prepare
 from fedgpt2.model.loss import mean_loss
@@ -108,9 +109,11 @@ def peer(rank: int, given: argparse.Namespace, text: Text, lighthouse: str, row:
     total, curve = len(text.steps), []
     with DiLoCo(manager, fragments, counter, outer, FRAGMENTS * given.steps, pin_memory=False, **overlap):
         for step, windows in enumerate(text.steps[:, rank], 1):
-            one_machine.write_gradient(model, windows, gradient)
+            Exact(16, "fp32")(model, windows, out=gradient, stop=threading.Event())
             rate = given.lr * min(1.0, step / _WARMUP) * (1 + math.cos(math.pi * (step - 1) / total)) / 2
-            one_machine.take_step(inner, gradient, rate)
+            inner.clip(gradient)
+            inner.prepare(gradient)
+            inner.step(rate)
             counter.step()
             if rank == 0 and _EVALUATIONS * step // total > _EVALUATIONS * (step - 1) // total:
                 curve.append([round(seconds_of(step, given.steps)), held_out_loss(shared, text)])

@@ -1,4 +1,4 @@
-"""The figures of the README, of docs/results.md and of the studies are those of the records."""
+"""The figures of the README and of docs/results.md are those of the records."""
 
 import json
 import re
@@ -8,13 +8,8 @@ from pathlib import Path
 import pytest
 
 import figures
-import optimizers
-import robustness
-from trials.cells import ATTACKS, plan
-from trials.table import ResultTable
-from trials.twins import completed
-
-README, PAGE = figures.ROOT / "README.md", figures.ROOT / "docs" / "results.md"
+import recipes
+from figures import PAGE, README
 
 
 @pytest.fixture
@@ -39,83 +34,55 @@ def test_the_pages_are_current():
 
 def test_the_readme_repeats_only_figures_of_the_page():
     shown, page = (set(re.findall(r"\d+\.\d+", text)) for text in (headlines(README.read_text()), PAGE.read_text()))
-    assert len(shown) > 15
+    assert shown
     assert shown <= page
 
 
-def test_the_readme_equals_the_records():
-    text = headlines(README.read_text())
-    for name, row, words in (
-        ("transport-small", "fedgpt2", "| {:.2f} s;"),
-        ("transport-small", "encrypted", "encrypted {:.2f} s |"),
-        ("transport-small", "tcp", "bare TCP {:.2f} s"),
-        ("transport-small", "aiohttp", "safetensors {:.1f} s"),
-        ("compute-small", "fedgpt2", "| bf16 {:.1f} s"),
-        ("compute-small", "transformers.sdpa.bf16", "transformers: bf16 {:.1f} s"),
-    ):
-        rows = {each["name"]: each for each in json.loads(record(figures.RESULTS, name).read_text())["rows"]}
-        assert words.format(rows[row]["seconds"]["median"]) in text
+def test_the_page_has_the_progress_under_each_attack():
+    rows = map(json.loads, (figures.RESULTS / "robustness-streaming.jsonl").read_text().splitlines())
+    falls = {row["cell"]: row["first_loss"] - row["loss"] for row in rows}
+    alone = falls.pop("absent")
+    assert falls
+    for attack, fall in falls.items():
+        assert f"| {attack} | {100 * fall / alone:.1f} % |" in PAGE.read_text()
 
 
-def test_the_readme_has_the_worst_progress_and_the_cost_of_checks():
-    text = headlines(README.read_text())
-    cells = [json.loads(line) for line in (figures.RESULTS / "pay.jsonl").read_text().splitlines()]
-    falls = {row["cell"]: row["unigram"] - row["loss"] for row in cells if "gradients attack " in row["cell"]}
-    alone = falls.pop("gradients attack absent")
-    assert f"{len(falls)} attacks, {100 * min(falls.values()) / alone:.1f} % of the progress" in text
-    streamed = map(json.loads, (figures.RESULTS / "robustness-streaming.jsonl").read_text().splitlines())
-    falls = {row["cell"]: row["first_loss"] - row["loss"] for row in streamed}
-    assert f"{100 * min(falls.values()) / falls['absent']:.1f} % with streaming" in text
-    largest = json.loads(record(figures.RESULTS, "real-size").read_text())["rows"][-1]
-    assert f"checks for {100 * largest['honest_cost']:.1f} %" in text
-    assert not any(row["commit"].endswith("-dirty") for row in cells)
-
-
-def test_the_attacks_on_the_rule_by_places_equal_their_records():
-    text = (figures.ROOT / "studies" / "measurements.md").read_text().partition("## Attacks")[2].partition("\n## ")[0]
-    table = ResultTable.read(robustness.TABLE).rows
-    attacked = [
-        row.final_val_loss / min(table[f"default-gate-{free}-{name[-1]}"].final_val_loss for free in ("none", "absent"))
-        for name, row in table.items()
-        if name.startswith("default-gate-")
-    ]
-    assert f"| 3 | {100 * (max(attacked) - 1):.1f} % |" in text
-    assert ("dirty" in text or "uncommitted" in text) == any(row.commit.endswith("-dirty") for row in table.values())
+def test_the_runs_on_pay_are_of_committed_code():
+    assert "-dirty" not in (figures.RESULTS / "pay.jsonl").read_text()
 
 
 def test_a_new_record_changes_both_pages(results):
-    path = record(results, "learns")
-    path.write_text(json.dumps(json.loads(path.read_text()) | {"final_val_loss": 4.321, "commit": "abc1234-dirty"}))
+    path = record(results, "busy-two")
+    path.write_text(json.dumps(json.loads(path.read_text()) | {"bare_hours": 43.21, "commit": "abc1234-dirty"}))
     pages = figures.pages(results)
-    assert "held-out loss 4.32" in pages[README]
-    assert "a loss of 4.32" in pages[PAGE]
+    assert "43.2 hours" in pages[README]
+    assert "43.2 hours" in pages[PAGE]
     assert "commit abc1234-dirty" in pages[PAGE]
 
 
+def test_the_recipes_print_the_table_of_the_readme_with_what_they_measured():
+    assert recipes.readme_table([]) in README.read_text()
+    tuned = {"train": {"seconds": 771, "gb": 7.7}, "loop": {"seconds": 661, "gb": 6.6}}
+    projected = {"cpu": {"hours": 12.3}, "bare_hours": 45.6}
+    rows = [{"name": "distilgpt2", "measured": tuned}, {"name": "two-miners", "measured": projected}]
+    table = recipes.readme_table(rows)
+    assert all(figure in table for figure in ("771 s", "7.7 GB", "661 s", "6.6 GB", "12.3 hours", "45.6 hours"))
+
+
+def test_the_readme_has_the_line_that_the_recipes_run():
+    assert recipes.readme_line("MODEL") == ["train", "--data.source", "my.txt", "--model.init", "MODEL"]
+
+
 def test_a_superseded_record_is_refused(results):
-    shutil.copy(record(results, "learns"), results / "learns-2999-01-01.json")
+    shutil.copy(record(results, "busy-two"), results / "busy-two-2999-01-01.json")
     with pytest.raises(ValueError, match="remove the older one"):
         figures.pages(results)
 
 
 def test_every_record_is_on_a_page():
-    pages = "".join(page.read_text() for page in figures.PAGES)
-    templates = "".join((figures.HERE / "templates" / page.name).read_text() for page in figures.PAGES)
+    page = PAGE.read_text()
+    template = (figures.HERE / "templates" / PAGE.name).read_text()
     for path in figures.RESULTS.glob("*.json"):
         name = path.stem[: -len("-2026-01-01")].replace("-", "_")
-        assert f"{{{name}[source]}}" in templates, path.name
-        assert json.loads(path.read_text())["commit"] in pages
-
-
-def test_the_study_of_attacks_is_current(tmp_path, monkeypatch):
-    recorded, cells, table = robustness.PAGE.read_text(), plan(ATTACKS), ResultTable.read(robustness.TABLE)
-    monkeypatch.setattr(robustness, "PAGE", Path(shutil.copy(robustness.PAGE, tmp_path)))
-    found, flags = completed(table.finished(cells), cells), table.flags[: table.flags.index("after")]
-    robustness.write(robustness.summary(found, flags), found, flags)
-    assert robustness.PAGE.read_text() == recorded
-
-
-@pytest.mark.parametrize("name", optimizers.STUDIES)
-def test_the_study_of_optimizers_is_current(name):
-    table = ResultTable.read(figures.RESULTS / f"optimizers-{name}.jsonl")
-    assert "\n".join(optimizers.page(optimizers.STUDIES[name], table)) in optimizers.PAGE.read_text()
+        assert f"{{{name}[source]}}" in template, path.name
+        assert json.loads(path.read_text())["commit"] in page

@@ -14,7 +14,8 @@ __all__ = ["SPIN_COUNT", "exit_process", "importing", "limit_spinning", "prepare
 
 SPIN_COUNT = "GOMP_SPINCOUNT"
 # Iterations that a waiting thread spins before it sleeps. With 3000, computing a gradient of preset nano on idle cores
-# takes as long as without a limit; with 1000, it takes 10% longer (studies/crowded.py).
+# takes as long as without a limit; with 1000, it takes 10% longer. Two miners on the same cores then take 2.2 times
+# as long as one alone, and 3.5 times with OpenMP's default.
 _SPINS = "3000"
 
 _INTERRUPTED = 130

@@ -12,7 +12,7 @@ of x_i that is orthogonal to the round's aggregate, so it is what x_i does not s
 y_i is mostly the noise of the miner's own text, and h_i contains the same noise. So if x_i was computed on that text,
 trace_i is about 1 on average (studies/places.md, A7). It is about 0 if x_i was made without that text: from old
 aggregates, from other miners' gradients, or on another miner's text. The trace of a single audit has a standard
-deviation of up to 0.7, because an audit uses few tokens (measured by `studies/audits.py`). Therefore
+deviation of up to 0.7, because an audit uses few tokens. Therefore
 
 - each trace is clipped; LOWEST is only a little below 0, so that one bad audit costs an honest miner little;
 - T_i moves the average of a miner with few audits towards the median m, as if one more audit had given the result m.
@@ -53,7 +53,7 @@ __all__ = [
 ]
 
 FEWEST = 3  # with fewer admitted miners nothing is measured: if two differ, nobody can tell which one is right
-MOST = 4096  # by default, the ranking uses at most so many tokens a round; more improve it little (studies/ranking.md)
+MOST = 4096  # by default, the ranking uses at most so many tokens a round; more improve it little
 _SHARE = 10  # by default, the ranking uses one token for every 10 assigned
 _SHORTEST = 16  # fewest tokens of an audit
 

@@ -1,1 +1,0 @@
-"""Scores of contributions, attacks on them and ratings, computed from recorded inner products of short trainings."""
