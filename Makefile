@@ -59,11 +59,11 @@ bench: $(TEST_STAMP)
 
 # the README's commands beside a plain PyTorch loop
 recipes: $(TEST_STAMP)
-	$(BIN)/python benchmarks/recipes.py $(ARGS)
+	$(BIN)/python -m benchmarks.recipes $(ARGS)
 
 docs: $(RUN_STAMP)
 	$(BIN)/python scripts/write_reference.py
-	$(BIN)/python benchmarks/figures.py
+	$(BIN)/python -m benchmarks.figures
 
 # the documentation as a web site, in site/
 site: $(TEST_STAMP)

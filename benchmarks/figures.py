@@ -1,4 +1,4 @@
-"""Write the pages with measured figures from the records: `python benchmarks/figures.py`.
+"""Write the pages with measured figures from the records: `python -m benchmarks.figures`.
 
 The words are in `templates/`, as format strings. A field such as `{busy_two[cpu][speedup]:.2f}` reads the record
 `results/busy-two-DATE.json`; `figures` adds what has to be computed. A test checks that the pages are current.
@@ -10,15 +10,13 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
-import pay
-import robustness_streaming
-import speedup_figures
+from benchmarks import RESULTS, ROOT
+from benchmarks.attacks import pay, robustness_streaming
+from benchmarks.home_links import speedup_figures
 
 __all__ = ["figures", "filled", "main", "pages"]
 
 HERE = Path(__file__).resolve().parent
-ROOT = HERE.parent
-RESULTS = HERE / "results"
 MARKERS = ("<!-- figures: written by benchmarks/figures.py -->", "<!-- /figures -->")  # in README.md
 PAGE = ROOT / "docs" / "results.md"
 README = ROOT / "README.md"
@@ -85,14 +83,21 @@ def _records(results: Path) -> Figures:
         if name in found:
             raise ValueError(f"{path} supersedes an older record of the same name; remove the older one")
         rows = {row["name"]: row for row in record.get("rows", ())}
-        command = re.sub(r"(?<= )/\S+", "DIR", record["command"]).replace(" --json", "")
         found[name] = record | {
             "rows": rows,
-            "command": command,
+            "command": _command(record["command"]),
             "date": record["date"][:10],
             "machines": [record["hardware"]],
         }
     return found
+
+
+def _command(recorded: str) -> str:
+    """Return a record's command as a reader would type it: a script that it names by its file is run as a module."""
+    for path in HERE.rglob("*.py"):
+        module = ".".join(path.relative_to(ROOT).with_suffix("").parts)
+        recorded = recorded.replace(f"benchmarks/{path.name}", f"-m {module}")
+    return re.sub(r"(?<= )/\S+", "DIR", recorded).replace(" --json", "")
 
 
 def _pay(path: Path) -> Figures:

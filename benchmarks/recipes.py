@@ -24,7 +24,7 @@ import psutil
 import torch
 from safetensors.torch import save_file
 
-import figures
+from benchmarks import RESULTS, ROOT, figures
 from fedgpt2.api.runs import open_run
 from fedgpt2.api.settings import from_python
 from fedgpt2.bench.report import commit, hardware
@@ -38,7 +38,6 @@ from fedgpt2.validator.direct.batches import read_batch, step_windows
 from fedgpt2.validator.program import open_text
 from fedgpt2.validator.run.settings import resolve_for_run
 
-HERE = Path(__file__).resolve().parent
 TOKENS = 16_384
 GPT2 = "openai-community/gpt2"
 QWEN = {  # the sizes of Qwen2.5-0.5B
@@ -70,7 +69,7 @@ def speeches() -> str:
 
 def readme_line(model: str) -> list[str]:
     """Return the words after `fedgpt2` in the README's first line for fine-tuning, with `model` in it."""
-    line = re.findall(r"^fedgpt2 (train .*)$", (HERE.parent / "README.md").read_text(), re.MULTILINE)[0]
+    line = re.findall(r"^fedgpt2 (train .*)$", (ROOT / "README.md").read_text(), re.MULTILINE)[0]
     words = shlex.split(line)
     words[words.index("--model.init") + 1] = model
     return words
@@ -83,7 +82,7 @@ def timed(arguments: Sequence[object], folder: Path) -> tuple[dict[str, Any], st
         "FEDGPT2_DATA__CACHE": str(folder / "cache"),
         "FEDGPT2_VALIDATOR__HOST": "127.0.0.1",
         "CUDA_VISIBLE_DEVICES": "",
-        "PYTHONPATH": os.pathsep.join([str(HERE.parent / "src"), str(HERE.parent)]),
+        "PYTHONPATH": os.pathsep.join([str(ROOT / "src"), str(ROOT)]),
     }
     command = [sys.executable, *map(str, arguments)]
     log = folder / "output.log"
@@ -130,7 +129,7 @@ def fine_tune(model: str, folder: Path) -> Row:
     ours["losses"] = [next(run.records()).initial_val_loss, *run.val_loss().values()]
 
     (folder / "job.json").write_text(json.dumps(loop_job(folder, model)))
-    loop, printed = timed([HERE / "recipes_loop.py", "job.json", "loop"], folder)
+    loop, printed = timed(["-m", "benchmarks.fine_tuning.recipes_loop", "job.json", "loop"], folder)
     loop["losses"] = json.loads(printed)
 
     ours["loss"] = ours["losses"][-1]
@@ -144,7 +143,7 @@ def fine_tune(model: str, folder: Path) -> Row:
 
 def emulated(what: str, model: str, folder: Path) -> dict[str, Any]:
     """Run the README's line on the emulated GPU."""
-    timed([HERE / "recipes_gpu.py", what, "result.json", *readme_line(model)], folder)
+    timed(["-m", "benchmarks.fine_tuning.recipes_gpu", what, "result.json", *readme_line(model)], folder)
     return json.loads((folder / "result.json").read_text())
 
 
@@ -176,7 +175,7 @@ def gpu_memory(folder: Path) -> Row:
 
 def founding(miners: int, _folder: Path) -> Row:
     """Project the validator and `miners` miners against one bare A100."""
-    command = [sys.executable, HERE / "busy.py", "--miners", str(miners), "--json"]
+    command = [sys.executable, "-m", "benchmarks.gpus.busy", "--miners", str(miners), "--json"]
     found = json.loads(subprocess.run(command, stdout=subprocess.PIPE, check=False).stdout)  # 1 is a missed target
     remark = f"projected; time {1 / found['wall']['speedup']:.2f} by the wall time of these cores"
     return Row(1 / found["cpu"]["speedup"], found["memory"]["fullest_gpu"]["ratio"], found["holds"], remark, found)
@@ -195,7 +194,7 @@ RECIPES: dict[str, Callable[[Path], Row]] = {
 
 def readme_table(rows: Sequence[dict[str, Any]]) -> str:
     """Return the README's table with the figures of these rows; the records in `results/` supply the others."""
-    values = figures.figures(figures.RESULTS)
+    values = figures.figures(RESULTS)
     fresh = {row["name"]: row for row in rows}
     values["recipes"]["rows"] |= fresh
     if "two-miners" in fresh:

@@ -1,6 +1,6 @@
 """Run a benchmark and write its output to a record, with date, command and log.
 
-    .venv/bin/python benchmarks/record.py NAME [--log TEXT] -- COMMAND --json
+    .venv/bin/python -m benchmarks.record NAME [--log TEXT] -- COMMAND --json
 
 writes benchmarks/results/NAME-DATE.json. `python` and `fedgpt2` in COMMAND mean this environment's.
 """
@@ -18,7 +18,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
-RESULTS = Path(__file__).resolve().parent / "results"
+from benchmarks import RESULTS
 
 
 def cpu_seconds() -> float:

@@ -17,7 +17,7 @@ from tests.released.archives import ARCHIVES
 ROOT = Path(__file__).parents[1]
 SOURCES = sorted((ROOT / "src").rglob("*.py"))
 REQUIREMENTS = ("requirements.txt", "requirements-test.txt", "benchmarks/requirements.txt")
-OURS = {"fedgpt2", "tests"}
+OURS = {"benchmarks", "fedgpt2", "tests"}
 LARGE = {"src/fedgpt2/data/assets/sotu.xz", *(f"tests/released/{name}.tar.xz" for name in ARCHIVES.values())}
 
 

@@ -7,8 +7,8 @@ from dataclasses import replace
 
 import pytest
 
-import busy
-from busy_report import A100, STAGES, WARM_UP, Round, project, rounds_of
+from benchmarks.gpus import busy
+from benchmarks.gpus.busy_report import A100, STAGES, WARM_UP, Round, project, rounds_of
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.config.defaults import resolve
 

@@ -7,9 +7,8 @@ from pathlib import Path
 
 import pytest
 
-import figures
-import recipes
-from figures import PAGE, README
+from benchmarks import figures, recipes
+from benchmarks.figures import PAGE, README
 
 
 @pytest.fixture

@@ -1,4 +1,4 @@
-"""Two validators with a real etcd: the leader dies for good or is cut off. `benchmarks/takeover.py` runs this, too."""
+"""Two validators with a real etcd: the leader dies for good or is cut off. A benchmark runs this, too."""
 
 import asyncio
 import random

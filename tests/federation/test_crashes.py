@@ -1,4 +1,4 @@
-"""A validator killed at random instants loses nothing; `benchmarks/crash.py` does the same 200 times."""
+"""A validator killed at random instants loses nothing; `tests_long/stress/crash.py` does the same 200 times."""
 
 import pytest
 

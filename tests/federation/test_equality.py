@@ -1,32 +1,17 @@
-"""N miners over real sockets are one big batch; benchmarks/equality.py says how the two are compared."""
+"""N miners over real sockets are one big batch; tests/federation/equality.py says how the two are compared."""
 
-import importlib.util
-import sys
 from dataclasses import replace
-from pathlib import Path
 
 import pytest
 
 from fedgpt2.config import Data
 
+from . import equality
 from .test_planned_orders import miner
-
-_RECIPE = Path(__file__).parents[2] / "benchmarks" / "equality.py"
-
-
-@pytest.fixture(scope="module")
-def equality():
-    """The recipe, loaded from its file."""
-    spec = importlib.util.spec_from_file_location("equality_recipe", _RECIPE)
-    module = importlib.util.module_from_spec(spec)
-    sys.modules[spec.name] = module  # dataclasses look their module up
-    spec.loader.exec_module(module)
-    yield module
-    del sys.modules[spec.name]
 
 
 @pytest.fixture
-def setting(equality, federation):
+def setting(federation):
     """Small and quick: `tiny` on the session's text."""
     data = Data(source=federation.source, seq_len=16, windows=2, span=4, max_slots=4, max_pages=4)
     return equality.Setting("tiny", 20, data)
@@ -47,7 +32,7 @@ def _train(federation, precise, setting, optimizer, miners):
 
 @pytest.mark.long  # the next test compares the same way
 @pytest.mark.parametrize("miners", [1, 2, 4])
-def test_sgd_is_the_big_batch_parameter_by_parameter(equality, federation, precise, setting, miners):
+def test_sgd_is_the_big_batch_parameter_by_parameter(federation, precise, setting, miners):
     run = _train(federation, precise, setting, equality.SGD, miners)
     found = equality.compare(run, setting, equality.SGD, miners)
     assert found.largest_difference <= equality.LARGEST_DIFFERENCE
@@ -55,7 +40,7 @@ def test_sgd_is_the_big_batch_parameter_by_parameter(equality, federation, preci
     assert found.holds
 
 
-def test_unequal_orders_are_the_big_batch_too(equality, federation, setting):
+def test_unequal_orders_are_the_big_batch_too(federation, setting):
     miners = [miner(federation, f"U{speed}", "paced", speed) for speed in (100, 400, 1600)]
     planned = replace(setting, rounds=10, data=replace(setting.data, windows=0, span=1))
     optimizer = replace(equality.SGD, batch=42 * 16)
@@ -66,7 +51,7 @@ def test_unequal_orders_are_the_big_batch_too(equality, federation, setting):
 
 
 @pytest.mark.parametrize("name", [pytest.param("ADAMW", marks=pytest.mark.long), "MUON"])
-def test_others_reach_the_big_batch_s_loss(equality, federation, precise, setting, name):
+def test_others_reach_the_big_batch_s_loss(federation, precise, setting, name):
     optimizer = getattr(equality, name)
     found = equality.compare(_train(federation, precise, setting, optimizer, 2), setting, optimizer, 2)
     assert abs(found.val_loss - found.val_loss_big_batch) <= equality.LARGEST_LOSS_DIFFERENCE[optimizer.name]

@@ -1,4 +1,4 @@
-"""A follower takes over; `benchmarks/takeover.py` does the same more often, and with the default lease."""
+"""A follower takes over; `benchmarks/reliability/takeover.py` does the same more often, and with the default lease."""
 
 import asyncio
 import shlex

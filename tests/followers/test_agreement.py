@@ -1,8 +1,7 @@
-"""The measures of benchmarks/followers.py, and a small run of it: followers set their own weights on the chain."""
+"""The measures of tests_long/stress/followers.py, and a small run of it: followers set their own weights."""
 
 import pytest
-
-import followers
+from tests_long.stress import followers
 
 
 def test_yuma_cuts_each_weight_to_the_median_by_stake():

@@ -1,6 +1,6 @@
 """Estimate the bytes that a frozen base takes on a device, and those of a pass through it. No torch.
 
-benchmarks/lora_memory.py compares the estimates with the peaks of real steps.
+benchmarks/fine_tuning/lora_memory.py compares the estimates with the peaks of real steps.
 """
 
 from fedgpt2.model.lora.spec import NF4_BLOCK

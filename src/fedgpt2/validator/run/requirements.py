@@ -53,7 +53,7 @@ __all__ = [
 
 _PROGRAM = 700_000_000  # bytes of the interpreter with torch, and of the logits of an evaluation
 # Bodies for temporary values on a CPU: those of the optimizer, the activations of the ranking's gradients, and the free
-# blocks between them. benchmarks/validator_memory.py prints the estimate and the measured peak.
+# blocks between them. tests_long/stress/validator_memory.py prints the estimate and the measured peak.
 _TEMPORARY = 4
 _LEAN_AUDITS = 3  # bodies on the host of a lean run: the weights before the step, a gradient, and its activations
 

@@ -1,0 +1,1 @@
+"""What cheating miners earn, and what hostile ones do to the model."""

@@ -1,0 +1,1 @@
+"""How well the training data is shuffled, and the dictionary on which several benchmarks train."""

@@ -1,0 +1,1 @@
+"""Fine-tuning on one machine, beside transformers, TRL and peft."""

@@ -1,0 +1,1 @@
+"""Projections for several GPUs in one machine, and the emulated GPU that counts their work."""

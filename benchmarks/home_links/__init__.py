@@ -1,0 +1,1 @@
+"""Groups that train over home connections."""

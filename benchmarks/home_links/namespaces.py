@@ -1,0 +1,153 @@
+"""Put programs behind slow links: network namespaces with limited rates, and a relay that adds a delay. Needs root.
+
+    python -m benchmarks.home_links.namespaces HOST TARGET DELAY [CLOCK]
+
+is that relay, from HOST to TARGET. DELAY is the round-trip time in ms, CLOCK the file of a `slow_clock`.
+"""
+
+import asyncio
+import os
+import subprocess
+import sys
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, closing, contextmanager, suppress
+from dataclasses import dataclass
+from itertools import count
+from pathlib import Path
+
+from benchmarks.home_links.slow_clock import SlowClock
+
+__all__ = ["PORT", "Machine", "Namespace", "homes", "namespace"]
+
+PORT = 8091
+_RELAYED = 9000
+_RELAY = (sys.executable, "-m", "benchmarks.home_links.namespaces")
+_QUEUE = "burst 128kb latency 200ms"
+
+
+@dataclass(frozen=True)
+class Namespace:
+    """A namespace whose miner listens on `PORT` of its own loopback."""
+
+    name: str
+    address: str  # HOST:PORT at which the validator reaches the miner
+
+    @property
+    def inside(self) -> Sequence[str]:
+        """The words before a command that runs in the namespace."""
+        return "ip", "netns", "exec", self.name
+
+    def limit(self, down: float, up: float) -> None:
+        """Set the rates to and from the miner, in Mbit/s."""
+        _run(f"tc qdisc replace dev {self.name} root tbf rate {down}mbit {_QUEUE}")
+        _run(f"tc -n {self.name} qdisc replace dev eth0 root tbf rate {up}mbit {_QUEUE}")
+
+
+@contextmanager
+def namespace(down: float, up: float, delay: float, clock: Path | None = None) -> Iterator[Namespace]:
+    """Make a namespace with a link of these Mbit/s and this round-trip time in ms, and run its relay."""
+    number = next(each for each in count(1) if not Path(f"/run/netns/fedgpt2-{each}").exists())
+    name, here, there = f"fedgpt2-{number}", f"10.77.{number}.1", f"10.77.{number}.2"
+    space = Namespace(name, f"{there}:{_RELAYED}")
+    _run(f"ip netns add {name}")
+    try:
+        _run(f"ip link add {name} type veth peer name eth0 netns {name}")
+        _run(f"ip addr add {here}/24 dev {name}")
+        _run(f"ip link set {name} up")
+        _run(f"ip -n {name} addr add {there}/24 dev eth0")
+        _run(f"ip -n {name} link set eth0 up")
+        _run(f"ip -n {name} link set lo up")
+        space.limit(down, up)
+        words = [there, "127.0.0.1", str(delay), *([str(clock)] if clock else [])]
+        with subprocess.Popen([*space.inside, *_RELAY, *words]) as process:
+            try:
+                yield space
+            finally:
+                process.terminate()
+    finally:
+        subprocess.run(["ip", "link", "del", name], check=False)  # with the namespace, it would go only later
+        subprocess.run(["ip", "netns", "del", name], check=False)
+
+
+@dataclass(frozen=True)
+class Machine:
+    """A namespace in the network of `homes`."""
+
+    name: str
+    host: str
+
+    @property
+    def inside(self) -> Sequence[str]:
+        """The words before a command that runs on the machine."""
+        return "ip", "netns", "exec", self.name
+
+    @contextmanager
+    def relay_to(self, other: "Machine", delay: float) -> Iterator[str]:
+        """Yield the HOST:PORT at which this machine reaches `PORT` of the `other`, with a round trip of `delay` ms."""
+        with subprocess.Popen([*self.inside, *_RELAY, self.host, other.host, str(delay)]) as process:
+            try:
+                yield f"{self.host}:{_RELAYED}"
+            finally:
+                process.terminate()
+
+
+@contextmanager
+def homes(number: int, down: float, up: float) -> Iterator[list[Machine]]:
+    """Yield a server without limits, then `number` machines on links of these Mbit/s. They reach only each other."""
+    machines = [Machine(f"fedgpt2-{os.getpid()}-{index}", f"10.78.0.{index + 1}") for index in range(number + 1)]
+    server = machines[0].name
+    with ExitStack() as stack:
+        for index, machine in enumerate(machines):
+            _run(f"ip netns add {machine.name}")
+            stack.callback(_run, f"ip netns del {machine.name}")
+            if index:
+                _run(f"ip -n {server} link add home{index} type veth peer name eth0 netns {machine.name}")
+                _run(f"ip -n {server} link set home{index} master eth0 up")
+                _run(f"tc -n {server} qdisc add dev home{index} root tbf rate {down}mbit {_QUEUE}")
+                _run(f"tc -n {machine.name} qdisc add dev eth0 root tbf rate {up}mbit {_QUEUE}")
+            else:
+                _run(f"ip -n {server} link add eth0 type bridge")
+            _run(f"ip -n {machine.name} addr add {machine.host}/24 dev eth0")
+            _run(f"ip -n {machine.name} link set eth0 up")
+            _run(f"ip -n {machine.name} link set lo up")
+        yield machines
+
+
+def _run(line: str) -> None:
+    subprocess.run(line.split(), check=True)
+
+
+async def relay(host: str, target: str, delay: float) -> None:
+    """Pass connections on to `target`; every byte arrives `delay` seconds later."""
+    loop = asyncio.get_running_loop()
+
+    async def pump(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        waiting: asyncio.Queue[tuple[float, bytes]] = asyncio.Queue(256)
+
+        async def late() -> None:
+            while (item := await waiting.get())[1]:
+                await asyncio.sleep(item[0] - loop.time())
+                writer.write(item[1])
+                await writer.drain()
+            writer.close()
+
+        sending = asyncio.create_task(late())
+        with suppress(ConnectionError):
+            while data := await reader.read(1 << 16):
+                await waiting.put((loop.time() + delay, data))
+        await waiting.put((0.0, b""))
+        with suppress(ConnectionError):
+            await sending
+
+    async def accept(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with closing(writer), suppress(ConnectionError):  # the target may not listen yet
+            there = await asyncio.open_connection(target, PORT)
+            await asyncio.gather(pump(reader, there[1]), pump(there[0], writer))
+
+    await (await asyncio.start_server(accept, host, _RELAYED)).serve_forever()
+
+
+if __name__ == "__main__":
+    for path in sys.argv[4:]:
+        SlowClock(Path(path))
+    asyncio.run(relay(sys.argv[1], sys.argv[2], float(sys.argv[3]) / 2000))

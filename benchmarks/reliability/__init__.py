@@ -1,0 +1,1 @@
+"""What the failure of a miner or a validator costs."""
