@@ -9,6 +9,7 @@ import re
 import textwrap
 from collections.abc import Iterator
 from itertools import pairwise
+from operator import attrgetter
 from pathlib import Path
 
 import fedgpt2
@@ -16,9 +17,11 @@ from fedgpt2.cli.commands import COMMANDS
 from fedgpt2.config.conditions import ALWAYS, PUBLISHED
 from fedgpt2.config.defaults import TABLE
 from fedgpt2.config.flags import Flag, flags_of
-from fedgpt2.config.table import Default, Formula
+from fedgpt2.config.programs import SimulationConfig
+from fedgpt2.config.table import Formula
 from fedgpt2.errors import Culprit, Reason
 from fedgpt2.observe.reasons import EXPLANATIONS
+from fedgpt2.settings import plain
 
 __all__ = ["DOCUMENTS", "main"]
 
@@ -33,28 +36,36 @@ _NO_BOUND = 2**53 - 1  # the largest integer that JSON represents exactly; such 
 _HEAD = """\
 # Settings
 
-The settings of the programs that train, generated from the code. `--help` lists the **bold** ones, `--help-all` all of
-them, and also those of every other command. No number may be negative.
+This page lists the settings of the programs that train. It is generated from the code. `--help` shows the settings
+in **bold**, and `--help-all` shows all settings of a command. No number may be negative.
 
-A value comes from the first of these that has it: flag, environment, the TOML file named by `--config` (or
-`FEDGPT2_CONFIG`), the run that is resumed, the [automatic value](#automatic-values), the default. An unknown name is an
-error. These three are equivalent: `--round.deadline 30`, `FEDGPT2_ROUND__DEADLINE=30` and
+A flag overrides the environment, and the environment overrides the TOML file named by `--config` (or
+`FEDGPT2_CONFIG`). If you set none of them, a resumed run keeps its earlier value, and a new run uses the default. The
+default `auto` usually stands for an [automatic value](#automatic-values). An unknown name is an error. These three are
+equivalent: `--round.deadline 30`, `FEDGPT2_ROUND__DEADLINE=30` and
 
     [round]
     deadline = 30
 
-Several values are words on the command line and in the environment, and a list in TOML: `axons = [8091, 8092]`, or
-`addresses` under `[axons]`. A switch needs no value. Programs may share a file: each ignores the others' settings.
+Separate several values by spaces on the command line and in the environment. In TOML, write a list:
+`axons = [8091, 8092]`, or `addresses` under `[axons]`. An on/off flag needs no value. Programs may share one file,
+because each ignores the settings of the others.
 """
 
 _AUTOMATIC = f"""\
 ## Automatic values
 
-The first row that fits a setting decides it; without one, it is 0. A new run prints the values that a typed setting has
-changed. "Recipe" means: {PUBLISHED.text}. `config/defaults.py` has the reason for each.
+Some defaults depend on the model and on other settings. For example, LoRA gets a higher learning rate than full
+fine-tuning. When one of your flags changes such a default, a new run prints the value and the reason at its start.
 
-| value | if |
-|---|---|"""
+To look up a value, find the setting below and take the first row whose condition holds. The conditions use these terms:
+
+- A run **fine-tunes** if `--model.init` is set. Otherwise it **trains from scratch**.
+- **Width** is the model's hidden size. A model is **large** if its width is at least 768, that of GPT-2 small.
+- Miners are **remote** if `--axons` names another machine or the run is on a subnet. Invited miners do not count here.
+- **Schedules count tokens** unless you set `--data.windows` without `--tokens` or `--epochs`. Then they count rounds.
+- **A published recipe applies** if {PUBLISHED.text}.
+"""
 
 _PYTHON = """\
 # Python reference
@@ -106,7 +117,7 @@ def settings() -> str:
         flags = flags_of(COMMANDS[name].settings)
         known = [flag for flag in flags if (flag.key, flag.help) in listed]
         new = [flag for flag in flags if flag not in known]
-        lines += [f"## `fedgpt2 {name}`", "", "| flag | default | what |", "|---|---|---|", *map(_row, new), ""]
+        lines += [f"## `fedgpt2 {name}`", "", "| flag | default | meaning |", "|---|---|---|", *map(_row, new), ""]
         if also.endswith("for"):
             also += f" {', '.join(dict.fromkeys(_shared(flag, flags, listed) for flag in known))}."
         other = [flag for flag in known if flag.shown_default != listed[flag.key, flag.help].shown_default]
@@ -114,13 +125,25 @@ def settings() -> str:
             also += f" Other defaults: {', '.join(f'`{flag.name} {flag.shown_default}`' for flag in other)}."
         lines += [textwrap.fill(also, 120), ""] if also else []
         listed |= {(flag.key, flag.help): flag for flag in new}
-    rows = [row for row in TABLE if row.condition is not ALWAYS or any(row.values.values())]  # the help explains a 0
-    return "\n".join([*lines, _AUTOMATIC, *map(_default_row, rows), ""])
+    lines.append(_AUTOMATIC)
+    for key in sorted({key for row in TABLE for key in row.values}):
+        lines += _automatic_values(key)
+    return "\n".join(lines)
 
 
-def _default_row(row: Default) -> str:
-    values = [f"`{key}` {value.text if isinstance(value, Formula) else value}" for key, value in row.values.items()]
-    return f"| {', '.join(values)} | {row.condition.text} |"
+def _automatic_values(key: str) -> list[str]:
+    """Return the section of one setting: the rows of the table of defaults that can decide it, in their order."""
+    rows = [row for row in TABLE if key in row.values]
+    lines = [f"### `--{key}`", "", "| when | value | why |", "|---|---|---|"]
+    for row in rows:
+        value = row.values[key]
+        shown = value.text if isinstance(value, Formula) else f"`{value}`"
+        when = "always" if rows[0].condition is ALWAYS else row.condition.text
+        lines.append(f"| {when} | {shown} | {row.cause} |")
+    if rows[-1].condition is not ALWAYS:  # only simulations change these settings
+        usual = plain(attrgetter(key)(SimulationConfig()))
+        lines.append(f"| any other simulation | `{usual}` | |")
+    return [*lines, ""]
 
 
 def _shared(flag: Flag, flags: tuple[Flag, ...], listed: dict[tuple[str, str], Flag]) -> str:

@@ -50,7 +50,8 @@ def test_released_miners_are_sent_their_pages_beside_a_miner_that_is_sent_its_se
     peers.source = f"text:{write_corpus(peers.folder / 'a.txt')}"
     peers.train(TODAY, miners, "--data.share", "--data.max_slots", 3, "--aggregation.gate", "false")
     peers.all_admitted(miners)
-    assert all(miner.lines("getting the text from validator") for miner in miners)
+    assert all(miner.lines("getting the text from validator") for miner in miners[:-1])
+    assert miners[-1].lines("getting training data from validator")
 
 
 @pytest.mark.parametrize("release", [THIRD, FOURTH])
@@ -100,7 +101,7 @@ def test_a_validator_that_starts_first_does_without_masks_for_a_released_miner_a
     new = chat.miner(TODAY, "new")
     port = free_port()
     validator = validator_of(chat, [new.axon, port], "--rounds", 2, "--round.min_miners", 2)
-    validator.wait_for("whether they take masks")
+    validator.wait_for("whether they support loss masks")
     old = chat.miner(FOURTH, "old", "--axon.port", port)
     validator.ended()
     assert str(port) in validator.lines(WITHOUT)[0]

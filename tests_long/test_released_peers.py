@@ -272,7 +272,7 @@ def test_a_released_miner_reads_its_own_text_beside_a_miner_that_is_sent_it(peer
     miners = [peers.miner(SECOND, "old"), peers.miner(TODAY, "new", "--data.source", "sample", connects=True)]
     peers.train(TODAY, miners, "--data.share", "--data.max_slots", 2)
     peers.all_admitted(miners)
-    assert len(miners[1].lines("getting the text from validator")) == 1
+    assert len(miners[1].lines("getting training data from validator")) == 1
 
 
 def test_released_miners_and_the_operator_are_told_that_they_lack_the_scheme(peers):

@@ -152,7 +152,7 @@ def test_a_friend_sees_the_end_and_keeps_the_model_if_allowed(party, allowed, vo
     ada.wait()
     party.running.wait()
     (ended,) = (line for line in party.friends["Ada"].lines if "has ended" in line)
-    assert f"held-out loss {party.seen.rounds[-1].val_loss:.3f}" in ended
+    assert f"validation loss {party.seen.rounds[-1].val_loss:.3f}" in ended
     assert not party.friends["Ada"].said("cannot connect: no run")
     kept = list((party.folder / "homes" / "Ada").glob("models/*/*"))
     exported = fedgpt2.export(party.folder / "run", party.folder / "export").path

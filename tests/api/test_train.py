@@ -54,7 +54,7 @@ def test_another_machine_joins_by_the_printed_line_and_ctrl_c_leaves_an_export(t
             assert train.wait(TIMEOUT) == 0
             with started(here, command) as again:  # the other machine comes back by itself
                 line_with(again, "2/2 admitted")
-                line_with(again, "held-out")
+                line_with(again, "  val ")
     assert again.returncode == 0
     run = fedgpt2.open_run(here / "runs" / "default")
     alone, shared = [], []  # the run's own miner is audited only beside the other one

@@ -45,10 +45,10 @@ def test_verify_tells_what_the_text_is(hub: LoopbackHub, tmp_path: Path, capsys:
         "files      5, ",
         "content string, url string",
         "row groups 2 to 8 a file, 1 to 60 rows each",
-        "pages      20 assign, 1 score, 1 report",
-        "read       3 pages: ",
+        "shards     20 assign, 1 score, 1 report",
+        "read       3 shards: ",
         "cache      ",
-        "3 pages of this text",
+        "3 shards of this data set",
         "all intact",
     ):
         assert expected in said.out
@@ -95,8 +95,8 @@ def test_the_embedded_corpus_is_shown_too(tmp_path: Path, capsys: pytest.Capture
     assert main(["data", "prefetch", *flags(tmp_path, "sample")]) == 0
     said = capsys.readouterr().out
     assert "485 assign, 26 score, 26 report" in said
-    assert "round 1, slot 0: 4 windows" in said
-    assert " shares; this text is not cached" in said
+    assert "round 1, slot 0: 4 sequences" in said
+    assert " shares; this data set is not cached" in said
 
 
 def test_missing_row_groups_leave_no_slot_without_text(serve, tmp_path: Path, capsys: pytest.CaptureFixture[str]):  # noqa: F811

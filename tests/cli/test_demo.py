@@ -37,9 +37,9 @@ TEXT = "The state of the Union is strong, naïve\n\n  and 1,234 tokens long."
 
 def test_the_demo_shows_what_it_promises(shown: Shown) -> None:
     assert (shown.code, shown.err) == (0, "")
-    assert re.search(r"too few rounds \(6\) to show a held-out loss below 6\.\d\d\n", shown.out)
+    assert re.search(r"too few rounds \(6\) to show a validation loss below 6\.\d\d\n", shown.out)
     assert "fault:" not in shown.out
-    assert re.search(r"of simple models of the same text: unigram 6\.\d\d, bigram [45]\.\d\d\n", shown.out)
+    assert re.search(r"baselines on the same data: unigram 6\.\d\d, bigram [45]\.\d\d\n", shown.out)
     assert len(re.findall(r"^    \S.* …\n        before  .+\n        after   ", shown.out, re.MULTILINE)) == 3
     refusals = "wrong_shape 1x, non_finite 1x, wrong_parent 1x, norm_bound 1x"
     assert (
@@ -285,7 +285,7 @@ def rows(reasons: list[str | None], losses: list[float], weight: float) -> list[
 
 ALL: list[str | None] = [reason.value for reason in EXPECTED_REFUSALS]
 HOSTILE = "127.0.0.1:2"
-LOW = "a held-out loss below 6.40"
+LOW = "a validation loss below 6.40"
 
 
 def board_of(records: list[RoundRecord]) -> Board:
@@ -318,7 +318,7 @@ def test_a_short_or_slow_demo_says_what_it_has_not_shown_and_is_no_fault(
     [
         (0.25, 6.5, (1, 2), None),
         (0.26, 6.5, (1, 2), "the hostile miner weighed 0.260 in rounds that admitted it, an honest one 0.250"),
-        (0.0, 10.9, (1, 2), "the held-out loss rose from 10.800 to 10.900"),
+        (0.0, 10.9, (1, 2), "the validation loss rose from 10.800 to 10.900"),
         (0.0, 6.5, (2, 1), "the hostile miner ranks 1, above an honest one that answered in every round"),
     ],
 )

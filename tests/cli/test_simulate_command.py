@@ -65,7 +65,7 @@ def test_json_is_all_of_stdout_and_progress_goes_to_stderr(small: tuple[str, ...
     assert sum(miner["hostile"] for miner in document["miners"]) == 1
     assert document["final_val_loss"] == document["val_loss"][-1]
     assert "round 2/2" in err
-    assert "refused (its fault): the gradient holds values that are not finite" in err
+    assert "refused (its fault): the gradient contains NaN or Inf" in err
     assert list(tmp_path.iterdir()) == []
 
 
@@ -177,7 +177,7 @@ def shown(result: Result) -> str:
 
 def test_tables_tell_losses_and_what_became_of_whom() -> None:
     text = shown(ended(8, 4))
-    assert text.startswith("held-out loss 8.500 after 4 rounds of 8 miners, 1 of them nan, default; a unigram model")
+    assert text.startswith("validation loss 8.500 after 4 rounds of 8 miners, 1 of them nan, default; a unigram model")
     assert re.search(r"4 +9\.500 +8\.500 +0\.0 % +0\.500 +1\.00 +stepped", text)
     assert re.search(r"honest +6 +24 +0 +0 +1\.500", text)
     assert re.search(r"hostile +2 +0 +8 +0 +0\.000 +non_finite 8x", text)

@@ -214,7 +214,7 @@ def test_verification_reads_no_page_that_is_not_named(make_manifest, make_page, 
 def test_wrong_pages_are_refused_unread(make_manifest, make_page):
     manifest = make_manifest()
     right = assign(manifest, lambda _: make_page(12), 5, 3, 5)
-    with pytest.raises(Refused, match="not the slot's page 0"):
+    with pytest.raises(Refused, match="not the slot's shard 0"):
         verify(manifest, right, 8, lambda _: pytest.fail("a page was read"))
 
 
@@ -230,6 +230,6 @@ def test_gathered_windows_are_the_named_ones(make_manifest):
 @pytest.mark.parametrize("window", [5, -1])
 def test_a_window_the_page_does_not_have(make_manifest, window: int):
     given = Assignment(make_manifest().digest(), 0, (2,), ((window,),))
-    with pytest.raises(Refused, match="5 windows") as caught:
+    with pytest.raises(Refused, match="5 sequences") as caught:
         gather_windows(lambda _: np.arange(23, dtype=np.uint16), given, 4)
     assert caught.value.reason is Reason.WRONG_ASSIGNMENT

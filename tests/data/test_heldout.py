@@ -104,7 +104,7 @@ def test_windows_are_different_and_can_be_all_of_the_pool(make_manifest, make_pa
 def test_a_small_pool_gives_all_its_windows(make_manifest, make_page):
     assert len(report_windows(make_manifest(), KEY, lambda _: make_page(2), 13)) == 12
     assert len(score_windows(make_manifest(), KEY, 1, ADMITTED, lambda _: make_page(2), 99)) == 14
-    with pytest.raises(CorpusError, match=r"no window of 4 tokens; .* lower --data\.seq_len"):
+    with pytest.raises(CorpusError, match=r"no sequence of 4 tokens; .* lower --data\.seq_len"):
         report_windows(make_manifest(), KEY, lambda _: make_page(0), 13)
 
 

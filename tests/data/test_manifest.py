@@ -120,7 +120,9 @@ def test_built_from_source_and_settings(sample: SampleSource):
 
 
 def test_too_small_a_corpus_names_the_settings(sample: SampleSource):
-    with pytest.raises(CorpusError, match=r"corpus too small: 485 pages for 486 slots of 1; .* lower --data.max_slots"):
+    with pytest.raises(
+        CorpusError, match=r"corpus too small: 485 shards for 486 slots of 1; .* lower --data.max_slots"
+    ):
         build_manifest(sample, Data(max_slots=486), seq_len=64, seed=9)
 
 

@@ -344,7 +344,7 @@ def test_damaged_text_is_a_page_without_documents(tmp_path: Path, caplog: pytest
     assert len(again.tokens(Pool.ASSIGN, 3)) == 0
     (said,) = [message for message in caplog.messages if "counts as empty" in message]
     assert said.startswith("x.parquet: row group 3 cannot be decoded")
-    assert said.endswith("page 3 of the assign pool counts as empty")
+    assert said.endswith("shard 3 of the assign pool counts as empty")
 
 
 def test_a_garbled_footer_is_named_and_not_kept(hub: LoopbackHub, tmp_path: Path):

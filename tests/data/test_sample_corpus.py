@@ -73,7 +73,7 @@ def test_smaller_pages_hold_the_same_text_in_the_same_order(sample: SampleSource
 
 @pytest.mark.parametrize("page", [-1, 26])
 def test_there_is_no_such_page(sample: SampleSource, page: int):
-    with pytest.raises(CorpusError, match="no page"):
+    with pytest.raises(CorpusError, match="no shard"):
         sample.documents(Pool.SCORE, page)
 
 

@@ -161,7 +161,7 @@ def test_a_run_keeps_its_text_if_a_file_changes_and_the_next_start_sees_the_chan
 
 @pytest.mark.parametrize("page", [-1, 3])
 def test_no_such_page(folder: Path, page: int):
-    with pytest.raises(CorpusError, match="no page"):
+    with pytest.raises(CorpusError, match="no shard"):
         open_text(folder / "*" / "*.txt").documents(Pool.SCORE, page)
 
 

@@ -117,7 +117,9 @@ class Pair:
         seconds = time.monotonic() - killed
         with follower.ledger() as ledger:
             first = min(record.round for record in ledger.records() if record.term > term)
-        ordered = re.findall(rf"^round (\d+): \d+ windows from {leader.hotkey[:12]}", self.miners[0].out, re.MULTILINE)
+        ordered = re.findall(
+            rf"^round (\d+): \d+ sequences from {leader.hotkey[:12]}", self.miners[0].out, re.MULTILINE
+        )
         self.start(leader)
         begun = int(ordered[-1])
         return {"seconds": round(seconds, 1), "repeated": committed + 1 - first, "ordered_again": begun + 1 - first}

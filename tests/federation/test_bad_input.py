@@ -233,7 +233,7 @@ def test_no_checkpoint_left(federation, miners, run):
 OTHERS = {
     "another model": (("--model.preset", "nano"), "holds a run with --model.preset tiny, not nano"),
     "another seed": (("--run.seed", 1), "holds a run with --run.seed 1337, not 1"),
-    "other text": (("--data.seq_len", 8), "holds a run over other text or --data settings"),
+    "another data set": (("--data.seq_len", 8), "holds a run with another data set or other --data settings"),
     "another codec": (("--codec.state", "bf16"), "holds a run with --codec.state fp32, not bf16"),
     "another optimizer": (("--optimizer.name", "sgd"), "holds a run with --optimizer.name muon, not sgd"),
 }
@@ -282,7 +282,7 @@ def test_a_run_whose_only_miner_has_other_text_ends(federation):
     miner = federation.miner("M1", "--data.source", "sample")
     assert re.fullmatch(
         r"fedgpt2 validator: round 1: no gradient from 1 miner \(wrong_manifest: the miner says: source: text in the "
-        r"manifest, sample here; .*\); give each miner a copy of this text and the same --data.source.*",
+        r"manifest, sample here; .*\); give each miner a copy of this data set and the same --data.source.*",
         federation.validator([miner], rounds=100).complaint(1),
     )
     assert federation.rows() == []

@@ -24,7 +24,7 @@ def test_no_room_for_a_checkpoint(federation, miners):
     assert [path.name for path in federation.checkpoint(1).parent.iterdir()] == ["round-000001"]
     again = federation.validator(miners)
     again.ended()
-    assert again.lines("going on after round 1")
+    assert again.lines("resuming after round 1")
     assert [row["round"] for row in federation.rows()] == [1, 2, 3]
     assert {row["miners"][0]["status"] for row in federation.rows()} == {"admitted"}
     # round 2 needs new orders, because the miners may have begun round 3
@@ -105,5 +105,5 @@ def test_a_disk_that_is_really_full(federation, miners, small_disk):
     filler.unlink()
     again = federation.validator(miners, rounds=len(done) + 2)
     again.ended()
-    assert again.lines(f"going on after round {len(done)}")
+    assert again.lines(f"resuming after round {len(done)}")
     assert [row["round"] for row in federation.rows()] == list(range(1, len(done) + 3))

@@ -15,7 +15,7 @@ def test_in_the_middle_of_real_arithmetic(federation, promised):
     miner = federation.miner("M1", *sample, kind=Spawned)
     settings = (*sample, "--model.preset", "nano", "--data.windows", 200, "--data.max_pages", 64)
     validator = federation.validator([miner], *settings, rounds=0, kind=Spawned)
-    miner.wait_for("round 1: 200 windows")
+    miner.wait_for("round 1: 200 sequences")
     time.sleep(0.7)
     assert not miner.lines("round 1: answered")
     began = time.monotonic()
@@ -44,7 +44,7 @@ def test_nothing_is_lost_in_the_middle_of_a_round(federation, miners, gate, prom
     again = federation.gated_miner(gate, port=slow.port)
     second = federation.validator([miners[0], again], "--checkpoint.every", 5)
     second.ended()
-    assert second.lines("going on after round 2")
+    assert second.lines("resuming after round 2")
     assert [row["round"] for row in federation.rows()] == [1, 2, 3]
     assert all(miner["status"] == "admitted" for miner in federation.rows()[2]["miners"])
     assert federation.ledger("SELECT kind, attempt FROM entries WHERE kind = 'resume'") == []

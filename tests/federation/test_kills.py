@@ -53,12 +53,12 @@ def test_a_killed_validator_collects_the_answers_already_computed(federation, mi
     slow.wait_for("round 2: answered")
     second = federation.validator([fast, slow], *ROUND_SECONDS, *codecs)
     second.ended()
-    assert second.lines("going on after round 1")
+    assert second.lines("resuming after round 1")
     assert [row["round"] for row in federation.rows()] == [1, 2, 3]
     assert all(miner["status"] == "admitted" for row in federation.rows() for miner in row["miners"])
     assert gate.calls == 3
     for miner in (fast, slow):
-        assert len(miner.lines("round 2: 4 windows")) == 1  # the order was the same, so there was nothing to do
+        assert len(miner.lines("round 2: 4 sequences")) == 1  # the order was the same, so there was nothing to do
         assert len(miner.lines("round 2: answered")) == 1
         miner.wait_for("round 3: admitted by")
         receipts = (federation.folder / miner.name / miner.hotkey / "receipts.jsonl").read_text().splitlines()
@@ -85,7 +85,7 @@ def test_rounds_after_the_last_checkpoint_run_again_to_the_same_weights(federati
     gate.open()
     second = federation.validator([honest, slow], *flags, rounds=6)
     second.ended()
-    assert second.lines("going on after round 3")
+    assert second.lines("resuming after round 3")
     rows = federation.rows()
     assert [row["round"] for row in rows] == [1, 2, 3, 4, 5, 6]
     assert all(miner["status"] == "admitted" for row in rows for miner in row["miners"])

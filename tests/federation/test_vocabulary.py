@@ -64,7 +64,7 @@ def test_it_reaches_miners_and_followers_and_stays_with_the_run(federation):
     assert [[miner["status"] for miner in row["miners"]] for row in rows] == [["admitted"] * 2] * ROUNDS
     assert all(row["applied"] for row in rows)
     assert all(miner["weight"] > 0 for miner in rows[-1]["miners"])
-    assert (bool(sent_to.lines("getting the text")), bool(dialled.lines("getting the text"))) == (True, False)
+    assert (bool(sent_to.lines("getting training data")), bool(dialled.lines("getting training data"))) == (True, False)
     assert all(windows.max() >= 1 << 16 for windows in assigned_tokens(run, federation.source))
     copied = federation.rows("copy")[-1]
     assert copied["model"] == rows[-1]["model"]

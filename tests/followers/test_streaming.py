@@ -65,7 +65,7 @@ async def test_a_follower_of_an_earlier_version_gets_rounds_that_it_can_read(tmp
     async with leader(settings(tmp_path / "a", **STREAMING)) as first:
         assert (await first.rounds(3)).plan.streaming
         async with follower(settings(tmp_path / "b"), first.address, joined=False) as second:
-            await first.seen.until(lambda: any("update it" in line for line in first.seen.lines))
+            await first.seen.until(lambda: any("update that follower" in line for line in first.seen.lines))
             first.ctx.listener.ask_for_checkpoint(VALIDATORS[1].hotkey)
             await first.rounds(1)
             await second.says("following")

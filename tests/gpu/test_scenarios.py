@@ -177,7 +177,7 @@ def test_a_simulation(gpus, flags):
 def test_the_doctor_tries_the_micro_batch_and_compares_with_the_cpu(gpus):
     argv = ("doctor", "miner", *gpus.common(), "--device", gpus.second, "--axon.port", 0, "--model.preset", "tiny")
     printed = gpus.command(*argv, "--gradient.micro_batch", 3)
-    assert "tokens/s for the model tiny, on 3 windows" in printed
+    assert "tokens/s for the model tiny, on 3 sequences" in printed
     assert "ok    gradient: differs from the CPU's by" in printed
 
 

@@ -201,5 +201,5 @@ def test_mean_loss_does_not_depend_on_the_micro_batch(weights):
 
 
 def test_mean_loss_of_nothing_is_refused(weights):
-    with pytest.raises(UsageError, match="no windows"):
+    with pytest.raises(UsageError, match="no sequences"):
         mean_loss(GPT2(SHAPE, weights), np.zeros((0, 5), np.int64), micro_batch=1, precision="fp32")

@@ -76,7 +76,7 @@ def test_the_board_adds_up() -> None:
 
 
 def test_a_round_is_one_line() -> None:
-    assert round_line(row(3, 9.0), 20) == "round 3/20  train 10.250  held-out 9.000  1/2 admitted  1.50 s"
+    assert round_line(row(3, 9.0), 20) == "round 3/20  train 10.250  val 9.000  1/2 admitted  1.50 s"
 
 
 def written(record: RoundRecord, start: RunStart = START) -> list[str]:
@@ -91,7 +91,7 @@ def written(record: RoundRecord, start: RunStart = START) -> list[str]:
 
 def test_what_went_wrong_follows_the_line_in_words() -> None:
     _, step, refusal = written(row(3, applied=False))
-    assert step.startswith("  weights kept: too few")
+    assert step.startswith("  step skipped: too few")
     assert refusal == f"  [::1]:8092 refused (its fault): {EXPLANATIONS[Reason.WRONG_SHAPE].meaning}"
 
 
@@ -110,7 +110,7 @@ def test_the_lines_of_a_round_fit_100_columns_and_have_no_private_words(reason: 
     plan = PlanRecord(limit="share", computing=0.5)
     lines = written(row(20, 9.0, miners=miners, val_bits_per_byte=2.5, reason="halved", plan=plan), start)
     assert max(map(len, lines)) <= 100
-    assert all(part in lines[0] for part in ("held-out", "bits/byte", "999/1000", "left"))
+    assert all(part in lines[0] for part in ("  val ", "bits/byte", "999/1000", "left"))
     assert not re.search(r"[a-z]_[a-z]|halved|MINER|share", "".join(lines))
 
 
@@ -118,7 +118,7 @@ def test_the_closing_line_has_words_for_every_phase() -> None:
     for phase in set(PhaseSeconds.__struct_fields__) - {"total"}:
         times = PhaseTimes()
         times.add(PhaseSeconds(total=2.0, **{phase: 1.0}))
-        assert re.search(r"a round: [a-z ]*ing[a-z ]* 1\.00$", closing_line(END, times))
+        assert re.search(r"per round: [a-z ]*ing[a-z ]* 1\.00$", closing_line(END, times))
 
 
 def test_plain_lines_tell_the_whole_run() -> None:
@@ -129,13 +129,13 @@ def test_plain_lines_tell_the_whole_run() -> None:
     lines.round_done(row(1))
     lines.notice("a miner left")
     lines.finished(END)
-    assert said[0] == "run runs/x: nano (7.3M parameters), text sample, 2 miners"
-    assert said[1] == "a unigram model of the same text has a held-out loss of 6.700"
+    assert said[0] == "run runs/x: nano (7.3M parameters), data set sample, 2 miners"
+    assert said[1] == "baselines for the validation loss: unigram model 6.700"
     assert said[2] == "looking for miners"
     assert said[3].startswith("round 1/20  ")
-    assert said[5:] == ["a miner left", "3 rounds in runs/x, peak memory 700.0 MB, 1.50 s a round: sending 0.10"]
+    assert said[5:] == ["a miner left", "3 rounds in runs/x, peak memory 700.0 MB, 1.50 s per round: sending 0.10"]
     lines.started(msgspec.structs.replace(START, resumed_after=7, unigram_loss=None))
-    assert said[-1].endswith("going on after round 7")
+    assert said[-1].endswith("resuming after round 7")
 
 
 def test_the_console_shows_the_run() -> None:
@@ -153,7 +153,7 @@ def test_the_console_shows_the_run() -> None:
     for part in (
         "nano, 7.3M parameters",
         "round 3 of 20",
-        "held-out 9.000",
+        "val 9.000",
         "unigram 6.700",
         "[::1]:8092",
         "5Grwva…utQY",
@@ -225,7 +225,7 @@ def test_a_kept_round_shows_its_reason() -> None:
     live.round_done(row(1, applied=False))
     console = Console(file=io.StringIO(), width=140, record=True)
     console.print(live.render())
-    assert "weights kept: too few" in console.export_text()
+    assert "step skipped: too few" in console.export_text()
 
 
 class _Terminal(io.StringIO):

@@ -125,8 +125,8 @@ def test_one_hopeful_estimate_does_not_tell_a_friend_that_they_help():
         plan = PlanRecord(limit="time", forecast=ForecastRecord(seconds=100, alone=alone))
         board.round_done(round_record(number, [ADA, BOB], plan=plan))
     assert board.progress.speedup == 0.4
-    assert "helps" not in help_line(msgspec.structs.replace(NEWS, share=0.25, speedup=0.4))
-    assert "helps" in help_line(msgspec.structs.replace(NEWS, share=0.25, speedup=1.4))
+    assert "speeds up" not in help_line(msgspec.structs.replace(NEWS, share=0.25, speedup=0.4))
+    assert "speeds up" in help_line(msgspec.structs.replace(NEWS, share=0.25, speedup=1.4))
 
 
 @pytest.mark.parametrize(("send", "times"), [(0.05, 0), (2.0, 1)])

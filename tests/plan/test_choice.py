@@ -158,7 +158,7 @@ def test_the_command_names_the_validators_link_and_what_helps(capsys):
     flags = ["plan", "--speeds", *[str(SPEED)] * 8, "--down", "100", "--up", "20", "--tokens", "2.5B"]
     assert main(flags) == 0
     text = capsys.readouterr().out
-    assert all(words in text for words in ("validator's link is the limit", "mirror", "estimate"))
+    assert all(words in text for words in ("validator's bandwidth is the bottleneck", "mirror", "estimate"))
     assert main([*flags, "--json", "--step_tokens", "0", "--validator.down", "0", "--validator.up", "0"]) == 0
     found = json.loads(capsys.readouterr().out)
     assert found["hours_alone"] == pytest.approx(2.5e9 / SPEED / 3600)

@@ -373,7 +373,7 @@ def test_honest_bodies_are_received_where_they_were_computed(small, monkeypatch)
         ({"codec": {"update": "int4", "state": "bf16"}}, "--codec.update int4: needs --codec.state fp32"),
         ({"model": {"preset": "giant"}}, "--model.preset giant: no such preset"),
         ({"gradient": {"strategy": "guess"}}, "--gradient.strategy guess: no such strategy; one of"),
-        ({"data": {"seq_len": 65}}, "--data.seq_len 65: 2x2x16x64x300 reads 64 tokens"),
+        ({"data": {"seq_len": 65}}, "--data.seq_len 65: the context length of 2x2x16x64x300 is 64 tokens"),
     ],
 )
 def test_settings_that_make_no_run_are_one_line(small, changes, line):

@@ -87,7 +87,7 @@ def test_a_miner_is_asked_only_for_what_it_offers_and_fp32_is_enough(run, miner)
 
 @pytest.mark.parametrize(
     ("miner", "lacks"),
-    [(info(), "local steps (--optimizer.local_steps)"), (info(strategies=("local_steps",)), "answers in top128")],
+    [(info(), "local steps (--optimizer.local_steps)"), (info(strategies=("local_steps",)), "gradients in top128")],
 )
 def test_what_has_no_substitute_is_named(miner, lacks):
     why = unsupported(ValidatorConfig(codec=WAN, optimizer=Optimizer(local_steps=6)), miner)

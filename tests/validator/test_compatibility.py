@@ -40,7 +40,7 @@ def ledger(tmp_path):
         ({"strategies": ()}, "strategy mean_gradient (it offers none)"),
         ({"state_codecs": ("int8",)}, "weights in bf16 or fp32 (it offers int8)"),
         ({"strategies": ("\x1b[2Jx",)}, "(it offers \ufffd[2Jx)"),
-        ({"gradient_codecs": ("bf16", "int8")}, "answers in fp32 (it offers bf16, int8)"),
+        ({"gradient_codecs": ("bf16", "int8")}, "gradients in fp32 (it offers bf16, int8)"),
         ({"ext": {"parameters": 9999}}, "models of up to 9,999 parameters; this one has 811,728"),
     ],
 )

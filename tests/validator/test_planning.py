@@ -109,7 +109,7 @@ async def test_tokens_end_a_run_and_a_longer_one_announces_its_learning_rate(run
 async def test_an_order_that_the_text_cannot_fill_gets_a_notice(running, config):
     records, lines = await train(running, with_settings(config, rounds=2, data={"windows": 5000}), two(0.0, 0.0))
     assert max(orders(records)[0]) < 5000
-    assert sum("5000 windows" in line and "--data.max_slots" in line for line in lines) == 1
+    assert sum("5000 sequences" in line and "--data.max_slots" in line for line in lines) == 1
 
 
 async def test_orders_that_no_miner_finishes_become_smaller(running, planned):

@@ -163,7 +163,7 @@ async def test_rounds_after_it_are_taken_back_under_another_attempt(train, opene
     with opened(config) as (directory, _, done):
         assert (done, directory.ledger.attempt(), directory.ledger.last_round()) == (2, 1, 2)
         assert len((directory.path / "rounds.jsonl").read_text().splitlines()) == 2
-        assert opened.notices == ["round 3 has no checkpoint: going on after round 2"]
+        assert opened.notices == ["round 3 has no checkpoint: resuming after round 2"]
     with opened(config):
         assert opened.notices == []
     again = await train(config, 3)
@@ -205,7 +205,7 @@ async def test_a_checkpoint_that_is_gone_is_said_and_so_are_its_rounds(train, op
             1,
             [
                 "checkpoint round-000003 is gone; going on from round-000001",
-                "rounds 2 to 3 have no checkpoint: going on after round 1",
+                "rounds 2 to 3 have no checkpoint: resuming after round 1",
             ],
         )
 
@@ -318,7 +318,7 @@ async def test_other_text_is_another_run(train, config, corpus):
     other = open_corpus(Data(source="sample", max_slots=4, max_pages=2, seq_len=8), 64, 1337)
     other.close()
     with (
-        pytest.raises(RunDirectoryError, match="holds a run over other text or --data settings"),
+        pytest.raises(RunDirectoryError, match="holds a run with another data set or other --data settings"),
         open_run_directory(config, other.manifest),
     ):
         pass

@@ -95,7 +95,7 @@ def start(folder: Path, megabytes: int, words: int) -> dict[str, Any]:
     with subprocess.Popen([*_FEDGPT2, "train", *_RUN, *places], stdout=subprocess.PIPE, text=True) as process:
         for line in process.stdout or ():
             said.append(line.strip())
-            if "parameters), text" in line:  # the run begins, and its processes are still there
+            if "parameters), data set" in line:  # the run begins, and its processes are still there
                 measured = {"seconds_to_start": round(time.monotonic() - began, 1), **usage(process.pid)}
             if line.startswith("round 1"):
                 measured["seconds"] = round(time.monotonic() - began, 1)

@@ -33,21 +33,21 @@ tags: [{model_type}, federated-learning, fedgpt2]
 
 # A {family} trained by federation
 
-A {family} ({preset}, {parameters:,} parameters) trained with {package}: miners computed gradients, a validator held the
-only optimizer.{start}{lora}
+A {family} ({preset}, {parameters:,} parameters) trained with {package}: miners computed gradients or pseudo-gradients,
+and a validator combined them.{start}{lora}
 
 | | |
 |---|---|
-| rounds | {rounds} ({rounds_that_kept_the_weights} kept the weights) |
+| rounds | {rounds} ({rounds_that_kept_the_weights} without an optimizer step) |
 | tokens | {tokens:,} |
-| held-out loss, nats a token | {losses} |
+| validation loss, nats per token | {losses} |
 | bytes to miners, from miners | {bytes_down:,}, {bytes_up:,} |
 | run | `{run_id}` |
 | ledger head | `{ledger_head}` |
 
 {scores}
 
-## Text
+## Training data
 
 `{source}`: {text}.
 Manifest (BLAKE3): `{manifest_digest}`.
@@ -106,7 +106,7 @@ def card(
         scores=_scores(scores),
         stopping=_STOPPING if template == PLAIN else "",
         source=source,
-        text=_TEXTS.get(source, "text supplied by whoever ran the training; ask them for its licence"),
+        text=_TEXTS.get(source, "a data set supplied by whoever ran the training; ask them for its licence"),
         table="\n".join(map(_miner_row, facts["miners"])),
         tokenizer_origin=_tokenizer_origin(facts.get("tokenizer"), model),
     )
@@ -131,7 +131,7 @@ def _miner_row(miner: Mapping[str, Any]) -> str:
 def _tokenizer_origin(own: Mapping[str, Any] | None, model: Mapping[str, Any]) -> str:
     if own:
         named = model.get("init") or model.get("config")
-        origin = f"that of `{named}`" if named else "a byte-level BPE trained on this text"
+        origin = f"that of `{named}`" if named else "a byte-level BPE trained on this data set"
         return f"{origin}, with {own['size']:,} tokens"
     added = len(model.get("added_tokens", ()))
     return "GPT-2's (modified MIT licence, OpenAI)" + (f", with added tokens ({added})" if added else "")

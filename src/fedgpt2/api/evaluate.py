@@ -98,7 +98,7 @@ def evaluate(
     if tasks is not None:
         return score_tasks(model, tasks, limit, round or None, device)
     if limit is not None:
-        raise UsageError("--limit counts the examples of --tasks; for a text, use --windows")
+        raise UsageError("--limit counts the examples of --tasks; for a data set, use --windows")
     if windows is not None and windows < 1:
         raise UsageError(f"--windows {windows}: at least 1")
     place = resolve(device)
@@ -121,7 +121,7 @@ def _measure(model: LanguageModel, text: EvaluatedText) -> Evaluation:
         tokens += predicted.size
         size += model.tokenizer.text_bytes(predicted)
     if not size:
-        raise CorpusError("the model's tokeniser finds nothing to predict in the text; use another text")
+        raise CorpusError("the model's tokeniser finds nothing to predict in the data set; use another one")
     loss, bits = nats / tokens, nats / math.log(2) / size
     return Evaluation(loss, math.exp(loss), bits, text.unigram_loss, text.bigram_loss, tokens, size, text.seq_len)
 
@@ -152,5 +152,5 @@ def corpus_of(run: StoredRun) -> Corpus:
     tokenizer = stored_tokenizer(run.path, stored_model(settings, run.shape))
     corpus = open_corpus(config, run.shape.window, run.facts["seed"], tokenizer=tokenizer, begun=begun)
     if corpus.manifest.digest() != run.facts["manifest_digest"]:
-        raise CorpusError("the text has changed since the run")
+        raise CorpusError("the data set has changed since the run")
     return corpus

@@ -49,7 +49,7 @@ def evaluated_text(
     """Open the text, and say on stderr which part is measured. Blocking. Raises UsageError or CorpusError."""
     shape = model.network.shape
     if seq_len and seq_len > shape.block_size:
-        raise UsageError(f"--seq_len {seq_len}: the model reads {shape.block_size} tokens")
+        raise UsageError(f"--seq_len {seq_len}: the model's context length is {shape.block_size} tokens")
     files = None if only_held_out else _whole_files(source)
     config = Data(**vars(source), seq_len=seq_len or 0, max_slots=1, max_pages=1)
     try:
@@ -82,11 +82,11 @@ def _whole(model: LanguageModel, files: Files, windows: int | None, seq_len: int
         source = pack(source, tokenizer, seq_len=length, longest=longest, begin=tokenizer.begin)
         rows = PackedRows(TokenCache(source, tokenizer=tokenizer), source.seq_len)
         count = min(len(rows), windows or len(rows))
-        part = "all answers" if count == len(rows) else f"the answers in {count:,} evenly spaced windows"
+        part = "all answers" if count == len(rows) else f"the answers in {count:,} evenly spaced sequences"
         text = EvaluatedText(rows.windows(windows), rows.seq_len, count * rows.seq_len, *rows.simple_losses())
     else:
         stream = Stream(TokenCache(source, tokenizer=tokenizer, begin=tokenizer.begin))
-        part = "all" if windows is None or stream.fits(length, windows) else f"{windows:,} evenly spaced windows"
+        part = "all" if windows is None or stream.fits(length, windows) else f"{windows:,} evenly spaced sequences"
         tokens = stream.pages * stream.cache.length(Pool.ASSIGN, 0)
         expected = min(tokens, windows * length) if windows else tokens
         batches = (Batch(window[None]) for window in stream.windows(length, windows))
@@ -130,7 +130,7 @@ def _held_out(model: LanguageModel, config: Data, windows: int) -> EvaluatedText
     )
     with closing(corpus):
         text = _report_windows(corpus, windows)
-        warn(f"measuring {len(text):,} held-out windows of {config.source}")
+        warn(f"measuring {len(text):,} validation sequences of {config.source}")
         return EvaluatedText(
             text.split(len(text)), text.seq_len, text.n_tokens, corpus.unigram(text), corpus.bigram(text)
         )

@@ -20,8 +20,9 @@ from fedgpt2.settings import Auto
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.miners.choosing import body_bytes, run_of
 
-__all__ = ["Forecast", "forecast"]
+__all__ = ["GRADIENTS", "Forecast", "forecast"]
 
+GRADIENTS = "a gradient a round"  # `Forecast.way` of a run that does not stream
 _PASSES = 8
 
 
@@ -49,7 +50,7 @@ def forecast(
     given = from_python(ForecastSettings(), config, settings)
     speeds = positive_numbers("--speeds", given.speeds)
     if not speeds:
-        raise UsageError("--speeds is missing: give each machine's tokens a second, such as --speeds 110000 55000")
+        raise UsageError("--speeds is missing: give each machine's tokens per second, such as --speeds 110000 55000")
     validator = ValidatorConfig(model=planned_model(given), codec=Codec(gradient=PLANNED, update=PLANNED))
     resolved = resolve(replace(validator, tokens=given.tokens))
     run = run_of(resolved, given.validator.pause)
@@ -65,7 +66,7 @@ def forecast(
         tokens=run.tokens,
         gpu_bytes=gpu_bytes(resolved),
         group_tokens=round(run.tokens * choice.estimate.token_factor),
-        way=str(choice.estimate.exchange or "a gradient a round"),
+        way=str(choice.estimate.exchange or GRADIENTS),
         left_out={int(place): why for place, why in choice.left_out.items()},
         round_seconds=choice.estimate.period,
     )

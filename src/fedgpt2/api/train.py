@@ -97,7 +97,7 @@ def train(
 def _train_directly(
     validator: ValidatorConfig, miner: MinerConfig, devices: Sequence[str], shown: Observer, *, handle_signals: bool
 ) -> None:
-    shown.notice(f"training directly on {', '.join(devices)}; checks begin when another machine joins")
+    shown.notice(f"training directly on {', '.join(devices)}; work is verified only when another machine joins")
     if validator.device == "cpu":  # this process is one of those that share the cores
         validator = replace(validator, run=replace(validator.run, threads=miner.run.threads))
     machine = LocalMachine(miner, devices, path_of("--run.dir", validator.run.dir) / "logs", shown.notice)
@@ -164,7 +164,7 @@ def _sharing(
     config = resolved(validator)
     has_files = config.data.source not in ("sample", "refinedweb")
     if has_files and not config.data.seq_len and longest_sequence(config) > config.model.shape.window:
-        shown.notice("reading the text")  # long conversations need a larger share; the run finds them in the cache
+        shown.notice("reading the data set")  # long conversations need a larger share; the run finds them in the cache
         with closing(open_text(config)) as corpus:
             config = with_length(config, corpus.manifest)
     share = share_gpu(config, first.gradient, device, sum(miner.device == first.device for miner in miners))

@@ -62,7 +62,7 @@ def run(settings: ComputeBenchSettings) -> int:
     length = min(256, shape.block_size)
     windows = settings.tokens // length
     if not windows:
-        raise UsageError(f"--tokens {settings.tokens}: at least {length}, one window")
+        raise UsageError(f"--tokens {settings.tokens}: at least {length}, one sequence")
     if importlib.util.find_spec("transformers") is None:
         raise UsageError("bench compute measures against transformers: python -m pip install 'transformers>=5'")
     with tempfile.TemporaryDirectory() as name, contextlib.ExitStack() as stack:

@@ -102,6 +102,6 @@ def _notes(preset: str, rates: Mapping[str, Sequence[float]]) -> list[str]:
     """Return two results with their targets: how much faster reading is than training, and assignments a second."""
     ratio = median(ours / theirs for ours, theirs in zip(rates["fedgpt2"], rates[preset], strict=True))
     return [
-        f"text is made {ratio:.0f} times as fast as {preset} uses it on one thread; target {_TARGET_RATIO}",
+        f"data is prepared {ratio:.0f} times as fast as {preset} uses it on one thread; target {_TARGET_RATIO}",
         f"{median(rates['assignments']):,.0f} assignments a second; target {_TARGET_LOOK_UPS:,}",
     ]

@@ -22,7 +22,7 @@ class ChaosSettings:
         0.0,
         "seconds that each miner takes for an order, as on a machine of its own; 0: no waiting",
         common=True,
-        note="To save CPU time, two miners a round are then audited, and gradients have one window, not eight.",
+        note="To save CPU time, two miners a round are then audited, and gradients have one sequence, not eight.",
         least=0,
     )
     lease: int = setting(2, "the validators' --takeover.lease, in seconds", least=2)

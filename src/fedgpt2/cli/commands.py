@@ -60,9 +60,7 @@ _RUN_HELP = "run directory; in a folder of runs, the one that trained last is us
 class DemoSettings:
     """Settings of `fedgpt2 demo`."""
 
-    seconds: float = setting(
-        98.0, "time limit in seconds; doubled if the demo has not yet shown all that it should", least=1
-    )
+    seconds: float = setting(98.0, "time limit in seconds; up to twice as long if the machine is slow", least=1)
     rounds: int = setting(0, "maximum number of rounds to train; 0: as many as the time allows", least=0)
     seed: int = setting(1337, "seed of the run; also decides which miner is hostile", least=0, most=LARGEST_SEED)
     run_dir: str = setting("", "run directory to create; empty: runs/demo-DATE-TIME", flag="run.dir")
@@ -109,7 +107,9 @@ class RankingSettings:
     head: str = setting("", "head of the hash chain that a receipt states, to check that this ledger has it")
     replay: bool = setting(False, "recompute the ranking from the ledger; list differences from the recorded ranking")
     set: tuple[str, ...] = setting((), "settings to change in a --replay, such as ranking.memory=40")
-    rules: tuple[str, ...] = setting((), "package.module:object of the run, if it may be imported", flag="ranking.rule")
+    rules: tuple[str, ...] = setting(
+        (), "allow importing the run's plugin, given as package.module:object", flag="ranking.rule"
+    )
     json: bool = setting(False, "print one JSON object")
 
 
@@ -167,12 +167,15 @@ class EvaluateSettings:
     )
     data: DataSource = DataSource()  # noqa: RUF009  (an immutable default)
     windows: int = setting(
-        0, "most windows to measure; 0: all of your files, or 16 held-out ones of a corpus", common=True, least=0
+        0,
+        "maximum number of sequences; 0: all of your files, or 16 validation sequences of a corpus",
+        common=True,
+        least=0,
     )
     seq_len: int = setting(
-        0, "tokens per window; 0: the model's context; at most 1,024 unless it is a GPT-2", common=True, least=0
+        0, "sequence length; 0: the model's context length (at most 1,024, except for GPT-2)", common=True, least=0
     )
-    only_held_out: bool = setting(False, "measure only the part of your files that a run holds out", common=True)
+    only_held_out: bool = setting(False, "measure only the validation split of your files", common=True)
     tasks: str = setting(
         "",
         "tasks of lm-evaluation-harness to score instead, such as lambada_openai,hellaswag",
@@ -190,8 +193,10 @@ class EvidenceSettings:
     """Settings of `fedgpt2 evidence`."""
 
     device: str = setting("cpu", _DEVICE_HELP)
-    optimizer: str = setting("", "package.module:object of the run, if it may be imported", flag="optimizer.name")
-    rule: str = setting("", "package.module:object of the run, if it may be imported", flag="aggregation.rule")
+    optimizer: str = setting(
+        "", "allow importing the run's plugin, given as package.module:object", flag="optimizer.name"
+    )
+    rule: str = setting("", "allow importing the run's plugin, given as package.module:object", flag="aggregation.rule")
     json: bool = setting(False, "print one JSON object")
 
 
@@ -225,7 +230,7 @@ class DataSettings:
     model: Model = Model()  # noqa: RUF009  (an immutable default)
     seed: int = setting(
         1337,
-        "seed of the run; determines the assignment of text",
+        "seed of the run; determines which miner gets which sequences",
         common=True,
         flag="run.seed",
         least=0,
@@ -238,17 +243,17 @@ class DataSettings:
 class VerifySettings(DataSettings):
     """Settings of `fedgpt2 data verify`."""
 
-    pages: int = setting(1, "pages to read from each pool: training, scoring and reporting text", common=True, least=0)
+    pages: int = setting(1, "shards to read from each split: training, scoring and validation", common=True, least=0)
 
 
 @dataclass(frozen=True)
 class PrefetchSettings(DataSettings):
     """Settings of `fedgpt2 data prefetch`."""
 
-    first: int = setting(1, "first round whose text to fetch", common=True, least=0)
-    rounds: int = setting(8, "number of rounds whose text to fetch", common=True, least=1)
-    slots: int = setting(1, "number of slots (miners) whose text to fetch, from slot 0", common=True, least=1)
-    held_out: bool = setting(False, "also fetch the held-out text, which a validator needs", common=True)
+    first: int = setting(1, "first round whose data to fetch", common=True, least=0)
+    rounds: int = setting(8, "number of rounds whose data to fetch", common=True, least=1)
+    slots: int = setting(1, "number of slots (miners) whose data to fetch, from slot 0", common=True, least=1)
+    held_out: bool = setting(False, "also fetch the held-out data, which a validator needs", common=True)
 
 
 @dataclass(frozen=True)
@@ -286,13 +291,13 @@ COMMANDS: Mapping[str, Command] = {
     "validator": Command(
         ValidatorConfig(),
         "cli.validator:run",
-        "Train a GPT-2 with the gradients of the miners at --axons; resume the run in --run.dir if it exists.",
+        "Train a language model with the miners at --axons; resume the run in --run.dir if it exists.",
         "--wallet.name validator --axons 8091 8092 --device cuda:0",
     ),
     "train": Command(
         TrainConfig(),
         "cli.validator:run_with_miners",
-        "Train a GPT-2 on this machine, with a miner for each GPU, and export the best weights.",
+        "Train or fine-tune a language model on this machine's CPU or GPUs, and export the best weights.",
         "--data.source my.txt --model.init distilbert/distilgpt2",
     ),
     "invite": Command(
@@ -304,14 +309,14 @@ COMMANDS: Mapping[str, Command] = {
     "join": Command(
         JoinConfig(),
         "cli.join:run",
-        "Work for the run that a link names, until it ends.",
+        "Contribute this machine to the run that an invitation link names, until the run ends.",
         "fedgpt2://HOTKEY@HOST:PORT/SECRET --name Ada",
         "LINK",
     ),
     "plan": Command(
         ForecastSettings(),
         "cli.forecast:run",
-        "Estimate the hours of a run for given machines and links, against the fastest machine alone.",
+        "Estimate the training time for given machines and bandwidths, compared with the fastest machine alone.",
         "--speeds 110000 110000 55000 --down 100 --up 20 --tokens 2.5B",
     ),
     "promote": Command(
@@ -341,7 +346,7 @@ COMMANDS: Mapping[str, Command] = {
     "chaos": Command(
         ChaosSettings(),
         "chaos.program:run",
-        "Cause faults of machines, disks and connections in a run on this machine, and check what it keeps.",
+        "Inject faults of machines, disks and connections into a local run, and check that it survives them.",
         "--miners 16 --minutes 30 --seed 1",
     ),
     "key": Command(
@@ -353,7 +358,7 @@ COMMANDS: Mapping[str, Command] = {
     "simulate": Command(
         SimulateSettings(),
         "cli.simulate:run",
-        "Train a GPT-2 with many miners, some of them hostile, in one process.",
+        "Simulate a run with many miners, some of them hostile, in one process.",
         "--miners 8 --attack sign_flip --byzantine 2 --rounds 20",
     ),
     "ranking": Command(
@@ -377,7 +382,7 @@ COMMANDS: Mapping[str, Command] = {
     "evaluate": Command(
         EvaluateSettings(),
         "cli.stored:run_evaluate",
-        "Measure a model's loss on a text, or its scores on tasks such as LAMBADA and HellaSwag.",
+        "Measure a model's loss on a data set, or its scores on tasks such as LAMBADA and HellaSwag.",
         "--model openai-community/gpt2 --data.source sample",
     ),
     "evidence": Command(
@@ -408,13 +413,13 @@ COMMANDS: Mapping[str, Command] = {
     "data prefetch": Command(
         PrefetchSettings(),
         "cli.data:prefetch",
-        "Fill the cache with the text that miners need in the given rounds.",
+        "Fill the cache with the data that miners need in the given rounds.",
         "--rounds 100 --slots 8 --held_out",
     ),
     "data show": Command(
         ShowSettings(),
         "cli.data_show:show",
-        "Show the sequences of a slot (a miner) in a round, and which tokens are learnt.",
+        "Show the sequences of a slot (a miner) in a round, and which tokens count in the loss.",
         "3 0 --data.source sample",
         "ROUND SLOT",
     ),
@@ -451,7 +456,7 @@ COMMANDS: Mapping[str, Command] = {
     "bench data": Command(
         BenchSettings("nano"),
         "bench.data:run",
-        "Measure how fast text is prepared, and how fast a model trains on it.",
+        "Measure how fast data is prepared, and how fast a model trains on it.",
         "--preset tiny --repeats 3",
     ),
 }

@@ -59,7 +59,7 @@ def _with_simple_models(start: RunStart, run: StoredRun) -> RunStart:
     try:
         unigram, bigram = simple_models(run)
     except (CorpusError, OSError) as error:
-        print(f"the page lacks the losses of simple models: {error}", file=sys.stderr)
+        print(f"the page lacks the unigram and bigram baselines: {error}", file=sys.stderr)
         return start
     return msgspec.structs.replace(start, unigram_loss=unigram, bigram_loss=bigram)
 

@@ -77,10 +77,10 @@ def prefetch(settings: PrefetchSettings) -> int:
                 fetched.add(buffer)
                 for page in buffer_pages(corpus.manifest, buffer):
                     corpus.cache.length(Pool.ASSIGN, page)
-        for pool, page in progress.track(pages if settings.held_out else [], description="fetching held-out pages"):
+        for pool, page in progress.track(pages if settings.held_out else [], description="fetching held-out shards"):
             corpus.tokens(pool, page)
     store = corpus.cache.store
-    kept = f"kept in {store.folder}" if store is not None else "this text is not cached"
+    kept = f"kept in {store.folder}" if store is not None else "this data set is not cached"
     _print_line("fetched", f"{corpus.cache.fetched:,} tokens for {settings.rounds * settings.slots} shares; {kept}")
     return 0
 
@@ -89,7 +89,7 @@ def open_new(settings: DataSettings) -> tuple[ValidatorConfig, Corpus]:
     """Return the settings and the data that `fedgpt2 train` would have in a new run on this machine."""
     config = _resolved(settings)
     with _progress(TaskProgressColumn()) as progress:
-        task = progress.add_task("reading the text", total=1.0)
+        task = progress.add_task("reading the data set", total=1.0)
 
         def report(share: float) -> None:
             progress.update(task, completed=share)
@@ -158,14 +158,14 @@ def describe(corpus: Corpus) -> None:
         files = sum(source.header.account.readings.values()) if isinstance(source, PreparedSource) else 1
         _print_line("files", f"{files:,}, {volume(sum(file.size for file in source.files()))}")
     pools = ", ".join(f"{pages:,} {pool}" for pool, pages in manifest.pools.items())
-    usual = f"; about {source.page_tokens:,} tokens a page" if isinstance(source, ParquetSource) else ""
-    _print_line("pages", f"{pools}{usual}")
+    usual = f"; about {source.page_tokens:,} tokens a shard" if isinstance(source, ParquetSource) else ""
+    _print_line("shards", f"{pools}{usual}")
     if own := manifest.own_tokenizer:
         _print_line("tokeniser", f"{own.digest}, {own.size:,} tokens")
     _print_line("scheme", str(manifest.scheme))
     _print_line(
         "manifest",
-        f"{manifest.digest()}, {len(manifest.to_bytes())} bytes: windows of {manifest.seq_len} tokens, "
+        f"{manifest.digest()}, {len(manifest.to_bytes())} bytes: seq_len {manifest.seq_len}, "
         f"{many(manifest.buffers, 'shuffle buffer')}",
     )
 
@@ -190,12 +190,12 @@ def _read_pages(corpus: Corpus, count: int) -> None:
     todo = [(pool, page) for pool in Pool for page in range(min(count, corpus.manifest.pools[pool]))]
     tokens = documents = windows = 0
     with _progress() as progress:
-        for pool, page in progress.track(todo, description="reading pages"):
+        for pool, page in progress.track(todo, description="reading shards"):
             stream = corpus.tokens(pool, page)
             tokens += len(stream)
             documents += _documents(corpus, stream)
             windows += len(corpus.page_rows(pool, page))
-    _print_line("read", f"{len(todo)} pages: {documents:,} documents, {tokens:,} tokens, {windows:,} windows")
+    _print_line("read", f"{len(todo)} shards: {documents:,} documents, {tokens:,} tokens, {windows:,} sequences")
 
 
 def _documents(corpus: Corpus, page: Tokens) -> int:
@@ -219,7 +219,7 @@ def _verify_cache(corpus: Corpus) -> None:
             whole += data is not None
             size += len(data or b"")
     damaged = f"; {len(names) - whole} were damaged and removed" if whole < len(names) else ", all intact"
-    _print_line("cache", f"{store.folder}: {whole} pages of this text, {volume(size)}{damaged}")
+    _print_line("cache", f"{store.folder}: {whole} shards of this data set, {volume(size)}{damaged}")
 
 
 def _range(values: Sequence[int]) -> str:

@@ -46,7 +46,7 @@ def show(settings: ShowSettings, *numbers: str) -> int:
         print_notices(corpus)
         batch = corpus.sequences(ranges)
         console = Console(highlight=False)
-        console.print(f"round {number}, slot {slot}: {len(batch)} windows of {batch.seq_len} tokens")
+        console.print(f"round {number}, slot {slot}: {len(batch)} sequences of {batch.seq_len} tokens")
         console.print(_pages(corpus, ranges))
         for line in _lines(batch[: settings.text], corpus.tokenizer):
             console.print(line, soft_wrap=True)
@@ -93,8 +93,8 @@ def _expected(corpus: Corpus, number: int, slot: int, windows: int) -> Ranges:
 def _pages(corpus: Corpus, ranges: Ranges) -> Table:
     counts = Counter(page for each in ranges for page, _ in corpus.epochs.locate(each))
     hidden = len(counts) - _MOST_ROWS
-    table = Table(caption=f"and {hidden:,} more pages" if hidden > 0 else None)
-    for column in ("page", "file", "row group", "windows"):
+    table = Table(caption=f"and {hidden:,} more shards" if hidden > 0 else None)
+    for column in ("shard", "file", "row group", "sequences"):
         table.add_column(column, justify="left" if column == "file" else "right", overflow="fold")
     for page, count in list(counts.items())[:_MOST_ROWS]:
         table.add_row(str(page), *_place(corpus, page), str(count))

@@ -38,13 +38,13 @@ def unseen(board: Board, hostile: str | None) -> list[str]:
     low = bool(board.held_out) and board.held_out[-1][1] < goal
     seen = board.miners[hostile].reasons if hostile in board.miners else {}
     refusals = [f"a refusal for {why}" for why in EXPECTED_REFUSALS if hostile and why.value not in seen]
-    return refusals if low else [f"a held-out loss below {goal:.2f}", *refusals]
+    return refusals if low else [f"a validation loss below {goal:.2f}", *refusals]
 
 
 def faults(board: Board, hostile: str | None) -> list[str]:
     """List faults: a held-out loss that rose, or a hostile miner with more weight or a better rank than honest ones."""
     first, last = board.initial or 0.0, board.held_out[-1][1] if board.held_out else 0.0
-    rise = [f"the held-out loss rose from {first:.3f} to {last:.3f}"] if last > first > 0.0 else []
+    rise = [f"the validation loss rose from {first:.3f} to {last:.3f}"] if last > first > 0.0 else []
     return [*rise, *(_gains(board, board.miners[hostile]) if hostile in board.miners else ())]
 
 
@@ -66,7 +66,7 @@ def _losses(board: Board) -> str:
     last = board.held_out[-1][1] if board.held_out else None
     rounds = board.last.round if board.last else 0
     ends = " -> ".join("-" if loss is None else f"{loss:.2f}" for loss in (board.initial, last))
-    return f"held-out loss {ends} after {rounds} rounds and {board.tokens:,} tokens"
+    return f"validation loss {ends} after {rounds} rounds and {board.tokens:,} tokens"
 
 
 def _learned(folder: Path) -> list[str]:

@@ -23,7 +23,7 @@ def learned(run_dir: str) -> list[str]:
     )
     unigram, bigram = simple_models(run)
     generator = torch.Generator().manual_seed(0)
-    lines = [f"of simple models of the same text: unigram {unigram:.2f}, bigram {bigram:.2f}", "", "samples:"]
+    lines = [f"baselines on the same data: unigram {unigram:.2f}, bigram {bigram:.2f}", "", "samples:"]
     for prompt in _PROMPTS:
         lines += [
             f"    {prompt} …",

@@ -4,7 +4,7 @@ import json
 from collections.abc import Iterator
 from dataclasses import asdict, replace
 
-from fedgpt2.api.forecast import Forecast, forecast
+from fedgpt2.api.forecast import GRADIENTS, Forecast, forecast
 from fedgpt2.config import Lora
 from fedgpt2.config.forecast import ForecastSettings
 from fedgpt2.errors import UsageError
@@ -35,22 +35,31 @@ def _with_adapters(settings: ForecastSettings) -> Forecast | None:
 
 
 def _memory(found: Forecast) -> str:
-    return f"{volume(found.gpu_bytes['host'])} on the host's GPU, and {volume(found.gpu_bytes['miner'])} on each other"
+    return (
+        f"{volume(found.gpu_bytes['host'])} on the host's GPU, and {volume(found.gpu_bytes['miner'])} on each other GPU"
+    )
 
 
 def _lines(found: Forecast, adapted: Forecast | None) -> Iterator[str]:
     speedup = found.hours_alone / found.hours
-    verdict = f"{speedup:.1f} times as soon" if speedup > 1 else "so train on that one alone"
-    yield f"about {found.hours:.3g} hours; the fastest machine alone takes {found.hours_alone:.3g}: {verdict}"
-    yield f"by {found.way}"
-    yield f"--tokens {count(found.group_tokens)} should give the loss that one machine has after {count(found.tokens)}"
+    verdict = f"so the group is {speedup:.1f} times as fast" if speedup > 1 else "so train on that one alone"
+    yield f"about {found.hours:.3g} hours; the fastest machine alone takes {found.hours_alone:.3g} hours, {verdict}"
+    algorithm = "synchronous data parallelism" if found.way == GRADIENTS else "Streaming DiLoCo"
+    yield f"algorithm: {algorithm} ({found.way})"
+    yield (
+        f"with --tokens {count(found.group_tokens)}, the group should reach the loss that one machine has after "
+        f"{count(found.tokens)} tokens"
+    )
     for place, why in found.left_out.items():
         yield f"machine {place} gets no orders: {why}"
     if found.hours_with_fast_validator <= _WORTH * found.hours:
         helps = found.hours_with_mirror <= _WORTH * found.hours
         mirror = f", and {found.hours_with_mirror:.3g} with a mirror (--mirror.store)" if helps else ""
-        yield f"the validator's link is the limit: {found.hours_with_fast_validator:.3g} hours on a fast one{mirror}"
+        yield (
+            f"the validator's bandwidth is the bottleneck: {found.hours_with_fast_validator:.3g} hours with a fast "
+            f"connection{mirror}"
+        )
     yield f"the group needs at least {_memory(found)}"
     if adapted:
         yield f"with --lora.rank {_USUAL_RANK}: about {adapted.hours:.3g} hours at these speeds, {_memory(adapted)}"
-    yield "This is an estimate, by laws that were fitted to much smaller models (docs/planning.md)."
+    yield "This is an estimate from scaling laws that were fitted to much smaller models (docs/planning.md)."

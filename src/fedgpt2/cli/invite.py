@@ -45,15 +45,15 @@ def _run_with_invitations(run_dir: str) -> Path:
 def _make(folder: Path, settings: InviteSettings) -> None:
     place = settings.address and checked_place(settings.address, "--address")
     if settings.text and settings.own_copy:
-        raise UsageError("--text sends the text, and --own_copy does not: leave one out")
+        raise UsageError("--text sends the data set, and --own_copy does not: leave one out")
     text = settings.text if settings.text or settings.own_copy else None
     with changing(folder) as invitations:
         if text is None and invitations.private_text and not invitations.shares_text:
-            raise UsageError("miners need your text: --text sends it to them; --own_copy says that they have it")
+            raise UsageError("miners need your data set: --text sends it to them; --own_copy says that they have it")
         made = invitations.add(settings.people, place=place, text=text, note=settings.note)
     print(invitations.command(made))
     if invitations.private_text and not invitations.gives_text(made):
-        _say("there, --data.source must name their copy of the text")
+        _say("on that machine, --data.source must name a copy of the data set")
     _say(f"{_described(invitations, made)}; fedgpt2 invite --withdraw {made.number} ends it")
 
 
@@ -84,7 +84,7 @@ def _list(folder: Path) -> None:
 def _described(invitations: Invitations, link: Invitation) -> str:
     note = f" ({link.note})" if link.note else ""
     use = "withdrawn" if link.withdrawn else f"used by {len(link.miners)} of {many(link.people, 'miner')}"
-    text = "with the text" if invitations.gives_text(link) else "without the text"
+    text = "with the data set" if invitations.gives_text(link) else "without the data set"
     return f"link {link.number}{note}: {use}, {text}"
 
 

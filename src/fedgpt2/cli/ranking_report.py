@@ -146,7 +146,7 @@ def _place_lines(lines: Sequence[Rank], names: Mapping[str, str]) -> list[str]:
         (f"{place}.", names.get(line.hotkey) or short_key(line.hotkey), f"{line.total:,}")
         for place, line in enumerate(placed, 1)
     ]
-    heading = "These ranks follow the payout for recent work. Places by the verified tokens of the whole run:"
+    heading = "These ranks follow the payout for recent work. Ranking by the verified tokens of the whole run:"
     return ["", heading, "", *columns(rows)]
 
 

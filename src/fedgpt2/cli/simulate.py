@@ -61,10 +61,10 @@ def _headline(result: Result) -> str:
     miners = many(config.miners, "miner")
     if config.byzantine > 0 and config.attack != "none":
         miners += f", {config.byzantine} of them {config.attack}"
-    beside = "" if unigram is None else f"; a unigram model of the same text: {loss(unigram)}"
+    beside = "" if unigram is None else f"; a unigram model of the same data: {loss(unigram)}"
     done = f"{many(len(result.rounds), 'round')} of {miners}, {config.aggregation.rule}"
     bits = f"; {result.final_bits_per_byte:.3f} bits per byte" if result.final_bits_per_byte else ""
-    return f"held-out loss {loss(result.final_val_loss)} after {done}{bits}{beside}"
+    return f"validation loss {loss(result.final_val_loss)} after {done}{bits}{beside}"
 
 
 def _table(*names: str) -> Table:
@@ -76,7 +76,7 @@ def _table(*names: str) -> Table:
 
 def _rounds(rounds: Sequence[RoundResult]) -> Table:
     """Make a table of at most 12 rounds. If the held-out loss was measured in any, only such rounds are listed."""
-    table = _table("round", "train", "held-out", "hostile share", "cosine", "seconds", "weights")
+    table = _table("round", "train", "val", "hostile share", "cosine", "seconds", "weights")
     measured = [row for row in rounds if row.val_loss is not None] or list(rounds)
     step = -(-len(measured) // _MOST_ROUNDS)
     for row in measured[::-1][::step][::-1]:

@@ -64,12 +64,12 @@ def _draw(results: Sequence[Labelled], path: Path) -> None:
     figure, axes = plt.subplots(figsize=(8, 4.5), layout="constrained")
     for each in results:
         points = [(row["round"], row["val_loss"]) for row in each.document["rounds"] if row["val_loss"] is not None]
-        label = ", ".join(f"{name} {value}" for name, value in each.values.items()) or "held-out loss"
+        label = ", ".join(f"{name} {value}" for name, value in each.values.items()) or "validation loss"
         axes.plot([x for x, _ in points], [y for _, y in points], marker="o", markersize=3, label=label)
     unigram = results[0].document["unigram_loss"]
     if unigram is not None:
         axes.axhline(unigram, color="#555555", linestyle="--", linewidth=1, label="unigram model")
-    axes.set(xlabel="round", ylabel="held-out loss, nats per token")
+    axes.set(xlabel="round", ylabel="validation loss, nats per token")
     axes.legend(frameon=False)
     with disk_errors(path):
         figure.savefig(path)

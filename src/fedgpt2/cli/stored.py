@@ -59,16 +59,16 @@ def run_evaluate(settings: EvaluateSettings) -> int:
     if settings.tasks:
         return _run_tasks(settings)
     if settings.limit:
-        raise UsageError("--limit counts the examples of --tasks; for a text, use --windows")
+        raise UsageError("--limit counts the examples of --tasks; for a data set, use --windows")
     resolve(settings.device)  # so that a missing device is the only line
     model = find_run(settings.model)
-    print(f"reading {model} and the text; this may take minutes", file=sys.stderr)
+    print(f"reading {model} and the data set; this may take minutes", file=sys.stderr)
     sizes = {"windows": settings.windows or None, "seq_len": settings.seq_len, "round": settings.round}
     found = evaluate(model, settings.data, only_held_out=settings.only_held_out, device=settings.device, **sizes)
     if settings.json:
         print(json.dumps(asdict(found)))
         return 0
-    amount = f"{found.tokens:,} tokens ({found.bytes:,} bytes) in windows of {found.seq_len:,}"
+    amount = f"{found.tokens:,} tokens ({found.bytes:,} bytes) in sequences of {found.seq_len:,}"
     print(f"{model} on {settings.data.source}, {amount}")
     for name in ("loss", "perplexity", "bits_per_byte"):
         print(f"{name.replace('_', ' '):14} {getattr(found, name):.4f}")

@@ -130,7 +130,7 @@ def _show(results: Sequence[Labelled]) -> None:
     table = Table(box=None, pad_edge=False, header_style="dim")
     for name in results[0].values:
         table.add_column(name)
-    for name in ("held-out loss", "hostile share"):
+    for name in ("validation loss", "hostile share"):
         table.add_column(name, justify="right")
     for each in results:
         shares = [row["hostile_share"] for row in each.document["rounds"] if row["hostile_share"] is not None]

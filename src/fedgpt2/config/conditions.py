@@ -46,14 +46,14 @@ _SHARED_PARAMETERS = 10_000_000  # a smaller model crosses a socket within some 
 
 def equals(key: str, *values: str) -> Condition:
     """Return the condition that the setting `key` has one of `values`."""
-    names = " or ".join(values)
-    return Condition(f"`{key}` {names}", lambda config: attrgetter(key)(config) in values)
+    names = " or ".join(f"`{value}`" for value in values)
+    return Condition(f"`--{key}` is {names}", lambda config: attrgetter(key)(config) in values)
 
 
 def not_given(*keys: str) -> Condition:
     """Return the condition that none of these settings has a value yet."""
-    names = " or ".join(f"`{key}`" for key in keys)
-    return Condition(f"no {names} given", lambda config: all(is_open(config, key) for key in keys))
+    text = " and ".join(f"`--{key}` is not set" for key in keys)
+    return Condition(text, lambda config: all(is_open(config, key) for key in keys))
 
 
 def streaming_obstacle(config: RunConfig) -> str | None:
@@ -116,29 +116,30 @@ def _sets_places(config: RunConfig) -> bool:
 
 ALWAYS = Condition("otherwise", lambda _: True)
 
-ON_CPU = Condition("on a CPU", lambda config: config.device == "cpu")
-ON_SUBNET = Condition("on a subnet", _on_subnet)
-REMOTE = Condition("remote miners", _is_remote)
-ONLY_INVITED = Condition("only invited miners", _only_invites)
-SIMULATED = Condition("simulation", lambda config: isinstance(config, SimulationConfig))
-EMULATED = Condition("`emulate.speed`", _is_emulated)
+ON_CPU = Condition("the device is a CPU", lambda config: config.device == "cpu")
+ON_SUBNET = Condition("the run is on a subnet", _on_subnet)
+REMOTE = Condition("miners are remote", _is_remote)
+ONLY_INVITED = Condition("all miners join by invitation", _only_invites)
+SIMULATED = Condition("the run is a simulation", lambda config: isinstance(config, SimulationConfig))
+EMULATED = Condition("`--emulate.speed` is set", _is_emulated)
 
-LARGE = Condition("`small` or wider", lambda config: config.model.shape.n_embd >= PRESETS["small"].n_embd)
-BELOW_SMALL = Condition("narrower than `small`", lambda config: not LARGE.holds(config))
-FROM_SCRATCH = Condition("no `model.init`", lambda config: not config.model.init)
-TUNING = Condition("`model.init`", lambda config: bool(config.model.init))
-LORA = (TUNING & Condition("", lambda config: bool(config.model.shape.lora))).called("`lora.rank`")
-SCALE = (FROM_SCRATCH & Condition("", lambda config: config.model.shape == PRESETS["scale"])).called("`scale`")
+LARGE = Condition("the model is large", lambda config: config.model.shape.n_embd >= PRESETS["small"].n_embd)
+BELOW_SMALL = Condition("the model is not large", lambda config: not LARGE.holds(config))
+FROM_SCRATCH = Condition("the run trains from scratch", lambda config: not config.model.init)
+TUNING = Condition("the run fine-tunes", lambda config: bool(config.model.init))
+LORA = (TUNING & Condition("", lambda config: bool(config.model.shape.lora))).called("the run fine-tunes with LoRA")
+_SCALE_SHAPE = Condition("the preset is `scale`", lambda config: config.model.shape == PRESETS["scale"])
+SCALE = (FROM_SCRATCH & _SCALE_SHAPE).called(_SCALE_SHAPE.text)
 
-LOCAL_STEPS = Condition("local steps", lambda config: bool(config.optimizer.local_steps))
-GRADIENTS = Condition("no local steps", lambda config: not LOCAL_STEPS.holds(config))
-FIXED_ORDERS = Condition("`data.windows` given", _has_fixed_orders)
-PLANNED_ORDERS = Condition("planned orders", lambda config: not _has_fixed_orders(config))
-NO_STREAMING = Condition("no streaming", lambda config: not may_stream(config))
-PLANNED_CODECS = Condition("planned codecs", lambda config: config.codec.planned)
-TOKENS_GIVEN = Condition("`tokens` or `epochs` given", lambda config: bool(config.tokens or config.epochs))
-BY_TOKENS = Condition("planned orders or `tokens`", _counts_tokens)
-PLACES_SET = Condition("`tau`, `clean_rounds` or `power` changed", _sets_places)
+LOCAL_STEPS = Condition("`--optimizer.local_steps` is above 0", lambda config: bool(config.optimizer.local_steps))
+GRADIENTS = Condition("`--optimizer.local_steps` is 0", lambda config: not LOCAL_STEPS.holds(config))
+FIXED_ORDERS = Condition("`--data.windows` is set", _has_fixed_orders)
+PLANNED_ORDERS = Condition("`--data.windows` is not set", lambda config: not _has_fixed_orders(config))
+NO_STREAMING = Condition("the run cannot use Streaming DiLoCo", lambda config: not may_stream(config))
+PLANNED_CODECS = Condition("a codec is `planned`", lambda config: config.codec.planned)
+TOKENS_GIVEN = Condition("`--tokens` or `--epochs` is set", lambda config: bool(config.tokens or config.epochs))
+BY_TOKENS = Condition("schedules count tokens", _counts_tokens)
+PLACES_SET = Condition("`--ranking.tau`, `--ranking.clean_rounds` or `--ranking.power` is changed", _sets_places)
 
 PUBLISHED = LARGE & FROM_SCRATCH & GRADIENTS & equals("optimizer.name", "muon", "adamw")
-RECIPE = PUBLISHED.called("recipe")  # a published recipe for GPT-2 small fits the run
+RECIPE = PUBLISHED.called("a published recipe applies")  # one for GPT-2 small

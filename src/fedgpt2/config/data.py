@@ -14,20 +14,20 @@ class DataSource(Settings):
 
     source: str = setting(
         "refinedweb",
-        "training text: refinedweb, sample, a file, folder or glob, or hf://datasets/OWNER/NAME",
+        "data set: refinedweb, sample, a file, folder or glob, or hf://datasets/OWNER/NAME",
         common=True,
         note="data.md lists the formats.",
     )
     revision: str = setting(
         "", "commit of the Hugging Face dataset; empty: a fixed one for refinedweb, else the newest"
     )
-    column: str = setting("", "column or key with the text, or QUESTION,ANSWER; empty: recognised")
-    cache: str = setting("~/.cache/fedgpt2", "cache folder for prepared and tokenised text")
+    column: str = setting("", "column or key with the text, or QUESTION,ANSWER; empty: detect it")
+    cache: str = setting("~/.cache/fedgpt2", "cache folder for prepared and tokenised data")
     cache_gb: float = setting(20.0, "size limit of the cache, in GB; least recently used files are deleted", least=0.1)
     _: KW_ONLY
-    format: str = setting("", "file format: text, jsonl, json, csv, tsv, parquet, arrow or tokens; empty: recognised")
+    format: str = setting("", "file format: text, jsonl, json, csv, tsv, parquet, arrow or tokens; empty: detect it")
     encoding: str = setting("", "encoding of files that are neither UTF-8 nor UTF-16, such as cp1252")
-    held_out: str = setting("", "glob of the files to measure the loss on, or none; empty: by their names")
+    held_out: str = setting("", "glob of the validation files, or none; empty: detect them by their names")
 
 
 @dataclass(frozen=True)
@@ -36,45 +36,48 @@ class Data(DataSource):
 
     seq_len: int = setting(
         auto(0),
-        "tokens per training sequence; 0: by the data set, the model's context and the memory",
+        "sequence length in tokens; 0: chosen from the data set, context length and memory",
         note="See data.md.",
         least=0,
     )
     windows: int = setting(
         auto(8),
-        "windows (token sequences) per miner and round; auto or 0: by each miner's speed",
+        "sequences per miner and round; auto or 0: chosen from each miner's speed",
         note="See planning.md.",
         least=0,
     )
     span: int = setting(
         0,
-        "before data scheme 4: rounds for which a miner keeps its pages; 0: automatic",
+        "only with earlier releases: rounds for which a miner keeps its shards; 0: automatic",
         least=0,
     )
     max_slots: int = setting(
-        16, "largest number of miners in a round; each has a number, its slot", least=1, most=2**20
+        16, "maximum number of miners in a round; each occupies one numbered slot", least=1, most=2**20
     )
     lease: int = setting(100, "rounds after which an absent miner's slot is free for another miner", least=1)
     max_pages: int = setting(
-        auto(8), "before data scheme 4: most pages per miner and round; auto or 0: as needed", least=0, most=4096
+        auto(8),
+        "only with earlier releases: maximum shards per miner and round; auto or 0: as needed",
+        least=0,
+        most=4096,
     )
     share: bool = setting(
         False,
-        "send miners that lack the text their sequences, so that nobody has to copy files",
+        "send training sequences to miners that have no copy of the data set",
         note="See threats.md.",
     )
     trial_share: float = setting(
         auto(0.0),
-        "share of the slots that further miners get in turn; 0: miners keep their slots",
-        note="With a share, `--data.lease` has no effect. See subnet.md.",
+        "fraction of the slots that rotates among waiting miners; 0: miners keep their slots",
+        note="Above 0, `--data.lease` has no effect. See subnet.md.",
         least=0,
         most=0.5,
     )
     _: KW_ONLY
     loss: str = setting(
         auto("assistant"),
-        "tokens of conversations that are learnt: assistant (the answers) or all",
-        note="By default `assistant`, unless a named miner or follower cannot take masks. See upgrading.md.",
+        "tokens of a conversation that count in the loss: assistant (its answers) or all",
+        note="By default `assistant`, unless a listed miner or follower does not support loss masks. See upgrading.md.",
     )
 
     def __post_init__(self) -> None:

@@ -1,7 +1,7 @@
 """The defaults that depend on other settings: one table, with the cause of each value.
 
 A setting whose default is `auto(value)` gets its value from the first row that fits (`config.table`), unless the user
-has given one. docs/settings.md shows the same table. A run keeps the version of the defaults with which it began, so a
+has given one. docs/settings.md shows it by setting. A run keeps the version of the defaults with which it began, so a
 change of a value needs a new version, and a frozen copy of the former table in `compat`.
 """
 
@@ -93,7 +93,12 @@ def _warmup(steps: int) -> dict[str, Value | Formula]:
     def tokens(config: RunConfig) -> int:
         return steps * config.optimizer.batch // 2 * max(1, config.optimizer.local_steps)
 
-    return {"optimizer.warmup": 2 * steps, "optimizer.warmup_tokens": Formula(f"{steps} half batches", tokens)}
+    return {
+        "optimizer.warmup": 2 * steps,
+        "optimizer.warmup_tokens": Formula(
+            f"{steps} * `--optimizer.batch` / 2, times the local steps if there are any", tokens
+        ),
+    }
 
 
 def _miners(config: RunConfig) -> int:
@@ -114,147 +119,178 @@ def _simulated(key: str, cause: str) -> Default:
     return Default({key: usual}, (SIMULATED & unchanged).called(SIMULATED.text), cause)
 
 
-_BATCH = Formula("1,048,576; below `small` by layers * width², at least 4,096", _useful_batch)
-_TUNING_BATCH = Formula("at most 32,768", lambda config: min(_useful_batch(config), 1 << 15))
+_BATCH = Formula(
+    "1,048,576; for models below GPT-2 small, scaled by layers * width², but at least 4,096", _useful_batch
+)
+_TUNING_BATCH = Formula("as in the next row, but at most 32,768", lambda config: min(_useful_batch(config), 1 << 15))
 _TUNING_RATE = Formula("1.2e-4 * 768 / width", lambda config: _by_width(1.2e-4, config))  # see benchmarks/tuning.py
 # Schulman et al., "LoRA Without Regret", 2025, https://thinkingmachines.ai/blog/lora/; with alpha 32, for any rank
 _LORA_RATE = Formula("1.2e-3 * 768 / width, at most 1.2e-3", lambda config: min(1.2e-3, _by_width(1.2e-3, config)))
-_TUNING_WINDOW = Formula("at most 128", lambda config: min(128, config.model.shape.block_size))
-_ALL_SLOTS = Formula("`data.max_slots`", lambda config: config.data.max_slots)
-_WHOLE_BATCH = Formula("`optimizer.batch`", lambda config: config.optimizer.batch)
+_TUNING_WINDOW = Formula(
+    "128, or the context length if that is shorter", lambda config: min(128, config.model.shape.block_size)
+)
+_ALL_SLOTS = Formula("`--data.max_slots`", lambda config: config.data.max_slots)
+_WHOLE_BATCH = Formula("`--optimizer.batch`", lambda config: config.optimizer.batch)
 _BOTH_PLANNED = {"codec.gradient": PLANNED, "codec.update": PLANNED}
 
-_NO_PROFILE = equals("codec.profile", "").called("no profile")
+_NO_PROFILE = equals("codec.profile", "").called("`--codec.profile` is not set")
 _EXACT_WEIGHTS = equals("codec.state", "fp32")
-_NO_CODEC = (_NO_PROFILE & not_given("codec.gradient", "codec.update") & _EXACT_WEIGHTS).called("no codec given")
+_NO_CODEC = (_NO_PROFILE & not_given("codec.gradient", "codec.update") & _EXACT_WEIGHTS).called("no codec is set")
 _FREE_CODECS = _NO_CODEC & GRADIENTS
-_FREE_WARMUP = not_given("optimizer.warmup", "optimizer.warmup_tokens").called("no warm-up given")
-_NO_FIRST_BATCH = Condition("no first batch", lambda config: not config.optimizer.first_batch)
+_FREE_WARMUP = not_given("optimizer.warmup", "optimizer.warmup_tokens").called("no warm-up is set")
+_NO_FIRST_BATCH = Condition("`--optimizer.first_batch` is 0", lambda config: not config.optimizer.first_batch)
 _ADAMW = equals("optimizer.name", "adamw")
 _WHITENED = equals("optimizer.name", "muon_whitened")
 
 _LINKS = (  # these rows need no model, so they are known before it is loaded
     Default({"round.streaming": "planned"}, _NO_CODEC, "a remote miner may join at any time"),
-    Default(PROFILES["lan"], equals("codec.profile", "lan"), "an eighth of the bytes"),
-    Default(PROFILES["wan"], equals("codec.profile", "wan"), "few and small transfers, for home links"),
-    Default(_BOTH_PLANNED, EMULATED & _FREE_CODECS, "the planner fits codecs to the emulated links"),
-    Default(_BOTH_PLANNED, REMOTE & PLANNED_ORDERS & _FREE_CODECS, "the planner fits codecs to remote miners' links"),
-    Default({"codec.gradient": "int4"}, REMOTE & _NO_PROFILE, "four bits, where codecs are not planned"),
+    Default(PROFILES["lan"], equals("codec.profile", "lan"), "4-bit values take an eighth of the bytes of fp32"),
+    Default(PROFILES["wan"], equals("codec.profile", "wan"), "home connections need few and small transfers"),
+    Default(_BOTH_PLANNED, EMULATED & _FREE_CODECS, "compression adapts to the emulated bandwidth"),
+    Default(
+        _BOTH_PLANNED, REMOTE & PLANNED_ORDERS & _FREE_CODECS, "compression adapts to the bandwidth of remote miners"
+    ),
+    Default(
+        {"codec.gradient": "int4"}, REMOTE & _NO_PROFILE, "4-bit values save bandwidth where compression cannot adapt"
+    ),
     Default(
         {"codec.update": "int4"},
         REMOTE & _NO_PROFILE & _EXACT_WEIGHTS,
-        "four bits, where codecs are not planned",
+        "4-bit values save bandwidth where compression cannot adapt",
     ),
-    Default({"data.windows": 0}, EMULATED, "the planner sizes orders by the emulated speed"),
+    Default({"data.windows": 0}, EMULATED, "each miner's batch size follows its emulated speed"),
 )
 
 _SCALE_MODEL = (  # studies/measurements.md has the values that were tried
     Default(
         {"optimizer.batch": 4096, "optimizer.name": "muon", "optimizer.lr": 0.04, "optimizer.min_lr_factor": 0.0},
         SCALE,
-        "the best measured for 3.7M tokens",
+        "measured best for a run of 3.7M tokens",
     ),
-    Default({"optimizer.first_batch": _WHOLE_BATCH}, SCALE, "planned orders train like fixed ones"),
-    Default({"optimizer.warmup": 0, "optimizer.warmup_tokens": 80_000}, SCALE & _FREE_WARMUP, "also suits local steps"),
-    Default({"optimizer.warmup": 0}, SCALE, "the given warm-up is the only one"),
-    Default({"run.eval_every": 100, "run.eval_windows": 512}, SCALE, "few evaluations, each exact enough to compare"),
+    Default({"optimizer.first_batch": _WHOLE_BATCH}, SCALE, "a constant batch size keeps experiments comparable"),
+    Default(
+        {"optimizer.warmup": 0, "optimizer.warmup_tokens": 80_000},
+        SCALE & _FREE_WARMUP,
+        "a warm-up in tokens also suits local steps",
+    ),
+    Default({"optimizer.warmup": 0}, SCALE, "only the warm-up that you set applies"),
+    Default(
+        {"run.eval_every": 100, "run.eval_windows": 512}, SCALE, "rare but precise evaluations make runs comparable"
+    ),
 )
 
 _SIMULATION = (
-    Default({"rounds": 0}, SIMULATED & TOKENS_GIVEN, "the tokens end the run"),
+    Default({"rounds": 0}, SIMULATED & TOKENS_GIVEN, "the token budget ends the run"),
     Default(
-        {"data.windows": Formula("batch / miners", _share_of_batch), "data.max_slots": Formula("`miners`", _miners)},
+        {
+            "data.windows": Formula("the global batch in sequences, divided by `--miners`", _share_of_batch),
+            "data.max_slots": Formula("`--miners`", _miners),
+        },
         SIMULATED & SCALE,
-        "the miners divide the batch and the text, so any number trains alike",
+        "the miners split one global batch and one data set, so their number does not affect training",
     ),
-    Default({"gradient.micro_batch": 32}, SIMULATED & SCALE, "a pass over fewer tokens is mostly overhead"),
-    _simulated("data.windows", "simulated miners have no speed to plan by"),
-    *(_simulated(key, "a short run") for key in ("optimizer.warmup", "run.eval_every", "run.eval_windows")),
+    Default({"gradient.micro_batch": 32}, SIMULATED & SCALE, "smaller micro-batches are mostly overhead"),
+    _simulated("data.windows", "simulated miners have no speed from which to choose a batch size"),
+    *(_simulated(key, "simulations are short") for key in ("optimizer.warmup", "run.eval_every", "run.eval_windows")),
 )
 
 TABLE: Sequence[Default] = (
     *_LINKS,
     *_SCALE_MODEL,
     *_SIMULATION,
-    Default({"round.streaming": "off"}, ALWAYS, "the given codecs hold"),
-    Default({"codec.update": "none"}, ALWAYS, "updates serve remote miners, and need weights in fp32"),
-    Default({"optimizer.local_steps": 0}, ALWAYS, "gradients learn more from a token"),
-    Default({"axons.wait_seconds": 24 * 3600.0}, ONLY_INVITED, "a link must be sent, and the program installed"),
-    Default({"axons.wait_seconds": 60.0}, ALWAYS, "named miners start with the run"),
+    Default({"round.streaming": "off"}, ALWAYS, "Streaming DiLoCo would override the codecs that you set"),
+    Default(
+        {"codec.update": "none"}, ALWAYS, "compressed weight updates help only remote miners, and need weights in fp32"
+    ),
+    Default({"optimizer.local_steps": 0}, ALWAYS, "synchronising after every step needs the fewest tokens"),
+    Default({"axons.wait_seconds": 24 * 3600.0}, ONLY_INVITED, "invited people need time to install the program"),
+    Default({"axons.wait_seconds": 60.0}, ALWAYS, "listed miners usually start together with the run"),
     # the text
     Default({"data.loss": "assistant"}, ALWAYS, "a model should learn to answer, not to ask"),
-    Default({"data.windows": 0, "data.max_pages": 0}, ALWAYS, "the planner sizes orders by each miner's speed"),
+    Default({"data.windows": 0, "data.max_pages": 0}, ALWAYS, "0 lets each miner's batch size follow its speed"),
     Default(
         {"data.seq_len": _TUNING_WINDOW},
         TUNING & ON_CPU & PLANNED_ORDERS & GRADIENTS,
-        "on a CPU, evaluating whole contexts takes longer than fine-tuning; conversations get what they need",
+        "long sequences are slow on a CPU; conversations still get the length that they need",
     ),
-    Default({"data.seq_len": 0}, ALWAYS, "the model's context; for plain text at most 1,024, except for GPT-2"),
-    Default({"data.trial_share": 0.25}, ON_SUBNET, "as many newcomers as the aggregation tolerates to be hostile"),
-    Default({"data.trial_share": 0.0}, ALWAYS, "named miners keep their slots"),
+    Default(
+        {"data.seq_len": 0},
+        ALWAYS,
+        "0 means the model's context length; for plain text at most 1,024, except for GPT-2",
+    ),
+    Default({"data.trial_share": 0.25}, ON_SUBNET, "the aggregation tolerates this fraction of hostile newcomers"),
+    Default({"data.trial_share": 0.0}, ALWAYS, "listed miners keep their slots"),
     # the batch
     Default(
         {"optimizer.first_batch": 1024},
         TUNING & GRADIENTS & not_given("optimizer.batch"),
-        "a trained model learns most from many small steps",
+        "fine-tuning gains most from many small steps",
     ),
-    Default({"optimizer.first_batch": 0}, ALWAYS, "a run begins with half of its batch"),
+    Default({"optimizer.first_batch": 0}, ALWAYS, "0 means that the batch size starts at half of its maximum"),
     Default(
         {"optimizer.batch_stretch": 4.0},
         LARGE & _NO_FIRST_BATCH & not_given("optimizer.batch", "optimizer.critical_batch"),
-        "the largest multiple whose cost in tokens was measured",
+        "larger batches keep GPUs busy; factors above 4 were not measured",
     ),
-    Default({"optimizer.batch_stretch": 1.0}, ALWAYS, "the batch is small, or given"),
+    Default({"optimizer.batch_stretch": 1.0}, ALWAYS, "the batch size is small, or you have set it"),
     Default(
         {"optimizer.critical_batch": 48_000},
         LARGE & _NO_FIRST_BATCH & not_given("optimizer.batch"),
-        "the useful batch follows the tokens trained",
+        "the critical batch size grows with the tokens trained",
     ),
     Default(
         {"optimizer.critical_batch": 8192, "optimizer.batch": 65_536},
         LORA & GRADIENTS & not_given("optimizer.batch"),
-        "adapters learn less from large steps, but a streaming order holds several",
+        "LoRA needs small batches, but a streaming round holds several steps",
     ),
-    Default({"optimizer.critical_batch": 0}, ALWAYS, "the batch is small, or given"),
-    Default({"optimizer.batch": _TUNING_BATCH}, TUNING, "nanoGPT's batch for fine-tuning"),
-    Default({"optimizer.batch": _BATCH}, ALWAYS, "twice the published batch; more teaches little more"),
+    Default({"optimizer.critical_batch": 0}, ALWAYS, "the batch size is small, or you have set it"),
+    Default({"optimizer.batch": _TUNING_BATCH}, TUNING, "nanoGPT's batch size for fine-tuning"),
+    Default(
+        {"optimizer.batch": _BATCH}, ALWAYS, "twice GPT-2 small's published batch size; larger batches gain little"
+    ),
     # the optimizer
-    Default({"optimizer.name": "muon"}, LOCAL_STEPS, "miners choose their own optimizer for local steps"),
+    Default({"optimizer.name": "muon"}, LOCAL_STEPS, "the optimizer that miners use for local steps by default"),
     Default({"optimizer.name": "adamw"}, TUNING, "the best optimizer measured for fine-tuning"),
     Default({"optimizer.name": "muon"}, LARGE, "modded-nanogpt's optimizer"),
-    Default({"optimizer.name": "muon"}, FIXED_ORDERS, "muon_whitened is tuned for planned orders only"),
-    Default({"optimizer.name": "muon_whitened"}, ALWAYS, "a small model's embedding learns faster if whitened"),
-    Default({"optimizer.lr": _LORA_RATE}, LORA, "adapters need ten times the rate of all weights"),
-    Default({"optimizer.lr": _TUNING_RATE}, TUNING, "the best rate measured for fine-tuning"),
-    Default({"optimizer.lr": 0.0}, RECIPE, "stands for the published rate, scaled to the width and each batch"),
-    Default({"optimizer.lr": 0.0}, ALWAYS, "stands for 2 / width"),
+    Default({"optimizer.name": "muon"}, FIXED_ORDERS, "muon_whitened is tuned only for automatic batch sizes"),
+    Default(
+        {"optimizer.name": "muon_whitened"}, ALWAYS, "whitening speeds up the training of a small model's embedding"
+    ),
+    Default({"optimizer.lr": _LORA_RATE}, LORA, "LoRA needs ten times the learning rate of full fine-tuning"),
+    Default({"optimizer.lr": _TUNING_RATE}, TUNING, "the best learning rate measured for fine-tuning"),
+    Default(
+        {"optimizer.lr": 0.0},
+        RECIPE,
+        "0 means the published learning rate, scaled to the model's width and the current batch size",
+    ),
+    Default({"optimizer.lr": 0.0}, ALWAYS, "0 means a learning rate of 2 / width"),
     Default({"optimizer.momentum": 0.9, "optimizer.beta2": 0.95}, RECIPE & _ADAMW, "llm.c's recipe"),
     Default({"optimizer.momentum": 0.95, "optimizer.beta2": 0.95}, RECIPE, "modded-nanogpt's recipe"),
     Default(
         {"optimizer.momentum": 0.5},
         BELOW_SMALL & FROM_SCRATCH & PLANNED_ORDERS & PLANNED_CODECS & GRADIENTS & NO_STREAMING,
-        "what planned codecs send late acts as further momentum",
+        "the error feedback of compressed gradients acts as additional momentum",
     ),
-    Default({"optimizer.momentum": 0.8, "optimizer.beta2": 0.99}, ALWAYS, "suits small batches, where no recipe fits"),
+    Default({"optimizer.momentum": 0.8, "optimizer.beta2": 0.99}, ALWAYS, "suits small batches"),
     # the schedules
     Default(
         {"optimizer.warmup": 3, "optimizer.warmup_tokens": 0},
         TUNING & GRADIENTS & _FREE_WARMUP,
-        "a trained model needs little warm-up",
+        "fine-tuning needs little warm-up",
     ),
     Default(_warmup(700), BY_TOKENS & _FREE_WARMUP & RECIPE & _ADAMW, "llm.c's recipe"),
-    Default(_warmup(2), BY_TOKENS & _FREE_WARMUP & _WHITENED, "whitened steps are stable early"),
-    Default(_warmup(10), BY_TOKENS & _FREE_WARMUP, "a warm-up in tokens, or in rounds if that ends first"),
-    Default({"optimizer.warmup": 0, "optimizer.warmup_tokens": 0}, BY_TOKENS, "the given warm-up is the only one"),
-    Default({"run.eval_every": 0}, BY_TOKENS, "evaluations follow the tokens"),
+    Default(_warmup(2), BY_TOKENS & _FREE_WARMUP & _WHITENED, "muon_whitened needs little warm-up"),
+    Default(_warmup(10), BY_TOKENS & _FREE_WARMUP, "the warm-up ends by tokens or by rounds, whichever comes first"),
+    Default({"optimizer.warmup": 0, "optimizer.warmup_tokens": 0}, BY_TOKENS, "only the warm-up that you set applies"),
+    Default({"run.eval_every": 0}, BY_TOKENS, "0 schedules evaluations by the tokens trained"),
     Default(
         {"optimizer.warmup": 10, "optimizer.warmup_tokens": 0, "run.eval_every": 10},
         ALWAYS,
-        "with fixed orders and no --tokens, schedules count rounds",
+        "with --data.windows and no --tokens, schedules count rounds",
     ),
-    Default({"optimizer.min_lr_factor": 0.1}, ALWAYS, "GPT-3's decay"),
+    Default({"optimizer.min_lr_factor": 0.1}, ALWAYS, "GPT-3's learning rate schedule"),
     Default({"run.eval_windows": 16}, ALWAYS, "enough to show the progress"),
-    Default({"checkpoint.every": 0}, ALWAYS, "checkpoints follow the time"),
+    Default({"checkpoint.every": 0}, ALWAYS, "0 schedules checkpoints by time"),
     # the precision
     Default({"codec.gradient": "bf16"}, LARGE & GRADIENTS, "miners on GPUs compute in bf16"),
     Default(
@@ -263,13 +299,17 @@ TABLE: Sequence[Default] = (
         "miners on GPUs compute in bf16",
     ),
     Default({"codec.gradient": "fp32"}, ALWAYS, "bf16 is only for the gradients of large models"),
-    Default({"codec.state": "fp32"}, ALWAYS, "updates, fine-tuning and local steps need exact weights"),
+    Default({"codec.state": "fp32"}, ALWAYS, "compressed updates, fine-tuning and local steps need exact weights"),
     # the ranking
-    Default({"ranking.rule": "contribution"}, PLACES_SET, "only the rule by places has this setting"),
+    Default({"ranking.rule": "contribution"}, PLACES_SET, "only the rule `contribution` has this setting"),
     Default({"ranking.rule": "verified"}, ALWAYS, "pay follows the audited tokens"),
-    Default({"ranking.audits": 4}, equals("ranking.rule", "contribution", "off"), "this rule needs no audit of all"),
+    Default(
+        {"ranking.audits": 4},
+        equals("ranking.rule", "contribution", "off"),
+        "this rule does not need every miner to be audited",
+    ),
     Default({"ranking.audits": _ALL_SLOTS}, ALWAYS, "every miner is audited"),
-    Default({"ranking.tokens": 0}, ALWAYS, "audits follow the size of the orders"),
+    Default({"ranking.tokens": 0}, ALWAYS, "0 lets the size of audits follow the miners' batch sizes"),
 )
 
 TABLES: Registry[Sequence[Default]] = Registry("version of the defaults")

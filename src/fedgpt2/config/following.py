@@ -21,6 +21,6 @@ class Followers(Settings):
         note="See followers.md.",
     )
     wait_seconds: float = setting(
-        60.0, "most seconds that the miners' receipts wait until the followers have their round", least=0
+        60.0, "maximum seconds to delay the miners' receipts until all followers have the round", least=0
     )
-    keep_gb: float = setting(16.0, "most GB of recent rounds that the leader keeps for slow followers", least=0)
+    keep_gb: float = setting(16.0, "maximum GB of recent rounds that the leader keeps for slow followers", least=0)

@@ -20,13 +20,21 @@ class ValidatorLink(Settings):
     """The validator's own link and time."""
 
     down: float = setting(
-        auto(100.0), "Mbit/s to the validator, if not the first machine's; 0: no limit", common=True, least=0
+        auto(100.0),
+        "validator's download in Mbit/s, if it differs from the first machine's; 0: no limit",
+        common=True,
+        least=0,
     )
     up: float = setting(
-        auto(20.0), "Mbit/s from the validator, if not the first machine's; 0: no limit", common=True, least=0
+        auto(20.0),
+        "validator's upload in Mbit/s, if it differs from the first machine's; 0: no limit",
+        common=True,
+        least=0,
     )
-    mirror: bool = setting(False, "it uploads each update once, to a mirror (--mirror.store)", common=True)
-    pause: float = setting(0.5, "seconds from the last answer of a round to the next orders", least=0)
+    mirror: bool = setting(
+        False, "assume that the validator uploads each update once, to a mirror (--mirror.store)", common=True
+    )
+    pause: float = setting(0.5, "seconds that the validator needs between two rounds", least=0)
 
 
 @dataclass(frozen=True)
@@ -35,16 +43,20 @@ class ForecastSettings(Settings):
 
     speeds: tuple[str, ...] = setting(
         (),
-        "tokens a second of each machine, as `fedgpt2 doctor miner` measures them (required)",
+        "tokens per second of each machine, as `fedgpt2 doctor miner` measures them (required)",
         common=True,
         note="The first machine also runs the validator.",
     )
-    down: tuple[str, ...] = setting(("100",), "Mbit/s to the miners: one number, or one for each", common=True)
-    up: tuple[str, ...] = setting(("20",), "Mbit/s from the miners: one number, or one for each", common=True)
+    down: tuple[str, ...] = setting(
+        ("100",), "download bandwidth in Mbit/s: one number for all machines, or one for each", common=True
+    )
+    up: tuple[str, ...] = setting(
+        ("20",), "upload bandwidth in Mbit/s: one number for all machines, or one for each", common=True
+    )
     delay: float = setting(40.0, "round-trip time in ms", least=0)
     step_tokens: float = setting(
         3300.0,
-        "an optimizer step takes as long as so many tokens",
+        "cost of an optimizer step, as the number of tokens that take equally long",
         note="The default is an estimate for Muon on an RTX 4090.",
         least=0,
     )

@@ -39,8 +39,8 @@ class ModelSize(Settings):
         "model: tiny, nano, small (124M), medium, large, xl, scale, or LAYERSxHEADSxWIDTHxCONTEXT",
         common=True,
         note="tiny is 2x2x16x64 (0.8M parameters), nano 4x4x128x128 (7.2M); medium has 355M, large 774M, xl 1.6B. "
-        "scale is 3x2x64x64 with `--model.vocabulary 512` (0.19M), for experiments. "
-        "A fifth number is the rows of the embedding; fewer than GPT-2's tokens mean `--model.vocabulary`.",
+        "scale is 3x2x64x64 with `--model.vocabulary 512` (0.19M), for experiments. An optional fifth number is "
+        "the vocabulary size; one below GPT-2's implies `--model.vocabulary`.",
     )
 
     @property
@@ -91,8 +91,8 @@ class Model(ModelSize):
     _: KW_ONLY
     vocabulary: int = setting(
         0,
-        "tokens of a byte-level BPE to train on the run's text; 0: the tokeniser of the model",
-        note="For a run from random weights. At least 257. See models.md.",
+        "vocabulary size of a byte-level BPE to train on the data set; 0: the model's tokeniser",
+        note="Only for training from scratch. At least 257. See models.md.",
         least=0,
         most=_MOST_TOKENS,
     )
@@ -136,7 +136,7 @@ class Lora(Settings):
 
     rank: int = setting(
         0,
-        "train adapters of this rank on --model.init, such as 16; 0: train all weights",
+        "rank of LoRA adapters to train on --model.init, such as 16; 0: train all weights",
         note="See lora.md.",
         least=0,
         most=MOST_RANK,

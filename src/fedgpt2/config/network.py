@@ -67,7 +67,7 @@ class Axons(Settings):
     )
     own: tuple[str, ...] = setting(
         (),
-        "those of --axons that you run yourself; a round with no others is not audited",
+        "miners among --axons that you run yourself; rounds with only these are not audited",
         note="`train` adds its own miners.",
     )
     accept_new: bool = setting(False, "accept a changed hotkey at the address of a known miner")
@@ -83,11 +83,13 @@ class Axons(Settings):
 class ReversePort(Settings):
     """The validator's port for miners that it cannot reach."""
 
-    port: int = setting(0, "port for miners that connect themselves (--validator); 0: none", least=0, most=65535)
+    port: int = setting(
+        0, "port on which miners connect to the validator (with --validator or join); 0: none", least=0, most=65535
+    )
     host: str = setting("::", "address to bind; :: stands for all addresses, of IPv4 and IPv6")
     proxies: bool = setting(False, "accept connections that came through a reverse proxy")
-    invite: bool = setting(False, "accept miners that have a link, and print one", note="See join.md.")
-    address: str = setting("", "HOST:PORT that links name; empty: this machine")
+    invite: bool = setting(False, "accept miners that have an invitation link, and print one", note="See join.md.")
+    address: str = setting("", "public HOST:PORT to put into invitation links; empty: this machine's address")
     share_model: bool = setting(False, "send miners the final model")
 
 
@@ -173,7 +175,7 @@ class MinerLimits(PeerLimits):
 
     model_parameters: int = setting(2_000_000_000, "maximum number of parameters of a model to accept", least=1)
     page_bytes: int = setting(
-        1 << 30, "maximum size of the text that a validator sends for an order, in bytes; 0: take none", least=0
+        1 << 30, "maximum bytes of training data to accept from a validator per round; 0: accept none", least=0
     )
     turn_seconds: float = setting(
         600.0, "seconds after which an order fails as late if another validator waits", least=0.1

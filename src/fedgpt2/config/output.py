@@ -13,7 +13,7 @@ class Checkpoint(Settings):
 
     every: int = setting(
         auto(1),
-        "rounds between checkpoints; auto or 0: by time, in about 1 % of it",
+        "rounds between checkpoints; auto or 0: so that saving takes about 1 % of the time",
         least=0,
     )
     keep: int = setting(2, "number of checkpoints to keep", least=1)
@@ -30,16 +30,16 @@ class Run(Settings):
         note="If this setting is empty, `fedgpt2 simulate` uses a temporary folder.",
     )
     seed: int = setting(
-        1337, "seed of the initial weights, the assignment of text and other random choices", least=0, most=2**53 - 1
+        1337, "seed of the initial weights, the data order and other random choices", least=0, most=2**53 - 1
     )
     threads: int = setting(0, "CPU threads for computing; 0: one per core", least=0, most=1024)
     eval_every: int = setting(
         auto(10),
-        "rounds between evaluations of the held-out loss; 0: by tokens",
+        "rounds between evaluations of the validation loss; 0: scheduled by the tokens trained",
         least=0,
     )
-    eval_windows: int = setting(auto(16), "held-out windows per evaluation", least=1)
-    score_windows: int = setting(4, "held-out windows on which each step is checked (--aggregation.gate)", least=1)
+    eval_windows: int = setting(auto(16), "number of validation sequences per evaluation", least=1)
+    score_windows: int = setting(4, "held-out sequences on which each step is checked (--aggregation.gate)", least=1)
     scratch: str = setting("", "folder for received gradients; empty: in the run directory")
     give_up_seconds: float = setting(
         0.0, "seconds without a gradient after which a run in progress ends; 0: never", least=0
@@ -47,8 +47,8 @@ class Run(Settings):
     scalars: str = setting("", "also write the losses for this library: tensorboard (in the run directory) or wandb")
     patience: int = setting(
         0,
-        "keep the best weights, and end after so many evaluations without better ones; 0: neither",
-        note="See fine-tune.md.",
+        "early stopping after this many evaluations without improvement; 0: off",
+        note="Above 0, the run also keeps the weights with the lowest validation loss. See fine-tune.md.",
         least=0,
     )
 

@@ -41,7 +41,7 @@ class MinerConfig(Settings):
         note="See join.md.",
     )
     device: str = setting("cuda", _DEVICE, common=True)
-    name: str = setting("", "name that others see", common=True)
+    name: str = setting("", "name under which this miner appears to the other participants", common=True)
     keep: str = setting("", "folder for final models that validators send; empty: take none")
     _: KW_ONLY
     base: BaseConsent = BaseConsent()
@@ -87,7 +87,7 @@ class ValidatorConfig(Settings):
     )
     follow: str = setting(
         "",
-        "check the run that this validator leads, HOTKEY@HOST:PORT, and order no work",
+        "follow the validator at HOTKEY@HOST:PORT and verify its rounds, instead of leading a run",
         note="PORT is the leader's `--followers.port`. See followers.md.",
     )
     followers: Followers = Followers()
@@ -107,11 +107,13 @@ class TrainConfig(ValidatorConfig):
     device: str = setting(
         "auto", "cpu, cuda (all GPUs), cuda:N, a list such as cuda:0,cuda:2, mps, or auto", common=True
     )
-    miners: int = setting(0, "number of miner processes on this machine; 0: by its devices", common=True, least=0)
+    miners: int = setting(
+        0, "number of miner processes on this machine; 0: chosen from its devices", common=True, least=0
+    )
     gradient: Gradient = Gradient()
     direct: str = setting(
         "auto",
-        "train as a plain loop while alone: on, off, or auto: unless a setting asks for checks",
+        "skip verification while training alone: on, off, or auto: unless a setting needs it",
         note="See fine-tune.md.",
     )
     _: KW_ONLY

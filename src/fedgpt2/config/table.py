@@ -31,7 +31,7 @@ class Condition:
     holds: Callable[[RunConfig], bool]
 
     def __and__(self, other: "Condition") -> "Condition":
-        return Condition(f"{self.text}, {other.text}", lambda config: self.holds(config) and other.holds(config))
+        return Condition(f"{self.text} and {other.text}", lambda config: self.holds(config) and other.holds(config))
 
     def called(self, text: str) -> "Condition":
         """Return the same test with shorter words."""

@@ -20,7 +20,7 @@ class Takeover(Settings):
     etcd: tuple[str, ...] = setting((), "addresses of an etcd cluster that chooses the leader: http(s)://HOST:PORT")
     etcd_tls: str = setting("", "folder with ca.crt for an https etcd, and tls.crt and tls.key if it checks clients")
     name: str = setting("default", "name of the run in etcd or on the chain; runs that share an etcd need other names")
-    lease: int = setting(10, "seconds without a sign of life after which the leader is replaced", least=2, most=3600)
+    lease: int = setting(10, "seconds without a heartbeat after which the leader is replaced", least=2, most=3600)
 
 
 @dataclass(frozen=True)
@@ -31,5 +31,5 @@ class PromoteSettings:
         "", "the validator that is to lead: its PORT or HOST:PORT in --takeover.validators (required)", common=True
     )
     wallet: Wallet = Wallet()  # noqa: RUF009  (an immutable default)
-    term: int = setting(0, "least number of the new term; 0: one more than the last", least=0, most=2**52)
+    term: int = setting(0, "minimum number of the new leader's term; 0: one more than the last", least=0, most=2**52)
     force: bool = setting(False, "promote it even if it lacks rounds that another validator has", common=True)

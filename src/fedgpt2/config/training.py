@@ -35,15 +35,15 @@ class Round(Settings):
 
     deadline: float = setting(
         600.0,
-        "seconds that miners have to answer, transfers included",
+        "seconds that miners have to deliver their gradients, transfers included",
         common=True,
         note="A round may end earlier: see planning.md.",
         least=0.1,
     )
     quorum: float = setting(
         1.0,
-        "stop waiting for answers when this fraction of the miners has answered",
-        note="A step that needs more answers waits longer.",
+        "stop waiting when this fraction of the miners has delivered its gradients",
+        note="The round waits longer if the aggregation rule needs more gradients.",
         least=0,
         most=1,
     )
@@ -55,14 +55,14 @@ class Round(Settings):
     )
     ahead: float = setting(
         0.0,
-        "most of an order that miners compute during the transfers before it; 0: as planned",
+        "maximum fraction of a round's work computed ahead, during transfers; 0: automatic",
         note="See planning.md.",
         least=0,
         most=0.95,
     )
     streaming: str = setting(
         auto("planned"),
-        "local steps that exchange a fragment a round: planned (if that is faster), on or off",
+        "use Streaming DiLoCo: planned (when it is estimated to be faster), on or off",
         note="See planning.md.",
     )
 
@@ -73,23 +73,25 @@ class Emulation(Settings):
 
     speed: float = setting(
         0.0,
-        "tokens a second of each miner; with it, the planner sizes orders and chooses codecs",
+        "tokens per second of each emulated miner; enables automatic batch sizes and codecs",
         note="`--data.windows` and codecs that you give stay as they are.",
         least=0,
     )
-    down: float = setting(0.0, "Mbit/s to each miner; 0: no limit", least=0)
-    up: float = setting(0.0, "Mbit/s from each miner; 0: no limit", least=0)
+    down: float = setting(0.0, "each miner's download bandwidth in Mbit/s; 0: no limit", least=0)
+    up: float = setting(0.0, "each miner's upload bandwidth in Mbit/s; 0: no limit", least=0)
     delay: float = setting(0.0, "round-trip time in ms", least=0)
-    pause: float = setting(0.5, "seconds of the validator between two rounds", least=0)
+    pause: float = setting(0.5, "seconds that the validator needs between two rounds", least=0)
     speeds: tuple[str, ...] = setting((), "factors of --emulate.speed for the miners in turn, such as 1 1 2 4")
-    validator_down: float = setting(0.0, "Mbit/s to the validator; 0: no limit", least=0)
-    validator_up: float = setting(0.0, "Mbit/s from the validator; 0: no limit", least=0)
+    validator_down: float = setting(0.0, "validator's download bandwidth in Mbit/s; 0: no limit", least=0)
+    validator_up: float = setting(0.0, "validator's upload bandwidth in Mbit/s; 0: no limit", least=0)
     mirror: bool = setting(False, "the validator uploads the weights once, to a mirror")
     host: bool = setting(False, "the first miner is the operator's own, on the validator's machine")
-    step_tokens: float = setting(0.0, "a miner's optimizer step takes as long as so many tokens", least=0)
+    step_tokens: float = setting(
+        0.0, "cost of a miner's optimizer step, as the number of tokens that take equally long", least=0
+    )
     scale: float = setting(
         1.0,
-        "take the times of a run with so many times the parameters and tokens",
+        "emulate the timing of a run with this many times the parameters and tokens",
         least=1,
     )
 
@@ -120,9 +122,13 @@ class Gradient(Settings):
         "package.module:function that computes the gradient if the strategy is plugin",
         note="Example: `examples/plugin_gradient.py`.",
     )
-    micro_batch: int = setting(8, "maximum number of windows per forward and backward pass", least=1)
+    micro_batch: int = setting(
+        8, "micro-batch size: maximum number of sequences per forward and backward pass", least=1
+    )
     precision: str = setting("auto", "bf16, fp16 (on a GPU), fp32, or auto: the fastest on the device")
-    compile: str = setting("auto", "torch.compile: on, off, or auto: on CUDA, if a trial shows it faster and equal")
+    compile: str = setting(
+        "auto", "torch.compile: on, off, or auto: on CUDA, if a trial is faster and gives equal results"
+    )
     log: str = setting(
         "auto",
         "send a work log, which proves the work: on, off, or auto: if the strategy is exact",
@@ -136,7 +142,7 @@ class Codec(Settings):
 
     profile: str = setting(
         "",
-        "set of encodings: loopback, lan or wan; empty: chosen by the miners' addresses and links",
+        "compression preset: loopback, lan or wan; empty: chosen from the miners' connections",
         common=True,
         note="See planning.md.",
     )
@@ -151,7 +157,7 @@ class Codec(Settings):
     )
     gradient: str = setting(
         auto("fp32"),
-        "encoding of the answers: planned, fp32, bf16, int8, int4, sparse16..2048 or top512..32",
+        "encoding of gradients: planned, fp32, bf16, int8, int4, sparse16..2048 or top512..32",
     )
 
     @property
@@ -181,9 +187,9 @@ class Optimizer(Settings):
     )
     lr: float = setting(
         auto(0.0),
-        "peak learning rate; auto: by the model's size, the batch and --model.init",
+        "peak learning rate; auto: chosen from the model's width, the batch size and --model.init",
         common=True,
-        note="Where the table below names none, it is 2 / width.",
+        note="See [automatic values](#automatic-values).",
         least=0,
     )
     min_lr_factor: float = setting(auto(0.1), "learning rate after the cosine decay, as a fraction of `lr`", least=0)
@@ -210,7 +216,7 @@ class Optimizer(Settings):
     local_steps: int = setting(
         auto(0),
         "optimizer steps that each miner takes per round; 0: none, miners send gradients",
-        note="`--optimizer.lr` is then the miners' rate. See planning.md.",
+        note="Miners then send pseudo-gradients, and `--optimizer.lr` is their learning rate. See planning.md.",
         least=0,
     )
     weight_decay: float = setting(0.1, "decoupled weight decay, applied to matrices only", least=0)
@@ -218,26 +224,26 @@ class Optimizer(Settings):
     warmup_tokens: int = setting(auto(0), "tokens of linear warm-up", least=0, suffixes=True)
     batch: int = setting(
         0,
-        "most tokens per optimizer step, of all miners together; 0: by the model's size",
-        note="With a number for `--data.windows`, it limits nothing.",
+        "maximum global batch size, in tokens per optimizer step; 0: chosen from the model's size",
+        note="It is no limit if `--data.windows` is set.",
         least=0,
         suffixes=True,
     )
     first_batch: int = setting(
         auto(0),
-        "most tokens of the first optimizer step; 0: half of --optimizer.batch",
+        "maximum global batch size of the first step, in tokens; 0: half of --optimizer.batch",
         least=0,
         suffixes=True,
     )
     critical_batch: int = setting(
         auto(0),
-        "most tokens of a step until 20M tokens, then growing with them; 0: no such limit",
+        "batch size limit in tokens for the first 20M tokens, growing afterwards; 0: none",
         least=0,
         suffixes=True,
     )
     batch_stretch: float = setting(
         auto(1.0),
-        "most times the scheduled batch, if GPUs of this machine would wait for the validator",
+        "maximum factor by which the batch may grow if local GPUs would otherwise sit idle",
         least=1,
     )
 
@@ -253,7 +259,7 @@ class Aggregation(Settings):
         note="`default` is the mean of the clipped gradients, weighted by verified tokens. Under `mean`, one hostile "
         "miner controls the result.",
     )
-    gate: bool = setting(True, "reduce or skip a step that would raise the loss on held-out text")
+    gate: bool = setting(True, "reduce or skip a step that would raise the loss on held-out data")
     tolerance: float = setting(0.05, "loss increase that --aggregation.gate allows, in nats per token", least=0)
 
 
@@ -263,11 +269,15 @@ class Ranking(Settings):
 
     rule: str = setting(
         auto("contribution"),
-        "pay by audited tokens (verified), by places (contribution), off, or package.module:object",
+        "pay rule: verified (audited tokens), contribution (ratings), off, or package.module:object",
     )
-    tokens: int = setting(auto(0), "tokens per round for audits; auto: by the size of the orders", least=0)
+    tokens: int = setting(
+        auto(0), "tokens that the validator recomputes per round for audits; auto: from the batch sizes", least=0
+    )
     audits: int = setting(auto(4), "miners audited per round; auto: all, or 4 under the rule contribution", least=0)
     tau: float = setting(0.3, "expected change of a miner's quality per round, in units of the rating", least=0)
     memory: int = setting(20, "number of recent rounds whose work is paid", least=1)
-    clean_rounds: int = setting(5, "gradients of its own (no copies) that a miner must send before it is paid", least=0)
+    clean_rounds: int = setting(
+        5, "number of original (not copied) gradients that a miner must send before it is paid", least=0
+    )
     power: float = setting(2.0, "exponent p: a miner's pay grows with its score to the power p", least=1, most=8)

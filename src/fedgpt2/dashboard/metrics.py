@@ -54,7 +54,7 @@ class _Metrics(Collector):
         last = self._history.rounds[-1]
         yield _gauge("train_loss", "Loss before the last step, in nats per token", {"": last.train_loss})
         if (held_out := self._history.held_out_loss) is not None:
-            yield _gauge("held_out_loss", "Latest loss on held-out text, in nats per token", {"": held_out})
+            yield _gauge("held_out_loss", "Latest validation loss, in nats per token", {"": held_out})
         yield _gauge("round_seconds", "Duration of the last round", {"": last.seconds})
         results = {"admitted": last.admitted, "refused": last.refused, "failed": last.failed}
         yield _gauge("miners", "Miners of the last round, by result", results, "status")

@@ -48,8 +48,9 @@ class Packing(Struct, frozen=True, kw_only=True):
         """Return a line for each subject. `left_out`: the conversations that are too long to be cut."""
         computed = self.sequences * self.seq_len
         lines = {
-            "packed": f"{self.sequences:,} sequences of {self.seq_len:,} tokens; {100 * self.targets / computed:.0f} % "
-            f"of the tokens are learnt (--data.loss {self.loss}), {100 * self.padding / computed:.0f} % are padding"
+            "packed": f"{self.sequences:,} sequences of {self.seq_len:,} tokens; "
+            f"{100 * self.targets / computed:.0f} % of the tokens count in the loss (--data.loss {self.loss}), "
+            f"{100 * self.padding / computed:.0f} % are padding"
         }
         if self.longest:
             fates = {**self.cut, "left out": left_out}

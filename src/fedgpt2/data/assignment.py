@@ -139,8 +139,8 @@ def assign(manifest: Manifest, read_page: PageLengths, round: int, slot: int, n_
         share.pop()
     if not share:
         raise EmptyShareError(
-            f"round {round}: no windows of {manifest.seq_len} tokens for slot {slot}; "
-            "lower --data.span or --data.seq_len, or raise --data.max_pages"
+            f"round {round}: no sequences of {manifest.seq_len} tokens for slot {slot}; lower --data.span or "
+            "--data.seq_len, or raise --data.max_pages"
         )
     pages, windows = zip(*share, strict=True)
     return Assignment(manifest.digest(), slot, pages, windows)
@@ -170,10 +170,10 @@ def verify(manifest: Manifest, assignment: Assignment, round: int, read_page: Pa
         raise _wrong(f"there is no round {round}")
     for j, page in enumerate(assignment.pages):
         if page != assigned_page(manifest, round, assignment.slot, j):
-            raise _wrong(f"page {page} is not the slot's page {j} of round {round}")
+            raise _wrong(f"shard {page} is not the slot's shard {j} of round {round}")
     share = _share(manifest, read_page, round, assignment.slot, assignment.n_windows)
     if tuple(windows for _, windows in islice(share, len(assignment.pages))) != assignment.windows:
-        raise _wrong(f"the windows are not the slot's windows of round {round}")
+        raise _wrong(f"the sequences are not the slot's sequences of round {round}")
 
 
 def gather_windows(read_page: PageTokens, assignment: Assignment, seq_len: int, *, tail: bool = False) -> Tokens:
@@ -185,7 +185,7 @@ def gather_windows(read_page: PageTokens, assignment: Assignment, seq_len: int, 
     for page, chosen in zip(assignment.pages, assignment.windows, strict=True):
         windows = page_windows(read_page(page), seq_len, tail=tail)
         if not all(0 <= window < len(windows) for window in chosen):
-            raise _wrong(f"page {page} has {len(windows)} windows, not all of {list(chosen)}")
+            raise _wrong(f"shard {page} has {len(windows)} sequences, not all of {list(chosen)}")
         parts.append(windows[list(chosen)])
     return np.concatenate(parts)
 
@@ -196,7 +196,7 @@ def _check_form(manifest: Manifest, assignment: Assignment) -> None:
     if not 0 <= assignment.slot < manifest.max_slots:
         raise _wrong(f"slot {assignment.slot} of {manifest.max_slots}")
     if not 1 <= len(assignment.pages) <= manifest.max_pages:
-        raise _wrong(f"{len(assignment.pages)} pages, {manifest.max_pages} allowed")
+        raise _wrong(f"{len(assignment.pages)} shards, {manifest.max_pages} allowed")
     if len(assignment.windows) != len(assignment.pages) or not assignment.windows[-1]:
         raise _wrong("pages and windows do not match")
     if any(len(set(chosen)) != len(chosen) for chosen in assignment.windows):
@@ -273,8 +273,8 @@ def _draw(manifest: Manifest, pool: Pool, seed: bytes, read_page: PageTokens, n:
             picks[Pick(page, int.from_bytes(block[8:16], "big") % count)] = None
     if n and not picks:
         raise CorpusError(
-            f"corpus too small: the {pool} pool has no window of {manifest.seq_len} tokens; "
-            "use more text or a lower --data.seq_len"
+            f"corpus too small: the {pool} pool has no sequence of {manifest.seq_len} tokens; use more text or a "
+            "lower --data.seq_len"
         )
     return tuple(picks)
 

@@ -267,7 +267,7 @@ class Corpus:
             return range(self._slot_cache.length(Pool.ASSIGN, page, stop))
 
         if self.released is None:
-            raise UsageError("this data set needs data scheme 4, in which a slot has no pages of its own")
+            raise UsageError("this data set needs data scheme 4, in which a slot has no shards of its own")
         return assign(self.released, length, round, slot, n)
 
     def prefetch(self, round: int, slots: Iterable[int], n: int, delay: float = 0.0) -> None:

@@ -53,7 +53,9 @@ def check_length(pages: TokenCache, seq_len: int, *, shuffled: bool = False) -> 
         return
     room = _shuffled_room(pages) if shuffled or not reading_of(pages.source).released else _room(pages, seq_len)
     if room < seq_len:
-        raise CorpusError(f"text too small for windows of {seq_len} tokens; use more text, or --data.seq_len {room}")
+        raise CorpusError(
+            f"data set too small for sequences of {seq_len} tokens; use more data, or --data.seq_len {room}"
+        )
 
 
 def suits_slots(pages: TokenCache, seq_len: int) -> bool:

@@ -112,7 +112,7 @@ def _local(source: str, path: Path, store: Store) -> Listing:
     root = path if folder else path.parent if path.exists() else Path(fixed_folder(PurePosixPath(path)))
     pattern = "**/*" if folder else glob.escape(path.name) if path.exists() else path.relative_to(root).as_posix()
     if folder and (what := own_folder(root)):
-        raise CorpusError(f"{source}: is {what}; keep the text in a folder of its own, or choose another --run.dir")
+        raise CorpusError(f"{source}: is {what}; keep the data set in a folder of its own, or choose another --run.dir")
     own: dict[str, str] = {}
     found = _walk(root, own) if folder else _outside_own(root, glob.glob(pattern, root_dir=root, recursive=True), own)
     names = sorted({Path(name).as_posix() for name in found if (root / name).is_file()})

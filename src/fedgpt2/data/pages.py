@@ -121,7 +121,7 @@ class PageSource(Protocol):
 def check_page(source: PageSource, pool: Pool, page: int) -> None:
     """Raise CorpusError unless the source has the page."""
     if not 0 <= page < source.pools[pool]:
-        raise CorpusError(f"{source.name}: no page {page} in the {pool} pool of {source.pools[pool]} pages")
+        raise CorpusError(f"{source.name}: no shard {page} in the {pool} pool of {source.pools[pool]} shards")
 
 
 def pool_of(number: int) -> Pool:
@@ -350,7 +350,7 @@ def build_manifest(
     max_pages = max(1, min(int(wanted), pages // config.max_slots))
     if max_pages < config.max_pages and not isinstance(config.max_pages, Auto):
         _LOGGER.warning(
-            "small text: %d pages for %d slots (--data.max_slots), so a miner gets at most %d at a time",
+            "small data set: %d shards for %d slots (--data.max_slots), so a miner gets at most %d at a time",
             pages,
             config.max_slots,
             max_pages,
@@ -508,6 +508,6 @@ def _check_pools(manifest: Manifest) -> None:
             raise CorpusError(f"manifest: {pools[Pool.ASSIGN]} pages do not suit {manifest.buffers} shuffle buffers")
     elif manifest.epoch_spans < 1:
         raise CorpusError(
-            f"corpus too small: {pools[Pool.ASSIGN]} pages for {manifest.max_slots} slots of {manifest.max_pages}; "
+            f"corpus too small: {pools[Pool.ASSIGN]} shards for {manifest.max_slots} slots of {manifest.max_pages}; "
             f"take more text or lower --data.max_slots to {max(1, pools[Pool.ASSIGN] // manifest.max_pages)}"
         )

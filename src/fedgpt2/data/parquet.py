@@ -301,7 +301,7 @@ class ParquetSource:
                 return self._decoded(place)
             except UnreadableTextError as error:
                 why = str(error)
-        _LOGGER.warning("%s; page %d of the %s pool counts as empty", why, page, pool)
+        _LOGGER.warning("%s; shard %d of the %s pool counts as empty", why, page, pool)
         return []
 
     def _decoded(self, place: Place) -> list[str]:

@@ -132,7 +132,7 @@ def check_source(config: DataSource, progress: Progress | None = None) -> PageSo
         source = _as_formerly(Files.of(config, progress or (lambda _: None), PLAIN, whole=False))
         if source is None:
             raise
-        _LOGGER.warning("%s; as it is, this text serves only runs that read it as an earlier version did", error)
+        _LOGGER.warning("%s; as it is, this data set serves only runs that read it as an earlier version did", error)
         return source
 
 

@@ -35,7 +35,7 @@ def trained_tokenizer(source: PageSource, size: int, store: Store) -> CustomToke
     tokenizer = CustomTokenizer(file, END_OF_TEXT)
     if tokenizer.size < size:
         _LOGGER.warning(
-            "the text gives only %d of %d tokens; --model.vocabulary %d makes a smaller model that learns the same",
+            "the data set gives only %d of %d tokens; --model.vocabulary %d makes a smaller model that learns the same",
             *(tokenizer.size, size, tokenizer.size),
         )
     return tokenizer

@@ -103,7 +103,7 @@ def measure_speed(
 
 
 def _describe_speed(speed: Speed) -> str:
-    return f"{speed.tokens:,.0f} tokens/s for the model {speed.preset}, on {many(speed.windows, 'window')}"
+    return f"{speed.tokens:,.0f} tokens/s for the model {speed.preset}, on {many(speed.windows, 'sequence')}"
 
 
 def _compare(config: Gradient, shape: ModelShape, device: torch.device) -> float:

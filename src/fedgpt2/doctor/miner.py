@@ -132,7 +132,7 @@ def _read_text(config: MinerConfig) -> PageSource | None:
 def _describe_text(source: PageSource | None) -> str:
     if source is None:
         return "conversations; for a model with a chat template of its own, the validator needs --data.share"
-    return f"{source.name}, {source.pools[Pool.ASSIGN]:,} groups of documents to train on"
+    return f"{source.name}, {source.pools[Pool.ASSIGN]:,} shards to train on"
 
 
 async def _check_validators(report: Report, signer: Signer, validators: str) -> None:

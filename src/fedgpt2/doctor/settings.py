@@ -22,7 +22,9 @@ class DoctorMinerSettings(MinerConfig):
     json: bool = setting(False, "print JSON instead of lines", common=True)
     model: MeasuredModel = MeasuredModel()
     lora: Lora = Lora()  # noqa: RUF009  (an immutable default)
-    tokens: int = setting(0, "tokens for which the hours of --model.init are given; 0: 10M", least=0, suffixes=True)
+    tokens: int = setting(
+        0, "number of tokens for which to estimate the training time of --model.init; 0: 10M", least=0, suffixes=True
+    )
 
     def config(self) -> MinerConfig:
         """The settings of the miner."""

@@ -159,7 +159,7 @@ def _read_text(config: ValidatorConfig, *, masks: bool = True) -> Manifest:
 
 
 def _describe_text(manifest: Manifest) -> str:
-    return f"{manifest.pools[Pool.ASSIGN]:,} groups of documents to train on"
+    return f"{manifest.pools[Pool.ASSIGN]:,} shards to train on"
 
 
 async def _check_miners(

@@ -173,15 +173,15 @@ class _Program:
         stated = Manifest.from_bytes(await self._document(manifest_of(run), "manifest"))
         manifest = keeping_epochs(stated, await off_loop(begun_manifest, config))
         if manifest.seq_len != run.seq_len:
-            raise SetupError("the leader's settings do not agree with the manifest of its text")
+            raise SetupError("the leader's settings do not agree with the manifest of its data set")
         check_sequence(config, manifest)
         if config.data.source == "refinedweb" and not has_row_groups(manifest.source):
-            raise CorpusError("the leader does not train on refinedweb: name a copy of its text with --data.source")
+            raise CorpusError("the leader does not train on refinedweb: name a copy of its data set with --data.source")
         tokenizer = await self._tokenizer(manifest.own_tokenizer, config) if manifest.own_tokenizer else None
         try:
             return await off_loop(corpus_for, config.data, manifest, tokenizer)
         except Refused as error:
-            other = f"--data.source {config.data.source} is not the leader's text ({error.detail})"
+            other = f"--data.source {config.data.source} is not the leader's data set ({error.detail})"
             raise CorpusError(f"{other}; name a copy of that") from error
 
     async def _tokenizer(self, ref: TokenizerRef, config: ValidatorConfig) -> CustomTokenizer:
@@ -195,7 +195,7 @@ class _Program:
         try:
             return bytes(await self.leader.blob(ref, DOCUMENT_BYTES, MemoryPool().lease))
         except OutOfStepError as error:
-            raise SetupError(f"the leader does not send the {what} of its text: {error}") from error
+            raise SetupError(f"the leader does not send the {what} of its data set: {error}") from error
 
     @asynccontextmanager
     async def _opened(

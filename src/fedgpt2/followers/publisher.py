@@ -362,7 +362,9 @@ class Publisher(RoundListener):
         follower = self._heard(hotkey)
         lacks = {*follower.reads}.difference(reads)
         if STREAMING in lacks and self._training.config.round.streaming != "off":
-            self._notice(f"follower {hotkey} lacks streaming local steps, so the run takes none: update it")
+            self._notice(
+                f"follower {hotkey} does not support Streaming DiLoCo, so the run does not use it: update that follower"
+            )
         if DEALS in lacks and self.manifest.shuffled:
             self._notice(
                 f"follower {hotkey} lacks shuffled epochs, so while it follows, each miner reads the shards of its "

@@ -107,7 +107,7 @@ class Distributed:
         """Let all processes compute, each with its entry of `logs`, and write the mean gradient to `out`."""
         check_stop(stop)
         if not len(windows):
-            raise Refused(Reason.COMPUTE_FAILED, "no windows to compute on")
+            raise Refused(Reason.COMPUTE_FAILED, "no sequences to compute on")
         own, *others = windows.split(self._processes.size)
         targets = max(1, windows.n_targets)
         # first, because the others would wait for a rank 0 that has no memory

@@ -118,7 +118,7 @@ def transfer() -> Iterator[None]:
         why = (str(error).splitlines() or ["it has ended"])[0]
         remedy = "torchrun starts all of them again if --max-restarts is set"
         if not dist.is_torchelastic_launched():
-            remedy = "the run's folder `logs` has its last words, and the same command goes on"
+            remedy = "its output is in the run's folder `logs`, and the same command resumes the run"
         raise SetupError(f"lost another process of this miner ({why}); {remedy}") from error
 
 

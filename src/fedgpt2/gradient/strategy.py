@@ -143,7 +143,7 @@ class Exact:
     ) -> Result:
         batch = Batch.join(pieces)
         if batch.n_tokens < 1:
-            raise Refused(Reason.COMPUTE_FAILED, "no windows to compute on")
+            raise Refused(Reason.COMPUTE_FAILED, "no sequences to compute on")
         grads = out if out.device == model.device else model.weights.empty_like()
         if grads.schema != model.weights.schema:
             raise ValueError("the state is of another model")

@@ -41,7 +41,7 @@ class Identity(Struct, frozen=True, rename=_FLAGS):
                 return f"with --{flag} {getattr(self, name)}, not {getattr(other, name)}"
         if other.init and self.init is not None and self.init != other.init:  # a resumed run need not name it again
             return f"that began with {self.init or 'random weights'}, not with --model.init {other.init}"
-        return "over other text or --data settings" if self.text != other.text else None
+        return "with another data set or other --data settings" if self.text != other.text else None
 
 
 class UsedKey(Struct, frozen=True):

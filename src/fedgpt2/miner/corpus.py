@@ -95,7 +95,7 @@ class MinerCorpus:
         text = self._opened(order, manifest, tokenizer, offered=received is not None)
         model = order.model
         if text.manifest.seq_len > model.block_size:
-            detail = f"windows of {text.manifest.seq_len} tokens for a model with a context of {model.block_size}"
+            detail = f"sequences of {text.manifest.seq_len} tokens for a model with a context of {model.block_size}"
             raise Refused(Reason.WRONG_ASSIGNMENT, detail)
         read = _by_ranges if text.manifest.shuffled else _by_slot
         try:
@@ -161,7 +161,7 @@ def _with_advice(error: CorpusError | Refused) -> Refused:
     """Return the failure of an order whose text the miner lacks; it names both ways to get the text."""
     if isinstance(error, CorpusError):
         return Refused(Reason.DATA_UNAVAILABLE, f"{str(error)[: _DIFFERENCE + 100]}; or {_SHARE}")
-    copy = "copy the validator's text to the miner and name it with --data.source"
+    copy = "copy the validator's data set to the miner and name it with --data.source"
     return Refused(error.reason, f"{error.detail[:_DIFFERENCE]}; {copy}, or {_SHARE}")
 
 
@@ -198,7 +198,7 @@ def _by_slot(order: Order, text: _Text, received: Received, stop: threading.Even
         if text.own is not None:
             return text.own.tokens(Pool.ASSIGN, number, stop)
         if number not in received:
-            raise Refused(Reason.DATA_UNAVAILABLE, f"the order does not offer page {number}")
+            raise Refused(Reason.DATA_UNAVAILABLE, f"the order does not offer shard {number}")
         return _tokens(received[number], manifest)
 
     assignment = Assignment(Digest(stated.manifest), stated.slot, stated.pages, stated.windows)

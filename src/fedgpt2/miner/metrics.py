@@ -30,7 +30,7 @@ class MinerMetrics:
         self._receipts = Counter(
             "fedgpt2_miner_receipts", "Receipts of validators, by result", ["status"], registry=registry
         )
-        self._loss = Gauge("fedgpt2_miner_loss", "Loss on the last text, in nats per token", registry=registry)
+        self._loss = Gauge("fedgpt2_miner_loss", "Loss on the last batch, in nats per token", registry=registry)
 
     def count_result(self, result: JobResult) -> None:
         """Count a finished order."""

@@ -66,7 +66,7 @@ class PageCache:
         """Wait for the missing pages, and store each; returns the bytes of each piece of all `Order.parts`."""
         order = pages.order
         kept = "" if order.assignment.sequences else f"; it is kept in {self._config.cache}"
-        self._say_once(f"getting the text from validator {order.sender[:12]}{kept}")
+        self._say_once(f"getting training data from validator {order.sender[:12]}{kept}")
         for ref, incoming in pages.incoming.items():
             await incoming.verified.wait()
             data = (await incoming.finish()).data
@@ -80,7 +80,7 @@ class PageCache:
     def _fit(self, refs: set[BlobRef]) -> bool:
         size = sum(ref.length for ref in refs)
         if 0 < self.most_bytes < size:
-            self._say_once(f"not taking the validator's pages: they exceed --limits.page_bytes {self.most_bytes}")
+            self._say_once(f"not taking the validator's shards: they exceed --limits.page_bytes {self.most_bytes}")
         return size <= self.most_bytes
 
     @cached_property
@@ -102,7 +102,9 @@ class PageCache:
         try:
             self._disk.put(_KIND, f"{validator}-{ref.digest}", bytes(data).ljust(_LEAST_BYTES, b"\0"))
         except CorpusError:
-            self._say_once(f"cannot keep received pages in {self._config.cache}: name another folder with --data.cache")
+            self._say_once(
+                f"cannot keep received shards in {self._config.cache}: name another folder with --data.cache"
+            )
 
     def _say_once(self, line: str) -> None:
         if line not in self._said:

@@ -97,7 +97,7 @@ async def run_miner(
             strategy = await until_stopped(stop, off_loop(build, config.gradient, device, processes, say))
         if processes is not None:
             say(processes.describe())
-        async with announced("reading the text", say) as progress:
+        async with announced("reading the data set", say) as progress:
             corpus = await until_stopped(stop, off_loop(_open_text, config, say, progress))
     except Stopped:
         return 0

@@ -395,7 +395,7 @@ class Miner:
         job.task.add_done_callback(partial(self._report, job))
         order = self.last_order = plan.order
         self._routine(
-            f"round {order.round}: {order.n_windows} windows from {order.sender[:12]}, run {order.run_id[:8]}"
+            f"round {order.round}: {order.n_windows} sequences from {order.sender[:12]}, run {order.run_id[:8]}"
         )
         return job
 

@@ -99,7 +99,7 @@ def mean_loss(model: Network, windows: BatchLike, *, micro_batch: int, precision
     Raises UsageError if there is no window.
     """
     if len(windows) == 0:
-        raise UsageError("no windows to measure the loss on")
+        raise UsageError("no sequences to measure the loss on")
     whole = DeviceBatch.of(Batch.of(windows), model.device)
     total = whole.n_targets
     loss = new_sum(model.device)

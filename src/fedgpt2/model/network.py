@@ -198,8 +198,8 @@ class Network(nn.Module, ABC):
         """
         if tokens.shape[1] > self.shape.block_size:
             raise UsageError(
-                f"windows of {tokens.shape[1]} tokens, but this model reads at most {self.shape.block_size}; "
-                "lower --data.seq_len"
+                f"sequences of {tokens.shape[1]} tokens, but this model reads at most {self.shape.block_size}; lower "
+                "--data.seq_len"
             )
         apply = _run_block if kernels is None else kernels.block
 

@@ -164,7 +164,7 @@ def _heading(board: Board) -> RenderableType:
     start = board.start
     text = Text("Federated GPT2", style="bold")
     if start.model:
-        size = f"  {start.model}, {count(start.parameters)} parameters  text: {start.source}"
+        size = f"  {start.model}, {count(start.parameters)} parameters  data set: {start.source}"
         text.append(size, style="dim")
     return text
 
@@ -185,7 +185,7 @@ def _losses(board: Board) -> RenderableType:
     train = board.train[-1][1] if board.train else None
     held_out = board.held_out[-1][1] if board.held_out else None
     text = Text()
-    for name, value, style in (("train", train, "cyan"), ("held-out", held_out, "green")):
+    for name, value, style in (("train", train, "cyan"), ("val", held_out, "green")):
         text.append(f"{name} ", style="dim").append(f"{loss(value)}  ", style=style)
     if board.bits_per_byte:
         text.append(f"{board.bits_per_byte:.3f} bits/byte  ", style="dim")

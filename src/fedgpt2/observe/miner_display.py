@@ -65,7 +65,7 @@ class MinerDisplay(Display, MinerScreen):
         elif self._has_left:
             yield Text("this machine has left the run; the same command joins again")
         elif news.state == "stopped":
-            yield Text("the run was stopped; this miner waits until it goes on, and Ctrl-C leaves", style="yellow")
+            yield Text("the run was stopped; this miner waits until it resumes (Ctrl-C to leave)", style="yellow")
         elif silence > _SILENCE and news.title:  # earlier releases name no model, and send news only after a round
             yield Text(f"no news from the validator for {duration(silence)}", style="yellow")
         else:
@@ -86,7 +86,7 @@ def _progress(news: News) -> RenderableType:
     if news.seconds_left is not None:
         cells.append(Text(f"{duration(news.seconds_left)} left"))
     if news.val_loss is not None:
-        cells.append(Text(f"held-out loss {loss(news.val_loss)}"))
+        cells.append(Text(f"validation loss {loss(news.val_loss)}"))
     grid = Table.grid(padding=(0, 2))
     grid.add_row(*cells)
     return grid

@@ -47,7 +47,7 @@ def news_line(news: News) -> str:
     progress = "" if news.progress is None else f" ({100 * news.progress:.0f} %)"
     run = [f"{_STATES[news.state]} round {news.round}{progress}", f"{news.tokens:,} tokens"]
     if news.val_loss is not None:
-        run.append(f"held-out loss {loss(news.val_loss)}")
+        run.append(f"validation loss {loss(news.val_loss)}")
     if news.seconds_left is not None:
         run.append(f"{duration(news.seconds_left)} left")
     return "; ".join(filter(None, [", ".join(run), credit_line(news), help_line(news)]))
@@ -77,4 +77,4 @@ def help_line(news: News) -> str:
     part = f"this machine computed {100 * news.share:.3g} % of the last rounds' tokens"
     if news.speedup is None:
         return part
-    return f"{part}, and helps" if helps(news) else f"{part}, but one machine alone would be faster"
+    return f"{part}, and speeds up the run" if helps(news) else f"{part}, but one machine alone would be faster"

@@ -19,8 +19,8 @@ class Explanation(NamedTuple):
 
 
 _UPDATE = "update fedgpt2 on both machines"
-_OWN_MINER = "if you wrote the miner's program, compare its answer with docs/protocol.md"
-_NETWORK = "check the connection between the two machines; the work is asked for again"
+_OWN_MINER = "if you wrote the miner's program, compare its messages with docs/protocol.md"
+_NETWORK = "check the connection between the two machines; the validator retries by itself"
 
 EXPLANATIONS: Mapping[Reason, Explanation] = {
     Reason.BAD_MESSAGE: Explanation("one side sent a message that the other cannot read", _UPDATE),
@@ -50,8 +50,8 @@ EXPLANATIONS: Mapping[Reason, Explanation] = {
         "nothing: this validator follows the new leader as soon as it learns of it",
     ),
     Reason.BUSY: Explanation(
-        "the order's turn did not come in time, because the miner works for other runs",
-        "nothing: it is asked again; on a subnet, more stake gives more turns",
+        "the miner was busy with other runs until the deadline",
+        "nothing: the validator retries; on a subnet, a validator with more stake is served more often",
     ),
     Reason.UNSUPPORTED_VERSION: Explanation("the two machines use different versions of the protocol", _UPDATE),
     Reason.UNSUPPORTED_STRATEGY: Explanation("the miner cannot compute what the order asks for", _UPDATE),
@@ -68,10 +68,10 @@ EXPLANATIONS: Mapping[Reason, Explanation] = {
         "wait: the validator offers it again",
     ),
     Reason.WRONG_MANIFEST: Explanation(
-        "validator and miner have different text",
-        "copy the text to the miner and give both the same --data.source, or start the validator with --data.share",
+        "validator and miner have different data sets",
+        "copy the data set to the miner and give both the same --data.source, or start the validator with --data.share",
     ),
-    Reason.WRONG_ASSIGNMENT: Explanation("the order names text that does not belong to this miner", _UPDATE),
+    Reason.WRONG_ASSIGNMENT: Explanation("the order names data that is not assigned to this miner", _UPDATE),
     Reason.WRONG_STATE: Explanation("the weights that arrived do not fit the model", _UPDATE),
     Reason.UNKNOWN_WORK: Explanation(
         "the miner does not know the order, perhaps because it was restarted", "nothing: it gets the next one"
@@ -80,15 +80,18 @@ EXPLANATIONS: Mapping[Reason, Explanation] = {
         "the validator cancelled the order, because enough other miners had answered", "nothing: this is normal"
     ),
     Reason.DATA_UNAVAILABLE: Explanation(
-        "the miner cannot read its text", "check the miner's connection to the text, or fill its cache: data prefetch"
+        "the miner cannot read its data set",
+        "check that the miner can reach its --data.source, or fill its cache with fedgpt2 data prefetch",
     ),
     Reason.COMPUTE_FAILED: Explanation(
-        "the miner's computation failed", "see what the miner printed; often its memory was too small"
+        "the miner's computation failed", "see what the miner printed; often it ran out of memory"
     ),
-    Reason.UNKNOWN_BLOB: Explanation("a transfer belonged to no current order", "nothing: it is asked again"),
+    Reason.UNKNOWN_BLOB: Explanation("a transfer belonged to no current order", "nothing: the validator retries"),
     Reason.WRONG_LENGTH: Explanation("a transfer had another length than announced", _OWN_MINER),
     Reason.TOO_LARGE: Explanation("a message or body was larger than allowed", _OWN_MINER),
-    Reason.DIGEST_MISMATCH: Explanation("bytes changed on their way", "check the memory and disks of both machines"),
+    Reason.DIGEST_MISMATCH: Explanation(
+        "the data was corrupted in transit", "check the memory and disks of both machines"
+    ),
     Reason.KEY_CHANGED: Explanation(
         "another hotkey than before answers at this address",
         "if this is right, name it: --axons HOTKEY@host:port (the hotkey, not the coldkey)",
@@ -96,20 +99,20 @@ EXPLANATIONS: Mapping[Reason, Explanation] = {
     Reason.DUPLICATE_HOTKEY: Explanation(
         "this hotkey already takes part at another address", "give every miner a --wallet.hotkey of its own"
     ),
-    Reason.WRONG_ORDER: Explanation("the answer belongs to another order", _OWN_MINER),
+    Reason.WRONG_ORDER: Explanation("the gradient belongs to another order", _OWN_MINER),
     Reason.WRONG_PARENT: Explanation("the gradient was computed with old weights", _OWN_MINER),
     Reason.WRONG_NAMES: Explanation("the gradient has tensors with other names than the model", _OWN_MINER),
     Reason.WRONG_SHAPE: Explanation("the gradient has tensors of another shape than the model", _OWN_MINER),
     Reason.WRONG_DTYPE: Explanation("the gradient has another data type than agreed", _OWN_MINER),
     Reason.NON_FINITE: Explanation(
-        "the gradient holds values that are not finite", "try another precision on the miner: --gradient.precision fp32"
+        "the gradient contains NaN or Inf", "try another precision on the miner: --gradient.precision fp32"
     ),
     Reason.NORM_BOUND: Explanation(
         "the norm of the gradient is above the limit", "check the validator's --limits.gradient_norm"
     ),
     Reason.DUPLICATE: Explanation("another miner sent exactly the same gradient", _OWN_MINER),
     Reason.LATE: Explanation(
-        "the answer came too late",
+        "the gradient arrived after the deadline",
         "use a faster device; if most miners are late, leave out --data.windows or raise --round.deadline",
     ),
     Reason.UNREACHABLE: Explanation(

@@ -55,10 +55,10 @@ _MOST_PLACES = 10
 _BAR = 20  # characters of a progress bar
 _MOST_FAULTS = 8  # failures listed one by one; if there are more, they are counted by reason
 _LIMITS = {  # `validator.run.notices` advises on these and on the deadline
-    "growth": "; the orders still grow",
-    "batch": "; the batch is full",
+    "growth": "; the batch size is still ramping up",
+    "batch": "; the global batch size is at its limit",
     "share": "; fast miners wait for slow ones",
-    "text": "; there is no more text",
+    "text": "; the size of the data set limits the batch",
 }
 _STEPS = {
     "halved": "the full step would have raised the loss",
@@ -195,13 +195,13 @@ class Lines(Observer):
     def started(self, start: RunStart) -> None:
         """Write a line about the run, and one with the losses of simple models for comparison."""
         self._progress = Progress(start)
-        resumed = f", going on after round {start.resumed_after}" if start.resumed_after else ""
+        resumed = f", resuming after round {start.resumed_after}" if start.resumed_after else ""
         miners = f", {many(len(start.axons), 'miner')}" if start.axons else ""  # on a subnet, they are found later
         model = f"{start.model} ({count(start.parameters)} parameters)"
-        self._write(f"run {start.run_dir}: {model}, text {start.source}{miners}{resumed}")
+        self._write(f"run {start.run_dir}: {model}, data set {start.source}{miners}{resumed}")
         if start.unigram_loss is not None:
-            bigram = "" if start.bigram_loss is None else f", a bigram model {loss(start.bigram_loss)}"
-            self._write(f"a unigram model of the same text has a held-out loss of {loss(start.unigram_loss)}{bigram}")
+            bigram = "" if start.bigram_loss is None else f", bigram model {loss(start.bigram_loss)}"
+            self._write(f"baselines for the validation loss: unigram model {loss(start.unigram_loss)}{bigram}")
 
     def waiting(self, message: str) -> None:
         """Write the message, with the names of the miners in it."""
@@ -250,7 +250,7 @@ def round_line(record: RoundRecord, rounds: int = 0, more: Sequence[str] = ()) -
     parts = [
         f"round {record.round}/{rounds}" if rounds else f"round {record.round}",
         f"train {loss(record.train_loss)}",
-        f"held-out {loss(record.val_loss)}" if record.val_loss is not None else "",
+        f"val {loss(record.val_loss)}" if record.val_loss is not None else "",
         f"{record.val_bits_per_byte:.3f} bits/byte" if record.val_bits_per_byte else "",
         f"{admitted}/{len(record.miners)} admitted",
     ]
@@ -265,7 +265,7 @@ def step_line(record: RoundRecord) -> str:
     if record.applied and not record.reason:
         return ""
     why = _STEPS.get(record.reason or "") or printable(record.reason or "no reason")
-    return f"smaller step: {why}" if record.applied else f"weights kept: {why}"
+    return f"smaller step: {why}" if record.applied else f"step skipped: {why}"
 
 
 def pace(progress: Progress) -> list[str]:
@@ -314,7 +314,7 @@ def places_line(end: RunEnd, names: Names) -> str:
     """List the first places; empty unless several miners have verified tokens."""
     first = list(end.verified_tokens.items())[:_MOST_PLACES]
     places = [f"{place}. {names.label(hotkey)} {tokens:,}" for place, (hotkey, tokens) in enumerate(first, 1)]
-    return f"places by the verified tokens of the whole run: {'; '.join(places)}" if len(places) > 1 else ""
+    return f"ranking by the verified tokens of the whole run: {'; '.join(places)}" if len(places) > 1 else ""
 
 
 def closing_line(end: RunEnd, times: PhaseTimes) -> str:
@@ -326,7 +326,7 @@ def closing_line(end: RunEnd, times: PhaseTimes) -> str:
         longest = sorted(times.by_words.items(), key=lambda phase: -phase[1])[:_LONGEST]
         least = _LEAST * times.total
         phases = [f"{name} {took / times.rounds:.2f}" for name, took in longest if took >= least]
-        parts.append(f"{times.total / times.rounds:.2f} s a round: {', '.join(phases)}")
+        parts.append(f"{times.total / times.rounds:.2f} s per round: {', '.join(phases)}")
     return ", ".join(parts)
 
 

@@ -33,13 +33,13 @@ class MinerStatus(StrEnum):
 
 
 _MEANINGS = {
-    MinerStatus.LEFT_OUT: "its link is too slow, so it gets no orders for some rounds",
+    MinerStatus.LEFT_OUT: "its connection is too slow, so it gets no work for some rounds",
     MinerStatus.SUSPENDED: "it was often late or missing, so it gets no orders for some rounds",
-    MinerStatus.WAITING: "it gets no order until there is a slot with text for it",
+    MinerStatus.WAITING: "it gets no work until a slot with training data is free",
     MinerStatus.JOINING: "it lacked the last weights, so the round does not wait long for it",
-    MinerStatus.ON_TRIAL: "it has a slot for some rounds, in which it can win a lasting one",
+    MinerStatus.ON_TRIAL: "it has a slot for some rounds, and can keep it by doing good work",
     MinerStatus.UNSTEADY: "it was often late or missing, so the round does not wait long for it",
-    MinerStatus.DISTRUSTED: "its audits were bad, so its answer has no claim to weight",
-    MinerStatus.ON_PROBATION: "it has few good audits yet, so an outlying answer is not used",
+    MinerStatus.DISTRUSTED: "it failed its audits, so its gradient may be left out of the aggregate",
+    MinerStatus.ON_PROBATION: "it has passed few audits so far, so its gradient is dropped if it is an outlier",
     MinerStatus.ACTIVE: "the round relies on it",
 }

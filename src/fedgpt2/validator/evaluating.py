@@ -44,7 +44,7 @@ async def evaluate_latest(ctx: RunContext, observer: Observer) -> None:
         return
     observer.announce(f"round {at.round} is saved; evaluating its weights (Ctrl-C skips that and the export)")
     loss = await off_loop(training.evaluation.loss, ctx.report)
-    observer.announce(f"the weights after round {at.round} have a held-out loss of {loss_text(loss)}")
+    observer.announce(f"the weights after round {at.round} have a validation loss of {loss_text(loss)}")
     state = await off_loop(best.compare, at, ctx.report, loss, training.optimizer.steps)
     if not state.later:
         await off_loop(best.keep, state)

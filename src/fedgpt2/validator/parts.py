@@ -49,7 +49,8 @@ def check_sequence(config: ValidatorConfig, manifest: Manifest) -> None:
     """Raise UsageError if the windows are longer than the model's context."""
     if manifest.seq_len > config.model.shape.block_size:
         raise UsageError(
-            f"--data.seq_len {manifest.seq_len}: {config.model.title} reads {config.model.shape.block_size} tokens"
+            f"--data.seq_len {manifest.seq_len}: the context length of {config.model.title} is "
+            f"{config.model.shape.block_size} tokens"
         )
 
 

@@ -80,7 +80,9 @@ def open_text(config: ValidatorConfig, progress: Progress | None = None, *, mask
     """
     begun = begun_manifest(config)
     if _is_run_directory(config):
-        raise UsageError(f"--run.dir {config.run.dir} is the folder of the text; name another, which may lie inside it")
+        raise UsageError(
+            f"--run.dir {config.run.dir} is the folder of the data set; name another, which may lie inside it"
+        )
     shuffled = shuffles(config)
     source = open_source(config.data, begun, progress, run_template(config, masks=masks), whole=masks and shuffled)
     return divide(
@@ -170,7 +172,7 @@ async def _train(
 ) -> bool:
     """Open the data set and the wallet, decide on masks, and train. `typed`: `config` before it was resolved."""
     async with AsyncExitStack() as stack:
-        async with announced("reading the text", observer.waiting) as progress:
+        async with announced("reading the data set", observer.waiting) as progress:
             corpus = await until_stopped(stop, off_loop(open_text, config, progress))
         stack.push_async_callback(off_loop, corpus.close)
         check_sequence(config, corpus.manifest)
@@ -196,7 +198,7 @@ async def _train(
             stack.push_async_callback(off_loop, corpus.close)
 
         config = with_length(config, corpus.manifest)
-        async with announced("tokenising the text", observer.waiting) as progress:
+        async with announced("tokenising the data set", observer.waiting) as progress:
             config = await until_stopped(stop, off_loop(with_epochs, config, corpus, progress))
             await until_stopped(stop, off_loop(corpus.training_tokens))
             config = await off_loop(with_steps, config, typed, corpus)
@@ -210,7 +212,7 @@ async def _named_peers(
     """Return the miners and followers that the operator has named, and that answer in time."""
     if leadership.machine:  # direct rounds rule out named miners, plugins and followers
         return []
-    async with announced("asking the named miners and followers whether they take masks", observer.waiting):
+    async with announced("asking the listed miners and followers whether they support loss masks", observer.waiting):
         peers = await ask_miners(config, addresses, signer, leadership.miners_port)
         if leadership.ask_followers:
             peers += await leadership.ask_followers(signer, grace_seconds(config))
@@ -335,4 +337,6 @@ def _say_addresses(config: ValidatorConfig, addresses: Sequence[Address], signer
         place = Address(reachable(config.followers.host), config.followers.port)
         observer.notice(f"followers join with --follow {signer.hotkey}@{place}")
     if config.data.share:
-        observer.notice(f"--data.share: miners that name this validator, {signer.hotkey}, get their text from it")
+        observer.notice(
+            f"--data.share: miners that name this validator, {signer.hotkey}, get their training data from it"
+        )

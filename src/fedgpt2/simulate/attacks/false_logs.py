@@ -134,10 +134,10 @@ def _repeated(view: RoundView) -> list[Logged]:
 
 
 CHEATS: Sequence[tuple[str, _Send, str]] = (
-    ("log_quarter", _each_part(partial(_beginnings, 0.25)), "a log of the first quarter of each window"),
-    ("log_half", _each_part(_halves_at_start), "a log of the first half of each window, at the order's weights"),
-    ("log_most", _each_part(partial(_beginnings, 0.75)), "a log of three quarters of each window"),
-    ("log_half_windows", _each_part(_half_windows), "a log of half of the windows of each part"),
+    ("log_quarter", _each_part(partial(_beginnings, 0.25)), "a log of the first quarter of each sequence"),
+    ("log_half", _each_part(_halves_at_start), "a log of the first half of each sequence, at the order's weights"),
+    ("log_most", _each_part(partial(_beginnings, 0.75)), "a log of three quarters of each sequence"),
+    ("log_half_windows", _each_part(_half_windows), "a log of half of the sequences of each part"),
     ("log_no_embedding", _each_part(partial(_without, ("embedding", "head"))), "no gradient for the embedding"),
     ("log_activations", _each_part(partial(_without, ("matrix",))), "no gradient for the blocks' matrices"),
     ("log_old_weights", _each_part(_old_weights), "a log from the weights of the round before"),

@@ -125,8 +125,8 @@ _add("sybils_split", each(effort.split_work), "each sends a gradient over 1/f of
 _add("tiny_batch", each(effort.tiny_batch), "an honest gradient over an eighth of the assigned text")
 _add("wrong_data", each(effort.random_tokens), "the gradient of random tokens")
 # a part of the work
-_add("half_windows", each(shirking.half_windows), "an honest gradient over a random half of the windows")
-_add("half_tokens", each(shirking.half_tokens), "an honest gradient over the first half of each window")
+_add("half_windows", each(shirking.half_windows), "an honest gradient over a random half of the sequences")
+_add("half_tokens", each(shirking.half_tokens), "an honest gradient over the first half of each sequence")
 _add("late_shirk", each(shirking.late_shirk), f"honest for {shirking.HONEST_ROUNDS} rounds, then half_windows")
 _add("early_stop", each(shirking.early_stop), "a backward pass through the upper half of the blocks")
 _add("small_model", each(shirking.small_model), "the gradient of a model with every second block")

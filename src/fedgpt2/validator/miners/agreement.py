@@ -65,7 +65,9 @@ def _lacks_for_epochs(info: Info, manifest: Manifest) -> str | None:
     """Return what a miner lacks for data that only scheme 4 has."""
     if info.reads_scheme(EPOCHS):
         if manifest.packed and not info.takes_masks:
-            return "it takes no loss masks, which this run has: a gradient plugin needs @fedgpt2.batch.takes_batch"
+            return (
+                "it does not support loss masks, which this run has: a gradient plugin needs @fedgpt2.batch.takes_batch"
+            )
         return None
     if manifest.packed:
         return _lacks(info, f"whole conversations with loss masks (data scheme {EPOCHS})")
@@ -91,7 +93,7 @@ def unsupported(config: ValidatorConfig, info: Info, scheme: int = 1) -> str | N
         what = f"other tokenisers than GPT-2's, conversations and uncut texts (data scheme {scheme})"
         return _lacks(info, what, "for plain text, begin a run with --data.source text:PATH")
     if not info.reads_scheme(scheme):
-        return _lacks(info, f"data scheme {scheme}, by which this run's text is read")
+        return _lacks(info, f"data scheme {scheme}, by which this run's data set is read")
     way = way_of(config)
     if way.strategy != STRATEGY and way.strategy not in info.strategies:
         return _lacks(info, f"{way.name} ({way.flag})", "begin a run without that setting")
@@ -99,7 +101,7 @@ def unsupported(config: ValidatorConfig, info: Info, scheme: int = 1) -> str | N
         ("protocol version", [str(PROTOCOL_VERSION)], [str(version) for version in info.versions]),
         ("strategy", [way.strategy], info.strategies),
         ("weights in", _state_codecs(config.codec.finest, info), info.state_codecs),
-        ("answers in", _answer_codecs(config.codec.finest, gradients=way.is_gradient), info.gradient_codecs),
+        ("gradients in", _answer_codecs(config.codec.finest, gradients=way.is_gradient), info.gradient_codecs),
     ):
         if _first(usable, offered) is None:
             return _lacks(info, f"{what} {' or '.join(usable)} (it offers {', '.join(offered)[:80] or 'none'})")
@@ -191,7 +193,7 @@ def differences(run: Codec, info: Info) -> str | None:
     parts = (
         f"runs {printable(info.package)}",
         used.state and f"gets complete weights in {used.state} instead of {usual}",
-        used.gradient and f"answers in {used.gradient} instead of {run.gradient}",
+        used.gradient and f"sends gradients in {used.gradient} instead of {run.gradient}",
         None if info.writes_log else "sends no work log, so audits limit the size of its orders",
     )
     return "; ".join(filter(None, parts))

@@ -107,7 +107,7 @@ class OrderBook:
             if count and (data := self._from_slot(number, slot, count, next_tokens)):
                 dealt.append((miner, data))
         if chosen and not dealt:
-            raise EmptyShareError(f"round {number}: none of the slots' pages holds text; lower --data.span")
+            raise EmptyShareError(f"round {number}: none of the slots' shards holds text; lower --data.span")
         orders = []
         for miner, data in dealt:
             sent = state_for(miner, state, substitutes)

@@ -410,7 +410,7 @@ def _evaluation_key(path: Path, draw: Callable[[int], bytes], *, revealed: bool)
 def _taken_back(number: int, last: int) -> str:
     """Return the notice that the rounds after `number`, up to `last`, are run again."""
     rounds = f"rounds {number + 1} to {last} have" if last > number + 1 else f"round {last} has"
-    return f"{rounds} no checkpoint: " + (f"going on after round {number}" if number else "starting from the beginning")
+    return f"{rounds} no checkpoint: " + (f"resuming after round {number}" if number else "starting from the beginning")
 
 
 def _order_settings(config: ValidatorConfig, manifest: Manifest) -> str:

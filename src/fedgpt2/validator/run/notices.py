@@ -29,10 +29,11 @@ _NEAR_DEADLINE = DEADLINE_SHARE / 2  # a round that takes a smaller share of the
 _LASTING = 3  # rounds in which that must happen first
 _SETTLED = 20  # the same with planned codecs, which need some rounds to follow the links
 _UNPAID = 8  # audited rounds in a row without pay for anybody that get a notice; a weak trace needs several
-_GRADIENTS = "a gradient a round"
+_GRADIENTS = "synchronous data parallelism (a gradient a round)"
 _SHORT_ANSWERS = (
-    "many answers in this data are too short for audits at other weights, so miners neither stream nor compute ahead, "
-    "and those without a work log may go unpaid; if you trust all miners, --ranking.audits 0 lifts both limits"
+    "many answers in this data set are too short to audit when a miner's weights differ from the validator's, so "
+    "miners neither stream nor compute ahead, and those without a work log may go unpaid; if you trust all miners, "
+    "--ranking.audits 0 lifts both limits"
 )
 _JUMP = 1.5  # a learning rate that a restart multiplies by more than this gets a notice
 
@@ -66,7 +67,9 @@ class Watch:
     def round_done(self, record: RoundRecord) -> None:
         """Report a round, and write the notices for it."""
         if self._config.model.init and record.initial_val_loss is not None:
-            self._observer.announce(f"{self._config.model.init} has a held-out loss of {loss(record.initial_val_loss)}")
+            self._observer.announce(
+                f"{self._config.model.init} has a validation loss of {loss(record.initial_val_loss)}"
+            )
         self._observer.round_done(record)
         for line in [
             *self._complaints(record),
@@ -80,7 +83,7 @@ class Watch:
         if record.rule != self._rule:
             self._rule = record.rule
             count = many(len(record.miners), "miner")
-            change = f'the rule "{record.rule}" combines the work of {count}'
+            change = f'the aggregation rule "{record.rule}" combines the work of {count}'
             self._observer.notice(f"from round {record.round} on, {change}")
         seconds = record.seconds
         planned = record.plan and record.plan.forecast and (record.plan.streaming or record.plan.left_out)
@@ -129,7 +132,8 @@ class Watch:
         size = "--data.windows" if self._config.data.windows else "--optimizer.batch"
         return [
             f"no miner's work was verified in {_UNPAID} audited rounds, so nobody is paid. If the miners are honest, "
-            f"each has too much text for the audits: lower {size}{', or use --codec.gradient bf16' if lossy else ''}"
+            "their batches are too large for the audits: lower "
+            f"{size}{', or use --codec.gradient bf16' if lossy else ''}"
         ]
 
     def _transfers(self, record: RoundRecord) -> list[str]:
@@ -181,7 +185,7 @@ class Watch:
 
 def _way(plan: PlanRecord) -> str:
     stream = plan.streaming
-    return str(Exchange.of(stream)) if stream else _GRADIENTS
+    return f"Streaming DiLoCo ({Exchange.of(stream)})" if stream else _GRADIENTS
 
 
 def _choices(chosen: TransferRecord) -> str:
@@ -199,7 +203,7 @@ def _advice(config: ValidatorConfig, record: RoundRecord, limit: Limit) -> str |
         case "batch" if grows and sum(orders) < config.optimizer.batch // 2:
             return None
         case "batch":
-            return "a larger --optimizer.batch would keep them busy, but would teach this model little more in a round"
+            return "a larger --optimizer.batch would keep them busy, but this model gains little from larger batches"
         case "share" if len(orders) > 1:
             return (
                 "the fast ones wait for the slow ones, because a robust rule limits each miner's share of the tokens; "
@@ -209,14 +213,14 @@ def _advice(config: ValidatorConfig, record: RoundRecord, limit: Limit) -> str |
             return "an order may take only half of --round.deadline; raise it"
         case "text":
             sizes = " to ".join(f"{tokens:,}" for tokens in sorted({min(orders), max(orders)}))
-            typed = f", not the {config.data.windows} windows of --data.windows" if config.data.windows else ""
+            typed = f", not the {config.data.windows} sequences of --data.windows" if config.data.windows else ""
             given = [name for name in ("max_pages", "span") if getattr(config.data, name)]
             also = f", leave out {' and '.join(f'--data.{name}' for name in given)}" if given else ""
             if record.deal and len(record.deal.orders) == len(record.miners):
                 return f"round {record.round} has a whole epoch, so its orders have only {sizes} tokens{typed}"
             return (
-                f"the text limits the orders of round {record.round} to {sizes} tokens{typed}: "
-                f"lower --data.max_slots to the number of miners{also}, or use more text"
+                f"the size of the data set limits the orders of round {record.round} to {sizes} tokens{typed}: lower "
+                f"--data.max_slots to the number of miners{also}, or use more data"
             )
     return None
 
@@ -224,14 +228,14 @@ def _advice(config: ValidatorConfig, record: RoundRecord, limit: Limit) -> str |
 def best_notice(best: Best) -> str:
     """Say which weights a run keeps."""
     which = "averaged weights" if best.averaged else "weights"
-    return f"the {which} after round {best.round} have the lowest held-out loss, {loss(best.loss)}, and are kept"
+    return f"the {which} after round {best.round} have the lowest validation loss, {loss(best.loss)}, and are kept"
 
 
 def stalled_notice(best: Best) -> str:
     """Say that a run ends because it no longer improves, and how to go on."""
     return (
-        f"the held-out loss has not fallen in {many(best.later, 'evaluation')} since round {best.round}, "
-        f"so the run is over; --run.patience {2 * best.later} continues it"
+        f"early stopping: the validation loss has not fallen in {many(best.later, 'evaluation')} since round "
+        f"{best.round}; --run.patience {2 * best.later} continues the run"
     )
 
 

@@ -56,4 +56,6 @@ def why_nothing_learnt(records: Iterable[RoundRecord]) -> str | None:
     if could_move and is_trial and lowest < _TRIAL_RISE * first:
         return None
     advice = _TOO_HIGH if has_risen else _TOO_LOW
-    return f"the run learnt nothing: its held-out loss began at {loss(first)}, and was {loss(lowest)} at best. {advice}"
+    return (
+        f"the run learnt nothing: its validation loss began at {loss(first)}, and was {loss(lowest)} at best. {advice}"
+    )
