@@ -7,6 +7,7 @@ from dataclasses import replace
 
 import pytest
 
+from benchmarks import ROOT
 from benchmarks.gpus import busy
 from benchmarks.gpus.busy_report import A100, STAGES, WARM_UP, Round, project, rounds_of
 from fedgpt2.config import ValidatorConfig
@@ -82,7 +83,7 @@ def test_the_claim_is_a_speedup_for_a100s_and_a_share_for_unequal_miners():
 @pytest.mark.skipif(sys.platform != "linux", reason="it reads /proc")
 def test_the_programs_speculate_at_the_size_of_a_real_model(tmp_path):
     flags = ["--model", "1x4x256x1024", "--rounds", "1", "--files", "2", "--json", "--folder", tmp_path]
-    ran = subprocess.run([sys.executable, busy.__file__, *flags], capture_output=True, check=False)
+    ran = subprocess.run([sys.executable, "-m", busy.__name__, *flags], cwd=ROOT, capture_output=True, check=False)
     assert ran.stdout, ran.stderr.decode()
     rounds = json.loads(ran.stdout)["each_round"]
     assert any(each["speculated"] for each in rounds)

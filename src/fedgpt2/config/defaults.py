@@ -123,7 +123,7 @@ _BATCH = Formula(
     "1,048,576; for models below GPT-2 small, scaled by layers * width², but at least 4,096", _useful_batch
 )
 _TUNING_BATCH = Formula("as in the next row, but at most 32,768", lambda config: min(_useful_batch(config), 1 << 15))
-_TUNING_RATE = Formula("1.2e-4 * 768 / width", lambda config: _by_width(1.2e-4, config))  # see benchmarks/tuning.py
+_TUNING_RATE = Formula("1.2e-4 * 768 / width", lambda config: _by_width(1.2e-4, config))  # studies/optimizers.md
 # Schulman et al., "LoRA Without Regret", 2025, https://thinkingmachines.ai/blog/lora/; with alpha 32, for any rank
 _LORA_RATE = Formula("1.2e-3 * 768 / width, at most 1.2e-3", lambda config: min(1.2e-3, _by_width(1.2e-3, config)))
 _TUNING_WINDOW = Formula(
@@ -161,7 +161,7 @@ _LINKS = (  # these rows need no model, so they are known before it is loaded
     Default({"data.windows": 0}, EMULATED, "each miner's batch size follows its emulated speed"),
 )
 
-_SCALE_MODEL = (  # studies/measurements.md has the values that were tried
+_SCALE_MODEL = (  # studies/optimizers.md has the values that were tried
     Default(
         {"optimizer.batch": 4096, "optimizer.name": "muon", "optimizer.lr": 0.04, "optimizer.min_lr_factor": 0.0},
         SCALE,
