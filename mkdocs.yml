@@ -1,6 +1,6 @@
 # the documentation as a web site: `make site` writes it to site/ (Zensical reads the format of MkDocs)
 site_name: Federated GPT2
-site_description: Train one GPT-2 on everybody's machines, strangers' machines included
+site_description: Train one language model on many machines, over ordinary internet connections
 docs_dir: docs
 site_dir: site
 strict: true
@@ -25,36 +25,45 @@ markdown_extensions: [admonition, attr_list, tables, pymdownx.superfences, pymdo
 nav:
   - Start: index.md
   - Tutorial: tutorial.md
-  - How to:
-      - Fine-tune on your text: fine-tune.md
-      - Fine-tune with LoRA: lora.md
-      - Train with friends: join.md
-      - Get the base model to friends: base-models.md
-      - Run a validator: run-a-validator.md
-      - Run a miner: run-a-miner.md
-      - Use your own text: data.md
-      - Train on conversations: conversations.md
-      - Load, export and score a model: models.md
-      - Plan a run: planning.md
-      - Use GPUs: gpus.md
-      - Run a subnet: subnet.md
-      - Follow a leader: followers.md
-      - Let a follower take over: takeover.md
-      - Deploy: deploy.md
-      - Work with earlier releases: upgrading.md
-      - Use it from Python: python.md
-      - Simulate: simulation.md
-      - Extend it: extend.md
-      - Write a miner: write-a-miner.md
+  - Guides:
+      - Train a model:
+          - Fine-tune on your text: fine-tune.md
+          - Train on conversations: conversations.md
+          - Fine-tune with LoRA: lora.md
+          - Prepare a data set: data.md
+          - Use GPUs, and find a model that fits: gpus.md
+          - Load, export and score a model: models.md
+      - Train together:
+          - Train with friends: join.md
+          - Plan a run: planning.md
+          - Get the base model to friends: base-models.md
+          - Check a miner's pay: pay.md
+      - Operate a run:
+          - Run a validator: run-a-validator.md
+          - Run a miner: run-a-miner.md
+          - Deploy: deploy.md
+          - Run a subnet: subnet.md
+          - Follow a leader: followers.md
+          - Let a follower take over: takeover.md
+          - Work with earlier releases: upgrading.md
+      - Program and experiment:
+          - Use it from Python: python.md
+          - Simulate: simulation.md
+          - Add a rule, optimizer or attack: extend.md
+          - Write a miner: write-a-miner.md
       - Troubleshooting: troubleshooting.md
-  - How it works:
+  - Explanations:
+      - How a run works: architecture.md
+      - Streaming DiLoCo: streaming.md
       - Aggregation: aggregation.md
-      - Ranking: ranking.md
+      - Audits and pay: ranking.md
       - Optimizers: optimizers.md
       - Reliability: reliability.md
       - Threats: threats.md
-  - Results: results.md
+      - Older algorithms: older-algorithms.md
   - Reference:
+      - Glossary: glossary.md
+      - Results: results.md
       - Settings: settings.md
       - Python: python-reference.md
       - Failure reasons: reasons.md
