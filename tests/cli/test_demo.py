@@ -41,13 +41,24 @@ def test_the_demo_shows_what_it_promises(shown: Shown) -> None:
     assert "fault:" not in shown.out
     assert re.search(r"baselines on the same data: unigram 6\.\d\d, bigram [45]\.\d\d\n", shown.out)
     assert len(re.findall(r"^    \S.* …\n        before  .+\n        after   ", shown.out, re.MULTILINE)) == 3
-    refusals = "wrong_shape 1x, non_finite 1x, wrong_parent 1x, norm_bound 1x"
-    assert (
-        f"refused in 4 of 6 rounds: {refusals}\n    admitted in 2 (sign_flip and scale_bound) with weight " in shown.out
-    )
+    assert re.search(r"Mallory.* refused in 4 of 6 rounds", shown.out)
+    assert re.findall(r"^    1x .* \((\w+)\)$", shown.out, re.MULTILINE) == list(EXPECTED_REFUSALS)
+    assert re.search(r"2 rounds.*sign_flip, scale_bound.*\n.*weight", shown.out)
+    assert "Mallory earns 0%" in shown.out
     assert f"run directory: {shown.folder}" in " ".join(shown.out.split())
     commands = shown.out.partition("next:\n")[2].splitlines()
     assert [line.split("fedgpt2 ")[1].split()[0] for line in commands] == ["sample", "ranking", "export"]
+
+
+def test_it_introduces_its_miners_and_keeps_an_operators_notices_for_the_log(shown: Shown) -> None:
+    introduction, _, rest = shown.out.partition("round 1/6")
+    for name in ("Ada", "Ben", "Cleo", "Dev", "Mallory"):
+        assert name in introduction
+        assert name in rest
+    assert re.search(r"Mallory.*hostile", introduction)
+    story = shown.out.partition("samples:")[0]
+    assert not re.search(r"round \d+: waiting|looking for|work log| --\w", story)
+    assert "work log" in (shown.folder / "logs" / "validator.log").read_text()
 
 
 def test_its_rounds_are_those_of_four_honest_miners(shown: Shown) -> None:

@@ -35,11 +35,13 @@ from fedgpt2.observe.board import Board
 from fedgpt2.observe.factory import observer_for
 from fedgpt2.observe.observer import Observer, RunStart
 from fedgpt2.protocol.round_record import RoundRecord
+from fedgpt2.storage.files import disk_errors
 from fedgpt2.types import Hotkey
 
 __all__ = ["run"]
 
-_HONEST = 4
+_HONEST = ("Ada", "Ben", "Cleo", "Dev")
+_HOSTILE = "Mallory"
 _HORIZON = 40  # rounds over which the learning rate falls; slow machines do 30 rounds in the demo's time
 _INTERRUPTED = 130
 _START_SECONDS = 300.0  # time limit for the start of six processes on a busy machine
@@ -52,32 +54,51 @@ def run(settings: DemoSettings) -> int:
 
 async def _run(settings: DemoSettings, stop: Stop) -> int:
     folder = new_folder(settings.run_dir, "demo")
-    ports = free_ports(_HONEST + (not settings.no_hostile))
-    position = random.Random(settings.seed).randrange(len(ports))  # noqa: S311  (not a secret)
-    hostile = None if settings.no_hostile else ports[position]
+    names = list(_HONEST)
+    if not settings.no_hostile:
+        names.insert(random.Random(settings.seed).randrange(len(names) + 1), _HOSTILE)  # noqa: S311  (not a secret)
+    ports = dict(zip(names, free_ports(len(names)), strict=True))
+    hostile = None if settings.no_hostile else f"127.0.0.1:{ports[_HOSTILE]}"
     with ProcessGroup(folder / "logs") as miners:
-        for number, port in enumerate(ports, 1):
-            module = "fedgpt2.cli.hostile" if port == hostile else None
-            start_miner(miners, folder, number, port, "--run.threads", "1", module=module)
+        for number, (name, port) in enumerate(ports.items(), 1):
+            module = "fedgpt2.cli.hostile" if name == _HOSTILE else None
+            start_miner(miners, folder, number, port, "--name", name, "--run.threads", "1", module=module)
         with observer_for(sys.stdout, settings.log.format) as shown:
-            watch = _Watch(shown, stop, settings.seconds, f"127.0.0.1:{hostile}" if hostile else None)
+            watch = _Watch(shown, stop, settings.seconds, hostile, verbose=settings.log.format == "json")
             supervisor = asyncio.create_task(_supervise(miners, watch))
-            watch.waiting("starting")
+            for line in _introduction(settings):
+                shown.announce(line)
+            shown.waiting("starting the validator and the miners")
             with suppress(Stopped):
                 # imports torch, which takes seconds, while the miners start
                 program = await until_stopped(stop, off_loop(importlib.import_module, "fedgpt2.validator.program"))
                 page = await until_stopped(stop, off_loop(importlib.import_module, "fedgpt2.dashboard.program"))
                 gc.freeze()  # exempts torch's objects from garbage collection; see event_loop.run
                 opened = browse if settings.open else None
-                async with page.watched(settings.dashboard, watch, opened) as observer:
-                    await program.lead(_validator(settings, folder, ports), stop, observer)
+                async with page.watched(settings.dashboard, shown, opened) as console_and_page:
+                    watch.shown = console_and_page
+                    await program.lead(_validator(settings, folder, tuple(ports.values())), stop, watch)
             supervisor.cancel()
         ended = miners.ended()
         await off_loop(miners.stop)
+    log = folder / "logs" / "validator.log"
+    with disk_errors(log):
+        log.write_text("".join(f"{line}\n" for line in watch.notices), encoding="utf-8")
     if stop.is_set() and not watch.is_over:
         print(f"interrupted; committed rounds are in {folder}", file=sys.stderr)
         return _INTERRUPTED
     return report(folder, watch.board, watch.hostile, ended, sys.stdout)
+
+
+def _introduction(settings: DemoSettings) -> list[str]:
+    """Return the lines that say who takes part, and what to watch for."""
+    lines = [
+        "A validator trains a small GPT-2 from scratch on State of the Union addresses.",
+        f"The miners {', '.join(_HONEST[:-1])} and {_HONEST[-1]} compute gradients for it.",
+    ]
+    if not settings.no_hostile:
+        lines.append(f"{_HOSTILE} is a hostile miner who attacks every round. The loss should still fall.")
+    return lines
 
 
 async def _supervise(miners: ProcessGroup, watch: "_Watch") -> None:
@@ -91,12 +112,18 @@ async def _supervise(miners: ProcessGroup, watch: "_Watch") -> None:
 
 @dataclass
 class _Watch(Observer):
-    """Collects the totals of a run, passes its events on to the observer `shown`, and ends the run when time is up."""
+    """Collects the totals of a run, passes its events on to the observer `shown`, and ends the run when time is up.
+
+    The validator's notices advise an operator on flags that the demo does not have, so they are only collected for the
+    log. Its reports of what it waits for are dropped.
+    """
 
     shown: Observer
     stop: Stop
     seconds: float  # time limit; doubled while `unseen` lists results that the run has not shown yet
     hostile: str | None  # address of the hostile miner
+    verbose: bool  # pass on those two kinds of events as well, for a program that reads them
+    notices: list[str] = field(default_factory=list)
     board: Board = field(default_factory=Board)
     began: float = field(default_factory=time.monotonic)
     is_over: bool = False
@@ -104,7 +131,6 @@ class _Watch(Observer):
     def end(self) -> None:
         """Stop the run."""
         self.is_over = True
-        self.waiting("the demo ends: the validator writes its last checkpoint")
         self.stop.set()
 
     def started(self, start: RunStart) -> None:
@@ -118,6 +144,17 @@ class _Watch(Observer):
         self.shown.round_done(record)
         if time.monotonic() > self.began + self.seconds * (2 if unseen(self.board, self.hostile) else 1):
             self.end()
+
+    def waiting(self, message: str) -> None:
+        """Drop the message, unless `verbose`."""
+        if self.verbose:
+            self.shown.waiting(message)
+
+    def notice(self, line: str) -> None:
+        """Keep the notice for the log."""
+        self.notices.append(line)
+        if self.verbose:
+            self.shown.notice(line)
 
     def announce(self, line: str) -> None:
         """Pass on the line, so that it stays on the screen."""

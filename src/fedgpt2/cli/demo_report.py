@@ -11,6 +11,8 @@ from fedgpt2.errors import Reason, RunDirectoryError
 from fedgpt2.launch.local_miners import ADMISSIBLE, CYCLE
 from fedgpt2.observe.board import Board, MinerStats
 from fedgpt2.observe.console import miners_table, rank_key
+from fedgpt2.observe.reasons import meaning_of
+from fedgpt2.observe.text import many
 
 __all__ = ["EXPECTED_REFUSALS", "faults", "report", "unseen"]
 
@@ -82,14 +84,19 @@ def _hostile(board: Board, axon: str | None) -> list[str]:
     stats = board.miners.get(axon or "")
     if stats is None:
         return []
-    reasons = ", ".join(f"{reason} {times}x" for reason, times in stats.reasons.items())
-    rounds, admitted = sum(stats.statuses.values()), stats.statuses["admitted"]
-    line = f"hostile miner {stats.axon}: refused in {stats.statuses['refused']} of {rounds} rounds: {reasons}"
-    if not admitted:
-        return [line]
-    weight, usual = _mean_weight([stats]), _mean_weight(each for each in board.miners.values() if each is not stats)
-    attacks = " and ".join(name for name in CYCLE if name in ADMISSIBLE)
-    return [line, f"    admitted in {admitted} ({attacks}) with weight {weight:.3f}; an honest miner's: {usual:.3f}"]
+    name = board.names.shown.get(stats.hotkey, stats.axon)
+    rounds = sum(stats.statuses.values())
+    lines = [f"{name}, the hostile miner, was refused in {stats.statuses['refused']} of {rounds} rounds:"]
+    lines += [f"    {times}x {meaning_of(reason)} ({reason})" for reason, times in stats.reasons.items()]
+    if admitted := stats.statuses["admitted"]:
+        weight = _mean_weight([stats])
+        usual = _mean_weight(each for each in board.miners.values() if each is not stats)
+        attacks = ", ".join(attack for attack in CYCLE if attack in ADMISSIBLE)
+        lines.append(f"In {many(admitted, 'round')}, the attack was a well-formed but harmful gradient ({attacks}).")
+        lines.append(f"Its mean weight in the aggregate was {weight:.3f}, against {usual:.3f} for an honest gradient.")
+    if stats.last and stats.last.pay is not None:
+        lines.append(f"{name} earns {stats.last.pay:.0%} of the pay.")
+    return [*lines, ""]
 
 
 def _next_commands(folder: Path) -> list[str]:
