@@ -80,7 +80,7 @@ def test_rounds_appear_by_themselves_and_stay_after_a_reload(page):
     page.reload()
     page.wait_for_selector(".tiles")
     assert rounds(page) >= before + 2
-    assert page.locator(".u-legend").first.inner_text().count("held-out") == 1
+    assert page.locator(".u-legend").first.inner_text().count("validation") == 1
 
 
 def test_the_hostile_miner_is_marked_in_words(page):

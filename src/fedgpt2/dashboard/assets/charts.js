@@ -79,8 +79,8 @@ function text(plot, value, series, at, format = (found) => found.toFixed(3)) {
 }
 
 const STEPS = {
-  halved: "a smaller step, because the full one would have raised the loss on new text",
-  loss_gate: "no step, because it would have raised the loss on new text",
+  halved: "a smaller step, because the full one would have raised the loss on held-out data",
+  loss_gate: "no step, because it would have raised the loss on held-out data",
   too_few: "no step, because too few gradients were admitted",
   non_finite: "no step, because the combined gradient was not finite",
 };
@@ -127,8 +127,8 @@ export class LossChart {
       axes: [{ values: whole }, {}],
       series: [
         { label: "round" },
-        { label: "training text", stroke: colours("train"), width: 1.5, value: text, points: { show: false } },
-        { label: "held-out text", stroke: colours("held-out"), width: 2.5, value: text, spanGaps: true },
+        { label: "training loss", stroke: colours("train"), width: 1.5, value: text, points: { show: false } },
+        { label: "validation loss", stroke: colours("held-out"), width: 2.5, value: text, spanGaps: true },
         ...lines.map(([label], i) => ({
           label, stroke: colours(i ? "bigram" : "unigram"), width: 2, dash: i ? [2, 4] : [8, 5], value: text, points: { show: false },
         })),

@@ -17,7 +17,7 @@ export class MinerPage {
     this.why = h("p", { class: "why" });
     this.failures = h("div", {});
     this.body = h("tbody");
-    const heads = ["Round", "Result", "Loss it reported", "Computed in", "Rating", "Pay", "Weight in the step"];
+    const heads = ["Round", "Result", "Loss it reported", "Computed in", "Rating", "Pay", "Weight in the aggregate"];
     this.element = h(
       "div", { class: "grid" },
       h("div", { class: "full" }, this.name = h("h1", {}, "Miner"), this.key = h("p", { class: "key" }, hotkey), this.why),
@@ -56,7 +56,7 @@ export class MinerPage {
     this.facts.replaceChildren(...tiles.map(([name, value, about]) =>
       h("div", {}, h("dt", {}, name), h("dd", {}, h("strong", {}, value), h("small", {}, about)))));
     const { series, rounds } = await run.fetchMiner(this.hotkey);
-    this.chart.update([[miner.percent ? "share of its text" : "rating", series]], miner.percent);
+    this.chart.update([[miner.percent ? "share of its assigned tokens" : "rating", series]], miner.percent);
     this.body.replaceChildren(...rounds.map((row) => receipt(run, row)));
     this.failures.replaceChildren(...failures(run, rounds));
   }

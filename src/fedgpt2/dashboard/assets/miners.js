@@ -16,8 +16,8 @@ const COLUMNS = [
   ["who", "Miner", (row, run) => run.name(row).toLowerCase()],
   ["credit", "Tokens", (row, _run, verified) => -credit(row, verified)],
   ["result", "Last result", (row) => row.status],
-  ["extra", "Last answer took", (row) => row.seconds],
-  ["extra", "Received, sent in all", (row) => -(row.bytes_down + row.bytes_up)],
+  ["extra", "Last gradient took", (row) => row.seconds],
+  ["extra", "Total received, sent", (row) => -(row.bytes_down + row.bytes_up)],
 ];
 const CREDIT = 2;
 
@@ -81,7 +81,7 @@ function line(run, row, verified) {
     h("td", { class: "credit number" }, h("strong", {}, count(credit(row, verified)))),
     h("td", { class: "result" },
       awaited ? h("span", { class: "status warn" }, "awaited") : h("span", { class: `status ${judged(row)}` }, row.status === "admitted" && row.unpaid ? "admitted, not paid" : row.status, away ? ` in round ${row.round}` : null),
-      h("small", {}, awaited ? "the round waits for its answer" : run.words(row)), status ? h("small", {}, status) : null),
+      h("small", {}, awaited ? "the round waits for its gradient" : run.words(row)), status ? h("small", {}, status) : null),
     h("td", { class: "extra number" }, seconds(row.seconds)),
     h("td", { class: "extra number" }, `${volume(row.bytes_down)}, ${volume(row.bytes_up)}`));
 }

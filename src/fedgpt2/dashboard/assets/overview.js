@@ -28,9 +28,9 @@ class Tiles {
     const left = over ? 0 : data.pace.seconds_left;
     const until = data.start.rounds ? `of ${data.start.rounds}` : data.start.tokens ? `until ${count(data.start.tokens)} tokens` : "until stopped";
     const tiles = [
-      ["Held-out loss", fixed(loss, 3), below],
+      ["Validation loss", fixed(loss, 3), below],
       ["Round", last ? String(last.round) : "–", left ? `${until}; ${seconds(left)} left` : until],
-      ["Miners", last ? `${last.admitted} of ${last.admitted + last.refused + last.failed}` : "–", last ? `admitted in round ${last.round}${last.f ? `; the rule tolerates ${many(last.f, "hostile one")}` : ""}` : "none has answered yet"],
+      ["Miners", last ? `${last.admitted} of ${last.admitted + last.refused + last.failed}` : "–", last ? `admitted in round ${last.round}${last.f ? `; the aggregation tolerates ${many(last.f, "hostile one")}` : ""}` : "none has answered yet"],
       ["Tokens per second", speed ? count(speed) : "–", `${count(tokens)} tokens so far${epochs >= 0.01 ? `, ${fixed(epochs, 2)} epochs` : ""}`],
       ["Miners compute", computing === null ? "–" : percent(computing), last?.direct ? "of the time; the rest is evaluating and saving" : "of the time; when streaming, also during transfers"],
     ];
@@ -45,7 +45,7 @@ class Tiles {
 }
 
 const PHASES = {
-  snapshot: "encode the weights", send: "send the weights", wait: "wait for answers", receive: "receive gradients",
+  snapshot: "encode the weights", send: "send the weights", wait: "wait for gradients", receive: "receive gradients",
   admit: "check gradients", rank: "rank miners", aggregate: "aggregate", gate: "test the step", step: "take the step",
   evaluate: "evaluate", checkpoint: "save", rank_wait: "wait for the last ranking", checkpoint_wait: "wait for the last checkpoint",
 };
