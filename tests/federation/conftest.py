@@ -49,7 +49,7 @@ def miners(shared_miners, federation):
 
 def _has_last_receipt(miner):
     """Whether the miner has the receipt for its last order. If not, it waits some seconds for the same run."""
-    orders = list(re.finditer(r"^(round \d+): \d+ sequences", out := miner.out, re.MULTILINE))
+    orders = list(re.finditer(r"^(round \d+): \d+ sequence", out := miner.out, re.MULTILINE))
     return not orders or f"{orders[-1][1]}: admitted by" in out[orders[-1].end() :]
 
 

@@ -118,7 +118,7 @@ class Pair:
         with follower.ledger() as ledger:
             first = min(record.round for record in ledger.records() if record.term > term)
         ordered = re.findall(
-            rf"^round (\d+): \d+ sequences from {leader.hotkey[:12]}", self.miners[0].out, re.MULTILINE
+            rf"^round (\d+): \d+ sequences? from {leader.hotkey[:12]}", self.miners[0].out, re.MULTILINE
         )
         self.start(leader)
         begun = int(ordered[-1])

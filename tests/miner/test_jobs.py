@@ -660,7 +660,7 @@ async def test_orders_that_cannot_be_met_are_refused_when_posted(rig):
             ({"v": 2}, Reason.UNSUPPORTED_VERSION),
         ):
             await refused(validator.post(validator.order(**changes)), reason)
-        assert not any("sequences from" in line for line in miner.said)
+        assert not any(" sequence" in line for line in miner.said)
 
 
 def test_the_manifest_is_read_once(corpus, source, signers):

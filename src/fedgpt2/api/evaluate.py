@@ -36,7 +36,7 @@ _BATCH_TOKENS = 4096  # in one forward pass, unless one window is longer
 
 @dataclass(frozen=True)
 class Evaluation:
-    """How well a model predicts a text. Losses are in nats per token."""
+    """How well a model predicts a data set. Losses are in nats per token."""
 
     loss: float
     """The model's loss."""
@@ -45,15 +45,15 @@ class Evaluation:
     bits_per_byte: float
     """The loss per byte of text, which does not depend on the tokenizer."""
     unigram_loss: float
-    """The loss of a unigram model of the same text."""
+    """The loss of a unigram model of the same data."""
     bigram_loss: float
     """The loss of a bigram model."""
     tokens: int
     """The number of predicted tokens."""
     bytes: int
-    """Their length."""
+    """The length of those tokens in bytes."""
     seq_len: int
-    """The number of tokens per window. Losses compare only if it is the same."""
+    """The sequence length. Losses are comparable only if it is the same."""
 
 
 @overload
@@ -90,10 +90,12 @@ def evaluate(
 ) -> Evaluation | list[Score]:
     """Measure a model on `data` or, if they are given, on `tasks`, as `fedgpt2 evaluate` does.
 
-    `model`: a run, a folder that transformers wrote, or OWNER/NAME on the Hugging Face hub. `windows`: the most to
-    measure; None: all of your files, or 16 held-out ones of a corpus or with `only_held_out`. `seq_len`: their tokens.
-    `round`: that of a run's checkpoint. `tasks`: those of lm-evaluation-harness, each NAME or NAME=FILE. `limit`:
-    examples per task.
+    `model`: a run, a folder that transformers wrote, or OWNER/NAME on the Hugging Face hub.
+
+    `windows` is the maximum number of sequences to measure. By default, your own files are measured whole; for a
+    corpus, or with `only_held_out`, 16 validation sequences are. `seq_len` is the sequence length, and `round` selects
+    a run's checkpoint. `tasks` names tasks of lm-evaluation-harness, each as NAME or NAME=FILE, and `limit` is the
+    number of examples per task.
     """
     if tasks is not None:
         return score_tasks(model, tasks, limit, round or None, device)

@@ -67,7 +67,7 @@ class StoredRun:
             yield from ledger.records()
 
     def val_loss(self) -> dict[int, float]:
-        """Return round -> held-out loss after it, in nats per token, for the rounds that measured it."""
+        """Return round -> validation loss after it, in nats per token, for the rounds that measured it."""
         return {record.round: record.val_loss for record in self.records() if record.val_loss is not None}
 
     def ranking(self) -> list[Rank]:

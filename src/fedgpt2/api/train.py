@@ -63,7 +63,7 @@ def train(
     """Train on the devices of this machine, by default on all GPUs, as `fedgpt2 train` does.
 
     While no other machine takes part, this is a plain training loop, unless a setting asks for checks (see `direct`).
-    The run ends when the held-out loss stops falling, at `tokens` or `rounds`, or by Ctrl-C. The best weights are then
+    The run ends when the validation loss stops falling, at `tokens` or `rounds`, or by Ctrl-C. The best weights are
     exported to the folder `export` in `run.dir`. Miners in `axons` take part, too, and those that have the printed
     invitation. The wallets, receipts and logs of the local miners are in `run.dir`. If one of them ends, so does the
     run, with its error.

@@ -29,7 +29,7 @@ from fedgpt2.miner.turns import Run, Turns
 from fedgpt2.miner.workspace import Workspace
 from fedgpt2.miner.workspaces import Workspaces
 from fedgpt2.model.hardware import physical_memory
-from fedgpt2.observe.text import Phase
+from fedgpt2.observe.text import Phase, many
 from fedgpt2.protocol.messages import NO_RUN, Accepted, Envelope, Order, Receipt, WorkStatus
 from fedgpt2.protocol.tensors import work_id
 from fedgpt2.types import Hotkey, ModelShape, WorkId
@@ -395,7 +395,7 @@ class Miner:
         job.task.add_done_callback(partial(self._report, job))
         order = self.last_order = plan.order
         self._routine(
-            f"round {order.round}: {order.n_windows} sequences from {order.sender[:12]}, run {order.run_id[:8]}"
+            f"round {order.round}: {many(order.n_windows, 'sequence')} from {order.sender[:12]}, run {order.run_id[:8]}"
         )
         return job
 
