@@ -163,11 +163,16 @@ def values_of(settings: "DataclassInstance", prefix: str = "") -> dict[str, Any]
 
 def replace_values(settings: S, values: Mapping[str, Any], prefix: str = "") -> S:
     """Return `settings` with new values; `values`: key of the flag -> value."""
-    if not any(key.startswith(prefix) for key in values):
+    names = {key.removeprefix(prefix).partition(".")[0] for key in values if key.startswith(prefix)}
+    if not names:
         return settings
     changes = {}
     for field in dataclasses.fields(settings):
-        key, value = _key(field, prefix), getattr(settings, field.name)
+        # Resolving a run's defaults calls this hundreds of times, so it skips the fields that no key names.
+        if _key(field, "").partition(".")[0] not in names:
+            continue
+        key = _key(field, prefix)
+        value = getattr(settings, field.name)
         is_group = dataclasses.is_dataclass(value)
         changes[field.name] = replace_values(value, values, f"{key}.") if is_group else values.get(key, value)
     return dataclasses.replace(settings, **changes)
