@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fedgpt2.data.assignment import Pick, gather_picks, key_digest, report_windows, score_windows
+from fedgpt2.data.assignment import Pick, key_digest, report_windows, score_windows
 from fedgpt2.errors import CorpusError
 from fedgpt2.types import Digest
 
@@ -111,12 +111,6 @@ def test_a_small_pool_gives_all_its_windows(make_manifest, make_page):
 def test_more_windows_go_on_where_fewer_ended(make_manifest, make_page):
     few, many = (report_windows(make_manifest(), KEY, lambda _: make_page(9), n) for n in (3, 9))
     assert many[:3] == few
-
-
-def test_gathering(make_page):
-    rows = gather_picks(lambda page: make_page(9) + 100 * page, [Pick(1, 2), Pick(0, 0)], 4)
-    assert rows.tolist() == [[108, 109, 110, 111, 112], [0, 1, 2, 3, 4]]
-    assert gather_picks(make_page, [], 4).shape == (0, 5)
 
 
 def test_a_key_is_known_by_its_sha256():

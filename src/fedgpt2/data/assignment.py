@@ -36,7 +36,6 @@ __all__ = [
     "Pick",
     "assign",
     "assigned_page",
-    "gather_picks",
     "gather_windows",
     "key_digest",
     "page_of",
@@ -249,12 +248,6 @@ def score_windows(
 def report_windows(manifest: Manifest, key: bytes, read_page: PageTokens, n: int) -> tuple[Pick, ...]:
     """Draw up to `n` windows for the validation loss, the same in all rounds. Raises CorpusError if there is none."""
     return _draw(manifest, Pool.REPORT, _hmac(key, b"report"), read_page, n)
-
-
-def gather_picks(read_page: PageTokens, picks: Iterable[Pick], seq_len: int, *, tail: bool = False) -> Tokens:
-    """Read the picked windows, [n, seq_len + 1]. `tail`: `Manifest.keeps_tail`."""
-    rows = [page_windows(read_page(pick.page), seq_len, tail=tail)[pick.window] for pick in picks]
-    return np.stack(rows) if rows else np.empty((0, seq_len + 1), dtype=np.uint16)
 
 
 def _draw(manifest: Manifest, pool: Pool, seed: bytes, read_page: PageTokens, n: int) -> tuple[Pick, ...]:
