@@ -4,12 +4,13 @@ import json
 import subprocess
 import sys
 from contextlib import closing
-from itertools import pairwise, product
+from itertools import product
 
 import numpy as np
 import pytest
 
 from fedgpt2.api.models import open_any
+from fedgpt2.batch import Batch
 from fedgpt2.cli.main import main
 from fedgpt2.config import DataSource
 from fedgpt2.data.pages import Pool, read_manifest
@@ -60,15 +61,13 @@ def test_the_run_has_the_tokens_of_apply_chat_template(home):
     source = DataSource(str(home / "facts.jsonl"), cache=str(home / "cache"))
     tokenizer = open_any(home / "run").tokenizer
     with closing(corpus_for(source, read_manifest(home / "run"), tokenizer)) as corpus:
-        pools = {pool: [corpus.tokens(pool, i) for i in range(corpus.manifest.pools[pool])] for pool in Pool}
+        pages = [corpus.tokens(pool, page) for pool in Pool for page in range(corpus.manifest.pools[pool])]
     reference, exported = map(AutoTokenizer.from_pretrained, (MODEL, home / "run" / "export"))
     expected = reference.apply_chat_template(conversations(), return_dict=False)
-    found = []
-    for pages in pools.values():
-        tokens = np.concatenate(pages).tolist()
-        starts = [i for i in range(len(tokens)) if tokens[i : i + 2] == expected[0][:2]]  # <|im_start|>system
-        assert tokens[: starts[0]] == [tokenizer.end_of_text]  # a pool begins with one separator
-        found += [tokens[start:stop] for start, stop in pairwise([*starts, len(tokens)])]
+    batch = Batch.from_marked(np.concatenate(pages))
+    starts = np.flatnonzero(batch.starts)
+    documents = zip(np.split(batch.tokens, starts), np.split(batch.learnt, starts), strict=True)
+    found = [tokens.tolist() for tokens, learnt in documents if learnt.any()]  # the others are padding
     assert sorted(found) == sorted(expected)
     assert exported.apply_chat_template(conversations(), return_dict=False) == expected
 
