@@ -227,6 +227,7 @@ def test_a_group_counts_the_examples_of_its_tasks(home):
     from lm_eval.config.group import GroupConfig
     from lm_eval.tasks import TaskManager
 
+    from fedgpt2.scores.adapter import HarnessModel
     from fedgpt2.scores.examples import read_examples
     from fedgpt2.scores.harness import run_task
     from fedgpt2.scores.task import Task
@@ -236,6 +237,8 @@ def test_a_group_counts_the_examples_of_its_tasks(home):
     for name in "ab":
         group.add(ConfigurableTask(config=WHOLE_TEXTS | source | {"task": name}))
     loaded, model = TaskManager(include_defaults=False).load([group]), open_any(home / "export")
-    scores = run_task(Task("both"), loaded, model.network, model.tokenizer.for_prompts(), 3, lambda _: None)
+    tokenizer = model.tokenizer.for_prompts()
+    adapter = HarnessModel(model.network, tokenizer, lambda _: None, model.first_token, model.end_tokens)
+    scores = run_task(Task("both"), loaded, adapter, 3)
     assert [(score.examples, score.available) for score in scores] == [(3, 20), (3, 20), (6, 40)]
     assert scores[2].value == pytest.approx(scores[0].value)

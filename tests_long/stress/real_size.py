@@ -190,7 +190,7 @@ def answer(name: str, model: Network, order: Order, text: Tokens, strategy: Stra
     """Return what the validator decodes of a miner's answer, and its bytes."""
     writer = LogWriter(request_of(order), order.round)
     out = model.weights.empty_like()
-    writer.logging(strategy)(model, text, out=out, stop=threading.Event())
+    writer.logging(strategy)(model, Batch(text), out=out, stop=threading.Event())
     which = codec.get(CODEC, "gradient")
     body = which.encode(out.schema, out.flat)
     header = with_log(body.header, writer.sketches())

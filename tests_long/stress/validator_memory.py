@@ -23,12 +23,11 @@ from pathlib import Path
 from statistics import median
 from unittest.mock import patch
 
-import numpy as np
 import torch
 from bittensor.sp_core import Keypair
-from numpy.typing import NDArray
 
 from fedgpt2 import codec
+from fedgpt2.batch import Batch
 from fedgpt2.bench.report import Row, report
 from fedgpt2.config import PRESETS, Axon, Data, MinerConfig, MinerLimits
 from fedgpt2.data.sources import open_source
@@ -163,11 +162,9 @@ class _Prepared:
         self._drawn = drawn
         self._start = start
 
-    def __call__(
-        self, model: Network, windows: NDArray[np.integer], *, out: FlatState, stop: threading.Event
-    ) -> Result:
+    def __call__(self, model: Network, batch: Batch, *, out: FlatState, stop: threading.Event) -> Result:
         """As `Strategy` says, but nothing is written."""
-        return Result(0.0, windows.shape[0] * (windows.shape[1] - 1))
+        return Result(0.0, batch.n_tokens)
 
     def encode(
         self, order: Order, work_id: WorkId, result: ComputeResult, gradient: FlatState
