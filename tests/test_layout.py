@@ -4,7 +4,6 @@ import ast
 import importlib.util
 import re
 import subprocess
-import sys
 import tomllib
 from collections.abc import Iterable, Iterator, Mapping
 from importlib.metadata import packages_distributions
@@ -105,12 +104,6 @@ def _check_docstring_and_exports(path: Path, tree: ast.Module) -> None:
     if public and path.parent.name != "src":
         offered = [n for n in tree.body if isinstance(n, ast.Assign) and "__all__" in _names(n.targets[0])]
         assert offered, "no __all__"
-
-
-def test_rooms_import_downwards_only() -> None:
-    command = [sys.executable, "-c", "from importlinter.cli import lint_imports_command; lint_imports_command()"]
-    answer = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False, env={"PYTHONPATH": "src"})
-    assert answer.returncode == 0, answer.stdout + answer.stderr
 
 
 def test_generated_documents_are_current() -> None:

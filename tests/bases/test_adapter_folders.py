@@ -99,7 +99,7 @@ def test_adapters_on_four_bits_keep_their_logits(base, tmp_path):
 @pytest.mark.parametrize(
     "options",
     [
-        {},
+        pytest.param({}, marks=pytest.mark.long),
         {"target_modules": "all-linear", "use_rslora": True, "trainable_token_indices": [7, 3]},
         {"layers_to_transform": [1], "rank_pattern": {"q_proj": 3}, "alpha_pattern": {"1.self_attn.v_proj": 5}},
     ],

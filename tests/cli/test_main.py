@@ -180,6 +180,8 @@ def test_help_answers_in_half_a_second(line: str) -> None:
         before = spent()
         assert python(*line.split()).returncode == 0
         seconds.append(spent() - before)
+        if seconds[-1] < 0.5:
+            break
     assert min(seconds) < 0.5
 
 

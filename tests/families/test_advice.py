@@ -121,7 +121,10 @@ def test_convert_pickled_weights(copy, original):
     assert_is(copy, original)
 
 
-@pytest.mark.parametrize("content", [b"", b"version https://git-lfs.github.com/spec/v1\noid sha256:00\nsize 5\n"])
+@pytest.mark.parametrize(
+    "content",
+    [pytest.param(b"", marks=pytest.mark.long), b"version https://git-lfs.github.com/spec/v1\noid sha256:00\nsize 5\n"],
+)
 def test_fetch_damaged_weights_again(copy, original, content):
     (copy / "model.safetensors").write_bytes(content)
     file = advice(copy, r"(\S+): .*(again|git lfs pull)")[1]

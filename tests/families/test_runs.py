@@ -84,6 +84,7 @@ def test_the_planner_fits_codecs_to_slow_links(simulated, some_folder):
     assert result.final_val_loss < rounds[0].initial_val_loss - 0.5
 
 
+@pytest.mark.long
 def test_local_steps_learn_and_are_paid(simulated, some_folder):
     local = {"codec": {"profile": "wan"}, "data": {"windows": 6}}
     rate = {"lr": 0.002}  # while the weights move faster, honest work may fail a check, also that of a GPT-2

@@ -38,9 +38,12 @@ _FORKS.set_forkserver_preload(
         "fedgpt2.cli.parsing",
         "fedgpt2.cli.ranking",
         "fedgpt2.cli.validator",
+        "fedgpt2.compat.places.rule",
         "fedgpt2.dashboard.program",
         "fedgpt2.followers.roles",
         "fedgpt2.gradient.registry",
+        "fedgpt2.model.backprop",
+        "fedgpt2.model.gpt2",
         "pytest",
         "torch.distributed.tensor",  # torch imports it, for seconds, when it meets a tensor of the emulated GPU
         "uvloop",

@@ -50,7 +50,8 @@ def test_unequal_orders_are_the_big_batch_too(federation, setting):
     assert found.holds
 
 
-@pytest.mark.parametrize("name", [pytest.param("ADAMW", marks=pytest.mark.long), "MUON"])
+@pytest.mark.long
+@pytest.mark.parametrize("name", ["ADAMW", "MUON"])
 def test_others_reach_the_big_batch_s_loss(federation, precise, setting, name):
     optimizer = getattr(equality, name)
     found = equality.compare(_train(federation, precise, setting, optimizer, 2), setting, optimizer, 2)

@@ -127,6 +127,7 @@ def test_interrupted_while_the_text_is_opened(federation, serve, which):  # noqa
     program.interrupt()
 
 
+@pytest.mark.long
 def test_interrupted_while_the_first_pages_come(federation, serve):  # noqa: F811
     hub = serve(repository(SHAPE, pieces=1))
     port = free_port()

@@ -13,7 +13,7 @@ from .stage import SMALL, VALIDATORS, follower, leader, models_of, settings
 STREAMING = SMALL | {"data.windows": 0, "optimizer.batch": 64, "round.streaming": "on"}
 
 
-@pytest.mark.parametrize("state", ["fp32", "bf16"])
+@pytest.mark.parametrize("state", [pytest.param("fp32", marks=pytest.mark.long), "bf16"])
 async def test_a_follower_goes_along_into_streaming_and_leads_on(tmp_path, state):
     async with (
         leader(settings(tmp_path / "a", **STREAMING | {"codec.state": state})) as first,

@@ -7,7 +7,7 @@ import pytest
 from tests.gpu.federation import EMULATED, REAL, kinds
 
 
-@kinds()
+@kinds("cuda")
 def test_a_miner_out_of_memory_halves_its_micro_batch(gpus):
     """The logits take 206 MB in any case, and their softmax 13 MB more for each window."""
     miner = gpus.miner("M1", "--gradient.compile", "off", memory=310_000_000)

@@ -91,6 +91,11 @@ def test_tokens_and_loss_are_those_of_transformers(published):
     assert model.tokenizer.decode(model.tokenizer.encode(text).tolist()).decode().strip() == text
 
 
+@pytest.mark.parametrize(
+    "published",
+    [russian, *(pytest.param(each, marks=pytest.mark.long) for each in (older_russian, korean))],
+    indirect=True,
+)
 def test_a_run_keeps_the_tokeniser_and_exports_it(published, tmp_path):
     folder, script = published
     (tmp_path / "text.txt").write_text("\n\n".join(paragraphs(script, 400)))

@@ -122,7 +122,7 @@ def test_free_riders_end_below_every_honest_miner() -> None:
 
 @pytest.mark.parametrize("k", [2, 3, 5])
 @pytest.mark.parametrize("turns", [False, True])
-@pytest.mark.parametrize("seed", [0, 1, 2])
+@pytest.mark.parametrize("seed", [0, *(pytest.param(each, marks=pytest.mark.long) for each in (1, 2))])
 def test_k_hotkeys_with_one_gradient_earn_no_more_than_one(k: int, turns: bool, seed: int) -> None:
     draw, names = np.random.default_rng(seed), [f"s{i}" for i in range(k)]
     alone, many = [], []

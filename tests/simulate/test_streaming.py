@@ -84,7 +84,7 @@ def test_each_miner_does_the_work_of_its_speed_and_is_weighted_by_it(run):
 
 
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 6))])
-@pytest.mark.parametrize("order", ["by_slots", "by_epochs"])
+@pytest.mark.parametrize("order", [pytest.param("by_slots", marks=pytest.mark.long), "by_epochs"])
 def test_each_miner_is_paid_by_its_speed(run, request, order, seed):
     if order == "by_slots":
         request.getfixturevalue(order)

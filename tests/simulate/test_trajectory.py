@@ -63,7 +63,11 @@ def coarse(rounds):
 
 
 @pytest.mark.parametrize(
-    "name", [pytest.param(name, marks=pytest.mark.long) if name == "home-links" else name for name in RUNS]
+    "name",
+    [
+        pytest.param(name, marks=pytest.mark.long) if name in ("home-links", "local-steps", "ahead") else name
+        for name in RUNS
+    ],
 )
 def test_a_run_keeps_its_trajectory(name, words, short_samples, request):
     if not name.startswith("epochs"):

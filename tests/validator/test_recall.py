@@ -76,7 +76,7 @@ async def test_rounds_that_were_taken_back_are_forgotten(running, opened, config
         assert past.ranking.table == Table()
 
 
-async def test_a_validator_that_still_remembers_is_stopped_at_once(config, tmp_path, monkeypatch):
+async def test_a_validator_that_still_remembers_is_stopped_at_once(config, words, tmp_path, monkeypatch):
     began, release, stop = threading.Event(), threading.Event(), Stop()
 
     def long(*parts):
@@ -87,7 +87,10 @@ async def test_a_validator_that_still_remembers_is_stopped_at_once(config, tmp_p
     monkeypatch.setattr(program, "build_context", long)
     monkeypatch.setattr(program, "prepare", lambda device, threads: torch.device(device))
     config = with_settings(
-        config, axons=Axons(addresses=("1",)), wallet=Wallet(path=str(tmp_path)), data={"cache": str(tmp_path)}
+        config,
+        axons=Axons(addresses=("1",)),
+        wallet=Wallet(path=str(tmp_path)),
+        data={"source": f"text:{words}", "cache": str(tmp_path)},
     )
     running = asyncio.create_task(program.lead(config, stop, Observer()))
     assert await asyncio.to_thread(began.wait, TIMEOUT)
