@@ -14,7 +14,7 @@ from tests.documents import ROOT, Block, blocks
 from fedgpt2.data.pages import Pool
 from fedgpt2.data.sample import SampleSource
 
-PAGES = ("../README", "run-a-validator", "run-a-miner", "simulation", "extend", "followers")
+PAGES = ("../README", "run-a-validator", "run-a-miner", "simulation", "extend", "followers", "pay", "conversations")
 COMPLETE = ("tutorial", "write-a-miner")  # pages whose commands have all their settings
 SMALL = {  # settings that the commands of the guides leave out
     "FEDGPT2_DEVICE": "cpu",
