@@ -144,13 +144,15 @@ def test_friends_come_and_go_while_the_run_goes_on(party):
     assert not any(each.said("encrypt") for each in (party.seen, *party.friends.values()))
 
 
-@pytest.mark.parametrize(("allowed", "vocabulary"), [(True, 0), (True, 300), (False, 0)])
+@pytest.mark.parametrize(
+    ("allowed", "vocabulary"), [pytest.param(True, 0, marks=pytest.mark.long), (True, 300), (False, 0)]
+)
 def test_a_friend_sees_the_end_and_keeps_the_model_if_allowed(party, allowed, vocabulary):
     ada = party.join("Ada", party.host(3, share=True, share_model=allowed, model={"vocabulary": vocabulary}))
     ada.wait()
     party.running.wait()
     (ended,) = (line for line in party.friends["Ada"].lines if "has ended" in line)
-    assert f"held-out loss {party.seen.rounds[-1].val_loss:.3f}" in ended
+    assert f"validation loss {party.seen.rounds[-1].val_loss:.3f}" in ended
     assert not party.friends["Ada"].said("cannot connect: no run")
     kept = list((party.folder / "homes" / "Ada").glob("models/*/*"))
     exported = fedgpt2.export(party.folder / "run", party.folder / "export").path

@@ -37,17 +37,28 @@ TEXT = "The state of the Union is strong, naïve\n\n  and 1,234 tokens long."
 
 def test_the_demo_shows_what_it_promises(shown: Shown) -> None:
     assert (shown.code, shown.err) == (0, "")
-    assert re.search(r"too few rounds \(6\) to show a held-out loss below 6\.\d\d\n", shown.out)
+    assert re.search(r"too few rounds \(6\) to show a validation loss below 6\.\d\d\n", shown.out)
     assert "fault:" not in shown.out
-    assert re.search(r"of simple models of the same text: unigram 6\.\d\d, bigram [45]\.\d\d\n", shown.out)
+    assert re.search(r"baselines on the same data: unigram 6\.\d\d, bigram [45]\.\d\d\n", shown.out)
     assert len(re.findall(r"^    \S.* …\n        before  .+\n        after   ", shown.out, re.MULTILINE)) == 3
-    refusals = "wrong_shape 1x, non_finite 1x, wrong_parent 1x, norm_bound 1x"
-    assert (
-        f"refused in 4 of 6 rounds: {refusals}\n    admitted in 2 (sign_flip and scale_bound) with weight " in shown.out
-    )
+    assert re.search(r"Mallory.* refused in 4 of 6 rounds", shown.out)
+    assert re.findall(r"^    1x .* \((\w+)\)$", shown.out, re.MULTILINE) == list(EXPECTED_REFUSALS)
+    assert re.search(r"2 rounds.*sign_flip, scale_bound.*\n.*weight", shown.out)
+    assert "Mallory earns 0%" in shown.out
     assert f"run directory: {shown.folder}" in " ".join(shown.out.split())
     commands = shown.out.partition("next:\n")[2].splitlines()
     assert [line.split("fedgpt2 ")[1].split()[0] for line in commands] == ["sample", "ranking", "export"]
+
+
+def test_it_introduces_its_miners_and_keeps_an_operators_notices_for_the_log(shown: Shown) -> None:
+    introduction, _, rest = shown.out.partition("round 1/6")
+    for name in ("Ada", "Ben", "Cleo", "Dev", "Mallory"):
+        assert name in introduction
+        assert name in rest
+    assert re.search(r"Mallory.*hostile", introduction)
+    story = shown.out.partition("samples:")[0]
+    assert not re.search(r"round \d+: waiting|looking for|work log| --\w", story)
+    assert "work log" in (shown.folder / "logs" / "validator.log").read_text()
 
 
 def test_its_rounds_are_those_of_four_honest_miners(shown: Shown) -> None:
@@ -285,7 +296,7 @@ def rows(reasons: list[str | None], losses: list[float], weight: float) -> list[
 
 ALL: list[str | None] = [reason.value for reason in EXPECTED_REFUSALS]
 HOSTILE = "127.0.0.1:2"
-LOW = "a held-out loss below 6.40"
+LOW = "a validation loss below 6.40"
 
 
 def board_of(records: list[RoundRecord]) -> Board:
@@ -318,7 +329,7 @@ def test_a_short_or_slow_demo_says_what_it_has_not_shown_and_is_no_fault(
     [
         (0.25, 6.5, (1, 2), None),
         (0.26, 6.5, (1, 2), "the hostile miner weighed 0.260 in rounds that admitted it, an honest one 0.250"),
-        (0.0, 10.9, (1, 2), "the held-out loss rose from 10.800 to 10.900"),
+        (0.0, 10.9, (1, 2), "the validation loss rose from 10.800 to 10.900"),
         (0.0, 6.5, (2, 1), "the hostile miner ranks 1, above an honest one that answered in every round"),
     ],
 )

@@ -13,7 +13,7 @@ from .stage import SMALL, VALIDATORS, follower, leader, models_of, settings
 STREAMING = SMALL | {"data.windows": 0, "optimizer.batch": 64, "round.streaming": "on"}
 
 
-@pytest.mark.parametrize("state", ["fp32", "bf16"])
+@pytest.mark.parametrize("state", [pytest.param("fp32", marks=pytest.mark.long), "bf16"])
 async def test_a_follower_goes_along_into_streaming_and_leads_on(tmp_path, state):
     async with (
         leader(settings(tmp_path / "a", **STREAMING | {"codec.state": state})) as first,
@@ -65,7 +65,7 @@ async def test_a_follower_of_an_earlier_version_gets_rounds_that_it_can_read(tmp
     async with leader(settings(tmp_path / "a", **STREAMING)) as first:
         assert (await first.rounds(3)).plan.streaming
         async with follower(settings(tmp_path / "b"), first.address, joined=False) as second:
-            await first.seen.until(lambda: any("update it" in line for line in first.seen.lines))
+            await first.seen.until(lambda: any("update that follower" in line for line in first.seen.lines))
             first.ctx.listener.ask_for_checkpoint(VALIDATORS[1].hotkey)
             await first.rounds(1)
             await second.says("following")

@@ -63,7 +63,7 @@ def train(
     """Train on the devices of this machine, by default on all GPUs, as `fedgpt2 train` does.
 
     While no other machine takes part, this is a plain training loop, unless a setting asks for checks (see `direct`).
-    The run ends when the held-out loss stops falling, at `tokens` or `rounds`, or by Ctrl-C. The best weights are then
+    The run ends when the validation loss stops falling, at `tokens` or `rounds`, or by Ctrl-C. The best weights are
     exported to the folder `export` in `run.dir`. Miners in `axons` take part, too, and those that have the printed
     invitation. The wallets, receipts and logs of the local miners are in `run.dir`. If one of them ends, so does the
     run, with its error.
@@ -97,7 +97,7 @@ def train(
 def _train_directly(
     validator: ValidatorConfig, miner: MinerConfig, devices: Sequence[str], shown: Observer, *, handle_signals: bool
 ) -> None:
-    shown.notice(f"training directly on {', '.join(devices)}; checks begin when another machine joins")
+    shown.notice(f"training directly on {', '.join(devices)}; work is verified only when another machine joins")
     if validator.device == "cpu":  # this process is one of those that share the cores
         validator = replace(validator, run=replace(validator.run, threads=miner.run.threads))
     machine = LocalMachine(miner, devices, path_of("--run.dir", validator.run.dir) / "logs", shown.notice)
@@ -164,7 +164,7 @@ def _sharing(
     config = resolved(validator)
     has_files = config.data.source not in ("sample", "refinedweb")
     if has_files and not config.data.seq_len and longest_sequence(config) > config.model.shape.window:
-        shown.notice("reading the text")  # long conversations need a larger share; the run finds them in the cache
+        shown.notice("reading the data set")  # long conversations need a larger share; the run finds them in the cache
         with closing(open_text(config)) as corpus:
             config = with_length(config, corpus.manifest)
     share = share_gpu(config, first.gradient, device, sum(miner.device == first.device for miner in miners))

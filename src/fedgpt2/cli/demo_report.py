@@ -11,6 +11,8 @@ from fedgpt2.errors import Reason, RunDirectoryError
 from fedgpt2.launch.local_miners import ADMISSIBLE, CYCLE
 from fedgpt2.observe.board import Board, MinerStats
 from fedgpt2.observe.console import miners_table, rank_key
+from fedgpt2.observe.reasons import meaning_of
+from fedgpt2.observe.text import many
 
 __all__ = ["EXPECTED_REFUSALS", "faults", "report", "unseen"]
 
@@ -38,13 +40,13 @@ def unseen(board: Board, hostile: str | None) -> list[str]:
     low = bool(board.held_out) and board.held_out[-1][1] < goal
     seen = board.miners[hostile].reasons if hostile in board.miners else {}
     refusals = [f"a refusal for {why}" for why in EXPECTED_REFUSALS if hostile and why.value not in seen]
-    return refusals if low else [f"a held-out loss below {goal:.2f}", *refusals]
+    return refusals if low else [f"a validation loss below {goal:.2f}", *refusals]
 
 
 def faults(board: Board, hostile: str | None) -> list[str]:
     """List faults: a held-out loss that rose, or a hostile miner with more weight or a better rank than honest ones."""
     first, last = board.initial or 0.0, board.held_out[-1][1] if board.held_out else 0.0
-    rise = [f"the held-out loss rose from {first:.3f} to {last:.3f}"] if last > first > 0.0 else []
+    rise = [f"the validation loss rose from {first:.3f} to {last:.3f}"] if last > first > 0.0 else []
     return [*rise, *(_gains(board, board.miners[hostile]) if hostile in board.miners else ())]
 
 
@@ -66,7 +68,7 @@ def _losses(board: Board) -> str:
     last = board.held_out[-1][1] if board.held_out else None
     rounds = board.last.round if board.last else 0
     ends = " -> ".join("-" if loss is None else f"{loss:.2f}" for loss in (board.initial, last))
-    return f"held-out loss {ends} after {rounds} rounds and {board.tokens:,} tokens"
+    return f"validation loss {ends} after {rounds} rounds and {board.tokens:,} tokens"
 
 
 def _learned(folder: Path) -> list[str]:
@@ -82,14 +84,19 @@ def _hostile(board: Board, axon: str | None) -> list[str]:
     stats = board.miners.get(axon or "")
     if stats is None:
         return []
-    reasons = ", ".join(f"{reason} {times}x" for reason, times in stats.reasons.items())
-    rounds, admitted = sum(stats.statuses.values()), stats.statuses["admitted"]
-    line = f"hostile miner {stats.axon}: refused in {stats.statuses['refused']} of {rounds} rounds: {reasons}"
-    if not admitted:
-        return [line]
-    weight, usual = _mean_weight([stats]), _mean_weight(each for each in board.miners.values() if each is not stats)
-    attacks = " and ".join(name for name in CYCLE if name in ADMISSIBLE)
-    return [line, f"    admitted in {admitted} ({attacks}) with weight {weight:.3f}; an honest miner's: {usual:.3f}"]
+    name = board.names.shown.get(stats.hotkey, stats.axon)
+    rounds = sum(stats.statuses.values())
+    lines = [f"{name}, the hostile miner, was refused in {stats.statuses['refused']} of {rounds} rounds:"]
+    lines += [f"    {times}x {meaning_of(reason)} ({reason})" for reason, times in stats.reasons.items()]
+    if admitted := stats.statuses["admitted"]:
+        weight = _mean_weight([stats])
+        usual = _mean_weight(each for each in board.miners.values() if each is not stats)
+        attacks = ", ".join(attack for attack in CYCLE if attack in ADMISSIBLE)
+        lines.append(f"In {many(admitted, 'round')}, the attack was a well-formed but harmful gradient ({attacks}).")
+        lines.append(f"Its mean weight in the aggregate was {weight:.3f}, against {usual:.3f} for an honest gradient.")
+    if stats.last and stats.last.pay is not None:
+        lines.append(f"{name} earns {stats.last.pay:.0%} of the pay.")
+    return [*lines, ""]
 
 
 def _next_commands(folder: Path) -> list[str]:
