@@ -6,9 +6,9 @@ distilgpt2 really trains, in `fedgpt2 simulate` and in sequences of 128 tokens. 
 link nor pause, and the best of three settings. Times are calculated as if these were 20M tokens at 8,000 a second, and
 the adapters those of Llama-3.2-1B. All have 100/20 Mbit/s and 40 ms, the host too, and there is no mirror.
 
-The group has the planner, rule, gate and audits of a real run, and --factor times the tokens. One sequence here stands
-for more than a whole default batch, so each miner's step gets one. The claim holds if the group ends its whole run, at
-the single machine's last loss or below, at least 2.2 times as soon.
+The group has the planner, rule, gate and audits of a real run, the single machine's best learning rate, and --factor
+times the tokens. One sequence here stands for more than a whole default batch, so each miner's step gets one. The claim
+holds if the group ends its whole run, at the single machine's last loss or below, at least 2.2 times as soon.
 """
 
 import argparse
@@ -94,7 +94,7 @@ def main() -> int:
     parser.add_argument("--keep", type=Path, help="a folder for the single machine's runs, which a later start reuses")
     parser.add_argument("--model", default="distilbert/distilgpt2")
     parser.add_argument("--tokens", type=int, default=102_400)
-    parser.add_argument("--factor", type=float, default=1.6)
+    parser.add_argument("--factor", type=float, default=1.7)
     parser.add_argument("--settings", nargs="+", default=SETTINGS, help="of one machine: RATExSEQUENCES")
     parser.add_argument("--eval_windows", type=int, default=64)
     parser.add_argument("--seed", type=int, default=1)
@@ -113,7 +113,9 @@ def main() -> int:
             alone.append(kept(file, partial(measure, given, f"{flags} --run.eval_every {given.tokens}", speed)))
     best = min(alone, key=lambda each: each["loss"])
 
-    flags = f"{group_flags(given.model, speed)} --tokens {round(given.factor * given.tokens)} {given.flags}"
+    best_rate, _ = given.settings[alone.index(best)].split("x")
+    tokens = round(given.factor * given.tokens)
+    flags = f"{group_flags(given.model, speed)} --optimizer.lr {best_rate} --tokens {tokens} {given.flags}"
     group = measure(given, flags, speed)
     speedup = best["seconds"] / group["seconds"]
     same_text = abs(group["curve"][0][1] - best["curve"][0][1]) < 1e-4  # or the losses could not be compared
