@@ -7,6 +7,7 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cached_property
+from itertools import takewhile
 
 from fedgpt2.protocol.round_record import Trace
 
@@ -80,8 +81,12 @@ class TraceHistory:
 
     @property
     def missed(self) -> bool:
-        """Whether the last audit showed no trace."""
-        return bool(self.traces) and self.traces[-1][1].sigmas < _NONE
+        """Whether an audit showed no trace, and none has shown a clear one since.
+
+        Chance gives a faint trace to one in six answers without any work, so that must not restore the miner's weight.
+        """
+        unclear = takewhile(lambda trace: not is_clear(trace), (trace for _, trace in reversed(self.traces)))
+        return any(trace.sigmas < _NONE for trace in unclear)
 
 
 def is_clear(trace: Trace) -> bool:
