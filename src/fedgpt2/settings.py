@@ -71,7 +71,7 @@ def setting(default: Any, text: str, *, common: bool = False, note: str = "", **
 
     `--help` shows the `common` settings, `--help-all` all of them; `note` appears in docs/settings.md only. The command
     line checks the bounds (`least`, `most`); `flag` is the name of the flag, if it differs from the field's; with
-    `suffixes`, a whole number may be written as 2.5B.
+    `suffixes`, a whole number may be written as 2.5B; with `paths`, the items of a list are never split.
     """
     return field(default=default, metadata={"help": text, "common": common, "note": note, **more})
 

@@ -127,7 +127,7 @@ def test_a_small_batch_leaves_no_miner_idle():
 
 @pytest.mark.parametrize("shares", [[1] * 8, [1] * 32, [1, 1, 0.5, 0.5, 0.25, 0.25, 0.125, 0.125]])
 def test_the_median_miner_steps_on_about_a_fifth_of_a_batch_or_more(shares):
-    choice = chosen([remote(speed=SPEED * share) for share in shares])
+    choice = chosen([remote(speed=SPEED * share) for share in shares], least=len(shares))
     usual = SPEED * median(shares)
     assert not choice.left_out
     assert usual * choice.estimate.period / choice.estimate.steps > 0.9 * run().batch / 5

@@ -219,7 +219,9 @@ class ExportSettings:
     overwrite: bool = setting(False, "write into a folder that is not empty")
     dtype: str = setting("fp32", "type of the weights: fp32, or bf16 for half the size")
     adapter: bool = setting(False, "write only the LoRA adapter, for peft; by default it is merged into its base")
-    bases: tuple[str, ...] = setting((), "folder of the run's base model, if that has moved", flag="base.allow")
+    bases: tuple[str, ...] = setting(
+        (), "folder of the run's base model, if that has moved", flag="base.allow", paths=True
+    )
 
 
 @dataclass(frozen=True)

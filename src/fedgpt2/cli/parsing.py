@@ -46,7 +46,7 @@ def parse(defaults: S, argv: Sequence[str], *, prog: str, about: str = "", examp
     given = {}
     for flag in filter(lambda flag: flag.key in words, flags):
         values = words[flag.key]
-        given[flag.key] = flag.read(" ".join(values) if flag.many else values[-1], flag.name)
+        given[flag.key] = flag.read_list(values) if flag.many else flag.read(values[-1], flag.name)
         if line := _dropped_notice(flag, values):
             print(line, file=sys.stderr)
     file = words["config"][-1] if "config" in words else None

@@ -15,6 +15,7 @@ class BaseConsent(Settings):
         (),
         "private base models that may be used: OWNER/NAME (with your hub token), or a folder",
         note="A run directory stands for the base of that run. See base-models.md.",
+        paths=True,
     )
     max_gb: float = setting(
         0.0, "size limit of a base model's files, in GB; 0: four times the memory of the device", least=0

@@ -9,7 +9,7 @@ import dataclasses
 import difflib
 import math
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from decimal import Decimal
 from functools import cache
@@ -58,6 +58,7 @@ class Flag:
     least: float | None = None
     most: float | None = None
     suffixes: bool = False  # whether a whole number may be written as 500k, 10M or 2.5B
+    paths: bool = False  # whether the items of a list may contain spaces and commas
 
     @property
     def name(self) -> str:
@@ -90,12 +91,12 @@ class Flag:
         return {str: "TEXT", int: "N", float: "X"}[self.kind] + (" ..." if self.many else "")
 
     def read(self, text: str, source: str) -> Any:  # noqa: ANN401  (a value of the field's own type)
-        """Convert `text` to the type of the setting; a list is separated by spaces or commas.
+        """Convert `text` to the type of the setting; a list is separated by spaces.
 
         Raises UsageError for a value of another type, out of range or not finite; the message starts with `source`.
         """
         if self.many:
-            return tuple(text.replace(",", " ").split())
+            return self.read_list(text.split())
         if isinstance(self.default, Auto) and text == "auto":
             return self.default
         try:
@@ -110,6 +111,12 @@ class Flag:
         if self.most is not None and value > self.most:
             raise UsageError(f"{source} {value}: at most {self.most:g}")
         return value
+
+    def read_list(self, items: Sequence[str]) -> tuple[str, ...]:
+        """Return the value of a list. Unless its items are `paths`, each may be several, as in "8091,8092"."""
+        if self.paths:
+            return tuple(items)
+        return tuple(" ".join(items).replace(",", " ").split())
 
     def _expanded(self, text: str) -> str:
         """Return `text` with all its digits if it is a number with a suffix, and this setting allows that."""
@@ -144,9 +151,10 @@ def flags_of(settings: "DataclassInstance", prefix: str = "") -> tuple[Flag, ...
 
 
 def changed_flags(settings: "DataclassInstance") -> list[str]:
-    """Return `--name=value` for each setting that differs from the default of its class; none may be a list."""
+    """Return `--name=value` for each setting that differs from the default of its class, or for each of its items."""
     usual = set(flags_of(type(settings)()))
-    return [f"{flag.name}={flag.default}" for flag in flags_of(settings) if flag not in usual]
+    changed = [flag for flag in flags_of(settings) if flag not in usual]
+    return [f"{flag.name}={value}" for flag in changed for value in (flag.default if flag.many else [flag.default])]
 
 
 def values_of(settings: "DataclassInstance", prefix: str = "") -> dict[str, Any]:

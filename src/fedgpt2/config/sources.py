@@ -107,7 +107,7 @@ def _read(flag: Flag, value: object, source: str) -> object:
     for each in values:
         if not _fits(flag, each):
             raise UsageError(f"{source} {each}: not {KINDS[flag.kind]}")
-    return flag.read(" ".join(map(str, values)), source)
+    return flag.read_list([str(each) for each in values]) if flag.many else flag.read(str(value), source)
 
 
 def _fits(flag: Flag, value: object) -> bool:

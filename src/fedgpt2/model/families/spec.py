@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 __all__ = ["ARCHITECTURE", "INSTALL", "require_library"]
 
 INSTALL = (  # a validator also gives this advice to its miners, and does not know how they were installed
-    'run python -m pip install ".[transformers]" in the project\'s folder, or give uvx --with "transformers<6"'
+    'run python -m pip install -e ".[transformers]" in the project\'s folder, or give uvx --with "transformers<6"'
 )
 _LIBRARY_VERSION = "5."
 

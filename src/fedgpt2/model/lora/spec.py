@@ -29,7 +29,7 @@ __all__ = [
 ]
 
 INSTALL = (
-    'run python -m pip install ".[transformers]" in the project\'s folder, '
+    'run python -m pip install -e ".[transformers]" in the project\'s folder, '
     'or give uvx --with "transformers<6" --with peft --with bitsandbytes'
 )
 NF4_BLOCK = 64  # values that share a scale
