@@ -62,7 +62,6 @@ def figures(results: Path) -> Figures:
         "streaming_attacks": robustness_streaming.figures(pay.read(results / "robustness-streaming.jsonl")),
         "pay": _pay(results / "pay.jsonl"),
         "speedup": speedup_figures.figures(speedup_figures.read(results / "speedup.jsonl")),
-        "sorted": speedup_figures.figures(speedup_figures.read(results / "speedup-sorted.jsonl")),
     }
     machines = sorted({machine for each in found.values() for machine in each["machines"]})
     letters = {machine: chr(ord("A") + index) for index, machine in enumerate(machines)}

@@ -27,9 +27,12 @@ def draw_home_links(out: Path) -> None:
     """Draw the validation loss over time of one machine, and of eight on home links."""
     figure, axes = plt.subplots(figsize=(8, 3.4), layout="constrained")
     found = speedup_figures.figures(speedup_figures.read(speedup_figures.TABLE))
-    ours, alone = found["shown"], found["shown"]["alone"]
-    lines = [(alone, "one machine", GREY), (ours, "eight on 100/20 Mbit/s", BLUE)]
-    lines += [(found["torchft"], "the same eight with torchft's DiLoCo", AMBER)] if found["torchft"] else []
+    alone = found["alone"]
+    lines = [
+        (alone, "one machine", GREY),
+        (found["home"], "eight on 100/20 Mbit/s, the host too", AMBER),
+        (found["eight"], "the same eight, the validator on 1 Gbit/s", BLUE),
+    ]
     for row, name, colour in lines:
         hours, losses = zip(*((seconds / 3600, loss) for seconds, loss in row["curve"]), strict=True)
         axes.plot(hours, losses, color=colour, lw=2, label=name)
