@@ -17,6 +17,7 @@ import subprocess
 import sys
 import tempfile
 import time
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from pathlib import Path
@@ -25,10 +26,11 @@ from typing import Any
 
 from benchmarks import ROOT
 from benchmarks.gpus.busy import write_text
-from benchmarks.home_links.busy_links import codecs, hotkey, link, most_first
 from benchmarks.home_links.namespaces import PORT, Machine, homes
 from fedgpt2.api.forecast import Forecast, forecast
 from fedgpt2.bench.report import commit, hardware
+from fedgpt2.config import Wallet
+from fedgpt2.identity.wallet import open_hotkey
 
 _TOLERANCE = 0.15
 _SETTLING = 12  # rounds in which the orders of the last friend grow to their full size
@@ -104,7 +106,7 @@ class Group:
         flags += ["--validator.host", host.host, "--validator.port", str(PORT), "--tokens", str(tokens)]
         flags += ["--axons", _OWN_PORT, *hotkeys[1:], "--axons.own", _OWN_PORT]
         flags += ["--mirror.store", "s3://weights/run"] if given.mirror else []
-        program = [*script("busy_links_program.py"), "clock", "0", "validator"]
+        program = [*script("home_host_validator.py"), "validator"]
         self._run("validator", host, [*program, *common, *flags], variables)
 
     def _start_store(self, server: Machine) -> dict[str, str]:
@@ -145,6 +147,32 @@ class Group:
         for row, step in zip(rows, steps, strict=False):
             row["end"] = step - steps[0] + rows[0]["seconds"]["total"]
         return rows
+
+
+def link(text: str) -> tuple[float, float]:
+    """Parse DOWN/UP. Raises ValueError."""
+    down, up = map(float, text.split("/"))
+    if not (down > 0 and up > 0):
+        raise ValueError(text)
+    return down, up
+
+
+def hotkey(folder: Path, name: str) -> str:
+    """Make a wallet, and return its address."""
+    wallet = Wallet(name=name, path=f"{folder}/wallets")
+    return str(open_hotkey(wallet, create=True, notice=lambda _line: None).ss58_address)
+
+
+def codecs(plan: Row) -> str:
+    """Describe what travels in a round."""
+    if stream := plan.get("streaming"):
+        return f"{stream['fragments']} fragments, {stream['answer_bits']} bits up and {stream['update_bits']} down"
+    return " ".join([plan["transfers"]["update"], *plan["transfers"]["gradients"].values()])
+
+
+def most_first(names: Sequence[str]) -> str:
+    """Return the different names, the most frequent first."""
+    return " or ".join(name for name, _ in Counter(names).most_common())
 
 
 def script(name: str) -> list[str]:

@@ -1,8 +1,8 @@
 """Put programs behind slow links: network namespaces with limited rates, and a relay that adds a delay. Needs root.
 
-    python -m benchmarks.home_links.namespaces HOST TARGET DELAY [CLOCK]
+    python -m benchmarks.home_links.namespaces HOST TARGET DELAY
 
-is that relay, from HOST to TARGET. DELAY is the round-trip time in ms, CLOCK the file of a `slow_clock`.
+is that relay, from HOST to TARGET. DELAY is the round-trip time in ms.
 """
 
 import asyncio
@@ -12,61 +12,13 @@ import sys
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass
-from itertools import count
-from pathlib import Path
 
-from benchmarks.home_links.slow_clock import SlowClock
-
-__all__ = ["PORT", "Machine", "Namespace", "homes", "namespace"]
+__all__ = ["PORT", "Machine", "homes"]
 
 PORT = 8091
 _RELAYED = 9000
 _RELAY = (sys.executable, "-m", "benchmarks.home_links.namespaces")
 _QUEUE = "burst 128kb latency 200ms"
-
-
-@dataclass(frozen=True)
-class Namespace:
-    """A namespace whose miner listens on `PORT` of its own loopback."""
-
-    name: str
-    address: str  # HOST:PORT at which the validator reaches the miner
-
-    @property
-    def inside(self) -> Sequence[str]:
-        """The words before a command that runs in the namespace."""
-        return "ip", "netns", "exec", self.name
-
-    def limit(self, down: float, up: float) -> None:
-        """Set the rates to and from the miner, in Mbit/s."""
-        _run(f"tc qdisc replace dev {self.name} root tbf rate {down}mbit {_QUEUE}")
-        _run(f"tc -n {self.name} qdisc replace dev eth0 root tbf rate {up}mbit {_QUEUE}")
-
-
-@contextmanager
-def namespace(down: float, up: float, delay: float, clock: Path | None = None) -> Iterator[Namespace]:
-    """Make a namespace with a link of these Mbit/s and this round-trip time in ms, and run its relay."""
-    number = next(each for each in count(1) if not Path(f"/run/netns/fedgpt2-{each}").exists())
-    name, here, there = f"fedgpt2-{number}", f"10.77.{number}.1", f"10.77.{number}.2"
-    space = Namespace(name, f"{there}:{_RELAYED}")
-    _run(f"ip netns add {name}")
-    try:
-        _run(f"ip link add {name} type veth peer name eth0 netns {name}")
-        _run(f"ip addr add {here}/24 dev {name}")
-        _run(f"ip link set {name} up")
-        _run(f"ip -n {name} addr add {there}/24 dev eth0")
-        _run(f"ip -n {name} link set eth0 up")
-        _run(f"ip -n {name} link set lo up")
-        space.limit(down, up)
-        words = [there, "127.0.0.1", str(delay), *([str(clock)] if clock else [])]
-        with subprocess.Popen([*space.inside, *_RELAY, *words]) as process:
-            try:
-                yield space
-            finally:
-                process.terminate()
-    finally:
-        subprocess.run(["ip", "link", "del", name], check=False)  # with the namespace, it would go only later
-        subprocess.run(["ip", "netns", "del", name], check=False)
 
 
 @dataclass(frozen=True)
@@ -148,6 +100,4 @@ async def relay(host: str, target: str, delay: float) -> None:
 
 
 if __name__ == "__main__":
-    for path in sys.argv[4:]:
-        SlowClock(Path(path))
     asyncio.run(relay(sys.argv[1], sys.argv[2], float(sys.argv[3]) / 2000))
