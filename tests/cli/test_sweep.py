@@ -40,6 +40,12 @@ def test_a_wrong_sweep_is_refused(word: str, why: str) -> None:
     assert why in str(refusal.value)
 
 
+@pytest.mark.parametrize("more", [[], ["--emulate.speed", "1000", "--emulate.speeds", "1", "0.5"]])
+def test_the_process_of_a_variant_gets_its_settings(more: list[str]) -> None:
+    (variant,) = variants(parse(SimulateSettings(), [*more, "--sweep", "miners=2"], prog=""))
+    assert parse(SimulateSettings(), variant.flags(), prog="").config() == variant.config
+
+
 @pytest.mark.long
 def test_a_sweep_gives_the_results_of_single_simulations(
     words: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]

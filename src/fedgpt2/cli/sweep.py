@@ -46,7 +46,8 @@ class Variant:
 
     def flags(self) -> list[str]:
         """The settings as flags of `fedgpt2 simulate`, except those that the run chooses."""
-        return [f"{flag.name}={flag.default}" for flag in flags_of(self.config) if not isinstance(flag.default, Auto)]
+        given = [flag for flag in flags_of(self.config) if not isinstance(flag.default, Auto)]
+        return [word for flag in given for word in flag.arguments]
 
 
 async def run_sweep(settings: SimulateSettings, stop: Stop) -> int:
@@ -119,7 +120,7 @@ async def _run(variants: Sequence[Variant], stop: Stop) -> Mapping[int, Mapping[
                 running.remove(i)
                 if code == 0:
                     results[i] = json.loads(processes.log(str(i)).read_text())
-                ended = "done" if code == 0 else f"ended with {code}: {processes.last_error(str(i))}"
+                ended = "done" if code == 0 else f"failed with exit code {code}: {processes.last_error(str(i))}"
                 number = len(variants) - len(waiting) - len(running)
                 print(f"{number} of {len(variants)}: {variants[i].name}: {ended}", file=sys.stderr)
             await asyncio.sleep(_POLL_SECONDS)

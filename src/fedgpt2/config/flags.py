@@ -76,6 +76,12 @@ class Flag:
         return self.key.rpartition(".")[0]
 
     @property
+    def arguments(self) -> list[str]:
+        """The words that set its `default` on a command line: `--name=value`, for a list once for each item."""
+        values = self.default if self.many else [self.default]
+        return [f"{self.name}={value}" for value in values]
+
+    @property
     def shown_default(self) -> str:
         """The default as help and documentation print it."""
         if isinstance(self.default, Auto):
@@ -153,8 +159,7 @@ def flags_of(settings: "DataclassInstance", prefix: str = "") -> tuple[Flag, ...
 def changed_flags(settings: "DataclassInstance") -> list[str]:
     """Return `--name=value` for each setting that differs from the default of its class, or for each of its items."""
     usual = set(flags_of(type(settings)()))
-    changed = [flag for flag in flags_of(settings) if flag not in usual]
-    return [f"{flag.name}={value}" for flag in changed for value in (flag.default if flag.many else [flag.default])]
+    return [word for flag in flags_of(settings) if flag not in usual for word in flag.arguments]
 
 
 def values_of(settings: "DataclassInstance", prefix: str = "") -> dict[str, Any]:
