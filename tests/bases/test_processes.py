@@ -113,7 +113,7 @@ def test_friends_join_by_one_line_are_credited_and_outlive_the_host(homes):
     host.kill()
     killed = len(homes.rows("host"))
     host = homes.start("host", *train, "--rounds", killed + 40)
-    host.wait_for("peft opens the adapter")
+    host.wait_for("saved the adapter")
     assert host.exit_code(300) == 0
     assert homes.admitted("host", after=killed)[ada]
     friends[0].ended()

@@ -134,9 +134,9 @@ def _export(folder: Path, shown: Observer) -> None:
         return
     out = current_export(folder)
     if stored.shape.lora:
-        shown.announce(f"peft opens the adapter in {out}; `fedgpt2 export` merges it into its base")
+        shown.announce(f"saved the adapter for peft in {out}; `fedgpt2 export` merges it into its base")
     else:
-        shown.announce(f"transformers opens the model in {out}")
+        shown.announce(f"saved the model for transformers in {out}")
 
 
 def _devices(name: str) -> list[str]:

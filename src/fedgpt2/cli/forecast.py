@@ -34,6 +34,10 @@ def _with_adapters(settings: ForecastSettings) -> Forecast | None:
         return None
 
 
+def _time(hours: float) -> str:
+    return f"{hours:.3g} hours" if hours >= 1 else f"{60 * hours:.2g} minutes"
+
+
 def _memory(found: Forecast) -> str:
     return (
         f"{volume(found.gpu_bytes['host'])} on the host's GPU, and {volume(found.gpu_bytes['miner'])} on each other GPU"
@@ -43,7 +47,7 @@ def _memory(found: Forecast) -> str:
 def _lines(found: Forecast, adapted: Forecast | None) -> Iterator[str]:
     speedup = found.hours_alone / found.hours
     verdict = f"so the group is {speedup:.1f} times as fast" if speedup > 1 else "so train on that one alone"
-    yield f"about {found.hours:.3g} hours; the fastest machine alone takes {found.hours_alone:.3g} hours, {verdict}"
+    yield f"about {_time(found.hours)}; the fastest machine alone takes {_time(found.hours_alone)}, {verdict}"
     algorithm = "synchronous data parallelism" if found.way == GRADIENTS else "Streaming DiLoCo"
     yield f"algorithm: {algorithm} ({found.way})"
     yield (
@@ -54,12 +58,14 @@ def _lines(found: Forecast, adapted: Forecast | None) -> Iterator[str]:
         yield f"machine {place} gets no orders: {why}"
     if found.hours_with_fast_validator <= _WORTH * found.hours:
         helps = found.hours_with_mirror <= _WORTH * found.hours
-        mirror = f", and {found.hours_with_mirror:.3g} with a mirror (--mirror.store)" if helps else ""
+        mirror = f", and {_time(found.hours_with_mirror)} with a mirror (--mirror.store)" if helps else ""
         yield (
-            f"the validator's bandwidth is the bottleneck: {found.hours_with_fast_validator:.3g} hours with a fast "
+            f"the validator's bandwidth is the bottleneck: {_time(found.hours_with_fast_validator)} with a fast "
             f"connection{mirror}"
         )
-    yield f"the group needs at least {_memory(found)}"
+    yield f"a group needs at least {_memory(found)}"
+    if speedup <= 1:
+        yield "a machine that trains all weights alone needs much less (docs/gpus.md#training-alone)"
     if adapted:
-        yield f"with --lora.rank {_USUAL_RANK}: about {adapted.hours:.3g} hours at these speeds, {_memory(adapted)}"
+        yield f"with --lora.rank {_USUAL_RANK}: about {_time(adapted.hours)} at these speeds, {_memory(adapted)}"
     yield "This is an estimate from scaling laws that were fitted to much smaller models (docs/planning.md)."

@@ -60,9 +60,9 @@ def _headline(result: Result) -> str:
     config, unigram = result.config, result.unigram_loss
     miners = many(config.miners, "miner")
     if config.byzantine > 0 and config.attack != "none":
-        miners += f", {config.byzantine} of them {config.attack}"
+        miners += f", {config.byzantine} of them with the attack {config.attack}"
     beside = "" if unigram is None else f"; a unigram model of the same data: {loss(unigram)}"
-    done = f"{many(len(result.rounds), 'round')} of {miners}, {config.aggregation.rule}"
+    done = f"{many(len(result.rounds), 'round')} of {miners}, aggregation rule {config.aggregation.rule}"
     bits = f"; {result.final_bits_per_byte:.3f} bits per byte" if result.final_bits_per_byte else ""
     return f"validation loss {loss(result.final_val_loss)} after {done}{bits}{beside}"
 

@@ -115,7 +115,8 @@ class _Download:
             write_model(folder, settings, self._tokenizer(), self._weights, self._usage(), adapter=adapter)
         except (FedGPT2Error, msgspec.DecodeError, UnicodeError, RecursionError) as error:
             return f"the model cannot be kept: {printable(str(error))}"
-        return f"peft opens the adapter in {folder}" if adapter else f"transformers opens the model in {folder}"
+        saved = "the adapter for peft" if adapter else "the model for transformers"
+        return f"saved {saved} in {folder}"
 
     def _usage(self) -> Usage:
         usage = msgspec.json.decode(self._usage_json or b"{}", type=Usage)

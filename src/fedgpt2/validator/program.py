@@ -234,7 +234,7 @@ async def _train_on(
     for line in notices(corpus.source):
         observer.notice(line)
     if corpus.manifest.must_be_sent and not config.data.share:
-        observer.notice("no miner applies the model's chat template, so all but --axons.own need --data.share")
+        observer.notice("this machine applies the model's chat template, so others can join only with --data.share")
     config = replace(config, model=await fetch_base(config, stop, observer))
     opened = open_run_directory(config, corpus.manifest, tokenizer=corpus.tokenizer, template=template)
     async with entered_off_loop(opened) as directory:

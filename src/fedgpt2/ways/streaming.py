@@ -93,9 +93,8 @@ class Streaming(Way):
                 return f"{self.flag} on: the run sends gradients, because not all of its miners {needs}"
             return None
         return (
-            "while the run streams, the planner's encodings replace --codec.gradient and --codec.update, and miners "
-            "lower --optimizer.lr, .momentum and .weight_decay as far as the validator's momentum requires; "
-            f"{self.flag} off keeps them as they are"
+            "streaming chooses the compression (--codec.gradient, --codec.update) and scales --optimizer.lr, .momentum "
+            f"and .weight_decay by itself; you need not act, but {self.flag} off prevents it"
         )
 
     def check_order(self, order: Order) -> None:

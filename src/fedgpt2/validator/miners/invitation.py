@@ -73,8 +73,8 @@ def invitation_line(invitations: Invitations, invite: str) -> str:
     if usable := invitations.usable():
         return f"another machine joins with: {invitations.command(usable)}"
     if invitations.private_text and not invitations.shares_text:
-        return f"to add a machine, which then gets your data set, enter here: {invite} --text"
-    return f"to add a machine, enter here: {invite}"
+        return f"to add a machine, which then gets your data set, enter in a second terminal: {invite} --text"
+    return f"to add a machine, enter in a second terminal: {invite}"
 
 
 class Door:
