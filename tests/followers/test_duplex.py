@@ -29,7 +29,7 @@ def slow_uplink(monkeypatch):
 async def test_a_stored_duplex_plan_is_repeated_unless_a_released_follower_has_come(tmp_path, monkeypatch, released):
     if released:
         monkeypatch.setattr(client, "_READS", "reads=streaming")
-    config = settings(tmp_path / "a", **STREAMING)
+    config = settings(tmp_path / "a", **STREAMING | {"checkpoint.every": 100})  # so that rounds are lost
     async with leader(config) as first:
         assert (await first.rounds(3)).plan.streaming.patience is not UNSET
     async with leader(config) as first, follower(settings(tmp_path / "b"), first.address) as second:

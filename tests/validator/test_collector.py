@@ -191,11 +191,20 @@ async def test_a_state_that_never_arrived_is_the_fault_of_the_network(collect):
         assert miners.links[1].cancelled == [results[1].issued.work_id]
 
 
-async def test_a_brief_round_whose_answers_are_ready_leaves_a_newcomer_a_second_for_the_weights(collect):
+async def test_a_brief_round_whose_answers_are_ready_leaves_a_long_download_a_second(collect):
+    last = MINERS[2:3]
     async with Miners(link(0), link(1), link(2, unsent, 60)) as miners:
-        results, seconds = await collect(miners, unsteady=MINERS[2:3], joining=MINERS[2:3], brief=True, usual=4.0)
+        results, seconds = await collect(miners, unsteady=last, joining=last, overdue=last, brief=True, usual=4.0)
         assert results[2].failure.reason is Reason.TIMED_OUT
         assert 0.9 < seconds < 3
+
+
+async def test_a_brief_round_awaits_a_miner_that_has_just_come_only_while_the_others_have_data(collect):
+    last = MINERS[2:3]
+    async with Miners(link(0), link(1), link(2, unsent, 60)) as miners:
+        results, seconds = await collect(miners, unsteady=last, joining=last, brief=True, usual=4.0, pause=2.0)
+        assert results[2].failure.reason is Reason.TIMED_OUT
+        assert 1.5 < seconds < 3
 
 
 async def test_a_gradient_that_is_still_arriving_is_not_cancelled(collect):
