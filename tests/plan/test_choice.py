@@ -95,7 +95,8 @@ def test_the_present_exchange_stays_while_it_is_nearly_the_best():
 
 
 def test_a_run_is_told_if_the_validators_uplink_is_the_limit():
-    shared, own = (forecast_of(run(), chosen([remote(down)] * 8)) for down in (2.5, 100))
+    what = run(tokens=4_300_000_000, codec=Codec(gradient="planned", update="planned"))  # as in the measured run
+    shared, own = (forecast_of(what, chosen([remote(down)] * 8, what)) for down in (2.5, 100))
     assert "--mirror.store" in shared.advice
     assert not forecast_of(run(), chosen([remote(2.5)] * 8), mirror=True).advice
     assert not own.advice

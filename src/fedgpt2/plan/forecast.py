@@ -37,7 +37,7 @@ __all__ = [
     "streaming_estimate",
 ]
 
-_DRIFT = 33.0  # c
+_DRIFT = 45.0  # c
 _FRAGMENTS = 6
 _ANSWER_BITS = {1: 1.3, 2: 1.02, 4: 1.0}  # -> factor of the further tokens
 _UPDATE_BITS = {1: 1.45, 2: 1.15, 4: 1.0}
