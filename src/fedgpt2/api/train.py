@@ -196,8 +196,12 @@ def _miners(config: TrainConfig, folder: Path, devices: Sequence[str]) -> list[M
 
 
 def _ports(config: TrainConfig, folder: Path, count: int) -> list[int]:
-    """Return a port for each miner; in a resumed run its earlier one, because the records name a miner by address."""
-    found = run_info(folder)
+    """Return a port for each miner; in a resumed run its earlier one, because the records name a miner by address.
+
+    A backup has no keys, and the validator would refuse a new key at an earlier address.
+    """
+    has_keys = (folder / "wallets" / "miners").exists()
+    found = run_info(folder) if has_keys else None
     axons = found.settings.get("axons") if found else None
     earlier = axons.get("addresses", ()) if isinstance(axons, dict) else ()
     own = [int(axon) for axon in earlier if axon.isdecimal() and axon not in config.axons.addresses]
