@@ -44,8 +44,11 @@ async def test_miners_and_the_other_follower_expose_a_leader(federation, miners,
 
 
 @pytest.mark.long
-async def test_a_leader_in_bf16_with_more_threads_is_not_accused(federation, miners):
-    flags = "--run.threads", 2, "--codec.profile", "lan"
+@pytest.mark.parametrize("profile", ["loopback", "lan"])
+async def test_a_leader_in_bf16_with_more_threads_is_not_accused(federation, miners, profile):
+    flags = "--run.threads", 2, "--codec.profile", profile
     ((followed, seen),) = await followed_run(federation, miners, {"bf16": 0}, *flags, rounds=12)
     assert (followed.reports, len(seen.records)) == ([], 12)
-    assert 0 < followed.closest < 1
+    assert followed.closest < 1
+    if profile == "loopback":  # updates in 4 bits may hide the rounding
+        assert followed.closest > 0

@@ -26,4 +26,4 @@ def test_validator_and_miner_keep_freed_memory_until_the_tenth_round(federation,
     gate.let(10)
     wait_until(lambda: all(now < was - 200 for now, was in zip(memory(), before, strict=True)), "less memory", programs)
     gate.open()
-    validator.ended()
+    validator.wait_for("11 rounds in")  # its exit code says whether these made-up gradients have lowered the loss
