@@ -84,7 +84,7 @@ def resolved(make):
 def by_every_way(defaults, values, file):
     file.write_text("".join(f"{key} = {json.dumps(value)}\n" for key, value in values.items()))
     names = {flag.key: flag.name for flag in flags_of(defaults)}
-    argv = [f"{names[key]}={text(value)}" for key, value in values.items()]
+    argv = [f"{names[key]}={word}" for key, value in values.items() for word in text(value).split()]
     with mock.patch.dict(os.environ, {variable(key): text(value) for key, value in values.items()}):
         found = {"environment": resolved(lambda: parse(defaults, [], prog=""))}
         found["environment in Python"] = resolved(lambda: from_python(defaults, None, {}))
