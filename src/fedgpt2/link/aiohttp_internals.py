@@ -109,7 +109,7 @@ async def _take(reverse: _Opened, host: str, seconds: float | None) -> socket.so
         async with asyncio.timeout(seconds):
             return await reverse.connection(host)
     except TimeoutError as error:
-        raise aiohttp.ConnectionTimeoutError("the miner has not connected to this validator") from error
+        raise aiohttp.ConnectionTimeoutError("the miner is not connected to this validator") from error
 
 
 def use_transport(server: ServerProtocol, transport: TlsTransport) -> None:

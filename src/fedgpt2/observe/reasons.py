@@ -116,7 +116,7 @@ EXPLANATIONS: Mapping[Reason, Explanation] = {
         "use a faster device; if most miners are late, leave out --data.windows or raise --round.deadline",
     ),
     Reason.UNREACHABLE: Explanation(
-        "the validator cannot connect to the miner", "check that the miner runs, and that its port is open"
+        "there is no connection to the miner", "check that the miner runs, and that its port is open if it has one"
     ),
     Reason.TIMED_OUT: Explanation(
         "a transfer made no progress, or the weights did not arrive by the deadline",
