@@ -302,13 +302,14 @@ def test_a_released_run_on_a_book_goes_on_with_its_cuts_and_a_new_one_takes_its_
 
 
 def test_todays_miner_goes_on_from_the_local_state_of_the_second_release(peers):
+    """The validator is the released one, because today's would give today's miner other, shuffled sequences."""
     flags = (*PROFILES["wan"], "--aggregation.gate", "false", "--optimizer.horizon", 4)
     flags += ("--optimizer.lr", 0.003)  # without the gate, the default rate raises the loss
     old = peers.miner(SECOND, "one")
-    peers.train(TODAY, [old], *flags, rounds=4, run="whole")
-    peers.train(TODAY, [old], *flags, rounds=2)
+    peers.train(SECOND, [old], *flags, rounds=4, run="whole")
+    peers.train(SECOND, [old], *flags, rounds=2)
     old.interrupt()
-    peers.train(TODAY, [peers.miner(TODAY, "one")], *flags, rounds=4)
+    peers.train(SECOND, [peers.miner(TODAY, "one")], *flags, rounds=4)
     assert [row["model"] for row in peers.rows()] == [row["model"] for row in peers.rows("whole")]
 
 
