@@ -177,7 +177,8 @@ def shown(result: Result) -> str:
 
 def test_tables_tell_losses_and_what_became_of_whom() -> None:
     text = shown(ended(8, 4))
-    assert text.startswith("validation loss 8.500 after 4 rounds of 8 miners, 1 of them nan, default; a unigram model")
+    assert text.startswith("validation loss 8.500 after 4 rounds of 8 miners, 1 of them with the attack nan, ")
+    assert "aggregation rule default; a unigram model" in text
     assert re.search(r"4 +9\.500 +8\.500 +0\.0 % +0\.500 +1\.00 +stepped", text)
     assert re.search(r"honest +6 +24 +0 +0 +1\.500", text)
     assert re.search(r"hostile +2 +0 +8 +0 +0\.000 +non_finite 8x", text)
@@ -205,7 +206,7 @@ def test_nothing_done_is_one_line() -> None:
 def test_miners_without_an_attack_are_not_called_hostile() -> None:
     result = ended(8, 4)
     honest = replace(result, config=replace(result.config, attack="none"))
-    assert "after 4 rounds of 8 miners, default" in shown(honest)
+    assert "after 4 rounds of 8 miners, aggregation rule default" in shown(honest)
 
 
 def test_a_run_whose_rounds_are_done_says_so(

@@ -54,3 +54,9 @@ def test_the_rate_to_show_is_the_miners_times_the_share_that_the_gate_allowed():
     plan = PlanRecord(limit="time", streaming=msgspec.convert(STREAM | {"lr": 0.04}, StreamRecord))
     assert round_record(1, plan=plan, lr=0.5).learning_rate == 0.02
     assert round_record(1, lr=0.5).learning_rate == 0.5
+
+
+def test_a_record_without_an_outer_rate_has_that_of_the_releases():
+    released = STREAM | {"momentum": 0.6}
+    assert msgspec.convert(released, StreamRecord).outer_rate == pytest.approx(0.85)
+    assert msgspec.convert(released | {"outer_lr": 0.4}, StreamRecord).outer_rate == 0.4
