@@ -8,7 +8,7 @@ import pytest
 from playwright.sync_api import sync_playwright
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="module")  # while Playwright runs, no other event loop can start in this thread
 def browser():
     with sync_playwright() as playwright:
         found = playwright.chromium.launch(
