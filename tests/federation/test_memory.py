@@ -4,6 +4,8 @@ import platform
 
 import pytest
 
+from tests.waiting import TIMEOUT
+
 from .fragmented import FREED_MB
 from .program import wait_until
 from .soak import sample
@@ -26,4 +28,6 @@ def test_validator_and_miner_keep_freed_memory_until_the_tenth_round(federation,
     gate.let(10)
     wait_until(lambda: all(now < was - 200 for now, was in zip(memory(), before, strict=True)), "less memory", programs)
     gate.open()
-    validator.wait_for("11 rounds in")  # its exit code says whether these made-up gradients have lowered the loss
+    validator.wait_for("11 rounds in")
+    if validator.exit_code(TIMEOUT) != 0:  # made-up gradients lower the loss only by chance
+        assert "learnt nothing" in validator.err

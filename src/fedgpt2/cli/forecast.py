@@ -65,7 +65,7 @@ def _lines(found: Forecast, adapted: Forecast | None) -> Iterator[str]:
         )
     yield f"a group needs at least {_memory(found)}"
     if speedup <= 1:
-        yield "a machine that trains all weights alone needs much less (docs/gpus.md#training-alone)"
+        yield "without LoRA, one machine alone needs much less memory than a group (docs/gpus.md#training-alone)"
     if adapted:
         yield f"with --lora.rank {_USUAL_RANK}: about {_time(adapted.hours)} at these speeds, {_memory(adapted)}"
     yield "This is an estimate from scaling laws that were fitted to much smaller models (docs/planning.md)."

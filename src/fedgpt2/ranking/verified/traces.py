@@ -83,7 +83,7 @@ class TraceHistory:
     def missed(self) -> bool:
         """Whether an audit showed no trace, and none has shown a clear one since.
 
-        Chance gives a faint trace to one in six answers without any work, so that must not restore the miner's weight.
+        Chance gives a faint trace to some answers without any work, so that must not restore the miner's weight.
         """
         unclear = takewhile(lambda trace: not is_clear(trace), (trace for _, trace in reversed(self.traces)))
         return any(trace.sigmas < _NONE for trace in unclear)

@@ -130,7 +130,7 @@ def check_direct(config: ValidatorConfig, device: torch.device) -> str:
     needed, on_device = _direct_needs(config, device)
     machine = look_at(path_of("--run.dir", config.run.dir), scratch_folder(config))
     check(needed, machine)
-    return f"needs up to {volume(needed.memory)} of memory and {volume(needed.checkpoints)} of disk{on_device}"
+    return f"needs about {volume(needed.memory)} of memory and {volume(needed.checkpoints)} of disk{on_device}"
 
 
 def _direct_needs(config: ValidatorConfig, device: torch.device) -> tuple[Needs, str]:
