@@ -87,8 +87,7 @@ def test_the_planner_fits_codecs_to_slow_links(simulated, some_folder):
 @pytest.mark.long
 def test_local_steps_learn_and_are_paid(simulated, some_folder):
     local = {"codec": {"profile": "wan"}, "data": {"windows": 6}}
-    rate = {"lr": 0.002}  # while the weights move faster, honest work may fail a check, also that of a GPT-2
-    result, rounds = simulated(some_folder, miners=2, rounds=4, optimizer=rate, **local)
+    result, rounds = simulated(some_folder, miners=2, rounds=4, **local)
     assert result.final_val_loss < rounds[0].initial_val_loss - 0.1
     assert [miner.pay for miner in result.miners] == pytest.approx([0.5, 0.5], rel=0.05)
 

@@ -82,6 +82,16 @@ def test_under_local_steps_the_coverage_shows_half_of_each_window(run):
     assert min(check.coverage for check in later if check.hotkey != cheat.hotkey) > 0.9
 
 
+def test_under_local_steps_all_miners_are_checked_in_the_same_rounds_and_steps(small):
+    config = small(model={"preset": "1x1x16x16", "vocabulary": 300}, data={"windows": 6}, rounds=8, **LOCAL | SPARSE)
+    seen = Records()
+    simulate(replace(config, ranking=replace(config.ranking, rule="verified", tokens=0)), seen)
+    steps = [[check.steps for check in record.evidence.checks or ()] for record in seen.all]
+    assert {len(each) for each in steps} == {0, config.miners}
+    assert all(len(set(each)) <= 1 for each in steps)
+    assert any(map(any, steps))
+
+
 @pytest.mark.parametrize("factor", [0.0, 1e-6, -1.0])
 def test_an_honest_log_beside_a_worthless_answer_is_not_paid(run, factor):
     def send(view):

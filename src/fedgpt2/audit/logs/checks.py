@@ -5,7 +5,9 @@ gradient also shows whether the answers of the round are worth anything. studies
 
 Under local steps, the validator lacks the weights at which a part was computed. A dense answer says where the steps
 ended, so the part is recomputed on the straight line to there. A fragment says too little for that; such parts are
-recomputed at the broadcast weights, and all miners are checked in the same rounds, so that they show the usual drift.
+recomputed at the broadcast weights. The ranking compares each miner's drift with that of the others, and drift grows
+with the learning rate and the steps. So all miners are checked in the same rounds, and if their steps began at the same
+weights, after equally many.
 
 Under a loss mask, a part may have a few targets, such as the word "no", and oppose an honest answer that mostly learns
 "yes". The worth of an answer is then measured on a third part, which by the log is most like the whole order.
@@ -81,6 +83,11 @@ class LogAudit:
     def _common_draw(self) -> float:
         return self._rng.random()
 
+    @cached_property
+    def _common_position(self) -> float:
+        """How far into each order the checked part lies, from 0 to 1."""
+        return self._rng.random()
+
     def accepts(self, submission: Submission) -> bool:
         """Whether it has a log."""
         return submission.log is not None
@@ -92,7 +99,8 @@ class LogAudit:
             return
         cost = submission.tokens * min(1.0, len(_FACTORS) / len(log))
         chance = min(1.0, max(submission.chance, tokens / cost or usual_chance(len(log))))
-        draw = self._common_draw if way_of_order(order).unsent_steps(order) else self._rng.random()
+        way = way_of_order(order)
+        draw = self._rng.random() if way.is_gradient else self._common_draw
         text = self._audited.assigned(order) if draw < chance else None
         if text is None:
             return
@@ -103,7 +111,12 @@ class LogAudit:
         can_be_checked = np.where(np.take(steps, part_of_row), varied_rows(text), text.loss_mask.any(1))
         if not can_be_checked.any():
             return
-        pair = self._pair(part_of_row[can_be_checked], steps)
+        usable = part_of_row[can_be_checked]
+        if way.is_gradient or way.unsent_steps(order):
+            first = usable[self._rng.integers(len(usable))]
+        else:
+            first = usable[int(self._common_position * len(usable))]
+        pair = self._pair(int(first), usable, steps)
         moved = self._moved(submission, parts[pair[0]])
         sample = _Sample(
             submission=submission,
@@ -148,9 +161,8 @@ class LogAudit:
             return self._audited.gradient_along(sample.submission.values.to_dense(), sample.moved, windows)
         return self._audited.gradient(windows)
 
-    def _pair(self, usable: np.ndarray, steps: Sequence[int]) -> list[int]:
-        """Draw one of the `usable` parts, and another that was computed at the same weights, or else at the nearest."""
-        first = int(usable[self._rng.integers(len(usable))])
+    def _pair(self, first: int, usable: np.ndarray, steps: Sequence[int]) -> list[int]:
+        """Return `first`, and a `usable` part that was computed at the same weights, or else at the nearest."""
         others = [int(i) for i in self._rng.permutation(len(steps)) if i != first and i in usable]
         others.sort(key=lambda i: (abs(steps[i] - steps[first]), abs(i - first) if steps[first] else 0))
         return [first, *others[:1]]
