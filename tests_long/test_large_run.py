@@ -58,7 +58,7 @@ def run(tmp_path_factory):
     assert time.monotonic() - began < 600
     info = RunInfo(
         run_id="a" * 64,
-        identity=Identity("small", 1, "fp32", "muon"),
+        identity=Identity("small", 1, "fp32", "muon", text="d" * 64),
         seed=1,
         manifest_digest=Digest("b" * 64),
         evaluation_key_sha256="c" * 64,
