@@ -3,6 +3,7 @@
 import asyncio
 import json
 import shlex
+import socket
 import time
 from contextlib import ExitStack, closing, suppress
 
@@ -14,8 +15,10 @@ from fedgpt2.api.settings import from_python
 from fedgpt2.api.validator import serve_validator
 from fedgpt2.cli.main import main
 from fedgpt2.config import ValidatorConfig
-from fedgpt2.errors import SetupError
+from fedgpt2.config.flags import replace_values
+from fedgpt2.errors import PortInUseError, SetupError
 from fedgpt2.identity.links import split_link
+from fedgpt2.settings import auto
 from tests.chat.templates import CHATML
 from tests.federation.federation import free_port
 from tests.link.test_tls import Middle, answer_with, ordinary_context, strip
@@ -60,7 +63,7 @@ class Party:
         self.folder, self.text, self.stack, self.capsys = folder, text, stack, capsys
         self.port, self.seen, self.friends = free_port(), Seen(), {}
 
-    def host(self, rounds=0, share=False, model=(), **validator):
+    def host(self, rounds=0, share=False, model=(), default_port=False, **validator):
         settings = {
             "device": "cpu",
             "rounds": rounds,
@@ -73,6 +76,8 @@ class Party:
             "dashboard": {"port": 0},
         }
         config, self.seen = from_python(ValidatorConfig(), None, settings), Seen()
+        if default_port:
+            config = replace_values(config, {"validator.port": auto(self.port)})
         self.running = Background(lambda stop: serve_validator(config, stop, self.seen))
         self.stack.callback(self.running.stop)
         return until(lambda: self.seen.announced or (self.running.ended.done() and self.running.ended.result()))[0]
@@ -110,6 +115,15 @@ def party(tmp_path, words, monkeypatch, capsys):
     monkeypatch.setenv("FEDGPT2_DATA__CACHE", str(tmp_path / "cache-of-friends"))
     with ExitStack() as stack:
         yield Party(tmp_path, f"text:{words}", stack, capsys)
+
+
+def test_a_default_port_that_is_in_use_gives_way_but_not_a_chosen_one(party):
+    with socket.create_server(("127.0.0.1", party.port)):
+        with pytest.raises(PortInUseError):
+            party.host(share=True)
+        party.stack.pop_all()  # the validator has ended, and stopping it would raise the error again
+        party.trains_with(party.join("Ada", party.host(share=True, default_port=True)))
+    assert party.seen.said(f"{party.port} is in use")
 
 
 def test_friends_come_and_go_while_the_run_goes_on(party):

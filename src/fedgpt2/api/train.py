@@ -26,7 +26,6 @@ from fedgpt2.config import (
     DataSource,
     MinerConfig,
     MinerRun,
-    ReversePort,
     TrainConfig,
     ValidatorConfig,
     Wallet,
@@ -41,7 +40,7 @@ from fedgpt2.model.hardware import NO_GPU, resolve, usable_cores, why_no_gpu
 from fedgpt2.observe.factory import lines_for
 from fedgpt2.observe.observer import Observer
 from fedgpt2.observe.text import many
-from fedgpt2.settings import Auto, part_of
+from fedgpt2.settings import part_of
 from fedgpt2.storage.files import exclusive
 from fedgpt2.validator.program import open_text
 from fedgpt2.validator.run.length import longest_sequence, with_length
@@ -212,19 +211,13 @@ def _validator(config: TrainConfig, miners: Sequence[MinerConfig]) -> ValidatorC
     """Return the settings of a validator that waits for all local miners."""
     ports, axons = tuple(str(miner.axon.port) for miner in miners), config.axons
     axons = replace(axons, addresses=ports + axons.addresses, own=ports + axons.own)
+    invites = config.validator.invite and bool(config.validator.port) and not config.chain.netuid
     return replace(
         part_of(config, ValidatorConfig),
         axons=replace(axons, wait_seconds=max(axons.wait_seconds, _START_SECONDS)),
-        validator=_reverse_port(config),
+        validator=replace(config.validator, invite=invites),
         round=replace(config.round, min_miners=max(config.round.min_miners, len(miners))),
     )
-
-
-def _reverse_port(config: TrainConfig) -> ReversePort:
-    """Return the port for other machines; if the usual one is taken, such as by a second run, any other."""
-    given = config.validator
-    port = free_ports(1)[0] if isinstance(given.port, Auto) and not is_free(given.port) else given.port
-    return replace(given, port=port, invite=given.invite and bool(port) and not config.chain.netuid)
 
 
 async def _supervised(

@@ -59,6 +59,7 @@ class ReverseListener:
     def __init__(self, receiver: Hotkey, miners: Iterable[Hotkey], *, proxies: bool) -> None:
         """`receiver`: the validator's hotkey; `miners`: hotkeys that may connect; `proxies`: as in `Authenticator`."""
         self.welcome: Callable[[Guest], Awaitable[None]] | None = None  # raises Refused unless the guest is invited
+        self.port = 0  # until it has started
         self._left: Callable[[Hotkey], None] | None = None
         self._named = allowed = frozenset(miners)
         self._authenticator = Authenticator(receiver, allowed=allowed, proxies=proxies)
@@ -73,7 +74,8 @@ class ReverseListener:
         listening = listen(host, port, "--validator.port")
         listening.setblocking(False)
         self._accepting = asyncio.create_task(self._accept(listening))
-        return int(listening.getsockname()[1])
+        self.port = int(listening.getsockname()[1])
+        return self.port
 
     async def close(self) -> None:
         """Stop to listen, and close all idle connections."""

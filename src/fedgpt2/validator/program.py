@@ -178,11 +178,12 @@ async def _train(
         check_sequence(config, corpus.manifest)
         loopback = all(address.loopback for address in addresses) and subnet is None
         signer = Signer(await off_loop(open_hotkey, config.wallet, create=loopback, notice=observer.notice))
+        config = replace(config, validator=typed.validator)  # `open_listener` must see whether the user chose the port
         _say_addresses(config, addresses, signer, observer)
 
         # miners that connect themselves can be asked only through this port, and keep their connections for the run
         if corpus.manifest.packed and not leadership.miners_port and any(each.connects_itself for each in addresses):
-            port = await stack.enter_async_context(open_listener(config, addresses, signer.hotkey))
+            port = await stack.enter_async_context(open_listener(config, addresses, signer.hotkey, observer.notice))
             leadership = replace(leadership, miners_port=port)
         ask = partial(_named_peers, config, addresses, signer, leadership, observer)
         unmasked = partial(open_text, config, masks=False)
@@ -246,7 +247,7 @@ async def _train_on(
         corpus.prefetch_held_out()
         lease = training.contributions.receiving(directory.buffers.lease)
         port, tenure = leadership.miners_port, leadership.tenure
-        opening = nullcontext(port) if port else open_listener(config, addresses, signer.hotkey)
+        opening = nullcontext(port) if port else open_listener(config, addresses, signer.hotkey, observer.notice)
         async with (
             opening as port,
             connected_miners(config, port, signer, directory, lease, observer, tenure) as (collector, discovery),

@@ -3,6 +3,7 @@
 import shlex
 from collections.abc import AsyncIterator, Collection
 from contextlib import asynccontextmanager, nullcontext
+from dataclasses import replace
 from functools import partial
 
 from fedgpt2.config import ValidatorConfig
@@ -42,6 +43,8 @@ async def connected_miners(
     """Yield a `Collector`, which sends orders to miners, and a `Discovery`, which connects them."""
     ledger, addresses, wait = directory.ledger, addresses_of(config), config.axons.wait_seconds
     collector = Collector(signer, directory.outbox, lease, observer.notice, wait_seconds=wait, tenure=tenure)
+    if listener:  # links must name the port that it has really got
+        config = replace(config, validator=replace(config.validator, port=listener.port))
     door = await _open_door(config, signer, directory, observer) if listener and config.validator.invite else None
     shares = may_share_memory(config)
     shared = SharedMemory(signer, observer.notice, config.limits.progress_seconds) if shares else None

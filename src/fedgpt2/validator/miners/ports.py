@@ -1,13 +1,14 @@
 """The addresses of a validator's miners, and its port for those that connect to it."""
 
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
 
 from fedgpt2.config import ValidatorConfig
-from fedgpt2.errors import UsageError
+from fedgpt2.errors import PortInUseError, UsageError
 from fedgpt2.link.calling import checked_place
 from fedgpt2.link.client import Address, parse, require_pins
 from fedgpt2.link.reverse import ReverseListener
+from fedgpt2.settings import Auto
 from fedgpt2.types import Hotkey
 
 __all__ = ["addresses_of", "open_listener"]
@@ -39,15 +40,26 @@ def addresses_of(config: ValidatorConfig) -> list[Address]:
 
 @asynccontextmanager
 async def open_listener(
-    config: ValidatorConfig, addresses: Sequence[Address], receiver: Hotkey
+    config: ValidatorConfig, addresses: Sequence[Address], receiver: Hotkey, notice: Callable[[str], None] | None = None
 ) -> AsyncIterator[ReverseListener | None]:
-    """Listen for the miners that connect themselves, if there are any. Raises PortInUseError or SetupError."""
+    """Listen for the miners that connect themselves, if there are any. Raises PortInUseError or SetupError.
+
+    If the port is only a default and is in use, such as by a second run, a free one is taken, and `notice` says so.
+    """
     miners = [address.hotkey for address in addresses if address.connects_itself and address.hotkey]
     if not miners and not config.validator.invite:
         yield None
         return
     listener = ReverseListener(receiver, miners, proxies=config.validator.proxies)
-    await listener.start(config.validator.host, config.validator.port)
+    wanted = config.validator
+    try:
+        await listener.start(wanted.host, wanted.port)
+    except PortInUseError:
+        if not isinstance(wanted.port, Auto):
+            raise
+        await listener.start(wanted.host, 0)
+        if notice:
+            notice(f"port {wanted.port} is in use, so other machines must connect to port {listener.port}")
     try:
         yield listener
     finally:
