@@ -14,6 +14,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from rich.console import Console
 
+from fedgpt2.config import Model
 from fedgpt2.errors import Reason, UsageError
 from fedgpt2.observe.board import Board
 from fedgpt2.observe.chart import HELD_OUT, TRAIN, UNIGRAM, loss_chart
@@ -121,6 +122,13 @@ def test_the_closing_line_has_words_for_every_phase() -> None:
         assert re.search(r"per round: [a-z ]*ing[a-z ]* 1\.00$", closing_line(END, times))
 
 
+def test_a_fine_tuned_model_is_shown_by_its_name() -> None:
+    said: list[str] = []
+    name = Model(init="distilbert/distilgpt2@2290a62").name
+    Lines(said.append).started(RunStart(model="6x12x768x1024+lora", model_name=name, parameters=1_200_000))
+    assert " distilgpt2 (1.2M LoRA" in said[0]
+
+
 def test_plain_lines_tell_the_whole_run() -> None:
     said: list[str] = []
     lines = Lines(said.append)
@@ -151,7 +159,7 @@ def test_the_console_shows_the_run() -> None:
         console.print(live.render())
     text = console.export_text()
     for part in (
-        "nano, 7.3M parameters",
+        "nano (7.3M parameters)",
         "round 3 of 20",
         "val 9.000",
         "unigram 6.700",

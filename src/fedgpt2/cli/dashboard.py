@@ -10,7 +10,7 @@ from fedgpt2.api.evaluate import simple_models
 from fedgpt2.api.runs import StoredRun, open_run
 from fedgpt2.cli.browser import browse
 from fedgpt2.cli.commands import DashboardSettings
-from fedgpt2.config import path_of
+from fedgpt2.config import Model, path_of
 from fedgpt2.dashboard.program import show_run
 from fedgpt2.dashboard.static import write_page
 from fedgpt2.errors import CorpusError
@@ -66,9 +66,11 @@ def _with_simple_models(start: RunStart, run: StoredRun) -> RunStart:
 
 def _start(run: StoredRun) -> RunStart:
     settings = run.facts["settings"]
+    model = Model(settings["model"]["preset"], init=settings["model"].get("init", ""))
     return RunStart(
         run_dir=str(run.path),
-        model=settings["model"]["preset"],
+        model=model.preset,
+        model_name=model.name,
         source=settings["data"]["source"],
         axons=tuple(str(parse(axon)) for axon in settings.get("axons", {}).get("addresses", ())),
         rounds=settings["rounds"],

@@ -2,6 +2,7 @@
 
 from collections.abc import Mapping
 from dataclasses import KW_ONLY, dataclass, field
+from pathlib import PurePath
 
 import msgspec
 from msgspec import UNSET, structs
@@ -101,6 +102,11 @@ class Model(ModelSize):
         "config.json of a model to train from random weights, its folder, or OWNER/NAME",
         note="It replaces `--model.preset`; a tokeniser beside it is used. See models.md.",
     )
+
+    @property
+    def name(self) -> str:
+        """What people call the model, such as `distilgpt2` or `small`. It omits folders, which may be private."""
+        return PurePath(self.init).name.partition("@")[0] or self.title
 
     @property
     def origin(self) -> str:

@@ -91,7 +91,9 @@ class Account(Struct, frozen=True, kw_only=True):
         """Return a line for each subject on which there is something to say."""
         reasons = ", ".join(f"{count:,} {reason}" for reason, count in self.left_out.items() if count)
         left_out = sum(self.left_out.values())
-        counts = f"{self.trained:,} to train on, {self.held_out:,} held out"
+        total = self.trained + self.held_out + left_out
+        counts = f"{self.trained:,} to train on"
+        counts += f", {self.held_out:,} held out" if self.held_out else ""  # else the note names the held-out ends
         counts += f", {left_out:,} left out: {reasons}" if left_out else ""
         lines = {
             "format": "; ".join(f"{how} ({n:,} file{'s' * (n != 1)})" for how, n in self.readings.items()),
@@ -100,7 +102,7 @@ class Account(Struct, frozen=True, kw_only=True):
             "unread": self._unread(),
             "changed": "; ".join(f"{count:,} {what}" for what, count in self.changes.items() if count),
             "trained on": _some(self.titles, ", although their names mention a split; --data.held_out overrides that"),
-            "documents": f"{self.trained + self.held_out + left_out:,}: {counts}",
+            "documents": counts if total == self.trained else f"{total:,} in all: {counts}",
             **(self.packing.lines(self.left_out.get(NO_ROOM, 0)) if self.packing else {}),
             "note": self.note,
         }

@@ -245,7 +245,7 @@ class Miner:
             status = printable(f"{receipt.status} by {caller[:12]}{f' ({why})' if why else ''}")
             self._metrics.count_receipt(receipt)
             say = self._routine if receipt.status == "admitted" else self._say
-            say(f"round {receipt.round}: {status}, weight {receipt.weight:.3f}")
+            say(f"round {receipt.round}: {status}, weight {receipt.weight:.3f} in the aggregate")
         for job in self._jobs(caller):
             if job.plan.work_id == receipt.work_id:
                 await self._drop(job)

@@ -21,9 +21,9 @@ from fedgpt2.observe.earlier import read_losses
 from fedgpt2.observe.observer import Observer, RunEnd, RunStart
 from fedgpt2.observe.text import (
     closing_line,
-    count,
     duration,
     loss,
+    model_words,
     outlasts,
     pace,
     plan_line,
@@ -164,7 +164,7 @@ def _heading(board: Board) -> RenderableType:
     start = board.start
     text = Text("Federated GPT2", style="bold")
     if start.model:
-        size = f"  {start.model}, {count(start.parameters)} parameters  data set: {start.source}"
+        size = f"  {model_words(start)}  data set: {start.source}"
         text.append(size, style="dim")
     return text
 

@@ -12,7 +12,8 @@ class RunStart(Struct, frozen=True, kw_only=True):
     """Data of a run, known at its start."""
 
     run_dir: str = ""
-    model: str = ""
+    model: str = ""  # a preset, or sizes such as 6x12x768x1024
+    model_name: str = ""  # such as distilgpt2; empty if not known
     parameters: int = 0
     source: str = ""
     axons: tuple[str, ...] = ()

@@ -32,6 +32,7 @@ __all__ = [
     "duration",
     "loss",
     "many",
+    "model_words",
     "outlasts",
     "pace",
     "places_line",
@@ -197,7 +198,7 @@ class Lines(Observer):
         self._progress = Progress(start)
         resumed = f", resuming after round {start.resumed_after}" if start.resumed_after else ""
         miners = f", {many(len(start.axons), 'miner')}" if start.axons else ""  # on a subnet, they are found later
-        model = f"{start.model} ({count(start.parameters)} parameters)"
+        model = model_words(start)
         self._write(f"run {start.run_dir}: {model}, data set {start.source}{miners}{resumed}")
         if start.unigram_loss is not None:
             bigram = "" if start.bigram_loss is None else f", bigram model {loss(start.bigram_loss)}"
@@ -239,6 +240,12 @@ class Lines(Observer):
         if places := places_line(end, self._names):
             self._write(places)
         self._write(closing_line(end, self._times))
+
+
+def model_words(start: RunStart) -> str:
+    """Name the model and the size of what is trained: `distilgpt2 (81.9M parameters)`."""
+    trained = "LoRA parameters" if start.model.endswith("+lora") else "parameters"
+    return f"{start.model_name or start.model} ({count(start.parameters)} {trained})"
 
 
 def round_line(record: RoundRecord, rounds: int = 0, more: Sequence[str] = ()) -> str:

@@ -84,6 +84,7 @@ def run_start(ctx: RunContext, axons: Sequence[str], done: int) -> RunStart:
     return RunStart(
         run_dir=str(ctx.directory.path),
         model=ctx.config.model.title,
+        model_name=ctx.config.model.name,
         parameters=ctx.training.weights.flat.numel(),
         source=ctx.config.data.source,
         axons=() if ctx.directory.direct else tuple(axons),  # direct rounds expect no miner

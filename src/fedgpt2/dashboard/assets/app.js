@@ -37,7 +37,7 @@ function draw() {
 function drawState() {
   if (!run.data) return;
   const { start, complete, ended } = run.data;
-  about.textContent = [start.model, start.source, start.run_dir].filter(Boolean).join(" · ");
+  about.textContent = [start.model_name || start.model, start.source, start.run_dir].filter(Boolean).join(" · ");
   const last = run.data.updated ? `; last round ended ${ago(Date.now() / 1000 - run.data.updated)}` : "";
   const { stalled } = run;
   const age = stalled ? `; no round has ended for ${seconds(stalled)}; one usually takes ${seconds(run.data.pace.round_seconds)}` : last;

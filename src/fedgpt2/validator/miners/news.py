@@ -5,7 +5,6 @@ import time
 from collections import Counter, deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from pathlib import PurePath
 
 import msgspec
 
@@ -113,8 +112,6 @@ class Newsroom(Observer):
         """Return what all miners are told, without a receiver."""
         trained = self._ctx.config.model
         left = self._progress.seconds_left if state == "running" else None
-        # only the last part of a path, since the folders of this machine are private
-        title = PurePath(trained.init).name.partition("@")[0] or trained.title
         return News(
             run_id=self._ctx.directory.run_id,
             sender=self._ctx.orders.signer.hotkey,
@@ -124,7 +121,7 @@ class Newsroom(Observer):
             tokens=self._progress.tokens,
             progress=self._progress.done,
             val_loss=self._val_loss,
-            title=printable(title),
+            title=printable(trained.name),
             parameters=trained.shape.without_lora().spec().parameters,
             seconds_left=None if left is None else int(left),
             stall=stall_line(self._progress, time.monotonic() - self._round_ended),
@@ -164,7 +161,7 @@ def _why_idle(miner: Hotkey, record: RoundRecord) -> str:
     if record.plan and miner in record.plan.left_out:
         return printable(record.plan.left_out[miner])
     status = record.roster.get(miner) if record.roster else None
-    return status.meaning if status else "it waits for an order"
+    return status.meaning if status else "it was not yet ready when the last round began"
 
 
 async def _tell(client: AxonClient, news: Envelope, pause: float = 0.0) -> None:
