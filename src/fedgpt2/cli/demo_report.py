@@ -23,7 +23,7 @@ EXPECTED_REFUSALS = (Reason.WRONG_SHAPE, Reason.NON_FINITE, Reason.WRONG_PARENT,
 def report(folder: Path, board: Board, hostile: str | None, ended: Sequence[str], out: TextIO) -> int:
     """Print the report; return 1 if it lists a fault, else 0. `ended`: messages about miners that ended too early."""
     console = Console(file=out, width=None if out.isatty() else 160, soft_wrap=True, highlight=False)
-    console.print("\n".join([_losses(board), *_learned(folder), ""]), markup=False)
+    console.print("\n".join([_losses(board), *_baselines(board), "", *_learned(folder), ""]), markup=False)
     console.print(miners_table(board, console.width))
     found = [*ended, *faults(board, hostile)]
     lines = ["", *_hostile(board, hostile), *(f"fault: {line}" for line in found)]
@@ -69,6 +69,13 @@ def _losses(board: Board) -> str:
     rounds = board.last.round if board.last else 0
     ends = " -> ".join("-" if loss is None else f"{loss:.2f}" for loss in (board.initial, last))
     return f"validation loss {ends} after {rounds} rounds and {board.tokens:,} tokens"
+
+
+def _baselines(board: Board) -> list[str]:
+    start = board.start
+    if start.unigram_loss is None or start.bigram_loss is None:
+        return []
+    return [f"baselines on the same data: unigram {start.unigram_loss:.2f}, bigram {start.bigram_loss:.2f}"]
 
 
 def _learned(folder: Path) -> list[str]:

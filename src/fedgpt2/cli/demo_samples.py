@@ -1,8 +1,7 @@
-"""Show what a run's model has learned: its texts before and after training, and the losses of simpler models."""
+"""Show what a run's model has learned: its texts before and after training."""
 
 import torch
 
-from fedgpt2.api.evaluate import simple_models
 from fedgpt2.api.models import LanguageModel, model_of
 from fedgpt2.api.runs import open_model, open_run
 from fedgpt2.api.sample import continuation
@@ -15,15 +14,14 @@ _PROMPTS = ("The people of the United States", "I recommend to the Congress", "O
 
 
 def learned(run_dir: str) -> list[str]:
-    """Return the lines to print: losses and sample texts. Raises RunDirectoryError if no checkpoint can be read."""
+    """Return the lines with the sample texts. Raises RunDirectoryError if no checkpoint can be read."""
     run, network, _ = open_model(open_run(run_dir))
     trained, untrained = (
         model_of(run, network),
         model_of(run, build_network(run.shape, random_weights(run.shape, run.facts["seed"]))),
     )
-    unigram, bigram = simple_models(run)
     generator = torch.Generator().manual_seed(0)
-    lines = [f"baselines on the same data: unigram {unigram:.2f}, bigram {bigram:.2f}", "", "samples:"]
+    lines = ["samples:"]
     for prompt in _PROMPTS:
         lines += [
             f"    {prompt} …",

@@ -180,15 +180,18 @@ def replace_values(settings: S, values: Mapping[str, Any], prefix: str = "") -> 
     if not names:
         return settings
     changes = {}
-    for field in dataclasses.fields(settings):
-        # Resolving a run's defaults calls this hundreds of times, so it skips the fields that no key names.
-        if _key(field, "").partition(".")[0] not in names:
-            continue
+    for field in _named_fields(type(settings), frozenset(names)):
         key = _key(field, prefix)
         value = getattr(settings, field.name)
         is_group = dataclasses.is_dataclass(value)
         changes[field.name] = replace_values(value, values, f"{key}.") if is_group else values.get(key, value)
     return dataclasses.replace(settings, **changes)
+
+
+@cache
+def _named_fields(kind: "type[DataclassInstance]", names: frozenset[str]) -> tuple[dataclasses.Field[Any], ...]:
+    """Return the fields whose keys begin with one of `names`. Resolving a run's defaults asks hundreds of times."""
+    return tuple(field for field in dataclasses.fields(kind) if _key(field, "").partition(".")[0] in names)
 
 
 @cache
