@@ -275,4 +275,5 @@ def test_names_stand_beside_the_hotkeys_as_harmless_text(tmp_path: Path, capsys:
     assert len({cell_len(line.partition(hotkey)[0]) for hotkey, line in rows.items()}) == 1
     names = {miner["hotkey"]: miner["name"] for miner in json.loads(asked(tmp_path, capsys, "--json"))["miners"]}
     assert (names[ADA], names[RIVAL]) == ("Ada", "Ada #2")
-    assert asked(tmp_path, capsys, "--miner", RIVAL).startswith(f"Rounds of Ada #2 ({RIVAL})")
+    for miner in (RIVAL, "Ada #2"):
+        assert asked(tmp_path, capsys, "--miner", miner).startswith(f"Rounds of Ada #2 ({RIVAL})")

@@ -78,7 +78,8 @@ def test_sparse_contributions_need_disk_by_their_size():
 def test_it_is_stated():
     told = statement(NEEDED, ENOUGH)
     assert told == (
-        "needs up to 16.7 GB of memory, 15.0 GB of disk for checkpoints and 8.0 GB for contributions of 4 miners (disk)"
+        "the validator needs up to 16.7 GB of memory, "
+        "15.0 GB of disk for checkpoints and 8.0 GB for contributions of 4 miners (disk)"
     )
     assert statement(NEEDED, replace(ENOUGH, scratch_in_memory=True)).endswith("(memory: their folder is on tmpfs)")
 

@@ -102,7 +102,7 @@ class RankingSettings:
     """Settings of `fedgpt2 ranking`."""
 
     run_dir: str = setting("runs", _RUN_HELP, flag="run.dir")
-    miner: str = setting("", "miner whose rounds to print: its hotkey, or the first letters of it")
+    miner: str = setting("", "miner whose rounds to print: its name, its hotkey, or the first letters of that")
     receipts: str = setting("", "a miner's receipts.jsonl, to check that the ledger was not rewritten since")
     head: str = setting("", "head of the hash chain that a receipt states, to check that this ledger has it")
     replay: bool = setting(False, "recompute the ranking from the ledger; list differences from the recorded ranking")

@@ -156,7 +156,7 @@ def describe(corpus: Corpus) -> None:
         _describe_files(source)
     else:
         files = sum(source.header.account.readings.values()) if isinstance(source, PreparedSource) else 1
-        _print_line("files", f"{files:,}, {volume(sum(file.size for file in source.files()))}")
+        _print_line("files", f"{files:,}, {volume(sum(file.size for file in source.files()))} after reading")
     pools = ", ".join(f"{pages:,} {pool}" for pool, pages in manifest.pools.items())
     usual = f"; about {source.page_tokens:,} tokens a shard" if isinstance(source, ParquetSource) else ""
     _print_line("shards", f"{pools}{usual}")

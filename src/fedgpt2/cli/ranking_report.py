@@ -161,17 +161,20 @@ def _with_names(table: Sequence[str], names: Mapping[str, str]) -> list[str]:
 
 
 def _miner_text(settings: RankingSettings, history: Iterable[RoundRecord], names: Mapping[str, str]) -> str:
-    """Format the rounds of the miner whose hotkey starts with `settings.miner`.
+    """Format the rounds of the miner whose hotkey starts with `settings.miner`, or else who has that name.
 
     Raises UsageError if no miner or more than one miner matches.
     """
+    named = {hotkey for hotkey, name in names.items() if name == settings.miner}
     found: dict[str, list[_MinerRound]] = {}
     for record in history:
         for miner in record.miners:
-            if miner.hotkey.startswith(settings.miner):
+            if miner.hotkey.startswith(settings.miner) or miner.hotkey in named:
                 found.setdefault(miner.hotkey, []).append(
                     _MinerRound(record.round, miner, ranking_rule_of(record.evidence))
                 )
+    # Miners choose their names, so a name must not hide the hotkey that it imitates.
+    found = {hotkey: rounds for hotkey, rounds in found.items() if hotkey.startswith(settings.miner)} or found
     if len(found) != 1:
         raise UsageError(f"--miner {settings.miner}: {len(found) or 'no'} hotkeys of this run start with it")
     ((hotkey, rounds),) = found.items()

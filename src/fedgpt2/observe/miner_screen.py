@@ -71,7 +71,7 @@ def help_line(news: News) -> str:
     if news.state != "running" or news.share is None:
         return ""
     if news.idle:
-        return f"this machine does not help at present: {printable(news.idle)}"
+        return f"this machine had no work in the last round: {printable(news.idle)}"
     if not news.share:
         return "the last rounds have used no work of this machine"
     part = f"this machine computed {100 * news.share:.3g} % of the last rounds' tokens"

@@ -161,7 +161,7 @@ def _why_idle(miner: Hotkey, record: RoundRecord) -> str:
     if record.plan and miner in record.plan.left_out:
         return printable(record.plan.left_out[miner])
     status = record.roster.get(miner) if record.roster else None
-    return status.meaning if status else "it was not yet ready when the last round began"
+    return status.meaning if status else "it gets work as soon as it is ready and a new round begins"
 
 
 async def _tell(client: AxonClient, news: Envelope, pause: float = 0.0) -> None:

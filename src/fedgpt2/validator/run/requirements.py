@@ -130,7 +130,7 @@ def check_direct(config: ValidatorConfig, device: torch.device) -> str:
     needed, on_device = _direct_needs(config, device)
     machine = look_at(path_of("--run.dir", config.run.dir), scratch_folder(config))
     check(needed, machine)
-    return f"needs about {volume(needed.memory)} of memory and {volume(needed.checkpoints)} of disk{on_device}"
+    return f"may need {volume(needed.memory)} of memory and {volume(needed.checkpoints)} of disk{on_device}"
 
 
 def _direct_needs(config: ValidatorConfig, device: torch.device) -> tuple[Needs, str]:
@@ -306,6 +306,7 @@ def statement(needed: Needs, machine: Machine) -> str:
     """Return the line about memory and disk that is shown at start-up."""
     where = "memory: their folder is on tmpfs" if machine.scratch_in_memory else "disk"
     return (
-        f"needs up to {volume(needed.memory)} of memory, {volume(needed.checkpoints)} of disk for checkpoints and "
+        f"the validator needs up to {volume(needed.memory)} of memory, "
+        f"{volume(needed.checkpoints)} of disk for checkpoints and "
         f"{volume(needed.contributions)} for contributions of {many(needed.miners, 'miner')} ({where})"
     )
