@@ -37,6 +37,13 @@ BOUNDS = {
 }
 
 
+def for_rules(names):
+    """Run a test for these rules. `make test` compares all with their references, so it needs only a few here."""
+    quick = ("default", "clipped_mean", "median")
+    marked = [name if name in quick else pytest.param(name, marks=pytest.mark.long) for name in names]
+    return pytest.mark.parametrize("name", marked)
+
+
 def run(name: str, x: np.ndarray, f: int, seed: int = 0, *, shapes: bool = False) -> tuple[np.ndarray, Aggregate]:
     """The aggregate, and how it was formed; with `shapes`, those of all calls within are checked."""
     rows = list(torch.from_numpy(x.astype(np.float32)))
@@ -117,9 +124,7 @@ def close(a: np.ndarray, b: np.ndarray, scale: float) -> bool:
     return bool(np.abs(a - b).max() <= 2e-5 * scale)
 
 
-@pytest.mark.parametrize(
-    "name", [name for name in dense.PIPELINES if "bucketing" not in name]
-)  # which draws its own order
+@for_rules(name for name in dense.PIPELINES if "bucketing" not in name)  # which draws its own order
 @few
 @given(gradients(), st.randoms(use_true_random=False))
 def test_the_order_of_contributions_does_not_matter(name, rows, random):
@@ -131,7 +136,7 @@ def test_the_order_of_contributions_does_not_matter(name, rows, random):
     assert np.allclose(np.array(how.weights)[order], how_again.weights, atol=1e-4)
 
 
-@pytest.mark.parametrize("name", dense.PIPELINES)
+@for_rules(dense.PIPELINES)
 @few
 @given(gradients(), st.integers(-80, 80), st.integers(0, 9))
 def test_it_scales_with_what_is_sent(name, rows, power, seed):
@@ -146,7 +151,7 @@ def test_it_scales_with_what_is_sent(name, rows, power, seed):
 MOVES_ALONG = [name for name in dense.PIPELINES if "clipped" not in name and "arc" not in name and name != "default"]
 
 
-@pytest.mark.parametrize("name", MOVES_ALONG)
+@for_rules(MOVES_ALONG)
 @few
 @given(gradients(), st.integers(-(2**14), 2**14))
 def test_it_moves_along_with_what_is_sent(name, rows, by):

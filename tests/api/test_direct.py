@@ -118,6 +118,7 @@ def test_typed_rounds_are_steps(train):
     assert state["optimizer_steps"] == 12
 
 
+@pytest.mark.long
 @pytest.mark.federation
 def test_two_processes_train_as_one_does(train):
     before = set(psutil.Process().children())

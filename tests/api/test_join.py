@@ -175,6 +175,7 @@ def test_a_friend_sees_the_end_and_keeps_the_model_if_allowed(party, allowed, vo
     assert all(file.read_bytes() == (exported / file.name).read_bytes() for file in kept)
 
 
+@pytest.mark.long
 def test_a_friends_copy_has_the_template_and_the_known_generation_settings(party):
     initial = party.folder / "initial"
     bare_model(initial)

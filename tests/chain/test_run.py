@@ -184,6 +184,7 @@ def config(tmp_path, words):
     )
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("_one_process")
 async def test_miners_come_and_go_and_the_chain_hangs_in_the_middle_of_a_run(chain, keys, config, words, tmp_path):
     """8 miners register, two leave, one changes its address, and the chain hangs for some minutes."""

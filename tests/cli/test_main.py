@@ -110,6 +110,7 @@ def test_a_home_that_is_none_is_one_line(words: list[str], capsys: pytest.Captur
     assert capsys.readouterr().err == f"fedgpt2 {command}: {flag} {value}: no such home directory\n"
 
 
+@pytest.mark.long
 def test_an_attack_that_is_none_is_one_line() -> None:
     answer = python("-m", "fedgpt2.cli.hostile", "--attack", "nosuch", "--device", "cpu")
     assert answer.returncode == 2
@@ -127,6 +128,7 @@ def test_an_encoding_without_a_character_gets_its_number(encoding: str, said: by
     assert (done.stdout.strip(), done.stderr) == (said, b"")
 
 
+@pytest.mark.long
 def test_a_program_started_without_output_runs_all_the_same() -> None:
     line = f'"{sys.executable}" -m fedgpt2 sample --run.dir /nosuch >&- 2>&-'
     done = subprocess.run(line, shell=True, env={"PYTHONPATH": str(SRC)}, check=False)  # noqa: S602

@@ -69,6 +69,7 @@ def test_json_is_all_of_stdout_and_progress_goes_to_stderr(small: tuple[str, ...
     assert list(tmp_path.iterdir()) == []
 
 
+@pytest.mark.long
 def test_interrupted_it_says_so_and_leaves_nothing_behind(
     small: tuple[str, ...], tmp_path: Path, promised: Callable[[float], float]
 ) -> None:

@@ -389,6 +389,7 @@ for page in range(4):
 """
 
 
+@pytest.mark.long
 def test_killed_while_it_fetches_a_process_leaves_nothing_wrong(hub: LoopbackHub, tmp_path: Path):
     environment = {**os.environ, "HF_ENDPOINT": hub.url, "PYTHONPATH": os.pathsep.join(p for p in sys.path if p)}
     argv = [sys.executable, "-c", FETCH, str(tmp_path / "killed")]

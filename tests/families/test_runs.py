@@ -151,6 +151,7 @@ def test_a_configuration_alone_trains_with_a_vocabulary_of_the_text(simulated, s
     assert (found.network.shape.architecture, found.tokenizer.size) == ("llama", 272)
 
 
+@pytest.mark.long
 def test_a_long_context_is_used_only_if_asked_for(simulated, words, tmp_path):
     folder = save_model(tmp_path, "untied", max_position_embeddings=131_072)
     for data, tokens in [({}, 1024), ({"seq_len": 1100}, 1100)]:

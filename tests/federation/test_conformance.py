@@ -4,6 +4,8 @@ import json
 import re
 from pathlib import Path
 
+import pytest
+
 ROOT = Path(__file__).parents[2]
 
 
@@ -18,6 +20,7 @@ def conformance(federation, axon, *flags):
     return federation.start("conformance", ["conformance", "--axon", axon, *wallet, *flags])
 
 
+@pytest.mark.long
 def test_the_miner_of_the_package_passes(federation):
     federation.source = "sample"
     checking = conformance(federation, federation.miner("C1").port)

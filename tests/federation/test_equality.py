@@ -40,6 +40,7 @@ def test_sgd_is_the_big_batch_parameter_by_parameter(federation, precise, settin
     assert found.holds
 
 
+@pytest.mark.long
 def test_unequal_orders_are_the_big_batch_too(federation, setting):
     miners = [miner(federation, f"U{speed}", "paced", speed) for speed in (40, 160, 640)]
     planned = replace(setting, rounds=10, data=replace(setting.data, windows=0, span=1))

@@ -32,6 +32,7 @@ def test_a_follower_ends_with_the_run_and_its_folder_leads_on(federation, miners
     assert (last["round"], last["parent"], last["tokens"]) == (5, rows[-1]["model"], rows[-1]["tokens"])
 
 
+@pytest.mark.long
 async def test_miners_and_the_other_follower_expose_a_leader(federation, miners, short_samples):
     cheats = {"hidden_order": 1, "false_delay": 2, "two_records": 4}
     flags = "--followers.wait_seconds", 1, "--aggregation.gate", "false", "--model.preset", "1x1x8x16"

@@ -57,6 +57,7 @@ def test_no_room_to_begin(federation):
     assert complaint == f"fedgpt2 validator: no space left to write {federation.folder / 'run' / 'manifest.json'}{LINE}"
 
 
+@pytest.mark.long
 @needs_dev_full
 def test_no_room_for_a_miners_receipt(federation, miners):
     poor = federation.miner("M1")

@@ -38,7 +38,8 @@ def test_each_lie_meets_what_stops_it(federation, three):
     liar.interrupt()
 
 
-@pytest.mark.parametrize("name", ["late", pytest.param("slow_drip", marks=pytest.mark.long)])
+@pytest.mark.long
+@pytest.mark.parametrize("name", ["late", "slow_drip"])
 def test_who_never_finishes_costs_no_step_and_is_left_out(federation, three, name, promised):
     liar = federation.miner("L2", "--attack", name, program=HOSTILE)
     deadline = ("--round.deadline", 4, *(("--limits.progress_seconds", 1) if name == "slow_drip" else ()))

@@ -69,6 +69,7 @@ def test_a_killed_validator_collects_the_answers_already_computed(federation, mi
     assert federation.ledger("SELECT * FROM admissions") == []  # every round they were for is committed
 
 
+@pytest.mark.long
 def test_rounds_after_the_last_checkpoint_run_again_to_the_same_weights(federation, miners, gate):
     slow, honest = federation.gated_miner(gate), miners[0]
     flags = (*ROUND_SECONDS, "--checkpoint.every", 3)

@@ -2,6 +2,8 @@
 
 import json
 
+import pytest
+
 WEIGHTS = 4 * 811_712  # bytes
 SPARSE = (
     *("--optimizer.local_steps", 2, "--codec.gradient", "top64", "--codec.update", "top64"),
@@ -20,6 +22,7 @@ def keep_key(config):
     config.write_text(json.dumps(facts))
 
 
+@pytest.mark.long
 def test_neither_kills_nor_overlap_change_a_weight(federation):
     first, second = federation.miner("L1", program="unbudgeted_miner:main"), federation.miner("L2")
     federation.same_key("steady", "broken")

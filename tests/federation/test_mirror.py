@@ -72,6 +72,7 @@ def test_the_validator_sends_only_what_the_mirror_did_not_deliver(federation, tm
     assert ("getting them from the validator" in miner.out) == (False in from_mirror)
 
 
+@pytest.mark.long
 def test_an_unusable_mirror_only_costs_its_advantage(federation):
     with socket.socket() as closed:
         closed.bind(("127.0.0.1", 0))

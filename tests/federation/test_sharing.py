@@ -5,6 +5,7 @@ import pytest
 from .sharing import share
 
 
+@pytest.mark.long
 def test_two_validators_both_get_rounds_and_send_their_complete_weights_once(federation):
     found = share(federation, (2, 1), miners=2, rounds=6, seconds=0.3)
     assert all(found["rounds"])

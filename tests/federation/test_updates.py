@@ -22,6 +22,7 @@ def test_miners_receive_the_weights_once_and_then_updates(federation, miners):
         assert [received(row, miner.hotkey) for row in others] == ["updates"] * 4
 
 
+@pytest.mark.long
 def test_only_a_restarted_miner_receives_the_weights_again(federation, miners):
     steady, first = miners[0], federation.miner("R1")
     seed = ("--run.seed", 78)

@@ -219,6 +219,7 @@ def test_followers_need_a_hotkey_and_a_port():
         named_validators(Followers(port=1, hotkeys=("8088",)))
 
 
+@pytest.mark.long
 async def test_a_follower_learns_of_other_codecs_and_of_rounded_weights_from_the_leader(tmp_path, monkeypatch):
     monkeypatch.setattr(versions, "MAX_UPDATES", 1)
     names, plan = iter(["int4", "signs64", "signs256", "signs64"]), leading.plan_for

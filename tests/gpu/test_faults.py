@@ -7,6 +7,7 @@ import pytest
 from tests.gpu.federation import EMULATED, REAL, kinds
 
 
+@pytest.mark.long
 @kinds("cuda")
 def test_a_miner_out_of_memory_halves_its_micro_batch(gpus):
     """The logits take 206 MB in any case, and their softmax 13 MB more for each window."""
@@ -72,6 +73,7 @@ def test_a_miner_serves_the_next_run_after_an_order_was_too_late(gpus):
     gpus.train([miner], rounds=2)
 
 
+@pytest.mark.long
 @kinds("cuda")
 def test_the_doctor_finds_a_small_and_wrong_gpu(gpus):
     argv = ["doctor", "miner", *gpus.common(), "--device", gpus.second, "--axon.port", 0, "--model.preset", "tiny"]

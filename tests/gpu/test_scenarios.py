@@ -158,12 +158,13 @@ def test_an_export_starts_another_run(gpus):
     assert gpus.rows("tuned")[0]["initial_val_loss"] < gpus.rows()[0]["initial_val_loss"]
 
 
+@pytest.mark.long
 @kinds("mps")
 @pytest.mark.parametrize(
     "flags",
     [
         "--byzantine 1 --attack sign_flip",
-        pytest.param("--codec.profile wan --optimizer.local_steps 2", marks=pytest.mark.long),
+        "--codec.profile wan --optimizer.local_steps 2",
     ],
 )
 def test_a_simulation(gpus, flags):

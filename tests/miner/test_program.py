@@ -117,6 +117,7 @@ def start(tmp_path, *flags):
     )
 
 
+@pytest.mark.long
 def test_the_program_makes_its_key_listens_and_ends_on_ctrl_c(tmp_path, promised):
     process = start(tmp_path)
     try:

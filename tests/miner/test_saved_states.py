@@ -36,6 +36,7 @@ def on_disk(tmp_path: Path):
     return sorted(int(path.name[-6:]) for path in tmp_path.glob("timed/*/round-*"))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("began", [NEVER, ALWAYS])
 @pytest.mark.parametrize("unused", [set(), {1}, {2, 3, 6}])
 def test_repeated_rounds_and_unused_answers_are_as_with_a_write_per_round(tmp_path, timed, began, unused):

@@ -111,9 +111,10 @@ def test_traces_tell_all_work_from_half(run):
     assert max(paid(told, hostile=True)) <= 0.7
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("answer", "audits", "streams"),
-    [(label, 4, False), pytest.param(label, 0, True, marks=LONG), pytest.param(letters, 4, True, marks=LONG)],
+    [(label, 4, False), (label, 0, True), (letters, 4, True)],
 )
 def test_a_run_streams_only_if_its_checks_stay_fair(run, answer, audits, streams):
     told = run(answer, ranking={"audits": audits}, **STREAMING)

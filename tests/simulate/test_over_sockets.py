@@ -174,7 +174,8 @@ class RealMiners(miners.SimulatedMiners):
         return client
 
 
-@pytest.mark.parametrize("duplex", [pytest.param(False, marks=pytest.mark.long), True])
+@pytest.mark.long
+@pytest.mark.parametrize("duplex", [False, True])
 async def test_a_streaming_run_has_the_same_weights_over_sockets(small, tmp_path, monkeypatch, duplex):
     with_keys = Participants(tuple(each.hotkey for each in SIGNERS), frozenset())
     monkeypatch.setattr(program, "draw_participants", lambda *_: with_keys)

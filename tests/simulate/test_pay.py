@@ -59,6 +59,7 @@ def test_half_of_the_work_gets_about_half_of_the_pay_and_less_weight(run, attack
     assert hostile.weight < 0.65 * honest.weight
 
 
+@pytest.mark.long
 def test_a_part_of_each_sequence_does_not_pass_for_a_whole_span(run):
     def quarter(task):
         return task.gradient(task.weights, task.windows[:, :17])

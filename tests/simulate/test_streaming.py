@@ -83,8 +83,9 @@ def test_each_miner_does_the_work_of_its_speed_and_is_weighted_by_it(run):
     assert [miner.weight for miner in late] == pytest.approx(by_work, abs=0.01)
 
 
-@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 6))])
-@pytest.mark.parametrize("order", [pytest.param("by_slots", marks=pytest.mark.long), "by_epochs"])
+@pytest.mark.long
+@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("order", ["by_slots", "by_epochs"])
 def test_each_miner_is_paid_by_its_speed(run, request, order, seed):
     if order == "by_slots":
         request.getfixturevalue(order)
@@ -159,6 +160,7 @@ def test_the_validators_link_is_shared_unless_it_has_a_mirror(run):
     assert download(validator_up=250.0, mirror=True) == pytest.approx(3 * alone, rel=0.01)
 
 
+@pytest.mark.long
 def test_attackers_with_an_honest_log_take_part_and_lose_their_weight(run):
     told = run(miners=4, attack="sign_flip_logged", byzantine=1, ranking=AUDITED, tokens=4000)
     hostile = next(miner for miner in told.result.miners if miner.hostile)
