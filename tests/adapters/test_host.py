@@ -42,6 +42,7 @@ def bases(monkeypatch):
     return numbers
 
 
+@pytest.mark.long
 @pytest.mark.federation
 def test_the_own_miner_of_checked_rounds_computes_with_the_validators_base(train, lora, bases):
     run = train(direct="off", rounds=2, **lora)

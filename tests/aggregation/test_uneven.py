@@ -69,6 +69,7 @@ def found(rows, fragment, f=1, *, muon=True):
     return uneven(unevenness(rows, [64] * len(rows), f, fragment, SPEC, muon=muon))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("optimizer", ["muon", "adamw"])
 @pytest.mark.parametrize("bits", [1, 2])
 def test_no_honest_miner_is_found(optimizer, bits):

@@ -158,9 +158,8 @@ def test_friends_come_and_go_while_the_run_goes_on(party):
     assert not any(each.said("encrypt") for each in (party.seen, *party.friends.values()))
 
 
-@pytest.mark.parametrize(
-    ("allowed", "vocabulary"), [pytest.param(True, 0, marks=pytest.mark.long), (True, 300), (False, 0)]
-)
+@pytest.mark.long
+@pytest.mark.parametrize(("allowed", "vocabulary"), [(True, 0), (True, 300), (False, 0)])
 def test_a_friend_sees_the_end_and_keeps_the_model_if_allowed(party, allowed, vocabulary):
     ada = party.join("Ada", party.host(3, share=True, share_model=allowed, model={"vocabulary": vocabulary}))
     ada.wait()

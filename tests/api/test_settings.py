@@ -122,7 +122,7 @@ AMBIGUOUS = ("optimizer.lr", "ranking.tokens")  # their 0 has a test of its own,
 
 @pytest.mark.parametrize(
     "defaults",
-    [MinerConfig(), TrainConfig(), pytest.param(SimulationConfig(), marks=pytest.mark.long)],
+    [MinerConfig(), *(pytest.param(each, marks=pytest.mark.long) for each in (TrainConfig(), SimulationConfig()))],
     ids=lambda defaults: type(defaults).__name__,
 )
 def test_every_setting_arrives_by_every_way(defaults, tmp_path):

@@ -54,6 +54,7 @@ def start(*flags: str, cwd: Path) -> "subprocess.Popen[str]":
     )
 
 
+@pytest.mark.long
 def test_json_is_all_of_stdout_and_progress_goes_to_stderr(small: tuple[str, ...], tmp_path: Path) -> None:
     attacked = ("--miners", "4", "--byzantine", "1", "--attack", "nan")
     with start(*small, *attacked, "--rounds", "2", "--json", cwd=tmp_path) as child:

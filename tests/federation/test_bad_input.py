@@ -105,6 +105,7 @@ def test_what_cannot_work_is_refused_at_once(federation, case):
     assert not (federation.folder / ".bittensor").exists()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("device", ["cuda", "cpu"])
 def test_the_founding_commands_as_people_start_them(federation, device):
     """On this machine without a GPU each ends at once, naming the way out, and then the next one."""
@@ -185,6 +186,7 @@ def flip(path):
     path.write_bytes(data)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", ["model.safetensors", "optimizer.safetensors", "state.json", "manifest.json"])
 def test_a_damaged_checkpoint_is_named_and_the_one_before_usable(federation, miners, run, name):
     flip(federation.checkpoint(2) / name)

@@ -31,6 +31,7 @@ def test_no_room_for_a_checkpoint(federation, miners):
     assert federation.ledger("SELECT DISTINCT attempt FROM entries") == [(0,), (1,)]
 
 
+@pytest.mark.long
 @needs_dev_full
 def test_no_room_for_the_journal(federation, gate):
     slow = federation.gated_miner(gate)

@@ -38,9 +38,8 @@ def test_a_miner_killed_mid_round_costs_its_share_and_is_used_again(federation, 
     assert any(share["status"] == "admitted" for share in of(rows, slow.hotkey) if share)
 
 
-@pytest.mark.parametrize(
-    "codecs", [pytest.param((), marks=pytest.mark.long), ("--codec.update", "int4")], ids=["weights", "updates"]
-)
+@pytest.mark.long
+@pytest.mark.parametrize("codecs", [(), ("--codec.update", "int4")], ids=["weights", "updates"])
 def test_a_killed_validator_collects_the_answers_already_computed(federation, miners, gate, codecs):
     slow, fast = federation.gated_miner(gate), federation.miner("M1")
     gate.let(1)
@@ -102,6 +101,7 @@ def test_rounds_after_the_last_checkpoint_run_again_to_the_same_weights(federati
         assert filecmp.cmp(resumed, uninterrupted, shallow=False)  # pytest would take minutes to show a difference
 
 
+@pytest.mark.long
 def test_a_round_is_judged_while_the_next_one_is_computed(federation, gate):
     slow = federation.gated_miner(gate)
     gate.let(1)

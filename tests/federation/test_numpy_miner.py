@@ -25,11 +25,12 @@ def numpy_miner(federation, program=PROGRAM):
     return started
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("codecs", "ratio"),  # it knows only fp32; `ratio`: of its bytes to those of the other miner
     [
-        pytest.param((), 1, marks=pytest.mark.long),
-        pytest.param(("--codec.state", "bf16", "--codec.gradient", "bf16"), 2, marks=pytest.mark.long),
+        ((), 1),
+        (("--codec.state", "bf16", "--codec.gradient", "bf16"), 2),
         (("--codec.profile", "lan"), 32 / 4.25),
     ],
 )

@@ -58,6 +58,7 @@ def wait_for_requests(hub, count, *programs):
     wait_until(lambda: len(hub.requests) >= count, f"{count} requests", programs, 60)
 
 
+@pytest.mark.long
 def test_an_epoch_trains_on_all_that_is_fetched(federation, serve, tmp_path):  # noqa: F811
     hub = serve(repository(SHAPE, pieces=1))
     corpus = open_corpus(Data(cache=str(tmp_path / "apart"), **SETTINGS), SEQ_LEN, 1337)
@@ -108,6 +109,7 @@ def cost_what_they_hold(asked, sent, requests, corpus, pages):
     assert requests / len(assigned + held_out) <= 6
 
 
+@pytest.mark.long
 def test_without_network_both_end_at_once_with_the_way_out(federation):
     begun = [miner_of(federation, NOWHERE), validator_of(federation, NOWHERE, [free_port()], 3)]
     for program in begun:

@@ -268,7 +268,7 @@ def test_a_run_with_planned_orders_goes_on_as_its_version_did(federation, name):
     check_outputs(federation, name, begun, then[done:], done)
 
 
-@pytest.mark.parametrize("name", FOURTH_FLAGS, indirect=True)
+@pytest.mark.parametrize("name", ["streaming", "trained", pytest.param("llama", marks=pytest.mark.long)], indirect=True)
 def test_a_run_on_whole_documents_goes_on_by_the_command_that_began_it(federation, name):
     then = read(federation, f"{name}.resumed.jsonl")
     begun = read(federation, f"{name}/config.json")

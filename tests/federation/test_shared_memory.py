@@ -60,6 +60,7 @@ def over_http(tmp_path_factory, corpus, shared):
         return trajectory(federation)
 
 
+@pytest.mark.long
 def test_speculation_changes_no_bit_and_is_dropped_if_the_gate_changes_the_step(federation, over_http):
     miners = train(federation)
     assert trajectory(federation) == over_http
@@ -77,6 +78,7 @@ def test_shared_bytes_that_the_miner_has_not_signed_never_reach_the_model(federa
     assert not honest.lines("speculation kept")
 
 
+@pytest.mark.long
 def test_without_segments_each_side_falls_back_to_http_with_one_line(federation):
     miner = start_miner(federation, "M1", "no_memory")
     validator = start_validator(federation, [miner], *GPU, fault="no_memory", rounds=3)

@@ -12,6 +12,7 @@ from .federation import Gate, free_port, write_corpus
 PLANNED = ("--codec.gradient", "planned", "--codec.update", "planned", "--run.eval_every", 100)
 
 
+@pytest.mark.long
 def test_a_miner_computes_ahead_on_text_that_the_validator_sends(federation, tmp_path):
     gate, other = Gate(tmp_path / "gate"), write_corpus(tmp_path / "other.txt")
     other.write_text(other.read_text().upper())

@@ -6,6 +6,7 @@ from .federation import free_port
 from .program import Spawned
 
 
+@pytest.mark.long
 def test_miners_first(federation, miners):
     validator = federation.validator(miners)
     validator.ended()

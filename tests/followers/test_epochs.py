@@ -49,6 +49,7 @@ async def test_a_successor_goes_on_with_the_epoch_of_packed_conversations(tmp_pa
     assert joined(dealt) == (Range(0, 0, 12),)
 
 
+@pytest.mark.long
 async def test_a_leader_that_repeats_sequences_is_suspected_in_that_round(tmp_path):
     async with (
         leader(settings(tmp_path / "a", **SMALL)) as first,

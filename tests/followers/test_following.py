@@ -105,6 +105,7 @@ async def test_a_former_leader_that_is_ahead_follows_its_successor_and_no_lower_
                 pass
 
 
+@pytest.mark.long
 async def test_a_follower_goes_back_with_a_leader_that_has_crashed_and_accuses_nobody(tmp_path):
     config = settings(tmp_path / "a", **SMALL, **{"checkpoint.every": 2})
     async with AsyncExitStack() as stack:

@@ -46,6 +46,7 @@ async def test_a_leader_that_takes_another_outer_step_is_reported(tmp_path, monk
         await second.says("wrong_step")
 
 
+@pytest.mark.long
 async def test_a_leader_that_changes_its_outer_momentum_is_reported(tmp_path):
     async with (
         leader(settings(tmp_path / "a", **STREAMING)) as first,

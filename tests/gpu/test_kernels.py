@@ -70,6 +70,7 @@ def test_the_host_waits_no_more_often_for_more_micro_batches():
     assert eight["syncs"] == one["syncs"] == 4  # weights and tokens to the device, loss and gradient back
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("device", ["cuda:1", "mps"])
 @isolated
 def test_a_micro_batch_that_does_not_fit_is_halved_for_good(device):

@@ -77,6 +77,7 @@ def test_a_run_goes_on_on_the_cpu_and_back_and_the_tools_read_it(gpus):
     assert texts[1] == texts[0]
 
 
+@pytest.mark.long
 @kinds("cuda")
 def test_four_miners_are_audited_and_paid(gpus):
     miners = [gpus.miner(f"M{number}", "--gradient.log", "on" if number % 2 else "off") for number in range(4)]

@@ -12,6 +12,8 @@ from tests.waiting import TIMEOUT
 
 HERE = Path(__file__).parent
 
+pytestmark = pytest.mark.long
+
 
 @pytest.fixture(scope="module")
 def found():

@@ -17,6 +17,7 @@ FORGED = {"X-Bittensor-Signature": "0x" + "ab" * 64}
 PAGES = [pytest.param(name, marks=pytest.mark.long) for name in ("page", "metrics")]  # served like the axon
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", ["axon", "validator", *PAGES])
 async def test_unfinished_requests_make_room(name, while_serving):
     """Each of 1,000 connections sends a byte every 0.2 s; the server closes the oldest of them."""
@@ -25,6 +26,7 @@ async def test_unfinished_requests_make_room(name, while_serving):
         assert await while_serving(port.ask, sending) == {0: 744}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", ["axon", "validator"])
 async def test_unknown_keys_are_refused(name, while_serving):
     async with PORTS[name]() as port:

@@ -56,6 +56,7 @@ ENDS = {  # seconds from byte to byte, how the connection ends, status, reason
 }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("case", ENDS)
 async def test_a_body_that_does_not_arrive_is_given_up(case, while_serving):
     """Each is the start of a large order, with the validator's valid signature."""

@@ -11,6 +11,7 @@ from tests.simulate.test_streaming import SPEED, length, run  # noqa: F401
 from tests.ways.test_streaming_miner import SHAPE, start
 
 
+@pytest.mark.long
 def test_uploads_and_downloads_overlap_and_no_miner_waits(run):  # noqa: F811
     home = {"host": True, "down": 100.0, "up": 3.0, "validator_up": 30.0}
     told = run(miners=3, tokens=11_000, emulate=home)

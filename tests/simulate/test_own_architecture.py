@@ -159,7 +159,8 @@ def test_a_miner_that_does_half_of_its_work_is_paid_less(simulated):
     assert lazy < 0.7 * min(miner.pay for miner in result.miners if not miner.hostile)
 
 
-@pytest.mark.parametrize("attack", [pytest.param("sign_flip", marks=pytest.mark.long), "backdoor"])
+@pytest.mark.long
+@pytest.mark.parametrize("attack", ["sign_flip", "backdoor"])
 def test_the_aggregation_leaves_out_a_hostile_miner(simulated, attack):
     result, rounds = simulated(miners=5, byzantine=1, attack=attack, rounds=10, data={"windows": 4})
     assert np.mean([each.hostile_share for each in result.rounds[5:]]) < 0.05

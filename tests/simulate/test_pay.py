@@ -45,6 +45,7 @@ def run(small):
     return simulated
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("miners", [1, 2])
 def test_one_miner_and_two_are_paid_in_full(run, miners):
     _, honest, _ = run(miners=miners, rounds=2)
@@ -134,11 +135,12 @@ def test_a_miners_trace_does_not_depend_on_what_others_send(run, monkeypatch):
     assert traces[0] != traces[1]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("preset", "codec", "data", "rate"),
     [
         ("tiny", {}, {}, {"lr": 0.005}),  # its own rate is so high that the second step leaves little trace
-        pytest.param("nano", {"profile": "wan"}, {"windows": 6, "seq_len": 128}, {}, marks=LONG),
+        ("nano", {"profile": "wan"}, {"windows": 6, "seq_len": 128}, {}),
     ],
     ids=["fp32", "top-k"],
 )

@@ -74,6 +74,7 @@ def test_miners_on_slow_links_learn_without_a_pause(run):
     assert sum("fragments" in line for line in told.notices) == len(set(exchanges))
 
 
+@pytest.mark.long
 def test_each_miner_does_the_work_of_its_speed_and_is_weighted_by_it(run):
     told = run(miners=3, emulate={"speeds": ("0.5", "1", "2")}, ranking=AUDITED, tokens=6000)
     late = sorted(told.records[-3].miners, key=lambda miner: miner.tokens)
