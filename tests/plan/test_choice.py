@@ -12,8 +12,9 @@ from fedgpt2.cli.main import main
 from fedgpt2.config import Codec, Model, Optimizer, ValidatorConfig
 from fedgpt2.config.defaults import resolve
 from fedgpt2.errors import UsageError
+from fedgpt2.plan.batch import Overheads
 from fedgpt2.plan.choice import Candidate, choose
-from fedgpt2.plan.forecast import Machine, outer_step
+from fedgpt2.plan.forecast import Machine, outer_step, speculation_estimate
 from fedgpt2.plan.schedule import round_tokens
 from fedgpt2.validator.miners.choosing import forecast_of, run_of
 
@@ -39,6 +40,21 @@ def test_home_links_stream_and_local_miners_send_gradients():
     assert chosen([remote()] * 8).estimate.exchange is not None
     assert chosen([LOCAL] * 8).estimate.exchange is None
     assert chosen([LOCAL] * 8, forced=True).estimate.exchange is not None
+
+
+def test_the_forecast_credits_miners_that_compute_while_the_validator_checks():
+    what = replace(run(), pause=3.0)
+    waiting = chosen([LOCAL] * 4, what)
+
+    def speedup(overheads):
+        estimate = speculation_estimate(what, waiting.machines.values(), overheads, most=4.0)
+        forecast = forecast_of(what, replace(waiting, estimate=estimate))
+        return forecast.alone / forecast.seconds
+
+    assert waiting.estimate.seconds > what.tokens / SPEED
+    assert 2 < speedup(Overheads(pause=0.3, cycle=3.0)) < 3
+    assert speedup(Overheads(pause=0.0, cycle=0.0)) == pytest.approx(4, rel=1e-3)
+    assert speedup(Overheads(pause=0.3, cycle=30.0)) < 1
 
 
 def test_slower_links_get_fewer_bits_or_longer_rounds():

@@ -19,6 +19,7 @@ from statistics import median
 from msgspec import UNSET, UnsetType
 
 from fedgpt2.config import Emulation
+from fedgpt2.plan.batch import Overheads, fastest_batch, token_factor
 from fedgpt2.plan.workload import exceptions
 from fedgpt2.protocol.round_record import StreamRecord
 from fedgpt2.protocol.streaming import BITS, Fragment
@@ -34,6 +35,7 @@ __all__ = [
     "outer_step",
     "patience",
     "shared_link",
+    "speculation_estimate",
     "streaming_estimate",
 ]
 
@@ -145,6 +147,17 @@ def estimates(
         found = streaming_estimate(run, machines, Exchange(_FRAGMENTS, answer_bits, update_bits, is_duplex))
         if forced or length >= _LEAST_EXCHANGES * _FRAGMENTS * found.period:
             yield found
+
+
+def speculation_estimate(run: Run, machines: Collection[Machine], overheads: Overheads, most: float) -> Estimate:
+    """Return the estimate for miners that compute while the validator checks their last gradients.
+
+    Their batch is that of `fastest_batch`, up to `most` times the run's.
+    """
+    speed = sum(each.speed for each in machines)
+    batch = fastest_batch(run.batch, speed, overheads, most)
+    period = max(batch / speed + overheads.pause, overheads.cycle)
+    return Estimate(run.tokens / batch * period, period, token_factor=token_factor(batch / run.batch))
 
 
 def streaming_estimate(run: Run, machines: Sequence[Machine], exchange: Exchange) -> Estimate:

@@ -21,6 +21,7 @@ from fedgpt2.config.training import PLANNED, PLANNED_ANSWERS, PLANNED_UPDATES
 from fedgpt2.link.base import ConnectedMiner
 from fedgpt2.plan.batch import Overheads
 from fedgpt2.plan.bounds import Bound
+from fedgpt2.plan.forecast import speculation_estimate
 from fedgpt2.plan.planner import Plan, plan_round
 from fedgpt2.plan.streaming import plan_streaming
 from fedgpt2.plan.transfers import Offer
@@ -65,6 +66,9 @@ def plan_for(
     same_weights = audited and has_short_answers(corpus)
     new_fields = bool(supply.dealt_to)  # sequences are dealt only while no released validator follows
     choice = choice_for(config, workload, run, miners, bounds or (), may_stream=not same_weights, duplex=new_fields)
+    if choice and overheads and not choice.estimate.exchange:
+        estimate = speculation_estimate(run, choice.machines.values(), overheads, config.optimizer.batch_stretch)
+        choice = dataclasses.replace(choice, estimate=estimate)
     asked = [hotkey for hotkey in slots if not (choice and hotkey in choice.left_out)]
     offers = {hotkey: offer for hotkey, offer in (offers or {}).items() if hotkey in asked}
     if same_weights:
