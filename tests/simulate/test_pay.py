@@ -54,10 +54,13 @@ def test_one_miner_and_two_are_paid_in_full(run, miners):
 
 @pytest.mark.parametrize("attack", ["half_windows", pytest.param("half_tokens", marks=LONG)])
 def test_half_of_the_work_gets_about_half_of_the_pay_and_less_weight(run, attack):
-    (hostile,), (honest,), _ = run(miners=2, byzantine=1, attack=attack, rounds=6)
+    (hostile,), (honest,), rounds = run(miners=2, byzantine=1, attack=attack, rounds=6)
     assert honest.work.paid == 1.0
     assert hostile.pay / honest.pay == pytest.approx(0.5, abs=0.12)
-    assert hostile.weight < 0.65 * honest.weight
+    # nobody has weight in a round whose step the loss gate refuses
+    stepped = [record for record in rounds if record.applied]
+    weights = {miner.hotkey: miner.weight for miner in stepped[-1].miners}
+    assert weights[hostile.hotkey] < 0.65 * weights[honest.hotkey]
 
 
 @pytest.mark.long
