@@ -1,6 +1,7 @@
 """The port for miners that connect themselves, and what strangers can do to it."""
 
 import asyncio
+import gc
 import socket
 import ssl
 from dataclasses import replace
@@ -36,6 +37,18 @@ async def address(listener):
 
 async def test_the_validator_gets_the_miners_connection(listener, address):
     await answers(listener, address)
+
+
+@pytest.mark.parametrize("turns", range(5))
+async def test_closing_leaks_no_connection_that_is_just_arriving(listener, address, turns, recwarn):
+    await asyncio.sleep(0)
+    with socket.create_connection((address.host, address.port)):
+        for _ in range(turns):
+            await asyncio.sleep(0)
+        await listener.close()
+    await asyncio.sleep(0)
+    gc.collect()
+    assert not [each.message for each in recwarn if each.category is ResourceWarning]
 
 
 async def answers(listener: ReverseListener, address: ValidatorAddress) -> None:

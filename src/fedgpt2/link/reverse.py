@@ -116,16 +116,20 @@ class ReverseListener:
         with listening:
             while True:
                 try:
-                    caller, address = await asyncio.get_running_loop().sock_accept(listening)
+                    caller, address = await _next_caller(listening)
                 except OSError:  # too many open files, or the caller is gone
                     await asyncio.sleep(_ACCEPT_PAUSE)
                     continue
                 if len(self._handshakes) >= self._most:
                     dropped = connection_to_close({task: address for task, (_, address) in self._handshakes.items()})
                     dropped.cancel()
-                    await asyncio.wait([dropped])
+                    try:
+                        await asyncio.wait([dropped])
+                    except asyncio.CancelledError:
+                        caller.close()
+                        raise
                 task = asyncio.create_task(self._admit(caller))
-                self._handshakes[task] = caller, network_of(address[0])
+                self._handshakes[task] = caller, network_of(address)
                 task.add_done_callback(self._end_handshake)
 
     def _end_handshake(self, task: asyncio.Task[None]) -> None:
@@ -169,6 +173,22 @@ class ReverseListener:
             await welcome(Guest(hotkey, proof, secret))
             self._idle.setdefault(hotkey.lower(), asyncio.Queue())
         return hotkey
+
+
+async def _next_caller(listening: socket.socket) -> tuple[socket.socket, str]:
+    """Accept a connection; return it and its IP address. Unlike `loop.sock_accept`, this leaks none if cancelled."""
+    loop = asyncio.get_running_loop()
+    while True:
+        with suppress(BlockingIOError):
+            caller, address = listening.accept()
+            caller.setblocking(False)
+            return caller, address[0]
+        readable = asyncio.Event()
+        loop.add_reader(listening, readable.set)
+        try:
+            await readable.wait()
+        finally:
+            loop.remove_reader(listening)
 
 
 def _close_oldest(waiting: asyncio.Queue[socket.socket], keep: int) -> None:
