@@ -1,15 +1,17 @@
 """Listen on a port, connect to one, and find the address under which other machines reach it."""
 
+import asyncio
 import errno
 import socket
 from contextlib import suppress
+from typing import Any
 
 import aiohappyeyeballs
 
 from fedgpt2.errors import PortInUseError, SetupError
 from fedgpt2.event_loop import off_loop
 
-__all__ = ["QUEUE", "connect", "host_and_port", "listen", "reachable"]
+__all__ = ["QUEUE", "accept", "connect", "host_and_port", "listen", "reachable"]
 
 QUEUE = 1024  # connections that may wait to be accepted; the kernel ignores further clients, which retry after 1 s
 _NEXT_ADDRESS_SECONDS = 0.25  # RFC 8305, section 5
@@ -28,6 +30,22 @@ async def connect(host: str, port: int) -> socket.socket:
     # as bytes, or a name with an empty label would raise UnicodeError
     addresses = await off_loop(socket.getaddrinfo, host.encode(), port, type=socket.SOCK_STREAM)
     return await aiohappyeyeballs.start_connection(addresses, happy_eyeballs_delay=_NEXT_ADDRESS_SECONDS)
+
+
+async def accept(listening: socket.socket) -> tuple[socket.socket, Any]:
+    """Accept a connection; return it and its address. Unlike `loop.sock_accept`, this leaks none if cancelled."""
+    loop = asyncio.get_running_loop()
+    while True:
+        with suppress(BlockingIOError):
+            caller, address = listening.accept()
+            caller.setblocking(False)
+            return caller, address
+        readable = asyncio.Event()
+        loop.add_reader(listening, readable.set)
+        try:
+            await readable.wait()
+        finally:
+            loop.remove_reader(listening)
 
 
 def reachable(host: str) -> str:

@@ -25,7 +25,7 @@ from fedgpt2.errors import PeerError, ProtocolError, Reason, Refused
 from fedgpt2.identity.signing import Authenticator
 from fedgpt2.identity.tickets import TICKET, StaleRequestError
 from fedgpt2.link.floods import connection_to_close, max_strangers, network_of
-from fedgpt2.link.ports import listen
+from fedgpt2.link.ports import accept, listen
 from fedgpt2.protocol.messages import RefusalBody, encode
 from fedgpt2.protocol.statuses import http_status
 from fedgpt2.types import Hotkey
@@ -116,7 +116,7 @@ class ReverseListener:
         with listening:
             while True:
                 try:
-                    caller, address = await _next_caller(listening)
+                    caller, address = await accept(listening)
                 except OSError:  # too many open files, or the caller is gone
                     await asyncio.sleep(_ACCEPT_PAUSE)
                     continue
@@ -129,7 +129,7 @@ class ReverseListener:
                         caller.close()
                         raise
                 task = asyncio.create_task(self._admit(caller))
-                self._handshakes[task] = caller, network_of(address)
+                self._handshakes[task] = caller, network_of(address[0])
                 task.add_done_callback(self._end_handshake)
 
     def _end_handshake(self, task: asyncio.Task[None]) -> None:
@@ -173,22 +173,6 @@ class ReverseListener:
             await welcome(Guest(hotkey, proof, secret))
             self._idle.setdefault(hotkey.lower(), asyncio.Queue())
         return hotkey
-
-
-async def _next_caller(listening: socket.socket) -> tuple[socket.socket, str]:
-    """Accept a connection; return it and its IP address. Unlike `loop.sock_accept`, this leaks none if cancelled."""
-    loop = asyncio.get_running_loop()
-    while True:
-        with suppress(BlockingIOError):
-            caller, address = listening.accept()
-            caller.setblocking(False)
-            return caller, address[0]
-        readable = asyncio.Event()
-        loop.add_reader(listening, readable.set)
-        try:
-            await readable.wait()
-        finally:
-            loop.remove_reader(listening)
 
 
 def _close_oldest(waiting: asyncio.Queue[socket.socket], keep: int) -> None:

@@ -8,6 +8,7 @@ from collections.abc import Callable
 
 from fedgpt2.errors import PeerError, ProtocolError
 from fedgpt2.identity.signing import Authenticator
+from fedgpt2.link.ports import accept
 from fedgpt2.link.shared.answers import SharedAnswers
 from fedgpt2.link.shared.bodies import SharedBody, fallback_line
 from fedgpt2.link.shared.channel import Channel, listen
@@ -30,7 +31,7 @@ async def serve_shared(
             with listen(miner.hotkey, port) as listener:
                 miner.shares_memory = True
                 while True:
-                    connection, _ = await asyncio.get_running_loop().sock_accept(listener)
+                    connection, _ = await accept(listener)
                     try:
                         sessions.create_task(_Session(miner, answers, authenticator, connection).run())
                     except PermissionError as error:
