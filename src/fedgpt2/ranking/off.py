@@ -9,7 +9,7 @@ from fedgpt2.ranking.rank import Rank, lines_by_score
 from fedgpt2.ranking.rule import RankingRule
 from fedgpt2.types import Hotkey
 
-__all__ = ["Attendance", "Off"]
+__all__ = ["OFF", "Attendance", "Off"]
 
 
 @dataclass(frozen=True)
@@ -48,6 +48,9 @@ class Off(RankingRule[Attendance]):
         """Return lines without pay."""
         ordered = sorted(accounts, key=lambda hotkey: (-accounts[hotkey].reliability, hotkey))
         return [_line(line, accounts[line.hotkey], number) for line in lines_by_score(dict.fromkeys(ordered, 0.0))]
+
+
+OFF = Off()
 
 
 def _line(line: Rank, account: Attendance, number: int) -> Rank:

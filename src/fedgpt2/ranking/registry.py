@@ -2,23 +2,25 @@
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
 from fedgpt2.config import Ranking
-from fedgpt2.ranking.off import Off
-from fedgpt2.ranking.rule import RankingRule
-from fedgpt2.ranking.verified.rule import Verified
 from fedgpt2.registry import Registry
+
+if TYPE_CHECKING:  # `import fedgpt2` loads this module, and `--help` should not wait for the rules
+    from fedgpt2.ranking.rule import RankingRule
 
 __all__ = ["FLAG", "FURTHER_KEYS", "PREDECESSORS", "RULES", "describe_rule", "ranking_name", "rule_named"]
 
 FLAG = "--ranking.rule"
 
 
-def _adapt(_name: str, loaded: object) -> RankingRule[Any]:
+def _adapt(_name: str, loaded: object) -> "RankingRule[Any]":
     """Return a user's rule. Its account is tried now, because the first one is stored only after many rounds."""
+    from fedgpt2.ranking.rule import RankingRule
+
     rule = loaded() if isinstance(loaded, type) and issubclass(loaded, RankingRule) else loaded
     if not isinstance(rule, RankingRule):
         raise TypeError("expected a subclass of fedgpt2.ranking.rule.RankingRule, or an instance of one")
@@ -26,9 +28,9 @@ def _adapt(_name: str, loaded: object) -> RankingRule[Any]:
     return rule
 
 
-RULES: Registry[RankingRule[Any]] = Registry("rule", _adapt)
-RULES.register("verified", Verified())
-RULES.register("off", Off())
+RULES: Registry["RankingRule[Any]"] = Registry("rule", _adapt)
+RULES.register_lazily("verified", "fedgpt2.ranking.verified.rule:VERIFIED")
+RULES.register_lazily("off", "fedgpt2.ranking.off:OFF")
 
 PREDECESSORS: dict[str, tuple[int, str]] = {}
 """Name of a rule -> up to which revision another rule ranked its rounds, and the name of that rule."""
@@ -37,7 +39,7 @@ FURTHER_KEYS: Registry[Callable[[Ranking, Sequence[int]], Mapping[str, object]]]
 """Functions that add keys to `describe_rule`, and have its arguments."""
 
 
-def rule_named(name: str) -> RankingRule[Any]:
+def rule_named(name: str) -> "RankingRule[Any]":
     """Return a rule; a plugin is imported. Raises UsageError if there is none of this name."""
     return RULES.get(name, FLAG)
 

@@ -12,7 +12,7 @@ from fedgpt2.ranking.rule import REVISION, Doubts, RankingRule
 from fedgpt2.ranking.verified.accounts import SEQUENTIAL, Account, add_round, usual_signal
 from fedgpt2.types import Hotkey, Trust
 
-__all__ = ["Verified"]
+__all__ = ["VERIFIED", "Verified"]
 
 
 class Verified(RankingRule[Account]):
@@ -68,6 +68,9 @@ class Verified(RankingRule[Account]):
     def sentence(self, line: Rank) -> str:
         """See `Work.sentence`, which receipts use too."""
         return line.work.sentence(line.weight, line.unpaid) if line.work else super().sentence(line)
+
+
+VERIFIED = Verified()
 
 
 def _paid_share(account: Account, settings: Ranking) -> float:
