@@ -11,6 +11,7 @@ from fedgpt2.protocol.round_record import Evidence, Trace, decode_record, encode
 from fedgpt2.ranking.replay import differences, replay
 from fedgpt2.ranking.rule import REVISION
 from fedgpt2.ranking.table import Table, advance, ranks, trust_in, with_account_types
+from fedgpt2.ranking.verified.rule import VERIFIED
 from fedgpt2.settings import plain
 from fedgpt2.types import Trust
 from tests.records import miner_record, round_record
@@ -19,7 +20,7 @@ RULE = plain(Ranking(rule="verified", audits=64))
 MEMORY, TRIALS = RULE.memory, 16
 
 
-def audited(number, shares, *, tokens=None, effects=None, refused=(), rule=RULE):
+def audited(number, shares, *, tokens=None, effects=None, refused=(), rule=RULE, revision=REVISION):
     """A round in which audits find these shares of the miners' work; None: not audited."""
     miners = [miner_record(name, tokens=(tokens or {}).get(name, 1024)) for name in shares]
     traces = tuple(
@@ -27,7 +28,7 @@ def audited(number, shares, *, tokens=None, effects=None, refused=(), rule=RULE)
         for name, share in shares.items()
         if share is not None
     )
-    evidence = Evidence(revision=REVISION, rule=rule, traces=traces, effects=effects or {})
+    evidence = Evidence(revision=revision, rule=rule, traces=traces, effects=effects or {})
     return round_record(number, [*miners, *(miner_record(name, reason="late") for name in refused)], evidence=evidence)
 
 
@@ -66,6 +67,21 @@ def test_a_miner_is_idle_after_five_audits_without_a_trace_until_it_shows_one():
     tables = [after(4, {"a": 0.0, "b": 1.0}), idle := after(5, {"a": 0.0, "b": 1.0}), after(1, {"a": 0.3}, idle)]
     assert [table.accounts["a"].idle for table in tables] == [False, True, False]
     assert not idle.accounts["b"].idle
+
+
+@pytest.mark.parametrize("noise", [-0.2, 0.09])
+def test_a_miner_that_stops_is_paid_for_the_work_before_whatever_the_noise_of_later_audits(noise):
+    worked = after(3, {"a": 1.0})
+    today = after(3, {"a": noise}, worked, revision=VERIFIED.revision)
+    released = after(3, {"a": noise}, worked)
+    assert today.accounts["a"].paid_share == pytest.approx(0.5)
+    assert released.accounts["a"].paid_share == pytest.approx((1 + noise) / 2)
+
+
+@pytest.mark.parametrize(("rounds", "share"), [(2, 0.09), (6, 0.15)], ids=["two blank audits", "a faint trace"])
+def test_a_weak_trace_is_not_taken_for_stopping(rounds, share):
+    table = after(rounds, {"a": share}, after(3, {"a": 1.0}), revision=VERIFIED.revision)
+    assert table.accounts["a"].paid_share == pytest.approx((3 + rounds * share) / (3 + rounds))
 
 
 def test_one_miner_is_paid_from_its_first_audit():

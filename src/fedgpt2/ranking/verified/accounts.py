@@ -12,6 +12,8 @@ from dataclasses import dataclass, field, replace
 from functools import cached_property
 from statistics import median_high
 
+from msgspec import structs
+
 from fedgpt2.protocol.round_record import Check, MinerRecord, RoundRecord, Trace
 from fedgpt2.ranking.verified.checks import CheckHistory, Usual, usual_of
 from fedgpt2.ranking.verified.sequential import CONVICTED
@@ -21,7 +23,7 @@ from fedgpt2.types import Hotkey, Trust
 
 __all__ = ["SEQUENTIAL", "Account", "Entry", "add_round", "usual_signal"]
 
-SEQUENTIAL = 9  # the first revision that accumulates the checks of streaming rounds
+SEQUENTIAL = 9  # the first revision that accumulates the checks of streaming rounds, and that settles lapses
 _PROVEN, _ESTABLISHED = 5, 10  # `Account.streak` that ends a miner's probation, and that lifts its bound on tokens
 _HARM_ROUNDS, _HARM = 5, -3.0  # fewest rounds, and the t statistic of the effects below which a miner harms the model
 
@@ -202,6 +204,8 @@ def add_round(accounts: Mapping[Hotkey, Account], record: RoundRecord) -> dict[H
             account = _with_streamed(account, entry, None, ())
         else:
             account = _with_audit(account, entry, check, usual)
+        if entry.trace and evidence.revision >= SEQUENTIAL:
+            account = _with_lapse_settled(account)
         updated[hotkey] = _credited(account)
     return updated
 
@@ -244,6 +248,21 @@ def _with_audit(account: Account, entry: Entry, check: Check | None, usual: Usua
     # The suspicion stays, or a miner could clear it by one round without a log.
     stream = replace(account.stream, judged=(), rounds=0) if check or entry.trace else account.stream
     return replace(account, entries=(*account.entries, entry), streak=streak, checks=checks, stream=stream)
+
+
+def _with_lapse_settled(account: Account) -> Account:
+    """Count the audits since a miner stopped working as exactly no work.
+
+    Their estimates are noise around 0, which would otherwise add to the work that it did before, or cancel it.
+    """
+    lapse = account.traces.lapse
+    if not lapse:
+        return account
+    entries = list(account.entries)
+    audited = [(index, entry.trace) for index, entry in enumerate(entries) if entry.trace]
+    for index, trace in audited[-lapse:]:
+        entries[index] = replace(entries[index], trace=structs.replace(trace, share=0.0))
+    return replace(account, entries=tuple(entries))
 
 
 def _with_streamed(account: Account, entry: Entry, check: Check | None, peers: Sequence[Peer]) -> Account:

@@ -85,8 +85,20 @@ class TraceHistory:
 
         Chance gives a faint trace to some answers without any work, so that must not restore the miner's weight.
         """
-        unclear = takewhile(lambda trace: not is_clear(trace), (trace for _, trace in reversed(self.traces)))
-        return any(trace.sigmas < _NONE for trace in unclear)
+        return any(trace.sigmas < _NONE for trace in self._unclear)
+
+    @property
+    def lapse(self) -> int:
+        """The number of audits since the miner stopped working; 0 if it never worked, or may not have stopped."""
+        count = len(self._unclear)
+        blank = math.fsum(trace.sigmas for trace in self._unclear) < _NONE * count
+        return count if blank and _UNDECIDED < count < len(self.traces) else 0
+
+    @property
+    def _unclear(self) -> list[Trace]:
+        """The audits since the last clear one, newest first."""
+        newest_first = (trace for _, trace in reversed(self.traces))
+        return list(takewhile(lambda trace: not is_clear(trace), newest_first))
 
 
 def is_clear(trace: Trace) -> bool:
