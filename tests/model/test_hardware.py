@@ -144,6 +144,18 @@ def test_threads_are_those_asked_for():
     assert torch.get_num_threads() == 1
 
 
+def test_an_intel_cpu_keeps_the_default_route_of_fp32(monkeypatch):
+    switch = torch.backends.mkldnn.matmul
+    before = switch.fp32_precision
+    monkeypatch.setattr(torch.cpu, "get_capabilities", lambda: {"cpu_name": "Intel Xeon 2.00GHz"})
+    try:
+        switch.fp32_precision = "none"
+        hardware.route_fp32()
+        assert switch.fp32_precision == "none"
+    finally:
+        switch.fp32_precision = before
+
+
 def test_fp32_stays_fp32_on_its_faster_route():
     switch = torch.backends.mkldnn.matmul
     before = switch.fp32_precision

@@ -356,12 +356,17 @@ def _glibc() -> ctypes.CDLL | None:
 
 
 def route_fp32() -> None:
-    """Compute fp32 matrix products with oneDNN, nearly twice as fast as MKL, if that does not reduce the precision.
+    """Compute fp32 matrix products with oneDNN instead of MKL, except on Intel's CPUs, if that keeps the precision.
+
+    oneDNN is nearly twice as fast on an AMD EPYC. On an Intel Xeon it takes up to twice as long, and attention five
+    times as long. The vendor decides, not a timing, so that a restarted program computes the same bits.
 
     torch has only one setting for this, and it also allows oneDNN to compute in bf16. On CPUs without AMX, oneDNN still
     uses fp32. A trial product shows whether values are rounded to bf16; if so, the setting is undone.
     """
     if not torch.backends.mkldnn.is_available():  # type: ignore[no-untyped-call]
+        return
+    if "intel" in torch.cpu.get_capabilities().get("cpu_name", "").lower():
         return
     switch = torch.backends.mkldnn.matmul  # type: ignore[attr-defined]
     before = switch.fp32_precision
