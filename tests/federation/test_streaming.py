@@ -4,7 +4,9 @@ from itertools import pairwise
 from statistics import median
 
 PLANNED = ("--data.windows", "auto", "--optimizer.batch", 128, "--run.eval_every", 100, "--ranking.tokens", "auto")
-STREAMING = (*PLANNED, "--round.streaming", "on", "--model.preset", "1x1x8x16")
+# A run may have only one checked round. At the fixture's rate, six local steps move so small a model too far for it.
+RATE = ("--optimizer.lr", 0.005)
+STREAMING = (*PLANNED, *RATE, "--round.streaming", "on", "--model.preset", "1x1x8x16")
 WEIGHTS = 4 * 403_072  # bytes
 
 
