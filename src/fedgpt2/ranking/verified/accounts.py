@@ -23,7 +23,7 @@ from fedgpt2.types import Hotkey, Trust
 
 __all__ = ["SEQUENTIAL", "Account", "Entry", "add_round", "usual_signal"]
 
-SEQUENTIAL = 9  # the first revision that accumulates the checks of streaming rounds, and that settles lapses
+SEQUENTIAL = 9  # the first revision that accumulates the checks of streaming rounds and uses `TraceHistory.lapse`
 _PROVEN, _ESTABLISHED = 5, 10  # `Account.streak` that ends a miner's probation, and that lifts its bound on tokens
 _HARM_ROUNDS, _HARM = 5, -3.0  # fewest rounds, and the t statistic of the effects below which a miner harms the model
 
