@@ -202,3 +202,37 @@ def test_a_stored_table_goes_on_as_the_live_one():
     stored = with_account_types(msgspec.json.decode(msgspec.json.encode(live), type=Table))
     assert stored == live
     assert repr(ranks(after(3, shares, stored))) == repr(ranks(after(3, shares, live)))
+
+
+def alone(rounds, table=None, revision=VERIFIED.revision, found=None):
+    """The table after further direct rounds of the miner "host"; `found`: the share that an audit finds in them."""
+    table = table or Table()
+    for _ in range(rounds):
+        record = audited(table.round + 1, {"host": found}, revision=revision)
+        host = msgspec.structs.replace(record.miners[0], detail="direct steps 1 to 4")
+        table, _ = advance(table, msgspec.structs.replace(record, miners=(host,)))
+    return table
+
+
+def test_a_host_that_trains_alone_is_credited_in_full_but_gains_no_trust():
+    table = alone(6)
+    host = lines(table)["host"]
+    assert (host.total, host.verified, host.weight, host.unpaid, host.shortfall) == (6 * 1024, 1.0, 1.0, None, None)
+    assert trust_in(table, ["host"]) == trust_in(Table(), ["host"])
+
+
+@pytest.mark.parametrize("share", [0.0, 0.5, 1.0])
+def test_audits_scale_neither_earlier_nor_later_direct_rounds(share):
+    table = alone(2, after(5, {"host": share, "friend": share}, alone(3), revision=VERIFIED.revision))
+    found = lines(table)
+    assert found["host"].total - found["friend"].total == 5 * 1024
+    assert found["host"].score - found["friend"].score == pytest.approx(5 * 1024)
+
+
+def test_calling_a_round_direct_does_not_override_its_audit():
+    assert lines(alone(5, found=0.0))["host"].total == 0
+
+
+def test_direct_rounds_of_a_released_run_rank_as_they_were_recorded():
+    assert VERIFIED.reproduces(9)
+    assert pay(alone(3, revision=9)) == {"host": 0.0}

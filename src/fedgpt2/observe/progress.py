@@ -15,7 +15,7 @@ _LEAST_DELAY = 3.0  # seconds by which a round must be late to count as stalled
 
 def is_direct(record: RoundRecord) -> bool:
     """Whether `train` took the steps of this round by itself (`validator.direct`), without orders."""
-    return any(miner.admitted and (miner.detail or "").startswith("direct steps ") for miner in record.miners)
+    return record.is_direct
 
 
 @dataclass

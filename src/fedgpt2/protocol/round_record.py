@@ -431,6 +431,14 @@ class RoundRecord(Record, frozen=True, kw_only=True):
         return self.deal is not UNSET and self.reason == "too_few"
 
     @property
+    def is_direct(self) -> bool:
+        """Whether `train` took the steps of this round by itself (`validator.direct`), without orders."""
+        if len(self.miners) != 1:
+            return False
+        host = self.miners[0]
+        return host.admitted and (host.detail or "").startswith("direct steps ")
+
+    @property
     def progress(self) -> int:
         """The tokens by which the round advances the run and its schedules."""
         return 0 if self.is_void else self.tokens

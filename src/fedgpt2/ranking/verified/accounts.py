@@ -1,7 +1,7 @@
 """What the rounds show of each miner's work, and the credit, pay and trust that follow from it (docs/ranking.md).
 
 A miner's latest audit decides by what it is judged: the `checks` of its work log, those in `streaming` rounds, or the
-`traces` of its text.
+`traces` of its text. The tokens of direct rounds, which the validator computes itself, count in full without an audit.
 
 Only arithmetic and square roots are used, in a fixed order, so every machine computes the same bits.
 """
@@ -21,9 +21,10 @@ from fedgpt2.ranking.verified.streaming import Peer, StreamHistory
 from fedgpt2.ranking.verified.traces import Estimate, TraceHistory, is_clear
 from fedgpt2.types import Hotkey, Trust
 
-__all__ = ["SEQUENTIAL", "Account", "Entry", "add_round", "usual_signal"]
+__all__ = ["DIRECT_CREDIT", "SEQUENTIAL", "Account", "Entry", "add_round", "usual_signal"]
 
 SEQUENTIAL = 9  # the first revision that accumulates the checks of streaming rounds and uses `TraceHistory.lapse`
+DIRECT_CREDIT = 10  # the first revision that credits direct rounds in full
 _PROVEN, _ESTABLISHED = 5, 10  # `Account.streak` that ends a miner's probation, and that lifts its bound on tokens
 _HARM_ROUNDS, _HARM = 5, -3.0  # fewest rounds, and the t statistic of the effects below which a miner harms the model
 
@@ -38,6 +39,7 @@ class Entry:
     trace: Trace | None = None
     effect: tuple[float, float] | None = None  # its own, and the median one of the round; see `Evidence.effects`
     credit: float | None = None  # tokens that it earned by its work log, less those that a check took back
+    direct: bool = False  # whether the validator computed the tokens itself, so that no audit applies to them
 
 
 @dataclass(frozen=True)
@@ -64,6 +66,18 @@ class Account:
         """The tokens assigned in the remembered rounds whose contributions were admitted."""
         return sum(entry.tokens for entry in self.entries)
 
+    @property
+    def direct_tokens(self) -> int:
+        """The part of `tokens` that was computed in direct rounds."""
+        return sum(entry.tokens for entry in self.entries if entry.direct)
+
+    def _with_direct(self, share: float) -> float:
+        """Convert a share of the ordered tokens to a share of all `tokens`, with direct rounds counted in full."""
+        direct = self.direct_tokens
+        if not direct:
+            return share
+        return (direct + share * (self.tokens - direct)) / self.tokens
+
     @cached_property
     def traces(self) -> TraceHistory:
         """The audits of the remembered rounds without a log."""
@@ -77,10 +91,12 @@ class Account:
     @property
     def estimate(self) -> Estimate:
         """The share of its tokens that it used; with a log, the mean of its checks, between the worst and the best."""
-        if not self.log:
-            return self.traces.estimate
-        shares = self.log.shares
-        return Estimate(math.fsum(shares) / len(shares), min(shares), max(shares))
+        if self.log:
+            shares = self.log.shares
+            found = Estimate(math.fsum(shares) / len(shares), min(shares), max(shares))
+        else:
+            found = self.traces.estimate
+        return Estimate(self._with_direct(found.share), self._with_direct(found.low), self._with_direct(found.high))
 
     @property
     def confirmed(self) -> float:
@@ -104,17 +120,25 @@ class Account:
     @cached_property
     def paid_share(self) -> float:
         """The share of its `tokens` that the miner is paid for."""
+        return self._with_direct(self._earned_share)
+
+    @cached_property
+    def _earned_share(self) -> float:
+        """The share of its ordered tokens, which leave out direct rounds, that the audits earn the miner."""
         if self.barred:
             return 0.0
         otherwise = self.traces.share if self.traces else self.confirmed
         if all(entry.credit is None for entry in self.entries):
             return otherwise
-        earned = (otherwise * entry.tokens if entry.credit is None else entry.credit for entry in self.entries)
-        return max(0.0, math.fsum(earned)) / self.tokens
+        ordered = [entry for entry in self.entries if not entry.direct]
+        earned = (otherwise * entry.tokens if entry.credit is None else entry.credit for entry in ordered)
+        return max(0.0, math.fsum(earned)) / (self.tokens - self.direct_tokens)
 
     @property
     def unpaid(self) -> str | None:
         """Why the miner gets no pay; None if it gets some."""
+        if self.direct_tokens:
+            return None
         reasons = (
             (not self.tokens, "none of its recent contributions was admitted"),
             (not self.audited, "not audited yet"),
@@ -132,12 +156,16 @@ class Account:
         if rounds := [number for number, tokens in losses if tokens]:
             lost = math.fsum(tokens for _, tokens in losses)
             return f"failed checks, the last in round {rounds[-1]}, have lately cost {lost:,.0f}"
-        return f"audits find only {self.paid_share:.0%} of its recent work" if 0 < self.paid_share < 1 else None
+        if not 0 < self.paid_share < 1:
+            return None
+        if not self.audited:
+            return "its latest work is not audited yet"
+        return f"audits find only {self.paid_share:.0%} of its recent work"
 
     @property
     def doubt(self) -> bool:
         """Whether a larger audit could change the miner's pay."""
-        if self.log or self.paid_share == 1.0:
+        if self.log or self._earned_share == 1.0:
             return self.streak < _PROVEN
         return self.traces.traced or len(self.traces) < _PROVEN
 
@@ -192,13 +220,17 @@ def add_round(accounts: Mapping[Hotkey, Account], record: RoundRecord) -> dict[H
     usual_effect = median_high(evidence.effects.values() or [0.0])
     streams = bool(record.plan and record.plan.streaming) and evidence.revision >= SEQUENTIAL
     peers = _peers(updated, record, checks) if streams and checks else {}
+    # A direct round has no audits. If a follower has audited a round that its leader calls direct, the audit decides.
+    direct = record.is_direct and evidence.revision >= DIRECT_CREDIT and not (checks or traces)
     for miner in record.miners:
         hotkey = miner.hotkey
         effect = (evidence.effects[hotkey], usual_effect) if hotkey in evidence.effects else None
         entry = Entry(record.round, miner.tokens if miner.admitted else 0, miner.at_fault, traces.get(hotkey), effect)
         account = _counted(updated[hotkey], miner)
         check = checks.get(hotkey)
-        if check and streams:
+        if direct:
+            account = replace(account, entries=(*account.entries, replace(entry, direct=True)))
+        elif check and streams:
             account = _with_streamed(account, entry, check, [peer for key, peer in peers.items() if key != hotkey])
         elif account.stream and entry.tokens and not (check or entry.trace):
             account = _with_streamed(account, entry, None, ())
@@ -284,6 +316,8 @@ def _with_streamed(account: Account, entry: Entry, check: Check | None, peers: S
 def _credited(account: Account) -> Account:
     """Add the newest entry to the total."""
     entry = account.entries[-1]
+    if entry.direct:
+        return replace(account, total=account.total + entry.tokens)
     if not account.log and account.traces.undecided:
         return replace(account, pending=account.pending + entry.tokens)
     credit = entry.tokens * account.confirmed if entry.credit is None else entry.credit

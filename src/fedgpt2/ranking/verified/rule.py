@@ -9,7 +9,7 @@ from fedgpt2.config import Ranking
 from fedgpt2.protocol.round_record import MinerRanking, MinerRecord, RoundRecord
 from fedgpt2.ranking.rank import Rank, lines_by_score, placed, plain_verdict
 from fedgpt2.ranking.rule import REVISION, Doubts, RankingRule
-from fedgpt2.ranking.verified.accounts import SEQUENTIAL, Account, add_round, usual_signal
+from fedgpt2.ranking.verified.accounts import DIRECT_CREDIT, SEQUENTIAL, Account, add_round, usual_signal
 from fedgpt2.types import Hotkey, Trust
 
 __all__ = ["VERIFIED", "Verified"]
@@ -20,11 +20,11 @@ class Verified(RankingRule[Account]):
 
     account = Account
     meter = "audits"
-    revision = SEQUENTIAL
+    revision = DIRECT_CREDIT
 
     def reproduces(self, revision: int) -> bool:
-        """Also return True for the released revision, whose rounds `add_round` still ranks as it did."""
-        return revision in (REVISION, self.revision)
+        """Also return True for the released revisions, whose rounds `add_round` still ranks as they did."""
+        return revision in (REVISION, SEQUENTIAL, self.revision)
 
     def advance(
         self, accounts: Mapping[Hotkey, Account], record: RoundRecord
@@ -87,9 +87,9 @@ def _line(line: Rank, account: Account, settings: Ranking, number: int) -> Rank:
         sigma=100 * estimate.sigma,
         ordinal=100 * estimate.low,
         reliability=admitted / (admitted + faults) if faults else 1.0,
-        share=float(account.confirmed > 0),
+        share=float(account.confirmed > 0 or account.direct_tokens > 0),
         presence=admitted / min(number, settings.memory),
-        tier="paid" if account.audited or not settings.audits else "shadow",
+        tier="paid" if account.audited or account.direct_tokens or not settings.audits else "shadow",
         clean_rounds=account.admitted,
         rounds=account.orders,
         refusals=account.refusals,
