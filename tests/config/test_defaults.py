@@ -18,6 +18,8 @@ from fedgpt2.config.conditions import ALWAYS
 from fedgpt2.config.defaults import TABLE, peak_rate, resolve
 from fedgpt2.config.flags import flags_of, replace_values, values_of
 from fedgpt2.config.table import is_open
+from tests.released.archives import HERE
+from tests.released.make_defaults import resolved
 
 RELEASED = json.loads((Path(__file__).parents[1] / "golden" / "defaults.json").read_text())
 REMOTE_NANO = "--model.preset nano --axons far.example:8091"
@@ -40,6 +42,13 @@ def test_each_version_gives_the_values_that_it_was_released_with(version):
         values = values_of(config)
         found = [str(values[key]) for key in RELEASED["columns"].split()]
         assert [*found, f"{peak_rate(config, 4096):.6g}"] == released[version - 1].split(), line
+
+
+@pytest.mark.parametrize("commit", ["38efb05", "8fc1136"])
+def test_later_releases_keep_the_values_of_all_their_automatic_settings(commit):
+    released = json.loads((HERE / f"defaults-{commit}.json").read_text())
+    for line, values in released["cases"].items():
+        assert resolved(line, released["version"], released["columns"].split()) == values.split(), line
 
 
 def test_every_automatic_setting_has_a_row_that_always_fits():

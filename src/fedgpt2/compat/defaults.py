@@ -4,22 +4,29 @@ from fedgpt2.config.conditions import (
     ALWAYS,
     BELOW_SMALL,
     BY_TOKENS,
+    FIXED_ORDERS,
     FROM_SCRATCH,
     GRADIENTS,
     LARGE,
+    LOCAL_STEPS,
+    LORA,
+    NO_STREAMING,
+    ON_CPU,
+    ON_SUBNET,
+    ONLY_INVITED,
     PLACES_SET,
     PLANNED_CODECS,
     PLANNED_ORDERS,
     RECIPE,
     REMOTE,
+    SCALE,
     TUNING,
     equals,
     not_given,
 )
-from fedgpt2.config.defaults import TABLE
 from fedgpt2.config.table import Condition, Default, Formula, RunConfig, Value
 
-__all__ = ["FIRST", "FOURTH", "SECOND", "THIRD"]
+__all__ = ["FIFTH", "FIRST", "FOURTH", "SECOND", "THIRD"]
 
 
 def _row(values: dict[str, Value | Formula], condition: Condition = ALWAYS) -> Default:
@@ -31,6 +38,12 @@ def _batch(config: RunConfig) -> int:
     size = min(1.0, shape.n_layer * shape.n_embd**2 / (12 * 768**2))
     batch = 4096 * max(1, round(256 * size))
     return min(batch, 32768) if config.model.init else batch
+
+
+def _batch_by_matrices(config: RunConfig) -> int:
+    """Return 2**20 tokens, scaled down for a model whose matrices have fewer parameters than GPT-2 small's."""
+    size = min(1.0, config.model.shape.spec().count("matrix") / (12 * 12 * 768**2))
+    return 4096 * max(1, round(256 * size))
 
 
 def _warmup(steps: int) -> dict[str, Value | Formula]:
@@ -92,5 +105,80 @@ SECOND = (
     *_PLAIN,
 )
 
-THIRD = (_LATER_SETTINGS, *TABLE)  # later versions only added settings; copy a row here before it changes
-FOURTH = (_row({"optimizer.batch_stretch": 1.0}), *TABLE)
+_EXACT_WEIGHTS = equals("codec.state", "fp32")
+_NO_CODEC = equals("codec.profile", "") & not_given("codec.gradient", "codec.update") & _EXACT_WEIGHTS
+_NO_WARMUP = not_given("optimizer.warmup", "optimizer.warmup_tokens")
+_FREE_BATCH = not_given("optimizer.batch")
+_GROWING_BATCH = LARGE & _FREE_BATCH & Condition("no first batch", lambda config: not config.optimizer.first_batch)
+_TUNING_BATCH = Formula("at most 32,768", lambda config: min(_batch_by_matrices(config), 32768))
+_TUNING_LENGTH = Formula("at most 128", lambda config: min(128, config.model.shape.block_size))
+_TUNING_RATE = Formula("by width", lambda config: 1.2e-4 * 768 / config.model.shape.n_embd)
+_LORA_RATE = Formula("by width", lambda config: min(1.2e-3, 1.2e-3 * 768 / config.model.shape.n_embd))
+
+FIFTH = (  # version 0.3.0
+    # the links
+    _row({"round.streaming": "planned"}, _NO_CODEC),
+    _row({"codec.gradient": "int4", "codec.update": "int4"}, equals("codec.profile", "lan")),
+    _row({"codec.gradient": "top128", "codec.update": "top512"}, equals("codec.profile", "wan")),
+    _row({"optimizer.local_steps": 6, "data.windows": 48}, equals("codec.profile", "wan")),
+    _row({"codec.gradient": "planned", "codec.update": "planned"}, REMOTE & PLANNED_ORDERS & _NO_CODEC & GRADIENTS),
+    _row({"codec.gradient": "int4"}, _LAN),
+    _row({"codec.update": "int4"}, _LAN & _EXACT_WEIGHTS),
+    _row({"round.streaming": "off", "codec.update": "none", "optimizer.local_steps": 0}),
+    _row({"axons.wait_seconds": 24 * 3600.0}, ONLY_INVITED),
+    _row({"axons.wait_seconds": 60.0}),
+    # the preset `scale`
+    _row({"optimizer.batch": 4096, "optimizer.name": "muon", "optimizer.lr": 0.04}, SCALE),
+    _row({"optimizer.first_batch": Formula("the batch", lambda config: config.optimizer.batch)}, SCALE),
+    _row({"optimizer.warmup_tokens": 80_000}, SCALE & _NO_WARMUP),
+    _row({"optimizer.warmup": 0, "optimizer.min_lr_factor": 0.0}, SCALE),
+    _row({"run.eval_every": 100, "run.eval_windows": 512}, SCALE),
+    # the data
+    _row({"data.loss": "assistant", "data.windows": 0, "data.max_pages": 0}),
+    _row({"data.seq_len": _TUNING_LENGTH}, TUNING & ON_CPU & PLANNED_ORDERS & GRADIENTS),
+    _row({"data.trial_share": 0.25}, ON_SUBNET),
+    _row({"data.seq_len": 0, "data.trial_share": 0.0}),
+    # the batch
+    _row({"optimizer.first_batch": 1024}, TUNING & GRADIENTS & _FREE_BATCH),
+    _row({"optimizer.first_batch": 0}),
+    _row({"optimizer.batch_stretch": 4.0}, _GROWING_BATCH & not_given("optimizer.critical_batch")),
+    _row({"optimizer.critical_batch": 48_000}, _GROWING_BATCH),
+    _row({"optimizer.critical_batch": 8192, "optimizer.batch": 65_536}, LORA & GRADIENTS & _FREE_BATCH),
+    _row({"optimizer.batch_stretch": 1.0, "optimizer.critical_batch": 0}),
+    _row({"optimizer.batch": _TUNING_BATCH}, TUNING),
+    _row({"optimizer.batch": Formula("by the size of the matrices", _batch_by_matrices)}),
+    # the optimizer
+    _row({"optimizer.name": "muon"}, LOCAL_STEPS),
+    _row({"optimizer.name": "adamw"}, TUNING),
+    _row({"optimizer.name": "muon"}, LARGE),
+    _row({"optimizer.name": "muon"}, FIXED_ORDERS),
+    _row({"optimizer.name": "muon_whitened"}),
+    _row({"optimizer.lr": _LORA_RATE}, LORA),
+    _row({"optimizer.lr": _TUNING_RATE}, TUNING),
+    _row({"optimizer.lr": 0.0}),
+    _row({"optimizer.momentum": 0.9}, RECIPE & _ADAMW),
+    _row({"optimizer.momentum": 0.95, "optimizer.beta2": 0.95}, RECIPE),
+    _row({"optimizer.momentum": 0.5}, _SMALL_AND_PLANNED & PLANNED_CODECS & NO_STREAMING),
+    _row({"optimizer.momentum": 0.8, "optimizer.beta2": 0.99}),
+    # the schedules
+    _row({"optimizer.warmup": 3, "optimizer.warmup_tokens": 0}, TUNING & GRADIENTS & _NO_WARMUP),
+    _row(_warmup(700), _FREE_WARMUP & RECIPE & _ADAMW),
+    _row(_warmup(2), _FREE_WARMUP & equals("optimizer.name", "muon_whitened")),
+    _row(_warmup(10), _FREE_WARMUP),
+    _row({"optimizer.warmup": 0, "run.eval_every": 0}, BY_TOKENS),
+    _row({"optimizer.warmup": 10, "optimizer.warmup_tokens": 0, "run.eval_every": 10}),
+    _row({"optimizer.min_lr_factor": 0.1, "run.eval_windows": 16, "checkpoint.every": 0}),
+    # the precision
+    _row({"codec.gradient": "bf16"}, LARGE & GRADIENTS),
+    _row({"codec.state": "bf16"}, LARGE & FROM_SCRATCH & GRADIENTS & equals("codec.update", "none")),
+    _row({"codec.gradient": "fp32", "codec.state": "fp32"}),
+    # the ranking
+    _row({"ranking.rule": "contribution"}, PLACES_SET),
+    _row({"ranking.rule": "verified"}),
+    _row({"ranking.audits": 4}, equals("ranking.rule", "contribution", "off")),
+    _row({"ranking.audits": Formula("all", lambda config: config.data.max_slots), "ranking.tokens": 0}),
+)
+
+# Versions 4 and 5 of the table only added settings. The first row turns these off.
+THIRD = (_LATER_SETTINGS, *FIFTH)
+FOURTH = (_row({"optimizer.batch_stretch": 1.0}), *FIFTH)

@@ -15,6 +15,7 @@ def register() -> None:
     TABLES.register_lazily("2", "fedgpt2.compat.defaults:SECOND")
     TABLES.register_lazily("3", "fedgpt2.compat.defaults:THIRD")
     TABLES.register_lazily("4", "fedgpt2.compat.defaults:FOURTH")
+    TABLES.register_lazily("5", "fedgpt2.compat.defaults:FIFTH")
     ranking.RULES.register_lazily("contribution", "fedgpt2.compat.places.rule:PLACES")
     ranking.PREDECESSORS["off"] = (8, "contribution")  # it was that rule without measurements
     ranking.FURTHER_KEYS.register_lazily("contribution", "fedgpt2.compat.places.description:former_keys")

@@ -60,7 +60,7 @@ __all__ = [
 
 C = TypeVar("C", bound=RunConfig)
 
-DEFAULTS = 5  # version of the table; config.json states the one with which a run began
+DEFAULTS = 6  # version of the table; config.json states the one with which a run began
 MUONS = ("muon", "muon_whitened")  # the optimizers that a run may choose
 PUBLISHED_BATCH = 1 << 19  # tokens per step in the published recipes for GPT-2 small
 

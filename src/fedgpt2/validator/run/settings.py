@@ -9,7 +9,7 @@ import msgspec
 
 from fedgpt2.config import Model, Optimizer, Run, SimulationConfig, ValidatorConfig, path_of
 from fedgpt2.config.changes import changed_defaults, describe_changes
-from fedgpt2.config.defaults import DEFAULTS, MUONS, PROFILES, peak_rate, resolve, with_profile
+from fedgpt2.config.defaults import MUONS, PROFILES, peak_rate, resolve, with_profile
 from fedgpt2.config.flags import flags_of
 from fedgpt2.config.model import preset_of
 from fedgpt2.config.training import NO_UPDATES
@@ -42,6 +42,7 @@ _KEPT = (
 )
 _NOT_KEPT = ("data.cache", "data.cache_gb")
 _FEW_MINERS = 3  # config.json describes the ranking of a round with at least so many
+_ANEW_DEFAULTS = 5  # version of the defaults since which a run without a checkpoint keeps no settings
 _END = ("rounds", "tokens", "epochs")
 # if the user gives one of a pair, the kept value of the other might take its effect away
 _PAIRS = (_END, ("optimizer.warmup", "optimizer.warmup_tokens"), ("ranking.rule", "ranking.tokens"))
@@ -73,7 +74,7 @@ def kept_settings(path: Path, found: RunInfo, given: Mapping[str, Any]) -> dict[
     `found`: its config.json. The end of a run is kept until it is reached. Raises RunDirectoryError if config.json is
     damaged.
     """
-    if not has_checkpoint(path) and found.defaults == DEFAULTS:  # it may have failed because of a setting
+    if not has_checkpoint(path) and found.defaults >= _ANEW_DEFAULTS:  # it may have failed because of a setting
         return {}
     stored, changed = _stored(found, path), {*given}
     changed.update(*(keys for keys in _PAIRS if given.keys() & keys), _END if found.finished else ())
