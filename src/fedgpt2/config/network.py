@@ -90,7 +90,7 @@ class ReversePort(Settings):
     proxies: bool = setting(False, "accept connections that came through a reverse proxy")
     invite: bool = setting(False, "accept miners that have an invitation link, and print one", note="See join.md.")
     address: str = setting("", "public HOST:PORT to put into invitation links; empty: this machine's address")
-    share_model: bool = setting(False, "send miners the final model")
+    share_model: bool = setting(False, "send miners the model when the run ends or is stopped")
 
 
 @dataclass(frozen=True)

@@ -112,6 +112,15 @@ class LiveRun(Observer):
         if self.state != self._usual and not outlasts(self.state, record):
             self.waiting(self._usual)
 
+    def evaluated(self, number: int, loss: float) -> None:
+        """Add the loss to the last round. Those of earlier stops are read from the ledger with their rounds."""
+        rounds = self.history.rounds
+        if rounds and (last := rounds[-1]).round == number:
+            rounds.encoded.pop()
+            rounds.append(replace(last, val_loss=loss))
+            self.history.held_out_loss = loss
+            self._send("reload", None)
+
     def notice(self, line: str) -> None:
         """Add a notice. Any thread may call this."""
         line = self.names.within(line)

@@ -16,6 +16,7 @@ from fedgpt2.dashboard.server import serve
 from fedgpt2.errors import SetupError
 from fedgpt2.event_loop import Stop, Stopped, off_loop, until_stopped
 from fedgpt2.ledger.ledger import Ledger
+from fedgpt2.ledger.stop_losses import records_with_stop_losses
 from fedgpt2.observe.observer import Both, Observer, RunStart
 from fedgpt2.protocol.round_record import RoundRecord
 from fedgpt2.types import Hotkey
@@ -130,7 +131,7 @@ def read_rounds(folder: Path, last: int = 0) -> History:
     """Read the rounds of a run up to round `last`, or all if it is 0. Blocking. Raises RunDirectoryError."""
     history = History()
     with closing(Ledger(folder / "ledger.sqlite", reading=True)) as ledger:
-        for record in takewhile(lambda record: not last or record.round <= last, ledger.records()):
+        for record in takewhile(lambda record: not last or record.round <= last, records_with_stop_losses(ledger)):
             history.add(record)
     return history
 

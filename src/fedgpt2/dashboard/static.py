@@ -21,6 +21,7 @@ from fedgpt2.dashboard.live import PageData
 from fedgpt2.dashboard.server import LAST_ROUNDS, POLICY, assets, explanations
 from fedgpt2.errors import UsageError
 from fedgpt2.ledger.ledger import Ledger
+from fedgpt2.ledger.stop_losses import records_with_stop_losses
 from fedgpt2.observe.names import Names
 from fedgpt2.observe.observer import RunStart
 from fedgpt2.observe.progress import is_direct
@@ -66,7 +67,7 @@ def _data_files(folder: Path, start: RunStart) -> dict[str, bytes]:
     with closing(Ledger(folder / "ledger.sqlite", reading=True)) as ledger:
         history = History(_public_start(start, int(ledger.meta("text_tokens") or 0)))
         names = Names(ledger.names())
-        for record in ledger.records():
+        for record in records_with_stop_losses(ledger):
             history.add(_public_round(record))
             for miner in record.miners:
                 last_rounds[miner.hotkey].appendleft(_miner_round(record, miner))

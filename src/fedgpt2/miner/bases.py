@@ -74,7 +74,11 @@ class Bases:
 
     def is_ready(self, order: Order) -> bool:
         """Whether the sender may use the base of an order with adapters."""
-        return (order.sender, order.model) in self._ready
+        return self.has_accepted(order.sender, order.model)
+
+    def has_accepted(self, validator: str, shape: ModelShape) -> bool:
+        """Whether this validator has offered the base of the model `shape`, and the miner has loaded it."""
+        return (validator, shape) in self._ready
 
     async def offer(self, offer: BaseOffer, caller: Hotkey) -> BaseStatus:
         """Begin to get a base, or say how far that is. Raises Refused for an unusable model, or DeviceError."""

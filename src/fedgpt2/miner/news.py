@@ -4,6 +4,8 @@ The miner writes the model's folder itself, and takes only settings and files wi
 name code comes from the validator. The miner stores the chat template, but does not run it.
 """
 
+import asyncio
+import shlex
 from collections.abc import Callable
 from pathlib import Path
 
@@ -25,11 +27,14 @@ from fedgpt2.observe.miner_screen import MinerScreen
 from fedgpt2.pretrained.extras import Usage
 from fedgpt2.pretrained.generation import known_settings
 from fedgpt2.pretrained.writing import write_model
-from fedgpt2.protocol.messages import MANIFEST_CODEC, Accepted, BlobRef, Envelope, Lack, Order
+from fedgpt2.protocol.messages import MANIFEST_CODEC, Accepted, BlobRef, Envelope, Lack
 from fedgpt2.protocol.news import FinalModel, News
-from fedgpt2.types import Hotkey
+from fedgpt2.types import Hotkey, ModelShape
+from fedgpt2.units import volume
 
 __all__ = ["NewsReader"]
+
+_NOT_SENT = "the host has sent no model; it sends one if it runs with --validator.share_model while this miner waits"
 
 
 class NewsReader:
@@ -43,6 +48,9 @@ class NewsReader:
         self._screen = screen
         self._ended = ended
         self._download: _Download | None = None
+        self._taking = asyncio.Lock()  # repeated news must not write the same folder twice at once
+        self._saved: tuple[str, FinalModel] | None = None  # the last model that was written, with the id of its run
+        self._said = ""  # the last line about a model; validators repeat their news
 
     async def read(self, envelope: Envelope, caller: Hotkey) -> Accepted:
         """Show news; returns the blobs of a final model that the miner still wants. Raises Refused or ProtocolError."""
@@ -52,54 +60,127 @@ class NewsReader:
         self._screen.news(news)
         if news.state == "running":
             self.closing.discard(caller)
-        else:
-            self.closing.add(caller)
-        lacks = await self._take_model(news) if news.state == "ended" else ()
-        if news.state == "ended" and not lacks:
-            self._ended(caller)
+            self._said = ""
+            if self._download and self._download.news.sender == caller:  # the run has resumed before it was complete
+                self._download = None
+            return Accepted(work_id=news.run_id, lacks=())
+        self.closing.add(caller)
+        lacks: tuple[Lack, ...] = ()
+        try:
+            lacks = await self._take_model(news)
+        except Refused as refusal:
+            self._say(f"the model cannot be kept: {printable(refusal.detail)}")
+            raise
+        finally:
+            if news.state == "ended" and not lacks:
+                self._ended(caller)
         return Accepted(work_id=news.run_id, lacks=lacks)
 
     def incoming(self, digest: str, caller: Hotkey) -> Incoming | None:
         """Return what receives the blob `digest`, if that is a part of a final model."""
         download = self._download
-        return download.blobs.get(digest) if download and download.order.sender == caller else None
+        return download.blobs.get(digest) if download and download.news.sender == caller else None
+
+    def _say(self, line: str) -> None:
+        if line != self._said:
+            self._screen.notice(line)
+        self._said = line
 
     async def _take_model(self, news: News) -> tuple[Lack, ...]:
-        """Return what is missing of the model, or write it. Only the run for which the miner has last worked counts."""
-        order, model = self._miner.last_order, news.model
-        if not (self._folder and model and order) or (order.sender, order.run_id) != (news.sender, news.run_id):
+        """Return what is missing of the model that the news name; write it once it is complete. Raises Refused."""
+        model = news.model
+        if self._folder is None:
+            if model:
+                self._say("the host offers the model, but this miner has no folder for it; --keep names one")
             return ()
-        if self._download is None or self._download.model != model:
-            self._download = await off_loop(_Download, order, model)
-        download = self._download
-        if not download.lacks and not download.is_written:
-            download.is_written = True
-            self._screen.notice(await off_loop(download.write, self._folder / f"run-{news.run_id[:8]}"))
-        return download.lacks
+        if model is None:
+            if not self._said:
+                self._say(_NOT_SENT)
+            return ()
+        async with self._taking:
+            if self._saved == (news.run_id, model):
+                return ()
+            if self._download is None or (self._download.news.sender, self._download.model) != (news.sender, model):
+                self._download = _Download(news, model)
+            download = self._download
+            if download.shape is None and (shape := await off_loop(self._shape_of, download)):
+                await off_loop(download.expect_weights, shape)
+                self._screen.notice(f"receiving the model, {volume(model.weights.length)}")
+            if download.lacks:
+                return download.lacks
+            await self._write(download, self._folder / f"run-{news.run_id[:8]}")
+        return ()
+
+    def _shape_of(self, download: "_Download") -> ModelShape | None:
+        """Return the checked shape of a model; None while the blob that states it is missing. Raises Refused."""
+        news = download.news
+        order = self._miner.last_order
+        if order and (order.sender, order.run_id) == (news.sender, news.run_id):
+            if download.model.tokenizer != order.tokenizer:
+                raise Refused(Reason.WRONG_STATE, "the final model is not that of the orders")
+            return order.model
+        if download.lacks:
+            return None
+        shape = download.stated_shape()
+        self._miner.check_model(shape, news.sender)
+        return shape
+
+    async def _write(self, download: "_Download", folder: Path) -> None:
+        """Write a complete model, and say how to use it. Raises Refused, whose text names no path of this machine."""
+        try:
+            lines = await off_loop(download.write, folder)
+        except (FedGPT2Error, msgspec.DecodeError, UnicodeError, RecursionError) as error:
+            if not self._said:
+                self._screen.notice(printable(str(error)))
+            raise Refused(Reason.WRONG_STATE, "the miner could not write its files") from error
+        self._saved = download.news.run_id, download.model
+        self._download = None
+        for line in lines:
+            self._say(line)
+
+
+class _Stated(msgspec.Struct):
+    """The part of the blob `FinalModel.usage` that a miner needs only if it has had no order."""
+
+    shape: ModelShape | None = None
 
 
 class _Download:
-    """A final model while it arrives. Its sizes are those of `order`, which the miner has accepted before."""
+    """A model while it arrives. Memory for its weights is allocated only when its shape is known and checked."""
 
-    def __init__(self, order: Order, model: FinalModel) -> None:
-        """Raises Refused(wrong_state) if the model does not fit the order."""
-        self.order = order
-        self.model = model
-        self.is_written = False
-        self._weights = FlatState(order.model.schema())
-        strange = any(not 0 <= token.id < order.model.vocab_size for token in model.added_tokens)
-        if strange or model.tokenizer != order.tokenizer or model.weights.length != self._weights.memory().nbytes:
-            raise Refused(Reason.WRONG_STATE, "the final model is not that of the orders")
-        if model.usage and model.usage.length > MOST_BYTES:
+    def __init__(self, news: News, model: FinalModel) -> None:
+        """Expect the tokeniser and the further files of `model`. Raises Refused(wrong_state) if they are too large."""
+        if any(ref and ref.length > MOST_BYTES for ref in (model.tokenizer, model.usage)):
             raise Refused(Reason.WRONG_STATE, f"the final model's further files have more than {MOST_BYTES:,} bytes")
+        self.news = news
+        self.model = model
+        self.shape: ModelShape | None = None
         self._file = bytearray(model.tokenizer.length if model.tokenizer else 0)
         self._usage_json = bytearray(model.usage.length if model.usage else 0)
-        buffers = [
-            (model.weights, self._weights.memory()),
-            (model.tokenizer, memoryview(self._file)),
-            (model.usage, memoryview(self._usage_json)),
-        ]
-        self.blobs = {ref.digest: _receiving(ref, buffer) for ref, buffer in buffers if ref}
+        buffers = [(model.tokenizer, self._file), (model.usage, self._usage_json)]
+        self.blobs = {ref.digest: _receiving(ref, memoryview(buffer)) for ref, buffer in buffers if ref}
+
+    def stated_shape(self) -> ModelShape:
+        """Return the unchecked shape in the complete blob `usage`. Raises Refused(wrong_state) if it has none."""
+        try:
+            shape = msgspec.json.decode(self._usage_json or b"{}", type=_Stated).shape
+        except (msgspec.DecodeError, UnicodeError, RecursionError) as error:
+            raise Refused(Reason.WRONG_STATE, f"the model's shape is malformed: {error}") from error
+        if shape is None:
+            raise Refused(Reason.WRONG_STATE, "the host's version sends it only to miners that have had an order")
+        return shape
+
+    def expect_weights(self, shape: ModelShape) -> None:
+        """Allocate weights of a checked `shape`. Blocking. Raises Refused(wrong_state) if the model has another."""
+        model = self.model
+        weights = FlatState(shape.schema())
+        strange = any(not 0 <= token.id < shape.vocab_size for token in model.added_tokens)
+        if strange or model.weights.length != weights.memory().nbytes:
+            raise Refused(Reason.WRONG_STATE, "the final model does not have the shape of the run's model")
+        self._weights = weights
+        self._settings = Model(preset_of(shape), token_roles=model.token_roles)
+        self.blobs[model.weights.digest] = _receiving(model.weights, weights.memory())
+        self.shape = shape
 
     @property
     def lacks(self) -> tuple[Lack, ...]:
@@ -107,16 +188,15 @@ class _Download:
         missing = (each for each in self.blobs.values() if not each.verified.is_set())
         return tuple(Lack(digest=each.ref.digest, have=each.have) for each in missing)
 
-    def write(self, folder: Path) -> str:
-        """Write the model for transformers, or an adapter for peft; returns a line with the result. Blocking."""
-        settings = Model(preset_of(self.order.model), token_roles=self.model.token_roles)
-        adapter = bool(self.order.model.lora)
-        try:
-            write_model(folder, settings, self._tokenizer(), self._weights, self._usage(), adapter=adapter)
-        except (FedGPT2Error, msgspec.DecodeError, UnicodeError, RecursionError) as error:
-            return f"the model cannot be kept: {printable(str(error))}"
+    def write(self, folder: Path) -> list[str]:
+        """Write the model for transformers, or an adapter for peft; returns lines on how to use it. Blocking."""
+        adapter = bool(self._settings.shape.lora)
+        usage = self._usage()
+        write_model(folder, self._settings, self._tokenizer(), self._weights, usage, adapter=adapter)
         saved = "the adapter for peft" if adapter else "the model for transformers"
-        return f"saved {saved} in {folder}"
+        chat = ["--chat"] if usage.learnt_template else []
+        command = shlex.join(["fedgpt2", "sample", "--model", str(folder), *chat])
+        return [f"saved {saved} in {folder}", f"try it with: {command}"]
 
     def _usage(self) -> Usage:
         usage = msgspec.json.decode(self._usage_json or b"{}", type=Usage)

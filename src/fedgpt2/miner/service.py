@@ -23,7 +23,7 @@ from fedgpt2.miner.bases import Bases
 from fedgpt2.miner.job import Job, JobResult, MinerContext
 from fedgpt2.miner.journal import OrderJournal
 from fedgpt2.miner.metrics import MinerMetrics
-from fedgpt2.miner.orders import Plan, check_order, largest_model
+from fedgpt2.miner.orders import Plan, check_order, check_shape, largest_model
 from fedgpt2.miner.testimony import Testimonies
 from fedgpt2.miner.turns import Run, Turns
 from fedgpt2.miner.workspace import Workspace
@@ -136,6 +136,14 @@ class Miner:
         done, whole = sum(each.have for each in job.blobs), sum(each.ref.length for each in job.blobs)
         name = f"round {job.plan.order.round}"
         return Phase(f"{name}: receiving the weights", done, whole) if done < whole else Phase(f"{name}: computing")
+
+    def check_model(self, shape: ModelShape, validator: str) -> None:
+        """Raise Refused unless a model that comes without an order is within the limits that orders must keep."""
+        check_shape(shape, self._limits, self._only)
+        if shape.spec().parameters > self.largest_model:
+            raise Refused(Reason.UNSUPPORTED_MODEL, "the model does not fit into the miner's memory")
+        if shape.lora and not (self.bases and self.bases.has_accepted(validator, shape)):
+            raise Refused(Reason.UNSUPPORTED_MODEL, "the miner has not loaded the adapter's base model")
 
     def fail(self, error: BaseException) -> None:
         """End the program with this error."""

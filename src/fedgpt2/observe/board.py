@@ -102,6 +102,12 @@ class Board(Observer):
         """Put the losses from before a restart in front of the others."""
         self.train[:0] = [(each.round, each.train_loss) for each in earlier if each.train_loss is not None]
         self.held_out[:0] = [(each.round, each.val_loss) for each in earlier if each.val_loss is not None]
+        self.held_out.sort()
+
+    def evaluated(self, number: int, loss: float) -> None:
+        """Add a validation loss that was measured at a stop."""
+        self.held_out = sorted({*self.held_out, (number, loss)})
+        self.bits_per_byte = None  # it belongs to an earlier loss
 
     def finished(self, end: RunEnd) -> None:
         """Store the miners' places."""

@@ -99,6 +99,11 @@ class Live(Display, Observer):
         with self._lock:
             self.board.round_done(record)
 
+    def evaluated(self, number: int, loss: float) -> None:
+        """Show the loss in the header and the chart."""
+        with self._lock:
+            self.board.evaluated(number, loss)
+
     def notice(self, line: str) -> None:
         """Show the notice below the miners, until newer ones replace it."""
         with self._lock:

@@ -65,6 +65,12 @@ class Observer:
     def named(self, hotkey: Hotkey, name: str) -> None:
         """Called when a miner connects, with its name after `clean_name`, which may be empty; `event` is not called."""
 
+    def evaluated(self, number: int, loss: float) -> None:
+        """Called with a validation loss that was measured at a stop after round `number`; `event` is not called.
+
+        No record has that loss, so a resumed run reports it again after `started`.
+        """
+
     def finished(self, end: RunEnd) -> None:
         """Called when the run has ended without an error."""
         self.event("finished", end)
@@ -87,6 +93,11 @@ class Both(Observer):
         """Pass on the name."""
         for observer in self._observers:
             observer.named(hotkey, name)
+
+    def evaluated(self, number: int, loss: float) -> None:
+        """Pass on the loss."""
+        for observer in self._observers:
+            observer.evaluated(number, loss)
 
     def event(self, name: str, value: object) -> None:
         """Pass on an event."""

@@ -22,7 +22,7 @@ class FinalModel(Struct, frozen=True, kw_only=True):
     end_of_text: Natural
     added_tokens: Annotated[tuple[AddedToken, ...], Meta(max_length=512)] = ()
     token_roles: Annotated[tuple[tuple[_Role, str], ...], Meta(max_length=64)] = ()
-    usage: BlobRef | None = None  # chat template, generation settings and further files of the tokeniser, as JSON
+    usage: BlobRef | None = None  # JSON: shape, chat template, generation settings, further tokeniser files
 
     @property
     def blobs(self) -> tuple[BlobRef, ...]:

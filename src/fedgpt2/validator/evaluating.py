@@ -1,6 +1,7 @@
 """Measure the validation loss of a running validator, and keep the best weights."""
 
 from fedgpt2.event_loop import Stopped, off_loop, until_stopped
+from fedgpt2.ledger.stop_losses import read_stop_losses, store_stop_loss
 from fedgpt2.observe.observer import Observer
 from fedgpt2.observe.text import loss as loss_text
 from fedgpt2.plan.schedule import Position, evaluation_due
@@ -42,10 +43,14 @@ async def evaluate_latest(ctx: RunContext, observer: Observer) -> None:
     at = Position(await off_loop(ctx.directory.ledger.last_round), ctx.workload.tokens)
     if best is None or best.evaluated_tokens == at.after:
         return
+    if at.round in await off_loop(read_stop_losses, ctx.directory.ledger):
+        return
     observer.announce(f"round {at.round} is saved; evaluating its weights (Ctrl-C skips that and the export)")
     loss = await off_loop(training.evaluation.loss, ctx.report)
     observer.announce(f"the weights after round {at.round} have a validation loss of {loss_text(loss)}")
+    observer.evaluated(at.round, loss)
     state = await off_loop(best.compare, at, ctx.report, loss, training.optimizer.steps)
     if not state.later:
         await off_loop(best.keep, state)
         await off_loop(ctx.directory.save_last, training, ctx.config.checkpoint.keep, again=True)
+    await off_loop(store_stop_loss, ctx.directory.ledger, at.round, loss)

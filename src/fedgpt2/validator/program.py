@@ -21,6 +21,7 @@ from fedgpt2.errors import CorpusError, NoMinersError, UsageError
 from fedgpt2.event_loop import Stop, Stopped, entered_off_loop, off_loop, until_stopped
 from fedgpt2.identity.signing import Signer
 from fedgpt2.identity.wallet import open_hotkey
+from fedgpt2.ledger.stop_losses import read_stop_losses
 from fedgpt2.link.client import Address
 from fedgpt2.link.mirror import Mirror, open_store
 from fedgpt2.link.ports import reachable
@@ -307,7 +308,9 @@ async def _run(
             raise
         if leadership.tenure.valid():
             await off_loop(ctx.directory.save_last, ctx.training, keep)  # news can take long
-            await newsroom.close("ended" if unfinished is None else "stopped", observer.notice)
+            if ctx.stop.is_set() and ctx.config.validator.share_model:  # miners must get the weights of the export
+                await evaluate_latest(ctx, Both(observer, newsroom))
+            await newsroom.close("ended" if unfinished is None else "stopped", observer.announce)
     return unfinished
 
 
@@ -325,6 +328,8 @@ async def _report_start(ctx: RunContext, addresses: Sequence[Address], done: int
     start = await off_loop(run_start, ctx, [str(address) for address in addresses], done)
     await off_loop(ctx.directory.ledger.set_meta, {"text_tokens": str(start.text_tokens)})  # for the page
     observer.started(start)
+    for number, loss in (await off_loop(read_stop_losses, ctx.directory.ledger)).items():
+        observer.evaluated(number, loss)
     ctx.collector.spawn(report_progress(ctx.collector.phase, observer.waiting))
 
 

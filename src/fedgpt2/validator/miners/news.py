@@ -1,4 +1,4 @@
-"""Tell the miners how the run goes and what they have earned, and at its end send them the model."""
+"""Tell the miners how the run goes and what they have earned, and when it ends or stops, send them the model."""
 
 import asyncio
 import time
@@ -8,28 +8,31 @@ from contextlib import suppress
 
 import msgspec
 
-from fedgpt2.errors import PeerError, printable
+from fedgpt2.errors import PeerError, RunDirectoryError, printable
 from fedgpt2.event_loop import Stopped, off_loop, until_stopped
-from fedgpt2.link.blobs import Blob
+from fedgpt2.ledger.invitations import read_invitations
 from fedgpt2.link.client import AxonClient
+from fedgpt2.observe.names import Names
 from fedgpt2.observe.observer import Observer, RunStart
 from fedgpt2.observe.progress import RECENT, Progress
-from fedgpt2.observe.text import stall_line
-from fedgpt2.pretrained.writing import with_end_of_turn
-from fedgpt2.protocol.messages import MANIFEST_CODEC, Envelope
+from fedgpt2.observe.text import some_of, stall_line
+from fedgpt2.protocol.messages import Envelope
 from fedgpt2.protocol.news import NEWS_SECONDS, FinalModel, News, RunState
 from fedgpt2.protocol.round_record import RoundRecord
 from fedgpt2.ranking.places import by_place
 from fedgpt2.ranking.table import Table, ranks
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.context import RunContext
-from fedgpt2.validator.run.usage import stored_usage
+from fedgpt2.validator.miners.final_model import final_model, send_model
 
 __all__ = ["Newsroom", "personal_news"]
 
 _POLL_SECONDS = 0.5  # between two looks for miners that have just connected
 _LAST_SECONDS = 2.0  # for the last news, without a model
-_ATTEMPTS = 4  # to send the model; each goes on where the one before has stopped
+_RETURN_SECONDS = 10.0  # after a restart, for waiting miners to connect; they try every 4 seconds
+_BASE_SECONDS = 60.0  # for miners to load the base model, without which they cannot write an adapter
+_STOP_SECONDS = 600.0  # for sending the model after a stop, so that no miner can keep the program from ending
+_RESEND = "start this command again with --validator.share_model while their `fedgpt2 join` waits"
 
 
 class Newsroom(Observer):
@@ -46,6 +49,7 @@ class Newsroom(Observer):
         self._progress = Progress(start)
         self._recent: deque[RoundRecord] = deque(maxlen=RECENT)
         self._round_ended = time.monotonic()
+        self._returned_by = time.monotonic() + (_RETURN_SECONDS if done else 0.0)
         self._sending = ctx.collector.spawn(self._keep_telling())
 
     def round_done(self, record: RoundRecord) -> None:
@@ -56,14 +60,31 @@ class Newsroom(Observer):
         self._progress.add(record)
         self._recent.append(record)
 
-    async def close(self, state: RunState, notice: Callable[[str], None]) -> None:
-        """Say that the run has stopped or ended. With `--validator.share_model`, wait until all have the model."""
+    def evaluated(self, number: int, loss: float) -> None:
+        """Note the loss for the last news."""
+        del number
+        self._val_loss = loss
+
+    async def close(self, state: RunState, say: Callable[[str], None]) -> None:
+        """Tell the miners that the run has stopped or ended, and with `--validator.share_model` send them the model.
+
+        `say` gets lines for the operator on who has the model, and why others do not.
+        """
+        ctx = self._ctx
         self._sending.cancel()
-        if state == "ended" and self._ctx.config.validator.share_model and self._readers():
-            notice("sending the model to the miners that want it; Ctrl-C skips that")
-            with suppress(Stopped):
-                await until_stopped(self._ctx.stop, self._send_models(notice))
+        guests = await self._guests(say)
+        if ctx.config.validator.share_model and self._round:
+            try:
+                if ctx.stop.is_set():
+                    await asyncio.wait_for(self._share(state, guests, say), _STOP_SECONDS)
+                else:
+                    await until_stopped(ctx.stop, self._share(state, guests, say))
+            except (Stopped, TimeoutError):
+                say(f"some miners may lack the model, because sending it was cut short; to send it, {_RESEND}")
+            else:
                 return
+        elif guests and self._round:
+            say(f"your friends got no copy of the model; to send them one, {_RESEND}")
         with suppress(TimeoutError):
             async with asyncio.timeout(_LAST_SECONDS):
                 await self._tell_all(state)
@@ -87,16 +108,52 @@ class Newsroom(Observer):
         news = await self._sealed([*readers], state)
         await asyncio.gather(*map(_tell, readers.values(), news))
 
-    async def _send_models(self, notice: Callable[[str], None]) -> None:
+    async def _guests(self, say: Callable[[str], None]) -> set[Hotkey]:
+        """Return the miners that have ever joined by a link that is still valid."""
+        try:
+            invitations = await off_loop(read_invitations, self._ctx.directory.path)
+        except RunDirectoryError as error:  # the miners that are connected must still hear of the end
+            say(str(error))
+            return set()
+        return {miner for link in invitations.links if not link.withdrawn for miner in link.miners}
+
+    async def _share(self, state: RunState, guests: set[Hotkey], say: Callable[[str], None]) -> None:
+        """Send the last news and the model to all connected miners, with or without orders, and `say` the results."""
+        ctx = self._ctx
+        skipped = "that and the export" if ctx.stop.is_set() else "that"
+        say(f"sending the model to the miners that want it (Ctrl-C skips {skipped})")
+        await self._await_miners(guests)
         readers = self._readers()
-        model, blobs = await off_loop(_final_model, self._ctx)
-        news = await self._sealed([*readers], "ended", model)
-        failures = await asyncio.gather(
-            *(_send_model(*each, blobs) for each in zip(readers.values(), news, strict=True))
-        )
-        for miner, failure in zip(readers, failures, strict=True):
-            if failure:
-                notice(f"{miner} did not get the model: {failure}")
+        own = {miner.hotkey for miner in ctx.collector.miners if miner.own}
+        model, blobs = await off_loop(final_model, ctx)
+        news = await self._sealed([*readers], state, model)
+        results = await asyncio.gather(*(send_model(*each, blobs) for each in zip(readers.values(), news, strict=True)))
+
+        names = Names(await off_loop(ctx.directory.ledger.names))
+        by_failure: dict[str | None, list[str]] = {}
+        for miner, failure in zip(readers, results, strict=True):
+            if miner not in own:
+                by_failure.setdefault(failure, []).append(names.label(miner))
+        if absent := sorted(guests - readers.keys()):
+            by_failure[f"not connected; to send it, {_RESEND}"] = [names.label(miner) for miner in absent]
+        for failure, miners in by_failure.items():
+            say(
+                f"{some_of(miners)} did not get the model: {failure}" if failure else f"{some_of(miners)} got the model"
+            )
+        if not by_failure:
+            say("no other machine is connected, so the model stays on this one")
+
+    async def _await_miners(self, guests: set[Hotkey]) -> None:
+        """Give miners the time to connect after a restart, until all `guests` have, and then to load the base model."""
+        while time.monotonic() < self._returned_by:
+            if guests and guests <= self._readers().keys():
+                break
+            await asyncio.sleep(_POLL_SECONDS)
+        loaded_by = time.monotonic() + _BASE_SECONDS
+        while time.monotonic() < loaded_by:
+            if self._readers().keys() <= {miner.hotkey for miner in self._ctx.collector.miners}:
+                break
+            await asyncio.sleep(_POLL_SECONDS)
 
     async def _sealed(
         self, miners: Sequence[Hotkey], state: RunState, model: FinalModel | None = None
@@ -168,37 +225,3 @@ async def _tell(client: AxonClient, news: Envelope, pause: float = 0.0) -> None:
     with suppress(PeerError):  # the orders show whether the miner is there
         await client.post_news(news)
     await asyncio.sleep(pause)
-
-
-async def _send_model(client: AxonClient, news: Envelope, blobs: Mapping[str, Blob]) -> PeerError | None:
-    """Send the last news and the blobs that the miner asks for, until it asks for none; returns why that failed."""
-    failure = None
-    for _ in range(_ATTEMPTS):
-        try:
-            lacks = [lack for lack in (await client.post_news(news)).lacks if lack.digest in blobs]
-            if not lacks:
-                return None
-            for lack in lacks[: len(blobs)]:
-                await client.put_blob(blobs[lack.digest], lack.have)
-        except PeerError as error:
-            failure = error
-    return failure
-
-
-def _final_model(ctx: RunContext) -> tuple[FinalModel, dict[str, Blob]]:
-    """Return the model that an export of the run has, and its blobs by digest. Blocking."""
-    training, tokenizer = ctx.training, ctx.orders.tokenizer
-    best = training.best.weights if training.best and training.best.state else None
-    chosen = best or training.average or training.versions.on_device()
-    weights = Blob.of(MANIFEST_CODEC, b"", chosen.to("cpu").memory())
-    stated = with_end_of_turn(stored_usage(ctx.directory.path), ctx.corpus.tokenizer)
-    usage = Blob.of(MANIFEST_CODEC, b"", memoryview(msgspec.json.encode(stated)))
-    model = FinalModel(
-        weights=weights.ref,
-        tokenizer=tokenizer.ref if tokenizer else None,
-        end_of_text=ctx.corpus.tokenizer.end_of_text,
-        added_tokens=tuple(ctx.corpus.tokenizer.added),
-        token_roles=ctx.config.model.token_roles,
-        usage=usage.ref,
-    )
-    return model, {blob.ref.digest: blob for blob in (weights, tokenizer, usage) if blob}
