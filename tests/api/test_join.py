@@ -16,7 +16,7 @@ from fedgpt2.api.validator import serve_validator
 from fedgpt2.cli.main import main
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.config.flags import replace_values
-from fedgpt2.errors import PortInUseError, SetupError
+from fedgpt2.errors import FedGPT2Error, PortInUseError, SetupError
 from fedgpt2.identity.links import split_link
 from fedgpt2.settings import auto
 from tests.chat.templates import CHATML
@@ -264,3 +264,18 @@ def test_without_a_run_or_a_whole_link(tmp_path, monkeypatch, capsys, words, sai
     monkeypatch.chdir(tmp_path)
     assert main(words.split()) == 2
     assert said in capsys.readouterr().err
+
+
+def test_the_host_learns_that_its_link_names_another_port_than_it_listens_on(party):
+    public = free_port()
+    assert f":{public}/" in party.host(share=True, address=f"127.0.0.1:{public}")
+    until(lambda: any(f"port {party.port}" in line and str(public) in line for line in party.seen.announced))
+
+
+def test_a_mistyped_file_is_reported_without_lines_about_defaults(tmp_path):
+    seen = Seen()
+    settings = {"model": {"preset": "1x1x4x16"}, "run": {"dir": tmp_path / "run"}, "dashboard": {"port": 0}}
+    data = {"source": str(tmp_path / "mistyped.txt"), "cache": tmp_path / "cache"}
+    with pytest.raises(FedGPT2Error, match="mistyped"):
+        fedgpt2.train(observer=seen, device="cpu", data=data, tokens=1000, **settings)
+    assert not seen.said("--")

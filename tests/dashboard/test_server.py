@@ -23,6 +23,7 @@ from fedgpt2.launch.local_miners import free_ports
 from fedgpt2.ledger.invitations import changing, join_command
 from fedgpt2.ledger.ledger import Ledger
 from fedgpt2.observe.observer import Observer, RunStart
+from fedgpt2.settings import auto
 from fedgpt2.types import Hotkey
 from tests.named import ADA, NAMES, RIVAL, is_harmless
 from tests.records import miner_record, round_record
@@ -178,6 +179,17 @@ async def test_a_port_in_use_does_not_stop_the_run(port):
     async with serve(LiveRun(), Dashboard(port)), watched(Dashboard(port), Notices()) as observer:
         assert isinstance(observer, Notices)
     assert "--dashboard.port" in Notices.lines[0]
+
+
+async def test_a_second_run_announces_a_page_of_its_own_or_why_it_has_none(client, port):
+    shown = Mock(Observer)
+    async with serve(LiveRun(), Dashboard(port)):
+        async with watched(Dashboard(port), shown):
+            assert "--dashboard.port" in shown.announce.call_args.args[0]
+        async with watched(Dashboard(auto(port)), shown) as observer:
+            observer.started(RunStart(run_dir="second"))
+            address = shown.announce.call_args.args[0].split()[-1]
+            assert json.loads((await get(client, f"{address}run"))[1])["start"]["run_dir"] == "second"
 
 
 async def test_a_run_on_disk_is_shown_and_followed(client, port, folder):

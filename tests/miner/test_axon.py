@@ -198,6 +198,15 @@ async def test_a_receipt_with_a_refusal_says_why(rig):
         assert any("refused by" in line and "non_finite: NaN\ufffd)" in line for line in miner.said)
 
 
+async def test_a_round_missed_by_a_download_is_shown_as_that_and_other_timeouts_as_failures(rig):
+    async with rig() as miner:
+        validator = miner.validator()
+        for detail, downloads in (("the state was not there by the deadline; no pay", True), ("no progress", False)):
+            receipt = validator.receipt("0" * 64, validator.order(), status="failed", reason="timed_out", detail=detail)
+            await validator.client.deliver_receipt(receipt)
+            assert ("downloading" in miner.said[-1], "failed" in miner.said[-1]) == (downloads, not downloads)
+
+
 async def test_blobs_no_order_names_are_refused(rig):
     async with rig() as miner:
         validator = miner.validator()

@@ -12,9 +12,9 @@ from rich.console import Console
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.dashboard.live import LiveRun
 from fedgpt2.observe import console, miner_display
-from fedgpt2.observe.board import Board
+from fedgpt2.observe.board import Board, totals_of
 from fedgpt2.observe.console import Live
-from fedgpt2.observe.earlier import read_losses
+from fedgpt2.observe.earlier import read_losses, read_results
 from fedgpt2.observe.miner_display import MinerDisplay
 from fedgpt2.observe.miner_screen import help_line
 from fedgpt2.observe.observer import Both, RunEnd, RunStart
@@ -176,3 +176,64 @@ def test_a_friends_terminal_gets_notices_but_no_routine_and_no_escapes():
     assert "refused" in screen.file.getvalue()
     assert "admitted" not in screen.file.getvalue()
     assert "\x1b" not in screen.file.getvalue()
+
+
+def test_a_friend_that_has_left_is_away_and_shares_no_rank():
+    live = begun(Live(terminal()))
+    first = msgspec.structs.replace(BOB, rank=1)
+    for number, present in enumerate([{ADA.hotkey}, set()], 2):
+        live.miners_connected(present)
+        live.round_done(round_record(number, [first]))
+        assert ("away" in row_of("Ada", live)) == (not present)
+        assert "admitted" in row_of("Bob", live)
+        assert [row_of(name, live).split()[0] for name in ("Bob", "Ada")] == ["1", "2"]
+
+
+@pytest.mark.parametrize("axon", [ADA.axon, "127.0.0.1:2"])
+@pytest.mark.parametrize("order", [1, -1])
+def test_a_miners_counts_go_on_after_a_restart(tmp_path, axon, order):
+    (tmp_path / "rounds.jsonl").write_bytes(b"\n".join(encode_record(round_record(n, [ADA, BOB])) for n in (1, 2, 3)))
+    board = Board()
+    events = [
+        lambda: board.recall_miners(totals_of(read_results(tmp_path, 2))),
+        lambda: board.round_done(round_record(3, [msgspec.structs.replace(ADA, axon=axon)])),
+    ]
+    for event in events[::order]:
+        event()
+    assert {axon: row.statuses["admitted"] for axon, row in board.miners.items()} == {axon: 3, BOB.axon: 2}
+
+
+def test_a_known_miner_has_its_name_before_the_first_round():
+    lines = []
+    live = Live(terminal())
+    both = Both(live, Lines(lines.append))
+    both.started(RunStart(axons=(ADA.axon,), hotkeys={ADA.axon: ADA.hotkey}))
+    both.named(ADA.hotkey, "host")
+    both.waiting(f"waiting for {ADA.axon}")
+    assert ADA.axon not in shown(live) + lines[-1]
+
+
+async def test_the_loss_at_a_stop_reaches_header_and_page():
+    live = Live(terminal())
+    page = LiveRun()
+    begun(Both(live, page)).evaluated_at_stop(1, 3.693)
+    assert "val 3.693" in shown(live)
+    assert [row.val_loss for row in page.history.rounds] == [3.693]
+
+
+def test_a_miner_without_orders_gets_one_notice_until_it_has_really_been_back():
+    board = Board()
+    watch = Watch(ValidatorConfig(), board)
+
+    def notices_after(admitted_rounds, why):
+        board.notices.clear()
+        for left_out in [*[{}] * admitted_rounds, {ADA.hotkey: why}]:
+            plan = PlanRecord(limit="time", forecast=ForecastRecord(seconds=1, alone=1, left_out=left_out))
+            watch.round_done(round_record(1, [BOB] if left_out else [ADA, BOB], plan=plan))
+        return sum(why in line for line in board.notices)
+
+    assert notices_after(0, "too slow at 1.6 Mbit/s") == 1
+    assert notices_after(0, "too slow at 0.206 Mbit/s") == 0
+    assert notices_after(3, "too slow at 1,200 Mbit/s") == 0
+    assert notices_after(0, "its device is slow") == 1
+    assert notices_after(50, "too slow at 2 Mbit/s") == 1

@@ -149,3 +149,10 @@ async def test_a_stop_does_not_wait_for_the_hub_and_ends_the_download(hub, monke
     for thread in downloads:
         thread.join(TIMEOUT)
     assert not list((tmp_path / "cache").rglob("*.safetensors"))
+
+
+def test_cached_files_draw_no_bars(hub, monkeypatch, capsys):
+    find_model(NAME)
+    monkeypatch.setattr(sys.stderr, "isatty", lambda: True)
+    find_model(NAME)
+    assert capsys.readouterr() == ("", "")

@@ -103,6 +103,7 @@ class TrainConfig(ValidatorConfig):
     """Settings of `fedgpt2 train`: those of a validator, and those of the miners that it starts on this machine."""
 
     validator: ReversePort = ReversePort(port=auto(8089), invite=True)
+    dashboard: Dashboard = Dashboard(port=auto(8090))
     run: Run = Run(patience=3)
     device: str = setting(
         "auto", "cpu, cuda (all GPUs), cuda:N, a list such as cuda:0,cuda:2, mps, or auto", common=True

@@ -90,6 +90,7 @@ class LiveRun(Observer):
     def started(self, start: RunStart) -> None:
         """Store the data of the run."""
         self.history.start = start
+        self.names.recall(start.hotkeys)
         self.state = self._usual
         self._send("reload", None)
 
@@ -112,7 +113,7 @@ class LiveRun(Observer):
         if self.state != self._usual and not outlasts(self.state, record):
             self.waiting(self._usual)
 
-    def evaluated(self, number: int, loss: float) -> None:
+    def evaluated_at_stop(self, number: int, loss: float) -> None:
         """Add the loss to the last round. Those of earlier stops are read from the ledger with their rounds."""
         rounds = self.history.rounds
         if rounds and (last := rounds[-1]).round == number:

@@ -13,12 +13,13 @@ from fedgpt2.config import Dashboard
 from fedgpt2.dashboard.history import History
 from fedgpt2.dashboard.live import LiveRun
 from fedgpt2.dashboard.server import serve
-from fedgpt2.errors import SetupError
+from fedgpt2.errors import PortInUseError, SetupError
 from fedgpt2.event_loop import Stop, Stopped, off_loop, until_stopped
 from fedgpt2.ledger.ledger import Ledger
 from fedgpt2.ledger.stop_losses import records_with_stop_losses
 from fedgpt2.observe.observer import Both, Observer, RunStart
 from fedgpt2.protocol.round_record import RoundRecord
+from fedgpt2.settings import Auto
 from fedgpt2.types import Hotkey
 
 __all__ = ["show_run", "watched"]
@@ -33,19 +34,30 @@ async def watched(
     """Serve the live page; yields an observer that passes all events to it and to `shown`.
 
     `opened` gets the address of the page when the run is set up.
-    If the page cannot be served, a notice says so. Then, and with port 0, `shown` itself is yielded.
+    If the page cannot be served, a lasting line says so. Then, and with port 0, `shown` itself is yielded.
     """
     async with AsyncExitStack() as stack:
         run = _TrainedRun()
         observer = shown
         if config.port:
             try:
-                address = await stack.enter_async_context(serve(run, config))
+                address = await _serve_somewhere(run, config, stack, shown)
                 run.set_up = partial(_announce, address, shown, opened)
                 observer = Both(shown, run)
             except SetupError as error:
-                shown.notice(f"no live page: {error}")
+                shown.announce(f"no live page: {error}")
         yield observer
+
+
+async def _serve_somewhere(run: LiveRun, config: Dashboard, stack: AsyncExitStack, shown: Observer) -> str:
+    """Serve the page until `stack` is closed, and return its address. A default port in use gives way to a free one."""
+    try:
+        return await stack.enter_async_context(serve(run, config))
+    except PortInUseError:
+        if not isinstance(config.port, Auto):
+            raise
+    shown.announce(f"port {config.port} is in use, perhaps by another run, so this run's page has another address")
+    return await stack.enter_async_context(serve(run, Dashboard(0, config.host)))
 
 
 def _announce(address: str, shown: Observer, opened: Callable[[str], None] | None) -> None:

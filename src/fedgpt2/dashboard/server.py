@@ -89,9 +89,10 @@ class InvitationData(Struct, frozen=True):
 async def serve(run: LiveRun, config: Dashboard) -> AsyncIterator[str]:
     """Serve the page of `run`; yields its address. Raises PortInUseError, or SetupError if it cannot listen."""
     token = "" if is_loopback(config.host) else await off_loop(_token)
-    pages = _Pages(run, token, f"fedgpt2-{config.port}")
+    pages = _Pages(run, token)
     server = Server(pages.app(), config.host, config.port, "--dashboard.port")
     await server.start()
+    pages.cookie = f"fedgpt2-{server.port}"
     try:
         yield f"http://{host_and_port(reachable(config.host), server.port)}/" + (f"?token={token}" if token else "")
     finally:
@@ -114,11 +115,10 @@ def explanations() -> dict[str, object]:
 class _Pages:
     """The handlers of all requests."""
 
-    def __init__(self, run: LiveRun, token: str, cookie: str) -> None:
-        """`cookie`: name of the cookie; it must differ by port, because browsers send a cookie to all ports."""
+    def __init__(self, run: LiveRun, token: str) -> None:
         self._run = run
         self._token = token
-        self._cookie = cookie
+        self.cookie = "fedgpt2"  # its name; `serve` adds the port, because browsers send a cookie to all ports
         self._assets = assets()
 
     def app(self) -> web.Application:
@@ -147,10 +147,10 @@ class _Pages:
             return await handler(request)
         if self._allows(request.query.get("token", "")):
             found = web.HTTPFound(request.path)
-            found.set_cookie(self._cookie, self._token, httponly=True, samesite="Lax")
+            found.set_cookie(self.cookie, self._token, httponly=True, samesite="Lax")
             raise found
         bearer = request.headers.get("Authorization", "").removeprefix("Bearer ")
-        if not self._allows(request.cookies.get(self._cookie, bearer)):
+        if not self._allows(request.cookies.get(self.cookie, bearer)):
             raise web.HTTPForbidden(text="open the address that the validator printed, with its token\n")
         authenticated(request)
         return await handler(request)

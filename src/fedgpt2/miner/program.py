@@ -192,7 +192,17 @@ async def serve(
     metrics = MinerMetrics()
     with hardware.device_errors(context.trainer.device):
         memory = await off_loop(hardware.usable_memory, context.trainer.device)
-    miner = Miner(context, journal, config.limits, say, metrics, config.model.shape, memory, routine=screen.routine)
+    miner = Miner(
+        context,
+        journal,
+        config.limits,
+        say,
+        metrics,
+        config.model.shape,
+        memory,
+        routine=screen.routine,
+        waiting=screen.waiting,
+    )
     miner.bases = Bases(config, context.trainer, memory, say)
     called = _called(config)
     # on a subnet, nobody is accepted until the chain has named its validators

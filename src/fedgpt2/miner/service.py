@@ -29,6 +29,7 @@ from fedgpt2.miner.turns import Run, Turns
 from fedgpt2.miner.workspace import Workspace
 from fedgpt2.miner.workspaces import Workspaces
 from fedgpt2.model.hardware import physical_memory
+from fedgpt2.observe.exclusions import Exclusions
 from fedgpt2.observe.text import Phase, many
 from fedgpt2.protocol.messages import NO_RUN, Accepted, Envelope, Order, Receipt, WorkStatus
 from fedgpt2.protocol.tensors import work_id
@@ -43,6 +44,7 @@ _STOP_SECONDS = 3.0  # longest wait for a cancelled computation; while it still 
 _HOLD_SECONDS = 10.0  # for orders of another validator; but never while the current order is being computed
 _TURN_SECONDS = 3.0  # for orders of the same validator; even while the current order is being computed
 
+_NO_WEIGHTS_YET = "the state was not there by the deadline"  # as validators put it in a receipt
 _WAIT_SECONDS = 5.0  # longest delay of the response to a repeated order that waits; validators allow 10 s
 _TICK = 0.05  # seconds between two checks whether its turn has come
 
@@ -61,11 +63,13 @@ class Miner:
         device_memory: int | None = None,
         *,
         routine: Callable[[str], None] | None = None,
+        waiting: Callable[[str], None] | None = None,
     ) -> None:
         """`say` prints a line for the operator; `only`: the one model size that the miner accepts, None for any.
 
         `device_memory`: the bytes that it can use on its device, if that is not the host.
         `routine` replaces `say` for the lines about rounds that go as usual.
+        `waiting` replaces it for the lines about rounds that go on while the miner downloads the weights.
         """
         self.failed: asyncio.Future[None] = asyncio.get_running_loop().create_future()  # error that ends the program
         self.turns = Turns()
@@ -79,6 +83,8 @@ class Miner:
         self._limits = limits
         self._only = only
         self._say = say
+        self._waiting = waiting or say
+        self._exclusions = Exclusions()
         self._routine = routine or say
         self._metrics = metrics
         self._workspaces = Workspaces(limits.header_bytes, context.trainer.device)
@@ -246,19 +252,31 @@ class Miner:
         if receipt.receiver != self.hotkey:
             raise Refused(Reason.WRONG_RECEIVER, f"the receipt is for {receipt.receiver[:60]}")
         if receipt.run_id == NO_RUN:
-            self._say(printable(f"validator {caller[:12]} has no orders for this miner: {receipt.detail}"))
+            say = self._say if self._exclusions.is_news(caller, receipt.detail or "") else self._routine
+            say(printable(f"validator {caller[:12]} has no orders for this miner: {receipt.detail}"))
             return
         if await off_loop(self._journal.keep_receipt, envelope, receipt.run_id):  # False if it was stored before
-            why = ": ".join(filter(None, (receipt.reason, receipt.detail)))
-            status = printable(f"{receipt.status} by {caller[:12]}{f' ({why})' if why else ''}")
             self._metrics.count_receipt(receipt)
-            say = self._routine if receipt.status == "admitted" else self._say
-            say(f"round {receipt.round}: {status}, weight {receipt.weight:.3f} in the aggregate")
+            self._show_receipt(receipt, caller)
         for job in self._jobs(caller):
             if job.plan.work_id == receipt.work_id:
                 await self._drop(job)
         if self._context.trainer.local is not None:  # after the job has ended, because it saves the state
             await off_loop(self._context.trainer.local.take_receipt, receipt)
+
+    def _show_receipt(self, receipt: Receipt, caller: Hotkey) -> None:
+        """Show the result of an order. A round that did not wait for the miner's download is no failure to report."""
+        if receipt.reason == Reason.TIMED_OUT and (receipt.detail or "").startswith(_NO_WEIGHTS_YET):
+            self._waiting(f"downloading the weights; round {receipt.round} went on without this machine")
+            return
+        why = ": ".join(filter(None, (receipt.reason, receipt.detail)))
+        status = printable(f"{receipt.status} by {caller[:12]}{f' ({why})' if why else ''}")
+        line = f"round {receipt.round}: {status}, weight {receipt.weight:.3f} in the aggregate"
+        if receipt.status == "admitted":
+            self._exclusions.admitted(caller)
+            self._routine(line)
+        else:
+            self._say(line)
 
     async def close(self) -> None:
         """Refuse new orders, cancel the current job and wait a few seconds for it; save the state for local steps."""

@@ -14,10 +14,10 @@ from rich.progress_bar import ProgressBar
 from rich.table import Table
 from rich.text import Text
 
-from fedgpt2.observe.board import Board, MinerStats
+from fedgpt2.observe.board import Board, MinerStats, totals_of
 from fedgpt2.observe.chart import loss_chart
 from fedgpt2.observe.display import BAR_WIDTH, Display
-from fedgpt2.observe.earlier import read_losses
+from fedgpt2.observe.earlier import read_losses, read_results
 from fedgpt2.observe.observer import Observer, RunEnd, RunStart
 from fedgpt2.observe.text import (
     closing_line,
@@ -81,11 +81,13 @@ class Live(Display, Observer):
     def _recall(self, start: RunStart) -> None:
         try:
             earlier = read_losses(Path(start.run_dir), start.resumed_after)
+            miners = totals_of(read_results(Path(start.run_dir), start.resumed_after))
         except (OSError, msgspec.DecodeError) as error:
             self.notice(f"earlier rounds are not shown: {error}")
             return
         with self._lock:
             self.board.recall(earlier)
+            self.board.recall_miners(miners)
 
     def waiting(self, message: str) -> None:
         """Show what the run waits for."""
@@ -99,10 +101,15 @@ class Live(Display, Observer):
         with self._lock:
             self.board.round_done(record)
 
-    def evaluated(self, number: int, loss: float) -> None:
+    def evaluated_at_stop(self, number: int, loss: float) -> None:
         """Show the loss in the header and the chart."""
         with self._lock:
-            self.board.evaluated(number, loss)
+            self.board.evaluated_at_stop(number, loss)
+
+    def miners_connected(self, hotkeys: Collection[Hotkey]) -> None:
+        """Show the other miners as away."""
+        with self._lock:
+            self.board.miners_connected(hotkeys)
 
     def notice(self, line: str) -> None:
         """Show the notice below the miners, until newer ones replace it."""
@@ -223,8 +230,12 @@ def miners_table(board: Board, width: int, most: int | None = None, awaited: Col
 
     When the run is over, their places replace their ranks. `awaited`: the hotkeys for which the round waits.
     """
-    miners = sorted(board.miners.values(), key=lambda each: (board.places.get(each.hotkey, math.inf), rank_key(each)))
-    rows = [_cells(miner, board, awaited) for miner in miners[:most]]
+    ranks = board.ranks()
+    miners = sorted(
+        board.miners.values(),
+        key=lambda each: (board.places.get(each.hotkey, math.inf), ranks.get(each.axon, math.inf)),
+    )
+    rows = [_cells(miner, ranks.get(miner.axon), board, awaited) for miner in miners[:most]]
     table = Table(box=None, pad_edge=False, header_style="dim")
     shown = _shown(rows, width)
     for name in shown:
@@ -266,12 +277,11 @@ def _rating(row: MinerRecord | None) -> str:
     return f"{row.rating:.1f}±{row.sigma:.1f}"
 
 
-def _cells(miner: MinerStats, board: Board, awaited: Collection[str]) -> dict[str, Text]:
+def _cells(miner: MinerStats, rank: int | None, board: Board, awaited: Collection[str]) -> dict[str, Text]:
     """Return the cells of a miner's row, by column."""
-    rank = miner.last.rank if miner.last else None
     position = board.places.get(miner.hotkey) if board.places else rank
     status = "awaited" if miner.hotkey in awaited else miner.now
-    verified = miner.last.verified_tokens if miner.last else None
+    verified = miner.verified
     reasons = ", ".join(f"{reason} {times}x" for reason, times in miner.reasons.items())
     label = board.names.label(miner.hotkey, miner.axon)
     key = short_key(miner.hotkey)

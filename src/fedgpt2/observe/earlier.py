@@ -1,11 +1,12 @@
-"""Read the losses from before a restart, so that the console's chart shows the whole run."""
+"""Read the rounds from before a restart, so that the console's chart and table show the whole run."""
 
+from collections.abc import Iterator
 from itertools import islice
 from pathlib import Path
 
 import msgspec
 
-__all__ = ["RoundLosses", "read_losses"]
+__all__ = ["MinerResult", "RoundLosses", "read_losses", "read_results"]
 
 
 class RoundLosses(msgspec.Struct, frozen=True):
@@ -14,6 +15,40 @@ class RoundLosses(msgspec.Struct, frozen=True):
     round: int
     train_loss: float | None = None
     val_loss: float | None = None
+
+
+class _Work(msgspec.Struct, frozen=True):
+    total: int | None = None
+
+
+class MinerResult(msgspec.Struct, frozen=True):
+    """The fields of a `MinerRecord` in rounds.jsonl that the console adds up."""
+
+    hotkey: str
+    axon: str
+    status: str
+    reason: str | None = None
+    tokens: int = 0
+    weight: float = 0.0
+    bytes_down: int = 0
+    bytes_up: int = 0
+    work: _Work | None = None
+
+    @property
+    def verified_tokens(self) -> int | None:
+        """The miner's verified tokens since round 1; None if they were not counted."""
+        return self.work.total if self.work else None
+
+
+class _RoundResults(msgspec.Struct, frozen=True):
+    miners: tuple[MinerResult, ...] = ()
+
+
+def read_results(run_dir: Path, rounds: int) -> Iterator[MinerResult]:
+    """Yield the results of all orders in a run's first `rounds`. Blocking. Raises OSError or msgspec.DecodeError."""
+    with (run_dir / "rounds.jsonl").open("rb") as lines:
+        for line in islice(lines, rounds):
+            yield from msgspec.json.decode(line, type=_RoundResults).miners
 
 
 def read_losses(run_dir: Path, rounds: int) -> list[RoundLosses]:

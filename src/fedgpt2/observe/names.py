@@ -60,6 +60,10 @@ class Names:
         for miner in miners:
             self._hotkeys[miner.axon] = miner.hotkey
 
+    def recall(self, hotkeys: Mapping[str, Hotkey]) -> None:
+        """Note the miners' hotkeys by address from before a restart, for the lines before the first round."""
+        self._hotkeys.update(hotkeys)
+
     def awaited(self, message: str) -> tuple[str, list[str]]:
         """Return a message of `Observer.waiting` with labels for the miners that it lists, and their hotkeys."""
         hotkeys = []

@@ -1,5 +1,7 @@
 """The events that a validator reports during a run, and the base class of the observers that receive them."""
 
+from collections.abc import Collection
+
 from msgspec import Struct
 
 from fedgpt2.protocol.round_record import RoundRecord
@@ -25,6 +27,7 @@ class RunStart(Struct, frozen=True, kw_only=True):
     unigram_loss: float | None = None  # of simple models of the same text, in nats per token; None if not computed
     bigram_loss: float | None = None
     text_tokens: int = 0  # of one pass over the text for training; 0 if not known
+    hotkeys: dict[str, Hotkey] = {}  # by axon, of the miners that are known from before this start
 
 
 class RunEnd(Struct, frozen=True, kw_only=True):
@@ -65,11 +68,14 @@ class Observer:
     def named(self, hotkey: Hotkey, name: str) -> None:
         """Called when a miner connects, with its name after `clean_name`, which may be empty; `event` is not called."""
 
-    def evaluated(self, number: int, loss: float) -> None:
+    def evaluated_at_stop(self, number: int, loss: float) -> None:
         """Called with a validation loss that was measured at a stop after round `number`; `event` is not called.
 
         No record has that loss, so a resumed run reports it again after `started`.
         """
+
+    def miners_connected(self, hotkeys: Collection[Hotkey]) -> None:
+        """Called before `round_done` with the miners that are connected to a leader; `event` is not called."""
 
     def finished(self, end: RunEnd) -> None:
         """Called when the run has ended without an error."""
@@ -94,10 +100,15 @@ class Both(Observer):
         for observer in self._observers:
             observer.named(hotkey, name)
 
-    def evaluated(self, number: int, loss: float) -> None:
+    def evaluated_at_stop(self, number: int, loss: float) -> None:
         """Pass on the loss."""
         for observer in self._observers:
-            observer.evaluated(number, loss)
+            observer.evaluated_at_stop(number, loss)
+
+    def miners_connected(self, hotkeys: Collection[Hotkey]) -> None:
+        """Pass on the miners."""
+        for observer in self._observers:
+            observer.miners_connected(hotkeys)
 
     def event(self, name: str, value: object) -> None:
         """Pass on an event."""

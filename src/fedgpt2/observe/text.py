@@ -196,6 +196,7 @@ class Lines(Observer):
     def started(self, start: RunStart) -> None:
         """Write a line about the run, and one with the losses of simple models for comparison."""
         self._progress = Progress(start)
+        self._names.recall(start.hotkeys)
         resumed = f", resuming after round {start.resumed_after}" if start.resumed_after else ""
         miners = f", {many(len(start.axons), 'miner')}" if start.axons else ""  # on a subnet, they are found later
         model = model_words(start)

@@ -56,7 +56,9 @@ def find_model(
         return folder
     if progress is None and not sys.stderr.isatty():
         progress = _unshown
-    folder = _download(name, [weights.SINGLE, weights.INDEX], progress, revision)
+    # the hub would draw its bars for cached files, too
+    is_cached = any((folder / file).is_file() for file in (weights.SINGLE, weights.INDEX))
+    folder = _download(name, [weights.SINGLE, weights.INDEX], progress or (_unshown if is_cached else None), revision)
     if not any(folder.glob("*.safetensors*")) and "transformers_weights" not in config:
         raise weights.only_pickles(name, "FOLDER")
     missing = [file for file in weights.weight_files(folder, config) if not (folder / file).is_file()]

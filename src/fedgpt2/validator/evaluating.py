@@ -29,7 +29,7 @@ async def evaluate_round(
             await now.work("evaluate", best.keep, await until_stopped(ctx.stop, comparing))
     except Stopped:
         return None, None
-    sample = await now.work("evaluate", evaluation.sample, ctx.corpus.tokenizer) if with_sample else None
+    sample = await now.work("evaluate", evaluation.sample, ctx.corpus.tokenizer, ctx.report) if with_sample else None
     return loss, sample
 
 
@@ -48,7 +48,7 @@ async def evaluate_latest(ctx: RunContext, observer: Observer) -> None:
     observer.announce(f"round {at.round} is saved; evaluating its weights (Ctrl-C skips that and the export)")
     loss = await off_loop(training.evaluation.loss, ctx.report)
     observer.announce(f"the weights after round {at.round} have a validation loss of {loss_text(loss)}")
-    observer.evaluated(at.round, loss)
+    observer.evaluated_at_stop(at.round, loss)
     state = await off_loop(best.compare, at, ctx.report, loss, training.optimizer.steps)
     if not state.later:
         await off_loop(best.keep, state)

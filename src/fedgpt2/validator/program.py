@@ -10,6 +10,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 
 import torch
+from msgspec import structs
 
 from fedgpt2.chain.subnet import Subnet, open_subnet, poll
 from fedgpt2.chat.template import ChatTemplate
@@ -31,6 +32,7 @@ from fedgpt2.observe.observer import Both, Observer
 from fedgpt2.observe.text import announced, report_progress
 from fedgpt2.plan.schedule import most_windows
 from fedgpt2.pretrained.folder import sized
+from fedgpt2.protocol.round_record import RoundRecord
 from fedgpt2.validator.context import RunContext
 from fedgpt2.validator.direct.switch import OwnMachine, Switch
 from fedgpt2.validator.evaluating import evaluate_latest
@@ -40,7 +42,7 @@ from fedgpt2.validator.miners.invitation import public_place
 from fedgpt2.validator.miners.news import Newsroom
 from fedgpt2.validator.miners.outage import NoGradientError
 from fedgpt2.validator.miners.payment import Payment
-from fedgpt2.validator.miners.ports import addresses_of, open_listener
+from fedgpt2.validator.miners.ports import addresses_of, forwarding_line, open_listener
 from fedgpt2.validator.miners.survey import ask_miners, grace_seconds
 from fedgpt2.validator.miners.tenure import ALONE, Tenure
 from fedgpt2.validator.parts import build_context, check_names, check_sequence, most_miners, run_end, run_start
@@ -148,8 +150,6 @@ async def lead(
     try:
         async with announced("loading the model", observer.waiting):
             config = replace(config, model=await until_stopped(stop, off_loop(sized, config.model, config.lora)))
-        for line in await off_loop(change_notices, config):
-            observer.notice(line)
         typed = config
         config = await off_loop(resolve_for_run, config)
         with device_errors(device):
@@ -176,6 +176,8 @@ async def _train(
         async with announced("reading the data set", observer.waiting) as progress:
             corpus = await until_stopped(stop, off_loop(open_text, config, progress))
         stack.push_async_callback(off_loop, corpus.close)
+        for line in await off_loop(change_notices, typed):  # only now, or they would bury a mistyped file name
+            observer.notice(line)
         check_sequence(config, corpus.manifest)
         loopback = all(address.loopback for address in addresses) and subnet is None
         signer = Signer(await off_loop(open_hotkey, config.wallet, create=loopback, notice=observer.notice))
@@ -253,6 +255,8 @@ async def _train_on(
             opening as port,
             connected_miners(config, port, signer, directory, lease, observer, tenure) as (collector, discovery),
         ):
+            if port and (forwarding := forwarding_line(config, port.port)):
+                observer.announce(forwarding)
             parts = config, directory, training, corpus, signer, collector, report, stop, tenure.term
             ctx = await until_stopped(stop, off_loop(build_context, *parts))
             del training, parts  # `Switch` must be able to free the buffers
@@ -260,7 +264,7 @@ async def _train_on(
                 ctx.listener = listener
                 ctx.mirror = _mirror(ctx, observer)
                 ctx.speculator = Speculator(discovery.shared) if discovery.shared else None
-                await _report_start(ctx, addresses, done, observer)
+                await _report_start(ctx, addresses, done, observer, leadership.machine)
                 if subnet:
                     payment = Payment(subnet, signer, addresses, discovery, ctx.ranking, observer.notice)
                     collector.spawn(poll(subnet, payment.update, observer.notice))
@@ -293,16 +297,29 @@ async def _load(
         return training, await off_loop(directory.resume, config, training, observer.notice)
 
 
+class _Attendance(Observer):
+    """Tells an observer with each round which miners are connected; a record need not name those without an order."""
+
+    def __init__(self, ctx: RunContext, observer: Observer) -> None:
+        self._collector = ctx.collector
+        self._observer = observer
+
+    def round_done(self, record: RoundRecord) -> None:
+        del record
+        self._observer.miners_connected({miner.hotkey for miner in self._collector.miners})
+
+
 async def _run(
     ctx: RunContext, done: int, discovery: Discovery, observer: Observer, leadership: Leadership
 ) -> int | None:
     """Run the rounds, save the last one, and tell the miners of the end; returns as `run_rounds` does."""
     newsroom = Newsroom(ctx, done, discovery.readers)
     switch = Switch(ctx, leadership.machine, discovery, observer) if leadership.machine else None
+    told = Both(_Attendance(ctx, observer), Both(observer, newsroom))
     keep = ctx.config.checkpoint.keep
     async with aclosing(switch) if switch else nullcontext():
         try:
-            unfinished = await run_rounds(ctx, done, Both(observer, newsroom), switch=switch)
+            unfinished = await run_rounds(ctx, done, told, switch=switch)
         except (CorpusError, NoGradientError, NoMinersError):  # raised before a step, so the weights are committed
             await off_loop(ctx.directory.save_last, ctx.training, keep)
             raise
@@ -323,13 +340,20 @@ def _mirror(ctx: RunContext, observer: Observer) -> Mirror | None:
     return Mirror(store, config.mirror.url, ctx.directory.run_id, limit, observer.notice, ctx.collector.spawn)
 
 
-async def _report_start(ctx: RunContext, addresses: Sequence[Address], done: int, observer: Observer) -> None:
+async def _report_start(
+    ctx: RunContext, addresses: Sequence[Address], done: int, observer: Observer, machine: OwnMachine | None
+) -> None:
     """Tell the observer of the run, and from now on what its rounds wait for."""
     start = await off_loop(run_start, ctx, [str(address) for address in addresses], done)
     await off_loop(ctx.directory.ledger.set_meta, {"text_tokens": str(start.text_tokens)})  # for the page
-    observer.started(start)
+    hotkeys = await off_loop(ctx.directory.ledger.axon_keys)
+    if machine:  # its port may be a new one; it was the first to take its name
+        names = await off_loop(ctx.directory.ledger.names)
+        if host := next((hotkey for hotkey, name in names.items() if name == machine.name), None):
+            hotkeys[machine.axon] = host
+    observer.started(structs.replace(start, hotkeys=hotkeys))
     for number, loss in (await off_loop(read_stop_losses, ctx.directory.ledger)).items():
-        observer.evaluated(number, loss)
+        observer.evaluated_at_stop(number, loss)
     ctx.collector.spawn(report_progress(ctx.collector.phase, observer.waiting))
 
 

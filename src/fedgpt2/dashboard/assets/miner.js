@@ -2,6 +2,7 @@
 
 import { RatingChart, ratingTitle } from "./charts.js";
 import { count, fixed, h, many, percent, seconds, short, volume } from "./dom.js";
+import { ranks } from "./figures.js";
 import { audited, credit, creditTitle, isolated } from "./miners.js";
 import { judged } from "./run.js";
 
@@ -48,7 +49,7 @@ export class MinerPage {
     this.rating.parentNode.hidden = miner.percent && !verified; // without audits, there is no estimate
     const tiles = [
       [creditTitle(verified), count(credit(miner, verified)), "since round 1"],
-      ["Rank", miner.rank === null ? "–" : String(miner.rank), `of ${many(run.miners.size, "miner")}, by recent work`],
+      ["Rank", String(ranks([...run.miners.values()]).get(miner.hotkey) ?? "–"), `of ${many(run.miners.size, "miner")}, by recent work`],
       ["Pay", miner.pay === null ? "–" : percent(miner.pay), miner.pay_sentence ?? "share of the payout"],
       ["Admitted", String(miner.admitted), `${miner.refused} refused, ${miner.failed} failed`],
       ["Transferred", volume(miner.bytes_down), `received; ${volume(miner.bytes_up)} sent`],

@@ -1,6 +1,7 @@
 // The table of all miners, and the invitation for further ones.
 
 import { count, h, many, seconds, short, volume } from "./dom.js";
+import { ranks } from "./figures.js";
 import { fetchJson, judged } from "./run.js";
 
 const SHOWN = 50; // miners listed at a time
@@ -48,9 +49,10 @@ export class Miners {
   update(run) {
     this.run = run;
     const placed = (run.over || !run.data.now) && audited([...run.miners.values()]); // no `now`: a run on disk
+    const ranked = ranks([...run.miners.values()]);
     const rows = [...run.miners.values()]
       .sort((a, b) => credit(b, true) - credit(a, true) || a.rank - b.rank)
-      .map((row, i) => ({ ...row, position: placed ? i + 1 : row.rank }));
+      .map((row, i) => ({ ...row, position: placed ? i + 1 : ranked.get(row.hotkey) }));
     this.heads[0].firstChild.textContent = placed ? "Place" : "Rank";
     this.heads.forEach((head, i) => head.setAttribute("aria-sort", i === this.sorted ? "ascending" : "none"));
     const verified = audited(rows);

@@ -2,6 +2,7 @@
 
 import { LossChart, RatingChart, ratingTitle } from "./charts.js";
 import { count, fixed, h, many, percent, roughly, seconds, volume } from "./dom.js";
+import { lossTile } from "./figures.js";
 import { Invitation, Miners, audited } from "./miners.js";
 import { STATIC } from "./run.js";
 
@@ -20,15 +21,12 @@ class Tiles {
   update({ data, over }) {
     const recent = data.rounds.slice(-RECENT);
     const last = recent.at(-1);
-    const loss = data.rounds.findLast((row) => row.val_loss !== null)?.val_loss ?? data.initial_loss;
-    const unigram = data.start.unigram_loss;
-    const below = loss && unigram ? `${fixed(Math.abs(unigram - loss), 2)} ${loss < unigram ? "below" : "above"} a unigram model` : "nats per token";
     const computing = mean(recent.map((row) => row.computing).filter((share) => share !== null));
     const { tokens, epochs, speed, speedup } = data.pace;
     const left = over ? 0 : data.pace.seconds_left;
     const until = data.start.rounds ? `of ${data.start.rounds}` : data.start.tokens ? `until ${count(data.start.tokens)} tokens` : "until stopped";
     const tiles = [
-      ["Validation loss", fixed(loss, 3), below],
+      lossTile(data),
       ["Round", last ? String(last.round) : "–", left ? `${until}; ${seconds(left)} left` : until],
       ["Miners", last ? `${last.admitted} of ${last.admitted + last.refused + last.failed}` : "–", last ? `admitted in round ${last.round}${last.f ? `; the aggregation tolerates ${many(last.f, "hostile one")}` : ""}` : "none has answered yet"],
       ["Tokens per second", speed ? count(speed) : "–", `${count(tokens)} tokens so far${epochs >= 0.01 ? `, ${fixed(epochs, 2)} epochs` : ""}`],

@@ -60,7 +60,7 @@ class Newsroom(Observer):
         self._progress.add(record)
         self._recent.append(record)
 
-    def evaluated(self, number: int, loss: float) -> None:
+    def evaluated_at_stop(self, number: int, loss: float) -> None:
         """Note the loss for the last news."""
         del number
         self._val_loss = loss

@@ -11,7 +11,7 @@ from fedgpt2.link.reverse import ReverseListener
 from fedgpt2.settings import Auto
 from fedgpt2.types import Hotkey
 
-__all__ = ["addresses_of", "open_listener"]
+__all__ = ["addresses_of", "forwarding_line", "open_listener"]
 
 
 def addresses_of(config: ValidatorConfig) -> list[Address]:
@@ -36,6 +36,18 @@ def addresses_of(config: ValidatorConfig) -> list[Address]:
     if any(address.connects_itself for address in addresses) and not config.validator.port:
         raise UsageError("--axons names a miner that connects itself; choose a port for it with --validator.port")
     return addresses
+
+
+def forwarding_line(config: ValidatorConfig, port: int) -> str | None:
+    """Return a line for the operator if `--validator.address` names another port than the `port` that listens."""
+    if not config.validator.address:
+        return None
+    place = checked_place(config.validator.address, "--validator.address")
+    line = f"this machine listens on port {port}, so {place} must be forwarded to that port"
+    if "/" in place:  # a reverse proxy
+        return line
+    public = parse(place).port
+    return None if public == port else f"{line}; --validator.port {public} listens on port {public} instead"
 
 
 @asynccontextmanager

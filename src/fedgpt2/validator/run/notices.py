@@ -6,13 +6,13 @@ from fedgpt2 import codec
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.config.conditions import REMOTE, may_share_memory
 from fedgpt2.errors import Culprit
+from fedgpt2.observe.exclusions import Exclusions
 from fedgpt2.observe.observer import Observer
 from fedgpt2.observe.text import loss, many
 from fedgpt2.plan.forecast import Exchange
 from fedgpt2.plan.planner import DEADLINE_SHARE
 from fedgpt2.plan.schedule import Position, learning_rate
 from fedgpt2.protocol.round_record import Limit, PlanRecord, RoundRecord, TransferRecord
-from fedgpt2.types import Hotkey
 from fedgpt2.validator.run.lora_advice import link_advice
 from fedgpt2.validator.step.checkpoint_state import Best
 from fedgpt2.ways import all_ways, way_of
@@ -59,7 +59,7 @@ class Watch:
         self._limits: Counter[Limit] = Counter()
         self._choices: str | None = None
         self._way = _GRADIENTS
-        self._left_out: set[Hotkey] = set()
+        self._exclusions = Exclusions()
         self._slow_sends = 0  # rounds that bear out the planner's advice on the uplink
         self._about_settings: set[str] = set()
         self._unpaid = 0  # audited rounds
@@ -71,6 +71,9 @@ class Watch:
                 f"{self._config.model.init} has a validation loss of {loss(record.initial_val_loss)}"
             )
         self._observer.round_done(record)
+        for miner in record.miners:
+            if miner.admitted:
+                self._exclusions.admitted(miner.hotkey)
         for line in [
             *self._complaints(record),
             *self._small_orders(record),
@@ -140,7 +143,8 @@ class Watch:
         chosen = record.plan.transfers if record.plan else None
         if not chosen or chosen.down is None or chosen.up is None:
             return []
-        lines = [f"{hotkey}: {why}; it is tried again later" for hotkey, why in chosen.left_out.items()]
+        new = [hotkey for hotkey, why in chosen.left_out.items() if self._exclusions.is_news(hotkey, why)]
+        lines = [f"{hotkey}: {chosen.left_out[hotkey]}; it is tried again later" for hotkey in new]
         before, self._choices = self._choices, _choices(chosen)
         if self._choices != before:
             links = f"most links have at least {chosen.down:,.0f} Mbit/s down and {chosen.up:,.0f} up"
@@ -153,12 +157,13 @@ class Watch:
         forecast = record.plan.forecast if record.plan else None
         if not record.plan or not forecast:
             return []
-        new = [hotkey for hotkey in forecast.left_out if hotkey not in self._left_out]
+        new = [hotkey for hotkey, why in forecast.left_out.items() if self._exclusions.is_news(hotkey, why)]
         lines = [f"{hotkey} gets no orders: {forecast.left_out[hotkey]}" for hotkey in new]
         if new and (advice := link_advice(self._config)) and advice not in self._about_settings:
             self._about_settings.add(advice)
             lines.append(advice)
-        before, self._way, self._left_out = self._way, _way(record.plan), set(forecast.left_out)
+        before = self._way
+        self._way = _way(record.plan)
         if self._way != before:
             lines.append(f"from round {record.round} on, the run trains by {self._way}")
         # The rates of small transfers are mostly noise, so the advice waits until sending really costs time.

@@ -23,6 +23,7 @@ from fedgpt2.model.network import Network, build_network
 from fedgpt2.model.sample import generate
 from fedgpt2.model.state import FlatState
 from fedgpt2.model.tokenizer.base import Tokenizer
+from fedgpt2.pretrained.tokenizer import added_ids
 from fedgpt2.state.versions import WeightVersions
 from fedgpt2.storage.mps import one_at_a_time
 from fedgpt2.types import ModelShape
@@ -32,6 +33,7 @@ __all__ = ["Evaluation", "diverged"]
 
 _LOSS_TOKENS = 4096  # tokens per forward pass
 _SAMPLE_TOKENS = 40
+_QUESTION_CHARACTERS = 200  # of the end of a question that a sample shows
 _GRADIENT_TOKENS = 1024  # tokens per forward and backward pass; more would raise the validator's peak memory
 
 
@@ -70,14 +72,24 @@ class Evaluation:
             return mean_loss(self.network(weights), windows, micro_batch=micro_batch, precision=self.loss_precision)
 
     @one_at_a_time()
-    def sample(self, tokenizer: Tokenizer) -> str:
-        """Return a short text that the broadcast weights write; the random draws are the same each time."""
+    def sample(self, tokenizer: Tokenizer, held_out: Batch | None = None) -> str:
+        """Return a short text that the broadcast weights write; the random draws are the same each time.
+
+        If the sequences `held_out` are conversations, the text is their first question and the model's answer.
+        """
         self._model.bind(self._versions.on_device())
         draws = torch.Generator().manual_seed(0)
-        end = tokenizer.end_of_text
-        tokens = generate(self._model, torch.tensor([end]), _SAMPLE_TOKENS, temperature=0.7, top_k=50, generator=draws)
-        text = tokenizer.decode(takewhile(lambda token: token != end, tokens)).decode(errors="replace")
-        return printable(" ".join(text.split()))
+        question, answer = _first_exchange(held_out)
+        # a template closes the turn with one of its special tokens
+        special = {token for text, token in added_ids(tokenizer).items() if text.strip()}
+        ends = {tokenizer.end_of_text, *[token for token in answer if token in special][-1:]}
+        prompt = torch.tensor(question or [tokenizer.end_of_text])
+        tokens = generate(self._model, prompt, _SAMPLE_TOKENS, temperature=0.7, top_k=50, generator=draws)
+        written = tokenizer.decode(takewhile(lambda token: token not in ends, tokens)).decode(errors="replace")
+        asked = tokenizer.decode(token for token in question if token not in special).decode(errors="replace")
+        if len(asked) > _QUESTION_CHARACTERS:
+            asked = "…" + asked[-_QUESTION_CHARACTERS:]
+        return printable(" ".join(f"{asked} {written}".split()))
 
     def gradient(self, weights: FlatState, windows: BatchLike) -> Tensor:
         """Compute the gradient of the mean loss of `weights` on `windows`; fp32 [d] on the device.
@@ -109,6 +121,19 @@ class Evaluation:
             return self._model if self._model.weights is weights else self._model.bind(weights)
         self._on_host = self._on_host or build_network(self._model.shape, weights)
         return self._on_host.bind(weights)
+
+
+def _first_exchange(batch: Batch | None) -> tuple[list[int], list[int]]:
+    """Return the tokens of the first prompt in a batch and of its answer; both are empty if no loss mask marks one."""
+    if batch is None or batch.learnt is None:
+        return [], []
+    for tokens, learnt, positions in zip(batch.tokens, batch.learnt, batch.positions, strict=True):
+        first = int(learnt.argmax())
+        if first and positions[first - 1]:  # in plain text, only a document's first token is outside the loss
+            start = first - 1 - positions[first - 1]
+            length = len(list(takewhile(bool, learnt[first:])))
+            return tokens[start:first].tolist(), tokens[first : first + length].tolist()
+    return [], []
 
 
 def diverged(what: str) -> SetupError:
