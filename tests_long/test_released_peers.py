@@ -22,7 +22,7 @@ from fedgpt2.protocol.work_log import log_bytes
 
 ROOT = Path(__file__).parents[1]
 ASSETS = ROOT / "src" / "fedgpt2" / "data" / "assets"
-FIRST, SECOND, THIRD, FOURTH = RELEASES = ("0a6a106", "a612d1d", "f459135", "38efb05")
+FIRST, SECOND, THIRD, FOURTH, FIFTH = RELEASES = ("0a6a106", "a612d1d", "f459135", "38efb05", "8fc1136")
 TODAY = "today"
 ROUNDS = 5
 FOLLOWED_ROUNDS = 12  # a follower joins some rounds late
@@ -260,6 +260,28 @@ def test_the_fourth_release_streams_with_a_typed_clip_and_returns_to_gradients_w
     assert not (peers.folder / "copy" / "evidence").exists()
 
 
+@pytest.mark.parametrize("streaming", ["off", "on"])
+def test_a_miner_and_a_follower_of_the_fifth_release_take_part_in_shuffled_epochs(peers, streaming):
+    """The follower comes after a restart, so it gets the first rounds as history."""
+    peers.source = str(write_corpus(peers.folder / "book.txt"))
+    miners = [peers.miner(FIFTH, "old"), peers.miner(TODAY, "new")]
+    flags = ("--round.streaming", streaming, "--model.vocabulary", 300)
+    peers.train(TODAY, miners, *flags, windows=None)
+    follower = peers.follower(FIFTH, miners)
+    last = ROUNDS + FOLLOWED_ROUNDS
+    peers.train(TODAY, miners, *follower.serving, *flags, rounds=last, windows=None)
+    follower.ended()
+
+    rows = peers.rows()
+    assert all("deal" in row for row in rows)
+    assert ("streaming" in rows[-1]["plan"]) == (streaming == "on")
+    assert [miner["status"] for miner in rows[-1]["miners"]] == ["admitted"] * 2
+    assert all(miner["verified_tokens"] > 0 for miner in rows[-1]["miners"])
+    assert [row["model"] for row in peers.rows("copy")] == [row["model"] for row in rows]
+    assert follower.lines(f"round {last}/")  # it has checked rounds, and not only copied them
+    assert not (peers.folder / "copy" / "evidence").exists()
+
+
 def test_a_miner_without_local_steps_is_named_and_the_run_goes_on(peers):
     old, new = peers.miner(FIRST, "old"), peers.miner(TODAY, "new")
     validator = peers.train(TODAY, [old, new], *PROFILES["wan"], needed=1)
@@ -351,4 +373,4 @@ def test_a_released_miner_passes_the_required_checks(peers, release):
     result = json.loads(checking.out)
     assert result["passed"]
     assert result["offers"]["local steps"] == (release != FIRST)
-    assert all(check["passed"] for check in result["checks"]) == (release in (THIRD, FOURTH))
+    assert all(check["passed"] for check in result["checks"]) == (release in (THIRD, FOURTH, FIFTH))

@@ -7,6 +7,7 @@ from bittensor import sp_core
 
 HERE = Path(__file__).parent
 FOURTH = "38efb05-runs"
+FIFTH = "8fc1136-runs"
 ARCHIVES = {
     "first": "0a6a106-first",
     "default": "a612d1d-default",
@@ -19,7 +20,7 @@ ARCHIVES = {
     "trained": FOURTH,
     "llama": FOURTH,
 }
-"""The archive of each run directory."""
+"""The archive of each run directory of the releases before 8fc1136."""
 
 HONEST = ("R0", "R1", "R2", "R3")
 
@@ -44,10 +45,21 @@ FOURTH_FLAGS = {
 }
 """The same for 38efb05. Its `validator` wrote the first of these runs, and its `train` the others."""
 
+FIFTH_ROUNDS = {"direct": 8, "lora": 8, "chats": 8, "streamed": 102}  # the ledger has a summary after round 100
+_TUNING = ("--optimizer.lr", 0.003, "--optimizer.batch", 256, "--gradient.precision", "fp32")
+FIFTH_FLAGS = {
+    "direct": FOURTH_FLAGS["trained"],
+    "lora": (*_TEXT, *_TUNING, "--model.init", "lora-base", "--lora.rank", 2),
+    "chats": (*_TEXT, *_GPT2, *_TUNING, "--data.source", "chats.jsonl", "--model.preset", "1x1x8x64"),
+    "streamed": (*FOURTH_FLAGS["streaming"], "--run.eval_every", 50, "--optimizer.lr", 0.003),
+}
+"""The same for 8fc1136. Its `validator` wrote the last of these runs, and its `train` the others, in direct rounds."""
+
 
 def unpack(name, folder):
     """Unpack an archive into `folder`; returns its run directory."""
-    with tarfile.open(HERE / f"{ARCHIVES[name]}.tar.xz") as archive:
+    stem = FIFTH if name in FIFTH_FLAGS else ARCHIVES[name]
+    with tarfile.open(HERE / f"{stem}.tar.xz") as archive:
         archive.extractall(folder, filter="data")
     return folder / name
 
