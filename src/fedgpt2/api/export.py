@@ -18,6 +18,7 @@ import os
 from collections.abc import Sequence
 from contextlib import closing
 from dataclasses import dataclass
+from itertools import islice
 from pathlib import Path, PurePath
 from typing import Any
 
@@ -104,9 +105,10 @@ def _facts(run: StoredRun, number: int) -> dict[str, Any]:
     """Collect data of the run up to round `number`, as JSON values, without wallets and folders of this machine."""
     with closing(Ledger(run.folder / "ledger.sqlite", reading=True)) as ledger:
         board = Board(names=Names(ledger.names()))
-    for record in run.records():
-        if record.round <= number:
+        trained_tokens = 0  # without void rounds, whose sequences were given out again
+        for record in islice(ledger.records(), number):
             board.round_done(record)
+            trained_tokens += record.progress
     settings = {name: dict(run.facts.get("settings", {}).get(name, {})) for name in _SHAPING}
     settings["data"].pop("cache", None)
     if source := settings["data"].get("source"):
@@ -122,7 +124,7 @@ def _facts(run: StoredRun, number: int) -> dict[str, Any]:
         "settings": settings,
         "rounds": number,
         "rounds_that_kept_the_weights": board.kept,
-        "tokens": board.tokens,
+        "tokens": trained_tokens,
         "bytes_down": board.bytes_down,
         "bytes_up": board.bytes_up,
         "train_loss": [loss for _, loss in board.train[:1] + board.train[-1:]],

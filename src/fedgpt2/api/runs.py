@@ -20,7 +20,7 @@ from fedgpt2.ledger.ledger import Ledger
 from fedgpt2.model.network import Network, build_network
 from fedgpt2.model.state import FlatState
 from fedgpt2.pretrained.bases.origin import restore_base
-from fedgpt2.protocol.messages import ROUNDED_CODEC
+from fedgpt2.protocol.messages import REQUIRED_CODEC, ROUNDED_CODEC
 from fedgpt2.protocol.round_record import RoundRecord
 from fedgpt2.protocol.tensors import model_digest
 from fedgpt2.ranking.rank import Rank
@@ -100,8 +100,10 @@ def _load_weights(run: StoredRun, round_: int | None, bases: Sequence[str]) -> t
         weights.views[tensor].copy_(values)
     with closing(Ledger(run.folder / "ledger.sqlite", reading=True)) as ledger:
         named = ledger.model_after(number)
-    # encode and decode the weights as for miners; the digests and losses in the ledger are those of decoded weights
-    for sent_as in (run.codec, ROUNDED_CODEC):  # a run may have begun with bf16, and gone on with fp32
+    # Encode and decode the weights as for miners; the digests and losses in the ledger are those of decoded weights.
+    # The exact weights come first, as rounding works in place. Streaming sends them whatever the run's codec is, and
+    # a run may have begun with bf16 and gone on with fp32.
+    for sent_as in dict.fromkeys((REQUIRED_CODEC, run.codec, ROUNDED_CODEC)):
         codec.round_trip(codec.get(sent_as, "state"), weights.schema, weights.flat)
         if model_digest(weights.schema, weights.memory(), threads=2) == named:
             break
