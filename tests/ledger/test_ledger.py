@@ -1,6 +1,7 @@
 """The ledger: one transaction a round, an append-only chain, resumes that take rounds back."""
 
 import hashlib
+import sqlite3
 import tracemalloc
 from contextlib import closing
 from pathlib import Path
@@ -362,3 +363,46 @@ def test_names_keep_the_order_in_which_they_were_taken(ledger: Ledger) -> None:
     assert list(names) == [f"key{number}" for number in (12, *range(8, 0, -1), 11, 9)]
     assert (names[Hotkey("key12")], names[Hotkey("key11")], names[Hotkey("key9")]) == ("12 cards", "Ada", "b")
     assert ledger.head == head
+
+
+def test_pruning_keeps_the_summaries_from_which_a_kept_checkpoint_resumes(ledger: Ledger) -> None:
+    for number in range(1, 9):
+        ledger.commit_round(round_record(number), sender=None, summary=None if number % 2 else f"up to {number}")
+    ledger.prune_summaries(oldest_checkpoint=5)
+    for attempt, (number, summary) in enumerate([(8, "up to 8"), (7, "up to 6"), (5, "up to 4"), (3, None)], 1):
+        ledger.commit_resume(number, attempt)
+        assert ledger.summary() == summary
+
+
+def test_a_page_has_only_rounds_that_stand(ledger: Ledger) -> None:
+    for number in range(1, 6):
+        commit(ledger, number)
+    ledger.commit_resume(2, 1)
+    commit(ledger, 3, attempt=1)
+    ledger.commit_checkpoint(3, 1, "round-000003")
+    for after in range(6):
+        for size in (0, 1, 2, 10**15):
+            assert list(ledger.page(after, size)) == list(ledger.records(after))[:size]
+
+
+def test_a_stored_ledger_gets_an_index_so_that_later_rounds_do_not_slow_a_page(ledger: Ledger, tmp_path: Path) -> None:
+    file = tmp_path / "ledger.sqlite"
+
+    def instructions_for_a_page() -> int:
+        counted = []
+        with closing(Ledger(file, reading=True)) as snapshot:
+            snapshot._db.connection.set_progress_handler(lambda: counted.append(1), 1)
+            assert [record.round for record in snapshot.page(0, 2)] == [1, 2]
+            assert snapshot.statements.of(1).head
+        return len(counted)
+
+    for number in (1, 2, 3):
+        commit(ledger, number)
+    short = instructions_for_a_page()
+    with closing(sqlite3.connect(file)) as db, db:
+        db.execute("DROP INDEX entries_by_round")  # as earlier releases stored it
+        insert = "INSERT INTO entries (kind, round, attempt, body, head) VALUES ('round', ?, 0, '', '')"
+        db.executemany(insert, [(number,) for number in range(4, 2000)])
+    assert instructions_for_a_page() > 10 * short  # a reader changes nothing
+    Ledger(file).close()
+    assert instructions_for_a_page() < 2 * short

@@ -57,6 +57,15 @@ async def test_a_restart_reads_no_rounds_before_the_newest_summary(running, open
             build_context(config, directory, training, corpus, SIGNER, None, None, Stop())
 
 
+async def test_summaries_are_removed_with_their_checkpoints(running, config, monkeypatch):
+    config = with_settings(config, checkpoint={"every": 1, "keep": 2})
+    monkeypatch.setattr(summary, "_EVERY", 1)
+    with running(config, {MINERS[0]: answer}) as run:
+        for number in (1, 2, 3):
+            await run_row(run, number, 0)
+        assert run.directory.ledger._db.rows("SELECT round FROM summaries") == [(2,), (3,)]
+
+
 async def test_a_restart_ranks_with_the_same_precision(running, opened, config, monkeypatch):
     monkeypatch.setattr(evaluation, "native_precision", lambda _device: "fp32")
     with running(config, {miner: partial(answer, value=1e-3 * i) for i, miner in enumerate(MINERS[:3], 1)}) as run:

@@ -17,7 +17,6 @@ import re
 from collections.abc import AsyncIterator, Callable, Collection, Iterable, Sequence
 from contextlib import asynccontextmanager, closing, suppress
 from functools import cache
-from itertools import islice
 
 from aiohttp import web
 
@@ -243,7 +242,7 @@ def _past(ledger: Ledger, after: int, most: int, reads: Collection[str]) -> tupl
     rounds: list[PastRound] = []
     size = 0
     with closing(ledger.reader()) as snapshot:
-        for record in islice(snapshot.records(after), most):
+        for record in snapshot.page(after, most):
             signed = snapshot.statements.of(record.round)
             statement = encode(signed.statement) if signed.statement else None
             body = encode_record(shared_record(record, reads))

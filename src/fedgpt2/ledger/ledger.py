@@ -166,6 +166,14 @@ class Ledger:
         with self._db.transaction() as db:
             db.execute("DELETE FROM plans WHERE round BETWEEN ? AND ?", (first, last))
 
+    # --- summaries ---
+
+    def prune_summaries(self, oldest_checkpoint: int) -> None:
+        """Delete the summaries that no resume after round `oldest_checkpoint`, or after a later one, would read."""
+        query = "DELETE FROM summaries WHERE round < (SELECT max(round) FROM summaries WHERE round <= ?)"
+        with self._db.transaction() as db:
+            db.execute(query, (oldest_checkpoint,))
+
     # --- committing ---
 
     def _last(self) -> tuple[int, int, Digest]:
@@ -307,8 +315,23 @@ class Ledger:
         for number, seq in enumerate(self._entries_after(after), after + 1):
             yield self._record(number, seq)
 
+    def page(self, after: int, max_rounds: int) -> Iterator[RoundRecord]:
+        """Yield the records of up to `max_rounds` valid rounds that follow round `after`, in order.
+
+        Unlike `records`, it looks up each round by itself, so the time does not depend on the number of later rounds.
+        Raises RunDirectoryError for a missing or damaged record, and for a ledger of another format.
+        """
+        self._check_format()
+        last = min(after + max_rounds, self.last_round())
+        for number in range(after + 1, last + 1):
+            # a round that a resume has discarded was committed again, so its newest entry is the valid one
+            ((seq,),) = self._db.rows("SELECT max(seq) FROM entries WHERE kind = 'round' AND round = ?", number)
+            if seq is None:
+                raise RunDirectoryError(f"{self._path}: the record of round {number} is missing")
+            yield self._record(number, seq)
+
     def newest(self) -> Iterator[RoundRecord]:
-        """Yield the same records, newest first; the last few are read quickly even in a long run.
+        """Yield the records of all valid rounds, newest first; the last few are read quickly even in a long run.
 
         Raises RunDirectoryError for a damaged record.
         """
@@ -398,7 +421,6 @@ class Ledger:
                 elif name is not None and number <= standing and (among is None or name in among):
                     found.append((number, name))
                     standing = number - 1  # a checkpoint that was written again has two entries
-                    standing = number - 1
         return found
 
     def verify(self, receipts: Iterable[Receipt] = (), *, head: str = "") -> None:

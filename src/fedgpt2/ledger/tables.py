@@ -22,6 +22,8 @@ TABLES = (
     """CREATE TABLE IF NOT EXISTS entries (
     seq INTEGER PRIMARY KEY, kind TEXT NOT NULL CHECK (kind IN ('round', 'resume', 'checkpoint')),
     round INTEGER NOT NULL, attempt INTEGER NOT NULL, checkpoint TEXT, body TEXT NOT NULL, head TEXT NOT NULL)""",
+    # A stored ledger gets this index when it is opened for writing, so no query may require it.
+    "CREATE INDEX IF NOT EXISTS entries_by_round ON entries (round)",
     "CREATE TABLE IF NOT EXISTS conversions (seq INTEGER PRIMARY KEY, body TEXT NOT NULL)",
     """CREATE TABLE IF NOT EXISTS statements (
     seq INTEGER PRIMARY KEY, term INTEGER NOT NULL, head TEXT NOT NULL, statement TEXT)""",

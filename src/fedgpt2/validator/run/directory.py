@@ -262,7 +262,9 @@ class RunDirectory:
         kept = self.ledger.checkpoints(max(1, keep), self._there())
         checkpoints.prune(self.checkpoints, [name for _, name in kept])
         if kept:
-            self.ledger.drop_plans(last=kept[-1][0])
+            oldest, _ = kept[-1]
+            self.ledger.drop_plans(last=oldest)
+            self.ledger.prune_summaries(oldest)
         if self._blobs is not None:
             remove_blobs(self.path / "updates", self._blobs)
 
