@@ -30,8 +30,12 @@ def shared_record(record: RoundRecord, reads: Collection[str]) -> RoundRecord:
     for miner in record.miners:
         work = miner.work and structs.replace(miner.work, total=UNSET, shortfall=UNSET)
         miners.append(structs.replace(miner, work=work, claimed_seconds=UNSET))
-    plan = record.plan and structs.replace(record.plan, streaming=UNSET, forecast=UNSET)
-    deal = record.deal if DEALS in reads else UNSET
+    # A late miner keeps its sequences only in a streaming round, so a follower that checks deals needs that plan too.
+    plan = record.plan and structs.replace(record.plan, forecast=UNSET)
+    deal = record.deal
+    if DEALS not in reads:
+        plan = plan and structs.replace(plan, streaming=UNSET)
+        deal = UNSET
     return structs.replace(record, roster=UNSET, plan=plan, deal=deal, miners=tuple(miners))
 
 
