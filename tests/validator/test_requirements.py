@@ -3,9 +3,12 @@
 from dataclasses import replace
 
 import pytest
+import torch
 
+from fedgpt2.config import Model, Run, ValidatorConfig
+from fedgpt2.config.defaults import resolve
 from fedgpt2.errors import SetupError
-from fedgpt2.validator.run.requirements import Machine, check, look_at, needs, statement
+from fedgpt2.validator.run.requirements import Machine, check, check_direct, check_machine, look_at, needs, statement
 
 BODY = 1_000_000_000
 ADAMW = {"optimizer": 2 * BODY, "vectors": 2, "miners": 4, "checkpoints": 2}
@@ -94,3 +97,11 @@ def test_this_machine_is_looked_at(tmp_path):
     (checkpoint / "model.safetensors").write_bytes(bytes(1 << 22))
     machine = look_at(tmp_path, tmp_path)
     assert machine.run_disk - machine.scratch_disk == 1 << 22
+
+
+def test_the_records_are_stated_and_refuse_no_run(tmp_path):
+    config = resolve(ValidatorConfig(model=Model(preset="tiny"), run=Run(dir=str(tmp_path))))
+    cpu = torch.device("cpu")
+    assert "40.0 MB per 10,000 rounds" in check_direct(config, cpu)
+    assert "add about 3.8 GB" in check_machine(replace(config, rounds=200_000), cpu, miners=8)
+    assert "records" in check_machine(replace(config, rounds=10**12), cpu, miners=8)

@@ -56,6 +56,11 @@ _PROGRAM = 700_000_000  # bytes of the interpreter with torch, and of the logits
 # blocks between them. tests_long/stress/validator_memory.py prints the estimate and the measured peak.
 _TEMPORARY = 4
 _LEAN_AUDITS = 3  # bodies on the host of a lean run: the weights before the step, a gradient, and its activations
+# Bytes that a round adds to rounds.jsonl and the ledger. Measured: 7.6 kB with two streaming miners, 18 kB with 8.
+_ROUND_BYTES = 4000
+_MINER_BYTES = 1900
+_SIGNED_FACTOR = 1.25  # the ledger of a run with followers also holds what the leader has signed
+_QUOTED_ROUNDS = 10_000
 
 
 @dataclass(frozen=True)
@@ -122,7 +127,7 @@ def check_machine(config: ValidatorConfig, device: torch.device, miners: int) ->
     needed = _run_needs(config, device, miners)
     machine = look_at(path_of("--run.dir", config.run.dir), scratch_folder(config))
     check(needed, machine)
-    return statement(needed, machine) + on_device
+    return f"{statement(needed, machine)}; {_records(config, miners)}{on_device}"
 
 
 def check_direct(config: ValidatorConfig, device: torch.device) -> str:
@@ -130,7 +135,22 @@ def check_direct(config: ValidatorConfig, device: torch.device) -> str:
     needed, on_device = _direct_needs(config, device)
     machine = look_at(path_of("--run.dir", config.run.dir), scratch_folder(config))
     check(needed, machine)
-    return f"may need {volume(needed.memory)} of memory and {volume(needed.checkpoints)} of disk{on_device}"
+    sizes = f"{volume(needed.memory)} of memory and {volume(needed.checkpoints)} of disk"
+    return f"may need {sizes}; {_records(config, miners=0)}{on_device}"
+
+
+def _records(config: ValidatorConfig, miners: int) -> str:
+    """Return the disk space of the rounds' records, as part of a line; `miners` is 0 for direct rounds.
+
+    Only `--rounds` fixes their number, and a run may stop long before it. So `check` refuses no run for its records.
+    """
+    rounds = config.rounds or _QUOTED_ROUNDS
+    size = rounds * (_ROUND_BYTES + miners * _MINER_BYTES)
+    if config.followers.port or config.follow:
+        size = round(size * _SIGNED_FACTOR)
+    if config.rounds:
+        return f"the records of its rounds add about {volume(size)}"
+    return f"records add about {volume(size)} per {rounds:,} rounds"
 
 
 def _direct_needs(config: ValidatorConfig, device: torch.device) -> tuple[Needs, str]:
