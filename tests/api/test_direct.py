@@ -16,12 +16,14 @@ import fedgpt2
 from fedgpt2.api.settings import from_python
 from fedgpt2.cli.main import main
 from fedgpt2.config import Codec, Run, TrainConfig
+from fedgpt2.config.direct import one_step_flags, why_checked
 from fedgpt2.errors import SetupError, UsageError
 from fedgpt2.launch.local_miners import free_ports
 from fedgpt2.ledger.ledger import Ledger
 from fedgpt2.model.network import build_network, random_weights
 from fedgpt2.observe import progress
 from fedgpt2.observe.observer import Observer
+from fedgpt2.observe.text import Lines
 from fedgpt2.validator.step.training import Training
 
 
@@ -250,3 +252,26 @@ def test_a_setting_of_the_checks_selects_them(tmp_path, config, typed, direct):
 def test_an_impossible_choice_is_refused(train, typed):
     with pytest.raises(UsageError, match="--direct"):
         train(**typed)
+
+
+@pytest.mark.parametrize(
+    ("typed", "cause"),
+    [
+        ({"aggregation": {"gate": True}}, "--aggregation.gate"),
+        ({"round": {"streaming": "on"}}, "--round.streaming on"),
+        ({"miners": 1, "ranking": {"audits": 2}}, "--miners"),
+        ({"direct": "off"}, "--direct is off"),
+    ],
+)
+def test_the_cause_of_checked_rounds_is_known(tmp_path, typed, cause):
+    parsed = from_python(TrainConfig(), None, typed | {"run": Run(str(tmp_path))})
+    passed_on = from_python(TrainConfig(), parsed, {})  # as the command passes its settings to `train`
+    assert why_checked(passed_on).startswith(cause)
+
+
+def test_settings_that_shorten_the_rounds_are_named_once(train):
+    lines = []
+    train(observer=Lines(lines.append), rounds=3, checkpoint={"every": 2})
+    (line,) = (line for line in lines if "only one step" in line)
+    assert "--rounds and --checkpoint.every" in line
+    assert one_step_flags(TrainConfig(tokens=1000)) == []

@@ -31,6 +31,7 @@ from fedgpt2.config import (
     Wallet,
     path_of,
 )
+from fedgpt2.config.direct import one_step_flags, why_checked
 from fedgpt2.config.flags import changed_flags
 from fedgpt2.errors import SetupError, UsageError
 from fedgpt2.event_loop import Stop
@@ -85,6 +86,7 @@ def train(
                 if chosen.direct == "on":
                     _train_directly(validator, miners[0], devices, shown, handle_signals=handle_signals)
                 else:
+                    shown.notice(f"every round is checked, which is slower than direct training: {why_checked(chosen)}")
                     _train_checked(validator, miners, folder, shown, handle_signals=handle_signals)
         except KeyboardInterrupt:
             _export(folder, last)
@@ -97,6 +99,8 @@ def _train_directly(
     validator: ValidatorConfig, miner: MinerConfig, devices: Sequence[str], shown: Observer, *, handle_signals: bool
 ) -> None:
     shown.notice(f"training directly on {', '.join(devices)}; work is verified only when another machine joins")
+    if flags := one_step_flags(validator):
+        shown.notice(f"because of {' and '.join(flags)}, each round has only one step, which is slower for short steps")
     if validator.device == "cpu":  # this process is one of those that share the cores
         validator = replace(validator, run=replace(validator.run, threads=miner.run.threads))
     machine = LocalMachine(miner, devices, path_of("--run.dir", validator.run.dir) / "logs", shown.notice)
@@ -108,7 +112,6 @@ def _train_checked(
 ) -> None:
     devices = ", ".join(dict.fromkeys(miner.device for miner in miners))
     shown.notice(f"the validator computes on {validator.device}, {many(len(miners), 'miner')} on {devices}")
-    shown.notice("every round is checked, which is slower than direct training (see --direct)")
     model = resolved(validator).model if validator.model.init else validator.model
     with ProcessGroup(folder / "logs") as processes, ExitStack() as threads:
         running: list[ProcessGroup | MinerThread] = [processes]

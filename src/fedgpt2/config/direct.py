@@ -4,16 +4,24 @@ from collections.abc import Mapping
 from dataclasses import replace
 
 from fedgpt2.config.flags import values_of
-from fedgpt2.config.programs import TrainConfig
+from fedgpt2.config.programs import TrainConfig, ValidatorConfig
 from fedgpt2.errors import UsageError
 from fedgpt2.settings import Auto
 
-__all__ = ["decide_direct"]
+__all__ = ["decide_direct", "one_step_flags", "why_checked"]
 
 # These settings have an effect only in checked rounds, so whoever types one gets such rounds.
 _CHECKS = ("codec.", "aggregation.", "ranking.")
 # The same, but they count only if they are changed: a Python program passes them along with the rest of their group.
 _DETAILS = ("round.ahead", "run.score_windows", "limits.gradient_norm", "gradient.log")
+# A setting that counts rounds was chosen for rounds of one step; see `validator.direct.batches.ends_round`.
+_COUNTING_ROUNDS = ("rounds", "optimizer.horizon", "run.eval_every", "checkpoint.every", "data.windows")
+
+
+class _Off(Auto, str):
+    """The value `off` that `--direct auto` became, with its cause, which the other settings no longer show."""
+
+    cause: str
 
 
 def decide_direct(config: TrainConfig, typed: Mapping[str, object], *, was_checked: bool) -> TrainConfig:
@@ -29,16 +37,38 @@ def decide_direct(config: TrainConfig, typed: Mapping[str, object], *, was_check
         raise UsageError(f"--direct on does not work with this {obstacle}: leave one of them out")
     if config.direct != "auto":
         return config
-    is_checked = obstacle or was_checked or _asks_for_checks(typed)
-    return replace(config, direct="off" if is_checked else "on")
+    off = _Off("off")
+    if obstacle:
+        off.cause = f"{obstacle} needs such rounds"
+    elif flag := _flag_of_checks(typed):
+        off.cause = f"{flag} applies only to such rounds; with --direct on, they begin when another machine joins"
+    elif was_checked:
+        off.cause = "the run had such rounds at its last start; --direct on changes that"
+    else:
+        return replace(config, direct="on")
+    return replace(config, direct=off)
 
 
-def _asks_for_checks(typed: Mapping[str, object]) -> bool:
+def why_checked(config: TrainConfig) -> str:
+    """Return why every round is checked, for settings that `decide_direct` has returned with `direct` off."""
+    return config.direct.cause if isinstance(config.direct, _Off) else "--direct is off"
+
+
+def one_step_flags(config: ValidatorConfig) -> list[str]:
+    """Return the flags, typed or kept by a resumed run, that limit each direct round to one optimizer step."""
+    values = values_of(config)
+    return [f"--{key}" for key in _COUNTING_ROUNDS if values[key] and not isinstance(values[key], Auto)]
+
+
+def _flag_of_checks(typed: Mapping[str, object]) -> str | None:
+    """Return a typed flag that has an effect only in checked rounds; None if there is none."""
     usual = values_of(TrainConfig())
-    if any(typed.get(key, usual[key]) != usual[key] for key in _DETAILS):
-        return True
-    chosen = [key for key, value in typed.items() if not isinstance(value, Auto)]
-    return typed.get("round.streaming") == "on" or any(key.startswith(_CHECKS) for key in chosen)
+    for key, value in typed.items():
+        if key in _DETAILS and value != usual[key]:
+            return f"--{key}"
+        if key.startswith(_CHECKS) and not isinstance(value, Auto):
+            return f"--{key}"
+    return "--round.streaming on" if typed.get("round.streaming") == "on" else None
 
 
 def _obstacle(config: TrainConfig) -> str | None:

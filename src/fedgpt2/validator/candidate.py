@@ -7,6 +7,7 @@ from collections.abc import Collection, Sequence
 
 from fedgpt2 import codec
 from fedgpt2.codec.dense import Dense
+from fedgpt2.config import ValidatorConfig
 from fedgpt2.errors import PeerError
 from fedgpt2.link.base import IssuedOrder, OrderResult
 from fedgpt2.link.shared.bodies import SharedBody, SharedScratch
@@ -20,7 +21,7 @@ from fedgpt2.validator.step.seed import RoundSeed
 from fedgpt2.validator.step.update import aggregate, choose_rule, prepare_step
 from fedgpt2.ways import way_of
 
-__all__ = ["candidate_weights", "is_predictable"]
+__all__ = ["candidate_weights", "is_predictable", "speculation_obstacle"]
 
 _RULES = ("default", "mean")  # these draw nothing from the digests, which are not known yet
 
@@ -28,10 +29,20 @@ _RULES = ("default", "mean")  # these draw nothing from the digests, which are n
 def is_predictable(ctx: RunContext, plan: PlanRecord, miners: int) -> bool:
     """Whether the weights after a round with this `plan` can be predicted, and a second step is cheap enough."""
     config = ctx.config
-    dense = all(isinstance(codec.find(name), Dense) for name in (config.codec.state, config.codec.gradient))
-    plain = way_of(config, plan).stateless and dense and not config.codec.sends_updates
     on_gpu = ctx.training.weights.device.type == "cuda" and miners <= ctx.training.contributions.room
-    return plain and on_gpu and config.round.overlap and config.aggregation.rule in _RULES
+    return on_gpu and way_of(config, plan).stateless and speculation_obstacle(config) is None
+
+
+def speculation_obstacle(config: ValidatorConfig) -> str | None:
+    """Return a flag whose value keeps the validator from computing candidate weights; None if there is none."""
+    obstacles = {
+        "--codec.update": config.codec.sends_updates,
+        "--codec.state": not isinstance(codec.find(config.codec.state), Dense),
+        "--codec.gradient": not isinstance(codec.find(config.codec.gradient), Dense),
+        "--round.overlap": not config.round.overlap,
+        "--aggregation.rule": config.aggregation.rule not in _RULES,
+    }
+    return next((flag for flag, holds in obstacles.items() if holds), None)
 
 
 def candidate_weights(

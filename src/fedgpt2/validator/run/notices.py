@@ -13,6 +13,7 @@ from fedgpt2.plan.forecast import Exchange
 from fedgpt2.plan.planner import DEADLINE_SHARE
 from fedgpt2.plan.schedule import Position, learning_rate
 from fedgpt2.protocol.round_record import Limit, PlanRecord, RoundRecord, TransferRecord
+from fedgpt2.validator.run.fallbacks import fallback_notices
 from fedgpt2.validator.run.lora_advice import link_advice
 from fedgpt2.validator.step.checkpoint_state import Best
 from fedgpt2.ways import all_ways, way_of
@@ -50,6 +51,7 @@ class Watch:
         """`short_answers`: see `audit.logs.short_answers`."""
         self._short_answers = short_answers
         self._config = config
+        self._fallbacks = fallback_notices(config)
         self._rule = config.aggregation.rule
         # with shared memory, the advised codecs would only end the speculation
         shares = config.axons.addresses and not REMOTE.holds(config) and may_share_memory(config)
@@ -120,6 +122,8 @@ class Watch:
         notices.append(_SHORT_ANSWERS if held_back else None)
         if held_back and way_of(self._config).steps(self._config) > 1:
             notices.append("on short answers, audits check only the first local step of an order")
+        if not record.is_direct:
+            notices += self._fallbacks
         lines = [line for line in notices if line and line not in self._about_settings]
         self._about_settings.update(lines)
         return lines

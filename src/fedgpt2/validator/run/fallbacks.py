@@ -1,0 +1,30 @@
+"""Name the settings that turn off a feature of checked rounds which the run would otherwise use. No I/O."""
+
+from fedgpt2.config import ValidatorConfig
+from fedgpt2.config.conditions import REMOTE, may_share_memory, may_stream, streaming_obstacle
+from fedgpt2.validator.candidate import speculation_obstacle
+
+__all__ = ["fallback_notices"]
+
+
+def fallback_notices(config: ValidatorConfig) -> list[str]:
+    """Return a line for each feature that the resolved settings turn off, with the flag that does so."""
+    lines = []
+    is_remote = REMOTE.holds(config)
+
+    # Streaming helps only miners on other machines.
+    if (is_remote or config.validator.port) and config.round.streaming == "planned" and not may_stream(config):
+        obstacle = streaming_obstacle(config)
+        advice = "" if obstacle else "; --tokens or --epochs in its place allows it"
+        lines.append(f"{obstacle or '--rounds'} rules out Streaming DiLoCo, which is faster over slow links{advice}")
+
+    # Miners speculate only if all of them share memory with a validator on a GPU.
+    on_local_gpus = config.device.startswith("cuda") and bool(config.axons.addresses) and not is_remote
+    if on_local_gpus and may_share_memory(config) and (obstacle := speculation_obstacle(config)):
+        lines.append(f"because of {obstacle}, miners do not begin their next gradient while the last one is checked")
+
+    if config.model.shape.lora:
+        lines.append("--lora.rank freezes the output head, so gradients are not screened for backdoors")
+        if on_local_gpus:
+            lines.append("because of --lora.rank, miners use no shared memory, and wait while a gradient is checked")
+    return lines

@@ -1,0 +1,50 @@
+"""A setting that turns off a feature is named once, and only where the feature would help."""
+
+import pytest
+
+from fedgpt2.cli.parsing import parse
+from fedgpt2.config import ValidatorConfig
+from fedgpt2.config.defaults import resolve
+from fedgpt2.validator.run.notices import Watch
+from tests.records import miner_record, round_record
+from tests.validator.test_complaints import Listener
+
+LORA = '--model.preset nano+lora{"rank":4}'
+
+
+def notices(flags, **miner):
+    config = resolve(parse(ValidatorConfig(), flags.split(), prog="test"))
+    listener = Listener()
+    watch = Watch(config, listener)
+    for number in (1, 2):
+        watch.round_done(round_record(number, [miner_record(**miner)], rule=config.aggregation.rule))
+    return listener.lines
+
+
+@pytest.mark.parametrize(
+    "typed",
+    ["--rounds 5", "--data.windows 4", "--optimizer.local_steps 2", "--round.ahead 0.5", "--optimizer.name sgd"],
+)
+def test_what_rules_out_streaming_is_named_if_other_machines_may_take_part(typed):
+    (line,) = notices(f"--validator.port 8089 {typed}")
+    assert line.startswith(f"{typed.split()[0]} rules out Streaming DiLoCo")
+    assert not notices(f"--axons 8091 {typed}")
+    assert not notices(f"--validator.port 8089 --round.streaming off {typed}")
+
+
+@pytest.mark.parametrize("typed", ["--codec.update int4", "--aggregation.rule median"])
+def test_what_rules_out_speculation_is_named_on_a_gpu(typed):
+    (line,) = notices(f"--axons 8091 --device cuda {typed}")
+    assert typed.split()[0] in line
+    assert not notices(f"--axons 8091 --device cpu {typed}")
+
+
+def test_what_adapters_turn_off_is_named():
+    screen, memory = notices(f"--axons 8091 --device cuda {LORA}")
+    assert "backdoors" in screen
+    assert "shared memory" in memory
+
+
+def test_defaults_and_direct_rounds_get_no_notice():
+    assert not notices("--axons 8091 --device cuda --validator.port 8089")
+    assert not notices(f"--validator.port 8089 --rounds 5 {LORA}", detail="direct steps 1")
