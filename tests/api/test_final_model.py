@@ -3,6 +3,7 @@
 import shlex
 from contextlib import closing
 
+import msgspec
 import pytest
 
 import fedgpt2
@@ -14,8 +15,10 @@ from fedgpt2.config import ValidatorConfig
 from fedgpt2.dashboard.program import read_rounds
 from fedgpt2.ledger.ledger import Ledger
 from fedgpt2.ledger.stop_losses import read_stop_losses
+from fedgpt2.link.blobs import Blob
 from fedgpt2.observe.board import Board
 from fedgpt2.observe.observer import Both
+from fedgpt2.validator.miners.final_model import final_model
 from tests.api.test_join import Seen, party, until  # noqa: F401
 from tests.waiting import TIMEOUT
 
@@ -106,3 +109,28 @@ def test_both_sides_learn_that_a_friend_cannot_write_the_model(group):
     assert announced(group, "Ada", "did not get", "write")
     assert not announced(group, "secret-name")
     assert sum("cannot be kept" in line for line in group.friends["Ada"].lines) == 1
+
+
+@pytest.mark.parametrize(
+    ("shape", "why"),
+    [
+        ({"n_layer": 10**9}, "n_layer"),
+        pytest.param({"n_embd": 8}, "shape", marks=pytest.mark.long),
+        pytest.param({"n_head": "many"}, "malformed", marks=pytest.mark.long),
+    ],
+)
+def test_a_friend_without_an_order_checks_the_shape_that_the_host_states(group, monkeypatch, shape, why):
+    def misstated(ctx):
+        model, blobs = final_model(ctx)
+        stated = {"shape": msgspec.to_builtins(ctx.config.model.shape) | shape}
+        usage = Blob.of(model.usage.codec, b"", memoryview(msgspec.json.encode(stated)))
+        return msgspec.structs.replace(model, usage=usage.ref), blobs | {usage.ref.digest: usage}
+
+    monkeypatch.setattr("fedgpt2.validator.miners.news.final_model", misstated)
+    ada = group.join("Ada", host(group, rounds=1))
+    group.running.wait()
+    ada.stop()
+    group.join("Ada", host(group, rounds=1, share_model=True))
+    group.running.wait()
+    assert announced(group, "did not get", why)
+    assert not kept(group, "Ada")
