@@ -74,3 +74,10 @@ def test_a_body_of_another_length_than_its_header_means() -> None:
 def test_a_miner_without_audited_work_is_only_told_why_it_gets_no_pay():
     assert miner_record("a", pay=0.5).pay_sentence is None
     assert "new" in miner_record("a", pay=0.0, unpaid="new").pay_sentence
+
+
+def test_only_a_round_of_the_hosts_own_steps_is_direct():
+    host = miner_record("a", detail="direct steps 1 to 4")
+    assert round_record(1, [host]).is_direct
+    assert not round_record(1, [A]).is_direct
+    assert not round_record(1, [host, B]).is_direct
