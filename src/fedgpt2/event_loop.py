@@ -89,7 +89,9 @@ class Threads:
 
     all: ClassVar[list["Threads"]] = []
 
-    def __init__(self) -> None:
+    def __init__(self, name: str = "worker") -> None:
+        """`name`: what the threads are for; a debugger shows it."""
+        self.name = name
         self.all.append(self)
         self._idle: PriorityQueue[tuple[int, _Calls]] = PriorityQueue()
         self._numbers = itertools.count()
@@ -118,7 +120,8 @@ class Threads:
             number, calls = self._idle.get_nowait()
         except Empty:
             number, calls = next(self._numbers), SimpleQueue()
-            threading.Thread(target=self._run, args=(number, calls), name=f"worker {number}", daemon=True).start()
+            name = f"{self.name} {number}"
+            threading.Thread(target=self._run, args=(number, calls), name=name, daemon=True).start()
         calls.put(call)
 
     def end_idle(self) -> None:

@@ -47,7 +47,7 @@ from fedgpt2.validator.program import open_text
 from fedgpt2.validator.run.length import longest_sequence, with_length
 from fedgpt2.validator.step.device_memory import leaving
 
-__all__ = ["train"]
+__all__ = ["programs_of", "train"]
 
 _START_SECONDS = 300.0  # time limit for the start of the miners on a busy machine
 _POLL_SECONDS = 0.2  # between two looks at the miners' processes
@@ -73,10 +73,10 @@ def train(
     cause = why_no_gpu() if chosen.device == "auto" else ""
     chosen = replace(chosen, device=devices[0])
     folder = path_of("--run.dir", chosen.run.dir)
-    miners, last = _miners(chosen, folder, devices), observer or lines_for(sys.stdout, chosen.log.format)
+    last = observer or lines_for(sys.stdout, chosen.log.format)
     chosen = with_exported_init(chosen, last.notice)
+    validator, miners = programs_of(chosen, devices)
     with exclusive(folder / "logs", "is in use by another run; choose another --run.dir"), ExitStack() as shares:
-        validator = _validator(chosen, miners)
         if chosen.direct == "off":
             validator, miners = _sharing(validator, miners, shares, last)
         try:  # the export comes after the live display has ended, so that its line is the last one
@@ -93,6 +93,12 @@ def train(
             raise
         _export(folder, last)
     return trained_run(chosen)
+
+
+def programs_of(config: TrainConfig, devices: Sequence[str]) -> tuple[ValidatorConfig, list[MinerConfig]]:
+    """Return the settings of the validator and of the local miners that `train` runs on these `devices`."""
+    miners = _miners(config, path_of("--run.dir", config.run.dir), devices)
+    return _validator(config, miners), miners
 
 
 def _train_directly(

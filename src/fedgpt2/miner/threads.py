@@ -12,7 +12,7 @@ __all__ = ["in_thread", "read_error"]
 
 T = TypeVar("T")
 
-_COMPUTING = Threads()
+_COMPUTING = Threads("computing")
 
 
 def read_error(ended: asyncio.Future[T]) -> None:

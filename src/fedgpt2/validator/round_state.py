@@ -92,7 +92,8 @@ class Clock:
         return PhaseSeconds(total=round(total, 4), **phases)
 
 
-_TRAINING, _JUDGING = Threads(), Threads()
+_TRAINING = Threads("training")
+_JUDGING = Threads("judging")
 
 
 class RoundState:

@@ -32,7 +32,7 @@ from fedgpt2.types import Hotkey
 __all__ = ["NextRound", "Speculator"]
 
 _REMEMBERED = 9  # rounds whose times are kept; so many that an evaluation or a checkpoint does not count
-_THREADS = Threads()
+_THREADS = Threads("speculating")
 
 ComputeCandidate = Callable[[Sequence[SharedBody], SharedScratch], SharedBody | None]
 

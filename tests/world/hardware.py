@@ -1,0 +1,115 @@
+"""Devices and links. Whoever uses one at the same time shares it evenly, so the host's uplink is a real limit."""
+
+import asyncio
+import socket
+import time
+from contextlib import suppress
+
+FORWARD = 1 / 3  # the cost of a token's forward pass, relative to its gradient
+DELAY = 0.01  # seconds for one way
+_SLICE_SECONDS = 0.1  # of a device or a link, after which its next user has a turn
+_PACKET_BYTES = 1500
+
+
+class Resource:
+    """Serves `rate` units a second, tokens or bytes, in the order of the requests."""
+
+    def __init__(self, rate):
+        self.rate = rate
+        self.free_at = 0.0
+
+    def reserve(self, units):
+        """Return when so many further units are served."""
+        self.free_at = max(self.free_at, time.monotonic()) + units / self.rate
+        return self.free_at
+
+    def pause(self, seconds):
+        self.free_at = max(self.free_at, time.monotonic() + seconds)
+
+    async def use(self, units, stop=None):
+        """Return when the units are served, or soon after the event `stop` is set."""
+        while units > 1e-9 and not (stop and stop.is_set()):
+            part = min(units, self.rate * _SLICE_SECONDS)
+            await asyncio.sleep(self.reserve(part) - time.monotonic())
+            units -= part
+
+
+class Site:
+    """A place with one connection to the internet; its rates are in bytes a second."""
+
+    def __init__(self, up, down):
+        self.up = Resource(up)
+        self.down = Resource(down)
+        self.is_cut_off = False  # new connections fail
+        self.connections = []
+
+    def reset(self):
+        """Break all connections, as a router does when it restarts."""
+        for transport in list(self.connections):
+            transport.abort()
+
+
+class Network:
+    """Carries each connection between two sites through a relay that takes as long as their links."""
+
+    def __init__(self):
+        self.sites = {}  # by the ports on which their programs listen
+        self._relays = set()
+
+    async def connect(self, origin, sock, address):
+        """Connect `sock` from the site `origin`; returns False if `address` is at the same site."""
+        target = self.sites.get(address[1], origin)
+        if target is origin:
+            return False
+        await asyncio.sleep(2 * DELAY)
+        if origin.is_cut_off or target.is_cut_off:
+            raise ConnectionRefusedError
+        far = socket.create_connection(address)
+        with socket.create_server(("127.0.0.1", 0)) as entrance:
+            sock.connect_ex(entrance.getsockname())
+            near, _ = entrance.accept()
+        relay = asyncio.create_task(_relay(origin, near, target, far))
+        self._relays.add(relay)
+        relay.add_done_callback(self._relays.discard)
+        relay.add_done_callback(lambda _task: (near.close(), far.close()))
+        return True
+
+
+async def _relay(origin, near, target, far):
+    from_origin, to_origin = await asyncio.open_connection(sock=near)
+    from_target, to_target = await asyncio.open_connection(sock=far)
+    ends = [to_origin.transport, to_target.transport]
+    origin.connections += ends
+    try:
+        await asyncio.gather(
+            _carry(from_origin, to_target, [origin.up, target.down]),
+            _carry(from_target, to_origin, [target.up, origin.down]),
+        )
+        await to_origin.wait_closed()
+        await to_target.wait_closed()
+    except OSError:
+        pass  # a reset ends the connection like a close
+    finally:
+        for transport in ends:
+            origin.connections.remove(transport)
+            transport.abort()
+
+
+async def _carry(reader, writer, links):
+    """Pass on one direction. The sender's buffers are the system's, and so far too large, as in many home routers."""
+    loop = asyncio.get_running_loop()
+
+    def deliver(data):
+        if not writer.is_closing():
+            writer.write(data)
+
+    with suppress(OSError):
+        while not writer.is_closing():
+            slice_bytes = int(min(link.rate for link in links) * _SLICE_SECONDS)
+            data = await reader.read(max(_PACKET_BYTES, slice_bytes))
+            if not data:
+                break
+            await asyncio.sleep(max([link.reserve(len(data)) for link in links]) - loop.time())
+            loop.call_later(DELAY, deliver, data)
+    await asyncio.sleep(2 * DELAY)
+    writer.close()

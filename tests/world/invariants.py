@@ -1,0 +1,69 @@
+"""What must hold for every run of honest machines. Each function yields a line for each violation."""
+
+from collections import Counter
+from itertools import pairwise
+from statistics import median
+
+import fedgpt2
+
+MAX_IDLE_ROUNDS = 5
+MAX_CHANGES = 4
+_NEARBY = 10  # rounds on each side from which the usual length of a round is taken
+
+
+def safety(host, epochs):
+    """Check the stored run of `host`: the chain of weights, each sequence once an epoch, blame, credit, the export."""
+    run = fedgpt2.open_run(host.folder)
+    records = list(run.records())
+    if any(one.model != other.parent for one, other in pairwise(records)):
+        yield "a round does not begin with the weights of the one before"
+    used = Counter()
+    tokens = Counter()
+    for record in records:
+        for miner in record.miners:
+            if miner.at_fault:
+                yield f"round {record.round} blames an honest miner: {miner.reason}: {miner.detail}"
+            if miner.admitted and not record.is_void:
+                tokens[miner.hotkey] += miner.tokens
+                ranges = record.deal.orders[miner.slot]
+                used.update((buffer, place) for buffer, start, stop in ranges for place in range(start, stop))
+    if max(used.values()) > 1:
+        yield "a sequence was used twice in one epoch"
+    by_epoch = Counter(buffer for buffer, _ in used)  # these data sets have one shuffle buffer
+    if epochs and (sorted(by_epoch) != list(range(epochs)) or len(set(by_epoch.values())) > 1):
+        yield f"the epochs have {dict(by_epoch)} sequences"
+    for line in run.ranking():
+        if line.total < 0.99 * tokens[line.hotkey]:
+            yield f"{line.hotkey[1:4]} is credited {line.total} of its {tokens[line.hotkey]} tokens"
+    fedgpt2.export(host.folder, host.folder / "exported")
+
+
+def no_accusation(follower):
+    for report in (follower.folder / "evidence").glob("*"):
+        yield f"the follower reports its honest leader: {report.name}"
+
+
+def steady_steps(host, outages=()):
+    """Check that no five usual rounds pass without a step, except in `outages`, pairs of a beginning and an end."""
+    steps = [time for time, record in zip(host.times, host.records, strict=True) if record.reason != "too_few"]
+    gaps = [later - earlier for earlier, later in pairwise(steps)]
+    for index, gap in enumerate(gaps):
+        before = gaps[max(0, index - _NEARBY) : index] or [0.0]
+        after = gaps[index + 1 : index + 1 + _NEARBY] or [0.0]
+        usual = max(median(before), median(after))
+        is_excused = any(began <= steps[index + 1] and steps[index] <= ended for began, ended in outages)
+        if gap > MAX_IDLE_ROUNDS * usual and not is_excused:
+            yield f"no step for {gap:.1f} s from {steps[index]:.1f} s on, where a round takes {usual:.1f} s"
+
+
+def changes(host, friend):
+    """Return how often a friend that never fails went in or out of the group."""
+    is_in = False
+    count = 0
+    for record in host.records:
+        has_order = any(miner.hotkey == friend.hotkey for miner in record.miners)
+        is_out = record.plan is None or friend.hotkey in record.plan.left_out
+        if (has_order and not is_in) or (is_out and is_in):
+            is_in = not is_in
+            count += 1
+    return count

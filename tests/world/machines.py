@@ -1,0 +1,340 @@
+"""The world, and the real programs on its machines."""
+
+import asyncio
+import contextvars
+import random
+import re
+import time
+from contextlib import ExitStack, asynccontextmanager
+from functools import partial, partialmethod
+from pathlib import Path
+from types import SimpleNamespace
+from unittest import mock
+
+import bittensor_core
+import torch
+from aiohttp import web
+
+from fedgpt2.api.own_machine import LocalMachine
+from fedgpt2.api.settings import from_python
+from fedgpt2.api.train import programs_of
+from fedgpt2.api.validator import serve_validator
+from fedgpt2.batch import Batch
+from fedgpt2.config import MinerConfig, TrainConfig, ValidatorConfig
+from fedgpt2.event_loop import Stop, Threads
+from fedgpt2.gradient.strategy import Exact, Result
+from fedgpt2.launch.local_miners import free_ports
+from fedgpt2.miner.program import run_miner
+from fedgpt2.observe.observer import Observer
+from fedgpt2.validator.step.evaluation import Evaluation
+from tests.world.clock import Clock, VirtualLoop, Workers, spend
+from tests.world.hardware import FORWARD, Network, Resource, Site
+
+HOME = 40_000  # bytes a second up: 20 Mbit/s, scaled as the adapters of a 1B model to the test's 160,000 parameters
+ASYMMETRY = 5  # a link downloads so many times as fast as it uploads
+START_SECONDS = 3.0  # of the process of the host's own miner
+
+_machine = contextvars.ContextVar("machine")
+
+
+def play(scene, folder, seed=0, log=None):
+    """Run the coroutine function `scene(world)` in `folder`, and return its result.
+
+    `log` gets a line for each notice and round.
+    """
+    world = World(Path(folder), log)
+    clock = Clock()
+    workers = Workers()
+    streams = {}
+
+    def secret(_source, size):  # one stream for each size, so that the temporary names of a cold cache change no key
+        return streams.setdefault(size, random.Random(seed)).randbytes(size)  # noqa: S311
+
+    async def run_blocking(threads, function, /, *args, **kwargs):
+        return await workers.run(threads, function, *args, **kwargs)
+
+    def connect(sock, address):
+        return world.network.connect(_machine.get().site, sock, address)
+
+    replaced = [
+        (time, "monotonic", clock.monotonic),
+        (Threads, "run", run_blocking),
+        (random.SystemRandom, "randbytes", secret),
+        (Exact, "_compute", partialmethod(_timed_gradient, Exact._compute)),
+        (Evaluation, "loss_of", partialmethod(_timed_loss, Evaluation.loss_of)),
+        (Evaluation, "factors", partialmethod(_timed_loss, Evaluation.factors)),
+    ]
+    with ExitStack() as stack:
+        for owner, name, value in replaced:
+            stack.enter_context(mock.patch.object(owner, name, value))
+        stack.enter_context(mock.patch("fedgpt2.validator.program.open_store", lambda *_: world.bucket))
+        stack.callback(workers.close)
+        with asyncio.Runner(loop_factory=lambda: VirtualLoop(clock, connect)) as runner:
+            return runner.run(world.stage(scene))
+
+
+def _timed_gradient(strategy, compute, model, pieces, note, out, stop):
+    machine = _machine.get()
+    tokens = sum(piece.n_tokens for piece in pieces)
+    if machine.sends_junk:
+        out.flat.normal_(generator=machine.noise)
+        for piece in range(len(pieces)):
+            note(piece, out.flat.normal_(generator=machine.noise), 1.0)
+        out.flat.div_(out.flat.norm())
+        return Result(1.0, tokens)
+    spend(partial(machine.device.use, tokens, stop))
+    return compute(strategy, model, pieces, note, out, stop)
+
+
+def _timed_loss(evaluation, compute, weights, windows, *more):
+    spend(partial(_machine.get().device.use, FORWARD * Batch.of(windows).n_tokens))
+    return compute(evaluation, weights, windows, *more)
+
+
+class World:
+    def __init__(self, folder, log):
+        self.folder = folder
+        self.log = log
+        self.network = Network()
+        self.machines = []
+        self.errors = []  # of tasks that nobody awaits
+        self.bucket = None
+
+    @property
+    def now(self):
+        return time.monotonic()
+
+    def machine(self, name, speed=1000.0, link=1.0, site=None):
+        """`speed`: tokens a second; `link`: in multiples of a home link; `site`: that of another machine."""
+        site = site or Site(link * HOME, link * HOME * ASYMMETRY)
+        self.machines.append(Machine(self, name, Resource(speed), site))
+        return self.machines[-1]
+
+    async def mirror(self, host):
+        """Start a bucket in a data centre, and return the flags with which `host` uses it."""
+        self.bucket = Bucket(host.site)
+        port = await self.bucket.serve()
+        self.network.sites[port] = Site(1000 * HOME, 1000 * HOME)
+        return {"mirror.store": "memory:///", "mirror.url": f"http://127.0.0.1:{port}"}
+
+    async def stage(self, scene):
+        asyncio.get_running_loop().set_exception_handler(self._note_error)
+        try:
+            return await scene(self)
+        finally:
+            for machine in self.machines:
+                await machine.end()
+            if self.bucket:
+                await self.bucket.runner.cleanup()
+
+    def _note_error(self, _loop, context):
+        self.errors.append(f"{context['message']}: {context.get('exception')!r}")
+
+
+class Machine(Observer):
+    """A device with a link, and the program that runs on it; it keeps what that program reports."""
+
+    def __init__(self, world, name, device, site):
+        self.world = world
+        self.name = name
+        self.device = device
+        self.site = site
+        self.folder = world.folder / name
+        self.hotkey = _write_hotkey(self.folder / "keys" / "default", "default", name)
+        self.port = None
+        self.task = None
+        self.records = []
+        self.times = []  # at which the `records` were committed
+        self.lines = []
+        self.sends_junk = False  # at once, in place of each gradient
+        self.noise = torch.Generator().manual_seed(len(world.machines))
+        self._stop = Stop()
+
+    # --- what its program reports ---
+
+    def notice(self, line):
+        self.lines.append(line)
+        self._log(line)
+
+    def announce(self, line):
+        self.notice(line)
+
+    def round_done(self, record):
+        self.records.append(record)
+        self.times.append(self.world.now)
+        orders = [f"{each.hotkey[1:4]}:{each.tokens}{'' if each.admitted else '!'}" for each in record.miners]
+        reasons = [each.reason for each in record.miners if each.reason]
+        self._log(" ".join([str(record.round), kind_of(record), *orders, *reasons, record.reason or ""]))
+
+    def _log(self, line):
+        if self.world.log:
+            self.world.log(f"{self.world.now:7.1f} {self.name}: {line}")
+
+    # --- programs ---
+
+    def train(self, flags):
+        """Start `fedgpt2 train`, without the export at its end."""
+        config = from_python(TrainConfig(), None, _nested(self._serving(flags) | flags))
+        validator, (miner,) = programs_of(config, ["cpu"])
+        self.miner_hotkey = _write_hotkey(self.folder / "wallets" / "miners", "M1", f"{self.name}-miner")
+        (self.folder / "logs").mkdir(exist_ok=True)
+        own = _OwnMachine(miner, self.folder / "logs", self.notice)
+
+        async def checked(stop):
+            async with own.mining(validator):
+                await serve_validator(validator, stop, self)
+
+        direct = partial(serve_validator, validator, shown=self, machine=own)
+        return self._start(direct if config.direct == "on" else checked)
+
+    def validate(self, flags):
+        """Start `fedgpt2 validator`."""
+        config = from_python(ValidatorConfig(), None, _nested(self._serving(flags) | flags))
+        return self._start(partial(serve_validator, config, shown=self))
+
+    def join(self, host, flags=None):
+        """Start `fedgpt2 join` as soon as `host` has printed its link."""
+
+        async def joined(stop):
+            while not (links := re.findall(r"fedgpt2://\S+", " ".join(host.lines))):
+                await asyncio.sleep(0.5)
+            given = self._own() | {"validator": links[0], "name": self.name} | (flags or {})
+            await run_miner(from_python(MinerConfig(), None, _nested(given)), stop, self.notice)
+
+        return self._start(joined)
+
+    def _own(self):
+        return {"wallet.path": str(self.folder / "keys"), "run.dir": str(self.folder), "device": "cpu", "run.threads": 1}
+
+    def _serving(self, flags):
+        self.port = self.port or free_ports(1)[0]
+        for port in (self.port, flags.get("followers.port")):
+            self.world.network.sites[port] = self.site
+        place = {"validator.host": "127.0.0.1", "validator.port": self.port, "followers.host": "127.0.0.1"}
+        return self._own() | place | {"validator.address": f"127.0.0.1:{self.port}", "dashboard.port": 0}
+
+    def _start(self, main):
+        self._stop = Stop()
+        self.site.is_cut_off = False
+        context = contextvars.copy_context()
+        context.run(_machine.set, self)
+        self.task = asyncio.create_task(main(self._stop), context=context)
+        return self
+
+    # --- waiting, and faults ---
+
+    @property
+    def runs(self):
+        return self.task is not None and not self.task.done()
+
+    async def until(self, holds, seconds=1e5):
+        """Wait until `holds()`, the program ends or the `seconds` are over; raises the program's error."""
+        end = self.world.now + seconds
+        while not holds() and self.world.now < end and self.runs:
+            await asyncio.wait([self.task], timeout=min(0.5, end - self.world.now))
+        if self.task.done() and not self.task.cancelled():
+            self.task.result()
+        return holds()
+
+    async def wait(self, seconds=1e5):
+        await self.until(lambda: False, seconds)
+
+    async def end(self):
+        """Ctrl-C."""
+        self._stop.set()
+        if self.runs:
+            await self.task
+
+    async def kill(self):
+        """End the program without a goodbye or a last checkpoint."""
+        self.site.is_cut_off = True
+        self.site.reset()
+        self.task.cancel()
+        await asyncio.wait([self.task])
+
+    def sleep(self, seconds):
+        """Stop device and link, and leave the connections open, as a laptop does."""
+        for resource in (self.device, self.site.up, self.site.down):
+            resource.pause(seconds)
+
+
+def kind_of(record):
+    if record.is_direct:
+        return "direct"
+    return "streaming" if record.plan.streaming else "gradients"
+
+
+class _OwnMachine(LocalMachine):
+    """Runs the host's miner as a task, in place of a process."""
+
+    def __init__(self, miner, logs, notice):
+        super().__init__(miner, ["cpu"], logs, notice)
+        self._config = miner
+
+    @asynccontextmanager
+    async def mining(self, config):
+        stop = Stop()
+
+        async def mine():
+            await asyncio.sleep(START_SECONDS)
+            await run_miner(self._config, stop, lambda _line: None)
+
+        task = asyncio.create_task(mine())
+        try:
+            yield torch.device("cpu")
+        finally:
+            stop.set()
+            await task
+
+
+class Bucket:
+    """Object storage with the methods of obstore that a mirror calls. An upload takes the `site`'s uplink."""
+
+    def __init__(self, site):
+        self._site = site
+        self._objects = {}
+        self.runner = None
+
+    async def serve(self):
+        app = web.Application()
+        app.router.add_get("/{path:.*}", self._get)
+        self.runner = web.AppRunner(app, shutdown_timeout=0.1)
+        await self.runner.setup()
+        (port,) = free_ports(1)
+        await web.TCPSite(self.runner, "127.0.0.1", port).start()
+        return port
+
+    async def _get(self, request):
+        body = self._objects.get(request.match_info["path"])
+        return web.Response(status=404) if body is None else web.Response(body=body)
+
+    async def put_async(self, path, body, **_options):
+        body = bytes(body)
+        await self._site.up.use(len(body))
+        self._objects[path] = body
+
+    async def delete_async(self, path):
+        self._objects.pop(path, None)
+
+    def list(self, _folder):
+        async def collect():
+            return [{"path": path} for path in self._objects]
+
+        return SimpleNamespace(collect_async=collect)
+
+
+def _write_hotkey(wallet, name, seed):
+    key = bittensor_core.Keypair.create_from_uri(f"//{seed}")
+    file = wallet / "hotkeys" / name
+    file.parent.mkdir(parents=True, exist_ok=True)
+    file.write_bytes(bittensor_core.serialized_keypair_to_keyfile_data(key))
+    file.chmod(0o600)
+    return key.ss58_address
+
+
+def _nested(flags):
+    tree = {}
+    for key, value in flags.items():
+        group, _, name = key.rpartition(".")
+        (tree.setdefault(group, {}) if group else tree)[name] = value
+    return tree
