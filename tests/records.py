@@ -9,6 +9,7 @@ from pathlib import Path
 from fedgpt2.config import Ranking
 from fedgpt2.protocol.round_record import Bytes, Evidence, MinerRecord, PhaseSeconds, RoundRecord
 from fedgpt2.types import Digest, Hotkey, WorkId
+from fedgpt2.validator.miners.membership import Membership, Rules
 
 
 def miner_record(hotkey: str = "a", **changes: object) -> MinerRecord:
@@ -46,6 +47,14 @@ def round_record(number: int, miners: Sequence[MinerRecord] = (), **changes: obj
         "evidence": Evidence(revision=1, rule=Ranking()),
     }
     return RoundRecord(**(values | changes))
+
+
+def membership_after(records, seconds=1.0, **rules):
+    """The states of the miners after these rounds, each of which takes so many `seconds`."""
+    membership = Membership(Rules(**rules))
+    for record in records:
+        membership.add(record, seconds)
+    return membership
 
 
 def edit_entry(ledger: Path, seq: int, change: Callable[[str], str]) -> None:

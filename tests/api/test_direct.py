@@ -146,8 +146,8 @@ def test_a_run_that_diverges_names_the_learning_rate(train):
         train(optimizer={"lr": 1e30})
 
 
-def with_a_friend(train, tmp_path, leaves_after, ends_after, **changes):
-    """Train; a friend joins after round 3. The two conditions get each record."""
+def with_a_friend(train, tmp_path, leaves_after, ends_after, seen=None, **changes):
+    """Train; a friend joins after round 3. The two conditions get each record, and `seen` the host's lines."""
 
     def after(record):
         if record.round == 3:
@@ -161,20 +161,22 @@ def with_a_friend(train, tmp_path, leaves_after, ends_after, **changes):
         if ends_after(record):
             os.kill(os.getpid(), signal.SIGTERM)
 
-    seen = Seen(after)
+    seen = seen or Seen()
+    seen.round_done = after
     told = Seen()
     (port,) = free_ports(1)
     place = {"port": port, "host": "127.0.0.1"}
     endless = {"tokens": 0, "handle_signals": True}
+    shared = {"share": True} | changes.pop("data", {})
     with ExitStack() as friend, ThreadPoolExecutor(1) as leaving:
-        return train(observer=seen, validator=place, data={"share": True}, **endless, **changes)
+        return train(observer=seen, validator=place, data=shared, **endless, **changes)
 
 
 @pytest.mark.federation
 @pytest.mark.parametrize("device", ["cpu", pytest.param("cpu,cpu", marks=pytest.mark.long)])
 def test_rounds_are_checked_for_as_long_as_a_friend_takes_part(train, tmp_path, monkeypatch, device):
     monkeypatch.setattr("fedgpt2.validator.direct.switch._RETURN_SECONDS", 0.0)
-    monkeypatch.setattr("fedgpt2.plan.choice._WORTH", 1e-9)  # the planner keeps the friend, however slow
+    monkeypatch.setattr("fedgpt2.plan.arrangement._MARGIN", 1e9)  # the planner keeps the friend, however slow
     shared = []
     states = []
 
@@ -202,21 +204,6 @@ def test_rounds_are_checked_for_as_long_as_a_friend_takes_part(train, tmp_path, 
     assert len({miner.hotkey for record in records for miner in record.miners}) == 2
 
 
-@pytest.mark.long
-@pytest.mark.federation
-def test_rounds_are_direct_again_if_the_planner_leaves_the_friend_out(train, tmp_path, monkeypatch):
-    monkeypatch.setattr("fedgpt2.validator.direct.switch._RETURN_SECONDS", 0.0)
-    monkeypatch.setattr("fedgpt2.plan.choice._WORTH", 1e9)
-    kinds = []
-
-    def ends_after(record):
-        kinds.append(is_direct(record))
-        return not all(kinds) and all(kinds[-3:])
-
-    run = with_a_friend(train, tmp_path, lambda _record: False, ends_after)
-    assert [record for record in run.records() if not is_direct(record)][-1].plan.left_out
-
-
 @pytest.mark.federation
 def test_a_machine_without_room_for_checks_goes_on_alone(train, tmp_path, monkeypatch):
     refused = []
@@ -229,6 +216,35 @@ def test_a_machine_without_room_for_checks_goes_on_alone(train, tmp_path, monkey
     run = with_a_friend(train, tmp_path, lambda _record: False, lambda _record: bool(refused))
     assert all(map(is_direct, run.records()))
     assert refused == [True]
+
+
+@pytest.mark.federation
+def test_a_host_whose_miner_cannot_start_goes_on_alone(train, tmp_path, words):
+    text = tmp_path / "text.txt"
+    text.write_bytes(words.read_bytes())
+    seen = Seen()
+
+    def ends_after(record):
+        if record.round == 2:
+            text.rename(tmp_path / "renamed.txt")
+        return any("its own miner cannot start" in line for line in seen.lines)
+
+    run = with_a_friend(train, tmp_path, lambda _record: False, ends_after, seen, data={"source": str(text)})
+    assert all(map(is_direct, run.records()))
+
+
+@pytest.mark.parametrize(
+    ("typed", "budget"),
+    [
+        ({}, 0.1),
+        ({"codec": {"gradient": "fp32"}}, 0.1),
+        ({"direct": "off"}, 1),
+        ({"direct": "on", "ranking": {"audits": 2}}, 1),
+    ],
+)
+def test_a_typed_setting_of_the_checks_lifts_their_budget(train, typed, budget):
+    run = train(rounds=1, **typed)
+    assert json.loads((run.path / "config.json").read_text())["settings"]["run"]["check_budget"] == budget
 
 
 @pytest.mark.parametrize(

@@ -16,7 +16,7 @@ from contextlib import contextmanager
 from fedgpt2.cli.main import main as real_main
 from fedgpt2.validator import training_loop
 from fedgpt2.validator.miners.collector import Collector
-from fedgpt2.validator.miners.suspension import History
+from fedgpt2.validator.miners.roster import Roster
 from fedgpt2.validator.round_state import RoundState
 from fedgpt2.validator.run import directory as run_directory
 from fedgpt2.validator.run.directory import RunDirectory
@@ -84,7 +84,7 @@ def main(argv):
     async def timed_work(now, phase, function, *args, **kwargs):
         return await work(now, phase, phases.timed(phase, function), *args, **kwargs)
 
-    History.unsteady = False
+    Roster.not_relied_on = frozenset()  # each round waits for all miners, however busy the machine is
     RoundState.work = timed_work
     Collector.collect = phases.awaited("collect", Collector.collect)
     training_loop.judge_round = phases.awaited("judge", training_loop.judge_round)

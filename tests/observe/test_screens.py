@@ -21,7 +21,7 @@ from fedgpt2.observe.observer import Both, RunEnd, RunStart
 from fedgpt2.observe.text import Lines
 from fedgpt2.protocol.miner_status import MinerStatus
 from fedgpt2.protocol.news import News
-from fedgpt2.protocol.round_record import ForecastRecord, PhaseSeconds, PlanRecord, encode_record
+from fedgpt2.protocol.round_record import ForecastRecord, Gain, PhaseSeconds, PlanRecord, encode_record
 from fedgpt2.ranking.places import by_place
 from fedgpt2.ranking.rank import lines_by_score
 from fedgpt2.ranking.table import Table
@@ -119,11 +119,12 @@ def test_a_notice_about_an_address_names_its_miner():
     assert lines[-1].startswith("Ada")
 
 
-def test_one_hopeful_estimate_does_not_tell_a_friend_that_they_help():
+def test_the_screens_show_the_measured_gain_and_not_the_forecast():
     board = Board()
-    for number, alone in enumerate([40, 40, 40, 40, 300], 1):
-        plan = PlanRecord(limit="time", forecast=ForecastRecord(seconds=100, alone=alone))
-        board.round_done(round_record(number, [ADA, BOB], plan=plan))
+    plan = PlanRecord(limit="time", forecast=ForecastRecord(seconds=100, alone=300))
+    board.round_done(round_record(1, [ADA, BOB], plan=plan))
+    assert board.progress.speedup is None
+    board.round_done(round_record(2, [ADA, BOB], plan=plan, gain=Gain(throughput=1.6, token_factor=4.0)))
     assert board.progress.speedup == 0.4
     assert "speeds up" not in help_line(msgspec.structs.replace(NEWS, share=0.25, speedup=0.4))
     assert "speeds up" in help_line(msgspec.structs.replace(NEWS, share=0.25, speedup=1.4))
@@ -154,7 +155,7 @@ def test_direct_rounds_wait_for_nobody():
     [
         (round_record(1, [ADA, BOB]), "25 %"),
         (round_record(1, [msgspec.structs.replace(ADA, weight=0.0), BOB]), "no work"),
-        (round_record(1, [BOB], roster={ADA.hotkey: MinerStatus.LEFT_OUT}), "too slow"),
+        (round_record(1, [BOB], roster={ADA.hotkey: MinerStatus.LEFT_OUT}), "faster without"),
     ],
 )
 def test_a_friend_sees_the_model_the_time_left_and_whether_they_help(clock, record, words):

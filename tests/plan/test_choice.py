@@ -13,7 +13,7 @@ from fedgpt2.config import Codec, Model, Optimizer, ValidatorConfig
 from fedgpt2.config.defaults import resolve
 from fedgpt2.errors import UsageError
 from fedgpt2.plan.batch import Overheads
-from fedgpt2.plan.choice import Candidate, choose
+from fedgpt2.plan.choice import Candidate, Forecaster, choose
 from fedgpt2.plan.forecast import Machine, outer_step, speculation_estimate
 from fedgpt2.plan.schedule import round_tokens
 from fedgpt2.validator.miners.choosing import forecast_of, run_of
@@ -33,7 +33,7 @@ def run(preset="small", tokens=2_500_000_000, **more):
 
 def chosen(candidates, what=None, **more):
     what = what or run(codec=Codec(gradient="planned", update="planned"))
-    return choose(what, dict(enumerate(candidates)), left=what.tokens, **more)
+    return choose(Forecaster(what, dict(enumerate(candidates)), what.tokens, **more))
 
 
 def test_home_links_stream_and_local_miners_send_gradients():
@@ -101,7 +101,7 @@ def test_a_miner_that_looks_infinitely_fast_does_not_get_the_run_to_itself():
 
 
 def test_enough_miners_stay():
-    assert chosen([LOCAL, remote(1, 0.1)], run(tokens=10**6), least=2).left_out == {}
+    assert chosen([LOCAL, remote(1, 0.1)], run(tokens=10**6), min_miners=2).left_out == {}
 
 
 def test_the_present_exchange_stays_while_it_is_nearly_the_best():
@@ -144,7 +144,7 @@ def test_a_small_batch_leaves_no_miner_idle():
 
 @pytest.mark.parametrize("shares", [[1] * 8, [1] * 32, [1, 1, 0.5, 0.5, 0.25, 0.25, 0.125, 0.125]])
 def test_the_median_miner_steps_on_about_a_fifth_of_a_batch_or_more(shares):
-    choice = chosen([remote(speed=SPEED * share) for share in shares], least=len(shares))
+    choice = chosen([remote(speed=SPEED * share) for share in shares], min_miners=len(shares))
     usual = SPEED * median(shares)
     assert not choice.left_out
     assert usual * choice.estimate.period / choice.estimate.steps > 0.9 * run().batch / 5
@@ -179,7 +179,7 @@ def test_the_command_names_the_validators_link_and_what_helps(capsys):
     assert main([*flags, "--json", "--step_tokens", "0", "--validator.down", "0", "--validator.up", "0"]) == 0
     found = json.loads(capsys.readouterr().out)
     assert found["hours_alone"] == pytest.approx(2.5e9 / SPEED / 3600)
-    assert found["hours"] == pytest.approx(found["group_tokens"] / 8 / SPEED / 3600, rel=0.01)
+    assert found["hours"] == pytest.approx(found["group_tokens"] / 7.9 / SPEED / 3600, rel=0.01)  # the host checks too
 
 
 @pytest.mark.parametrize(

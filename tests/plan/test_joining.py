@@ -1,5 +1,7 @@
 """On a home uplink, newcomers get the weights before these are replaced, and a friend can return by updates."""
 
+from dataclasses import replace
+
 import pytest
 
 from fedgpt2.config import Codec, MirrorStore, ValidatorConfig
@@ -10,8 +12,10 @@ from fedgpt2.plan.streaming import plan_streaming
 from fedgpt2.plan.workload import Speed, Workload
 from fedgpt2.protocol.messages import MAX_UPDATES
 from fedgpt2.protocol.round_record import PhaseSeconds
+from fedgpt2.validator.miners.choosing import Group as Miners
 from fedgpt2.validator.miners.choosing import choice_for, run_of
-from tests.records import miner_record
+from fedgpt2.validator.miners.roster import Known, select
+from tests.records import membership_after, miner_record, round_record
 
 UPLINK = 20e6 / 8  # bytes a second
 HOST = ConnectedMiner("host", "8091", streams=True, duplex=True, loopback=True)
@@ -23,6 +27,7 @@ class Group:
     def __init__(self, friends, store=""):
         codec = Codec(gradient="planned", update="planned")
         self.config = resolve(ValidatorConfig(tokens=6 * 10**9, codec=codec, mirror=MirrorStore(store=store)))
+        self.config = replace(self.config, round=replace(self.config.round, streaming="planned"))
         self.run = run_of(self.config, 0.5)
         self.friends = tuple(f"friend {number}" for number in range(friends))
         self.miners = [HOST, *(ConnectedMiner(key, key, streams=True, duplex=True) for key in self.friends)]
@@ -30,19 +35,28 @@ class Group:
         speeds = dict.fromkeys(self.friends, Speed(paces=(1e-5,), link=link))
         speeds["host"] = Speed(paces=(1e-5,), link=Link(downs=(1e-10,), ups=(1e-10,)))
         self.workload = Workload(speeds=speeds, current=tuple(speeds))
-        choice = choice_for(self.config, self.workload, self.run, self.miners)
+        self.membership = membership_after([round_record(1, [*map(miner_record, speeds)])], planned=True)
+        choice = self.choice()
         self.usual = choice.estimate
         chosen = (self.run, choice.machines, self.usual.exchange, self.usual.period)
         plan = plan_streaming(self.config, self.workload, *chosen, number=1, seq_len=1024, room={}, histories=None)
         self.plan = plan.record
 
+    def choice(self):
+        hotkeys = [each.hotkey for each in self.miners]
+        roster = select(self.config, hotkeys, self.membership.round + 1, Known(self.membership, own={"host"}))
+        return choice_for(self.config, self.workload, self.run, Miners(self.miners, roster, self.membership))
+
+    def add(self, records, seconds=1.0):
+        self.workload.add(records, PhaseSeconds(), self.plan)
+        self.membership.add(round_record(self.membership.round + 1, records, plan=self.plan), seconds)
+
     def next_round(self, failed=(), reason=None):
         """Return the estimate after a round that some friends have missed."""
         failure = {"status": "failed", "reason": reason, "fault": "NETWORK"}
         records = [miner_record(each.hotkey, **(failure if each.hotkey in failed else {})) for each in self.miners]
-        self.workload.add(records, PhaseSeconds(), self.plan)
-        self.workload.failed = failed
-        return choice_for(self.config, self.workload, self.run, self.miners).estimate
+        self.add(records)
+        return self.choice().estimate
 
     def sent_beside_updates(self, estimate, copies):
         """Return how often the complete weights fit into the uplink in half of the rounds for which they last."""
@@ -89,6 +103,6 @@ def test_nobody_is_left_out_for_a_small_share_of_the_hosts_uplink():
         miner_record(hotkey, bytes_down=int(share * 10 * UPLINK), **failure)
         for hotkey, share in zip(group.friends, (0.02, 0.05, 0.1, 0.13, 0.2, 0.2, 0.3), strict=True)
     ]
-    workload.add([miner_record("host"), *records], PhaseSeconds(), group.plan)
-    workload.failed = group.friends
-    assert not choice_for(group.config, workload, group.run, group.miners).left_out
+    for _ in range(5):
+        group.add([miner_record("host"), *records], seconds=10.0)
+        assert not group.choice().left_out

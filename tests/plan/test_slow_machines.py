@@ -9,8 +9,8 @@ from fedgpt2.plan.forecast import Exchange, Run
 from fedgpt2.plan.streaming import plan_streaming
 from fedgpt2.plan.workload import Speed, Workload
 from fedgpt2.protocol.round_record import PhaseSeconds
-from fedgpt2.validator.miners.suspension import Suspensions
-from tests.records import miner_record
+from fedgpt2.validator.miners.membership import Membership, Rules
+from tests.records import miner_record, round_record
 
 CONFIG = resolve(ValidatorConfig(model=Model("tiny")))
 RUN = Run(10**6, 10**9, batch=2000, pause=0.0, weights_bytes=1, gradient_bytes=1)
@@ -22,7 +22,7 @@ class Group:
 
     def __init__(self):
         self.workload = Workload(speeds=dict.fromkeys(["host", "friend"], Speed(paces=(1 / FULL,) * 3, most=FULL)))
-        self.suspensions = Suspensions(deadline=600.0)
+        self.membership = Membership(Rules(deadline=600.0))
         self.number = 0
         for _ in range(3):
             self.round()
@@ -36,7 +36,7 @@ class Group:
         host = self.answer("host", 10 * plan.windows["host"], 1.0, None)
         friend = self.answer("friend", 10 * plan.windows["friend"], speed, failure)
         self.workload.add([host, friend], PhaseSeconds(), plan.record)
-        self.suspensions.add(self.number, None, [host, friend], plan.record)
+        self.membership.add(round_record(self.number, [host, friend], plan=plan.record), 1.0)
         return friend.tokens if friend.admitted else 0
 
     def answer(self, hotkey, tokens, speed, failure):
@@ -50,7 +50,7 @@ class Group:
 
     @property
     def suspended_until(self):
-        return self.suspensions.histories["friend"].until
+        return self.membership.members["friend"].suspended_until
 
 
 def test_a_tenth_of_the_speed_gets_a_tenth_of_the_work_until_it_is_over():

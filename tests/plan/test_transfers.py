@@ -19,9 +19,10 @@ from fedgpt2.plan.planner import plan_round
 from fedgpt2.plan.transfers import Offer, Transfers
 from fedgpt2.plan.workload import Speed, Workload
 from fedgpt2.protocol.round_record import PhaseSeconds
+from fedgpt2.validator.miners.membership import Membership, Rules
 from fedgpt2.validator.miners.planning import fair_orders, offers_of
 from tests.plan.test_planner import full_batch
-from tests.records import miner_record
+from tests.records import miner_record, round_record
 
 SEQ_LEN, PAUSE = 1024, 0.25
 REMOTE = Axons(addresses=("KEY@192.0.2.1:8091",))
@@ -55,12 +56,13 @@ class Federation:
         self.config, self.workload = full_batch(resolve(ValidatorConfig(axons=REMOTE, **settings))), Workload()
         self.noise, self.draw, self.ahead, self.update = noise, random.Random(0), {}, "int4"  # noqa: S311
         self.bounds = {}
+        self.membership = Membership(Rules(planned=True))
 
     def run(self, machines, rounds):
         return [self.round(machines) for _ in range(rounds)]
 
     def round(self, machines):
-        present = {i: each for i, each in enumerate(machines) if str(i) not in self.workload.left_out}
+        present = {i: each for i, each in enumerate(machines) if self.membership.member(str(i)).status != "left_out"}
         offers = offers_of(self.config, [connected(str(i), each) for i, each in present.items()])
         robust = rule_of(self.config.aggregation.rule).robust
         plan = plan_round(
@@ -70,6 +72,7 @@ class Federation:
         rows = [self.answer(str(i), present[i], count, offers[str(i)], chosen) for i, count in tokens.items()]
         self.workload.add(rows, PhaseSeconds(step=PAUSE), plan.record)
         seconds, self.update = max(row.seconds for row in rows) + PAUSE, chosen.update
+        self.membership.add(round_record(self.membership.round + 1, rows, plan=plan.record), seconds)
         self.ahead = {row.hotkey: (chosen.ahead.get(row.hotkey, 0), seconds - row.committed) for row in rows}
         return Round(chosen, tokens, seconds, {i: count / present[i].speed / seconds for i, count in tokens.items()})
 
@@ -135,10 +138,12 @@ def test_a_first_batch_that_was_given_is_not_raised():
 
 
 def test_a_link_that_cannot_keep_up_is_left_out_with_the_reason_and_tried_again():
-    rounds = Federation().run([HOME] * 3 + [SLOW], 40)
+    rounds = Federation().run([HOME] * 3 + [SLOW], 250)
     (why,) = rounds[2].chosen.left_out.values()
     assert float(why.partition(" Mbit/s down")[0].split()[-1]) == pytest.approx(10, rel=0.01)
-    assert [number for number, one in enumerate(rounds) if 3 in one.tokens] == [0, 1, 35, 36]
+    *first, again, _ = [number for number, one in enumerate(rounds) if 3 in one.tokens]
+    assert first == [0, 1]
+    assert sum(one.seconds for one in rounds[2:again]) == pytest.approx(600, abs=10)
     assert all(min(one.shares.values()) > 0.9 for one in rounds[15:35])
     assert ratio(rounds[34].chosen.update) <= ratio("sparse256")
 

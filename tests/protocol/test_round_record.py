@@ -6,7 +6,7 @@ import pytest
 from fedgpt2.codec import get
 from fedgpt2.config import Ranking
 from fedgpt2.errors import ProtocolError, Reason
-from fedgpt2.protocol.round_record import Audit, Evidence, Products, decode_record, encode_record
+from fedgpt2.protocol.round_record import Audit, Evidence, Gain, Products, decode_record, encode_record
 from fedgpt2.protocol.tensors import write_header
 from fedgpt2.types import Hotkey
 from tests.records import miner_record, round_record
@@ -81,3 +81,8 @@ def test_only_a_round_of_the_hosts_own_steps_is_direct():
     assert round_record(1, [host]).is_direct
     assert not round_record(1, [A]).is_direct
     assert not round_record(1, [host, B]).is_direct
+
+
+def test_the_speedup_of_a_group_allows_for_the_further_tokens_that_it_needs() -> None:
+    record = round_record(1, [A], gain=Gain(throughput=3.0, token_factor=1.5))
+    assert decode_record(encode_record(record)).gain.speedup == 2.0

@@ -52,7 +52,7 @@ def test_checks_go_where_the_doubt_is():
     for fields in [{"cosine": 0.0}] * 8 + [PASSES]:
         table = checked(table, a=fields)
         chances.append(doubts_in(table).chances["a"])
-    assert chances == [0.1, *[1.0] * 7, 0.0, 0.5]
+    assert chances == [0.1, *[1.0] * 7, 0.0, 1.0]
 
 
 @pytest.mark.parametrize("skips", [lambda chance, draw: draw < 0.2, lambda chance, draw: chance <= 0.1])
@@ -108,3 +108,8 @@ def test_an_honest_miner_keeps_its_pay_while_all_alignments_fall():
     for _ in range(3):
         table = checked(table, a={"alignment": 0.002}, b=None, c=None)
     assert not lines(table)["a"].weight
+
+
+def test_every_round_of_the_probation_is_checked():
+    chances = [doubts_in(honest_for(rounds)).chances["a"] for rounds in range(1, 7)]
+    assert chances == [1.0, 1.0, 1.0, 1.0, 1 / 6, 1 / 7]

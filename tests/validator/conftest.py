@@ -11,6 +11,7 @@ from bittensor_core import Keypair
 from fedgpt2 import codec
 from fedgpt2.config import Aggregation, Checkpoint, Data, Model, Ranking, ValidatorConfig
 from fedgpt2.config import Run as RunConfig
+from fedgpt2.config.conditions import may_stream
 from fedgpt2.data.corpus import Corpus
 from fedgpt2.data.pages import Pool
 from fedgpt2.data.sample import SampleSource
@@ -27,8 +28,8 @@ from fedgpt2.storage.files import MemoryPool
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.context import RunContext
 from fedgpt2.validator.miners.collector import Collector
+from fedgpt2.validator.miners.membership import Membership, Rules
 from fedgpt2.validator.miners.orders import OrderBook
-from fedgpt2.validator.miners.suspension import Suspensions
 from fedgpt2.validator.round import run_whole_round
 from fedgpt2.validator.run.directory import open_run_directory
 from fedgpt2.validator.step.training import Training
@@ -224,8 +225,8 @@ def running(opened, corpus, short_samples):
             start.links = {link.miner.hotkey: link for link in connected(collector, behaviours)}
             orders = order_book(corpus, config, directory.run_id)
             report = corpus.report_batch(directory.key, config.run.eval_windows)
-            suspensions = Suspensions(deadline=config.round.deadline)
-            yield RunContext(config, directory, training, corpus, orders, collector, report, suspensions=suspensions)
+            membership = Membership(Rules(deadline=config.round.deadline, adapts=may_stream(config)))
+            yield RunContext(config, directory, training, corpus, orders, collector, report, membership=membership)
 
     start.notices = []
     return start

@@ -3,13 +3,11 @@
 import asyncio
 import time
 from dataclasses import dataclass, field
-from functools import partial
 
 import msgspec
 import numpy as np
 import pytest
 
-from fedgpt2.aggregation.registry import fewest
 from fedgpt2.errors import Culprit, MinerFault, NetworkError, Reason, Refused, SetupError
 from fedgpt2.ledger.receipts import MAX_WAITING, Outbox
 from fedgpt2.link.base import ConnectedMiner, OrderResult
@@ -18,6 +16,7 @@ from fedgpt2.storage.files import MemoryPool
 from fedgpt2.validator.miners import collector as module
 from fedgpt2.validator.miners import time_limit
 from fedgpt2.validator.miners.collector import Collector
+from fedgpt2.validator.miners.quorum import Quorum
 from fedgpt2.validator.miners.time_limit import WaitLimit
 
 from .conftest import MINERS, SIGNER, answer, order_book, receipt_for
@@ -264,7 +263,7 @@ async def test_a_round_waits_longer_for_the_last_quarter_if_its_step_needs_it(co
     monkeypatch.setattr(time_limit, "_LEAST_SECONDS", 0.1)
     monkeypatch.setattr(time_limit, "latest", lambda usual: usual + 0.05)
     async with Miners(link(0), link(1), link(2, fails(REFUSED)), link(3, seconds=0.6)) as miners:
-        results, _ = await collect(miners, deadline=60.0, fewest=partial(fewest, "default", 4))
+        results, _ = await collect(miners, deadline=60.0, needs=Quorum("default", 4, 4))
         assert results[3].received is not None
 
 
@@ -292,8 +291,8 @@ async def test_a_round_waits_for_unsteady_miners_that_its_step_needs(collect, mo
     ):
         slow = [link(2, seconds=0.5), last]
         async with Miners(*(link(i, each) for i, each in enumerate(others)), *slow) as miners:
-            least = partial(fewest, "default", 4)
-            results, seconds = await collect(miners, deadline=60.0, unsteady=set(MINERS[2:4]), fewest=least)
+            needs = Quorum("default", 4, 4)
+            results, seconds = await collect(miners, deadline=60.0, unsteady=set(MINERS[2:4]), needs=needs)
             assert sum(result.received is not None for result in results) == answers
             assert seconds < 5
 
@@ -317,7 +316,7 @@ async def test_a_miner_that_comes_back_during_the_round_gets_its_order_again(col
 
     gone, back = link(3, leave), link(3)
     async with Miners(link(0), link(1), link(2, seconds=0.3), gone) as miners:
-        results, _ = await collect(miners, fewest=partial(fewest, "default", 4))
+        results, _ = await collect(miners, needs=Quorum("default", 4, 4))
         assert [result.received is not None for result in results] == [True] * 4
         assert back.offers == gone.offers
 

@@ -14,7 +14,7 @@ from fedgpt2.observe.observer import Observer
 from fedgpt2.validator import training_loop
 from fedgpt2.validator.miners.outage import NoGradientError, Outage
 from fedgpt2.validator.step.training import Training
-from tests.records import miner_record
+from tests.records import miner_record, round_record
 
 from .conftest import MINERS, FailingCorpus, answer, gone, nan, noisy, order_book, with_settings
 
@@ -182,7 +182,8 @@ async def test_a_miner_that_knows_a_higher_attempt_is_soon_back(running, config)
 async def test_who_is_suspended_is_asked_where_nobody_else_answers(running, config):
     with running(with_settings(config, rounds=1), {MINERS[0]: answer, MINERS[1]: gone}) as run:
         for number in (-1, 0):
-            run.suspensions.add(number, None, [miner_record(MINERS[0], reason="late"), miner_record(MINERS[1])])
+            miners = [miner_record(MINERS[0], reason="late"), miner_record(MINERS[1])]
+            run.membership.add(round_record(number, miners), 1.0)
         await run_rounds(run, 0, Notices())
         (record,) = run.directory.ledger.records()
     assert [miner.status for miner in record.miners] == ["admitted", "failed"]

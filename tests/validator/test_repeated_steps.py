@@ -9,6 +9,7 @@ from fedgpt2.event_loop import Stop
 from fedgpt2.plan.schedule import Position, server_rate
 from fedgpt2.ranking.table import Table, advance, trust_in
 from fedgpt2.storage.files import MemoryPool
+from fedgpt2.validator.miners.quorum import Quorum
 from fedgpt2.validator.round import run_round, run_whole_round
 from fedgpt2.validator.step.admission import admit
 from fedgpt2.validator.step.held_out import draw_scoring
@@ -34,7 +35,7 @@ class Follower:
         results = admit(received, config.limits, MemoryPool().lease)
         gradients = [each.gradient for each in results if each.gradient]
         seed = RoundSeed(key, number, tuple(each.digest for each in gradients))
-        rule = choose_rule(config.aggregation.rule, results)
+        rule = choose_rule(Quorum(config.aggregation.rule, len(results), len(results)), results)
         trust = trust_in(table, [each.hotkey for each in gradients])
         weigh = partial(aggregate, out=training.aggregate.flat, corpus=self.corpus, trust=trust)
         combined = weigh(config.aggregation.rule, rule, gradients, training.history, seed)

@@ -12,9 +12,9 @@ from fedgpt2.link.base import ConnectedMiner
 from fedgpt2.protocol.round_record import Evidence, Trace
 from fedgpt2.ranking.rule import REVISION
 from fedgpt2.ranking.table import Table, advance, ranks
+from fedgpt2.validator.miners.membership import Membership
 from fedgpt2.validator.miners.roster import Known, select
-from fedgpt2.validator.miners.suspension import Suspensions
-from tests.records import miner_record, round_record
+from tests.records import membership_after, miner_record, round_record
 
 RULE = Ranking(rule="verified", audits=32)
 
@@ -24,14 +24,14 @@ class Subnet:
 
     def __init__(self, slots, **miners):
         self.config = ValidatorConfig(data=Data(max_slots=slots, trial_share=0.25))
-        self.suspensions, self.table, self.records, self.miners = Suspensions(), Table(), [], []
+        self.membership, self.table, self.records, self.miners = Membership(), Table(), [], []
         self.join(**miners)
 
     def join(self, **miners):
         self.miners += [ConnectedMiner(f"{kind} {i}", f"{kind}:{i}") for kind in miners for i in range(miners[kind])]
 
     def choose(self, planned=(), **how):
-        known = Known(self.suspensions.histories, self.table, planned=planned)
+        known = Known(self.membership, self.table, planned=planned)
         return select(self.config, [miner.hotkey for miner in self.miners], len(self.records) + 1, known, **how)
 
     def run(self, rounds):
@@ -46,7 +46,8 @@ class Subnet:
             applied = len(admitted) >= terms("default", len(asked | unsteady), 0, len(unsteady - admitted)).least
             evidence = Evidence(revision=REVISION, rule=RULE, traces=tuple(map(self._trace, sorted(admitted))))
             record = round_record(len(self.records) + 1, miners, applied=applied, evidence=evidence)
-            self.suspensions.add(record.round, None if applied else "too_few", record.miners)
+            record = replace(record, reason=None if applied else "too_few")
+            self.membership.add(record, 1.0)
             self.table, record = advance(self.table, record)
             self.records.append(record)
         return Counter(miner.hotkey for record in self.records[-rounds:] for miner in record.miners)
@@ -121,7 +122,7 @@ def test_a_restarted_validator_chooses_as_before():
     subnet = Subnet(8, honest=20, lazy=5)
     subnet.run(25)
     chosen = subnet.choose()
-    subnet.suspensions, subnet.miners = Suspensions(subnet.records), subnet.miners[::-1]
+    subnet.membership, subnet.miners = membership_after(subnet.records), subnet.miners[::-1]
     assert subnet.choose() == chosen
     subnet.join(fast=3)  # the ranking may be a round further, too
     subnet.table, _ = advance(subnet.table, replace(subnet.records[3], round=60))

@@ -19,7 +19,7 @@ from fedgpt2.validator.miners.roster import Known, select
 from fedgpt2.validator.round import judge_round, take_step, train_round
 from fedgpt2.validator.step.evaluation import Evaluation
 from fedgpt2.validator.step.training import Training
-from tests.records import miner_record
+from tests.records import miner_record, round_record
 from tests.waiting import FOREVER, TIMEOUT
 
 from .conftest import MINERS, FailingCorpus, answer, gone, nan, run_row, with_settings
@@ -37,7 +37,7 @@ MINER |= {"slot", "work_id", "sent", "waited", "committed", "digest", "ranking",
 
 def slots_of(run, present, number):
     ledger, connected = run.directory.ledger, {miner.hotkey: miner for miner in present}
-    roster = select(run.config, [*connected], number, Known(run.suspensions.histories, leases=ledger.leases()))
+    roster = select(run.config, [*connected], number, Known(run.membership, leases=ledger.leases()))
     ledger.renew_leases(roster.leased, number)
     return [(connected[hotkey], slot) for hotkey, slot in roster.slots.items()]
 
@@ -199,7 +199,7 @@ async def test_a_miner_without_a_slot_gets_no_order(running, config):
         present = await run.collector.present(1)
         slots_of(run, present[:4], 1)
         for number in (1, 2):
-            run.suspensions.add(number, None, [miner_record(present[0].hotkey, reason="late")])
+            run.membership.add(round_record(number, [miner_record(present[0].hotkey, reason="late")]), 1.0)
         assert [miner for miner, _ in slots_of(run, [present[0], present[4]], 3)] == [present[0]]
 
 

@@ -76,6 +76,8 @@ class Network:
 
 
 async def _relay(origin, near, target, far):
+    for sock in (near, far):  # or the system would delay small writes, in real time
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     from_origin, to_origin = await asyncio.open_connection(sock=near)
     from_target, to_target = await asyncio.open_connection(sock=far)
     ends = [to_origin.transport, to_target.transport]

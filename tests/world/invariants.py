@@ -8,6 +8,7 @@ import fedgpt2
 
 MAX_IDLE_ROUNDS = 5
 MAX_CHANGES = 4
+_DIRECT_SECONDS = 5.0  # of a direct round, except in the warm-up and before an evaluation
 _NEARBY = 10  # rounds on each side from which the usual length of a round is taken
 
 
@@ -44,15 +45,22 @@ def no_accusation(follower):
 
 
 def steady_steps(host, outages=()):
-    """Check that no five usual rounds pass without a step, except in `outages`, pairs of a beginning and an end."""
-    steps = [time for time, record in zip(host.times, host.records, strict=True) if record.reason != "too_few"]
+    """Check that no five usual rounds pass without a step, except in `outages`, pairs of a beginning and an end.
+
+    The time in which the host evaluates does not count, because it takes no step then if it is alone either.
+    """
+    stepped = [each for each in zip(host.times, host.records, strict=True) if each[1].reason != "too_few"]
+    steps = [time for time, _ in stepped]
     gaps = [later - earlier for earlier, later in pairwise(steps)]
     for index, gap in enumerate(gaps):
         before = gaps[max(0, index - _NEARBY) : index] or [0.0]
         after = gaps[index + 1 : index + 1 + _NEARBY] or [0.0]
         usual = max(median(before), median(after))
+        if any(record.is_direct for _, record in stepped[index : index + 2]):
+            usual = max(usual, _DIRECT_SECONDS)
         is_excused = any(began <= steps[index + 1] and steps[index] <= ended for began, ended in outages)
-        if gap > MAX_IDLE_ROUNDS * usual and not is_excused:
+        evaluating = stepped[index + 1][1].seconds.evaluate
+        if gap - evaluating > MAX_IDLE_ROUNDS * usual and not is_excused:
             yield f"no step for {gap:.1f} s from {steps[index]:.1f} s on, where a round takes {usual:.1f} s"
 
 

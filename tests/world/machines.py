@@ -67,7 +67,7 @@ def play(scene, folder, seed=0, log=None):
     with ExitStack() as stack:
         for owner, name, value in replaced:
             stack.enter_context(mock.patch.object(owner, name, value))
-        stack.enter_context(mock.patch("fedgpt2.validator.program.open_store", lambda *_: world.bucket))
+        stack.enter_context(mock.patch("fedgpt2.validator.program.open_store", side_effect=lambda *_: world.bucket))
         stack.callback(workers.close)
         with asyncio.Runner(loop_factory=lambda: VirtualLoop(clock, connect)) as runner:
             return runner.run(world.stage(scene))
@@ -77,7 +77,7 @@ def _timed_gradient(strategy, compute, model, pieces, note, out, stop):
     machine = _machine.get()
     tokens = sum(piece.n_tokens for piece in pieces)
     if machine.sends_junk:
-        out.flat.normal_(generator=machine.noise)
+        spend(partial(asyncio.sleep, 0.001))
         for piece in range(len(pieces)):
             note(piece, out.flat.normal_(generator=machine.noise), 1.0)
         out.flat.div_(out.flat.norm())
@@ -146,6 +146,7 @@ class Machine(Observer):
         self.records = []
         self.times = []  # at which the `records` were committed
         self.lines = []
+        self.link = asyncio.get_running_loop().create_future()  # that it has printed for friends
         self.sends_junk = False  # at once, in place of each gradient
         self.noise = torch.Generator().manual_seed(len(world.machines))
         self._stop = Stop()
@@ -154,6 +155,8 @@ class Machine(Observer):
 
     def notice(self, line):
         self.lines.append(line)
+        if (link := re.search(r"fedgpt2://\S+", line)) and not self.link.done():
+            self.link.set_result(link[0])
         self._log(line)
 
     def announce(self, line):
@@ -196,15 +199,18 @@ class Machine(Observer):
         """Start `fedgpt2 join` as soon as `host` has printed its link."""
 
         async def joined(stop):
-            while not (links := re.findall(r"fedgpt2://\S+", " ".join(host.lines))):
-                await asyncio.sleep(0.5)
-            given = self._own() | {"validator": links[0], "name": self.name} | (flags or {})
+            given = self._own() | {"validator": await asyncio.shield(host.link), "name": self.name} | (flags or {})
             await run_miner(from_python(MinerConfig(), None, _nested(given)), stop, self.notice)
 
         return self._start(joined)
 
     def _own(self):
-        return {"wallet.path": str(self.folder / "keys"), "run.dir": str(self.folder), "device": "cpu", "run.threads": 1}
+        return {
+            "wallet.path": str(self.folder / "keys"),
+            "run.dir": str(self.folder),
+            "device": "cpu",
+            "run.threads": 1,
+        }
 
     def _serving(self, flags):
         self.port = self.port or free_ports(1)[0]

@@ -27,7 +27,7 @@ from fedgpt2.aggregation.stages import ARC, NNM, Bucketing, NormClip
 from fedgpt2.errors import SetupError
 from fedgpt2.registry import Registry, plugin_errors
 
-__all__ = ["RULES", "combine", "fewest", "is_plugin", "pipeline", "quorum", "rule_of", "terms"]
+__all__ = ["RULES", "combine", "is_plugin", "pipeline", "quorum", "rule_of", "terms"]
 
 _FLAG = "--aggregation.rule"
 
@@ -84,11 +84,6 @@ def pipeline(name: str) -> Pipeline:
 def terms(rule: str, miners: int, refused: int, absent: int = 0) -> Terms:
     """Return the terms of a round in a run with this `rule`; see `Rule.terms`."""
     return rule_of(rule).terms(rule, miners, refused, absent)
-
-
-def fewest(rule: str, miners: int, refused: int, strangers: int, gone: int = 0) -> int:
-    """Return the fewest contributions for a step, if `gone` of the miners do not count; see `terms`, `Terms.among`."""
-    return terms(rule, miners - gone, refused).among(strangers).least
 
 
 def quorum(rule: str, asked: int, share: float, absent: int = 0) -> int:

@@ -2,28 +2,35 @@
 
 import os
 from dataclasses import dataclass, field, replace
+from functools import partial
 from statistics import fmean
 from typing import Any
 
 from fedgpt2.api.planned_run import gpu_bytes, planned_model
 from fedgpt2.api.settings import from_python
 from fedgpt2.config import Codec, Emulation, ValidatorConfig
-from fedgpt2.config.defaults import resolve
+from fedgpt2.config import Run as RunSettings
+from fedgpt2.config.defaults import CHECK_BUDGET, resolve
 from fedgpt2.config.forecast import ForecastSettings, ValidatorLink
 from fedgpt2.config.training import PLANNED, positive_numbers
 from fedgpt2.errors import UsageError
-from fedgpt2.plan.choice import Candidate, Choice, choose
+from fedgpt2.plan.checks import gate_tokens
+from fedgpt2.plan.choice import Candidate, Choice, Forecaster, choose
 from fedgpt2.plan.forecast import Machine, Run, shared_link
 from fedgpt2.plan.link import ROUND_TRIPS
 from fedgpt2.protocol.messages import ROUNDED_CODEC
+from fedgpt2.ranking.verified.accounts import PROBATION
 from fedgpt2.settings import Auto
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.miners.choosing import body_bytes, run_of
+from fedgpt2.validator.miners.quorum import is_safe
 
 __all__ = ["GRADIENTS", "Forecast", "forecast"]
 
 GRADIENTS = "a gradient a round"  # `Forecast.way` of a run that does not stream
 _PASSES = 8
+_HOST = Hotkey("1")
+_CHECKED = 0.25  # share of an order that a check of its work log recomputes: two parts of eight
 
 
 @dataclass(frozen=True)
@@ -79,15 +86,19 @@ def _hours_alone(run: Run, speed: float, step_tokens: float) -> float:
 
 
 def _hours(run: Run, choice: Choice, weights: int, step_tokens: float) -> float:
-    """Return the time of the whole run, with its optimizer steps and the first download of `weights` bytes."""
+    """Return the time of the whole run, with optimizer steps, checks and the first download of `weights` bytes."""
     estimate = choice.estimate
     machines = choice.machines.values()
     if len(machines) == 1:  # `train` then works as a plain loop, without the validator's pause
-        return _hours_alone(run, max(each.speed for each in machines), step_tokens)
+        return _hours_alone(run, choice.machines[_HOST].speed / (1 - CHECK_BUDGET), step_tokens)
     steps = estimate.seconds / estimate.period * estimate.steps
     stepping = steps * step_tokens / fmean(each.speed for each in machines)
     download = weights * max(each.down for each in machines)
-    return (download + estimate.seconds + stepping) / 3600
+    # on probation, every round is checked, beyond the budget that the host's speed allows for
+    orders = estimate.period * sum(each.speed for hotkey, each in choice.machines.items() if hotkey != _HOST)
+    checked = gate_tokens(RunSettings().score_windows, run.seq_len) + _CHECKED * orders
+    probation = min(PROBATION, estimate.seconds / estimate.period) * checked / choice.machines[_HOST].speed
+    return (download + estimate.seconds + stepping + probation) / 3600
 
 
 def _choice(run: Run, given: ForecastSettings, speeds: list[float], validator: ValidatorLink) -> Choice:
@@ -98,16 +109,17 @@ def _choice(run: Run, given: ForecastSettings, speeds: list[float], validator: V
         validator_up=ups[0] if isinstance(validator.up, Auto) else validator.up,
         mirror=validator.mirror,
     )
-    candidates = {Hotkey("1"): Candidate(Machine(speeds[0]), loopback=True)}
+    candidates = {_HOST: Candidate(Machine(speeds[0] * (1 - CHECK_BUDGET)), loopback=True)}
     for place, (speed, down, up) in enumerate(zip(speeds[1:], downs[1:], ups[1:], strict=True), 2):
         seconds_down, seconds_up = shared_link(replace(shared, down=down, up=up), len(speeds) - 1)
         machine = Machine(speed, seconds_down, seconds_up, ROUND_TRIPS * given.delay / 1000)
-        candidates[Hotkey(str(place))] = Candidate(machine)
+        candidates[Hotkey(str(place))] = Candidate(machine, sharers=len(speeds) - 1)
+    safe = partial(is_safe, own=[_HOST], n_miners=len(speeds))
     longer = run
     for _ in range(_PASSES):  # the group needs more tokens, and a longer run needs fewer more
-        choice = choose(longer, candidates, left=longer.tokens)
+        choice = choose(Forecaster(longer, candidates, longer.tokens, is_safe=safe))
         longer = replace(run, tokens=round(run.tokens * choice.estimate.token_factor))
-    return choose(longer, candidates, left=longer.tokens)
+    return choose(Forecaster(longer, candidates, longer.tokens, is_safe=safe))
 
 
 def _each(flag: str, words: tuple[str, ...], machines: int) -> list[float]:

@@ -4,8 +4,9 @@ Either way, each device has a process, and `torch.distributed` adds up their gra
 device always computes in this process, which holds the base.
 """
 
+import asyncio
 import tempfile
-from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from contextlib import ExitStack, asynccontextmanager, closing, contextmanager
 from dataclasses import replace
 from pathlib import Path
@@ -16,6 +17,7 @@ from fedgpt2.api.miner_thread import MinerThread
 from fedgpt2.api.shared_gpu import share_gpu
 from fedgpt2.config import MinerConfig, ValidatorConfig
 from fedgpt2.config.flags import changed_flags
+from fedgpt2.errors import SetupError
 from fedgpt2.event_loop import entered_off_loop, off_loop
 from fedgpt2.gradient.distributed import Distributed
 from fedgpt2.gradient.processes import LocalRank, connected_locally
@@ -33,6 +35,8 @@ from fedgpt2.validator.step.device_memory import leaving
 
 __all__ = ["LocalMachine"]
 
+_POLL_SECONDS = 0.2  # between two looks at a miner that starts
+
 
 class LocalMachine:
     """Implements `validator.direct.switch.OwnMachine`."""
@@ -47,9 +51,25 @@ class LocalMachine:
         self._notice = notice
         self._children: ProcessGroup | None = None  # while they are needed
         self._thread: MinerThread | None = None
+        self._is_starting = False  # the run then goes on alone if the miner fails
 
     def ended(self) -> list[str]:
         """Return the last words of each process that has ended although it is needed."""
+        return [] if self._is_starting else self._last_words()
+
+    async def started(self, connecting: Awaitable[None]) -> None:
+        """Wait for `connecting`, which ends when the miner is connected. Raises SetupError if it ends before that."""
+        waiting = asyncio.ensure_future(connecting)
+        try:
+            while not (waiting.done() or self._last_words()):
+                await asyncio.wait([waiting], timeout=_POLL_SECONDS)
+        finally:
+            waiting.cancel()
+        if lines := self._last_words():
+            raise SetupError(f"its own miner cannot start: {lines[0]}")
+        self._is_starting = False
+
+    def _last_words(self) -> list[str]:
         return [line for each in (self._children, self._thread) if each for line in each.ended()]
 
     @asynccontextmanager
@@ -65,6 +85,8 @@ class LocalMachine:
         device = resolve(self._miner.device)
         miner = self._miner
         with ExitStack() as shares:
+            self._is_starting = True
+            shares.callback(setattr, self, "_is_starting", False)
             if device.type != "cpu":
                 share = await off_loop(share_gpu, config, miner.gradient, device, 1)
                 shares.enter_context(leaving(device, share.size))

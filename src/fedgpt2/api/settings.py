@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, TypeVar, cast
 from fedgpt2.compat.flags import former_flags
 from fedgpt2.compat.settings import translate
 from fedgpt2.config import MinerConfig, SimulationConfig, TrainConfig, ValidatorConfig, path_of
-from fedgpt2.config.direct import decide_direct
+from fedgpt2.config.direct import decide_direct, with_typed_checks
 from fedgpt2.config.flags import Flag, flags_of, replace_values, values_of
 from fedgpt2.config.sources import FILE_VARIABLE, from_environment, from_file, from_table
 from fedgpt2.errors import UsageError
@@ -55,7 +55,9 @@ def configure(defaults: S, given: Mapping[str, Any], file: str | None = None, sh
 
 
 def _with_direct(settings: S, typed: Mapping[str, Any]) -> S:
-    """Decide `--direct` for `train`. Only here can a typed setting be told from one that a resumed run keeps."""
+    """Decide `--direct` and the budget for checks. Only here can a typed setting be told from one that a run keeps."""
+    if isinstance(settings, ValidatorConfig):
+        settings = cast("S", with_typed_checks(settings, typed))
     if not isinstance(settings, TrainConfig):
         return settings
     path = path_of("--run.dir", settings.run.dir)

@@ -39,6 +39,7 @@ class Submission:
     idle: bool = False  # whether many audits have found no work
     log: Sketches | None = None
     chance: float = 1.0  # the least of a check of the log
+    budgeted_chance: float | None = None  # of that check, if the validator's budget has decided it
 
 
 @dataclass(frozen=True)

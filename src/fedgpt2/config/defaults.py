@@ -46,6 +46,7 @@ from fedgpt2.registry import Registry
 from fedgpt2.settings import auto, plain
 
 __all__ = [
+    "CHECK_BUDGET",
     "DEFAULTS",
     "MUONS",
     "PROFILES",
@@ -61,6 +62,7 @@ __all__ = [
 C = TypeVar("C", bound=RunConfig)
 
 DEFAULTS = 6  # version of the table; config.json states the one with which a run began
+CHECK_BUDGET = 0.1  # share of the host's time for the loss gate and audits
 MUONS = ("muon", "muon_whitened")  # the optimizers that a run may choose
 PUBLISHED_BATCH = 1 << 19  # tokens per step in the published recipes for GPT-2 small
 
@@ -300,7 +302,8 @@ TABLE: Sequence[Default] = (
     ),
     Default({"codec.gradient": "fp32"}, ALWAYS, "bf16 is only for the gradients of large models"),
     Default({"codec.state": "fp32"}, ALWAYS, "compressed updates, fine-tuning and local steps need exact weights"),
-    # the ranking
+    # the checks and the ranking
+    Default({"run.check_budget": CHECK_BUDGET}, ALWAYS, "checking must not take what the friends add"),
     Default({"ranking.rule": "contribution"}, PLACES_SET, "only the rule `contribution` has this setting"),
     Default({"ranking.rule": "verified"}, ALWAYS, "pay follows the audited tokens"),
     Default(

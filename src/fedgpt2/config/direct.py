@@ -2,13 +2,16 @@
 
 from collections.abc import Mapping
 from dataclasses import replace
+from typing import TypeVar
 
 from fedgpt2.config.flags import values_of
 from fedgpt2.config.programs import TrainConfig, ValidatorConfig
 from fedgpt2.errors import UsageError
 from fedgpt2.settings import Auto
 
-__all__ = ["decide_direct", "one_step_flags", "why_checked"]
+__all__ = ["decide_direct", "one_step_flags", "why_checked", "with_typed_checks"]
+
+V = TypeVar("V", bound=ValidatorConfig)
 
 # These settings have an effect only in checked rounds, so whoever types one gets such rounds.
 _CHECKS = ("codec.", "aggregation.", "ranking.")
@@ -47,6 +50,17 @@ def decide_direct(config: TrainConfig, typed: Mapping[str, object], *, was_check
     else:
         return replace(config, direct="on")
     return replace(config, direct=off)
+
+
+def with_typed_checks(config: V, typed: Mapping[str, object]) -> V:
+    """Return `config` without a budget for checks if the user has said how rounds are checked, but gave no budget.
+
+    `typed`: as for `decide_direct`.
+    """
+    about_checks = {key: value for key, value in typed.items() if not key.startswith(("codec.", "round."))}
+    if "run.check_budget" in typed or not (typed.get("direct") == "off" or _flag_of_checks(about_checks)):
+        return config
+    return replace(config, run=replace(config.run, check_budget=1.0))
 
 
 def why_checked(config: TrainConfig) -> str:

@@ -42,7 +42,7 @@ class Run(Settings):
     score_windows: int = setting(4, "held-out sequences on which each step is checked (--aggregation.gate)", least=1)
     scratch: str = setting("", "folder for received gradients; empty: in the run directory")
     give_up_seconds: float = setting(
-        0.0, "seconds without a gradient after which a run in progress ends; 0: never", least=0
+        0.0, "seconds without a step after which a run in progress ends; 0: never", least=0
     )
     scalars: str = setting("", "also write the losses for this library: tensorboard (in the run directory) or wandb")
     patience: int = setting(
@@ -50,6 +50,15 @@ class Run(Settings):
         "early stopping after this many evaluations without improvement; 0: off",
         note="Above 0, the run also keeps the weights with the lowest validation loss. See fine-tune.md.",
         least=0,
+    )
+    check_budget: float = setting(
+        auto(1.0),
+        "share of the host's time for the loss gate and audits; 1: check every step",
+        note="It applies while a miner of the operator works on the validator's machine, as in `fedgpt2 train`. Miners "
+        "on probation or in doubt are checked beyond it. Typing `--direct off`, or a setting of the aggregation or "
+        "the ranking, makes the default 1.",
+        least=0,
+        most=1,
     )
 
 

@@ -116,9 +116,9 @@ class Follower:
     def _rewind(self, number: int) -> None:
         ctx = self.ctx
         ctx.directory.rewind(number, ctx.config)
-        suspensions, workload, ranking = read_rounds(ctx.config, ctx.directory.ledger)
-        ctx.ranking.table = ranking.table
-        self.ctx = replace(ctx, suspensions=suspensions, workload=workload)
+        known = read_rounds(ctx.config, ctx.directory.ledger)
+        ctx.ranking.table = known.ranking.table
+        self.ctx = replace(ctx, membership=known.membership, workload=known.workload, results=known.results)
 
     async def _load(self, checkpoint: SignedCheckpoint) -> None:
         try:

@@ -36,7 +36,7 @@ def shared_record(record: RoundRecord, reads: Collection[str]) -> RoundRecord:
     if DEALS not in reads:
         plan = plan and structs.replace(plan, streaming=UNSET)
         deal = UNSET
-    return structs.replace(record, roster=UNSET, plan=plan, deal=deal, miners=tuple(miners))
+    return structs.replace(record, roster=UNSET, gain=UNSET, plan=plan, deal=deal, miners=tuple(miners))
 
 
 def keeping_epochs(stated: Manifest, own: Manifest | None) -> Manifest:

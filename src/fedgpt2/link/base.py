@@ -145,6 +145,12 @@ class Traffic:
     away: PeerError | None = None  # why the miner cannot be reached, while the validator waits for it to come back
     transfer: Callable[[], tuple[int, int]] = lambda: (0, 0)  # -> bytes moved and total bytes of the current transfer
     gone: Callable[[float, int], PeerError | None] = lambda _usual, _rounds: None  # see `Liveness.check`
+    on_sent: Callable[[], object] = lambda: None  # called when the miner has the weights
+
+    def note_sent(self) -> None:
+        """Note that the miner has the order and the weights."""
+        self.sent = self.sent or self.elapsed()
+        self.on_sent()
 
     def elapsed(self) -> float:
         """Seconds since the orders were sent."""

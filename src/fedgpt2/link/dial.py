@@ -211,7 +211,7 @@ class _Exchange:
                 break
             answer = await self._poll()  # returns when the miner has the rest from the mirror, or failed to get it
         if answer is None or answer.kind != "failure":
-            self._receiver.traffic.sent = self._receiver.traffic.sent or self._receiver.traffic.elapsed()
+            self._receiver.traffic.note_sent()
         return await self._fetch(answer)
 
     def _is_duplex(self, lacks: Sequence[Lack]) -> bool:
@@ -233,7 +233,7 @@ class _Exchange:
         async with _together() as group:
             fetching = group.create_task(fetch())
             await self._put_each(iter(updates))
-            traffic.sent = traffic.sent or traffic.elapsed()
+            traffic.note_sent()
             if traffic.transfer is sending:  # else it shows the answer's progress
                 traffic.transfer = Traffic.transfer
         return fetching.result()

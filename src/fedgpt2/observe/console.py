@@ -144,8 +144,8 @@ class Live(Display, Observer):
         top: list[RenderableType] = [_heading(board), _progress(board, time.monotonic() - self._began), _losses(board)]
         if board.last and (plan := plan_line(board.last)):
             top.append(Text(plan, style="dim"))
-        if speedup := board.progress.speedup:
-            top.append(Text(speedup_line(speedup), style="dim"))
+        if gain := board.progress.gain:
+            top.append(Text(speedup_line(gain.speedup, gain.token_factor), style="dim"))
         if stall := stall_line(board.progress, time.monotonic() - self._last_round):
             top.append(Text(stall, style="yellow"))
         message, awaited = board.names.awaited(self._message)

@@ -71,7 +71,7 @@ class MinerDisplay(Display, MinerScreen):
         else:
             yield Text(help_line(news), style="green" if helps(news) else "yellow")
             if news.speedup:
-                yield Text(speedup_line(news.speedup), style="dim")
+                yield Text(speedup_line(news.speedup, news.token_factor), style="dim")
             if news.bytes_down:
                 yield Text(f"last round: {volume(news.bytes_down)} received, {volume(news.bytes_up)} sent", style="dim")
             yield Text(printable(news.stall), style="yellow")

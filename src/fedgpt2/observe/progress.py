@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 from statistics import median
 
 from fedgpt2.observe.observer import RunStart
-from fedgpt2.protocol.round_record import RoundRecord
+from fedgpt2.protocol.round_record import Gain, RoundRecord
 
 __all__ = ["RECENT", "Progress", "is_direct"]
 
@@ -23,10 +23,10 @@ class Progress:
     """Follows the rounds of a run, from its start or restart."""
 
     start: RunStart = field(default_factory=RunStart)
+    gain: Gain | None = None  # of the group in the last round; None for one machine, and until it is measured
     _rounds: int = 0  # since the start
     _tokens: int = 0
     _recent: deque[tuple[int, float]] = field(default_factory=lambda: deque(maxlen=RECENT))  # tokens, seconds
-    _speedups: deque[float] = field(default_factory=lambda: deque(maxlen=RECENT))
 
     def add(self, record: RoundRecord) -> None:
         """Add a round. While the orders grow, earlier rounds say little about later ones, and are forgotten."""
@@ -35,19 +35,12 @@ class Progress:
         if record.plan is not None and record.plan.limit == "growth":
             self._recent.clear()
         self._recent.append((record.progress, record.seconds.total))
-        forecast = record.plan.forecast if record.plan else None
-        if forecast and forecast.seconds and len(record.miners) > 1:
-            self._speedups.append(forecast.alone / forecast.seconds)
-        else:
-            self._speedups.clear()
+        self.gain = record.gain or None
 
     @property
     def speedup(self) -> float | None:
-        """The group's speed in multiples of its fastest miner's, as the planner has lately estimated it.
-
-        Single estimates vary severalfold, above all after a miner has joined, so this is None until there are enough.
-        """
-        return median(self._speedups) if len(self._speedups) >= RECENT // 2 else None
+        """How many times as fast as one machine the group learns; see `gain`."""
+        return self.gain.speedup if self.gain else None
 
     @property
     def tokens(self) -> int:

@@ -301,9 +301,12 @@ def plan_line(record: RoundRecord) -> str:
     return f"a miner gets {sizes} tokens{computing}{_LIMITS.get(plan.limit, '')}"
 
 
-def speedup_line(speedup: float) -> str:
-    """Describe `Progress.speedup`."""
-    return f"the group's estimated speed is {speedup:.1f} times that of its fastest miner"
+def speedup_line(speedup: float, token_factor: float = 1.0) -> str:
+    """Describe a `Gain` by its `speedup` and its `token_factor`."""
+    measured = f"the group has {speedup * token_factor:.1f} times the tokens a second of one machine"
+    if round(token_factor, 1) == 1:
+        return measured
+    return f"{measured}; it needs about {token_factor:.1f} times the tokens, so it learns {speedup:.1f} times as fast"
 
 
 def stall_line(progress: Progress, seconds: float) -> str:

@@ -31,15 +31,19 @@ __all__ = [
     "Run",
     "estimates",
     "gap",
+    "length_for_same_loss",
     "local_steps",
     "outer_step",
     "patience",
     "shared_link",
     "speculation_estimate",
     "streaming_estimate",
+    "streaming_factor",
 ]
 
 _DRIFT = 45.0  # c
+_LAG_POWER = 0.8
+_PASSES = 16  # of an iteration that converges quickly
 _FRAGMENTS = 6
 _ANSWER_BITS = {1: 1.3, 2: 1.02, 4: 1.0}  # -> factor of the further tokens
 _UPDATE_BITS = {1: 1.45, 2: 1.15, 4: 1.0}
@@ -58,6 +62,8 @@ class Machine:
     down: float = 0.0  # seconds per byte to the miner
     up: float = 0.0
     latency: float = 0.0  # seconds of a round's round trips
+    extra_down: int = 0  # bytes that come with each update
+    extra_up: int = 0  # and that go with each answer
 
 
 @dataclass(frozen=True)
@@ -70,6 +76,7 @@ class Run:
     pause: float  # seconds of the validator between two rounds
     weights_bytes: int  # that a miner gets in a round with gradients
     gradient_bytes: int
+    seq_len: int = 1  # tokens of the smallest order
 
 
 @dataclass(frozen=True)
@@ -124,8 +131,10 @@ def shared_link(links: Emulation, miners: int) -> tuple[float, float]:
 
 
 def gap(run: Run, machine: Machine, update_bytes: int, answer_bytes: int) -> float:
-    """Return the seconds from a miner's answer until it has the next weights."""
-    return answer_bytes * machine.up + run.pause + machine.latency + update_bytes * machine.down
+    """Return the seconds from a miner's answer until it has the next weights; with 0 bytes, without that direction."""
+    sending = (answer_bytes + machine.extra_up) * machine.up if answer_bytes else 0.0
+    receiving = (update_bytes + machine.extra_down) * machine.down if update_bytes else 0.0
+    return sending + run.pause + machine.latency + receiving
 
 
 def estimates(
@@ -136,12 +145,14 @@ def estimates(
     `streaming`, `duplex`: whether all miners can do that.
     """
     longest = max(gap(run, each, run.weights_bytes, run.gradient_bytes) for each in machines)
-    period = run.batch / sum(each.speed for each in machines) + longest
+    speeds = sorted(each.speed for each in machines)
+    outliers = exceptions(len(machines))
+    period = max(run.batch / sum(speeds), min(run.seq_len, run.batch) / speeds[len(speeds) // 4]) + longest
     yield Estimate(run.tokens / run.batch * period, period)
     if not streaming:
         return
     # The fastest few count as the next, or a stranger that answers at once with junk would make the run look short.
-    credible = sorted(each.speed for each in machines)[-1 - exceptions(len(machines))]
+    credible = speeds[-1 - outliers]
     length = run.tokens / sum(min(each.speed, credible) for each in machines)
     for is_duplex, answer_bits, update_bits in product([False, True] if duplex else [False], BITS, BITS):
         found = streaming_estimate(run, machines, Exchange(_FRAGMENTS, answer_bits, update_bits, is_duplex))
@@ -175,10 +186,28 @@ def streaming_estimate(run: Run, machines: Sequence[Machine], exchange: Exchange
     if longest_gap > period:  # the update arrives during a step of the next round, and counts from the step after that
         step = period / steps
         lag += step * math.ceil((longest_gap - period) / step)
+    return Estimate(run.tokens / sum(speeds), period, exchange, streaming_factor(run, speeds, exchange, lag), steps)
+
+
+def streaming_factor(run: Run, speeds: Sequence[float], exchange: Exchange, lag: float) -> float:
+    """Return the token factor of miners with these `speeds`, whose steps reach each other after `lag` seconds."""
     seconds = run.tokens / sum(speeds)
-    drift = _DRIFT * (math.sqrt(_equivalent(speeds)) - 1) * math.pow(lag / seconds, 0.8)
-    factor = 1 + drift * _ANSWER_BITS[exchange.answer_bits] * _UPDATE_BITS[exchange.update_bits]
-    return Estimate(seconds, period, exchange, factor, steps)
+    drift = _DRIFT * (math.sqrt(_equivalent(speeds)) - 1) * math.pow(lag / seconds, _LAG_POWER)
+    return 1 + drift * _ANSWER_BITS[exchange.answer_bits] * _UPDATE_BITS[exchange.update_bits]
+
+
+def length_for_same_loss(token_factor: float) -> float:
+    """Return how many times as long a streaming run with this factor must be to end at the loss of one machine.
+
+    It is less than the factor, because a longer run has a lower one.
+
+    >>> round(length_for_same_loss(1.5), 2)
+    1.39
+    """
+    length = token_factor
+    for _ in range(_PASSES):
+        length = (length + 1 + (token_factor - 1) / math.pow(length, _LAG_POWER)) / 2
+    return length
 
 
 def patience(run: Run, machines: Collection[Machine], exchange: Exchange, period: float) -> float:

@@ -28,7 +28,9 @@ def with_time_to_join(choice: Choice, downloads: Mapping[Hotkey, float]) -> Choi
     if not (choice.estimate.exchange and seconds and working):
         return choice
     period = choice.estimate.period
-    further = min(max(seconds) / _ROUNDS, 2 * period * len(seconds) / working)
+    # A miner that works alone drifts from nobody, and fewer rounds leave the newcomers fewer updates to catch up on.
+    rounds = _ROUNDS / 2 if working == 1 else _ROUNDS
+    further = min(max(seconds) / rounds, 2 * period * len(seconds) / working)
     return replace(choice, estimate=replace(choice.estimate, period=period + further))
 
 

@@ -1,25 +1,37 @@
 """What the last transfers tell about a miner's link. All times are those of the validator's clock.
 
-A transfer takes some round trips, and some seconds for each byte. The round trip is the time in which the miner accepts
-an order. A transfer that the round did not wait for counts as far as it came.
+A transfer takes some round trips, and some seconds for each byte. Only a complete transfer measures these. Buffers on
+the way can take megabytes at once, so an unfinished download shows only that the link is no faster.
 """
 
-from collections.abc import Sequence
-from dataclasses import dataclass
-from statistics import median_high
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from statistics import fmean, median_high
+from typing import NamedTuple, TypeVar
 
 from msgspec import UNSET, structs
 
 from fedgpt2.errors import Reason
 from fedgpt2.protocol.round_record import MinerRecord
+from fedgpt2.types import Hotkey
 
-__all__ = ["ROUND_TRIPS", "Link", "with_even_shares"]
+__all__ = ["ROUND_TRIPS", "Download", "Link", "with_even_rates", "with_even_shares"]
+
+T = TypeVar("T")
 
 ROUND_TRIPS = 4  # of an exchange: the order, two for the update, one for the answer
-
 _REMEMBERED = 9  # transfers in each direction
-_LEAST_BYTES = 1 << 14  # the time of a shorter transfer says nothing about the rate
-_LEAST_SHARE = 0.125  # of a transfer's time that counts for its bytes, whatever the round trips seem to take
+_MIN_BYTES = 1 << 14  # a transfer with fewer says nothing about the rate, unless its bytes take `_MIN_SECONDS`
+_MIN_SECONDS = 0.1
+_MIN_SHARE = 0.125  # of a transfer's time that counts for its bytes, whatever the round trips seem to take
+
+
+class Download(NamedTuple):
+    """A transfer to a miner, so far."""
+
+    size: int  # bytes that have left the validator or the mirror
+    seconds: float
+    is_complete: bool
 
 
 @dataclass(frozen=True)
@@ -29,6 +41,10 @@ class Link:
     round_trips: tuple[float, ...] = ()  # seconds
     downs: tuple[float, ...] = ()  # seconds per byte to the miner
     ups: tuple[float, ...] = ()  # from the miner
+    min_down: float | None = None  # by its last unfinished download, while none is complete
+    sharers: tuple[int, ...] = ()  # miners that shared the validator's uplink during its last downloads
+    extra_downs: tuple[int, ...] = ()  # bytes that came with an update: the order, a receipt, training data
+    extra_ups: tuple[int, ...] = ()  # and with an answer, above all its work log
 
     @property
     def round_trip(self) -> float:
@@ -37,30 +53,58 @@ class Link:
 
     @property
     def down(self) -> float | None:
-        """Seconds per byte to the miner; None if not known."""
-        return median_high(self.downs) if self.downs else None
+        """Seconds per byte to the miner, at least; None if not known."""
+        return median_high(self.downs) if self.downs else self.min_down
 
     @property
     def up(self) -> float | None:
         """Seconds per byte from the miner; None if not known."""
         return median_high(self.ups) if self.ups else None
 
-    def after(self, miner: MinerRecord, update: int = 0) -> "Link":
-        """Return the link with one more order. `update`: most bytes of the update, if the miner needed only that."""
+    def after(self, miner: MinerRecord, update: int = 0, answer: int = 0, sharers: int = 1) -> "Link":
+        """Return the link with one more order.
+
+        `update`: most bytes of the update, if the miner needed only that.
+        `answer`: most bytes of a streaming miner's fragment.
+        `sharers`: the miners that used the validator's uplink in that round.
+        """
         if not miner.round_trip:
             return self
-        # for its first order, a miner allocates memory, which may take seconds
-        trips = (*self.round_trips, miner.round_trip)[-_REMEMBERED:] if self.downs or self.ups else ()
-        trip = min(trips, default=0.0)
-        receiving = (miner.sent or miner.seconds) - miner.waited - miner.round_trip
-        downs = _with(self.downs, _received(miner, update), receiving, 2 * trip)
+        link = self
+        size = _received(miner, update)
+        seconds = (miner.sent or miner.seconds) - miner.waited
+        trip = miner.round_trip
+        if update and size and miner.sent:
+            extra = max(0, size - update)
+            link = replace(link, extra_downs=_kept(self.extra_downs, extra))
+            trip = max(0.0, trip - seconds * extra / size)  # on a slow link, the order's own bytes take most of it
+        is_catching_up = answer and not update  # its order then lists many updates
+        if not (self.downs or self.ups):  # for its first order, a miner allocates memory, which may take seconds
+            seconds -= trip if size >= _MIN_BYTES else 0.0
+        elif not is_catching_up:
+            link = replace(link, round_trips=_kept(self.round_trips, trip))
+        if miner.sent or size >= _MIN_BYTES:  # with less, the miner may only have been slow to respond
+            link = link.after_download(Download(size, seconds, is_complete=miner.sent is not None), sharers)
         if miner.committed is None:
-            return Link(trips, downs, self.ups)
-        ups = _with(self.ups, miner.bytes_up, miner.seconds - miner.committed, trip)
-        # In a duplex round the upload may end first, at an unknown time. Then it shows only a least rate.
+            return link
+        if answer and miner.admitted:
+            link = replace(link, extra_ups=_kept(self.extra_ups, max(0, miner.bytes_up - answer)))
+        up = _seconds_per_byte(miner.bytes_up, miner.seconds - miner.committed, link.round_trip)
+        # In a duplex round the upload may end first, at an unknown time. Then it shows only that the link is no slower.
         ended_last = miner.sent is not None and miner.sent < miner.seconds
-        is_faster = self.up is not None and ups[-1] < self.up
-        return Link(trips, downs, ups if ended_last or is_faster else self.ups)
+        if up is None or not (ended_last or self.up is None or up < self.up):
+            return link
+        return replace(link, ups=_kept(self.ups, up))
+
+    def after_download(self, download: Download, sharers: int) -> "Link":
+        """Return the link with one more look at a download, during which `sharers` used the validator's uplink."""
+        down = _seconds_per_byte(download.size, download.seconds, (ROUND_TRIPS - 1) * self.round_trip)
+        if down is None:
+            return self
+        link = replace(self, sharers=_kept(self.sharers, sharers))
+        if download.is_complete or (self.downs and down > median_high(self.downs)):
+            return replace(link, downs=_kept(self.downs, down), min_down=None)
+        return self if self.downs else replace(link, min_down=down)
 
 
 def with_even_shares(miners: Sequence[MinerRecord]) -> list[MinerRecord]:
@@ -72,10 +116,18 @@ def with_even_shares(miners: Sequence[MinerRecord]) -> list[MinerRecord]:
     unfinished = {
         miner.hotkey: miner.bytes_down
         for miner in miners
-        if miner.reason == Reason.TIMED_OUT and miner.sent is None and miner.bytes_down >= _LEAST_BYTES
+        if miner.reason == Reason.TIMED_OUT and miner.sent is None and miner.bytes_down >= _MIN_BYTES
     }
     mean = sum(unfinished.values()) // max(1, len(unfinished))
     return [structs.replace(miner, bytes_down=mean) if miner.hotkey in unfinished else miner for miner in miners]
+
+
+def with_even_rates(downloads: Mapping[Hotkey, Download]) -> dict[Hotkey, Download]:
+    """Return the downloads that tell a rate; unfinished ones get their mean, for the reason of `with_even_shares`."""
+    unfinished = {key: each for key, each in downloads.items() if not each.is_complete and each.size >= _MIN_BYTES}
+    rate = fmean([each.size / each.seconds for each in unfinished.values()] or [0.0])
+    complete = {key: each for key, each in downloads.items() if each.is_complete}
+    return complete | {key: each._replace(size=int(rate * each.seconds)) for key, each in unfinished.items()}
 
 
 def _received(miner: MinerRecord, update: int) -> int:
@@ -88,7 +140,12 @@ def _received(miner: MinerRecord, update: int) -> int:
     return miner.bytes_down + miner.bytes_mirrored
 
 
-def _with(known: tuple[float, ...], size: int, seconds: float, latency: float) -> tuple[float, ...]:
-    if size < _LEAST_BYTES or seconds <= 0.0:
-        return known
-    return (*known, max(seconds - latency, _LEAST_SHARE * seconds) / size)[-_REMEMBERED:]
+def _seconds_per_byte(size: int, seconds: float, latency: float) -> float | None:
+    """Return the rate of a transfer whose round trips take `latency` seconds; None if it was too small to tell."""
+    if size <= 0 or seconds <= 0.0 or (size < _MIN_BYTES and seconds - latency < _MIN_SECONDS):
+        return None
+    return max(seconds - latency, _MIN_SHARE * seconds) / size
+
+
+def _kept(known: tuple[T, ...], new: T) -> tuple[T, ...]:
+    return (*known, new)[-_REMEMBERED:]

@@ -24,7 +24,8 @@ With `--data.windows`, every miner gets that many windows; only one that would d
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
-from statistics import fmean, median_low
+from statistics import fmean, median_high, median_low
+from typing import NamedTuple
 
 from msgspec import Struct, structs
 
@@ -91,6 +92,15 @@ class _Miner:
         return max(1, min(int(self.head + (seconds - self.transfer) / self.seconds + _ROUNDING), self.most))
 
 
+class _Sizing(NamedTuple):
+    """See `plan_round`."""
+
+    timed: bool
+    robust: bool
+    batch: int  # windows that pauses ask for
+    whole_batch: bool
+
+
 def plan_round(
     config: ValidatorConfig,
     workload: Workload,
@@ -104,6 +114,7 @@ def plan_round(
     offers: Mapping[Hotkey, Offer] | None = None,
     bounds: Mapping[Hotkey, Bound] | None = None,
     overheads: Overheads | None = None,
+    whole_batch: bool = False,
 ) -> Plan:
     """Plan the orders of the miners `hotkeys`, in windows of `seq_len` tokens. `config` must be resolved.
 
@@ -111,6 +122,7 @@ def plan_round(
     counts as slow: simulated miners share one machine. `robust`: whether the aggregation rule is, so that shares
     are bounded. `trust`: what audits have shown of some miners. `offers`: one for each miner, if transfers are planned.
     `bounds`: on the orders of some miners. `overheads`: the validator's times, if the miners speculate.
+    `whole_batch`: keep the batch of the host's direct rounds, although a smaller one would keep the miners busy too.
     """
     able = [hotkey for hotkey in hotkeys if room.get(hotkey) != 0]
     if not able:
@@ -128,7 +140,8 @@ def plan_round(
             speed = seq_len * _rate(miners, robust=robust)
             scheduled = round_tokens(config, workload.tokens)
             batch = fastest_batch(scheduled, speed, overheads, config.optimizer.batch_stretch) // seq_len
-        return _planned(config, workload, hotkeys, by_key, seq_len, room, timed=timed, robust=robust, batch=batch)
+        sizing = _Sizing(timed, robust, batch, whole_batch)
+        return _planned(config, workload, hotkeys, by_key, seq_len, room, sizing)
     seconds = _batch_seconds(config, workload, miners, seq_len, robust=robust)
     chosen = with_finer_codecs(plan_transfers(config, workload, offers, seconds), workload, offers, bounds)
     by_key = _limited(by_key, {key: bound[chosen.gradients[key]] // seq_len for key, bound in bounds.items()})
@@ -137,7 +150,7 @@ def plan_round(
     by_key = {key: _linked(each, key, chosen, workload, seq_len) for key, each in by_key.items()}
     taking_part = {key: each for key, each in by_key.items() if key not in chosen.too_slow} or by_key
     batch = int(chosen.seconds * speedup * _rate([*taking_part.values()], robust=robust) + _ROUNDING)
-    plan = _planned(config, workload, hotkeys, taking_part, seq_len, room, timed=timed, robust=robust, batch=batch)
+    plan = _planned(config, workload, hotkeys, taking_part, seq_len, room, _Sizing(timed, robust, batch, whole_batch))
     ahead = {
         key: _ahead(config, each, plan.windows[key], chosen.ahead, workload.pause) for key, each in taking_part.items()
     }
@@ -161,19 +174,16 @@ def _planned(
     by_key: Mapping[Hotkey, _Miner],
     seq_len: int,
     room: Mapping[Hotkey, int],
-    *,
-    timed: bool,
-    robust: bool,
-    batch: int = 0,
+    sizing: _Sizing,
 ) -> Plan:
-    """Size the orders of the miners `by_key`; the other `hotkeys` get none. `batch`: windows that pauses ask for."""
+    """Size the orders of the miners `by_key`; the other `hotkeys` get none."""
     able, miners = [*by_key], [*by_key.values()]
     if config.data.windows:
-        wanted = _fixed(config.data.windows, workload if timed else Workload(), able, seq_len)
+        wanted = _fixed(config.data.windows, workload if sizing.timed else Workload(), able, seq_len)
         windows = [min(count, room.get(hotkey, count)) for hotkey, count in zip(able, wanted, strict=True)]
         limit: Limit = "fixed" if windows == wanted and 0 not in room.values() else "text"
     else:
-        windows, limit = _sized(config, workload, miners, seq_len, batch, robust=robust)
+        windows, limit = _sized(config, workload, miners, seq_len, sizing)
     given = dict(zip(able, windows, strict=True))
     return Plan({hotkey: given.get(hotkey, 0) for hotkey in hotkeys}, _record(miners, windows, workload.pause, limit))
 
@@ -226,30 +236,37 @@ def _ahead(config: ValidatorConfig, miner: _Miner, windows: int, share: float, p
 
 
 def _sized(
-    config: ValidatorConfig, workload: Workload, miners: Sequence[_Miner], seq_len: int, batch: int, *, robust: bool
+    config: ValidatorConfig, workload: Workload, miners: Sequence[_Miner], seq_len: int, sizing: _Sizing
 ) -> tuple[list[int], Limit]:
     """Return the windows of each miner, and what limits them."""
     largest = largest_round(config, workload.tokens) // seq_len
-    useful = max(1, round_tokens(config, workload.tokens) // seq_len, min(batch, largest))
+    useful = max(1, round_tokens(config, workload.tokens) // seq_len, min(sizing.batch, largest))
     left = -((workload.tokens - config.tokens) // seq_len) if config.tokens else useful
     total = min(useful, left)
     fair = max(1, total // len(miners))  # the most for a miner whose speed is not known
 
     def orders(seconds: float) -> list[int]:
         wanted = [min(each.within(seconds), fair if each.seconds is None else total) for each in miners]
-        return _bounded(miners, wanted) if robust else wanted
+        return _bounded(miners, wanted) if sizing.robust else wanted
+
+    def in_batch(seconds: float) -> int:
+        # beside a host, a newcomer's first orders come on top of the batch, because they may never be answered
+        counts = zip(miners, orders(seconds), strict=True)
+        return sum(count for each, count in counts if each.seconds is not None or not sizing.whole_batch)
 
     known = [each for each in miners if each.seconds is not None] or miners
-    transfer = median_low(each.transfer for each in known)
+    transfer = median_high(each.transfer for each in known)
     goal = transfer + (transfer + workload.pause) * COMPUTING / (1 - COMPUTING)
     goal = max(goal, _most_of([each.finish(1) for each in known]))
+    if sizing.whole_batch:
+        goal = max(goal, min(each.finish(useful) for each in known))
     # the last quarter of the miners must not be late for a round in which the others could get no more text
     longest = min(goal, DEADLINE_SHARE * config.round.deadline, _most_of([each.finish(each.most) for each in known]))
-    if sum(orders(longest)) > total:
+    if in_batch(longest) > total:
         low, high = -max(each.head * (each.seconds or 0.0) for each in miners), longest
         for _ in range(_BISECTIONS):
             middle = (low + high) / 2
-            low, high = (middle, high) if sum(orders(middle)) <= total else (low, middle)
+            low, high = (middle, high) if in_batch(middle) <= total else (low, middle)
         if left < useful:
             return orders(high), "end"  # rather a few tokens more than one more round
         return orders(low), _limit(miners, orders(low), low) or "batch"

@@ -25,7 +25,7 @@ from dataclasses import dataclass, field, replace
 from statistics import median_high, median_low
 
 from fedgpt2.errors import Reason
-from fedgpt2.plan.link import Link, with_even_shares
+from fedgpt2.plan.link import Download, Link, with_even_rates, with_even_shares
 from fedgpt2.protocol.deal import Deck
 from fedgpt2.protocol.messages import MAX_UPDATES
 from fedgpt2.protocol.round_record import (
@@ -38,7 +38,7 @@ from fedgpt2.protocol.round_record import (
 )
 from fedgpt2.types import Hotkey
 
-__all__ = ["GROWTH", "OVERTIME", "UNNEEDED_SECONDS", "Lead", "Speed", "Workload", "exceptions", "latest"]
+__all__ = ["GROWTH", "OVERTIME", "Lead", "Speed", "Workload", "exceptions", "latest"]
 
 _REMEMBERED = 3  # number of rounds whose times are kept
 _SLOWER = 3.0  # the time of a miner that did not answer in time is multiplied by this
@@ -48,8 +48,6 @@ _SHRINK = 4  # if no miner answered in time, their orders are divided by this
 _ENCODING, _ENCODING_SHARE = 0.15, 0.05  # seconds, or share of a round, that a miner may need besides computing
 _LONGEST_ENCODING = 0.2  # share of a round that a miner with a slow host may need
 _CHOICES = 8  # number of rounds whose codecs are kept
-_LEFT_OUT = 32  # rounds after which a miner whose link was too slow is measured anew
-UNNEEDED_SECONDS = 600.0  # seconds after which a miner that would have slowed the run is measured anew
 _AT_ONCE = 0.25  # most share of the time between two answers that follows the order, if the miner was idle
 _JUMP = 1.5  # a streaming miner that is so many times as fast as before has changed; older times no longer count
 _UNFINISHED = frozenset({Reason.LATE, Reason.CANCELLED})  # failures of miners that were not finished in time
@@ -87,7 +85,7 @@ class Speed:
     largest: int = 0  # tokens of its largest admitted order for streaming
     full_pace: float = 0.0  # its pace at that time
     has_recovered: bool = False  # whether its last answer has shown that pace again, after slower ones
-    is_guess: bool = False  # whether the pace is from a streaming order that it did not finish
+    is_guess: bool = False  # whether the pace is from an order that it did not finish, its first or a streaming one
 
     @property
     def pace(self) -> float | None:
@@ -118,10 +116,12 @@ class Speed:
             # small orders seem slow, because each has some fixed costs
             grown = self.most is not None and 4 * miner.tokens > 3 * self.most
             earlier = tuple(min(each, pace) for each in self.paces) if grown else self.paces
-            now = replace(now, speedups=_kept(self.speedups, speedup))
-            return replace(now, paces=_kept(earlier, pace), transfers=_kept(self.transfers, transfer))
+            paces = (pace,) if self.is_guess else _kept(earlier, pace)
+            now = replace(now, speedups=_kept(self.speedups, speedup), is_guess=False)
+            return replace(now, paces=paces, transfers=_kept(self.transfers, transfer))
         if miner.reason in _UNFINISHED:
-            return replace(now, paces=(max(_SLOWER * pace, self.pace or 0.0),) * _REMEMBERED)
+            paces = (max(_SLOWER * pace, self.pace or 0.0),) * _REMEMBERED
+            return replace(now, paces=paces, is_guess=self.is_guess or not self.paces)
         return now
 
     def after_speculation(self, tokens: int, seconds: float) -> "Speed":
@@ -191,19 +191,22 @@ class Workload:
     ahead: dict[Hotkey, Lead] = field(default_factory=dict)
     updates: tuple[str, ...] = ()  # codecs that the planner chose, oldest first
     update_bytes: int = 0  # of the last one, at most
-    left_out: dict[Hotkey, int] = field(default_factory=dict)  # miners with too slow links -> rounds without orders
     stream: StreamRecord | None = None  # of the last round, if it was streaming
     leads: dict[Hotkey, Lead] = field(default_factory=dict)  # the next orders that it has named
-    unneeded: dict[Hotkey, float] = field(default_factory=dict)  # miners that would slow the run -> seconds left out
     deck: Deck = field(default_factory=Deck)  # the sequences that are still to be given out
     failed: tuple[Hotkey, ...] = ()  # the miners of the last round whose orders were lost, the latest last
     vanished_in: StreamRecord | None = None  # the last round that lost a miner, while updates since then are kept
     rounds_to_return: int = 0  # for which they are
+    seconds: float = 0.0  # of the last round
+    downloads: int = 0  # that went on beside it
+    reduced_in: int | None = None  # the last round whose step the loss gate has reduced or skipped
 
     def add_round(self, record: RoundRecord) -> None:
         """Add a round, whose step must be taken. Ranking, evaluation and checkpoint need not have ended."""
         self.add(record.miners, record.seconds, record.plan)
         self.tokens -= record.tokens - record.progress
+        if record.gate and record.gate.share < 1:
+            self.reduced_in = record.round
         self.failed = tuple(miner.hotkey for miner in record.miners if not miner.admitted)
         if record.deal:
             trained = {miner.slot for miner in record.miners if miner.admitted and not record.is_void}
@@ -214,32 +217,45 @@ class Workload:
         """Note the miners of a round in which nobody was admitted. Such a round has no record."""
         self.failed = (*(hotkey for hotkey in self.failed if hotkey not in hotkeys), *hotkeys)
 
+    def add_downloads(self, downloads: Mapping[Hotkey, Download]) -> None:
+        """Note the downloads that have outlasted their rounds. No record has them, so a restart forgets them."""
+        sharers = max(1, len({*self.asked, *downloads}) - 1)
+        for hotkey, download in with_even_rates(downloads).items():
+            speed = self.speed(hotkey)
+            self.speeds[hotkey] = replace(speed, link=speed.link.after_download(download, sharers))
+        self.downloads = sum(not each.is_complete for each in downloads.values())
+
     def add(self, miners: Sequence[MinerRecord], seconds: PhaseSeconds, plan: PlanRecord | None = None) -> None:
         """Add the tokens and times of a round."""
         self.tokens += sum(miner.tokens for miner in miners if miner.admitted)
         stream = plan.streaming or None if plan else None
+        sharers = max(1, len(miners) + self.downloads - 1)  # one miner is usually the host's
         for miner in with_even_shares(miners):
-            self.speeds[miner.hotkey] = self._speed_after(miner, streaming=stream is not None)
+            self.speeds[miner.hotkey] = self._speed_after(miner, stream, sharers)
         self.asked = tuple(miner.hotkey for miner in miners)
         own = seconds.snapshot + seconds.admit + seconds.aggregate + seconds.gate + seconds.step
-        self.pauses = _kept(self.pauses, own + seconds.rank_wait)
-        self.ahead, self.left_out = {}, {hotkey: rounds - 1 for hotkey, rounds in self.left_out.items() if rounds > 1}
-        pause = self.pauses[-1] + seconds.checkpoint_wait if self.stated_pause is None else self.stated_pause
-        length = max((miner.seconds for miner in miners), default=0.0) + pause
+        # Longer streaming rounds would hide no audits: these are rare, and their cost grows with the orders.
+        self.pauses = _kept(self.pauses, own if stream else own + seconds.rank_wait)
+        self.ahead = {}
+        pause = own + seconds.rank_wait + seconds.checkpoint_wait if self.stated_pause is None else self.stated_pause
+        self.seconds = max((miner.seconds for miner in miners), default=0.0) + pause
         self.update_bytes = stream.update_bytes if stream else 0
         if plan is not None and plan.transfers:
-            self._add_transfers(miners, plan.transfers, length)
+            self._add_transfers(miners, plan.transfers, self.seconds)
         self.stream = stream
         self._add_vanished(miners)
         in_time = [miner for miner in miners if miner.status != "failed"]
-        self.leads = _leads(in_time, stream.next_tokens if stream else {}, length)
-        self._add_unneeded(plan.forecast.left_out if plan and plan.forecast else (), length)
+        self.leads = _leads(in_time, stream.next_tokens if stream else {}, self.seconds)
         self.current = tuple(miner.hotkey for miner in miners if miner.sent is not None or miner.admitted)
+        for hotkey in plan.left_out if plan else ():  # its next trial measures it anew
+            self.speeds.pop(hotkey, None)
 
-    def _speed_after(self, miner: MinerRecord, *, streaming: bool) -> Speed:
+    def _speed_after(self, miner: MinerRecord, stream: StreamRecord | None, sharers: int) -> Speed:
         hotkey, speed = miner.hotkey, self.speed(miner.hotkey)
-        speed = replace(speed, link=speed.link.after(miner, self.update_bytes if hotkey in self.current else 0))
-        if streaming:
+        update = self.update_bytes if hotkey in self.current else 0
+        answer = stream.update_bytes * stream.answer_bits // stream.update_bits if stream else 0
+        speed = replace(speed, link=speed.link.after(miner, update, answer, sharers))
+        if stream:
             return speed.after_streaming(miner, self.leads.get(hotkey))
         if miner.admitted and miner.claimed_seconds:
             return speed.after_speculation(miner.tokens, miner.claimed_seconds)
@@ -253,18 +269,12 @@ class Workload:
         elif not (self.stream and self.rounds_to_return):
             self.vanished_in = None
 
-    def _add_unneeded(self, hotkeys: Iterable[Hotkey], seconds: float) -> None:
-        self.unneeded = {hotkey: self.unneeded.get(hotkey, 0.0) + seconds for hotkey in hotkeys}
-        self.speeds |= {hotkey: Speed() for hotkey, since in self.unneeded.items() if since > UNNEEDED_SECONDS}
-
     def _add_transfers(self, miners: Sequence[MinerRecord], chosen: TransferRecord, seconds: float) -> None:
         """Add what was `chosen` for a round of `seconds`."""
         for miner in miners:
             hotkey, speed = miner.hotkey, self.speed(miner.hotkey)
             self.speeds[hotkey] = replace(speed, codecs=(*speed.codecs, chosen.gradients.get(hotkey, ""))[-_CHOICES:])
         self.ahead = _leads(miners, chosen.ahead, seconds)
-        for hotkey in chosen.left_out:
-            self.speeds[hotkey], self.left_out[hotkey] = Speed(), _LEFT_OUT
         self.updates, self.update_bytes = (*self.updates, chosen.update)[-_CHOICES:], chosen.update_bytes
 
     def shrink(self, late: Iterable[tuple[Hotkey, int]]) -> None:

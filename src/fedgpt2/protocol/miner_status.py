@@ -33,11 +33,11 @@ class MinerStatus(StrEnum):
 
 
 _MEANINGS = {
-    MinerStatus.LEFT_OUT: "its connection is too slow, so it gets no work for some rounds",
+    MinerStatus.LEFT_OUT: "the run is faster without it, so it gets no work for a while",
     MinerStatus.SUSPENDED: "it was often late or missing, so it gets no orders for some rounds",
     MinerStatus.WAITING: "it gets no work until a slot with training data is free",
-    MinerStatus.JOINING: "it lacked the last weights, so the round does not wait long for it",
-    MinerStatus.ON_TRIAL: "it has a slot for some rounds, and can keep it by doing good work",
+    MinerStatus.JOINING: "it is getting the weights, and the others train meanwhile",
+    MinerStatus.ON_TRIAL: "it works beside the others for some rounds, and stays if it does good work",
     MinerStatus.UNSTEADY: "it was often late or missing, so the round does not wait long for it",
     MinerStatus.DISTRUSTED: "it failed its audits, so its gradient may be left out of the aggregate",
     MinerStatus.ON_PROBATION: "it has passed few audits so far, so its gradient is dropped if it is an outlier",

@@ -51,7 +51,8 @@ class News(Struct, frozen=True, kw_only=True):
     stall: Line = ""  # says for how long no round has ended, if that is unusual
     share: Annotated[float, Meta(ge=0, le=1)] | None = None  # of this miner in the tokens that the last rounds used
     idle: Line = ""  # why this miner gets no orders
-    speedup: float | None = None  # the group's estimated speed, in multiples of its fastest miner's
+    speedup: float | None = None  # how many times as fast as one machine the group learns; see `Gain`
+    token_factor: float = 1.0
     bytes_down: Natural = 0  # that this miner received in the last round
     bytes_up: Natural = 0
     model: FinalModel | None = None

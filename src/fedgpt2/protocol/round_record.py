@@ -28,6 +28,7 @@ __all__ = [
     "Check",
     "Evidence",
     "ForecastRecord",
+    "Gain",
     "GateRecord",
     "Limit",
     "MinerRanking",
@@ -164,6 +165,18 @@ class PlanRecord(Record, frozen=True, kw_only=True):
     def left_out(self) -> dict[Hotkey, str]:
         """Why some miners get no orders."""
         return (self.transfers.left_out if self.transfers else {}) | (self.forecast.left_out if self.forecast else {})
+
+
+class Gain(Record, frozen=True, kw_only=True):
+    """What a group gains against one machine: the host, or in a run without one, its fastest miner."""
+
+    throughput: float  # the group's measured, verified tokens a second, in multiples of that machine's
+    token_factor: float = 1.0  # the tokens that the group needs for the same loss, by the forecast's law
+
+    @property
+    def speedup(self) -> float:
+        """How many times as soon the group reaches a loss."""
+        return self.throughput / self.token_factor
 
 
 class GateRecord(Record, frozen=True, kw_only=True):
@@ -378,6 +391,7 @@ class Evidence(Record, frozen=True, kw_only=True, forbid_unknown_fields=False):
     traces: tuple[Trace, ...] = ()  # these three: rule `verified`
     effects: dict[Hotkey, float] = {}  # cosine of each contribution with the gradient of text that was not its own
     checks: tuple[Check, ...] | UnsetType = UNSET
+    hosts: tuple[Hotkey, ...] | UnsetType = UNSET  # the validator's own miners, whose tokens count without an audit
 
 
 class RoundRecord(Record, frozen=True, kw_only=True):
@@ -408,6 +422,7 @@ class RoundRecord(Record, frozen=True, kw_only=True):
     miners: tuple[MinerRecord, ...]
     # the connected miners, without those that are waiting; only the validator that led the round knows it
     roster: dict[Hotkey, MinerStatus] | UnsetType = UNSET
+    gain: Gain | UnsetType = UNSET  # once the same miners have worked together for some rounds; only the leader's too
     evidence: Evidence
 
     def __post_init__(self) -> None:

@@ -28,6 +28,7 @@ class Doubts:
     idle: Set[Hotkey] = frozenset()  # many audits have found no work
     signal: float | None = None  # the usual `Trace.signal`; None before the first audit
     chances: Mapping[Hotkey, float] = field(default_factory=dict)  # the least of a check of its log; 1 for others
+    checked: Mapping[Hotkey, float] = field(default_factory=dict)  # see `Account.checked`, if a check has passed
 
 
 class RankingRule(ABC, Generic[A]):

@@ -40,7 +40,6 @@ from fedgpt2.simulate.result import Result, summarise
 from fedgpt2.simulate.text import has_masks, open_text
 from fedgpt2.storage.files import disk_errors
 from fedgpt2.validator.miners.collector import Collector
-from fedgpt2.validator.miners.suspension import Suspensions
 from fedgpt2.validator.program import (
     build_context,
     check_names,
@@ -197,10 +196,8 @@ async def _train(
         collector = _collector(miners, signer, directory.outbox, observer)
         try:
             parts = (settings, directory, training, corpus, signer, collector, report, stop)
-            ctx = await until_stopped(stop, off_loop(build_context, *parts))
             # no miner is suspended or gets less text for being slow: all share this machine
-            suspensions = await off_loop(Suspensions, directory.ledger.records())
-            ctx = replace(ctx, suspensions=suspensions, timed=False)
+            ctx = await until_stopped(stop, off_loop(build_context, *parts, timed=False))
             ctx.workload.stated_pause = config.emulate.pause if config.emulate.speed else None
             start = await off_loop(run_start, ctx, [miner.axon for miner in collector.miners], done)
             start = msgspec.structs.replace(start, run_dir=shown)

@@ -40,6 +40,8 @@ from fedgpt2.types import Digest
 __all__ = ["StateBlob", "WeightVersions", "read_blobs", "remove_blobs", "round_weights", "save_blobs"]
 
 _DIGEST_THREADS = (2, 8)  # fewest and most; more than eight would wait for the memory
+_SMALL_BYTES = 16 << 20  # of weights; a fragment of more is many times as large as the longest list of updates
+_UNAPPLIED = 2  # updates that a miner of the last round may lack: the newest, and one that its answer has overtaken
 
 
 @dataclass(frozen=True)
@@ -217,6 +219,19 @@ class WeightVersions:
             source = self.weights if self.codec.relative_error else self.broadcast()
             self._blob = _named(self.codec, self.codec.encode(source.schema, source.flat, scratch=self._scratch))
         return (self._blob,)
+
+    @one_at_a_time()
+    def brief(self) -> tuple[StateBlob, ...]:
+        """Return a shorter list than `blobs` for miners that have the last round's weights; none if that gains little.
+
+        An order must name complete weights, and all updates after them. For adapters and other small models, that list
+        can have more bytes than an update, while encoding the present weights costs next to nothing.
+        """
+        latest = self.blobs()[-_UNAPPLIED - 1 :]
+        is_small = codecs.decoded_bytes(self.weights.schema) <= _SMALL_BYTES
+        if not (is_small and self._by_updates and all(each.ref.base for each in latest)):
+            return ()
+        return (*latest[1:], self._for_newcomers())
 
     def complete(self, codec: Codec) -> StateBlob:
         """Encode the broadcast weights in a lossless `codec`; valid until they change. fp32 needs no copy."""

@@ -3,7 +3,7 @@
 This repeats the arithmetic of admission, aggregation and step. It writes only to buffers that those fill anew.
 """
 
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
 
 from fedgpt2 import codec
 from fedgpt2.codec.dense import Dense
@@ -13,8 +13,9 @@ from fedgpt2.link.base import IssuedOrder, OrderResult
 from fedgpt2.link.shared.bodies import SharedBody, SharedScratch
 from fedgpt2.model.state import FlatState
 from fedgpt2.protocol.round_record import PlanRecord
-from fedgpt2.types import Digest, Hotkey
+from fedgpt2.types import Digest
 from fedgpt2.validator.context import RunContext
+from fedgpt2.validator.miners.quorum import Quorum
 from fedgpt2.validator.step.admission import AdmissionResult, AdmittedGradient, check_values
 from fedgpt2.validator.step.judging import trust_of
 from fedgpt2.validator.step.seed import RoundSeed
@@ -52,7 +53,7 @@ def candidate_weights(
     *,
     orders: Sequence[IssuedOrder],
     plan: PlanRecord,
-    not_relied_on: Collection[Hotkey],
+    quorum: Quorum,
     lr: float,
 ) -> SharedBody | None:
     """Encode into `out` the weights that follow if all `answers` to the `orders` are admitted and the gate allows `lr`.
@@ -67,13 +68,13 @@ def candidate_weights(
     results = [AdmissionResult(OrderResult(each.issued), gradient=each) for each in gradients]
     combined = aggregate(
         rule,
-        choose_rule(rule, results, not_relied_on),
+        choose_rule(quorum, results),
         gradients,
         training.history,
         RoundSeed(ctx.directory.key, orders[0].order.round, digests=()),
         out=training.aggregate.flat,
         corpus=ctx.corpus,
-        trust=trust_of(ctx, [each.hotkey for each in gradients]),
+        trust=trust_of(ctx, [each.issued.miner for each in gradients]),
         optimizer=ctx.config.optimizer.name,
     )
     training.follow(plan)

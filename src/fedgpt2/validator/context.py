@@ -1,5 +1,6 @@
 """The parts of a running validator. The round and its roles use them; the steps of a round get values."""
 
+import math
 from dataclasses import dataclass, field
 
 from fedgpt2.batch import Batch
@@ -7,11 +8,12 @@ from fedgpt2.config import ValidatorConfig
 from fedgpt2.data.corpus import Corpus
 from fedgpt2.event_loop import Stop
 from fedgpt2.link.mirror import Mirror
+from fedgpt2.plan.results import Results
 from fedgpt2.plan.workload import Workload
 from fedgpt2.ranking.table import Table
 from fedgpt2.validator.miners.collector import Collector
+from fedgpt2.validator.miners.membership import Membership
 from fedgpt2.validator.miners.orders import OrderBook
-from fedgpt2.validator.miners.suspension import Suspensions
 from fedgpt2.validator.roles import RoundListener
 from fedgpt2.validator.run.directory import RunDirectory
 from fedgpt2.validator.speculation import Speculator
@@ -39,10 +41,13 @@ class RunContext:
     collector: Collector
     report: Batch  # held-out windows on which val_loss is measured
     stop: Stop = field(default_factory=Stop)
-    suspensions: Suspensions = field(default_factory=Suspensions)
+    membership: Membership = field(default_factory=Membership)
     workload: Workload = field(default_factory=Workload)
+    results: Results = field(default_factory=Results)
     ranking: RankingState = field(default_factory=RankingState)
     mirror: Mirror | None = None  # copies of the weights for the miners
     timed: bool = True  # whether the miners' times count; simulated miners share one machine
     listener: RoundListener = field(default_factory=RoundListener)
     speculator: Speculator | None = None  # None: no miner shares memory with this validator
+    first_pass: int = 0  # tokens of one pass over the data, in a run with direct rounds; see `evaluation_due`
+    sampled_at: float = -math.inf  # when the model last wrote a text, by the monotonic clock

@@ -1,5 +1,7 @@
 """Measure the validation loss of a running validator, and keep the best weights."""
 
+import time
+
 from fedgpt2.event_loop import Stopped, off_loop, until_stopped
 from fedgpt2.ledger.stop_losses import read_stop_losses, store_stop_loss
 from fedgpt2.observe.observer import Observer
@@ -10,15 +12,15 @@ from fedgpt2.validator.round_state import RoundState
 
 __all__ = ["evaluate_latest", "evaluate_round"]
 
+_SAMPLE_SECONDS = 60.0  # between two texts that the model writes, if the device could train meanwhile
 
-async def evaluate_round(
-    ctx: RunContext, now: RoundState, *, with_sample: bool = True, first_pass: int = 0
-) -> tuple[float | None, str | None]:
+
+async def evaluate_round(ctx: RunContext, now: RoundState) -> tuple[float | None, str | None]:
     """If it is due, compute the validation loss, keep the weights if they are the best, and let the model write a text.
 
-    Returns None for both otherwise, or if stopped. For `first_pass`, see `evaluation_due`.
+    Returns None for both otherwise, or if stopped. Where the same device also trains, both are done more rarely.
     """
-    if ctx.stop.is_set() or not evaluation_due(ctx.config, now.position, first_pass):
+    if ctx.stop.is_set() or not evaluation_due(ctx.config, now.position, ctx.first_pass):
         return None, None
     evaluation = ctx.training.evaluation
     best = ctx.training.best
@@ -29,7 +31,10 @@ async def evaluate_round(
             await now.work("evaluate", best.keep, await until_stopped(ctx.stop, comparing))
     except Stopped:
         return None, None
-    sample = await now.work("evaluate", evaluation.sample, ctx.corpus.tokenizer, ctx.report) if with_sample else None
+    if ctx.directory.direct and time.monotonic() < ctx.sampled_at + _SAMPLE_SECONDS:
+        return loss, None
+    sample = await now.work("evaluate", evaluation.sample, ctx.corpus.tokenizer, ctx.report)
+    ctx.sampled_at = time.monotonic()
     return loss, sample
 
 

@@ -9,6 +9,7 @@ from asyncio import Future
 from collections.abc import Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, nullcontext
 from functools import partial
+from statistics import fmean
 
 from msgspec import UNSET
 from msgspec.structs import replace
@@ -20,20 +21,30 @@ from fedgpt2.event_loop import beside
 from fedgpt2.ledger.ledger import Admission
 from fedgpt2.link.base import ConnectedMiner, IssuedOrder, OrderResult
 from fedgpt2.link.mirror import Mirror
+from fedgpt2.plan.arrangement import measured_gain, to_recall
 from fedgpt2.plan.planner import Plan
 from fedgpt2.plan.schedule import Position, instructions, is_over, server_rate
 from fedgpt2.plan.workload import Lead
 from fedgpt2.protocol.deal import Deal, Deck
 from fedgpt2.protocol.messages import Receipt
 from fedgpt2.protocol.miner_status import MinerStatus
-from fedgpt2.protocol.round_record import Bytes, RoundRecord
-from fedgpt2.ranking.table import distrusted, no_evidence
+from fedgpt2.protocol.round_record import Bytes, Gain, RoundRecord
+from fedgpt2.ranking.table import distrusted, doubts_in, no_evidence
+from fedgpt2.ranking.verified.accounts import PROBATION
 from fedgpt2.types import Digest, Hotkey
 from fedgpt2.validator.candidate import candidate_weights, is_predictable
 from fedgpt2.validator.context import RunContext
-from fedgpt2.validator.miners.choosing import joining
+from fedgpt2.validator.miners.choosing import Group
 from fedgpt2.validator.miners.outage import NoGradientError
-from fedgpt2.validator.miners.planning import encode_plan, fair_orders, offers_of, plan_for, planned_miners, stored_plan
+from fedgpt2.validator.miners.planning import (
+    encode_plan,
+    fair_orders,
+    offers_of,
+    plan_for,
+    planned_miners,
+    run_for,
+    stored_plan,
+)
 from fedgpt2.validator.miners.roster import Known, Roster, select
 from fedgpt2.validator.miners.supply import Supply
 from fedgpt2.validator.miners.time_limit import wait_limit
@@ -41,6 +52,7 @@ from fedgpt2.validator.roles import Stated
 from fedgpt2.validator.round_state import Clock, RoundState
 from fedgpt2.validator.speculation import NextRound, Speculator
 from fedgpt2.validator.step.admission import AdmissionResult, admit
+from fedgpt2.validator.step.budget import draw_checks, is_host
 from fedgpt2.validator.step.held_out import Scoring, draw_scoring
 from fedgpt2.validator.step.judging import trust_of
 from fedgpt2.validator.step.training import Snapshot
@@ -62,7 +74,8 @@ class Leading:
     _plan: Plan
     _deal: Deal | None
     _snapshot: Snapshot
-    _scoring: Scoring
+    _scoring: Scoring | None = None  # stays None if the loss gate is not drawn
+    _train_loss: float
     _initial_val_loss: float | None = None  # before the first step; only in round 1
 
     def __init__(
@@ -76,7 +89,9 @@ class Leading:
         self._ctx = ctx
         self._judged = judged
         self._everyone = everyone
-        self._adapts = may_stream(ctx.config) and ctx.listener.reads_streaming
+        self._adapts = ctx.membership.rules.adapts and ctx.listener.reads_streaming
+        self._downloading: set[Hotkey] = set()  # the miners whose last orders are still open
+        self._gain: Gain | None = None
 
     async def collect(self) -> list[OrderResult]:
         """Order the work; return the results once the round before is committed, too."""
@@ -85,6 +100,9 @@ class Leading:
         now.clock = Clock()  # the wait for miners is no part of the round
         self._shuffles = ctx.corpus.manifest.shuffled and ctx.listener.reads_deals
 
+        downloads = ctx.collector.downloads.look()
+        ctx.workload.add_downloads(downloads)
+        self._downloading = {hotkey for hotkey, download in downloads.items() if not download.is_complete}
         # each selected miner gets a slot and the next sequences of the epoch; its speed and link decide how many
         self._roster = await now.work("snapshot", self._select, [*connected.values()])
         miners = [connected[hotkey] for hotkey in self._roster.slots]
@@ -95,9 +113,9 @@ class Leading:
         self._snapshot = await now.work("snapshot", ctx.training.snapshot, miners)
         position = Position(now.number, ctx.workload.tokens)
         orders = await now.work("snapshot", self._write_orders, position, self._plan, self._deal, miners)
-        slow = self._plan.record.left_out
-        self._roster = self._roster.with_orders({issued.miner.hotkey for issued in orders}, slow)
-        self._tell_excluded(connected, slow)
+        left_out = self._plan.record.left_out
+        self._tell_excluded(connected, left_out)
+        self._roster = self._roster.with_orders({issued.miner.hotkey for issued in orders}, left_out)
 
         async with self._speculating(miners, orders):
             if self._judged is None:
@@ -110,7 +128,7 @@ class Leading:
         """Check the contributions, and store the digests of the admitted ones before anything is drawn from them."""
         ctx, now, asked = self._ctx, self.now, self._roster.slots
         doubted = distrusted(ctx.ranking.table, asked)
-        self._roster = self._roster.with_audits(doubted, trust_of(ctx, asked) or {})
+        self._roster = self._roster.with_audits(doubted, trust_of(ctx, [each.issued.miner for each in received]) or {})
         lease, rows = ctx.directory.buffers.lease, ctx.training.contributions.row
         results = await now.work("admit", admit, received, ctx.config.limits, lease, doubted, rows=rows)
         gradients = [each.gradient for each in results if each.gradient is not None]
@@ -120,16 +138,19 @@ class Leading:
 
     def terms(self) -> Terms:
         """See `Role`."""
-        return choose_rule(self._ctx.config.aggregation.rule, self.now.results, self._roster.not_relied_on)
+        return choose_rule(self._roster.quorum(self._ctx.config.aggregation.rule), self.now.results)
 
     async def choose_step(self) -> Step:
-        """Measure the loss on secret text, and let the loss gate test the step there."""
+        """Draw the round's checks; if the loss gate is among them, let it test the step on secret text."""
         ctx, now, config, training = self._ctx, self.now, self._ctx.config, self._ctx.training
         loss = training.evaluation.loss
+        self._draw_checks()
         # also without contributions: if the model has diverged, the run ends here, because asking again would not help
-        self._scoring = await now.work("gate", draw_scoring, ctx.corpus, now.seed, config.run.score_windows, loss)
+        if now.checks.gate:
+            self._scoring = await now.work("gate", draw_scoring, ctx.corpus, now.seed, config.run.score_windows, loss)
         if not now.admitted:
             raise NoGradientError(now.number, now.results)
+        self._train_loss = self._loss_to_report()
         if now.number == 1:
             self._initial_val_loss = await now.work("evaluate", loss, ctx.report)
 
@@ -137,8 +158,10 @@ class Leading:
         now.combined = await now.work("step", prepare_step, training, now.combined)
         if now.combined.reason:
             return Step(applied=False, reason=now.combined.reason)
-        trial = partial(training.trial, windows=self._scoring.windows)
         lr = server_rate(config, now.position, self._plan.record)
+        if self._scoring is None:
+            return Step(applied=True, lr=lr)
+        trial = partial(training.trial, windows=self._scoring.windows)
         return await now.work("gate", try_step, config.aggregation, trial, lr=lr, before=self._scoring.train_loss)
 
     async def take_step(self) -> RoundRecord:
@@ -146,32 +169,71 @@ class Leading:
         return self._record(await self.now.work("step", self._step))
 
     async def conclude(self, record: RoundRecord) -> RoundRecord:
-        """Add the roster, and the windows of the loss gate."""
-        picks = max(record.evidence.picks, self._scoring.picks, key=len)  # the shorter is the beginning of the longer
+        """Add the roster, the group's gain, and the windows of the loss gate."""
+        gate_picks = self._scoring.picks if self._scoring else ()
+        picks = max(record.evidence.picks, gate_picks, key=len)  # the shorter is the beginning of the longer
         roster = {each: status for each, status in self._roster.statuses.items() if status is not MinerStatus.WAITING}
-        return replace(record, roster=roster, evidence=replace(record.evidence, picks=picks))
+        return replace(record, roster=roster, gain=self._gain or UNSET, evidence=replace(record.evidence, picks=picks))
 
     def deliver(self, receipts: Sequence[Receipt]) -> None:
         """See `Role`."""
         self._ctx.directory.outbox.add(receipts)
         self._ctx.collector.deliver()
 
+    def _draw_checks(self) -> None:
+        ctx, now = self._ctx, self.now
+        miners = [each.issued.miner for each in now.admitted]
+        reduced_in = ctx.workload.reduced_in
+        was_reduced = reduced_in is not None and now.number - reduced_in <= PROBATION
+        # a run that has no direct rounds has asked for checks of the operator's own work too
+        is_checked_alone = not ctx.directory.direct and all(miner.own for miner in miners)
+        now.checks = draw_checks(
+            ctx.config,
+            now.admitted,
+            now.seed,
+            doubts=doubts_in(ctx.ranking.table.under(ctx.config.ranking)),
+            trust=trust_of(ctx, miners) or {},
+            is_alert=was_reduced or is_checked_alone,
+        )
+
+    def _loss_to_report(self) -> float:
+        """Return the round's training loss: the host's, as in direct rounds, or else that on the loss gate's text."""
+        now = self.now
+        if self._scoring and not (now.checks.hosts and self._ctx.directory.direct):
+            return self._scoring.train_loss
+        answers = [each.result.received for each in now.results if each.result.issued.miner.hotkey in now.checks.hosts]
+        return fmean(answer.contribution.claimed_loss for answer in answers if answer)
+
     def _select(self, connected: Sequence[ConnectedMiner]) -> Roster:
         """Select the miners, and store the leases of their slots. Blocking."""
         ctx, number, ledger = self._ctx, self.now.number, self._ctx.directory.ledger
+        recalled: set[Hotkey] = set()
+        if self._adapts:
+            run = run_for(ctx.config, ctx.workload, ctx.corpus)
+            verified = self._verified(connected)
+            recalled = to_recall(ctx.results, run, {each.hotkey for each in connected}, verified)
+            self._gain = measured_gain(ctx.results, ctx.workload, run, verified)
         known = Known(
-            histories=ctx.suspensions.histories,
+            membership=ctx.membership,
             table=ctx.ranking.table,
-            slow=ctx.workload.left_out,
-            current=set(ctx.workload.current),
-            joining=joining(ctx.workload, connected) if self._adapts else (),
+            own={each.hotkey for each in connected if each.own},
+            awaited=[] if ctx.config.codec.planned else [m.hotkey for m in connected if m.loopback or not self._adapts],
+            recalled=recalled,
             leases=ledger.leases(),
             planned=planned_miners(ledger.plan(number)),
         )
         roster = select(ctx.config, [each.hotkey for each in connected], number, known, everyone=self._everyone)
         if roster.leased:
             ledger.renew_leases(roster.leased, number)
+        if self._everyone or roster.slots.keys() <= self._downloading:  # a round needs somebody with an order
+            self._downloading = set()
+        self._downloading &= roster.slots.keys()
         return roster
+
+    def _verified(self, miners: Sequence[ConnectedMiner]) -> dict[Hotkey, float]:
+        """Return the share of its work that checks confirm, for each miner with a log; traces are too noisy."""
+        trust = trust_of(self._ctx, [miner for miner in miners if miner.writes_log]) or {}
+        return {hotkey: each.share for hotkey, each in trust.items()}
 
     def _make_plan(self, miners: Sequence[ConnectedMiner]) -> Plan:
         """Return the round's stored plan if it is for these miners; else store the drafted or a new one. Blocking."""
@@ -188,17 +250,21 @@ class Leading:
         ctx = self._ctx
         speculator = self._speculator()
         audited = ctx.training.meter.audits(miners)
+        has_host = any(is_host(ctx.config, miner) for miner in miners)
+        checked = doubts_in(ctx.ranking.table.under(ctx.config.ranking)).checked if has_host else None
+        group = Group(miners, self._roster, ctx.membership, ctx.results, self._verified(miners), checked)
         return plan_for(
             ctx.config,
             dataclasses.replace(ctx.workload, tokens=position.before),
             self._supply(miners),
             number=position.round,
             timed=ctx.timed,
-            trust=trust_of(ctx, self._roster.slots) or {},
+            trust=trust_of(ctx, miners) or {},
             offers=offers_of(ctx.config, miners),
             bounds=fair_orders(ctx.config, miners) if audited else {},
             audited=audited,
-            miners=miners if self._adapts else (),
+            group=group if self._adapts else None,
+            downloading=self._downloading,
             overheads=speculator.overheads if speculator else None,
         )
 
@@ -224,7 +290,7 @@ class Leading:
             return False
         if is_duplex and not all(each.duplex for each in asked):
             return False
-        return self._adapts and all(each.streams for each in asked)
+        return self._adapts and may_stream(self._ctx.config) and all(each.streams for each in asked)
 
     def _write_orders(
         self, position: Position, plan: Plan, deal: Deal | None, miners: Sequence[ConnectedMiner]
@@ -249,6 +315,7 @@ class Leading:
             transfers=plan.record.transfers or None,
             logs=logs,
             deal=deal,
+            brief=dict.fromkeys(ctx.workload.current, tuple(blob.ref for blob in snapshot.brief)),
         )
 
     def _mirrors(self) -> dict[Hotkey, Mirror]:
@@ -277,8 +344,8 @@ class Leading:
         self.now.speculates = True
         position = Position(self.now.number, ctx.workload.tokens, sum(issued.tokens for issued in orders))
         lr = server_rate(ctx.config, position, plan)
-        doubted = self._roster.not_relied_on
-        candidate = partial(candidate_weights, ctx, orders=orders, plan=plan, not_relied_on=doubted, lr=lr)
+        quorum = self._roster.quorum(ctx.config.aggregation.rule)
+        candidate = partial(candidate_weights, ctx, orders=orders, plan=plan, quorum=quorum, lr=lr)
         return speculator.during(orders, self._judged, partial(self._draft_after, position, miners), candidate)
 
     def _draft_after(self, present: Position, miners: Sequence[ConnectedMiner]) -> NextRound | None:
@@ -294,23 +361,23 @@ class Leading:
         except CorpusError:  # the present round has its text; the next one meets this error itself, and reports it
             return None
 
-    def _tell_excluded(self, connected: Mapping[Hotkey, ConnectedMiner], slow: Mapping[Hotkey, str]) -> None:
-        """Tell the miners that get no orders from this round on why; `slow`: the plan's reasons."""
+    def _tell_excluded(self, connected: Mapping[Hotkey, ConnectedMiner], left_out: Mapping[Hotkey, str]) -> None:
+        """Tell the miners that get no orders from this round on why; `left_out`: the plan's reasons."""
         ctx, suspended = self._ctx, MinerStatus.SUSPENDED
-        for hotkey in slow.keys() & connected.keys() - ctx.workload.unneeded.keys():
-            ctx.collector.tell(connected[hotkey], slow[hotkey])
-        for hotkey in self._roster.having(suspended):
-            history = ctx.suspensions.histories[hotkey]
-            if history.stay.last == self.now.number - 1:
-                why = f"{suspended.words} until round {history.until}: {suspended.meaning}"
+        for hotkey in sorted(left_out.keys() & self._roster.slots.keys()):
+            ctx.collector.tell(connected[hotkey], left_out[hotkey])
+        for hotkey in sorted(self._roster.having(suspended)):
+            member = self._roster.members[hotkey]
+            if member.stay.last == self.now.number - 1:
+                why = f"{suspended.words} until round {member.suspended_until}: {suspended.meaning}"
                 ctx.collector.tell(connected[hotkey], why)
 
     async def _send(self, orders: Sequence[IssuedOrder]) -> list[OrderResult]:
         """Send all orders at once; collect until enough miners have answered (the quorum) or the time is up."""
         ctx = self._ctx
-        limit = wait_limit(ctx.config, self._roster, self._plan.record, ctx.workload)
         blobs = {Digest(blob.ref.digest): blob for blob in (*self._snapshot.every_blob, *ctx.orders.documents)}
         lasting = ctx.training.versions.lasting
+        limit = wait_limit(ctx.config, self._roster, self._plan.record, ctx.workload, lasting=lasting)
         with ctx.mirror.serving(self._snapshot.refs, lasting=lasting) if ctx.mirror else nullcontext():
             received = await ctx.collector.collect(orders, blobs, limit)
         self.now.clock.mark_collected([each.traffic for each in received])
@@ -337,7 +404,7 @@ class Leading:
             model=model,
             applied=now.step.applied,
             reason=now.step.reason.value if now.step.reason else None,
-            train_loss=self._scoring.train_loss,
+            train_loss=self._train_loss,
             initial_val_loss=self._initial_val_loss,
             lr=now.step.lr,
             norm=now.combined.norm,

@@ -70,12 +70,14 @@ def build_context(
     report: Batch,
     stop: Stop,
     term: Term = NO_TERM,
+    *,
+    timed: bool = True,
 ) -> RunContext:
     """Build the `RunContext`, the parts that all rounds use. Blocking: it reads the last rounds of a resumed run."""
     orders = OrderBook(config, corpus, signer, directory.run_id, term)
     with contextlib.closing(directory.ledger.reader()) as ledger:
-        known = read_rounds(config, ledger)
-    return RunContext(config, directory, training, corpus, orders, collector, report, stop, *known)
+        known = read_rounds(config, ledger, timed=timed, direct=directory.direct)
+    return RunContext(config, directory, training, corpus, orders, collector, report, stop, *known, timed=timed)
 
 
 def run_start(ctx: RunContext, axons: Sequence[str], done: int) -> RunStart:

@@ -40,7 +40,7 @@ from fedgpt2.validator.miners.connections import connected_miners
 from fedgpt2.validator.miners.discovery import Discovery
 from fedgpt2.validator.miners.invitation import public_place
 from fedgpt2.validator.miners.news import Newsroom
-from fedgpt2.validator.miners.outage import NoGradientError
+from fedgpt2.validator.miners.outage import NoGradientError, NoQuorumError
 from fedgpt2.validator.miners.payment import Payment
 from fedgpt2.validator.miners.ports import addresses_of, forwarding_line, open_listener
 from fedgpt2.validator.miners.survey import ask_miners, grace_seconds
@@ -320,7 +320,7 @@ async def _run(
     async with aclosing(switch) if switch else nullcontext():
         try:
             unfinished = await run_rounds(ctx, done, told, switch=switch)
-        except (CorpusError, NoGradientError, NoMinersError):  # raised before a step, so the weights are committed
+        except (CorpusError, NoGradientError, NoMinersError, NoQuorumError):  # the weights are committed
             await off_loop(ctx.directory.save_last, ctx.training, keep)
             raise
         if leadership.tenure.valid():

@@ -53,7 +53,7 @@ async def train_round(ctx: RunContext, role: Role) -> None:
     now.position = Position(now.number, ctx.workload.tokens, sum(each.issued.tokens for each in now.admitted))
 
     # weigh them by this validator's own audits, and tolerate f hostile miners
-    trust = trust_of(ctx, [each.hotkey for each in now.admitted])
+    trust = trust_of(ctx, [each.issued.miner for each in now.admitted])
     rule = ctx.config.aggregation.rule
     optimizer = ctx.config.optimizer.name
     weigh = partial(aggregate, rule, out=role.aggregate, corpus=ctx.corpus, trust=trust, optimizer=optimizer)

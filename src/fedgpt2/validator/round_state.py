@@ -17,6 +17,7 @@ from fedgpt2.protocol.round_record import (
 )
 from fedgpt2.types import Digest
 from fedgpt2.validator.step.admission import AdmissionResult, AdmittedGradient
+from fedgpt2.validator.step.budget import Checks
 from fedgpt2.validator.step.seed import RoundSeed
 from fedgpt2.validator.step.update import Combined, SkipReason, Step
 from fedgpt2.ways import way_of_order
@@ -111,6 +112,7 @@ class RoundState:
         self.attempt = attempt
         self.clock = Clock()
         self.speculates = False  # whether miners may have begun before their orders
+        self.checks = Checks()
         self._threads = _TRAINING
 
     def begin_judgement(self, *, overlap: bool) -> None:

@@ -17,11 +17,12 @@ from fedgpt2.validator.context import RunContext
 from fedgpt2.validator.direct.round import DirectRound
 from fedgpt2.validator.direct.switch import Switch
 from fedgpt2.validator.leading import Judged, Leading
-from fedgpt2.validator.miners.outage import FIRST_PAUSE, NoGradientError, Outage, attempt_after_refusal
+from fedgpt2.validator.miners.outage import FIRST_PAUSE, NoGradientError, NoQuorumError, Outage, attempt_after_refusal
 from fedgpt2.validator.round import judge_round, take_step, train_round
 from fedgpt2.validator.run.notices import Watch, rate_notice, stalled_notice
 from fedgpt2.validator.step.best import has_stalled
 from fedgpt2.validator.step.checkpoint_state import Best
+from fedgpt2.validator.step.update import SkipReason
 
 __all__ = ["run_rounds"]
 
@@ -43,10 +44,13 @@ async def run_rounds(
     _recall_names(await off_loop(ctx.directory.ledger.names), observer)
     _announce(ctx, done, observer)
     saying = asyncio.create_task(_say_saving(ctx.stop, observer))
+    outage = None
     try:
         while not over:
             began, stepped = time.monotonic(), ctx.training.optimizer.steps > 0
-            outage = Outage(ctx.config, observer.notice, began=began, stepped=stepped, first_pause=first_pause)
+            outage = outage or Outage(
+                ctx.config, observer.notice, began=began, stepped=stepped, first_pause=first_pause
+            )
             direct = await switch.direct_round(number, attempt, judged, outage) if switch else None
             role = direct or await _next_round(ctx, number, attempt, judged, outage)
             now = role.now
@@ -54,11 +58,17 @@ async def run_rounds(
             attempt = await _raised(ctx, attempt_after_refusal(now.attempt)) if stale else now.attempt
             over, may_stall = is_over(ctx.config, now.position), _may_stall(ctx, now.position)
             judged = asyncio.create_task(_judge(ctx, role, watch))
+            no_quorum = NoQuorumError(now.record) if now.record.reason == SkipReason.TOO_FEW else None
             del direct, role, now  # they refer to buffers that the `switch` may have to free
             if not ctx.config.round.overlap or over or may_stall:
                 await judged
                 over = over or _report_stall(ctx, observer)
             number += 1
+            if no_quorum and not over and ctx.timed:
+                pause = outage.pause_after(no_quorum, now=time.monotonic(), miners=ctx.collector.expected)
+                await until_stopped(ctx.stop, asyncio.sleep(pause))
+            else:
+                outage = None
             if ctx.stop.is_set() and not over:
                 raise Stopped
     except Stopped:
@@ -94,7 +104,11 @@ def _best(ctx: RunContext) -> Best | None:
 def _may_stall(ctx: RunContext, at: Position) -> bool:
     """Whether the evaluation of a round could end the run, so that no further orders should leave before it."""
     best = _best(ctx)
-    return best is not None and best.later + 1 >= ctx.config.run.patience and evaluation_due(ctx.config, at)
+    return (
+        best is not None
+        and best.later + 1 >= ctx.config.run.patience
+        and evaluation_due(ctx.config, at, ctx.first_pass)
+    )
 
 
 def _report_stall(ctx: RunContext, observer: Observer) -> bool:

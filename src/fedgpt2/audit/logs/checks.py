@@ -38,7 +38,7 @@ from fedgpt2.protocol.round_record import Check
 from fedgpt2.protocol.work_log import LogRequest, Sketches, log_request
 from fedgpt2.ways import way_of_order
 
-__all__ = ["LogAudit", "usual_chance"]
+__all__ = ["LogAudit", "check_tokens", "usual_chance"]
 
 _COST = 0.01  # share of a miner's tokens that checks recompute
 _LEAST_CHANCE = 0.1  # of a check in a round, however few parts an order has
@@ -69,6 +69,11 @@ def usual_chance(parts: int) -> float:
     return max(_LEAST_CHANCE, _COST * parts / len(_FACTORS))
 
 
+def check_tokens(tokens: int, parts: int) -> float:
+    """Return how many of an order's `tokens` a check recomputes, if its log has so many `parts`."""
+    return tokens * min(1.0, len(_FACTORS) / parts)
+
+
 class LogAudit:
     """The `AuditKind` for contributions with a work log."""
 
@@ -97,8 +102,11 @@ class LogAudit:
         order, log, request = submission.order, submission.log, log_request(submission.order)
         if log is None or request is None:
             return
-        cost = submission.tokens * min(1.0, len(_FACTORS) / len(log))
-        chance = min(1.0, max(submission.chance, tokens / cost or usual_chance(len(log))))
+        chance = submission.budgeted_chance
+        if chance is None:
+            wanted = tokens / check_tokens(submission.tokens, len(log)) or usual_chance(len(log))
+            chance = max(submission.chance, wanted)
+        chance = min(1.0, chance)
         way = way_of_order(order)
         draw = self._rng.random() if way.is_gradient else self._common_draw
         text = self._audited.assigned(order) if draw < chance else None

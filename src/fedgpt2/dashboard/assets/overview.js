@@ -34,7 +34,7 @@ class Tiles {
     ];
     if (last && (left || speedup)) {
       const spent = data.rounds.reduce((sum, row) => sum + row.seconds, 0);
-      const about = speedup ? `an estimated ${fixed(speedup, 1)} times the speed of the fastest miner` : `${seconds(spent)} so far`;
+      const about = speedup ? `the group learns ${fixed(speedup, 1)} times as fast as one machine` : `${seconds(spent)} so far`;
       tiles.push([left ? "Whole run" : "Time trained", `≈ ${roughly(spent + (left ?? 0))}`, about]);
     }
     this.element.replaceChildren(...tiles.map(([name, value, about]) =>

@@ -1,7 +1,7 @@
 """What the rounds show of each miner's work, and the credit, pay and trust that follow from it (docs/ranking.md).
 
 A miner's latest audit decides by what it is judged: the `checks` of its work log, those in `streaming` rounds, or the
-`traces` of its text. The tokens of direct rounds, which the validator computes itself, count in full without an audit.
+`traces` of its text. What the validator's own machine computes counts in full, without an audit.
 
 Only arithmetic and square roots are used, in a fixed order, so every machine computes the same bits.
 """
@@ -21,11 +21,12 @@ from fedgpt2.ranking.verified.streaming import Peer, StreamHistory
 from fedgpt2.ranking.verified.traces import Estimate, TraceHistory, is_clear
 from fedgpt2.types import Hotkey, Trust
 
-__all__ = ["DIRECT_CREDIT", "SEQUENTIAL", "Account", "Entry", "add_round", "usual_signal"]
+__all__ = ["DIRECT_CREDIT", "PROBATION", "SEQUENTIAL", "Account", "Entry", "add_round", "usual_signal"]
 
 SEQUENTIAL = 9  # the first revision that accumulates the checks of streaming rounds and uses `TraceHistory.lapse`
 DIRECT_CREDIT = 10  # the first revision that credits direct rounds in full
-_PROVEN, _ESTABLISHED = 5, 10  # `Account.streak` that ends a miner's probation, and that lifts its bound on tokens
+PROBATION = 5  # `Account.streak` that ends a miner's probation
+_ESTABLISHED = 10  # and that lifts its bound on tokens
 _HARM_ROUNDS, _HARM = 5, -3.0  # fewest rounds, and the t statistic of the effects below which a miner harms the model
 
 
@@ -39,7 +40,7 @@ class Entry:
     trace: Trace | None = None
     effect: tuple[float, float] | None = None  # its own, and the median one of the round; see `Evidence.effects`
     credit: float | None = None  # tokens that it earned by its work log, less those that a check took back
-    direct: bool = False  # whether the validator computed the tokens itself, so that no audit applies to them
+    direct: bool = False  # whether the validator's own machine computed the tokens, so that no audit applies to them
 
 
 @dataclass(frozen=True)
@@ -55,6 +56,7 @@ class Account:
     total: float = 0.0  # verified tokens since round 1; below 0, a debt
     pending: int = 0  # tokens that wait for the verdict of its first audits
     stream: StreamHistory = field(default_factory=StreamHistory)  # at most one of this and `checks` has checks
+    checked: float = 0.0  # its largest order whose log has passed a check, in multiples of the host's order
 
     @property
     def log(self) -> CheckHistory | StreamHistory:
@@ -166,8 +168,8 @@ class Account:
     def doubt(self) -> bool:
         """Whether a larger audit could change the miner's pay."""
         if self.log or self._earned_share == 1.0:
-            return self.streak < _PROVEN
-        return self.traces.traced or len(self.traces) < _PROVEN
+            return self.streak < PROBATION
+        return self.traces.traced or len(self.traces) < PROBATION
 
     @property
     def idle(self) -> bool:
@@ -177,11 +179,11 @@ class Account:
     @property
     def chance(self) -> float:
         """The least chance of a check of its next log. At this one, cheating stakes as much pay as it could win."""
-        if self.stream:
-            return 1.0 if self.stream.suspicion.following_up else 1 / (1 + self.streak)
-        if not self.checks:
+        if self.checks.hopeless:
+            return 0.0
+        if not self.log or self.streak < PROBATION or (self.stream and self.stream.suspicion.following_up):
             return 1.0
-        return 0.0 if self.checks.hopeless else 1 / (1 + self.streak)
+        return 1 / (1 + self.streak)
 
     @property
     def trust(self) -> Trust:
@@ -193,13 +195,13 @@ class Account:
         share = 0.0 if self.barred else self.confirmed
         if self.stream and self.stream.suspicion.on_probation:
             return Trust(share)
-        return Trust(share, proven=self.streak >= _PROVEN, history=share * min(1.0, self.streak / _ESTABLISHED))
+        return Trust(share, proven=self.streak >= PROBATION, history=share * min(1.0, self.streak / _ESTABLISHED))
 
 
 def usual_signal(accounts: Mapping[Hotkey, Account]) -> float | None:
     """Return the median over the miners of their recent `Trace.signal`, which a minority cannot lower; None if new."""
     histories = [each.traces for each in accounts.values() if each.traces]
-    recent = [[trace.signal for _, trace in each.traces[-_PROVEN:]] for each in histories]
+    recent = [[trace.signal for _, trace in each.traces[-PROBATION:]] for each in histories]
     return median_high(math.fsum(signals) / len(signals) for signals in recent) if recent else None
 
 
@@ -222,14 +224,18 @@ def add_round(accounts: Mapping[Hotkey, Account], record: RoundRecord) -> dict[H
     peers = _peers(updated, record, checks) if streams and checks else {}
     # A direct round has no audits. If a follower has audited a round that its leader calls direct, the audit decides.
     direct = record.is_direct and evidence.revision >= DIRECT_CREDIT and not (checks or traces)
+    hosts = evidence.hosts or ()
+    host_tokens = max((miner.tokens for miner in record.miners if miner.hotkey in hosts), default=0)
     for miner in record.miners:
         hotkey = miner.hotkey
         effect = (evidence.effects[hotkey], usual_effect) if hotkey in evidence.effects else None
         entry = Entry(record.round, miner.tokens if miner.admitted else 0, miner.at_fault, traces.get(hotkey), effect)
         account = _counted(updated[hotkey], miner)
         check = checks.get(hotkey)
-        if direct:
-            account = replace(account, entries=(*account.entries, replace(entry, direct=True)))
+        if direct or hotkey in hosts:
+            if check and streams:  # the other miners' checks are compared with it
+                account = _with_streamed(account, entry, check, [peer for key, peer in peers.items() if key != hotkey])
+            account = replace(account, entries=(*updated[hotkey].entries, replace(entry, direct=True)))
         elif check and streams:
             account = _with_streamed(account, entry, check, [peer for key, peer in peers.items() if key != hotkey])
         elif account.stream and entry.tokens and not (check or entry.trace):
@@ -238,6 +244,8 @@ def add_round(accounts: Mapping[Hotkey, Account], record: RoundRecord) -> dict[H
             account = _with_audit(account, entry, check, usual)
         if entry.trace and evidence.revision >= SEQUENTIAL:
             account = _with_lapse_settled(account)
+        if check and host_tokens and account.log and account.log.judged[-1].passed:
+            account = replace(account, checked=max(account.checked, miner.tokens / host_tokens))
         updated[hotkey] = _credited(account)
     return updated
 

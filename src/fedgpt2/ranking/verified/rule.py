@@ -63,6 +63,7 @@ class Verified(RankingRule[Account]):
             idle={hotkey for hotkey, account in accounts.items() if account.idle},
             signal=usual_signal(accounts),
             chances={hotkey: account.chance for hotkey, account in accounts.items()},
+            checked={hotkey: account.checked for hotkey, account in accounts.items() if account.checked},
         )
 
     def sentence(self, line: Rank) -> str:

@@ -54,17 +54,15 @@ class OwnDevice:
 class DirectRound:
     """One direct round. Call `train`, then `commit`."""
 
-    def __init__(self, ctx: RunContext, own: OwnDevice, number: int, attempt: int, first_pass: int) -> None:
-        """`first_pass`: the tokens of one pass over the training data."""
+    def __init__(self, ctx: RunContext, own: OwnDevice, number: int, attempt: int) -> None:
         self.now = RoundState(number, attempt)
         self._ctx = ctx
         self._own = own
-        self._first_pass = first_pass
         self._taken: list[TakenStep] = []
         self._deals: list[Deal] = []  # of each step that was begun
         self._checkpoint: str | None = None
 
-    async def train(self, judged: Judged | None, *, with_sample: bool) -> None:
+    async def train(self, judged: Judged | None) -> None:
         """Take the steps, and evaluate and save the weights if that is due. `judged`: `commit` of the round before.
 
         A stop ends the round with its last whole step. Raises Stopped or CorpusError only if there is no such step,
@@ -85,7 +83,7 @@ class DirectRound:
         parent = await now.work("snapshot", training.end_steps)
         now.position = Position(now.number, ctx.workload.tokens, sum(step.tokens for step in self._taken))
 
-        val_loss, sample = await evaluate_round(ctx, now, with_sample=with_sample, first_pass=self._first_pass)
+        val_loss, sample = await evaluate_round(ctx, now)
         if ctx.directory.checkpoint_due(now.number, ctx.config.checkpoint.every, training):
             self._checkpoint = await now.work("checkpoint", ctx.directory.save, now.number, now.attempt, training)
         now.record = replace(self._record(parent), initial_val_loss=initial_loss, val_loss=val_loss, sample=sample)
@@ -149,7 +147,7 @@ class DirectRound:
             windows = self._read(step, step_windows(ctx.config, seq_len, step, before), halt)
             at = Position(self.now.number, before, len(windows) * seq_len)
             yield windows, learning_rate(ctx.config, at)
-            if ends_round(ctx.config, at, self._first_pass) or at.after >= last_token or time.monotonic() >= end:
+            if ends_round(ctx.config, at, ctx.first_pass) or at.after >= last_token or time.monotonic() >= end:
                 return
             before = at.after
 

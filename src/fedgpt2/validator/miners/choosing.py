@@ -1,24 +1,31 @@
-"""Ask the planner for the way of training and the miners of a round, in a run that leaves these to it."""
+"""Describe a run and its miners to the planner, which then chooses the way of training and the miners of a round."""
 
-from collections.abc import Callable, Collection
-from dataclasses import replace
+from collections.abc import Callable, Collection, Mapping
+from dataclasses import dataclass, field, replace
 from functools import cache
 from statistics import median_low
 
 from fedgpt2 import codec
 from fedgpt2.codec.base import Role
 from fedgpt2.config import ValidatorConfig
+from fedgpt2.config.conditions import may_stream
 from fedgpt2.link.base import ConnectedMiner
-from fedgpt2.plan.choice import Candidate, Choice, choose, machines_of
+from fedgpt2.plan.arrangement import arrange
+from fedgpt2.plan.choice import UNCONFIRMED, Candidate, Choice, Forecaster, machines_of
 from fedgpt2.plan.forecast import Exchange, Run
 from fedgpt2.plan.joining import awaiting_return, with_time_to_join
+from fedgpt2.plan.results import Results
 from fedgpt2.plan.schedule import round_tokens
 from fedgpt2.plan.workload import Workload
 from fedgpt2.protocol.messages import ROUNDED_CODEC
+from fedgpt2.protocol.miner_status import MinerStatus
 from fedgpt2.protocol.round_record import ForecastRecord
 from fedgpt2.types import Hotkey, ModelShape
+from fedgpt2.validator.miners.membership import NEWCOMERS, Member, Membership
+from fedgpt2.validator.miners.roster import Roster
+from fedgpt2.validator.step.budget import is_host
 
-__all__ = ["body_bytes", "choice_for", "forecast_of", "joining", "run_of"]
+__all__ = ["Group", "body_bytes", "choice_for", "forecast_of", "run_of"]
 
 _UPLINK = (
     "miners receive more slowly than they send, so this validator's uplink seems to be the limit: "
@@ -29,13 +36,16 @@ _HOME_UPLINK = 8 / 20e6  # seconds per byte
 _SHARED_UPLINK = 3  # from so many miners on, slow downloads point to the validator's uplink
 
 
-def joining(workload: Workload, miners: Collection[ConnectedMiner]) -> set[Hotkey]:
-    """Return the remote miners for whose weights the next round should not wait.
+@dataclass(frozen=True)
+class Group:
+    """The miners of a round, as the planner knows them."""
 
-    With complete weights in every round, that holds only until their link is measured; the planner then decides.
-    """
-    new = [each.hotkey for each in miners if not each.loopback and each.hotkey not in workload.current]
-    return {key for key in new if workload.current and (workload.stream or workload.speed(key).link.down is None)}
+    miners: Collection[ConnectedMiner]  # those with a slot
+    roster: Roster
+    membership: Membership = field(default_factory=Membership)
+    results: Results = field(default_factory=Results)
+    verified: Mapping[Hotkey, float] = field(default_factory=dict)  # share of its work that checks of its log confirm
+    checked: Mapping[Hotkey, float] | None = None  # see `Doubts`; None in a run without a host
 
 
 def run_of(config: ValidatorConfig, pause: float, text_tokens: Callable[[], int] | None = None) -> Run:
@@ -51,6 +61,7 @@ def run_of(config: ValidatorConfig, pause: float, text_tokens: Callable[[], int]
         pause=pause,
         weights_bytes=body_bytes(shape, *sent),
         gradient_bytes=body_bytes(shape, finest.gradient, "gradient"),
+        seq_len=config.data.seq_len or shape.window,
     )
 
 
@@ -58,47 +69,99 @@ def choice_for(
     config: ValidatorConfig,
     workload: Workload,
     run: Run,
-    miners: Collection[ConnectedMiner],
+    group: Group,
     unlogged: Collection[Hotkey] = (),
     *,
-    may_stream: bool = True,
+    data_allows_streaming: bool = True,
     duplex: bool = True,
 ) -> Choice | None:
-    """Choose for the `miners`; None before a speed is known. Audits of the `unlogged` ones need whole answers.
+    """Choose for the miners of a `group`; None before a speed is known.
 
-    `may_stream`: whether the data allows that. `duplex`: whether the followers can read the record of a duplex round.
+    `unlogged`: the miners whose audits need whole answers.
+    `duplex`: whether the followers can read the record of a duplex round.
     """
-    machines = machines_of(workload, [each.hotkey for each in miners])
-    if not machines:
+    candidates = _candidates(config, workload, group, unlogged, duplex=duplex)
+    if not candidates:
         return None
-    receiving = joining(workload, miners).intersection(workload.failed)
-    for hotkey in receiving:
-        link = workload.speed(hotkey).link
-        machine = machines[hotkey]
-        if link.down is None and config.mirror.store:  # the upload to the mirror reports no progress
-            machines[hotkey] = replace(machine, down=_HOME_UPLINK, up=_HOME_UPLINK)
-        elif link.up is None and len(receiving) >= _SHARED_UPLINK:  # a slow download then implies no slower upload
-            machines[hotkey] = replace(machine, up=min(machine.up, machine.down))
-    whole = body_bytes(config.model.shape, ROUNDED_CODEC, "state")
-    candidates = {
-        each.hotkey: Candidate(
-            machines[each.hotkey],
-            streams=each.streams and each.hotkey not in unlogged,
-            loopback=each.loopback,
-            duplex=duplex and each.duplex,
-            joining=0.0 if each.hotkey in workload.current else whole * machines[each.hotkey].down,
-        )
-        for each in miners
-    }
-    if workload.vanished_in and may_stream and all(each.loopback and each.streams for each in candidates.values()):
+    streaming = data_allows_streaming and may_stream(config)
+    if workload.vanished_in and streaming and all(each.loopback and each.streams for each in candidates.values()):
         return awaiting_return(run, candidates, workload.vanished_in)
-    present = Exchange.of(workload.stream) if workload.stream else None
-    left = max(1, run.tokens - workload.tokens) if config.tokens else run.tokens
-    forced = config.round.streaming == "on"
-    choice = choose(
-        run, candidates, left=left, least=config.round.min_miners, present=present, forced=forced, may_stream=may_stream
+    roster = group.roster
+    membership = group.membership
+    forecaster = Forecaster(
+        run,
+        candidates,
+        left=max(1, run.tokens - workload.tokens) if config.tokens else run.tokens,
+        min_miners=config.round.min_miners,
+        present=Exchange.of(workload.stream) if workload.stream else None,
+        forced=config.round.streaming == "on",
+        may_stream=streaming,
+        is_safe=roster.is_safe,
+        already_out=0 if roster.crowded else len(roster.having(MinerStatus.LEFT_OUT)),
+    )
+    members = {hotkey: roster.members[hotkey] for hotkey in candidates}
+    newcomers = [
+        hotkey for hotkey in candidates if members[hotkey].status in NEWCOMERS and hotkey in roster.not_relied_on
+    ]
+    receiving = roster.having(MinerStatus.JOINING) & roster.missed & candidates.keys()
+    failing = {key: _why_failing(each, membership) for key, each in members.items() if membership.keeps_failing(each)}
+    failing |= {hotkey: UNCONFIRMED for hotkey, each in candidates.items() if roster.own and not each.verified}
+    if streaming and not workload.stream:  # from now on, their downloads can outlast the rounds
+        failing = {key: why for key, why in failing.items() if not (key in receiving and candidates[key].streams)}
+    choice = arrange(
+        forecaster,
+        group.results,
+        newcomers=newcomers,
+        receiving=receiving,
+        untried=[hotkey for hotkey in newcomers if not membership.has_had_time(members[hotkey])],
+        failing=failing,
     )
     return with_time_to_join(choice, {hotkey: candidates[hotkey].joining for hotkey in receiving})
+
+
+def _candidates(
+    config: ValidatorConfig, workload: Workload, group: Group, unlogged: Collection[Hotkey], *, duplex: bool
+) -> dict[Hotkey, Candidate]:
+    local = {each.hotkey for each in group.miners if each.loopback}
+    machines = machines_of(workload, [each.hotkey for each in group.miners], local)
+    whole = body_bytes(config.model.shape, ROUNDED_CODEC, "state")
+    is_checking = any(each.hotkey in workload.current for each in group.miners if not each.own)
+    candidates = {}
+    for miner in group.miners if machines else ():
+        hotkey = miner.hotkey
+        speed = workload.speed(hotkey)
+        verified = group.verified.get(hotkey, 1.0)
+        # without time to spare for the checks, a host would keep all others waiting after each
+        spare = config.run.check_budget if is_checking and is_host(config, miner) else 0.0
+        machine = replace(machines[hotkey], speed=machines[hotkey].speed * (1 - spare))
+        is_receiving = group.roster.statuses[hotkey] is MinerStatus.JOINING and hotkey in group.roster.missed
+        if is_receiving and speed.link.down is None and config.mirror.store:  # an upload to it reports no progress
+            machine = replace(machine, down=_HOME_UPLINK, up=_HOME_UPLINK)
+        candidates[hotkey] = Candidate(
+            machine,
+            streams=miner.streams and hotkey not in unlogged,
+            loopback=miner.loopback,
+            joining=0.0 if hotkey in workload.current else whole * machine.down,
+            duplex=duplex and miner.duplex,
+            sharers=max(speed.link.sharers, default=1),
+            verified=verified,
+            has_answered=speed.pace is not None and not (speed.is_guess and not speed.largest),
+        )
+    return candidates
+
+
+def _why_failing(member: Member, membership: Membership) -> str:
+    seconds = membership.seconds - member.missing_since
+    if member.status is MinerStatus.JOINING:
+        return "its connection to the host is too slow to keep up with the weights; a faster one would help"
+    if member.cause == "link":
+        return f"its connection to the host was too slow for its last {member.missed} answers; a faster one would help"
+    if member.cause == "other":
+        return f"its last {member.missed} answers were refused or did not arrive; its receipts say why"
+    return (
+        f"it has finished none of its last {member.missed} orders in {seconds:.0f} s, and rounds cannot wait that long "
+        "for one sequence; a faster device would help"
+    )
 
 
 def forecast_of(run: Run, choice: Choice, *, mirror: bool = False) -> ForecastRecord:

@@ -9,6 +9,7 @@ import asyncio
 import time
 from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
+from dataclasses import replace
 from functools import partial
 
 from fedgpt2.errors import Culprit, NetworkError, NoMinersError, PeerError, Reason, Refused
@@ -19,6 +20,7 @@ from fedgpt2.link.blobs import Blob
 from fedgpt2.observe.text import Phase, some_of
 from fedgpt2.protocol.messages import Envelope, Receipt
 from fedgpt2.types import Digest, Hotkey
+from fedgpt2.validator.miners.downloads import Downloads
 from fedgpt2.validator.miners.left_out import left_out_receipt
 from fedgpt2.validator.miners.tenure import ALONE, Tenure
 from fedgpt2.validator.miners.time_limit import Awaited, QuorumWait, WaitLimit
@@ -55,6 +57,7 @@ class Collector:
         `wait_seconds`: how long `present` waits for miners. `deadlines`: false for simulated miners, which compute
         one after the other; rounds then have no time limit. Receipts leave only while the `tenure` is valid.
         """
+        self.downloads = Downloads(self._withdraw)
         self._signer = signer
         self._outbox = outbox
         self._lease = lease
@@ -76,6 +79,7 @@ class Collector:
 
     async def close(self) -> None:
         """Wait at most a second for the delivery of receipts, then cancel every background task."""
+        await self.downloads.cancel()
         with suppress(TimeoutError):
             async with asyncio.timeout(_CLOSING_SECONDS):
                 while self._outbox and (self._delivering or not self._all_known()):
@@ -216,8 +220,9 @@ class Collector:
     ) -> list[OrderResult]:
         """Send all orders at once, and wait for contributions until `limit`; return one result per order.
 
-        Transfers of `blobs` (the weights and the manifest) have ended when this returns.
+        Transfers of `blobs` (the weights and the manifest) have ended when this returns, except for `downloads`.
         """
+        await self.downloads.cancel(keep=set(limit.joining) - {issued.miner.hotkey for issued in orders})
         began = time.monotonic()
         traffic = [Traffic(began) for _ in orders]
         tasks = [
@@ -225,22 +230,29 @@ class Collector:
             for issued, spent in zip(orders, traffic, strict=True)
         ]
         self._offers = list(zip(orders, tasks, traffic, strict=True))
-        wait = QuorumWait([Awaited(issued.miner, task, spent) for issued, task, spent in self._offers], limit)
+        awaited = [Awaited(issued.miner, task, spent) for issued, task, spent in self._offers]
+        wait = QuorumWait(awaited, limit)
+        results: dict[Hotkey, OrderResult] = {}
         try:
             await wait.end(timed=self._deadlines)
+            for issued, each in zip(orders, awaited, strict=True):
+                if wait.outlasts(each):
+                    results[issued.miner.hotkey] = _still_downloading(issued, each.traffic)
+                    self.downloads.keep(issued, each.task, each.traffic)
         finally:
-            for task in tasks:
+            ending = [each.task for each in awaited if each.miner.hotkey not in results]
+            for task in ending:
                 task.cancel()
-            await asyncio.gather(*tasks, return_exceptions=True)
+            await asyncio.gather(*ending, return_exceptions=True)
             self._offers = []  # frees the contributions' buffers, to which the tasks refer
-        results = [
-            self._given_up(issued, spent, wait.reached) if task.cancelled() else task.result()
-            for issued, task, spent in zip(orders, tasks, traffic, strict=True)
-        ]
-        reasons = {result.failure.reason if result.failure else None for result in results}
+        for issued, task, spent in zip(orders, tasks, traffic, strict=True):
+            if issued.miner.hotkey not in results:
+                result = self._given_up(issued, spent, wait.reached) if task.cancelled() else task.result()
+                results[issued.miner.hotkey] = result
+        reasons = {result.failure.reason if result.failure else None for result in results.values()}
         if Reason.STALE_REQUEST in reasons and None not in reasons:
             self._tenure.give_way("the miners refuse this machine's clock")
-        return results
+        return [results[issued.miner.hotkey] for issued in orders]
 
     def phase(self) -> Phase | None:
         """Describe whom the round waits for, with the progress of transfers; None if no order is under way."""
@@ -292,10 +304,14 @@ class Collector:
         return link if link is not None and link.miner == miner else None
 
     def _given_up(self, issued: IssuedOrder, traffic: Traffic, enough: bool) -> OrderResult:
-        if (link := self._link(issued.miner)) is not None and not traffic.answered:  # else it may be asked for again
-            self.spawn(_cancel(link, issued))
+        if not traffic.answered:  # else it may be asked for again
+            self._withdraw(issued)
         traffic.given_up = traffic.elapsed()
         return OrderResult(issued, failure=traffic.away or _why_given_up(enough, traffic), traffic=traffic)
+
+    def _withdraw(self, issued: IssuedOrder) -> None:
+        if (link := self._link(issued.miner)) is not None:
+            self.spawn(_cancel(link, issued))
 
     # --- receipts ---
 
@@ -322,6 +338,8 @@ class Collector:
 
     def _waiting(self, link: Link) -> list[Receipt]:
         """Return a miner's waiting receipts, except those of an earlier validator key, which cannot be signed now."""
+        if link.miner.hotkey in self.downloads:  # the receipt of its order would end the download
+            return []
         return [r for r in self._outbox.waiting(link.miner.hotkey) if r.sender == self._signer.hotkey]
 
     async def _deliver(self, link: Link) -> None:
@@ -363,6 +381,14 @@ async def _tell(link: Link, receipt: Envelope) -> None:
 async def _cancel(link: Link, issued: IssuedOrder) -> None:
     with suppress(PeerError):
         await link.cancel(issued.work_id)
+
+
+def _still_downloading(issued: IssuedOrder, traffic: Traffic) -> OrderResult:
+    """Return the result of an order whose download goes on, and with it the changes to `traffic`."""
+    moved, whole = traffic.transfer()
+    direct = max(0, min(moved, whole) - (traffic.bytes_mirrored or 0))
+    so_far = replace(traffic, bytes_down=direct, given_up=traffic.elapsed())
+    return OrderResult(issued, failure=_why_given_up(False, so_far), traffic=so_far)
 
 
 def _why_given_up(enough: bool, traffic: Traffic) -> PeerError:

@@ -162,7 +162,8 @@ class Newsroom(Observer):
         if not miners:
             return []
         # Rounds end on the event loop, so the thread, which runs this generator, gets copies.
-        news = personal_news(miners, self._common(state, model), self._ctx.ranking.table, [*self._recent])
+        reasons = {miner: why for miner in miners if (why := self._ctx.membership.why_left_out(miner))}
+        news = personal_news(miners, self._common(state, model), self._ctx.ranking.table, [*self._recent], reasons)
         return await off_loop(lambda: [self._ctx.orders.signer.seal("news", each) for each in news])
 
     def _common(self, state: RunState, model: FinalModel | None) -> News:
@@ -183,14 +184,19 @@ class Newsroom(Observer):
             seconds_left=None if left is None else int(left),
             stall=stall_line(self._progress, time.monotonic() - self._round_ended),
             speedup=self._progress.speedup,
+            token_factor=self._progress.gain.token_factor if self._progress.gain else 1.0,
             model=model,
         )
 
 
 def personal_news(
-    miners: Sequence[Hotkey], common: News, table: Table, recent: Sequence[RoundRecord]
+    miners: Sequence[Hotkey],
+    common: News,
+    table: Table,
+    recent: Sequence[RoundRecord],
+    left_out: Mapping[Hotkey, str] | None = None,
 ) -> Iterator[News]:
-    """Add each miner's credit to the `common` news, and its part in the `recent` rounds."""
+    """Add each miner's credit to the `common` news, its part in the `recent` rounds, and why it is `left_out`."""
     lines = by_place(ranks(table))
     places = {line.hotkey: place for place, line in enumerate(lines, 1)}
     totals = {line.hotkey: line.total for line in lines}
@@ -201,6 +207,7 @@ def personal_news(
     orders = {each.hotkey: each for each in recent[-1].miners} if recent else {}
     for miner in miners:
         order = orders.get(miner)
+        idle = (left_out or {}).get(miner) or (_why_idle(miner, recent[-1]) if recent and not order else "")
         yield msgspec.structs.replace(
             common,
             receiver=miner,
@@ -208,7 +215,7 @@ def personal_news(
             place=places.get(miner),
             miners=len(lines),
             share=used[miner] / all_used if all_used else None,
-            idle=_why_idle(miner, recent[-1]) if recent and not order else "",
+            idle=printable(idle),
             bytes_down=order.bytes_down if order else 0,
             bytes_up=order.bytes_up if order else 0,
         )
@@ -216,7 +223,7 @@ def personal_news(
 
 def _why_idle(miner: Hotkey, record: RoundRecord) -> str:
     if record.plan and miner in record.plan.left_out:
-        return printable(record.plan.left_out[miner])
+        return record.plan.left_out[miner]
     status = record.roster.get(miner) if record.roster else None
     return status.meaning if status else "it gets work as soon as it is ready and a new round begins"
 

@@ -87,6 +87,7 @@ class OrderBook:
         transfers: TransferRecord | None = None,
         logs: Mapping[Hotkey, int] | None = None,
         deal: Deal | None = None,
+        brief: Mapping[Hotkey, Sequence[BlobRef]] | None = None,
     ) -> list[IssuedOrder]:
         """Write a signed order for each (miner, slot) in `chosen`, unless the slot has no text in this round.
 
@@ -95,6 +96,7 @@ class OrderBook:
         may use one; `substitutes`: the complete weights for the miners that cannot read `state`;
         `transfers`: the planned codecs; `logs`: the miners that must send a work log, with the tokens that each may
         have computed ahead. `deal`: the sequences of the slots that it names; the others get their own pages.
+        `brief`: what the orders of some miners name in place of `state`.
         Raises CorpusError if the text cannot be read, or if no slot has text.
         """
         dealt = []
@@ -110,9 +112,10 @@ class OrderBook:
             raise EmptyShareError(f"round {number}: none of the slots' shards holds text; lower --data.span")
         orders = []
         for miner, data in dealt:
-            sent = state_for(miner, state, substitutes)
+            named = (brief or {}).get(miner.hotkey) or state
+            sent = state_for(miner, named, substitutes)
             is_local = miner.own and miner.loopback  # a loopback address alone may be a tunnel to another machine
-            shares_blobs = {*sent} <= {*state} and not miner.substitutes.state
+            shares_blobs = {*sent} <= {*named} and not miner.substitutes.state
             mirror = mirrors.get(miner.hotkey) if mirrors and shares_blobs and not is_local else None
             # Released miners know only public folders. It is named even while the store fails, so that orders repeat.
             copies = mirror.public_folder if mirror and miner.reads_ext and not miner.downloads else ""

@@ -1,4 +1,4 @@
-"""Handle rounds in which no gradient is admitted: report why, and decide how long to go on asking the miners."""
+"""Handle rounds without a gradient or without a quorum: report why, and decide how long to go on asking the miners."""
 
 import math
 import time
@@ -7,10 +7,11 @@ from collections.abc import Callable, Sequence
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.errors import Culprit, EmptyShareError, NoMinersError, Reason, SetupError
 from fedgpt2.observe.text import many
-from fedgpt2.validator.miners.suspension import still_receiving
+from fedgpt2.protocol.round_record import RoundRecord
+from fedgpt2.validator.miners.membership import still_receiving
 from fedgpt2.validator.step.admission import AdmissionResult
 
-__all__ = ["FIRST_PAUSE", "NoGradientError", "Outage", "attempt_after_refusal"]
+__all__ = ["FIRST_PAUSE", "NoGradientError", "NoQuorumError", "Outage", "attempt_after_refusal"]
 
 FIRST_PAUSE, _LONGEST_PAUSE = 1.0, 4.0  # seconds before the miners are asked again; the pause doubles each time
 _LASTING = frozenset({Reason.WRONG_MANIFEST, Reason.UNKNOWN_CALLER})  # failures that last until a setting is changed
@@ -69,6 +70,18 @@ class NoGradientError(SetupError):
         return attempt if self._culprits <= {Culprit.NETWORK} else attempt + 1
 
 
+class NoQuorumError(SetupError):
+    """A round had too few admitted gradients for an honest majority. It is committed, but has no step."""
+
+    def __init__(self, record: RoundRecord) -> None:
+        admitted = sum(miner.admitted for miner in record.miners)
+        reasons = ", ".join(sorted({miner.reason for miner in record.miners if miner.reason}))
+        super().__init__(
+            f"outage: round {record.round} has no step, because it needs {2 * record.f + 1} gradients, and only "
+            f"{admitted} of {len(record.miners)} were admitted ({reasons}); repair or stop the other miners"
+        )
+
+
 def _receiving(each: AdmissionResult) -> bool:
     """Whether a miner is still receiving the weights."""
     traffic, order = each.result.traffic, each.result.issued.order
@@ -78,7 +91,7 @@ def _receiving(each: AdmissionResult) -> bool:
 
 
 class Outage:
-    """A time in which the same round fails again and again, because text, miners or gradients are missing.
+    """A time without a step, because text, miners or gradients are missing.
 
     The run gives up after `axons.wait_seconds` if it has taken no optimizer step yet, else after `run.give_up_seconds`.
     This time begins anew while a miner is still receiving the weights: over a slow link, that may take several rounds.

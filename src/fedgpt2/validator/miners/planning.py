@@ -18,22 +18,25 @@ from fedgpt2.audit.traces.estimate import fair_tokens
 from fedgpt2.audit.traces.spans import manner_for
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.config.training import PLANNED, PLANNED_ANSWERS, PLANNED_UPDATES
+from fedgpt2.data.corpus import Corpus
 from fedgpt2.link.base import ConnectedMiner
 from fedgpt2.plan.batch import Overheads
 from fedgpt2.plan.bounds import Bound
-from fedgpt2.plan.forecast import speculation_estimate
+from fedgpt2.plan.choice import Choice
+from fedgpt2.plan.forecast import Run, speculation_estimate
 from fedgpt2.plan.planner import Plan, plan_round
 from fedgpt2.plan.streaming import plan_streaming
 from fedgpt2.plan.transfers import Offer
-from fedgpt2.plan.workload import Workload
+from fedgpt2.plan.workload import GROWTH, Speed, Workload
 from fedgpt2.protocol.messages import REQUIRED_CODEC, ROUNDED_CODEC
-from fedgpt2.protocol.round_record import PlanRecord
+from fedgpt2.protocol.miner_status import MinerStatus
+from fedgpt2.protocol.round_record import ForecastRecord, PlanRecord
 from fedgpt2.types import Hotkey, Trust
-from fedgpt2.validator.miners.choosing import body_bytes, choice_for, forecast_of, run_of
+from fedgpt2.validator.miners.choosing import Group, body_bytes, choice_for, forecast_of, run_of
 from fedgpt2.validator.miners.supply import Supply
 from fedgpt2.ways import way_of
 
-__all__ = ["encode_plan", "fair_orders", "offers_of", "plan_for", "planned_miners", "stored_plan"]
+__all__ = ["encode_plan", "fair_orders", "offers_of", "plan_for", "planned_miners", "run_for", "stored_plan"]
 
 
 def plan_for(
@@ -46,26 +49,34 @@ def plan_for(
     trust: Mapping[Hotkey, Trust] | None = None,
     offers: Mapping[Hotkey, Offer] | None = None,
     bounds: Mapping[Hotkey, Bound] | None = None,
-    miners: Collection[ConnectedMiner] = (),
+    group: Group | None = None,
+    downloading: Collection[Hotkey] = (),
     overheads: Overheads | None = None,
     audited: bool = False,
 ) -> Plan:
     """Plan round `number` for the miners of `supply`; for the further arguments see `plan_round`.
 
-    With the `miners`, the plan may leave some out, or choose streaming local steps.
-    If they are `audited` on short answers, they neither stream nor compute ahead.
+    With a `group`, the plan may leave some miners out, or choose streaming local steps. Those that are still
+    `downloading` get no order. If miners are `audited` on short answers, they neither stream nor compute ahead.
+
     Raises CorpusError if the text cannot be read.
     """
-    room: dict[Hotkey, int] = {}
+    room = dict.fromkeys(downloading, 0)
     corpus = supply.corpus
     slots = supply.slots
     seq_len = corpus.manifest.seq_len
     left = -((workload.tokens - config.tokens) // seq_len) if config.epochs else None
     robust = rule_of(config.aggregation.rule).robust
-    run = run_of(config, workload.pause, corpus.training_tokens if config.model.init and miners else None)
+    run = run_for(config, workload, corpus if group else None)
     same_weights = audited and has_short_answers(corpus)
     new_fields = bool(supply.dealt_to)  # sequences are dealt only while no released validator follows
-    choice = choice_for(config, workload, run, miners, bounds or (), may_stream=not same_weights, duplex=new_fields)
+    choice = None
+    if group:
+        workload = _as_believed(workload, group, seq_len)
+        unlogged = bounds or ()
+        choice = choice_for(
+            config, workload, run, group, unlogged, data_allows_streaming=not same_weights, duplex=new_fields
+        )
     if choice and overheads and not choice.estimate.exchange:
         estimate = speculation_estimate(run, choice.machines.values(), overheads, config.optimizer.batch_stretch)
         choice = dataclasses.replace(choice, estimate=estimate)
@@ -74,7 +85,9 @@ def plan_for(
     if same_weights:
         offers = {hotkey: dataclasses.replace(offer, ahead=False) for hotkey, offer in offers.items()}
     gradients = partial(plan_round, config, workload, asked, seq_len, timed=timed, robust=robust, trust=trust)
-    own = {each.hotkey for each in miners if each.loopback}
+    if group and group.results.alone:
+        gradients = partial(gradients, whole_batch=True)
+    own = {each.hotkey for each in group.miners if each.loopback} if group else set()
     histories = {key: 1.0 if key in own else (trust or {}).get(key, Trust()).history for key in asked}
     while True:  # only the pages that a plan needs are read, so what a slot lacks shows only then
         if choice and (exchange := choice.estimate.exchange):
@@ -94,11 +107,46 @@ def plan_for(
             plan = gradients(room, offers=offers, bounds=bounds, overheads=overheads)
         found = supply.available(number, plan.windows, left)
         if found == plan.windows:
-            forecast = forecast_of(run, choice, mirror=bool(config.mirror.store)) if choice else UNSET
+            forecast = _forecast(config, run, choice, group) if choice and group else UNSET
             record = msgspec.structs.replace(plan.record, forecast=forecast)
             later = None if left is None else left - sum(found.values())
             return Plan(dict.fromkeys(slots, 0) | found, _within_next_text(record, supply, number + 1, later))
         room |= {hotkey: windows for hotkey, windows in found.items() if windows < plan.windows[hotkey]}
+
+
+def run_for(config: ValidatorConfig, workload: Workload, corpus: Corpus | None) -> Run:
+    """Describe a run as it goes; fine-tuning without a length lasts one pass over the `corpus`, if that is given."""
+    return run_of(config, workload.pause, corpus.training_tokens if corpus and config.model.init else None)
+
+
+def _as_believed(workload: Workload, group: Group, seq_len: int) -> Workload:
+    """Return the workload in which only verified work counts as speed.
+
+    Beside a host, a miner is at most twice as fast as in the fastest order that has passed a check.
+    """
+    speeds = dict(workload.speeds)
+    host_pace = min((pace for hotkey in group.roster.own if (pace := workload.speed(hotkey).pace)), default=0.0)
+    for hotkey, share in group.verified.items():
+        speed = workload.speed(hotkey)
+        if speed.most is not None and share < 1:
+            speed = dataclasses.replace(speed, most=int(share * speed.most))
+        if group.checked is not None and hotkey not in group.roster.own:
+            min_pace = host_pace / (GROWTH * max(1.0, group.checked.get(hotkey, 1.0)))
+            speed = dataclasses.replace(speed, paces=tuple(max(pace, min_pace) for pace in speed.paces))
+        speeds[hotkey] = speed
+    for hotkey in group.roster.having(MinerStatus.ON_TRIAL):
+        speed = workload.speed(hotkey)
+        if speed.is_guess:  # it gets one sequence, and the round is not sized to wait for that
+            speeds[hotkey] = Speed(most=seq_len, link=speed.link)
+    return dataclasses.replace(workload, speeds=speeds)
+
+
+def _forecast(config: ValidatorConfig, run: Run, choice: Choice, group: Group) -> ForecastRecord:
+    """Return the record of a choice, which also names the miners that were left out before."""
+    roster = group.roster
+    earlier = {hotkey: roster.members[hotkey].why for hotkey in sorted(roster.having(MinerStatus.LEFT_OUT))}
+    choice = dataclasses.replace(choice, left_out={**earlier, **choice.left_out})
+    return forecast_of(run, choice, mirror=bool(config.mirror.store))
 
 
 def fair_orders(config: ValidatorConfig, miners: Collection[ConnectedMiner]) -> dict[Hotkey, Bound]:

@@ -1,53 +1,51 @@
-"""Give each connected miner its one status for a round, and slots to those that get an order. No I/O.
+"""The miners of one round: the status of each connected miner, the slots of those with orders, and the quorum. No I/O.
 
-`select` decides from what `suspension`, `rotation` and the planner have concluded from the earlier rounds. The plan of
-the round and the audits of the round before are known only later; `Roster` has a method for each.
+`select` reads the states of `membership`, and lets miners take turns if there are too few slots (`rotation`). The plan
+of the round and the audits of the round before are known only later; `Roster` has a method for each.
 """
 
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import NamedTuple
 
-from fedgpt2.aggregation.base import SMALLEST
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.errors import NoMinersError
 from fedgpt2.ledger.slots import Lease, give_slots
 from fedgpt2.protocol.miner_status import MinerStatus
 from fedgpt2.ranking.table import Table, distrusted, ranks
 from fedgpt2.types import Hotkey, Trust
-from fedgpt2.validator.miners.rotation import Stay, choose_seats, choose_trials, slots_for
-from fedgpt2.validator.miners.suspension import History
+from fedgpt2.validator.miners.membership import NEWCOMERS, Member, Membership
+from fedgpt2.validator.miners.quorum import Quorum, is_safe
+from fedgpt2.validator.miners.rotation import choose_seats, choose_trials, slots_for
 
 __all__ = ["Known", "Roster", "select"]
 
-_NOT_RELIED_ON = (MinerStatus.LEFT_OUT, MinerStatus.JOINING, MinerStatus.ON_TRIAL, MinerStatus.UNSTEADY)
+_RELIED_ON = (MinerStatus.ACTIVE, MinerStatus.ON_PROBATION, MinerStatus.DISTRUSTED)
+_PAUSED = (MinerStatus.SUSPENDED, MinerStatus.LEFT_OUT)
 
 
 @dataclass(frozen=True)
 class Known:
-    """What the earlier rounds tell about the miners."""
+    """What is known of the miners before a round."""
 
-    histories: Mapping[Hotkey, History] = field(default_factory=dict)
+    membership: Membership = field(default_factory=Membership)
     table: Table = field(default_factory=Table)
-    slow: Collection[Hotkey] = ()  # the planner has found their links too slow
-    current: Collection[Hotkey] = ()  # they got the weights of the last round
-    joining: Collection[Hotkey] = ()  # the weights may take them many rounds, even if the codecs are not planned
+    own: Collection[Hotkey] = ()  # the operator's
+    awaited: Collection[Hotkey] = ()  # the round waits for their weights, even if they are new
+    recalled: Collection[Hotkey] = ()  # the planner wants them back
     leases: Sequence[Lease] = ()
     planned: Collection[Hotkey] = ()  # the miners of this round's stored plan, if the round is repeated
-
-    def history(self, hotkey: Hotkey) -> History:
-        """Return a miner's history; that of a newcomer if it has none."""
-        return self.histories.get(hotkey, History())
 
 
 @dataclass(frozen=True)
 class Roster:
     """The miners of a round."""
 
-    statuses: Mapping[Hotkey, MinerStatus]  # of all connected miners
+    members: Mapping[Hotkey, Member]  # all connected miners
+    statuses: Mapping[Hotkey, MinerStatus]  # of the same; the slots, the plan and the audits refine their states
     slots: Mapping[Hotkey, int]  # of those that get an order, sorted by slot
+    own: Collection[Hotkey] = ()
     leased: Mapping[Hotkey, int] = field(default_factory=dict)  # the leases to renew; a suspended miner keeps its own
-    crowded: bool = False  # whether more miners than slots take turns, so that another replaces a suspended one
+    crowded: bool = False  # whether more miners than slots take turns, so that another replaces a paused one
 
     def having(self, *statuses: MinerStatus) -> set[Hotkey]:
         """Return the miners with one of these statuses."""
@@ -55,19 +53,40 @@ class Roster:
 
     @property
     def not_relied_on(self) -> set[Hotkey]:
-        """The miners without which a step is possible, but which count when a quarter is taken to be hostile."""
-        return self.having(*_NOT_RELIED_ON, *([] if self.crowded else [MinerStatus.SUSPENDED]))
+        """The miners for which a round waits little or not at all, but which count towards the hostile quarter."""
+        return self.having(*NEWCOMERS, MinerStatus.UNSTEADY, *(() if self.crowded else _PAUSED))
 
-    def with_orders(self, asked: Collection[Hotkey], slow: Collection[Hotkey]) -> "Roster":
-        """Return the roster once the miners `asked` have orders. `slow`: the plan has found their links too slow."""
+    @property
+    def missed(self) -> set[Hotkey]:
+        """The miners whose last order brought no admitted answer."""
+        return {hotkey for hotkey, member in self.members.items() if member.stay.misses}
+
+    def is_safe(self, group: Collection[Hotkey]) -> bool:
+        """Whether `group` may train without the other miners that have worked in this run; see `quorum.is_safe`."""
+        counted = self.not_relied_on.union(self.slots)
+        return is_safe(group, self.own, sum(self.members[hotkey].stay.admitted > 0 for hotkey in counted))
+
+    def quorum(self, rule: str) -> Quorum:
+        """Return the quorum of a round under this aggregation rule, once its orders are written.
+
+        It rests on the miners on which the round relies. If they are too few to be safe, the unsteady ones count too,
+        and without a host so do those that return; newcomers count only if there is nobody else.
+        """
+        voters = self.having(*_RELIED_ON).intersection(self.slots)
+        if not self.is_safe(voters):
+            untried = {
+                hotkey for hotkey in self.having(*NEWCOMERS) if self.own or not self.members[hotkey].stay.admitted
+            }
+            voters = self.slots.keys() - untried or set(self.slots)
+        return Quorum(rule, miners=len(self.not_relied_on.union(self.slots)), voters=len(voters))
+
+    def with_orders(self, asked: Collection[Hotkey], left_out: Collection[Hotkey]) -> "Roster":
+        """Return the roster once the miners `asked` have orders, and the plan has `left_out` some others."""
         statuses = dict(self.statuses)
-        for hotkey in self.slots:
-            status = statuses[hotkey]
-            if hotkey in slow and hotkey not in asked:
+        for hotkey in self.slots.keys() - set(asked):
+            if hotkey in left_out:
                 statuses[hotkey] = MinerStatus.LEFT_OUT
-            elif hotkey in slow and status is MinerStatus.ACTIVE:
-                statuses[hotkey] = MinerStatus.UNSTEADY
-            elif hotkey not in asked and status in (MinerStatus.ACTIVE, MinerStatus.JOINING):
+            elif statuses[hotkey] is MinerStatus.ACTIVE:
                 statuses[hotkey] = MinerStatus.WAITING
         return replace(self, statuses=statuses, slots={each: self.slots[each] for each in self.slots if each in asked})
 
@@ -82,14 +101,6 @@ class Roster:
         return replace(self, statuses=statuses)
 
 
-class _Places(NamedTuple):
-    """Who has which slot."""
-
-    slots: Mapping[Hotkey, int]
-    suspended: Collection[Hotkey]
-    trials: Collection[Hotkey] = ()
-
-
 def select(
     config: ValidatorConfig, connected: Sequence[Hotkey], number: int, known: Known, *, everyone: bool = False
 ) -> Roster:
@@ -97,60 +108,67 @@ def select(
 
     Raises NoMinersError if all slots are leased to miners that are not connected.
     """
-    data, least = config.data, config.round.min_miners
-    fast = connected if everyone else _without(known.slow, connected, max(least, len(connected) // 2 + 1))
-    leased = {} if data.trial_share else give_slots(known.leases, fast, data.max_slots, number - data.lease)
-    candidates = fast if data.trial_share else [*leased]
-    if fast and not candidates:
+    data = config.data
+    membership = known.membership
+    present = set(connected)
+    members = {key: membership.member(key, present, recall=everyone or key in known.recalled) for key in connected}
+    wanted = _without(MinerStatus.LEFT_OUT, connected, members)
+    # a host makes its group safe by leaving out more miners, if need be all
+    if len(wanted) < config.round.min_miners or not (known.own or is_safe(wanted, known.own, len(connected))):
+        members |= {key: membership.member(key, recall=True) for key in present.difference(wanted)}
+        wanted = list(connected)
+
+    leased = {} if data.trial_share else give_slots(known.leases, wanted, data.max_slots, number - data.lease)
+    candidates = wanted if data.trial_share else [*leased]
+    if wanted and not candidates:
         raise NoMinersError(f"all {data.max_slots} slots are leased to other miners: raise --data.max_slots")
-
+    ready = _without(MinerStatus.SUSPENDED, candidates, members)
     # after an outage, the few miners that it has spared must not get the model to themselves
-    majority = len(candidates) // 2 + 1 if len(candidates) >= SMALLEST else 1
-    paused = {hotkey for hotkey in candidates if number <= known.history(hotkey).until and not everyone}
-    active = _without(paused, candidates, max(least, majority))
-    suspended = set(candidates).difference(active)
+    n_miners = len(candidates) + len(connected) - len(wanted)
+    if len(ready) < config.round.min_miners or not is_safe(ready, known.own, n_miners):
+        members |= {key: membership.member(key, recall=True) for key in set(candidates).difference(ready)}
+        ready = candidates
 
-    crowded = bool(data.trial_share) and len(fast) > data.max_slots
-    seats, trials = _take_turns(config, active, number, known, drawn=everyone) if crowded else (active, [])
-    stays = {hotkey: history.stay for hotkey, history in known.histories.items()}
-    given = slots_for([*seats, *trials], stays, number, data.max_slots) if data.trial_share else leased
-    slots = {hotkey: given[hotkey] for hotkey in sorted(given, key=given.__getitem__) if hotkey not in suspended}
+    crowded = bool(data.trial_share) and len(wanted) > data.max_slots
+    seats, trials = _take_turns(config, ready, number, members, known, drawn=everyone) if crowded else (ready, [])
+    given = leased
+    if data.trial_share:
+        stays = {hotkey: member.stay for hotkey, member in membership.members.items()}
+        given = slots_for([*seats, *trials], stays, number, data.max_slots)
+    slots = {hotkey: given[hotkey] for hotkey in sorted([*seats, *trials], key=given.__getitem__)}
 
-    places, left_out = _Places(slots, suspended, trials), set(connected).difference(fast)
-    statuses = {hotkey: _status(config, hotkey, known, places) for hotkey in fast}
-    return Roster(statuses | dict.fromkeys(sorted(left_out), MinerStatus.LEFT_OUT), slots, leased, crowded)
+    statuses = {}
+    for hotkey, member in members.items():
+        status = member.status
+        if status is MinerStatus.JOINING and hotkey in known.awaited:
+            status = MinerStatus.ACTIVE
+        if hotkey not in slots and status not in _PAUSED:
+            status = MinerStatus.WAITING
+        elif hotkey in trials and status is not MinerStatus.JOINING:
+            status = MinerStatus.ON_TRIAL
+        statuses[hotkey] = status
+    return Roster(members, statuses, slots, known.own, leased, crowded)
 
 
-def _without(excluded: Collection[Hotkey], miners: Sequence[Hotkey], least: int) -> Sequence[Hotkey]:
-    """Return the `miners` that are not `excluded`; all of them if fewer than `least` would be left."""
-    others = [hotkey for hotkey in miners if hotkey not in excluded]
-    return others if len(others) >= least else miners
+def _without(paused: MinerStatus, miners: Sequence[Hotkey], members: Mapping[Hotkey, Member]) -> list[Hotkey]:
+    return [hotkey for hotkey in miners if members[hotkey].status is not paused]
 
 
 def _take_turns(
-    config: ValidatorConfig, active: Sequence[Hotkey], number: int, known: Known, *, drawn: bool
+    config: ValidatorConfig,
+    ready: Sequence[Hotkey],
+    number: int,
+    members: Mapping[Hotkey, Member],
+    known: Known,
+    *,
+    drawn: bool,
 ) -> tuple[list[Hotkey], list[Hotkey]]:
-    """Return the miners that get a seat, and those that get a trial slot; see `rotation`."""
+    """Return the `ready` miners that get a seat, and those that get a trial slot; see `rotation`."""
     # the ranking may be a round behind, so a repeated round takes the miners that it had, if they are there
-    repeated = not drawn and known.planned and set(known.planned) <= set(active)
-    stays: dict[Hotkey, Stay] = {each: known.history(each).stay for each in (known.planned if repeated else active)}
+    repeated = not drawn and known.planned and set(known.planned) <= set(ready)
+    stays = {each: members[each].stay for each in (known.planned if repeated else ready)}
     trials = max(1, int(config.data.trial_share * config.data.max_slots))
     paid = {line.hotkey: line.trusted for line in ranks(known.table) if line.weight}
     seats = choose_seats(stays, paid, number, config.data.max_slots - trials)
     others = {hotkey: stay for hotkey, stay in stays.items() if hotkey not in seats}
     return seats, choose_trials(others, distrusted(known.table, others), number, trials, drawn=drawn)
-
-
-def _status(config: ValidatorConfig, hotkey: Hotkey, known: Known, places: _Places) -> MinerStatus:
-    """Return the first status that applies to a miner which is not left out."""
-    if hotkey in places.suspended:
-        return MinerStatus.SUSPENDED
-    if hotkey not in places.slots:
-        return MinerStatus.WAITING
-    if hotkey in known.joining or (config.codec.planned and hotkey not in known.current):
-        return MinerStatus.JOINING
-    if hotkey in places.trials:
-        return MinerStatus.ON_TRIAL
-    if known.history(hotkey).unsteady or hotkey in known.slow:
-        return MinerStatus.UNSTEADY
-    return MinerStatus.ACTIVE

@@ -3,7 +3,7 @@
 Once a step is possible, the round waits for no miner that is gone (`link.liveness`). For one that is merely slow, a
 streaming round waits two periods, for most of which the others have data that they were given ahead. When that is used
 up, it waits no longer for a miner that is silent, or that keeps missing its orders. A round with gradients waits
-longer, because a late gradient is lost.
+longer, because a late gradient is lost. No round waits for a download that can go on after it.
 
 An order may wait for its turn at a miner for as long as the round would wait for its answer. Then its time begins anew.
 """
@@ -11,13 +11,12 @@ An order may wait for its turn at a miner for as long as the round would wait fo
 import asyncio
 import math
 import time
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Collection, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from statistics import median_low
 
-from fedgpt2.aggregation.registry import fewest, quorum
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.errors import MinerFault
 from fedgpt2.link.base import ConnectedMiner, OrderResult, Traffic
@@ -25,6 +24,8 @@ from fedgpt2.plan.workload import OVERTIME, Workload, exceptions, latest
 from fedgpt2.protocol.miner_status import MinerStatus
 from fedgpt2.protocol.round_record import PlanRecord
 from fedgpt2.types import Hotkey
+from fedgpt2.validator.miners.membership import NEWCOMERS
+from fedgpt2.validator.miners.quorum import Quorum
 from fedgpt2.validator.miners.roster import Roster
 
 __all__ = ["Awaited", "QuorumWait", "WaitLimit", "wait_limit"]
@@ -33,57 +34,50 @@ _LEAST_SECONDS = 20.0  # least time to answer for a miner that is usually in tim
 _JOINING_SECONDS = 1.0  # least time of a round for sending the complete weights to a miner that joins
 _JITTER = 1.0  # seconds by which any machine may be late, however short the streaming rounds are
 _TICK = 0.25  # seconds, at most, between two checks whether the time limit has passed
-Fewest = Callable[[int, int, int], int]
-"""Fewest contributions for a step, given the numbers of refused miners, strangers that answered, and gone miners."""
 
 
 @dataclass(frozen=True)
 class WaitLimit:
-    """When a round stops waiting: after `deadline` seconds, at `quorum` contributions, or earlier if few are missing.
+    """When a round stops waiting. The collections name miners; `wait_limit` takes them all from the `Roster`."""
 
-    `not_relied_on`: see `Roster`; these miners may lack an order, and the round waits less
-    for them. `fewest`: while a step needs more contributions, the round waits longer. `usual`: seconds that most miners
-    are expected to compute. Without it, a round after a restart would end too early, because most miners
-    then return stored answers at once. `joining`: those of them that may lack the weights; if they are few, the
-    round does not wait until they have them. `brief`: the miners stream, and `usual` is the period. `overdue`: those
-    that missed the last round or are often late; a streaming round gives them no second period. `failing`: those for
-    which both holds; they get no overtime either. `min_miners`: those that the next round needs in order to begin.
-    `pause`: the validator's seconds between two rounds.
-    """
-
-    deadline: float
-    quorum: int
-    not_relied_on: Collection[Hotkey] = ()
-    fewest: Fewest = lambda _refused, _strangers, _gone: 1
-    usual: float = 0.0
-    joining: Collection[Hotkey] = ()
-    brief: bool = False
-    overdue: Collection[Hotkey] = ()
-    min_miners: int = 1
-    failing: Collection[Hotkey] = ()
-    pause: float = 0.0
+    deadline: float  # seconds
+    quorum: int  # contributions after which the other orders are cancelled
+    not_relied_on: Collection[Hotkey] = ()  # the round waits less for them
+    needs: Quorum | None = None  # while a step needs more contributions, the round waits longer; None: one is enough
+    usual: float = 0.0  # seconds that most miners should compute; after a restart, many return stored answers at once
+    joining: Collection[Hotkey] = ()  # they may lack the weights
+    brief: bool = False  # whether the miners stream; `usual` is then the period
+    overdue: Collection[Hotkey] = ()  # they missed their last order or are often late, and get no second period
+    min_miners: int = 1  # that the next round needs in order to begin
+    failing: Collection[Hotkey] = ()  # they missed their last order, and are not relied on; they get no overtime
+    pause: float = 0.0  # the validator's seconds between two rounds
+    on_trial: Collection[Hotkey] = ()  # the `failing` newcomers of a host, whose gradients may not cost it time
+    lasting: bool = False  # whether the weights stay valid after the round, so that a download can outlast it
 
 
-def wait_limit(config: ValidatorConfig, roster: Roster, plan: PlanRecord, workload: Workload) -> WaitLimit:
+def wait_limit(
+    config: ValidatorConfig, roster: Roster, plan: PlanRecord, workload: Workload, *, lasting: bool
+) -> WaitLimit:
     """Return the limit of a round in which the miners of `roster.slots` have orders by this `plan`."""
-    rule = config.aggregation.rule
-    asked = len(roster.slots)
-    absent = len(roster.not_relied_on.difference(roster.slots))
     usual = plan.seconds or 0.0
     if plan.streaming:  # the round before has sized these orders, perhaps for a longer period
         usual = max(plan.streaming.seconds, workload.stream.seconds if workload.stream else usual)
+    needs = roster.quorum(config.aggregation.rule)
+    failing = roster.not_relied_on & roster.missed
     return WaitLimit(
         deadline=config.round.deadline,
-        quorum=quorum(rule, asked, config.round.quorum, absent),
+        quorum=needs.ample(len(roster.slots), config.round.quorum),
         not_relied_on=roster.not_relied_on,
-        fewest=partial(fewest, rule, asked + absent),
+        needs=needs,
         usual=usual,
         joining=roster.having(MinerStatus.JOINING),
         brief=bool(plan.streaming),
-        overdue=roster.having(MinerStatus.UNSTEADY).union(workload.failed),
+        overdue=roster.having(MinerStatus.UNSTEADY) | roster.missed,
         min_miners=config.round.min_miners,
-        failing=roster.having(MinerStatus.UNSTEADY).intersection(workload.failed),
+        failing=failing,
         pause=workload.pause,
+        on_trial=failing & roster.having(*NEWCOMERS) if roster.own else (),
+        lasting=lasting,
     )
 
 
@@ -128,8 +122,16 @@ class QuorumWait:
                     await self._changed.wait()
             self._waited += min(time.monotonic() - began, 2 * _TICK)  # time in suspension does not count
 
+    def outlasts(self, order: Awaited) -> bool:
+        """Whether an order is a download that should go on if the round ends now."""
+        traffic = order.traffic
+        is_under_way = not (order.task.done() or order.task.cancelling() or traffic.away or traffic.queued)
+        return self._limit.lasting and is_under_way and self._is_receiving(order)
+
     def _left(self) -> float:
         """Return the seconds that are left to wait; cancel the orders whose turn has not come in time."""
+        if self.reached:
+            return 0.0
         pending = [each for each in self._orders if not each.task.done()]
         seconds = min(self._limit.deadline, self._seconds(pending))
         for order in pending:
@@ -153,9 +155,8 @@ class QuorumWait:
             return usual if pending and not enough else 0.0
         if self._limit.brief and enough and self._most_have_ended(alive):
             return self._streaming_seconds(alive)
-        are_few = len(alive) <= exceptions(len(self._orders))
-        if enough and self._steady and are_few and all(map(self._is_receiving, alive)):
-            return _JOINING_SECONDS
+        if enough and self._steady and (seconds := self._newcomers_seconds(alive)) is not None:
+            return seconds
         relied_on = any(map(self._is_relied_on, alive))
         if relied_on and len(alive) > len(self._orders) // 4:
             return math.inf
@@ -163,13 +164,26 @@ class QuorumWait:
             return max(_LEAST_SECONDS, 16.0 * usual)
         return max(_LEAST_SECONDS, 4.0 * usual) if relied_on else usual
 
+    def _newcomers_seconds(self, alive: Sequence[Awaited]) -> float | None:
+        """Return the seconds that a round of gradients waits if only newcomers are missing; else None."""
+        are_on_trial = all(each.miner.hotkey in self._limit.on_trial for each in alive)
+        if all(map(self._is_receiving, alive)):
+            if self._limit.lasting or are_on_trial:
+                return 0.0
+            # If they are many, a few quick miners could keep the run to themselves.
+            if len(alive) <= exceptions(len(self._orders)):
+                return _JOINING_SECONDS
+        if are_on_trial and not any(each.traffic.described for each in alive):
+            return OVERTIME * self._answered
+        return None
+
     def _streaming_seconds(self, alive: Sequence[Awaited]) -> float:
         """Return the seconds that a streaming round, whose step is possible, waits for these orders."""
         computing = [each for each in alive if not self._is_receiving(each)]
         if not computing:
             # A miner that has just returned may be nearly ready. One that missed the last round has a long download.
             is_new = any(each.miner.hotkey not in self._limit.overdue for each in alive)
-            return max(_JOINING_SECONDS, self._free_seconds() if is_new else 0.0)
+            return self._free_seconds() if is_new or self._limit.lasting else _JOINING_SECONDS
         period = self._period()
         seconds = period + max(period, _JITTER)
         if any(each.miner.hotkey not in self._limit.overdue for each in computing):
@@ -217,9 +231,12 @@ class QuorumWait:
 
     def _enough(self, gone: int) -> bool:
         """Whether the contributions so far allow an optimizer step, as `step.update.choose_rule` will decide."""
+        if self._limit.needs is None:
+            return True
+        given = len(self._given)
         strangers = sum(not each.miner.own for each in self._given)
-        has_own = strangers < len(self._given)
-        return len(self._given) >= self._limit.fewest(self._refused, strangers, gone if has_own else 0)
+        terms = self._limit.needs.terms(admitted=given, strangers=strangers, refused=self._refused, gone=gone)
+        return given >= terms.least
 
     def _count(self, order: Awaited, task: asyncio.Task[OrderResult]) -> None:
         failed = not task.cancelled() and task.exception() is not None  # an error in this process: ends the round
@@ -231,5 +248,6 @@ class QuorumWait:
                 self.reached = len(self._given) >= self._limit.quorum
         if self.reached or failed:
             for other in self._orders:
-                other.task.cancel()
+                if failed or not self.outlasts(other):
+                    other.task.cancel()
         self._changed.set()

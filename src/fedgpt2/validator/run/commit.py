@@ -8,15 +8,18 @@ from fedgpt2.protocol.round_record import RoundRecord
 from fedgpt2.ranking.table import advance, encode_ranks
 from fedgpt2.types import WorkId
 from fedgpt2.validator.context import RunContext
-from fedgpt2.validator.run.summary import summary_after
+from fedgpt2.validator.run.summary import Knowledge, summary_after
 
 __all__ = ["commit_round", "note_round"]
 
 
 def note_round(ctx: RunContext, record: RoundRecord) -> None:
     """Note the miners' conduct and times, which the next round needs for its roster and its plan."""
-    ctx.suspensions.add(record.round, record.reason, record.miners, record.plan)
-    ctx.workload.add_round(record)
+    _knowledge(ctx).note(record)
+
+
+def _knowledge(ctx: RunContext) -> Knowledge:
+    return Knowledge(ctx.membership, ctx.workload, ctx.results, ctx.ranking)
 
 
 def commit_round(
@@ -40,7 +43,7 @@ def commit_round(
         keep=ctx.config.checkpoint.keep,
         sender=ctx.orders.signer.hotkey if with_receipts else None,
         ranking=encode_ranks(table),
-        summary=summary_after(table, ctx.suspensions, ctx.workload),
+        summary=summary_after(table, _knowledge(ctx)),
         delivered=tuple(delivered),
         signed=signed,
     )

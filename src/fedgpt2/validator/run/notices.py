@@ -8,8 +8,8 @@ from fedgpt2.config.conditions import REMOTE, may_share_memory
 from fedgpt2.errors import Culprit
 from fedgpt2.observe.exclusions import Exclusions
 from fedgpt2.observe.observer import Observer
-from fedgpt2.observe.text import loss, many
-from fedgpt2.plan.forecast import Exchange
+from fedgpt2.observe.text import count, loss, many, speedup_line
+from fedgpt2.plan.forecast import Exchange, length_for_same_loss
 from fedgpt2.plan.planner import DEADLINE_SHARE
 from fedgpt2.plan.schedule import Position, learning_rate
 from fedgpt2.protocol.round_record import Limit, PlanRecord, RoundRecord, TransferRecord
@@ -36,6 +36,8 @@ _SHORT_ANSWERS = (
     "miners neither stream nor compute ahead, and those without a work log may go unpaid; if you trust all miners, "
     "--ranking.audits 0 lifts both limits"
 )
+_REVIEWED = 12  # rounds with a measured gain, after which the planner has reviewed the group and kept it
+_WORSE = 1.05  # a run that should be at least so many times as long for one machine's loss gets a notice
 _JUMP = 1.5  # a learning rate that a restart multiplies by more than this gets a notice
 
 
@@ -60,7 +62,9 @@ class Watch:
         self._told: set[tuple[str, str]] = set()
         self._limits: Counter[Limit] = Counter()
         self._choices: str | None = None
-        self._way = _GRADIENTS
+        self._streams = False
+        self._measured = 0  # rounds in a row whose records have a gain
+        self._has_named_length = False
         self._exclusions = Exclusions()
         self._slow_sends = 0  # rounds that bear out the planner's advice on the uplink
         self._about_settings: set[str] = set()
@@ -81,14 +85,15 @@ class Watch:
             *self._small_orders(record),
             *self._transfers(record),
             *self._forecast(record),
+            *self._gain(record),
             *self._settings(record),
             *self._pay(record),
         ]:
             self._observer.notice(line)
-        if record.rule != self._rule:
+        if record.rule != self._rule and not record.is_direct:
             self._rule = record.rule
-            count = many(len(record.miners), "miner")
-            change = f'the aggregation rule "{record.rule}" combines the work of {count}'
+            miners = many(len(record.miners), "miner")
+            change = f'the aggregation rule "{record.rule}" combines the work of {miners}'
             self._observer.notice(f"from round {record.round} on, {change}")
         seconds = record.seconds
         planned = record.plan and record.plan.forecast and (record.plan.streaming or record.plan.left_out)
@@ -166,15 +171,33 @@ class Watch:
         if new and (advice := link_advice(self._config)) and advice not in self._about_settings:
             self._about_settings.add(advice)
             lines.append(advice)
-        before = self._way
-        self._way = _way(record.plan)
-        if self._way != before:
-            lines.append(f"from round {record.round} on, the run trains by {self._way}")
+        if bool(record.plan.streaming) != self._streams:
+            self._streams = not self._streams
+            lines.append(f"from round {record.round} on, the run trains by {_way(record.plan)}")
         # The rates of small transfers are mostly noise, so the advice waits until sending really costs time.
         if forecast.advice and record.seconds.send > max(_LEAST_SEND_SECONDS, _SLOW_SHARE * record.seconds.total):
             self._slow_sends += 1
             if self._slow_sends == _LASTING:
                 lines.append(forecast.advice)
+        return lines
+
+    def _gain(self, record: RoundRecord) -> list[str]:
+        """Say what a group gains once it has passed its first review, and once which length makes up for streaming."""
+        self._measured = self._measured + 1 if record.gain else 0
+        if not record.gain or self._measured != _REVIEWED:
+            return []
+        lines = [speedup_line(record.gain.speedup, record.gain.token_factor)]
+        config = self._config
+        length = length_for_same_loss(record.gain.token_factor) if self._streams else 1.0
+        if config.tokens and length >= _WORSE and not self._has_named_length:
+            self._has_named_length = True
+            typed, needed = f"--tokens {count(config.tokens)}", f"--tokens {count(round(length * config.tokens))}"
+            if config.epochs:
+                typed, needed = f"--epochs {config.epochs:g}", f"--epochs {length * config.epochs:.3g}"
+            lines.append(
+                f"with {typed}, this group will end sooner than one machine, but with a worse model, because it learns "
+                f"less from each token; to make up for that, press Ctrl-C and start again with about {needed}"
+            )
         return lines
 
     def _small_orders(self, record: RoundRecord) -> list[str]:

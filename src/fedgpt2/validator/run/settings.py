@@ -37,7 +37,7 @@ _KEPT = (
     *("model.preset", "model.vocabulary", "lora."),
     *("data.", "codec.", "optimizer.", "aggregation.", "ranking.", "checkpoint."),
     *("round.deadline", "round.quorum", "round.ahead", "round.streaming"),
-    *("run.seed", "run.eval_", "run.score_windows", "run.patience"),
+    *("run.seed", "run.eval_", "run.score_windows", "run.patience", "run.check_budget"),
     "limits.gradient_norm",
 )
 _NOT_KEPT = ("data.cache", "data.cache_gb")

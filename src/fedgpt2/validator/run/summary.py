@@ -1,4 +1,4 @@
-"""What a validator knows of the miners: ranking, pauses and speed. All of it follows from the records of the rounds.
+"""What a validator knows of the miners: ranking, states and speed. All of it follows from the records of the rounds.
 
 Every 100 rounds, the ledger also gets a summary of this knowledge. A restarted validator begins with the newest summary
 and reads only the rounds after it, so a restart takes no longer after many rounds than after few. If there is no
@@ -6,22 +6,42 @@ summary, or if another version of the code wrote it, all rounds are read. `fedgp
 it also finds ratings that follow from a wrong summary.
 """
 
+import dataclasses
+from typing import NamedTuple
+
 import msgspec
 
 from fedgpt2.config import ValidatorConfig
+from fedgpt2.config.conditions import may_stream
 from fedgpt2.ledger.ledger import Ledger
+from fedgpt2.plan.results import Results
 from fedgpt2.plan.workload import Workload
+from fedgpt2.protocol.round_record import RoundRecord
 from fedgpt2.ranking.replay import replay
 from fedgpt2.ranking.rule import REVISION
 from fedgpt2.ranking.table import Table, with_account_types
-from fedgpt2.types import Hotkey
 from fedgpt2.validator.context import RankingState
-from fedgpt2.validator.miners.suspension import History, Suspensions
+from fedgpt2.validator.miners.membership import Membership, Rules
 
-__all__ = ["read_rounds", "summary_after"]
+__all__ = ["Knowledge", "read_rounds", "summary_after"]
 
 _EVERY = 100  # rounds between summaries
-_VERSION = (11, REVISION)  # raise the first number if the same rounds give another summary
+_VERSION = (12, REVISION)  # raise the first number if the same rounds give another summary
+
+
+class Knowledge(NamedTuple):
+    """The parts of a validator that follow from the records; `RunContext` has them in this order."""
+
+    membership: Membership
+    workload: Workload
+    results: Results
+    ranking: RankingState
+
+    def note(self, record: RoundRecord) -> None:
+        """Add a round whose step is taken, without its audits: the next round needs this for its roster and plan."""
+        self.workload.add_round(record)
+        self.membership.add(record, self.workload.seconds)
+        self.results.add(record, self.workload.seconds, has_newcomers=self.membership.has_newcomers)
 
 
 class _Summary(msgspec.Struct, frozen=True):
@@ -29,35 +49,39 @@ class _Summary(msgspec.Struct, frozen=True):
 
     version: tuple[int, int]
     table: Table
-    histories: dict[Hotkey, History]
+    membership: Membership
     workload: Workload
+    results: Results
 
 
-def summary_after(table: Table, suspensions: Suspensions, workload: Workload) -> str | None:
+def summary_after(table: Table, known: Knowledge) -> str | None:
     """Return a summary of all rounds if one is due after the round of `table`; else None."""
     if table.round % _EVERY:
         return None
-    summary = _Summary(_VERSION, table, suspensions.histories, workload)
+    summary = _Summary(_VERSION, table, known.membership, known.workload, known.results)
     return msgspec.json.encode(summary).decode()
 
 
-def read_rounds(config: ValidatorConfig, ledger: Ledger) -> tuple[Suspensions, Workload, RankingState]:
-    """Read what the rounds so far tell about the miners. Blocking. Raises RunDirectoryError for a damaged record."""
-    suspensions = Suspensions(
-        deadline=config.round.deadline,
+def read_rounds(config: ValidatorConfig, ledger: Ledger, *, timed: bool = True, direct: bool = False) -> Knowledge:
+    """Read what the rounds so far tell about the miners. Blocking. Raises RunDirectoryError for a damaged record.
+
+    `timed`: whether an answer can be late. `direct`: whether the run has direct rounds while its host is alone.
+    """
+    rules = Rules(
+        deadline=config.round.deadline if timed else None,
         updates=config.codec.sends_updates,
         mirror=bool(config.mirror.store),
         planned=config.codec.planned,
+        adapts=direct or may_stream(config),
     )
-    workload, ranking = Workload(), RankingState()
+    known = Knowledge(Membership(rules), Workload(), Results(), RankingState())
     if summary := _decode(ledger.summary()):
-        suspensions.histories, workload = summary.histories, summary.workload
-        ranking.table = summary.table
-    for table, record in replay(ledger.records(ranking.table.round), table=ranking.table):
-        suspensions.add(record.round, record.reason, record.miners, record.plan)
-        workload.add_round(record)
-        ranking.table = table
-    return suspensions, workload, ranking
+        membership = dataclasses.replace(summary.membership, rules=rules)
+        known = Knowledge(membership, summary.workload, summary.results, RankingState(summary.table))
+    for table, record in replay(ledger.records(known.ranking.table.round), table=known.ranking.table):
+        known.note(record)
+        known.ranking.table = table
+    return known
 
 
 def _decode(text: str | None) -> _Summary | None:

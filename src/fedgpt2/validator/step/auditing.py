@@ -68,7 +68,7 @@ def _all_own(config: ValidatorConfig, miners: Iterable[ConnectedMiner]) -> bool:
 def _audited(measured: MeasuredRound) -> AuditedRound:
     corpus, doubts = measured.corpus, doubts_in(measured.table)
     return AuditedRound(
-        submissions=[_submission(each, doubts) for each in measured.gradients],
+        submissions=[_submission(each, doubts, measured.log_chances.get(each.hotkey)) for each in measured.gradients],
         seq_len=corpus.manifest.seq_len,
         assigned=lambda order: assigned_batches(corpus, [order]).get(Hotkey(order.receiver)),
         held_out=partial(draw_held_out, corpus, measured.seed),
@@ -79,7 +79,7 @@ def _audited(measured: MeasuredRound) -> AuditedRound:
     )
 
 
-def _submission(gradient: AdmittedGradient, doubts: Doubts) -> Submission:
+def _submission(gradient: AdmittedGradient, doubts: Doubts, budgeted_chance: float | None) -> Submission:
     return Submission(
         hotkey=gradient.hotkey,
         order=gradient.issued.order,
@@ -91,4 +91,5 @@ def _submission(gradient: AdmittedGradient, doubts: Doubts) -> Submission:
         idle=gradient.log is None and gradient.hotkey in doubts.idle,
         log=gradient.log,
         chance=doubts.chances.get(gradient.hotkey, 1.0),
+        budgeted_chance=budgeted_chance,
     )

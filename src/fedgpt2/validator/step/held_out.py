@@ -6,11 +6,10 @@ from dataclasses import dataclass
 from fedgpt2.audit.base import Picks
 from fedgpt2.batch import Batch
 from fedgpt2.data.corpus import Corpus
+from fedgpt2.plan.checks import GATE_TARGETS
 from fedgpt2.validator.step.seed import RoundSeed
 
 __all__ = ["Scoring", "draw_held_out", "draw_scoring"]
-
-_TESTED = 256  # most targets per window on which the loss gate tests a step; the miners wait for this test
 
 
 @dataclass(frozen=True)
@@ -28,7 +27,7 @@ def draw_scoring(corpus: Corpus, seed: RoundSeed, count: int, loss: Callable[[Ba
     Raises CorpusError if the text cannot be read.
     """
     picks, whole = draw_held_out(corpus, seed, count)
-    windows = whole.prefix_with(_TESTED * len(whole))
+    windows = whole.prefix_with(GATE_TARGETS * len(whole))
     return Scoring(picks, windows, loss(windows))
 
 

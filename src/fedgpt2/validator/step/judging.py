@@ -1,9 +1,13 @@
 """What a round asks of the run's ranking rule: trust before the step, and measurements after it. Blocking."""
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Mapping
 from functools import partial
 
+from msgspec import UNSET
+from msgspec.structs import replace
+
 from fedgpt2.aggregation.registry import rule_of
+from fedgpt2.link.base import ConnectedMiner
 from fedgpt2.protocol.round_record import Evidence
 from fedgpt2.ranking.registry import rule_named
 from fedgpt2.ranking.table import trust_in
@@ -11,17 +15,22 @@ from fedgpt2.storage.mps import one_at_a_time
 from fedgpt2.types import Hotkey, Trust
 from fedgpt2.validator.context import RunContext
 from fedgpt2.validator.round_state import RoundState
+from fedgpt2.validator.step.budget import is_host
 from fedgpt2.validator.step.measuring import MeasuredRound
 from fedgpt2.validator.step.meters import measure
 
 __all__ = ["measure_round", "trust_of"]
 
+_FULL_TRUST = Trust(proven=True, history=1.0)
 
-def trust_of(ctx: RunContext, miners: Iterable[Hotkey]) -> Mapping[Hotkey, Trust] | None:
+
+def trust_of(ctx: RunContext, miners: Collection[ConnectedMiner]) -> Mapping[Hotkey, Trust] | None:
     """Return what audits have shown of the `miners`; None if the run's aggregation does not follow verified work."""
     config = ctx.config
-    follows = rule_named(config.ranking.rule).weighs(config.ranking) and rule_of(config.aggregation.rule).follows_trust
-    return trust_in(ctx.ranking.table.under(config.ranking), miners) if follows else None
+    if not (rule_named(config.ranking.rule).weighs(config.ranking) and rule_of(config.aggregation.rule).follows_trust):
+        return None
+    trust = trust_in(ctx.ranking.table.under(config.ranking), [miner.hotkey for miner in miners])
+    return trust | {miner.hotkey: _FULL_TRUST for miner in miners if is_host(config, miner)}
 
 
 @one_at_a_time()
@@ -39,5 +48,6 @@ def measure_round(ctx: RunContext, now: RoundState) -> Evidence:
         gradient=training.gradient_before,
         factors=partial(training.evaluation.factors, training.before),
         gradient_along=training.gradient_along,
+        log_chances=now.checks.log_chances,
     )
-    return measure(training.meter, measured)
+    return replace(measure(training.meter, measured), hosts=now.checks.hosts or UNSET)

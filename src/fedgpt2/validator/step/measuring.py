@@ -1,7 +1,7 @@
 """The interface of a meter: the part of a ranking rule that needs tensors, and runs only in a validator. Blocking."""
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from torch import Tensor
 
@@ -37,6 +37,7 @@ class MeasuredRound:
     gradient: Callable[[BatchLike], Tensor]  # windows -> fp32 [d]; a call overwrites the result of the one before
     factors: Callable[[BatchLike, Chosen, Sequence[str]], Mapping[str, Factors]]  # see `token_factors`
     gradient_along: Callable[[Tensor, float, BatchLike], Tensor] | None = None  # see `Training.gradient_along`
+    log_chances: Mapping[Hotkey, float] = field(default_factory=dict)  # see `Checks`
 
 
 class Meter:

@@ -28,5 +28,9 @@ class RoundSeed:
         """Return the seed that decides on which parts of their text they are audited, 256 bits."""
         return int.from_bytes(self._derive(b"audit"), "big")
 
+    def for_gate(self) -> float:
+        """Return a number in [0, 1); the loss gate tests the step if it is below the chance of a test."""
+        return int.from_bytes(self._derive(b"gate")[:6], "big") / 2**48
+
     def _derive(self, purpose: bytes, more: bytes = b"") -> bytes:
         return hmac.digest(self.key, purpose + self.round.to_bytes(8, "big") + more, "sha256")

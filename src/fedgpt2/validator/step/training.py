@@ -64,11 +64,12 @@ class Snapshot:
     model: Digest
     blobs: tuple[Blob, ...]
     substitutes: tuple[Blob, ...] = ()  # the complete weights for miners that lack a codec of `blobs`
+    brief: tuple[Blob, ...] = ()  # for miners that have the weights of the last round; see `WeightVersions.brief`
 
     @property
     def every_blob(self) -> tuple[Blob, ...]:
         """All blobs that an order may name as its state."""
-        return *self.blobs, *self.substitutes
+        return *self.blobs, *self.substitutes, *self.brief
 
     @property
     def refs(self) -> tuple[BlobRef, ...]:
@@ -131,7 +132,9 @@ class Training:
         state = tuple(Blob(each.ref, *each.parts) for each in self.versions.blobs())
         names = sorted({name for miner in miners if (name := substitute_for(miner, [each.ref for each in state]))})
         others = (self.versions.complete(codec.get(name, "state")) for name in names)
-        return Snapshot(self.versions.digest(), state, tuple(Blob(each.ref, *each.parts) for each in others))
+        substitutes = tuple(Blob(each.ref, *each.parts) for each in others)
+        brief = tuple(Blob(each.ref, *each.parts) for each in self.versions.brief())
+        return Snapshot(self.versions.digest(), state, substitutes, brief)
 
     @property
     def weights(self) -> FlatState:

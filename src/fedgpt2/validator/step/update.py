@@ -5,7 +5,7 @@ raise the loss in spite of that, the loss gate finds it: it tests each step on t
 """
 
 import math
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from functools import partial
@@ -14,7 +14,7 @@ from torch import Tensor
 
 from fedgpt2.aggregation.base import Admitted, Terms
 from fedgpt2.aggregation.history import History
-from fedgpt2.aggregation.registry import combine, terms
+from fedgpt2.aggregation.registry import combine
 from fedgpt2.aggregation.sparse import Matrix
 from fedgpt2.batch import Batch
 from fedgpt2.config import Aggregation
@@ -25,6 +25,7 @@ from fedgpt2.protocol.round_record import GateRecord
 from fedgpt2.protocol.streaming import Fragment
 from fedgpt2.storage.mps import one_at_a_time
 from fedgpt2.types import Hotkey, Trust
+from fedgpt2.validator.miners.quorum import Quorum
 from fedgpt2.validator.step.admission import AdmissionResult, AdmittedGradient
 from fedgpt2.validator.step.assigned import assigned_batches, assigned_targets
 from fedgpt2.validator.step.seed import RoundSeed
@@ -77,24 +78,15 @@ class Step:
     gate: GateRecord | None = None  # None if the loss gate is off or there is no aggregate
 
 
-def choose_rule(name: str, results: Sequence[AdmissionResult], not_relied_on: Collection[Hotkey] = ()) -> Terms:
-    """Return the aggregation rule of a round, and the number of its admitted gradients that may be hostile.
-
-    `name`: the rule of the run; `not_relied_on`: see `Roster`. The result depends on the number of miners (these
-    included) and on how many were refused for a fault. The operator's own miners are never hostile.
-
-    If too few have answered, but one of them is the operator's, the miners that are gone do not count. The next round
-    would have these terms anyway, so an attacker gains nothing new by cutting off honest miners.
-    """
-    miners = {each.result.issued.miner.hotkey for each in results}.union(not_relied_on)
-    refused = sum(isinstance(each.failure, MinerFault) for each in results)
+def choose_rule(quorum: Quorum, results: Sequence[AdmissionResult]) -> Terms:
+    """Return the aggregation rule of a round with these `results`, and how many of its gradients may be hostile."""
     admitted = [each.result.issued.miner for each in results if each.gradient is not None]
-    strangers = sum(not miner.own for miner in admitted)
-    by = terms(name, len(miners), refused).among(strangers)
-    if strangers < len(admitted) < by.least:
-        gone = sum(_is_gone(each) for each in results)
-        return terms(name, len(miners) - gone, refused).among(strangers)
-    return by
+    return quorum.terms(
+        admitted=len(admitted),
+        strangers=sum(not miner.own for miner in admitted),
+        refused=sum(isinstance(each.failure, MinerFault) for each in results),
+        gone=sum(_is_gone(each) for each in results),
+    )
 
 
 def _is_gone(each: AdmissionResult) -> bool:

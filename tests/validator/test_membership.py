@@ -1,4 +1,4 @@
-"""Who took orders and let the deadline pass, or whose link did, sits out; everybody else does not."""
+"""The state of each miner follows from the records: who is suspended, on trial or left out, and for how long."""
 
 import pytest
 
@@ -6,10 +6,12 @@ from fedgpt2.aggregation.registry import terms
 from fedgpt2.config import Data, Round, ValidatorConfig
 from fedgpt2.errors import NetworkError, Reason
 from fedgpt2.link.base import ConnectedMiner, OrderResult
-from fedgpt2.plan.workload import Speed
+from fedgpt2.plan.workload import Speed, latest
+from fedgpt2.protocol.miner_status import MinerStatus
+from fedgpt2.protocol.round_record import ForecastRecord, PlanRecord
+from fedgpt2.validator.miners.membership import TRANSITIONS, Membership, Rules
 from fedgpt2.validator.miners.roster import Known, select
-from fedgpt2.validator.miners.suspension import Suspensions, latest
-from tests.records import miner_record, round_record
+from tests.records import membership_after, miner_record, round_record
 
 from .conftest import MINERS, answer, gone, nan, run_row
 
@@ -17,29 +19,29 @@ HERE, THERE = ConnectedMiner(MINERS[0], "127.0.0.1:1"), ConnectedMiner(MINERS[1]
 LATE = Reason.LATE.value
 
 
-def add(suspensions, number, reasons):
+def add(membership, number, reasons):
     """Round `number`, in which these miners failed for these reasons, or for none."""
     statuses = {hotkey: "failed" if reason else "admitted" for hotkey, reason in reasons.items()}
     record = round_record(
         number, [miner_record(key, reason=reason, status=statuses[key]) for key, reason in reasons.items()]
     )
-    suspensions.add(record.round, record.reason, record.miners)
+    membership.add(record, 1.0)
     return record
 
 
-def roster(suspensions, miners, number, at_least):
+def roster(membership, miners, number, at_least):
     config = ValidatorConfig(data=Data(max_slots=32), round=Round(min_miners=at_least))
-    return select(config, [miner.hotkey for miner in miners], number, Known(suspensions.histories))
+    return select(config, [miner.hotkey for miner in miners], number, Known(membership))
 
 
-def active(suspensions, miners, number, at_least):
+def active(membership, miners, number, at_least):
     """The miners that get an order."""
-    slots = roster(suspensions, miners, number, at_least).slots
+    slots = roster(membership, miners, number, at_least).slots
     return [miner for miner in miners if miner.hotkey in slots]
 
 
-def not_relied_on(suspensions, miners):
-    return roster(suspensions, miners, 10**6, 1).not_relied_on
+def not_relied_on(membership, miners):
+    return roster(membership, miners, membership.round + 1, 1).not_relied_on
 
 
 def late(issued):
@@ -48,10 +50,10 @@ def late(issued):
 
 def at_work(reasons, rounds, *, at_least=1):
     """Rounds of `rounds` in which the first of two miners had work, if it then does what `reasons` says, in turn."""
-    suspensions, turns, worked = Suspensions(), iter(reasons), []
+    membership, turns, worked = Membership(), iter(reasons), []
     for number in range(1, rounds + 1):
-        working = active(suspensions, [HERE, THERE], number, at_least)
-        add(suspensions, number, {miner.hotkey: next(turns, None) if miner == HERE else None for miner in working})
+        working = active(membership, [HERE, THERE], number, at_least)
+        add(membership, number, {miner.hotkey: next(turns, None) if miner == HERE else None for miner in working})
         worked += [number] if HERE in working else []
     return worked
 
@@ -83,18 +85,18 @@ def test_waiting_for_a_turn_never_suspends_but_rounds_stop_waiting_for_one_miner
     federation = Federation(4)
     for number in range(1, 9):
         federation.round(number, **behaviour)
-        assert active(federation.suspensions, federation.miners, number + 1, 1) == federation.miners
-    assert bool(not_relied_on(federation.suspensions, federation.miners)) is unsteady
+        assert active(federation.membership, federation.miners, number + 1, 1) == federation.miners
+    assert bool(not_relied_on(federation.membership, federation.miners)) is unsteady
 
 
 def test_a_wait_at_all_miners_changes_neither_their_standing_nor_their_speed():
-    suspensions, speeds = Suspensions(deadline=10.0), []
+    membership, speeds = Membership(Rules(deadline=10.0)), []
     for number, waited in enumerate((0.0, 64.0, 64.0), 1):
         times = {"waited": waited, "sent": waited + 1, "committed": waited + 3, "seconds": waited + 4}
         miners = [miner_record(hotkey, **times) for hotkey in MINERS[:4]]
-        suspensions.add(number, None, miners)
+        membership.add(round_record(number, miners), 1.0)
         speeds.append(Speed().after(miners[0]))
-    assert not any(history.unsteady or history.until for history in suspensions.histories.values())
+    assert {each.status for each in membership.members.values()} == {MinerStatus.ACTIVE}
     assert speeds[0] == speeds[1]
 
 
@@ -104,12 +106,12 @@ class Federation:
     def __init__(self, n, deadline=2.2):
         self.miners = [ConnectedMiner(f"miner-{i}", f"127.0.0.1:{i}") for i in range(n)]
         self.hostile, self.deadline = {miner.hotkey for miner in self.miners[: n // 4]}, deadline
-        self.suspensions = Suspensions(deadline=deadline)
+        self.membership = Membership(Rules(deadline=deadline))
 
     def round(self, number, **behaviour):
         """Whether the round took a step, and its seconds; `behaviour`: fields of a hostile miner's record."""
-        asked = {miner.hotkey for miner in active(self.suspensions, self.miners, number, 1)}
-        unsteady = not_relied_on(self.suspensions, self.miners)
+        asked = {miner.hotkey for miner in active(self.membership, self.miners, number, 1)}
+        unsteady = not_relied_on(self.membership, self.miners)
         records = [
             miner_record(hotkey, **({"seconds": 0.5} | (behaviour if hotkey in self.hostile else {})))
             for hotkey in sorted(asked)
@@ -119,7 +121,7 @@ class Federation:
         by = terms("default", len(asked | unsteady), faults, len(unsteady - admitted))
         applied = len(admitted) >= by.least
         assert by.f == len(self.miners) // 4 - faults
-        self.suspensions.add(number, None if applied else "too_few", records)
+        self.membership.add(round_record(number, records, reason=None if applied else "too_few"), 1.0)
         patience = min(self.deadline, latest(0.5)) if self.hostile <= unsteady else self.deadline
         return applied, min(patience, max(record.seconds for record in records)) + 0.15
 
@@ -146,48 +148,50 @@ def test_where_too_few_would_be_left_all_have_work():
 @pytest.mark.parametrize(("present", "lapsing", "left"), [(16, 15, 16), (16, 8, 16), (16, 7, 9), (4, 2, 4), (3, 2, 1)])
 def test_an_outage_does_not_hand_the_model_to_whoever_was_spared(present, lapsing, left):
     miners = [ConnectedMiner(f"miner-{i}", f"127.0.0.1:{i}") for i in range(present)]
-    suspensions = Suspensions()
+    membership = Membership()
     for number in (1, 2):
-        add(suspensions, number, {miner.hotkey: LATE if i < lapsing else None for i, miner in enumerate(miners)})
-    assert len(active(suspensions, miners, 3, 1)) == left
+        add(membership, number, {miner.hotkey: LATE if i < lapsing else None for i, miner in enumerate(miners)})
+    assert len(active(membership, miners, 3, 1)) == left
 
 
 def test_whoever_answers_after_an_outage_is_back_for_good():
     miners = [ConnectedMiner(f"miner-{i}", f"127.0.0.1:{i}") for i in range(17)]
-    suspensions = Suspensions()
+    membership = Membership()
     for number in range(1, 9):
         late = miners[:8] if number < 6 else []
-        add(suspensions, number, {miner.hotkey: LATE if miner in late else None for miner in miners[:16]})
-    assert active(suspensions, miners[:15], 9, 1) == miners[:15]  # one of them left
-    assert active(suspensions, miners, 9, 1) == miners  # or one came
+        add(membership, number, {miner.hotkey: LATE if miner in late else None for miner in miners[:16]})
+    assert active(membership, miners[:15], 9, 1) == miners[:15]  # one of them left
+    assert active(membership, miners, 9, 1) == miners  # or one came
 
 
 def test_a_resumed_run_remembers():
-    suspensions = Suspensions()
+    membership = Membership()
     rows = []
     for number in (1, 2):
-        rows.append(add(suspensions, number, {HERE.hotkey: LATE, THERE.hotkey: None}))
-    again = Suspensions(rows)
-    for number in range(3, 9):
-        assert active(again, [HERE, THERE], number, 1) == active(suspensions, [HERE, THERE], number, 1)
+        rows.append(add(membership, number, {HERE.hotkey: LATE, THERE.hotkey: None}))
+    again = membership_after(rows)
+    assert again == membership
     assert active(again, [HERE, THERE], 3, 1) == [THERE]
 
 
 def test_a_resumed_run_remembers_who_stayed_away_for_long():
-    suspensions, rows = Suspensions(), []
+    membership, rows = Membership(), []
     for number in range(1, 40):
         reasons = {THERE.hotkey: None} if 2 < number < 39 else {HERE.hotkey: LATE, THERE.hotkey: None}
-        rows.append(add(suspensions, number, reasons))
-    again = Suspensions(rows)
-    for each in (suspensions, again):
-        assert [active(each, [HERE, THERE], number, 1) for number in (54, 55)] == [[THERE], [HERE, THERE]]
+        rows.append(add(membership, number, reasons))
+    again = membership_after(rows)
+    for each in (membership, again):
+        for number in range(40, 55):
+            assert active(each, [HERE, THERE], number, 1) == [THERE]
+            add(each, number, {THERE.hotkey: None})
+        assert active(each, [HERE, THERE], 55, 1) == [HERE, THERE]
 
 
 @pytest.mark.parametrize("lapsing", [late, gone])
 async def test_the_round_gives_a_rest_to_a_miner_that_is_silent_or_gone_and_to_nobody_else(running, config, lapsing):
     with running(config, {MINERS[0]: answer, MINERS[1]: lapsing, MINERS[2]: nan, MINERS[3]: answer}) as run:
         rows = [await run_row(run, number, 0) for number in (1, 2, 3)]
-        assert active(Suspensions(run.directory.ledger.records()), [THERE], 4, 0) == [THERE]
+        assert active(membership_after(run.directory.ledger.records()), [THERE], 4, 0) == [THERE]
     assert [len(row["miners"]) for row in rows] == [4, 4, 3]
     assert [row["roster"][MINERS[1]] for row in rows] == ["active", "active", "suspended"]
     assert {miner["hotkey"] for miner in rows[2]["miners"]} == {MINERS[0], MINERS[2], MINERS[3]}
@@ -197,20 +201,77 @@ async def test_the_round_gives_a_rest_to_a_miner_that_is_silent_or_gone_and_to_n
     ("received", "mirror", "left_out"), [(20 << 20, False, False), (1 << 20, False, True), (1 << 10, True, False)]
 )
 def test_who_receives_the_weights_over_many_rounds_is_not_left_out(received, mirror, left_out):
-    suspensions = Suspensions(updates=True, mirror=mirror)
+    membership = Membership(Rules(updates=True, mirror=mirror))
     for number in range(1, 60):
         newcomer = miner_record(HERE.hotkey, status="failed", reason="timed_out", fault="NETWORK", bytes_down=received)
-        suspensions.add(number, None, [newcomer, miner_record(THERE.hotkey)])
-        assert (active(suspensions, [HERE, THERE], number + 1, 1) == [THERE]) == (left_out and number > 1), number
+        membership.add(round_record(number, [newcomer, miner_record(THERE.hotkey)]), 1.0)
+        assert (active(membership, [HERE, THERE], number + 1, 1) == [THERE]) == (left_out and number > 1), number
         if left_out and number > 1:
             break
-    assert HERE.hotkey in not_relied_on(suspensions, [HERE, THERE])  # no round waits long for it
+    assert HERE.hotkey in not_relied_on(membership, [HERE, THERE])  # no round waits long for it
 
 
-@pytest.mark.parametrize(("received", "left_out"), [(550_000, False), (3_000, True)])
-def test_a_newcomer_that_short_rounds_cut_off_is_left_out_only_if_it_takes_nothing(received, left_out):
-    suspensions = Suspensions(updates=True, planned=True)
-    for number in (1, 2, 3):
-        newcomer = miner_record(HERE.hotkey, status="failed", reason="timed_out", fault="NETWORK", bytes_down=received)
-        suspensions.add(number, None, [newcomer, miner_record(THERE.hotkey)])
-    assert (active(suspensions, [HERE, THERE], 4, 1) == [THERE]) == left_out
+def test_a_download_that_no_round_waits_for_brings_no_suspension_until_it_seems_endless():
+    membership = Membership(Rules(updates=True, planned=True))
+    statuses = []
+    for number in range(1, 131):
+        newcomer = miner_record(HERE.hotkey, status="failed", reason="timed_out", fault="NETWORK", bytes_down=3000)
+        membership.add(round_record(number, [newcomer, miner_record(THERE.hotkey)]), 1.0)
+        statuses.append(membership.member(HERE.hotkey).status)
+    assert set(statuses[:126]) == {MinerStatus.JOINING}
+    assert statuses[-1] is MinerStatus.SUSPENDED
+
+
+def planned(number, miners, **left_out):
+    forecast = ForecastRecord(seconds=1, alone=1, left_out=left_out)
+    return round_record(number, miners, plan=PlanRecord(limit="time", forecast=forecast))
+
+
+def test_a_newcomer_joins_is_on_trial_and_is_relied_on_from_its_first_answer():
+    membership = membership_after([planned(1, [miner_record("host")])], adapts=True)
+    failed = {"status": "failed", "fault": "NETWORK"}
+    orders = [failed | {"reason": "timed_out"}, *[failed | {"reason": "late", "sent": 0.1}] * 3, {"sent": 0.1}]
+    statuses = [membership.member("new").status]
+    for number, order in enumerate(orders, 2):
+        membership.add(planned(number, [miner_record("host"), miner_record("new", **order)]), 1.0)
+        statuses.append(membership.member("new").status)
+    assert statuses == ["joining", "joining", "on_trial", "on_trial", "on_trial", "active"]
+
+
+@pytest.mark.parametrize(
+    ("order", "cause"),
+    [
+        ({"reason": "late", "sent": 0.1}, "device"),
+        ({"reason": "late", "sent": 0.9}, "link"),
+        ({"reason": "late", "sent": 0.1, "committed": 0.3}, "link"),
+        ({"reason": "not_finite", "sent": 0.1}, "other"),
+    ],
+)
+def test_the_cause_of_a_miss_is_what_took_the_time(order, cause):
+    membership = membership_after([planned(1, [miner_record("host"), miner_record("new", seconds=1.0, **order)])])
+    assert membership.member("new").cause == cause
+
+
+def test_a_miner_that_slows_the_run_is_tried_ever_more_rarely():
+    membership = Membership(Rules(adapts=True))
+    trials = []
+    for number in range(1, 1400):
+        is_tried = membership.member("slow").status is not MinerStatus.LEFT_OUT
+        trials += [membership.seconds] * is_tried
+        membership.add(planned(number, [miner_record("host")], slow="it is slow"), 10.0)
+    assert trials == [0, 600, 3000, 12_600]
+    assert "it is slow" in membership.why_left_out("slow")
+
+
+def test_a_miner_that_was_left_out_is_tried_when_another_leaves():
+    membership = membership_after([planned(1, [miner_record("a"), miner_record("b")], third="too many")], adapts=True)
+    assert membership.member("third", {"a", "b", "third"}).status is MinerStatus.LEFT_OUT
+    assert membership.member("third", {"a", "third"}).status is MinerStatus.JOINING
+
+
+@pytest.mark.parametrize("first", TRANSITIONS)
+def test_every_state_can_lead_to_every_other(first):
+    reached = {first}
+    for _ in TRANSITIONS:
+        reached |= {after for status in reached for after in TRANSITIONS[status].values()}
+    assert reached == set(TRANSITIONS)
