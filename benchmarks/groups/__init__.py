@@ -1,0 +1,1 @@
+"""Groups of a host and its friends, as real programs in the test world (`tests/world`)."""
