@@ -23,6 +23,7 @@ ROUND_TRIPS = 4  # of an exchange: the order, two for the update, one for the an
 _REMEMBERED = 9  # transfers in each direction
 _MIN_BYTES = 1 << 14  # a transfer with fewer says nothing about the rate, unless its bytes take `_MIN_SECONDS`
 _MIN_SECONDS = 0.1
+_MAX_LATENCY_SHARE = 2 / 3  # of a download's time that the measured round trips are believed to take
 _MIN_SHARE = 0.125  # of a transfer's time that counts for its bytes, whatever the round trips seem to take
 
 
@@ -77,7 +78,8 @@ class Link:
         if update and size and miner.sent:
             extra = max(0, size - update)
             link = replace(link, extra_downs=_kept(self.extra_downs, extra))
-            trip = max(0.0, trip - seconds * extra / size)  # on a slow link, the order's own bytes take most of it
+            if (ROUND_TRIPS - 1) * trip > _MAX_LATENCY_SHARE * seconds:  # the order's own bytes have slowed its trip
+                trip = max(0.0, trip - seconds * extra / size)
         is_catching_up = answer and not update  # its order then lists many updates
         if not (self.downs or self.ups):  # for its first order, a miner allocates memory, which may take seconds
             seconds -= trip if size >= _MIN_BYTES else 0.0
