@@ -13,7 +13,7 @@ from fedgpt2.api.settings import from_python
 from fedgpt2.cli.parsing import parse
 from fedgpt2.config import PRESETS, Codec, MinerConfig, Model, Round, SimulationConfig, TrainConfig, ValidatorConfig
 from fedgpt2.config.defaults import PROFILES, resolve, with_profile
-from fedgpt2.config.direct import decide_direct
+from fedgpt2.config.direct import decide_direct, with_typed_checks
 from fedgpt2.config.flags import flags_of, replace_values, variable
 from fedgpt2.errors import UsageError
 
@@ -114,6 +114,8 @@ def test_any_settings_give_the_same_run_by_every_way(defaults, tmp_path, data):
 
 def with_values(defaults, values):
     config = replace_values(defaults, values)
+    if isinstance(config, ValidatorConfig):
+        config = with_typed_checks(config, values)
     return decide_direct(config, values, was_checked=False) if isinstance(config, TrainConfig) else config
 
 

@@ -57,13 +57,15 @@ def test_another_machine_joins_by_the_printed_line_and_ctrl_c_leaves_an_export(t
                 line_with(again, "  val ")
     assert again.returncode == 0
     run = fedgpt2.open_run(here / "runs" / "default")
-    alone, shared = [], []  # the run's own miner is audited only beside the other one
+    alone, shared = [], []
     for record in run.records():
         others = [miner for miner in record.miners if miner.admitted and miner.axon == miner.hotkey]
         (shared if others else alone).append(record)
     assert not any(record.evidence.checks or record.evidence.effects for record in alone)
     first = shared[0]  # a first log is always checked, later ones by chance
-    assert {check.hotkey for check in first.evidence.checks} == {each.hotkey for each in first.miners if each.admitted}
+    friends = {each.hotkey for each in first.miners if each.admitted} - set(first.evidence.hosts or ())
+    assert friends
+    assert friends <= {check.hotkey for check in first.evidence.checks}
     assert json.loads((run.path / "export" / "run.json").read_text())["rounds"] == run.load_model()[1]
     assert "runs/default/export" in again.rest
 

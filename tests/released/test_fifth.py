@@ -69,9 +69,9 @@ def test_a_restart_knows_all_rounds_of_a_ledger_with_a_summary(federation, name)
     with closing(Ledger(federation.folder / name / "ledger.sqlite")) as ledger:
         assert ledger.summary()
         then = msgspec.json.decode(ledger.meta("ranking"))
-        _, workload, state = read_rounds(ValidatorConfig(), ledger)
-    assert workload.tokens == read(federation, f"{name}.export.json")["tokens"]
-    assert like(as_json(ranks(state.table)), then) == then
+        known = read_rounds(ValidatorConfig(), ledger)
+    assert known.workload.tokens == read(federation, f"{name}.export.json")["tokens"]
+    assert like(as_json(ranks(known.ranking.table)), then) == then
 
 
 def resume(federation, name, rounds):

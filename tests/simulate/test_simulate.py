@@ -476,7 +476,7 @@ async def test_told_to_stop_it_ends_soon_with_what_there_is(small):
 async def test_told_to_stop_while_it_reads_what_was_before(small, monkeypatch):
     stop, began, release = Stop(), threading.Event(), threading.Event()
 
-    def long(*parts):
+    def long(*parts, **options):
         began.set()
         release.wait(FOREVER)
 

@@ -71,7 +71,7 @@ def test_miners_on_slow_links_learn_without_a_pause(run):
     assert 0 < later[-1].learning_rate < max(record.learning_rate for record in later) <= 0.03
     exchanges = [Exchange.of(record.plan.streaming) for record in later]
     assert len(set(exchanges[1:])) == 1  # the first was chosen before the round trips were known
-    assert sum("fragments" in line for line in told.notices) == len(set(exchanges))
+    assert sum("fragments" in line for line in told.notices) == 1
 
 
 @pytest.mark.long
