@@ -133,7 +133,7 @@ def shared_link(links: Emulation, miners: int) -> tuple[float, float]:
 def gap(run: Run, machine: Machine, update_bytes: int, answer_bytes: int) -> float:
     """Return the seconds from a miner's answer until it has the next weights; with 0 bytes, without that direction."""
     sending = (answer_bytes + machine.extra_up) * machine.up if answer_bytes else 0.0
-    receiving = (update_bytes + machine.extra_down) * machine.down if update_bytes else 0.0
+    receiving = (update_bytes + machine.extra_down) * machine.down  # an upload too has to wait for the order
     return sending + run.pause + machine.latency + receiving
 
 
