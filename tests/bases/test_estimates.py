@@ -66,3 +66,10 @@ def test_plan_shows_what_adapters_gain_for_a_billion_parameters(hub, capsys):
 
 def test_a_forecast_still_takes_a_plain_size():
     assert fedgpt2.forecast(ForecastSettings(("1000",), model=ModelSize("nano"))).hours > 0
+
+
+def test_cpus_share_a_small_batch_because_their_sequences_are_short(hub):
+    change_json(hub.folder / "config.json", hidden_size=768, max_position_embeddings=1024)
+    short_run = {"model": {"init": NAME}, "lora": {"rank": 16}, "tokens": 50_000}
+    found = fedgpt2.forecast(speeds=("100", "100"), down=("1000",), up=("1000",), **short_run)
+    assert found.hours_alone / found.hours > 1.3

@@ -29,6 +29,7 @@ __all__ = ["GRADIENTS", "Forecast", "forecast"]
 
 GRADIENTS = "a gradient a round"  # `Forecast.way` of a run that does not stream
 _PASSES = 8
+_MIN_GPU_FLOPS = 1e12  # a second
 _HOST = Hotkey("1")
 _CHECKED = 0.25  # share of an order that a check of its work log recomputes: two parts of eight
 
@@ -61,6 +62,9 @@ def forecast(
     validator = ValidatorConfig(model=planned_model(given), codec=Codec(gradient=PLANNED, update=PLANNED))
     resolved = resolve(replace(validator, tokens=given.tokens))
     run = run_of(resolved, given.validator.pause)
+    if _is_cpu(speeds[0], resolved):  # it fine-tunes on shorter sequences, so a small batch can be shared
+        on_cpu = resolve(replace(validator, tokens=given.tokens, device="cpu"))
+        run = replace(run, seq_len=on_cpu.data.seq_len or run.seq_len)
     weights = body_bytes(resolved.model.shape, ROUNDED_CODEC, "state")
     has_base = bool(resolved.model.shape.spec().frozen)  # a step on adapters takes next to no time
     step_tokens = 0.0 if has_base and isinstance(given.step_tokens, Auto) else given.step_tokens
@@ -79,6 +83,12 @@ def forecast(
         left_out={int(place): why for place, why in choice.left_out.items()},
         round_seconds=choice.estimate.period,
     )
+
+
+def _is_cpu(speed: float, config: ValidatorConfig) -> bool:
+    """Whether a machine that trains so many tokens a second is slower than any GPU."""
+    shape = config.model.shape
+    return shape.spec().flops(shape.window) * speed < _MIN_GPU_FLOPS
 
 
 def _hours_alone(run: Run, speed: float, step_tokens: float) -> float:
