@@ -276,7 +276,7 @@ def test_a_miner_and_a_follower_of_the_fifth_release_take_part_in_shuffled_epoch
     assert all("deal" in row for row in rows)
     assert ("streaming" in rows[-1]["plan"]) == (streaming == "on")
     assert [miner["status"] for miner in rows[-1]["miners"]] == ["admitted"] * 2
-    assert all(miner["verified_tokens"] > 0 for miner in rows[-1]["miners"])
+    assert all(miner["work"]["total"] > 0 for miner in rows[-1]["miners"])
     assert [row["model"] for row in peers.rows("copy")] == [row["model"] for row in rows]
     assert follower.lines(f"round {last}/")  # it has checked rounds, and not only copied them
     assert not (peers.folder / "copy" / "evidence").exists()
