@@ -12,6 +12,7 @@ from typing import Any
 
 from benchmarks import RESULTS, ROOT
 from benchmarks.attacks import pay, robustness_streaming
+from benchmarks.groups import figures as group_figures
 from benchmarks.home_links import speedup_figures
 
 __all__ = ["figures", "filled", "main", "pages"]
@@ -61,6 +62,7 @@ def figures(results: Path) -> Figures:
     found |= {
         "streaming_attacks": robustness_streaming.figures(pay.read(results / "robustness-streaming.jsonl")),
         "pay": _pay(results / "pay.jsonl"),
+        "groups": group_figures.figures(group_figures.read(results / "groups.jsonl")),
         "speedup": speedup_figures.figures(speedup_figures.read(results / "speedup.jsonl")),
     }
     machines = sorted({machine for each in found.values() for machine in each["machines"]})

@@ -17,40 +17,28 @@ import os
 import sys
 import tempfile
 import time
-from collections.abc import Mapping
 from contextlib import ExitStack
 from dataclasses import asdict, replace
 from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
-from statistics import median
-from typing import Any
 
 from tests.world.groups import Friend, Group, Library, draw_group, run_group
 
 from benchmarks import RESULTS
+from benchmarks.groups.figures import NAMED, Row, figures, read
 from fedgpt2.bench.report import commit, hardware
 from fedgpt2.errors import FedGPT2Error
 
 TABLE = RESULTS / "groups.jsonl"
-MIN_GAIN = 0.9
-MEDIAN_GAIN = 1.3
 _STEPS = 2400
-NAMED = {  # the friends, and the least gain
-    "one equal friend": ((Friend(),), 1.6),
-    "one equal friend, and two on poor links": ((Friend(), Friend(1, 0.1), Friend(0.5, 0.1)), 1.5),
-    "three equal friends": ((Friend(),) * 3, 2.5),
-    "a friend that is eight times as fast": ((Friend(8),), 3.0),
-    "a laptop of a fiftieth of the speed": ((Friend(0.02),), 0.95),
-}
-
-Row = dict[str, Any]
-
-
-def read(table: Path) -> dict[str, Row]:
-    """Return the rows of a table by their names."""
-    lines = table.read_text().splitlines() if table.exists() else []
-    return {row["name"]: row for row in map(json.loads, lines)}
+_FRIENDS = (  # of the `NAMED` groups
+    (Friend(),),
+    (Friend(), Friend(1, 0.1), Friend(0.5, 0.1)),
+    (Friend(),) * 3,
+    (Friend(8),),
+    (Friend(0.02),),
+)
 
 
 def alone_name(group: Group) -> str:
@@ -76,42 +64,6 @@ def measure(name: str, group: Group, library: Library, logs: Path | None) -> Row
     return row | {"seconds": round(time.process_time() - began)}
 
 
-def gain(row: Row, rows: Mapping[str, Row]) -> float:
-    """Return a group's tokens a second, in multiples of those of its host alone."""
-    return float(row.get("speed", 0.0) / rows[row["alone"]]["speed"])
-
-
-def figures(rows: Mapping[str, Row]) -> Row:
-    """Return the table of the named groups in Markdown, the figures of the seeded ones, and what has not held."""
-    named = {name: rows[name] for name in NAMED if name in rows}
-    lines = ["| friends | tokens a second | final loss |", "|---|---|---|"]
-    lines += [f"| none | 1 | {rows[row['alone']]['loss']:.2f} |" for row in [*named.values()][:1]]
-    lines += [f"| {name} | {gain(row, rows):.2f} | {row['loss']:.2f} |" for name, row in named.items()]
-    seeded = [row for name, row in rows.items() if name.startswith("seed")]
-    steady = {row["name"]: gain(row, rows) for row in seeded if not row["has_faults"]}
-    good = [steady[row["name"]] for row in seeded if row["name"] in steady and row["has_good_friend"]]
-    misses = [f"{row['name']}: {problem}" for row in rows.values() for problem in row["problems"]]
-    misses += [f"{name}: {found:.2f} of the host alone" for name, found in steady.items() if found < MIN_GAIN]
-    misses += [f"{name}: below {NAMED[name][1]}" for name, row in named.items() if gain(row, rows) < NAMED[name][1]]
-    if good and median(good) < MEDIAN_GAIN:
-        misses.append(f"with a good friend, the median is {median(good):.2f}")
-    return {
-        "table": "\n".join(lines),
-        "seeds": len(seeded),
-        "broken": sum(bool(row["problems"]) for row in seeded),
-        "steady": len(steady),
-        "worst": min(steady.values(), default=None),
-        "best": max(steady.values(), default=None),
-        "good": len(good),
-        "median": median(good) if good else None,
-        "changes": max((rows[name].get("changes", 0) for name in steady), default=0),
-        "misses": misses,
-        "machines": sorted({row["hardware"] for row in rows.values()}),
-        "date": max(row["date"] for row in rows.values()),
-        "commit": ", ".join(dict.fromkeys(row["commit"] for row in rows.values())),
-    }
-
-
 def main() -> int:
     """Run the missing groups, and print the figures of all."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
@@ -122,8 +74,8 @@ def main() -> int:
     arguments = parser.parse_args()
     os.environ["HF_HUB_OFFLINE"] = "1"
     first, last = arguments.seeds
-    chosen = [name for name in NAMED if any(text in name for text in arguments.named)]
-    groups = {name: Group(NAMED[name][0], _STEPS) for name in chosen}
+    named = {name: Group(friends, _STEPS) for name, friends in zip(NAMED, _FRIENDS, strict=True)}
+    groups = {name: group for name, group in named.items() if any(text in name for text in arguments.named)}
     groups |= {f"seed {seed}": draw_group(seed) for seed in range(first, last + 1)}
     with tempfile.TemporaryDirectory() as folder:
         library = Library(folder)
