@@ -50,7 +50,7 @@ def steady_steps(host, outages=()):
     The time in which the host evaluates does not count, because it takes no step then if it is alone either.
     """
     stepped = [each for each in zip(host.times, host.records, strict=True) if each[1].reason != "too_few"]
-    steps = [time for time, _ in stepped]
+    steps = [committed - _judging_seconds(record) for committed, record in stepped]
     gaps = [later - earlier for earlier, later in pairwise(steps)]
     for index, gap in enumerate(gaps):
         before = gaps[max(0, index - _NEARBY) : index] or [0.0]
@@ -59,9 +59,14 @@ def steady_steps(host, outages=()):
         if any(record.is_direct for _, record in stepped[index : index + 2]):
             usual = max(usual, _DIRECT_SECONDS)
         is_excused = any(began <= steps[index + 1] and steps[index] <= ended for began, ended in outages)
-        evaluating = stepped[index + 1][1].seconds.evaluate
+        evaluating = stepped[index][1].seconds.evaluate
         if gap - evaluating > MAX_IDLE_ROUNDS * usual and not is_excused:
             yield f"no step for {gap:.1f} s from {steps[index]:.1f} s on, where a round takes {usual:.1f} s"
+
+
+def _judging_seconds(record):
+    """Return the time from a round's step until it is committed."""
+    return record.seconds.rank + record.seconds.evaluate + record.seconds.checkpoint
 
 
 def changes(host, friend):

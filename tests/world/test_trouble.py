@@ -78,3 +78,32 @@ def test_the_last_sequences_of_an_epoch_need_no_more_miners_than_can_get_one(lib
             miners=8, byzantine=2, attack="late", epochs=1, tokens=sequences * 32, rounds=12, **settings
         )
         assert len(seen.rounds) < 12
+
+
+@pytest.mark.parametrize(("speed", "link"), [(128, 10), (32, 100)], ids=["streaming", "gradients"])
+def test_steps_go_on_when_most_friends_suddenly_crawl(run, flags, speed, link):
+    async def scene(world):
+        host = world.machine("host", speed, link).train(flags | {"tokens": 10**7 if link == 10 else 20_000})
+        friends = [world.machine(f"friend{number}", speed, link).join(host) for number in range(3)]
+        await together(host, friends[-1], 7)
+        first = len(host.records)
+        for friend in friends[1:]:
+            friend.device.rate /= 1000
+        assert await host.until(lambda: len(host.records) > first + 8, 100)
+        return host, host.records[first:]
+
+    host, rounds = run(scene)
+    assert all(record.applied for record in rounds)
+    assert not [*invariants.steady_steps(host)]
+
+
+def test_a_friend_that_is_there_before_the_first_round_does_not_hold_it_up(run, flags):
+    async def scene(world):
+        host = world.machine("host", 128).train(flags | {"direct": "off"})
+        world.machine("laptop", 0.1, link=0.1).join(host)
+        assert await host.until(lambda: len(host.records) >= 4, 30)
+        return host
+
+    host = run(scene)
+    assert [miner.hotkey for miner in host.records[0].miners] == [host.miner_hotkey]
+    assert all(record.applied for record in host.records)

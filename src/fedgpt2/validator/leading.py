@@ -35,6 +35,7 @@ from fedgpt2.types import Digest, Hotkey
 from fedgpt2.validator.candidate import candidate_weights, is_predictable
 from fedgpt2.validator.context import RunContext
 from fedgpt2.validator.miners.choosing import Group
+from fedgpt2.validator.miners.first_round import first_miners
 from fedgpt2.validator.miners.outage import NoGradientError
 from fedgpt2.validator.miners.planning import (
     encode_plan,
@@ -96,7 +97,10 @@ class Leading:
     async def collect(self) -> list[OrderResult]:
         """Order the work; return the results once the round before is committed, too."""
         ctx, now = self._ctx, self.now
-        connected = {miner.hotkey: miner for miner in await ctx.collector.present(ctx.config.round.min_miners)}
+        present = await ctx.collector.present(ctx.config.round.min_miners)
+        if now.number == 1:
+            present = first_miners(ctx.config, present)
+        connected = {miner.hotkey: miner for miner in present}
         now.clock = Clock()  # the wait for miners is no part of the round
         self._shuffles = ctx.corpus.manifest.shuffled and ctx.listener.reads_deals
 

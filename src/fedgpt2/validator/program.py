@@ -5,7 +5,7 @@
 
 import os
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import AbstractAsyncContextManager, AsyncExitStack, aclosing, nullcontext
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, aclosing, nullcontext, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 
@@ -38,6 +38,7 @@ from fedgpt2.validator.direct.switch import OwnMachine, Switch
 from fedgpt2.validator.evaluating import evaluate_latest
 from fedgpt2.validator.miners.connections import connected_miners
 from fedgpt2.validator.miners.discovery import Discovery
+from fedgpt2.validator.miners.first_round import await_own_miners
 from fedgpt2.validator.miners.invitation import public_place
 from fedgpt2.validator.miners.news import Newsroom
 from fedgpt2.validator.miners.outage import NoGradientError, NoQuorumError
@@ -317,6 +318,9 @@ async def _run(
     switch = Switch(ctx, leadership.machine, discovery, observer) if leadership.machine else None
     told = Both(_Attendance(ctx, observer), Both(observer, newsroom))
     keep = ctx.config.checkpoint.keep
+    if not switch:
+        with suppress(Stopped):
+            await until_stopped(ctx.stop, await_own_miners(ctx.config, ctx.collector))
     async with aclosing(switch) if switch else nullcontext():
         try:
             unfinished = await run_rounds(ctx, done, told, switch=switch)

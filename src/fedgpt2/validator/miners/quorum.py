@@ -46,9 +46,12 @@ class Quorum:
         when the step needs that. The next round would have those terms anyway, so cutting them off gains nothing new.
         """
         found = self._terms(admitted, strangers, refused)
-        if strangers < admitted < found.least:
-            remaining = Quorum(self.rule, self.miners - gone, self.voters - gone)
-            return remaining._terms(admitted, strangers, refused)
+        if not strangers < admitted < found.least:
+            return found
+        remaining = Quorum(self.rule, self.miners - gone, self.voters - gone)
+        found = remaining._terms(admitted, strangers, refused)
+        if admitted == 2 * found.f:  # a tie, which `is_safe` allows too
+            return replace(found, f=found.f - 1)
         return found
 
     def ample(self, orders: int, share: float) -> int:

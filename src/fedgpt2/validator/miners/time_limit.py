@@ -5,6 +5,9 @@ streaming round waits two periods, for most of which the others have data that t
 up, it waits no longer for a miner that is silent, or that keeps missing its orders. A round with gradients waits
 longer, because a late gradient is lost. No round waits for a download that can go on after it.
 
+A few quick strangers must not cut off all others, so a round in which many are missing waits until its deadline. But
+once the operator's own miner has answered, the round is known to be long enough, and waits as if few were missing.
+
 An order may wait for its turn at a miner for as long as the round would wait for its answer. Then its time begins anew.
 """
 
@@ -51,6 +54,7 @@ class WaitLimit:
     min_miners: int = 1  # that the next round needs in order to begin
     failing: Collection[Hotkey] = ()  # they missed their last order, and are not relied on; they get no overtime
     pause: float = 0.0  # the validator's seconds between two rounds
+    last_round: float = 0.0  # its seconds, with the transfers; 0 if it had other miners
     on_trial: Collection[Hotkey] = ()  # the `failing` newcomers of a host, whose gradients may not cost it time
     lasting: bool = False  # whether the weights stay valid after the round, so that a download can outlast it
 
@@ -76,6 +80,7 @@ def wait_limit(
         min_miners=config.round.min_miners,
         failing=failing,
         pause=workload.pause,
+        last_round=workload.seconds if roster.slots.keys() <= set(workload.current) else 0.0,
         on_trial=failing & roster.having(*NEWCOMERS) if roster.own else (),
         lasting=lasting,
     )
@@ -153,11 +158,14 @@ class QuorumWait:
         enough = self._enough(gone=len(pending) - len(alive))
         if not alive:  # if the step needs them, one more round for a restart costs as much as giving up this one
             return usual if pending and not enough else 0.0
-        if self._limit.brief and enough and self._most_have_ended(alive):
+        has_own = any(each.miner.own for each in self._given) and not any(each.miner.own for each in alive)
+        if self._limit.brief and enough and (has_own or self._most_have_ended(alive)):
             return self._streaming_seconds(alive)
         if enough and self._steady and (seconds := self._newcomers_seconds(alive)) is not None:
             return seconds
         relied_on = any(map(self._is_relied_on, alive))
+        if relied_on and enough and has_own and self._limit.last_round:
+            return latest(self._limit.usual + self._limit.last_round)
         if relied_on and len(alive) > len(self._orders) // 4:
             return math.inf
         if not enough:  # a step needs them, but they may also never answer
