@@ -10,7 +10,6 @@ from fedgpt2.config import ValidatorConfig
 from fedgpt2.link.base import ConnectedMiner
 from fedgpt2.link.client import parse
 from fedgpt2.validator.miners.collector import Collector
-from fedgpt2.validator.miners.ports import addresses_of
 
 __all__ = ["await_own_miners", "first_miners"]
 
@@ -24,7 +23,7 @@ async def await_own_miners(config: ValidatorConfig, collector: Collector) -> Non
 
 def first_miners(config: ValidatorConfig, connected: Sequence[ConnectedMiner]) -> Sequence[ConnectedMiner]:
     """Return the `connected` miners that take part in round 1."""
-    listed = {str(address) for address in addresses_of(config)}
+    listed = {str(address) for address in map(parse, config.axons.addresses)}
     first = [miner for miner in connected if miner.axon in listed]
     has_host = any(miner.own and miner.loopback for miner in first)
     if has_host and len(first) >= config.round.min_miners:
