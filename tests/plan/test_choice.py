@@ -144,10 +144,23 @@ def test_a_small_batch_leaves_no_miner_idle():
 
 @pytest.mark.parametrize("shares", [[1] * 8, [1] * 32, [1, 1, 0.5, 0.5, 0.25, 0.25, 0.125, 0.125]])
 def test_the_median_miner_steps_on_about_a_fifth_of_a_batch_or_more(shares):
-    choice = chosen([remote(speed=SPEED * share) for share in shares], min_miners=len(shares))
-    usual = SPEED * median(shares)
-    assert not choice.left_out
+    choice = chosen([remote(speed=SPEED * share) for share in shares])
+    usual = median(machine.speed for machine in choice.machines.values())
     assert usual * choice.estimate.period / choice.estimate.steps > 0.9 * run().batch / 5
+
+
+@pytest.mark.parametrize("shares", [[1] * 8, [1, 1, 0.5, 0.5, 0.25, 0.25, 0.125, 0.125]])
+def test_eight_miners_at_home_all_work(shares):
+    assert not chosen([remote(speed=SPEED * share) for share in shares]).left_out
+
+
+def test_equal_miners_are_left_out_only_of_a_run_that_is_too_short_for_them_and_are_told_so():
+    miners = [remote()] * 32
+    short = chosen(miners)
+    assert short.estimate.seconds < 20 * 60
+    assert short.estimate.cost < chosen(miners, min_miners=32).estimate.cost
+    assert all("a longer run" in why and "device" not in why for why in short.left_out.values())
+    assert not chosen(miners, run(tokens=25_000_000_000, codec=Codec(gradient="planned", update="planned"))).left_out
 
 
 def test_the_host_has_the_first_machines_link_unless_it_is_given():

@@ -1,6 +1,5 @@
 """A host on a slow uplink: answers that overtake the updates, and orders of more than a batch."""
 
-import pytest
 import torch
 
 from fedgpt2.codec.fragments import blocks_of
@@ -11,18 +10,18 @@ from tests.simulate.test_streaming import SPEED, length, run  # noqa: F401
 from tests.ways.test_streaming_miner import SHAPE, start
 
 
-@pytest.mark.long
 def test_uploads_and_downloads_overlap_and_no_miner_waits(run):  # noqa: F811
-    home = {"host": True, "down": 100.0, "up": 3.0, "validator_up": 30.0}
-    told = run(miners=3, tokens=11_000, emulate=home)
-    steady = told.records[7:-2]
+    home = {"host": True, "down": 100.0, "up": 1.5, "validator_up": 3.0}
+    told = run(miners=3, tokens=18_000, emulate=home)
+    steady = told.records[6:-2]
     assert steady
     for record in steady:
         host, *friends = sorted(record.miners, key=lambda miner: miner.sent)
         assert host.sent < 0.1 * length(record)
         assert all(friend.committed < friend.sent for friend in friends)
         assert host.tokens > 192
-    assert sum(each.tokens for each in steady) / 3 / SPEED == pytest.approx(sum(map(length, steady)), rel=0.05)
+    busy = sum(each.tokens for each in steady) / 3 / SPEED / sum(map(length, steady))
+    assert 0.95 < busy < 1.1  # orders are a tenth longer than the transfers, which a head start hides for some rounds
     assert told.result.final_val_loss < told.records[0].initial_val_loss - 1.0
 
 

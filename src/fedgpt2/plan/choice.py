@@ -170,7 +170,7 @@ class Forecaster:
             return f"its connection to the host, with {rates}, is too slow for this run; a faster one or {remedy}"
         if is_shared and helps_with_instant_links([*group, hotkey]):
             return f"the host's uplink is too slow for more machines; --mirror.store, a faster uplink or {remedy}"
-        if share < _SMALL_SHARE:
+        if share < _SMALL_SHARE and _CLEARLY * machine.speed < median_high(each.speed for each in others):
             return too_slow
         return f"this run is too short, or its steps too small, to gain from a further machine; {remedy}"
 

@@ -13,8 +13,8 @@ with a long one, so that miners that wait are not taken to be busy (`Workload.sp
 
 In streaming rounds a miner has begun all of its order ahead, so its time is that between two answers. Only if it
 answers at once does the clock not show for how long it was idle. Then its own claim counts, down to a quarter of that
-time; a false one gets it a larger order, whose time the clock shows. A miner that was slow or away is believed up to
-the largest order that it has answered before, so that it returns to its share in one step.
+time or to its known pace; a false one gets it a larger order, whose time the clock shows. A miner that was slow or away
+is believed up to the largest order that it has answered before, so that it returns to its share in one step.
 
 A miner that may speculate begins before its order, and hashes beside its next gradient. It is a process of the
 validator's own user, so its claim counts.
@@ -175,7 +175,10 @@ class Speed:
         """Return for how many of `seconds` the miner says that it has computed, as far as that is believed."""
         # the order that this sizes is the next but one, so it can have grown twice
         growth = max(GROWTH**2, self.largest / miner.tokens)
-        return min(seconds, max(miner.claimed_seconds or seconds, seconds / growth))
+        min_seconds = seconds / growth
+        if self.pace is not None:  # a long wait for others does not make it slower than it has been
+            min_seconds = min(min_seconds, self.pace * miner.tokens)
+        return min(seconds, max(miner.claimed_seconds or seconds, min_seconds))
 
 
 @dataclass
