@@ -58,6 +58,8 @@ class Export:
     def __fspath__(self) -> str:
         return str(self.path)
 
+    __str__ = __fspath__  # transformers converts a path with `str`
+
 
 def export(
     run: str | os.PathLike[str],

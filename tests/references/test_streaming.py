@@ -1,0 +1,75 @@
+"""Streaming local steps on a fixed plan, with the real validator and two unequal miners."""
+
+import pytest
+import torch
+from transformers import AutoModelForCausalLM
+
+import fedgpt2
+from fedgpt2.plan.planner import Plan
+from fedgpt2.protocol.round_record import PlanRecord, StreamRecord
+from tests.references import diloco, plain
+from tests.world.machines import play
+
+ROUNDS = 6
+SEQ_LEN = 16
+ORDERS = (2, 4)  # sequences
+TOKENS = sum(ORDERS) * SEQ_LEN  # of a round
+WARMUP = 2 * TOKENS
+
+
+class FixedPlanner:
+    """Replaces `plan_for`, and keeps the corpus."""
+
+    def __init__(self, settings, *, works_ahead):
+        self._settings = settings
+        self._works_ahead = works_ahead
+
+    def __call__(self, _config, _workload, supply, *, number, **_measured):
+        self.corpus = supply.corpus
+        settings = self._settings
+        windows = dict(zip(supply.slots, ORDERS, strict=True))
+        stream = StreamRecord(
+            fragment=(number - 1) % settings.fragments,
+            fragments=settings.fragments,
+            answer_bits=settings.bits,
+            update_bits=settings.bits,
+            steps=settings.steps,
+            next_steps=settings.steps,
+            next_tokens={hotkey: count * SEQ_LEN for hotkey, count in windows.items() if self._works_ahead},
+            momentum=settings.outer_momentum,
+            outer_lr=settings.outer_lr,
+            seconds=60.0,
+        )
+        return Plan(windows, PlanRecord(limit="fixed", streaming=stream))
+
+
+@pytest.mark.parametrize(("bits", "works_ahead"), [(1, False), (2, False), (4, False), (4, True)])
+def test_it_is_streaming_diloco(flags, base, words, tmp_path, monkeypatch, bits, works_ahead):
+    settings = diloco.Settings(bits)
+    planner = FixedPlanner(settings, works_ahead=works_ahead)
+    monkeypatch.setattr("fedgpt2.validator.leading.plan_for", planner)
+    data = {"data.source": str(words), "data.seq_len": SEQ_LEN, "tokens": ROUNDS * TOKENS}
+    group = {"validator.invite": True, "round.min_miners": 2, "aggregation.rule": "mean", "aggregation.gate": False}
+
+    async def scene(world):
+        validator = world.machine("validator", 1e6)
+        validator.validate(flags | data | group | {"optimizer.warmup_tokens": WARMUP})
+        for number in range(2):  # they are fast enough to finish the next order while a transfer goes on
+            world.machine(f"miner{number}", 1e6).join(validator, {"gradient.precision": "fp32"})
+        assert await validator.until(lambda: len(validator.records) == ROUNDS)
+        orders = [[record.deal.orders[miner.slot] for miner in record.miners] for record in validator.records]
+        texts = [[planner.corpus.sequences(ranges).tokens for ranges in each] for each in orders]
+        await validator.wait()
+        return validator.folder, texts
+
+    run, texts = play(scene, tmp_path, log=print)
+    rounds = []
+    for index, orders in enumerate(texts):
+        lr = plain.scheduled_rate(index * TOKENS, TOKENS // settings.steps, warmup=WARMUP, total=ROUNDS * TOKENS)
+        rounds.append((lr, [torch.tensor(order).long() for order in orders]))
+    model = AutoModelForCausalLM.from_pretrained(base)
+    expected = diloco.train(model, settings, rounds, works_ahead=works_ahead)
+    found = AutoModelForCausalLM.from_pretrained(fedgpt2.export(run, tmp_path / "out"))
+    assert (
+        plain.deviation(plain.vector_of(found), expected, plain.vector_of(model)) < 0.05
+    )  # some values lie at the edge between two levels
