@@ -18,6 +18,7 @@ from fedgpt2.link.shared.answers import SharedAnswers
 from fedgpt2.miner import axon
 from fedgpt2.miner.service import Miner
 from fedgpt2.miner.speculation import Speculation
+from fedgpt2.storage import shared
 from fedgpt2.validator import leading
 from fedgpt2.validator.step import evaluation
 from tests.gpu import second_device
@@ -63,7 +64,7 @@ def no_memory():
     def refuse(*_arguments):
         raise OSError(errno.ENOMEM, os.strerror(errno.ENOMEM))
 
-    os.memfd_create = refuse
+    shared.create_memfd = refuse
 
 
 def other_bytes():

@@ -16,7 +16,7 @@ from fedgpt2.link.shared.channel import Channel
 from fedgpt2.protocol.messages import encode
 from fedgpt2.protocol.shared_memory import Body, Gradient
 from fedgpt2.protocol.tensors import write_header
-from fedgpt2.storage.shared import Segment
+from fedgpt2.storage.shared import Segment, create_memfd
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="memory is shared only on Linux")
 
@@ -126,7 +126,7 @@ async def test_only_a_sealed_segment_that_holds_its_body_is_read(case, tmp_path)
     received = []
     channel = Channel(ours, lambda _note, shared: received.append(len(shared.data)))
     segment = Segment.create(100 if case == "too short" else 4096)
-    with theirs, (tmp_path / "file").open("w+b") as file, os.fdopen(os.memfd_create("test"), "w+b") as unsealed:
+    with theirs, (tmp_path / "file").open("w+b") as file, os.fdopen(create_memfd(), "w+b") as unsealed:
         file.truncate(4096)
         unsealed.truncate(4096)
         others = {"no segment": [], "a file": [file.fileno()], "unsealed": [unsealed.fileno()]}

@@ -16,9 +16,28 @@ import torch
 
 from fedgpt2.storage.pinned import pin_in_place
 
-__all__ = ["Segment"]
+__all__ = ["Segment", "create_memfd"]
 
+# Python builds for old kernels, such as conda's, lack these constants and `os.memfd_create`.
+_CLOSE_ON_EXEC = 0x1
+_ALLOW_SEALING = 0x2
+_ADD_SEALS = 1033
+_GET_SEALS = 1034
+_SEAL_SHRINK = 0x2
+_SEAL_GROW = 0x4
 _SEAL_FUTURE_WRITE = 0x10  # of Linux 5.1: only mappings that exist already can write
+
+
+def create_memfd() -> int:
+    """Return the descriptor of an empty memfd that can be sealed. Raises OSError."""
+    libc = ctypes.CDLL(None, use_errno=True)
+    if not hasattr(libc, "memfd_create"):
+        raise OSError(errno.ENOSYS, "this system's C library lacks memfd_create")
+    descriptor: int = libc.memfd_create(b"fedgpt2", _CLOSE_ON_EXEC | _ALLOW_SEALING)
+    if descriptor < 0:
+        number = ctypes.get_errno()
+        raise OSError(number, os.strerror(number))
+    return descriptor
 
 
 class Segment:
@@ -43,14 +62,12 @@ class Segment:
     @classmethod
     def create(cls, size: int) -> "Segment":
         """Allocate `size` bytes that only this process can write. Blocking. Raises OSError."""
-        if not hasattr(os, "memfd_create"):
-            raise OSError(errno.ENOSYS, "this build of Python lacks memfd_create")
-        descriptor = os.memfd_create("fedgpt2", os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
+        descriptor = create_memfd()
         try:
             os.fchmod(descriptor, 0o400)
             os.posix_fallocate(descriptor, 0, size)  # a later lack of memory would be a SIGBUS
             segment = cls(descriptor, writable=True)
-            fcntl.fcntl(descriptor, fcntl.F_ADD_SEALS, fcntl.F_SEAL_SHRINK | fcntl.F_SEAL_GROW | _SEAL_FUTURE_WRITE)
+            fcntl.fcntl(descriptor, _ADD_SEALS, _SEAL_SHRINK | _SEAL_GROW | _SEAL_FUTURE_WRITE)
         finally:
             os.close(descriptor)
         return segment
@@ -59,7 +76,7 @@ class Segment:
     def attach(cls, descriptor: int) -> "Segment":
         """Map another process's segment for reading. Raises OSError if `descriptor` is anything else."""
         # reading beyond the end of a file that has shrunk would kill this process
-        cannot_shrink = fcntl.fcntl(descriptor, fcntl.F_GET_SEALS) & fcntl.F_SEAL_SHRINK
+        cannot_shrink = fcntl.fcntl(descriptor, _GET_SEALS) & _SEAL_SHRINK
         if not cannot_shrink or not os.fstat(descriptor).st_size:
             raise OSError(errno.EINVAL, "not a sealed segment")
         return cls(descriptor, writable=False)
