@@ -80,6 +80,13 @@ def _sample_tokenised_once() -> None:
     remember_tokens()
 
 
+@pytest.fixture(autouse=True, scope="session")
+def _seeded_secrets() -> None:
+    from tests.seeded import seed_secrets  # after the import hook is installed
+
+    seed_secrets()
+
+
 @pytest.fixture
 def preset(request: pytest.FixtureRequest) -> str:
     """The model `tiny`, but with 300 tokens: with GPT-2's, its embedding has 99 % of its parameters.

@@ -10,6 +10,7 @@ from fedgpt2.config import Data
 from fedgpt2.data.pages import PageSource, Pool
 from fedgpt2.data.sources import open_corpus, open_source
 from fedgpt2.errors import CorpusError, UsageError
+from tests.platforms import linux_only
 
 FIRST = "The quick brown fox number {} jumps over the lazy dog. "
 REST = "It goes on its way home, over the hills and the fields, and is not seen again. " * 25
@@ -144,7 +145,7 @@ def test_a_file_that_cannot_be_read_is_named(folder: Path, monkeypatch: pytest.M
         open_text(folder / "**" / "*.txt")
 
 
-@pytest.mark.skipif(os.name != "posix", reason="file names are bytes on POSIX only")
+@linux_only("other file systems refuse such a name")
 def test_a_file_name_that_is_not_utf8(folder: Path):
     (folder / "a" / os.fsdecode(b"\xff.txt")).write_bytes(b"text")
     with pytest.raises(CorpusError, match="its name is not UTF-8") as caught:

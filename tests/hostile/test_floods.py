@@ -9,6 +9,7 @@ import pytest
 
 from fedgpt2.config import Limits
 from fedgpt2.link.client import Address, AxonClient, open_session
+from tests.platforms import needs_loopback_range
 
 from .ports import OWN, PEER, PORTS, STRANGER
 from .sending import attack, request
@@ -55,6 +56,7 @@ async def test_thousands_of_requests_at_once_end_the_connection(name, while_serv
         assert await while_serving(port.ask, attack(port.number, [many], connections=100, rate=100)) == {0: 100}
 
 
+@needs_loopback_range
 async def test_one_address_does_not_crowd_out_another():
     """Of too many silent connections, one of the address with the most is closed."""
     async with PORTS["axon"]() as port:

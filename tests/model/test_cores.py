@@ -55,5 +55,5 @@ def test_a_quota_of_cpu_time_is_so_many_cores(machine, groups, files, cores):
 
 def test_where_there_are_no_groups_it_is_the_affinity(machine, monkeypatch):
     assert usable_cores() == 8
-    monkeypatch.delattr(os, "sched_getaffinity")
+    monkeypatch.delattr(os, "sched_getaffinity", raising=False)
     assert usable_cores() == os.cpu_count()

@@ -14,6 +14,7 @@ import torch
 from fedgpt2.errors import DiskFullError, RunDirectoryError
 from fedgpt2.storage import files
 from fedgpt2.storage.files import BufferPool, memory_backed
+from tests.platforms import linux_only
 
 SIZE = 8 << 20
 
@@ -53,7 +54,7 @@ def test_nothing_is_left_in_the_folder_even_while_in_use(tmp_path):
     assert list(tmp_path.iterdir()) == []
 
 
-@pytest.mark.skipif(not Path("/proc/self/maps").exists(), reason="no /proc")
+@linux_only("it reads /proc")
 def test_space_is_given_back(tmp_path):
     def held() -> int:
         gc.collect()
@@ -69,6 +70,7 @@ def test_space_is_given_back(tmp_path):
     assert held() == 0
 
 
+@linux_only("it reads /proc")
 @pytest.mark.skipif(memory_backed(Path.cwd()), reason="the checkout is kept in memory")
 def test_pages_are_file_backed_and_mapped_when_leased():
     pool = BufferPool(Path.cwd() / "runs")
@@ -96,7 +98,7 @@ def test_a_full_disk_is_one_line(tmp_path, monkeypatch, number, error):
     def full(*_):
         raise OSError(number, os.strerror(number))
 
-    monkeypatch.setattr(os, "posix_fallocate", full)
+    monkeypatch.setattr(os, "posix_fallocate", full, raising=False)
     pool = BufferPool(tmp_path / "contributions")
     with pytest.raises(error, match="contributions"):
         pool.lease("a", SIZE)
@@ -122,7 +124,7 @@ def test_a_limit_on_file_sizes_is_one_line(tmp_path):
 
 
 def test_without_fallocate_space_is_written(tmp_path, monkeypatch):
-    monkeypatch.delattr(os, "posix_fallocate")
+    monkeypatch.delattr(os, "posix_fallocate", raising=False)
     monkeypatch.setattr(files, "_ZEROS", bytes(4096))
     buffer = BufferPool(tmp_path).lease("a", 10_000)
     assert bytes(buffer) == bytes(10_000)

@@ -113,7 +113,8 @@ class NoiseMiner:
     async def offer(self, issued, blobs, traffic, lease):
         order, schema = issued.order, issued.order.model.schema()
         self.workspace = self.workspace or Workspace(schema, 1 << 20)
-        _, *state = self.workspace.expect(Plan(order, issued.work_id, schema))
+        expected = self.workspace.expect(Plan(order, issued.work_id, schema))
+        state = [incoming for incoming in expected if incoming.ref in order.state]
         for incoming in state:
             await transfer(blobs[incoming.ref.digest], incoming)
         self.received.append([incoming.ref.codec for incoming in state])
@@ -142,6 +143,8 @@ def train(running, config, tmp_path):
 
     async def run(name, miners):
         changes = {"run": {"dir": str(tmp_path / name), "eval_every": 9}, "aggregation": {"rule": "default"}}
+        (tmp_path / name).mkdir()
+        (tmp_path / name / "evaluation.key").write_text("ab" * 32)  # all runs have the same text in the loss gate
         links = [NoiseMiner(ConnectedMiner(MINERS[i], f"m{i}", used), seed) for i, (used, seed) in enumerate(miners)]
         with running(with_settings(config, codec=LAN, checkpoint={"every": 9}, **changes), {}) as context:
             for link in links:
@@ -154,7 +157,6 @@ def train(running, config, tmp_path):
     return run
 
 
-@pytest.mark.gpt2_vocabulary
 async def test_miners_with_only_fp32_change_neither_the_weights_nor_anybodys_share(train):
     usual, _ = await train("usual", [(Substitutes(), seed) for seed in range(4)])
     plain = Substitutes("fp32", "fp32")
@@ -167,7 +169,6 @@ async def test_miners_with_only_fp32_change_neither_the_weights_nor_anybodys_sha
 
 
 @pytest.mark.parametrize("name", ["fp32", "bf16"])
-@pytest.mark.gpt2_vocabulary
 async def test_a_copy_in_another_codec_is_still_a_copy(train, name):
     records, _ = await train("run", [*((Substitutes(), seed) for seed in range(3)), (Substitutes("fp32", name), 0)])
     for record in records:

@@ -166,14 +166,14 @@ async def test_a_step_that_ruins_the_model_is_not_taken(running, config):
     assert all(torch.equal(before[key], after[key]) for key in before)
 
 
-@pytest.mark.long
-@pytest.mark.gpt2_vocabulary
 async def test_a_miner_that_repeats_its_gradient_is_left_out_after_some_rounds(running, config):
     behaviours = {
         hotkey: lambda issued, i=i: noisy(10 * issued.order.round + i)(issued) for i, hotkey in enumerate(MINERS)
     }
     behaviours[MINERS[0]] = noisy(0)
     with running(with_settings(config, aggregation={"rule": "default"}), behaviours) as run:
-        weights = [(await run_row(run, number, 0))["miners"][0]["weight"] for number in range(1, 13)]
-    assert weights[0] > 0.1
-    assert weights[-1] == 0.0
+        rows = [await run_row(run, number, 0) for number in range(1, 13)]
+    has_weight = torch.tensor([[miner["weight"] > 0 for miner in row["miners"]] for row in rows])
+    # Without audits, the filter also leaves out one of four equal noise vectors in most rounds; chance decides which.
+    assert has_weight[:2, 0].any()
+    assert has_weight[4:].any(0).tolist() == [False, True, True, True]

@@ -1,0 +1,22 @@
+"""Marks for tests that need what only some systems have."""
+
+import socket
+import sys
+
+import pytest
+
+
+def linux_only(reason):
+    return pytest.mark.skipif(sys.platform != "linux", reason=f"needs Linux: {reason}")
+
+
+def _can_bind(host):
+    with socket.socket() as probe:
+        try:
+            probe.bind((host, 0))
+        except OSError:
+            return False
+    return True
+
+
+needs_loopback_range = pytest.mark.skipif(not _can_bind("127.0.0.2"), reason="this system has only 127.0.0.1")
