@@ -15,6 +15,9 @@ NAMED = {  # the least gain
     "a friend that is eight times as fast": 3.0,
     "a laptop of a fiftieth of the speed": 0.95,
 }
+HONEST = "two friends"
+WITH_JUNK = "two friends, and one that sends junk"
+MIN_KEPT = 0.95
 
 Row = dict[str, Any]
 
@@ -30,6 +33,18 @@ def gain(row: Row, rows: Mapping[str, Row]) -> float:
     return float(row.get("speed", 0.0) / rows[row["alone"]]["speed"])
 
 
+def kept_beside_junk(rows: Mapping[str, Row]) -> dict[str, float]:
+    """Return the shares of the fall of the loss and of the tokens a second that junk leaves; empty if not measured."""
+    if not {HONEST, WITH_JUNK} <= rows.keys():
+        return {}
+    honest = rows[HONEST]
+    attacked = rows[WITH_JUNK]
+    return {
+        "fall": (attacked["first_loss"] - attacked["loss"]) / (honest["first_loss"] - honest["loss"]),
+        "speed": attacked["speed"] / honest["speed"],
+    }
+
+
 def figures(rows: Mapping[str, Row]) -> Row:
     """Return the table of the named groups in Markdown, the figures of the seeded ones, and what has not held."""
     named = {name: rows[name] for name in NAMED if name in rows}
@@ -42,6 +57,8 @@ def figures(rows: Mapping[str, Row]) -> Row:
     misses = [f"{row['name']}: {problem}" for row in rows.values() for problem in row["problems"]]
     misses += [f"{name}: {found:.2f} of the host alone" for name, found in steady.items() if found < MIN_GAIN]
     misses += [f"{name}: below {NAMED[name]}" for name, row in named.items() if gain(row, rows) < NAMED[name]]
+    kept = kept_beside_junk(rows)
+    misses += [f"junk leaves {share:.0%} of the {name}" for name, share in kept.items() if share < MIN_KEPT]
     if good and median(good) < MEDIAN_GAIN:
         misses.append(f"with a good friend, the median is {median(good):.2f}")
     return {
@@ -54,6 +71,7 @@ def figures(rows: Mapping[str, Row]) -> Row:
         "good": len(good),
         "median": median(good) if good else None,
         "changes": max((rows[name].get("changes", 0) for name in steady), default=0),
+        "junk": kept,
         "misses": misses,
         "machines": sorted({row["hardware"] for row in rows.values()}),
         "date": max(row["date"] for row in rows.values()),

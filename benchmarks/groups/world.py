@@ -7,8 +7,9 @@ A seed draws 1 to 8 friends with their speeds, links and arrivals, the kind of r
 to the table, and only missing ones are run, so two of these commands can share the work.
 
 It holds if no run breaks an invariant (`tests.world.invariants`), no group without faults has less than 0.9 of the
-tokens a second of its host alone, those with a good friend have 1.3 in the median, and each named group reaches its
-figure. The exit code is 1 otherwise.
+tokens a second of its host alone, those with a good friend have 1.3 in the median, each named group reaches its
+figure, and a quarter that answers at once with junk leaves 95 % of the fall of the loss and of the tokens a second. The
+exit code is 1 otherwise.
 """
 
 import argparse
@@ -26,7 +27,7 @@ from pathlib import Path
 from tests.world.groups import Friend, Group, Library, draw_group, run_group
 
 from benchmarks import RESULTS
-from benchmarks.groups.figures import NAMED, Row, figures, read
+from benchmarks.groups.figures import HONEST, NAMED, WITH_JUNK, Row, figures, read
 from fedgpt2.bench.report import commit, hardware
 from fedgpt2.errors import FedGPT2Error
 
@@ -75,6 +76,8 @@ def main() -> int:
     os.environ["HF_HUB_OFFLINE"] = "1"
     first, last = arguments.seeds
     named = {name: Group(friends, _STEPS) for name, friends in zip(NAMED, _FRIENDS, strict=True)}
+    named[HONEST] = Group((Friend(),) * 2, _STEPS // 2)
+    named[WITH_JUNK] = Group((Friend(), Friend(), Friend(sends_junk=True)), _STEPS // 2)
     groups = {name: group for name, group in named.items() if any(text in name for text in arguments.named)}
     groups |= {f"seed {seed}": draw_group(seed) for seed in range(first, last + 1)}
     with tempfile.TemporaryDirectory() as folder:

@@ -24,6 +24,7 @@ class Friend:
     speed: float = 1.0  # in multiples of the host's
     link: float = 1.0  # in multiples of a home link
     arrival: float = 0.0  # seconds
+    sends_junk: bool = False  # at once, in place of each gradient
 
 
 @dataclass(frozen=True)
@@ -55,6 +56,7 @@ class Group:
 @dataclass
 class Outcome:
     speed: float  # tokens a second, from the start of the command to its last round
+    first_loss: float
     loss: float
     rounds: dict[str, int]
     changes: int  # most of any friend; see `invariants.changes`
@@ -143,14 +145,16 @@ def run_group(group, library, folder, log=None):
     """Play a group in `folder`, and check the invariants."""
     flags = library.flags(group)
     host, friends, follower, outages = play(partial(_scene, group, flags), folder, group.seed, log)
+    hostile = {friend.hotkey for friend in friends if friend.sends_junk}
     stored = list(fedgpt2.open_run(host.folder).records())
     outcome = Outcome(
         speed=sum(record.progress for record in stored) / host.times[-1],
+        first_loss=stored[0].initial_val_loss,
         loss=stored[-1].val_loss,
         rounds=dict(Counter("void" if record.is_void else kind_of(record) for record in stored)),
         changes=max((invariants.changes(host, friend) for friend in friends), default=0),
         weights=stored[-1].model,
-        problems=[*host.world.errors, *invariants.safety(host, flags.get("epochs"))],
+        problems=[*host.world.errors, *invariants.safety(host, flags.get("epochs"), hostile)],
     )
     outcome.problems += invariants.steady_steps(host, outages)
     if follower:
@@ -176,6 +180,7 @@ async def _scene(group, flags, world):
     consent = {"base.allow": [flags["model.init"]]} if group.lora else {}
     stage = _Stage(host, flags, consent)
     for friend, each in zip(friends, group.friends, strict=True):
+        friend.sends_junk = each.sends_junk
         stage.at(each.arrival, partial(stage.join, friend))
     for fault in group.faults:
         stage.at(fault.time, partial(stage.strike, fault, friends[fault.friend]))

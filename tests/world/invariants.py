@@ -12,8 +12,11 @@ _DIRECT_SECONDS = 5.0  # of a direct round, except in the warm-up and before an 
 _NEARBY = 10  # rounds on each side from which the usual length of a round is taken
 
 
-def safety(host, epochs):
-    """Check the stored run of `host`: the chain of weights, each sequence once an epoch, blame, credit, the export."""
+def safety(host, epochs, hostile=()):
+    """Check the stored run of `host`: the chain of weights, each sequence once an epoch, blame, credit, the export.
+
+    `hostile`: the miners that may be blamed, and that have earned no credit.
+    """
     run = fedgpt2.open_run(host.folder)
     records = list(run.records())
     if any(one.model != other.parent for one, other in pairwise(records)):
@@ -22,7 +25,7 @@ def safety(host, epochs):
     tokens = Counter()
     for record in records:
         for miner in record.miners:
-            if miner.at_fault:
+            if miner.at_fault and miner.hotkey not in hostile:
                 yield f"round {record.round} blames an honest miner: {miner.reason}: {miner.detail}"
             if miner.admitted and not record.is_void:
                 tokens[miner.hotkey] += miner.tokens
@@ -34,7 +37,7 @@ def safety(host, epochs):
     if epochs and (sorted(by_epoch) != list(range(epochs)) or len(set(by_epoch.values())) > 1):
         yield f"the epochs have {dict(by_epoch)} sequences"
     for line in run.ranking():
-        if line.total < 0.99 * tokens[line.hotkey]:
+        if line.total < 0.99 * tokens[line.hotkey] and line.hotkey not in hostile:
             yield f"{line.hotkey[1:4]} is credited {line.total} of its {tokens[line.hotkey]} tokens"
     fedgpt2.export(host.folder, host.folder / "exported")
 
