@@ -129,6 +129,8 @@ def check_source(config: DataSource, progress: Progress | None = None) -> PageSo
     except ConversationsError:
         return None
     except UnreadableTextError as error:
+        if config.source == "refinedweb":
+            raise
         source = _as_formerly(Files.of(config, progress or (lambda _: None), PLAIN, whole=False))
         if source is None:
             raise
