@@ -36,12 +36,15 @@ from fedgpt2.ranking.rank import to_u16
 from fedgpt2.ranking.replay import replay
 from fedgpt2.ranking.table import ranks
 from fedgpt2.validator import program as validator_program
+from tests.platforms import needs_loopback_range
 from tests.waiting import TIMEOUT
 
 from .fake_chain import NETUID, FakeChain
 
 SPEED = 120.0  # a minute of the chain, the time between two polls, takes half a second
 POLL = {"netuid": NETUID, "network": "test", "poll_seconds": 60 / SPEED, "request_seconds": 30.0}
+pytestmark = needs_loopback_range
+
 HOST = "127.0.0.2"  # a chain refuses 127.0.0.1
 EXACT = registry.build(Gradient(precision="fp32"), torch.device("cpu"))
 
@@ -171,17 +174,32 @@ def chain(tmp_path, keys):
 
 
 @pytest.fixture
-def config(tmp_path, words):
+def config(tmp_path, words, preset):
     """A validator that knows its miners only from the chain."""
     return ValidatorConfig(
         wallet=Wallet("validator", path=str(tmp_path / "wallets")),
         chain=Chain(**POLL),
-        model=Model(preset="tiny"),
+        model=Model(preset=preset),
         data=Data(source=f"text:{words}", cache=str(words.parent), max_slots=12, max_pages=1, windows=2, seq_len=16),
         ranking=Ranking(tokens=128),
         run=Run(dir=str(tmp_path / "run"), eval_every=100, eval_windows=2, score_windows=2),
         device="cpu",
     )
+
+
+@pytest.mark.usefixtures("_one_process", "short_samples")
+async def test_miners_are_found_on_the_chain_and_their_pay_is_set_as_weights(chain, keys, config, words, tmp_path):
+    miners, subnet, stop = Miners(chain, words, tmp_path), CountedSubnet(config.chain, chain), Stop()
+    seen = Watcher(subnet)
+    working = {keys[name] for name in ("M0", "M1")}
+    for name in ("M0", "M1"):
+        miners.start(name)
+    running = asyncio.create_task(roles.run_validator(config, stop, seen, subnet=subnet))
+    await seen.until(lambda: any(sent.keys() == working for _, _, sent in chain.weights))
+    stop.set()
+    assert await running == 0
+    await miners.stop(*miners.names)
+    assert all(sent.keys() <= working and max(sent.values()) == 65535 for _, _, sent in chain.weights)
 
 
 @pytest.mark.long

@@ -22,6 +22,7 @@ from fedgpt2.identity.signing import parse_hotkey
 from fedgpt2.launch.process import importing
 from tests.waiting import TIMEOUT
 
+HEAVY = {"torch", "bittensor", "aiohttp", "numpy", "rich", "tiktoken"}
 SRC = Path(__file__).parents[2] / "src"
 
 
@@ -175,16 +176,19 @@ def test_every_command_has_its_function(name: str) -> None:
 @pytest.mark.parametrize(
     "line", ["-m fedgpt2 --help", "-m fedgpt2 miner --help", "-m fedgpt2 simulate --help-all", "validator.py --help"]
 )
-def test_help_answers_in_half_a_second(line: str) -> None:
-    """Counted in seconds of the processor, for other tests run beside this one."""
+def test_help_answers_in_half_a_second(line: str, promised) -> None:
+    """Counted in seconds of the processor, for other tests run beside this one. On any CPU, nothing heavy may load."""
+    imports = python("-X", "importtime", *line.split()).stderr
+    assert "fedgpt2.cli.main" in imports
+    assert not {each.rpartition(" ")[2] for each in imports.splitlines()} & HEAVY
     seconds = []
     for _ in range(3):
         before = spent()
         assert python(*line.split()).returncode == 0
         seconds.append(spent() - before)
-        if seconds[-1] < 0.5:
+        if seconds[-1] < promised(0.5):
             break
-    assert min(seconds) < 0.5
+    assert min(seconds) < promised(0.5)
 
 
 def spent() -> float:
@@ -204,7 +208,7 @@ def test_a_bad_flag_imports_nothing_heavy() -> None:
     code = "import sys; from fedgpt2.cli.main import main; main(['validator', '--nonsense']); print(*sys.modules)"
     loaded = {name.partition(".")[0] for name in python("-c", code).stdout.split()}
     assert "argparse" in loaded
-    assert not loaded & {"torch", "bittensor", "aiohttp", "numpy", "rich", "tiktoken"}
+    assert not loaded & HEAVY
 
 
 def test_a_reader_that_leaves_early_is_no_traceback() -> None:

@@ -54,9 +54,9 @@ def _has_last_receipt(miner):
 
 
 @pytest.fixture
-def federation(tmp_path, corpus, shared):
+def federation(tmp_path, corpus, shared, preset):
     """A federation of this test's own, with the session's wallets."""
-    own = Federation(tmp_path, corpus, shared.wallets)
+    own = Federation(tmp_path, corpus, shared.wallets, preset)
     yield own
     own.close()
 

@@ -62,10 +62,11 @@ class Gate:
 
 
 class Federation:
-    """Starts programs with settings that make a round of `tiny` take a fraction of a second."""
+    """Starts programs with settings that make a round take a fraction of a second."""
 
-    def __init__(self, folder, corpus, wallets=None):
+    def __init__(self, folder, corpus, wallets=None, preset="tiny"):
         self.folder = folder
+        self.preset = preset
         self.wallets = wallets or folder / "wallets"
         self.source = f"text:{corpus}"
         self._programs = []
@@ -94,7 +95,7 @@ class Federation:
     def validator(self, axons, *flags, rounds=3, run="run", command=("validator",), **how):
         """A validator over `axons` (miners, ports or addresses); its run directory is `run`."""
         named = ["--axons", *(getattr(axon, "port", axon) for axon in axons)] if axons else []
-        argv = [*command, "--wallet.name", "validator", *named, "--model.preset", "tiny"]
+        argv = [*command, "--wallet.name", "validator", *named, "--model.preset", self.preset]
         argv += ["--rounds", rounds, "--run.dir", self.folder / run, "--axons.wait_seconds", TIMEOUT]
         argv += ["--data.windows", 4, "--data.seq_len", 16, "--data.max_slots", 4, "--data.max_pages", 2]
         argv += ["--data.span", 4, "--run.eval_windows", 4, "--run.score_windows", 2, "--checkpoint.every", 1]

@@ -168,8 +168,9 @@ def finished(shared, shared_miners):
 
 
 @pytest.fixture
-def run(federation, finished):
+def run(federation, shared, finished):
     """A copy of it."""
+    federation.preset = shared.preset
     return shutil.copytree(finished, federation.folder / "run")
 
 

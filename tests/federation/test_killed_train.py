@@ -40,10 +40,12 @@ def test_no_committed_round_is_lost(tmp_path, words, kills):
             program.kill()
         committed.append(digests(tmp_path / "killed"))
 
-    trained = max(sum(tokens for _, tokens in each.values()) for each in committed)
-    for name in ("killed", "whole"):
-        start(name, "--tokens", trained + 500).ended(0)
+    # by the same command: with other settings, a round that is repeated may end after another step
+    last = start("killed")
+    wait_until(lambda: last.lines(f"round {max(map(max, committed)) + 2} "), "the lost rounds", [last])
+    last.interrupt()
     final = digests(tmp_path / "killed")
+    start("whole", "--tokens", sum(tokens for _, tokens in final.values())).ended(0)
     whole = digests(tmp_path / "whole")
     assert all(each and each.items() <= final.items() for each in committed)
     assert final[max(final)][0] == whole[max(whole)][0]

@@ -55,6 +55,7 @@ def web_server(folder, faults=()):
         pytest.param(("short",) * 3, [True, False], marks=pytest.mark.long),  # it sends only the missing bytes
     ],
 )
+@pytest.mark.gpt2_vocabulary
 def test_the_validator_sends_only_what_the_mirror_did_not_deliver(federation, tmp_path, faults, from_mirror):
     folder = tmp_path / "www"
     miner = federation.miner()

@@ -58,6 +58,25 @@ def wait_for_requests(hub, count, *programs):
     wait_until(lambda: len(hub.requests) >= count, f"{count} requests", programs, 60)
 
 
+def test_a_run_learns_from_the_hub_and_its_miners_are_paid(federation, serve):  # noqa: F811
+    hub = serve(repository([[30, 20, 20]] * 7, pieces=1))
+    hosted = {"environment": {"HF_ENDPOINT": hub.url}}
+    federation.source = "refinedweb"
+    miners = [federation.miner(name, **hosted) for name in ("M1", "M2")]
+    validator = federation.validator(miners, "--round.min_miners", 2, rounds=6, **hosted)
+    validator.ended()
+    rows = federation.rows()
+    assert hub.ranges()
+    assert "Open Data Commons Attribution License" in validator.out
+    assert rows[-1]["val_loss"] < rows[0]["initial_val_loss"] - 0.2
+    assert [miner["pay"] for miner in rows[-1]["miners"]] == pytest.approx([0.5, 0.5])
+
+
+def test_a_miner_says_why_it_cannot_read_the_data_set(federation, serve):  # noqa: F811
+    hub = serve(repository([[30]], pieces=1))
+    assert "row groups" in miner_of(federation, hub.url).complaint()
+
+
 @pytest.mark.long
 def test_an_epoch_trains_on_all_that_is_fetched(federation, serve, tmp_path):  # noqa: F811
     hub = serve(repository(SHAPE, pieces=1))

@@ -2,10 +2,13 @@
 
 import pytest
 
+from tests.platforms import needs_loopback_range
+
 from .sharing import share
 
 
 @pytest.mark.long
+@needs_loopback_range
 def test_two_validators_both_get_rounds_and_send_their_complete_weights_once(federation):
     found = share(federation, (2, 1), miners=2, rounds=6, seconds=0.3)
     assert all(found["rounds"])
@@ -14,6 +17,7 @@ def test_two_validators_both_get_rounds_and_send_their_complete_weights_once(fed
 
 
 @pytest.mark.long
+@needs_loopback_range
 def test_three_validators_get_their_shares_of_the_rounds(federation):
     found = share(federation, (4, 2, 1), miners=6, rounds=70, seconds=2.0)
     assert found["worst_deviation"] <= 0.2

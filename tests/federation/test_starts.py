@@ -21,6 +21,7 @@ def test_miners_first(federation, miners):
     assert validator.lines("3 rounds in")
 
 
+@pytest.mark.gpt2_vocabulary
 def test_weights_and_gradients_in_half_the_bytes(federation, miners):
     validator = federation.validator(miners, "--codec.state", "bf16", "--codec.gradient", "bf16", rounds=2)
     validator.ended()
@@ -32,7 +33,7 @@ def test_weights_and_gradients_in_half_the_bytes(federation, miners):
 
 def test_the_founding_commands_in_either_order(federation):
     """As in README, on a CPU, on the embedded text, as people start them: a miner before the validator, one after."""
-    here = ("--device", "cpu", "--data.source", "sample", "--model.preset", "tiny")
+    here = ("--device", "cpu", "--data.source", "sample", "--model.preset", federation.preset)
     common = ("--wallet.path", federation.folder / "wallets", "--run.threads", 1)
     ports = [free_port(), free_port()]
 

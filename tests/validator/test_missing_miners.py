@@ -20,7 +20,8 @@ LATE = fails(NetworkError(Reason.LATE, "no answer by the deadline"))
     [
         (1, 3, gone, 1, True),
         (1, 2, gone, 0, True),
-        (1, 2, LATE, 1, False),
+        (1, 2, LATE, 0, True),
+        (0, 2, LATE, 1, False),
         (0, 2, gone, 1, False),
         (1, 1, LATE, 0, True),
         (2, 2, gone, 0, True),
