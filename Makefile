@@ -2,7 +2,8 @@
 #     PYTHON names the interpreter to start from (3.11 to 3.13); ARGS go to the program; JOBS: tests at a time
 
 PYTHON ?= python3
-JOBS ?= 3
+# auto: as many as the cores and the memory allow
+JOBS ?= auto
 # the device of test-gpu: cuda or mps
 GPU ?= $(if $(filter Darwin,$(shell uname)),mps,cuda)
 # tests of the code that a stranger's bytes reach first; pyproject.toml names the code, all of which they must run

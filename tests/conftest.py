@@ -30,12 +30,22 @@ CHECKED = [
 
 check_signatures(CHECKED)
 
-SLOWEST = [TESTS / name for name in ("federation", "cli", "bench", "simulate", "aggregation")]  # minutes, all together
+SLOWEST = [TESTS / name for name in ("cli", "federation", "simulate", "world", "api")]  # minutes each
+WORKER_BYTES = 4 << 30  # with the programs that its tests start
+MAX_WORKERS = 8  # each imports all tests, and the run cannot end before its slowest file
 
 os.environ.setdefault("FEDGPT2_DASHBOARD__PORT", "0")  # validators of several tests run at the same time
 
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:  # in the background of a script; children would inherit it
     signal.signal(signal.SIGINT, signal.default_int_handler)
+
+
+@pytest.hookimpl(optionalhook=True)
+def pytest_xdist_auto_num_workers() -> int:
+    """Start a worker for each core, and one more because some tests wait; fewer if the memory is short."""
+    from fedgpt2.model.hardware import physical_memory, usable_cores  # after the import hook is installed
+
+    return max(1, min(usable_cores() + 1, physical_memory() // WORKER_BYTES, MAX_WORKERS))
 
 
 def pytest_collection() -> None:
