@@ -114,6 +114,11 @@ def test_the_screens_know_direct_rounds_and_the_hosts_machine(train):
         assert list(ledger.names().values()) == ["host"]
 
 
+def test_a_run_that_goes_on_renews_its_export(train):
+    weights = [(train(rounds=rounds).path / "export" / "model.safetensors").read_bytes() for rounds in (1, 3)]
+    assert weights[0] != weights[1]
+
+
 def test_typed_rounds_are_steps(train):
     run = train(rounds=12, tokens=0)
     state = json.loads((run.path / "checkpoints" / run.checkpoints[12] / "state.json").read_text())

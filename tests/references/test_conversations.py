@@ -1,5 +1,7 @@
 """Fine-tuning on conversations. Each step has all of them, so the reference needs neither their order nor packing."""
 
+import math
+
 import pytest
 import torch
 from peft import LoraConfig, PeftModel, get_peft_model
@@ -27,7 +29,7 @@ def flags(flags, tmp_path):
 
 @pytest.fixture
 def reference(base, monkeypatch):
-    """Trains a model after the product's run, and returns its weights before and after.
+    """Trains a model after the product's run, and returns its weights before and after, or their running average.
 
     The product keeps one conversation for the loss gate, so the reference looks at which ones it has read.
     """
@@ -40,15 +42,18 @@ def reference(base, monkeypatch):
         read.extend(tokenizer.decode(row) for row in batch.tokens.tolist())
         return batch
 
-    def trained(model):
+    def trained(model, *, decays=True):
         conversations = {key: said for key, said in plain.CONVERSATIONS.items() if f"user\n{key}<" in "".join(read)}
         assert len(conversations) == len(plain.CONVERSATIONS) - 1
         start = plain.vector_of(model)
         trainer = plain.Trainer(model)
-        for before in range(0, STEPS * BATCH, BATCH):
-            lr = plain.scheduled_rate(before, BATCH, warmup=WARMUP, total=STEPS * BATCH)
+        average = start
+        for step in range(1, STEPS + 1):
+            total = STEPS * BATCH if decays else math.inf
+            lr = plain.scheduled_rate((step - 1) * BATCH, BATCH, warmup=WARMUP, total=total)
             trainer.step(plain.conversation_loss(model, tokenizer, conversations), lr)
-        return start, plain.vector_of(model)
+            average = torch.lerp(plain.vector_of(model), average, (1 - 1 / step) ** 8)
+        return start, plain.vector_of(model) if decays else average
 
     monkeypatch.setattr(Corpus, "sequences", noted)
     return trained
@@ -75,8 +80,8 @@ def trained_alone(flags, folder, *, is_interrupted=False):
     return play(scene, folder, log=print)
 
 
-def deviation_of(run, reference, base, out):
-    start, expected = reference(AutoModelForCausalLM.from_pretrained(base))
+def deviation_of(run, reference, base, out, **options):
+    start, expected = reference(AutoModelForCausalLM.from_pretrained(base), **options)
     found = AutoModelForCausalLM.from_pretrained(fedgpt2.export(run, out))
     return plain.deviation(plain.vector_of(found), expected, start)
 
@@ -85,6 +90,11 @@ def deviation_of(run, reference, base, out):
 def test_train_is_a_plain_loop(flags, reference, base, tmp_path, is_interrupted):
     run = trained_alone(flags, tmp_path, is_interrupted=is_interrupted)
     assert deviation_of(run, reference, base, tmp_path / "out") < 1e-3
+
+
+def test_with_a_constant_rate_the_export_is_the_average_of_its_steps(flags, reference, base, tmp_path):
+    run = trained_alone(flags | {"optimizer.min_lr_factor": 1.0}, tmp_path, is_interrupted=True)
+    assert deviation_of(run, reference, base, tmp_path / "out", decays=False) < 1e-3
 
 
 def test_train_with_lora_is_a_plain_loop_with_peft(flags, reference, base, tmp_path):

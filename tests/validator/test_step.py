@@ -177,3 +177,18 @@ async def test_a_miner_that_repeats_its_gradient_is_left_out_after_some_rounds(r
     # Without audits, the filter also leaves out one of four equal noise vectors in most rounds; chance decides which.
     assert has_weight[:2, 0].any()
     assert has_weight[4:].any(0).tolist() == [False, True, True, True]
+
+
+async def test_a_typed_bound_on_the_norm_holds(running, config):
+    behaviours = {MINERS[0]: noisy(0, scale=1e-3), MINERS[1]: noisy(1, scale=1e-1)}
+    with running(with_settings(config, limits={"gradient_norm": 1.0}), behaviours) as run:
+        row = await run_row(run, 1)
+    assert [miner["reason"] for miner in row["miners"]] == [None, "norm_bound"]
+
+
+@pytest.mark.parametrize("doubted", range(2))
+async def test_of_two_equal_answers_that_of_the_distrusted_miner_is_the_copy(running, config, monkeypatch, doubted):
+    monkeypatch.setattr("fedgpt2.validator.leading.distrusted", lambda _table, _miners: {MINERS[doubted]})
+    with running(config, dict.fromkeys(MINERS[:2], noisy(0))) as run:
+        row = await run_row(run, 1)
+    assert [miner["hotkey"] for miner in row["miners"] if miner["reason"] == "duplicate"] == [MINERS[doubted]]

@@ -8,6 +8,7 @@ from fedgpt2.aggregation.history import updated
 from fedgpt2.errors import CheckpointError
 from fedgpt2.model.state import FlatState
 from fedgpt2.plan.schedule import Position, server_rate
+from fedgpt2.protocol.streaming import Fragment
 from fedgpt2.protocol.tensors import PREFIX, blob_digest, model_digest
 from fedgpt2.storage.checkpoints import Checkpoint, load, save
 from fedgpt2.validator.step.training import Training
@@ -93,6 +94,20 @@ def test_the_history_of_the_miners_goes_on(config, tmp_path):
     again.restore(load(tmp_path, "round-000003", *again.schemas()))
     assert again.history.keys() == training.history.keys()
     assert all(torch.equal(again.history[name], training.history[name]) for name in training.history)
+
+
+def test_a_run_that_has_streamed_takes_the_same_steps_after_a_restart(config, tmp_path):
+    """Adam's bias correction counts only the steps with gradients."""
+    config = with_settings(config, optimizer={"name": "adamw"})
+    training = Training(config, CPU)
+    for _ in range(3):
+        training.optimizer.prepare_outer(training.weights.empty_like(), Fragment(0, 6, 4), 0.5, 1.0)
+        training.step(1.0)
+    moved(training, 1)
+    save(tmp_path, 4, training.capture("run", 4, 0))
+    again = Training(config, CPU)
+    again.restore(load(tmp_path, "round-000004", *again.schemas()))
+    assert torch.equal(moved(again).weights.flat, moved(training).weights.flat)
 
 
 def test_only_without_an_end_are_the_weights_averaged(config, tmp_path):

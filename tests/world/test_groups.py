@@ -85,6 +85,8 @@ def test_a_much_faster_friend_gets_most_of_the_work_and_both_are_told_the_gain(r
     assert next(miner.tokens for miner in last.miners if miner.hotkey == fast.hotkey) > 0.7 * last.tokens
     assert last.gain.throughput == pytest.approx(speed_since(host, len(host.records) - 20) / 128, rel=0.15)
     assert last.gain.throughput > 2.5
+    untested = [record for record in host.records if kind_of(record) == "streaming" and not record.gate]
+    assert {record.lr for record in untested} == {1.0}  # the miners have applied the schedule's rate
     assert sum("worse" in line for line in host.lines) == 1
     assert any("speeds up the run" in line for line in fast.lines)
 
