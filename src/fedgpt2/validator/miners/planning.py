@@ -5,7 +5,7 @@ other times. So it follows the stored plans, as long as the same miners take par
 """
 
 import dataclasses
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from functools import partial
 
 import msgspec
@@ -61,11 +61,8 @@ def plan_for(
 
     Raises CorpusError if the text cannot be read.
     """
-    room = dict.fromkeys(downloading, 0)
     corpus = supply.corpus
-    slots = supply.slots
     seq_len = corpus.manifest.seq_len
-    left = -((workload.tokens - config.tokens) // seq_len) if config.epochs else None
     robust = rule_of(config.aggregation.rule).robust
     run = run_for(config, workload, corpus if group else None)
     same_weights = audited and has_short_answers(corpus)
@@ -80,37 +77,49 @@ def plan_for(
     if choice and overheads and not choice.estimate.exchange:
         estimate = speculation_estimate(run, choice.machines.values(), overheads, config.optimizer.batch_stretch)
         choice = dataclasses.replace(choice, estimate=estimate)
-    asked = [hotkey for hotkey in slots if not (choice and hotkey in choice.left_out)]
-    offers = {hotkey: offer for hotkey, offer in (offers or {}).items() if hotkey in asked}
-    if same_weights:
-        offers = {hotkey: dataclasses.replace(offer, ahead=False) for hotkey, offer in offers.items()}
-    gradients = partial(plan_round, config, workload, asked, seq_len, timed=timed, robust=robust, trust=trust)
-    if group and group.results.alone:
-        gradients = partial(gradients, whole_batch=True)
-    own = {each.hotkey for each in group.miners if each.loopback} if group else set()
-    histories = {key: 1.0 if key in own else (trust or {}).get(key, Trust()).history for key in asked}
+    asked = [hotkey for hotkey in supply.slots if not (choice and hotkey in choice.left_out)]
+
+    if group and choice and (exchange := choice.estimate.exchange):
+        histories = _histories(asked, group, trust or {}) if robust else None
+        streaming = partial(plan_streaming, config, workload, run, choice.machines, exchange, choice.estimate.period)
+        size_orders = partial(streaming, number=number, seq_len=seq_len, histories=histories, free_rate=new_fields)
+    else:
+        offers = {hotkey: offer for hotkey, offer in (offers or {}).items() if hotkey in asked}
+        if same_weights:
+            offers = {hotkey: dataclasses.replace(offer, ahead=False) for hotkey, offer in offers.items()}
+        gradients = partial(plan_round, config, workload, asked, seq_len, timed=timed, robust=robust, trust=trust)
+        whole_batch = bool(group and group.results.alone)
+        size_orders = partial(gradients, offers=offers, bounds=bounds, overheads=overheads, whole_batch=whole_batch)
+
+    left = -((workload.tokens - config.tokens) // seq_len) if config.epochs else None
+    plan = _within_text(size_orders, supply, number, left, downloading)
+    forecast = _forecast(config, run, choice, group) if choice and group else UNSET
+    return Plan(plan.windows, msgspec.structs.replace(plan.record, forecast=forecast))
+
+
+def _histories(miners: Collection[Hotkey], group: Group, trust: Mapping[Hotkey, Trust]) -> dict[Hotkey, float]:
+    """Return `Trust.history` of each miner; those on the validator's machine have no bound on their share."""
+    local = {each.hotkey for each in group.miners if each.loopback}
+    return {hotkey: 1.0 if hotkey in local else trust.get(hotkey, Trust()).history for hotkey in miners}
+
+
+def _within_text(
+    size_orders: Callable[..., Plan], supply: Supply, number: int, left: int | None, without_order: Collection[Hotkey]
+) -> Plan:
+    """Plan round `number` until there is data for all of its orders.
+
+    `size_orders`: returns a plan for the keyword `room`, the most sequences that some miners can get.
+    `left`: see `Supply.available`.
+    `without_order`: the miners that get none.
+    """
+    room = dict.fromkeys(without_order, 0)
     while True:  # only the pages that a plan needs are read, so what a slot lacks shows only then
-        if choice and (exchange := choice.estimate.exchange):
-            chosen = run, choice.machines, exchange, choice.estimate.period
-            shares = histories if robust else None
-            plan = plan_streaming(
-                config,
-                workload,
-                *chosen,
-                number=number,
-                seq_len=seq_len,
-                room=room,
-                histories=shares,
-                free_rate=new_fields,
-            )
-        else:
-            plan = gradients(room, offers=offers, bounds=bounds, overheads=overheads)
+        plan = size_orders(room=room)
         found = supply.available(number, plan.windows, left)
         if found == plan.windows:
-            forecast = _forecast(config, run, choice, group) if choice and group else UNSET
-            record = msgspec.structs.replace(plan.record, forecast=forecast)
             later = None if left is None else left - sum(found.values())
-            return Plan(dict.fromkeys(slots, 0) | found, _within_next_text(record, supply, number + 1, later))
+            record = _within_next_text(plan.record, supply, number + 1, later)
+            return Plan(dict.fromkeys(supply.slots, 0) | found, record)
         room |= {hotkey: windows for hotkey, windows in found.items() if windows < plan.windows[hotkey]}
 
 
