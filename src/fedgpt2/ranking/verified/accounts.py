@@ -254,11 +254,14 @@ def _peers(
     accounts: Mapping[Hotkey, Account], record: RoundRecord, checks: Mapping[Hotkey, Check]
 ) -> dict[Hotkey, Peer]:
     """Return the miners of a streaming round that have been checked, in it or before."""
-    return {
-        miner.hotkey: accounts[miner.hotkey].stream.as_peer(record.round, miner.tokens, checks.get(miner.hotkey))
-        for miner in record.miners
-        if accounts[miner.hotkey].stream or miner.hotkey in checks
-    }
+    peers = {}
+    for miner in record.miners:
+        stream = accounts[miner.hotkey].stream
+        check = checks.get(miner.hotkey)
+        if stream or check:
+            is_host = miner.hotkey in (record.evidence.hosts or ())
+            peers[miner.hotkey] = stream.as_peer(record.round, miner.tokens, check, is_host=is_host)
+    return peers
 
 
 def _aged(account: Account, forgotten: int) -> Account:

@@ -36,6 +36,7 @@ class Peer:
     newest: Check | None  # None if it is too old for a comparison
     unevenness: float  # mean of its remembered checks
     least_alignment: float
+    is_host: bool = False  # whether it is the operator's own, and so known to be honest
 
 
 @dataclass(frozen=True)
@@ -72,7 +73,7 @@ class StreamHistory:
             return 1.0
         return max(0.0, 1 - math.fsum(losses) / len(losses))
 
-    def as_peer(self, number: int, tokens: int, new: Check | None) -> Peer:
+    def as_peer(self, number: int, tokens: int, new: Check | None, *, is_host: bool = False) -> Peer:
         """Return the miner as a peer in round `number`. Needs an earlier check, or a `new` one of `tokens`."""
         checks = [each.check for each in self.judged] + ([new] if new else [])
         return Peer(
@@ -80,6 +81,7 @@ class StreamHistory:
             newest=checks[-1] if new or number <= self.fresh_until else None,
             unevenness=math.fsum(map(_unevenness, checks)) / len(checks),
             least_alignment=min(each.alignment for each in checks),
+            is_host=is_host,
         )
 
     def after(
@@ -137,13 +139,10 @@ def _compare(check: Check, tokens: int, peers: Sequence[Peer]) -> tuple[Judged, 
     enough = _NOISE
     least_alignment = 0.0
     if newest:
-        # More steps explain more drift, and so do the noisier batches of a smaller order.
-        drift = median_high(
-            (1 / max(each.cosine, _NOISE) - 1)
-            * _excess(check.steps, each.steps)
-            * math.sqrt(math.sqrt(_excess(size, tokens)))
-            for each, size in newest
-        )
+        drift = median_high(_drift(check, tokens, each, size) for each, size in newest)
+        # Newcomers have hardly left the broadcast weights, so several of them would make honest drift look large.
+        of_hosts = (_drift(check, tokens, each.newest, each.tokens) for each in peers if each.newest and each.is_host)
+        drift = max([drift, *of_hosts])
         usual = 1 / (1 + drift)
         # Honest drift varies more between checks if it is large, or lies in few directions.
         multiple = _DRIFT + 2 * drift + _SCATTER * unevenness
@@ -159,6 +158,16 @@ def _compare(check: Check, tokens: int, peers: Sequence[Peer]) -> tuple[Judged, 
     if enough >= _CLEAR and check.cosine < 2 * _NOISE:
         return judged, Finding.BLANK
     return judged, Finding.PASSED if judged.passed else Finding.SUSPICIOUS
+
+
+def _drift(check: Check, tokens: int, other: Check, other_tokens: int) -> float:
+    """Return the drift, 1 / cosine - 1, that another miner's check suggests for `check`; both come with their tokens.
+
+    More steps explain more drift, and so do the noisier batches of a smaller order.
+    """
+    by_steps = _excess(check.steps, other.steps)
+    by_size = math.sqrt(math.sqrt(_excess(other_tokens, tokens)))
+    return (1 / max(other.cosine, _NOISE) - 1) * by_steps * by_size
 
 
 def _excess(own: int, other: int) -> float:

@@ -26,7 +26,7 @@ from fedgpt2.validator.miners.membership import Membership, Rules
 __all__ = ["Knowledge", "read_rounds", "summary_after"]
 
 _EVERY = 100  # rounds between summaries
-_VERSION = (13, REVISION)  # raise the first number if the same rounds give another summary
+_VERSION = (14, REVISION)  # raise the first number if the same rounds give another summary
 
 
 class Knowledge(NamedTuple):
