@@ -44,6 +44,15 @@ async def test_a_streaming_round_gives_a_second_period_only_once(collect, steady
     assert [result.received is not None for result in results] == [True, True, admitted, False]
 
 
+@pytest.mark.parametrize(("next_period", "admitted"), [(3.0, True), (0.5, False)])
+async def test_an_overdue_miner_is_awaited_while_others_have_data(collect, steady_clock, next_period, admitted):  # noqa: F811
+    """In seeded group 137, the period fell to a half while a newcomer was late, and the host was idle."""
+    async with Miners(link(0), link(1), link(2, seconds=1.8)) as miners:
+        limit = {"brief": True, "usual": 3.0, "overdue": MINERS, "next_period": next_period}
+        results, _ = await collect(miners, deadline=FOREVER, **limit)
+    assert [result.received is not None for result in results] == [True, True, admitted]
+
+
 async def test_a_miner_that_keeps_missing_gets_no_overtime(collect, steady_clock):  # noqa: F811
     async with Miners(link(0), link(1), link(2, seconds=1.95)) as miners:
         results, _ = await collect(miners, deadline=FOREVER, brief=True, usual=1.6, overdue=MINERS, failing=MINERS)

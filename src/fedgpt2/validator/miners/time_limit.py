@@ -54,6 +54,7 @@ class WaitLimit:
     min_miners: int = 1  # that the next round needs in order to begin
     failing: Collection[Hotkey] = ()  # they missed their last order, and are not relied on; they get no overtime
     pause: float = 0.0  # the validator's seconds between two rounds
+    next_period: float = math.inf  # of the orders that streaming miners begin ahead, if it is shorter than `usual`
     last_round: float = 0.0  # its seconds, with the transfers; 0 if it had other miners
     on_trial: Collection[Hotkey] = ()  # the `failing` newcomers of a host, whose gradients may not cost it time
     lasting: bool = False  # whether the weights stay valid after the round, so that a download can outlast it
@@ -80,6 +81,7 @@ def wait_limit(
         min_miners=config.round.min_miners,
         failing=failing,
         pause=workload.pause,
+        next_period=plan.streaming.seconds if plan.streaming and plan.streaming.seconds < usual else math.inf,
         last_round=workload.seconds if roster.slots.keys() <= set(workload.current) else 0.0,
         on_trial=failing & roster.having(*NEWCOMERS) if roster.own else (),
         lasting=lasting,
@@ -197,7 +199,7 @@ class QuorumWait:
         if any(each.miner.hotkey not in self._limit.overdue for each in computing):
             return seconds
         overtime = 1.0 if all(each.miner.hotkey in self._limit.failing for each in computing) else OVERTIME
-        return min(seconds, self._lag() + max(overtime * period, _JITTER))
+        return min(seconds, self._lag() + max(overtime * min(period, self._limit.next_period), _JITTER))
 
     def _period(self) -> float:
         ends = [max(each.traffic.sent, each.traffic.received) for each in self._given]  # in duplex rounds, either
