@@ -66,6 +66,17 @@ def test_a_verdict_takes_back_what_was_credited_meanwhile(proven, bad, checks, m
     assert with_account_types(msgspec.json.decode(msgspec.json.encode(table), type=Table)) == table
 
 
+@pytest.mark.parametrize(("cosine", "is_suspicious"), [(0.83, False), (0.5, True)])
+def test_beside_exact_newcomers_a_miner_may_drift_as_much_as_the_host(cosine, is_suspicious):
+    """The cosines are those of seeded group 88."""
+    exact = {"cosine": 1.0, "coverage": 1.0}
+    table = Table()
+    for number in range(1, 7):
+        record = streaming_round(number, a={"cosine": cosine}, b=exact, c=exact, d={"cosine": 0.86})
+        table, _ = advance(table, replace(record, evidence=replace(record.evidence, hosts=("d",))))
+    assert (lines(table)["a"].total < 6 * TOKENS) == is_suspicious
+
+
 def test_a_repaired_miner_recovers_but_not_by_a_round_without_a_log(proven):
     table = streamed(proven, 20, a=BLANK)
     assert trust(streamed(table, 5, a={})) == TRUSTED
