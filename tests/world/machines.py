@@ -2,6 +2,7 @@
 
 import asyncio
 import contextvars
+import inspect
 import random
 import re
 import time
@@ -26,6 +27,7 @@ from fedgpt2.gradient.strategy import Exact, Result
 from fedgpt2.launch.local_miners import free_ports
 from fedgpt2.miner.program import run_miner
 from fedgpt2.observe.observer import Observer
+from fedgpt2.validator.run import directory
 from fedgpt2.validator.step.evaluation import Evaluation
 from tests.world.clock import Clock, VirtualLoop, Workers, spend
 from tests.world.hardware import FORWARD, Network, Resource, Site
@@ -60,6 +62,7 @@ def play(scene, folder, seed=0, log=None):
         (time, "monotonic", clock.monotonic),
         (Threads, "run", run_blocking),
         (random.SystemRandom, "randbytes", secret),
+        (directory, "_evaluation_key", inspect.unwrap(directory._evaluation_key)),  # the seed decides, not the folder
         (Exact, "_compute", partialmethod(_timed_gradient, Exact._compute)),
         (Evaluation, "loss_of", partialmethod(_timed_loss, Evaluation.loss_of)),
         (Evaluation, "factors", partialmethod(_timed_loss, Evaluation.factors)),
