@@ -369,6 +369,8 @@ def route_fp32() -> None:
     if "intel" in torch.cpu.get_capabilities().get("cpu_name", "").lower():
         return
     switch = torch.backends.mkldnn.matmul  # type: ignore[attr-defined]
+    if switch.fp32_precision == "bf16":  # the trial could change nothing
+        return
     before = switch.fp32_precision
     a = torch.randn(512, 512, generator=torch.Generator().manual_seed(0))
     exact = a.double() @ a.double()
