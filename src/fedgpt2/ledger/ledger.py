@@ -8,6 +8,7 @@ the file holds.
 Each method that writes does so in one transaction. All methods block on the disk, and may be called from any thread.
 """
 
+import contextlib
 import sqlite3
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -53,7 +54,10 @@ class Ledger:
         self._db = Database(path, reading=reading)
         self.statements = Statements(self._db)
         if not reading:
-            self._prepare()
+            with contextlib.ExitStack() as failing:
+                failing.callback(self.close)
+                self._prepare()
+                failing.pop_all()
 
     def reader(self) -> "Ledger":
         """Open a snapshot of the same file, for a thread that may outlive this object."""
