@@ -13,6 +13,7 @@ from fedgpt2.data.sources import corpus_for
 from fedgpt2.data.tokens import pack
 from fedgpt2.errors import PeerError, Reason
 from fedgpt2.link.blobs import Blob
+from fedgpt2.model.gpt2 import uniform_weights
 from fedgpt2.model.tokenizer.custom import CustomTokenizer
 from fedgpt2.model.tokenizer.ref import MOST_BYTES
 from fedgpt2.protocol.messages import Contribution, encode
@@ -50,7 +51,7 @@ def validator_with(miner, source, tokenizer, *, manifest_names=None):
 async def test_it_is_sent_once_and_golden(rig, source, tokenizer, own_text, golden):
     async with rig(text=own_text) as miner:
         validator, ext = validator_with(miner, source, tokenizer)
-        order = validator.order(ext=ext, n=2)
+        order = validator.order(ext=ext, n=2, weights=uniform_weights(validator.shape))  # random ones differ by CPU
         work, accepted = await validator.post(order)
         await validator.send(accepted)
         answer = await validator.answer(work)
