@@ -20,3 +20,4 @@ def _can_bind(host):
 
 
 needs_loopback_range = pytest.mark.skipif(not _can_bind("127.0.0.2"), reason="this system has only 127.0.0.1")
+needs_world = linux_only("the virtual clock of tests/world relies on a loopback that delivers at once")

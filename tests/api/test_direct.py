@@ -13,9 +13,12 @@ import pytest
 import torch
 
 import fedgpt2
+from fedgpt2.api.models import open_any
 from fedgpt2.api.settings import from_python
+from fedgpt2.api.train import programs_of
 from fedgpt2.cli.main import main
 from fedgpt2.config import Codec, Run, TrainConfig
+from fedgpt2.config.defaults import resolve
 from fedgpt2.config.direct import one_step_flags, why_checked
 from fedgpt2.errors import SetupError, UsageError
 from fedgpt2.launch.local_miners import free_ports
@@ -247,9 +250,17 @@ def test_a_host_whose_miner_cannot_start_goes_on_alone(train, tmp_path, words):
         ({"direct": "on", "ranking": {"audits": 2}}, 1),
     ],
 )
-def test_a_typed_setting_of_the_checks_lifts_their_budget(train, typed, budget):
-    run = train(rounds=1, **typed)
-    assert json.loads((run.path / "config.json").read_text())["settings"]["run"]["check_budget"] == budget
+def test_a_typed_setting_of_the_checks_lifts_their_budget(tmp_path, typed, budget):
+    config = from_python(TrainConfig(), None, typed | {"run": {"dir": tmp_path}, "device": "cpu"})
+    validator, _ = programs_of(config, ["cpu"])
+    assert resolve(validator).run.check_budget == budget
+
+
+@pytest.mark.federation
+def test_without_direct_rounds_its_own_miner_sends_gradients_and_each_step_is_tested(train):
+    run = train(rounds=2, direct="off")
+    assert [bool(record.gate and record.miners[0].admitted) for record in run.records()] == [True, True]
+    assert json.loads((run.path / "config.json").read_text())["settings"]["run"]["check_budget"] == 1
 
 
 @pytest.mark.parametrize(
@@ -296,3 +307,12 @@ def test_settings_that_shorten_the_rounds_are_named_once(train):
     (line,) = (line for line in lines if "only one step" in line)
     assert "--rounds and --checkpoint.every" in line
     assert one_step_flags(TrainConfig(tokens=1000)) == []
+
+
+def test_an_export_of_an_earlier_round_has_the_weights_of_that_round(train, tmp_path):
+    run = train(rounds=3, checkpoint={"every": 1, "keep": 3})
+    exported = fedgpt2.export(run.path, tmp_path / "out", round=2)
+    weights = open_any(exported.path).network.weights.flat
+    assert exported.round == 2
+    assert torch.equal(weights, run.load_model(2)[0].weights.flat)
+    assert not torch.equal(weights, last_weights(run))

@@ -16,11 +16,12 @@ from fedgpt2.optim.own_weights import OwnWeights
 from fedgpt2.protocol.messages import Assignment, Caps, Order
 from fedgpt2.types import ModelShape
 from fedgpt2.ways import way_of_order
-from tests.federation.test_streaming import STREAMING
 from tests.gpu import second_device
 from tests.gpu.federation import kinds
 from tests.gpu.isolated import isolated
 
+PLANNED = ("--data.windows", "auto", "--optimizer.batch", 128, "--run.eval_every", 100, "--ranking.tokens", "auto")
+STREAMING = (*PLANNED, "--optimizer.lr", 0.005, "--round.streaming", "on", "--model.preset", "1x1x8x16")
 SHAPE = ModelShape(2, 2, 64, 4, 700)  # the embedding has the same share as in `small`
 WINDOWS = np.random.default_rng(0).integers(0, 700, (2, 5), np.uint16)
 DIGEST = "0" * 64

@@ -9,8 +9,11 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 
 import fedgpt2
 from fedgpt2.data.corpus import Corpus
+from tests.platforms import needs_world
 from tests.references import plain
 from tests.world.machines import play
+
+pytestmark = needs_world
 
 STEPS = 12
 BATCH = len(plain.CONVERSATIONS) // 2 * plain.SEQ_LEN
@@ -67,7 +70,8 @@ async def lead(host, start, *, is_interrupted):
         await host.end()
         assert sum(record.tokens for record in host.records) < STEPS * BATCH
         start()
-    await host.wait()
+    await host.wait(10 * STEPS)
+    assert not host.runs, "the run does not end"
     return host.folder
 
 

@@ -7,8 +7,11 @@ from transformers import AutoModelForCausalLM
 import fedgpt2
 from fedgpt2.plan.planner import Plan
 from fedgpt2.protocol.round_record import PlanRecord, StreamRecord
+from tests.platforms import needs_world
 from tests.references import diloco, plain
 from tests.world.machines import play
+
+pytestmark = needs_world
 
 ROUNDS = 6
 SEQ_LEN = 16

@@ -5,9 +5,12 @@ from itertools import pairwise
 import pytest
 
 from fedgpt2.plan.checks import gate_tokens
+from tests.platforms import needs_world
 from tests.world import invariants
 from tests.world.groups import Fault, Friend, Group, run_group
 from tests.world.machines import kind_of
+
+pytestmark = needs_world
 
 
 def works(machine, record):

@@ -5,8 +5,11 @@ import pytest
 import fedgpt2
 from fedgpt2.errors import SetupError
 from fedgpt2.launch.local_miners import free_ports
+from tests.platforms import needs_world
 from tests.world import invariants
 from tests.world.test_groups import together, why_idle
+
+pytestmark = needs_world
 
 
 @pytest.mark.parametrize("honest_rounds", [0, 12])
