@@ -31,7 +31,7 @@ def small(tmp_path):
 
 async def test_a_simulation_runs_inside_an_event_loop_and_can_be_opened(small):
     assert asyncio.get_running_loop()
-    small["data"]["seq_len"] = 16
+    small["data"] |= {"seq_len": 16, "windows": 2}
     result = fedgpt2.run_simulation(miners=4, byzantine=1, attack="sign_flip", rounds=2, **small)
     run = fedgpt2.open_run(small["run"]["dir"])
     assert list(run.val_loss().values()) == result.val_loss

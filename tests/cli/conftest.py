@@ -9,6 +9,7 @@ from pathlib import Path
 import psutil
 import pytest
 
+from tests.federation.program import MAIN, Forked, start_server
 from tests.waiting import FOREVER, TIMEOUT
 
 SRC = Path(__file__).parents[2] / "src"
@@ -51,10 +52,14 @@ def running(folder: Path) -> list[psutil.Process]:
     return found
 
 
-@pytest.fixture(scope="session")
-def shown(tmp_path_factory: pytest.TempPathFactory) -> Shown:
+@pytest.fixture(scope="session", params=["small", pytest.param("as shipped", marks=pytest.mark.long)])
+def shown(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Shown:
     """A demo of six rounds: too few to learn, enough for every one of the hostile miner's lies."""
+    start_server()
     folder = tmp_path_factory.mktemp("demo") / "run"
-    with demo(folder, "--rounds", "6", "--seconds", str(FOREVER)) as child:
-        out, err = child.communicate(timeout=2 * TIMEOUT)  # some 60 s on two cores of their own
-    return Shown(folder, child.returncode, out, err)
+    argv = ["demo", "--run.dir", folder, "--rounds", 6, "--seconds", FOREVER]
+    child = Forked("demo", argv, folder.parent, {}, "tests.cli.small_demo:main" if request.param == "small" else MAIN)
+    try:
+        return Shown(folder, child.exit_code(2 * TIMEOUT), child.out, child.err)
+    finally:
+        child.kill()

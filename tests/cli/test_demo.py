@@ -148,7 +148,7 @@ def test_transformers_opens_the_export_and_agrees(
     tokenizer = AutoTokenizer.from_pretrained(exported)
     assert tokenizer(TEXT)["input_ids"] == encode(TEXT).tolist()
     assert tokenizer.decode(encode(TEXT).tolist()) == TEXT
-    assert tokenizer.model_max_length == 128
+    assert tokenizer.model_max_length == ours.shape.block_size
 
 
 def test_an_export_is_read_back_to_the_bit_and_evaluated(

@@ -103,7 +103,7 @@ def test_it_carries_the_rounds_of_a_simulation(words: Path, tmp_path: Path) -> N
 
 
 async def test_it_carries_the_rounds_of_real_miners_over_sockets(
-    words: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    words: Path, tmp_path: Path, preset: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for prepared in (validator_program, miner_program.hardware):  # the arithmetic of this process stays as it is
         monkeypatch.setattr(prepared, "prepare", lambda _device, _threads: torch.device("cpu"))
@@ -114,7 +114,7 @@ async def test_it_carries_the_rounds_of_real_miners_over_sockets(
         config = ValidatorConfig(
             wallet=Wallet(path=wallets),
             axons=Axons(addresses=ports),
-            model=Model(preset="tiny"),
+            model=Model(preset=preset),
             data=Data(source=f"text:{words}", cache=str(words.parent), max_slots=2, max_pages=1, windows=2, seq_len=16),
             codec=own,
             run=Run(dir=str(tmp_path / name), eval_every=3, eval_windows=4),

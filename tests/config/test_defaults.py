@@ -101,7 +101,7 @@ def test_a_simulation_counts_from_its_own_defaults():
 
 def test_a_new_run_says_it_on_stderr_and_a_resumed_one_does_not(tmp_path, capsys):
     settings = {"model": {"preset": "tiny"}, "codec": {"profile": "lan"}, "run": {"dir": tmp_path, "eval_windows": 1}}
-    settings["data"] = {"seq_len": 8}
+    settings["data"] = {"seq_len": 8, "windows": 2}
     fedgpt2.run_simulation(miners=1, rounds=1, **settings)
     new = capsys.readouterr()
     assert "--codec.profile lan also sets --codec.gradient int4" in new.err

@@ -66,9 +66,11 @@ def test_a_hotkey_that_others_can_read_is_reported(wallet):
 
 
 def test_an_encrypted_hotkey_is_refused(wallet):
-    theirs = BittensorWallet("miners", "M1", wallet.path)
-    theirs.create_new_hotkey(suppress=True, hotkey_password="known")  # noqa: S106
-    assert "encrypted" in refused(wallet)
+    """The file is the development key //Encrypted, with the password "known". Bittensor takes seconds to write one."""
+    file = Path(wallet.path, "miners", "hotkeys", "M1")
+    file.parent.mkdir(parents=True)
+    file.write_bytes(Path(__file__).with_name("encrypted.key").read_bytes())
+    assert "is encrypted" in refused(wallet)
 
 
 @pytest.mark.parametrize(

@@ -1,5 +1,8 @@
 """The archives of this folder, and the keys and flags with which their runs were made. README.md describes them."""
 
+import functools
+import io
+import lzma
 import tarfile
 from pathlib import Path
 
@@ -59,9 +62,14 @@ FIFTH_FLAGS = {
 def unpack(name, folder):
     """Unpack an archive into `folder`; returns its run directory."""
     stem = FIFTH if name in FIFTH_FLAGS else ARCHIVES[name]
-    with tarfile.open(HERE / f"{stem}.tar.xz") as archive:
+    with tarfile.open(fileobj=io.BytesIO(_decompressed(stem))) as archive:
         archive.extractall(folder, filter="data")
     return folder / name
+
+
+@functools.cache
+def _decompressed(stem):
+    return lzma.decompress((HERE / f"{stem}.tar.xz").read_bytes())
 
 
 def write_hotkey(wallets, wallet, name):
