@@ -1,20 +1,21 @@
 """Shapes and types in signatures are checked while testing: jaxtyping shapes by beartype; same examples every time."""
 
 import gc
+import hashlib
 import json
 import os
 import random
 import signal
 from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
 import torch
 from hypothesis import settings
+from hypothesis.internal.conjecture import providers
 
+from tests.guarded import GuardedCode
 from tests.signatures import check_signatures, forget_calls
-from tests.steady_clock import use_steady_clock
 from tests.waiting import TIMEOUT
 
 TESTS = Path(__file__).parent
@@ -40,6 +41,15 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:  # in the background of a 
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--guarded", action="store_true", help="require full coverage of the code that guards the wire")
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    if config.getoption("guarded"):
+        config.pluginmanager.register(GuardedCode(config))
+
+
 @pytest.hookimpl(optionalhook=True)
 def pytest_xdist_auto_num_workers() -> int:
     """Start a worker for each core, and one more because some tests wait; fewer if the memory is short."""
@@ -61,7 +71,13 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 def pytest_collection_finish() -> None:
     """Exempt what is imported by now from garbage collection, as our programs do."""
     gc.freeze()
+    gc.set_threshold(20_000)  # the usual 700 allocations cost several percent of the time
     gc.enable()
+
+
+def pytest_unconfigure() -> None:
+    """Spare the process a last garbage collection, which takes seconds."""
+    gc.freeze()
 
 
 @pytest.fixture(autouse=True, scope="module")
@@ -70,31 +86,65 @@ def _signatures_anew() -> None:
     forget_calls()
 
 
+@pytest.fixture(autouse=True, scope="module")
+def _leaks_show_at_once() -> Iterator[None]:
+    """An unclosed resource warns when it is collected. That must fail its own file, and not a later one by chance."""
+    yield
+    gc.collect()
+    gc.freeze()  # so that the next collection is quick
+
+
 settings.register_profile("suite", deadline=None, derandomize=True)  # a busy machine must not fail a property
 settings.load_profile("suite")
+# Hypothesis also draws the constants of the modules that are imported by then, which depends on the tests before.
+pytest.MonkeyPatch().setattr(providers, "is_local_module_file", lambda _path: False)
 
 
 @pytest.fixture(autouse=True, scope="session")
 def _arithmetic() -> None:
     """Compute as our programs do, but in one thread: the suite shares its machine, and sums then keep one order."""
-    from fedgpt2.model.hardware import route_fp32  # after the import hook is installed
+    from fedgpt2.model.hardware import keep_freed_memory, route_fp32  # after the import hook is installed
 
+    keep_freed_memory()
     route_fp32()
     torch.set_num_threads(1)
 
 
 @pytest.fixture(autouse=True, scope="session")
-def _sample_tokenised_once() -> None:
-    from tests.sample_text import remember_tokens  # after the import hook is installed
+def _prepared_process() -> None:
+    from tests.ports import use_own_ports  # after the import hook is installed
+    from tests.seeded import seed_secrets
+    from tests.shortcuts import take_shortcuts
 
-    remember_tokens()
+    take_shortcuts()
+    use_own_ports()
+    seed_secrets()
+
+
+@pytest.fixture(autouse=True)
+def _seeded_generators() -> None:
+    from tests.seeded import seed_generators
+
+    seed_generators()
 
 
 @pytest.fixture(autouse=True, scope="session")
-def _seeded_secrets() -> None:
-    from tests.seeded import seed_secrets  # after the import hook is installed
+def _own_home(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
+    """No test may find the user's wallets, or the caches of an earlier run of the tests."""
+    with pytest.MonkeyPatch.context() as patch:
+        own = tmp_path_factory.getbasetemp()
+        home = (own.parent if "PYTEST_XDIST_WORKER" in os.environ else own) / "home"  # the workers share its caches
+        home.mkdir(exist_ok=True)
+        patch.setenv("HOME", str(home))
+        patch.setattr("huggingface_hub.constants.HF_ASSETS_CACHE", str(home / ".cache" / "huggingface" / "assets"))
+        yield
 
-    seed_secrets()
+
+@pytest.fixture
+def tmp_path(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """An empty folder whose name depends on the test alone, because the keys in it follow from it (seeded.py)."""
+    digest = hashlib.sha256(request.node.nodeid.encode()).hexdigest()
+    return tmp_path_factory.mktemp(f"{request.node.originalname[:20]}-{digest[:10]}", numbered=False)
 
 
 @pytest.fixture
@@ -107,23 +157,37 @@ def preset(request: pytest.FixtureRequest) -> str:
     return "tiny" if marks & {"gpt2_vocabulary", "long"} else "2x2x16x64x300"
 
 
+@pytest.fixture(scope="session")
+def thread_counts() -> list[int]:
+    """The arguments of `torch.set_num_threads`. Each thread keeps its own number, so asking torch would miss some."""
+    counts = []
+    set_num_threads = torch.set_num_threads
+
+    def noting(count: int) -> None:
+        counts.append(count)
+        set_num_threads(count)
+
+    torch.set_num_threads = noting
+    return counts
+
+
 @pytest.fixture(autouse=True)
-def _one_thread_again() -> Iterator[None]:
+def _one_thread_again(thread_counts: list[int]) -> Iterator[None]:
     """A test that runs a program in this process must not leave that program's number of threads to later tests."""
     from fedgpt2.model.hardware import set_threads
 
     yield
-    # Each thread keeps its own number, so only a new one shows what a program in the background has set.
-    with ThreadPoolExecutor(1) as new:
-        inherited = new.submit(torch.get_num_threads).result()
-    if {inherited, torch.get_num_threads()} != {1}:
+    if any(count != 1 for count in thread_counts):
         set_threads(1)
+    thread_counts.clear()
 
 
 @pytest.fixture
-def steady_clock(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Pauses of the machine do not count for `time.monotonic` and the event loop; see steady_clock.py."""
-    use_steady_clock(monkeypatch)
+def virtual_clock(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Only waiting takes time, for `time.monotonic` and the event loop; see virtual_clock.py."""
+    from tests.virtual_clock import use_virtual_clock
+
+    use_virtual_clock(monkeypatch)
 
 
 @pytest.fixture(params=["eventually", pytest.param("in time", marks=pytest.mark.long)])

@@ -37,7 +37,6 @@ def _checked(typechecker, function):
     place = (function.__module__, function.__code__.co_firstlineno)
     checking = None
 
-    @functools.wraps(function)
     def call(*args, **kwargs):
         nonlocal checking
         if jaxtyping.config.jaxtyping_disable:
@@ -50,10 +49,15 @@ def _checked(typechecker, function):
         _passed.add(key)
         return result
 
-    return call
+    # A nested function is defined anew in each call of its owner, and nobody inspects it.
+    return call if "<locals>" in function.__qualname__ else functools.wraps(function)(call)
 
 
 def _kind(value):
-    if isinstance(value, _ARRAYS):
-        return type(value), value.shape, value.dtype
-    return type(value)
+    kind = type(value)
+    return (kind, value.shape, value.dtype) if _is_array(kind) else kind
+
+
+@functools.cache
+def _is_array(kind):
+    return issubclass(kind, _ARRAYS)

@@ -4,23 +4,17 @@ import ast
 import re
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 
-import fedgpt2
 from fedgpt2.codec import CODECS
 from fedgpt2.config import PRESETS
+from tests.sources import sources, trees
 
-PACKAGE = Path(fedgpt2.__file__).parent
 TENSOR_NAME = r"\b(wte|wpe|ln_[12f]|c_attn|c_proj|c_fc|lm_head)\b|[\"']h\.[{\d\"']"
 BLOCK_SIZE = r"n_embd\s*\*\*\s*2|\b12 \* (\w+\.n_|c\b)"
 GPT2_MODULE = r"model\.gpt2(_spec)? import (?!uniform_weights$)"  # `conformance` tests miners with a GPT-2
 PRECISION = re.compile("precision", re.IGNORECASE)  # of arithmetic, which has the same two names
-
-
-def sources(*but):
-    return [path for path in sorted(PACKAGE.rglob("*.py")) if path.relative_to(PACKAGE).parts[0] not in but]
 
 
 @pytest.mark.parametrize("pattern", [TENSOR_NAME, BLOCK_SIZE, GPT2_MODULE], ids=["names", "sizes", "imports"])
@@ -58,10 +52,11 @@ def decides_by_a_codecs_name(node):
 
 
 def test_nobody_decides_by_the_name_of_a_codec():
+    names = "|".join({"none", *(name.rstrip("0123456789") for name in CODECS.names)})
     found = [
         f"{path.name}: {ast.unparse(node)}"
-        for path in sources("compat")
-        for node in ast.walk(ast.parse(path.read_text()))
+        for path, tree in trees(sources("compat"), f"[\"']({names})")
+        for node in ast.walk(tree)
         if decides_by_a_codecs_name(node)
     ]
     assert found == []

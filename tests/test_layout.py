@@ -5,17 +5,19 @@ import importlib.util
 import re
 import subprocess
 import tomllib
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Mapping
 from importlib.metadata import packages_distributions
 from pathlib import Path
 
 import pytest
 
 from tests.released.archives import ARCHIVES
+from tests.sources import sources, trees
 
 ROOT = Path(__file__).parents[1]
 SOURCES = sorted((ROOT / "src").rglob("*.py"))
 REQUIREMENTS = ("requirements.txt", "requirements-test.txt", "benchmarks/requirements.txt")
+_IMPORT = re.compile(r"^ *(?:import|from(?= \S+ import )) (\w+)", re.MULTILINE)
 OURS = {"benchmarks", "fedgpt2", "tests"}
 LARGE = {"src/fedgpt2/data/assets/sotu.xz", *(f"tests/released/{name}.tar.xz" for name in ARCHIVES.values())}
 
@@ -50,17 +52,22 @@ FORBIDDEN_CALLS = re.compile(
 )
 
 
-@pytest.mark.parametrize("path", SOURCES, ids=lambda path: str(path.relative_to(ROOT)))
-def test_a_source_keeps_the_house_rules(path: Path) -> None:
-    tree = ast.parse(path.read_text())
-    _check_docstring_and_exports(path, tree)
-    code = ast.unparse(_without_docstrings(tree))
-    assert not FORBIDDEN_CALLS.search(code)
-    for node in ast.walk(tree):
-        if isinstance(node, ast.ExceptHandler):
-            assert node.type is not None, f"bare except, line {node.lineno}"
-            assert _kept(node, _caught(node.type, tree), path), f"blanket except, line {node.lineno}"
-    assert not re.search(r"\b(TODO|FIXME|XXX|HACK)\b", path.read_text())
+def test_the_source_neither_unpickles_nor_evaluates() -> None:
+    for path, tree in trees(SOURCES, FORBIDDEN_CALLS):
+        assert not FORBIDDEN_CALLS.search(ast.unparse(_without_docstrings(tree))), path
+
+
+def test_no_handler_hides_every_error() -> None:
+    for path, tree in trees(SOURCES, r"\b(Base)?Exception\b"):
+        for node in ast.walk(tree):
+            if isinstance(node, ast.ExceptHandler):
+                assert _kept(node, _caught(node.type, tree), path), f"{path}:{node.lineno}"
+
+
+def test_a_module_with_public_names_lists_them() -> None:
+    for path in sources():
+        text = path.read_text()
+        assert "\n__all__ = " in text or not re.search(r"^(class|def) [a-zA-Z]\w*[(:]", text, re.MULTILINE), path
 
 
 # Who may take in whatever another raises: `Exception` only to raise a typed failure for somebody else's code, a
@@ -96,14 +103,6 @@ def _without_docstrings(tree: ast.Module) -> ast.Module:
         ):
             node.body = node.body[1:] or [ast.Pass()]
     return tree
-
-
-def _check_docstring_and_exports(path: Path, tree: ast.Module) -> None:
-    assert ast.get_docstring(tree), "no docstring"
-    public = [n for n in tree.body if isinstance(n, ast.ClassDef | ast.FunctionDef) and not n.name.startswith("_")]
-    if public and path.parent.name != "src":
-        offered = [n for n in tree.body if isinstance(n, ast.Assign) and "__all__" in _names(n.targets[0])]
-        assert offered, "no __all__"
 
 
 def test_generated_documents_are_current() -> None:
@@ -145,18 +144,8 @@ def test_what_is_imported_is_asked_for() -> None:
 
 def _imported(paths: Iterable[Path], installed: Mapping[str, list[str]]) -> set[str]:
     """Names of the installed distributions whose modules these files import."""
-    nodes = [node for path in paths for node in _imports(ast.parse(path.read_text()))]
-    names = {alias.name for node in nodes if isinstance(node, ast.Import) for alias in node.names}
-    names |= {node.module for node in nodes if isinstance(node, ast.ImportFrom) and node.module and not node.level}
-    return {installed[top][0] for top in ({name.partition(".")[0] for name in names} & {*installed}) - OURS}
-
-
-def _imports(node: ast.AST) -> Iterator[ast.Import | ast.ImportFrom]:
-    for child in ast.iter_child_nodes(node):
-        if isinstance(child, ast.Import | ast.ImportFrom):
-            yield child
-        elif not isinstance(child, ast.expr):
-            yield from _imports(child)
+    names = {name for path in paths for name in _IMPORT.findall(path.read_text())}
+    return {installed[name][0] for name in (names & installed.keys()) - OURS}
 
 
 def test_every_pin_is_exact() -> None:

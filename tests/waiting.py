@@ -2,7 +2,7 @@
 
 A test waits for a condition, with `TIMEOUT` as its limit. To show that a program does not wait for something, let that
 thing take `FOREVER`. For a time that users are promised, ask the fixture `promised` of conftest.py. For a time limit of
-the code under test that is below a second, use steady_clock.py.
+the code under test that is below a second, use virtual_clock.py.
 """
 
 __all__ = ["FOREVER", "TIMEOUT"]

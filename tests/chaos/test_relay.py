@@ -12,7 +12,7 @@ from fedgpt2.chaos.relay import Relay
 from fedgpt2.launch.local_miners import free_ports
 from tests.waiting import TIMEOUT
 
-pytestmark = pytest.mark.usefixtures("steady_clock")
+pytestmark = pytest.mark.usefixtures("virtual_clock")
 
 SHORT = 0.2  # seconds; bytes that have not arrived by then are held back
 

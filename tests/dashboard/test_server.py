@@ -28,7 +28,7 @@ from fedgpt2.types import Hotkey
 from tests.named import ADA, NAMES, RIVAL, is_harmless
 from tests.records import miner_record, round_record
 
-pytestmark = pytest.mark.usefixtures("steady_clock")
+pytestmark = pytest.mark.usefixtures("virtual_clock")
 
 
 @pytest.fixture

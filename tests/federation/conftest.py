@@ -28,6 +28,7 @@ def shared(tmp_path_factory, corpus):
     """The federation of the session: its wallets serve every test, so that miners always meet the same validator."""
     start_server()
     federation = Federation(tmp_path_factory.mktemp("shared"), corpus)
+    (federation.folder / ".cache").mkdir()
     yield federation
     federation.close()
 
@@ -55,7 +56,8 @@ def _has_last_receipt(miner):
 
 @pytest.fixture
 def federation(tmp_path, corpus, shared, preset):
-    """A federation of this test's own, with the session's wallets."""
+    """A federation of this test's own, with the session's wallets and its cache of tokenised text."""
+    (tmp_path / ".cache").symlink_to(shared.folder / ".cache")
     own = Federation(tmp_path, corpus, shared.wallets, preset)
     yield own
     own.close()

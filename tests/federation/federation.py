@@ -106,7 +106,7 @@ class Federation:
     def same_key(self, *runs):
         """Give new runs one secret key. It draws the audits and the text of the loss gate, which decide the steps."""
         for run in runs:
-            (self.folder / run).mkdir()
+            (self.folder / run).mkdir(parents=True)
             (self.folder / run / "evaluation.key").write_text("ab" * 32)
 
     def common(self):

@@ -1,14 +1,17 @@
 """Imported by the server process that programs are forked from, so that they inherit what each would compute anew."""
 
 import gc
+from itertools import chain
 
 import torch
 
+from fedgpt2.data.sample import SampleSource
 from fedgpt2.ledger.run_info import package_versions
 from fedgpt2.model.hardware import native_precision, route_fp32
 from fedgpt2.model.tokenizer.gpt2 import GPT2_TOKENIZER
-from tests.sample_text import documents, remember_tokens
-from tests.seeded import seed_secrets
+from tests.ports import use_own_ports
+from tests.seeded import seed_generators, seed_secrets
+from tests.shortcuts import take_shortcuts
 
 torch.set_num_threads(1)  # OpenMP's threads would not survive a fork
 untouched = torch.backends.mkldnn.matmul.fp32_precision
@@ -16,8 +19,11 @@ route_fp32()
 native_precision(torch.device("cpu"))
 torch.backends.mkldnn.matmul.fp32_precision = untouched
 
-remember_tokens()
+take_shortcuts()
+use_own_ports()
 seed_secrets()
-GPT2_TOKENIZER.encode_each(list(documents()))
+seed_generators()
+for document in chain.from_iterable(SampleSource.load().texts.values()):
+    GPT2_TOKENIZER.encode_each([document])
 package_versions()
 gc.freeze()  # or a child's first collection would visit, and so copy, all that it has inherited

@@ -44,6 +44,7 @@ _FORKS.set_forkserver_preload(
         "fedgpt2.gradient.registry",
         "fedgpt2.model.backprop",
         "fedgpt2.model.gpt2",
+        "hypothesis",
         "pytest",
         "torch.distributed.tensor",  # torch imports it, for seconds, when it meets a tensor of the emulated GPU
         "uvloop",

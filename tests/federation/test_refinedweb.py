@@ -26,6 +26,12 @@ SEQ_LEN = 64  # what tiny reads
 NOWHERE = "http://127.0.0.1:9"
 
 
+@pytest.fixture(autouse=True)
+def _own_cache(federation):
+    """These tests watch what is downloaded."""
+    (federation.folder / ".cache").unlink()
+
+
 def flags():
     return [word for name, value in SETTINGS.items() for word in (f"--data.{name}", value)]
 
@@ -55,7 +61,7 @@ def start(federation, endpoint, name, argv):
 
 
 def wait_for_requests(hub, count, *programs):
-    wait_until(lambda: len(hub.requests) >= count, f"{count} requests", programs, 60)
+    wait_until(lambda: len(hub.requests) >= count, f"{count} requests", programs)
 
 
 def test_a_run_learns_from_the_hub_and_its_miners_are_paid(federation, serve):  # noqa: F811

@@ -2,7 +2,8 @@
 
 import pytest
 
-from .federation import free_port
+from fedgpt2.launch.local_miners import free_ports
+
 from .program import Spawned
 
 
@@ -35,7 +36,8 @@ def test_the_founding_commands_in_either_order(federation):
     """As in README, on a CPU, on the embedded text, as people start them: a miner before the validator, one after."""
     here = ("--device", "cpu", "--data.source", "sample", "--model.preset", federation.preset)
     common = ("--wallet.path", federation.folder / "wallets", "--run.threads", 1)
-    ports = [free_port(), free_port()]
+    ports = free_ports(2)
+    federation.same_key("runs/default")
 
     def miner(number):
         key = ("--wallet.name", "miners", "--wallet.hotkey", f"M{number}", "--axon.port", ports[number - 1])

@@ -42,9 +42,9 @@ def pytest_asyncio_loop_factories(config, item):
 
 
 @pytest.fixture(autouse=True)
-def _long_limits_without_a_steady_clock(request, monkeypatch):
+def _long_limits_without_a_virtual_clock(request, monkeypatch):
     """A pause of the machine would use up the short `LIMITS`."""
-    if "steady_clock" not in request.fixturenames:
+    if "virtual_clock" not in request.fixturenames:
         monkeypatch.setitem(globals(), "LIMITS", replace(LIMITS, request_seconds=TIMEOUT, progress_seconds=TIMEOUT))
 
 

@@ -14,7 +14,7 @@ from fedgpt2.protocol.messages import Accepted, Failure, Lack, LocalSteps, WorkS
 
 from .orders import CONNECTED, LIMITS, MINER, OTHER, STATE, collect, contribution, gradient, issue
 
-pytestmark = pytest.mark.usefixtures("steady_clock")
+pytestmark = pytest.mark.usefixtures("virtual_clock")
 
 CUT = NetworkError(Reason.CUT_OFF, "cut")
 GONE = NetworkError(Reason.UNREACHABLE, "connection refused")

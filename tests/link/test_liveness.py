@@ -26,7 +26,7 @@ from tests.link.orders import CONNECTED, MINER, VALIDATOR, issue
 from tests.validator.conftest import ScriptedLink, answer
 from tests.waiting import FOREVER
 
-pytestmark = pytest.mark.usefixtures("steady_clock")
+pytestmark = pytest.mark.usefixtures("virtual_clock")
 
 
 async def round_with(friend, deadline):

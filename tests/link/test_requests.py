@@ -21,7 +21,7 @@ from fedgpt2.link.http_server import _Connection
 from fedgpt2.protocol.messages import Accepted, Info, RefusalBody, encode
 from tests.link.conftest import LIMITS, WORK_ID, make_blob, make_incoming, request_head, signer
 
-pytestmark = pytest.mark.usefixtures("steady_clock")
+pytestmark = pytest.mark.usefixtures("virtual_clock")
 
 MESSAGE = signer(1).seal("order", RefusalBody(reason="any message will do"))
 

@@ -10,7 +10,7 @@ from aiohttp import web
 from fedgpt2.errors import PortInUseError, SetupError
 from fedgpt2.link.http_server import Server
 
-pytestmark = pytest.mark.usefixtures("steady_clock")
+pytestmark = pytest.mark.usefixtures("virtual_clock")
 
 
 async def test_port_zero_takes_a_free_port(axon, connect):

@@ -11,7 +11,7 @@ from fedgpt2.link.blobs import Blob, Incoming
 from fedgpt2.protocol.messages import RefusalBody
 from tests.link.conftest import LIMITS, make_blob, make_incoming, request_head, signer
 
-pytestmark = pytest.mark.usefixtures("steady_clock")
+pytestmark = pytest.mark.usefixtures("virtual_clock")
 
 FLOATS = 1_000_000  # 4 MB: more than the buffers on the way hold
 ORDER = signer(1).seal("order", RefusalBody(reason="any message will do"))

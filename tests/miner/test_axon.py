@@ -16,7 +16,7 @@ from fedgpt2.miner.service import Miner
 from fedgpt2.protocol.messages import encode
 from tests.waiting import TIMEOUT
 
-pytestmark = pytest.mark.usefixtures("steady_clock")
+pytestmark = pytest.mark.usefixtures("virtual_clock")
 
 WORK = "/v1/work/" + "ab" * 32
 BLOB = "/v1/blobs/" + "0" * 64

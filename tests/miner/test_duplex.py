@@ -196,7 +196,7 @@ async def test_after_a_wrong_update_the_miner_asks_for_the_complete_weights(afte
         assert (await run.validator.answer(work)).parent == third.parent
 
 
-async def test_the_turn_lasts_until_the_update_has_arrived(after_round_one, steady_clock):
+async def test_the_turn_lasts_until_the_update_has_arrived(after_round_one, virtual_clock):
     async with after_round_one() as run:
         accepted = await run.overtake(run.next(2))
         other = run.running.validator(run_id="cd" * 32)

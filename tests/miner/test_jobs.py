@@ -34,7 +34,7 @@ from tests.waiting import TIMEOUT
 
 from .conftest import CPU, DATA, EXACT, SHAPE, Validator
 
-pytestmark = pytest.mark.usefixtures("steady_clock")
+pytestmark = pytest.mark.usefixtures("virtual_clock")
 
 
 @pytest.fixture(autouse=True)
@@ -58,7 +58,7 @@ class Slow:
             if self.obedient and stop.wait(0.01):
                 self.stopped += 1
                 raise Refused(Reason.CANCELLED, "the gradient was called off")
-            time.sleep(0.01)
+            self.let_go.wait(0.01)
         return EXACT(model, windows, out=out, stop=threading.Event())
 
 
@@ -299,9 +299,9 @@ async def test_cancel_ends_a_computation_at_once(rig, slow, promised):
         order = validator.order()
         work = await validator.ask(order)
         await started(slow)
-        begin = time.monotonic()
+        begin = time.perf_counter()
         await validator.client.cancel(work)
-        assert time.monotonic() - begin < promised(1)
+        assert time.perf_counter() - begin < promised(1)
         assert slow.stopped == 1
         await refused(validator.client.wait(work, 0), Reason.UNKNOWN_WORK)
         slow.let_go.set()
@@ -338,10 +338,10 @@ async def test_a_real_computation_is_cancelled_within_a_block(rig, source, signe
         validator.corpus = corpus
         order = validator.order(n=32)
         work = await validator.ask(order)
-        await asyncio.sleep(0.3)
-        begin = time.monotonic()
+        await asyncio.to_thread(time.sleep, 0.3)  # the virtual clock would wait for the end of the computation
+        begin = time.perf_counter()
         await validator.client.cancel(work)
-        assert time.monotonic() - begin < 2
+        assert time.perf_counter() - begin < 2
 
 
 async def test_a_computation_that_does_not_stop_keeps_the_miner_busy(rig, monkeypatch):
@@ -394,10 +394,10 @@ async def test_a_plugin_that_never_returns_does_not_keep_the_miner_busy(rig, pro
         assert (await validator.answer(late)).reason == "late"
         work = await validator.ask(validator.order(1))
         await asyncio.sleep(0.1)
-        began = time.monotonic()
+        began = time.perf_counter()
         await validator.client.cancel(work)
         await miner.validator(2).post(miner.validator(2).order(0))
-        assert time.monotonic() - began < promised(5)
+        assert time.perf_counter() - began < promised(5)
 
 
 def test_a_computation_that_does_not_stop_does_not_hold_up_the_exit(rig, monkeypatch):

@@ -10,7 +10,7 @@ from aiohttp import ClientSession
 from fedgpt2.link.base import USER_AGENT
 from fedgpt2.protocol.messages import Info, encode
 
-pytestmark = pytest.mark.usefixtures("steady_clock")
+pytestmark = pytest.mark.usefixtures("virtual_clock")
 
 REQUIRED = set(Info.__struct_fields__) - {"ext"}
 

@@ -15,7 +15,7 @@ from tests.waiting import TIMEOUT
 
 from .test_jobs import refused, slow, started  # noqa: F401
 
-pytestmark = pytest.mark.usefixtures("steady_clock")
+pytestmark = pytest.mark.usefixtures("virtual_clock")
 
 
 def offer(validator, order):

@@ -10,7 +10,7 @@ from tests.waiting import TIMEOUT
 
 from .conftest import EXACT
 
-pytestmark = pytest.mark.usefixtures("steady_clock")
+pytestmark = pytest.mark.usefixtures("virtual_clock")
 
 
 def order(validator, number, names, round=1, **changes):

@@ -63,7 +63,7 @@ def test_a_library_prints_under_its_lock_while_a_redraw_waits_for_that_lock(term
     assert terminal.getvalue().count("closed in a redraw\n") == 1
 
 
-def test_nested_bars_take_one_line_and_swallow_no_message(terminal, steady_clock):
+def test_nested_bars_take_one_line_and_swallow_no_message(terminal, virtual_clock):
     stream = CapturedStream(terminal)
     options = {"total": 50, "file": stream, "mininterval": 0}
     plain_tqdm = tqdm.__base__  # which no variable of the hub turns off

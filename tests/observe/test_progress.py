@@ -36,7 +36,7 @@ async def said(monkeypatch: pytest.MonkeyPatch, *phases: Phase | None) -> list[s
     return lines
 
 
-@pytest.mark.usefixtures("steady_clock")
+@pytest.mark.usefixtures("virtual_clock")
 async def test_a_long_start_is_said_until_it_ends(monkeypatch: pytest.MonkeyPatch) -> None:
     lines: list[str] = []
     monkeypatch.setattr(text, "_PAUSE", 0.01)

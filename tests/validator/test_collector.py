@@ -21,7 +21,7 @@ from fedgpt2.validator.miners.time_limit import WaitLimit
 
 from .conftest import MINERS, SIGNER, answer, order_book, receipt_for
 
-pytestmark = pytest.mark.usefixtures("steady_clock")
+pytestmark = pytest.mark.usefixtures("virtual_clock")
 
 REFUSED = NetworkError(Reason.UNREACHABLE, "connection refused")
 

@@ -21,7 +21,7 @@ from tests.waiting import TIMEOUT
 
 from .conftest import MINERS, SIGNER, order_book, receipt_for
 
-pytestmark = pytest.mark.usefixtures("steady_clock")
+pytestmark = pytest.mark.usefixtures("virtual_clock")
 
 REFUSED = NetworkError(Reason.UNREACHABLE, "connection refused")
 

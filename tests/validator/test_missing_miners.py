@@ -38,14 +38,14 @@ async def test_of_four_miners_the_operators_own_count_as_honest(running, config,
 
 
 @pytest.mark.parametrize(("overdue", "admitted"), [((), True), (MINERS[2:], False)])
-async def test_a_streaming_round_gives_a_second_period_only_once(collect, steady_clock, overdue, admitted):  # noqa: F811
+async def test_a_streaming_round_gives_a_second_period_only_once(collect, virtual_clock, overdue, admitted):  # noqa: F811
     async with Miners(link(0), link(1), link(2, seconds=1.3), link(3, seconds=FOREVER)) as miners:
         results, _ = await collect(miners, deadline=FOREVER, brief=True, usual=0.7, overdue=overdue)
     assert [result.received is not None for result in results] == [True, True, admitted, False]
 
 
 @pytest.mark.parametrize(("next_period", "admitted"), [(3.0, True), (0.5, False)])
-async def test_an_overdue_miner_is_awaited_while_others_have_data(collect, steady_clock, next_period, admitted):  # noqa: F811
+async def test_an_overdue_miner_is_awaited_while_others_have_data(collect, virtual_clock, next_period, admitted):  # noqa: F811
     """In seeded group 137, the period fell to a half while a newcomer was late, and the host was idle."""
     async with Miners(link(0), link(1), link(2, seconds=1.8)) as miners:
         limit = {"brief": True, "usual": 3.0, "overdue": MINERS, "next_period": next_period}
@@ -53,7 +53,7 @@ async def test_an_overdue_miner_is_awaited_while_others_have_data(collect, stead
     assert [result.received is not None for result in results] == [True, True, admitted]
 
 
-async def test_a_miner_that_keeps_missing_gets_no_overtime(collect, steady_clock):  # noqa: F811
+async def test_a_miner_that_keeps_missing_gets_no_overtime(collect, virtual_clock):  # noqa: F811
     async with Miners(link(0), link(1), link(2, seconds=1.95)) as miners:
         results, _ = await collect(miners, deadline=FOREVER, brief=True, usual=1.6, overdue=MINERS, failing=MINERS)
     assert [result.received is not None for result in results] == [True, True, False]
@@ -84,7 +84,7 @@ class WatchedLink:
     ],
     ids=["slow", "silent", "returning", "downloading"],
 )
-async def test_only_a_slow_miner_may_keep_the_others_idle(collect, steady_clock, silent_rounds, limit, admitted):  # noqa: F811
+async def test_only_a_slow_miner_may_keep_the_others_idle(collect, virtual_clock, silent_rounds, limit, admitted):  # noqa: F811
     async with Miners(link(0), link(1), WatchedLink(1.6, silent_rounds)) as miners:
         results, _ = await collect(miners, deadline=FOREVER, brief=True, **limit)
     assert (results[-1].received is not None) == admitted

@@ -34,7 +34,7 @@ from fedgpt2.validator.round import run_whole_round
 
 from .conftest import SIGNER, order_book, with_settings
 
-pytestmark = pytest.mark.usefixtures("steady_clock")
+pytestmark = pytest.mark.usefixtures("virtual_clock")
 
 CPU = torch.device("cpu")
 DIALLED, POSTED = (Signer(Keypair.create_from_uri(f"//{name}")) for name in ("Dialled", "Posted"))

@@ -3,18 +3,15 @@
 import ast
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 
-import fedgpt2
 from fedgpt2.config import Codec, Optimizer, Round, ValidatorConfig
 from fedgpt2.protocol.round_record import PlanRecord, TransferRecord
 from fedgpt2.ways import way_of
+from tests.sources import sources, trees
 from tests.waiting import TIMEOUT
 
-PACKAGE = Path(fedgpt2.__file__).parent
-# The settings and the messages declare the fields, `compat` is frozen, and `conformance` tests each part of the wire.
 MAY_KNOW = ("ways", "config", "protocol", "compat", "conformance")
 # Attributes that tell the way, with the objects on which the same word means something else: a miner's state and its
 # work between orders, a field that is copied into an order, and the amounts in the planner's records.
@@ -76,6 +73,6 @@ def test_a_test_for_the_way_is_recognised(code):
 
 
 def test_no_other_file_tests_for_a_way():
-    files = [path for path in PACKAGE.rglob("*.py") if path.relative_to(PACKAGE).parts[0] not in MAY_KNOW]
-    nodes = ((path, node) for path in files for node in ast.walk(ast.parse(path.read_text())))
+    words = rf"\.({'|'.join(TELLING)})\b|fedgpt2\.ways\.|LOCAL_STEPS|LocalSteps|WAYS"
+    nodes = ((path, node) for path, tree in trees(sources(*MAY_KNOW), words) for node in ast.walk(tree))
     assert [f"{path}:{node.lineno}" for path, node in nodes if tells_the_way(node)] == []

@@ -10,7 +10,7 @@ from tests.chain.fake_chain import NETUID, FakeChain
 
 from .conftest import Node, at_round, until
 
-pytestmark = pytest.mark.usefixtures("steady_clock")
+pytestmark = pytest.mark.usefixtures("virtual_clock")
 
 
 def subnet_of(*nodes):

@@ -10,7 +10,7 @@ from fedgpt2.followers.takeover.roles import election_for, group_of
 
 from .conftest import Node, at_round, until
 
-pytestmark = pytest.mark.usefixtures("steady_clock")
+pytestmark = pytest.mark.usefixtures("virtual_clock")
 
 SHORT = {"lease": 0.4}
 
