@@ -1,9 +1,13 @@
-"""Marks for tests that need what only some systems have."""
+"""Marks and arguments for tests that need what only some systems have."""
 
 import socket
 import sys
+import tarfile
 
 import pytest
+
+# Arguments for unpacking an archive: Python 3.12 warns without a filter, and 3.11.3 and earlier have none.
+TAR_FILTER = {"filter": "data"} if hasattr(tarfile, "data_filter") else {}
 
 
 def linux_only(reason):

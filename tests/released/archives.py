@@ -8,6 +8,8 @@ from pathlib import Path
 
 from bittensor import sp_core
 
+from tests.platforms import TAR_FILTER
+
 HERE = Path(__file__).parent
 FOURTH = "38efb05-runs"
 FIFTH = "8fc1136-runs"
@@ -63,7 +65,7 @@ def unpack(name, folder):
     """Unpack an archive into `folder`; returns its run directory."""
     stem = FIFTH if name in FIFTH_FLAGS else ARCHIVES[name]
     with tarfile.open(fileobj=io.BytesIO(_decompressed(stem))) as archive:
-        archive.extractall(folder, filter="data")
+        archive.extractall(folder, **TAR_FILTER)  # noqa: S202  (our own archive)
     return folder / name
 
 

@@ -9,6 +9,7 @@ import pytest
 import fedgpt2
 from fedgpt2.data.pages import Manifest, read_manifest
 from fedgpt2.data.sources import corpus_for, open_corpus
+from tests.platforms import TAR_FILTER
 
 from .make_conversations import ARCHIVE, DATA, TEMPLATES
 from .make_texts import SEED, SEQ_LEN, tokens_digest
@@ -17,7 +18,7 @@ from .make_texts import SEED, SEQ_LEN, tokens_digest
 @pytest.fixture(autouse=True)
 def unpacked(tmp_path, monkeypatch):
     with tarfile.open(ARCHIVE) as archive:
-        archive.extractall(tmp_path, filter="data")
+        archive.extractall(tmp_path, **TAR_FILTER)  # noqa: S202  (our own archive)
     monkeypatch.chdir(tmp_path)
 
 

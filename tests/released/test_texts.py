@@ -6,6 +6,7 @@ import pytest
 
 from fedgpt2.data.pages import Manifest
 from fedgpt2.data.sources import check_source, corpus_for, open_corpus
+from tests.platforms import TAR_FILTER
 
 from .make_texts import ARCHIVE, SEED, SEQ_LEN, settings_of, tokens_digest
 
@@ -17,7 +18,7 @@ WRONG = {"book": 1, "story": 2, "prompts": 2, "joined": 2, "turns": 2, "titles":
 def texts(tmp_path_factory):
     folder = tmp_path_factory.mktemp("released")
     with tarfile.open(ARCHIVE) as archive:
-        archive.extractall(folder, filter="data")
+        archive.extractall(folder, **TAR_FILTER)  # noqa: S202  (our own archive)
     return folder / "texts"
 
 
