@@ -14,6 +14,7 @@ import pyarrow.parquet as pq
 import pytest
 
 from fedgpt2.errors import CorpusError, UsageError
+from tests.platforms import TAR_FILTER
 
 from .hub import LoopbackHub
 from .writers import arrow, documents_of, has_tokens_of, json_lines, lines, opened, parquet, save, table
@@ -181,7 +182,7 @@ def test_archives_are_unpacked(tmp_path):
         tar.add(save(tmp_path / "a.jsonl", content), "a.jsonl")
     for name in ("a.zip", "a.tar.gz"):
         refusal(tmp_path / name, tmp_path, "unpack it")
-        shutil.unpack_archive(tmp_path / name, tmp_path / name[2:], **{"filter": "data"} if "tar" in name else {})
+        shutil.unpack_archive(tmp_path / name, tmp_path / name[2:], **TAR_FILTER if "tar" in name else {})
         assert has_tokens_of(opened(tmp_path / name[2:], tmp_path), PLAIN)
 
 
