@@ -14,6 +14,7 @@ from tests.api.test_join import until
 from tests.documents import ROOT, blocks
 from tests.families.chat_model import TEMPLATE, write_conversations
 from tests.families.models import save_model
+from tests.platforms import TAR_FILTER
 
 import fedgpt2
 from fedgpt2.cli.main import main
@@ -42,7 +43,7 @@ def repository(tmp_path_factory):
     download = ["download", "--no-deps", "--no-binary", BINDINGS, "--dest", folder, f"{BINDINGS}=={VERSION}"]
     subprocess.run([sys.executable, "-m", "pip", *download], check=True)
     with tarfile.open(folder / f"{BINDINGS}-{VERSION}.tar.gz") as archive:
-        archive.extractall(folder, filter="data")
+        archive.extractall(folder, **TAR_FILTER)  # noqa: S202
     return folder / f"{BINDINGS}-{VERSION}" / "vendor" / "llama.cpp"
 
 
