@@ -15,6 +15,7 @@ from pathlib import Path
 import pytest
 from tests.federation.federation import Federation, free_port, write_corpus
 from tests.federation.program import Spawned, wait_until
+from tests.platforms import TAR_FILTER
 
 from fedgpt2.config import Wallet
 from fedgpt2.identity.wallet import open_hotkey
@@ -41,7 +42,7 @@ def sources(tmp_path_factory):
         archive = subprocess.run(["git", "archive", release, "src"], cwd=ROOT, stdout=subprocess.PIPE, check=True)
         folder = tmp_path_factory.mktemp(release)
         with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as files:
-            files.extractall(folder, filter="data")
+            files.extractall(folder, **TAR_FILTER)  # noqa: S202
         found[release] = folder / "src"
     return found
 
@@ -274,7 +275,8 @@ def test_a_miner_and_a_follower_of_the_fifth_release_take_part_in_shuffled_epoch
 
     rows = peers.rows()
     assert all("deal" in row for row in rows)
-    assert ("streaming" in rows[-1]["plan"]) == (streaming == "on")
+    fragments = [row["plan"].get("streaming", {}).get("fragments") for row in rows[-2:]]
+    assert fragments == ([6, 1] if streaming == "on" else [None, None])
     assert [miner["status"] for miner in rows[-1]["miners"]] == ["admitted"] * 2
     assert all(miner["work"]["total"] > 0 for miner in rows[-1]["miners"])
     assert [row["model"] for row in peers.rows("copy")] == [row["model"] for row in rows]

@@ -5,7 +5,6 @@ from dataclasses import replace
 from statistics import median
 
 import pytest
-from msgspec import UNSET
 
 import fedgpt2
 from fedgpt2.cli.main import main
@@ -14,7 +13,7 @@ from fedgpt2.config.defaults import resolve
 from fedgpt2.errors import UsageError
 from fedgpt2.plan.batch import Overheads
 from fedgpt2.plan.choice import Candidate, Forecaster, choose
-from fedgpt2.plan.forecast import Machine, outer_step, speculation_estimate
+from fedgpt2.plan.forecast import Machine, speculation_estimate
 from fedgpt2.plan.schedule import round_tokens
 from fedgpt2.validator.miners.choosing import forecast_of, run_of
 
@@ -66,7 +65,9 @@ def test_slower_links_get_fewer_bits_or_longer_rounds():
 
 def test_the_choice_does_not_depend_on_the_size_if_links_and_speeds_keep_their_ratios():
     large = run()
-    small = replace(large, **{name: getattr(large, name) // 100 for name in vars(large) if name != "pause"})
+    small = replace(
+        large, **{name: getattr(large, name) // 100 for name in vars(large) if name not in ("pause", "is_pretrained")}
+    )
     found = [chosen([remote()] * 8, large), chosen([remote(1, 0.2, SPEED / 100)] * 8, small)]
     assert found[0].estimate.exchange == found[1].estimate.exchange
     assert found[0].estimate.cost == pytest.approx(found[1].estimate.cost, rel=0.01)
@@ -117,16 +118,6 @@ def test_a_run_is_told_if_the_validators_uplink_is_the_limit():
     assert not forecast_of(run(), chosen([remote(2.5)] * 8), mirror=True).advice
     assert not own.advice
     assert own.seconds < own.alone / 4
-
-
-def test_the_outer_rate_follows_the_miners_that_count():
-    assert outer_step([5]) == (0.0, UNSET)
-    rates = [outer_step(orders)[1] for orders in ([100, 1], [1, 1], [1] * 8, [1] * 1000)]
-    assert rates[0] < rates[1] < rates[2] < rates[3] <= 1
-
-
-def test_released_followers_get_the_outer_step_that_they_know():
-    assert outer_step([1, 1], free_rate=False) == (0.37, UNSET)
 
 
 def test_a_host_at_home_sends_one_bit_while_the_answers_come_in():

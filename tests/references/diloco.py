@@ -5,6 +5,7 @@ from dataclasses import dataclass
 
 import torch
 
+from tests.references import plain
 from tests.references.plain import ADAMW, Trainer, text_loss, trained_parameters, vector_of
 
 _BLOCK = 64
@@ -15,14 +16,32 @@ _GAIN = {1: 1.4, 2: 1.13, 4: 1.0}  # by which a miner lengthens its answer
 @dataclass(frozen=True)
 class Settings:
     bits: int
-    fragments: int = 2
+    fragments: int = 6  # the last round exchanges all of them
     steps: int = 2  # of a miner in a round
     outer_momentum: float = 0.6
     outer_lr: float = 0.8
+    laws: str = "tapered"
 
     @property
     def damping(self):
         return (1 - self.outer_momentum) / self.outer_lr
+
+    @property
+    def lr_factor(self):
+        return 1.0 if self.laws == "tapered" else self.damping ** (1 / 3)
+
+    @property
+    def decay_factor(self):
+        return self.damping**0.5 if self.laws == "tapered" else self.damping
+
+
+def scheduled_rate(settings, before, tokens, *, warmup, total):
+    """Return the rate of a step on `tokens` tokens after `before`. Tapered laws hold it, and then lower it linearly."""
+    if settings.laws == "constant":
+        return plain.scheduled_rate(before, tokens, warmup=warmup, total=total)
+    rising = min(1.0, (before + tokens) / warmup)
+    falling = min(1.0, 2 * (total - before) / (total - warmup))
+    return ADAMW["lr"] * rising * (plain.MIN_LR_FACTOR + (1 - plain.MIN_LR_FACTOR) * falling)
 
 
 def quantised(values, bits):
@@ -39,7 +58,7 @@ class Miner:
         self._settings = settings
         self._model = copy.deepcopy(base)
         momentum = min(ADAMW["momentum"], 1 - 1 / (0.8 * settings.fragments * settings.steps))
-        self._trainer = Trainer(self._model, momentum, ADAMW["weight_decay"] * settings.damping)
+        self._trainer = Trainer(self._model, momentum, ADAMW["weight_decay"] * settings.decay_factor)
         self._origin = vector_of(base)  # its weights without the steps that it has not sent
         self._lost = torch.zeros_like(self._origin)
 
@@ -50,7 +69,7 @@ class Miner:
 
     def train(self, sequences, scheduled_lr):
         for batch in sequences.tensor_split(self._settings.steps):
-            self._trainer.step(text_loss(self._model, batch), scheduled_lr * self._settings.damping ** (1 / 3))
+            self._trainer.step(text_loss(self._model, batch), scheduled_lr * self._settings.lr_factor)
 
     def answer(self, in_fragment):
         bits = self._settings.bits
@@ -72,6 +91,7 @@ def train(base, settings, rounds, *, works_ahead):
     velocity = torch.zeros_like(weights)
     for index, (lr, orders) in enumerate(rounds):
         in_fragment = torch.arange(len(weights)) // _BLOCK % settings.fragments == index % settings.fragments
+        in_fragment |= index == len(rounds) - 1
         change = torch.zeros_like(weights)
         for miner, sequences in zip(miners, orders, strict=True):
             if works_ahead and index:

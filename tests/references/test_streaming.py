@@ -13,7 +13,7 @@ from tests.world.machines import play
 
 pytestmark = needs_world
 
-ROUNDS = 6
+ROUNDS = 9
 SEQ_LEN = 16
 ORDERS = (2, 4)  # sequences
 TOKENS = sum(ORDERS) * SEQ_LEN  # of a round
@@ -31,9 +31,10 @@ class FixedPlanner:
         self.corpus = supply.corpus
         settings = self._settings
         windows = dict(zip(supply.slots, ORDERS, strict=True))
+        fragments = settings.fragments if number < ROUNDS else 1
         stream = StreamRecord(
-            fragment=(number - 1) % settings.fragments,
-            fragments=settings.fragments,
+            fragment=(number - 1) % fragments,
+            fragments=fragments,
             answer_bits=settings.bits,
             update_bits=settings.bits,
             steps=settings.steps,
@@ -46,9 +47,12 @@ class FixedPlanner:
         return Plan(windows, PlanRecord(limit="fixed", streaming=stream))
 
 
-@pytest.mark.parametrize(("bits", "works_ahead"), [(1, False), (2, False), (4, False), (4, True)])
-def test_it_is_streaming_diloco(flags, base, words, tmp_path, monkeypatch, bits, works_ahead):
-    settings = diloco.Settings(bits)
+@pytest.mark.parametrize(
+    ("bits", "works_ahead", "laws"),
+    [(1, False, "tapered"), (2, False, "tapered"), (4, False, "constant"), (4, True, "tapered")],
+)
+def test_it_is_streaming_diloco(flags, base, words, tmp_path, monkeypatch, bits, works_ahead, laws):
+    settings = diloco.Settings(bits, laws=laws)
     planner = FixedPlanner(settings, works_ahead=works_ahead)
     monkeypatch.setattr("fedgpt2.validator.leading.plan_for", planner)
     data = {"data.source": str(words), "data.seq_len": SEQ_LEN, "tokens": ROUNDS * TOKENS}
@@ -56,7 +60,7 @@ def test_it_is_streaming_diloco(flags, base, words, tmp_path, monkeypatch, bits,
 
     async def scene(world):
         validator = world.machine("validator", 1e6)
-        validator.validate(flags | data | group | {"optimizer.warmup_tokens": WARMUP})
+        validator.validate(flags | data | group | {"optimizer.warmup_tokens": WARMUP, "optimizer.outer_step": laws})
         for number in range(2):  # they are fast enough to finish the next order while a transfer goes on
             world.machine(f"miner{number}", 1e6).join(validator, {"gradient.precision": "fp32"})
         assert await validator.until(lambda: len(validator.records) == ROUNDS)
@@ -68,7 +72,9 @@ def test_it_is_streaming_diloco(flags, base, words, tmp_path, monkeypatch, bits,
     run, texts = play(scene, tmp_path, log=print)
     rounds = []
     for index, orders in enumerate(texts):
-        lr = plain.scheduled_rate(index * TOKENS, TOKENS // settings.steps, warmup=WARMUP, total=ROUNDS * TOKENS)
+        lr = diloco.scheduled_rate(
+            settings, index * TOKENS, TOKENS // settings.steps, warmup=WARMUP, total=ROUNDS * TOKENS
+        )
         rounds.append((lr, [torch.tensor(order).long() for order in orders]))
     model = AutoModelForCausalLM.from_pretrained(base)
     expected = diloco.train(model, settings, rounds, works_ahead=works_ahead)

@@ -70,7 +70,8 @@ def test_miners_on_slow_links_learn_without_a_pause(run):
     assert 10_000 <= told.result.board.tokens < 10_100
     assert 0 < later[-1].learning_rate < max(record.learning_rate for record in later) <= 0.03
     exchanges = [Exchange.of(record.plan.streaming) for record in later]
-    assert len(set(exchanges[1:])) == 1  # the first was chosen before the round trips were known
+    assert len(set(exchanges[1:-1])) == 1  # the first was chosen before the round trips were known
+    assert later[-1].plan.streaming.is_closing
     assert sum("fragments" in line for line in told.notices) == 1
 
 
@@ -125,7 +126,7 @@ def test_a_miner_that_replaces_another_delays_only_the_round_of_its_first_answer
     monkeypatch.setattr(Collector, "present", changing)
     run(miners=3, told=told, round={"streaming": "on", "min_miners": 2})
     usual = length(told.records[7])
-    *others, longest = sorted(map(length, told.records[8:]))
+    *others, longest = sorted(map(length, told.records[8:-1]))  # the last one exchanges all fragments
     assert all(record.plan.streaming for record in told.records[1:])
     assert max(others) < 1.3 * usual
     assert longest < 2.5 * usual

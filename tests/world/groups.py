@@ -46,6 +46,7 @@ class Group:
     extra: str = ""  # follower or mirror
     faults: tuple[Fault, ...] = ()
     seed: int = 0
+    link: float = 1.0  # a factor for all links, the host's too
 
     @property
     def alone(self):
@@ -141,9 +142,9 @@ class Library:
         return flags | {"optimizer.batch": batch, "optimizer.first_batch": batch, "run.patience": 0, "data.share": True}
 
 
-def run_group(group, library, folder, log=None):
-    """Play a group in `folder`, and check the invariants."""
-    flags = library.flags(group)
+def run_group(group, library, folder, log=None, flags=None):
+    """Play a group in `folder`, and check the invariants. `flags`: those of the host, in place of the library's."""
+    flags = flags or library.flags(group)
     host, friends, follower, outages = play(partial(_scene, group, flags), folder, group.seed, log)
     hostile = {friend.hotkey for friend in friends if friend.sends_junk}
     stored = list(fedgpt2.open_run(host.folder).records())
@@ -157,6 +158,7 @@ def run_group(group, library, folder, log=None):
         problems=[*host.world.errors, *invariants.safety(host, flags.get("epochs"), hostile)],
     )
     outcome.problems += invariants.steady_steps(host, outages)
+    outcome.problems += invariants.nothing_unsent(host)
     if follower:
         outcome.problems += invariants.no_accusation(follower)
     if not group.faults and outcome.changes > invariants.MAX_CHANGES:
@@ -166,7 +168,7 @@ def run_group(group, library, folder, log=None):
 
 async def _scene(group, flags, world):
     speed = flags["optimizer.batch"]
-    host = world.machine("host", speed)
+    host = world.machine("host", speed, group.link)
     follower = None
     if group.extra == "mirror":
         flags = flags | await world.mirror(host)
@@ -176,7 +178,9 @@ async def _scene(group, flags, world):
         flags = flags | {"followers.port": port, "followers.hotkeys": [follower.hotkey]}
         follower.validate({"follow": f"{host.hotkey}@127.0.0.1:{port}", "data.source": flags["data.source"]})
     host.train(flags)
-    friends = [world.machine(f"friend{i}", each.speed * speed, each.link) for i, each in enumerate(group.friends)]
+    friends = [
+        world.machine(f"friend{i}", each.speed * speed, each.link * group.link) for i, each in enumerate(group.friends)
+    ]
     consent = {"base.allow": [flags["model.init"]]} if group.lora else {}
     stage = _Stage(host, flags, consent)
     for friend, each in zip(friends, group.friends, strict=True):

@@ -42,6 +42,12 @@ def safety(host, epochs, hostile=()):
     fedgpt2.export(host.folder, host.folder / "exported")
 
 
+def nothing_unsent(host):
+    last = host.records[-1].plan
+    if last and last.streaming and last.streaming.fragments > 1:
+        yield "the run has ended with steps that its miners have not sent"
+
+
 def no_accusation(follower):
     for report in (follower.folder / "evidence").glob("*"):
         yield f"the follower reports its honest leader: {report.name}"

@@ -83,13 +83,16 @@ class FragmentCodec(Packed):
     def pack(self, values: Float32[Tensor, " d"], tensors: Mapping[str, Tensor], *, keep_lost: bool) -> None:
         """See `Packed`."""
         bits = self.fragment.bits
-        codes, scales = _quantised(blocks_of(values, self.fragment), bits)
-        tensors["scales"].view(torch.bfloat16).copy_(scales)
-        packed = tensors["codes"].view(-1, self._code_bytes).zero_()
-        for place, part in enumerate(torch.split(codes, self._code_bytes, 1)):
-            packed |= part << (place * bits)
-        if keep_lost:
-            add_blocks(values, self.fragment, _decoded(codes, scales, bits), -1.0)
+        parts = self.fragment.parts
+        for index, part in enumerate(parts):
+            rows = slice(index, None, len(parts))
+            codes, scales = _quantised(blocks_of(values, part), bits)
+            tensors["scales"].view(torch.bfloat16)[rows] = scales
+            packed = tensors["codes"].view(-1, self._code_bytes)[rows].zero_()
+            for place, columns in enumerate(torch.split(codes, self._code_bytes, 1)):
+                packed |= columns << (place * bits)
+            if keep_lost:
+                add_blocks(values, part, _decoded(codes, scales, bits), -1.0)
 
     def unpack(self, tensors: Mapping[str, Tensor], out: Float32[Tensor, " d"]) -> None:
         """See `Packed`."""

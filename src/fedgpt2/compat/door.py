@@ -2,6 +2,7 @@
 
 from fedgpt2.compat.groups import FORMER_GROUPS
 from fedgpt2.config.defaults import TABLES
+from fedgpt2.optim.streaming_laws import LAWS
 from fedgpt2.ranking import registry as ranking
 from fedgpt2.settings import FORMER_FORMS
 
@@ -16,6 +17,7 @@ def register() -> None:
     TABLES.register_lazily("3", "fedgpt2.compat.defaults:THIRD")
     TABLES.register_lazily("4", "fedgpt2.compat.defaults:FOURTH")
     TABLES.register_lazily("5", "fedgpt2.compat.defaults:FIFTH")
+    LAWS.register_lazily("constant", "fedgpt2.compat.streaming_laws:CONSTANT")
     ranking.RULES.register_lazily("contribution", "fedgpt2.compat.places.rule:PLACES")
     ranking.PREDECESSORS["off"] = (8, "contribution")  # it was that rule without measurements
     ranking.FURTHER_KEYS.register_lazily("contribution", "fedgpt2.compat.places.description:former_keys")

@@ -30,6 +30,7 @@ __all__ = [
     "PUBLISHED",
     "RECIPE",
     "REMOTE",
+    "REMOTE_STREAMING",
     "SCALE",
     "SIMULATED",
     "TOKENS_GIVEN",
@@ -92,6 +93,11 @@ def _is_remote(config: RunConfig) -> bool:
     return _on_subnet(config) or not here
 
 
+def _expects_streaming(config: RunConfig) -> bool:
+    is_open_to_others = isinstance(config, ValidatorConfig) and bool(config.validator.port)
+    return may_stream(config) and (is_open_to_others or _is_remote(config) or _is_emulated(config))
+
+
 def _only_invites(config: RunConfig) -> bool:
     return isinstance(config, ValidatorConfig) and config.validator.invite and not config.axons.addresses
 
@@ -136,6 +142,7 @@ GRADIENTS = Condition("`--optimizer.local_steps` is 0", lambda config: not LOCAL
 FIXED_ORDERS = Condition("`--data.windows` is set", _has_fixed_orders)
 PLANNED_ORDERS = Condition("`--data.windows` is not set", lambda config: not _has_fixed_orders(config))
 NO_STREAMING = Condition("the run cannot use Streaming DiLoCo", lambda config: not may_stream(config))
+REMOTE_STREAMING = Condition("remote miners may use Streaming DiLoCo", _expects_streaming)
 PLANNED_CODECS = Condition("a codec is `planned`", lambda config: config.codec.planned)
 TOKENS_GIVEN = Condition("`--tokens` or `--epochs` is set", lambda config: bool(config.tokens or config.epochs))
 BY_TOKENS = Condition("schedules count tokens", _counts_tokens)

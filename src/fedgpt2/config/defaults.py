@@ -30,6 +30,7 @@ from fedgpt2.config.conditions import (
     PLANNED_ORDERS,
     RECIPE,
     REMOTE,
+    REMOTE_STREAMING,
     SCALE,
     SIMULATED,
     TOKENS_GIVEN,
@@ -89,6 +90,11 @@ def _by_width(rate: float, config: RunConfig) -> float:
     return rate * _SMALL.n_embd / config.model.shape.n_embd
 
 
+def _lora_rate(config: RunConfig) -> float:
+    width = config.model.shape.n_embd
+    return 1.2e-3 * min(max(width, 192), _SMALL.n_embd) / width
+
+
 def _warmup(steps: int) -> dict[str, Value | Formula]:
     """Return a warm-up of `steps` half batches. Small batches would need too many rounds, so it also ends by rounds."""
 
@@ -127,7 +133,7 @@ _BATCH = Formula(
 _TUNING_BATCH = Formula("as in the next row, but at most 32,768", lambda config: min(_useful_batch(config), 1 << 15))
 _TUNING_RATE = Formula("1.2e-4 * 768 / width", lambda config: _by_width(1.2e-4, config))  # studies/optimizers.md
 # Schulman et al., "LoRA Without Regret", 2025, https://thinkingmachines.ai/blog/lora/; with alpha 32, for any rank
-_LORA_RATE = Formula("1.2e-3 * 768 / width, at most 1.2e-3", lambda config: min(1.2e-3, _by_width(1.2e-3, config)))
+_LORA_RATE = Formula("1.2e-3 for widths of 192 to 768; beyond them, inversely proportional to the width", _lora_rate)
 _TUNING_WINDOW = Formula(
     "128, or the context length if that is shorter", lambda config: min(128, config.model.shape.block_size)
 )
@@ -161,6 +167,13 @@ _LINKS = (  # these rows need no model, so they are known before it is loaded
         "4-bit values save bandwidth where compression cannot adapt",
     ),
     Default({"data.windows": 0}, EMULATED, "each miner's batch size follows its emulated speed"),
+)
+
+_EXCHANGES = (  # before all rows that set a warm-up
+    Default(
+        {"optimizer.warmup_exchanges": 9}, FROM_SCRATCH & _FREE_WARMUP, "copies of a young model drift apart quickly"
+    ),
+    Default({"optimizer.warmup_exchanges": 0}, ALWAYS, "the model is pretrained, or you have set the warm-up"),
 )
 
 _SCALE_MODEL = (  # studies/optimizers.md has the values that were tried
@@ -198,6 +211,7 @@ _SIMULATION = (
 
 TABLE: Sequence[Default] = (
     *_LINKS,
+    *_EXCHANGES,
     *_SCALE_MODEL,
     *_SIMULATION,
     Default({"round.streaming": "off"}, ALWAYS, "Streaming DiLoCo would override the codecs that you set"),
@@ -267,6 +281,7 @@ TABLE: Sequence[Default] = (
     ),
     Default({"optimizer.lr": 0.0}, ALWAYS, "0 means a learning rate of 2 / width"),
     Default({"optimizer.momentum": 0.9, "optimizer.beta2": 0.95}, RECIPE & _ADAMW, "llm.c's recipe"),
+    Default({"optimizer.momentum": 0.9, "optimizer.beta2": 0.99}, RECIPE & REMOTE_STREAMING, "MuLoCo's recipe"),
     Default({"optimizer.momentum": 0.95, "optimizer.beta2": 0.95}, RECIPE, "modded-nanogpt's recipe"),
     Default(
         {"optimizer.momentum": 0.5},
@@ -274,6 +289,7 @@ TABLE: Sequence[Default] = (
         "the error feedback of compressed gradients acts as additional momentum",
     ),
     Default({"optimizer.momentum": 0.8, "optimizer.beta2": 0.99}, ALWAYS, "suits small batches"),
+    Default({"optimizer.outer_step": "tapered"}, ALWAYS, "suits short runs and LoRA as well as long ones"),
     # the schedules
     Default(
         {"optimizer.warmup": 3, "optimizer.warmup_tokens": 0},
@@ -347,7 +363,7 @@ def with_simulation_defaults(config: SimulationConfig) -> SimulationConfig:
 
     Raises UsageError for an unknown profile.
     """
-    filled, _ = fill(with_profile(config), (*_SCALE_MODEL, *_SIMULATION))
+    filled, _ = fill(with_profile(config), (*_EXCHANGES, *_SCALE_MODEL, *_SIMULATION))
     return filled
 
 

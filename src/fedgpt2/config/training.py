@@ -246,6 +246,17 @@ class Optimizer(Settings):
         "maximum factor by which the batch may grow if local GPUs would otherwise sit idle",
         least=1,
     )
+    outer_step: str = setting(
+        auto("constant"),
+        "laws of Streaming DiLoCo's steps: tapered, or constant (those of version 0.3)",
+        note="See streaming.md.",
+    )
+    warmup_exchanges: int = setting(
+        auto(0),
+        "under Streaming DiLoCo, the warm-up lasts at least until each weight is exchanged so often",
+        note="It takes at most a quarter of `--tokens`.",
+        least=0,
+    )
 
 
 @dataclass(frozen=True)

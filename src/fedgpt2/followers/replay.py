@@ -35,11 +35,11 @@ from fedgpt2.link.base import OrderResult
 from fedgpt2.link.blobs import Blob
 from fedgpt2.model.state import FlatState
 from fedgpt2.optim.server import ServerOptimizer
-from fedgpt2.plan.forecast import outer_step
+from fedgpt2.optim.streaming_laws import is_moderate
 from fedgpt2.plan.schedule import Position, server_rate
 from fedgpt2.protocol.following import CheckpointStatement, Exchange, RunStatement
 from fedgpt2.protocol.messages import BlobRef
-from fedgpt2.protocol.round_record import MinerRecord, RoundRecord, StreamRecord
+from fedgpt2.protocol.round_record import MinerRecord, RoundRecord
 from fedgpt2.state.rounding import may_round
 from fedgpt2.state.versions import round_weights
 from fedgpt2.validator.step.admission import AdmissionResult, AdmittedGradient, Lease, admit
@@ -231,7 +231,7 @@ class Replay:
         if not any(math.isclose(record.lr, share * rate, rel_tol=_ROUNDING) for share in shares):
             yield Finding("wrong_step", f"its learning rate is {record.lr:.4g}, that of its schedule {rate:.4g}")
         stream = record.plan and record.plan.streaming
-        if stream and (config.round.streaming == "off" or not _is_moderate(stream, len(record.miners))):
+        if stream and (config.round.streaming == "off" or not is_moderate(stream, len(record.miners))):
             outer = f"an outer momentum of {stream.momentum} at a rate of {stream.outer_rate:.3g}"
             yield Finding("wrong_step", f"its settings and miners do not allow {outer}")
         if not is_plugin(config.aggregation.rule) and (min(weights) < -_ROUNDING or sum(weights) > 1 + _ROUNDING):
@@ -315,12 +315,6 @@ def terms_of(record: RoundRecord, rule: str) -> Terms:
     if record.rule not in allowed or record.f < 0 or (record.applied and admitted <= 2 * record.f):
         raise InvalidRoundError("the record states an aggregation rule that the settings do not allow")
     return Terms(record.rule, record.f, absent=record.f)
-
-
-def _is_moderate(stream: StreamRecord, miners: int) -> bool:
-    """Whether the outer step is at most the one that the planner chooses for so many equal miners."""
-    momentum, rate = outer_step([1] * miners, free_rate=bool(stream.outer_lr))
-    return stream.momentum <= momentum and stream.outer_rate <= (rate or 1.0)
 
 
 def _alike(stated: Sequence[float], weights: Sequence[float]) -> bool:

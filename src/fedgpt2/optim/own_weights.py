@@ -33,8 +33,12 @@ class _Answer(NamedTuple):
     round: int
     parent: str  # digest of the weights of that round
     sequences: Collection[Hashable]
-    fragment: Fragment
-    values: Tensor  # as the validator decodes them, [blocks, 64]; bf16 is far finer than their codec
+    values: dict[Fragment, Tensor]  # as the validator decodes them, [blocks, 64]; bf16 is far finer than their codec
+
+    def add_to(self, state: FlatState, factor: float) -> None:
+        """Add `factor` times its values to their places in `state`."""
+        for fragment, blocks in self.values.items():
+            add_blocks(state.flat, fragment, blocks, factor)
 
 
 class OwnWeights:
@@ -63,7 +67,7 @@ class OwnWeights:
             if (answer := self._answer) and answer.parent == parent:
                 # The answer left before these weights arrived. Only the next ones contain it, so its steps stay.
                 for state in (self.optimizer.weights, self._origin):
-                    add_blocks(state.flat, answer.fragment, answer.values, -1.0)
+                    answer.add_to(state, -1.0)
         self.optimizer.configure(settings)
         self.parent = parent
 
@@ -74,14 +78,20 @@ class OwnWeights:
 
         What the fragment's codec loses of them is added to its next answer. The other arguments are the order's.
         """
+        out.flat.zero_()
+        sent = {part: self._send(part, out) for part in fragment.parts}
+        self.trained.difference_update(sequences)
+        self._answer = _Answer(round, parent, sequences, sent)
+
+    def _send(self, fragment: Fragment, out: FlatState) -> Tensor:
+        """Add a fragment's unsent steps to `out`; return what the validator will decode of them, bf16 [blocks, 64]."""
         steps = blocks_of(self._origin.flat, fragment).sub_(blocks_of(self.optimizer.weights.flat, fragment))
         answer = blocks_of(self._lost.flat, fragment).add_(steps).mul_(_GAIN[fragment.bits])
         add_blocks(self._origin.flat, fragment, steps, -1.0)
         sent = rounded(answer, fragment.bits)
         add_blocks(self._lost.flat, fragment, steps.sub_(sent))
-        add_blocks(out.flat.zero_(), fragment, answer.to(out.device))
-        self.trained.difference_update(sequences)
-        self._answer = _Answer(round, parent, sequences, fragment, sent.bfloat16())
+        add_blocks(out.flat, fragment, answer.to(out.device))
+        return sent.bfloat16()
 
     def settle(self, round: int, first: Hashable) -> None:
         """Take back the last answer if it was late: the order of a later `round` has one of its sequences `first`.
@@ -93,7 +103,7 @@ class OwnWeights:
             self._answer = None
         elif first in answer.sequences:
             self._answer = None
-            add_blocks(self._origin.flat, answer.fragment, answer.values)
+            answer.add_to(self._origin, 1.0)
             self.trained.update(answer.sequences)
 
     def forget(self) -> None:
@@ -110,5 +120,5 @@ class OwnWeights:
         if not self.parent:
             return 0
         vectors = (self.optimizer.weights.flat, self._origin.flat, self._lost.flat)
-        sent = self._answer.values.nbytes if self._answer else 0
+        sent = sum(each.nbytes for each in self._answer.values.values()) if self._answer else 0
         return sent + sum(each.nbytes for each in (*vectors, *self.optimizer.tensors().values()))

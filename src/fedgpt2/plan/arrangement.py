@@ -111,11 +111,18 @@ def measured_gain(results: Results, workload: Workload, run: Run, verified: Mapp
 def _way_between_reviews(forecaster: Forecaster, results: Results) -> bool | None:
     """Return whether the miners stream; None leaves it to the forecast.
 
-    The end of streaming drops the steps that have not been sent, and a download needs it. So only a review ends it.
+    The end of streaming costs a closing round, and a download needs it. So only a review ends it.
     """
     if forecaster.present:
         return True
-    return False if results.of(forecaster.candidates, streams=True) else None
+    everyone = forecaster.candidates
+    if results.of(everyone, streams=True):
+        return False
+    if not forecaster.has_host:
+        return None
+    # A host checks every round of a newcomer. Its pauses then make gradients look slower than they will be.
+    is_clear = forecaster.estimate(everyone, streams=False).cost > _CLEAR_MARGIN * forecaster.estimate(everyone).cost
+    return None if is_clear else False
 
 
 def _dismissed(forecaster: Forecaster, judged: Collection[Hotkey], failing: Mapping[Hotkey, str]) -> dict[Hotkey, str]:

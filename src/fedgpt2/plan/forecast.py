@@ -3,7 +3,8 @@
 With gradients, a token teaches as much as on one machine, but the miners wait after each batch for the gap: their
 upload, the validator's pause, their download. With streaming local steps they never wait, but need more tokens:
 
-    token factor = 1 + c (sqrt(n) - 1) (lag / length of the run)^0.8, times the cost of few bits
+    drift = c (sqrt(n) - 1) (lag / length of the run)^0.7, times the cost of few bits
+    token factor = 1 + drift, times the cost of a larger batch than one machine's (`batch.token_factor`)
 
 n is the number of equal miners that the group amounts to. The lag is the mean time until the other miners have a local
 step: half a pass over the fragments, and then the gap. Neither depends on the model's size. The constants are fitted to
@@ -16,13 +17,14 @@ from dataclasses import dataclass
 from itertools import product
 from statistics import median
 
-from msgspec import UNSET, UnsetType
+from msgspec import UNSET
 
 from fedgpt2.config import Emulation
+from fedgpt2.optim.streaming_laws import equal_miners
 from fedgpt2.plan.batch import Overheads, fastest_batch, token_factor
 from fedgpt2.plan.workload import exceptions
 from fedgpt2.protocol.round_record import StreamRecord
-from fedgpt2.protocol.streaming import BITS, Fragment
+from fedgpt2.protocol.streaming import BITS, FRAGMENTS, Fragment
 
 __all__ = [
     "Estimate",
@@ -33,7 +35,6 @@ __all__ = [
     "gap",
     "length_for_same_loss",
     "local_steps",
-    "outer_step",
     "patience",
     "shared_link",
     "speculation_estimate",
@@ -41,16 +42,15 @@ __all__ = [
     "streaming_factor",
 ]
 
-_DRIFT = 45.0  # c
-_LAG_POWER = 0.8
+_DRIFT = 12.0  # c
+_TUNING_DRIFT = 4.0  # c for a pretrained model, whose copies stay closer to each other
+_LAG_POWER = 0.7
 _PASSES = 16  # of an iteration that converges quickly
-_FRAGMENTS = 6
 _ANSWER_BITS = {1: 1.3, 2: 1.02, 4: 1.0}  # -> factor of the further tokens
 _UPDATE_BITS = {1: 1.45, 2: 1.15, 4: 1.0}
 _MOST_PARTS = 5  # into which miners divide one machine's batch; steps on less are mostly noise
-_OUTER_MOMENTUM = 0.75
-_OUTER_RATE = 0.285  # times the root of the number of miners
-_LEAST_EXCHANGES = 8  # with fewer, much of what the miners learn would never be sent
+_MAX_STEPS = 20  # of a round; MuLoCo has trained with up to 120 between two exchanges of a weight
+_LEAST_EXCHANGES = 8  # with fewer, the miners would hardly learn from each other
 _MARGIN = 1.1  # a round is this much longer than its transfers, so that few updates are late
 
 
@@ -77,6 +77,7 @@ class Run:
     weights_bytes: int  # that a miner gets in a round with gradients
     gradient_bytes: int
     seq_len: int = 1  # tokens of the smallest order
+    is_pretrained: bool = False
 
 
 @dataclass(frozen=True)
@@ -90,8 +91,8 @@ class Exchange:
 
     @classmethod
     def of(cls, stream: StreamRecord) -> "Exchange":
-        """Return that of a round."""
-        return cls(stream.fragments, stream.answer_bits, stream.update_bits, stream.patience is not UNSET)
+        """Return that of a round; for a closing one, with the usual number of fragments."""
+        return cls(stream.usual_fragments, stream.answer_bits, stream.update_bits, stream.patience is not UNSET)
 
     def __str__(self) -> str:
         bits = f"{self.answer_bits} bit{'s' * (self.answer_bits > 1)} up and {self.update_bits} down"
@@ -155,8 +156,8 @@ def estimates(
     credible = speeds[-1 - outliers]
     length = run.tokens / sum(min(each.speed, credible) for each in machines)
     for is_duplex, answer_bits, update_bits in product([False, True] if duplex else [False], BITS, BITS):
-        found = streaming_estimate(run, machines, Exchange(_FRAGMENTS, answer_bits, update_bits, is_duplex))
-        if forced or length >= _LEAST_EXCHANGES * _FRAGMENTS * found.period:
+        found = streaming_estimate(run, machines, Exchange(FRAGMENTS, answer_bits, update_bits, is_duplex))
+        if forced or length >= _LEAST_EXCHANGES * FRAGMENTS * found.period:
             yield found
 
 
@@ -186,14 +187,23 @@ def streaming_estimate(run: Run, machines: Sequence[Machine], exchange: Exchange
     if longest_gap > period:  # the update arrives during a step of the next round, and counts from the step after that
         step = period / steps
         lag += step * math.ceil((longest_gap - period) / step)
-    return Estimate(run.tokens / sum(speeds), period, exchange, streaming_factor(run, speeds, exchange, lag), steps)
+    factor = streaming_factor(run, speeds, exchange, lag, period)
+    return Estimate(run.tokens / sum(speeds), period, exchange, factor, steps)
 
 
-def streaming_factor(run: Run, speeds: Sequence[float], exchange: Exchange, lag: float) -> float:
-    """Return the token factor of miners with these `speeds`, whose steps reach each other after `lag` seconds."""
+def streaming_factor(run: Run, speeds: Sequence[float], exchange: Exchange, lag: float, period: float) -> float:
+    """Return the token factor of streaming miners.
+
+    `speeds`: their tokens a second.
+    `lag`: the mean seconds after which their steps reach each other.
+    `period`: the seconds of a round.
+    """
     seconds = run.tokens / sum(speeds)
-    drift = _DRIFT * (math.sqrt(_equivalent(speeds)) - 1) * math.pow(lag / seconds, _LAG_POWER)
-    return 1 + drift * _ANSWER_BITS[exchange.answer_bits] * _UPDATE_BITS[exchange.update_bits]
+    constant = _TUNING_DRIFT if run.is_pretrained else _DRIFT
+    drift = constant * (math.sqrt(equal_miners(speeds)) - 1) * math.pow(lag / seconds, _LAG_POWER)
+    bits = _ANSWER_BITS[exchange.answer_bits] * _UPDATE_BITS[exchange.update_bits]
+    batch = max(_least_step([1] * len(speeds), run.batch), period * sum(speeds) / _MAX_STEPS)
+    return (1 + drift * bits) * token_factor(batch / run.batch)
 
 
 def length_for_same_loss(token_factor: float) -> float:
@@ -202,7 +212,7 @@ def length_for_same_loss(token_factor: float) -> float:
     It is less than the factor, because a longer run has a lower one.
 
     >>> round(length_for_same_loss(1.5), 2)
-    1.39
+    1.4
     """
     length = token_factor
     for _ in range(_PASSES):
@@ -222,7 +232,9 @@ def local_steps(orders: Sequence[float], batch: float) -> int:
     >>> local_steps([1024] * 4, batch=1024), local_steps([256] * 16, batch=1024)
     (4, 1)
     """
-    return max(1, int(_MARGIN * sum(orders) / _least_step(orders, batch))) if orders else 1
+    if not orders:
+        return 1
+    return min(max(1, int(_MARGIN * sum(orders) / _least_step(orders, batch))), _MAX_STEPS)
 
 
 def _least_step(orders: Sequence[float], batch: float) -> float:
@@ -233,22 +245,3 @@ def _least_step(orders: Sequence[float], batch: float) -> float:
     """
     parts = min(sum(orders) / median(orders), 2 * len(orders))
     return batch * max(1.0, parts / _MOST_PARTS)
-
-
-def outer_step(orders: Sequence[float], *, free_rate: bool = True) -> tuple[float, float | UnsetType]:
-    """Return momentum and learning rate of the outer optimizer for orders of these sizes.
-
-    The mean of n noisy changes is about sqrt(n) times shorter than each of them, and the rate makes up for that. The
-    momentum averages out further noise. One miner's change is applied as it is.
-
-    Released followers know no `free_rate`. It then follows from the momentum, which has to do both jobs.
-    """
-    miners = _equivalent(orders)
-    if len(orders) == 1 or not free_rate:
-        return round(1 - math.pow(miners, -2 / 3), 3), UNSET
-    return _OUTER_MOMENTUM, round(min(1.0, _OUTER_RATE * math.sqrt(miners)), 3)
-
-
-def _equivalent(orders: Sequence[float]) -> float:
-    """Return the number of equal miners whose mean is as noisy (Kish's effective sample size)."""
-    return max(1.0, sum(orders) ** 2 / sum(each * each for each in orders))

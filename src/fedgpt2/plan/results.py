@@ -65,7 +65,8 @@ class Stretch:
             return Gain(throughput=0.0)
         period = self.seconds / self.rounds
         if self.exchange:
-            factor = streaming_factor(run, speeds, self.exchange, lag=(self.exchange.fragments / 2 + 1) * period)
+            lag = (self.exchange.fragments / 2 + 1) * period
+            factor = streaming_factor(run, speeds, self.exchange, lag, period)
         else:
             factor = token_factor(max(1.0, sum(self.tokens.values()) / self.rounds / run.batch))
         return Gain(throughput=round(sum(speeds) / reference, 3), token_factor=round(factor, 3))
@@ -111,6 +112,8 @@ class Results:
         if record.is_direct:
             self._begin(Stretch())
             self.direct = (*self.direct, record.tokens / max(seconds, 1e-9))[-_REMEMBERED:]
+        elif record.plan and record.plan.stops_streaming:
+            self._begin(Stretch())
         elif has_newcomers:
             # their downloads have lowered the measured rates of all links, which take some rounds to recover
             self.until_review = max(self.until_review, min(self.until_review + 1, _MEASURED))

@@ -9,7 +9,9 @@ from dataclasses import dataclass, replace
 
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.config.defaults import peak_rate
+from fedgpt2.optim.streaming_laws import LAWS
 from fedgpt2.protocol.round_record import PlanRecord
+from fedgpt2.protocol.streaming import FRAGMENTS
 from fedgpt2.ways import way_of
 from fedgpt2.ways.base import Instructions
 
@@ -17,6 +19,7 @@ __all__ = [
     "Position",
     "decays",
     "evaluation_due",
+    "exchanges_left",
     "instructions",
     "is_over",
     "largest_round",
@@ -24,9 +27,11 @@ __all__ = [
     "most_windows",
     "round_tokens",
     "server_rate",
+    "streaming_rate",
 ]
 
 _LEAST_RATE = 1e-12  # a smaller learning rate counts as 0
+_MAX_WARMUP = 0.25  # share of a run to which streaming may lengthen the warm-up
 _RAMP = 100  # the batch grows by this part of the tokens trained
 _YOUNG, _CRITICAL = 20e6, 0.47  # from so many tokens on, the critical batch grows with this power of them
 _EVALUATE = 16  # full batches between two evaluations
@@ -109,12 +114,31 @@ def learning_rate(config: ValidatorConfig, at: Position) -> float:
     It rises linearly to its peak, then falls along a cosine to `min_lr_factor` times the peak, and stays there
     (Loshchilov and Hutter, "SGDR", 2017, https://arxiv.org/abs/1608.03983, eq. 5 without restarts).
     """
-    settings, peak = config.optimizer, peak_rate(config, at.tokens)
-    warm = max(_share(at.round, settings.warmup), _share(at.after, settings.warmup_tokens))
-    cosine = math.cos(math.pi * _decayed(config, at)) if decays(config) else 1.0
-    factor = settings.min_lr_factor
-    rate = peak * min(1.0, warm or 1.0) * (factor + 0.5 * (1 - factor) * (1 + cosine))
-    return rate if rate >= _LEAST_RATE else 0.0
+    cosine = 0.5 * (1 + math.cos(math.pi * _decayed(config, at)))
+    return _rate(config, at, _warmed(config, at), cosine)
+
+
+def streaming_rate(config: ValidatorConfig, at: Position, steps: int) -> float:
+    """Return the scheduled learning rate of a streaming round in which each miner takes so many `steps`.
+
+    It may warm up for longer than `learning_rate`, and decays as `--optimizer.outer_step` says.
+    """
+    step = replace(at, tokens=at.tokens // steps)
+    warm = _warmed(config, step)
+    # Until they have met a few times, the miners' copies of a young model would each learn other features.
+    max_warmup = _MAX_WARMUP * (config.tokens or config.rounds * at.tokens or math.inf)
+    warmup = min(config.optimizer.warmup_exchanges * FRAGMENTS * at.tokens, max_warmup)
+    if warmup:
+        warm = min(warm, step.after / warmup)
+    height = LAWS[config.optimizer.outer_step].decay(_decayed(config, step), config.optimizer.name)
+    return _rate(config, step, warm, height)
+
+
+def exchanges_left(config: ValidatorConfig, at: Position) -> float:
+    """Return how often each fragment is exchanged after this round, if the others are as large; 0 to infinity."""
+    by_rounds = config.rounds - at.round if config.rounds else math.inf
+    by_tokens = (config.tokens - at.after) / at.tokens if config.tokens else math.inf
+    return max(0.0, min(by_rounds, by_tokens)) / FRAGMENTS
 
 
 def server_rate(config: ValidatorConfig, at: Position, plan: PlanRecord | None = None) -> float:
@@ -125,8 +149,25 @@ def server_rate(config: ValidatorConfig, at: Position, plan: PlanRecord | None =
 def instructions(config: ValidatorConfig, at: Position, plan: PlanRecord) -> Instructions:
     """Return what the orders of the round with this `plan` say about the way to compute them."""
     way = way_of(config, plan)
-    step = replace(at, tokens=at.tokens // way.round_steps(plan))
-    return way.instructions(config, plan, learning_rate(config, step))
+    steps = way.round_steps(plan)
+    if plan.streaming:
+        return way.instructions(config, plan, streaming_rate(config, at, steps))
+    return way.instructions(config, plan, learning_rate(config, replace(at, tokens=at.tokens // steps)))
+
+
+def _rate(config: ValidatorConfig, at: Position, warm: float, height: float) -> float:
+    """Return `warm` times the rate that lies at `height` between its floor (0) and its peak (1), if the rate decays."""
+    floor = config.optimizer.min_lr_factor
+    share = floor + (1 - floor) * (height if decays(config) else 1.0)
+    rate = peak_rate(config, at.tokens) * warm * share
+    return rate if rate >= _LEAST_RATE else 0.0
+
+
+def _warmed(config: ValidatorConfig, at: Position) -> float:
+    """Return how much of the warm-up is done with a round, up to 1."""
+    settings = config.optimizer
+    done = max(_share(at.round, settings.warmup), _share(at.after, settings.warmup_tokens))
+    return min(1.0, done or 1.0)
 
 
 def _decayed(config: ValidatorConfig, at: Position) -> float:

@@ -6,22 +6,25 @@ so this round's plan decides the sizes of the next.
 """
 
 import math
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 
-from msgspec import UNSET
+from msgspec import UNSET, structs
 
 from fedgpt2.config import ValidatorConfig
-from fedgpt2.plan.forecast import Exchange, Machine, Run, gap, local_steps, outer_step, patience
+from fedgpt2.optim.streaming_laws import LAWS
+from fedgpt2.plan.forecast import Exchange, Machine, Run, gap, local_steps, patience
 from fedgpt2.plan.planner import DEADLINE_SHARE, FIRST_WINDOWS, Plan
-from fedgpt2.plan.schedule import Position, learning_rate, round_tokens
+from fedgpt2.plan.schedule import Position, exchanges_left, is_over, round_tokens, streaming_rate
 from fedgpt2.plan.shares import bounded
 from fedgpt2.plan.workload import GROWTH, Lead, Speed, Workload
 from fedgpt2.protocol.round_record import Limit, PlanRecord, StreamRecord
+from fedgpt2.protocol.streaming import BITS, Fragment
 from fedgpt2.types import Hotkey
 
 __all__ = ["plan_streaming"]
 
 _ROUNDING = 0.1  # windows; measured speeds differ a little, so a number that is missed by less counts as reached
+_CLOSING_PERIODS = 3.0  # that the upload of all fragments should take at most
 _IN_STEP = 0.25  # periods by which a miner may answer later than most
 _CATCHING_UP = 1 / 3  # of the rest, in each round; a smaller order shows two rounds later, so more would overshoot
 
@@ -39,16 +42,20 @@ def plan_streaming(
     room: Mapping[Hotkey, int],
     histories: Mapping[Hotkey, float] | None,
     free_rate: bool = True,
+    stops: bool = False,
+    may_close: bool = True,
 ) -> Plan:
     """Plan round `number`, which should take `period` seconds, in windows of `seq_len` tokens.
 
     `room`: the windows in the slots of some miners. `histories`: for `shares.bounded`; None if shares have no bound.
-    `free_rate`: see `outer_step`.
+    `free_rate`: whether the followers can read `StreamRecord.outer_lr`.
+    `stops`: whether the run goes on in another way after this round.
+    `may_close`: whether the last streaming round exchanges all fragments.
     """
     window = seq_len / max(each.speed for each in machines.values())  # seconds; so the fastest miner never waits
     period = min(window * math.ceil(period / window - _ROUNDING), DEADLINE_SHARE * config.round.deadline)
     update_bytes, answer_bytes = exchange.bytes(run.parameters)
-    full = {key: _windows(period * each.speed, seq_len) for key, each in machines.items()}
+    full = {key: _full_order(each, workload.speed(key), period, seq_len, number) for key, each in machines.items()}
     named = {key: lead.tokens // seq_len for key, lead in workload.leads.items() if key in machines}
     longest = GROWTH * max(period, workload.stream.seconds if workload.stream else 0.0)
     windows = {}
@@ -71,11 +78,13 @@ def plan_streaming(
         return Plan(windows, PlanRecord(limit="text"))
     sizes = {key: _next_windows(workload.speed(key), count, full[key], seq_len) for key, count in asked.items()}
     following = _in_step(workload, _following(workload, sizes, histories), period)
-    following, ends = _until_end(config, workload.tokens + seq_len * sum(asked.values()), following, seq_len)
+    at = Position(number, workload.tokens, seq_len * sum(asked.values()))
+    following = _until_end(config, at.after, following, seq_len)
     batch = round_tokens(config, workload.tokens) / seq_len
     steps = workload.stream.next_steps if named and workload.stream else local_steps([*asked.values()], batch)
     working = [full[hotkey] for hotkey in asked if hotkey in workload.current]
-    momentum, outer_lr = outer_step(working or [1], free_rate=free_rate)
+    left = 0.0 if stops else exchanges_left(config, at)
+    momentum, outer_lr = LAWS[config.optimizer.outer_step].outer(working or [1], left, may_state_rate=free_rate)
     stream = StreamRecord(
         fragment=number % exchange.fragments,
         fragments=exchange.fragments,
@@ -89,18 +98,56 @@ def plan_streaming(
         next_tokens={hotkey: count * seq_len for hotkey, count in following.items()},
         update_bytes=update_bytes,
         patience=round(patience(run, machines.values(), exchange, period), 3) if exchange.duplex else UNSET,
-        lr=learning_rate(config, Position(number, workload.tokens, seq_len * sum(asked.values()) // steps)),
+        lr=streaming_rate(config, at, steps),
     )
+    if may_close and not left:
+        stream = _closing(stream, run, [machines[hotkey] for hotkey in asked])
     busy = [count * seq_len / machines[hotkey].speed for hotkey, count in asked.items()]
     waits = max(gap(run, machines[hotkey], update_bytes, answer_bytes) for hotkey in asked)
     length = max(*busy, period if exchange.duplex else waits) if named else max(busy) + waits
-    limit = "end" if ends else _limit(asked, full, following, room)
+    limit = "end" if is_over(config, at) else _limit(asked, full, following, room)
     computing = round(sum(busy) / len(busy) / length, 3)
     return Plan(windows, PlanRecord(limit=limit, seconds=round(max(busy), 4), computing=computing, streaming=stream))
 
 
+def _closing(stream: StreamRecord, run: Run, machines: Sequence[Machine]) -> StreamRecord:
+    """Turn a round into one that exchanges all fragments, so that no step stays behind with the miners."""
+
+    def upload_seconds(bits: int) -> float:
+        size = Fragment(0, 1, bits).data_bytes(run.parameters)
+        return max(gap(run, each, 0, size) for each in machines)
+
+    # No later round makes up for the rounding, so it is as fine as the time allows.
+    affordable = [bits for bits in BITS if upload_seconds(bits) <= _CLOSING_PERIODS * stream.seconds]
+    answer_bits = max(affordable, default=min(BITS))
+    update = Fragment(0, 1, max(BITS))
+    return structs.replace(
+        stream,
+        fragment=update.index,
+        fragments=update.count,
+        answer_bits=answer_bits,
+        update_bits=update.bits,
+        update_bytes=update.data_bytes(run.parameters),
+        seconds=round(stream.seconds + upload_seconds(answer_bits), 3),
+        next_tokens={},
+        patience=UNSET,
+    )
+
+
 def _windows(tokens: float, seq_len: int) -> int:
     return max(1, int(tokens / seq_len + _ROUNDING))
+
+
+def _full_order(machine: Machine, measured: Speed, period: float, seq_len: int, number: int) -> int:
+    """Return the windows of `seq_len` tokens that a miner computes in the `period` seconds of round `number`.
+
+    A host is planned as slower than it was `measured`, which leaves time for its checks. Rounding down could take a
+    third of a small order, so its fractions of a window add up over the rounds.
+    """
+    planned = period * machine.speed  # tokens
+    possible = period / measured.pace if measured.pace else planned
+    with_fractions = int((number + 1) * planned / seq_len) - int(number * planned / seq_len)
+    return max(_windows(planned, seq_len), min(with_fractions, _windows(possible, seq_len)))
 
 
 def _grown(workload: Workload, hotkey: Hotkey, seq_len: int) -> int:
@@ -139,14 +186,12 @@ def _in_step(workload: Workload, windows: Mapping[Hotkey, int], period: float) -
     return shortened
 
 
-def _until_end(
-    config: ValidatorConfig, trained: int, windows: Mapping[Hotkey, int], seq_len: int
-) -> tuple[dict[Hotkey, int], bool]:
-    """Cut the next round to what is left after the `trained` tokens; also returns whether nothing is."""
+def _until_end(config: ValidatorConfig, trained: int, windows: Mapping[Hotkey, int], seq_len: int) -> dict[Hotkey, int]:
+    """Cut the next round to what is left after the `trained` tokens."""
     share = (config.tokens - trained) / seq_len / sum(windows.values()) if config.tokens else 1.0
     if share <= 0.0:
-        return {}, True
-    return {hotkey: math.ceil(count * min(1.0, share)) for hotkey, count in windows.items()}, False
+        return {}
+    return {hotkey: math.ceil(count * min(1.0, share)) for hotkey, count in windows.items()}
 
 
 def _limit(

@@ -194,7 +194,7 @@ class Workload:
     ahead: dict[Hotkey, Lead] = field(default_factory=dict)
     updates: tuple[str, ...] = ()  # codecs that the planner chose, oldest first
     update_bytes: int = 0  # of the last one, at most
-    stream: StreamRecord | None = None  # of the last round, if it was streaming
+    stream: StreamRecord | None = None  # of the last round, if streaming goes on after it
     leads: dict[Hotkey, Lead] = field(default_factory=dict)  # the next orders that it has named
     deck: Deck = field(default_factory=Deck)  # the sequences that are still to be given out
     failed: tuple[Hotkey, ...] = ()  # the miners of the last round whose orders were lost, the latest last
@@ -245,7 +245,7 @@ class Workload:
         self.update_bytes = stream.update_bytes if stream else 0
         if plan is not None and plan.transfers:
             self._add_transfers(miners, plan.transfers, self.seconds)
-        self.stream = stream
+        self.stream = None if plan and plan.stops_streaming else stream
         self._add_vanished(miners)
         in_time = [miner for miner in miners if miner.status != "failed"]
         self.leads = _leads(in_time, stream.next_tokens if stream else {}, self.seconds)

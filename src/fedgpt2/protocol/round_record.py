@@ -17,7 +17,7 @@ from msgspec import UNSET, Meta, Struct, UnsetType
 from fedgpt2.config import Ranking
 from fedgpt2.protocol.deal import Deal
 from fedgpt2.protocol.miner_status import MinerStatus
-from fedgpt2.protocol.streaming import Fragment
+from fedgpt2.protocol.streaming import FRAGMENTS, Fragment
 from fedgpt2.settings import plain
 from fedgpt2.types import Digest, Hotkey, WorkId
 
@@ -120,6 +120,16 @@ class StreamRecord(Record, frozen=True, kw_only=True):
             raise ValueError(f"there is no codec {self.answers.name} or {self.update.name}")
 
     @property
+    def is_closing(self) -> bool:
+        """Whether the miners send all of their unsent steps at once, because the run or its streaming ends."""
+        return self.fragments == 1
+
+    @property
+    def usual_fragments(self) -> int:
+        """The number of fragments; for a closing round, that of the rounds before it."""
+        return FRAGMENTS if self.is_closing else self.fragments
+
+    @property
     def outer_rate(self) -> float:
         """The learning rate of the outer optimizer. Unless it is stated, it follows from the momentum."""
         return self.outer_lr or 1 - self.momentum / 4
@@ -160,6 +170,11 @@ class PlanRecord(Record, frozen=True, kw_only=True):
         if self.streaming:
             return self.streaming.next_tokens
         return self.transfers.ahead if self.transfers else {}
+
+    @property
+    def stops_streaming(self) -> bool:
+        """Whether it is a closing round after which the run goes on in another way."""
+        return bool(self.streaming and self.streaming.is_closing and self.limit != "end")
 
     @property
     def left_out(self) -> dict[Hotkey, str]:

@@ -10,10 +10,11 @@ from msgspec import UNSET, Meta, Struct, UnsetType
 from fedgpt2.errors import ProtocolError
 from fedgpt2.protocol.messages import Order
 
-__all__ = ["BITS", "BLOCK", "STREAMING", "Fragment", "OptimizerName", "StreamRequest", "stream_request"]
+__all__ = ["BITS", "BLOCK", "FRAGMENTS", "STREAMING", "Fragment", "OptimizerName", "StreamRequest", "stream_request"]
 
 STREAMING = "streaming"  # `Order.strategy`; a miner that offers it also knows the codecs of all fragments
 BLOCK = 64  # consecutive weights that belong to the same fragment, and share a scale
+FRAGMENTS = 6  # into which the planner divides the weights; an order may name another number
 BITS = (1, 2, 4)  # that a value of a fragment may have
 
 OptimizerName = Literal["muon", "muon_whitened", "adamw"]  # no plugins: an order must not name code to import
@@ -44,6 +45,13 @@ class Fragment:
         fragment = cls(*map(int, found.groups()))
         valid = fragment.index < fragment.count and fragment.bits in BITS and fragment.name == name
         return fragment if valid else None
+
+    @property
+    def parts(self) -> list["Fragment"]:
+        """The fragments whose blocks, taken in turn, are its own; each is small enough to be copied on a full GPU."""
+        if self.count > 1:
+            return [self]
+        return [Fragment(index, FRAGMENTS, self.bits) for index in range(FRAGMENTS)]
 
     def blocks(self, parameters: int) -> int:
         """Return the number of its blocks in a model of this size; the model's last block may be incomplete."""

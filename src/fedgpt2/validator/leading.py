@@ -256,7 +256,8 @@ class Leading:
         audited = ctx.training.meter.audits(miners)
         has_host = any(is_host(ctx.config, miner) for miner in miners)
         checked = doubts_in(ctx.ranking.table.under(ctx.config.ranking)).checked if has_host else None
-        group = Group(miners, self._roster, ctx.membership, ctx.results, self._verified(miners), checked)
+        verified = self._verified(miners)
+        group = Group(miners, self._roster, ctx.membership, ctx.results, verified, checked, ctx.directory.direct)
         return plan_for(
             ctx.config,
             dataclasses.replace(ctx.workload, tokens=position.before),
@@ -267,6 +268,7 @@ class Leading:
             offers=offers_of(ctx.config, miners),
             bounds=fair_orders(ctx.config, miners) if audited else {},
             audited=audited,
+            may_close=not self._everyone,
             group=group if self._adapts else None,
             downloading=self._downloading,
             overheads=speculator.overheads if speculator else None,
@@ -291,6 +293,9 @@ class Leading:
         is_duplex = stream and stream.patience is not UNSET
         # released followers, which read no deals, also refuse a record with one of these fields
         if stream and (is_duplex or stream.outer_lr) and not self._shuffles:
+            return False
+        # nobody has answered the last attempt, perhaps for lack of the memory or the time for all fragments
+        if stream and stream.is_closing and self._everyone:
             return False
         if is_duplex and not all(each.duplex for each in asked):
             return False

@@ -6,7 +6,7 @@ onto the validator's update when that arrives. The validator steps the fragment 
 
 See Douillard et al., "Streaming DiLoCo", 2025, https://arxiv.org/abs/2501.18512, and Thérien et al., "MuLoCo", 2025,
 https://arxiv.org/abs/2505.23725. Unlike the first, a miner keeps all steps that it took while a fragment travelled.
-studies/streaming.md has the measurements behind the laws here.
+In the last round, the *closing* one, it sends all fragments. `optim.streaming_laws` has the rates and momenta.
 """
 
 import math
@@ -22,6 +22,7 @@ from fedgpt2.config import Optimizer
 from fedgpt2.config.conditions import may_stream, streaming_obstacle
 from fedgpt2.config.table import RunConfig
 from fedgpt2.errors import Reason, Refused, UsageError
+from fedgpt2.optim.streaming_laws import LAWS
 from fedgpt2.protocol.messages import Assignment, Order
 from fedgpt2.protocol.round_record import PlanRecord, StreamRecord
 from fedgpt2.protocol.streaming import STREAMING, Fragment, OptimizerName, StreamRequest, stream_request
@@ -60,7 +61,8 @@ class Streaming(Way):
         return "stream" in (order.ext or {})
 
     def check(self, config: RunConfig, *, raw_answers: bool) -> None:
-        """Refuse an unknown value of `--round.streaming`, and `on` with settings that rule this way out."""
+        """Refuse unknown values of its settings, and `--round.streaming on` with settings that rule this way out."""
+        LAWS.get(config.optimizer.outer_step, "--optimizer.outer_step")
         if config.round.streaming not in ("planned", "on", "off"):
             raise UsageError(f"{self.flag} {config.round.streaming}: one of planned, on, off")
         if config.round.streaming == "on" and (obstacle := streaming_obstacle(config)):
@@ -93,8 +95,8 @@ class Streaming(Way):
                 return f"{self.flag} on: the run sends gradients, because not all of its miners {needs}"
             return None
         return (
-            "streaming chooses the compression (--codec.gradient, --codec.update) and scales --optimizer.lr, .momentum "
-            f"and .weight_decay by itself; you need not act, but {self.flag} off prevents it"
+            "streaming chooses the compression (--codec.gradient, --codec.update) and adapts the --optimizer "
+            f"settings to local steps; you need not act, but {self.flag} off prevents it"
         )
 
     def check_order(self, order: Order) -> None:
@@ -200,7 +202,7 @@ class Streaming(Way):
 
     def unsent_steps(self, order: Order) -> int:
         """Return those of one pass over the fragments."""
-        return self.fragment(order).count * self.order_steps(order)
+        return self.fragment(order).parts[0].count * self.order_steps(order)
 
     def following(self, order: Order) -> Order | None:
         """Return the next order, with the steps that this one states for it. Raises ProtocolError."""
@@ -255,15 +257,15 @@ def _sequences(text: Assignment, round: int) -> tuple[Hashable, ...]:
 
 
 def _request(optimizer: Optimizer, stream: StreamRecord, rate: float) -> StreamRequest:
-    """Return the miners' steps: those of the run's `optimizer`, damped for what the outer momentum adds."""
-    damping = (1 - stream.momentum) / (stream.outer_lr or 1.0)
+    """Return the miners' steps: those of the run's `optimizer`, adapted to the outer step."""
+    lr_factor, decay_factor = LAWS[optimizer.outer_step].inner(stream)
     return StreamRequest(
         steps=stream.steps,
         next_steps=stream.next_steps,
-        lr=rate * damping ** (1 / 3),
+        lr=rate * lr_factor,
         optimizer=cast("OptimizerName", optimizer.name),
-        momentum=min(optimizer.momentum, max(0.0, 1 - 1 / (_MEMORY * stream.fragments * stream.steps))),
+        momentum=min(optimizer.momentum, max(0.0, 1 - 1 / (_MEMORY * stream.usual_fragments * stream.steps))),
         beta2=optimizer.beta2,
-        weight_decay=optimizer.weight_decay * damping,
+        weight_decay=optimizer.weight_decay * decay_factor,
         patience=stream.patience,
     )

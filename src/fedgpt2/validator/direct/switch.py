@@ -105,8 +105,8 @@ class Switch:
             return False
         if ctx.training.is_direct and ctx.workload.asked == (ctx.membership.host,):
             return True
-        # a friend that has vanished from a streaming run can still return without the complete weights
-        return ctx.membership.seconds_alone() > _RETURN_SECONDS and not ctx.workload.vanished_in
+        # While the run streams, the own miner holds unsent steps, and a friend that has vanished can return cheaply.
+        return ctx.membership.seconds_alone() > _RETURN_SECONDS and not ctx.workload.stream
 
     def _others(self) -> list[ConnectedMiner]:
         return [each for each in self._ctx.collector.miners if each.axon != self._machine.axon]

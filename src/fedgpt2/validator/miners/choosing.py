@@ -25,7 +25,7 @@ from fedgpt2.validator.miners.membership import NEWCOMERS, Member, Membership
 from fedgpt2.validator.miners.roster import Roster
 from fedgpt2.validator.step.budget import is_host
 
-__all__ = ["Group", "body_bytes", "choice_for", "forecast_of", "run_of"]
+__all__ = ["Group", "body_bytes", "choice_for", "closing_choice", "forecast_of", "run_of"]
 
 _UPLINK = (
     "miners receive more slowly than they send, so this validator's uplink seems to be the limit: "
@@ -46,6 +46,7 @@ class Group:
     results: Results = field(default_factory=Results)
     verified: Mapping[Hotkey, float] = field(default_factory=dict)  # share of its work that checks of its log confirm
     checked: Mapping[Hotkey, float] | None = None  # see `Doubts`; None in a run without a host
+    has_direct_rounds: bool = False  # whether the host trains directly while no other machine takes part
 
 
 def run_of(config: ValidatorConfig, pause: float, text_tokens: Callable[[], int] | None = None) -> Run:
@@ -62,6 +63,7 @@ def run_of(config: ValidatorConfig, pause: float, text_tokens: Callable[[], int]
         weights_bytes=body_bytes(shape, *sent),
         gradient_bytes=body_bytes(shape, finest.gradient, "gradient"),
         seq_len=config.data.seq_len or shape.window,
+        is_pretrained=bool(config.model.init),
     )
 
 
@@ -88,13 +90,14 @@ def choice_for(
         return awaiting_return(run, candidates, workload.vanished_in)
     roster = group.roster
     membership = group.membership
+    becomes_direct = group.has_direct_rounds and [each.own for each in group.miners] == [True]
     forecaster = Forecaster(
         run,
         candidates,
         left=max(1, run.tokens - workload.tokens) if config.tokens else run.tokens,
         min_miners=config.round.min_miners,
         present=Exchange.of(workload.stream) if workload.stream else None,
-        forced=config.round.streaming == "on",
+        forced=config.round.streaming == "on" and not becomes_direct,
         may_stream=streaming,
         is_safe=roster.is_safe,
         already_out=0 if roster.crowded else len(roster.having(MinerStatus.LEFT_OUT)),
@@ -117,6 +120,22 @@ def choice_for(
         failing=failing,
     )
     return with_time_to_join(choice, {hotkey: candidates[hotkey].joining for hotkey in receiving})
+
+
+def closing_choice(choice: Choice, workload: Workload, group: Group) -> Choice | None:
+    """If `choice` ends streaming, return the choice for a closing round before it; otherwise None.
+
+    That round has the chosen miners that hold unsent steps. Waiting for one that is left out would cost more time than
+    its steps are worth.
+    """
+    if choice.estimate.exchange or not workload.stream or workload.stream.is_closing:
+        return None
+    holding = {each.hotkey for each in group.miners if each.streams and each.hotkey in workload.current}
+    machines = {hotkey: each for hotkey, each in choice.machines.items() if hotkey in holding}
+    if not (machines and group.roster.is_safe(machines)):
+        return None
+    estimate = replace(choice.estimate, exchange=Exchange.of(workload.stream), period=workload.stream.seconds)
+    return replace(choice, estimate=estimate, machines=machines)
 
 
 def _candidates(

@@ -17,6 +17,7 @@ from fedgpt2.audit.logs.short_answers import has_short_answers
 from fedgpt2.audit.traces.estimate import fair_tokens
 from fedgpt2.audit.traces.spans import manner_for
 from fedgpt2.config import ValidatorConfig
+from fedgpt2.config.conditions import may_stream
 from fedgpt2.config.training import PLANNED, PLANNED_ANSWERS, PLANNED_UPDATES
 from fedgpt2.data.corpus import Corpus
 from fedgpt2.link.base import ConnectedMiner
@@ -32,7 +33,7 @@ from fedgpt2.protocol.messages import REQUIRED_CODEC, ROUNDED_CODEC
 from fedgpt2.protocol.miner_status import MinerStatus
 from fedgpt2.protocol.round_record import ForecastRecord, PlanRecord
 from fedgpt2.types import Hotkey, Trust
-from fedgpt2.validator.miners.choosing import Group, body_bytes, choice_for, forecast_of, run_of
+from fedgpt2.validator.miners.choosing import Group, body_bytes, choice_for, closing_choice, forecast_of, run_of
 from fedgpt2.validator.miners.supply import Supply
 from fedgpt2.ways import way_of
 
@@ -53,11 +54,13 @@ def plan_for(
     downloading: Collection[Hotkey] = (),
     overheads: Overheads | None = None,
     audited: bool = False,
+    may_close: bool = True,
 ) -> Plan:
     """Plan round `number` for the miners of `supply`; for the further arguments see `plan_round`.
 
     With a `group`, the plan may leave some miners out, or choose streaming local steps. Those that are still
     `downloading` get no order. If miners are `audited` on short answers, they neither stream nor compute ahead.
+    `may_close`: whether streaming ends with a round that exchanges all fragments.
 
     Raises CorpusError if the text cannot be read.
     """
@@ -77,12 +80,29 @@ def plan_for(
     if choice and overheads and not choice.estimate.exchange:
         estimate = speculation_estimate(run, choice.machines.values(), overheads, config.optimizer.batch_stretch)
         choice = dataclasses.replace(choice, estimate=estimate)
+    closing = None
+    if group and choice and may_close and may_stream(config) and not same_weights:
+        closing = closing_choice(choice, workload, group)
+    choice = closing or choice
     asked = [hotkey for hotkey in supply.slots if not (choice and hotkey in choice.left_out)]
 
     if group and choice and (exchange := choice.estimate.exchange):
         histories = _histories(asked, group, trust or {}) if robust else None
-        streaming = partial(plan_streaming, config, workload, run, choice.machines, exchange, choice.estimate.period)
-        size_orders = partial(streaming, number=number, seq_len=seq_len, histories=histories, free_rate=new_fields)
+        size_orders = partial(
+            plan_streaming,
+            config,
+            workload,
+            run,
+            choice.machines,
+            exchange,
+            choice.estimate.period,
+            number=number,
+            seq_len=seq_len,
+            histories=histories,
+            free_rate=new_fields,
+            stops=closing is not None,
+            may_close=may_close,
+        )
     else:
         offers = {hotkey: offer for hotkey, offer in (offers or {}).items() if hotkey in asked}
         if same_weights:

@@ -86,6 +86,8 @@ def kept_settings(path: Path, found: RunInfo, given: Mapping[str, Any]) -> dict[
         changed.add("optimizer.critical_batch")
     if "optimizer.critical_batch" in changed:
         changed.add("optimizer.batch_stretch")
+    if "optimizer.warmup" in changed:
+        changed.add("optimizer.warmup_exchanges")
     if given.get("codec.update", NO_UPDATES) != NO_UPDATES:
         changed.add("codec.state")  # updates need fp32
     return {key: value for key, value in stored.items() if key not in changed}

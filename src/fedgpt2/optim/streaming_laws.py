@@ -1,0 +1,83 @@
+"""The outer and the inner step of Streaming DiLoCo, from the group and the number of exchanges that are left.
+
+An *exchange* is one pass over the fragments. studies/streaming.md has the measurements behind the laws.
+"""
+
+import math
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Protocol
+
+from msgspec import UNSET, UnsetType
+
+from fedgpt2.registry import Registry
+
+if TYPE_CHECKING:  # `import fedgpt2` loads this module, and `--help` should not wait for the records
+    from fedgpt2.protocol.round_record import StreamRecord
+
+__all__ = ["LAWS", "Laws", "equal_miners", "is_moderate"]
+
+_MAX_MOMENTUM = 0.75  # sixteen miners learnt less with more
+_TAPER = 4.0  # the outer momentum's memory is at most the exchanges that are left, divided by this
+
+
+class Laws(Protocol):
+    """A value of `--optimizer.outer_step`."""
+
+    def outer(
+        self, orders: Sequence[int], exchanges_left: float, *, may_state_rate: bool
+    ) -> tuple[float, float | UnsetType]:
+        """Return `StreamRecord.momentum` and `StreamRecord.outer_lr` for a round.
+
+        `orders`: the sizes of the miners' orders, in any unit.
+        `exchanges_left`: after this round; infinite if the run has no set length.
+        `may_state_rate`: whether all followers can read `outer_lr`.
+        """
+
+    def inner(self, stream: "StreamRecord") -> tuple[float, float]:
+        """Return the factors by which the miners' learning rate and weight decay differ from one machine's."""
+
+    def decay(self, done: float, optimizer: str) -> float:
+        """Return the rate of the miners' `optimizer`, from 0 (floor) to 1 (peak), after this share of the decay."""
+
+
+class _Tapered:
+    """The miners' rate does not depend on their number; the outer momentum lengthens their mean. See `Laws`."""
+
+    def outer(
+        self, orders: Sequence[int], exchanges_left: float, *, may_state_rate: bool
+    ) -> tuple[float, float | UnsetType]:
+        # The mean of n noisy changes is about sqrt(n) times shorter than each of them. This momentum, with the rate
+        # that follows from it (`StreamRecord.outer_rate`), lengthens it by about that factor.
+        by_group = 1 - math.pow(equal_miners(orders), -2 / 3)
+        # Momentum spreads a change over later exchanges, so what it holds at the end would be lost.
+        by_end = 1 - _TAPER / (exchanges_left + _TAPER)
+        return round(min(by_group, by_end, _MAX_MOMENTUM), 3), UNSET
+
+    def inner(self, stream: "StreamRecord") -> tuple[float, float]:
+        # The outer step also lengthens the decay, which the mean has not shortened. Noisier steps need some of that.
+        lengthening = stream.outer_rate / (1 - stream.momentum)
+        return 1.0, 1 / math.sqrt(lengthening)
+
+    def decay(self, done: float, optimizer: str) -> float:
+        # The miners' mean removes noise, so their rate can stay high for longer than one machine's. Muon's largest
+        # steps would drive them apart, so its rates only add up to those of one machine's cosine.
+        plateau = 1.0 if optimizer == "adamw" else 2 / 3
+        return plateau * min(1.0, 2 * (1 - done))
+
+
+LAWS: Registry[Laws] = Registry("outer step")
+LAWS.register("tapered", _Tapered())
+
+
+def is_moderate(stream: "StreamRecord", n_miners: int) -> bool:
+    """Whether some laws allow a round's outer step for so many miners. Followers report a leader that exceeds it."""
+    for name in LAWS.names:
+        momentum, rate = LAWS[name].outer([1] * n_miners, math.inf, may_state_rate=bool(stream.outer_lr))
+        if stream.momentum <= momentum and (stream.outer_lr or 0.0) <= (rate or 0.0):
+            return True
+    return False
+
+
+def equal_miners(orders: Sequence[int] | Sequence[float]) -> float:
+    """Return the number of equal miners whose mean is as noisy as that of these orders (Kish's effective size)."""
+    return max(1.0, sum(orders) ** 2 / sum(each * each for each in orders))

@@ -1,0 +1,70 @@
+"""Streaming ends with a round that exchanges all fragments, so that no step stays behind."""
+
+from itertools import pairwise
+
+import pytest
+
+from fedgpt2.errors import Reason, Refused
+from fedgpt2.optim.own_weights import OwnWeights
+from tests.platforms import needs_world
+from tests.world import invariants
+from tests.world.test_groups import together, works
+
+pytestmark = needs_world
+
+
+def fragments_of(record):
+    return record.plan.streaming.fragments if record.plan and record.plan.streaming else 0
+
+
+def pair_until_the_end(run, flags):
+    async def scene(world):
+        validator = world.machine("validator", 1e4)
+        validator.validate(flags | {"validator.invite": True, "round.streaming": "on", "round.min_miners": 2})
+        miners = [world.machine(name, 128).join(validator) for name in ("first", "second")]
+        await validator.wait(300)
+        assert not validator.runs
+        return validator, miners
+
+    return run(scene)
+
+
+@pytest.mark.parametrize("end", [{"tokens": 2000}, {"rounds": 6}, {"epochs": 0.02}], ids=str)
+def test_the_last_round_of_a_run_exchanges_all_fragments(run, flags, end):
+    validator, miners = pair_until_the_end(run, flags | end)
+    *earlier, last = validator.records[1:]
+    assert {fragments_of(record) for record in earlier} == {6}
+    assert fragments_of(last) == 1
+    assert last.applied
+    assert all(works(miner, last) for miner in miners)
+    assert not list(invariants.safety(validator, epochs=None))
+
+
+def test_a_run_ends_even_if_no_miner_can_send_all_fragments(run, flags, monkeypatch):
+    hand_in = OwnWeights.hand_in
+
+    def with_little_memory(own, fragment, *more):
+        if fragment.count == 1:
+            raise Refused(Reason.COMPUTE_FAILED, "out of memory")
+        hand_in(own, fragment, *more)
+
+    monkeypatch.setattr(OwnWeights, "hand_in", with_little_memory)
+    validator, _ = pair_until_the_end(run, flags | {"rounds": 4})
+    assert [fragments_of(record) for record in validator.records] == [0, 6, 6, 6]
+
+
+@pytest.mark.parametrize(("cause", "streaming"), [("leaves", "planned"), ("is left out", "planned"), ("leaves", "on")])
+def test_a_host_sends_its_steps_before_it_trains_directly_again(run, flags, cause, streaming):
+    async def scene(world):
+        host = world.machine("host", 128).train(flags | {"direct": "on", "round.streaming": streaming})
+        friend = world.machine("friend", 128).join(host)
+        await together(host, friend, 4)
+        if cause == "leaves":
+            await friend.end()
+        else:
+            friend.sends_junk = True
+        assert await host.until(lambda: host.records[-1].is_direct, 400)
+        return host.records
+
+    last_ones = [one for one, other in pairwise(run(scene)) if fragments_of(one) and not fragments_of(other)]
+    assert [(fragments_of(record), record.applied) for record in last_ones] == [(1, True)]
