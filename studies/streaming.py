@@ -1,89 +1,103 @@
 """Sort ideas for streaming local steps in a plain loop, without gate, rule or audits. studies/streaming.md has results.
 
-    .venv/bin/python studies/streaming.py runs/gcide.txt 'miners=8 fragments=6 outer=0.9' 'miners=1 fragments=0' ...
+    .venv/bin/python -m studies.streaming 'short miners=1' 'short miners=2 mu=0.3' ...
 
-Each argument after the text, or else each line of the standard input, is a trial; its keys are those of `Trial`. The
-script prints a line of JSON for each. Model, initial weights, update rule and schedule are those of the package; the
-miners' passes are batched. The default model has 72,000 parameters and is trained on 20 tokens for each.
+Each argument is a trial: the name of one of the `RUNS`, and the keys of `Trial` that differ from it. The script prints
+a line of JSON for each. It needs the dictionary in runs/gcide.txt (`benchmarks.data.dictionary`). Model, first weights
+and update rules are those of the package; the miners' passes are batched.
 
-Letters in shapes: m miners, b windows of t tokens, d parameters.
+Letters in shapes: m miners, b sequences of t tokens, d parameters.
 """
 
 import json
 import math
 import sys
 import time
-from dataclasses import dataclass
-from functools import cache
-from pathlib import Path
+from dataclasses import dataclass, replace
 
-import numpy as np
 import torch
 import torch.nn.functional as F
-from tokenizers import ByteLevelBPETokenizer
+from safetensors.torch import load_file
 from torch import Tensor
 
+from benchmarks.home_links.yardstick import open_task, small_base
 from fedgpt2.config import Model, Optimizer
+from fedgpt2.model.lora.spec import factor_names
 from fedgpt2.model.network import random_weights
-from fedgpt2.optim.optimizers import Muon
+from fedgpt2.optim.optimizers import AdamW, Muon
 from fedgpt2.types import ModelShape
 
 BLOCK = 64  # values that share a scale
-LEVEL = {1: 1.596, 2: 0.996, 3: 0.586, 4: 0.335}  # of the best uniform quantiser for a unit Gaussian (Max, 1960)
-HELD_OUT = 65_536  # tokens
-WARMUP = 20  # steps
+LEVEL = {1: 1.596, 2: 0.996, 4: 0.335}  # of the best uniform quantiser for a unit Gaussian (Max, 1960)
+GAIN = {1: 1.4, 2: 1.13, 4: 1.0}  # see `optim.own_weights`
 
 
 @dataclass
 class Trial:
-    """The settings of a trial. With no fragments, the one miner trains alone."""
+    """The settings of a trial. One miner trains alone, without an outer step."""
 
-    model: str = "2x2x48x32x320"
+    text: str = "runs/gcide.txt"
+    model: str = "2x2x48x32x320"  # `lora`: adapters on the small base
+    optimizer: str = "muon"
     tokens: float = 1.44e6
     batch: int = 1536  # tokens of a step, of all miners together
     lr: float = 0.03
+    warmup: int = 20  # steps
     floor: float = 0.0  # share of the rate at which it ends
-    linear: int = 0  # 1: the rate falls along a line; 0: along a cosine
-    beta: float = 0.7  # the miners' momentum
+    beta: float = 0.8  # the miners' momentum
     beta2: float = 0.99
     decay: float = 0.1  # weight decay
-    adam: float = 1.0  # rate of the tensors that are no matrices, as a multiple of `lr`
-    miners: int = 8
+    miners: int = 1
     fragments: int = 6
     steps: int = 1  # of a round; its update arrives a round later
-    strided: int = 1  # 1: a fragment is every sixth block of the weights; 0: a sixth of them in one piece
-    outer: float = 0.9
-    mu: float = 0.6  # Nesterov's momentum outside
-    up: int = 2  # bits of a value; 32: exact
+    late: int = 0  # further steps until it arrives, if answers do not wait for it
+    inner: float = 1.0  # the miners' rate, as a multiple of `lr`
+    mu: float = 0.0  # Nesterov's momentum outside
+    outer: float = 0.0  # the outer rate; 0: 1 - mu / 4
+    taper: float = 0.0  # the outer momentum is at most left / (left + taper), with so many exchanges left
+    rise: float = 0.0  # the outer momentum grows from 0 during so many exchanges
+    linear: int = 0  # 1: the rate falls along a line; 0: along a cosine
+    cooldown: float = 1.0  # with `linear`, the last share of the run in which it falls
+    close: int = 1  # 1: the last round exchanges all fragments
+    up: int = 2  # bits of a value
     down: int = 4
-    residual: int = 1  # 1: what encoding loses waits in a buffer; 0: it stays in the miner's weights
-    ahead: float = 0.0  # share of the next outer momentum step that miners add to their weights in advance
-    late: int = 0  # steps of the next round after which the update arrives, if answers do not wait for it
-    ramp: float = 0.0  # the outer momentum rises from `mu - ramp` to `mu + ramp` during the run
-    power: float = 1.0  # of the factor by which the rate falls
-    up_gain: float = 1.0  # factor of the decoded values; the best quantiser shortens them
-    down_gain: float = 1.0
     seed: int = 1
 
 
-@cache
-def tokens_of(file: Path, vocabulary: int) -> Tensor:
-    """Return the tokens of the file under a byte-level BPE of this size; they are cached beside it."""
-    cached = file.with_suffix(f".{vocabulary}.npy")
-    if not cached.exists():
-        paragraphs = file.read_text(encoding="utf-8").split("\n\n")
-        tokenizer = ByteLevelBPETokenizer()
-        tokenizer.train_from_iterator(paragraphs[::20], vocabulary, show_progress=False)
-        encoded = tokenizer.encode_batch(paragraphs[::2])
-        np.save(cached, np.concatenate([np.array(each.ids, np.int16) for each in encoded]))
-    return torch.from_numpy(np.load(cached).astype(np.int64))
+RUNS = {
+    "long": Trial(),
+    "short": Trial("sample", "scale", tokens=9e5, batch=4096, lr=0.04),
+    "adamw": Trial("sample", "1x2x96x16x512", "adamw", tokens=307_200, batch=128, lr=1e-3, warmup=5, floor=0.1),
+    "lora": Trial(model="lora", optimizer="adamw", tokens=307_200, batch=256, lr=1.2e-3, warmup=3, floor=0.1),
+}
 
 
-def views(flat: Tensor, shape: ModelShape) -> dict[str, Tensor]:
-    """Return each tensor [m, ...] of the weights [m, d]."""
-    schema = shape.schema()
-    parts = flat[:, : shape.spec().parameters].split([math.prod(each) for each in schema.values()], 1)
-    return {name: part.view(len(flat), *schema[name]) for name, part in zip(schema, parts, strict=True)}
+class Network:
+    """A GPT-2 whose weights, or adapters, are vectors [m, d]."""
+
+    def __init__(self, model: str) -> None:
+        self.frozen: dict[str, Tensor] = {}
+        self.shape = Model('3x2x64x64x512+lora{"rank":16}' if model == "lora" else model).shape
+        if model == "lora":
+            stored = load_file(small_base() / "model.safetensors")
+            self.frozen = {name.removeprefix("transformer."): each for name, each in stored.items()}
+
+    def views(self, flat: Tensor) -> dict[str, Tensor]:
+        """Return each trained tensor, [m, ...]."""
+        schema = self.shape.schema()
+        sizes = [math.prod(each) for each in schema.values()]
+        parts = flat[:, : sum(sizes)].split(sizes, 1)
+        return {name: part.view(len(flat), *schema[name]) for name, part in zip(schema, parts, strict=True)}
+
+    def loss(self, flat: Tensor, tokens: Tensor) -> Tensor:
+        """Return the sum of the miners' mean losses; `tokens`: [m, b, t + 1]."""
+        weights = self.views(flat)
+        for name, frozen in self.frozen.items():
+            a, b = factor_names(name)
+            weights[name] = frozen.expand(len(flat), *frozen.shape)
+            if a in weights:
+                weights[name] = torch.baddbmm(weights[name], weights[a].mT, weights[b].mT, alpha=2.0)
+        return losses(weights, tokens, self.shape)
 
 
 def losses(weights: dict[str, Tensor], tokens: Tensor, shape: ModelShape) -> Tensor:
@@ -112,107 +126,113 @@ def losses(weights: dict[str, Tensor], tokens: Tensor, shape: ModelShape) -> Ten
 class Miners:
     """The weights [m, d] of all miners, and their optimizers."""
 
-    def __init__(self, trial: Trial, shape: ModelShape, start: Tensor) -> None:
+    def __init__(self, trial: Trial, network: Network, start: Tensor) -> None:
         self.own = start.repeat(trial.miners, 1)
-        self._trial = trial
-        self._shape = shape
-        self._rule = Muon(Optimizer(momentum=trial.beta, beta2=trial.beta2, weight_decay=trial.decay))
-        self._states: dict[str, dict[str, Tensor]] = {}
+        self._network = network
+        settings = Optimizer(momentum=trial.beta, beta2=trial.beta2, weight_decay=0.0)
+        self._adam = AdamW(settings)
+        self._muon = Muon(settings)
+        self._states = {"": self._adam.init(self.own, "vector")}
+        spec = network.shape.spec()
+        self._matrices = {name: spec.tensors[name].parts for name in spec.names("matrix") if trial.optimizer == "muon"}
+        self._decay = torch.zeros_like(start)
+        for values in network.views(self._decay).values():
+            values.fill_(trial.decay * (values.ndim == 3))
 
     def step(self, tokens: Tensor, lr: float, number: int) -> None:
         """Take a step on `tokens` [m, b, t + 1]."""
-        weights = views(self.own, self._shape)
-        leaves = {name: each.detach().requires_grad_() for name, each in weights.items()}
-        gradients = torch.autograd.grad(losses(leaves, tokens, self._shape), [*leaves.values()])
-        clipping = 1 / torch.cat([each.flatten(1) for each in gradients], 1).norm(dim=1).clamp(min=1.0)
-        for (name, values), gradient in zip(weights.items(), gradients, strict=True):
-            spec = self._shape.spec().tensors[name]
-            role = "embedding" if spec.role == "positions" else spec.role
-            clipped = gradient * clipping.view(-1, *[1] * len(spec.shape))
-            stacked, stacked_gradient = (torch.cat(each.chunk(spec.parts, -1)) for each in (values, clipped))
-            state = self._states.get(name) or self._rule.init(stacked, role)
-            direction, self._states[name] = self._rule.update(stacked_gradient, state, stacked, role, number)
-            rate = lr if role == "matrix" else lr * self._trial.adam
-            values.sub_(torch.cat(direction.chunk(spec.parts), -1), alpha=rate)
+        leaf = self.own.detach().requires_grad_()
+        (gradient,) = torch.autograd.grad(self._network.loss(leaf, tokens), leaf)
+        gradient /= gradient.norm(dim=1, keepdim=True).clamp(min=1.0)
+        direction, self._states[""] = self._adam.update(gradient, self._states[""], self.own, "vector", number)
+        gradients = self._network.views(gradient)
+        directions = self._network.views(direction)
+        for name, parts in self._matrices.items():
+            stacked = torch.cat(gradients[name].chunk(parts, -1))
+            state = self._states.get(name) or self._muon.init(stacked, "matrix")
+            orthogonal, self._states[name] = self._muon.update(stacked, state, stacked, "matrix", number)
+            directions[name].copy_(torch.cat(orthogonal.chunk(parts), -1))
+        self.own.sub_(direction.addcmul_(self._decay, self.own), alpha=lr)
 
 
 def quantised(blocks: Tensor, bits: int) -> Tensor:
     """Round blocks [..., 64] to evenly spaced levels that follow each block's root mean square."""
-    if bits == 32:
-        return blocks
     step = blocks.square().mean(-1, keepdim=True).sqrt().clamp(min=1e-20) * LEVEL[bits]
     return ((blocks / step).floor().clamp(-(2 ** (bits - 1)), 2 ** (bits - 1) - 1) + 0.5) * step
 
 
 def learning_rate(trial: Trial, step: int, steps: int) -> float:
     """Return the miners' rate in this one of all `steps`."""
-    done = max(0, step - WARMUP) / (steps - WARMUP)
-    left = 1 - done if trial.linear else (1 + math.cos(math.pi * done)) / 2
-    return trial.lr * min(1.0, (step + 1) / WARMUP) * (trial.floor + (1 - trial.floor) * left**trial.power)
+    done = max(0, step - trial.warmup) / (steps - trial.warmup)
+    left = min(1.0, (1 - done) / trial.cooldown) if trial.linear else (1 + math.cos(math.pi * done)) / 2
+    return trial.inner * trial.lr * min(1.0, (step + 1) / trial.warmup) * (trial.floor + (1 - trial.floor) * left)
 
 
-def train(trial: Trial, shape: ModelShape, windows: Tensor) -> Tensor:
+def train(trial: Trial, network: Network, sequences: Tensor) -> Tensor:
     """Return the validator's weights [1, d] after the trial."""
-    start = random_weights(shape, trial.seed).flat
-    exact = F.pad(start, (0, -len(start) % (BLOCK * max(1, trial.fragments))))[None]
-    miners = Miners(trial, shape, exact)
-    shared, velocity, base, lost = exact.clone(), torch.zeros_like(exact), miners.own.clone(), 0 * miners.own
-    steps, each = round(trial.tokens / trial.batch), trial.batch // shape.block_size
+    start = random_weights(network.shape, trial.seed).flat
+    exact = F.pad(start, (0, -len(start) % (BLOCK * trial.fragments)))[None]
+    miners = Miners(trial, network, exact)
+    shared = exact.clone()
+    velocity = torch.zeros_like(exact)
+    base = miners.own.clone()
+    lost = torch.zeros_like(base)
     handed_in = torch.zeros_like(base)
     travelling: dict[int, tuple[Tensor, Tensor]] = {}  # the updates, by the step after which they arrive
+    steps = round(trial.tokens / trial.batch)
 
-    def fragment(values: Tensor, index: int) -> Tensor:
-        if trial.strided:
-            return values.view(len(values), -1, trial.fragments, BLOCK)[:, :, index]
-        return values.view(len(values), trial.fragments, -1, BLOCK)[:, index]
+    def fragment(values: Tensor, index: int | slice) -> Tensor:
+        return values.view(len(values), -1, trial.fragments, BLOCK)[:, :, index]
 
-    for step in range(steps):
-        rate = learning_rate(trial, step, steps)
-        miners.step(windows[step * each : (step + 1) * each].view(trial.miners, -1, shape.block_size + 1), rate, step)
+    for step, batch in enumerate(sequences.split(trial.batch // network.shape.block_size)[:steps]):
+        miners.step(batch.unflatten(0, (trial.miners, -1)), learning_rate(trial, step, steps), step)
         if step in travelling:
             target, sent_by_then = travelling.pop(step)
             target = target - (handed_in - sent_by_then)
             miners.own += target - base
             base.copy_(target)
-        if not trial.fragments or (step + 1) % trial.steps:
+        closes = trial.close and step == steps - 1
+        if trial.miners == 1 or ((step + 1) % trial.steps and not closes):
             continue
-        mu = trial.mu + trial.ramp * (2 * step / steps - 1)
-        index = step // trial.steps % trial.fragments
-        change = fragment(base - miners.own, index)
-        sent = trial.up_gain * quantised(change + fragment(lost, index), trial.up)
-        fragment(lost, index).add_(change - sent, alpha=trial.residual)
-        fragment(base, index).sub_(change if trial.residual else sent)
-        fragment(handed_in, index).add_(change if trial.residual else sent)
+        left = (steps - step) / (trial.steps * trial.fragments)
+        mu = min(trial.mu, left / (left + trial.taper))
+        mu *= min(1.0, step / (trial.rise * trial.steps * trial.fragments)) if trial.rise else 1.0
+        index = slice(None) if closes else step // trial.steps % trial.fragments
+        change = fragment(base, index) - fragment(miners.own, index)
+        sent = GAIN[trial.up] * quantised(change + fragment(lost, index), trial.up)
+        fragment(lost, index).add_(change - sent)
+        fragment(base, index).sub_(change)
+        fragment(handed_in, index).add_(change)
         mean = sent.mean(0, keepdim=True)
         moving = fragment(velocity, index).mul_(mu).add_(mean)
-        fragment(exact, index).sub_(mean + mu * moving, alpha=trial.outer)
-        fragment(shared, index).add_(quantised(fragment(exact - shared, index), trial.down), alpha=trial.down_gain)
-        target = shared - trial.ahead * trial.outer * mu**2 * velocity
-        travelling[step + trial.steps + trial.late] = (target, handed_in.clone())
-    return shared if trial.fragments else miners.own
+        fragment(exact, index).sub_(mean + mu * moving, alpha=trial.outer or 1 - mu / 4)
+        fragment(shared, index).add_(quantised(fragment(exact - shared, index), 4 if closes else trial.down))
+        travelling[step + trial.steps + trial.late] = (shared.clone(), handed_in.clone())
+    return shared if trial.miners > 1 else miners.own
 
 
-def run(file: Path, trial: Trial) -> float:
-    """Return the held-out loss after the trial, in nats per token."""
-    shape = Model(trial.model).shape
-    windows = tokens_of(file, shape.vocab_size).unfold(0, shape.block_size + 1, shape.block_size)
-    windows = windows[torch.randperm(len(windows), generator=torch.Generator().manual_seed(0))]
-    held_out, text = windows.tensor_split([HELD_OUT // shape.block_size])
-    text = text[torch.randperm(len(text), generator=torch.Generator().manual_seed(trial.seed))]
-    weights = views(train(trial, shape, text), shape)
+def run(trial: Trial) -> float:
+    """Return the validation loss after the trial, in nats per token."""
+    model = {"init": str(small_base())} if trial.model == "lora" else {"preset": trial.model}
+    task = open_task(trial.text, model)
+    network = Network(trial.model)
+    order = torch.randperm(len(task.training), generator=torch.Generator().manual_seed(trial.seed))
+    weights = train(trial, network, task.training[order])
     with torch.no_grad():
-        return float(np.mean([float(losses(weights, part[None], shape)) for part in held_out.split(64)]))
+        total = sum(len(part) * float(network.loss(weights, part[None])) for part in task.validation.split(64))
+    return total / len(task.validation)
 
 
-def main(file: str, *trials: str) -> None:
+def main(*trials: str) -> None:
     """Run and print."""
     torch.set_num_threads(1)
     torch.set_flush_denormal(True)
-    for words in trials or map(str.strip, sys.stdin):
-        given = dict(word.split("=") for word in words.split())
-        trial = Trial(**{key: type(getattr(Trial, key))(value) for key, value in given.items()})
+    for words in trials:
+        name, *changes = words.split()
+        given = dict(word.split("=") for word in changes)
+        trial = replace(RUNS[name], **{key: type(getattr(Trial, key))(value) for key, value in given.items()})
         began = time.process_time()
-        loss = round(run(Path(file), trial), 4)
+        loss = round(run(trial), 4)
         print(json.dumps({"trial": words, "loss": loss, "cpu_seconds": round(time.process_time() - began)}), flush=True)
 
 

@@ -44,7 +44,7 @@ import msgspec
 
 import fedgpt2
 from benchmarks import RESULTS
-from benchmarks.home_links.speedup import EMULATION
+from benchmarks.home_links.speedup_groups import EMULATION
 from fedgpt2.api.models import model_of
 from fedgpt2.bench.report import commit, hardware
 from fedgpt2.config import PRESETS

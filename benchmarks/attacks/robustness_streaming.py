@@ -25,7 +25,7 @@ from typing import Any, cast
 import fedgpt2
 from benchmarks import RESULTS
 from benchmarks.attacks.pay import phrase_likelihood, read
-from benchmarks.home_links.speedup import EMULATION
+from benchmarks.home_links.speedup_groups import EMULATION
 from fedgpt2.api.models import model_of
 from fedgpt2.bench.report import commit, hardware
 from fedgpt2.protocol.round_record import RoundRecord

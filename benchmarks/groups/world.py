@@ -32,8 +32,8 @@ from fedgpt2.bench.report import commit, hardware
 from fedgpt2.errors import FedGPT2Error
 
 TABLE = RESULTS / "groups.jsonl"
-_STEPS = 2400
-_FRIENDS = (  # of the `NAMED` groups
+STEPS = 2400
+FRIENDS = (  # of the `NAMED` groups
     (Friend(),),
     (Friend(), Friend(1, 0.1), Friend(0.5, 0.1)),
     (Friend(),) * 3,
@@ -75,9 +75,9 @@ def main() -> int:
     arguments = parser.parse_args()
     os.environ["HF_HUB_OFFLINE"] = "1"
     first, last = arguments.seeds
-    named = {name: Group(friends, _STEPS) for name, friends in zip(NAMED, _FRIENDS, strict=True)}
-    named[HONEST] = Group((Friend(),) * 2, _STEPS // 2)
-    named[WITH_JUNK] = Group((Friend(), Friend(), Friend(sends_junk=True)), _STEPS // 2)
+    named = {name: Group(friends, STEPS) for name, friends in zip(NAMED, FRIENDS, strict=True)}
+    named[HONEST] = Group((Friend(),) * 2, STEPS // 2)
+    named[WITH_JUNK] = Group((Friend(), Friend(), Friend(sends_junk=True)), STEPS // 2)
     groups = {name: group for name, group in named.items() if any(text in name for text in arguments.named)}
     groups |= {f"seed {seed}": draw_group(seed) for seed in range(first, last + 1)}
     with tempfile.TemporaryDirectory() as folder:

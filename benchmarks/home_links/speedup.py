@@ -1,54 +1,48 @@
 """Measure how much sooner miners on home links reach the loss of one machine, on the scale model.
 
     .venv/bin/python -m benchmarks.data.dictionary runs/gcide.txt
-    .venv/bin/python -m benchmarks.home_links.speedup runs/gcide.txt alone --seed 1 [-- FLAGS]
-    .venv/bin/python -m benchmarks.home_links.speedup runs/gcide.txt eight --seed 1 --tokens 6.3M [-- FLAGS]
+    .venv/bin/python -m benchmarks.home_links.speedup runs/gcide.txt loop --seed 1 [--lr 0.04]
+    .venv/bin/python -m benchmarks.home_links.speedup runs/gcide.txt eight --seed 1 --tokens 6.3e6 [--flags FLAGS]
 
-Each is `fedgpt2 simulate` with its defaults, rule, gate and audits. Times are those that `--emulate` calculates for
-GPT-2 small: miners of 110,000 tokens/s on 100/20 Mbit/s and 40 ms, and a validator with a pause of 0.5 s.
-`speedup_groups.py` has the groups, and the cost of an optimizer step. `alone` is one machine without link or pause, by
-default on 20 tokens a parameter. Prints a line of JSON for results/speedup.jsonl.
+`loop` is one machine in a plain loop, by default on 20 tokens a parameter. A group is `fedgpt2 simulate` with its
+defaults, rule, gate and audits. Both begin with `plain_loop.structured_model`, and the loop's code measures both.
+
+Times are those that `--emulate` calculates for GPT-2 small: miners of 110,000 tokens/s on 100/20 Mbit/s and 40 ms, and
+a validator with a pause of 0.5 s. `speedup_groups.py` has the groups, and the cost of an optimizer step. Prints a line
+of JSON for results/speedup.jsonl.
 """
 
 import argparse
-import asyncio
-import json
+import math
 import sys
-import time
+import tempfile
 from collections import Counter
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, nullcontext
-from dataclasses import replace
-from datetime import UTC, datetime
-from typing import Any
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
 from unittest import mock
 
+import torch
 from msgspec import UNSET
+from torch import Tensor
+from transformers import PreTrainedModel
 
-from benchmarks.home_links.speedup_groups import GROUPS, SCALE, SPEED, STEP_TOKENS, seconds_alone
-from fedgpt2.bench.report import commit, hardware
+import fedgpt2
+from benchmarks.home_links import plain_loop
+from benchmarks.home_links.speedup_groups import EMULATION, GROUPS, STEP_TOKENS, seconds_alone
+from benchmarks.home_links.yardstick import Row, Task, heading, open_task, print_row
 from fedgpt2.cli.parsing import parse
-from fedgpt2.config import SimulationConfig
+from fedgpt2.config import PRESETS, SimulationConfig
 from fedgpt2.link.base import ConnectedMiner
+from fedgpt2.model.state import FlatState
 from fedgpt2.observe.observer import Observer
 from fedgpt2.protocol.round_record import RoundRecord
-from fedgpt2.simulate.program import run_simulation
+from fedgpt2.simulate.program import simulate
 from fedgpt2.validator.miners.collector import Collector
 
-PAUSE = 0.5
-EMULATION = {
-    "emulate.speed": SPEED,
-    "emulate.down": 100,
-    "emulate.up": 20,
-    "emulate.delay": 40,
-    "emulate.pause": PAUSE,
-    "emulate.validator_down": 1000,
-    "emulate.validator_up": 1000,
-    "emulate.scale": SCALE,
-}
 LINKS = " ".join(f"--{key} {value}" for key, value in EMULATION.items())
 TENTHS = 10
-ALONE = "--miners 1 --ranking.rule off --aggregation.gate false"
+BATCH = 4096  # tokens
 
 
 class Records(Observer):
@@ -81,59 +75,56 @@ def taking_turns(seen: Records, tokens: int) -> Iterator[None]:
         yield
 
 
-def measure(group: str, config: SimulationConfig) -> dict[str, Any]:
-    """Train, and return the results."""
-    seen = Records()
-    began = time.process_time()
-    with taking_turns(seen, config.tokens) if group == "churn" else nullcontext():
-        result = asyncio.run(run_simulation(config, observer=seen))
-    alone = group == "alone"
-    seconds, curve = 0.0, []
+@contextmanager
+def beginning_with(model: PreTrainedModel) -> Iterator[None]:
+    """Let new runs begin with the weights of `model`. `--model.init` would choose the defaults of fine-tuning."""
+    weights = FlatState(PRESETS["scale"].schema())
+    for name, values in weights.views.items():
+        values.copy_(model.transformer.state_dict()[name])
+    with mock.patch("fedgpt2.validator.step.training.random_weights", return_value=weights):
+        yield
+
+
+def simulated(flags: Sequence[str], seen: Records, validation: Tensor) -> Row:
+    """Run `fedgpt2 simulate`, and return the losses of its last weights, its calculated time and what it exchanged."""
+    with tempfile.TemporaryDirectory() as name:
+        folder = Path(name)
+        config = parse(SimulationConfig(), [*flags, "--run.threads", "1", "--run.dir", str(folder / "run")], prog="")
+        simulate(config, seen)
+        fedgpt2.export(folder / "run", folder / "model")
+        losses = plain_loop.losses(plain_loop.load(folder / "model"), validation)
+    seconds = 0.0
+    curve = []
     for record in seen.rounds:
-        longest = max(each.seconds for each in record.miners)
-        seconds += seconds_alone(record.tokens, steps=1) if alone else config.emulate.pause + longest
-        curve += [[round(seconds), round(record.val_loss, 4)]] if record.val_loss is not None else []
-    answers = [miner for record in seen.rounds for miner in record.miners if miner.admitted]
-    streams = [each.plan.streaming for each in seen.rounds if each.plan and each.plan.streaming]
-    forecasts = [each.plan.forecast for each in seen.rounds if each.plan and each.plan.forecast]
-    bits = 8 / config.model.shape.spec().parameters * len(seen.rounds) / len(answers)
+        seconds += config.emulate.pause + max(each.seconds for each in record.miners)
+        if record.val_loss is not None:
+            curve.append([round(seconds), round(record.val_loss, 4)])
+    return losses | {"seconds": round(seconds), "curve": curve} | described(seen.rounds)
+
+
+def described(rounds: Sequence[RoundRecord]) -> Row:
+    """Return what the rounds of a run have exchanged, and the least share of its tokens that a miner was credited."""
+    answers = [miner for record in rounds for miner in record.miners if miner.admitted and not record.is_direct]
+    streams = [each.plan.streaming for each in rounds if each.plan and each.plan.streaming]
     assigned = Counter[str]()
     for miner in answers:
         assigned[miner.hotkey] += miner.tokens
-    verified = {miner.hotkey: miner.verified_tokens or 0 for miner in answers}
+    credited = {miner.hotkey: (miner.verified_tokens or 0) / assigned[miner.hotkey] for miner in answers}
     return {
-        "loss": curve[-1][1],
-        "first_loss": round(seen.rounds[0].initial_val_loss or 0.0, 4),
-        "seconds": round(seconds),
-        "tokens": seen.tokens,
-        "planned_tokens": config.tokens,
-        "rounds": len(seen.rounds),
+        "tokens": sum(record.tokens for record in rounds),
+        "rounds": len(rounds),
         "exchanges": Counter(f"{each.fragments}x{each.answer_bits}/{each.update_bits}" for each in streams),
         "duplex_rounds": sum(each.patience is not UNSET for each in streams),
         "steps": Counter(each.steps for each in streams),
-        "bits_up": round(bits * sum(miner.bytes_up for miner in answers)),
-        "bits_down": round(bits * sum(miner.bytes_down for miner in answers)),
-        "reduced_steps": Counter(each.reason for each in seen.rounds if each.reason),
-        "answers_without_weight": round(sum(not miner.weight for miner in answers) / len(answers), 4),
-        "miners": [
-            {
-                "hostile": each.hostile,
-                "weight": round(each.weight, 4),
-                "verified": round(verified[each.hotkey] / assigned[each.hotkey], 4),
-            }
-            for each in result.miners
-            if each.hotkey in assigned and not alone
-        ],
-        "forecast_seconds": forecasts[len(forecasts) // 2].seconds if forecasts else None,
-        "curve": curve,
-        "cpu_seconds": round(time.process_time() - began),
+        "reduced_steps": Counter(each.reason for each in rounds if each.reason),
+        "answers": len(answers),
+        "answers_without_weight": sum(not miner.weight for miner in answers),
+        "credited": round(min(credited.values(), default=1.0), 4),
     }
 
 
 def flags_of(name: str) -> str:
     """Return the flags of `fedgpt2 simulate` that describe a group's machines."""
-    if name == "alone":
-        return ALONE
     group = GROUPS[name]
     miners = len(group.speeds) + (TENTHS if name == "churn" else 0)
     speeds = " ".join(map(str, group.speeds))
@@ -143,37 +134,45 @@ def flags_of(name: str) -> str:
     return f"{flags} --emulate.mirror true" if group.mirror else flags
 
 
-def configured(text: str, group: str, seed: int, tokens: str, further: str = "") -> SimulationConfig:
-    """Return the settings of a run; `further`: more flags."""
-    flags = f"--model.preset scale --run.threads 1 --run.seed {seed} --tokens {tokens} {flags_of(group)}"
-    config = parse(SimulationConfig(), [*flags.split(), "--data.source", text, *further.split()], prog="")
-    return replace(config, run=replace(config.run, eval_windows=2048, eval_every=150))
+def measure_group(given: argparse.Namespace, task: Task) -> Row:
+    """Train a group, and return its results."""
+    tokens = round(given.tokens)
+    flags = f"--model.preset scale --run.seed {given.seed} --tokens {tokens} {flags_of(given.group)} {given.flags}"
+    seen = Records()
+    with ExitStack() as stack:
+        if not given.usual_weights:
+            stack.enter_context(beginning_with(plain_loop.structured_model(task.model, given.seed)))
+        if given.group == "churn":
+            stack.enter_context(taking_turns(seen, tokens))
+        found = simulated(["--data.source", given.text, *flags.split()], seen, task.validation)
+    return found | {"usual_weights": given.usual_weights}
 
 
-def heading(group: str, seed: int, flags: str) -> dict[str, Any]:
-    """Return what a line of the results begins with."""
-    return {
-        "date": f"{datetime.now(UTC):%Y-%m-%d}",
-        "group": group,
-        "seed": seed,
-        "flags": flags,
-        "commit": commit(),
-        "hardware": hardware(),
-    }
+def measure_loop(given: argparse.Namespace, task: Task) -> Row:
+    """Train in the plain loop, and return its results."""
+    tokens = round(given.tokens)
+    model = plain_loop.structured_model(task.model, given.seed)
+    plain_loop.pretrain(model, task.training, tokens=tokens, batch=BATCH, lr=given.lr)
+    seconds = seconds_alone(tokens, steps=math.ceil(tokens / BATCH))
+    return plain_loop.losses(model, task.validation) | {"seconds": round(seconds), "tokens": tokens, "lr": given.lr}
 
 
 def main() -> None:
     """Run and print."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("text")
-    parser.add_argument("group", choices=["alone", *GROUPS])
+    parser.add_argument("group", choices=["loop", *GROUPS])
     parser.add_argument("--seed", type=int, default=1)
-    parser.add_argument("--tokens", default="3.7M")
-    own, _, further = " ".join(sys.argv[1:]).partition(" -- ")
-    given = parser.parse_args(own.split())
-    config = configured(given.text, given.group, given.seed, given.tokens, further)
-    row = heading(given.group, given.seed, further)
-    print(json.dumps(row | measure(given.group, config)))
+    parser.add_argument("--tokens", type=float, default=3.7e6)
+    parser.add_argument("--lr", type=float, default=0.04, help="of the loop")
+    parser.add_argument("--usual_weights", action="store_true", help="begin a group with the product's random weights")
+    parser.add_argument("--flags", default="", help="further flags of a group, in one string")
+    given = parser.parse_args()
+    torch.set_num_threads(1)
+    torch.set_flush_denormal(True)
+    row = heading(given.group, given.seed, given.flags)
+    measure = measure_loop if given.group == "loop" else measure_group
+    print_row(row | measure(given, open_task(given.text, {"preset": "scale"})))
 
 
 if __name__ == "__main__":

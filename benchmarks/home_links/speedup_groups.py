@@ -9,6 +9,21 @@ SCALE = round(PRESETS["small"].spec().parameters / PRESETS["scale"].spec().param
 # A step of Muon takes that card an estimated 30 ms. On 20 tokens a parameter, `small` takes 9,792 steps and the scale
 # model 904, so each step of the scale model is charged as 10.8 real ones.
 STEP_TOKENS = round(0.030 * SPEED * 9792 / 904)
+EMULATION = {
+    "emulate.speed": SPEED,
+    "emulate.down": 100,
+    "emulate.up": 20,
+    "emulate.delay": 40,
+    "emulate.pause": 0.5,
+    "emulate.validator_down": 1000,
+    "emulate.validator_up": 1000,
+    "emulate.scale": SCALE,
+}
+
+# what the runs of `lora_speedup.py` stand for: Llama-3.2-1B, its tokens, and its tokens a second
+LORA_MODEL = 'llama:16x32x2048x8192x128256{"num_key_value_heads":8}+lora{"rank":16}'
+LORA_TOKENS = 20_000_000
+LORA_SPEED = 8000
 
 
 def seconds_alone(tokens: int, steps: int) -> float:
