@@ -9,7 +9,7 @@ from benchmarks import ROOT
 mpl.use("svg")
 import matplotlib.pyplot as plt
 
-from benchmarks.home_links import speedup_figures
+from benchmarks.home_links.speedup_figures import TABLE, Baseline, matching, read
 
 BLUE = "#1f4e79"
 AMBER = "#c98a1b"
@@ -24,20 +24,20 @@ STYLE = {
 
 
 def draw_home_links(out: Path) -> None:
-    """Draw the validation loss over time of one machine, and of eight on home links."""
+    """Draw the time and the final loss of whole runs, by one machine and by groups on home links."""
     figure, axes = plt.subplots(figsize=(8, 3.4), layout="constrained")
-    found = speedup_figures.figures(speedup_figures.read(speedup_figures.TABLE))
-    alone = found["alone"]
-    lines = [
-        (alone, "one machine", GREY),
-        (found["home"], "eight on 100/20 Mbit/s, the host too", AMBER),
-        (found["eight"], "the same eight, the validator on 1 Gbit/s", BLUE),
+    rows = read(TABLE)
+    loop = Baseline.of(matching(rows, group="loop"))
+    kinds = [
+        (matching(rows, group="loop", lr=loop.runs[0]["lr"]), "one machine in a plain loop", GREY, "o"),
+        (matching(rows, group="home"), "eight on 100/20 Mbit/s, the host too", AMBER, "s"),
+        (matching(rows, group="sixteen"), "sixteen, the validator on 1 Gbit/s", BLUE, "^"),
     ]
-    for row, name, colour in lines:
-        hours, losses = zip(*((seconds / 3600, loss) for seconds, loss in row["curve"]), strict=True)
-        axes.plot(hours, losses, color=colour, lw=2, label=name)
-    axes.axhline(alone["loss"], color=GREY, lw=0.8, ls="--")
-    axes.set(xlabel="hours that GPT-2 small would take", ylabel="validation loss of the scale model", xlim=(0, None))
+    for runs, name, colour, marker in kinds:
+        hours = [row["seconds"] / 3600 for row in runs]
+        axes.scatter(hours, [row["loss"] for row in runs], color=colour, marker=marker, label=name)
+    axes.axhline(loop.loss, color=GREY, lw=0.8, ls="--")
+    axes.set(xlabel="hours that GPT-2 small would take", ylabel="final loss of the scale model", xlim=(0, None))
     axes.legend(frameon=False)
     figure.savefig(out, metadata={"Date": None})
 

@@ -93,18 +93,13 @@ def simulated(flags: Sequence[str], seen: Records, validation: Tensor) -> Row:
         simulate(config, seen)
         fedgpt2.export(folder / "run", folder / "model")
         losses = plain_loop.losses(plain_loop.load(folder / "model"), validation)
-    seconds = 0.0
-    curve = []
-    for record in seen.rounds:
-        seconds += config.emulate.pause + max(each.seconds for each in record.miners)
-        if record.val_loss is not None:
-            curve.append([round(seconds), round(record.val_loss, 4)])
-    return losses | {"seconds": round(seconds), "curve": curve} | described(seen.rounds)
+    seconds = sum(config.emulate.pause + max(each.seconds for each in record.miners) for record in seen.rounds)
+    return losses | {"seconds": round(seconds)} | described(seen.rounds)
 
 
 def described(rounds: Sequence[RoundRecord]) -> Row:
     """Return what the rounds of a run have exchanged, and the least share of its tokens that a miner was credited."""
-    answers = [miner for record in rounds for miner in record.miners if miner.admitted and not record.is_direct]
+    answers = [miner for record in rounds for miner in record.miners if miner.admitted]
     streams = [each.plan.streaming for each in rounds if each.plan and each.plan.streaming]
     assigned = Counter[str]()
     for miner in answers:
@@ -119,7 +114,7 @@ def described(rounds: Sequence[RoundRecord]) -> Row:
         "reduced_steps": Counter(each.reason for each in rounds if each.reason),
         "answers": len(answers),
         "answers_without_weight": sum(not miner.weight for miner in answers),
-        "credited": round(min(credited.values(), default=1.0), 4),
+        "credited": round(min(credited.values()), 4),
     }
 
 

@@ -1,56 +1,154 @@
-"""The figures that follow from the runs of `speedup.py`."""
+"""The speed-ups that follow from the runs of `speedup.py`, `lora_speedup.py` and `groups/learning.py`."""
 
 import json
 import math
-from collections.abc import Sequence
+from collections import Counter
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
 from pathlib import Path
-from statistics import linear_regression
+from statistics import fmean, linear_regression
 from typing import Any
+from unittest import mock
 
 import fedgpt2
 from benchmarks import RESULTS
-from benchmarks.home_links.speedup_groups import GROUPS, SPEED, Group, seconds_alone
+from benchmarks.groups.figures import NAMED
+from benchmarks.home_links.speedup_groups import GROUPS, LORA_MODEL, LORA_SPEED, LORA_TOKENS, SPEED, Group
+from fedgpt2.config import Model
 
 TABLE = RESULTS / "speedup.jsonl"
-TOKENS = 3_700_000  # of the baseline: 20 for each parameter
+MAX_CORRECTION = 0.04  # nats by which a group may miss the baseline's loss
 
 Row = dict[str, Any]
 
 
+@dataclass(frozen=True)
+class Baseline:
+    """One machine: the mean of its seeds, and how its final loss falls with the length of its run."""
+
+    loss: float
+    seconds: float
+    slope: float  # nats for each factor of e in tokens; negative
+    runs: Sequence[Row]
+
+    @classmethod
+    def of(cls, rows: Sequence[Row]) -> "Baseline":
+        """Take the rate and length that have most seeds, or else the first row's. One seed must have other lengths."""
+        ((setting, _),) = Counter((row.get("lr"), row["tokens"]) for row in rows).most_common(1)
+        lr, tokens = setting
+        runs = matching(rows, lr=lr, tokens=tokens)
+        seed = next(row["seed"] for row in rows if row["tokens"] != tokens)
+        lengths = matching(rows, lr=lr, seed=seed)
+        line = linear_regression([math.log(row["tokens"]) for row in lengths], [row["loss"] for row in lengths])
+        return cls(mean(runs, "loss"), mean(runs, "seconds"), line.slope, runs)
+
+    @property
+    def per_tenth(self) -> float:
+        """The nats by which a tenth more tokens lower the loss."""
+        return -self.slope * math.log(1.1)
+
+    @property
+    def losses(self) -> str:
+        """The lowest and the highest loss of its seeds."""
+        return spread([row["loss"] for row in self.runs], ".3f")
+
+    def speedup(self, row: Row) -> float:
+        """Return how many times as long one machine needs for a run's loss. Raises ValueError if that is too high."""
+        excess = row["loss"] - self.loss
+        if excess > MAX_CORRECTION:
+            raise ValueError(f"{row['group']} ends {excess:.3f} above the baseline: run it with more tokens")
+        return self.seconds / row["seconds"] * math.exp(max(excess, -MAX_CORRECTION) / self.slope)
+
+    def cells(self, rows: Sequence[Row]) -> list[str]:
+        """Return the columns of a group's runs: seeds, tokens relative to its own, loss, and speed-up."""
+        speedups = [*map(self.speedup, rows)]
+        each = f" ({spread(speedups, '.2f')})" if len(rows) > 1 else ""
+        tokens = mean(rows, "tokens") / mean(self.runs, "tokens")
+        return [str(len(rows)), f"{tokens:.2f}", f"{mean(rows, 'loss'):.3f}", f"**{fmean(speedups):.2f}**{each}"]
+
+
 def read(path: Path) -> list[Row]:
-    """Return the runs."""
-    return [json.loads(line) for line in path.read_text().splitlines()]
+    """Return the runs of a table that had no further flags."""
+    return matching([json.loads(line) for line in path.read_text().splitlines()], flags="")
 
 
-def figures(rows: Sequence[Row]) -> Row:
-    """Compare each group's last run with the defaults to the best run of one machine. All must have one seed."""
-    alone = [row for row in rows if row["group"] == "alone"]
-    best = min((row for row in alone if row["planned_tokens"] == TOKENS), key=lambda row: row["loss"])
-    baseline = best | {"seconds": seconds_alone(best["tokens"], best["rounds"])}
+def matching(rows: Sequence[Row], **values: object) -> list[Row]:
+    """Return the rows that have these values."""
+    return [row for row in rows if all(row.get(key) == value for key, value in values.items())]
 
-    # One machine's final loss falls along a line in the logarithm of its tokens.
-    lengths = [row for row in alone if row["flags"] == best["flags"]]
-    line = linear_regression([math.log(row["tokens"]) for row in lengths], [row["loss"] for row in lengths])
 
-    last = {row["group"]: row for row in rows if not row["flags"]}
-    groups = {name: _compared(last[name], baseline, line.slope) for name in GROUPS if name in last}
-    return groups | {
-        "alone": baseline,
-        "per_tenth": -line.slope * math.log(1.1),
-        "table": "\n".join(map(_line, groups.values())),
-        "credited": min(miner["verified"] for row in groups.values() for miner in row["miners"]),
-        "plan_error": max(abs(row["planned"] / row["ratio"] - 1) for row in groups.values()),
-        "date": max(row["date"] for row in rows),
-        "commit": ", ".join(sorted({row["commit"] for row in rows})),
-        "machines": {row["hardware"] for row in rows},
+def mean(rows: Sequence[Row], key: str) -> float:
+    """Return the mean of a column."""
+    return fmean(row[key] for row in rows)
+
+
+def spread(values: Sequence[float], form: str) -> str:
+    """Return the smallest and the largest value as text."""
+    return f"{min(values):{form}} to {max(values):{form}}"
+
+
+def pretraining(rows: Sequence[Row]) -> Row:
+    """Return the figures of `speedup.py`."""
+    loop = Baseline.of(matching(rows, group="loop"))
+    lines = []
+    errors = []
+    for name, group in GROUPS.items():
+        if runs := matching(rows, group=name, usual_weights=False):
+            planned = _planned(group)
+            errors.append(abs(planned / fmean(map(loop.speedup, runs)) - 1))
+            link = "100/20" if group.at_home else "1,000"
+            lines.append([group.name, link, *loop.cells(runs), f"{planned:.2f}", f"{mean(runs, 'copy_loss'):.2f}"])
+    return _origin(rows) | {
+        "loop": loop,
+        "copying": spread([row["copy_loss"] for row in loop.runs], ".2f"),
+        "table": _table(lines),
+        "plan_error": max(errors),
     }
 
 
-def _compared(row: Row, baseline: Row, slope: float) -> Row:
-    """Add how many times as long one machine needs for the run's final loss, and what `fedgpt2 plan` says of that."""
-    whole = baseline["seconds"] / row["seconds"]
-    ratio = whole * math.exp((row["loss"] - baseline["loss"]) / slope)
-    return row | {"whole": whole, "ratio": ratio, "planned": _planned(GROUPS[row["group"]])}
+def lora(rows: Sequence[Row]) -> Row:
+    """Return the figures of `lora_speedup.py`; those of one model are under its name."""
+    found = _origin(rows)
+    lines = []
+    for model in ("small", "distilgpt2"):
+        loop = Baseline.of(matching(rows, model=model, group="loop"))
+        found[model] = {"loop": loop, "four": matching(rows, model=model, group="4")[0]}
+        lines.append([model, "the loop", str(len(loop.runs)), "1", f"{loop.loss:.3f}", "1", ""])
+        for machines in (2, 4):
+            if runs := matching(rows, model=model, group=str(machines)):
+                lines.append(["", str(machines), *loop.cells(runs), f"{_planned_lora(machines):.2f}"])
+    return found | {"table": _table(lines)}
+
+
+def learning(rows: Sequence[Row]) -> Row:
+    """Return the figures of `groups/learning.py`."""
+    real = matching(rows, simulated=False)
+    alone = Baseline.of(matching(real, run="ordinary", group="none"))
+    ordinary = {name: matching(real, run="ordinary", group=name) for name in NAMED}
+    short = {
+        "none": matching(real, run="short", group="none"),
+        "an equal one, on links fifty times as fast": matching(real, run="short", link=50),
+        "an equal one, on home links": matching(real, run="short", group="one equal friend", link=1),
+        "the same in `fedgpt2 simulate`": matching(rows, run="short", simulated=True),
+    }
+    chat = {row["group"]: matching(real, run="chat", group=row["group"]) for row in matching(real, run="chat")}
+
+    def throughput(runs: list[Row]) -> str:
+        speed = mean(runs, "tokens") / mean(runs, "seconds")
+        return f"{speed * alone.seconds / mean(alone.runs, 'tokens'):.2f}"
+
+    def at_equal_tokens(groups: dict[str, list[Row]]) -> str:
+        return _table(
+            [name, str(len(runs)), f"{mean(runs, 'loss'):.3f}", f"{mean(runs, 'seconds'):,.0f}"]
+            for name, runs in groups.items()
+        )
+
+    return _origin(rows) | {
+        "alone": alone,
+        "ordinary": _table([name, *alone.cells(runs), throughput(runs)] for name, runs in ordinary.items() if runs),
+        "short": at_equal_tokens(short),
+        "chat": at_equal_tokens(chat),
+    }
 
 
 def _planned(group: Group) -> float:
@@ -59,15 +157,21 @@ def _planned(group: Group) -> float:
     return plan.hours_alone / plan.hours
 
 
-def _line(row: Row) -> str:
-    group = GROUPS[row["group"]]
-    cells = [
-        group.name,
-        "100/20" if group.at_home else "1,000",
-        f"{row['tokens'] / 1e6:.1f}M",
-        f"{row['loss']:.3f}",
-        f"{row['seconds']:,}",
-        f"**{row['ratio']:.2f}**",
-        f"{row['planned']:.2f}",
-    ]
-    return f"| {' | '.join(cells)} |"
+def _planned_lora(machines: int) -> float:
+    # only the sizes count, so the model need not be on this machine
+    with mock.patch("fedgpt2.api.forecast.planned_model", return_value=Model(LORA_MODEL, init="Llama-3.2-1B")):
+        plan = fedgpt2.forecast(speeds=[str(LORA_SPEED)] * machines, tokens=LORA_TOKENS)
+    return plan.hours_alone / plan.hours
+
+
+def _origin(rows: Sequence[Row]) -> Row:
+    return {
+        "date": max(row["date"] for row in rows),
+        "commit": ", ".join(sorted({row["commit"] for row in rows})),
+        "machines": {row["hardware"] for row in rows},
+        "credited": min(row.get("credited", 1.0) for row in rows),
+    }
+
+
+def _table(lines: Iterable[Sequence[str]]) -> str:
+    return "\n".join(f"| {' | '.join(cells)} |" for cells in lines)

@@ -9,6 +9,7 @@ import pytest
 
 from benchmarks import figures, recipes
 from benchmarks.figures import PAGE, README
+from benchmarks.home_links.speedup_figures import Baseline
 
 
 @pytest.fixture
@@ -85,3 +86,12 @@ def test_every_record_is_on_a_page():
         name = path.stem[: -len("-2026-01-01")].replace("-", "_")
         assert f"{{{name}[source]}}" in template, path.name
         assert json.loads(path.read_text())["commit"] in page
+
+
+def test_a_speed_up_is_corrected_for_a_small_difference_in_loss_only():
+    runs = [(1, 100, 3.02), (2, 100, 2.98), (1, 200, 2.98)]  # twice the tokens lower the loss by 0.04
+    loop = Baseline.of([{"seed": seed, "tokens": count, "seconds": count, "loss": loss} for seed, count, loss in runs])
+    speedups = [loop.speedup({"loss": loss, "seconds": 25}) for loss in (3.02, 3.0, 2.96, 2.0)]
+    assert speedups == pytest.approx([4 / 2**0.5, 4, 8, 8])
+    with pytest.raises(ValueError, match="more tokens"):
+        loop.speedup({"group": "eight", "loss": 3.05, "seconds": 25})
