@@ -60,3 +60,10 @@ def test_a_record_without_an_outer_rate_has_that_of_the_releases():
     released = STREAM | {"momentum": 0.6}
     assert msgspec.convert(released, StreamRecord).outer_rate == pytest.approx(0.85)
     assert msgspec.convert(released | {"outer_lr": 0.4}, StreamRecord).outer_rate == 0.4
+
+
+@pytest.mark.parametrize(("fragments", "limit", "stops"), [(6, "time", False), (1, "time", True), (1, "end", False)])
+def test_a_closing_round_stops_streaming_unless_it_ends_the_run(fragments, limit, stops):
+    stream = msgspec.convert(STREAM | {"fragment": 0, "fragments": fragments}, StreamRecord)
+    assert PlanRecord(limit=limit, streaming=stream).stops_streaming == stops
+    assert stream.usual_fragments == 6

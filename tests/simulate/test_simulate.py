@@ -91,7 +91,9 @@ def test_the_document_has_the_names_of_the_design(small):
     config = small(byzantine=1, ranking={"rule": "verified", "audits": 8})  # the document states what `auto` became
     document = simulate(config).document()
     assert set(document) == KEYS
-    for name, given in asdict(config).items():  # groups also have the keys of released versions
+    expected = asdict(config)
+    expected["optimizer"] |= {"outer_step": "tapered", "warmup_exchanges": 9}
+    for name, given in expected.items():  # groups also have the keys of released versions
         stated = document["settings"][name]
         assert stated.items() >= given.items() if isinstance(given, dict) else stated == given
     assert [set(row) for row in document["rounds"]] == [ROUND] * 2
