@@ -61,10 +61,13 @@ class Baseline:
 
     def cells(self, rows: Sequence[Row]) -> list[str]:
         """Return the columns of a group's runs: seeds, tokens relative to its own, loss, and speed-up."""
+        tokens = mean(rows, "tokens") / mean(self.runs, "tokens")
+        measured = [str(len(rows)), f"{tokens:.2f}", f"{mean(rows, 'loss'):.3f}"]
+        if any(row["loss"] - self.loss > MAX_CORRECTION for row in rows):
+            return [*measured, f"**misses the loss**; below {self.seconds / mean(rows, 'seconds'):.2f}"]
         speedups = [*map(self.speedup, rows)]
         each = f" ({spread(speedups, '.2f')})" if len(rows) > 1 else ""
-        tokens = mean(rows, "tokens") / mean(self.runs, "tokens")
-        return [str(len(rows)), f"{tokens:.2f}", f"{mean(rows, 'loss'):.3f}", f"**{fmean(speedups):.2f}**{each}"]
+        return [*measured, f"**{fmean(speedups):.2f}**{each}"]
 
 
 def read(path: Path) -> list[Row]:
