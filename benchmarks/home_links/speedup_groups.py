@@ -49,4 +49,7 @@ GROUPS = {
     "churn": Group("8 equal, one replaced in each tenth of the run", (1,) * 8),
     "unequal": Group("8 of speeds 8, 8, 4, 4, 2, 2, 1, 1", (1, 1, 0.5, 0.5, 0.25, 0.25, 0.125, 0.125)),
     "sixteen": Group("16 equal", (1,) * 16),
+    # The forecast is not fitted to these two.
+    "three": Group("3 equal", (1,) * 3, at_home=True),
+    "six": Group("6 of speeds 2, 2, 2, 1, 1, 1", (1, 1, 1, 0.5, 0.5, 0.5)),
 }

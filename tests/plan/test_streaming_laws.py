@@ -118,3 +118,16 @@ def test_a_host_with_small_orders_spares_only_its_planned_share():
     orders = [plan.record.next_tokens for plan in plans]
     assert all(each["host"] <= each["friend"] == 3 * 1024 for each in orders)
     assert sum(each["host"] for each in orders) == pytest.approx(0.9 * 300 * 1024, rel=0.01)
+
+
+@pytest.mark.parametrize(("pause", "sequences"), [(0.5, 2), (2.0, 3)])
+def test_a_round_has_more_sequences_than_the_batch_only_if_the_exchange_needs_the_time(pause, sequences):
+    config = settings()
+    machines = {"host": Machine(0.9 * 1024), "friend": Machine(1024)}
+    workload = Workload(speeds=dict.fromkeys(machines, Speed(most=TOKENS)), current=tuple(machines))
+    run = replace(run_of(config, pause), batch=4 * 1024)
+    period = streaming_estimate(run, [*machines.values()], EXCHANGE).period
+    plan = plan_streaming(
+        config, workload, run, machines, EXCHANGE, period, number=1, seq_len=1024, room={}, histories=None
+    )
+    assert plan.windows["friend"] == sequences

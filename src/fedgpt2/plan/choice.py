@@ -176,7 +176,8 @@ class Forecaster:
 
 
 def _mbits(seconds_per_byte: float) -> str:
-    return f"{8e-6 / max(seconds_per_byte, _FASTEST):.3g}"
+    mbits = 8e-6 / max(seconds_per_byte, _FASTEST)
+    return f"{mbits:,.0f}" if mbits >= 100 else f"{mbits:.3g}"
 
 
 def machines_of(workload: Workload, hotkeys: Sequence[Hotkey], local: Collection[Hotkey] = ()) -> dict[Hotkey, Machine]:

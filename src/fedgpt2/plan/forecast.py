@@ -35,6 +35,7 @@ __all__ = [
     "gap",
     "length_for_same_loss",
     "local_steps",
+    "min_period",
     "patience",
     "shared_link",
     "speculation_estimate",
@@ -172,13 +173,19 @@ def speculation_estimate(run: Run, machines: Collection[Machine], overheads: Ove
     return Estimate(run.tokens / batch * period, period, token_factor=token_factor(batch / run.batch))
 
 
+def min_period(run: Run, machines: Collection[Machine], exchange: Exchange) -> float:
+    """Return the seconds of the shortest streaming round in which no miner waits for its link."""
+    update_bytes, answer_bytes = exchange.bytes(run.parameters)
+    transfers = [(update_bytes, 0), (0, answer_bytes)] if exchange.duplex else [(update_bytes, answer_bytes)]
+    return _MARGIN * max(gap(run, each, down, up) for each in machines for down, up in transfers)
+
+
 def streaming_estimate(run: Run, machines: Sequence[Machine], exchange: Exchange) -> Estimate:
     """Return the estimate for streaming local steps with this `exchange`."""
     update_bytes, answer_bytes = exchange.bytes(run.parameters)
     longest_gap = max(gap(run, each, update_bytes, answer_bytes) for each in machines)
-    one_way = max(max(gap(run, each, update_bytes, 0), gap(run, each, 0, answer_bytes)) for each in machines)
     speeds = [each.speed for each in machines]
-    transfers = _MARGIN * (one_way if exchange.duplex else longest_gap)
+    transfers = min_period(run, machines, exchange)
     period = max(transfers, _least_step(speeds, run.batch) / sum(speeds))
     steps = local_steps([speed * period for speed in speeds], run.batch)
 

@@ -6,13 +6,13 @@ so this round's plan decides the sizes of the next.
 """
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 
 from msgspec import UNSET, structs
 
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.optim.streaming_laws import LAWS
-from fedgpt2.plan.forecast import Exchange, Machine, Run, gap, local_steps, patience
+from fedgpt2.plan.forecast import Exchange, Machine, Run, gap, local_steps, min_period, patience
 from fedgpt2.plan.planner import DEADLINE_SHARE, FIRST_WINDOWS, Plan
 from fedgpt2.plan.schedule import Position, exchanges_left, is_over, round_tokens, streaming_rate
 from fedgpt2.plan.shares import bounded
@@ -52,8 +52,8 @@ def plan_streaming(
     `stops`: whether the run goes on in another way after this round.
     `may_close`: whether the last streaming round exchanges all fragments.
     """
-    window = seq_len / max(each.speed for each in machines.values())  # seconds; so the fastest miner never waits
-    period = min(window * math.ceil(period / window - _ROUNDING), DEADLINE_SHARE * config.round.deadline)
+    period = _whole_period(period, min_period(run, machines.values(), exchange), machines.values(), seq_len)
+    period = min(period, DEADLINE_SHARE * config.round.deadline)
     update_bytes, answer_bytes = exchange.bytes(run.parameters)
     full = {key: _full_order(each, workload.speed(key), period, seq_len, number) for key, each in machines.items()}
     named = {key: lead.tokens // seq_len for key, lead in workload.leads.items() if key in machines}
@@ -108,6 +108,16 @@ def plan_streaming(
     limit = "end" if is_over(config, at) else _limit(asked, full, following, room)
     computing = round(sum(busy) / len(busy) / length, 3)
     return Plan(windows, PlanRecord(limit=limit, seconds=round(max(busy), 4), computing=computing, streaming=stream))
+
+
+def _whole_period(period: float, transfers: float, machines: Collection[Machine], seq_len: int) -> float:
+    """Round the seconds of a `period` to whole sequences of the fastest miner, so that it never waits.
+
+    Only the seconds of the `transfers` are rounded up. With few sequences in a batch, one more would cost many steps.
+    """
+    window = seq_len / max(each.speed for each in machines)  # seconds
+    covering = math.ceil(min(period, transfers) / window - _ROUNDING)
+    return window * max(1, covering, round(period / window))
 
 
 def _closing(stream: StreamRecord, run: Run, machines: Sequence[Machine]) -> StreamRecord:
