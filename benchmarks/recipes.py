@@ -31,6 +31,7 @@ from fedgpt2.bench.report import commit, hardware
 from fedgpt2.config import TrainConfig
 from fedgpt2.data.pages import Pool
 from fedgpt2.data.sample import SampleSource
+from fedgpt2.data.validation import validation_batch
 from fedgpt2.plan.schedule import Position, evaluation_due, learning_rate
 from fedgpt2.pretrained.download import find_model
 from fedgpt2.protocol.deal import Deck
@@ -108,7 +109,7 @@ def loop_job(folder: Path, model: str) -> dict[str, object]:
     at = Position(0)
     deck = Deck()
     with closing(open_text(config)) as corpus:
-        validation = corpus.report(bytes.fromhex(run.facts["evaluation_key"]), config.run.eval_windows)
+        validation = validation_batch(corpus, config.run.eval_windows).tokens
         while at.after < TOKENS:
             step = at.round + 1
             batch, deal = read_batch(corpus, deck, step_windows(config, corpus.manifest.seq_len, step, at.after))

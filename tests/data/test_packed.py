@@ -123,7 +123,7 @@ def test_a_plain_document_among_conversations_is_learnt_whole(tmp_path):
     save(tmp_path / "data" / "book.txt", book)
     pieces = Counter(unpacked(open_corpus(config, 1024, 1))) - Counter(map(expected, PAIRS))
     learnt = " ".join(part for _, part in pieces.elements()).replace(END, " END")
-    assert Counter(learnt.split()) == Counter([*book.split(), "END"])
+    assert Counter(learnt.split()) == Counter([*book.split(), "END", "END"])  # its held-out end is a document too
 
 
 def test_every_piece_of_plain_text_begins_with_the_bos_token():

@@ -11,7 +11,7 @@ from fedgpt2.cli.parsing import parse
 from fedgpt2.config import Optimizer, ValidatorConfig
 from fedgpt2.config.defaults import resolve
 from fedgpt2.errors import UsageError
-from fedgpt2.plan.schedule import Position, evaluation_due, is_over, learning_rate, round_tokens
+from fedgpt2.plan.schedule import Position, affordable_sequences, evaluation_due, is_over, learning_rate, round_tokens
 
 BATCH = 1 << 19
 
@@ -153,7 +153,17 @@ def test_earlier_fine_tuning_keeps_its_defaults(version):
 def test_the_first_pass_over_a_text_needs_few_evaluations():
     config = flags("--model.init x --run.patience 3")
     evaluated = [at.after // 1024 for at in positions(1024, 192) if evaluation_due(config, at, first_pass=100_000)]
-    assert evaluated == [4, 16, 64, 112, 128, 160, 192]
+    assert evaluated == [98]  # sixteen long sequences are worth no more
+
+
+@pytest.mark.parametrize("epoch", [200_000, 1_000_000])
+@pytest.mark.parametrize("epochs", [3, 10])
+def test_validation_costs_about_a_twentieth_of_the_training(epoch, epochs):
+    line = f"--model.init x --run.patience 3 --data.seq_len 128 --tokens {epochs * epoch}"
+    sequences = affordable_sequences(flags(line), epoch)
+    config = flags(f"{line} --run.eval_windows {sequences}")
+    evaluations = 1 + sum(evaluation_due(config, at, epoch) for at in positions(10_000, epochs * epoch // 10_000))
+    assert 0.02 < evaluations * sequences * 128 / 3 / config.tokens < 0.06
 
 
 def test_with_patience_a_small_text_is_evaluated_in_every_pass():

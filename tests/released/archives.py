@@ -27,6 +27,8 @@ ARCHIVES = {
 }
 """The archive of each run directory of the releases before 8fc1136."""
 
+PROJECT = "8fc1136-project"
+
 HONEST = ("R0", "R1", "R2", "R3")
 
 FIRST_FLAGS = (
@@ -63,7 +65,7 @@ FIFTH_FLAGS = {
 
 def unpack(name, folder):
     """Unpack an archive into `folder`; returns its run directory."""
-    stem = FIFTH if name in FIFTH_FLAGS else ARCHIVES[name]
+    stem = FIFTH if name in FIFTH_FLAGS else (ARCHIVES | {"project": PROJECT})[name]
     with tarfile.open(fileobj=io.BytesIO(_decompressed(stem))) as archive:
         archive.extractall(folder, **TAR_FILTER)  # noqa: S202  (our own archive)
     return folder / name

@@ -2,8 +2,10 @@
 
 import re
 
+import numpy as np
 import pytest
 import torch
+from msgspec import structs
 
 import fedgpt2
 from fedgpt2.observe.text import Lines
@@ -11,6 +13,7 @@ from fedgpt2.plan.schedule import Position
 from fedgpt2.protocol.tensors import model_digest
 from fedgpt2.validator.step.best import has_stalled
 from fedgpt2.validator.step.checkpoint_state import Best
+from fedgpt2.validator.step.noise import noise
 from fedgpt2.validator.step.training import Training
 
 from .conftest import with_settings
@@ -77,9 +80,28 @@ def test_a_long_run_needs_a_third_of_its_tokens_without_progress():
 
 def test_losses_on_other_windows_are_not_compared_and_a_better_average_is_kept(config, corpus):
     training = Training(with_settings(config, rounds=0, run={"patience": 1}), torch.device("cpu"))
-    best, first, second = training.best, corpus.report(bytes(32), 2), corpus.report(b"1" * 32, 2)
-    best.keep(best.compare(Position(1), first, 0.0))  # as if these windows were very easy
+    best, first, second = training.best, corpus.report_batch(bytes(32), 2), corpus.report_batch(b"1" * 32, 2)
+    best.keep(structs.replace(best.compare(Position(1), first)[1], loss=0.0))  # as if these windows were very easy
     average = training.average.flat.add_(training.evaluation.gradient(training.weights, second), alpha=-0.1)
-    best.keep(best.compare(Position(100), second, training.evaluation.loss(second)))
+    best.keep(best.compare(Position(100), second)[1])
     assert (best.state.round, best.state.averaged) == (100, True)
     assert best.weights.flat.equal(average)
+
+
+def test_a_rise_within_the_noise_neither_wins_nor_soon_ends_the_run(train, monkeypatch):
+    monkeypatch.setattr("fedgpt2.validator.step.best.noise", lambda *_: 100.0)
+    run, _ = train(50, patience=2)
+    assert kept(run) == max(run.val_loss()) == 4 * TURN
+
+
+def test_equally_good_models_seldom_differ_by_more_than_the_noise_and_worse_ones_do():
+    rng = np.random.default_rng(0)
+    sizes = rng.integers(10, 100, 16)
+
+    def wins(excess):
+        first = rng.uniform(1, 6, 16) * sizes / sizes.sum()
+        second = first + rng.normal(excess, 0.1, 16) * sizes / sizes.sum()
+        return second.sum() - first.sum() > noise(first.tolist(), second.tolist(), sizes.tolist())
+
+    assert 0.01 < np.mean([wins(0.0) for _ in range(500)]) < 0.08
+    assert np.mean([wins(0.1) for _ in range(500)]) > 0.85

@@ -14,6 +14,7 @@ from fedgpt2.validator.program import open_text
 from fedgpt2.validator.run.directory import open_run_directory
 from fedgpt2.validator.run.masks import NamedPeer, decide_masks, requires_masks, with_loss_on_all
 from fedgpt2.validator.run.settings import resolve_for_run
+from fedgpt2.validator.run.validation import needs_former_split
 from tests.sums import write_conversations
 
 from .test_compatibility import INFO
@@ -113,3 +114,15 @@ def test_a_miner_is_told_what_the_data_set_needs(config, tmp_path):
     note.write_text("".join(f"This is line {number} of a note.\n" for number in range(60)))
     assert "more data" in why("fourth", **{"data.source": str(note)})
     assert why("plugin", **{"data.source": str(note)}) is None
+
+
+def test_a_run_reads_its_data_as_version_0_3_only_for_a_named_peer_that_needs_it(config, tmp_path):
+    released = [NamedPeer("follower F", lambda _manifest: True, knows_split=False)]
+    said = []
+    assert not needs_former_split(config, manifest_of(config), released, said.append)
+    (tmp_path / "chat.txt").write_text("a book " * 5000)
+    mixed = replace_values(config, {"data.source": str(tmp_path / "chat.*")})
+    assert not needs_former_split(mixed, manifest_of(mixed), [released[0]._replace(knows_split=True)], said.append)
+    assert needs_former_split(mixed, manifest_of(mixed), released, said.append)
+    assert ["follower F" in line for line in said] == [True]
+    assert not manifest_of(mixed, revised=False).split

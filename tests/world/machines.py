@@ -65,6 +65,7 @@ def play(scene, folder, seed=0, log=None):
         (directory, "_evaluation_key", inspect.unwrap(directory._evaluation_key)),  # the seed decides, not the folder
         (Exact, "_compute", partialmethod(_timed_gradient, Exact._compute)),
         (Evaluation, "loss_of", partialmethod(_timed_loss, Evaluation.loss_of)),
+        (Evaluation, "parts_of", partialmethod(_timed_loss, Evaluation.parts_of)),
         (Evaluation, "factors", partialmethod(_timed_loss, Evaluation.factors)),
     ]
     with ExitStack() as stack:

@@ -28,6 +28,7 @@ from fedgpt2.scores.score import Score
 from fedgpt2.settings import part_of
 from fedgpt2.validator.run.settings import stored_model
 from fedgpt2.validator.run.tokenizer import stored_tokenizer
+from fedgpt2.validator.run.validation import report_batch
 
 __all__ = ["Evaluation", "corpus_of", "evaluate", "simple_models"]
 
@@ -93,9 +94,9 @@ def evaluate(
     `model`: a run, a folder that transformers wrote, or OWNER/NAME on the Hugging Face hub.
 
     `windows` is the maximum number of sequences to measure. By default, your own files are measured whole; for a
-    corpus, or with `only_held_out`, 16 validation sequences are. `seq_len` is the sequence length, and `round` selects
-    a run's checkpoint. `tasks` names tasks of lm-evaluation-harness, each as NAME or NAME=FILE, and `limit` is the
-    number of examples per task.
+    corpus, or with `only_held_out`, 16 validation sequences are, or all of few. `seq_len` is the sequence length, and
+    `round` selects a run's checkpoint. `tasks` names tasks of lm-evaluation-harness, each as NAME or NAME=FILE, and
+    `limit` is the number of examples per task.
     """
     if tasks is not None:
         return score_tasks(model, tasks, limit, round or None, device)
@@ -142,7 +143,7 @@ def simple_models(run: StoredRun) -> tuple[float, float]:
     """
     key = bytes.fromhex((run.path / "evaluation.key").read_text())
     corpus = corpus_of(run)
-    windows = corpus.report_batch(key, run.facts["settings"]["run"]["eval_windows"])
+    windows = report_batch(corpus, run.facts["settings"]["run"]["eval_windows"], key, run.facts.get("defaults", 1))
     return corpus.unigram(windows), corpus.bigram(windows)
 
 

@@ -12,13 +12,15 @@ from fedgpt2.api.settings import warn
 from fedgpt2.batch import Batch
 from fedgpt2.chat.template import PLAIN, ChatTemplate
 from fedgpt2.config import Data, DataSource
+from fedgpt2.config.data import NO_FILES, OFF
 from fedgpt2.data.corpus import Corpus, batch_of
 from fedgpt2.data.files import Files
 from fedgpt2.data.packed import pack
-from fedgpt2.data.pages import Pool
+from fedgpt2.data.pages import CONVERSATIONS, DOCUMENTS, Pool
 from fedgpt2.data.prepared import RENDERED, PreparedSource
 from fedgpt2.data.sources import divide, open_source
 from fedgpt2.data.tokens import TokenCache
+from fedgpt2.data.validation import validation_batch, validation_size
 from fedgpt2.data.whole import PackedRows, Stream, read_whole
 from fedgpt2.errors import CorpusError, UsageError
 from fedgpt2.model.hardware import total_memory
@@ -55,14 +57,14 @@ def evaluated_text(
     try:
         if files:
             return _whole(model, files, windows, seq_len)
-        return _held_out(model, config, windows or _HELD_OUT_WINDOWS)
+        return _held_out(model, config, windows)
     except CorpusError as error:  # its advice must name only flags that this command has
         raise type(error)(_own_flags(str(error))) from error
 
 
 def _whole_files(source: DataSource) -> Files | None:
     """List the files that are measured whole; None for a corpus, of which only the held-out part is."""
-    if source.source in ("sample", "refinedweb") or source.held_out not in ("", "none"):
+    if source.source in ("sample", "refinedweb") or source.held_out not in ("", NO_FILES, OFF):
         return None
     files = Files.of(source, lambda _: None)
     if files.listing.remote and len(files.listing.files) > 1:
@@ -120,16 +122,20 @@ def _tell_reading(source: PreparedSource) -> None:
             warn(f"left out: {count:,} documents {reason}")
 
 
-def _held_out(model: LanguageModel, config: Data, windows: int) -> EvaluatedText:
+def _held_out(model: LanguageModel, config: Data, windows: int | None) -> EvaluatedText:
     template = _template(model)
-    source = open_source(config, template=template, whole=template != PLAIN)  # scheme 3 holds out other conversations
+    # Earlier versions have held out other conversations.
+    revised = not (model.manifest and model.manifest.packed and not model.manifest.split)
+    source = open_source(config, template=template, whole=template != PLAIN, revised=revised)
     has_begin = model.tokenizer.begin is not None  # only data scheme 4 knows that token
     usual = model.network.shape.window
     corpus = divide(
         source, config, usual, seed=0, tokenizer=model.tokenizer, shuffled=has_begin, longest=_longest(model)
     )
     with closing(corpus):
-        text = _report_windows(corpus, windows)
+        count = windows or validation_size(corpus, _HELD_OUT_WINDOWS)
+        is_prepared = corpus.manifest.source in (DOCUMENTS, CONVERSATIONS)
+        text = validation_batch(corpus, count) if is_prepared else _report_windows(corpus, count)
         warn(f"measuring {len(text):,} validation sequences of {config.source}")
         return EvaluatedText(
             text.split(len(text)), text.seq_len, text.n_tokens, corpus.unigram(text), corpus.bigram(text)

@@ -11,6 +11,7 @@ from fedgpt2.api.runs import StoredRun, find_run, open_run, open_weights
 from fedgpt2.api.settings import warn
 from fedgpt2.chat.template import ChatTemplate
 from fedgpt2.config import Model
+from fedgpt2.data.pages import Manifest, read_manifest
 from fedgpt2.errors import UsageError
 from fedgpt2.model.hardware import device_errors
 from fedgpt2.model.network import Network, build_network
@@ -48,6 +49,7 @@ class LanguageModel:
     settings: Model
     tokenizer: Tokenizer
     usage: Usage = field(default_factory=Usage)
+    manifest: Manifest | None = None  # of its training data, if it is read from a run
 
     @property
     def template(self) -> ChatTemplate | None:
@@ -102,7 +104,7 @@ def _network(shape: ModelShape, weights: FlatState | None, device: torch.device)
 
 def model_of(run: StoredRun, network: Network) -> LanguageModel:
     """Return weights of a run together with its tokeniser and chat template."""
-    return LanguageModel(network, *text_parts(run))
+    return LanguageModel(network, *text_parts(run), read_manifest(run.path))
 
 
 def text_parts(run: StoredRun) -> tuple[Model, Tokenizer, Usage]:

@@ -11,7 +11,7 @@ from typing import TypeVar
 from fedgpt2.config import Model, SimulationConfig, ValidatorConfig
 from fedgpt2.errors import CheckpointError, RunDirectoryError, UsageError
 
-__all__ = ["current_export", "exported_init", "with_exported_init"]
+__all__ = ["current_export", "exported_init", "last_export", "with_exported_init"]
 
 C = TypeVar("C", bound=ValidatorConfig | SimulationConfig)
 
@@ -22,19 +22,35 @@ def current_export(folder: Path) -> Path:
     So it keeps the scores that it may have got. Of a LoRA run it has only the adapter: merged weights would take a
     hundred times the space, after every start. Blocking. Raises as `export` does.
     """
+    return _exported(folder, folder / "export", None)
+
+
+def last_export(folder: Path, last: int) -> Path | None:
+    """Write the weights of a run's `last` round to `export-last` if `current_export` has earlier ones; else None.
+
+    Once that folder exists, it is kept up to date. Blocking. Raises as `export` does.
+    """
+    out = folder / "export-last"
+    has_earlier = _fact(folder / "export", "rounds") != last
+    if has_earlier or out.exists():
+        _exported(folder, out, last)
+    return out if has_earlier else None
+
+
+def _exported(folder: Path, out: Path, round_: int | None) -> Path:
     from fedgpt2.api.export import export  # imports torch, which `fedgpt2 data` seldom needs
     from fedgpt2.api.runs import open_run
 
-    stored, out = open_run(folder), folder / "export"
-    if _exported_head(out) != stored.head:
-        export(stored, out, overwrite=True, adapter=bool(stored.shape.lora))
+    stored = open_run(folder)
+    if _fact(out, "ledger_head") != stored.head:
+        export(stored, out, round=round_, overwrite=True, adapter=bool(stored.shape.lora))
     return out
 
 
-def _exported_head(out: Path) -> object:
-    """Return the last hash of the ledger from which an export was made; None if there is no such export."""
+def _fact(out: Path, name: str) -> object:
+    """Return an entry of an export's run.json; None if there is no such export."""
     with suppress(OSError, ValueError, KeyError):
-        return json.loads((out / "run.json").read_bytes())["ledger_head"]
+        return json.loads((out / "run.json").read_bytes())[name]
     return None
 
 

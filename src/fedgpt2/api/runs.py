@@ -79,7 +79,7 @@ class StoredRun:
         """Load the weights after a round to the CPU; returns model and round.
 
         They are the weights that miners received, or their average over the last rounds if the checkpoint has it.
-        Without a round, they are the best ones if the run keeps them (`run.patience`), else the newest checkpoint's.
+        Without a round, they are the newest checkpoint's, unless the run keeps clearly better ones (`run.patience`).
         Raises CheckpointError if the checkpoint is missing or damaged, or if its digest differs from the ledger.
         """
         weights, number = _load_weights(self, round_, ())
@@ -110,11 +110,14 @@ def _load_weights(run: StoredRun, round_: int | None, bases: Sequence[str]) -> t
     else:
         raise CheckpointError(f"{folder / name} is not the model that the ledger names")
     best = read_state(checkpoint.state).best if round_ is None and "best" in checkpoint.further else None
-    for tensor, values in checkpoint.further.get("best" if best else "average", {}).items():
+    chosen = "best" if best else "average"
+    if best and best.is_tie:
+        chosen = "average" if best.last_averaged else ""
+    for tensor, values in checkpoint.further.get(chosen, {}).items():
         weights.views[tensor].copy_(values)
     if run.shape.lora:
         restore_base(run.shape.lora.base, run.path, (*bases, run.facts["identity"].get("init") or ""))
-    return weights, best.round if best else number
+    return weights, best.round if best and not best.is_tie else number
 
 
 def stored_ranking(ledger: Ledger) -> list[Rank]:

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, TypeVar, cast
 from fedgpt2.compat.flags import former_flags
 from fedgpt2.compat.settings import translate
 from fedgpt2.config import MinerConfig, SimulationConfig, TrainConfig, ValidatorConfig, path_of
+from fedgpt2.config.data import OFF
 from fedgpt2.config.direct import decide_direct, with_typed_checks
 from fedgpt2.config.flags import Flag, flags_of, replace_values, values_of
 from fedgpt2.config.sources import FILE_VARIABLE, from_environment, from_file, from_table
@@ -68,7 +69,14 @@ def _with_direct(settings: S, typed: Mapping[str, Any]) -> S:
 
         found = run_info(path)
         was_checked = found is not None and has_checkpoint(path) and not found.direct
-    return cast("S", decide_direct(settings, typed, was_checked=was_checked))
+    return cast("S", decide_direct(_with_typed_end(settings, typed), typed, was_checked=was_checked))
+
+
+def _with_typed_end(config: TrainConfig, typed: Mapping[str, Any]) -> TrainConfig:
+    """Let a typed `--run.patience` cut a typed length short; and without one, let no loss on training data decide."""
+    if "run.patience" in typed:
+        return replace_values(config, {"run.full_length": typed.get("run.full_length", False)})
+    return replace_values(config, {"run.patience": 0}) if config.data.held_out == OFF else config
 
 
 @cache

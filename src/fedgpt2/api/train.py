@@ -13,7 +13,7 @@ import torch
 
 from fedgpt2.api.miner_thread import MinerThread
 from fedgpt2.api.own_machine import LocalMachine
-from fedgpt2.api.run_export import current_export, with_exported_init
+from fedgpt2.api.run_export import current_export, last_export, with_exported_init
 from fedgpt2.api.running import observing, run
 from fedgpt2.api.runs import StoredRun, holds_run, open_run
 from fedgpt2.api.settings import from_python
@@ -31,6 +31,7 @@ from fedgpt2.config import (
     Wallet,
     path_of,
 )
+from fedgpt2.config.data import OFF
 from fedgpt2.config.direct import one_step_flags, why_checked
 from fedgpt2.config.flags import changed_flags
 from fedgpt2.errors import SetupError, UsageError
@@ -63,7 +64,7 @@ def train(
     """Train on the devices of this machine, by default on all GPUs, as `fedgpt2 train` does.
 
     While no other machine takes part, this is a plain training loop, unless a setting asks for checks (see `direct`).
-    The run ends when the validation loss stops falling, at `tokens` or `rounds`, or by Ctrl-C. The best weights are
+    The run ends at `epochs`, `tokens` or `rounds`, or else when the validation loss stops falling. The best weights are
     exported to the folder `export` in `run.dir`. Miners in `axons` take part, too, and those that have the printed
     invitation. The wallets, receipts and logs of the local miners are in `run.dir`. If one of them ends, so does the
     run, with its error.
@@ -83,6 +84,10 @@ def train(
             with observing(observer, sys.stdout, chosen.log.format, chosen.run.scalars) as shown:
                 if cause and cause != NO_GPU:  # a GPU that could be used
                     shown.notice(cause)
+                if chosen.validator.invite and _trains_on_all(chosen):
+                    shown.notice("with --data.held_out off, a run invites friends only if it begins with --data.share")
+                if not (chosen.run.patience or chosen.epochs or chosen.tokens or chosen.rounds):
+                    shown.notice("this run goes on until Ctrl-C; --epochs gives it an end")
                 if chosen.direct == "on":
                     _train_directly(validator, miners[0], devices, shown, handle_signals=handle_signals)
                 else:
@@ -141,6 +146,8 @@ def _export(folder: Path, shown: Observer) -> None:
     if not (holds_run(folder) and (stored := open_run(folder)).checkpoints):
         return
     out = current_export(folder)
+    if last := last_export(folder, max(stored.checkpoints)):
+        shown.announce(f"the last weights, whose validation loss is higher, are in {last}")
     if stored.shape.lora:
         shown.announce(f"saved the adapter for peft in {out}; `fedgpt2 export` merges it into its base")
     else:
@@ -216,11 +223,17 @@ def _ports(config: TrainConfig, folder: Path, count: int) -> list[int]:
     return [own[i] if i < len(own) and is_free(own[i]) else new for i, new in enumerate(free_ports(count))]
 
 
+def _trains_on_all(config: TrainConfig) -> bool:
+    """Whether the user wants nothing held out, and offers the data to no friend."""
+    return config.data.held_out == OFF and not config.data.share
+
+
 def _validator(config: TrainConfig, miners: Sequence[MinerConfig]) -> ValidatorConfig:
     """Return the settings of a validator that waits for all local miners."""
     ports, axons = tuple(str(miner.axon.port) for miner in miners), config.axons
     axons = replace(axons, addresses=ports + axons.addresses, own=ports + axons.own)
     invites = config.validator.invite and bool(config.validator.port) and not config.chain.netuid
+    invites = invites and not _trains_on_all(config)
     return replace(
         part_of(config, ValidatorConfig),
         axons=replace(axons, wait_seconds=max(axons.wait_seconds, _START_SECONDS)),

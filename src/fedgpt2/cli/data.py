@@ -26,7 +26,7 @@ from fedgpt2.data.pages import Pool
 from fedgpt2.data.parquet import ParquetSource
 from fedgpt2.data.prepared import PreparedSource
 from fedgpt2.data.sample import SampleSource
-from fedgpt2.data.sources import divide, notices, open_source
+from fedgpt2.data.sources import divide, notices, open_source, split_notice
 from fedgpt2.data.tokens import Tokens
 from fedgpt2.errors import UsageError
 from fedgpt2.observe.text import many, volume
@@ -49,6 +49,8 @@ def verify(settings: VerifySettings) -> int:
                 _print_line(subject, line)
         else:
             print_notices(corpus)
+        if split := split_notice(settings.data, corpus.source):
+            _print_line("held out", split)
         _print_epoch(corpus, remote=settings.data.source == "refinedweb" or "hf://" in settings.data.source)
         _read_pages(corpus, settings.pages)
         _verify_cache(corpus)

@@ -5,7 +5,11 @@ from dataclasses import KW_ONLY, dataclass
 from fedgpt2.errors import UsageError
 from fedgpt2.settings import Settings, auto, setting
 
-__all__ = ["Data", "DataSource"]
+__all__ = ["NO_FILES", "OFF", "Data", "DataSource"]
+
+# values of `--data.held_out`
+NO_FILES = "none"
+OFF = "off"
 
 
 @dataclass(frozen=True)
@@ -27,7 +31,11 @@ class DataSource(Settings):
     _: KW_ONLY
     format: str = setting("", "file format: text, jsonl, json, csv, tsv, parquet, arrow or tokens; empty: detect it")
     encoding: str = setting("", "encoding of files that are neither UTF-8 nor UTF-16, such as cp1252")
-    held_out: str = setting("", "glob of the validation files, or none; empty: detect them by their names")
+    held_out: str = setting(
+        "",
+        "validation files; empty: detect them by name; none: split the data; off: train on all",
+        note="A file, folder or glob, inside `--data.source` or elsewhere. See data.md.",
+    )
 
 
 @dataclass(frozen=True)

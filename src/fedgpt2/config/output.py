@@ -38,7 +38,12 @@ class Run(Settings):
         "rounds between evaluations of the validation loss; 0: scheduled by the tokens trained",
         least=0,
     )
-    eval_windows: int = setting(auto(16), "number of validation sequences per evaluation", least=1)
+    eval_windows: int = setting(
+        auto(16),
+        "number of validation sequences per evaluation",
+        note="The default also follows the sizes of data and run. See data.md.",
+        least=1,
+    )
     score_windows: int = setting(4, "held-out sequences on which each step is checked (--aggregation.gate)", least=1)
     scratch: str = setting("", "folder for received gradients; empty: in the run directory")
     give_up_seconds: float = setting(
@@ -59,6 +64,11 @@ class Run(Settings):
         "the ranking, makes the default 1.",
         least=0,
         most=1,
+    )
+    full_length: bool = setting(
+        False,
+        "train to the end of --epochs, --tokens or --rounds, without early stopping",
+        note="`fedgpt2 train` does so unless you type `--run.patience`.",
     )
 
 

@@ -104,7 +104,7 @@ class TrainConfig(ValidatorConfig):
 
     validator: ReversePort = ReversePort(port=auto(8089), invite=True)
     dashboard: Dashboard = Dashboard(port=auto(8090))
-    run: Run = Run(patience=3)
+    run: Run = Run(patience=3, full_length=True)
     device: str = setting(
         "auto", "cpu, cuda (all GPUs), cuda:N, a list such as cuda:0,cuda:2, mps, or auto", common=True
     )

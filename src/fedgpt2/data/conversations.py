@@ -8,6 +8,7 @@ from fedgpt2.chat.render import OTHER_TEMPLATE, Failure, Rejection, Span, render
 from fedgpt2.chat.template import Chat, ChatTemplate, Conversation, Use
 from fedgpt2.chat.transcript import Omission, Transcript, transcribe
 from fedgpt2.data.formats.base import Batch, Document, LongDocument, OpenFile
+from fedgpt2.data.relatives import Exchange, exchanges_of
 from fedgpt2.errors import ChatTemplateError, ConversationsError, UnreadableTextError, printable
 
 __all__ = ["Rendered", "Renderer"]
@@ -31,6 +32,7 @@ class Rendered(str):
     learnt: tuple[Span, ...] = ()  # start and stop of each answer to learn, with its end token
     unwanted: tuple[Span, ...] = ()  # of the answers that are marked as bad, which no loss may count
     turns: tuple[int, ...] = ()  # the end of each turn of the assistant, where the text may be cut
+    exchanges: Sequence[Exchange] = ()  # only until it is in the spool
 
 
 class Renderer:
@@ -143,6 +145,7 @@ def _rendered(chat: Chat, transcript: Transcript) -> Rendered:
     text = Rendered(_SURROGATE.sub("\ufffd", transcript.text))
     text.learnt = spans(Use.LEARNT)
     text.unwanted = spans(Use.UNWANTED)
+    text.exchanges = exchanges_of(chat.messages)
     text.turns = tuple(each[-1][1] for each in transcript.answers.values())
     return text
 

@@ -2,7 +2,7 @@
 
 import os
 import re
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
 
@@ -10,7 +10,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fedgpt2.data.account import COPIES, EMPTY, IN_COPIED_FILE, LAST, Account
+from fedgpt2.data.held_out import HELD_OUT_BYTES, HELD_OUT_PART, Mask, by_hash, by_kind, first_bytes
 from fedgpt2.data.pages import Pool, pool_of
+from fedgpt2.data.reading import NO_SPLIT, REVISED
 from fedgpt2.data.splits import Split
 from fedgpt2.data.spool import ENTRY, SPANS, START, Entries, Spool
 from fedgpt2.data.text import LEAST_DOCUMENTS, PAGE_DOCUMENTS
@@ -22,8 +24,6 @@ _LEAST_BYTES = 400  # of a text
 _LEAST_RELEASED = 10_000  # in scheme 3
 _LEAST_FORMERLY = 50_000  # in scheme 2
 _LEAST_MEAN = 1000  # bytes of a document in scheme 1; with shorter ones, most of a page may be in no window
-_HELD_OUT = (16 << 10, 4 << 20)  # least and most bytes
-_HELD_OUT_PART = 10  # one in so many bytes is held out
 _SMALL_PART = 6  # in scheme 3, a small text gives at most one in so many bytes
 _FEWEST_HELD_OUT = 1 << 10  # bytes, even so
 _PAGE_BYTES = (4 << 10, 64 << 10)  # in small and in large texts
@@ -32,7 +32,6 @@ _LEAST_END = 64  # bytes
 _COPY_BYTES = 4 << 20
 _BREAKS = tuple(map(re.compile, (START, rb"(?<=[!-~])[ \n]", rb"[^\x80-\xbf]")))  # between tokens, if possible
 
-Mask = NDArray[np.bool_]
 Span = tuple[int, int]  # bytes [start, stop) of the spool
 
 
@@ -102,18 +101,22 @@ def in_conversations(spool: Spool, name: str) -> Division:
 
     The index of the spool is then void. Raises UnreadableTextError if the source `name` has too few conversations.
     """
-    chosen = _held_out_conversations(spool)
+    hashed = by_hash(spool)
+    chosen = by_kind(spool, hashed) if spool.revised else hashed
+    if not chosen.is_like(hashed):
+        spool.split = spool.split or REVISED
+    ends = _ends_of(spool, chosen.books, lambda size: int(chosen.share * size))
     held = []
-    for offset, size, answered in chosen[["offset", "size", "answered"]].tolist():
-        is_huge = size > 2 * _HELD_OUT[1] and not answered
-        stop = _cut(spool.read, offset + _HELD_OUT[1], _LEAST_END) if is_huge else offset + size
+    for offset, size, answered in chosen.whole[["offset", "size", "answered"]].tolist():
+        is_huge = size > 2 * HELD_OUT_BYTES[1] and not answered
+        stop = _cut(spool.read, offset + HELD_OUT_BYTES[1], _LEAST_END) if is_huge else offset + size
         held.append(spool.read(offset, stop - offset))
-    size, starts, account = _keep_training(spool, chosen, _NO_ENDS, cut=False)
+    size, starts, account = _keep_training(spool, chosen.whole, ends, cut=False, relatives=chosen.relatives)
     if not size:
         documents = account.lines()["documents"]
         raise UnreadableTextError(f"{name}: too small: no conversation is left of {documents}; use more, which differ")
     spool.text.truncate(spool.text.seek(size))
-    spool.text.writelines(held)
+    spool.text.writelines([*held, *ends.texts])
     spool.text.flush()
     pages = {
         Pool.ASSIGN: _whole_pages(spool, 0, size),
@@ -121,32 +124,6 @@ def in_conversations(spool: Spool, name: str) -> Division:
         Pool.REPORT: _whole_pages(spool, size, spool.text.tell()),
     }
     return Division(pages, starts, account)
-
-
-def _held_out_conversations(spool: Spool) -> Entries:
-    """Return the different documents of the best held-out split, or else a tenth of all; two at least, for two pools.
-
-    Those with the lowest hashes are taken, so the order of the documents does not matter.
-    """
-
-    def unsuited(entries: Entries) -> Mask:
-        is_book = (entries["answered"] == 0) & (entries["size"] > _HELD_OUT[0]) & (entries["split"] == Split.TRAIN)
-        found: Mask = is_book | (entries["answered"] < 0)
-        return found
-
-    best: Entries = np.empty(0, dtype=ENTRY)
-    for _, entries in spool.entries():
-        ranked = np.concatenate([best, entries[entries["size"] > 0]])
-        ranked = ranked[np.lexsort((ranked["hash"], ranked["split"], unsuited(ranked)))]
-        ranked = ranked[np.sort(np.unique(ranked["hash"], return_index=True)[1])]
-        best = ranked[: max(2, len(_first_bytes(ranked, _HELD_OUT_PART * _HELD_OUT[1])))]
-    if not len(best):
-        return best
-    split = best["split"][0]
-    poor = unsuited(best)
-    there = int(((best["split"] == split) & (poor == poor[0])).sum())
-    wanted = there // _HELD_OUT_PART if split == Split.TRAIN else there
-    return best[: max(2, min(wanted, len(_first_bytes(best, _HELD_OUT[1]))))]
 
 
 def _whole_pages(spool: Spool, start: int, stop: int) -> list[Span]:
@@ -183,9 +160,10 @@ def in_streams(spool: Spool, name: str) -> Division:
     end = len(held)
     if end > wanted * 3 // 2 and not ends.texts:  # a long document, such as a book, gives only its beginning
         end = _cut(lambda offset, size: held[offset : offset + size], wanted, wanted // 4)
-    rest = START + held[end:] if end < len(held) and chosen["split"][-1] == Split.TRAIN else b""
+    has_rest = end < len(held) and chosen["split"][-1] == Split.TRAIN and spool.split != NO_SPLIT
+    rest = START + held[end:] if has_rest else b""
     size, starts, account = _keep_training(spool, chosen, ends, cut=bool(rest))
-    spool.released &= size + len(rest) >= (released // 2 if spool.new_rules else released - _HELD_OUT[0] * 3 // 2)
+    spool.released &= size + len(rest) >= (released // 2 if spool.new_rules else released - HELD_OUT_BYTES[0] * 3 // 2)
     if not spool.released and (not spool.whole or size + len(rest) < least // 2):
         raise UnreadableTextError(
             f"{name}: too small: {size + len(rest):,} bytes are left to train on, beside the held-out text and its "
@@ -215,21 +193,23 @@ def _choose_held_out(spool: Spool) -> tuple[Entries, int]:
         ranked = np.concatenate([best, entries[entries["size"] > 0]])
         ranked = ranked[np.lexsort((ranked["hash"], ranked["size"] > long, ranked["split"]))]
         firsts = np.sort(np.unique(ranked["hash"], return_index=True)[1])
-        best = _first_bytes(ranked[firsts], _HELD_OUT_PART * _HELD_OUT[1])
+        best = first_bytes(ranked[firsts], HELD_OUT_PART * HELD_OUT_BYTES[1])
     split = best["split"][0]
     there = int(best["size"][best["split"] == split].sum())
-    least = _HELD_OUT[0]
+    least = HELD_OUT_BYTES[0]
     if spool.new_rules:
         fewest = _FEWEST_HELD_OUT if spool.released else _LEAST_END
         least = min(least, max(int(best["size"].sum()) // _SMALL_PART, fewest))
-    wanted = min(max(least, there // _HELD_OUT_PART if split == Split.TRAIN else there), _HELD_OUT[1])
-    return _first_bytes(best, wanted), wanted
+    if spool.has_own_validation:
+        least = min(least, _FEWEST_HELD_OUT)
+    wanted = min(max(least, there // HELD_OUT_PART if split == Split.TRAIN else there), HELD_OUT_BYTES[1])
+    return first_bytes(best, wanted), wanted
 
 
 def _long(spool: Spool) -> int:
     """Return the size above which a document is long beside the whole text; in scheme 3, a conversation seldom is."""
-    long = min(spool.size // _HELD_OUT_PART, _HELD_OUT[1]) // 2
-    return max(long, _HELD_OUT[0]) if spool.new_rules else long
+    long = min(spool.size // HELD_OUT_PART, HELD_OUT_BYTES[1]) // 2
+    return max(long, HELD_OUT_BYTES[0]) if spool.new_rules else long
 
 
 def _with_ends(spool: Spool, chosen: Entries, wanted: int) -> tuple[Entries, _Ends]:
@@ -251,13 +231,18 @@ def _with_ends(spool: Spool, chosen: Entries, wanted: int) -> tuple[Entries, _En
     total = short_bytes + int(longs["size"][firsts].sum())
     shorts = chosen[(chosen["split"] == Split.TRAIN) & (chosen["size"] <= limit)]
     shorts = shorts[np.cumsum(shorts["size"]) <= missing * short_bytes // total]
+    return np.concatenate([named, shorts]), _ends_of(spool, longs, lambda size: missing * size // total)
+
+
+def _ends_of(spool: Spool, books: Entries, wanted: Callable[[int], int]) -> _Ends:
+    """Cut the ends off long documents. `wanted`: the size of a document -> about that of its end, in bytes."""
     kept = {}
-    for offset, size in longs[["offset", "size"]].tolist():
-        end = min(max(missing * size // total, _LEAST_END), size // 2)
+    for offset, size in books[["offset", "size"]].tolist():
+        end = min(max(wanted(size), _LEAST_END), size // 2)
         kept[offset] = _cut(spool.read, offset + size - end, end // 4) - offset
-    different = longs[firsts][["offset", "size"]].tolist()
-    texts = [START + spool.read(offset + kept[offset], size - kept[offset]) for offset, size in different]
-    return np.concatenate([named, shorts]), _Ends(kept, texts)
+    firsts = np.sort(np.unique(books["hash"], return_index=True)[1])
+    different = books[firsts][["offset", "size"]].tolist()
+    return _Ends(kept, [START + spool.read(offset + kept[offset], size - kept[offset]) for offset, size in different])
 
 
 def _held_part(spool: Spool, entry: np.void, wanted: int) -> bytes:
@@ -266,18 +251,24 @@ def _held_part(spool: Spool, entry: np.void, wanted: int) -> bytes:
     return spool.read(int(entry["offset"]), size if entry["split"] == Split.TRAIN else min(size, 2 * wanted))
 
 
-def _first_bytes(entries: Entries, size: int) -> Entries:
-    """Return the fewest first documents that have `size` bytes together; all if they have less."""
-    return entries[: np.searchsorted(np.cumsum(entries["size"], dtype=np.int64), size) + 1]
-
-
-def _keep_training(spool: Spool, chosen: Entries, ends: _Ends, *, cut: bool) -> tuple[int, dict[str, int], Account]:
+def _keep_training(
+    spool: Spool,
+    chosen: Entries,
+    ends: _Ends,
+    *,
+    cut: bool,
+    relatives: Collection[int] = (),
+) -> tuple[int, dict[str, int], Account]:
     """Move the documents for training to the start of the spool; return their bytes, `Division.starts`, the account.
 
     `cut`: whether the last of the `chosen` documents is held out only in part.
+    `relatives`: the hashes of further documents that are left out.
     """
+    if spool.split == NO_SPLIT:
+        chosen = chosen[:0]
+        ends = _NO_ENDS
     named = [entries["hash"][entries["split"] != Split.TRAIN] for _, entries in spool.entries()]
-    barred = np.unique(np.concatenate([chosen["hash"], *named]))
+    barred = np.unique(np.concatenate([chosen["hash"], *named, np.fromiter(relatives, np.uint64)]))
     size = trained = empty = candidates = 0
     before, after = np.array([*spool.starts.values()]), np.zeros(len(spool.starts), dtype=np.int64)
     for _, entries in spool.entries():

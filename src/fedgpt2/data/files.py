@@ -29,12 +29,13 @@ import numpy as np
 
 from fedgpt2.chat.template import ChatTemplate
 from fedgpt2.config import DataSource
+from fedgpt2.config.data import OFF
 from fedgpt2.data.division import Division, in_conversations, in_groups, in_streams, trains_on_held_out
 from fedgpt2.data.formats.base import SEPARATOR
 from fedgpt2.data.formats.columns import USUAL_NAMES
 from fedgpt2.data.formats.parquet import SUFFIXES
 from fedgpt2.data.listing import Listing, list_files
-from fedgpt2.data.pages import DOCUMENTS, PageSource, Pool
+from fedgpt2.data.pages import DOCUMENTS, PageSource, Pool, split_of
 from fedgpt2.data.prepared import RENDERED, PreparedSource, finish
 from fedgpt2.data.reading import Rules
 from fedgpt2.data.splits import Split
@@ -70,13 +71,19 @@ class Files:
 
     @classmethod
     def of(
-        cls, config: DataSource, progress: Progress, template: ChatTemplate | None = None, *, whole: bool = True
+        cls,
+        config: DataSource,
+        progress: Progress,
+        template: ChatTemplate | None = None,
+        *,
+        whole: bool = True,
+        revised: bool = True,
     ) -> "Files":
-        """List the files; `progress` is called while they are read. `template` and `whole`: see `Rules`."""
+        """List the files; `progress` is called while they are read. The other arguments: see `Rules`."""
         store = Store.open(config.cache, config.cache_gb)
         if config.source.startswith("parquet:"):
             config = replace(config, format=config.format or "parquet")
-        rules = Rules(cuts=config.source.startswith("text:"), whole=whole)
+        rules = Rules(cuts=config.source.startswith("text:"), whole=whole, revised=revised)
         return cls(config, store, list_files(config, store), progress, rules, template)
 
     def by(self, rules: Rules) -> "Files":
@@ -88,6 +95,9 @@ class Files:
         self._check_subsets()
         if self.template and (prepared := self._rendered._cached(self._rendered._key)):
             return prepared
+        revised = self.by(replace(self._rendered.rules, revised=True))
+        if self.template and (prepared := self._cached(revised._key)) and not split_of(prepared.files()):
+            return prepared  # the revised rules have made no difference
         try:
             return self._open()
         except ConversationsError:
@@ -101,7 +111,7 @@ class Files:
         if self.too_large and (groups := self._usual_row_groups(only_training=True)):
             self._warn_of_losses(groups)
             return groups
-        groups = None if self._held_out else self._usual_row_groups()
+        groups = None if self._held_out or self.config.held_out == OFF else self._usual_row_groups()
         suited = groups if groups and groups.suits_its_files() else None
         if suited and self.store.get(_CHECKED, self._key) is not None:
             return suited
@@ -153,6 +163,7 @@ class Files:
         facts += [config.column, config.format, config.encoding, config.held_out]
         facts += [rules.former, rules.cuts, rules.template and rules.template.digest()]
         facts += ["whole"] * rules.whole
+        facts += ["revised"] * bool(rules.whole and rules.template and rules.revised)
         return blake3.blake3(json.dumps(facts).encode()).hexdigest()[:32]
 
     @cached_property

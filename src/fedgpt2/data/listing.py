@@ -5,16 +5,17 @@ import io
 import os
 import re
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cache, partial
 from pathlib import Path, PurePosixPath
 from typing import IO, Any
 from urllib.parse import unquote
 
 from fedgpt2.config import DataSource, path_of
+from fedgpt2.config.data import NO_FILES, OFF
 from fedgpt2.data.own_folders import own_folder
 from fedgpt2.data.shards import Shards, fixed_folder, local_shards, read_range
-from fedgpt2.data.splits import subsets_of
+from fedgpt2.data.splits import matches, subsets_of
 from fedgpt2.data.store import Store
 from fedgpt2.errors import CorpusError, UsageError
 
@@ -54,6 +55,7 @@ class Listing:
     shards: Callable[[], Shards]  # the files with their SHA-256, for which local files must be read
     remote: bool = False
     subsets: Sequence[str] = ()  # of a dataset that is named as a whole, each as a value of `--data.source`
+    validation: frozenset[str] = frozenset()  # paths of the `files` that `--data.held_out` names as a source of its own
 
     @property
     def size(self) -> int:
@@ -91,10 +93,34 @@ class _Ranges(io.RawIOBase):
 
 
 def list_files(config: DataSource, store: Store) -> Listing:
-    """List the files of `--data.source`, which may begin with `text:` or `parquet:`.
+    """List the files of `--data.source`, which may begin with `text:` or `parquet:`, and those of `--data.held_out`.
 
     Raises UsageError if it is neither a path nor a dataset's URL, CorpusError if it names no file.
     """
+    listing = _listed(config, store)
+    named = config.held_out
+    n_inside = sum(matches(file.path, named) for file in listing.files)
+    if named in ("", NO_FILES, OFF) or 0 < n_inside < len(listing.files):
+        return listing
+    path = os.path.expanduser(named)
+    is_elsewhere = _HUB.fullmatch(named) or os.path.exists(path) or (not n_inside and glob.glob(path, recursive=True))
+    if not is_elsewhere:
+        return listing  # `splits_of` says what is wrong
+    return _with_validation(listing, _listed(replace(config, source=named, revision=""), store))
+
+
+def _with_validation(listing: Listing, validation: Listing) -> Listing:
+    """Add the files of `validation`, which may also be among those of `listing`. Raises UsageError if all are."""
+    versions = {file.version for file in validation.files}
+    training = [file for file in listing.files if file.version not in versions]
+    if not training:
+        raise UsageError(f"--data.held_out {validation.name}: names all of the files; {OFF} trains on everything")
+    taken = {file.path for file in training}
+    held = [replace(file, path=f"../{file.path}") if file.path in taken else file for file in validation.files]
+    return replace(listing, files=[*training, *held], validation=frozenset(file.path for file in held))
+
+
+def _listed(config: DataSource, store: Store) -> Listing:
     text = re.sub(r"^(text|parquet):", "", config.source)
     if "://" in text:
         return _on_hub(config, text, store)

@@ -26,8 +26,9 @@ from fedgpt2.batch import MARKED, Batch
 from fedgpt2.data.account import COPIES, CUT_AT_TURN, CUT_IN_TURN, NO_ANSWER, NO_ROOM, Account, Packing
 from fedgpt2.data.examples import Example, examples_of, in_pieces, shortened
 from fedgpt2.data.packing import packed_length, shuffled_rows
-from fedgpt2.data.pages import CONVERSATIONS, Pool
+from fedgpt2.data.pages import CONVERSATIONS, Pool, split_of
 from fedgpt2.data.prepared import Header, PreparedSource, append_header, append_table
+from fedgpt2.data.reading import NO_SPLIT
 from fedgpt2.data.spool import Progress
 from fedgpt2.data.tokens import identity
 from fedgpt2.errors import CorpusError
@@ -172,9 +173,14 @@ class _Packer:
             left_out=self._left_out,
             packing=packing,
         )
-        table, streams = append_table(file, pages)
+        table, streams = append_table(file, pages, split_of(self.source.files()))
         counts = {pool: len(spans) for pool, spans in pages.items()}
         append_header(file, Header(CONVERSATIONS, streams, counts, table, {}, account, self.source.reading))
+
+    @cached_property
+    def _holds_out(self) -> bool:
+        """Whether the held-out examples are no copies of those for training."""
+        return split_of(self.source.files()) != NO_SPLIT
 
     @cached_property
     def _tokenised(self) -> dict[Pool, _ExampleFile]:
@@ -204,7 +210,8 @@ class _Packer:
         held_out = set()
         for number, example in enumerate(self._within(Pool.REPORT, room)):
             pools[Pool.SCORE if number % 2 else Pool.REPORT].append(example)
-            held_out.add(example.tokens.tobytes())
+            if self._holds_out:
+                held_out.add(example.tokens.tobytes())
         for example in self._within(Pool.ASSIGN, room):
             if example.turns is not None and example.tokens.tobytes() in held_out:  # they differed after the cut
                 self._leave_out(Pool.ASSIGN, COPIES)
@@ -244,8 +251,9 @@ class _Packer:
         raise CorpusError(f"{lacking} left beside {causes}; {advice}")
 
     def _leave_out(self, pool: Pool, reason: str) -> None:
-        self._left_out[reason] += 1
-        self._removed[pool] += 1
+        if pool is Pool.ASSIGN or self._holds_out:
+            self._left_out[reason] += 1
+            self._removed[pool] += 1
 
     def _new_file(self) -> _ExampleFile:
         return _ExampleFile(self.files.enter_context(self.source.store.writing(_PACKED, "examples")).file)

@@ -21,7 +21,7 @@ import numpy as np
 from fedgpt2.batch import MARKED
 from fedgpt2.chat.template import ChatTemplate
 from fedgpt2.config import Data
-from fedgpt2.data.reading import reading_of
+from fedgpt2.data.reading import NO_SPLIT, REVISED, reading_of
 from fedgpt2.data.store import Store
 from fedgpt2.errors import CorpusError, Reason, Refused
 from fedgpt2.model.tokenizer.base import Tokenizer, token_dtype
@@ -50,6 +50,7 @@ __all__ = [
     "pool_of",
     "pool_sizes",
     "read_manifest",
+    "split_of",
     "usual_page_tokens",
 ]
 
@@ -62,7 +63,7 @@ class Pool(StrEnum):
 
     ASSIGN = "assign"  # training by miners
     SCORE = "score"  # ranking of miners, and test of each optimizer step (loss gate); its windows are drawn secretly
-    REPORT = "report"  # validation loss (val_loss), which is shown, but influences nothing
+    REPORT = "report"  # validation loss (val_loss), which decides no pay
 
 
 class SourceFile(NamedTuple):
@@ -122,6 +123,11 @@ def check_page(source: PageSource, pool: Pool, page: int) -> None:
     """Raise CorpusError unless the source has the page."""
     if not 0 <= page < source.pools[pool]:
         raise CorpusError(f"{source.name}: no shard {page} in the {pool} pool of {source.pools[pool]} shards")
+
+
+def split_of(files: Iterable[SourceFile]) -> str:
+    """Return `Manifest.split` for the files of a source."""
+    return next((file.path for file in files if file.path in (REVISED, NO_SPLIT) and not file.size), "")
 
 
 def pool_of(number: int) -> Pool:
@@ -218,6 +224,11 @@ class Manifest:
     def packed(self) -> bool:
         """Whether the pages are packed conversations, with a loss mask and document boundaries."""
         return self.source == CONVERSATIONS
+
+    @property
+    def split(self) -> str:
+        """`REVISED` or `NO_SPLIT` if version 0.3 would divide the same files otherwise; else empty."""
+        return split_of(self.files)
 
     @property
     def must_be_sent(self) -> bool:

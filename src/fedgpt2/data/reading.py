@@ -5,7 +5,11 @@ from typing import Protocol, runtime_checkable
 
 from fedgpt2.chat.template import ChatTemplate
 
-__all__ = ["Reading", "Rules", "reading_of"]
+__all__ = ["NO_SPLIT", "REVISED", "Reading", "Rules", "reading_of"]
+
+# A manifest lists one of these as an empty file, because released peers refuse further fields.
+REVISED = "split of version 0.4"  # `Rules.revised` has made a difference
+NO_SPLIT = "split off"  # all is trained on, and the held-out pools are copies
 
 
 @dataclass(frozen=True)
@@ -16,6 +20,7 @@ class Rules:
     cuts: bool = False  # whether running text is cut into documents of 2.5 kB, as `text:` asks
     template: ChatTemplate | None = None  # of conversations; None: to meet one raises ConversationsError
     whole: bool = False  # whether conversations keep their tools and their answers' spans; False: as in scheme 3
+    revised: bool = True  # whether whole ones are split by kind and keep a column of reasoning; False: as in 0.3
 
 
 @dataclass(frozen=True)

@@ -9,14 +9,15 @@ from typing import Protocol, runtime_checkable
 
 from fedgpt2.chat.template import PLAIN, ChatTemplate, plain_template
 from fedgpt2.config import Data, DataSource
+from fedgpt2.config.data import NO_FILES, OFF
 from fedgpt2.data.account import Account
 from fedgpt2.data.corpus import Corpus
 from fedgpt2.data.files import Files
 from fedgpt2.data.fitting import check_length, fitted_length, occurring, suits_slots
 from fedgpt2.data.packed import pack
-from fedgpt2.data.pages import DOCUMENTS, NEWEST, Manifest, PageSource, Pool, build_manifest, difference
+from fedgpt2.data.pages import DOCUMENTS, NEWEST, Manifest, PageSource, Pool, build_manifest, difference, split_of
 from fedgpt2.data.prepared import RENDERED, PreparedSource
-from fedgpt2.data.reading import Rules
+from fedgpt2.data.reading import NO_SPLIT, Rules
 from fedgpt2.data.sample import DealtSample, SampleSource
 from fedgpt2.data.spool import Progress, check_files
 from fedgpt2.data.store import Store
@@ -28,7 +29,7 @@ from fedgpt2.model.tokenizer.gpt2 import GPT2_TOKENIZER, GPT2Tokenizer
 from fedgpt2.model.tokenizer.ref import TokenizerRef
 from fedgpt2.settings import Auto, plain
 
-__all__ = ["Progress", "check_source", "corpus_for", "divide", "notices", "open_corpus", "open_source"]
+__all__ = ["Progress", "check_source", "corpus_for", "divide", "notices", "open_corpus", "open_source", "split_notice"]
 
 _LOGGER = logging.getLogger(__name__)
 _BUILT_IN = plain_template()
@@ -48,12 +49,13 @@ def open_source(
     template: ChatTemplate | None = _BUILT_IN,
     *,
     whole: bool = True,
+    revised: bool = True,
 ) -> PageSource:
     """Open the source that `--data.source` names; `progress` is called while files are read into the cache.
 
     The files are read as `manifest` describes them, if they can be: a run keeps the reading with which it began.
     Without one, `template` renders conversations; if it is None, they raise ConversationsError. They stay `whole`, for
-    `divide` to pack; otherwise the files are read as in scheme 3, which released peers know.
+    `divide` to pack; otherwise the files are read as in scheme 3, which released peers know. `revised`: see `Rules`.
     Raises UsageError for an unknown source, CorpusError if its text or the cache cannot be read.
     """
     if config.source == "sample":
@@ -65,9 +67,14 @@ def open_source(
     if manifest:
         template = manifest.template or PLAIN
         whole = manifest.packed
+        revised = bool(manifest.split)
+        if manifest.split == NO_SPLIT and not config.held_out:  # a peer need not repeat the flag
+            config = replace(config, held_out=OFF)
+        elif manifest.split != NO_SPLIT and config.held_out == OFF:  # the run keeps a share for the loss gate
+            config = replace(config, held_out=NO_FILES)
     elif template and template.built_in and not whole:
         template = PLAIN
-    files = Files.of(config, progress or (lambda _: None), template, whole=whole)
+    files = Files.of(config, progress or (lambda _: None), template, whole=whole, revised=revised)
     return files.open() if manifest is None or manifest.packed else _nearest(files, manifest)
 
 
@@ -160,6 +167,20 @@ def notices(source: PageSource) -> list[str]:
     elif isinstance(source, _HasColumns):
         lines = {"unread": Account(unread=source.unread()).lines().get("unread", "")}
     return [f"{subject}: {line}" for subject, line in lines.items() if line]
+
+
+def split_notice(config: DataSource, source: PageSource) -> str | None:
+    """Return a line on what a typed `--data.held_out` does to this source, if that may surprise the user."""
+    flag = f"--data.held_out {config.held_out}"
+    if config.held_out == NO_FILES:
+        return f"{flag} names no file, so a tenth of the data is held out; --data.held_out {OFF} trains on everything"
+    if config.held_out and not isinstance(source, PreparedSource):
+        return f"{flag} does not change the validation set of {config.source}, which is fixed"
+    if config.held_out != OFF:
+        return None
+    if split_of(source.files()) == NO_SPLIT:
+        return f"{flag}: all data is trained on, so the validation loss is one on training data"
+    return f"{flag}: other people's miners may take part, so the loss gate keeps a tenth that none of them gets"
 
 
 def corpus_for(config: DataSource, manifest: Manifest, tokenizer: Tokenizer | None = None) -> Corpus:

@@ -7,10 +7,11 @@ from fnmatch import fnmatchcase
 from itertools import takewhile
 from pathlib import PurePosixPath
 
+from fedgpt2.config.data import NO_FILES, OFF
 from fedgpt2.data.formats.compression import without_compression
 from fedgpt2.errors import UsageError
 
-__all__ = ["Split", "splits_by_words", "splits_of", "subsets_of"]
+__all__ = ["Split", "matches", "splits_by_words", "splits_of", "subsets_of"]
 
 
 class Split(IntEnum):
@@ -26,7 +27,6 @@ _BESIDE_TRAIN = {**_NAMES, "dev": Split.VALIDATION, "eval": Split.VALIDATION, "t
 _TRAIN = {"train", "training"}
 _SPLITS = {*_BESIDE_TRAIN, *_TRAIN}
 _GENERAL = {"data", "dataset", "set", "split", "part", "partial", "shard", "file", "text", "corpus"}
-_NONE = "none"
 
 Words = tuple[str, ...]
 
@@ -66,12 +66,15 @@ def subsets_of(paths: Sequence[str]) -> list[str]:
     return sorted(folders - {""})
 
 
+def matches(path: str, pattern: str) -> bool:
+    """Whether `pattern` names the file `path` or a folder of it; both are relative to the data set."""
+    return path == pattern or fnmatchcase(path, pattern) or path.startswith(f"{pattern.rstrip('/')}/")
+
+
 def _named(paths: Sequence[str], pattern: str) -> list[Split]:
-    if pattern == _NONE:
+    if pattern in (NO_FILES, OFF):
         return [Split.TRAIN] * len(paths)
-    named = [
-        path == pattern or fnmatchcase(path, pattern) or path.startswith(f"{pattern.rstrip('/')}/") for path in paths
-    ]
+    named = [matches(path, pattern) for path in paths]
     if all(named) or not any(named):
         raise UsageError(
             f"--data.held_out {pattern}: names {'all' if any(named) else 'none'} of the files, "

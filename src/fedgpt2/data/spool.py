@@ -20,6 +20,7 @@ from numpy.typing import NDArray
 
 from fedgpt2.chat.template import PLAIN
 from fedgpt2.config import DataSource
+from fedgpt2.config.data import OFF
 from fedgpt2.data.account import REJECTED
 from fedgpt2.data.advice import with_advice
 from fedgpt2.data.conversations import Rendered, Renderer
@@ -29,7 +30,8 @@ from fedgpt2.data.formats.decoding import with_line_feeds
 from fedgpt2.data.formats.plain import separated
 from fedgpt2.data.listing import ListedFile, Listing
 from fedgpt2.data.pages import SourceFile
-from fedgpt2.data.reading import Rules
+from fedgpt2.data.reading import NO_SPLIT, REVISED, Rules
+from fedgpt2.data.relatives import Relatives
 from fedgpt2.data.splits import Split, splits_by_words, splits_of
 from fedgpt2.data.text import DOCUMENT_BYTES
 from fedgpt2.errors import UnreadableTextError
@@ -67,6 +69,10 @@ class Spool:
     whole: bool = False  # see `Rules`
     new_rules: bool = False  # see `Reading`
     released: bool = True  # see `Reading`
+    split: str = ""  # see `Manifest.split`
+    revised: bool = False  # see `Rules`
+    has_own_validation: bool = False  # see `Listing.validation`
+    relatives: Relatives = field(default_factory=Relatives)
     cleaned: bool = False  # whether a record had a separator or other line ends
     readings: Counter[str] = field(default_factory=Counter)  # see `Account`
     unread: Counter[str] = field(default_factory=Counter)
@@ -96,7 +102,10 @@ class Spool:
         by_words = splits_by_words([file.path for file in listing.files])
         self.former = rules.former
         self.whole = rules.whole
-        self.new_rules = splits != by_words
+        self.revised = rules.revised
+        self.split = NO_SPLIT if config.held_out == OFF else ""
+        self.has_own_validation = bool(listing.validation)
+        self.new_rules = splits != by_words or bool(self.split)
         for listed, split, mentioned in zip(listing.files, splits, by_words, strict=True):
             with _opened(listing, listed, config, rules, on_read) as file:
                 self._add_file(file, listed.size, split)
@@ -122,6 +131,8 @@ class Spool:
             else:
                 whole.update(self._add(self._clean(file, batch), split))
         self.new_rules |= file.new_rules
+        if file.has_reasoning:
+            self.split = self.split or REVISED
         added = self.documents - before[1]
         # a file of one short document counts as that document, like a record
         counts = added > 1 or (file.new_rules and self.size - before[0] > DOCUMENT_BYTES)
@@ -155,12 +166,15 @@ class Spool:
         except UnicodeEncodeError:  # half of a surrogate pair, as JSON has where a text was cut within an emoji
             encoded = [text.encode("utf-16", "surrogatepass").decode("utf-16", "replace").encode() for text in batch]
         if self.whole and file.layouts:
+            for text, raw in zip(batch, encoded, strict=True):
+                if isinstance(text, Rendered):
+                    self.relatives.add(int.from_bytes(_hash(raw), "little"), text.exchanges)
             encoded = [_spans(text) + raw for text, raw in zip(batch, encoded, strict=True)]
         return [b"" if text.isspace() else text for text in encoded]
 
     def _add(self, documents: Sequence[bytes], split: Split) -> bytes:
         """Append documents; returns their hashes."""
-        hashes = b"".join([blake3.blake3(text.rpartition(SPANS)[2].strip()).digest(8) for text in documents])
+        hashes = b"".join(map(_hash, documents))
         entries = np.empty(len(documents), dtype=ENTRY)
         entries["answered"] = [text[:1] == SPANS and (-1 if text.startswith(_UNANSWERED) else 1) for text in documents]
         lengths = np.fromiter(map(len, documents), np.int64, len(documents))
@@ -189,6 +203,10 @@ class Spool:
         self.size, self.documents = size, documents
         self.text.truncate(self.text.seek(size))
         self.index.truncate(self.index.seek(documents * ENTRY.itemsize))
+
+
+def _hash(document: bytes) -> bytes:
+    return blake3.blake3(document.rpartition(SPANS)[2].strip()).digest(8)
 
 
 def _spans(text: str) -> bytes:
@@ -228,6 +246,8 @@ def _reading(file: OpenFile, kind: Format) -> str:
 def splits_in(listing: Listing, config: DataSource, rules: Rules) -> list[Split]:
     """Return the split of each file. Raises UsageError for a wrong `--data.held_out`."""
     paths = [file.path for file in listing.files]
+    if listing.validation:
+        return [Split.VALIDATION if path in listing.validation else Split.TRAIN for path in paths]
     return splits_by_words(paths) if rules.former else splits_of(paths, config.held_out)
 
 
@@ -235,7 +255,7 @@ def splits_in(listing: Listing, config: DataSource, rules: Rules) -> list[Split]
 def _opened(
     listing: Listing, listed: ListedFile, config: DataSource, rules: Rules, on_read: Callable[[int], None]
 ) -> Iterator[OpenFile]:
-    """Open a file. A refusal within the block gets the advice that works on it."""
+    """Open a file. A refusal within the block gets the advice that works on it and on the other files."""
     place = 0
 
     def count(size: int) -> None:
@@ -248,7 +268,8 @@ def _opened(
         try:
             yield file
         except UnreadableTextError as error:
-            raise with_advice(error, file, partial(listing.open, listed), place) from error
+            others = {each.path: partial(listing.open, each) for each in listing.files if each is not listed}
+            raise with_advice(error, file, partial(listing.open, listed), place, others) from error
 
 
 def check_files(listing: Listing, config: DataSource, rules: Rules) -> None:

@@ -13,7 +13,7 @@ from fedgpt2.config import PeerLimits
 from fedgpt2.errors import BaseModelError, NetworkError, PeerError, Reason, printable
 from fedgpt2.event_loop import off_loop
 from fedgpt2.followers.blob_folder import BlobFolder
-from fedgpt2.followers.versions import DEALS, LORA, OUTER_STEPS
+from fedgpt2.followers.versions import DEALS, LORA, OUTER_STEPS, SPLIT
 from fedgpt2.identity.signing import Signer, open_envelope
 from fedgpt2.link.blobs import Blob, Incoming
 from fedgpt2.link.client import Address, AxonClient
@@ -31,7 +31,7 @@ T = TypeVar("T")
 DOCUMENT_BYTES = 1 << 26  # most bytes of a manifest, or of a round's record
 _POLL_SECONDS = 10
 # without these, a leader keeps to rounds that earlier versions read
-_READS = f"reads={STREAMING}&reads={OUTER_STEPS}&reads={DEALS}&reads={LORA}"
+_READS = f"reads={STREAMING}&reads={OUTER_STEPS}&reads={DEALS}&reads={LORA}&reads={SPLIT}"
 _PAUSES = (0.1, 0.2, 0.5)  # seconds before each retry; the last one is repeated
 _QUIET_RETRIES = 4  # before the operator is told
 

@@ -10,7 +10,7 @@ from fedgpt2.config import ValidatorConfig
 from fedgpt2.event_loop import off_loop
 from fedgpt2.followers.publisher import Publisher
 from fedgpt2.followers.server import FollowerPort, named_validators, serving
-from fedgpt2.followers.versions import can_follow
+from fedgpt2.followers.versions import SPLIT, can_follow
 from fedgpt2.identity.signing import Signer
 from fedgpt2.validator.context import RunContext
 from fedgpt2.validator.roles import RoundListener
@@ -36,7 +36,9 @@ async def open_port(
 async def ask_followers(port: FollowerPort | None, seconds: float) -> list[NamedPeer]:
     """Return the named validators that have called `port`, after waiting up to `seconds` for the others."""
     callers = await port.callers(seconds) if port else {}
-    return [NamedPeer(f"follower {hotkey}", partial(can_follow, reads)) for hotkey, reads in callers.items()]
+    return [
+        NamedPeer(f"follower {hotkey}", partial(can_follow, reads), SPLIT in reads) for hotkey, reads in callers.items()
+    ]
 
 
 @asynccontextmanager

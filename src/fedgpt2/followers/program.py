@@ -43,6 +43,7 @@ from fedgpt2.validator.miners.payment import PayWeights, miners_on
 from fedgpt2.validator.parts import build_context, check_names, check_sequence, most_miners, run_end, run_start
 from fedgpt2.validator.run.directory import begun_manifest, open_run_directory
 from fedgpt2.validator.run.requirements import check_machine
+from fedgpt2.validator.run.validation import report_batch
 from fedgpt2.validator.step.training import Training
 
 __all__ = ["Followed", "follow", "leader_of"]
@@ -211,7 +212,7 @@ class _Program:
             with suppress(CheckpointError):  # the leader's checkpoint replaces all but history and best weights
                 await off_loop(directory.restore, training, self.observer.notice)
             report = await until_stopped(
-                self.stop, off_loop(corpus.report_batch, directory.key, config.run.eval_windows)
+                self.stop, off_loop(report_batch, corpus, config.run.eval_windows, directory.key, directory.defaults)
             )
             collector = Collector(self.signer, directory.outbox, directory.buffers.lease, self.observer.notice)
             parts = config, directory, training, corpus, self.signer, collector, report, self.stop

@@ -9,10 +9,11 @@ from fedgpt2.data.pages import NEWEST, Manifest
 from fedgpt2.protocol.round_record import RoundRecord
 from fedgpt2.protocol.streaming import STREAMING
 
-__all__ = ["DEALS", "LORA", "OUTER_STEPS", "can_follow", "keeping_epochs", "shared_record"]
+__all__ = ["DEALS", "LORA", "OUTER_STEPS", "SPLIT", "can_follow", "keeping_epochs", "shared_record"]
 
 OUTER_STEPS = "outer_steps"  # `RoundDetails.outer_steps`
 DEALS = "deals"  # data scheme 4: its manifest, `RoundRecord.deal`, orders with ranges, and masks
+SPLIT = "split"  # `Manifest.split`
 LORA = "lora"  # models with adapters, and the routes of their base
 
 

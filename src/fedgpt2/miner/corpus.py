@@ -61,8 +61,12 @@ def default_source(config: DataSource, say: Callable[[str], None]) -> Opener:
 class MinerCorpus:
     """The texts of the recent runs, divided into windows as their manifests (descriptions of the texts) say."""
 
-    def __init__(self, source: PageSource | Opener) -> None:
-        """`source`: the miner's own text, or a function that opens it for a manifest (CorpusError, Refused)."""
+    def __init__(self, source: PageSource | Opener, unused: Callable[[str], None] = lambda _why: None) -> None:
+        """`source`: the miner's own text, or a function that opens it for a manifest (CorpusError, Refused).
+
+        `unused` is told the reason if a run's data comes from its validator instead.
+        """
+        self._unused = unused
         self._open_own = source if callable(source) else partial(Corpus, source)
         self._texts: dict[str, tuple[_Text, Kept]] = {}  # by the digest of the manifest
         self._lock = threading.Lock()
@@ -129,12 +133,14 @@ class MinerCorpus:
         if manifest.must_be_sent and not offered:
             raise Refused(Reason.DATA_UNAVAILABLE, f"only the validator applies the model's chat template; {_SHARE}")
         if manifest.must_be_sent:
+            self._unused("only the validator applies the model's chat template")
             return _Text(manifest, None)
         try:
             tokenizer = CustomTokenizer.named(ref, bytes(file)) if ref and file else None
             return _Text(manifest, self._open_own(manifest, tokenizer))
         except (CorpusError, Refused) as error:
             if offered:
+                self._unused("it is no copy of the run's data set")
                 return _Text(manifest, None)
             raise _with_advice(error) from error
 

@@ -49,6 +49,7 @@ class InfoWriter:
             "ahead": True,
             "duplex": True,
             "optimizer": True,
+            "split": True,
             "memory": self._miner.usable_memory,
             "log": self._miner.writes_log,
             "name": "" if readable and self._offers["tls"] else self._name,

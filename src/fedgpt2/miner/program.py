@@ -148,7 +148,15 @@ def _open_text(config: MinerConfig, say: Callable[[str], None], progress: Callab
         raise
     if source and source.attribution:
         say(source.attribution)
-    return MinerCorpus(partial(corpus_for, config.data))  # the manifest decides by which scheme the text is read
+
+    def say_unused(why: str) -> None:
+        if not isinstance(config.data.source, Auto):
+            say(
+                f"--data.source {config.data.source} is not used, because {why}: this machine trains on what the "
+                "validator sends; to have your own data learnt, give it to the host"
+            )
+
+    return MinerCorpus(partial(corpus_for, config.data), say_unused)  # the manifest decides how the text is read
 
 
 def check_network(config: MinerConfig) -> None:

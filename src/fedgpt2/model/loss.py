@@ -4,7 +4,9 @@ Letters in shapes: b or n windows of l = t + 1 tokens; the model reads the first
 """
 
 import contextlib
+from collections.abc import Callable, Sequence
 from functools import partial
+from typing import TypeVar
 
 import numpy as np
 import torch
@@ -18,7 +20,18 @@ from fedgpt2.model.head import Check, head_loss, new_sum
 from fedgpt2.model.network import Kernels, Network
 from fedgpt2.model.state import FlatState
 
-__all__ = ["add_gradient", "arithmetic", "dtype_of", "mean_loss", "to_tokens", "window_loss"]
+__all__ = [
+    "add_gradient",
+    "arithmetic",
+    "dtype_of",
+    "mean_loss",
+    "part_losses",
+    "to_tokens",
+    "window_loss",
+    "without_overflow",
+]
+
+L = TypeVar("L", float, list[float])
 
 _DTYPES = {"bf16": torch.bfloat16, "fp16": torch.float16, "fp32": torch.float32}
 
@@ -111,6 +124,41 @@ def mean_loss(model: Network, windows: BatchLike, *, micro_batch: int, precision
             with model.turn():
                 loss += window_loss(model, batch, divisor=total, precision=precision)
     return float(loss)
+
+
+@torch.no_grad()
+def part_losses(model: Network, batch: Batch, sizes: Sequence[int], *, micro_batch: int, precision: str) -> list[float]:
+    """Compute the terms of `mean_loss` that successive parts of the targets give; `sizes`: their numbers of targets."""
+    dtype = dtype_of(precision)
+    owners = np.repeat(np.arange(len(sizes)), sizes)  # the part of each target that is left
+    losses = new_sum(model.device).repeat(len(sizes))
+    for rows in DeviceBatch.of(batch, model.device).split(micro_batch):
+        parts, counts = np.unique(owners[: rows.n_targets], return_counts=True)
+        owners = owners[rows.n_targets :]
+        if not len(parts):
+            continue
+        with model.turn():
+            with arithmetic(model.device, precision):
+                hidden = model(rows.tokens[:, :-1], positions=rows.positions)
+            states = torch.split(rows.at_targets(hidden).flatten(0, 1), counts.tolist())
+            targets = torch.split(rows.at_targets(rows.tokens[:, 1:]).flatten(), counts.tolist())
+            for part, state, wanted in zip(parts.tolist(), states, targets, strict=True):
+                losses[part] += head_loss(
+                    state[None],
+                    model.head,
+                    wanted[None],
+                    divisor=sum(sizes),
+                    scores=model.scores(dtype),
+                    cap=model.logit_cap,
+                    trained=model.trained_rows,
+                )
+    return losses.cpu().tolist()
+
+
+def without_overflow(measure: Callable[..., L], precision: str) -> L:
+    """Return `measure(precision=precision)`; if that overflows in fp16, as Gemma's activations do, the same in fp32."""
+    losses = measure(precision=precision)
+    return measure(precision="fp32") if precision == "fp16" and not np.isfinite(losses).all() else losses
 
 
 def arithmetic(device: torch.device, precision: str) -> contextlib.AbstractContextManager[object]:

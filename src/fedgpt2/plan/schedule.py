@@ -17,6 +17,7 @@ from fedgpt2.ways.base import Instructions
 
 __all__ = [
     "Position",
+    "affordable_sequences",
     "decays",
     "evaluation_due",
     "exchanges_left",
@@ -27,6 +28,7 @@ __all__ = [
     "most_windows",
     "round_tokens",
     "server_rate",
+    "stops_early",
     "streaming_rate",
 ]
 
@@ -35,6 +37,10 @@ _MAX_WARMUP = 0.25  # share of a run to which streaming may lengthen the warm-up
 _RAMP = 100  # the batch grows by this part of the tokens trained
 _YOUNG, _CRITICAL = 20e6, 0.47  # from so many tokens on, the critical batch grows with this power of them
 _EVALUATE = 16  # full batches between two evaluations
+_VALIDATION_SHARE = 0.05  # of the work of training
+_MAX_VALIDATION = 256  # sequences; more would delay the first step and a stop, and hardly change a decision
+_OPEN_RUN = 4096  # sequences that a run without an end is assumed to have at most
+_MIN_EVALUATIONS = 12  # for which a short run should have time
 _OFTEN = 4  # for `--run.patience`: evaluations while the tokens double, and fewest first batches between two
 
 
@@ -55,6 +61,12 @@ class Position:
 def is_over(config: ValidatorConfig, at: Position) -> bool:
     """Whether the run ends with this round, by `--rounds` or `--tokens`."""
     return 0 < config.rounds <= at.round or 0 < config.tokens <= at.after
+
+
+def stops_early(config: ValidatorConfig) -> bool:
+    """Whether the run ends when its validation loss has stopped falling."""
+    has_length = config.rounds or config.tokens or config.epochs
+    return bool(config.run.patience) and not (has_length and config.run.full_length)
 
 
 def round_tokens(config: ValidatorConfig, before: int) -> int:
@@ -87,6 +99,7 @@ def evaluation_due(config: ValidatorConfig, at: Position, first_pass: int = 0) -
     By tokens, that is every 16 full batches, and before the first 16 whenever the tokens have passed a power of four.
     A run that keeps its best weights measures more often at first, because a small text is soon learnt by heart.
     That cannot happen within the tokens of the `first_pass` over the text, so these further evaluations can wait.
+    A run with a `first_pass` trains on the same device, and skips evaluations beyond their share, for up to a pass.
     """
     if is_over(config, at):
         return True
@@ -94,13 +107,34 @@ def evaluation_due(config: ValidatorConfig, at: Position, first_pass: int = 0) -
         return at.round % config.run.eval_every == 0
     every = _EVALUATE * _full_round(config)
     has_quadrupled = (at.after.bit_length() + 1) // 2 > (at.before.bit_length() + 1) // 2
-    if at.after < first_pass and not has_quadrupled and at.after // every == at.before // every:
-        return False
-    if config.run.patience:
+    min_interval = min(first_pass, round(config.run.eval_windows * _tokens_per_validation(config)))
+    if config.run.patience and at.after >= first_pass:
         every = min(every, max(_OFTEN * round_tokens(config, 0), (1 << at.after.bit_length()) // (2 * _OFTEN), 1))
     elif at.after < every:
-        return has_quadrupled
+        return has_quadrupled and at.after >= min_interval
+    every = max(every, min_interval)
     return at.after // every > at.before // every
+
+
+def affordable_sequences(config: ValidatorConfig, epoch: int) -> int:
+    """Return the number of validation sequences whose evaluations cost about a twentieth of the run's training.
+
+    `epoch`: the tokens of one pass over the data.
+    """
+    seq_len = config.data.seq_len or config.model.shape.window
+    first_round = config.data.windows * seq_len or round_tokens(config, 0)
+    length = config.tokens or config.rounds * first_round or min(epoch, _OPEN_RUN * seq_len)
+    interval = config.run.eval_every * first_round or _EVALUATE * _full_round(config)
+    interval = min(interval, length // _MIN_EVALUATIONS)
+    return min(_MAX_VALIDATION, int(interval / _tokens_per_validation(config)))
+
+
+def _tokens_per_validation(config: ValidatorConfig) -> float:
+    """Return the tokens of training that pay for the evaluation of one sequence."""
+    seq_len = config.data.seq_len or config.model.shape.window
+    forward = 1 / 2 if config.model.shape.lora else 1 / 3  # of a gradient; frozen matrices need none of their own
+    passes = 1 if decays(config) else 2  # the average of the weights is measured too
+    return seq_len * forward * passes / _VALIDATION_SHARE
 
 
 def decays(config: ValidatorConfig) -> bool:

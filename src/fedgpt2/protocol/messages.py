@@ -379,6 +379,11 @@ class Info(Message, frozen=True, kw_only=True):
         return _entry(self.ext, "masks") is True
 
     @property
+    def knows_split(self) -> bool:
+        """Whether the miner divides its own copy of a data set as `Manifest.split` says: `split` of `ext`."""
+        return _entry(self.ext, "split") is True
+
+    @property
     def encrypts(self) -> bool:
         """Whether the miner takes TLS connections: `tls` of `ext`."""
         return _entry(self.ext, "tls") is True

@@ -19,7 +19,7 @@ from fedgpt2.compat.simulation import todays_arguments
 from fedgpt2.config import Axons, Checkpoint, Emulation, SimulationConfig, ValidatorConfig, path_of
 from fedgpt2.config.defaults import with_simulation_defaults
 from fedgpt2.data.corpus import Corpus
-from fedgpt2.data.sources import notices
+from fedgpt2.data.sources import notices, split_notice
 from fedgpt2.errors import NoMinersError, UsageError
 from fedgpt2.event_loop import Stop, Stopped, off_loop, until_stopped
 from fedgpt2.identity.signing import Signer
@@ -55,6 +55,7 @@ from fedgpt2.validator.run.length import with_length
 from fedgpt2.validator.run.masks import with_loss_on_all
 from fedgpt2.validator.run.requirements import check_model
 from fedgpt2.validator.run.settings import change_notices, resolve_for_run
+from fedgpt2.validator.run.validation import report_batch
 from fedgpt2.validator.step.training import Training
 from fedgpt2.validator.training_loop import run_rounds
 from fedgpt2.ways import way_of
@@ -130,6 +131,8 @@ async def run_simulation(
                 template = await off_loop(run_template, settings, masks=masks)
                 for line in notices(corpus.source):
                     observer.notice(line)
+                if split := split_notice(settings.data, corpus.source):
+                    observer.notice(split)
                 settings = with_length(settings, corpus.manifest)
                 config = replace(config, data=replace(config.data, seq_len=settings.data.seq_len))
                 settings = await until_stopped(stop, off_loop(with_epochs, settings, corpus))
@@ -191,7 +194,9 @@ async def _train(
         training = await off_loop(_WatchedTraining, settings, miners, weights)
         del weights  # or this copy would stay in memory for the whole run
         done = await off_loop(directory.resume, settings, training, observer.notice)
-        report = await until_stopped(stop, off_loop(corpus.report_batch, directory.key, config.run.eval_windows))
+        report = await until_stopped(
+            stop, off_loop(report_batch, corpus, config.run.eval_windows, directory.key, directory.defaults)
+        )
         signer = validator_signer(config.run.seed)
         collector = _collector(miners, signer, directory.outbox, observer)
         try:

@@ -2,6 +2,8 @@
 
 import time
 
+from msgspec import structs
+
 from fedgpt2.event_loop import Stopped, off_loop, until_stopped
 from fedgpt2.ledger.stop_losses import read_stop_losses, store_stop_loss
 from fedgpt2.observe.observer import Observer
@@ -25,10 +27,12 @@ async def evaluate_round(ctx: RunContext, now: RoundState) -> tuple[float | None
     evaluation = ctx.training.evaluation
     best = ctx.training.best
     try:
-        loss = await until_stopped(ctx.stop, now.work("evaluate", evaluation.loss, ctx.report))
         if best:
-            comparing = now.work("evaluate", best.compare, now.position, ctx.report, loss, ctx.training.optimizer.steps)
-            await now.work("evaluate", best.keep, await until_stopped(ctx.stop, comparing))
+            comparing = now.work("evaluate", best.compare, now.position, ctx.report, ctx.training.optimizer.steps)
+            loss, state = await until_stopped(ctx.stop, comparing)
+            await now.work("evaluate", best.keep, state)
+        else:
+            loss = await until_stopped(ctx.stop, now.work("evaluate", evaluation.loss, ctx.report))
     except Stopped:
         return None, None
     if ctx.directory.direct and time.monotonic() < ctx.sampled_at + _SAMPLE_SECONDS:
@@ -51,11 +55,9 @@ async def evaluate_latest(ctx: RunContext, observer: Observer) -> None:
     if at.round in await off_loop(read_stop_losses, ctx.directory.ledger):
         return
     observer.announce(f"round {at.round} is saved; evaluating its weights (Ctrl-C skips that and the export)")
-    loss = await off_loop(training.evaluation.loss, ctx.report)
+    loss, state = await off_loop(best.compare, at, ctx.report, training.optimizer.steps)
     observer.announce(f"the weights after round {at.round} have a validation loss of {loss_text(loss)}")
     observer.evaluated_at_stop(at.round, loss)
-    state = await off_loop(best.compare, at, ctx.report, loss, training.optimizer.steps)
-    if not state.later:
-        await off_loop(best.keep, state)
-        await off_loop(ctx.directory.save_last, training, ctx.config.checkpoint.keep, again=True)
+    await off_loop(best.keep, structs.replace(state, later=max(0, state.later - 1)))
+    await off_loop(ctx.directory.save_last, training, ctx.config.checkpoint.keep, again=True)
     await off_loop(store_stop_loss, ctx.directory.ledger, at.round, loss)

@@ -17,7 +17,7 @@ from fedgpt2.chat.template import ChatTemplate
 from fedgpt2.config import ValidatorConfig, path_of
 from fedgpt2.config.defaults import with_profile
 from fedgpt2.data.corpus import Corpus
-from fedgpt2.data.sources import Progress, divide, notices, open_source
+from fedgpt2.data.sources import Progress, divide, notices, open_source, split_notice
 from fedgpt2.errors import CorpusError, NoMinersError, UsageError
 from fedgpt2.event_loop import Stop, Stopped, entered_off_loop, off_loop, until_stopped
 from fedgpt2.identity.signing import Signer
@@ -58,6 +58,7 @@ from fedgpt2.validator.run.notices import best_notice
 from fedgpt2.validator.run.requirements import check_direct, check_machine, check_model
 from fedgpt2.validator.run.settings import change_notices, resolve_for_run
 from fedgpt2.validator.run.tokenizer import run_tokenizer
+from fedgpt2.validator.run.validation import data_of, needs_former_split, report_batch, with_validation
 from fedgpt2.validator.speculation import Speculator
 from fedgpt2.validator.step.training import Training
 from fedgpt2.validator.training_loop import run_rounds
@@ -77,10 +78,16 @@ __all__ = [
 ]
 
 
-def open_text(config: ValidatorConfig, progress: Progress | None = None, *, masks: bool = True) -> Corpus:
+def open_text(
+    config: ValidatorConfig,
+    progress: Progress | None = None,
+    *,
+    masks: bool = True,
+    revised: bool = True,
+) -> Corpus:
     """Open the text of a run; `config` must be resolved, and `with_length` then fits it to the text.
 
-    Without `masks`, a new run reads conversations as running text, as released peers do.
+    Without `masks`, a new run reads conversations as running text, as released peers do. `revised`: see `Rules`.
     """
     begun = begun_manifest(config)
     if _is_run_directory(config):
@@ -88,7 +95,8 @@ def open_text(config: ValidatorConfig, progress: Progress | None = None, *, mask
             f"--run.dir {config.run.dir} is the folder of the data set; name another, which may lie inside it"
         )
     shuffled = shuffles(config)
-    source = open_source(config.data, begun, progress, run_template(config, masks=masks), whole=masks and shuffled)
+    template = run_template(config, masks=masks)
+    source = open_source(data_of(config, begun), begun, progress, template, whole=masks and shuffled, revised=revised)
     return divide(
         source,
         config.data,
@@ -189,7 +197,12 @@ async def _train(
         if corpus.manifest.packed and not leadership.miners_port and any(each.connects_itself for each in addresses):
             port = await stack.enter_async_context(open_listener(config, addresses, signer.hotkey, observer.notice))
             leadership = replace(leadership, miners_port=port)
-        ask = partial(_named_peers, config, addresses, signer, leadership, observer)
+        peers: list[NamedPeer] = []
+
+        async def ask() -> list[NamedPeer]:
+            peers.extend(await _named_peers(config, addresses, signer, leadership, observer))
+            return peers
+
         unmasked = partial(open_text, config, masks=False)
         required = requires_masks(typed.data)
         deciding = decide_masks(
@@ -201,12 +214,16 @@ async def _train(
         if not masks and corpus.manifest.packed:
             corpus = await until_stopped(stop, off_loop(unmasked))
             stack.push_async_callback(off_loop, corpus.close)
+        elif await off_loop(needs_former_split, config, corpus.manifest, peers, observer.notice):
+            corpus = await until_stopped(stop, off_loop(open_text, config, revised=False))
+            stack.push_async_callback(off_loop, corpus.close)
 
         config = with_length(config, corpus.manifest)
         async with announced("tokenising the data set", observer.waiting) as progress:
             config = await until_stopped(stop, off_loop(with_epochs, config, corpus, progress))
             await until_stopped(stop, off_loop(corpus.training_tokens))
             config = await off_loop(with_steps, config, typed, corpus)
+            config = await until_stopped(stop, off_loop(with_validation, config, typed, corpus))
         template = await off_loop(run_template, config, masks=masks)
         return await _train_on(corpus, template, signer, config, device, addresses, subnet, stop, observer, leadership)
 
@@ -238,6 +255,8 @@ async def _train_on(
 ) -> bool:
     for line in notices(corpus.source):
         observer.notice(line)
+    if split := split_notice(config.data, corpus.source):
+        observer.notice(split)
     if corpus.manifest.must_be_sent and not config.data.share:
         observer.notice("this machine applies the model's chat template, so others can join only with --data.share")
     config = replace(config, model=await fetch_base(config, stop, observer))
@@ -247,7 +266,9 @@ async def _train_on(
         config = replace(config, model=replace(config.model, init=directory.init))
         training, done = await _load(config, device, directory, stop, observer)
         async with announced("preparing the run", observer.waiting):
-            report = await until_stopped(stop, off_loop(corpus.report_batch, directory.key, config.run.eval_windows))
+            report = await until_stopped(
+                stop, off_loop(report_batch, corpus, config.run.eval_windows, directory.key, directory.defaults)
+            )
         corpus.prefetch_held_out()
         lease = training.contributions.receiving(directory.buffers.lease)
         port, tenure = leadership.miners_port, leadership.tenure

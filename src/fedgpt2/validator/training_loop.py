@@ -10,7 +10,7 @@ from fedgpt2.errors import CorpusError, NoMinersError, Reason
 from fedgpt2.event_loop import Stop, Stopped, off_loop, until_stopped
 from fedgpt2.model.hardware import trim_heap_if_due
 from fedgpt2.observe.observer import Observer
-from fedgpt2.plan.schedule import Position, evaluation_due, is_over
+from fedgpt2.plan.schedule import Position, evaluation_due, is_over, stops_early
 from fedgpt2.protocol.round_record import RoundRecord
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.context import RunContext
@@ -98,7 +98,8 @@ async def _say_saving(stop: Stop, observer: Observer) -> None:
 
 
 def _best(ctx: RunContext) -> Best | None:
-    return ctx.training.best.state if ctx.training.best else None
+    """Return the best evaluation so far, if it can end the run."""
+    return ctx.training.best.state if ctx.training.best and stops_early(ctx.config) else None
 
 
 def _may_stall(ctx: RunContext, at: Position) -> bool:

@@ -80,6 +80,7 @@ class OpenFile:
         self.changes: Counter[str] = Counter()  # other guesses, each as the words after its amount
         self.clean_forms: tuple[SourceFile, ...] = ()  # see `formats.plain`
         self.new_rules = False
+        self.has_reasoning = False  # whether a column of it is read, which version 0.3 did not
 
     def new_rule(self) -> bool:
         """Ask before a rule is applied that schemes 1 and 2 lack; if it may be, the text needs scheme 3."""

@@ -14,6 +14,7 @@ __all__ = ["SAMPLE_ROWS", "USUAL_NAMES", "AnyLayout", "AnyTurns", "choose_column
 SAMPLE_ROWS = 200  # records by which the column is chosen
 USUAL_NAMES = ("content", "text")
 _LEAST_CHARACTERS = 20  # of prose, on average
+_DWARFED = 4  # a column is not advised beside a nested one that is so many times as large
 _MOST_TRIED = 3  # columns
 # Words in the names of columns
 _ASKING = {*layouts.QUESTIONS, "q", "questions", "request", "context", "passage", "system", "frage", "pregunta"}
@@ -39,6 +40,9 @@ def find_layout(file: OpenFile, columns: Columns) -> AnyLayout | AnyTurns | None
         layout = known.turns_of(columns) or (None if has_text else known.layout_of(columns))
     if layout is None or not file.new_rule():
         return None
+    if isinstance(layout, layouts.Layout) and file.rules.revised:
+        layout = layouts.with_reasoning(layout, columns, file.rules.template, is_named=bool(file.config.column))
+        file.has_reasoning |= bool(layout.reasoning)
     shown = layout.text_columns if isinstance(layout, layouts.Layout) else layout.columns
     file.layouts.setdefault(" + ".join(shown))
     return layout
@@ -57,7 +61,10 @@ def choose_column(file: OpenFile, columns: Columns, *, binary: bool = False) -> 
     longest = sorted(
         fitting or filter(lambda name: _strings(columns[name]), columns), key=lambda name: -_size(columns[name])
     )
-    longest = [name for name in longest if not _is_bad(name)]
+    # A title or an id is no substitute for the nested values that make up most of a record.
+    nested = [_size(values) for values in columns.values() if any(isinstance(each, dict | list) for each in values)]
+    min_size = max(nested, default=0) / _DWARFED
+    longest = [name for name in longest if not _is_bad(name) and _size(columns[name]) >= min_size]
     likely = [name for name in longest if name.lower() == wanted.lower()] + longest[:_MOST_TRIED]
     remedies = [Remedy("column", name, "choose one with {}") for name in likely]
     if fitting:

@@ -1,12 +1,13 @@
 """The usual layouts of conversations, instructions and preferences: their columns, and their messages. No I/O."""
 
+import dataclasses
 import os
 from collections.abc import Sequence
 from dataclasses import dataclass
 
 from msgspec.structs import replace
 
-from fedgpt2.chat.template import Chat, Message, Use
+from fedgpt2.chat.template import Chat, ChatTemplate, Message, Use
 from fedgpt2.data.formats.cells import Columns, Record, as_json, as_text, first_named, is_missing, parsed, truth
 from fedgpt2.data.formats.messages import (
     CONTENTS,
@@ -20,7 +21,18 @@ from fedgpt2.data.formats.messages import (
 )
 from fedgpt2.data.formats.tools import tools_of
 
-__all__ = ["ANSWERS", "CHOSEN", "QUESTIONS", "REJECTED", "Layout", "Turns", "layout_of", "named_layout", "turns_of"]
+__all__ = [
+    "ANSWERS",
+    "CHOSEN",
+    "QUESTIONS",
+    "REJECTED",
+    "Layout",
+    "Turns",
+    "layout_of",
+    "named_layout",
+    "turns_of",
+    "with_reasoning",
+]
 
 # Names of columns, in any case; of several, the first counts.
 _LISTS = ("messages", "conversations", "conversation", "chat", "dialogue", "dialog", "turns", "contents")
@@ -28,6 +40,10 @@ _SYSTEM = ("system", "system_prompt", "system_message", "system_instruction", "s
 QUESTIONS = ("instruction", "prompt", "question", "query", "problem", "input", "inputs", "user", "human")
 _CONTEXTS = ("input", "context")
 ANSWERS = ("output", "response", "completion", "answer", "solution", "target", "targets", "assistant")
+_REASONING = (
+    *("reasoning", "reasoning_content", "reasoning_trace", "thinking", "think", "thought", "thoughts", "rationale"),
+    *("cot", "complex_cot", "chain_of_thought"),
+)
 _SPELLINGS = ("{}", "{}_messages", "{}_response", "{}_answer", "{}_output", "{}_completion", "response_{}", "text_{}")
 CHOSEN = [name.format(word) for word in ("chosen", "preferred", "accepted") for name in _SPELLINGS]
 REJECTED = [name.format(word) for word in ("rejected", "non_preferred", "dispreferred") for name in _SPELLINGS]
@@ -53,11 +69,14 @@ class Layout:
     tools: str = ""
     variables: str = ""
     marks: tuple[str, ...] = ()  # false or 0 in one of these marks the record as bad; in `rejected`, true does
+    reasoning: str = ""  # what the assistant thinks before the `answer`
+    thinks_aloud: bool = False  # whether that becomes a part of the answer, since the template has no place for it
 
     @property
     def text_columns(self) -> list[str]:
         """The columns whose values become text."""
-        return [*filter(None, (self.history, *(column for column, _ in self.roles), self.answer, self.tools))]
+        prompt = (column for column, _ in self.roles)
+        return [*filter(None, (self.history, *prompt, self.reasoning, self.answer, self.tools))]
 
     @property
     def columns(self) -> list[str]:
@@ -69,6 +88,8 @@ class Layout:
         messages = self._prompt(record, changes)
         if self.answer:
             messages = self._answered(messages, record, changes)
+        if self.reasoning and messages:
+            messages[-1] = self._reasoned(messages[-1], as_text(record.get(self.reasoning)))
         if self.history:
             first = sum(message.role == "system" for message in messages[:1])
             messages[first:first] = self._earlier(record, changes)
@@ -134,6 +155,16 @@ class Layout:
             prompt = [Message("user", beginning.rstrip())]
             answer = [Message("assistant", answer[0].content.removeprefix(beginning))]
         return [replace(each, use=Use.CONTEXT) if each.use is Use.LEARNT else each for each in prompt] + answer
+
+    def _reasoned(self, answer: Message, thought: str) -> Message:
+        """Return the answer with the reasoning of its record, unless it already has some."""
+        thought = thought.strip().removeprefix("<think>").removesuffix("</think>").strip()
+        has_some = answer.reasoning or thought in answer.content or "</think>" in answer.content
+        if has_some or answer.is_empty or answer.role != "assistant":
+            return answer
+        if self.thinks_aloud:
+            return replace(answer, content=f"<think>\n{thought}\n</think>\n\n{answer.content}")
+        return replace(answer, further=answer.further | {"reasoning_content": thought})
 
     def _earlier(self, record: Record, changes: set[str]) -> list[Message]:
         pairs = parsed(record.get(self.history))
@@ -210,6 +241,21 @@ def named_layout(wanted: str, columns: Columns) -> Layout | None:
         names = [name for name in names if name.lower() not in REJECTED]
     *asking, answer = names
     return _layout(columns, [(name, "system" if name.lower() in _SYSTEM else "user") for name in asking], answer)
+
+
+def with_reasoning(layout: Layout, columns: Columns, template: ChatTemplate | None, *, is_named: bool) -> Layout:
+    """Let a column of reasoning belong to the answer. If the layout `is_named` by the user, so must that column be."""
+    if not layout.answer or (layout.rejected and not is_named):  # beside a preference, it is the judge's reasoning
+        return layout
+    named = [column for column, _ in layout.roles[1:]]
+    texts = [name for name in columns if name != layout.answer and not _holds_marks(columns[name])]
+    reasoning = first_named(named if is_named else texts, _REASONING)
+    if not reasoning:
+        return layout
+    # DeepSeek-R1's template would cut it out of the answer, and thereby refuse the record.
+    knows_it = template and ("reasoning_content" in template.source or "split('</think>')" in template.source)
+    roles = tuple(each for each in layout.roles if each[0] != reasoning)
+    return dataclasses.replace(layout, roles=roles, reasoning=reasoning, thinks_aloud=not knows_it)
 
 
 def turns_of(columns: Columns) -> Turns | None:

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from fedgpt2.chat.template import Chat, Conversation, Message
 from fedgpt2.data.formats.base import Document, Numbered, OpenFile
 from fedgpt2.data.formats.cells import Columns, Record, is_missing
+from fedgpt2.data.formats.chat_exports import with_messages
 from fedgpt2.data.formats.columns import SAMPLE_ROWS, USUAL_NAMES, AnyLayout, AnyTurns, choose_column, find_layout
 from fedgpt2.data.formats.layouts import Layout, Turns
 from fedgpt2.data.formats.messages import joined
@@ -32,6 +33,8 @@ _Place = tuple[int, int]  # the number of a record and of its line, from 1; the 
 def documents_of(file: OpenFile, batches: Iterable[Sequence[object]]) -> Iterator[list[Document]]:
     """Yield the documents of JSON records: objects, strings or lists of messages. Raises UnreadableTextError."""
     rest = _placed(batches)
+    if file.rules.whole and not file.config.column:
+        rest = ([(place, with_messages(record)) for place, record in batch] for batch in rest)
     for placed in rest:
         batch = list(placed)
         if sample := [*islice((each for _, each in batch if isinstance(each, dict)), SAMPLE_ROWS)]:

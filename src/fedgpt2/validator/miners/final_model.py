@@ -22,7 +22,7 @@ def final_model(ctx: RunContext) -> tuple[FinalModel, dict[str, Blob]]:
     """Return the model that an export of the run has, and its blobs by digest. Blocking."""
     training = ctx.training
     tokenizer = ctx.orders.tokenizer
-    best = training.best.weights if training.best and training.best.state else None
+    best = training.best.result if training.best and training.best.state else None
     chosen = best or training.average or training.versions.on_device()
     weights = Blob.of(MANIFEST_CODEC, b"", chosen.to("cpu").memory())
     stated = msgspec.structs.asdict(with_end_of_turn(stored_usage(ctx.directory.path), ctx.corpus.tokenizer))

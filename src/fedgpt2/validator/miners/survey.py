@@ -48,7 +48,11 @@ async def ask_miners(
 
 async def _ask(config: ValidatorConfig, client: AxonClient) -> NamedPeer:
     info = await _info(client)
-    return NamedPeer(f"miner {client.address}", lambda manifest: why_left_out(config, info, manifest) is None)
+    return NamedPeer(
+        f"miner {client.address}",
+        lambda manifest: why_left_out(config, info, manifest) is None,
+        knows_split=info.knows_split or (config.data.share and info.takes_pages),
+    )
 
 
 async def _info(client: AxonClient) -> Info:

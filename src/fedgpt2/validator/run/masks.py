@@ -20,7 +20,7 @@ from fedgpt2.settings import Auto
 from fedgpt2.storage.files import disk_errors
 from fedgpt2.validator.run.settings import has_checkpoint
 
-__all__ = ["NamedPeer", "decide_masks", "requires_masks", "with_loss_on_all"]
+__all__ = ["NamedPeer", "begun_run", "decide_masks", "requires_masks", "with_loss_on_all"]
 
 _ADVICE = "update it (a plugin needs @fedgpt2.batch.takes_batch) or leave it out"
 
@@ -30,6 +30,7 @@ class NamedPeer(NamedTuple):
 
     name: str  # such as "miner 127.0.0.1:8091"
     takes_part: Callable[[Manifest], bool]  # in a run with this manifest
+    knows_split: bool = True  # whether it gets the data of a manifest with `Manifest.split`, too
 
 
 def requires_masks(data: Data) -> bool:
@@ -56,7 +57,7 @@ async def decide_masks(
     `ask` is called only for a new run on conversations. Raises UsageError if masks are `required` and impossible,
     and CorpusError if no peer takes them and the data cannot be read otherwise.
     """
-    if begun := await off_loop(_begun_run, config):
+    if begun := await off_loop(begun_run, config):
         return await off_loop(_as_begun, config, manifest, begun, required=required)
     peers = await ask() if manifest.packed else []
     unable = [peer for peer in peers if not peer.takes_part(manifest)]
@@ -83,7 +84,7 @@ async def decide_masks(
     return False
 
 
-def _begun_run(config: ValidatorConfig) -> RunInfo | None:
+def begun_run(config: ValidatorConfig) -> RunInfo | None:
     """Return the config.json of a run that has a round. One that was killed may have rounds and no checkpoint."""
     path = path_of("--run.dir", config.run.dir)
     rounds = path / "rounds.jsonl"

@@ -259,6 +259,11 @@ def _advice(config: ValidatorConfig, record: RoundRecord, limit: Limit) -> str |
 
 def best_notice(best: Best) -> str:
     """Say which weights a run keeps."""
+    if best.is_tie:
+        return (
+            f"the last weights are kept: the lowest validation loss, {loss(best.loss)} after round {best.round}, "
+            "is within the noise of theirs"
+        )
     which = "averaged weights" if best.averaged else "weights"
     return f"the {which} after round {best.round} have the lowest validation loss, {loss(best.loss)}, and are kept"
 

@@ -27,6 +27,7 @@ __all__ = [
     "is_kept",
     "kept_notice",
     "kept_settings",
+    "new_run_advice",
     "resolve_for_run",
     "settings_json",
     "stored_model",
@@ -37,7 +38,7 @@ _KEPT = (
     *("model.preset", "model.vocabulary", "lora."),
     *("data.", "codec.", "optimizer.", "aggregation.", "ranking.", "checkpoint."),
     *("round.deadline", "round.quorum", "round.ahead", "round.streaming"),
-    *("run.seed", "run.eval_", "run.score_windows", "run.patience", "run.check_budget"),
+    *("run.seed", "run.eval_", "run.score_windows", "run.patience", "run.full_length", "run.check_budget"),
     "limits.gradient_norm",
 )
 _NOT_KEPT = ("data.cache", "data.cache_gb")
@@ -104,7 +105,8 @@ def kept_notice(config: ValidatorConfig) -> str | None:
     if found is None:
         return None
     stored, model = _stored(found, path), Model(found.identity.preset, found.identity.init or "")
-    run = Run(patience=config.run.patience)  # `train` has a default of its own
+    run = config.run  # `train` has defaults of its own, and the data decides the validation sequences
+    run = Run(eval_windows=run.eval_windows, patience=run.patience, full_length=run.full_length)
     usual = flags_of(resolve(ValidatorConfig(model=model, run=run, device=config.device)))
     own = [flag for flag, other in zip(flags_of(part_of(config, ValidatorConfig)), usual, strict=True) if flag != other]
     flags = [f"{flag.name} {flag.shown_default}" for flag in own if stored.get(flag.key) == flag.default]
@@ -119,6 +121,13 @@ def change_notices(config: ValidatorConfig | SimulationConfig) -> list[str]:
     if config.run.dir and has_checkpoint(path_of("--run.dir", config.run.dir)):
         return []
     return describe_changes(changed_defaults(config))
+
+
+def new_run_advice(config: ValidatorConfig) -> str:
+    """Say how to go on from the run in `--run.dir` with settings that it cannot take."""
+    adapters = config.model.shape.lora
+    rank = f" --lora.rank {adapters.rank}" if adapters else ""
+    return f"choose another --run.dir, with --model.init {config.run.dir}{rank} to keep what was learnt"
 
 
 def is_kept(key: str) -> bool:

@@ -4,13 +4,14 @@ The weights are in the host's memory, and every checkpoint has a copy of them. S
 after a crash they are those that the run had at its checkpoint.
 """
 
+import math
 from collections.abc import Mapping
 
 import torch
 from msgspec.structs import replace
 from torch import Tensor
 
-from fedgpt2.batch import BatchLike
+from fedgpt2.batch import Batch
 from fedgpt2.model.state import FlatState
 from fedgpt2.plan.schedule import Position
 from fedgpt2.protocol.tensors import blob_digest
@@ -18,17 +19,24 @@ from fedgpt2.state.versions import WeightVersions
 from fedgpt2.storage.mps import one_at_a_time
 from fedgpt2.storage.pinned import host_buffer
 from fedgpt2.validator.step.checkpoint_state import Best
-from fedgpt2.validator.step.evaluation import Evaluation
+from fedgpt2.validator.step.evaluation import Evaluation, diverged
+from fedgpt2.validator.step.noise import noise, part_sizes
 
 __all__ = ["BestWeights", "has_stalled"]
 
 _AVERAGED_FROM = 32  # steps; before, the average only lags behind the weights, and is not worth an evaluation
 _LONGER = 1.5  # a long run improves slowly, and by chance not at all for some evaluations
+_PLATEAU = 4.0  # without such a limit, a model that neither improves nor overfits would train for ever
 
 
 def has_stalled(best: Best | None, patience: int) -> bool:
-    """Whether the held-out loss has not fallen in `patience` evaluations, nor in the last third of the tokens."""
-    return best is not None and best.later >= patience and best.later_tokens >= _LONGER * best.tokens
+    """Whether the held-out loss has not fallen in `patience` evaluations, nor in the last third of the tokens.
+
+    While it stays within the noise of the lowest one, that must hold for the last three quarters of the tokens.
+    """
+    if best is None or best.later < patience:
+        return False
+    return best.later_tokens >= (_PLATEAU if best.is_tie else _LONGER) * best.tokens
 
 
 class BestWeights:
@@ -47,31 +55,51 @@ class BestWeights:
         """The tokens that were trained by the last evaluation."""
         return max(self.state.tokens, self.state.later_tokens) if self.state else 0
 
+    @property
+    def result(self) -> FlatState:
+        """The weights of an export: the best ones, or the present ones if the last evaluation was a tie."""
+        if self.state and self.state.is_tie:
+            return self._present(averaged=self.state.last_averaged)
+        return self.weights
+
     @one_at_a_time()
-    def compare(self, at: Position, windows: BatchLike, loss: float, steps: int = 0) -> Best:
-        """Return the state after an evaluation, in which the miners' weights had `loss`; `keep` makes it the state.
+    def compare(self, at: Position, batch: Batch, steps: int = 0) -> tuple[float, Best]:
+        """Measure the miners' weights on the validation `batch`; return their loss, and the state for `keep`.
 
         `steps`: those of the optimizer so far, if they are more than the rounds.
+        Raises SetupError if the loss is not finite, because training has then diverged.
         """
-        precision = self._evaluation.loss_precision  # losses in two precisions cannot be compared either
-        digest = blob_digest(windows.tobytes(), b"" if precision == "fp32" else precision.encode())
-        now = Best(round=at.round, tokens=at.after, loss=loss, windows=digest)
+        evaluation = self._evaluation
+        precision = evaluation.loss_precision  # losses in two precisions cannot be compared either
+        digest = blob_digest(batch.tobytes(), b"" if precision == "fp32" else precision.encode())
+        parts = evaluation.parts_of(self._versions.on_device(), batch)
+        loss = sum(parts)
+        if not math.isfinite(loss):
+            raise diverged(f"the loss is {loss}")
+        now = Best(round=at.round, tokens=at.after, loss=loss, windows=digest, parts=parts)
         if self._average and max(at.round, steps) >= _AVERAGED_FROM:
-            averaged = self._evaluation.loss_of(self._average, windows)
-            now = replace(now, loss=averaged, averaged=True) if averaged < loss else now
-        if (best := self.state) is None:
-            return now
-        if best.windows != digest:  # a finished run that goes on has a new evaluation key
-            again = self._evaluation.loss_of(self._evaluation.scratch.copy_(self.weights), windows)
-            best = replace(best, loss=again, windows=digest)
-        return now if now.loss < best.loss else replace(best, later=best.later + 1, later_tokens=at.after)
+            parts = evaluation.parts_of(self._average, batch)
+            now = replace(now, loss=sum(parts), parts=parts, averaged=True) if sum(parts) < loss else now
+
+        best = self.state
+        if best and (best.windows != digest or not best.parts):  # the run goes on with other settings or a new version
+            parts = evaluation.parts_of(evaluation.scratch.copy_(self.weights), batch)
+            best = replace(best, loss=sum(parts), parts=parts, windows=digest)
+        if best is None or now.loss < best.loss:
+            return loss, now
+        is_tie = now.loss - best.loss <= noise(best.parts, now.parts, part_sizes(batch))
+        best = replace(best, later=best.later + 1, later_tokens=at.after, is_tie=is_tie, last_averaged=now.averaged)
+        return loss, best
 
     @one_at_a_time()
     def keep(self, state: Best) -> None:
         """Take the result of `compare`, before the next step."""
-        if not state.later:
-            self.weights.copy_(self._average if self._average and state.averaged else self._versions.on_device())
+        if not (state.later or state.later_tokens):
+            self.weights.copy_(self._present(averaged=state.averaged))
         self.state = state
+
+    def _present(self, *, averaged: bool) -> FlatState:
+        return self._average if self._average and averaged else self._versions.on_device()
 
     def restore(self, state: Best, tensors: Mapping[str, Tensor]) -> None:
         """Load what a checkpoint has."""

@@ -22,6 +22,9 @@ class Best(Struct, frozen=True, kw_only=True):
     averaged: bool = False  # whether they are the average over the last steps
     later: int = 0  # evaluations since then
     later_tokens: int = 0  # trained by the last of these
+    parts: tuple[float, ...] = ()  # the terms of `loss`, see `model.loss.part_losses`
+    is_tie: bool = False  # whether the last evaluation was worse by no more than the noise; its weights then count
+    last_averaged: bool = False  # `averaged` of that evaluation
 
 
 class CheckpointState(Struct, frozen=True, kw_only=True):

@@ -6,6 +6,7 @@ Letters: d parameters.
 import math
 import threading
 from collections.abc import Sequence
+from functools import partial
 from itertools import takewhile
 
 import numpy as np
@@ -18,7 +19,7 @@ from fedgpt2.errors import SetupError, printable
 from fedgpt2.gradient.strategy import Exact
 from fedgpt2.model.factors import Factors, token_factors
 from fedgpt2.model.hardware import native_precision
-from fedgpt2.model.loss import mean_loss
+from fedgpt2.model.loss import mean_loss, part_losses, without_overflow
 from fedgpt2.model.network import Network, build_network
 from fedgpt2.model.sample import generate
 from fedgpt2.model.state import FlatState
@@ -28,6 +29,7 @@ from fedgpt2.state.versions import WeightVersions
 from fedgpt2.storage.mps import one_at_a_time
 from fedgpt2.types import ModelShape
 from fedgpt2.validator.step.device_memory import free_bytes
+from fedgpt2.validator.step.noise import part_sizes
 
 __all__ = ["Evaluation", "diverged"]
 
@@ -67,9 +69,18 @@ class Evaluation:
     @one_at_a_time()
     def loss_of(self, weights: FlatState, windows: BatchLike) -> float:
         """Compute the loss of `weights`, which must be on the optimizer's device. It may be NaN or infinite."""
-        micro_batch = max(1, _LOSS_TOKENS // (Batch.of(windows).seq_len + 1))
+        batch = Batch.of(windows)
         with self._measuring:
-            return mean_loss(self.network(weights), windows, micro_batch=micro_batch, precision=self.loss_precision)
+            measure = partial(mean_loss, self.network(weights), batch, micro_batch=_micro_batch(batch))
+            return without_overflow(measure, self.loss_precision)
+
+    @one_at_a_time()
+    def parts_of(self, weights: FlatState, batch: Batch) -> tuple[float, ...]:
+        """Compute the terms of `loss_of` for the parts of `noise.part_sizes`."""
+        with self._measuring:
+            model = self.network(weights)
+            measure = partial(part_losses, model, batch, part_sizes(batch), micro_batch=_micro_batch(batch))
+            return tuple(without_overflow(measure, self.loss_precision))
 
     @one_at_a_time()
     def sample(self, tokenizer: Tokenizer, held_out: Batch | None = None) -> str:
@@ -121,6 +132,10 @@ class Evaluation:
             return self._model if self._model.weights is weights else self._model.bind(weights)
         self._on_host = self._on_host or build_network(self._model.shape, weights)
         return self._on_host.bind(weights)
+
+
+def _micro_batch(batch: Batch) -> int:
+    return max(1, _LOSS_TOKENS // (batch.seq_len + 1))
 
 
 def _first_exchange(batch: Batch | None) -> tuple[list[int], list[int]]:

@@ -30,7 +30,7 @@ from fedgpt2.errors import CheckpointError
 from fedgpt2.gradient.strategy import Strategy
 from fedgpt2.link.base import ConnectedMiner
 from fedgpt2.link.blobs import Blob
-from fedgpt2.model.hardware import native_precision, supports_bf16
+from fedgpt2.model.hardware import gradient_precision, supports_bf16
 from fedgpt2.model.network import random_weights
 from fedgpt2.model.state import FlatState
 from fedgpt2.optim.server import ServerOptimizer, add_weights
@@ -112,7 +112,7 @@ class Training:
         self._plan: PlanRecord | None = None  # of the round in progress
         self.versions = WeightVersions(weights, codec.get(config.codec.state, "state"), self._update_codec(), others)
         # training waits for the evaluations of direct rounds and of a shared base, and fp32 is slow on a GPU
-        precision = native_precision(device) if (direct or shape.lora) and device.type == "cuda" else "fp32"
+        precision = gradient_precision(device) if (direct or shape.lora) and device.type == "cuda" else "fp32"
         self.evaluation = Evaluation(self.versions, shape, precision)
         self.best = BestWeights(self.versions, self.average, self.evaluation) if config.run.patience else None
         self.aggregate = self.evaluation.scratch if direct else weights.empty_like()

@@ -1,0 +1,84 @@
+"""Decide what a run holds out, and on how many sequences it measures the validation loss. Blocking."""
+
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+
+from fedgpt2.batch import Batch
+from fedgpt2.config import Data, ValidatorConfig
+from fedgpt2.config.conditions import REMOTE
+from fedgpt2.config.data import NO_FILES, OFF
+from fedgpt2.config.table import is_open
+from fedgpt2.data.corpus import Corpus
+from fedgpt2.data.pages import Manifest
+from fedgpt2.data.reading import NO_SPLIT, REVISED
+from fedgpt2.data.validation import validation_batch, validation_size
+from fedgpt2.errors import UsageError
+from fedgpt2.plan.schedule import affordable_sequences
+from fedgpt2.validator.run.masks import NamedPeer, begun_run
+from fedgpt2.validator.run.settings import new_run_advice
+
+__all__ = ["data_of", "needs_former_split", "report_batch", "with_validation"]
+
+_SEEDED_DEFAULTS = 6  # version of the defaults since which the seed, and no secret key, chooses the sequences
+
+
+def data_of(config: ValidatorConfig, begun: Manifest | None) -> Data:
+    """Return the settings by which the run's data is read. Raises UsageError if they cannot hold.
+
+    With other people's miners, `--data.held_out off` keeps a share: the loss gate needs data that they have not had.
+    `begun`: the manifest of the run, if it is resumed.
+    """
+    has_others = REMOTE.holds(config) or config.validator.invite or config.data.share
+    if has_others and begun and begun.split == NO_SPLIT:
+        raise UsageError(
+            f"{config.run.dir} has trained on all its data, so none is left to check the work of other people's "
+            f"miners; go on without them, or {new_run_advice(config)}"
+        )
+    if config.data.held_out != OFF:
+        return config.data
+    if begun and begun.split != NO_SPLIT and (found := begun_run(config)):
+        stored = found.settings.get("data")
+        if isinstance(stored, dict) and stored.get("held_out") != OFF:
+            raise UsageError(f"--data.held_out {OFF}: {config.run.dir} keeps its split; {new_run_advice(config)}")
+    return replace(config.data, held_out=NO_FILES) if has_others else config.data
+
+
+def needs_former_split(
+    config: ValidatorConfig,
+    manifest: Manifest,
+    peers: Sequence[NamedPeer],
+    say: Callable[[str], None],
+) -> bool:
+    """Whether the data of `manifest` must be read as in version 0.3: for the run's earlier rounds, or for `peers`."""
+    if manifest.split != REVISED:
+        return False
+    if begun := begun_run(config):
+        return manifest.text_digest() != begun.identity.text
+    names = ", ".join(peer.name for peer in peers if peer.takes_part(manifest) and not peer.knows_split)
+    if names:
+        say(
+            f"{names} runs an earlier version, so this run reads its data as that does: validation may miss books or "
+            "repeat trained answers, and a column of reasoning is not learnt; to avoid that, update it first"
+        )
+    return bool(names)
+
+
+def with_validation(config: ValidatorConfig, typed: ValidatorConfig, corpus: Corpus) -> ValidatorConfig:
+    """Fit the default of `--run.eval_windows` to the sizes of data and run. Raises CorpusError.
+
+    `typed`: the same settings before they were resolved.
+    """
+    if not is_open(typed, "run.eval_windows"):
+        return config
+    wanted = config.run.eval_windows
+    if config.run.patience:  # otherwise the loss decides nothing, and miners would wait for it in vain
+        wanted = max(wanted, affordable_sequences(config, corpus.training_tokens()))
+    return replace(config, run=replace(config.run, eval_windows=validation_size(corpus, wanted)))
+
+
+def report_batch(corpus: Corpus, count: int, key: bytes, defaults: int) -> Batch:
+    """Read up to `count` validation sequences of a run. Raises CorpusError.
+
+    `key`: its evaluation key. `defaults`: the version of the defaults with which it began.
+    """
+    return validation_batch(corpus, count) if defaults >= _SEEDED_DEFAULTS else corpus.report_batch(key, count)
