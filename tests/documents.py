@@ -9,7 +9,7 @@ A comment before a block says so, for example `<!-- run: on=miner background -->
     miners=PORTS   miners listen on these ports, separated by commas
     make           run in the folder of the project
     needs=WHAT     cannot run in a test, because it needs a gpu, hub, chain, etcd, cheat, docker, systemd,
-                   kubernetes, bucket or llama.cpp; only the flags are checked
+                   kubernetes, bucket, ollama or llama.cpp; only the flags are checked
 """
 
 import re

@@ -9,10 +9,13 @@ no numbers, but counts every tensor, and fails beyond the card's size. The base 
 miner answers a streaming order; the validator holds four contributions, tries and takes a step, and audits. These run
 one after the other, and fragmentation is not emulated. A pass uses what the card leaves, so the peak follows --card.
 
+`sample` writes text on the same emulator.
+
 `cpu` lets `fedgpt2 train` take three steps on random weights. Its peak must be within a fifth of the prediction.
 """
 
 import argparse
+import gc
 import json
 import os
 import sys
@@ -29,6 +32,7 @@ from msgspec import structs
 from tests.gpu import second_device
 from tests.gpu.test_streaming_memory import streaming_order
 
+import fedgpt2
 from benchmarks.fine_tuning.recipes_gpu import CONTEXT
 from benchmarks.gpus import busy_device
 from benchmarks.recipes import speeches, timed
@@ -41,11 +45,13 @@ from fedgpt2.gradient.strategy import Exact
 from fedgpt2.miner.core import TrainingCore
 from fedgpt2.miner.work import HonestEncoder, Trainer
 from fedgpt2.model.hardware import peak_memory
+from fedgpt2.model.state import FlatState
 from fedgpt2.model.tokenizer.base import END_OF_TEXT
 from fedgpt2.model.tokenizer.bpe import train_bpe
 from fedgpt2.optim.own_weights import OwnWeights
 from fedgpt2.pretrained.config import model_config
-from fedgpt2.pretrained.folder import with_base
+from fedgpt2.pretrained.folder import initial_tokenizer, sized, with_base
+from fedgpt2.pretrained.writing import write_model
 from fedgpt2.protocol.tensors import write_header
 from fedgpt2.types import ModelShape
 from fedgpt2.validator.miners.memory import miner_bytes
@@ -121,6 +127,23 @@ def on_gpu(folder: Path, bits: int, card: float) -> dict[str, Any]:
     }
 
 
+def sampling(folder: Path, bits: int, card: float) -> dict[str, Any]:
+    """Write a few tokens with the defaults of `sample`: by adapters and, in 16 bits, by a whole model."""
+    import bitsandbytes  # noqa: F401
+
+    model = with_base(sized(Model(init=str(folder / "base")), Lora(16, bits)))
+    write_model(folder / "adapter", model, initial_tokenizer(model), FlatState(model.shape.schema()), adapter=True)
+    busy_device.install()
+    second_device.state.memory = int(card * 1e9) - CONTEXT
+    peaks = {}
+    for name in ("adapter", "base") if bits == 16 else ("adapter",):
+        gc.collect()
+        second_device.state.peak = 0
+        fedgpt2.sample(folder / name, "a" * 1000, tokens=3, temperature=0)
+        peaks[f"{name}_gb"] = (second_device.state.peak + CONTEXT) / 1e9
+    return peaks | {"card_gb": card, "host_gb": peak_memory() / 1e9, "holds": min(peaks.values()) > CONTEXT / 1e9}
+
+
 def on_cpu(folder: Path, bits: int, seq_len: int) -> dict[str, Any]:
     """Run the whole command, with its evaluations and its export."""
     (folder / "my.txt").write_text(speeches()[:200_000], encoding="utf-8")
@@ -137,7 +160,7 @@ def on_cpu(folder: Path, bits: int, seq_len: int) -> dict[str, Any]:
 def main() -> int:
     """Measure and print."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("device", choices=["gpu", "cpu"])
+    parser.add_argument("device", choices=["gpu", "sample", "cpu"])
     parser.add_argument("model", choices=MODELS)
     parser.add_argument("--bits", type=int, default=16)
     parser.add_argument("--card", type=float, default=24.0, help="GB of the GPU")
@@ -151,6 +174,8 @@ def main() -> int:
         write_base(folder / "base", shape, random=given.device == "cpu")
         if given.device == "gpu":
             document |= on_gpu(folder, given.bits, given.card)
+        elif given.device == "sample":
+            document |= sampling(folder, given.bits, given.card)
         else:
             document |= on_cpu(folder, given.bits, given.seq_len)
     print(json.dumps(document))

@@ -97,7 +97,7 @@ class ModelShape(Struct, frozen=True, forbid_unknown_fields=True):
     block_size: int  # context length, in tokens
     vocab_size: int = 50257
     architecture: str | UnsetType = UNSET  # a name in `ARCHITECTURES`; absent for GPT-2, which released peers assume
-    options: str | UnsetType = UNSET  # a JSON object with what else the architecture must know; GPT-2 has none
+    options: str | UnsetType = UNSET  # a JSON object with what else the architecture must know
     lora: Adapters | UnsetType = UNSET  # if present, only these are trained; the other fields describe their base
 
     # It was released as a dataclass, so `dataclasses.asdict`, `fields` and `replace` work on its sizes.
@@ -141,7 +141,8 @@ class Architecture(Protocol):
 
 ARCHITECTURES: Registry[Architecture] = Registry("architecture")  # no plugins: an order must not name code to import
 ARCHITECTURES.register_lazily("gpt2", "fedgpt2.model.gpt2_spec:ARCHITECTURE")
-for _name in ("llama", "mistral", "qwen2", "qwen3", "gemma", "gemma2", "gemma3_text"):  # see `model.families`
+# see `model.families`
+for _name in ("llama", "mistral", "ministral", "qwen2", "qwen3", "gemma", "gemma2", "gemma3_text", "phi3", "smollm3"):
     ARCHITECTURES.register_lazily(_name, "fedgpt2.model.families.spec:ARCHITECTURE")
 ARCHITECTURES.register_lazily("lora", "fedgpt2.model.lora.spec:UNQUANTISED")
 ARCHITECTURES.register_lazily("qlora", "fedgpt2.model.lora.spec:FOUR_BITS")

@@ -15,6 +15,7 @@ from fedgpt2.model.lora import frozen
 from fedgpt2.model.network import build_network
 from tests.adapters.bases import adapted, gradient_of, save_base, trained_weights
 from tests.api.test_direct import is_direct, train, with_a_friend  # noqa: F401
+from tests.api.test_validation import trained
 from tests.families.test_runs import _quick_start, words  # noqa: F401
 from tests.gpu import second_device
 from tests.gpu.isolated import isolated
@@ -95,3 +96,21 @@ def test_a_gpu_computes_the_gradient_of_the_cpu(kind):
             for precision in ("fp32", "bf16", "fp16") if kind == "cuda" else ("fp32",):
                 found = gradient_of(network, Exact(2, precision)).flat.cpu()
                 assert torch.dist(found, on_cpu) < (1e-4 if precision == "fp32" else 0.1) * on_cpu.norm()
+
+
+@pytest.mark.long
+def test_two_processes_share_the_first_steps_and_train_as_one_does(tmp_path, words, monkeypatch):
+    flags = {"model__init": save_base(tmp_path / "shared base"), "lora__rank": 2, "data__source": words, "rounds": 2}
+    flags |= {"optimizer__first_batch": 128, "gradient__precision": "fp32"}
+    computed = []
+    compute = Exact.__call__
+
+    def counting(self, model, windows, **more):
+        computed.append(len(windows))
+        return compute(self, model, windows, **more)
+
+    monkeypatch.setattr(Exact, "__call__", counting)
+    one, _ = trained(tmp_path, "one", **flags)
+    two, _ = trained(tmp_path, "two", device="cpu,cpu", **flags)
+    assert computed == [4, 4, 2, 2]
+    assert two.val_loss()[2] == pytest.approx(one.val_loss()[2], abs=1e-4)

@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 import torch
 from peft import AutoPeftModelForCausalLM, LoraConfig, get_peft_model
-from transformers import AutoTokenizer
+from transformers import AutoConfig, AutoTokenizer, Gemma3Config, Gemma3ForConditionalGeneration
 
 import fedgpt2
 from fedgpt2.api.models import open_any
@@ -56,10 +56,12 @@ def exported(base, **changes):
     return ours(build_network(shape, weights))
 
 
-def saved_by_peft(base, **options):
+def saved_by_peft(base, rows=None, **options):
     with torch.random.fork_rng():
         torch.manual_seed(0)
-        model = get_peft_model(in_transformers(base), LoraConfig(r=2, task_type="CAUSAL_LM", **options))
+        model = in_transformers(base)
+        model.resize_token_embeddings(rows, mean_resizing=False)
+        model = get_peft_model(model, LoraConfig(r=2, task_type="CAUSAL_LM", **options))
         for parameter in model.parameters():
             if parameter.requires_grad:
                 parameter.data += 0.05 * torch.randn_like(parameter)
@@ -126,13 +128,14 @@ def test_an_adapter_comes_from_the_hub(base, hub, with_config):
     ("options", "changes", "words"),
     [
         ({"use_dora": True}, {}, "use_dora"),
-        ({"modules_to_save": ["norm"]}, {}, "merge_and_unload"),
+        ({"lora_bias": True}, {}, "merge_and_unload"),
         ({}, {"init_lora_weights": "pissa"}, "pissa"),
         ({}, {"lora_alpha": float("nan")}, "lora_alpha"),
         ({}, {"r": 3}, "check the rank"),
         ({}, {"base_model_name_or_path": "gone"}, "base_model_name_or_path"),
     ],
 )
+@pytest.mark.filterwarnings("ignore:`lora_bias=True`")
 def test_an_adapter_that_would_be_misread_is_refused(base, options, changes, words):
     folder, _ = saved_by_peft(base, **options)
     change_json(folder / "adapter_config.json", **changes)
@@ -183,3 +186,51 @@ def test_a_backup_finds_its_revision_on_another_machine(tmp_path, words, move_to
     out = fedgpt2.export(run, tmp_path / "out", adapter=True).path
     config = json.loads((out / "adapter_config.json").read_text())
     assert (config["base_model_name_or_path"], config["revision"]) == (NAME, COMMIT)
+
+
+@pytest.mark.parametrize(
+    ("name", "rows", "options"),
+    [
+        ("llama", 275, {}),
+        ("llama", 260, {"modules_to_save": ["embed_tokens", "lm_head", "norm"]}),
+        ("llama", 275, {"modules_to_save": ["embed_tokens"]}),
+        ("llama", 275, {"modules_to_save": ["embed_tokens"], "ensure_weight_tying": True}),
+        ("llama", 275, {"trainable_token_indices": [3, 273]}),
+        ("llama", None, {"target_modules": ["q_proj", "embed_tokens"]}),
+        ("untied", 275, {"target_modules": ["q_proj", "embed_tokens", "lm_head"], "bias": "all"}),
+        ("gpt2", 275, {"fan_in_fan_out": True}),
+        ("gpt2", None, {"modules_to_save": ["lm_head"], "fan_in_fan_out": True}),
+    ],
+)
+@pytest.mark.filterwarnings("ignore::UserWarning:peft")
+def test_an_adapter_with_whole_embeddings_computes_what_peft_does_and_is_exported(tmp_path, name, rows, options):
+    base = save_base(tmp_path / "base", name)
+    change_json(base / "config.json", dtype="float32")
+    folder, expected = saved_by_peft(base, rows, **options)
+    found = open_any(folder)
+    torch.testing.assert_close(ours(found.network), expected, atol=0.05, rtol=0)  # some CPUs hold a base in bf16
+    for adapter, load in ((True, in_peft), (False, in_transformers)):
+        write_model(tmp_path / "out", found.settings, found.tokenizer, found.network.weights, adapter=adapter)
+        assert_same(theirs(load(tmp_path / "out")), expected)
+
+
+def test_the_text_model_of_a_gemma_that_reads_images_is_adapted(tmp_path):
+    base = save_base(tmp_path / "base", "gemma3")
+    vision = {"hidden_size": 8, "intermediate_size": 8, "num_hidden_layers": 1, "num_attention_heads": 1}
+    config = Gemma3Config(text_config=AutoConfig.from_pretrained(base), vision_config=vision, mm_tokens_per_image=4)
+    whole = Gemma3ForConditionalGeneration(config)
+    whole.model.language_model.load_state_dict(in_transformers(base).model.state_dict())
+    whole.save_pretrained(base)
+    assert_same(ours(open_any(base).network), theirs(in_transformers(base)))
+    expected = exported(base)
+    assert_same(theirs(in_peft(tmp_path / "adapter")), expected)
+    assert_same(theirs(in_transformers(tmp_path / "merged")), expected)
+    folder, expected = saved_by_peft(base, target_modules=["q_proj"])
+    assert_same(ours(open_any(folder).network), expected)
+
+
+def test_a_gated_model_gets_the_way_in(hub, monkeypatch):
+    hub.gated = True
+    monkeypatch.delenv("HF_TOKEN")
+    with pytest.raises(UsageError, match=r"gated.*hf auth login"):
+        open_any(NAME)

@@ -28,6 +28,7 @@ _SIZES = {
 _SLIDING = {"sliding_window": 5, "layer_types": ["sliding_attention", "full_attention"]}
 _LLAMA_3 = {"rope_type": "llama3", "rope_theta": 500.0, "factor": 4.0, "low_freq_factor": 1.0, "high_freq_factor": 4.0}
 _YARN = {"rope_type": "yarn", "rope_theta": 1e4, "factor": 2.0, "original_max_position_embeddings": 16}
+_LONGROPE = {"rope_type": "longrope", "partial_rotary_factor": 0.5, "short_factor": [1, 2], "long_factor": [3, 5]}
 _GEMMA_3 = {
     "sliding_attention": {"rope_type": "default", "rope_theta": 100.0},
     "full_attention": {"rope_type": "linear", "rope_theta": 1e6, "factor": 8.0},
@@ -43,6 +44,10 @@ MODELS = {
     "gemma": {"model_type": "gemma", "num_key_value_heads": 1, "pad_token_id": 0},
     "gemma2": {"model_type": "gemma2", "attn_logit_softcapping": 0.3, "final_logit_softcapping": 4.0, **_SLIDING},
     "gemma3": {"model_type": "gemma3_text", "query_pre_attn_scalar": 12, "rope_parameters": _GEMMA_3, **_SLIDING},
+    "ministral": {"model_type": "ministral", **_SLIDING},
+    "smollm3": {"model_type": "smollm3", "no_rope_layer_interval": 2},
+    "phi3": {"model_type": "phi3", "sliding_window": 5, "tie_word_embeddings": False},
+    "phi4 mini": {"model_type": "phi3", "rope_parameters": _LONGROPE, "original_max_position_embeddings": 24},
     "150000 tokens": {"model_type": "qwen2", "vocab_size": 150_000, "hidden_size": 16, "head_dim": 4},
 }
 

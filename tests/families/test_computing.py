@@ -85,7 +85,7 @@ def test_the_factors_of_an_audit_give_the_gradient(pair):
     network = pair[0].network
     _, gradient = gradient_of(network)
     factors = token_factors(network, WINDOWS, np.ones((2, CONTEXT), np.bool_), network.shape.spec().names("matrix"))
-    assert len(factors) == 14
+    assert len(factors) == (8 if network.shape.architecture == "phi3" else 14)
     for name, (rows, columns) in factors.items():
         torch.testing.assert_close(rows.T @ columns / (2 * CONTEXT), gradient.views[name], atol=2e-6, rtol=1e-3)
 

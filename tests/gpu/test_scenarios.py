@@ -9,6 +9,7 @@ from fedgpt2.codec import decoded_bytes
 from fedgpt2.config import PRESETS
 from fedgpt2.launch.local_miners import free_ports
 from fedgpt2.protocol.tensors import model_digest
+from tests.adapters.bases import save_base
 from tests.gpu.federation import REAL, kinds
 
 MODEL = decoded_bytes(PRESETS["tiny"].schema())  # bytes in fp32
@@ -200,3 +201,19 @@ def test_the_best_weights_of_a_gpu_outlast_a_restart(gpus):
     model, number = open_run(gpus.folder / "run").load_model()
     assert model_digest(model.weights.schema, model.weights.memory()) == gpus.rows()[number - 1]["model"]
     assert (gpus.folder / "run/checkpoints/round-000003/best.safetensors").exists()
+
+
+@pytest.mark.long
+@kinds()
+@pytest.mark.parametrize(("family", "rank"), [("llama", 4), ("qwen3", 0)])
+def test_other_families_are_tuned_and_used_with_and_without_adapters(gpus, family, rank):
+    run = gpus.folder / "run"
+    text = ("--data.source", gpus.source)
+    model = ("--model.init", save_base(gpus.folder / "base", family), "--lora.rank", rank)
+    ports = ("--validator.port", 0, "--dashboard.port", 0)
+    gpus.command("train", *text, *model, *ports, "--device", gpus.first, "--rounds", 4, "--run.dir", run)
+    assert gpus.rows()[-1]["val_loss"] < gpus.rows()[0]["initial_val_loss"] - 0.1
+    measuring = ("evaluate", "--model", run, *text, "--windows", 4, "--json", "--device")
+    on_cpu, on_gpu = (json.loads(gpus.command(*measuring, device))["loss"] for device in ("cpu", gpus.first))
+    assert on_gpu == pytest.approx(on_cpu, abs=0.02)
+    assert gpus.command("sample", "--run.dir", run, "--prompt", "The", "--device", gpus.first).startswith("The")

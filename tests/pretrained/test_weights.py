@@ -124,7 +124,7 @@ FAULTS = {
     r"not \(24,\)": configured(n_embd=8),
     r"not \(50304, 4\)": configured(vocab_size=50304),
     "quantised": configured(quantization_config={"bits": 8}),
-    "tie_word_embeddings is False": configured(tie_word_embeddings=False),
+    "lm_head.weight is missing": configured(tie_word_embeddings=False),
     "config.json cannot be read": lambda folder: (folder / "config.json").write_text("{"),
     "holds no model": lambda folder: (folder / "config.json").unlink(),
     "holds an adapter": lambda folder: (folder / "config.json").rename(folder / "adapter_config.json"),

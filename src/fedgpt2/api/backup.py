@@ -22,6 +22,7 @@ _FILES = (
     *("config.json", "manifest.json", "tokenizer.json", "chat_template.json", "model_extras.json"),
     *("evaluation.key", "scores.json", "invitations.json", "base.json"),
 )
+_FOLDERS = ("base", "records")  # a base that this program has written, and data that came from memory
 _ATTEMPTS = 5  # a validator may remove the checkpoint before it is secured
 
 
@@ -54,6 +55,9 @@ def _copy(source: Path, out: Path, most: int) -> int:
     for name in _FILES:
         if (source / name).exists():
             shutil.copy2(source / name, out)
+    for name in _FOLDERS:
+        if (source / name).is_dir():
+            shutil.copytree(source / name, out / name)
     with _folder_in(source if os.access(source, os.W_OK) else out.parent) as secured:
         for _ in range(_ATTEMPTS):
             copy_database(source / "ledger.sqlite", out / "ledger.sqlite")

@@ -3,10 +3,12 @@
 import math
 import os
 import sys
+import tempfile
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
 from itertools import groupby, islice
+from pathlib import Path
 from typing import overload
 
 from rich.console import Console
@@ -14,6 +16,7 @@ from rich.progress import track
 
 from fedgpt2.api.evaluated_text import EvaluatedText, evaluated_text
 from fedgpt2.api.models import LanguageModel, open_any
+from fedgpt2.api.records import store_records
 from fedgpt2.api.runs import StoredRun
 from fedgpt2.api.tasks import score_tasks
 from fedgpt2.batch import Batch
@@ -22,8 +25,8 @@ from fedgpt2.data.corpus import Corpus
 from fedgpt2.data.pages import read_manifest
 from fedgpt2.data.sources import open_corpus
 from fedgpt2.errors import CorpusError, UsageError
-from fedgpt2.model.hardware import device_errors, resolve
-from fedgpt2.model.loss import mean_loss
+from fedgpt2.model.hardware import device_errors, gradient_precision, resolve
+from fedgpt2.model.loss import mean_loss, without_overflow
 from fedgpt2.scores.score import Score
 from fedgpt2.settings import part_of
 from fedgpt2.validator.run.settings import stored_model
@@ -60,13 +63,13 @@ class Evaluation:
 @overload
 def evaluate(
     model: str | os.PathLike[str],
-    data: str | DataSource = "refinedweb",
+    data: str | os.PathLike[str] | DataSource | Iterable[object] = "refinedweb",
     *,
     windows: int | None = None,
     seq_len: int | None = None,
     only_held_out: bool = False,
     round: int | None = None,
-    device: str = "cpu",
+    device: str = "auto",
 ) -> Evaluation: ...
 @overload
 def evaluate(
@@ -75,23 +78,24 @@ def evaluate(
     tasks: str | Sequence[str],
     limit: int | None = None,
     round: int | None = None,
-    device: str = "cpu",
+    device: str = "auto",
 ) -> list[Score]: ...
 def evaluate(
     model: str | os.PathLike[str],
-    data: str | DataSource = "refinedweb",
+    data: str | os.PathLike[str] | DataSource | Iterable[object] = "refinedweb",
     *,
     windows: int | None = None,
     seq_len: int | None = None,
     only_held_out: bool = False,
     round: int | None = None,
-    device: str = "cpu",
+    device: str = "auto",
     tasks: str | Sequence[str] | None = None,
     limit: int | None = None,
 ) -> Evaluation | list[Score]:
     """Measure a model on `data` or, if they are given, on `tasks`, as `fedgpt2 evaluate` does.
 
     `model`: a run, a folder that transformers wrote, or OWNER/NAME on the Hugging Face hub.
+    `data`: a value for `data.source`, which may be records in memory.
 
     `windows` is the maximum number of sequences to measure. By default, your own files are measured whole; for a
     corpus, or with `only_held_out`, 16 validation sequences are, or all of few. `seq_len` is the sequence length, and
@@ -106,10 +110,13 @@ def evaluate(
         raise UsageError(f"--windows {windows}: at least 1")
     place = resolve(device)
     found = open_any(model, round or None, place)
-    source = DataSource(data) if isinstance(data, str) else part_of(data, DataSource)
-    text = evaluated_text(found, source, windows, seq_len, only_held_out=only_held_out)
-    with device_errors(place):
-        return _measure(found, text)
+    with tempfile.TemporaryDirectory() as folder, device_errors(place):
+        if isinstance(data, DataSource):
+            source = part_of(data, DataSource)
+        else:
+            named = data if isinstance(data, str | os.PathLike) else store_records(data, Path(folder))
+            source = DataSource(os.fspath(named))
+        return _measure(found, evaluated_text(found, source, windows, seq_len, only_held_out=only_held_out))
 
 
 def _measure(model: LanguageModel, text: EvaluatedText) -> Evaluation:
@@ -117,10 +124,14 @@ def _measure(model: LanguageModel, text: EvaluatedText) -> Evaluation:
     per_batch = max(1, _BATCH_TOKENS // text.seq_len)
     steps = math.ceil(text.tokens / (per_batch * text.seq_len))
     bar = partial(track, console=Console(stderr=True), transient=True, disable=not sys.stderr.isatty())
+    device = model.network.device
+    precision = gradient_precision(device) if device.type == "cuda" else "fp32"  # as for the validation loss of `train`
     nats, tokens, size = 0.0, 0, 0
     for batch in bar(_batches(text.windows, per_batch), "evaluating", total=steps):
         predicted = batch.targets
-        nats += predicted.size * mean_loss(model.network, batch, micro_batch=per_batch, precision="fp32")
+        nats += predicted.size * without_overflow(
+            partial(mean_loss, model.network, batch, micro_batch=per_batch), precision
+        )
         tokens += predicted.size
         size += model.tokenizer.text_bytes(predicted)
     if not size:

@@ -7,6 +7,7 @@ config.json generation_config.json      with the initial model's generation sett
 tokenizer.json tokenizer_config.json special_tokens_map.json
 vocab.json merges.txt added_tokens.json tokenizer.model     for GPT-2's tokeniser, or if the initial model has them
 chat_template.jinja     the template of the initial model, or the plain one
+Modelfile               the same template for Ollama, if the model knows it
 README.md run.json      model card, and data of the run
 scores.json             the scores of these weights, if `fedgpt2 evaluate --tasks` has measured any
 
@@ -16,7 +17,7 @@ adapter_config.json, in place of model.safetensors and config.json.
 
 import os
 from collections.abc import Sequence
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import dataclass
 from itertools import islice
 from pathlib import Path, PurePath
@@ -25,11 +26,13 @@ from typing import Any
 from fedgpt2.api.card import card
 from fedgpt2.api.models import text_parts
 from fedgpt2.api.runs import StoredRun, open_run, open_weights
+from fedgpt2.chat.modelfile import modelfile
 from fedgpt2.config import path_of
-from fedgpt2.errors import UsageError
+from fedgpt2.errors import ChatTemplateError, UsageError
 from fedgpt2.ledger.ledger import Ledger
 from fedgpt2.observe.board import Board, MinerStats
 from fedgpt2.observe.names import Names
+from fedgpt2.pretrained.bases.keeping import KEPT
 from fedgpt2.pretrained.json_files import to_json
 from fedgpt2.pretrained.weights import DTYPES
 from fedgpt2.pretrained.writing import with_end_of_turn, write_model
@@ -94,10 +97,15 @@ def export(
     digest = model_digest(weights.schema, weights.memory())
     facts = _facts(stored, number) | {"dtype": dtype}
     scores = read_scores(stored.path, digest) if DTYPES[dtype] == weights.flat.dtype else []
-    write_model(out, settings, tokenizer, weights, with_end_of_turn(usage, tokenizer), dtype, adapter=adapter)
+    usage = with_end_of_turn(usage, tokenizer)
+    write_model(out, settings, tokenizer, weights, usage, dtype, adapter=adapter, base=stored.path / KEPT)
     if scores:
         add_scores(out, digest, scores)
     texts = {"run.json": to_json(facts), "README.md": card(facts, scores, usage.template, adapter=adapter)}
+    if usage.template and not adapter and (usage.learnt_template or not usage.template.built_in):
+        begin = "" if tokenizer.begin is None else tokenizer.decode([tokenizer.begin]).decode(errors="replace")
+        with suppress(ChatTemplateError):  # `with_end_of_turn` has reported it
+            texts["Modelfile"] = modelfile(usage.template, begin, [usage.end_of_turn] if usage.end_of_turn else [])
     for name, text in texts.items():
         write_durably(out / name, text.encode())
     return Export(out, stored.path, number)
@@ -113,8 +121,9 @@ def _facts(run: StoredRun, number: int) -> dict[str, Any]:
             trained_tokens += record.progress
     settings = {name: dict(run.facts.get("settings", {}).get(name, {})) for name in _SHAPING}
     settings["data"].pop("cache", None)
-    if source := settings["data"].get("source"):
-        settings["data"]["source"] = source if "hf://" in source else _without_folder(source)
+    for name in ("source", "held_out"):
+        if source := settings["data"].get(name):
+            settings["data"][name] = source if "hf://" in source else _without_folder(source)
     if init := run.facts["identity"].get("init") or settings["model"].get("init"):  # there, a folder has its full path
         settings["model"]["init"] = _without_folder(init) if os.path.isabs(init) else init
     return {

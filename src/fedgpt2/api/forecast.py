@@ -6,7 +6,7 @@ from functools import partial
 from statistics import fmean
 from typing import Any
 
-from fedgpt2.api.planned_run import gpu_bytes, planned_model
+from fedgpt2.api.planned_run import gpu_bytes, planned_model, with_data
 from fedgpt2.api.settings import from_python
 from fedgpt2.config import Codec, Emulation, ValidatorConfig
 from fedgpt2.config import Run as RunSettings
@@ -60,10 +60,11 @@ def forecast(
     if not speeds:
         raise UsageError("--speeds is missing: give each machine's tokens per second, such as --speeds 110000 55000")
     validator = ValidatorConfig(model=planned_model(given), codec=Codec(gradient=PLANNED, update=PLANNED))
-    resolved = resolve(replace(validator, tokens=given.tokens))
+    validator = with_data(replace(validator, tokens=given.tokens, data=given.data, optimizer=given.optimizer), given)
+    resolved = resolve(validator)
     run = run_of(resolved, given.validator.pause)
     if _is_cpu(speeds[0], resolved):  # it fine-tunes on shorter sequences, so a small batch can be shared
-        on_cpu = resolve(replace(validator, tokens=given.tokens, device="cpu"))
+        on_cpu = resolve(replace(validator, device="cpu"))
         run = replace(run, seq_len=on_cpu.data.seq_len or run.seq_len)
     weights = body_bytes(resolved.model.shape, ROUNDED_CODEC, "state")
     has_base = bool(resolved.model.shape.spec().frozen)  # a step on adapters takes next to no time

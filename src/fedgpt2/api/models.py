@@ -10,10 +10,13 @@ import torch
 from fedgpt2.api.runs import StoredRun, find_run, open_run, open_weights
 from fedgpt2.api.settings import warn
 from fedgpt2.chat.template import ChatTemplate
-from fedgpt2.config import Model
+from fedgpt2.config import Lora, Model
 from fedgpt2.data.pages import Manifest, read_manifest
-from fedgpt2.errors import UsageError
-from fedgpt2.model.hardware import device_errors
+from fedgpt2.errors import DeviceError, UsageError
+from fedgpt2.model.hardware import device_errors, physical_memory, usable_memory
+from fedgpt2.model.lora.frozen import base_dtype
+from fedgpt2.model.lora.memory import base_bytes
+from fedgpt2.model.lora.spec import UNQUANTISED
 from fedgpt2.model.network import Network, build_network
 from fedgpt2.model.state import FlatState
 from fedgpt2.model.tokenizer.base import Tokenizer
@@ -32,12 +35,14 @@ from fedgpt2.pretrained.generation import Generation, end_tokens, known_settings
 from fedgpt2.pretrained.tokenizer import role_ids
 from fedgpt2.protocol.tensors import model_digest
 from fedgpt2.types import Digest, ModelShape
+from fedgpt2.units import volume
 from fedgpt2.validator.run.settings import stored_model
 from fedgpt2.validator.run.tokenizer import stored_tokenizer
 from fedgpt2.validator.run.usage import EXTRAS_FILE, stored_usage
 
 __all__ = ["LanguageModel", "model_of", "open_any", "text_parts"]
 
+_WEIGHTS_SHARE = 0.75  # of a device's memory; activations need the rest
 _CPU = torch.device("cpu")
 
 
@@ -87,19 +92,40 @@ def open_any(model: str | os.PathLike[str], round_: int | None = None, device: t
     if not name:
         raise UsageError("--model is empty: name a run, a model's folder, or OWNER/NAME on the Hugging Face hub")
     if Path(os.path.expanduser(name), "ledger.sqlite").is_file():
-        run, weights, _ = open_weights(open_run(name), round_)
+        run = open_run(name)
+        _check_memory(name, run.shape, device)
+        run, weights, _ = open_weights(run, round_)
         return model_of(run, _network(run.shape, weights, device))
     if round_:
         raise UsageError(f"--round {round_}: {name} is no run, so it has no rounds; leave --round out")
-    settings = with_base(sized(Model(init=name), stated_lora(name)))
+    settings = sized(Model(init=name), stated_lora(name))
+    is_large = _bytes(settings.shape, device) > _WEIGHTS_SHARE * min(usable_memory(device), physical_memory())
+    if is_large and not settings.shape.lora and base_dtype(device).itemsize == 2 and UNQUANTISED.available():
+        # as the base of adapters that are all zero, it takes half the bytes, and never lies in the host's memory
+        settings = sized(Model(init=name), Lora(rank=1, embeddings="missing"))
+    _check_memory(name, settings.shape, device)
+    settings = with_base(settings)
     network = _network(settings.shape, initial_weights(settings), device)
     usage = Usage(initial_extras(settings), initial_template(settings))
     return LanguageModel(network, settings, initial_tokenizer(settings), usage)
 
 
+def _bytes(shape: ModelShape, device: torch.device) -> int:
+    return 4 * shape.spec().parameters + (base_bytes(shape, base_dtype(device).itemsize) if shape.lora else 0)
+
+
+def _check_memory(name: str, shape: ModelShape, device: torch.device) -> None:
+    """Raise DeviceError if a frozen base does not fit `device`, before it is fetched. A full host would kill."""
+    if shape.lora and _bytes(shape, device) > usable_memory(device):
+        raise DeviceError(
+            f"{name} needs {volume(_bytes(shape, device))} of memory on {device}, which has "
+            f"{volume(usable_memory(device))}: use another --device, or quantise it for llama.cpp (docs/models.md)"
+        )
+
+
 def _network(shape: ModelShape, weights: FlatState | None, device: torch.device) -> Network:
     with device_errors(device):  # built there, so that a base never has to fit into the host's memory
-        return build_network(shape, weights and weights.to(device))
+        return build_network(shape, (weights or FlatState(shape.schema())).to(device))
 
 
 def model_of(run: StoredRun, network: Network) -> LanguageModel:

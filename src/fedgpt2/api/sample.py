@@ -27,7 +27,7 @@ def sample(
     repetition_penalty: float | None = None,
     seed: int = 0,
     round: int | None = None,
-    device: str = "cpu",
+    device: str = "auto",
     chat: bool = False,
     system: str = "",
 ) -> str:

@@ -103,7 +103,26 @@ def from_python(defaults: S, config: "S | str | os.PathLike[str] | None", keywor
     """Return the settings of a call such as `train(config, rounds=5, model={"preset": "nano"})`.
 
     `config`: a TOML file; or complete settings, which only the keywords change. Raises UsageError.
+    `data.source` and `data.held_out` may be records in memory, which are stored in the run directory.
     """
+    from fedgpt2.api.records import is_in_memory, store_records
+
+    keywords = dict(keywords)
+    data = keywords.get("data")
+    if isinstance(data, Mapping) and "train" not in data:
+        del keywords["data"]
+        keywords |= {f"data.{name}": value for name, value in data.items()}
+    elif is_in_memory(data):
+        keywords["data.source"] = keywords.pop("data")
+    tables = {key: keywords.pop(key) for key in ("data.source", "data.held_out") if is_in_memory(keywords.get(key))}
+    if tables:
+        values = values_of(_from_keywords(defaults, config, keywords))
+        home = path_of("--run.dir", values.get("run.dir") or values["data.cache"]).absolute()
+        keywords |= {key: store_records(table, home / "records") for key, table in tables.items()}
+    return _from_keywords(defaults, config, keywords)
+
+
+def _from_keywords(defaults: S, config: "S | str | os.PathLike[str] | None", keywords: Mapping[str, object]) -> S:
     given = from_table(keywords, accepted(defaults))
     if config is None or isinstance(config, str | os.PathLike):
         return configure(defaults, given, None if config is None else os.fspath(config))

@@ -147,7 +147,10 @@ def _export(folder: Path, shown: Observer) -> None:
         return
     out = current_export(folder)
     if last := last_export(folder, max(stored.checkpoints)):
-        shown.announce(f"the last weights, whose validation loss is higher, are in {last}")
+        shown.announce(
+            f"the last weights, whose validation loss is higher, are in {last}; "
+            "a run with --run.patience 0 or --data.held_out off exports only those"
+        )
     if stored.shape.lora:
         shown.announce(f"saved the adapter for peft in {out}; `fedgpt2 export` merges it into its base")
     else:

@@ -31,17 +31,22 @@ class Neuron:
     burned: bool = False  # whether it belongs to the subnet's owner, so that it gets no pay as a miner
 
 
-def neurons_of(graph: "Metagraph", least_stake: int) -> list[Neuron]:
-    """Return the neurons of a metagraph, by ascending uid; `least_stake`: that of a validator, in rao (10^-9)."""
+def neurons_of(graph: "Metagraph", least_stake: int, *, is_null: bool = False) -> list[Neuron]:
+    """Return the neurons of a metagraph, by ascending uid; `least_stake`: that of a validator, in rao (10^-9).
+
+    `is_null`: whether the subnet has Null consensus, in which only the largest stake has a permit.
+    """
+    permits = 1 if is_null else int(graph.raw["max_validators"])
+    exempt = None if is_null else graph.owner_hotkey  # who needs none
     staked = [each for each in graph.neurons if each.total_stake.rao >= max(1, least_stake)]
-    largest = sorted(staked, key=lambda each: each.total_stake.rao)[::-1][: int(graph.raw["max_validators"])]
-    eligible, epoch = {graph.owner_hotkey, *(each.hotkey for each in largest)}, graph.last_step + graph.tempo
+    largest = sorted(staked, key=lambda each: each.total_stake.rao)[::-1][:permits]
+    eligible, epoch = {exempt, *(each.hotkey for each in largest)}, graph.last_step + graph.tempo
     return [
         Neuron(
             uid=each.uid,
             hotkey=Hotkey(each.hotkey),
             axon=each.axon,
-            permit=each.validator_permit or each.hotkey == graph.owner_hotkey,  # the owner needs none
+            permit=each.validator_permit or each.hotkey == exempt,
             stake=each.total_stake.amount,
             permit_at=epoch if each.hotkey in eligible else None,
             burned=each.coldkey == graph.owner_coldkey or each.hotkey == graph.owner_hotkey,

@@ -49,7 +49,9 @@ class Subnet:
 
         async def read(client: "Client") -> Sequence[Neuron]:
             least_stake = await client.query(("SubtensorModule", "StakeThreshold"))
-            return neurons_of(await self._metagraph(client), int(least_stake or 0))
+            consensus = await client.query(("SubtensorModule", "SubnetEpochConsensus"), [self.config.netuid])
+            is_null = consensus in ("Null", {"Null": None})
+            return neurons_of(await self._metagraph(client), int(least_stake or 0), is_null=is_null)
 
         return await self._request(read)
 

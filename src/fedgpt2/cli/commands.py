@@ -27,7 +27,12 @@ from fedgpt2.config.forecast import ForecastSettings
 from fedgpt2.config.inviting import InviteSettings
 from fedgpt2.config.programs import JoinConfig
 from fedgpt2.conformance.settings import ConformanceSettings
-from fedgpt2.doctor.settings import DoctorMinerSettings, DoctorValidatorSettings
+from fedgpt2.doctor.settings import (
+    DoctorJoinSettings,
+    DoctorMinerSettings,
+    DoctorTrainSettings,
+    DoctorValidatorSettings,
+)
 from fedgpt2.settings import LARGEST_SEED, auto, part_of
 
 if TYPE_CHECKING:
@@ -35,6 +40,7 @@ if TYPE_CHECKING:
 
 __all__ = [
     "COMMANDS",
+    "SECTIONS",
     "BackupSettings",
     "Command",
     "DashboardSettings",
@@ -52,7 +58,7 @@ __all__ = [
     "VerifySettings",
 ]
 
-_DEVICE_HELP = "PyTorch device for computing: cpu, cuda, cuda:N or mps"
+_DEVICE_HELP = "PyTorch device for computing: cpu, cuda, cuda:N, mps, or auto: cuda if there is one"
 _RUN_HELP = "run directory; in a folder of runs, the one that trained last is used"
 
 
@@ -151,7 +157,7 @@ class SampleSettings:
     )
     seed: int = setting(0, "seed of the random draws", least=0, most=LARGEST_SEED)
     round: int = setting(0, "round of the checkpoint to use; 0: the best or newest", least=0)
-    device: str = setting("cpu", _DEVICE_HELP)
+    device: str = setting("auto", _DEVICE_HELP)
 
 
 @dataclass(frozen=True)
@@ -185,7 +191,7 @@ class EvaluateSettings:
     limit: int = setting(0, "number of examples to score in each of the --tasks; 0: all", common=True, least=0)
     round: int = setting(0, "round of the run's checkpoint to use; 0: the best or newest", least=0)
     json: bool = setting(False, "print one JSON object", common=True)
-    device: str = setting("cpu", _DEVICE_HELP, common=True)
+    device: str = setting("auto", _DEVICE_HELP, common=True)
 
 
 @dataclass(frozen=True)
@@ -275,6 +281,19 @@ class Command:
     about: str
     example: str  # flags of the example that --help shows
     arguments: str = ""  # names of the positional arguments, passed on to the function
+    shown: str = ""  # the flags of --help, in their order; empty: the `common` ones
+    tolerated: "DataclassInstance | None" = None  # settings of the command that it is about; it accepts their flags too
+
+
+_TRAINING = "data.source model.init model.preset lora.rank lora.bits epochs tokens"
+SECTIONS: Mapping[str, tuple[str, ...]] = {
+    "Train and use a model": ("train", "sample", "evaluate", "export", "demo"),
+    "Train with friends": ("invite", "join", "plan"),
+    "Check and inspect": ("doctor", "data", "dashboard", "ranking", "backup"),
+    "Run validators and miners separately": ("validator", "miner", "key", "promote", "evidence"),
+    "Develop and measure": ("simulate", "bench", "conformance", "chaos"),
+}
+"""The first word of each command, by who needs it."""
 
 
 COMMANDS: Mapping[str, Command] = {
@@ -301,6 +320,8 @@ COMMANDS: Mapping[str, Command] = {
         "cli.validator:run_with_miners",
         "Train or fine-tune a language model on this machine's CPU or GPUs, and export the best weights.",
         "--data.source my.txt --model.init distilbert/distilgpt2",
+        shown=f"{_TRAINING} rounds run.dir device optimizer.lr optimizer.batch data.seq_len data.held_out run.patience "
+        "data.share validator.share_model",
     ),
     "invite": Command(
         InviteSettings(),
@@ -314,12 +335,15 @@ COMMANDS: Mapping[str, Command] = {
         "Contribute this machine to the run that an invitation link names, until the run ends.",
         "fedgpt2://HOTKEY@HOST:PORT/SECRET --name Ada",
         "LINK",
+        shown="name device run.threads keep data.source base.allow",
     ),
     "plan": Command(
         ForecastSettings(),
         "cli.forecast:run",
         "Estimate the training time for given machines and bandwidths, compared with the fastest machine alone.",
         "--speeds 110000 110000 55000 --down 100 --up 20 --tokens 2.5B",
+        shown=f"speeds down up {_TRAINING} validator.down validator.up validator.mirror json",
+        tolerated=TrainConfig(),
     ),
     "promote": Command(
         PromoteSettings(),
@@ -327,11 +351,28 @@ COMMANDS: Mapping[str, Command] = {
         "Make a running validator the leader of a run that has several (--takeover.validators).",
         "--validator 8087 --wallet.name validator",
     ),
+    "doctor train": Command(
+        DoctorTrainSettings(),
+        "cli.doctor:run_train",
+        "Check that `fedgpt2 train` with the same flags can run here, and estimate how long it takes.",
+        "--data.source my.txt --model.init distilbert/distilgpt2 --epochs 3",
+        shown=f"{_TRAINING} run.dir device json",
+    ),
+    "doctor join": Command(
+        DoctorJoinSettings(),
+        "cli.doctor:run_join",
+        "Check that `fedgpt2 join` with the same flags reaches the host, and measure how fast this machine computes.",
+        "fedgpt2://HOTKEY@HOST:PORT/SECRET --name Ada",
+        "LINK",
+        shown="name device data.source model.init lora.rank json",
+    ),
     "doctor miner": Command(
         DoctorMinerSettings(),
         "doctor.miner:run",
         "Check that a miner with these settings can run here, and measure how fast this machine computes.",
         "--axon.port 8091 --device cuda:1",
+        shown="wallet.name wallet.hotkey axon.port axon.host axon.validators validator device data.source "
+        "model.preset model.init lora.rank tokens json",
     ),
     "doctor validator": Command(
         DoctorValidatorSettings(),

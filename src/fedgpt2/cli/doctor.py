@@ -1,15 +1,18 @@
-"""`fedgpt2 doctor validator`: check a validator's settings, also against a run of an earlier version."""
+"""`fedgpt2 doctor`: check the settings of `validator`, `train` or `join`, also against a run of an earlier version."""
 
+from dataclasses import replace
 from os.path import expanduser
 from pathlib import Path
 
 from fedgpt2.api.run_export import with_exported_init
 from fedgpt2.api.settings import warn
+from fedgpt2.api.train import programs_of
 from fedgpt2.compat.runs import readable
-from fedgpt2.doctor import validator
-from fedgpt2.doctor.settings import DoctorValidatorSettings
+from fedgpt2.doctor import miner, train, validator
+from fedgpt2.doctor.settings import DoctorJoinSettings, DoctorTrainSettings, DoctorValidatorSettings
+from fedgpt2.identity.links import split_link
 
-__all__ = ["run"]
+__all__ = ["run", "run_join", "run_train"]
 
 
 def run(settings: DoctorValidatorSettings) -> int:
@@ -18,3 +21,19 @@ def run(settings: DoctorValidatorSettings) -> int:
     folder = Path(expanduser(settings.run.dir))
     with readable(folder, warn) as stored:
         return validator.run(settings, settings.run.dir if stored == folder else str(stored))
+
+
+def run_train(settings: DoctorTrainSettings) -> int:
+    """Do the same for `fedgpt2 train`, on the first of its devices."""
+    device = settings.device.partition(",")[0]
+    config, _ = programs_of(with_exported_init(replace(settings, device=device), warn), [device])
+    with readable(Path(expanduser(settings.run.dir)), warn) as stored:
+        config = replace(config, run=replace(config.run, dir=str(stored)))
+        return train.run(config, settings.gradient, direct=settings.direct == "on", as_json=settings.json)
+
+
+def run_join(settings: DoctorJoinSettings, link: str = "") -> int:
+    """Do the same for `fedgpt2 join`. Without a link, only this machine is checked."""
+    if link:
+        split_link(link)
+    return miner.run(replace(settings, validator=link or settings.validator))

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 
 from fedgpt2.config.flags import ENV_PREFIX, Flag
 
-__all__ = ["HELP_ALL", "HELP_FLAGS", "help_text"]
+__all__ = ["HELP_ALL", "HELP_FLAGS", "command_lines", "help_text"]
 
 HELP_ALL = "--help-all"
 HELP_FLAGS = frozenset({"-h", "--help", HELP_ALL})
@@ -14,13 +14,22 @@ HELP_FLAGS = frozenset({"-h", "--help", HELP_ALL})
 _INDENT = 32  # column at which the descriptions start
 
 
-def help_text(flags: Sequence[Flag], *, prog: str, about: str, example: str, everything: bool) -> str:
+def help_text(
+    flags: Sequence[Flag],
+    *,
+    prog: str,
+    about: str,
+    example: str,
+    everything: bool,
+    shown: str = "",
+) -> str:
     """Return the help of a command: its common settings and an example, or with `everything` all settings by group.
 
-    If a command marks no setting as common, all are shown.
+    `shown`: the keys of the settings to show in place of the common ones. If a command marks none, all are shown.
     """
-    common = [flag for flag in flags if flag.common] or list(flags)
-    lines = [f"usage: {prog} [--config FILE] [--NAME VALUE ...]", "", about, ""]
+    chosen = [flag for key in shown.split() for flag in flags if flag.key == key]
+    common = chosen or [flag for flag in flags if flag.common] or list(flags)
+    lines = [f"usage: {prog} [--config FILE] [--NAME VALUE ...]", "", *textwrap.wrap(about, _width()), ""]
     if example:
         lines += [f"example: {example}", ""]
     lines += _by_group(flags) if everything else [_entry(*_of(flag)) for flag in common]
@@ -28,6 +37,11 @@ def help_text(flags: Sequence[Flag], *, prog: str, about: str, example: str, eve
         lines += ["", f"{prog} {HELP_ALL} shows {len(flags) - len(common)} more settings."]
     lines += ["", *textwrap.wrap(_SOURCES, _width())]
     return "\n".join(lines)
+
+
+def command_lines(name: str, about: str) -> str:
+    """Format a command and what it does, for a list of commands."""
+    return textwrap.fill(about, max(_width(), 60), initial_indent=f"  {name:12} ", subsequent_indent=" " * 15)
 
 
 _SOURCES = (

@@ -3,11 +3,11 @@
 import contextlib
 import importlib
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import NoReturn
 
-from fedgpt2.cli.commands import COMMANDS
-from fedgpt2.cli.help import HELP_FLAGS
+from fedgpt2.cli.commands import COMMANDS, SECTIONS
+from fedgpt2.cli.help import HELP_ALL, HELP_FLAGS, command_lines
 from fedgpt2.config.flags import suggestion
 from fedgpt2.errors import FedGPT2Error, UsageError
 from fedgpt2.launch.process import exit_process, importing, limit_spinning, prepare_streams
@@ -16,6 +16,7 @@ from fedgpt2.version import __version__
 
 __all__ = ["console", "main", "reported"]
 
+_EXPLAINED = 2  # sections
 _GROUPS = {name.partition(" ")[0] for name in COMMANDS if " " in name}  # first words of two-word commands
 
 
@@ -63,7 +64,15 @@ def _run(name: str, argv: Sequence[str]) -> int:
         prog = f"fedgpt2 {name} {command.arguments}".strip()
         example = f"fedgpt2 {name} {command.example}"
         arguments, flags = take_arguments(command.settings, argv, count)
-        settings = parse(command.settings, flags, prog=prog, about=command.about, example=example)
+        settings = parse(
+            command.settings,
+            flags,
+            prog=prog,
+            about=command.about,
+            example=example,
+            shown=command.shown,
+            tolerated=command.tolerated,
+        )
         run = getattr(importlib.import_module(f"fedgpt2.{module}"), function)
     code: int = run(settings, *arguments)
     return code
@@ -75,8 +84,11 @@ def _overview(group: str, words: Sequence[str]) -> int:
     word = words[0] if words else ""
     if not word or word in HELP_FLAGS:
         print(f"usage: {prog} COMMAND [--NAME VALUE ...]\n")
-        print("\n".join(f"  {name.removeprefix(group).strip():19}{COMMANDS[name].about}" for name in names))
-        print("\nfedgpt2 COMMAND --help shows a command's settings; fedgpt2 --version shows the version.")
+        explained = [command_lines(name.removeprefix(group).strip(), COMMANDS[name].about) for name in names]
+        is_brief = not group and word != HELP_ALL
+        print("\n".join(_sections() if is_brief else explained))
+        print("\nfedgpt2 COMMAND --help shows a command's settings.")
+        print(f"fedgpt2 {HELP_ALL} explains all commands; fedgpt2 --version shows the version.")
         return 0 if word else UsageError.exit_code
     if word == "--version" and not group:
         print(f"fedgpt2 {__version__}")
@@ -85,6 +97,16 @@ def _overview(group: str, words: Sequence[str]) -> int:
     kind = "flag" if word.startswith("-") else "command"
     hint = suggestion(word, [*known, "--help", "--version"]) or f"; one of {', '.join(known)}"
     raise UsageError(f"unknown {kind} {word}{hint}")
+
+
+def _sections() -> Iterator[str]:
+    """Yield the lines that list all commands. Only those of the first sections are explained, to fit one screen."""
+    for place, (title, words) in enumerate(SECTIONS.items()):
+        yield f"{title}:"
+        if place < _EXPLAINED:
+            yield from (command_lines(word, COMMANDS[word].about) for word in words)
+        else:
+            yield f"  {', '.join(words)}"
 
 
 def _report(prog: str, text: str, code: int) -> int:

@@ -29,17 +29,32 @@ S = TypeVar("S", bound="DataclassInstance")
 _NO_SETTINGS = {FILE_VARIABLE, f"{ENV_PREFIX}_WRITE_GOLDEN"}  # the second is a switch for tests
 
 
-def parse(defaults: S, argv: Sequence[str], *, prog: str, about: str = "", example: str = "") -> S:
+def parse(
+    defaults: S,
+    argv: Sequence[str],
+    *,
+    prog: str,
+    about: str = "",
+    example: str = "",
+    shown: str = "",
+    tolerated: "DataclassInstance | None" = None,
+) -> S:
     """Return `defaults`, updated by `--config FILE`, the environment and `argv`, in this order.
 
     Raises UsageError for an unknown or abbreviated flag, a value of the wrong type or out of range, and a file that
     cannot be read. `--help` and `--help-all` print `about`, `example` and the flags, and raise SystemExit(0).
+    `shown` and `tolerated`: see `Command`.
     """
     if HELP_FLAGS.intersection(argv):
-        print(help_text(flags_of(defaults), prog=prog, about=about, example=example, everything=HELP_ALL in argv))
+        full = HELP_ALL in argv
+        print(help_text(flags_of(defaults), prog=prog, about=about, example=example, everything=full, shown=shown))
         raise SystemExit(0)
     flags = accepted(defaults)
     words, unknown = _split(flags, argv)
+    if unknown and tolerated:
+        idle, unknown = _split(flags_of(tolerated), unknown)
+        if not unknown:
+            print(f"{prog} does not depend on {', '.join(f'--{key}' for key in idle)}", file=sys.stderr)
     if unknown:
         raise UsageError(_unknown(unknown, flags_of(defaults)))
     _check_environment(flags)

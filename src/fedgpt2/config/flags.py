@@ -38,6 +38,19 @@ ENV_PREFIX = "FEDGPT2"
 KINDS: Mapping[type, str] = {int: "a whole number", float: "a number", bool: "true or false", str: "text"}
 
 _UNDOTTED = {"axons.addresses": "axons"}  # settings whose flag has no dot: key -> flag
+_OTHER_TRAINERS = {  # their names for our settings
+    **dict.fromkeys(("lr", "learning_rate"), "optimizer.lr"),
+    **dict.fromkeys(("batch_size", "train_batch_size", "per_device_train_batch_size"), "optimizer.batch"),
+    **dict.fromkeys(("num_epochs", "num_train_epochs"), "epochs"),
+    **dict.fromkeys(("max_length", "max_seq_length", "block_size"), "data.seq_len"),
+    **dict.fromkeys(("model_name", "model_name_or_path"), "model.init"),
+    **dict.fromkeys(("dataset", "dataset_name", "train_file"), "data.source"),
+    **dict.fromkeys(("output_dir", "out_dir"), "run.dir"),
+    "validation_file": "data.held_out",
+    "max_steps": "rounds",
+    "lora_r": "lora.rank",
+    "load_in_4bit": "lora.bits",
+}
 _SWITCH = {"true": True, "false": False}
 _SUFFIXES = {"k": 10**3, "m": 10**6, "b": 10**9, "g": 10**9, "t": 10**12}
 
@@ -133,7 +146,12 @@ class Flag:
 def suggestion(name: str, names: Iterable[str]) -> str:
     """Return the hint `; did you mean NAME?` with the most similar of the names; empty if none is similar."""
     ordered = list(names)  # a group's first setting is its main one
-    near = [full for full in ordered if full.startswith(name)] or difflib.get_close_matches(name, ordered, 1, 0.75)
+    word = name.lstrip("-").replace("-", "_")
+    meant = _OTHER_TRAINERS.get(word, word)
+    near = [full for full in ordered if full.lstrip("-") == meant]
+    near = near or [full for full in ordered if full.startswith(name)]
+    near = near or [full for full in ordered if full.endswith(f".{meant}")]
+    near = near or difflib.get_close_matches(name, ordered, 1, 0.75)
     return f"; did you mean {near[0]}?" if near else ""
 
 

@@ -2,7 +2,9 @@
 
 from dataclasses import dataclass
 
+from fedgpt2.config.data import Data
 from fedgpt2.config.model import Lora, ModelSize
+from fedgpt2.config.training import Optimizer
 from fedgpt2.settings import Settings, auto, setting
 
 __all__ = ["ForecastSettings", "PlannedModel", "ValidatorLink"]
@@ -43,7 +45,7 @@ class ForecastSettings(Settings):
 
     speeds: tuple[str, ...] = setting(
         (),
-        "tokens per second of each machine, as `fedgpt2 doctor miner` measures them (required)",
+        "tokens per second of each machine, as `fedgpt2 doctor` measures them (required)",
         common=True,
         note="The first machine also runs the validator.",
     )
@@ -67,6 +69,9 @@ class ForecastSettings(Settings):
     validator: ValidatorLink = ValidatorLink()
     json: bool = setting(False, "print one JSON object", common=True)
     lora: Lora = Lora()  # noqa: RUF009  (an immutable default)
+    data: Data = Data()  # noqa: RUF009
+    epochs: float = setting(0.0, "passes over --data.source, in place of --tokens; 0: one if you name it", least=0)
+    optimizer: Optimizer = Optimizer()  # noqa: RUF009
 
     def __post_init__(self) -> None:
         model: object = self.model

@@ -8,7 +8,7 @@ import msgspec
 from msgspec import UNSET, structs
 
 from fedgpt2.errors import UsageError
-from fedgpt2.settings import Settings, setting
+from fedgpt2.settings import Settings, auto, setting
 from fedgpt2.types import ARCHITECTURES, MOST_RANK, Adapters, AddedToken, ModelShape
 
 __all__ = ["PRESETS", "Lora", "MinerModel", "Model", "ModelSize", "preset_of"]
@@ -148,14 +148,16 @@ class Lora(Settings):
         most=MOST_RANK,
     )
     bits: int = setting(
-        16,
+        auto(16),
         "bits of the frozen weights on all machines: 16, or 4 (QLoRA)",
-        note="In place of 16, a CPU without fast bf16 uses 32.",
+        note="In place of 16, a CPU without fast bf16 uses 32. The default is 16, or that of the adapter in "
+        "`--model.init`.",
     )
     embeddings: str = setting(
-        "template",
+        auto("template"),
         "tokens whose embeddings are trained: template, or missing (only those that have none)",
-        note="`template` also trains the special tokens of the chat template.",
+        note="`template` also trains the special tokens of the chat template. It is the default unless the model "
+        "is tuned for chat.",
     )
 
     def __post_init__(self) -> None:

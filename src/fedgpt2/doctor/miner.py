@@ -19,7 +19,7 @@ from fedgpt2.doctor.gradient import check_gradient
 from fedgpt2.doctor.machine import check_device, check_folder, check_wallet
 from fedgpt2.doctor.pretrained import check_pretrained
 from fedgpt2.doctor.report import Report, Severity, run_checks
-from fedgpt2.doctor.settings import DoctorMinerSettings
+from fedgpt2.doctor.settings import DoctorJoinSettings, DoctorMinerSettings
 from fedgpt2.errors import CorpusError, UsageError
 from fedgpt2.event_loop import off_loop
 from fedgpt2.gradient.processes import Processes, connected
@@ -32,6 +32,7 @@ from fedgpt2.miner.program import assist, check_network, needs_own_text, validat
 from fedgpt2.observe.factory import lines_for
 from fedgpt2.pretrained.bases.fetching import check_consent
 from fedgpt2.pretrained.folder import sized
+from fedgpt2.settings import Auto
 from fedgpt2.types import Hotkey
 
 __all__ = ["run"]
@@ -52,12 +53,15 @@ async def _check(config: DoctorMinerSettings, processes: Processes | None, repor
     if processes is not None:
         report.add("torchrun", processes.describe())
     await report.check("settings", off_loop(_settings, config), str)
-    if needs_own_text(config):
+    is_guest = isinstance(config, DoctorJoinSettings)
+    if is_guest and isinstance(config.data.source, Auto):
+        report.add("text", "what the host sends")
+    elif needs_own_text(config):
         await report.check("text", off_loop(_read_text, config), _describe_text)
     else:
         await _check_default_text(report, config)
     alone = is_loopback(config.axon.host) and not config.validator and not config.chain.netuid
-    keypair = await check_wallet(report, config.wallet, create=alone)
+    keypair = await check_wallet(report, config.wallet, create=alone or is_guest)
     if keypair:
         in_use = "is in use by another miner with this hotkey; choose another --wallet.hotkey"
         await check_folder(report, config.run.dir, keypair.ss58_address, in_use)
@@ -66,7 +70,7 @@ async def _check(config: DoctorMinerSettings, processes: Processes | None, repor
     port = None
     if config.validator and keypair:
         await _check_validators(report, Signer(keypair), config.validator)
-    elif not config.validator:
+    elif not (config.validator or is_guest):
         port = await report.check("port", _listen(config), lambda port: f"{config.axon.host}:{port} is free")
     if device:
         await _check_speed(report, config, device, processes)

@@ -2,10 +2,10 @@
 
 from dataclasses import dataclass
 
-from fedgpt2.config import Lora, MinerConfig, MinerModel, ValidatorConfig
+from fedgpt2.config import Lora, MinerConfig, MinerModel, TrainConfig, ValidatorConfig
 from fedgpt2.settings import part_of, setting
 
-__all__ = ["DoctorMinerSettings", "DoctorValidatorSettings"]
+__all__ = ["DoctorJoinSettings", "DoctorMinerSettings", "DoctorTrainSettings", "DoctorValidatorSettings"]
 
 
 @dataclass(frozen=True)
@@ -41,3 +41,17 @@ class DoctorValidatorSettings(ValidatorConfig):
     def config(self) -> ValidatorConfig:
         """The settings of the validator."""
         return part_of(self, ValidatorConfig)
+
+
+@dataclass(frozen=True)
+class DoctorJoinSettings(DoctorMinerSettings):
+    """Settings of `fedgpt2 doctor join`."""
+
+    device: str = setting("auto", "PyTorch device for computing: cpu, cuda, cuda:N, mps, or auto: cuda if there is one")
+
+
+@dataclass(frozen=True)
+class DoctorTrainSettings(TrainConfig):
+    """Settings of `fedgpt2 doctor train`."""
+
+    json: bool = setting(False, "print JSON instead of lines")

@@ -37,6 +37,7 @@ _STOP_SECONDS = 60.0  # time for the other processes to end a computation after 
 # After a `_Task`, rank 0 sends one of these messages. If it arrives during the computation, it cancels that.
 _ADD = b"add"  # add up the gradients now
 _SKIP = b"skip"  # the gradients are not needed
+_READY = b"ready"  # of another process, when it has built a new model
 
 
 class _Log(Struct, frozen=True):
@@ -74,16 +75,21 @@ class Distributed:
     """A `Strategy` for rank 0 that uses all processes. Each computes its part with a strategy of its own."""
 
     def __init__(self, strategy: Strategy, processes: Processes, *, alone: int = 0) -> None:
-        """`strategy`: that of rank 0, which computes a gradient of up to `alone` windows by itself."""
+        """`strategy`: that of rank 0, which computes a gradient of up to `alone` windows by itself.
+
+        With adapters it does so only for one window: they are small, so dividing the work always pays.
+        """
         self.takes_masks = obeys_masks(strategy)
         self._alone = alone
         self._strategy = for_batches(strategy)
         self._processes = processes
+        self._loaded: ModelShape | None = None  # the model that the other processes have
 
     def __call__(self, model: Network, windows: BatchLike, *, out: FlatState, stop: threading.Event) -> Result:
         """See `Strategy`. Also raises SetupError if another process has ended or does not respond."""
         windows = Batch.of(windows)
-        if 0 < len(windows) <= self._alone:
+        alone = min(1, self._alone) if model.shape.lora else self._alone
+        if 0 < len(windows) <= alone:
             return self._strategy(model, windows, out=out, stop=stop)
         return _together(self._divide(model, windows, [None] * self._processes.size, out, stop))
 
@@ -128,6 +134,10 @@ class Distributed:
                 share = part.n_targets / total
                 task = _Task(model.shape, len(weights), words, part.is_masked, part.seq_len + 1, share, log)
                 connection.send_bytes(msgpack.encode(task))
+            if model.shape != self._loaded:  # a large base may take longer to load than a broadcast may wait
+                for connection in self._processes.connections:
+                    connection.recv_bytes()
+                self._loaded = model.shape
             dist.broadcast(weights, 0)
 
     def _gather(self, own: _PartResult, stop: threading.Event) -> list[_PartResult]:
@@ -207,6 +217,7 @@ class _Worker:
             self._kept = None  # free the old buffers first
             weights = FlatState(task.shape.schema(), torch.empty(task.parameters, device=self._device))
             self._kept = build_network(task.shape, weights), weights.empty_like()
+            self._connection.send_bytes(_READY)
         return self._kept
 
 

@@ -85,7 +85,7 @@ def connected(device: str) -> Iterator[Processes | None]:
     else:
         processes = None
     yield processes
-    _dismiss(processes)
+    _disconnect(processes)
 
 
 @contextmanager
@@ -95,18 +95,19 @@ def connected_locally(device: torch.device, place: LocalRank) -> Iterator[Proces
     try:
         yield processes
     finally:
-        _dismiss(processes)
-        if processes is not None:
-            dist.destroy_process_group()
-            for connection in processes.connections:
-                connection.close()
+        _disconnect(processes)
 
 
-def _dismiss(processes: Processes | None) -> None:
-    """On rank 0: tell the other processes to end."""
-    if processes is not None and not processes.rank:
+def _disconnect(processes: Processes | None) -> None:
+    """Leave the group, which NCCL wants of every rank. Rank 0 first tells the other processes to end."""
+    if processes is None:
+        return
+    if not processes.rank:
         with suppress(SetupError):  # they have already ended
             processes.tell(_END)
+    dist.destroy_process_group()
+    for connection in processes.connections:
+        connection.close()
 
 
 @contextmanager

@@ -10,6 +10,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import NoReturn
 
+from fedgpt2.storage.downloads import remove_partial_downloads
+
 __all__ = ["SPIN_COUNT", "exit_process", "importing", "limit_spinning", "prepare_streams"]
 
 SPIN_COUNT = "GOMP_SPINCOUNT"
@@ -82,6 +84,7 @@ def exit_process(code: int) -> NoReturn:
             os.dup2(os.open(os.devnull, os.O_WRONLY), stream.fileno())
             code = code or 1
     if threading.active_count() > 1:
+        remove_partial_downloads()
         os._exit(code)
     gc.freeze()  # otherwise a last garbage collection would examine all objects
     sys.exit(code)

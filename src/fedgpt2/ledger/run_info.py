@@ -33,15 +33,29 @@ class Identity(Struct, frozen=True, rename=_FLAGS):
     optimizer: str
     text: str = ""  # `Manifest.text_digest`
     init: str | None = None  # the published model with which the run began; "": random weights; None: not known
+    init_digest: str | UnsetType = UNSET  # of that model's files, if it was a folder
 
     def difference(self, other: "Identity") -> str | None:
         """Describe how `other` differs, for an error message; None if it does not."""
         for name, flag in _FLAGS.items():
             if getattr(self, name) != getattr(other, name):
                 return f"with --{flag} {getattr(self, name)}, not {getattr(other, name)}"
-        if other.init and self.init is not None and self.init != other.init:  # a resumed run need not name it again
+        if other.init and not self._began_with(other):  # a resumed run need not name it again
             return f"that began with {self.init or 'random weights'}, not with --model.init {other.init}"
         return "with another data set or other --data settings" if self.text != other.text else None
+
+    def _began_with(self, other: "Identity") -> bool:
+        """Whether `other` names the same initial model, which may have moved."""
+        if self.init is None or self.init == other.init:
+            return True
+        if self.init_digest and self.init_digest == other.init_digest:
+            return True
+        # Earlier versions have stored no digest, and the export of a run changes when that goes on.
+        former = Path(self.init)
+        has_same_name = former.is_absolute() and former.name == Path(other.init or "").name
+        if former.name == "export":
+            return has_same_name and former.parent.name == Path(other.init or "").parent.name
+        return has_same_name and not self.init_digest
 
 
 class UsedKey(Struct, frozen=True):

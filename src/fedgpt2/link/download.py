@@ -6,9 +6,12 @@ order instead (`get`). Either way, the validator sends what does not arrive.
 
 import asyncio
 import re
+import ssl
 import time
 from collections.abc import Callable, Iterable
+from functools import cached_property
 
+import truststore
 from aiohttp import ClientError, ClientSession
 from yarl import URL
 
@@ -109,6 +112,11 @@ class Downloader:
             before = blob.have
         await blob.finish()
 
+    @cached_property
+    def _tls(self) -> ssl.SSLContext:
+        """Trusts the system's certificates; the Python of python.org has none of its own on a Mac."""
+        return truststore.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+
     async def _request(self, url: str, blob: Incoming) -> None:
         self._session = self._session or open_session(self._limits)
         headers = {"Range": f"bytes={blob.have}-"} if blob.have else {}
@@ -122,7 +130,9 @@ class Downloader:
             target = URL(url, encoded="?" in url)  # a signature covers the exact spelling
             async with (
                 progress_timeout(seconds, left) as progress,
-                self._session.get(target, headers=headers, allow_redirects=False) as response,
+                self._session.get(
+                    target, headers=headers, allow_redirects=False, ssl=target.scheme != "https" or self._tls
+                ) as response,
             ):
                 if response.status not in (200, _PARTIAL):
                     raise NetworkError(Reason.UNREACHABLE, f"status {response.status} from {url}")

@@ -129,6 +129,8 @@ class GPT2(Network):
             self.wpe = _embedding(shape.block_size, shape.n_embd)
             self.h = nn.ModuleList(Block(shape.n_embd, shape.n_head) for _ in range(shape.n_layer))
             self.ln_f = nn.LayerNorm(shape.n_embd, eps=1e-5)
+            if shape.options:
+                self.lm_head = _embedding(shape.vocab_size, shape.n_embd)
         self.bind(FlatState(shape.schema()) if weights is None else weights)
 
     def hidden_states(self, tokens: Int[Tensor, "b t"], run: RunBlock) -> Float[Tensor, "b t c"]:
@@ -154,7 +156,8 @@ class GPT2(Network):
 
     def can_fuse(self, length: int) -> bool:
         """See `Network`; small models on a CPU use `backprop`."""
-        return self.device.type == "cpu" and is_small(self.shape) and length <= self.shape.block_size
+        is_tied = not self.shape.options
+        return is_tied and self.device.type == "cpu" and is_small(self.shape) and length <= self.shape.block_size
 
     def fused_loss(
         self, tokens: Int[Tensor, "m b l"], *, divisor: int, dtype: torch.dtype, grads: Tensor | None, check: Check

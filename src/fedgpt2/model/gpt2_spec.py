@@ -11,8 +11,9 @@ if TYPE_CHECKING:
     from fedgpt2.model.gpt2 import GPT2
     from fedgpt2.model.state import FlatState
 
-__all__ = ["ARCHITECTURE"]
+__all__ = ["ARCHITECTURE", "UNTIED"]
 
+UNTIED = '{"tie_word_embeddings":false}'  # the options of a GPT-2 whose output head is not its embedding
 _ACTIVATION_BYTES = 64  # that a block saves for the backward pass, per token and unit of width
 
 
@@ -23,8 +24,8 @@ class _GPT2Architecture:
         return True
 
     def spec(self, shape: ModelShape) -> ModelSpec:
-        if shape.options:
-            raise UsageError("a GPT-2 has no options beside its sizes")
+        if shape.options and shape.options != UNTIED:
+            raise UsageError("a GPT-2 has no options beside its sizes and an untied head")
         width = shape.n_embd
         tensors = {
             "wte.weight": TensorSpec((shape.vocab_size, width), "embedding"),
@@ -32,6 +33,8 @@ class _GPT2Architecture:
             "ln_f.weight": TensorSpec((width,), "vector"),
             "ln_f.bias": TensorSpec((width,), "vector"),
         }
+        if shape.options:
+            tensors["lm_head.weight"] = TensorSpec((shape.vocab_size, width), "head")
         for layer in range(shape.n_layer):
             tensors |= {f"h.{layer}.{name}": tensor for name, tensor in _block(width, layer).items()}
         all_widths = shape.n_layer * width

@@ -8,6 +8,7 @@ fast with `route_fp32` as without.
 import ctypes
 import math
 import os
+import platform
 import re
 import resource
 import sys
@@ -24,7 +25,7 @@ import torch.distributed as dist
 from fedgpt2.errors import DeviceError, UsageError
 from fedgpt2.event_loop import renew_threads
 from fedgpt2.model import nvidia
-from fedgpt2.storage.mps import serialise
+from fedgpt2.storage.mps import one_at_a_time, serialise
 
 __all__ = [
     "NO_GPU",
@@ -84,6 +85,9 @@ def prepare(device: str, threads: int = 0) -> torch.device:
         serialise()
     check_alive(resolved)
     select(resolved)
+    if resolved.type == "cuda" and "microsoft" in platform.release().lower():
+        # WSL2 spills into the host's memory, and only an error makes a miner choose smaller passes.
+        torch.cuda.set_per_process_memory_fraction(min(1.0, usable_memory(resolved) / total_memory(resolved)), resolved)
     return resolved
 
 
@@ -152,6 +156,7 @@ def out_of_memory(error: BaseException) -> bool:
     return isinstance(error, MemoryError | torch.OutOfMemoryError) or said is not None
 
 
+@one_at_a_time()
 def check_alive(device: torch.device) -> None:
     """Run one kernel on `device`, at the start or after an error; raise DeviceError if it does not compute.
 
@@ -339,6 +344,7 @@ def trim_heap_if_due(number: int) -> None:
         libc.malloc_trim(ctypes.c_size_t(0))
 
 
+@one_at_a_time()
 def release_memory(device: torch.device) -> None:
     """Give the freed memory of the host and of `device` back, so that another process can use it. Blocking."""
     trim_heap_if_due(0)

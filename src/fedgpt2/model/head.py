@@ -174,7 +174,8 @@ def _logits(hidden: Float[Tensor, "m c"], head: Tensor, out: Float[Tensor, "m w"
 
 def _hidden_gradient(d_logits: Float[Tensor, "m w"], head: Tensor) -> Float[Tensor, "m c"]:
     """Return d_logits @ head, for the same heads as `_logits`."""
-    if head.dtype == d_logits.dtype and len(head) == d_logits.shape[1]:
+    # On M1 and M2, torch 2.13 sums over 32,767 terms or more wrongly (https://github.com/pytorch/pytorch/issues/193487).
+    if head.dtype == d_logits.dtype and len(head) == d_logits.shape[1] and head.device.type != "mps":
         return d_logits @ head
     total = head.new_zeros(len(d_logits), head.shape[1], dtype=torch.float32)
     for first in range(0, len(head), FROZEN_ROWS):

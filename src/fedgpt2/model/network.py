@@ -213,7 +213,9 @@ class Network(nn.Module, ABC):
 
     def logits(self, hidden: Float[Tensor, "*n c"]) -> Float[Tensor, "*n v"]:
         """Compute the logits of every token of the vocabulary."""
-        if self.head.dtype == torch.float32:
+        kind = hidden.device.type
+        is_ready = torch.is_autocast_enabled(kind) and torch.get_autocast_dtype(kind) == self.head.dtype
+        if is_ready or self.head.dtype == torch.float32:
             logits = F.linear(hidden, self.head)
         else:
             logits = torch.cat([F.linear(hidden, rows.float()) for rows in torch.split(self.head, FROZEN_ROWS)], -1)

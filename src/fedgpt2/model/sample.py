@@ -11,6 +11,8 @@ from jaxtyping import Float, Int
 from torch import Tensor
 
 from fedgpt2.errors import UsageError
+from fedgpt2.model.hardware import gradient_precision
+from fedgpt2.model.loss import arithmetic
 from fedgpt2.model.network import Network, Reader
 from fedgpt2.model.tokenizer.base import Tokenizer
 
@@ -81,11 +83,17 @@ def generate(
         most = model.shape.block_size
         tokens, read, length = prompt.cpu().long(), model.reader(), 0
         unread = tokens[-most:]
+        # In any other type than its own, each token would convert every matrix.
+        precision = gradient_precision(model.device) if model.shape.lora else "fp32"
         for _ in range(n):
             if length + len(unread) > most:
                 unread, read, length = tokens[-max(1, most // 2) :], model.reader(), 0
             length += len(unread)
-            scores = _next_logits(model, read, unread)
+            scores = _next_logits(model, read, unread, precision)
+            if precision == "fp16" and not scores.isfinite().all():
+                precision = "fp32"
+                read = model.reader()
+                scores = _next_logits(model, read, tokens[-length:], precision)
             seen = scores[tokens]
             scores[tokens] = torch.where(seen < 0, seen * repetition_penalty, seen / repetition_penalty)
             unread = _draw(scores, temperature, top_k, top_p, min_p, generator)
@@ -96,9 +104,10 @@ def generate(
 
 
 @torch.no_grad()
-def _next_logits(model: Network, read: Reader, tokens: Int[Tensor, " t"]) -> Float[Tensor, " v"]:
+def _next_logits(model: Network, read: Reader, tokens: Int[Tensor, " t"], precision: str) -> Float[Tensor, " v"]:
     """Read `tokens`, and return the logits of the next token, fp32 on the CPU."""
-    return model.logits(read(tokens.to(model.device)))[0].float().cpu()
+    with arithmetic(model.device, precision):
+        return model.logits(read(tokens.to(model.device)))[0].float().cpu()
 
 
 def _draw(

@@ -12,9 +12,9 @@ from torch import Tensor
 from fedgpt2.errors import UsageError
 from fedgpt2.types import ModelShape
 
-__all__ = ["StoredTensors", "open_tensors", "published_name"]
+__all__ = ["HEAD", "StoredTensors", "open_tensors", "published_name"]
 
-_HEAD = "lm_head.weight"  # the other name of a tied embedding
+HEAD = "lm_head.weight"  # the other name of a tied embedding
 _BLOCKS = ("h.", "model.layers.")  # how the names of their tensors begin
 _WRAPPERS = ("module.", "_orig_mod.", "transformer.")  # of DistributedDataParallel, torch.compile and GPT2LMHeadModel
 
@@ -22,13 +22,11 @@ _WRAPPERS = ("module.", "_orig_mod.", "transformer.")  # of DistributedDataParal
 class StoredTensors:
     """The tensors in a model's files, under the names that they have in the published checkpoints."""
 
-    def __init__(
-        self, files: Sequence[Path], shape: ModelShape, *, needs_head: bool = False, any_vocabulary: bool = False
-    ) -> None:
+    def __init__(self, files: Sequence[Path], shape: ModelShape, *, any_vocabulary: bool = False) -> None:
         """Raises UsageError if a file is missing or damaged, or if the tensors are not those of `shape`.
 
-        `needs_head`: whether a tied head must be stored too. `any_vocabulary`: whether the embedding may have other
-        rows than `shape` says. Attention masks and the heads of other tasks may be in the files, too.
+        `any_vocabulary`: whether the embedding may have other rows than `shape` says. Attention masks and the heads
+        of other tasks may be in the files, too.
         """
         if not files:
             raise UsageError("the model's index names no file with weights; copy or download the model again")
@@ -39,8 +37,6 @@ class StoredTensors:
                 self._places |= {published_name(name): (file, name) for name in opened.offset_keys()}
         spec = shape.spec()
         if not spec.names("head"):
-            if needs_head and not {spec.head, _HEAD} <= self._places.keys():
-                raise UsageError(f"{self._folder}: no GPT-2 as published: tie_word_embeddings is False")
             self._tie(shape)
         self._check(shape, spec.names("embedding", "head") if any_vocabulary else ())
 
@@ -51,7 +47,7 @@ class StoredTensors:
 
     def rows(self, name: str) -> int:
         """Return the rows that are stored of an embedding."""
-        return len(self._mapped(name))
+        return len(self.mapped(name))
 
     def read_into(self, name: str, out: Tensor) -> Tensor:
         """Fill and return `out`, a CPU tensor of any floating type. Raises UsageError unless all values are finite.
@@ -59,7 +55,7 @@ class StoredTensors:
         Rows of an embedding beyond `out` are left out. Missing rows are the mean of the others, so that their tokens
         start as unlikely ones.
         """
-        stored = self._mapped(name)[: len(out)]
+        stored = self.mapped(name)[: len(out)]
         out[: len(stored)] = stored
         if len(stored) < len(out):
             out[len(stored) :] = stored.float().mean(0)
@@ -68,8 +64,8 @@ class StoredTensors:
             raise UsageError(f"{self._folder}: {name} holds NaN or Inf")
         return out
 
-    def _mapped(self, name: str) -> Tensor:
-        """Map the file anew for each tensor, so that the pages read leave the process's memory with it."""
+    def mapped(self, name: str) -> Tensor:
+        """Return a tensor as it is stored. The file is mapped anew, so that the pages read leave memory with it."""
         file, stored_name = self._places[name]
         with open_tensors(file) as opened:
             tensor: Tensor = opened.get_tensor(stored_name)
@@ -77,23 +73,21 @@ class StoredTensors:
 
     def _tie(self, shape: ModelShape) -> None:
         """Give the tied matrix the embedding's name. Raises UsageError if the output head is another matrix."""
-        if _HEAD not in self._places:
+        if HEAD not in self._places:
             return
         name = shape.spec().head
         if name not in self._places:
-            self._places[name] = self._places[_HEAD]
-        elif not torch.equal(self._mapped(name).float(), self._mapped(_HEAD).float()):
-            untied = f"{_HEAD} is not tied to {name}"
-            if shape.architecture:
-                raise UsageError(f"{self._folder}: {untied}; set tie_word_embeddings to false in config.json")
-            raise UsageError(f"{self._folder}: no GPT-2 as published: {untied}")
+            self._places[name] = self._places[HEAD]
+        elif not torch.equal(self.mapped(name).float(), self.mapped(HEAD).float()):
+            untied = f"{HEAD} is not tied to {name}"
+            raise UsageError(f"{self._folder}: {untied}; set tie_word_embeddings to false in config.json")
 
     def _check(self, shape: ModelShape, any_rows: Sequence[str]) -> None:
         schema = shape.schema()
         for name, size in schema.items():
             if name not in self._places:
                 raise UsageError(f"{self._folder}: tensor {name} is missing")
-            value = self._mapped(name)
+            value = self.mapped(name)
             first = 1 if name in any_rows else 0
             if value.shape[first:] != size[first:] or not value.is_floating_point():
                 found = f"{value.dtype} {tuple(value.shape)}"
@@ -119,7 +113,7 @@ def published_name(name: str) -> str:
     """Return the name of a tensor without the prefixes of modules that have wrapped its model."""
     while name.startswith(_WRAPPERS):
         name = name.partition(".")[2]
-    return name
+    return name.replace("language_model.", "", 1)  # of a model that also reads images
 
 
 def _damage(file: Path, error: Exception) -> str:

@@ -12,18 +12,18 @@ from safetensors.torch import save
 from torch import Tensor
 
 from fedgpt2.errors import UsageError
-from fedgpt2.model.lora.frozen import Quantised, stored_base
+from fedgpt2.model.lora.frozen import quantised, stored_base
 from fedgpt2.model.lora.spec import NEW_TOKENS, adapters_of, factor_names, require_libraries
 from fedgpt2.model.network import random_weights
 from fedgpt2.model.state import FlatState
-from fedgpt2.model.stored import open_tensors, published_name
+from fedgpt2.model.stored import HEAD, open_tensors, published_name
 from fedgpt2.pretrained.adapter_config import ADAPTER_CONFIG, ADAPTER_WEIGHTS, MERGE, AdapterConfig
 from fedgpt2.pretrained.bases.origin import describe
 from fedgpt2.pretrained.json_files import to_json
-from fedgpt2.storage.bases import locate
+from fedgpt2.storage.bases import copies
 from fedgpt2.types import ModelShape
 
-__all__ = ["TrainedOn", "adapter_files", "merged_tensors", "read_adapter", "trained_on"]
+__all__ = ["TrainedOn", "adapter_files", "changes_base", "merged_tensors", "read_adapter", "tensor_name", "trained_on"]
 
 _PEFT = "base_model.model."  # before the path of a layer in transformers' model
 _ROWS = "token_adapter.trainable_tokens_delta"
@@ -47,7 +47,7 @@ def merged_tensors(shape: ModelShape, weights: FlatState) -> Iterator[Tensor]:
         if spec.role == "matrix":
             matrix = values.T if spec.output_axis else values  # a view [out, in]
             if adapters.bits == 4:  # the adapters have learnt to correct the quantised matrix, not the stored one
-                matrix.copy_(Quantised.of(matrix, matrix.device).to(torch.float32))
+                matrix.copy_(quantised(adapters.base, name, matrix, matrix.device).to(torch.float32))
             a, b = factor_names(name)
             matrix.addmm_(weights.views[b], weights.views[a], alpha=adapters.alpha / adapters.rank)
         elif spec.role in NEW_TOKENS and adapters.tokens:
@@ -55,15 +55,26 @@ def merged_tensors(shape: ModelShape, weights: FlatState) -> Iterator[Tensor]:
         yield values
 
 
-def adapter_files(shape: ModelShape, weights: FlatState, dtype: torch.dtype) -> dict[str, bytes]:
-    """Return the two files that peft reads. Raises SetupError if the base is not on this machine."""
+def adapter_files(
+    shape: ModelShape,
+    weights: FlatState,
+    dtype: torch.dtype,
+    kept: Path | None = None,
+) -> dict[str, bytes]:
+    """Return the two files that peft reads. Raises SetupError if the base is not on this machine.
+
+    `kept`: the folder to name as the base, if it has a copy.
+    """
     adapters = adapters_of(shape)
+    is_multimodal = any("language_model." in name for name in stored_base(shape).weight_map)
     tokens = list(adapters.tokens)
     tensors = {}
     targets = set()
     token_layers = {}
     for name, spec in shape.spec().frozen.items():
         layer = _layer(shape, name)
+        if is_multimodal:
+            layer = layer.replace("model.", "model.language_model.", 1)
         leaf = layer.rpartition(".")[2]
         if spec.role == "matrix":
             a, b = factor_names(name)
@@ -76,10 +87,12 @@ def adapter_files(shape: ModelShape, weights: FlatState, dtype: torch.dtype) -> 
 
     # Only the entries that matter: older versions of peft, and servers with readers of their own, refuse unknown ones.
     base = describe(adapters.base)
+    folders = [Path(copy[0].path).parent for copy in copies(adapters.base)]
+    folder = next((each for each in folders if kept and each.resolve() == kept.resolve()), folders[0])
     config: dict[str, Any] = {
         "peft_type": "LORA",
         "task_type": "CAUSAL_LM",
-        "base_model_name_or_path": base.repository or str(locate(adapters.base)[0].parent),
+        "base_model_name_or_path": base.repository or str(folder),
         "revision": base.revision or None,
         "r": adapters.rank,
         "lora_alpha": int(adapters.alpha) if float(adapters.alpha).is_integer() else adapters.alpha,
@@ -87,11 +100,13 @@ def adapter_files(shape: ModelShape, weights: FlatState, dtype: torch.dtype) -> 
         "fan_in_fan_out": not shape.architecture,
         "bias": "none",
     }
+    if is_multimodal:  # the layers for images have the same names
+        config["target_modules"] = rf".*language_model\..*\.({'|'.join(sorted(targets))})"
     if token_layers:
         config["trainable_token_indices"] = token_layers if len(token_layers) > 1 else tokens
     notes = {"format": "pt", "base_digest": adapters.base, "base_bits": str(adapters.bits)}
-    copies = {_PEFT + name: values.detach().to(dtype, copy=True) for name, values in tensors.items()}
-    return {ADAPTER_WEIGHTS: save(copies, notes), ADAPTER_CONFIG: to_json(config).encode()}
+    converted = {_PEFT + name: values.detach().to(dtype, copy=True) for name, values in tensors.items()}
+    return {ADAPTER_WEIGHTS: save(converted, notes), ADAPTER_CONFIG: to_json(config).encode()}
 
 
 def trained_on(folder: Path) -> TrainedOn:
@@ -109,8 +124,10 @@ def read_adapter(folder: Path, config: AdapterConfig, shape: ModelShape) -> Flat
     adapters = adapters_of(shape)
     file = _file(folder)
     with open_tensors(file) as opened:
-        unread = {published_name(key.removeprefix(_PEFT)): opened.get_tensor(key) for key in opened.offset_keys()}
-    if not unread:
+        keys = {tensor_name(key): key for key in opened.offset_keys()}
+        wanted = [name for name in keys if not (changes_base(name) or _is_unused(name))]
+        unread = {name: opened.get_tensor(keys[name]) for name in wanted}
+    if not keys:
         raise UsageError(f"{file} has no tensors; save the adapter again")
 
     def take(name: str, *size: int) -> Tensor:
@@ -134,11 +151,30 @@ def read_adapter(folder: Path, config: AdapterConfig, shape: ModelShape) -> Flat
             rows = take(f"{stem}.{_ROWS}", len(tokens), shape.n_embd)
             places = [adapters.tokens.index(token) for token in tokens]
             state.views[NEW_TOKENS[spec.role]][places] = rows - _base_rows(shape, name, tokens)
+            tied = unread.get(f"lm_head.{_ROWS}")  # after a resize, peft saves the rows of a tied head too
+            if shape.spec().head == name and tied is not None and torch.equal(tied.float(), rows):
+                del unread[f"lm_head.{_ROWS}"]
     if unread:
         raise UsageError(f"{file}: {min(unread)[:100]} is no LoRA factor of a layer in the base's blocks; {MERGE}")
     if not state.flat.isfinite().all():
         raise UsageError(f"{file} holds NaN or Inf; name an earlier checkpoint of the adapter")
     return state
+
+
+def tensor_name(key: str) -> str:
+    """Return the name of a tensor in an adapter's file, with its layer named as in the published checkpoints."""
+    return published_name(key.removeprefix(_PEFT))
+
+
+def changes_base(name: str) -> bool:
+    """Whether the tensor with this `tensor_name` is one that `adapter_base` applies to the base."""
+    is_factor = ".lora_" in name and not (name.startswith("lm_head.") or ".lora_embedding_" in name)
+    return not (is_factor or name.endswith(_ROWS) or _is_unused(name))
+
+
+def _is_unused(name: str) -> bool:
+    """Whether a tensor has no effect on text: it belongs to a layer for images, or to one that peft has replaced."""
+    return any(part in name for part in ("vision_tower.", "multi_modal_projector.", ".original_module."))
 
 
 def _file(folder: Path) -> Path:
@@ -150,7 +186,7 @@ def _file(folder: Path) -> Path:
 
 def _layer(shape: ModelShape, tensor: str) -> str:
     """Return the path of a frozen tensor's layer in transformers' model with a head."""
-    return ("" if shape.architecture else "transformer.") + tensor.removesuffix(".weight")
+    return ("" if shape.architecture or tensor == HEAD else "transformer.") + tensor.removesuffix(".weight")
 
 
 def _base_rows(shape: ModelShape, name: str, tokens: list[int]) -> Tensor:

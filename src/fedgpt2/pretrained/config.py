@@ -4,8 +4,13 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+import torch
+from msgspec import structs
+
 from fedgpt2.errors import UsageError
 from fedgpt2.model.families.options import FAMILIES, library_config
+from fedgpt2.model.gpt2_spec import UNTIED
+from fedgpt2.model.stored import HEAD, open_tensors, published_name
 from fedgpt2.model.tokenizer.gpt2 import GPT2_TOKENIZER
 from fedgpt2.pretrained.adapter_config import ADAPTER_CONFIG, MERGE
 from fedgpt2.pretrained.family_config import family_shape
@@ -43,10 +48,12 @@ def read_config(folder: Path, name: str = "config.json") -> dict[str, Any]:
         raise UsageError(f"{folder} holds an adapter, where a whole model is needed; {MERGE}")
     if config is None:
         raise UsageError(f"{folder} holds no model: config.json is missing; name another folder")
+    if config.get("model_type") == "gemma3" and isinstance(text := config.get("text_config"), dict):
+        config |= {**text, "model_type": "gemma3_text"}  # without the layers for images
     kind = config.get("model_type")
     if kind not in _TYPES:
         raise UsageError(f"{folder}: model_type is {kind!r:.40}; name a model of one of these: {', '.join(_TYPES)}")
-    if config.get("auto_map") and kind != "gpt2":
+    if config.get("auto_map") and kind not in ("gpt2", "phi3"):  # transformers too ignores the code that Phi-3 names
         raise UsageError(
             f"{folder}: auto_map in config.json names code of the model's own, which is never run; "
             f"if the model is a plain {FAMILIES[kind].title}, remove that entry in a copy of it"
@@ -81,7 +88,17 @@ def stated_shape(folder: Path, config: Mapping[str, Any], name: str = "config.js
         raise UsageError(f"{file}: the width {shape.n_embd} is not a multiple of its heads")
     if inner not in (None, 4 * shape.n_embd):
         raise UsageError(f"{folder}: no GPT-2 as published: n_inner is {inner!r}, not {4 * shape.n_embd}")
-    return shape
+    is_untied = not config.get("tie_word_embeddings", True) and not _repeats_embedding(folder / "model.safetensors")
+    return structs.replace(shape, options=UNTIED) if is_untied else shape
+
+
+def _repeats_embedding(file: Path) -> bool:
+    """Whether the head in the file of a GPT-2 is a copy of its embedding, as some converters of nanoGPT write it."""
+    if not file.is_file():
+        return False
+    with open_tensors(file) as opened:
+        pair = [opened.get_tensor(key) for key in opened.offset_keys() if published_name(key) in (HEAD, "wte.weight")]
+    return len(pair) == 2 and torch.equal(pair[0].float(), pair[1].float())
 
 
 def model_config(shape: ModelShape) -> dict[str, Any]:
@@ -98,6 +115,6 @@ def model_config(shape: ModelShape) -> dict[str, Any]:
         "n_head": shape.n_head,
         "n_layer": shape.n_layer,
         "n_positions": shape.block_size,
-        "tie_word_embeddings": True,
+        "tie_word_embeddings": not shape.options,
         "vocab_size": shape.vocab_size,
     }

@@ -3,6 +3,7 @@
 import logging
 import os
 import re
+import shutil
 import sys
 import threading
 from collections.abc import Callable, Iterable
@@ -14,8 +15,10 @@ from fedgpt2.pretrained import weights
 from fedgpt2.pretrained.adapter_config import ADAPTER_CONFIG, ADAPTER_WEIGHTS, is_adapter
 from fedgpt2.pretrained.chat_template import TEMPLATE_FILE
 from fedgpt2.pretrained.config import read_config
+from fedgpt2.pretrained.json_files import read_json
 from fedgpt2.pretrained.tokenizer_files import FILES, FOREIGN
 from fedgpt2.settings import path_of
+from fedgpt2.units import volume
 
 __all__ = ["REPOSITORY", "find_model", "local_model", "reporting_to"]
 
@@ -49,10 +52,10 @@ def find_model(
         raise UsageError(f"{name}: no such folder, and no OWNER/NAME of the hub{hint}")
     folder = _download(name, [*_CONFIGS, TEMPLATE_FILE, *FILES, *FOREIGN], _unshown, revision)
     if (folder / ADAPTER_CONFIG).is_file() and not _has_whole_model(name, folder):
-        needs_file = with_weights or not is_adapter(folder)  # beside a config.json, only the file shows what this is
-        return _download(name, [ADAPTER_WEIGHTS], progress or _unshown, revision) if needs_file else folder
+        return _download(name, [ADAPTER_WEIGHTS], progress or _unshown, revision)  # they may change the base's sizes
     config = read_config(folder)  # refuses another architecture before its weights are fetched
-    if not with_weights:
+    may_be_untied = config["model_type"] == "gpt2" and not config.get("tie_word_embeddings", True)
+    if not (with_weights or may_be_untied):
         return folder
     if progress is None and not sys.stderr.isatty():
         progress = _unshown
@@ -62,7 +65,23 @@ def find_model(
     if not any(folder.glob("*.safetensors*")) and "transformers_weights" not in config:
         raise weights.only_pickles(name, "FOLDER")
     missing = [file for file in weights.weight_files(folder, config) if not (folder / file).is_file()]
-    return _download(name, missing, progress, revision) if missing else folder
+    if not missing:
+        return folder
+    _check_space(name, folder)
+    return _download(name, missing, progress, revision)
+
+
+def _check_space(name: str, folder: Path) -> None:
+    """Raise UsageError if the disk lacks room for the missing shards of the snapshot in `folder`."""
+    match read_json(folder / weights.INDEX, dict[str, Any]):
+        case {"metadata": {"total_size": int(total)}}:
+            needed = total - sum(file.stat().st_size for file in folder.glob("*.safetensors"))
+            free = shutil.disk_usage(folder).free
+            if needed > free:
+                raise UsageError(
+                    f"{name} needs {volume(needed)} of disk, {volume(free)} are free: free some space, or set HF_HOME "
+                    "to a larger disk"
+                )
 
 
 def _has_whole_model(name: str, folder: Path) -> bool:
@@ -122,7 +141,7 @@ def _download(name: str, files: Iterable[str], progress: Callable[[float], None]
     """Download those of the files that the repository has, unless they are cached; returns their folder."""
     from httpx2 import HTTPError
     from huggingface_hub import snapshot_download
-    from huggingface_hub.errors import IncompleteSnapshotError
+    from huggingface_hub.errors import GatedRepoError, IncompleteSnapshotError, RepositoryNotFoundError
 
     bars = reporting_to(progress) if progress else None
     try:
@@ -130,7 +149,12 @@ def _download(name: str, files: Iterable[str], progress: Callable[[float], None]
     except IncompleteSnapshotError as error:
         _LOGGER.warning("%s: the hub cannot be reached; going on with the files in the cache", name)
         return Path(error.snapshot_path)
-    except (HTTPError, OSError, ValueError) as error:  # those of huggingface_hub are OSError or ValueError
+    except GatedRepoError as error:
+        raise UsageError(f"{name} is gated: get access at huggingface.co/{name}, and run `hf auth login`") from error
+    except RepositoryNotFoundError as error:
+        advice = "check the name, or run `hf auth login` if it is private"
+        raise UsageError(f"{name}: no such folder, and the hub does not give it: {advice}") from error
+    except (HTTPError, OSError, ValueError, RuntimeError) as error:  # the last one is of Xet transfers
         raise UsageError(
             f"{name}: no such folder, and the hub does not give it: {str(error).splitlines()[0]}"
         ) from error

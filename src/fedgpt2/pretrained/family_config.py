@@ -8,7 +8,7 @@ import msgspec
 
 from fedgpt2.errors import UsageError, printable
 from fedgpt2.model.families.options import FAMILIES, LAYER_TYPES, Options, options_of
-from fedgpt2.model.families.spec import require_library
+from fedgpt2.model.families.spec import import_library, require_library
 from fedgpt2.pretrained.json_files import read_json
 from fedgpt2.types import MOST_LAYERS, MOST_WIDTH, ModelShape
 
@@ -20,6 +20,7 @@ _ATTRIBUTES = (
     *("rms_norm_eps", "initializer_range", "pad_token_id"),
 )
 _POSITIONS = ("rope_parameters", "rope_theta", "rope_scaling", "rope_local_base_freq")
+_OF_ONE_FAMILY = {"phi3": ["original_max_position_embeddings"], "smollm3": ["no_rope_layer_interval"]}
 _WINDOWS = ("use_sliding_window", "max_window_layers", "sliding_window_pattern")
 # settings with which transformers computes something that no option states, and their harmless values
 _FIXED: Mapping[str, tuple[object, ...]] = {
@@ -39,6 +40,7 @@ def family_shape(file: Path, config: Mapping[str, Any]) -> ModelShape:
     kind = config["model_type"]
     _check(file, config)
     require_library(kind)
+    import_library()
     generation = read_json(file.with_name("generation_config.json"), dict[str, Any]) or {}
     read = _completed(file, config)
     try:
@@ -62,7 +64,7 @@ def _check(file: Path, config: Mapping[str, Any]) -> None:
             raise UsageError(f"{file}: {name} is {size!r:.40}, not a number from 1 to {most:,}")
     fixed = {**_FIXED, **({"layer_types": (None,)} if config["model_type"] == "mistral" else {})}
     for name, harmless in fixed.items():
-        if config.get(name) not in harmless:
+        if config.get(name) not in harmless and name not in FAMILIES[config["model_type"]].options:
             raise UsageError(f"{file}: a model with {name} {config[name]!r:.40} is not supported; name another one")
 
 
@@ -73,6 +75,7 @@ def _completed(file: Path, config: Mapping[str, Any]) -> Any:  # noqa: ANN401  (
 
     family = FAMILIES[config["model_type"]]
     needed = {"model_type", family.activation, *family.options, *_SIZES, *_ATTRIBUTES, *_POSITIONS, *_WINDOWS}
+    needed.update(_OF_ONE_FAMILY.get(config["model_type"], ()))
     stated = {name: value for name, value in config.items() if name in needed}
     try:
         return AutoConfig.for_model(**stated, bos_token_id=None, eos_token_id=None)
@@ -90,7 +93,11 @@ def _options(read: Any) -> dict[str, Any]:  # noqa: ANN401
         values["pad_token_id"] = None
     if "layer_types" in values:
         values["layer_types"] = _period("".join(_LETTERS.get(name, "?") for name in read.layer_types))
-    rope = read.rope_parameters
+    if "no_rope_layers" in values:
+        values["no_rope_layers"] = _period("".join(map(str, read.no_rope_layers)))
+    rope = dict(read.rope_parameters)
+    if "partial_rotary_factor" in values:
+        values["partial_rotary_factor"] = rope.pop("partial_rotary_factor")
     if "rope_local_base_freq" in values:
         local, rope = _positions(rope["sliding_attention"]), rope["full_attention"]
         if local["rope_scaling"]:

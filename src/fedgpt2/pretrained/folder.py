@@ -1,15 +1,15 @@
 """Read a model with its tokeniser from a folder that transformers or peft wrote."""
 
 import logging
-import os
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
 import msgspec
 
 from fedgpt2.chat.template import ChatTemplate
+from fedgpt2.config import SimulationConfig, ValidatorConfig
 from fedgpt2.config.model import Lora, Model, preset_of
 from fedgpt2.errors import SetupError, UsageError
 from fedgpt2.model.hardware import physical_memory
@@ -17,16 +17,19 @@ from fedgpt2.model.lora.spec import adapters_of
 from fedgpt2.model.state import FlatState
 from fedgpt2.model.tokenizer.base import Tokenizer
 from fedgpt2.model.tokenizer.custom import CustomTokenizer
+from fedgpt2.pretrained.adapter_base import base_of
 from fedgpt2.pretrained.adapter_config import ADAPTER_CONFIG, MERGE, is_adapter, read_adapter_config
 from fedgpt2.pretrained.adapter_weights import merged_tensors, read_adapter, trained_on
 from fedgpt2.pretrained.chat_template import read_template
 from fedgpt2.pretrained.config import read_config, stated_shape
 from fedgpt2.pretrained.download import find_model
 from fedgpt2.pretrained.extras import Extras, read_extras
+from fedgpt2.pretrained.generation import end_tokens, known_settings
+from fedgpt2.pretrained.new_tokens import knows_template, stated_tokens
 from fedgpt2.pretrained.tokenizer import read_tokenizer
 from fedgpt2.pretrained.tokenizer_files import FOREIGN, has_vocabulary
 from fedgpt2.pretrained.weights import read_weights, weight_files
-from fedgpt2.settings import path_of
+from fedgpt2.settings import Auto, path_of
 from fedgpt2.storage.bases import register
 from fedgpt2.types import MOST_NEW_TOKENS, Adapters, ModelShape
 
@@ -38,14 +41,13 @@ __all__ = [
     "sized",
     "stated_lora",
     "with_base",
+    "with_size",
 ]
 
 _LOGGER = logging.getLogger(__name__)
 _PADDING = 64  # trainers pad the embedding to a multiple of this many rows, for speed
 _NO_LORA = Lora()
-# adapters name their base as it was typed, and the hub still knows these without an owner
-_SHORT_NAMES = {f"gpt2{size}": f"openai-community/gpt2{size}" for size in ("", "-medium", "-large", "-xl")}
-_SHORT_NAMES["distilgpt2"] = "distilbert/distilgpt2"
+C = TypeVar("C", ValidatorConfig, SimulationConfig)
 
 
 class _Folders(NamedTuple):
@@ -63,28 +65,43 @@ def sized(model: Model, lora: Lora = _NO_LORA) -> Model:
     unless the model can be built and has a usable tokeniser, and SetupError if it needs a missing package. Blocking.
     With `lora`, the shape has adapters; `with_base` adds the digest of their base.
     """
+    return _sized(model, lora)[0]
+
+
+def with_size(config: C) -> C:
+    """Do as `sized` with a program's settings, and decide those of adapters that were left to the model."""
+    model, lora = _sized(config.model, config.lora)
+    return replace(config, model=model, lora=lora)
+
+
+def _sized(model: Model, lora: Lora) -> tuple[Model, Lora]:
     _check_lora(model, lora)
     if not model.origin:
-        return model
+        return model, lora
     base, folder, adapter = _described_in(model)
     config = read_config(base, _config_name(model))
     stored = stated_shape(base, config, _config_name(model))
     has_tokenizer = has_vocabulary(folder) or any((folder / name).is_file() for name in FOREIGN)
     if model.config and (model.vocabulary or not has_tokenizer):
-        return replace(model, preset=preset_of(stored), config="")
+        return replace(model, preset=preset_of(stored), config=""), lora
     if stored.architecture and not has_tokenizer:
         raise UsageError(f"{folder} has no tokenizer.json; save the model's tokeniser there with save_pretrained")
     tokenizer, roles = read_tokenizer(folder, config.get("eos_token_id"))
     size = _vocabulary_size(folder, stored, tokenizer)
     shape = msgspec.structs.replace(stored, vocab_size=size)
     if lora.rank:
-        tokens = _new_tokens(folder, stored, tokenizer, lora)
+        if isinstance(lora.embeddings, Auto):
+            ends = end_tokens(stored, tokenizer, roles, known_settings(read_extras(base).generation))
+            lora = replace(lora, embeddings="missing" if knows_template(folder, tokenizer, ends) else "template")
+        tokens = stated_tokens(folder, stored.vocab_size, tokenizer, lora.embeddings)
+        if adapter and isinstance(lora.bits, Auto):
+            lora = replace(lora, bits=trained_on(adapter).bits)
         if adapter:
             tokens = _continuing(adapter, lora.rank, tokens)
         adapters = Adapters(lora.rank, bits=4 if lora.bits == 4 else 16, tokens=tokens)
         shape = msgspec.structs.replace(shape, lora=adapters)
         adapters_of(shape)  # raises if they do not suit the model
-    return replace(model, preset=preset_of(shape), added_tokens=tokenizer.added, token_roles=roles)
+    return replace(model, preset=preset_of(shape), added_tokens=tokenizer.added, token_roles=roles), lora
 
 
 def with_base(model: Model, progress: Callable[[float], None] | None = None) -> Model:
@@ -114,7 +131,7 @@ def _registered(folder: Path) -> str:
 def _base_digest(adapter: Path, progress: Callable[[float], None] | None) -> str:
     """Fetch the base of an adapter. Raises UsageError if the adapter notes that it was trained on another."""
     noted = trained_on(adapter).digest
-    folder = _base_of(adapter, with_weights=True, progress=progress)
+    folder = base_of(adapter, with_weights=True, progress=progress)
     digest = _registered(folder)
     if noted not in ("", digest):
         raise UsageError(
@@ -122,21 +139,6 @@ def _base_digest(adapter: Path, progress: Callable[[float], None] | None) -> str
             f"set base_model_name_or_path in its {ADAPTER_CONFIG} to an exact copy of its base"
         )
     return digest
-
-
-def _base_of(adapter: Path, *, with_weights: bool, progress: Callable[[float], None] | None = None) -> Path:
-    """Return the folder of an adapter's base; arguments as for `find_model`. Raises UsageError."""
-    config = read_adapter_config(adapter)
-    name = str(config.base_model_name_or_path)
-    if not os.path.isdir(name):  # peft reads a relative path from the working directory, which may have changed
-        nearby = (str(parent / name) for parent in (adapter, adapter.parent) if os.path.isdir(parent / name))
-        name = next(nearby, _SHORT_NAMES.get(name, name))
-    try:
-        folder = find_model(name, with_weights=with_weights, progress=progress, revision=config.revision or None)
-        read_config(folder)
-    except UsageError as error:
-        raise UsageError(f"{adapter / ADAPTER_CONFIG}: check base_model_name_or_path: {error}") from error
-    return folder
 
 
 def _continuing(adapter: Path, rank: int, tokens: tuple[int, ...]) -> tuple[int, ...]:
@@ -158,28 +160,6 @@ def _check_lora(model: Model, lora: Lora) -> None:
         raise UsageError("--lora.bits and --lora.embeddings are for adapters: add --lora.rank 16")
     if not model.init:
         raise UsageError("--lora.rank adapts a trained model: name one with --model.init")
-
-
-def _new_tokens(folder: Path, stored: ModelShape, tokenizer: Tokenizer, lora: Lora) -> tuple[int, ...]:
-    """Return the ids of the tokens whose embeddings are trained beside adapters. Raises UsageError if too many.
-
-    A base model often has rows for the special tokens of its template, but has never seen them. With these rows frozen,
-    it could not learn to end an answer. Only the weights would tell, so all such tokens count.
-    """
-    tokens = set(range(stored.vocab_size, tokenizer.size))
-    if lora.embeddings == "template" and (template := read_template(folder)):
-        listed = {token.content: token.id for token in tokenizer.added}
-        added = tokenizer.added_ids if isinstance(tokenizer, CustomTokenizer) else listed
-        by_variable = {text for variable, text in template.tokens if variable in template.source}
-        # some tokenisers also add runs of white space, which every template has
-        written = {text for text in added if text.strip() and text in template.source}
-        tokens.update(added[text] for text in added.keys() & (written | by_variable))
-    if len(tokens) > MOST_NEW_TOKENS:
-        raise UsageError(
-            f"{folder} has {len(tokens):,} new tokens, and adapters can train at most {MOST_NEW_TOKENS}: "
-            "add fewer, or leave out --lora.rank"
-        )
-    return tuple(sorted(tokens))
 
 
 def initial_tokenizer(model: Model) -> Tokenizer:
@@ -210,7 +190,7 @@ def _described_in(model: Model) -> _Folders:
     folder = find_model(model.origin, with_weights=False)
     if not is_adapter(folder):
         return _Folders(folder, folder)
-    base = _base_of(folder, with_weights=False)
+    base = base_of(folder, with_weights=False)
     return _Folders(base, folder if has_vocabulary(folder) else base, folder)
 
 

@@ -72,7 +72,7 @@ def read_weights(folder: Path, config: Mapping[str, Any], stored: ModelShape, sh
     tensor is missing, has another shape or is not finite.
     """
     files = [folder / name for name in weight_files(folder, config)]
-    tensors = StoredTensors(files, stored, needs_head=not config.get("tie_word_embeddings", True))
+    tensors = StoredTensors(files, stored)
     state = FlatState(shape.schema())
     for name, view in state.views.items():
         tensors.read_into(name, view)

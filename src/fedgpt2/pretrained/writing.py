@@ -1,4 +1,4 @@
-"""Write a model's folder, so that transformers and llama.cpp prompt and stop it as `fedgpt2 sample` does."""
+"""Write a model's folder, so that transformers, Ollama and llama.cpp prompt and stop it as `fedgpt2 sample` does."""
 
 import json
 import logging
@@ -16,6 +16,7 @@ from fedgpt2.model.state import FlatState
 from fedgpt2.model.tokenizer.base import Tokenizer
 from fedgpt2.pretrained.adapter_config import ADAPTER_CONFIG, ADAPTER_WEIGHTS
 from fedgpt2.pretrained.adapter_weights import adapter_files, merged_tensors
+from fedgpt2.pretrained.bases.keeping import set_aside
 from fedgpt2.pretrained.chat_template import write_template
 from fedgpt2.pretrained.config import model_config
 from fedgpt2.pretrained.extras import Usage
@@ -41,10 +42,12 @@ def write_model(
     dtype: str = "fp32",
     *,
     adapter: bool = False,
+    base: Path | None = None,
 ) -> None:
     """Write weights, configuration, tokeniser and chat template. `dtype` is a key of `DTYPES`. Blocking.
 
     Adapters are merged into their base; with `adapter`, they are written alone, as peft reads them.
+    They then name the folder `base`, if that has a copy of theirs.
     Raises DiskFullError or RunDirectoryError, and UsageError for an architecture that is not of transformers.
     """
     shape = model.shape.without_lora()
@@ -60,14 +63,21 @@ def write_model(
             roles["eos_token"] = usage.end_of_turn
 
     named = tuple(roles.items())
-    texts = tokenizer_files(shape.block_size, tokenizer, named, usage.extras.tokenizer_settings.items())
+    template = usage.template and _with_own_tokens(usage.template, roles)
+    settings: list[tuple[str, object]] = [*usage.extras.tokenizer_settings.items()]
+    if template:  # Ollama reads it only there
+        settings.append(("chat_template", template.source))
+    texts = tokenizer_files(shape.block_size, tokenizer, named, settings)
     texts |= _config_files(model, role_ids(tokenizer, named), ends, usage.extras.generation, dtype)
     files: dict[str, bytes] = dict(usage.extras.files.items())
     files |= {name: text.encode() for name, text in texts.items()}
     if adapter:
         del files["config.json"]  # with it, transformers would look for whole weights
-        files |= adapter_files(model.shape, weights, DTYPES[dtype])
+        files |= adapter_files(model.shape, weights, DTYPES[dtype], base)
+    if adapter and model.shape.lora and model.shape.lora.tokens:
+        _LOGGER.warning("the adapter trains new tokens, so give vLLM and llama.cpp the merged model instead")
 
+    set_aside(folder)
     with disk_errors(folder):
         folder.mkdir(parents=True, exist_ok=True)
         if not adapter:
@@ -79,7 +89,7 @@ def write_model(
             (folder / name).unlink(missing_ok=True)
     for name, content in files.items():
         write_durably(folder / name, content)
-    write_template(folder, usage.template and _with_own_tokens(usage.template, roles))
+    write_template(folder, template)
 
 
 def with_end_of_turn(usage: Usage, tokenizer: Tokenizer) -> Usage:

@@ -27,7 +27,7 @@ from fedgpt2.ledger.receipts import Outbox
 from fedgpt2.model.hardware import device_errors, prepare
 from fedgpt2.model.state import FlatState
 from fedgpt2.observe.observer import Observer, RunStart
-from fedgpt2.pretrained.folder import sized
+from fedgpt2.pretrained.folder import with_size
 from fedgpt2.ranking.table import ranks
 from fedgpt2.settings import plain
 from fedgpt2.simulate.attacks.base import Attack
@@ -98,7 +98,7 @@ async def run_simulation(
 ) -> Result:
     """Do the same as `simulate` inside an event loop. If `stop` is set, return the result of the rounds done so far."""
     config, observer = await todays_arguments(config, observer)
-    typed = replace(config, model=await off_loop(sized, config.model, config.lora))
+    typed = await off_loop(with_size, config)
     config = with_simulation_defaults(typed)
     _check(config)
     stop = stop or Stop()
@@ -119,8 +119,6 @@ async def run_simulation(
         if settings.model.shape.architecture or settings.model.shape.lora:  # many have billions of parameters
             await off_loop(check_model, settings, device)
         try:
-            settings = replace(settings, model=await fetch_base(settings, stop, observer))
-            config = replace(config, model=settings.model)
             corpus = await until_stopped(stop, off_loop(open_text, settings))
             try:
                 masks = await until_stopped(stop, has_masks(typed, settings, corpus.manifest, observer.notice))
@@ -128,6 +126,8 @@ async def run_simulation(
                     settings = with_loss_on_all(settings)
                     await off_loop(corpus.close)
                     corpus = await until_stopped(stop, off_loop(open_text, settings, masks=False))
+                settings = replace(settings, model=await fetch_base(settings, corpus, stop, observer))
+                config = replace(config, model=settings.model)
                 template = await off_loop(run_template, settings, masks=masks)
                 for line in notices(corpus.source):
                     observer.notice(line)

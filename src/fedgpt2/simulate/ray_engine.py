@@ -22,7 +22,7 @@ from fedgpt2.gradient import registry
 from fedgpt2.gradient.log_writer import sketched
 from fedgpt2.gradient.sketch import Sketcher
 from fedgpt2.gradient.strategy import Result, check_stop, for_batches
-from fedgpt2.model.hardware import prepare
+from fedgpt2.model.hardware import first_line, prepare
 from fedgpt2.model.network import Network, build_network
 from fedgpt2.model.state import FlatState
 from fedgpt2.types import ModelShape
@@ -91,7 +91,10 @@ class RayEngine:
         except ImportError:
             raise UsageError("--engine ray needs a library; install it with: pip install ray") from None
         if not ray.is_initialized():
-            ray.init(include_dashboard=False, log_to_driver=False, configure_logging=False)
+            try:
+                ray.init(include_dashboard=False, log_to_driver=False, configure_logging=False)
+            except Exception as error:  # Ray raises this very class if its agent is late
+                raise SetupError(f"--engine ray: Ray does not start ({first_line(error)}); try `ray start`") from error
         self.takes_masks = registry.takes_masks(settings)
         self._ray: Any = ray
         kind: Any = ray.remote(num_cpus=threads)(_Worker)
@@ -107,6 +110,11 @@ class RayEngine:
             raise SetupError(
                 f"--engine ray: the cluster has no {threads} free cores on one machine; lower --run.threads"
             )
+        try:
+            ray.get(started)  # `wait` also returns those that have failed
+        except ray.exceptions.RayError as error:
+            cause = str(error).strip().rpartition("\n")[2]
+            raise SetupError(f"--engine ray: a worker does not start ({cause}); each node needs fedgpt2") from error
         self.parallel = len(started)
         self._free: SimpleQueue[Any] = SimpleQueue()
         for each in started:

@@ -31,7 +31,7 @@ from fedgpt2.model.hardware import device_errors, prepare
 from fedgpt2.observe.observer import Both, Observer
 from fedgpt2.observe.text import announced, report_progress
 from fedgpt2.plan.schedule import most_windows
-from fedgpt2.pretrained.folder import sized
+from fedgpt2.pretrained.folder import with_size
 from fedgpt2.protocol.round_record import RoundRecord
 from fedgpt2.validator.context import RunContext
 from fedgpt2.validator.direct.switch import OwnMachine, Switch
@@ -158,7 +158,7 @@ async def lead(
     subnet = subnet or await off_loop(open_subnet, config.chain)
     try:
         async with announced("loading the model", observer.waiting):
-            config = replace(config, model=await until_stopped(stop, off_loop(sized, config.model, config.lora)))
+            config = await until_stopped(stop, off_loop(with_size, config))
         typed = config
         config = await off_loop(resolve_for_run, config)
         with device_errors(device):
@@ -259,7 +259,7 @@ async def _train_on(
         observer.notice(split)
     if corpus.manifest.must_be_sent and not config.data.share:
         observer.notice("this machine applies the model's chat template, so others can join only with --data.share")
-    config = replace(config, model=await fetch_base(config, stop, observer))
+    config = replace(config, model=await fetch_base(config, corpus, stop, observer))
     opened = open_run_directory(config, corpus.manifest, tokenizer=corpus.tokenizer, template=template)
     async with entered_off_loop(opened) as directory:
         directory.direct = leadership.machine is not None

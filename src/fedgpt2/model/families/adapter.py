@@ -4,6 +4,7 @@ Letters in shapes: b windows of t tokens, c width.
 """
 
 from functools import cache
+from types import SimpleNamespace
 from typing import Any
 
 import torch
@@ -77,7 +78,7 @@ def _without_weights(shape: ModelShape) -> Any:  # noqa: ANN401  (a class of tra
 
     stated = library_config(shape)
     # torch's fused attention cannot cap the scores, and transformers would leave the cap out in silence
-    attention = "eager" if stated.get("attn_logit_softcapping") else "sdpa"
+    attention = "eager" if stated.get("attn_logit_softcapping") else _fused_attention()
     with torch.device("meta"):
         model = AutoModel.from_config(AutoConfig.for_model(**stated), attn_implementation=attention)
     for module in model.modules():
@@ -85,6 +86,32 @@ def _without_weights(shape: ModelShape) -> Any:  # noqa: ANN401  (a class of tra
             setattr(module, name, torch.empty_like(constant, device="cpu"))
     model.initialize_weights()  # fills the constants, as after `from_pretrained`; the parameters have no values
     return model
+
+
+@cache
+def _fused_attention() -> str:
+    """Register transformers' `sdpa` with a change for GPUs before Ampere, and return its name.
+
+    Their fused kernel lacks grouped heads, and the plain one keeps whole attention matrices. So keys and values are
+    repeated for each head there.
+    """
+    from transformers import AttentionInterface, AttentionMaskInterface
+    from transformers.integrations.sdpa_attention import repeat_kv, sdpa_attention_forward
+    from transformers.masking_utils import sdpa_mask
+
+    ungrouped = SimpleNamespace(is_causal=True, num_key_value_groups=1)
+
+    def attend(module: Any, query: Tensor, key: Tensor, value: Tensor, *more: Any, **options: Any) -> Any:  # noqa: ANN401
+        if query.device.type == "cuda" and torch.cuda.get_device_capability(query.device)[0] < 8:
+            key = repeat_kv(key, module.num_key_value_groups)
+            value = repeat_kv(value, module.num_key_value_groups)
+            module = ungrouped
+        return sdpa_attention_forward(module, query, key, value, *more, **options)
+
+    name = "fedgpt2_sdpa"
+    AttentionInterface.register(name, attend)
+    AttentionMaskInterface.register(name, sdpa_mask)
+    return name
 
 
 @cache

@@ -16,7 +16,7 @@ from fedgpt2.types import MOST_LAYERS, MOST_WIDTH, ModelShape
 
 __all__ = ["FAMILIES", "LAYER_TYPES", "Family", "Options", "Rope", "library_config", "options_of"]
 
-_MOST_CHARACTERS = 2048  # of the options as JSON
+_MOST_CHARACTERS = 4096  # of the options as JSON
 LAYER_TYPES = {"f": "full_attention", "s": "sliding_attention"}
 
 _Size = Annotated[int, Meta(ge=1, le=MOST_WIDTH)]
@@ -38,6 +38,7 @@ class Family:
     norms: tuple[str, ...] = ()  # further ones in a block, of the model's width
     head_norms: bool = False  # whether queries and keys are normalised
     gain: float = 1.0  # the weight with which a norm leaves its result as it is
+    fused: bool = False  # whether one matrix gives queries, keys and values, and one both inputs of the MLP's gate
 
 
 _WINDOWS = ("sliding_window", "layer_types")
@@ -47,6 +48,9 @@ _GEMMA_NORMS = ("pre_feedforward_layernorm", "post_feedforward_layernorm")
 FAMILIES: Mapping[str, Family] = {
     "llama": Family("Llama", "LlamaForCausalLM", ("attention_bias", "mlp_bias")),
     "mistral": Family("Mistral", "MistralForCausalLM", ("sliding_window",)),
+    "ministral": Family("Ministral", "MinistralForCausalLM", _WINDOWS),
+    "phi3": Family("Phi-3", "Phi3ForCausalLM", ("sliding_window", "partial_rotary_factor"), fused=True),
+    "smollm3": Family("SmolLM3", "SmolLM3ForCausalLM", ("attention_bias", "mlp_bias", *_WINDOWS, "no_rope_layers")),
     "qwen2": Family("Qwen2", "Qwen2ForCausalLM", _WINDOWS, biases=("q_proj", "k_proj", "v_proj")),
     "qwen3": Family("Qwen3", "Qwen3ForCausalLM", ("attention_bias", *_WINDOWS), head_norms=True),
     "gemma": Family("Gemma", "GemmaForCausalLM", ("attention_bias",), gain=0.0),
@@ -69,16 +73,20 @@ _OF_SOME = sorted({name for family in FAMILIES.values() for name in family.optio
 class Rope(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     """How rotary positions are stretched for a longer context."""
 
-    rope_type: Literal["linear", "dynamic", "yarn", "llama3"]
-    factor: _Factor
+    rope_type: Literal["linear", "dynamic", "yarn", "llama3", "longrope"]
+    factor: _Factor | None = None
     original_max_position_embeddings: _Size | None = None
     low_freq_factor: _Factor | None = None
     high_freq_factor: _Factor | None = None
     attention_factor: _Factor | None = None
     beta_fast: _Factor | None = None
     beta_slow: _Factor | None = None
+    short_factor: tuple[_Factor, ...] = ()  # of longrope, for each frequency
+    long_factor: tuple[_Factor, ...] = ()
 
     def __post_init__(self) -> None:
+        if self.rope_type != "longrope" and self.factor is None:
+            raise ValueError(f"{self.rope_type} needs a factor")
         needed = (self.original_max_position_embeddings, self.low_freq_factor, self.high_freq_factor)
         if self.rope_type == "llama3" and None in needed:
             raise ValueError("llama3 needs original_max_position_embeddings, low_freq_factor and high_freq_factor")
@@ -107,6 +115,8 @@ class Options(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=Tru
     query_pre_attn_scalar: _Size = 256
     attn_logit_softcapping: _Factor | None = None
     final_logit_softcapping: _Factor | None = None
+    partial_rotary_factor: _Small = 1.0
+    no_rope_layers: Annotated[str, Meta(pattern="^[01]+\\Z")] = "1"  # repeated over the blocks; 0: no positions
 
 
 def options_of(shape: ModelShape) -> Options:
@@ -139,11 +149,27 @@ def _contradiction(shape: ModelShape, options: Options) -> str | None:
         return f"num_key_value_heads {options.num_key_value_heads} does not divide the {shape.n_head} heads"
     if options.head_dim % 2 or options.head_dim < 4:
         return f"head_dim is {options.head_dim}; rotary positions need an even number from 4"
+    if fault := _longrope_fault(shape, options):
+        return fault
     if "s" in options.layer_types and options.sliding_window is None:
         return "layer_types has sliding attention, but there is no sliding_window"
     if (options.pad_token_id or 0) >= shape.vocab_size:
         return f"pad_token_id {options.pad_token_id} is not one of the {shape.vocab_size:,} tokens"
     return None
+
+
+def _longrope_fault(shape: ModelShape, options: Options) -> str | None:
+    rope = options.rope_scaling
+    if rope is None:
+        return None
+    if (rope.rope_type == "longrope") != (shape.architecture == "phi3"):
+        return f"rope_type {rope.rope_type} is not supported in this family"
+    if rope.rope_type != "longrope":
+        return None
+    rotated = [int(size * options.partial_rotary_factor) for size in (options.head_dim, shape.n_embd // shape.n_head)]
+    if len({*rotated, 2 * len(rope.short_factor), 2 * len(rope.long_factor)}) > 1:
+        return "longrope needs a short_factor and a long_factor for each frequency"
+    return None if (rope.original_max_position_embeddings or 0) > 1 else "longrope needs the original context length"
 
 
 def library_config(shape: ModelShape) -> dict[str, Any]:
@@ -152,7 +178,12 @@ def library_config(shape: ModelShape) -> dict[str, Any]:
     values = msgspec.structs.asdict(options)
     config = {name: value for name, value in values.items() if name in family.options or name not in _OF_SOME}
     config[family.activation] = config.pop("hidden_act")
-    config["rope_scaling"] = msgspec.to_builtins(options.rope_scaling)
+    config["rope_scaling"] = msgspec.json.decode(msgspec.json.encode(options.rope_scaling))
+    if shape.architecture == "phi3":
+        original = options.rope_scaling and options.rope_scaling.original_max_position_embeddings
+        config["original_max_position_embeddings"] = original or shape.block_size
+    if "no_rope_layers" in family.options:
+        config["no_rope_layers"] = [int(digit) for digit in (options.no_rope_layers * shape.n_layer)[: shape.n_layer]]
     config["eos_token_id"] = list(options.eos_token_id) or None
     if "layer_types" in family.options:
         pattern = options.layer_types

@@ -3,8 +3,9 @@
 It states only what the modules of transformers have; `adapter` refuses to build a model whose modules differ.
 """
 
+import re
 from functools import cache, partial
-from importlib import metadata, util
+from importlib import import_module, metadata, util
 from typing import TYPE_CHECKING
 
 from fedgpt2.errors import SetupError
@@ -16,23 +17,45 @@ if TYPE_CHECKING:
     from fedgpt2.model.network import Network
     from fedgpt2.model.state import FlatState
 
-__all__ = ["ARCHITECTURE", "INSTALL", "require_library"]
+__all__ = ["ARCHITECTURE", "INSTALL", "import_library", "is_installed", "require_library"]
 
 INSTALL = (  # a validator also gives this advice to its miners, and does not know how they were installed
     'run python -m pip install -e ".[transformers]" in the project\'s folder, or give uvx --with "transformers<6"'
 )
-_LIBRARY_VERSION = "5."
+# the lowest version of each optional package, and the first that is too new, as in pyproject.toml
+_VERSIONS = {"transformers": ((5, 23), (6, 0)), "peft": ((0, 22), (1, 0)), "bitsandbytes": ((0, 51), (1, 0))}
 
 
 @cache
+def is_installed(package: str) -> bool:
+    """Whether transformers, peft or bitsandbytes is installed in a supported version. It is not imported."""
+    if util.find_spec(package) is None:
+        return False
+    lowest, too_new = _VERSIONS[package]
+    return lowest <= tuple(map(int, re.findall(r"\d+", metadata.version(package))[:2])) < too_new
+
+
 def _has_library() -> bool:
-    return util.find_spec("transformers") is not None and metadata.version("transformers").startswith(_LIBRARY_VERSION)
+    return is_installed("transformers")
+
+
+@cache
+def import_library() -> None:
+    """Import what transformers imports if it is there. Raises SetupError if that was built for another torch."""
+    for package in filter(util.find_spec, ("torchvision", "torchaudio")):
+        try:
+            import_module(package)
+        except (AttributeError, ImportError, OSError, RuntimeError) as error:
+            raise SetupError(
+                f"transformers imports {package}, which does not fit the installed torch ({str(error)[:80]}): "
+                "run python -m pip uninstall -y torchvision torchaudio"
+            ) from error
 
 
 def require_library(architecture: str) -> None:
     """Raise SetupError unless transformers is installed. It is not imported, which would take seconds."""
     if not _has_library():
-        raise SetupError(f"a {FAMILIES[architecture].title} model needs transformers 5: {INSTALL}")
+        raise SetupError(f"a {FAMILIES[architecture].title} model needs transformers 5.23 or a later 5: {INSTALL}")
 
 
 class _FamilyArchitecture:
@@ -60,6 +83,7 @@ class _FamilyArchitecture:
 
     def network(self, shape: ModelShape, weights: "FlatState") -> "Network":
         require_library(str(shape.architecture))
+        import_library()
         from fedgpt2.model.families.adapter import Adapter
 
         return Adapter(shape, weights)
@@ -82,6 +106,13 @@ def _block(shape: ModelShape, family: Family, options: Options, layer: int) -> d
         "mlp.up_proj": (inner, width),
         "mlp.down_proj": (width, inner),
     }
+    if family.fused:
+        linear = {
+            "self_attn.qkv_proj": (queries + 2 * keys, width),
+            "self_attn.o_proj": (width, queries),
+            "mlp.gate_up_proj": (2 * inner, width),
+            "mlp.down_proj": (width, inner),
+        }
     vector = partial(TensorSpec, role="vector", layer=layer)
     norms = ("input_layernorm", "post_attention_layernorm", *family.norms)
     tensors = {f"{name}.weight": vector((width,)) for name in norms}

@@ -4,22 +4,31 @@ The layers compute in the type of autocast, or else in fp32, whatever type the b
 at a time, and again in the backward pass, so no second copy of the base ever exists.
 """
 
+import logging
+import secrets
+import shutil
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Any
 from weakref import WeakValueDictionary
 
 import torch
 import torch.nn.functional as F
 from jaxtyping import Float, Int
+from msgspec import structs
+from safetensors import SafetensorError
+from safetensors.torch import load_file, save
 from torch import Tensor, nn
 
+from fedgpt2.errors import SetupError
 from fedgpt2.model.hardware import native_precision
 from fedgpt2.model.lora.spec import NF4_BLOCK, adapters_of
 from fedgpt2.model.stored import StoredTensors
-from fedgpt2.storage.bases import locate
+from fedgpt2.storage.bases import base_folder, locate
+from fedgpt2.storage.files import disk_errors, write_durably
 from fedgpt2.types import Digest, ModelShape
 
 __all__ = [
@@ -30,6 +39,7 @@ __all__ = [
     "base_dtype",
     "is_loaded",
     "load_base",
+    "quantised",
     "random_base",
     "stored_base",
 ]
@@ -78,6 +88,36 @@ class FrozenBase:
 
 _LOADED: WeakValueDictionary[object, FrozenBase] = WeakValueDictionary()
 _LOADING = threading.Lock()
+_LOGGER = logging.getLogger(__name__)
+_SPARE_DISK = 10**10  # bytes
+_MIN_CACHED = 1 << 20  # values of a matrix; a smaller one is quantised in a twentieth of a second
+
+
+def quantised(digest: str, name: str, matrix: Float[Tensor, "o i"], device: torch.device) -> Quantised:
+    """Return `Quantised.of` the matrix `name` of the base `digest`. It is cached: a large base takes minutes."""
+    if not digest or matrix.numel() < _MIN_CACHED:
+        return Quantised.of(matrix, device)
+    file = base_folder(digest) / f"nf4-{NF4_BLOCK}" / f"{name}.safetensors"
+    try:
+        tensors = load_file(file)
+    except (OSError, SafetensorError):  # it is not there yet, or cut short
+        made = Quantised.of(matrix, matrix.device)
+        tensors = {"packed": made.packed, "scales": made.scales}
+        _cache(file, save(tensors))
+    return Quantised(tensors["packed"].to(device, copy=True), tensors["scales"].to(device, copy=True), matrix.shape)
+
+
+def _cache(file: Path, content: bytes) -> None:
+    """Write a file that saves time, unless checkpoints may need the room. Several processes may do so at once."""
+    own = file.with_name(secrets.token_hex(8))
+    try:
+        with disk_errors(file):
+            file.parent.mkdir(parents=True, exist_ok=True)
+            if shutil.disk_usage(file.parent).free > _SPARE_DISK:
+                write_durably(own, content)
+                own.replace(file)
+    except SetupError as error:
+        _LOGGER.info("a quantised matrix is not cached: %s", error)
 
 
 def base_dtype(device: torch.device) -> torch.dtype:
@@ -114,7 +154,8 @@ def random_base(shape: ModelShape, device: torch.device) -> Iterator[None]:
         return out
 
     key = _key(shape, device)
-    base = _read(shape, device, fill)
+    nameless = structs.replace(shape, lora=structs.replace(adapters_of(shape), base=""))  # so that nothing is cached
+    base = _read(nameless, device, fill)
     _LOADED[key] = base
     try:
         yield
@@ -141,7 +182,9 @@ def _read(shape: ModelShape, device: torch.device, read_into: Callable[[str, Ten
             matrix = read_into(name, torch.empty(spec.shape, dtype=torch.float32 if is_quantised else dtype))
             if spec.output_axis:
                 matrix = matrix.T.contiguous()
-            base.matrices[name] = Quantised.of(matrix, device) if is_quantised else matrix.to(device)
+            base.matrices[name] = (
+                quantised(adapters_of(shape).base, name, matrix, device) if is_quantised else matrix.to(device)
+            )
         else:
             is_large = spec.role in ("embedding", "head")
             values = read_into(name, torch.empty(spec.shape, dtype=dtype if is_large else torch.float32))

@@ -4,8 +4,6 @@ A linear layer with the frozen matrix W computes W x + (alpha / rank) B A x, wit
 """
 
 from dataclasses import replace
-from functools import cache
-from importlib import util
 from typing import TYPE_CHECKING
 
 from fedgpt2.errors import SetupError, UsageError
@@ -55,17 +53,12 @@ def adapters_of(shape: ModelShape) -> Adapters:
     return shape.lora
 
 
-@cache
-def _is_installed(package: str) -> bool:
-    return util.find_spec(package) is not None
-
-
 def require_libraries(adapters: Adapters) -> None:
     """Raise SetupError unless the packages for these adapters are installed. They are not imported."""
     if not UNQUANTISED.available():
-        raise SetupError(f"--lora.rank needs peft and transformers 5: {INSTALL}")
+        raise SetupError(f"--lora.rank needs peft 0.22 and transformers 5.23, or later ones: {INSTALL}")
     if adapters.bits == 4 and not FOUR_BITS.available():
-        raise SetupError(f"--lora.bits 4 needs bitsandbytes: {INSTALL}")
+        raise SetupError(f"--lora.bits 4 needs bitsandbytes 0.51 or later: {INSTALL}")
 
 
 class _LoraArchitecture:
@@ -75,7 +68,7 @@ class _LoraArchitecture:
         self._packages = packages
 
     def available(self) -> bool:
-        return families.ARCHITECTURE.available() and all(map(_is_installed, self._packages))
+        return families.ARCHITECTURE.available() and all(map(families.is_installed, self._packages))
 
     def spec(self, shape: ModelShape) -> ModelSpec:
         adapters = adapters_of(shape)
@@ -94,6 +87,7 @@ class _LoraArchitecture:
 
     def network(self, shape: ModelShape, weights: "FlatState") -> "Network":
         require_libraries(adapters_of(shape))
+        families.import_library()
         from fedgpt2.model.lora.network import LoraNetwork
 
         return LoraNetwork(shape, weights)

@@ -3,12 +3,14 @@
 import os
 import re
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from pathlib import Path
 
 import msgspec
 
-from fedgpt2.errors import BaseModelError, SetupError
+from fedgpt2.errors import BaseModelError, SetupError, UsageError
 from fedgpt2.pretrained.bases import hub
+from fedgpt2.pretrained.bases.keeping import KEPT, set_aside_as
 from fedgpt2.pretrained.bases.pieces import file_names
 from fedgpt2.pretrained.config import read_config
 from fedgpt2.pretrained.json_files import read_json, to_json
@@ -16,8 +18,9 @@ from fedgpt2.pretrained.weights import weight_files
 from fedgpt2.protocol.base_model import BaseFile, BaseRef
 from fedgpt2.storage.bases import StoredFile, copies, find, locate, register
 from fedgpt2.storage.files import write_durably
+from fedgpt2.storage.moved import moved_to
 
-__all__ = ["describe", "holds_base", "read_origin", "restore_base", "write_origin"]
+__all__ = ["describe", "find_nearby", "holds_base", "read_origin", "restore_base", "write_origin"]
 
 _FILE = "base.json"
 # the documented layout of the hub's cache
@@ -66,6 +69,18 @@ def holds_base(name: str, digest: str) -> bool:
     return register([folder / file for file in weight_files(folder, read_config(folder))]) == digest
 
 
+def find_nearby(digest: str, former: str, near: Path) -> Path | None:
+    """Return the folder of a base that was in `former`, and was set aside or has moved together with `near`."""
+    if not Path(former).name:
+        return None
+    aside = set_aside_as(Path(former), digest)
+    for folder in (aside, *moved_to(str(aside), near), *moved_to(former, near)):
+        with suppress(UsageError):  # some other folder of that name
+            if any(folder.glob("model*.safetensors")) and holds_base(str(folder), digest):
+                return folder
+    return None
+
+
 def restore_base(
     digest: str, run: Path, folders: Iterable[str], progress: Callable[[float], None] | None = None
 ) -> None:
@@ -73,7 +88,11 @@ def restore_base(
 
     Blocking. Raises SetupError if it is nowhere.
     """
-    if find(digest) or any(holds_base(name, digest) for name in folders):
+    kept = run / KEPT
+    is_known = any(Path(copy[0].path).parent == kept.absolute() for copy in copies(digest))
+    if is_known or holds_base(str(kept), digest) or find(digest):
+        return
+    if any(holds_base(name, digest) or find_nearby(digest, name, run) for name in folders):
         return
     why = "is not on this machine, or its files have changed"
     base = read_origin(run, digest)

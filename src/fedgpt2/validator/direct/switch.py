@@ -22,6 +22,7 @@ from fedgpt2.model.lora.frozen import load_base
 from fedgpt2.model.state import FlatState
 from fedgpt2.observe.observer import Observer
 from fedgpt2.protocol.miner_status import MinerStatus
+from fedgpt2.storage.mps import one_at_a_time
 from fedgpt2.validator.context import RunContext
 from fedgpt2.validator.direct.round import DirectRound, OwnDevice
 from fedgpt2.validator.leading import Judged
@@ -148,6 +149,7 @@ class Switch:
             return None
         return place
 
+    @one_at_a_time()
     def _load(self, device: torch.device, *, direct: bool) -> Training:
         config = self._ctx.config
         training = Training(config, device, FlatState(config.model.shape.schema()), direct=direct)

@@ -31,20 +31,22 @@ from fedgpt2.ledger.run_info import Identity, RunInfo, package_versions, read_in
 from fedgpt2.ledger.statements import Signed
 from fedgpt2.model.tokenizer.base import Tokenizer
 from fedgpt2.model.tokenizer.gpt2 import GPT2_TOKENIZER
+from fedgpt2.pretrained.bases.keeping import keep_in_run
 from fedgpt2.pretrained.bases.origin import describe, read_origin, write_origin
-from fedgpt2.protocol.base_model import BaseRef
+from fedgpt2.protocol.base_model import BaseRef, base_digest
 from fedgpt2.protocol.messages import ROUNDED_CODEC, Receipt
 from fedgpt2.protocol.round_record import RoundRecord
 from fedgpt2.settings import plain
 from fedgpt2.state.versions import read_blobs, remove_blobs, save_blobs
 from fedgpt2.storage import checkpoints
+from fedgpt2.storage.bases import hashed
 from fedgpt2.storage.budget import WriteBudget
 from fedgpt2.storage.checkpoints import Checkpoint
 from fedgpt2.storage.files import BufferPool, disk_errors, exclusive, file_system, write_durably
 from fedgpt2.types import Hotkey, WorkId
 from fedgpt2.validator.run.chat_template import store_template
 from fedgpt2.validator.run.round_lines import append_round, mend_lines
-from fedgpt2.validator.run.settings import earlier_schedule, has_checkpoint, settings_json
+from fedgpt2.validator.run.settings import earlier_schedule, has_checkpoint, new_run_advice, settings_json
 from fedgpt2.validator.run.tokenizer import store_tokenizer
 from fedgpt2.validator.run.usage import store_extras
 from fedgpt2.validator.step.checkpoint_state import read_state
@@ -69,6 +71,9 @@ class RunDirectory:
         self.run_id = ledger.meta("run_id") or ""
         begun = found.identity.init if found else None
         self.init = config.model.init if begun is None else begun
+        if begun and config.model.init:  # it may have moved
+            self.init = config.model.init
+        self._init_digest = found.identity.init_digest if found else _folder_digest(self.init)
         self.buffers = BufferPool(scratch_folder(config))
         self.outbox = Outbox(ledger.waiting_receipts())
         self.manifest = manifest
@@ -140,7 +145,9 @@ class RunDirectory:
         )
         info = RunInfo(
             run_id=self.run_id,
-            identity=msgspec.structs.replace(_identity(config, self.manifest), init=_full_path(self.init)),
+            identity=msgspec.structs.replace(
+                _identity(config, self.manifest), init=_full_path(self.init), init_digest=self._init_digest
+            ),
             seed=config.run.seed,
             manifest_digest=digest,
             max_slots=self.manifest.max_slots,
@@ -310,6 +317,7 @@ def open_run_directory(
             if adapters := config.model.shape.lora:
                 directory.base = base or (found and read_origin(path, adapters.base)) or describe(adapters.base)
                 write_origin(path, directory.base)
+                keep_in_run(adapters.base, path, again=not has_checkpoint(path))
             directory.defaults = followed[1] if followed else directory.defaults
             if found is None:  # `resume` rewrites an existing config.json
                 directory.write_info(config)
@@ -345,8 +353,15 @@ def check_same_run(config: ValidatorConfig, manifest: Manifest, *, started: bool
     begun = found.identity if found and started else None
     if begun and begun.state_codec == ROUNDED_CODEC and codec.traits(config.codec.state).raw:  # as updates need it
         begun = msgspec.structs.replace(begun, state_codec=config.codec.state)  # it goes on from the rounded weights
-    if begun and (difference := begun.difference(_identity(config, manifest))):
-        raise RunDirectoryError(f"{path} holds a run {difference}; choose another --run.dir")
+    if begun is None:
+        return
+    asked = _identity(config, manifest)
+    if begun.init_digest and asked.init != begun.init:
+        asked = msgspec.structs.replace(asked, init_digest=_folder_digest(config.model.init))
+    if difference := begun.difference(asked):
+        has_other_data = not begun.difference(msgspec.structs.replace(asked, text=begun.text))
+        advice = new_run_advice(config) if has_other_data and has_checkpoint(path) else "choose another --run.dir"
+        raise RunDirectoryError(f"{path} holds a run {difference}; {advice}")
 
 
 def begun_manifest(config: ValidatorConfig) -> Manifest | None:
@@ -388,6 +403,12 @@ def _identity(config: ValidatorConfig, manifest: Manifest) -> Identity:
         text=manifest.text_digest(),
         init=_full_path(config.model.init),
     )
+
+
+def _folder_digest(model: str) -> str | msgspec.UnsetType:
+    """Return a digest of the weights in the folder `model`; UNSET if it is no folder."""
+    files = sorted(Path(model).expanduser().glob("*.safetensors")) if model else []
+    return base_digest(hashed(file).digest for file in files) if files else msgspec.UNSET
 
 
 def _full_path(model: str) -> str:

@@ -4,13 +4,16 @@ from collections.abc import Callable
 from typing import TypeVar
 
 from fedgpt2.config import Model, ValidatorConfig, path_of
+from fedgpt2.data.corpus import Corpus
 from fedgpt2.event_loop import Stop, Stopped, off_loop, until_stopped
+from fedgpt2.ledger.run_info import read_info
 from fedgpt2.model.state import FlatState
 from fedgpt2.observe.observer import Observer
 from fedgpt2.observe.text import announced
 from fedgpt2.pretrained.bases.fetching import check_consent
 from fedgpt2.pretrained.bases.origin import restore_base
 from fedgpt2.pretrained.folder import initial_weights, with_base
+from fedgpt2.pretrained.new_tokens import with_untrained_tokens
 
 __all__ = ["fetch_base", "fetch_initial_weights"]
 
@@ -22,18 +25,26 @@ async def fetch_initial_weights(model: Model, stop: Stop, observer: Observer) ->
     return await _fetch(initial_weights, model, stop, observer)
 
 
-async def fetch_base(config: ValidatorConfig, stop: Stop, observer: Observer) -> Model:
-    """Fetch the adapters' base, if any; return the model with its digest. Raises Stopped, UsageError or SetupError."""
+async def fetch_base(config: ValidatorConfig, corpus: Corpus, stop: Stop, observer: Observer) -> Model:
+    """Fetch the adapters' base, if any; return the model with its digest, and with the new tokens of `corpus`.
+
+    Raises Stopped, UsageError or SetupError.
+    """
     adapters = config.model.shape.lora
     if not adapters:
         return config.model
     check_consent(config.base)
+    run = path_of("--run.dir", config.run.dir)
 
-    def restored(model: Model, progress: Callable[[float], None]) -> Model:
-        restore_base(adapters.base, path_of("--run.dir", config.run.dir), (*config.base.allow, model.init), progress)
+    def fetched(model: Model, progress: Callable[[float], None]) -> Model:
+        if not adapters.base:
+            return with_untrained_tokens(with_base(model, progress), corpus)
+        begun = read_info(run)
+        former = begun.identity.init if begun else None
+        restore_base(adapters.base, run, (*config.base.allow, model.init, former or ""), progress)
         return model
 
-    return await _fetch(restored if adapters.base else with_base, config.model, stop, observer)
+    return await _fetch(fetched, config.model, stop, observer)
 
 
 async def _fetch(

@@ -1,5 +1,6 @@
 """The settings in config.json: how they are written, and which of them a resumed run keeps."""
 
+import os
 from collections.abc import Mapping
 from dataclasses import asdict, replace
 from pathlib import Path
@@ -18,6 +19,7 @@ from fedgpt2.ledger.run_info import RunInfo, read_info
 from fedgpt2.ranking.registry import describe_rule
 from fedgpt2.settings import Auto, part_of, plain
 from fedgpt2.storage.files import disk_errors
+from fedgpt2.storage.moved import moved_to
 from fedgpt2.types import ModelShape
 
 __all__ = [
@@ -91,6 +93,10 @@ def kept_settings(path: Path, found: RunInfo, given: Mapping[str, Any]) -> dict[
         changed.add("optimizer.warmup_exchanges")
     if given.get("codec.update", NO_UPDATES) != NO_UPDATES:
         changed.add("codec.state")  # updates need fp32
+    for key in ("data.source", "data.held_out"):
+        former = stored.get(key, "")
+        if os.path.isabs(former) and not os.path.exists(former):  # the manifest will tell whether it is the same
+            stored[key] = str(next(iter(moved_to(former, path)), former))
     return {key: value for key, value in stored.items() if key not in changed}
 
 
@@ -159,7 +165,7 @@ def resolve_for_run(config: ValidatorConfig) -> ValidatorConfig:
         found = read_info(path) if has_checkpoint(path) else None
     if found is None:
         return resolve(config)
-    _check_adapters(config, found.model)
+    _check_adapters(config, found.model, _stored(found, path).get("lora.embeddings"))
     if found.identity.init:  # the run has its own vocabulary, whatever its initial model has by now
         preset = found.identity.preset if config.model.init else config.model.preset
         own = replace(stored_model(found.settings, found.model), preset=preset, init=config.model.init)
@@ -178,13 +184,18 @@ def resolve_for_run(config: ValidatorConfig) -> ValidatorConfig:
     return replace(resolved, model=config.model)
 
 
-def _check_adapters(config: ValidatorConfig, begun: ModelShape) -> None:
-    """Raise UsageError if `--lora.rank` or `--lora.bits` contradict the model with which a run began."""
+def _check_adapters(config: ValidatorConfig, begun: ModelShape, embeddings: str | None) -> None:
+    """Raise UsageError if the `--lora` flags contradict the model or the `embeddings` with which a run began."""
     asked = config.lora
     own = begun.lora
-    if asked.rank and not (own and own.rank == asked.rank and own.bits == asked.bits):
+    if asked.rank and not (own and own.rank == asked.rank and (isinstance(asked.bits, Auto) or own.bits == asked.bits)):
         how = f"with --lora.rank {own.rank} --lora.bits {own.bits}" if own else "without adapters"
         raise UsageError(f"{config.run.dir} holds a run {how}: leave out the --lora flags, or name another --run.dir")
+    if own and embeddings and not isinstance(asked.embeddings, Auto) and asked.embeddings != embeddings:
+        raise UsageError(
+            f"{config.run.dir} holds a run with --lora.embeddings {embeddings}, which cannot change: leave the flag "
+            "out, or name another --run.dir; `fedgpt2 export` gives a merged model for programs that refuse its adapter"
+        )
 
 
 def stored_model(settings: Mapping[str, Any], shape: ModelShape) -> Model:
