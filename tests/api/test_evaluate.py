@@ -99,7 +99,7 @@ def test_the_advice_for_a_training_text_measures_its_held_out_part(model, source
     assert main([*flags, "--windows", "1"]) == 0
     assert "--only_held_out" in capsys.readouterr().err
     assert main([*flags, "--only_held_out", "--windows", str(10**12)]) == 0
-    assert 500 < json.loads(capsys.readouterr().out)["bytes"] < 2000
+    assert 1000 < json.loads(capsys.readouterr().out)["bytes"] < 3000  # both held-out pools
 
 
 def test_named_held_out_files_are_the_only_ones_measured(model, source):

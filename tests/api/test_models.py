@@ -67,8 +67,8 @@ def test_a_run_and_its_export_are_one_model(home):
 
 def test_evaluate_counts_an_added_token_once_and_takes_what_a_small_text_has(home):
     text = fedgpt2.config.DataSource(str(home / "stories.txt"), cache=str(home / "cache"))
-    found = fedgpt2.evaluate(home / "export", text, windows=100, seq_len=32, only_held_out=True)
-    assert found.tokens < 100 * found.seq_len == 3200
+    found = fedgpt2.evaluate(home / "export", text, windows=200, seq_len=32, only_held_out=True)
+    assert found.tokens < 200 * found.seq_len == 6400
     assert found.bytes / found.tokens > 7  # spelled out, its 9 bytes are 5 tokens
 
 

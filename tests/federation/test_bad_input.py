@@ -247,7 +247,8 @@ def test_a_run_directory_of(federation, run, case):
     flags, text = OTHERS[case]
     before = state(run), (run / "config.json").read_bytes()
     complaint = federation.validator([1], *flags).complaint(1)
-    assert complaint == f"fedgpt2 validator: {run} {text}; choose another --run.dir"
+    assert complaint.startswith(f"fedgpt2 validator: {run} {text}; choose another --run.dir")
+    assert (f"--model.init {run}" in complaint) == (case == "another data set")
     assert (state(run), (run / "config.json").read_bytes()) == before
 
 

@@ -11,6 +11,7 @@ from fedgpt2.api.models import open_any
 from fedgpt2.config import Data, Model, Run, SimulationConfig
 from fedgpt2.data.pages import read_manifest
 from fedgpt2.data.sources import corpus_for
+from fedgpt2.data.validation import validation_batch
 from fedgpt2.errors import RunDirectoryError
 from fedgpt2.ledger.ledger import Ledger
 from fedgpt2.observe.text import round_line
@@ -30,8 +31,8 @@ def test_they_are_the_bits_of_the_held_out_text_over_its_bytes(tmp_path, vocabul
     config, run = config_in(tmp_path, vocabulary), tmp_path / "run"
     result = simulate(config)
     tokenizer = open_any(run).tokenizer
-    key = bytes.fromhex((run / "evaluation.key").read_text())
-    targets = corpus_for(config.data, read_manifest(run), tokenizer).report(key, 4)[:, 1:].ravel().tolist()
+    corpus = corpus_for(config.data, read_manifest(run), tokenizer)
+    targets = validation_batch(corpus, 4).tokens[:, 1:].ravel().tolist()
     text = tokenizer.decode(targets).replace(b"<|endoftext|>", b"")
     bits = result.document()["final_bits_per_byte"]
     assert bits == pytest.approx(result.final_val_loss * len(targets) / math.log(2) / len(text))

@@ -318,6 +318,8 @@ TABLE: Sequence[Default] = (
     ),
     Default({"codec.gradient": "fp32"}, ALWAYS, "bf16 is only for the gradients of large models"),
     Default({"codec.state": "fp32"}, ALWAYS, "compressed updates, fine-tuning and local steps need exact weights"),
+    Default({"lora.bits": 16}, ALWAYS, "but an adapter in --model.init keeps its own"),
+    Default({"lora.embeddings": "template"}, ALWAYS, "but a model that is tuned for chat knows these tokens already"),
     # the checks and the ranking
     Default({"run.check_budget": CHECK_BUDGET}, ALWAYS, "checking must not take what the friends add"),
     Default({"ranking.rule": "contribution"}, PLACES_SET, "only the rule `contribution` has this setting"),

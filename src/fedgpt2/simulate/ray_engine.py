@@ -22,9 +22,10 @@ from fedgpt2.gradient import registry
 from fedgpt2.gradient.log_writer import sketched
 from fedgpt2.gradient.sketch import Sketcher
 from fedgpt2.gradient.strategy import Result, check_stop, for_batches
-from fedgpt2.model.hardware import first_line, prepare
+from fedgpt2.model.hardware import prepare
 from fedgpt2.model.network import Network, build_network
 from fedgpt2.model.state import FlatState
+from fedgpt2.registry import plugin_errors
 from fedgpt2.types import ModelShape
 from fedgpt2.ways.base import Way
 
@@ -91,10 +92,9 @@ class RayEngine:
         except ImportError:
             raise UsageError("--engine ray needs a library; install it with: pip install ray") from None
         if not ray.is_initialized():
-            try:
+            # Ray raises a bare Exception if its agent is late
+            with plugin_errors(lambda what: SetupError(f"--engine ray: Ray does not start ({what}); try `ray start`")):
                 ray.init(include_dashboard=False, log_to_driver=False, configure_logging=False)
-            except Exception as error:  # Ray raises this very class if its agent is late
-                raise SetupError(f"--engine ray: Ray does not start ({first_line(error)}); try `ray start`") from error
         self.takes_masks = registry.takes_masks(settings)
         self._ray: Any = ray
         kind: Any = ray.remote(num_cpus=threads)(_Worker)

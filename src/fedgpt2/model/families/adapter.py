@@ -38,6 +38,8 @@ class Adapter(Network):
             )
         for block in self.model.layers:
             block.__class__ = _routed(block.__class__)
+        if self.model.rotary_emb.rope_type == "longrope":
+            self.model.rotary_emb.register_forward_hook(_rope_by_document, with_kwargs=True)
         self.eval()
         self.bind(weights)
 
@@ -86,6 +88,27 @@ def _without_weights(shape: ModelShape) -> Any:  # noqa: ANN401  (a class of tra
             setattr(module, name, torch.empty_like(constant, device="cpu"))
     model.initialize_weights()  # fills the constants, as after `from_pretrained`; the parameters have no values
     return model
+
+
+def _rope_by_document(
+    module: Any,  # noqa: ANN401  (a class of transformers)
+    args: tuple[Tensor],
+    kwargs: dict[str, Tensor],
+    waves: tuple[Tensor, ...],
+) -> tuple[Tensor, ...]:
+    """Give short documents the short frequencies of LongRoPE; `waves`: the module's cosines and sines, [b, t, d].
+
+    transformers chooses them for a whole batch, so a gradient would depend on how its sequences are divided.
+    """
+    positions = kwargs["position_ids"]
+    limit = module.config.rope_parameters["original_max_position_embeddings"]
+    length = positions.shape[1]
+    if length <= limit:
+        return waves
+    starts = torch.arange(length, device=positions.device) - positions
+    is_long = positions.gather(1, (starts + limit).clamp(0, length - 1)) >= limit
+    short_waves = module.forward(*args, position_ids=positions.clamp(max=limit - 1))
+    return tuple(torch.where(is_long[..., None], *pair) for pair in zip(waves, short_waves, strict=True))
 
 
 @cache
