@@ -106,6 +106,7 @@ def pretraining(rows: Sequence[Row]) -> Row:
         "copying": spread([row["copy_loss"] for row in loop.runs], ".2f"),
         "table": _table(lines),
         "plan_error": max(errors),
+        "usual": matching(rows, group="churn", usual_weights=True)[0],
     }
 
 
@@ -132,7 +133,6 @@ def learning(rows: Sequence[Row]) -> Row:
         "none": matching(real, run="short", group="none"),
         "an equal one, on links fifty times as fast": matching(real, run="short", link=50),
         "an equal one, on home links": matching(real, run="short", group="one equal friend", link=1),
-        "the same in `fedgpt2 simulate`": matching(rows, run="short", simulated=True),
     }
     chat = {row["group"]: matching(real, run="chat", group=row["group"]) for row in matching(real, run="chat")}
 
@@ -151,7 +151,19 @@ def learning(rows: Sequence[Row]) -> Row:
         "ordinary": _table([name, *alone.cells(runs), throughput(runs)] for name, runs in ordinary.items() if runs),
         "short": at_equal_tokens(short),
         "chat": at_equal_tokens(chat),
+        "agreement": _table(_beside_real(row, real) for row in matching(rows, simulated=True)),
     }
+
+
+def _beside_real(simulated: Row, rows: Sequence[Row]) -> list[str]:
+    """Return the columns that compare a run of `simulate` with the same one of the real programs."""
+    (real,) = matching(rows, **{key: simulated[key] for key in ("run", "group", "link", "seed")})
+    return [
+        f"{real['run']}, with {real['group']}",
+        f"{real['link']:g}",
+        f"{real['loss']:.3f} after {real['seconds']:,} s",
+        f"{simulated['loss']:.3f} after {simulated['seconds']:,} s",
+    ]
 
 
 def _planned(group: Group) -> float:

@@ -43,8 +43,8 @@ __all__ = [
     "streaming_factor",
 ]
 
-_DRIFT = 12.0  # c
-_TUNING_DRIFT = 4.0  # c for a pretrained model, whose copies stay closer to each other
+_DRIFT = 13.0  # c
+_TUNING_DRIFT = 6.0  # c for a pretrained model, whose copies stay closer to each other
 _LAG_POWER = 0.7
 _PASSES = 16  # of an iteration that converges quickly
 _ANSWER_BITS = {1: 1.3, 2: 1.02, 4: 1.0}  # -> factor of the further tokens
