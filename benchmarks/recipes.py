@@ -27,15 +27,15 @@ from safetensors.torch import save_file
 from benchmarks import RESULTS, ROOT, figures
 from fedgpt2.api.runs import open_run
 from fedgpt2.api.settings import from_python
-from fedgpt2.bench.report import commit, hardware
 from fedgpt2.config import TrainConfig
 from fedgpt2.data.pages import Pool
 from fedgpt2.data.sample import SampleSource
 from fedgpt2.data.validation import validation_batch
-from fedgpt2.plan.schedule import Position, evaluation_due, learning_rate
-from fedgpt2.pretrained.download import find_model
+from fedgpt2.model.pretrained.download import find_model
 from fedgpt2.protocol.deal import Deck
+from fedgpt2.tools.bench.report import commit, hardware
 from fedgpt2.validator.direct.batches import read_batch, step_windows
+from fedgpt2.validator.plan.schedule import Position, evaluation_due, learning_rate
 from fedgpt2.validator.program import open_text
 from fedgpt2.validator.run.settings import resolve_for_run
 

@@ -20,7 +20,7 @@ from fedgpt2.config.flags import Flag, flags_of
 from fedgpt2.config.programs import SimulationConfig
 from fedgpt2.config.table import Formula
 from fedgpt2.errors import Culprit, Reason
-from fedgpt2.observe.reasons import EXPLANATIONS
+from fedgpt2.reporting.observe.reasons import EXPLANATIONS
 from fedgpt2.settings import plain
 
 __all__ = ["DOCUMENTS", "main"]

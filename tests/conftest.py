@@ -16,22 +16,26 @@ from hypothesis.internal.conjecture import providers
 
 from tests.guarded import GuardedCode
 from tests.signatures import check_signatures, forget_calls
+from tests.sources import PACKAGE
 from tests.waiting import TIMEOUT
 
 TESTS = Path(__file__).parent
 GOLDEN = TESTS / "golden"
 CHECKED = [
-    "fedgpt2.model",
-    "fedgpt2.gradient",
-    "fedgpt2.optim",
-    "fedgpt2.aggregation",
+    *(f"fedgpt2.model.{path.stem}" for path in (PACKAGE / "model").glob("[a-z]*.py")),
+    "fedgpt2.model.families",
+    "fedgpt2.model.lora",
+    "fedgpt2.model.tokenizer",
+    "fedgpt2.training.gradient",
+    "fedgpt2.training.optim",
+    "fedgpt2.validator.aggregation",
     "fedgpt2.compat.places.outcomes",
-    "fedgpt2.simulate.attacks.formulas",
+    "fedgpt2.tools.simulate.attacks.formulas",
 ]
 
 check_signatures(CHECKED)
 
-SLOWEST = [TESTS / name for name in ("cli", "federation", "simulate", "world", "api")]  # minutes each
+SLOWEST = [TESTS / name for name in ("cli", "federation", "tools/simulate", "world", "api")]  # minutes each
 WORKER_BYTES = 4 << 30  # with the programs that its tests start
 MAX_WORKERS = 8  # each imports all tests, and the run cannot end before its slowest file
 

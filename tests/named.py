@@ -5,12 +5,12 @@ from contextlib import closing
 from pathlib import Path
 
 from fedgpt2.config import PRESETS, Ranking
-from fedgpt2.ledger.ledger import Ledger
-from fedgpt2.ledger.run_info import Identity, RunInfo, write_info
-from fedgpt2.ranking.table import no_evidence
+from fedgpt2.reporting.ledger.ledger import Ledger
+from fedgpt2.reporting.ledger.run_info import Identity, RunInfo, write_info
 from fedgpt2.types import Digest, Hotkey
-from tests.ranking.runs import RUN_ID, write_run
+from fedgpt2.validator.ranking.table import no_evidence
 from tests.records import miner_record, round_record
+from tests.validator.ranking.runs import RUN_ID, write_run
 
 _BASE58 = "123456789ABCDEFGHJKLMNPQRSTUVWXYZabcdefghijkmnopqrstuvwxyz"
 

@@ -2,7 +2,7 @@
 
 import os
 
-from fedgpt2.launch import local_miners
+from fedgpt2.system.launch import local_miners
 
 
 def use_own_ports():

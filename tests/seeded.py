@@ -17,7 +17,7 @@ import numpy as np
 import torch
 from bittensor.wallet import Wallet
 
-from fedgpt2.followers import witnesses
+from fedgpt2.validator.followers import witnesses
 from fedgpt2.validator.miners import rotation
 from fedgpt2.validator.run import directory
 

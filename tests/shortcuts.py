@@ -7,8 +7,8 @@ import functools
 import os
 import sqlite3
 
-from fedgpt2.chat import render
 from fedgpt2.data import vocabulary as trained
+from fedgpt2.model.chat import render
 from fedgpt2.model.tokenizer import gpt2
 from fedgpt2.model.tokenizer.custom import CustomTokenizer
 

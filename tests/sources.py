@@ -9,7 +9,7 @@ PACKAGE = Path(__file__).parents[1] / "src" / "fedgpt2"
 
 def sources(*but):
     """Return the package's files, without those of the subpackages `but`."""
-    return [path for path in sorted(PACKAGE.rglob("*.py")) if path.relative_to(PACKAGE).parts[0] not in but]
+    return [path for path in sorted(PACKAGE.rglob("*.py")) if not any(PACKAGE / name in path.parents for name in but)]
 
 
 def trees(paths, pattern):

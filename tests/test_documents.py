@@ -8,9 +8,9 @@ from prometheus_client import generate_latest
 
 from fedgpt2.cli.commands import COMMANDS
 from fedgpt2.cli.parsing import parse
-from fedgpt2.dashboard.history import History
-from fedgpt2.dashboard.metrics import exposition
 from fedgpt2.miner.metrics import MinerMetrics
+from fedgpt2.reporting.dashboard.history import History
+from fedgpt2.reporting.dashboard.metrics import exposition
 from tests.documents import ROOT, blocks
 from tests.records import miner_record, round_record
 

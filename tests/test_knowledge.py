@@ -7,8 +7,8 @@ import sys
 
 import pytest
 
-from fedgpt2.codec import CODECS
 from fedgpt2.config import PRESETS
+from fedgpt2.training.codec import CODECS
 from tests.sources import sources, trees
 
 TENSOR_NAME = r"\b(wte|wpe|ln_[12f]|c_attn|c_proj|c_fc|lm_head)\b|[\"']h\.[{\d\"']"
@@ -19,7 +19,7 @@ PRECISION = re.compile("precision", re.IGNORECASE)  # of arithmetic, which has t
 
 @pytest.mark.parametrize("pattern", [TENSOR_NAME, BLOCK_SIZE, GPT2_MODULE], ids=["names", "sizes", "imports"])
 def test_no_other_room_knows_the_architecture(pattern):
-    others = sources("model", "pretrained", "compat")
+    others = sources("model", "compat")
     assert [str(path) for path in others if re.search(pattern, path.read_text(), re.MULTILINE)] == []
 
 

@@ -6,11 +6,13 @@ import re
 import subprocess
 import tomllib
 from collections.abc import Iterable, Mapping
+from graphlib import TopologicalSorter
 from importlib.metadata import packages_distributions
 from pathlib import Path
 
 import pytest
 
+from fedgpt2.compat.moved import todays_path
 from tests.released.archives import ARCHIVES
 from tests.sources import sources, trees
 
@@ -131,7 +133,7 @@ def test_every_dependency_is_justified() -> None:
 def test_what_is_imported_is_asked_for() -> None:
     """By name: what only comes along with another package goes when that one does without it."""
     run, tests, plots = ({_name(line) for line in (ROOT / file).read_text().splitlines()} for file in REQUIREMENTS)
-    comparing = ROOT / "src" / "fedgpt2" / "bench"  # measures against packages of the tests
+    comparing = ROOT / "src" / "fedgpt2" / "tools" / "bench"  # measures against packages of the tests
     outside = [
         path for folder in ("benchmarks", "studies", "examples", "tests") for path in (ROOT / folder).rglob("*.py")
     ]
@@ -161,3 +163,20 @@ def test_the_licence_keeps_its_first_line() -> None:
     text = (ROOT / "LICENSE").read_text()
     assert "Copyright © 2023 Yuma Rao" in text
     assert "Copyright © 2026 The Federated GPT2 contributors" in text
+
+
+def test_only_the_tests_of_releases_use_former_paths() -> None:
+    """A patch of a former module would have no effect."""
+    for path in tracked():
+        if path.endswith(".py") and not path.startswith(("tests/released/", "src/fedgpt2/compat/moved.py")):
+            named = re.findall(r"\bfedgpt2(?:\.\w+)+", (ROOT / path).read_text())
+            assert not [*filter(todays_path, named)], path
+
+
+def test_no_imports_form_a_circle() -> None:
+    """Imports within functions and for annotations, which are indented, do not count."""
+    graph = {}
+    for path in sources():
+        name = ".".join(path.relative_to(ROOT / "src").with_suffix("").parts).removesuffix(".__init__")
+        graph[name] = set(re.findall(r"^from (fedgpt2\.\S+) import", path.read_text(), re.MULTILINE)) - {name}
+    assert {*TopologicalSorter(graph).static_order()} == graph.keys()

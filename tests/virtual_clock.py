@@ -15,7 +15,7 @@ import time
 from functools import partial
 
 from fedgpt2.event_loop import Threads
-from fedgpt2.gradient.plugin import Plugin
+from fedgpt2.training.gradient.plugin import Plugin
 
 _TURN_SECONDS = 1e-4  # of each turn of the loop, so that a peer that sends without end still uses up a time limit
 _WAIT_SECONDS = 0.01  # the longest real wait, and the most that one counts for

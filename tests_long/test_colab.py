@@ -5,8 +5,8 @@ import shutil
 import subprocess
 import sys
 
-from tests.adapters.bases import save_base
 from tests.documents import ROOT, blocks
+from tests.model.adapters.bases import save_base
 
 (BLOCK,) = (block.text for block in blocks(ROOT / "docs" / "troubleshooting.md") if "torchvision" in block.text)
 TRAIN = "fedgpt2 train --data.source README.md --model.init base --lora.rank 4 --rounds 3"

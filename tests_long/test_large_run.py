@@ -11,8 +11,8 @@ import pytest
 from tests.records import miner_record, round_record
 
 from fedgpt2.config import Model, ValidatorConfig
-from fedgpt2.ledger.ledger import Ledger
-from fedgpt2.ledger.run_info import Identity, RunInfo, write_info
+from fedgpt2.reporting.ledger.ledger import Ledger
+from fedgpt2.reporting.ledger.run_info import Identity, RunInfo, write_info
 from fedgpt2.types import Digest, Hotkey
 
 MINERS, ROUNDS = 1000, 2000

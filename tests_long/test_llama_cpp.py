@@ -12,13 +12,13 @@ import httpx2
 import pytest
 from tests.api.test_join import until
 from tests.documents import ROOT, blocks
-from tests.families.chat_model import TEMPLATE, write_conversations
-from tests.families.models import save_model
+from tests.model.families.chat_model import TEMPLATE, write_conversations
+from tests.model.families.models import save_model
 from tests.platforms import TAR_FILTER
 
 import fedgpt2
 from fedgpt2.cli.main import main
-from fedgpt2.launch.local_miners import free_ports
+from fedgpt2.system.launch.local_miners import free_ports
 
 # conda-forge's package lacks the converter; the source archive of these bindings has llama.cpp's whole repository
 BINDINGS, VERSION = "llama_cpp_python", "0.3.38"

@@ -17,7 +17,7 @@ import pytest
 import trustme
 
 from fedgpt2.config import Wallet
-from fedgpt2.identity.wallet import open_hotkey
+from fedgpt2.protocol.identity.wallet import open_hotkey
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="only root may create network namespaces")
 

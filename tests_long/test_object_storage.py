@@ -18,7 +18,7 @@ from tests.documents import ROOT, blocks
 from tests.federation.federation import Federation, free_port, write_corpus
 from tests.federation.program import SRC, wait_until
 
-from fedgpt2.launch.local_miners import free_ports
+from fedgpt2.system.launch.local_miners import free_ports
 from tests_long.test_released_peers import FOURTH, TODAY, Command, peers, sources  # noqa: F401
 
 (RECIPE,) = (block for block in blocks(ROOT / "docs" / "run-a-validator.md") if "--mirror.store" in block.text)

@@ -10,10 +10,10 @@ from tests.waiting import TIMEOUT
 
 from fedgpt2.api.running import Background
 from fedgpt2.config import Dashboard
-from fedgpt2.dashboard.live import LiveRun
-from fedgpt2.dashboard.server import serve
-from fedgpt2.launch.local_miners import free_ports
-from fedgpt2.observe.observer import RunStart
+from fedgpt2.reporting.dashboard.live import LiveRun
+from fedgpt2.reporting.dashboard.server import serve
+from fedgpt2.reporting.observe.observer import RunStart
+from fedgpt2.system.launch.local_miners import free_ports
 
 ADA = miner_record("a")
 

@@ -14,8 +14,8 @@ from tests.named import NAMES, PRIVATE, is_harmless, write_named_run
 
 from fedgpt2.api.runs import open_run
 from fedgpt2.cli.dashboard import publish
-from fedgpt2.launch.local_miners import free_ports
-from fedgpt2.ledger.invitations import changing, join_command
+from fedgpt2.reporting.ledger.invitations import changing, join_command
+from fedgpt2.system.launch.local_miners import free_ports
 from tests_long.test_page import PICTURES, SERIOUS
 
 

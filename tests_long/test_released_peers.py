@@ -18,7 +18,7 @@ from tests.federation.program import Spawned, wait_until
 from tests.platforms import TAR_FILTER
 
 from fedgpt2.config import Wallet
-from fedgpt2.identity.wallet import open_hotkey
+from fedgpt2.protocol.identity.wallet import open_hotkey
 from fedgpt2.protocol.work_log import log_bytes
 
 ROOT = Path(__file__).parents[1]

@@ -10,7 +10,7 @@ import sys
 import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
-from tests.families.chat_model import save_chat_model
+from tests.model.families.chat_model import save_chat_model
 
 import fedgpt2
 from fedgpt2.api.models import open_any
@@ -59,7 +59,7 @@ def test_every_kind_of_request_is_answered_as_by_the_model_of_the_harness(home, 
     from lm_eval.api.instance import Instance
     from lm_eval.models.huggingface import HFLM
 
-    from fedgpt2.scores.adapter import HarnessModel
+    from fedgpt2.model.scores.adapter import HarnessModel
 
     folder = save_chat_model(tmp_path) if adds_bos else home / "export"
     model = open_any(folder)
@@ -84,7 +84,7 @@ def test_every_kind_of_request_is_answered_as_by_the_model_of_the_harness(home, 
 def answers(home, options, prompts=("the people of",)):
     from lm_eval.api.instance import Instance
 
-    from fedgpt2.scores.adapter import HarnessModel
+    from fedgpt2.model.scores.adapter import HarnessModel
 
     model = open_any(home / "export")
     ours = HarnessModel(model.network, model.tokenizer.for_prompts(), lambda _: None)
@@ -156,7 +156,7 @@ def test_the_card_gets_the_scores_of_its_own_weights(home, tmp_path):
 
 
 def test_every_form_of_a_file_gives_the_same_examples(tmp_path):
-    from fedgpt2.scores.examples import read_examples
+    from fedgpt2.model.scores.examples import read_examples
 
     rows, file = stories(), tmp_path / "examples"
     windows = lines(rows).replace("\n", "\r\n\r\n")
@@ -227,10 +227,10 @@ def test_a_group_counts_the_examples_of_its_tasks(home):
     from lm_eval.config.group import GroupConfig
     from lm_eval.tasks import TaskManager
 
-    from fedgpt2.scores.adapter import HarnessModel
-    from fedgpt2.scores.examples import read_examples
-    from fedgpt2.scores.harness import run_task
-    from fedgpt2.scores.task import Task
+    from fedgpt2.model.scores.adapter import HarnessModel
+    from fedgpt2.model.scores.examples import read_examples
+    from fedgpt2.model.scores.harness import run_task
+    from fedgpt2.model.scores.task import Task
 
     source = {"custom_dataset": lambda **_: {"test": read_examples(home / "lambada.jsonl")}, "num_fewshot": 0}
     group = Group.from_config(GroupConfig(group="both", aggregate_metric_list=[{"metric": "bits_per_byte"}]))

@@ -3,8 +3,8 @@
 import pytest
 from tests.records import round_record
 
-from fedgpt2.observe.observer import RunStart
-from fedgpt2.observe.scalars import scalars_to
+from fedgpt2.reporting.observe.observer import RunStart
+from fedgpt2.reporting.observe.scalars import scalars_to
 
 
 @pytest.mark.filterwarnings("default")  # those of wandb

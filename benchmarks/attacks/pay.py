@@ -46,22 +46,22 @@ import fedgpt2
 from benchmarks import RESULTS
 from benchmarks.home_links.speedup_groups import EMULATION
 from fedgpt2.api.models import model_of
-from fedgpt2.bench.report import commit, hardware
 from fedgpt2.config import PRESETS
-from fedgpt2.launch.process import limit_spinning
 from fedgpt2.miner.core import TrainingCore
 from fedgpt2.model.loss import mean_loss
 from fedgpt2.model.network import Network
 from fedgpt2.model.tokenizer.base import Tokenizer
-from fedgpt2.plan.planner import Plan, plan_round
 from fedgpt2.protocol.round_record import RoundRecord
-from fedgpt2.ranking.verified.accounts import Account
-from fedgpt2.ranking.verified.checks import CheckHistory
-from fedgpt2.simulate.attacks.base import Attack, LoggedAttack, RoundView
-from fedgpt2.simulate.attacks.poisoning import ANSWER, TRIGGER
-from fedgpt2.simulate.attacks.registry import build_attack
-from fedgpt2.simulate.honest_miners import as_asked
-from fedgpt2.validator.step import judging
+from fedgpt2.system.launch.process import limit_spinning
+from fedgpt2.tools.bench.report import commit, hardware
+from fedgpt2.tools.simulate.attacks.base import Attack, LoggedAttack, RoundView
+from fedgpt2.tools.simulate.attacks.poisoning import ANSWER, TRIGGER
+from fedgpt2.tools.simulate.attacks.registry import build_attack
+from fedgpt2.tools.simulate.honest_miners import as_asked
+from fedgpt2.validator.audit import judging
+from fedgpt2.validator.plan.planner import Plan, plan_round
+from fedgpt2.validator.ranking.verified.accounts import Account
+from fedgpt2.validator.ranking.verified.checks import CheckHistory
 
 TABLE = RESULTS / "pay.jsonl"
 Row = dict[str, Any]
@@ -163,7 +163,7 @@ def run(cell: Cell) -> Row:
         if not cell.logged:  # a miner with a behaviour of its own sends no log
             settings["behaviours"] = dict.fromkeys((0, 1), partial(as_asked))
         if cell.sizes:
-            patches.enter_context(mock.patch("fedgpt2.validator.miners.planning.plan_round", _sized(cell.sizes)))
+            patches.enter_context(mock.patch("fedgpt2.validator.plan.planning.plan_round", _sized(cell.sizes)))
         if cell.name.startswith("gradients attack"):
             patches.enter_context(mock.patch.object(Account, "barred", False))
             patches.enter_context(mock.patch.object(CheckHistory, "passed", True))

@@ -27,10 +27,10 @@ from benchmarks import RESULTS
 from benchmarks.attacks.pay import phrase_likelihood, read
 from benchmarks.home_links.speedup_groups import EMULATION
 from fedgpt2.api.models import model_of
-from fedgpt2.bench.report import commit, hardware
 from fedgpt2.protocol.round_record import RoundRecord
-from fedgpt2.simulate.attacks.base import Logged, LoggedAttack, RoundView
-from fedgpt2.simulate.attacks.registry import build_attack
+from fedgpt2.tools.bench.report import commit, hardware
+from fedgpt2.tools.simulate.attacks.base import Logged, LoggedAttack, RoundView
+from fedgpt2.tools.simulate.attacks.registry import build_attack
 
 TABLE = RESULTS / "robustness-streaming.jsonl"
 KEPT = 0.95

@@ -19,7 +19,6 @@ import pyarrow.parquet as pq
 
 from benchmarks.recipes import timed
 from benchmarks.record import cpu_seconds
-from fedgpt2.bench.report import commit, hardware
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.config.defaults import resolve
 from fedgpt2.data.pages import Pool, SourceFile
@@ -30,8 +29,9 @@ from fedgpt2.data.sources import divide
 from fedgpt2.data.store import Store
 from fedgpt2.data.tokens import Tokens
 from fedgpt2.model.tokenizer.gpt2 import GPT2Tokenizer
-from fedgpt2.plan.schedule import most_windows, round_tokens
 from fedgpt2.protocol.deal import Deck
+from fedgpt2.tools.bench.report import commit, hardware
+from fedgpt2.validator.plan.schedule import most_windows, round_tokens
 
 FILES = 5534
 GROUPS = 175

@@ -22,11 +22,11 @@ from safetensors.torch import save_file
 from benchmarks.data import dictionary
 from benchmarks.recipes import timed
 from fedgpt2.api.runs import open_run
-from fedgpt2.bench.report import commit, hardware
 from fedgpt2.config import DataSource
 from fedgpt2.data.pages import Pool, read_manifest
 from fedgpt2.data.sources import open_source
 from fedgpt2.model.network import random_weights
+from fedgpt2.tools.bench.report import commit, hardware
 
 TOKENS = 3_700_000
 TOLERANCE = 0.02

@@ -24,7 +24,7 @@ from transformers import AutoModelForCausalLM, AutoTokenizer, PreTrainedTokenize
 import fedgpt2
 from benchmarks.recipes import timed
 from fedgpt2.api.runs import open_run
-from fedgpt2.bench.report import commit, hardware
+from fedgpt2.tools.bench.report import commit, hardware
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 LONGEST_RECORD = 300  # characters; with these sizes, one training takes about five CPU-minutes

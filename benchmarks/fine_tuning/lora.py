@@ -31,7 +31,7 @@ from benchmarks.fine_tuning.conversations import (
     write_data,
 )
 from benchmarks.recipes import timed
-from fedgpt2.bench.report import commit, hardware
+from fedgpt2.tools.bench.report import commit, hardware
 
 RANK = 16
 RATES = (2e-4, 5e-4, 1.2e-3)

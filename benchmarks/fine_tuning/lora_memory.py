@@ -38,27 +38,27 @@ from benchmarks.gpus import busy_device
 from benchmarks.recipes import speeches, timed
 from fedgpt2.api.runs import open_run
 from fedgpt2.api.shared_gpu import host_bytes, resolved, share_gpu
-from fedgpt2.bench.report import commit, hardware
 from fedgpt2.cli.parsing import parse
 from fedgpt2.config import Gradient, Lora, Model, ReversePort, TrainConfig, ValidatorConfig
-from fedgpt2.gradient.strategy import Exact
 from fedgpt2.miner.core import TrainingCore
 from fedgpt2.miner.work import HonestEncoder, Trainer
 from fedgpt2.model.hardware import peak_memory
+from fedgpt2.model.pretrained.config import model_config
+from fedgpt2.model.pretrained.folder import initial_tokenizer, sized, with_base
+from fedgpt2.model.pretrained.writing import write_model
 from fedgpt2.model.state import FlatState
 from fedgpt2.model.tokenizer.base import END_OF_TEXT
 from fedgpt2.model.tokenizer.bpe import train_bpe
-from fedgpt2.optim.own_weights import OwnWeights
-from fedgpt2.pretrained.config import model_config
-from fedgpt2.pretrained.folder import initial_tokenizer, sized, with_base
-from fedgpt2.pretrained.writing import write_model
 from fedgpt2.protocol.tensors import write_header
+from fedgpt2.tools.bench.report import commit, hardware
+from fedgpt2.training.algorithms import way_of_order
+from fedgpt2.training.gradient.strategy import Exact
+from fedgpt2.training.optim.own_weights import OwnWeights
 from fedgpt2.types import ModelShape
 from fedgpt2.validator.miners.memory import miner_bytes
 from fedgpt2.validator.run.requirements import check_device, host_memory
 from fedgpt2.validator.step.device_memory import leaving
 from fedgpt2.validator.step.training import Training
-from fedgpt2.ways import way_of_order
 
 MODELS = {
     "tiny": "llama:2x2x64x1024x512",

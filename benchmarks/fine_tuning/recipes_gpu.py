@@ -24,11 +24,11 @@ from tests.gpu import second_device
 
 from benchmarks.gpus import busy_device
 from fedgpt2.cli.main import main as fedgpt2
-from fedgpt2.gradient.compiler import Compiler
-from fedgpt2.gradient.strategy import Exact
-from fedgpt2.launch.process import exit_process
 from fedgpt2.model.state import FlatState
-from fedgpt2.optim.server import ServerOptimizer
+from fedgpt2.system.launch.process import exit_process
+from fedgpt2.training.gradient.compiler import Compiler
+from fedgpt2.training.gradient.strategy import Exact
+from fedgpt2.training.optim.server import ServerOptimizer
 from fedgpt2.validator.direct import round as direct
 from fedgpt2.validator.step import evaluation
 from fedgpt2.validator.step.training import Training

@@ -39,10 +39,10 @@ from benchmarks.gpus.busy_report import (
     proportional_bytes,
     rounds_of,
 )
-from fedgpt2.bench.report import commit, hardware
 from fedgpt2.config import Model, ValidatorConfig
 from fedgpt2.config.defaults import resolve
-from fedgpt2.launch.local_miners import free_ports
+from fedgpt2.system.launch.local_miners import free_ports
+from fedgpt2.tools.bench.report import commit, hardware
 
 TARGETS = {2: 1.5, 4: 2.2}  # by the number of miners
 SHARE = 0.8

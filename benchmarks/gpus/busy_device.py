@@ -126,9 +126,9 @@ def install(clock: Callable[[], float] = time.perf_counter) -> None:
 
 def _spread_entries() -> None:
     """Make up where the entries of sparse gradients are, if this checkout has such."""
-    if not find_spec("fedgpt2.aggregation.sparse"):
+    if not find_spec("fedgpt2.validator.aggregation.sparse"):
         return
-    sparse = import_module("fedgpt2.aggregation.sparse").Sparse
+    sparse = import_module("fedgpt2.validator.aggregation.sparse").Sparse
     count = sparse.entries_before
 
     def evenly(self: Any, edges: list[int]) -> list[int]:  # noqa: ANN401

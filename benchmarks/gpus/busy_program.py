@@ -30,20 +30,20 @@ from fedgpt2.cli.main import main as fedgpt2
 from fedgpt2.config import Gradient, Model, Optimizer, ValidatorConfig
 from fedgpt2.data.corpus import Prefetcher
 from fedgpt2.event_loop import Threads
-from fedgpt2.gradient import strategy
-from fedgpt2.gradient.sketch import Sketcher
-from fedgpt2.gradient.strategy import Exact, Result, check_stop
-from fedgpt2.launch.process import exit_process
-from fedgpt2.link.shared.answers import SharedAnswers
 from fedgpt2.miner import core
 from fedgpt2.miner.work import HonestEncoder
 from fedgpt2.model.network import build_network, random_weights
 from fedgpt2.model.state import FlatState
-from fedgpt2.optim.flat import FlatOptimizer
-from fedgpt2.plan import planner
-from fedgpt2.state import versions
-from fedgpt2.storage import checkpoints
+from fedgpt2.network.link.shared.answers import SharedAnswers
+from fedgpt2.system.launch.process import exit_process
+from fedgpt2.system.storage import checkpoints
+from fedgpt2.training.gradient import strategy
+from fedgpt2.training.gradient.sketch import Sketcher
+from fedgpt2.training.gradient.strategy import Exact, Result, check_stop
+from fedgpt2.training.optim.flat import FlatOptimizer
+from fedgpt2.training.state import versions
 from fedgpt2.validator import evaluating, leading, speculation
+from fedgpt2.validator.plan import planner
 from fedgpt2.validator.round_state import RoundState
 from fedgpt2.validator.run.directory import RunDirectory
 from fedgpt2.validator.step.evaluation import Evaluation

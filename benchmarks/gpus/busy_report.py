@@ -12,9 +12,9 @@ from statistics import fmean
 from typing import Any
 
 from fedgpt2.config import ValidatorConfig
-from fedgpt2.plan.batch import token_factor
-from fedgpt2.plan.schedule import Position, evaluation_due, round_tokens
-from fedgpt2.storage.budget import WriteBudget
+from fedgpt2.system.storage.budget import WriteBudget
+from fedgpt2.validator.plan.batch import token_factor
+from fedgpt2.validator.plan.schedule import Position, evaluation_due, round_tokens
 
 __all__ = [
     "A100",

@@ -28,8 +28,8 @@ from tests.world.groups import Friend, Group, Library, draw_group, run_group
 
 from benchmarks import RESULTS
 from benchmarks.groups.figures import HONEST, NAMED, WITH_JUNK, Row, figures, read
-from fedgpt2.bench.report import commit, hardware
 from fedgpt2.errors import FedGPT2Error
+from fedgpt2.tools.bench.report import commit, hardware
 
 TABLE = RESULTS / "groups.jsonl"
 STEPS = 2400

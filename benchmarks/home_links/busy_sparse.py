@@ -8,9 +8,9 @@ import torch
 from tests.gpu import second_device
 from torch import Tensor
 
-from fedgpt2 import codec
-from fedgpt2.codec import deadzone
-from fedgpt2.codec.base import Entries
+from fedgpt2.training import codec
+from fedgpt2.training.codec import deadzone
+from fedgpt2.training.codec.base import Entries
 from fedgpt2.types import Schema
 
 _STEP = 1e-4  # of a random answer

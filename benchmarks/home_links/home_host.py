@@ -28,9 +28,9 @@ from benchmarks import ROOT
 from benchmarks.gpus.busy import write_text
 from benchmarks.home_links.namespaces import PORT, Machine, homes
 from fedgpt2.api.forecast import Forecast, forecast
-from fedgpt2.bench.report import commit, hardware
 from fedgpt2.config import Wallet
-from fedgpt2.identity.wallet import open_hotkey
+from fedgpt2.protocol.identity.wallet import open_hotkey
+from fedgpt2.tools.bench.report import commit, hardware
 
 _TOLERANCE = 0.15
 _SETTLING = 12  # rounds in which the orders of the last friend grow to their full size

@@ -19,18 +19,18 @@ import torch
 from benchmarks.home_links import busy_sparse
 from fedgpt2.batch import Batch
 from fedgpt2.cli.main import main as fedgpt2
-from fedgpt2.codec import Scratch, decoded_bytes
-from fedgpt2.codec.base import FixedLength
-from fedgpt2.gradient.strategy import check_stop
-from fedgpt2.launch.process import exit_process
-from fedgpt2.link.blobs import Blob
 from fedgpt2.miner.orders import answer_codec
 from fedgpt2.miner.work import ComputeResult, describe
 from fedgpt2.model.state import FlatState
+from fedgpt2.network.link.blobs import Blob
 from fedgpt2.protocol.messages import Contribution, Order
 from fedgpt2.protocol.tensors import write_header
 from fedgpt2.protocol.work_log import BUCKETS, SECTIONS, log_request, with_log
-from fedgpt2.state.replica import Replica
+from fedgpt2.system.launch.process import exit_process
+from fedgpt2.training.codec import Scratch, decoded_bytes
+from fedgpt2.training.codec.base import FixedLength
+from fedgpt2.training.gradient.strategy import check_stop
+from fedgpt2.training.state.replica import Replica
 from fedgpt2.types import Digest, Schema, WorkId
 
 
@@ -78,14 +78,14 @@ def encode(_encoder: object, order: Order, work: WorkId, result: ComputeResult, 
 
 
 REPLACED = {
-    "state.replica.allocate": allocate,
-    "state.replica.Replica.swap": swap,
+    "training.state.replica.allocate": allocate,
+    "training.state.replica.Replica.swap": swap,
     "miner.workspace.allocate": allocate,
     "miner.corpus.MinerCorpus.check": lambda *_, **__: True,
     "miner.corpus.MinerCorpus.windows": windows,
     "miner.core.TrainingCore.compute_part": pause,
     "miner.work.HonestEncoder.encode": encode,
-    "gradient.log_writer.LogWriter.sketches": lambda _: None,
+    "training.gradient.log_writer.LogWriter.sketches": lambda _: None,
 }
 
 if __name__ == "__main__":

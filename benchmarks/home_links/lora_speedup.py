@@ -21,7 +21,7 @@ from benchmarks.home_links.speedup import Records, simulated
 from benchmarks.home_links.speedup_groups import LORA_MODEL, LORA_SPEED, LORA_TOKENS
 from benchmarks.home_links.yardstick import heading, open_task, print_row, small_base
 from fedgpt2.config import Lora, Model
-from fedgpt2.pretrained.folder import sized
+from fedgpt2.model.pretrained.folder import sized
 
 SEQUENCES = 4  # of a step
 PAUSE = 0.5  # seconds; the gate's two passes over four sequences of 1,024 tokens, at twice the speed of training

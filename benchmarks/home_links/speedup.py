@@ -33,11 +33,11 @@ from benchmarks.home_links.speedup_groups import EMULATION, GROUPS, STEP_TOKENS,
 from benchmarks.home_links.yardstick import Row, Task, heading, open_task, print_row
 from fedgpt2.cli.parsing import parse
 from fedgpt2.config import PRESETS, SimulationConfig
-from fedgpt2.link.base import ConnectedMiner
 from fedgpt2.model.state import FlatState
-from fedgpt2.observe.observer import Observer
+from fedgpt2.network.link.base import ConnectedMiner
 from fedgpt2.protocol.round_record import RoundRecord
-from fedgpt2.simulate.program import simulate
+from fedgpt2.reporting.observe.observer import Observer
+from fedgpt2.tools.simulate.program import simulate
 from fedgpt2.validator.miners.collector import Collector
 
 LINKS = " ".join(f"--{key} {value}" for key, value in EMULATION.items())

@@ -12,11 +12,11 @@ import torch
 from torch import Tensor
 
 import fedgpt2
-from fedgpt2.bench.report import commit, hardware
 from fedgpt2.config import DataSource
 from fedgpt2.data.pages import Pool, read_manifest
 from fedgpt2.data.sources import corpus_for
-from fedgpt2.observe.observer import Observer
+from fedgpt2.reporting.observe.observer import Observer
+from fedgpt2.tools.bench.report import commit, hardware
 from fedgpt2.validator.run.settings import stored_model
 from fedgpt2.validator.run.tokenizer import stored_tokenizer
 

@@ -10,7 +10,7 @@ import json
 import subprocess
 import sys
 
-from fedgpt2.bench.report import commit, hardware
+from fedgpt2.tools.bench.report import commit, hardware
 
 _FLAGS = ("--miners", "16", "--minutes", "30", "--followers", "1", "--pace", "3")
 

@@ -7,7 +7,7 @@ import importlib
 from typing import TYPE_CHECKING
 
 from fedgpt2.compat.door import register
-from fedgpt2.launch.system import check_system
+from fedgpt2.system.launch.system import check_system
 from fedgpt2.version import __version__
 
 if TYPE_CHECKING:
@@ -23,9 +23,9 @@ if TYPE_CHECKING:
     from fedgpt2.api.train import train
     from fedgpt2.api.validator import run_validator
     from fedgpt2.errors import FedGPT2Error
-    from fedgpt2.followers.evidence import CheckedEvidence
-    from fedgpt2.observe.observer import Observer
-    from fedgpt2.scores.score import Score
+    from fedgpt2.model.scores.score import Score
+    from fedgpt2.reporting.observe.observer import Observer
+    from fedgpt2.validator.followers.evidence import CheckedEvidence
 
 __all__ = [
     "CheckedEvidence",
@@ -65,14 +65,14 @@ _MODULES = {
     "StoredRun": "api.runs",
     "evaluate": "api.evaluate",
     "Evaluation": "api.evaluate",
-    "Score": "scores.score",
+    "Score": "model.scores.score",
     "sample": "api.sample",
     "export": "api.export",
     "Export": "api.export",
     "backup": "api.backup",
     "check_evidence": "api.evidence",
-    "CheckedEvidence": "followers.evidence",
-    "Observer": "observe.observer",
+    "CheckedEvidence": "validator.followers.evidence",
+    "Observer": "reporting.observe.observer",
     "FedGPT2Error": "errors",
 }
 

@@ -21,12 +21,12 @@ from fedgpt2.config import Codec, Run, TrainConfig
 from fedgpt2.config.defaults import resolve
 from fedgpt2.config.direct import one_step_flags, why_checked
 from fedgpt2.errors import SetupError, UsageError
-from fedgpt2.launch.local_miners import free_ports
-from fedgpt2.ledger.ledger import Ledger
 from fedgpt2.model.network import build_network, random_weights
-from fedgpt2.observe import progress
-from fedgpt2.observe.observer import Observer
-from fedgpt2.observe.text import Lines
+from fedgpt2.reporting.ledger.ledger import Ledger
+from fedgpt2.reporting.observe import progress
+from fedgpt2.reporting.observe.observer import Observer
+from fedgpt2.reporting.observe.text import Lines
+from fedgpt2.system.launch.local_miners import free_ports
 from fedgpt2.validator.step.training import Training
 
 
@@ -184,7 +184,7 @@ def with_a_friend(train, tmp_path, leaves_after, ends_after, seen=None, **change
 @pytest.mark.parametrize("device", ["cpu", pytest.param("cpu,cpu", marks=pytest.mark.long)])
 def test_rounds_are_checked_for_as_long_as_a_friend_takes_part(train, tmp_path, monkeypatch, device):
     monkeypatch.setattr("fedgpt2.validator.direct.switch._RETURN_SECONDS", 0.0)
-    monkeypatch.setattr("fedgpt2.plan.arrangement._MARGIN", 1e9)  # the planner keeps the friend, however slow
+    monkeypatch.setattr("fedgpt2.validator.plan.arrangement._MARGIN", 1e9)  # the planner keeps the friend, however slow
     shared = []
     states = []
 

@@ -11,16 +11,16 @@ import torch.nn.functional as F
 
 import fedgpt2
 from fedgpt2.api.models import open_any
-from fedgpt2.chat.template import PLAIN
 from fedgpt2.cli.main import main
 from fedgpt2.config import DataSource
 from fedgpt2.data.files import Files
 from fedgpt2.data.tokens import TokenCache, pack
 from fedgpt2.data.whole import Stream, read_whole
 from fedgpt2.errors import CorpusError
+from fedgpt2.model.chat.template import PLAIN
 from fedgpt2.model.tokenizer.gpt2 import GPT2_TOKENIZER
-from tests.chat.templates import CHATML
-from tests.pretrained.folders import bare_model
+from tests.model.chat.templates import CHATML
+from tests.model.pretrained.folders import bare_model
 
 BOOK = " ".join(f"The naïve goat {i} sees 猫." for i in range(8000))  # several pages
 

@@ -12,12 +12,12 @@ from fedgpt2.api.settings import from_python
 from fedgpt2.api.validator import serve_validator
 from fedgpt2.cli.main import main
 from fedgpt2.config import ValidatorConfig
-from fedgpt2.dashboard.program import read_rounds
-from fedgpt2.ledger.ledger import Ledger
-from fedgpt2.ledger.stop_losses import read_stop_losses
-from fedgpt2.link.blobs import Blob
-from fedgpt2.observe.board import Board
-from fedgpt2.observe.observer import Both
+from fedgpt2.network.link.blobs import Blob
+from fedgpt2.reporting.dashboard.program import read_rounds
+from fedgpt2.reporting.ledger.ledger import Ledger
+from fedgpt2.reporting.ledger.stop_losses import read_stop_losses
+from fedgpt2.reporting.observe.board import Board
+from fedgpt2.reporting.observe.observer import Both
 from fedgpt2.validator.miners.final_model import final_model
 from tests.api.test_join import Seen, party, until  # noqa: F401
 from tests.waiting import TIMEOUT

@@ -17,12 +17,12 @@ from fedgpt2.cli.main import main
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.config.flags import replace_values
 from fedgpt2.errors import FedGPT2Error, PortInUseError, SetupError
-from fedgpt2.identity.links import split_link
+from fedgpt2.protocol.identity.links import split_link
 from fedgpt2.settings import auto
-from tests.chat.templates import CHATML
 from tests.federation.federation import free_port
-from tests.link.test_tls import Middle, answer_with, ordinary_context, strip
-from tests.pretrained.folders import bare_model
+from tests.model.chat.templates import CHATML
+from tests.model.pretrained.folders import bare_model
+from tests.network.link.test_tls import Middle, answer_with, ordinary_context, strip
 from tests.waiting import TIMEOUT
 
 pytestmark = pytest.mark.usefixtures("short_samples")

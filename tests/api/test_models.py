@@ -12,10 +12,10 @@ import fedgpt2
 from fedgpt2.api.card import show_scores
 from fedgpt2.api.models import open_any
 from fedgpt2.cli.main import main
-from fedgpt2.ledger.ledger import Ledger
-from fedgpt2.scores.score import Score, add_scores
+from fedgpt2.model.scores.score import Score, add_scores
+from fedgpt2.reporting.ledger.ledger import Ledger
+from tests.model.pretrained.folders import bare_model
 from tests.named import RIVAL, is_harmless
-from tests.pretrained.folders import bare_model
 
 STORY, PAD = 50257, 50258
 SCORE = Score("lambada_openai", "acc", 0.3256, 0.0065, 500, 5153, "passages.jsonl", "0.4.13")

@@ -8,11 +8,11 @@ import pytest
 import fedgpt2
 from fedgpt2.config import Wallet
 from fedgpt2.errors import FedGPT2Error
-from fedgpt2.identity.wallet import open_hotkey
-from tests.chat.templates import CHATML
+from fedgpt2.protocol.identity.wallet import open_hotkey
 from tests.data.writers import lines, save
 from tests.federation.federation import free_port
-from tests.pretrained.folders import bare_model
+from tests.model.chat.templates import CHATML
+from tests.model.pretrained.folders import bare_model
 
 pytestmark = pytest.mark.usefixtures("short_samples")
 

@@ -6,7 +6,7 @@ import pytest
 from safetensors.torch import load_file
 
 import fedgpt2
-from fedgpt2.observe.observer import Observer
+from fedgpt2.reporting.observe.observer import Observer
 from tests.federation.federation import write_corpus
 from tests.records import edit_entry
 

@@ -24,11 +24,11 @@ from fedgpt2.cli.main import main
 from fedgpt2.cli.parsing import parse
 from fedgpt2.config import MinerConfig, ValidatorConfig, Wallet
 from fedgpt2.errors import FedGPT2Error, Reason, UsageError
-from fedgpt2.identity.wallet import open_hotkey
-from fedgpt2.link.mirror import open_store
 from fedgpt2.miner.program import check_network
-from fedgpt2.observe.reasons import EXPLANATIONS
-from fedgpt2.storage.files import exclusive
+from fedgpt2.network.link.mirror import open_store
+from fedgpt2.protocol.identity.wallet import open_hotkey
+from fedgpt2.reporting.observe.reasons import EXPLANATIONS
+from fedgpt2.system.storage.files import exclusive
 from fedgpt2.validator.program import addresses_of, check_names
 from fedgpt2.validator.run import notices
 from tests.federation.federation import free_port

@@ -24,10 +24,10 @@ from fedgpt2.cli import main as entry
 from fedgpt2.cli.demo_report import EXPECTED_REFUSALS, faults, unseen
 from fedgpt2.data.tokens import encode
 from fedgpt2.errors import CheckpointError, RunDirectoryError
-from fedgpt2.launch.local_miners import ADMISSIBLE, CYCLE
-from fedgpt2.observe.board import Board
-from fedgpt2.observe.observer import RunStart
 from fedgpt2.protocol.round_record import RoundRecord, decode_record
+from fedgpt2.reporting.observe.board import Board
+from fedgpt2.reporting.observe.observer import RunStart
+from fedgpt2.system.launch.local_miners import ADMISSIBLE, CYCLE
 from tests.cli.conftest import Shown, demo, environment, running
 from tests.records import miner_record, round_record
 from tests.waiting import TIMEOUT

@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from fedgpt2.cli.main import main
-from fedgpt2.storage import files
-from tests.identity.keyfiles import write_encrypted_key
+from fedgpt2.system.storage import files
+from tests.protocol.identity.keyfiles import write_encrypted_key
 
 Findings = Callable[..., Mapping[str, str]]
 ALICE = "5GrwvaEF5zXb26Fz9rcQpDWS57CtERHpNehXCPcNoHGKutQY"

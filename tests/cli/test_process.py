@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from fedgpt2.launch.process import SPIN_COUNT, limit_spinning
+from fedgpt2.system.launch.process import SPIN_COUNT, limit_spinning
 
 SRC = Path(__file__).parents[2] / "src"
 

@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from fedgpt2.launch import process_group
-from fedgpt2.launch.process_group import ProcessGroup
+from fedgpt2.system.launch import process_group
+from fedgpt2.system.launch.process_group import ProcessGroup
 from tests.waiting import TIMEOUT
 
 

@@ -17,15 +17,15 @@ from rich.cells import cell_len
 from fedgpt2.cli import main as entry
 from fedgpt2.cli.ranking import changes_of
 from fedgpt2.errors import UsageError
-from fedgpt2.identity.signing import Signer
-from fedgpt2.ledger.ledger import Ledger
+from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.protocol.messages import Envelope, Receipt, decode, encode
 from fedgpt2.protocol.round_record import RoundRecord
-from fedgpt2.ranking.table import ranks
+from fedgpt2.reporting.ledger.ledger import Ledger
+from fedgpt2.validator.ranking.table import ranks
 from tests.cli.conftest import environment
 from tests.named import ADA, NAMES, RIVAL, is_harmless, write_named_run
-from tests.ranking.runs import SENDER, edit, write_run
-from tests.ranking.worlds import noisy_rounds, refused, with_evidence
+from tests.validator.ranking.runs import SENDER, edit, write_run
+from tests.validator.ranking.worlds import noisy_rounds, refused, with_evidence
 
 GOOD, POOR, HOSTILE = "5Good", "5Poor", "5Hostile"
 FIELDS = {"hotkey", "rank", "rating", "sigma", "weight", "reliability", "refusals"}

@@ -5,9 +5,9 @@ from msgspec.structs import replace
 from fedgpt2.cli.main import main
 from fedgpt2.config import Ranking
 from fedgpt2.protocol.round_record import Check
-from fedgpt2.ranking.table import no_evidence
-from tests.ranking.runs import write_run
+from fedgpt2.validator.ranking.table import no_evidence
 from tests.records import miner_record, round_record
+from tests.validator.ranking.runs import write_run
 
 
 def test_a_miner_that_has_slowed_down_loses_its_rank_and_keeps_its_place(tmp_path, capsys):

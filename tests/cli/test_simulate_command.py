@@ -21,10 +21,10 @@ from fedgpt2.cli.parsing import parse
 from fedgpt2.cli.simulate import show
 from fedgpt2.config import SimulationConfig
 from fedgpt2.config.flags import flags_of
-from fedgpt2.observe.observer import RunStart
 from fedgpt2.protocol.round_record import PhaseSeconds
-from fedgpt2.simulate.participants import Participants
-from fedgpt2.simulate.result import Result, summarise
+from fedgpt2.reporting.observe.observer import RunStart
+from fedgpt2.tools.simulate.participants import Participants
+from fedgpt2.tools.simulate.result import Result, summarise
 from fedgpt2.types import Hotkey
 from tests.records import miner_record, round_record
 from tests.waiting import TIMEOUT
@@ -214,7 +214,7 @@ def test_miners_without_an_attack_are_not_called_hostile() -> None:
 def test_a_run_whose_rounds_are_done_says_so(
     small: tuple[str, ...], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr("fedgpt2.simulate.program.prepare", lambda device, _threads: torch.device(device))
+    monkeypatch.setattr("fedgpt2.tools.simulate.program.prepare", lambda device, _threads: torch.device(device))
     for said in (False, True):
         assert entry.main(["simulate", *small, "--miners", "1", "--rounds", "1", "--run.dir", str(tmp_path)]) == 0
         out = "".join(capsys.readouterr())

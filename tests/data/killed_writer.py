@@ -14,7 +14,7 @@ from pathlib import Path
 from fedgpt2.data.pages import Pool, SourceFile
 from fedgpt2.data.store import Store
 from fedgpt2.data.tokens import TokenCache
-from fedgpt2.storage import files
+from fedgpt2.system.storage import files
 
 WATCHED = ("open", "write", "fsync", "replace", "unlink", "mkdir", "utime", "close")
 

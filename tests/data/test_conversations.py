@@ -8,10 +8,10 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
-from fedgpt2.chat.template import ChatTemplate
 from fedgpt2.data.pages import Manifest, Pool
 from fedgpt2.data.sources import check_source, corpus_for, notices, open_corpus
 from fedgpt2.errors import CorpusError
+from fedgpt2.model.chat.template import ChatTemplate
 from fedgpt2.model.tokenizer.gpt2 import load
 
 from .writers import config_of, documents_of, has_tokens_of, lines, opened, save, texts, tokens_of

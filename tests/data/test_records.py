@@ -5,7 +5,6 @@ import json
 
 import pytest
 
-from fedgpt2.chat.template import PLAIN, ChatTemplate, plain_template
 from fedgpt2.config import DataSource
 from fedgpt2.data.advice import with_advice
 from fedgpt2.data.conversations import Renderer
@@ -13,6 +12,7 @@ from fedgpt2.data.formats import format_of
 from fedgpt2.data.formats.base import OpenFile
 from fedgpt2.data.reading import Rules
 from fedgpt2.errors import UnreadableTextError
+from fedgpt2.model.chat.template import PLAIN, ChatTemplate, plain_template
 
 from .test_conversations import LAYOUTS, PAIRS, as_csv, as_parquet
 from .writers import lines

@@ -15,8 +15,8 @@ from fedgpt2.config import Data, Run, ValidatorConfig
 from fedgpt2.data.assignment import key_digest
 from fedgpt2.data.pages import Pool
 from fedgpt2.data.sources import open_corpus
-from fedgpt2.ledger.ledger import Admission
 from fedgpt2.protocol.messages import Receipt, encode
+from fedgpt2.reporting.ledger.ledger import Admission
 from fedgpt2.types import Digest, Hotkey, WorkId
 from fedgpt2.validator.run.directory import open_run_directory
 from tests.records import round_record

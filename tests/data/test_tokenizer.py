@@ -15,9 +15,9 @@ from hypothesis import strategies as st
 
 from fedgpt2.data.tokens import encode
 from fedgpt2.errors import CorpusError
+from fedgpt2.model.pretrained.tokenizer import tokenizer_files
 from fedgpt2.model.tokenizer import gpt2 as tokenizer_module
 from fedgpt2.model.tokenizer.gpt2 import EOT, load, merges, vocabulary
-from fedgpt2.pretrained.tokenizer import tokenizer_files
 
 ENCODER_SHA256 = "196139668be63f3b5d6574427317ae82f612a97c5d1cdaf36ed2256dbf636783"
 TEXTS = [

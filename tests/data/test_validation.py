@@ -6,12 +6,12 @@ from dataclasses import replace
 
 import pytest
 
-from fedgpt2.chat.template import ChatTemplate, plain_template
 from fedgpt2.config import Data
 from fedgpt2.data.pages import Pool
 from fedgpt2.data.sources import corpus_for, divide, open_corpus, open_source, split_notice
 from fedgpt2.data.validation import validation_batch, validation_size
 from fedgpt2.errors import UnreadableTextError, UsageError
+from fedgpt2.model.chat.template import ChatTemplate, plain_template
 
 from .test_packed import PAIRS, expected, record, settings, unpacked
 from .writers import lines, save

@@ -14,10 +14,10 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 
 from fedgpt2.batch import Batch
-from fedgpt2.chat.template import PLAIN
 from fedgpt2.config import Data
 from fedgpt2.data.pages import Pool
 from fedgpt2.data.sources import divide, open_source
+from fedgpt2.model.chat.template import PLAIN
 from fedgpt2.model.tokenizer.gpt2 import EOT, load
 
 WORDS = ["the", "a", "mill", "river", "goat", "baker", "lamp", "road", "winter", "carries", "finds", "slowly", "under"]

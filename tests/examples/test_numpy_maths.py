@@ -11,7 +11,7 @@ import pytest
 from msgspec import structs
 
 from fedgpt2.config import PRESETS
-from fedgpt2.identity.signing import verify
+from fedgpt2.protocol.identity.signing import verify
 from fedgpt2.types import ModelShape
 
 from .numerics import cosine, exact, random_weights

@@ -7,17 +7,17 @@ from dataclasses import replace
 
 import msgspec
 
-from fedgpt2.aggregation import verified
 from fedgpt2.cli import main as command_line
 from fedgpt2.errors import MinerFault, NetworkError, Reason
-from fedgpt2.followers.blob_folder import BlobFolder
-from fedgpt2.followers.publisher import Publisher
-from fedgpt2.ledger.hash_chain import next_head
-from fedgpt2.link.base import OrderResult
-from fedgpt2.optim.server import ServerOptimizer
+from fedgpt2.network.link.base import OrderResult
 from fedgpt2.protocol.following import RoundStatement, decode_details, statement_digest
 from fedgpt2.protocol.messages import decode, encode
+from fedgpt2.reporting.ledger.hash_chain import next_head
+from fedgpt2.training.optim.server import ServerOptimizer
 from fedgpt2.validator import leading
+from fedgpt2.validator.aggregation import verified
+from fedgpt2.validator.followers.blob_folder import BlobFolder
+from fedgpt2.validator.followers.publisher import Publisher
 from fedgpt2.validator.miners.collector import Collector
 
 LONGER = 1.05  # times the step that the record states

@@ -4,7 +4,7 @@ For N = 1, 2 and 4 a validator and N miners (real processes, fp32 arithmetic, fp
 round, mean by assigned tokens) train from the seed's weights. The reference is one process without any of our round,
 gradient, loss, aggregation or optimizer code: torch.optim over autograd of torch's own cross-entropy on all windows of
 all miners at once. Both share the model's forward pass, the seed's weights and the assignment of windows; for Muon also
-the optimizer, because torch's computes in bf16 (tests/optim compares the two).
+the optimizer, because torch's computes in bf16 (tests/training/optim compares the two).
 
 SGD at lr 0.3 compares every parameter. The others compare the held-out loss, because Adam scales rounding noise to
 steps of full size where a gradient is truly zero (the bias of the keys: adding a constant to all scores of a query
@@ -30,9 +30,9 @@ from fedgpt2.errors import FedGPT2Error
 from fedgpt2.model.gpt2 import GPT2, initialise
 from fedgpt2.model.loss import mean_loss
 from fedgpt2.model.state import FlatState
-from fedgpt2.optim.server import ServerOptimizer
 from fedgpt2.protocol.deal import Range
-from fedgpt2.storage.checkpoints import checkpoint_name, load
+from fedgpt2.system.storage.checkpoints import checkpoint_name, load
+from fedgpt2.training.optim.server import ServerOptimizer
 
 SGD = Optimizer(name="sgd", lr=0.3, min_lr_factor=1.0, warmup=0, momentum=0.0, clip=0.0)
 ADAMW = Optimizer(name="adamw", lr=1e-3, min_lr_factor=1.0, warmup=0, clip=0.0)

@@ -5,9 +5,9 @@ import json
 from contextlib import AsyncExitStack
 
 from fedgpt2.config import Wallet
-from fedgpt2.identity.wallet import open_hotkey
-from fedgpt2.link.client import Address
-from tests.followers.stage import VALIDATORS, follower, listening, settings
+from fedgpt2.network.link.client import Address
+from fedgpt2.protocol.identity.wallet import open_hotkey
+from tests.validator.followers.stage import VALIDATORS, follower, listening, settings
 
 from .federation import free_port
 

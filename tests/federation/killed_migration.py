@@ -10,7 +10,7 @@ from itertools import count
 from pathlib import Path
 
 from fedgpt2.compat.runs import upgrade
-from fedgpt2.storage import database
+from fedgpt2.system.storage import database
 
 _EVENTS = ("open", "os.mkdir", "os.rename", "os.link", "os.remove", "os.rmdir", "sqlite3.connect")
 

@@ -4,11 +4,11 @@ import json
 import os
 import time
 
-from fedgpt2.chain.subnet import Subnet
 from fedgpt2.cli import main as command_line
 from fedgpt2.miner import program as miner
+from fedgpt2.network.chain.subnet import Subnet
 from fedgpt2.validator import program as validator
-from tests.chain.fake_chain import FakeChain, FakeNeuron
+from tests.network.chain.fake_chain import FakeChain, FakeNeuron
 
 
 def main(argv):

@@ -14,11 +14,11 @@ import torch
 
 from fedgpt2.cli.main import main as fedgpt2
 from fedgpt2.config import conditions
-from fedgpt2.link.shared.answers import SharedAnswers
 from fedgpt2.miner import axon
 from fedgpt2.miner.service import Miner
 from fedgpt2.miner.speculation import Speculation
-from fedgpt2.storage import shared
+from fedgpt2.network.link.shared.answers import SharedAnswers
+from fedgpt2.system.storage import shared
 from fedgpt2.validator import leading
 from fedgpt2.validator.step import evaluation
 from tests.gpu import second_device

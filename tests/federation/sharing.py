@@ -3,11 +3,11 @@
 import json
 from ipaddress import ip_address
 
-from fedgpt2.codec import decoded_bytes
 from fedgpt2.config import PRESETS, Wallet
-from fedgpt2.identity.wallet import open_hotkey
-from fedgpt2.launch.local_miners import free_ports
-from tests.chain.fake_chain import NETUID
+from fedgpt2.protocol.identity.wallet import open_hotkey
+from fedgpt2.system.launch.local_miners import free_ports
+from fedgpt2.training.codec import decoded_bytes
+from tests.network.chain.fake_chain import NETUID
 
 from .program import wait_until
 

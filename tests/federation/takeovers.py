@@ -7,19 +7,19 @@ import shutil
 import time
 from contextlib import AsyncExitStack, asynccontextmanager, closing
 
-from fedgpt2.chaos.faults import LINK
-from fedgpt2.chaos.relay import Relay
 from fedgpt2.config import PeerLimits, Wallet
-from fedgpt2.followers.takeover.peers import Peers
-from fedgpt2.followers.takeover.rules import in_step
-from fedgpt2.identity.signing import Signer
-from fedgpt2.identity.wallet import open_hotkey
-from fedgpt2.launch.local_etcd import start_etcd
-from fedgpt2.launch.local_miners import free_ports
-from fedgpt2.launch.process_group import ProcessGroup
-from fedgpt2.ledger.ledger import Ledger
-from fedgpt2.ledger.receipt_file import read_receipts
-from fedgpt2.link.client import Address, open_session
+from fedgpt2.network.link.client import Address, open_session
+from fedgpt2.protocol.identity.signing import Signer
+from fedgpt2.protocol.identity.wallet import open_hotkey
+from fedgpt2.reporting.ledger.ledger import Ledger
+from fedgpt2.reporting.ledger.receipt_file import read_receipts
+from fedgpt2.system.launch.local_etcd import start_etcd
+from fedgpt2.system.launch.local_miners import free_ports
+from fedgpt2.system.launch.process_group import ProcessGroup
+from fedgpt2.tools.chaos.faults import LINK
+from fedgpt2.tools.chaos.relay import Relay
+from fedgpt2.validator.followers.takeover.peers import Peers
+from fedgpt2.validator.followers.takeover.rules import in_step
 from tests.waiting import TIMEOUT
 
 from .federation import Federation, write_corpus

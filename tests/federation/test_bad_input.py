@@ -7,7 +7,7 @@ import socket
 
 import pytest
 
-from tests.identity.keyfiles import write_encrypted_key
+from tests.protocol.identity.keyfiles import write_encrypted_key
 
 from .program import Forked, Spawned
 

@@ -36,7 +36,9 @@ def test_a_wrong_clock_without_tickets(doctor, federation, tmp_path, ahead, rela
     out = doctor([miner], code=1)
     said = re.search(rf"clock is at least (\d+) s {relation} this machine's, so it refuses all requests: set both", out)
     assert said, out
-    assert abs(ahead) - promised(3) <= int(said[1]) <= abs(ahead)  # tests/link/test_requests.py has the exact values
+    assert (
+        abs(ahead) - promised(3) <= int(said[1]) <= abs(ahead)
+    )  # tests/network/link/test_requests.py has the exact values
 
 
 def test_a_clock_that_is_hours_off_does_no_harm(doctor, federation, tmp_path):

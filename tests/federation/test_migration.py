@@ -14,9 +14,9 @@ import pytest
 from fedgpt2.api.backup import backup
 from fedgpt2.compat.runs import readable, upgrade
 from fedgpt2.errors import DiskFullError, RunDirectoryError
-from fedgpt2.ledger.hash_chain import conversions_digest, pack, unpack
-from fedgpt2.ledger.ledger import Ledger
-from fedgpt2.storage import checkpoints
+from fedgpt2.reporting.ledger.hash_chain import conversions_digest, pack, unpack
+from fedgpt2.reporting.ledger.ledger import Ledger
+from fedgpt2.system.storage import checkpoints
 from fedgpt2.types import ModelShape
 from tests.cli.test_stored_runs import read_only  # noqa: F401  (a fixture)
 from tests.records import edit_entry

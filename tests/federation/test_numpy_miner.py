@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from fedgpt2.identity.signing import open_envelope
+from fedgpt2.protocol.identity.signing import open_envelope
 from fedgpt2.protocol.messages import Envelope, Receipt
 
 from .program import Spawned

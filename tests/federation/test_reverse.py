@@ -3,7 +3,7 @@
 import pytest
 
 from fedgpt2.config import Wallet
-from fedgpt2.identity.wallet import open_hotkey
+from fedgpt2.protocol.identity.wallet import open_hotkey
 
 from .federation import free_port
 

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from fedgpt2.link.shared.channel import connect
+from fedgpt2.network.link.shared.channel import connect
 from fedgpt2.protocol.messages import encode
 from fedgpt2.protocol.shared_memory import Copied, Hello
 from tests.waiting import TIMEOUT
@@ -127,7 +127,7 @@ class WithFullDevShm(Spawned):
     PREFIX = ("unshare", "--mount", "sh", "-c", PREPARE, "sh")
 
     def command(self):
-        code = "import sys, tests.federation.shared_program as p, fedgpt2.launch.process as e; "
+        code = "import sys, tests.federation.shared_program as p, fedgpt2.system.launch.process as e; "
         return [*self.PREFIX, sys.executable, "-c", code + "e.exit_process(p.main(sys.argv[1:]))", *self.argv]
 
 

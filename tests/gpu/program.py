@@ -8,6 +8,7 @@ wrong     the emulated GPU computes wrong numbers
 report    file for the emulator's counts, by round, and for the GPUs that were used
 """
 
+import importlib
 import json
 import os
 import sys
@@ -17,9 +18,9 @@ from pathlib import Path
 import torch
 
 from fedgpt2.cli.main import main as fedgpt2
-from fedgpt2.gradient import background
 from fedgpt2.miner.job import Job
 from fedgpt2.model import gpt2
+from fedgpt2.training.gradient import background
 from fedgpt2.validator.round_state import RoundState
 from fedgpt2.validator.step import evaluation
 from tests.gpu import second_device
@@ -29,6 +30,8 @@ def main(argv):
     gpu = json.loads(os.environ["GPU"])
     torch.set_num_threads(1)
     if not gpu["real"]:
+        if argv[0] in ("train", "evaluate", "sample"):  # peft would import it later, and it would then look for CUDA
+            importlib.import_module("bitsandbytes")
         second_device.install(kind=gpu["kind"], memory=gpu.get("memory"))
         _label_rounds()
         evaluation._SAMPLE_TOKENS = 2

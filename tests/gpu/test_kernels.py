@@ -7,15 +7,15 @@ import numpy as np
 import pytest
 import torch
 
-from fedgpt2.gradient.background import Request
-from fedgpt2.gradient.compiler import Trial
-from fedgpt2.gradient.plugin import Plugin
-from fedgpt2.gradient.strategy import Exact
-from fedgpt2.gradient.trial_process import judge
 from fedgpt2.model.gpt2 import GPT2, causal_attention, initialise
 from fedgpt2.model.hardware import native_precision, prepare
 from fedgpt2.model.head import softmax_gradient
 from fedgpt2.model.network import Kernels
+from fedgpt2.training.gradient.background import Request
+from fedgpt2.training.gradient.compiler import Trial
+from fedgpt2.training.gradient.plugin import Plugin
+from fedgpt2.training.gradient.strategy import Exact
+from fedgpt2.training.gradient.trial_process import judge
 from fedgpt2.types import ModelShape
 from tests.gpu import second_device
 from tests.gpu.isolated import isolated

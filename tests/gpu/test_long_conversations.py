@@ -8,13 +8,13 @@ import torch
 from transformers.utils.logging import disable_progress_bar
 
 from fedgpt2.config import Model
-from fedgpt2.pretrained.folder import sized
+from fedgpt2.model.pretrained.folder import sized
 from fedgpt2.validator.step.device_memory import free_bytes
 from tests.data.writers import lines, save
-from tests.families.models import save_model
 from tests.gpu import second_device
 from tests.gpu.isolated import isolated
 from tests.gpu.test_train import started
+from tests.model.families.models import save_model
 
 
 @pytest.mark.long

@@ -3,8 +3,8 @@
 import pytest
 
 from fedgpt2.batch import Batch
-from fedgpt2.gradient.strategy import Exact
 from fedgpt2.model.gpt2 import GPT2, initialise
+from fedgpt2.training.gradient.strategy import Exact
 from fedgpt2.types import ModelShape
 from tests.gpu import second_device
 from tests.gpu.isolated import isolated

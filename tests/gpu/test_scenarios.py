@@ -5,12 +5,12 @@ import json
 import pytest
 
 from fedgpt2.api.runs import open_run
-from fedgpt2.codec import decoded_bytes
 from fedgpt2.config import PRESETS
-from fedgpt2.launch.local_miners import free_ports
 from fedgpt2.protocol.tensors import model_digest
-from tests.adapters.bases import save_base
+from fedgpt2.system.launch.local_miners import free_ports
+from fedgpt2.training.codec import decoded_bytes
 from tests.gpu.federation import REAL, kinds
+from tests.model.adapters.bases import save_base
 
 MODEL = decoded_bytes(PRESETS["tiny"].schema())  # bytes in fp32
 SLACK = 0.05  # of the model's size, for tokens, losses and norms

@@ -9,10 +9,10 @@ import torch
 import torch.distributed as dist
 
 from fedgpt2.errors import DeviceError
-from fedgpt2.gradient import distributed, processes
-from fedgpt2.gradient.processes import Processes
-from fedgpt2.gradient.strategy import Exact
 from fedgpt2.model.gpt2 import GPT2, initialise
+from fedgpt2.training.gradient import distributed, processes
+from fedgpt2.training.gradient.processes import Processes
+from fedgpt2.training.gradient.strategy import Exact
 from tests.gpu import second_device
 from tests.gpu.isolated import isolated
 from tests.gpu.test_kernels import SHAPE, WINDOWS, gradient

@@ -8,14 +8,14 @@ import pytest
 import torch
 from msgspec import structs
 
-from fedgpt2.gradient.strategy import Exact
 from fedgpt2.miner.core import TrainingCore
 from fedgpt2.miner.work import HonestEncoder, Trainer
 from fedgpt2.model.network import random_weights
-from fedgpt2.optim.own_weights import OwnWeights
 from fedgpt2.protocol.messages import Assignment, Caps, Order
+from fedgpt2.training.algorithms import way_of_order
+from fedgpt2.training.gradient.strategy import Exact
+from fedgpt2.training.optim.own_weights import OwnWeights
 from fedgpt2.types import ModelShape
-from fedgpt2.ways import way_of_order
 from tests.gpu import second_device
 from tests.gpu.federation import kinds
 from tests.gpu.isolated import isolated

@@ -15,10 +15,10 @@ import torch
 from fedgpt2.api import shared_gpu
 from fedgpt2.config.defaults import resolve
 from fedgpt2.errors import DeviceError
-from fedgpt2.gradient.strategy import Exact
 from fedgpt2.model.network import build_network
 from fedgpt2.model.state import FlatState
-from fedgpt2.observe.observer import Observer
+from fedgpt2.reporting.observe.observer import Observer
+from fedgpt2.training.gradient.strategy import Exact
 from fedgpt2.validator.run.requirements import check_device
 from fedgpt2.validator.step.training import Training
 from tests.gpu import second_device

@@ -6,13 +6,13 @@ import msgspec
 import pytest
 import torch
 
-from fedgpt2 import codec
 from fedgpt2.errors import Reason, Refused
 from fedgpt2.miner.orders import Plan
 from fedgpt2.miner.work import ComputeResult, HonestEncoder
 from fedgpt2.miner.workspace import Workspace
 from fedgpt2.model.gpt2 import initialise
-from fedgpt2.state.versions import WeightVersions
+from fedgpt2.training import codec
+from fedgpt2.training.state.versions import WeightVersions
 from tests.gpu import second_device
 from tests.gpu.isolated import isolated
 from tests.miner.test_orders import ORDER, SCHEMA

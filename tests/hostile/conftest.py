@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 import uvloop
 
-from fedgpt2.identity import signing
+from fedgpt2.protocol.identity import signing
 
 from .load import serve_during
 

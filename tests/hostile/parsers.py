@@ -19,32 +19,32 @@ from typing import Any
 import numpy as np
 import torch
 
-from fedgpt2 import codec
-from fedgpt2.audit.logs.compare import cosine, coverage
 from fedgpt2.config import Limits, MinerLimits
 from fedgpt2.data.pages import Manifest
 from fedgpt2.data.parquet import TAIL_BYTES, decode_documents, footer_start, parse_footer
 from fedgpt2.errors import CorpusError, PeerError, UsageError
-from fedgpt2.identity.certificate import voucher_of
-from fedgpt2.identity.signing import Authenticator
-from fedgpt2.link.base import check_contribution
-from fedgpt2.link.blobs import Incoming
-from fedgpt2.link.client import Address, AxonClient, open_session
 from fedgpt2.miner.corpus import MinerCorpus
 from fedgpt2.miner.orders import check_order, check_shape
 from fedgpt2.model.lora.memory import least_bytes
+from fedgpt2.model.pretrained.tokenizer import read_tokenizer
 from fedgpt2.model.tokenizer.custom import CustomTokenizer
 from fedgpt2.model.tokenizer.process import Limits as TokenizerLimits
-from fedgpt2.pretrained.tokenizer import read_tokenizer
+from fedgpt2.network.link.base import check_contribution
+from fedgpt2.network.link.blobs import Incoming
+from fedgpt2.network.link.client import Address, AxonClient, open_session
 from fedgpt2.protocol import following, messages
 from fedgpt2.protocol.base_model import BaseOffer, BaseStatus
+from fedgpt2.protocol.identity.certificate import voucher_of
+from fedgpt2.protocol.identity.signing import Authenticator
 from fedgpt2.protocol.messages import BlobRef, Contribution, Order, decode
 from fedgpt2.protocol.news import News
 from fedgpt2.protocol.shared_memory import decode_note
 from fedgpt2.protocol.tensors import PREFIX, read_header, with_metadata, write_header
 from fedgpt2.protocol.work_log import read_log
+from fedgpt2.training import codec
 from fedgpt2.types import WorkId
-from tests.link.orders import issue
+from fedgpt2.validator.audit.logs.compare import cosine, coverage
+from tests.network.link.orders import issue
 
 from .ports import OWN, PEER, PORTS
 

@@ -13,17 +13,8 @@ import torch
 from bittensor_core import Keypair
 
 from fedgpt2.config import Dashboard, Gradient, Limits, Metrics, MinerLimits
-from fedgpt2.dashboard.live import LiveRun
-from fedgpt2.dashboard.server import serve
 from fedgpt2.data.sample import SampleSource
 from fedgpt2.errors import Reason, Refused
-from fedgpt2.gradient.registry import build
-from fedgpt2.identity.signing import Authenticator, Signer
-from fedgpt2.link.calling import ValidatorAddress, open_connection
-from fedgpt2.link.client import Address, AxonClient, open_session
-from fedgpt2.link.download import Downloader
-from fedgpt2.link.http_server import Server
-from fedgpt2.link.reverse import ReverseListener
 from fedgpt2.miner.axon import Axon
 from fedgpt2.miner.corpus import MinerCorpus
 from fedgpt2.miner.job import MinerContext
@@ -31,7 +22,16 @@ from fedgpt2.miner.journal import OrderJournal
 from fedgpt2.miner.metrics import MinerMetrics
 from fedgpt2.miner.service import Miner
 from fedgpt2.miner.work import HonestEncoder, Trainer
-from fedgpt2.observe.observer import RunStart
+from fedgpt2.network.link.calling import ValidatorAddress, open_connection
+from fedgpt2.network.link.client import Address, AxonClient, open_session
+from fedgpt2.network.link.download import Downloader
+from fedgpt2.network.link.http_server import Server
+from fedgpt2.network.link.reverse import ReverseListener
+from fedgpt2.protocol.identity.signing import Authenticator, Signer
+from fedgpt2.reporting.dashboard.live import LiveRun
+from fedgpt2.reporting.dashboard.server import serve
+from fedgpt2.reporting.observe.observer import RunStart
+from fedgpt2.training.gradient.registry import build
 from tests.waiting import TIMEOUT
 
 __all__ = ["OWN", "PEER", "PORTS", "STRANGER", "Port"]

@@ -7,7 +7,7 @@ import threading
 from collections.abc import Sequence
 from pathlib import Path
 
-from fedgpt2.identity.signing import Signer
+from fedgpt2.protocol.identity.signing import Signer
 
 from .ports import OWN, Port
 

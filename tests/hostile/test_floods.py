@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 
 from fedgpt2.config import Limits
-from fedgpt2.link.client import Address, AxonClient, open_session
+from fedgpt2.network.link.client import Address, AxonClient, open_session
 from tests.platforms import needs_loopback_range
 
 from .ports import OWN, PEER, PORTS, STRANGER

@@ -9,17 +9,11 @@ import pytest
 import torch
 from bittensor_core import Keypair
 
-from fedgpt2 import codec
 from fedgpt2.config import Axon, Data, DataSource, Gradient, Limits, MinerConfig, MinerLimits
 from fedgpt2.data.corpus import Corpus
 from fedgpt2.data.pages import build_manifest
 from fedgpt2.data.sample import SampleSource
 from fedgpt2.event_loop import Stop
-from fedgpt2.gradient import registry
-from fedgpt2.identity.signing import Signer, open_envelope
-from fedgpt2.link.blobs import Blob, Incoming
-from fedgpt2.link.client import Address, AxonClient, open_session
-from fedgpt2.link.download import Downloader
 from fedgpt2.miner.corpus import MinerCorpus
 from fedgpt2.miner.job import MinerContext
 from fedgpt2.miner.journal import OrderJournal
@@ -28,9 +22,15 @@ from fedgpt2.miner.program import serve
 from fedgpt2.miner.work import HonestEncoder, Trainer
 from fedgpt2.model.gpt2 import initialise
 from fedgpt2.model.state import FlatState
+from fedgpt2.network.link.blobs import Blob, Incoming
+from fedgpt2.network.link.client import Address, AxonClient, open_session
+from fedgpt2.network.link.download import Downloader
 from fedgpt2.protocol.deal import Range
+from fedgpt2.protocol.identity.signing import Signer, open_envelope
 from fedgpt2.protocol.messages import Assignment, Caps, Contribution, Failure, Order, Receipt
 from fedgpt2.protocol.tensors import PREFIX, model_digest, work_id
+from fedgpt2.training import codec
+from fedgpt2.training.gradient import registry
 from fedgpt2.types import ModelShape
 from tests.waiting import TIMEOUT
 

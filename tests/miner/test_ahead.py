@@ -7,16 +7,16 @@ import msgspec
 import pytest
 import torch
 
-from fedgpt2 import codec
-from fedgpt2.audit.logs.compare import cosine
 from fedgpt2.errors import PeerError, Reason
-from fedgpt2.gradient.sketch import Sketcher
-from fedgpt2.gradient.strategy import check_stop
-from fedgpt2.link.blobs import Blob, Incoming
 from fedgpt2.model.gpt2 import GPT2, initialise
 from fedgpt2.model.state import FlatState
+from fedgpt2.network.link.blobs import Blob, Incoming
 from fedgpt2.protocol.work_log import read_log
-from fedgpt2.state.versions import WeightVersions
+from fedgpt2.training import codec
+from fedgpt2.training.gradient.sketch import Sketcher
+from fedgpt2.training.gradient.strategy import check_stop
+from fedgpt2.training.state.versions import WeightVersions
+from fedgpt2.validator.audit.logs.compare import cosine
 from tests.waiting import TIMEOUT
 
 from .conftest import EXACT, SHAPE

@@ -9,10 +9,10 @@ from aiohttp import ClientSession
 
 from fedgpt2.config import MinerLimits
 from fedgpt2.errors import Culprit, PeerError, Reason, Refused
-from fedgpt2.link.blobs import Blob
-from fedgpt2.link.http_server import Server
 from fedgpt2.miner.journal import OrderJournal
 from fedgpt2.miner.service import Miner
+from fedgpt2.network.link.blobs import Blob
+from fedgpt2.network.link.http_server import Server
 from fedgpt2.protocol.messages import encode
 from tests.waiting import TIMEOUT
 
@@ -179,7 +179,7 @@ async def test_a_receipt_for_somebody_else_is_refused_and_not_stored(rig, tmp_pa
 
 
 async def test_weights_on_their_way_are_told_of(rig, monkeypatch):
-    monkeypatch.setattr("fedgpt2.observe.text._PAUSE", 0.01)
+    monkeypatch.setattr("fedgpt2.reporting.observe.text._PAUSE", 0.01)
     async with rig() as miner:
         validator = miner.validator()
         await validator.post(validator.order(3))

@@ -3,12 +3,12 @@
 import msgspec
 import torch
 
-from fedgpt2 import codec
 from fedgpt2.miner.orders import Plan
 from fedgpt2.miner.work import ComputeResult, HonestEncoder
 from fedgpt2.miner.workspace import Workspace
 from fedgpt2.model.state import FlatState
-from fedgpt2.state.versions import WeightVersions
+from fedgpt2.training import codec
+from fedgpt2.training.state.versions import WeightVersions
 
 from .test_orders import ORDER, SCHEMA
 

@@ -13,12 +13,12 @@ from obstore.store import S3Store
 
 from fedgpt2.config import Limits, MinerLimits
 from fedgpt2.errors import Refused
-from fedgpt2.link import liveness
-from fedgpt2.link.base import ConnectedMiner, IssuedOrder, Traffic
-from fedgpt2.link.blobs import Blob, Incoming
-from fedgpt2.link.dial import DialLink
-from fedgpt2.link.download import Downloader
-from fedgpt2.link.mirror import Mirror
+from fedgpt2.network.link import liveness
+from fedgpt2.network.link.base import ConnectedMiner, IssuedOrder, Traffic
+from fedgpt2.network.link.blobs import Blob, Incoming
+from fedgpt2.network.link.dial import DialLink
+from fedgpt2.network.link.download import Downloader
+from fedgpt2.network.link.mirror import Mirror
 from fedgpt2.protocol.tensors import work_id
 from tests.waiting import FOREVER, TIMEOUT
 

@@ -6,9 +6,9 @@ import pytest
 import torch
 
 from fedgpt2.errors import Reason, Refused
-from fedgpt2.gradient.strategy import Result
 from fedgpt2.model.gpt2 import GPT2, initialise
 from fedgpt2.protocol.messages import Failure
+from fedgpt2.training.gradient.strategy import Result
 
 from .conftest import EXACT, SHAPE
 

@@ -3,17 +3,17 @@
 import pytest
 
 from fedgpt2.config import Limits
-from fedgpt2.ledger.receipts import Outbox
-from fedgpt2.link import dial
-from fedgpt2.link.base import ConnectedMiner, IssuedOrder
-from fedgpt2.link.client import Address, AxonClient
-from fedgpt2.link.dial import DialLink
+from fedgpt2.network.link import dial
+from fedgpt2.network.link.base import ConnectedMiner, IssuedOrder
+from fedgpt2.network.link.client import Address, AxonClient
+from fedgpt2.network.link.dial import DialLink
 from fedgpt2.protocol.tensors import work_id
-from fedgpt2.storage.files import MemoryPool
+from fedgpt2.reporting.ledger.receipts import Outbox
+from fedgpt2.system.storage.files import MemoryPool
 from fedgpt2.types import ModelShape
 from fedgpt2.validator.miners.collector import Collector
 from fedgpt2.validator.miners.time_limit import WaitLimit
-from tests.link.conftest import Line, serving  # noqa: F401  a fixture
+from tests.network.link.conftest import Line, serving  # noqa: F401  a fixture
 
 TO_THE_MINER = [
     b'"seed":',  # of the manifest, which is sent once

@@ -16,10 +16,6 @@ from fedgpt2.data.corpus import Corpus
 from fedgpt2.data.pages import build_manifest
 from fedgpt2.data.store import Store
 from fedgpt2.errors import CorpusError, DiskFullError, PeerError, Reason, Refused
-from fedgpt2.gradient import registry
-from fedgpt2.gradient.strategy import Result
-from fedgpt2.link.blobs import Blob
-from fedgpt2.link.download import Downloader
 from fedgpt2.miner import service
 from fedgpt2.miner.corpus import MinerCorpus
 from fedgpt2.miner.job import MinerContext
@@ -28,7 +24,11 @@ from fedgpt2.miner.metrics import MinerMetrics
 from fedgpt2.miner.service import Miner
 from fedgpt2.miner.work import HonestEncoder, Trainer
 from fedgpt2.model.gpt2 import initialise
+from fedgpt2.network.link.blobs import Blob
+from fedgpt2.network.link.download import Downloader
 from fedgpt2.protocol.messages import Caps, Contribution
+from fedgpt2.training.gradient import registry
+from fedgpt2.training.gradient.strategy import Result
 from fedgpt2.types import ModelShape
 from tests.waiting import TIMEOUT
 
@@ -387,7 +387,7 @@ async def test_a_computation_cancelled_twice_still_writes_and_keeps_the_miner_bu
 
 
 async def test_a_plugin_that_never_returns_does_not_keep_the_miner_busy(rig, promised):
-    hangs = registry.build(Gradient(strategy="plugin", plugin="tests.gradient.plugins:hangs"), CPU)
+    hangs = registry.build(Gradient(strategy="plugin", plugin="tests.training.gradient.plugins:hangs"), CPU)
     async with rig(hangs) as miner:
         validator = miner.validator()
         late = await validator.ask(validator.order(0, budget_seconds=2.0))
@@ -579,7 +579,7 @@ async def test_no_memory_is_a_typed_refusal(rig, monkeypatch):
 
     async with rig() as miner:
         validator = miner.validator()
-        monkeypatch.setattr("fedgpt2.state.replica.FlatState", no_memory)
+        monkeypatch.setattr("fedgpt2.training.state.replica.FlatState", no_memory)
         await refused(validator.post(validator.order()), Reason.UNSUPPORTED_MODEL)
         monkeypatch.undo()
         await validator.answer(await validator.ask(validator.order()))

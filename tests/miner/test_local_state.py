@@ -10,8 +10,8 @@ from fedgpt2.errors import DiskFullError
 from fedgpt2.miner.local_state import LocalState
 from fedgpt2.model.state import FlatState
 from fedgpt2.model_spec import ModelSpec
-from fedgpt2.optim.flat import FlatOptimizer, local_optimizer
 from fedgpt2.protocol.messages import LocalSteps, Order, Receipt
+from fedgpt2.training.optim.flat import FlatOptimizer, local_optimizer
 from tests.miner.test_orders import ORDER
 
 CPU = torch.device("cpu")
@@ -186,7 +186,7 @@ def test_a_full_disk_costs_the_state_and_not_the_answer(
     def full(*_: object) -> str:
         raise DiskFullError("no space left")
 
-    monkeypatch.setattr("fedgpt2.storage.checkpoints.save", full)
+    monkeypatch.setattr("fedgpt2.system.storage.checkpoints.save", full)
     kept = state(tmp_path)
     first = work(kept, at(1))
     kept.begin(at(2))

@@ -3,12 +3,12 @@
 from itertools import cycle
 
 from fedgpt2.config import Limits
-from fedgpt2.link.base import ConnectedMiner, IssuedOrder, Traffic
-from fedgpt2.link.client import Address, AxonClient
-from fedgpt2.link.dial import DialLink
+from fedgpt2.network.link.base import ConnectedMiner, IssuedOrder, Traffic
+from fedgpt2.network.link.client import Address, AxonClient
+from fedgpt2.network.link.dial import DialLink
 from fedgpt2.protocol.tensors import work_id
 from fedgpt2.types import ModelShape
-from tests.link.conftest import Line, serving  # noqa: F401  a fixture
+from tests.network.link.conftest import Line, serving  # noqa: F401  a fixture
 
 NONCE = b"X-Bittensor-Nonce: "
 

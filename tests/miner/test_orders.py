@@ -3,13 +3,13 @@
 import msgspec
 import pytest
 
-from fedgpt2 import codec
 from fedgpt2.config import PRESETS, MinerLimits, MinerModel
 from fedgpt2.data.pages import MANIFEST_BYTES
 from fedgpt2.errors import Reason, Refused, UsageError
 from fedgpt2.miner.orders import answer_codec, check_order
 from fedgpt2.protocol.messages import Assignment, BlobRef, Caps, Order
 from fedgpt2.protocol.tensors import write_header
+from fedgpt2.training import codec
 from fedgpt2.types import ModelShape
 
 SHAPE = ModelShape(n_layer=1, n_head=2, n_embd=8, block_size=16)

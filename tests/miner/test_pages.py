@@ -15,20 +15,20 @@ from blake3 import blake3
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fedgpt2.chat.template import ChatTemplate
 from fedgpt2.config import Axons, Data, DataSource, Limits, MinerLimits, Model, ValidatorConfig
 from fedgpt2.data.corpus import Corpus
 from fedgpt2.data.pages import Pool
 from fedgpt2.data.sources import open_corpus
 from fedgpt2.errors import PeerError, ProtocolError, Reason
-from fedgpt2.identity.signing import open_envelope
-from fedgpt2.link.base import ConnectedMiner, Traffic
-from fedgpt2.link.blobs import Blob, Incoming
-from fedgpt2.link.dial import DialLink
-from fedgpt2.link.memory import Answer, MemoryLink
 from fedgpt2.miner.corpus import MinerCorpus, default_source
 from fedgpt2.miner.pages import PageCache
+from fedgpt2.model.chat.template import ChatTemplate
+from fedgpt2.network.link.base import ConnectedMiner, Traffic
+from fedgpt2.network.link.blobs import Blob, Incoming
+from fedgpt2.network.link.dial import DialLink
+from fedgpt2.network.link.memory import Answer, MemoryLink
 from fedgpt2.protocol.deal import Deal, Deck, Range
+from fedgpt2.protocol.identity.signing import open_envelope
 from fedgpt2.protocol.messages import NO_RUN, Accepted, BlobRef, Contribution, Envelope, Lack, Order, decode, encode
 from fedgpt2.protocol.tensors import PREFIX
 from fedgpt2.validator.miners.orders import OrderBook
@@ -193,7 +193,7 @@ class Greedy:
 
 @pytest.mark.parametrize("pool", Pool)
 async def test_a_miner_gets_neither_held_out_text_nor_the_pages_of_others(signers, corpus, pool, monkeypatch):
-    monkeypatch.setattr("fedgpt2.link.dial._BACK_OFF", ())
+    monkeypatch.setattr("fedgpt2.network.link.dial._BACK_OFF", ())
     validator = Validator(signers[1], signers[0], corpus, client=None)
     issued, other = issue(validator), issue(validator, slot=1)
     wanted = page(corpus.tokens(pool, other.order.assignment.pages[0] if pool is Pool.ASSIGN else 0))

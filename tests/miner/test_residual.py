@@ -6,13 +6,13 @@ import msgspec
 import pytest
 import torch
 
-from fedgpt2 import codec
 from fedgpt2.miner.local_state import LocalState
 from fedgpt2.miner.work import ComputeResult, HonestEncoder
 from fedgpt2.model.state import FlatState
 from fedgpt2.protocol.messages import Caps
 from fedgpt2.protocol.tensors import PREFIX
-from fedgpt2.storage.budget import WriteBudget
+from fedgpt2.system.storage.budget import WriteBudget
+from fedgpt2.training import codec
 from tests.miner.test_orders import ORDER
 
 CPU = torch.device("cpu")

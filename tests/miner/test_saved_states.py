@@ -10,8 +10,8 @@ import torch
 
 from fedgpt2.miner import saved_states
 from fedgpt2.miner.local_state import LocalState
-from fedgpt2.storage import checkpoints
-from fedgpt2.storage.budget import WriteBudget
+from fedgpt2.system.storage import checkpoints
+from fedgpt2.system.storage.budget import WriteBudget
 from tests.miner.test_local_state import CPU, at, contents, receipt, state, work
 from tests.waiting import TIMEOUT
 

@@ -7,9 +7,9 @@ import pytest
 
 from fedgpt2.config import Limits, MinerLimits
 from fedgpt2.errors import Reason
-from fedgpt2.link.base import ConnectedMiner, IssuedOrder, Traffic
-from fedgpt2.link.dial import DialLink
 from fedgpt2.miner import workspaces
+from fedgpt2.network.link.base import ConnectedMiner, IssuedOrder, Traffic
+from fedgpt2.network.link.dial import DialLink
 from fedgpt2.protocol.tensors import work_id
 from tests.waiting import TIMEOUT
 

@@ -12,10 +12,10 @@ from fedgpt2.data.pages import build_manifest
 from fedgpt2.data.sources import corpus_for
 from fedgpt2.data.tokens import pack
 from fedgpt2.errors import PeerError, Reason
-from fedgpt2.link.blobs import Blob
 from fedgpt2.model.gpt2 import uniform_weights
 from fedgpt2.model.tokenizer.custom import CustomTokenizer
 from fedgpt2.model.tokenizer.ref import MOST_BYTES
+from fedgpt2.network.link.blobs import Blob
 from fedgpt2.protocol.messages import Contribution, encode
 from tests.model.tokenizer_files import changed, harmful
 

@@ -20,17 +20,17 @@ import msgspec
 import pytest
 from bittensor_core import Keypair
 
-from fedgpt2.conformance.orders import Orders
-from fedgpt2.conformance.request_writer import RequestWriter
-from fedgpt2.conformance.requests import requests
-from fedgpt2.conformance.sending import reason_of
 from fedgpt2.data.tokens import encode as tokens_of
 from fedgpt2.errors import PeerError
-from fedgpt2.identity.signing import Signer, open_envelope
-from fedgpt2.link.base import ConnectedMiner, IssuedOrder, Receiver, Traffic
-from fedgpt2.link.client import Address
+from fedgpt2.network.link.base import ConnectedMiner, IssuedOrder, Receiver, Traffic
+from fedgpt2.network.link.client import Address
+from fedgpt2.protocol.identity.signing import Signer, open_envelope
 from fedgpt2.protocol.messages import Envelope, Info, Kind, Order, decode
 from fedgpt2.protocol.tensors import work_id
+from fedgpt2.tools.conformance.orders import Orders
+from fedgpt2.tools.conformance.request_writer import RequestWriter
+from fedgpt2.tools.conformance.requests import requests
+from fedgpt2.tools.conformance.sending import reason_of
 
 ROOT = Path(__file__).parents[2]
 GOLDEN = ROOT / "tests" / "golden" / "requests.json"

@@ -7,11 +7,11 @@ import pytest
 import torch
 
 from fedgpt2.errors import Reason, Refused, UsageError
-from fedgpt2.gradient.strategy import Exact
 from fedgpt2.model.backprop import small_loss
 from fedgpt2.model.device_batch import DeviceBatch
 from fedgpt2.model.gpt2 import GPT2, initialise
 from fedgpt2.model.loss import mean_loss, window_loss
+from fedgpt2.training.gradient.strategy import Exact
 from fedgpt2.types import ModelShape
 
 SHAPE = ModelShape(n_layer=2, n_head=2, n_embd=32, block_size=16, vocab_size=300)

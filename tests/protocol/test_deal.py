@@ -19,8 +19,8 @@ from fedgpt2.protocol.round_record import (
     decode_record,
     encode_record,
 )
-from fedgpt2.ranking.table import no_evidence
 from fedgpt2.types import ModelShape
+from fedgpt2.validator.ranking.table import no_evidence
 
 HEX = "a" * 64
 SMALL = st.integers(0, 2)

@@ -3,7 +3,7 @@
 import pytest
 
 from fedgpt2.errors import ProtocolError
-from tests.link.orders import issue
+from tests.network.link.orders import issue
 
 
 def test_any_other_form_is_refused():

@@ -11,7 +11,7 @@ import pytest
 import torch
 from msgspec import inspect
 
-from fedgpt2 import codec, config
+from fedgpt2 import config
 from fedgpt2.data import pages
 from fedgpt2.data import text as splitting
 from fedgpt2.errors import Culprit, ProtocolError, Reason
@@ -19,6 +19,7 @@ from fedgpt2.miner.axon import Axon
 from fedgpt2.protocol import base_model, messages
 from fedgpt2.protocol.statuses import http_status
 from fedgpt2.protocol.tensors import PREFIX
+from fedgpt2.training import codec
 from fedgpt2.types import Adapters, ModelShape
 
 ROOT = Path(__file__).parents[2]

@@ -3,11 +3,11 @@
 import msgspec
 import pytest
 
-from fedgpt2.codec import get
 from fedgpt2.config import Ranking
 from fedgpt2.errors import ProtocolError, Reason
 from fedgpt2.protocol.round_record import Audit, Evidence, Gain, Products, decode_record, encode_record
 from fedgpt2.protocol.tensors import write_header
+from fedgpt2.training.codec import get
 from fedgpt2.types import Hotkey
 from tests.records import miner_record, round_record
 

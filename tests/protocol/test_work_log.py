@@ -13,7 +13,7 @@ from fedgpt2.errors import ProtocolError
 from fedgpt2.protocol.messages import Assignment, Info
 from fedgpt2.protocol.tensors import PREFIX, metadata, read_header, with_metadata, write_header
 from fedgpt2.protocol.work_log import log_bytes, log_request, read_log, with_log, without_log
-from tests.link.orders import issue
+from tests.network.link.orders import issue
 
 SCHEMA = {"a": (2,)}
 HEADER = write_header(SCHEMA, "F32")

@@ -9,8 +9,8 @@ from safetensors.torch import load_file
 
 import fedgpt2
 from fedgpt2.config import ValidatorConfig
-from fedgpt2.ledger.ledger import Ledger
-from fedgpt2.ranking.table import ranks
+from fedgpt2.reporting.ledger.ledger import Ledger
+from fedgpt2.validator.ranking.table import ranks
 from fedgpt2.validator.run.summary import read_rounds
 from tests.federation.program import start_server
 from tests.federation.test_released_runs import federation, like, ranking, read  # noqa: F401

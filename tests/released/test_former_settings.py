@@ -13,7 +13,7 @@ from fedgpt2.compat.places.audits import budget
 from fedgpt2.config import Codec, Limits, Model, Optimizer, Ranking, Run, SimulationConfig, ValidatorConfig
 from fedgpt2.config.defaults import resolve
 from fedgpt2.config.flags import flags_of
-from fedgpt2.plan.schedule import Position, learning_rate
+from fedgpt2.validator.plan.schedule import Position, learning_rate
 
 
 @pytest.fixture(autouse=True)

@@ -8,7 +8,6 @@ import pytest
 import torch
 from bittensor_core import Keypair
 
-from fedgpt2 import codec
 from fedgpt2.config import Aggregation, Checkpoint, Data, Model, Ranking, ValidatorConfig
 from fedgpt2.config import Run as RunConfig
 from fedgpt2.config.conditions import may_stream
@@ -17,14 +16,15 @@ from fedgpt2.data.pages import Pool
 from fedgpt2.data.sample import SampleSource
 from fedgpt2.data.sources import divide, open_corpus
 from fedgpt2.errors import MinerFault, NetworkError, Reason
-from fedgpt2.identity.signing import Signer
-from fedgpt2.link.base import ConnectedMiner, OrderResult, ReceivedContribution, Traffic
 from fedgpt2.model.tokenizer.base import END_OF_TEXT
 from fedgpt2.model.tokenizer.bpe import train_bpe
 from fedgpt2.model.tokenizer.custom import CustomTokenizer
+from fedgpt2.network.link.base import ConnectedMiner, OrderResult, ReceivedContribution, Traffic
+from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.protocol.messages import BlobRef, Contribution, Receipt, decode
 from fedgpt2.protocol.tensors import blob_digest, read_header, write_header
-from fedgpt2.storage.files import MemoryPool
+from fedgpt2.system.storage.files import MemoryPool
+from fedgpt2.training import codec
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.context import RunContext
 from fedgpt2.validator.miners.collector import Collector

@@ -8,14 +8,14 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fedgpt2 import codec
 from fedgpt2.config import Limits
 from fedgpt2.errors import Culprit, MinerFault, NetworkError, Reason, Refused
-from fedgpt2.link.base import ConnectedMiner, IssuedOrder, OrderResult, ReceivedContribution, check_contribution
 from fedgpt2.model.state import FlatState
+from fedgpt2.network.link.base import ConnectedMiner, IssuedOrder, OrderResult, ReceivedContribution, check_contribution
 from fedgpt2.protocol.messages import Assignment, BlobRef, Caps, Contribution, Envelope, Order
 from fedgpt2.protocol.tensors import read_header, write_header
-from fedgpt2.storage.files import MemoryPool
+from fedgpt2.system.storage.files import MemoryPool
+from fedgpt2.training import codec
 from fedgpt2.types import Hotkey, ModelShape, WorkId
 from fedgpt2.validator.step.admission import AdmissionResult, admit, check_values
 

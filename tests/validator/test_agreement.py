@@ -7,15 +7,15 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from fedgpt2 import codec
 from fedgpt2.compat.places.outcomes import round_outcomes
 from fedgpt2.config import Codec, Optimizer, ValidatorConfig
-from fedgpt2.link.base import SOFTWARE, ConnectedMiner, Receiver, Substitutes
-from fedgpt2.link.blobs import Blob
 from fedgpt2.miner.orders import Plan
 from fedgpt2.miner.work import ComputeResult, describe
 from fedgpt2.miner.workspace import Workspace
+from fedgpt2.network.link.base import SOFTWARE, ConnectedMiner, Receiver, Substitutes
+from fedgpt2.network.link.blobs import Blob
 from fedgpt2.protocol.messages import Envelope, Info, encode
+from fedgpt2.training import codec
 from fedgpt2.validator.miners.agreement import differences, substitutes, unsupported
 from fedgpt2.validator.round import run_whole_round
 

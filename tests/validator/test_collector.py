@@ -9,10 +9,10 @@ import numpy as np
 import pytest
 
 from fedgpt2.errors import Culprit, MinerFault, NetworkError, Reason, Refused, SetupError
-from fedgpt2.ledger.receipts import MAX_WAITING, Outbox
-from fedgpt2.link.base import ConnectedMiner, OrderResult
+from fedgpt2.network.link.base import ConnectedMiner, OrderResult
 from fedgpt2.protocol.messages import Receipt, decode
-from fedgpt2.storage.files import MemoryPool
+from fedgpt2.reporting.ledger.receipts import MAX_WAITING, Outbox
+from fedgpt2.system.storage.files import MemoryPool
 from fedgpt2.validator.miners import collector as module
 from fedgpt2.validator.miners import time_limit
 from fedgpt2.validator.miners.collector import Collector

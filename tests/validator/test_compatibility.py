@@ -6,8 +6,8 @@ import msgspec
 import pytest
 
 from fedgpt2.config import Codec, Data
-from fedgpt2.ledger.ledger import Ledger
 from fedgpt2.protocol.messages import Info
+from fedgpt2.reporting.ledger.ledger import Ledger
 from fedgpt2.validator.miners.discovery import check_miner
 
 from .conftest import MINERS

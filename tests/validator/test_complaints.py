@@ -3,8 +3,8 @@
 import pytest
 
 from fedgpt2.config import Aggregation, Codec, ValidatorConfig
-from fedgpt2.observe.observer import Observer
 from fedgpt2.protocol.round_record import PhaseSeconds
+from fedgpt2.reporting.observe.observer import Observer
 from fedgpt2.validator.run.notices import Watch
 from tests.records import miner_record, round_record
 

@@ -7,28 +7,28 @@ import numpy as np
 import pytest
 import torch
 
-from fedgpt2.aggregation import history
-from fedgpt2.aggregation.foreign import excesses
-from fedgpt2.aggregation.gram import inner, norm
-from fedgpt2.aggregation.pipeline import Pipeline
-from fedgpt2.aggregation.registry import RULES
-from fedgpt2.aggregation.rules import PlainFunction
-from fedgpt2.aggregation.sparse import matrix
-from fedgpt2.audit.traces.estimate import EXACT, plan_audit
-from fedgpt2.audit.traces.matching import Query, token_matches, whiten
 from fedgpt2.config import Codec, Model, Ranking, ValidatorConfig
 from fedgpt2.errors import DeviceError
 from fedgpt2.model.factors import token_factors
 from fedgpt2.model.gpt2 import GPT2, initialise
 from fedgpt2.model.hardware import device_errors
 from fedgpt2.model.state import FlatState
-from fedgpt2.storage.files import MemoryPool
+from fedgpt2.system.storage.files import MemoryPool
+from fedgpt2.validator.aggregation import history
+from fedgpt2.validator.aggregation.foreign import excesses
+from fedgpt2.validator.aggregation.gram import inner, norm
+from fedgpt2.validator.aggregation.pipeline import Pipeline
+from fedgpt2.validator.aggregation.registry import RULES
+from fedgpt2.validator.aggregation.rules import PlainFunction
+from fedgpt2.validator.aggregation.sparse import matrix
+from fedgpt2.validator.audit.traces.estimate import EXACT, plan_audit
+from fedgpt2.validator.audit.traces.matching import Query, token_matches, whiten
 from fedgpt2.validator.run import requirements
 from fedgpt2.validator.step.device_memory import PINNED_BODIES, Contributions, working_bytes
 from fedgpt2.validator.step.training import Training
-from tests.aggregation.test_sparse import TOKENS, WIDTH, assert_near, drawn
 from tests.gpu import second_device
 from tests.gpu.isolated import isolated
+from tests.validator.aggregation.test_sparse import TOKENS, WIDTH, assert_near, drawn
 
 D = 150_001
 TINY = Model("tiny")

@@ -7,12 +7,12 @@ import pytest
 
 from fedgpt2.config import Axons, Codec, Limits
 from fedgpt2.errors import Culprit, DiskFullError, NetworkError, NoMinersError, Reason, Refused
-from fedgpt2.identity.pins import KeyBook
-from fedgpt2.ledger.receipts import Outbox
-from fedgpt2.link.base import SOFTWARE
-from fedgpt2.link.client import parse
+from fedgpt2.network.link.base import SOFTWARE
+from fedgpt2.network.link.client import parse
+from fedgpt2.protocol.identity.pins import KeyBook
 from fedgpt2.protocol.messages import NO_RUN, Info, Receipt, decode
-from fedgpt2.storage.files import MemoryPool
+from fedgpt2.reporting.ledger.receipts import Outbox
+from fedgpt2.system.storage.files import MemoryPool
 from fedgpt2.validator.miners import discovery
 from fedgpt2.validator.miners.collector import Collector
 from fedgpt2.validator.miners.discovery import Discovery
@@ -78,7 +78,7 @@ class Found:
         self.made = iter(self.clients)
         monkeypatch.setattr(discovery, "AxonClient", lambda *_: next(self.made))
         monkeypatch.setattr(discovery, "_PROBE_SECONDS", 0.01)
-        monkeypatch.setattr("fedgpt2.link.dial._BACK_OFF", ())
+        monkeypatch.setattr("fedgpt2.network.link.dial._BACK_OFF", ())
         self.notices, self.records = [], {}
         settings = Axons(**{"wait_seconds": 0.3, **axons})
         self.collector = Collector(

@@ -6,9 +6,9 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fedgpt2.aggregation.gram import inner
 from fedgpt2.compat.places.meter import measure_products
-from tests.ranking.worlds import AGGREGATE, MOMENT, products
+from fedgpt2.validator.aggregation.gram import inner
+from tests.validator.ranking.worlds import AGGREGATE, MOMENT, products
 
 
 def rows(n: int, d: int, seed: int = 0) -> list[torch.Tensor]:

@@ -2,15 +2,15 @@
 
 import pytest
 
-from fedgpt2.aggregation.registry import terms
 from fedgpt2.config import Data, Round, ValidatorConfig
 from fedgpt2.errors import NetworkError, Reason
-from fedgpt2.link.base import ConnectedMiner, OrderResult
-from fedgpt2.plan.workload import Speed, latest
+from fedgpt2.network.link.base import ConnectedMiner, OrderResult
 from fedgpt2.protocol.miner_status import MinerStatus
 from fedgpt2.protocol.round_record import ForecastRecord, PlanRecord
+from fedgpt2.validator.aggregation.registry import terms
 from fedgpt2.validator.miners.membership import TRANSITIONS, Membership, Rules
 from fedgpt2.validator.miners.roster import Known, select
+from fedgpt2.validator.plan.workload import Speed, latest
 from tests.records import membership_after, miner_record, round_record
 
 from .conftest import MINERS, answer, gone, nan, run_row

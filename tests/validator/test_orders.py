@@ -6,9 +6,9 @@ import pytest
 from bittensor_core import Keypair
 from obstore.store import MemoryStore
 
-from fedgpt2.identity.signing import Signer, open_envelope
-from fedgpt2.link.base import ConnectedMiner, Substitutes
-from fedgpt2.link.mirror import Mirror
+from fedgpt2.network.link.base import ConnectedMiner, Substitutes
+from fedgpt2.network.link.mirror import Mirror
+from fedgpt2.protocol.identity.signing import Signer, open_envelope
 from fedgpt2.protocol.messages import BlobRef, Order
 
 from .conftest import MINERS, order_book, with_settings

@@ -9,8 +9,8 @@ import pytest
 import torch
 
 from fedgpt2.errors import CorpusError, EmptyShareError, NetworkError, NoMinersError, Reason, Refused
-from fedgpt2.link.base import OrderResult, Traffic
-from fedgpt2.observe.observer import Observer
+from fedgpt2.network.link.base import OrderResult, Traffic
+from fedgpt2.reporting.observe.observer import Observer
 from fedgpt2.validator import training_loop
 from fedgpt2.validator.miners.outage import NoGradientError, Outage
 from fedgpt2.validator.step.training import Training

@@ -11,12 +11,6 @@ from bittensor_core import Keypair
 from fedgpt2.config import Axon, Axons, Gradient, MinerConfig, MinerLimits
 from fedgpt2.data.assignment import Assignment
 from fedgpt2.event_loop import Stop
-from fedgpt2.gradient import registry
-from fedgpt2.identity.pins import KeyBook
-from fedgpt2.identity.signing import Signer, open_envelope
-from fedgpt2.link.base import ConnectedMiner, Receiver
-from fedgpt2.link.client import open_session, parse
-from fedgpt2.link.download import Downloader
 from fedgpt2.miner.corpus import MinerCorpus
 from fedgpt2.miner.job import MinerContext
 from fedgpt2.miner.journal import OrderJournal
@@ -24,8 +18,14 @@ from fedgpt2.miner.program import serve
 from fedgpt2.miner.work import ComputeResult, HonestEncoder, Trainer
 from fedgpt2.model.gpt2 import GPT2
 from fedgpt2.model.state import FlatState
+from fedgpt2.network.link.base import ConnectedMiner, Receiver
+from fedgpt2.network.link.client import open_session, parse
+from fedgpt2.network.link.download import Downloader
+from fedgpt2.protocol.identity.pins import KeyBook
+from fedgpt2.protocol.identity.signing import Signer, open_envelope
 from fedgpt2.protocol.messages import Order
-from fedgpt2.storage.files import MemoryPool
+from fedgpt2.system.storage.files import MemoryPool
+from fedgpt2.training.gradient import registry
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.context import RunContext
 from fedgpt2.validator.miners.collector import Collector

@@ -5,8 +5,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from fedgpt2.config import Data, ValidatorConfig
-from fedgpt2.ledger.receipts import receipts_of
 from fedgpt2.protocol.miner_status import MinerStatus
+from fedgpt2.reporting.ledger.receipts import receipts_of
 from fedgpt2.types import Trust
 from fedgpt2.validator.miners.membership import TRANSITIONS, Member, Membership
 from fedgpt2.validator.miners.roster import Known, select

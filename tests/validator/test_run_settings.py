@@ -7,7 +7,7 @@ import pytest
 from fedgpt2.api.settings import from_python
 from fedgpt2.config import Optimizer, Run, ValidatorConfig
 from fedgpt2.errors import RunDirectoryError
-from fedgpt2.plan.schedule import Position, learning_rate
+from fedgpt2.validator.plan.schedule import Position, learning_rate
 from fedgpt2.validator.run.settings import resolve_for_run
 from tests.released.archives import unpack
 

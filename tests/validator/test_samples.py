@@ -3,12 +3,12 @@
 import numpy as np
 import pytest
 
-from fedgpt2 import codec
 from fedgpt2.batch import Batch
 from fedgpt2.config import Model
 from fedgpt2.model.state import FlatState
 from fedgpt2.model.tokenizer.gpt2 import GPT2Tokenizer
-from fedgpt2.state.versions import WeightVersions
+from fedgpt2.training import codec
+from fedgpt2.training.state.versions import WeightVersions
 from fedgpt2.validator.step.evaluation import Evaluation
 
 

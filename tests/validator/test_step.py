@@ -3,9 +3,9 @@
 import pytest
 import torch
 
-from fedgpt2.aggregation.registry import RULES, quorum, rule_of, terms
 from fedgpt2.config import Aggregation
 from fedgpt2.errors import UsageError
+from fedgpt2.validator.aggregation.registry import RULES, quorum, rule_of, terms
 from fedgpt2.validator.step.update import Step, try_step
 
 from .conftest import MINERS, gone, named, nan, noisy, run_row, with_settings

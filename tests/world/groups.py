@@ -10,7 +10,7 @@ from pathlib import Path
 import fedgpt2
 from fedgpt2.data.pages import Pool
 from fedgpt2.data.sample import SampleSource
-from fedgpt2.launch.local_miners import free_ports
+from fedgpt2.system.launch.local_miners import free_ports
 from tests.world import invariants
 from tests.world.machines import kind_of, play
 

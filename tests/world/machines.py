@@ -23,10 +23,10 @@ from fedgpt2.api.validator import serve_validator
 from fedgpt2.batch import Batch
 from fedgpt2.config import MinerConfig, TrainConfig, ValidatorConfig
 from fedgpt2.event_loop import Stop, Threads
-from fedgpt2.gradient.strategy import Exact, Result
-from fedgpt2.launch.local_miners import free_ports
 from fedgpt2.miner.program import run_miner
-from fedgpt2.observe.observer import Observer
+from fedgpt2.reporting.observe.observer import Observer
+from fedgpt2.system.launch.local_miners import free_ports
+from fedgpt2.training.gradient.strategy import Exact, Result
 from fedgpt2.validator.run import directory
 from fedgpt2.validator.step.evaluation import Evaluation
 from tests.world.clock import Clock, VirtualLoop, Workers, spend

@@ -13,6 +13,6 @@ Others stand beside the tests whose code they share:
 
     python -m tests.federation.soak                 long runs need no more memory, files or time
     python -m pytest tests/federation/outages.py    an outage costs no round
-    python tests/link/flood.py --seconds 120        a flooded miner still answers its validator
+    python tests/network/link/flood.py --seconds 120        a flooded miner still answers its validator
     python -m tests_long.fuzz                       no parser crashes, hangs or takes much memory
 """

@@ -19,11 +19,11 @@ from itertools import combinations
 from pathlib import Path
 from typing import Any
 
-from fedgpt2.bench.report import commit, hardware
-from fedgpt2.codec import decoded_bytes
 from fedgpt2.config import PRESETS
-from fedgpt2.launch.local_miners import LOCAL, free_ports, start_miner
-from fedgpt2.launch.process_group import ProcessGroup
+from fedgpt2.system.launch.local_miners import LOCAL, free_ports, start_miner
+from fedgpt2.system.launch.process_group import ProcessGroup
+from fedgpt2.tools.bench.report import commit, hardware
+from fedgpt2.training.codec import decoded_bytes
 
 SLOTS, LEASE, WINDOWS = 8, 3, 16
 LIMIT = 1800.0  # seconds

@@ -13,7 +13,7 @@ cheats     A leader and its miners as processes; the leader keeps pace with its 
 honest     The same, with a leader that has another precision or more threads. It holds if nothing is reported.
 memory     A follower as a process of its own; prints its peak memory after each round.
 
-Exits 1 unless it holds. The code of the runs is in tests/followers and tests/federation.
+Exits 1 unless it holds. The code of the runs is in tests/validator/followers and tests/federation.
 """
 
 import argparse
@@ -53,8 +53,8 @@ def main() -> int:
     parser.add_argument("--rounds", type=int)
     parser.add_argument("--model")
     given = vars(parser.parse_args())
-    from fedgpt2.bench.report import commit, hardware  # not above: each forked process imports this file again
     from fedgpt2.model.hardware import prepare
+    from fedgpt2.tools.bench.report import commit, hardware  # not above: each forked process imports this file again
 
     prepare("cpu", 1)
     part, origin = parts[given.pop("part")], {"commit": commit(), "hardware": hardware()}
@@ -86,12 +86,12 @@ def clipped(rows: Sequence[Row], stakes: Sequence[float]) -> list[float]:
 
 async def agreement(folder: Path, rounds: int = 60, model: str = "2x2x64x64") -> Figures:
     """Train, and compare the weights that the three validators have set on the chain."""
-    from tests.chain.fake_chain import NETUID, FakeChain
-    from tests.followers import stage
+    from tests.network.chain.fake_chain import NETUID, FakeChain
+    from tests.validator.followers import stage
 
-    from fedgpt2.chain.subnet import Subnet
     from fedgpt2.config import Chain
-    from fedgpt2.simulate.attacks.registry import ATTACKS
+    from fedgpt2.network.chain.subnet import Subnet
+    from fedgpt2.tools.simulate.attacks.registry import ATTACKS
     from fedgpt2.validator.miners.payment import PayWeights
 
     chain, miners = FakeChain(weights_rate_limit=0), [each.hotkey for each in stage.MINERS]

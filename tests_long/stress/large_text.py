@@ -28,9 +28,9 @@ import msgspec
 import psutil
 import pyarrow as pa
 
-from fedgpt2.bench.report import commit, hardware
 from fedgpt2.data.pages import Pool
 from fedgpt2.data.sample import SampleSource
+from fedgpt2.tools.bench.report import commit, hardware
 
 _FEDGPT2 = (sys.executable, "-m", "fedgpt2")
 _RUN = (

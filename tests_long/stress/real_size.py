@@ -26,32 +26,32 @@ import torch
 from torch import Tensor
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from fedgpt2 import codec
-from fedgpt2.aggregation.sparse import Sparse
-from fedgpt2.audit.base import AuditedRound, Findings, Submission
-from fedgpt2.audit.logs.checks import usual_chance
-from fedgpt2.audit.logs.parts import asking_for_log
-from fedgpt2.audit.round import audit_round
 from fedgpt2.batch import Batch
-from fedgpt2.bench.report import commit, hardware
-from fedgpt2.codec.base import SparseCodec
 from fedgpt2.config import Model, Ranking
 from fedgpt2.data.pages import Pool
 from fedgpt2.data.sample import SampleSource
 from fedgpt2.data.tokens import Tokens, encode
-from fedgpt2.gradient.log_writer import LogWriter
-from fedgpt2.gradient.strategy import Exact, Strategy
 from fedgpt2.model.hardware import prepare
 from fedgpt2.model.network import Network, build_network
-from fedgpt2.pretrained.folder import initial_weights, sized
+from fedgpt2.model.pretrained.folder import initial_weights, sized
 from fedgpt2.protocol.messages import Assignment, Caps, Order
 from fedgpt2.protocol.round_record import Bytes, Evidence, MinerRecord, PhaseSeconds, RoundRecord
 from fedgpt2.protocol.tensors import PREFIX
 from fedgpt2.protocol.work_log import LogRequest, log_bytes, log_request, read_log, with_log
-from fedgpt2.ranking.rule import REVISION
-from fedgpt2.ranking.table import Table, advance, doubts_in, ranks
-from fedgpt2.simulate.attacks.false_logs import taking
+from fedgpt2.tools.bench.report import commit, hardware
+from fedgpt2.tools.simulate.attacks.false_logs import taking
+from fedgpt2.training import codec
+from fedgpt2.training.codec.base import SparseCodec
+from fedgpt2.training.gradient.log_writer import LogWriter
+from fedgpt2.training.gradient.strategy import Exact, Strategy
 from fedgpt2.types import Hotkey, ModelShape, WorkId
+from fedgpt2.validator.aggregation.sparse import Sparse
+from fedgpt2.validator.audit.base import AuditedRound, Findings, Submission
+from fedgpt2.validator.audit.logs.checks import usual_chance
+from fedgpt2.validator.audit.logs.parts import asking_for_log
+from fedgpt2.validator.audit.round import audit_round
+from fedgpt2.validator.ranking.rule import REVISION
+from fedgpt2.validator.ranking.table import Table, advance, doubts_in, ranks
 
 CODEC = "sparse256"
 ROUNDS = 20

@@ -26,16 +26,10 @@ from unittest.mock import patch
 import torch
 from bittensor.sp_core import Keypair
 
-from fedgpt2 import codec
 from fedgpt2.batch import Batch
-from fedgpt2.bench.report import Row, report
 from fedgpt2.config import PRESETS, Axon, Data, MinerConfig, MinerLimits
 from fedgpt2.data.sources import open_source
 from fedgpt2.event_loop import Stop, run
-from fedgpt2.gradient.strategy import Result
-from fedgpt2.identity.signing import Signer
-from fedgpt2.link.blobs import Blob
-from fedgpt2.link.download import Downloader
 from fedgpt2.miner import workspace
 from fedgpt2.miner.corpus import MinerCorpus
 from fedgpt2.miner.job import MinerContext
@@ -45,10 +39,16 @@ from fedgpt2.miner.program import serve
 from fedgpt2.miner.work import ComputeResult, Trainer, describe
 from fedgpt2.model.network import Network
 from fedgpt2.model.state import FlatState
+from fedgpt2.network.link.blobs import Blob
+from fedgpt2.network.link.download import Downloader
+from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.protocol.messages import Contribution, Order
 from fedgpt2.protocol.tensors import write_header
-from fedgpt2.state import replica
-from fedgpt2.storage.files import memory_backed
+from fedgpt2.system.storage.files import memory_backed
+from fedgpt2.tools.bench.report import Row, report
+from fedgpt2.training import codec
+from fedgpt2.training.gradient.strategy import Result
+from fedgpt2.training.state import replica
 from fedgpt2.types import WorkId
 
 _VALIDATOR = Path(__file__).resolve().parents[2] / "src" / "validator.py"

@@ -5,11 +5,11 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from fedgpt2.chat.template import PLAIN, ChatTemplate
 from fedgpt2.config.model import ModelSize
+from fedgpt2.model.chat.template import PLAIN, ChatTemplate
 from fedgpt2.model.families.options import FAMILIES
-from fedgpt2.scores.score import Score
-from fedgpt2.storage.files import write_durably
+from fedgpt2.model.scores.score import Score
+from fedgpt2.system.storage.files import write_durably
 
 __all__ = ["card", "is_export", "show_scores"]
 

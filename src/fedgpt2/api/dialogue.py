@@ -3,12 +3,12 @@
 from collections.abc import Iterator
 
 from fedgpt2.api.models import LanguageModel
-from fedgpt2.chat.render import render
-from fedgpt2.chat.stops import stops_of, until
-from fedgpt2.chat.template import PLAIN, Message
 from fedgpt2.errors import ChatTemplateError
+from fedgpt2.model.chat.render import render
+from fedgpt2.model.chat.stops import stops_of, until
+from fedgpt2.model.chat.template import PLAIN, Message
+from fedgpt2.model.pretrained.tokenizer import added_ids
 from fedgpt2.model.sample import Sampling, write
-from fedgpt2.pretrained.tokenizer import added_ids
 
 __all__ = ["Dialogue"]
 

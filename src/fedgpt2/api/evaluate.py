@@ -27,7 +27,7 @@ from fedgpt2.data.sources import open_corpus
 from fedgpt2.errors import CorpusError, UsageError
 from fedgpt2.model.hardware import device_errors, gradient_precision, resolve
 from fedgpt2.model.loss import mean_loss, without_overflow
-from fedgpt2.scores.score import Score
+from fedgpt2.model.scores.score import Score
 from fedgpt2.settings import part_of
 from fedgpt2.validator.run.settings import stored_model
 from fedgpt2.validator.run.tokenizer import stored_tokenizer

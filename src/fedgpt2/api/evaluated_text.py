@@ -10,7 +10,6 @@ import numpy as np
 from fedgpt2.api.models import LanguageModel
 from fedgpt2.api.settings import warn
 from fedgpt2.batch import Batch
-from fedgpt2.chat.template import PLAIN, ChatTemplate
 from fedgpt2.config import Data, DataSource
 from fedgpt2.config.data import NO_FILES, OFF
 from fedgpt2.data.corpus import Corpus, batch_of
@@ -23,6 +22,7 @@ from fedgpt2.data.tokens import TokenCache
 from fedgpt2.data.validation import validation_batch, validation_size
 from fedgpt2.data.whole import PackedRows, Stream, read_whole
 from fedgpt2.errors import CorpusError, UsageError
+from fedgpt2.model.chat.template import PLAIN, ChatTemplate
 from fedgpt2.model.hardware import total_memory
 from fedgpt2.validator.run.chat_template import with_end_token
 from fedgpt2.validator.run.length import longest_within

@@ -3,9 +3,9 @@
 import os
 
 from fedgpt2.config import Aggregation, Optimizer, ValidatorConfig, path_of
-from fedgpt2.followers import evidence
-from fedgpt2.followers.evidence import CheckedEvidence
 from fedgpt2.model.hardware import device_errors, resolve
+from fedgpt2.validator.followers import evidence
+from fedgpt2.validator.followers.evidence import CheckedEvidence
 
 __all__ = ["CheckedEvidence", "check_evidence"]
 

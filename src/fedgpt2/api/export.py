@@ -26,20 +26,20 @@ from typing import Any
 from fedgpt2.api.card import card
 from fedgpt2.api.models import text_parts
 from fedgpt2.api.runs import StoredRun, open_run, open_weights
-from fedgpt2.chat.modelfile import modelfile
 from fedgpt2.config import path_of
 from fedgpt2.errors import ChatTemplateError, UsageError
-from fedgpt2.ledger.ledger import Ledger
-from fedgpt2.observe.board import Board, MinerStats
-from fedgpt2.observe.names import Names
-from fedgpt2.pretrained.bases.keeping import KEPT
-from fedgpt2.pretrained.json_files import to_json
-from fedgpt2.pretrained.weights import DTYPES
-from fedgpt2.pretrained.writing import with_end_of_turn, write_model
+from fedgpt2.model.chat.modelfile import modelfile
+from fedgpt2.model.pretrained.bases.keeping import KEPT
+from fedgpt2.model.pretrained.json_files import to_json
+from fedgpt2.model.pretrained.weights import DTYPES
+from fedgpt2.model.pretrained.writing import with_end_of_turn, write_model
+from fedgpt2.model.scores.score import add_scores, read_scores
 from fedgpt2.protocol.tensors import model_digest
-from fedgpt2.scores.score import add_scores, read_scores
-from fedgpt2.storage.bases import copies
-from fedgpt2.storage.files import write_durably
+from fedgpt2.reporting.ledger.ledger import Ledger
+from fedgpt2.reporting.observe.board import Board, MinerStats
+from fedgpt2.reporting.observe.names import Names
+from fedgpt2.system.storage.bases import copies
+from fedgpt2.system.storage.files import write_durably
 from fedgpt2.version import __version__
 
 __all__ = ["Export", "export"]

@@ -8,11 +8,11 @@ from typing import Any, Self
 from fedgpt2.api.running import Background, run
 from fedgpt2.api.settings import from_python
 from fedgpt2.config import MinerConfig
-from fedgpt2.gradient.processes import connected
 from fedgpt2.miner import program
-from fedgpt2.observe.factory import lines_for
-from fedgpt2.observe.miner_screen import MinerScreen
-from fedgpt2.observe.observer import Observer
+from fedgpt2.reporting.observe.factory import lines_for
+from fedgpt2.reporting.observe.miner_screen import MinerScreen
+from fedgpt2.reporting.observe.observer import Observer
+from fedgpt2.training.gradient.processes import connected
 
 __all__ = ["RunningMiner", "run_miner", "start_miner"]
 

@@ -11,10 +11,10 @@ from pathlib import Path
 from fedgpt2.api.running import Background
 from fedgpt2.config import MinerConfig
 from fedgpt2.event_loop import Stop, Stopped, entered_off_loop, off_loop, until_stopped
-from fedgpt2.gradient.processes import LocalRank, connected_locally
 from fedgpt2.miner.program import run_miner
 from fedgpt2.model.hardware import resolve
-from fedgpt2.observe.factory import lines_for
+from fedgpt2.reporting.observe.factory import lines_for
+from fedgpt2.training.gradient.processes import LocalRank, connected_locally
 
 __all__ = ["MinerThread"]
 

@@ -9,20 +9,18 @@ import torch
 
 from fedgpt2.api.runs import StoredRun, find_run, open_run, open_weights
 from fedgpt2.api.settings import warn
-from fedgpt2.chat.template import ChatTemplate
 from fedgpt2.config import Lora, Model
 from fedgpt2.data.pages import Manifest, read_manifest
 from fedgpt2.errors import DeviceError, UsageError
+from fedgpt2.model.chat.template import ChatTemplate
 from fedgpt2.model.hardware import device_errors, physical_memory, usable_memory
 from fedgpt2.model.lora.frozen import base_dtype
 from fedgpt2.model.lora.memory import base_bytes
 from fedgpt2.model.lora.spec import UNQUANTISED
 from fedgpt2.model.network import Network, build_network
-from fedgpt2.model.state import FlatState
-from fedgpt2.model.tokenizer.base import Tokenizer
-from fedgpt2.pretrained.download import local_model
-from fedgpt2.pretrained.extras import Usage
-from fedgpt2.pretrained.folder import (
+from fedgpt2.model.pretrained.download import local_model
+from fedgpt2.model.pretrained.extras import Usage
+from fedgpt2.model.pretrained.folder import (
     initial_extras,
     initial_template,
     initial_tokenizer,
@@ -31,8 +29,10 @@ from fedgpt2.pretrained.folder import (
     stated_lora,
     with_base,
 )
-from fedgpt2.pretrained.generation import Generation, end_tokens, known_settings
-from fedgpt2.pretrained.tokenizer import role_ids
+from fedgpt2.model.pretrained.generation import Generation, end_tokens, known_settings
+from fedgpt2.model.pretrained.tokenizer import role_ids
+from fedgpt2.model.state import FlatState
+from fedgpt2.model.tokenizer.base import Tokenizer
 from fedgpt2.protocol.tensors import model_digest
 from fedgpt2.types import Digest, ModelShape
 from fedgpt2.units import volume

@@ -19,16 +19,16 @@ from fedgpt2.config import MinerConfig, ValidatorConfig
 from fedgpt2.config.flags import changed_flags
 from fedgpt2.errors import SetupError
 from fedgpt2.event_loop import entered_off_loop, off_loop
-from fedgpt2.gradient.distributed import Distributed
-from fedgpt2.gradient.processes import LocalRank, connected_locally
-from fedgpt2.gradient.registry import build
-from fedgpt2.identity.signing import Signer
-from fedgpt2.identity.wallet import open_hotkey
-from fedgpt2.launch.process_group import ProcessGroup
-from fedgpt2.link.base import ConnectedMiner
-from fedgpt2.link.client import parse
 from fedgpt2.miner.journal import OrderJournal
 from fedgpt2.model.hardware import resolve
+from fedgpt2.network.link.base import ConnectedMiner
+from fedgpt2.network.link.client import parse
+from fedgpt2.protocol.identity.signing import Signer
+from fedgpt2.protocol.identity.wallet import open_hotkey
+from fedgpt2.system.launch.process_group import ProcessGroup
+from fedgpt2.training.gradient.distributed import Distributed
+from fedgpt2.training.gradient.processes import LocalRank, connected_locally
+from fedgpt2.training.gradient.registry import build
 from fedgpt2.validator.direct.round import OwnDevice
 from fedgpt2.validator.run.requirements import check_machine
 from fedgpt2.validator.step.device_memory import leaving

@@ -11,13 +11,13 @@ from fedgpt2.config import Data, Model, ReversePort, Run, ValidatorConfig
 from fedgpt2.config.defaults import resolve
 from fedgpt2.config.forecast import ForecastSettings
 from fedgpt2.errors import UsageError
-from fedgpt2.pretrained.folder import sized
+from fedgpt2.model.pretrained.folder import sized
 from fedgpt2.protocol.streaming import STREAMING
+from fedgpt2.training.algorithms import way_of_strategy
 from fedgpt2.validator.miners.memory import miner_bytes
 from fedgpt2.validator.program import open_text
 from fedgpt2.validator.run.epochs import with_epochs, with_steps
 from fedgpt2.validator.run.length import with_length
-from fedgpt2.ways import way_of_strategy
 
 __all__ = ["gpu_bytes", "planned_model", "with_data"]
 

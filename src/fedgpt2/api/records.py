@@ -16,7 +16,7 @@ from typing import Any
 from blake3 import blake3
 
 from fedgpt2.errors import UsageError
-from fedgpt2.storage.files import disk_errors
+from fedgpt2.system.storage.files import disk_errors
 
 __all__ = ["is_in_memory", "store_records"]
 

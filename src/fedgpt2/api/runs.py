@@ -11,23 +11,23 @@ from typing import Any
 
 import msgspec
 
-from fedgpt2 import codec
 from fedgpt2.api.settings import warn
 from fedgpt2.compat.runs import readable
 from fedgpt2.config import path_of
 from fedgpt2.errors import CheckpointError, RunDirectoryError
-from fedgpt2.ledger.ledger import Ledger
 from fedgpt2.model.network import Network, build_network
+from fedgpt2.model.pretrained.bases.origin import restore_base
 from fedgpt2.model.state import FlatState
-from fedgpt2.pretrained.bases.origin import restore_base
 from fedgpt2.protocol.messages import REQUIRED_CODEC, ROUNDED_CODEC
 from fedgpt2.protocol.round_record import RoundRecord
 from fedgpt2.protocol.tensors import model_digest
-from fedgpt2.ranking.rank import Rank
-from fedgpt2.ranking.replay import table_of, without_plugins
-from fedgpt2.ranking.table import ranks
-from fedgpt2.storage import checkpoints
+from fedgpt2.reporting.ledger.ledger import Ledger
+from fedgpt2.system.storage import checkpoints
+from fedgpt2.training import codec
 from fedgpt2.types import ModelShape
+from fedgpt2.validator.ranking.rank import Rank
+from fedgpt2.validator.ranking.replay import table_of, without_plugins
+from fedgpt2.validator.ranking.table import ranks
 from fedgpt2.validator.step.checkpoint_state import read_state
 
 __all__ = [

@@ -8,8 +8,8 @@ import torch
 
 from fedgpt2.api.dialogue import Dialogue
 from fedgpt2.api.models import LanguageModel, open_any
-from fedgpt2.chat.stops import until
 from fedgpt2.errors import UsageError
+from fedgpt2.model.chat.stops import until
 from fedgpt2.model.hardware import device_errors, resolve
 from fedgpt2.model.sample import Sampling, write
 

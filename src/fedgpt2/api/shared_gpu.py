@@ -9,22 +9,22 @@ from dataclasses import dataclass, replace
 
 import torch
 
-from fedgpt2.codec import decoded_bytes
 from fedgpt2.config import Gradient, ValidatorConfig
 from fedgpt2.config.conditions import may_stream
 from fedgpt2.config.defaults import with_profile
 from fedgpt2.errors import DeviceError
-from fedgpt2.observe.text import many, volume
-from fedgpt2.pretrained.folder import sized
+from fedgpt2.model.pretrained.folder import sized
 from fedgpt2.protocol.streaming import STREAMING
+from fedgpt2.reporting.observe.text import many, volume
+from fedgpt2.training.algorithms import way_of, way_of_strategy
+from fedgpt2.training.algorithms.base import Way
+from fedgpt2.training.codec import decoded_bytes
 from fedgpt2.validator.miners.memory import adapter_bytes, miner_bytes
 from fedgpt2.validator.parts import check_names
 from fedgpt2.validator.run.lora_advice import memory_advice
 from fedgpt2.validator.run.settings import resolve_for_run
 from fedgpt2.validator.step.device_memory import free_bytes
 from fedgpt2.validator.step.device_needs import device_bytes, fitting_bytes
-from fedgpt2.ways import way_of, way_of_strategy
-from fedgpt2.ways.base import Way
 
 __all__ = ["MinerShare", "host_bytes", "miner_bytes", "resolved", "share_gpu"]
 

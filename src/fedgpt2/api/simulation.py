@@ -11,11 +11,11 @@ from fedgpt2.api.settings import from_python, warn
 from fedgpt2.config import SimulationConfig
 from fedgpt2.errors import UsageError
 from fedgpt2.event_loop import Stop
-from fedgpt2.observe.observer import Observer
-from fedgpt2.simulate import program
-from fedgpt2.simulate.attacks.base import Attack
-from fedgpt2.simulate.honest_miners import Behaviour
-from fedgpt2.simulate.result import Result
+from fedgpt2.reporting.observe.observer import Observer
+from fedgpt2.tools.simulate import program
+from fedgpt2.tools.simulate.attacks.base import Attack
+from fedgpt2.tools.simulate.honest_miners import Behaviour
+from fedgpt2.tools.simulate.result import Result
 
 __all__ = ["MOST_MINERS", "run_simulation"]
 

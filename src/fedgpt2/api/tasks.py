@@ -15,8 +15,8 @@ from fedgpt2.api.runs import find_run, holds_run
 from fedgpt2.api.settings import warn
 from fedgpt2.errors import FedGPT2Error, UsageError
 from fedgpt2.model.hardware import resolve
-from fedgpt2.scores.score import Score, add_scores
-from fedgpt2.scores.task import check_harness, parse_tasks
+from fedgpt2.model.scores.score import Score, add_scores
+from fedgpt2.model.scores.task import check_harness, parse_tasks
 from fedgpt2.types import Digest
 
 __all__ = ["score_tasks"]
@@ -31,8 +31,8 @@ def score_tasks(
     place, named, name = resolve(device), parse_tasks(tasks), find_run(model)
     check_harness()
     found = open_any(name, round_, place)
-    from fedgpt2.scores.adapter import HarnessModel
-    from fedgpt2.scores.harness import load_tasks, run_task
+    from fedgpt2.model.scores.adapter import HarnessModel
+    from fedgpt2.model.scores.harness import load_tasks, run_task
 
     loaded, weights, scores = load_tasks(named), found.digest(), []
     tokenizer = found.tokenizer.for_prompts()

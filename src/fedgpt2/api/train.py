@@ -36,14 +36,14 @@ from fedgpt2.config.direct import one_step_flags, why_checked
 from fedgpt2.config.flags import changed_flags
 from fedgpt2.errors import SetupError, UsageError
 from fedgpt2.event_loop import Stop
-from fedgpt2.launch.local_miners import free_ports, is_free
-from fedgpt2.launch.process_group import ProcessGroup
 from fedgpt2.model.hardware import NO_GPU, resolve, usable_cores, why_no_gpu
-from fedgpt2.observe.factory import lines_for
-from fedgpt2.observe.observer import Observer
-from fedgpt2.observe.text import many
+from fedgpt2.reporting.observe.factory import lines_for
+from fedgpt2.reporting.observe.observer import Observer
+from fedgpt2.reporting.observe.text import many
 from fedgpt2.settings import part_of
-from fedgpt2.storage.files import exclusive
+from fedgpt2.system.launch.local_miners import free_ports, is_free
+from fedgpt2.system.launch.process_group import ProcessGroup
+from fedgpt2.system.storage.files import exclusive
 from fedgpt2.validator.program import open_text
 from fedgpt2.validator.run.length import longest_sequence, with_length
 from fedgpt2.validator.step.device_memory import leaving

@@ -11,12 +11,12 @@ from fedgpt2.api.runs import StoredRun, holds_run, open_run
 from fedgpt2.api.settings import from_python
 from fedgpt2.compat.runs import upgrade
 from fedgpt2.config import ValidatorConfig, path_of
-from fedgpt2.dashboard.program import watched
 from fedgpt2.errors import NothingLearntError
 from fedgpt2.event_loop import Stop, Stopped, off_loop
-from fedgpt2.followers import roles
-from fedgpt2.observe.observer import Observer
+from fedgpt2.reporting.dashboard.program import watched
+from fedgpt2.reporting.observe.observer import Observer
 from fedgpt2.validator.direct.switch import OwnMachine
+from fedgpt2.validator.followers import roles
 from fedgpt2.validator.program import Leadership, lead
 from fedgpt2.validator.run.outcome import why_nothing_learnt
 from fedgpt2.validator.run.settings import kept_notice

@@ -7,8 +7,6 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from fedgpt2.bench.settings import BenchSettings, CodecBenchSettings, ComputeBenchSettings, RoundBenchSettings
-from fedgpt2.chaos.settings import ChaosSettings
 from fedgpt2.config import (
     Dashboard,
     Data,
@@ -26,14 +24,16 @@ from fedgpt2.config import (
 from fedgpt2.config.forecast import ForecastSettings
 from fedgpt2.config.inviting import InviteSettings
 from fedgpt2.config.programs import JoinConfig
-from fedgpt2.conformance.settings import ConformanceSettings
-from fedgpt2.doctor.settings import (
+from fedgpt2.settings import LARGEST_SEED, auto, part_of
+from fedgpt2.tools.bench.settings import BenchSettings, CodecBenchSettings, ComputeBenchSettings, RoundBenchSettings
+from fedgpt2.tools.chaos.settings import ChaosSettings
+from fedgpt2.tools.conformance.settings import ConformanceSettings
+from fedgpt2.tools.doctor.settings import (
     DoctorJoinSettings,
     DoctorMinerSettings,
     DoctorTrainSettings,
     DoctorValidatorSettings,
 )
-from fedgpt2.settings import LARGEST_SEED, auto, part_of
 
 if TYPE_CHECKING:
     from _typeshed import DataclassInstance
@@ -368,7 +368,7 @@ COMMANDS: Mapping[str, Command] = {
     ),
     "doctor miner": Command(
         DoctorMinerSettings(),
-        "doctor.miner:run",
+        "tools.doctor.miner:run",
         "Check that a miner with these settings can run here, and measure how fast this machine computes.",
         "--axon.port 8091 --device cuda:1",
         shown="wallet.name wallet.hotkey axon.port axon.host axon.validators validator device data.source "
@@ -382,13 +382,13 @@ COMMANDS: Mapping[str, Command] = {
     ),
     "conformance": Command(
         ConformanceSettings(),
-        "conformance.program:run",
+        "tools.conformance.program:run",
         "Test a miner, written in any language, against the protocol; show each rule that it breaks.",
         "--axon 8091",
     ),
     "chaos": Command(
         ChaosSettings(),
-        "chaos.program:run",
+        "tools.chaos.program:run",
         "Inject faults of machines, disks and connections into a local run, and check that it survives them.",
         "--miners 16 --minutes 30 --seed 1",
     ),
@@ -468,37 +468,37 @@ COMMANDS: Mapping[str, Command] = {
     ),
     "bench transport": Command(
         BenchSettings(),
-        "bench.transport:run",
+        "tools.bench.transport:run",
         "Measure the transfer of weights and gradients between validator and miners over loopback.",
         "--preset nano --repeats 3",
     ),
     "bench codec": Command(
         CodecBenchSettings(),
-        "bench.codec:run",
+        "tools.bench.codec:run",
         "Measure how fast each codec is, and calculate how long its transfers take over a given link.",
         "--preset nano --repeats 3 --down 50 --up 10",
     ),
     "bench compute": Command(
         ComputeBenchSettings(),
-        "bench.compute:run",
+        "tools.bench.compute:run",
         "Measure the time to compute the gradient of one batch on this CPU.",
         "--preset nano",
     ),
     "bench round": Command(
         RoundBenchSettings("nano"),
-        "bench.round:run",
+        "tools.bench.round:run",
         "Measure the phases of a round: send, compute, receive, check, take the step.",
         "--preset tiny --repeats 3",
     ),
     "bench aggregation": Command(
         BenchSettings(),
-        "bench.aggregation:run",
+        "tools.bench.aggregation:run",
         "Measure the time to combine 16 gradients into one, with each aggregation rule.",
         "--preset nano --repeats 3",
     ),
     "bench data": Command(
         BenchSettings("nano"),
-        "bench.data:run",
+        "tools.bench.data:run",
         "Measure how fast data is prepared, and how fast a model trains on it.",
         "--preset tiny --repeats 3",
     ),

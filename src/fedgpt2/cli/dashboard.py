@@ -11,12 +11,12 @@ from fedgpt2.api.runs import StoredRun, open_run
 from fedgpt2.cli.browser import browse
 from fedgpt2.cli.commands import DashboardSettings
 from fedgpt2.config import Model, path_of
-from fedgpt2.dashboard.program import show_run
-from fedgpt2.dashboard.static import write_page
 from fedgpt2.errors import CorpusError
 from fedgpt2.event_loop import Stop
-from fedgpt2.link.client import parse
-from fedgpt2.observe.observer import RunStart
+from fedgpt2.network.link.client import parse
+from fedgpt2.reporting.dashboard.program import show_run
+from fedgpt2.reporting.dashboard.static import write_page
+from fedgpt2.reporting.observe.observer import RunStart
 
 __all__ = ["publish", "run"]
 

@@ -29,9 +29,9 @@ from fedgpt2.data.sample import SampleSource
 from fedgpt2.data.sources import divide, notices, open_source, split_notice
 from fedgpt2.data.tokens import Tokens
 from fedgpt2.errors import UsageError
-from fedgpt2.observe.text import many, volume
-from fedgpt2.plan.schedule import most_windows
 from fedgpt2.protocol.deal import Deck
+from fedgpt2.reporting.observe.text import many, volume
+from fedgpt2.validator.plan.schedule import most_windows
 from fedgpt2.validator.run.chat_template import new_template
 from fedgpt2.validator.run.length import longest_sequence, with_length
 from fedgpt2.validator.run.tokenizer import new_tokenizer
@@ -117,7 +117,7 @@ def _resolved(settings: DataSettings) -> ValidatorConfig:
     device = settings.device.split(",")[0]
     if model.origin:  # only then does the device decide the sequence length
         from fedgpt2.model import hardware  # these import torch
-        from fedgpt2.pretrained.folder import sized
+        from fedgpt2.model.pretrained.folder import sized
 
         model = sized(exported_init(model, warn))
         device = str(hardware.resolve(device))

@@ -29,13 +29,13 @@ from fedgpt2.config import (
     Wallet,
 )
 from fedgpt2.event_loop import Stop, Stopped, off_loop, until_stopped
-from fedgpt2.launch.local_miners import free_ports, new_folder, start_miner
-from fedgpt2.launch.process_group import ProcessGroup
-from fedgpt2.observe.board import Board
-from fedgpt2.observe.factory import observer_for
-from fedgpt2.observe.observer import Observer, RunStart
 from fedgpt2.protocol.round_record import RoundRecord
-from fedgpt2.storage.files import disk_errors
+from fedgpt2.reporting.observe.board import Board
+from fedgpt2.reporting.observe.factory import observer_for
+from fedgpt2.reporting.observe.observer import Observer, RunStart
+from fedgpt2.system.launch.local_miners import free_ports, new_folder, start_miner
+from fedgpt2.system.launch.process_group import ProcessGroup
+from fedgpt2.system.storage.files import disk_errors
 from fedgpt2.types import Hotkey
 
 __all__ = ["run"]
@@ -72,7 +72,9 @@ async def _run(settings: DemoSettings, stop: Stop) -> int:
             with suppress(Stopped):
                 # imports torch, which takes seconds, while the miners start
                 program = await until_stopped(stop, off_loop(importlib.import_module, "fedgpt2.validator.program"))
-                page = await until_stopped(stop, off_loop(importlib.import_module, "fedgpt2.dashboard.program"))
+                page = await until_stopped(
+                    stop, off_loop(importlib.import_module, "fedgpt2.reporting.dashboard.program")
+                )
                 gc.freeze()  # exempts torch's objects from garbage collection; see event_loop.run
                 opened = browse if settings.open else None
                 async with page.watched(settings.dashboard, shown, opened) as console_and_page:

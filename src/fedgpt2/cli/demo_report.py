@@ -8,11 +8,11 @@ from typing import TextIO
 from rich.console import Console
 
 from fedgpt2.errors import Reason, RunDirectoryError
-from fedgpt2.launch.local_miners import ADMISSIBLE, CYCLE
-from fedgpt2.observe.board import Board, MinerStats
-from fedgpt2.observe.console import miners_table, rank_key
-from fedgpt2.observe.reasons import meaning_of
-from fedgpt2.observe.text import many
+from fedgpt2.reporting.observe.board import Board, MinerStats
+from fedgpt2.reporting.observe.console import miners_table, rank_key
+from fedgpt2.reporting.observe.reasons import meaning_of
+from fedgpt2.reporting.observe.text import many
+from fedgpt2.system.launch.local_miners import ADMISSIBLE, CYCLE
 
 __all__ = ["EXPECTED_REFUSALS", "faults", "report", "unseen"]
 

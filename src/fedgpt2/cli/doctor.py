@@ -8,9 +8,9 @@ from fedgpt2.api.run_export import with_exported_init
 from fedgpt2.api.settings import warn
 from fedgpt2.api.train import programs_of
 from fedgpt2.compat.runs import readable
-from fedgpt2.doctor import miner, train, validator
-from fedgpt2.doctor.settings import DoctorJoinSettings, DoctorTrainSettings, DoctorValidatorSettings
-from fedgpt2.identity.links import split_link
+from fedgpt2.protocol.identity.links import split_link
+from fedgpt2.tools.doctor import miner, train, validator
+from fedgpt2.tools.doctor.settings import DoctorJoinSettings, DoctorTrainSettings, DoctorValidatorSettings
 
 __all__ = ["run", "run_join", "run_train"]
 

@@ -6,7 +6,7 @@ from dataclasses import asdict
 from fedgpt2.api.evidence import check_evidence
 from fedgpt2.cli.commands import EvidenceSettings
 from fedgpt2.errors import UsageError
-from fedgpt2.followers.reports import CHARGES
+from fedgpt2.validator.followers.reports import CHARGES
 
 __all__ = ["run"]
 

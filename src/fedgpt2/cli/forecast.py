@@ -8,7 +8,7 @@ from fedgpt2.api.forecast import GRADIENTS, Forecast, forecast
 from fedgpt2.config import Lora
 from fedgpt2.config.forecast import ForecastSettings
 from fedgpt2.errors import UsageError
-from fedgpt2.observe.text import count
+from fedgpt2.reporting.observe.text import count
 from fedgpt2.units import volume
 
 __all__ = ["run"]

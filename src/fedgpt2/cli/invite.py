@@ -7,10 +7,10 @@ from pathlib import Path
 from fedgpt2.config import path_of
 from fedgpt2.config.inviting import InviteSettings
 from fedgpt2.errors import UsageError
-from fedgpt2.ledger.invitations import FILE, Invitation, Invitations, changing, read_invitations
-from fedgpt2.ledger.ledger import Ledger
-from fedgpt2.link.calling import checked_place
-from fedgpt2.observe.text import many
+from fedgpt2.network.link.calling import checked_place
+from fedgpt2.reporting.ledger.invitations import FILE, Invitation, Invitations, changing, read_invitations
+from fedgpt2.reporting.ledger.ledger import Ledger
+from fedgpt2.reporting.observe.text import many
 
 __all__ = ["run"]
 

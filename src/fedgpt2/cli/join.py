@@ -7,9 +7,9 @@ from fedgpt2.api.miner import run_miner
 from fedgpt2.config import MinerConfig
 from fedgpt2.config.programs import JoinConfig
 from fedgpt2.errors import UsageError
-from fedgpt2.identity.links import split_link
 from fedgpt2.model.hardware import resolve, why_no_gpu
-from fedgpt2.observe.factory import miner_observer_for
+from fedgpt2.protocol.identity.links import split_link
+from fedgpt2.reporting.observe.factory import miner_observer_for
 from fedgpt2.settings import part_of
 
 __all__ = ["run"]

@@ -4,7 +4,7 @@ import sys
 from functools import partial
 
 from fedgpt2.cli.commands import KeySettings
-from fedgpt2.identity.wallet import open_hotkey
+from fedgpt2.protocol.identity.wallet import open_hotkey
 
 __all__ = ["run"]
 

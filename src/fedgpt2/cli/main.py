@@ -10,8 +10,8 @@ from fedgpt2.cli.commands import COMMANDS, SECTIONS
 from fedgpt2.cli.help import HELP_ALL, HELP_FLAGS, command_lines
 from fedgpt2.config.flags import suggestion
 from fedgpt2.errors import FedGPT2Error, UsageError
-from fedgpt2.launch.process import exit_process, importing, limit_spinning, prepare_streams
-from fedgpt2.launch.system import check_system
+from fedgpt2.system.launch.process import exit_process, importing, limit_spinning, prepare_streams
+from fedgpt2.system.launch.system import check_system
 from fedgpt2.version import __version__
 
 __all__ = ["console", "main", "reported"]

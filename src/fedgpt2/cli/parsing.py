@@ -15,7 +15,7 @@ from fedgpt2.cli.help import HELP_ALL, HELP_FLAGS, help_text
 from fedgpt2.config.flags import ENV_PREFIX, Flag, flags_of, suggestion, variable
 from fedgpt2.config.sources import FILE_VARIABLE
 from fedgpt2.errors import UsageError
-from fedgpt2.identity.links import without_secret
+from fedgpt2.protocol.identity.links import without_secret
 
 if TYPE_CHECKING:
     from _typeshed import DataclassInstance

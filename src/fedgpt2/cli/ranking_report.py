@@ -13,18 +13,18 @@ import msgspec
 from fedgpt2.api.runs import open_run, stored_ranking
 from fedgpt2.cli.commands import RankingSettings
 from fedgpt2.errors import RunDirectoryError, UsageError
-from fedgpt2.ledger.ledger import Ledger
-from fedgpt2.ledger.receipt_file import compare, of_other_ledgers, read_receipts
-from fedgpt2.ledger.receipts import ranked
-from fedgpt2.observe.names import Names, short_key
-from fedgpt2.observe.text import many
 from fedgpt2.protocol.names import columns as name_columns
 from fedgpt2.protocol.round_record import MinerRecord, RoundRecord
-from fedgpt2.ranking.columns import columns
-from fedgpt2.ranking.places import by_place
-from fedgpt2.ranking.rank import Rank
-from fedgpt2.ranking.registry import RULES, ranking_name
-from fedgpt2.ranking.replay import (
+from fedgpt2.reporting.ledger.ledger import Ledger
+from fedgpt2.reporting.ledger.receipt_file import compare, of_other_ledgers, read_receipts
+from fedgpt2.reporting.ledger.receipts import ranked
+from fedgpt2.reporting.observe.names import Names, short_key
+from fedgpt2.reporting.observe.text import many
+from fedgpt2.validator.ranking.columns import columns
+from fedgpt2.validator.ranking.places import by_place
+from fedgpt2.validator.ranking.rank import Rank
+from fedgpt2.validator.ranking.registry import RULES, ranking_name
+from fedgpt2.validator.ranking.replay import (
     TOLERANCE,
     Difference,
     check_stored,
@@ -34,8 +34,8 @@ from fedgpt2.ranking.replay import (
     table_of,
     without_plugins,
 )
-from fedgpt2.ranking.rule import RankingRule
-from fedgpt2.ranking.table import Table, ranking_rule_of, ranks
+from fedgpt2.validator.ranking.rule import RankingRule
+from fedgpt2.validator.ranking.table import Table, ranking_rule_of, ranks
 
 __all__ = ["Replayed", "difference_lines", "report"]
 

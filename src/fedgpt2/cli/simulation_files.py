@@ -7,7 +7,7 @@ from typing import Any
 
 from fedgpt2.config import path_of
 from fedgpt2.errors import UsageError
-from fedgpt2.storage.files import disk_errors
+from fedgpt2.system.storage.files import disk_errors
 
 __all__ = ["Labelled", "check_files", "write_files"]
 

@@ -20,10 +20,10 @@ from fedgpt2.config import SimulationConfig
 from fedgpt2.config.flags import Flag, flags_of, replace_values, suggestion
 from fedgpt2.errors import UsageError
 from fedgpt2.event_loop import Stop
-from fedgpt2.launch.process_group import ProcessGroup
 from fedgpt2.model.hardware import usable_cores
-from fedgpt2.observe.text import loss
+from fedgpt2.reporting.observe.text import loss
 from fedgpt2.settings import Auto
+from fedgpt2.system.launch.process_group import ProcessGroup
 
 __all__ = ["run_sweep", "variants"]
 

@@ -1,1 +1,4 @@
-"""What released versions offered and stored, mapped to today's at the door. No other subpackage imports it."""
+"""What only released programs and runs use: old paths, names, flags, formats, rules and defaults.
+
+`door` adds these to today's registries. Otherwise only `api`, `cli` and the entry of `tools.simulate` import it.
+"""

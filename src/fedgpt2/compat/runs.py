@@ -19,9 +19,9 @@ from itertools import count
 from pathlib import Path
 
 from fedgpt2.errors import CheckpointError, RunDirectoryError, SetupError
-from fedgpt2.ledger.run_info import RunInfo, read_info, write_info
-from fedgpt2.storage.database import copy_database
-from fedgpt2.storage.files import disk_errors, exclusive, fsync_folder
+from fedgpt2.reporting.ledger.run_info import RunInfo, read_info, write_info
+from fedgpt2.system.storage.database import copy_database
+from fedgpt2.system.storage.files import disk_errors, exclusive, fsync_folder
 
 __all__ = ["readable", "run_info", "upgrade"]
 
@@ -176,7 +176,7 @@ def _finish(directory: Path, info: RunInfo, say: Say) -> None:
 def _fill_view(view: Path, directory: Path, info: RunInfo, say: Say) -> None:
     """Write the converted ledger and config.json to `view`, and link the other files of the run."""
     from fedgpt2.compat.format1.ledger import convert_ledger, is_converted
-    from fedgpt2.ledger.ledger import Ledger
+    from fedgpt2.reporting.ledger.ledger import Ledger
 
     with disk_errors(view):
         log = directory / f"{_LEDGER}-wal"

@@ -11,8 +11,8 @@ from fedgpt2.compat.runs import run_info, upgrade
 from fedgpt2.config import SimulationConfig, path_of
 from fedgpt2.config.flags import replace_values, values_of
 from fedgpt2.event_loop import off_loop
-from fedgpt2.observe.observer import Observer, RunEnd, RunStart
 from fedgpt2.protocol.round_record import RoundRecord
+from fedgpt2.reporting.observe.observer import Observer, RunEnd, RunStart
 from fedgpt2.settings import Auto, plain
 from fedgpt2.validator.run.round_lines import round_json
 from fedgpt2.validator.run.settings import kept_settings

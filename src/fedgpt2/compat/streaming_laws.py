@@ -5,8 +5,8 @@ from collections.abc import Sequence
 
 from msgspec import UNSET, UnsetType
 
-from fedgpt2.optim.streaming_laws import Laws, equal_miners
 from fedgpt2.protocol.round_record import StreamRecord
+from fedgpt2.training.optim.streaming_laws import Laws, equal_miners
 
 __all__ = ["CONSTANT"]
 

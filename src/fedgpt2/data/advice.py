@@ -5,10 +5,10 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import IO, Any
 
-from fedgpt2.chat.template import Chat
 from fedgpt2.data.formats import format_of
 from fedgpt2.data.formats.base import Document, LongDocument, OpenFile
 from fedgpt2.errors import Remedy, UnreadableTextError
+from fedgpt2.model.chat.template import Chat
 
 __all__ = ["with_advice"]
 

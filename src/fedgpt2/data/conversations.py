@@ -4,12 +4,12 @@ import re
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 
-from fedgpt2.chat.render import OTHER_TEMPLATE, Failure, Rejection, Span, render_each
-from fedgpt2.chat.template import Chat, ChatTemplate, Conversation, Use
-from fedgpt2.chat.transcript import Omission, Transcript, transcribe
 from fedgpt2.data.formats.base import Batch, Document, LongDocument, OpenFile
 from fedgpt2.data.relatives import Exchange, exchanges_of
 from fedgpt2.errors import ChatTemplateError, ConversationsError, UnreadableTextError, printable
+from fedgpt2.model.chat.render import OTHER_TEMPLATE, Failure, Rejection, Span, render_each
+from fedgpt2.model.chat.template import Chat, ChatTemplate, Conversation, Use
+from fedgpt2.model.chat.transcript import Omission, Transcript, transcribe
 
 __all__ = ["Rendered", "Renderer"]
 

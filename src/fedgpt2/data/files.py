@@ -27,7 +27,6 @@ from typing import IO, TYPE_CHECKING
 import blake3
 import numpy as np
 
-from fedgpt2.chat.template import ChatTemplate
 from fedgpt2.config import DataSource
 from fedgpt2.config.data import OFF
 from fedgpt2.data.division import Division, in_conversations, in_groups, in_streams, trains_on_held_out
@@ -42,6 +41,7 @@ from fedgpt2.data.splits import Split
 from fedgpt2.data.spool import Progress, Spool, check_files, splits_in
 from fedgpt2.data.store import Store
 from fedgpt2.errors import ConversationsError, CorpusError, UnreadableTextError
+from fedgpt2.model.chat.template import ChatTemplate
 
 if TYPE_CHECKING:
     from fedgpt2.data.parquet import ParquetSource

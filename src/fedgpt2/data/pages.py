@@ -19,11 +19,11 @@ import msgspec
 import numpy as np
 
 from fedgpt2.batch import MARKED
-from fedgpt2.chat.template import ChatTemplate
 from fedgpt2.config import Data
 from fedgpt2.data.reading import NO_SPLIT, REVISED, reading_of
 from fedgpt2.data.store import Store
 from fedgpt2.errors import CorpusError, Reason, Refused
+from fedgpt2.model.chat.template import ChatTemplate
 from fedgpt2.model.tokenizer.base import Tokenizer, token_dtype
 from fedgpt2.model.tokenizer.gpt2 import GPT2_TOKENIZER, MOST_WITH_ADDED
 from fedgpt2.model.tokenizer.ref import TokenizerRef

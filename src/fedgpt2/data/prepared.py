@@ -19,7 +19,6 @@ import blake3
 import msgspec
 
 from fedgpt2.batch import MARKED
-from fedgpt2.chat.template import PLAIN, ChatTemplate
 from fedgpt2.data.account import Account
 from fedgpt2.data.division import Division
 from fedgpt2.data.pages import CONVERSATIONS, Pool, SourceFile, check_page
@@ -28,6 +27,7 @@ from fedgpt2.data.spool import START, Spool, decoded
 from fedgpt2.data.store import Store
 from fedgpt2.data.text import PAGE_DOCUMENTS
 from fedgpt2.errors import CorpusError
+from fedgpt2.model.chat.template import PLAIN, ChatTemplate
 
 __all__ = ["RENDERED", "Header", "PreparedSource", "append_header", "append_table", "finish"]
 

@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 from typing import Protocol, runtime_checkable
 
-from fedgpt2.chat.template import ChatTemplate
+from fedgpt2.model.chat.template import ChatTemplate
 
 __all__ = ["NO_SPLIT", "REVISED", "Reading", "Rules", "reading_of"]
 

@@ -13,7 +13,7 @@ import blake3
 import msgspec
 import numpy as np
 
-from fedgpt2.chat.template import Conversation, Use
+from fedgpt2.model.chat.template import Conversation, Use
 
 __all__ = ["Exchange", "Relatives", "exchanges_of"]
 

@@ -7,7 +7,6 @@ from dataclasses import replace
 from functools import partial
 from typing import Protocol, runtime_checkable
 
-from fedgpt2.chat.template import PLAIN, ChatTemplate, plain_template
 from fedgpt2.config import Data, DataSource
 from fedgpt2.config.data import NO_FILES, OFF
 from fedgpt2.data.account import Account
@@ -24,6 +23,7 @@ from fedgpt2.data.store import Store
 from fedgpt2.data.text import open_text
 from fedgpt2.data.tokens import TokenCache
 from fedgpt2.errors import ConversationsError, CorpusError, UnreadableTextError, UsageError
+from fedgpt2.model.chat.template import PLAIN, ChatTemplate, plain_template
 from fedgpt2.model.tokenizer.base import Tokenizer
 from fedgpt2.model.tokenizer.gpt2 import GPT2_TOKENIZER, GPT2Tokenizer
 from fedgpt2.model.tokenizer.ref import TokenizerRef

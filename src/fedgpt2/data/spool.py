@@ -18,7 +18,6 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
-from fedgpt2.chat.template import PLAIN
 from fedgpt2.config import DataSource
 from fedgpt2.config.data import OFF
 from fedgpt2.data.account import REJECTED
@@ -35,6 +34,7 @@ from fedgpt2.data.relatives import Relatives
 from fedgpt2.data.splits import Split, splits_by_words, splits_of
 from fedgpt2.data.text import DOCUMENT_BYTES
 from fedgpt2.errors import UnreadableTextError
+from fedgpt2.model.chat.template import PLAIN
 
 __all__ = ["ENTRY", "SPANS", "START", "Entries", "Progress", "Spool", "check_files", "decoded", "splits_in"]
 

@@ -30,7 +30,7 @@ import blake3
 
 from fedgpt2.config import path_of
 from fedgpt2.errors import CorpusError, Reason, Refused
-from fedgpt2.storage.files import write_parts
+from fedgpt2.system.storage.files import write_parts
 
 __all__ = ["Draft", "Store"]
 

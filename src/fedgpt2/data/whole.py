@@ -8,7 +8,6 @@ from itertools import accumulate
 import numpy as np
 
 from fedgpt2.batch import Batch
-from fedgpt2.chat.template import ChatTemplate
 from fedgpt2.data.corpus import BigramModel
 from fedgpt2.data.division import in_one_stream
 from fedgpt2.data.files import Files
@@ -17,6 +16,7 @@ from fedgpt2.data.prepared import RENDERED, PreparedSource, finish
 from fedgpt2.data.spool import Spool, check_files
 from fedgpt2.data.tokens import TokenCache, Tokens, with_begin
 from fedgpt2.errors import CorpusError, UnreadableTextError
+from fedgpt2.model.chat.template import ChatTemplate
 
 __all__ = ["PackedRows", "Stream", "read_whole"]
 

@@ -14,8 +14,8 @@ from dataclasses import dataclass
 
 from fedgpt2.batch import Batch
 from fedgpt2.errors import PeerError
-from fedgpt2.link.blobs import Incoming
 from fedgpt2.miner.core import HeadStart
+from fedgpt2.network.link.blobs import Incoming
 from fedgpt2.protocol.messages import Order
 
 __all__ = ["OvertakenUpdate", "WorkAhead"]

@@ -26,9 +26,12 @@ from aiohttp import web
 
 from fedgpt2.config import MinerLimits
 from fedgpt2.errors import PeerError, ProtocolError, Reason, Refused, SetupError, printable
-from fedgpt2.identity.signing import Authenticator, Signer, announced_digest
-from fedgpt2.link.base import USER_AGENT
-from fedgpt2.link.http_bodies import (
+from fedgpt2.miner.bases import Bases
+from fedgpt2.miner.info import InfoWriter
+from fedgpt2.miner.news import NewsReader
+from fedgpt2.miner.service import Miner
+from fedgpt2.network.link.base import USER_AGENT
+from fedgpt2.network.link.http_bodies import (
     READ_BUFFER,
     Handler,
     empty_response,
@@ -40,12 +43,9 @@ from fedgpt2.link.http_bodies import (
     refusal_response,
     send_blob,
 )
-from fedgpt2.link.http_server import authenticated, connection_of, is_readable
-from fedgpt2.miner.bases import Bases
-from fedgpt2.miner.info import InfoWriter
-from fedgpt2.miner.news import NewsReader
-from fedgpt2.miner.service import Miner
+from fedgpt2.network.link.http_server import authenticated, connection_of, is_readable
 from fedgpt2.protocol.base_model import BaseOffer
+from fedgpt2.protocol.identity.signing import Authenticator, Signer, announced_digest
 from fedgpt2.protocol.messages import Download, Envelope, decode
 from fedgpt2.types import Hotkey
 

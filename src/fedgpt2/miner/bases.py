@@ -18,11 +18,11 @@ from fedgpt2.miner.work import KeptModel, Trainer
 from fedgpt2.model.lora.frozen import base_dtype
 from fedgpt2.model.lora.memory import least_bytes
 from fedgpt2.model.network import build_network
+from fedgpt2.model.pretrained.bases.fetching import BaseFetch, size_limit
 from fedgpt2.model.state import FlatState
-from fedgpt2.observe.text import Phase
-from fedgpt2.pretrained.bases.fetching import BaseFetch, size_limit
 from fedgpt2.protocol.base_model import BaseOffer, BaseStatus
 from fedgpt2.protocol.messages import Order
+from fedgpt2.reporting.observe.text import Phase
 from fedgpt2.types import Hotkey, ModelShape
 from fedgpt2.units import volume
 

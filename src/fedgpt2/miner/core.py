@@ -25,19 +25,19 @@ from dataclasses import dataclass, replace
 
 from fedgpt2.batch import Batch, BatchLike, mean_over_targets
 from fedgpt2.errors import Reason, Refused
-from fedgpt2.gradient.log_writer import LogWriter
-from fedgpt2.gradient.strategy import check_stop, for_batches
-from fedgpt2.link.blobs import Blob
 from fedgpt2.miner.local_state import LocalState
 from fedgpt2.miner.orders import answer_codec
 from fedgpt2.miner.work import AnswerEncoder, ComputeResult, Trainer
 from fedgpt2.model.state import FlatState
-from fedgpt2.optim.own_weights import OwnWeights
+from fedgpt2.network.link.blobs import Blob
 from fedgpt2.protocol.messages import Contribution, Order
 from fedgpt2.protocol.work_log import log_request
+from fedgpt2.training.algorithms import way_of_order
+from fedgpt2.training.algorithms.base import Early, Work
+from fedgpt2.training.gradient.log_writer import LogWriter
+from fedgpt2.training.gradient.strategy import check_stop, for_batches
+from fedgpt2.training.optim.own_weights import OwnWeights
 from fedgpt2.types import WorkId
-from fedgpt2.ways import way_of_order
-from fedgpt2.ways.base import Early, Work
 
 __all__ = ["HeadStart", "TrainingCore", "prepare_state"]
 

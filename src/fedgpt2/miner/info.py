@@ -9,12 +9,12 @@ from weakref import WeakKeyDictionary
 
 from msgspec import UNSET
 
-from fedgpt2 import codec
 from fedgpt2.data.pages import SCHEMES
-from fedgpt2.link.base import SOFTWARE
 from fedgpt2.miner.orders import architectures
 from fedgpt2.miner.service import Miner
+from fedgpt2.network.link.base import SOFTWARE
 from fedgpt2.protocol.messages import PROTOCOL_VERSION, READS_EXT, Info
+from fedgpt2.training import codec
 
 __all__ = ["InfoWriter"]
 

@@ -20,11 +20,6 @@ from msgspec.structs import replace
 from fedgpt2.batch import Batch
 from fedgpt2.errors import PeerError, Reason, Refused
 from fedgpt2.event_loop import off_loop
-from fedgpt2.identity.signing import Signer
-from fedgpt2.link.blobs import Blob, Incoming
-from fedgpt2.link.download import Downloader
-from fedgpt2.link.shared.answers import SharedAnswers
-from fedgpt2.link.shared.bodies import SharedBody
 from fedgpt2.miner.ahead import OvertakenUpdate, WorkAhead
 from fedgpt2.miner.core import HeadStart, TrainingCore
 from fedgpt2.miner.corpus import MinerCorpus
@@ -36,10 +31,15 @@ from fedgpt2.miner.work import AnswerEncoder, ComputeResult, Trainer
 from fedgpt2.miner.workspace import Workspace
 from fedgpt2.model.hardware import trim_heap_if_due
 from fedgpt2.model.state import FlatState
+from fedgpt2.network.link.blobs import Blob, Incoming
+from fedgpt2.network.link.download import Downloader
+from fedgpt2.network.link.shared.answers import SharedAnswers
+from fedgpt2.network.link.shared.bodies import SharedBody
+from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.protocol.messages import MANIFEST_CODEC, Accepted, Contribution, Envelope, Failure, Lack, Order
 from fedgpt2.protocol.work_log import log_request
+from fedgpt2.training.algorithms import way_of_order
 from fedgpt2.types import Digest
-from fedgpt2.ways import way_of_order
 
 __all__ = ["Job", "JobResult", "MinerContext"]
 

@@ -24,12 +24,12 @@ from fedgpt2.errors import RunDirectoryError
 from fedgpt2.miner.saved_states import RecentStates, SavedStates, run_name
 from fedgpt2.model.state import FlatState
 from fedgpt2.model_spec import ModelSpec
-from fedgpt2.optim.flat import FlatOptimizer, local_optimizer
 from fedgpt2.protocol.messages import Order, Receipt
-from fedgpt2.storage.budget import WriteBudget
-from fedgpt2.storage.checkpoints import Checkpoint
+from fedgpt2.system.storage.budget import WriteBudget
+from fedgpt2.system.storage.checkpoints import Checkpoint
+from fedgpt2.training.algorithms import way_of_order
+from fedgpt2.training.optim.flat import FlatOptimizer, local_optimizer
 from fedgpt2.types import ModelShape
-from fedgpt2.ways import way_of_order
 
 __all__ = ["LocalState"]
 

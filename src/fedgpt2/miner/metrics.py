@@ -7,8 +7,8 @@ from aiohttp import web
 from prometheus_client import CONTENT_TYPE_LATEST, CollectorRegistry, Counter, Gauge, generate_latest
 
 from fedgpt2.config import Metrics
-from fedgpt2.link.http_server import Server
 from fedgpt2.miner.job import JobResult
+from fedgpt2.network.link.http_server import Server
 from fedgpt2.protocol.messages import Receipt
 
 __all__ = ["MinerMetrics"]

@@ -15,20 +15,20 @@ from fedgpt2.config import Model
 from fedgpt2.config.model import preset_of
 from fedgpt2.errors import FedGPT2Error, Reason, Refused, printable
 from fedgpt2.event_loop import off_loop
-from fedgpt2.identity.signing import open_envelope
-from fedgpt2.link.blobs import Incoming
 from fedgpt2.miner.service import Miner
+from fedgpt2.model.pretrained.extras import Usage
+from fedgpt2.model.pretrained.generation import known_settings
+from fedgpt2.model.pretrained.writing import write_model
 from fedgpt2.model.state import FlatState
 from fedgpt2.model.tokenizer.base import Tokenizer
 from fedgpt2.model.tokenizer.custom import CustomTokenizer
 from fedgpt2.model.tokenizer.gpt2 import GPT2Tokenizer
 from fedgpt2.model.tokenizer.ref import MOST_BYTES
-from fedgpt2.observe.miner_screen import MinerScreen
-from fedgpt2.pretrained.extras import Usage
-from fedgpt2.pretrained.generation import known_settings
-from fedgpt2.pretrained.writing import write_model
+from fedgpt2.network.link.blobs import Incoming
+from fedgpt2.protocol.identity.signing import open_envelope
 from fedgpt2.protocol.messages import MANIFEST_CODEC, Accepted, BlobRef, Envelope, Lack
 from fedgpt2.protocol.news import FinalModel, News
+from fedgpt2.reporting.observe.miner_screen import MinerScreen
 from fedgpt2.types import Hotkey, ModelShape
 from fedgpt2.units import volume
 

@@ -9,8 +9,6 @@ from math import isfinite
 
 from msgspec import UNSET
 
-from fedgpt2 import codec
-from fedgpt2.codec import Codec
 from fedgpt2.config import MinerLimits
 from fedgpt2.data.pages import MANIFEST_BYTES
 from fedgpt2.errors import Reason, Refused, UsageError
@@ -19,8 +17,10 @@ from fedgpt2.model.tokenizer.ref import MOST_BYTES
 from fedgpt2.protocol.messages import MANIFEST_CODEC, BlobRef, Order
 from fedgpt2.protocol.tensors import PREFIX
 from fedgpt2.protocol.work_log import log_request
+from fedgpt2.training import codec
+from fedgpt2.training.algorithms import all_ways, way_of_order
+from fedgpt2.training.codec import Codec
 from fedgpt2.types import ARCHITECTURES, MOST_LAYERS, MOST_WIDTH, Hotkey, ModelShape, Schema, WorkId
-from fedgpt2.ways import all_ways, way_of_order
 
 __all__ = ["Plan", "answer_codec", "architectures", "check_order", "check_shape", "state_codec"]
 _MOST_SEQUENCES = 1 << 20  # of an order

@@ -16,7 +16,7 @@ from fedgpt2.config import DataSource
 from fedgpt2.data.store import Store
 from fedgpt2.errors import CorpusError
 from fedgpt2.event_loop import off_loop
-from fedgpt2.link.blobs import Incoming
+from fedgpt2.network.link.blobs import Incoming
 from fedgpt2.protocol.deal import Range
 from fedgpt2.protocol.messages import BlobRef, Order
 from fedgpt2.protocol.tensors import blob_digest

@@ -7,27 +7,11 @@ from collections.abc import Callable, Coroutine, Sequence
 from contextlib import suppress
 from functools import partial
 
-from fedgpt2.chain.subnet import Subnet, open_subnet, poll
 from fedgpt2.config import MinerConfig, path_of
 from fedgpt2.config.network import is_loopback
 from fedgpt2.data.sources import check_source, corpus_for
 from fedgpt2.errors import CorpusError, UsageError
 from fedgpt2.event_loop import Stop, Stopped, off_loop, until_stopped
-from fedgpt2.gradient.distributed import compute_parts
-from fedgpt2.gradient.log_writer import writes_log
-from fedgpt2.gradient.processes import Processes
-from fedgpt2.gradient.registry import build
-from fedgpt2.gradient.strategy import Strategy
-from fedgpt2.identity.pins import require_validators
-from fedgpt2.identity.signing import Authenticator, Signer, parse_hotkey
-from fedgpt2.identity.wallet import open_hotkey
-from fedgpt2.link.calling import ValidatorAddress, keep_connected, take_leave, validator_address, validator_addresses
-from fedgpt2.link.download import Downloader
-from fedgpt2.link.http_server import Server
-from fedgpt2.link.ports import host_and_port, reachable
-from fedgpt2.link.shared.answers import SharedAnswers
-from fedgpt2.link.shared.channel import SUPPORTED
-from fedgpt2.link.tls import server_context
 from fedgpt2.miner.axon import Axon
 from fedgpt2.miner.bases import Bases
 from fedgpt2.miner.corpus import MinerCorpus, default_source
@@ -42,12 +26,34 @@ from fedgpt2.miner.service import Miner
 from fedgpt2.miner.shared_server import serve_shared
 from fedgpt2.miner.work import AnswerEncoder, HonestEncoder, Trainer
 from fedgpt2.model import hardware
-from fedgpt2.observe.miner_screen import MinerScreen
-from fedgpt2.observe.text import announced, report_progress
-from fedgpt2.pretrained.bases.fetching import check_consent
+from fedgpt2.model.pretrained.bases.fetching import check_consent
+from fedgpt2.network.chain.subnet import Subnet, open_subnet, poll
+from fedgpt2.network.link.calling import (
+    ValidatorAddress,
+    keep_connected,
+    take_leave,
+    validator_address,
+    validator_addresses,
+)
+from fedgpt2.network.link.download import Downloader
+from fedgpt2.network.link.http_server import Server
+from fedgpt2.network.link.ports import host_and_port, reachable
+from fedgpt2.network.link.shared.answers import SharedAnswers
+from fedgpt2.network.link.shared.channel import SUPPORTED
+from fedgpt2.network.link.tls import server_context
+from fedgpt2.protocol.identity.pins import require_validators
+from fedgpt2.protocol.identity.signing import Authenticator, Signer, parse_hotkey
+from fedgpt2.protocol.identity.wallet import open_hotkey
+from fedgpt2.reporting.observe.miner_screen import MinerScreen
+from fedgpt2.reporting.observe.text import announced, report_progress
 from fedgpt2.settings import Auto
-from fedgpt2.storage.budget import WriteBudget
-from fedgpt2.storage.files import exclusive
+from fedgpt2.system.storage.budget import WriteBudget
+from fedgpt2.system.storage.files import exclusive
+from fedgpt2.training.gradient.distributed import compute_parts
+from fedgpt2.training.gradient.log_writer import writes_log
+from fedgpt2.training.gradient.processes import Processes
+from fedgpt2.training.gradient.registry import build
+from fedgpt2.training.gradient.strategy import Strategy
 from fedgpt2.types import Hotkey
 
 __all__ = [

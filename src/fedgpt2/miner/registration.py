@@ -5,15 +5,15 @@ import socket
 from collections.abc import Callable, Sequence
 from ipaddress import ip_address
 
-from fedgpt2.chain.neurons import BURNED, Neuron, above_floor, own_neuron, stake_shares
-from fedgpt2.chain.subnet import Subnet
 from fedgpt2.config import MinerConfig
 from fedgpt2.config.network import is_loopback
 from fedgpt2.errors import ChainError, UsageError
-from fedgpt2.identity.signing import Authenticator, Signer
-from fedgpt2.link.client import Address, parse
-from fedgpt2.link.ports import reachable
 from fedgpt2.miner.turns import Turns
+from fedgpt2.network.chain.neurons import BURNED, Neuron, above_floor, own_neuron, stake_shares
+from fedgpt2.network.chain.subnet import Subnet
+from fedgpt2.network.link.client import Address, parse
+from fedgpt2.network.link.ports import reachable
+from fedgpt2.protocol.identity.signing import Authenticator, Signer
 from fedgpt2.types import Hotkey
 
 __all__ = ["Registration", "public_address"]

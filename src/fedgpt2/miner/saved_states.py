@@ -20,11 +20,11 @@ from fedgpt2.errors import CheckpointError, DiskFullError, RunDirectoryError
 from fedgpt2.miner.retention import Kept, surplus
 from fedgpt2.model.hardware import first_line, physical_memory
 from fedgpt2.protocol.messages import Order, Receipt
-from fedgpt2.storage import checkpoints
-from fedgpt2.storage.budget import WriteBudget
-from fedgpt2.storage.checkpoints import Checkpoint, checkpoint_name
-from fedgpt2.storage.files import disk_errors
-from fedgpt2.storage.pinned import host_buffer
+from fedgpt2.system.storage import checkpoints
+from fedgpt2.system.storage.budget import WriteBudget
+from fedgpt2.system.storage.checkpoints import Checkpoint, checkpoint_name
+from fedgpt2.system.storage.files import disk_errors
+from fedgpt2.system.storage.pinned import host_buffer
 from fedgpt2.types import Schema
 
 __all__ = ["RecentStates", "SavedStates", "run_name"]

@@ -15,10 +15,6 @@ from functools import partial
 from fedgpt2.config import MinerLimits
 from fedgpt2.errors import DeviceError, Reason, Refused, printable
 from fedgpt2.event_loop import off_loop
-from fedgpt2.gradient.strategy import obeys_masks
-from fedgpt2.identity.signing import open_envelope
-from fedgpt2.link.blobs import Blob, Incoming
-from fedgpt2.link.shared.bodies import SharedBody
 from fedgpt2.miner.bases import Bases
 from fedgpt2.miner.job import Job, JobResult, MinerContext
 from fedgpt2.miner.journal import OrderJournal
@@ -29,12 +25,16 @@ from fedgpt2.miner.turns import Run, Turns
 from fedgpt2.miner.workspace import Workspace
 from fedgpt2.miner.workspaces import Workspaces
 from fedgpt2.model.hardware import physical_memory
-from fedgpt2.observe.exclusions import Exclusions
-from fedgpt2.observe.text import Phase, many
+from fedgpt2.network.link.blobs import Blob, Incoming
+from fedgpt2.network.link.shared.bodies import SharedBody
+from fedgpt2.protocol.identity.signing import open_envelope
 from fedgpt2.protocol.messages import NO_RUN, Accepted, Envelope, Order, Receipt, WorkStatus
 from fedgpt2.protocol.tensors import work_id
+from fedgpt2.reporting.observe.exclusions import Exclusions
+from fedgpt2.reporting.observe.text import Phase, many
+from fedgpt2.training.algorithms import all_ways
+from fedgpt2.training.gradient.strategy import obeys_masks
 from fedgpt2.types import Hotkey, ModelShape, WorkId
-from fedgpt2.ways import all_ways
 
 __all__ = ["Miner"]
 

@@ -10,19 +10,19 @@ from collections.abc import Callable
 
 from msgspec.structs import replace
 
-from fedgpt2 import codec
 from fedgpt2.batch import Batch
 from fedgpt2.event_loop import off_loop
-from fedgpt2.gradient.sketch import sign_bits
-from fedgpt2.link.shared.bodies import SharedBody
 from fedgpt2.miner.core import TrainingCore
 from fedgpt2.miner.threads import in_thread, read_error
 from fedgpt2.miner.work import ComputeResult
+from fedgpt2.network.link.shared.bodies import SharedBody
 from fedgpt2.protocol.messages import Order
 from fedgpt2.protocol.work_log import log_request
-from fedgpt2.state.replica import Replica
+from fedgpt2.training import codec
+from fedgpt2.training.algorithms import way_of_order
+from fedgpt2.training.gradient.sketch import sign_bits
+from fedgpt2.training.state.replica import Replica
 from fedgpt2.types import Digest
-from fedgpt2.ways import way_of_order
 
 __all__ = ["ReadWindows", "Speculation", "Speculations"]
 

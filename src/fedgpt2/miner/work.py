@@ -7,21 +7,21 @@ from typing import Protocol
 
 import torch
 
-from fedgpt2.codec import Codec, Scratch, needs_feedback
 from fedgpt2.errors import Reason, Refused
-from fedgpt2.gradient.strategy import Exact, Strategy
-from fedgpt2.link.blobs import Blob
-from fedgpt2.link.shared.answers import SharedAnswers
 from fedgpt2.miner.local_state import LocalState
 from fedgpt2.miner.orders import answer_codec
 from fedgpt2.model.hardware import check_alive, first_line, select
 from fedgpt2.model.network import Network, build_network
 from fedgpt2.model.state import FlatState
+from fedgpt2.network.link.blobs import Blob
+from fedgpt2.network.link.shared.answers import SharedAnswers
 from fedgpt2.protocol.messages import BlobRef, Contribution, Order
 from fedgpt2.protocol.work_log import Sketches, with_log
-from fedgpt2.storage.mps import one_at_a_time
+from fedgpt2.system.storage.mps import one_at_a_time
+from fedgpt2.training.algorithms import way_of_order
+from fedgpt2.training.codec import Codec, Scratch, needs_feedback
+from fedgpt2.training.gradient.strategy import Exact, Strategy
 from fedgpt2.types import ModelShape, WorkId
-from fedgpt2.ways import way_of_order
 
 __all__ = ["AnswerEncoder", "ComputeResult", "HonestEncoder", "KeptModel", "Trainer", "describe"]
 

@@ -8,13 +8,13 @@ from contextlib import contextmanager
 
 import torch
 
-from fedgpt2.link.blobs import Incoming
 from fedgpt2.miner.orders import Plan, state_codec
 from fedgpt2.model.state import FlatState
-from fedgpt2.optim.own_weights import OwnWeights
+from fedgpt2.network.link.blobs import Incoming
 from fedgpt2.protocol.messages import MANIFEST_CODEC, BlobRef
-from fedgpt2.state.replica import Replica, StagedState, allocate
-from fedgpt2.state.rounding import rounding_update
+from fedgpt2.training.optim.own_weights import OwnWeights
+from fedgpt2.training.state.replica import Replica, StagedState, allocate
+from fedgpt2.training.state.rounding import rounding_update
 from fedgpt2.types import Digest, Schema
 
 __all__ = ["Workspace"]

@@ -5,12 +5,12 @@ from dataclasses import dataclass
 
 import torch
 
-from fedgpt2.codec import decoded_bytes
 from fedgpt2.miner.orders import Plan
 from fedgpt2.miner.retention import Kept, surplus
 from fedgpt2.miner.turns import Run
 from fedgpt2.miner.workspace import Workspace
 from fedgpt2.model.hardware import physical_memory
+from fedgpt2.training.codec import decoded_bytes
 
 __all__ = ["Workspaces"]
 

@@ -1,1 +1,1 @@
-"""GPT-2: the model, its loss, its weights in one buffer, text generation, and settings for the hardware."""
+"""Architectures and their losses, tokenisers and chat templates, and the import, export and scores of models."""

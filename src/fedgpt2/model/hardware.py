@@ -25,7 +25,7 @@ import torch.distributed as dist
 from fedgpt2.errors import DeviceError, UsageError
 from fedgpt2.event_loop import renew_threads
 from fedgpt2.model import nvidia
-from fedgpt2.storage.mps import one_at_a_time, serialise
+from fedgpt2.system.storage.mps import one_at_a_time, serialise
 
 __all__ = [
     "NO_GPU",

@@ -1,1 +1,1 @@
-"""A released name; its contents are now in `link` and `event_loop`."""
+"""Every way to reach a peer (`link`) or a Bittensor chain (`chain`)."""

@@ -1,1 +1,1 @@
-"""The protocol of docs/protocol.md: messages, digests and the layout of tensors. Independent of sockets and torch."""
+"""The protocol of docs/protocol.md: messages, records, keys and signatures. Independent of sockets and torch."""

@@ -5,22 +5,22 @@ This repeats the arithmetic of admission, aggregation and step. It writes only t
 
 from collections.abc import Sequence
 
-from fedgpt2 import codec
-from fedgpt2.codec.dense import Dense
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.errors import PeerError
-from fedgpt2.link.base import IssuedOrder, OrderResult
-from fedgpt2.link.shared.bodies import SharedBody, SharedScratch
 from fedgpt2.model.state import FlatState
+from fedgpt2.network.link.base import IssuedOrder, OrderResult
+from fedgpt2.network.link.shared.bodies import SharedBody, SharedScratch
 from fedgpt2.protocol.round_record import PlanRecord
+from fedgpt2.training import codec
+from fedgpt2.training.algorithms import way_of
+from fedgpt2.training.codec.dense import Dense
 from fedgpt2.types import Digest
+from fedgpt2.validator.audit.judging import trust_of
 from fedgpt2.validator.context import RunContext
 from fedgpt2.validator.miners.quorum import Quorum
 from fedgpt2.validator.step.admission import AdmissionResult, AdmittedGradient, check_values
-from fedgpt2.validator.step.judging import trust_of
 from fedgpt2.validator.step.seed import RoundSeed
 from fedgpt2.validator.step.update import aggregate, choose_rule, prepare_step
-from fedgpt2.ways import way_of
 
 __all__ = ["candidate_weights", "is_predictable", "speculation_obstacle"]
 

@@ -7,13 +7,13 @@ from fedgpt2.batch import Batch
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.data.corpus import Corpus
 from fedgpt2.event_loop import Stop
-from fedgpt2.link.mirror import Mirror
-from fedgpt2.plan.results import Results
-from fedgpt2.plan.workload import Workload
-from fedgpt2.ranking.table import Table
+from fedgpt2.network.link.mirror import Mirror
 from fedgpt2.validator.miners.collector import Collector
 from fedgpt2.validator.miners.membership import Membership
 from fedgpt2.validator.miners.orders import OrderBook
+from fedgpt2.validator.plan.results import Results
+from fedgpt2.validator.plan.workload import Workload
+from fedgpt2.validator.ranking.table import Table
 from fedgpt2.validator.roles import RoundListener
 from fedgpt2.validator.run.directory import RunDirectory
 from fedgpt2.validator.speculation import Speculator

@@ -5,11 +5,11 @@ import time
 from msgspec import structs
 
 from fedgpt2.event_loop import Stopped, off_loop, until_stopped
-from fedgpt2.ledger.stop_losses import read_stop_losses, store_stop_loss
-from fedgpt2.observe.observer import Observer
-from fedgpt2.observe.text import loss as loss_text
-from fedgpt2.plan.schedule import Position, evaluation_due
+from fedgpt2.reporting.ledger.stop_losses import read_stop_losses, store_stop_loss
+from fedgpt2.reporting.observe.observer import Observer
+from fedgpt2.reporting.observe.text import loss as loss_text
 from fedgpt2.validator.context import RunContext
+from fedgpt2.validator.plan.schedule import Position, evaluation_due
 from fedgpt2.validator.round_state import RoundState
 
 __all__ = ["evaluate_latest", "evaluate_round"]

@@ -14,30 +14,31 @@ from statistics import fmean
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from fedgpt2.aggregation.base import Terms
 from fedgpt2.config.conditions import may_stream
 from fedgpt2.errors import CorpusError
 from fedgpt2.event_loop import beside
-from fedgpt2.ledger.ledger import Admission
-from fedgpt2.link.base import ConnectedMiner, IssuedOrder, OrderResult
-from fedgpt2.link.mirror import Mirror
-from fedgpt2.plan.arrangement import measured_gain, to_recall
-from fedgpt2.plan.planner import Plan
-from fedgpt2.plan.schedule import Position, instructions, is_over, server_rate
-from fedgpt2.plan.workload import Lead
+from fedgpt2.network.link.base import ConnectedMiner, IssuedOrder, OrderResult
+from fedgpt2.network.link.mirror import Mirror
 from fedgpt2.protocol.deal import Deal, Deck
 from fedgpt2.protocol.messages import Receipt
 from fedgpt2.protocol.miner_status import MinerStatus
 from fedgpt2.protocol.round_record import Bytes, Gain, RoundRecord
-from fedgpt2.ranking.table import distrusted, doubts_in, no_evidence
-from fedgpt2.ranking.verified.accounts import PROBATION
+from fedgpt2.reporting.ledger.ledger import Admission
+from fedgpt2.training.algorithms import way_of
 from fedgpt2.types import Digest, Hotkey
+from fedgpt2.validator.aggregation.base import Terms
+from fedgpt2.validator.audit.budget import draw_checks, is_host
+from fedgpt2.validator.audit.judging import trust_of
 from fedgpt2.validator.candidate import candidate_weights, is_predictable
 from fedgpt2.validator.context import RunContext
-from fedgpt2.validator.miners.choosing import Group
 from fedgpt2.validator.miners.first_round import first_miners
 from fedgpt2.validator.miners.outage import NoGradientError
-from fedgpt2.validator.miners.planning import (
+from fedgpt2.validator.miners.roster import Known, Roster, select
+from fedgpt2.validator.miners.time_limit import wait_limit
+from fedgpt2.validator.plan.arrangement import measured_gain, to_recall
+from fedgpt2.validator.plan.choosing import Group
+from fedgpt2.validator.plan.planner import Plan
+from fedgpt2.validator.plan.planning import (
     encode_plan,
     fair_orders,
     offers_of,
@@ -46,19 +47,18 @@ from fedgpt2.validator.miners.planning import (
     run_for,
     stored_plan,
 )
-from fedgpt2.validator.miners.roster import Known, Roster, select
-from fedgpt2.validator.miners.supply import Supply
-from fedgpt2.validator.miners.time_limit import wait_limit
+from fedgpt2.validator.plan.schedule import Position, instructions, is_over, server_rate
+from fedgpt2.validator.plan.supply import Supply
+from fedgpt2.validator.plan.workload import Lead
+from fedgpt2.validator.ranking.table import distrusted, doubts_in, no_evidence
+from fedgpt2.validator.ranking.verified.accounts import PROBATION
 from fedgpt2.validator.roles import Stated
 from fedgpt2.validator.round_state import Clock, RoundState
 from fedgpt2.validator.speculation import NextRound, Speculator
 from fedgpt2.validator.step.admission import AdmissionResult, admit
-from fedgpt2.validator.step.budget import draw_checks, is_host
 from fedgpt2.validator.step.held_out import Scoring, draw_scoring
-from fedgpt2.validator.step.judging import trust_of
 from fedgpt2.validator.step.training import Snapshot
 from fedgpt2.validator.step.update import Step, choose_rule, prepare_step, try_step
-from fedgpt2.ways import way_of
 
 __all__ = ["Judged", "Leading"]
 

@@ -3,27 +3,27 @@
 import contextlib
 from collections.abc import Sequence
 
-from fedgpt2 import codec
-from fedgpt2.aggregation.registry import rule_of
 from fedgpt2.batch import Batch
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.data.corpus import Corpus
 from fedgpt2.data.pages import Manifest, Pool, has_row_groups
 from fedgpt2.errors import UsageError
 from fedgpt2.event_loop import Stop
-from fedgpt2.identity.signing import Signer
 from fedgpt2.model.hardware import peak_memory
-from fedgpt2.observe.observer import RunEnd, RunStart
+from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.protocol.terms import NO_TERM, Term
-from fedgpt2.ranking.places import by_place
-from fedgpt2.ranking.table import check_ranking, ranks
+from fedgpt2.reporting.observe.observer import RunEnd, RunStart
+from fedgpt2.training import codec
+from fedgpt2.training.algorithms import all_ways
+from fedgpt2.validator.aggregation.registry import rule_of
 from fedgpt2.validator.context import RunContext
 from fedgpt2.validator.miners.collector import Collector
 from fedgpt2.validator.miners.orders import OrderBook
+from fedgpt2.validator.ranking.places import by_place
+from fedgpt2.validator.ranking.table import check_ranking, ranks
 from fedgpt2.validator.run.directory import RunDirectory
 from fedgpt2.validator.run.summary import read_rounds
 from fedgpt2.validator.step.training import Training
-from fedgpt2.ways import all_ways
 
 __all__ = ["build_context", "check_names", "check_sequence", "most_miners", "run_end", "run_start"]
 

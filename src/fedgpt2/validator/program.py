@@ -1,6 +1,6 @@
 """Lead a run: check the settings, build the parts of the run, and train.
 
-`fedgpt2.simulate` builds its runs from the same parts, with miners in its own process.
+`fedgpt2.tools.simulate` builds its runs from the same parts, with miners in its own process.
 """
 
 import os
@@ -12,27 +12,26 @@ from functools import partial
 import torch
 from msgspec import structs
 
-from fedgpt2.chain.subnet import Subnet, open_subnet, poll
-from fedgpt2.chat.template import ChatTemplate
 from fedgpt2.config import ValidatorConfig, path_of
 from fedgpt2.config.defaults import with_profile
 from fedgpt2.data.corpus import Corpus
 from fedgpt2.data.sources import Progress, divide, notices, open_source, split_notice
 from fedgpt2.errors import CorpusError, NoMinersError, UsageError
 from fedgpt2.event_loop import Stop, Stopped, entered_off_loop, off_loop, until_stopped
-from fedgpt2.identity.signing import Signer
-from fedgpt2.identity.wallet import open_hotkey
-from fedgpt2.ledger.stop_losses import read_stop_losses
-from fedgpt2.link.client import Address
-from fedgpt2.link.mirror import Mirror, open_store
-from fedgpt2.link.ports import reachable
-from fedgpt2.link.reverse import ReverseListener
+from fedgpt2.model.chat.template import ChatTemplate
 from fedgpt2.model.hardware import device_errors, prepare
-from fedgpt2.observe.observer import Both, Observer
-from fedgpt2.observe.text import announced, report_progress
-from fedgpt2.plan.schedule import most_windows
-from fedgpt2.pretrained.folder import with_size
+from fedgpt2.model.pretrained.folder import with_size
+from fedgpt2.network.chain.subnet import Subnet, open_subnet, poll
+from fedgpt2.network.link.client import Address
+from fedgpt2.network.link.mirror import Mirror, open_store
+from fedgpt2.network.link.ports import reachable
+from fedgpt2.network.link.reverse import ReverseListener
+from fedgpt2.protocol.identity.signing import Signer
+from fedgpt2.protocol.identity.wallet import open_hotkey
 from fedgpt2.protocol.round_record import RoundRecord
+from fedgpt2.reporting.ledger.stop_losses import read_stop_losses
+from fedgpt2.reporting.observe.observer import Both, Observer
+from fedgpt2.reporting.observe.text import announced, report_progress
 from fedgpt2.validator.context import RunContext
 from fedgpt2.validator.direct.switch import OwnMachine, Switch
 from fedgpt2.validator.evaluating import evaluate_latest
@@ -47,6 +46,7 @@ from fedgpt2.validator.miners.ports import addresses_of, forwarding_line, open_l
 from fedgpt2.validator.miners.survey import ask_miners, grace_seconds
 from fedgpt2.validator.miners.tenure import ALONE, Tenure
 from fedgpt2.validator.parts import build_context, check_names, check_sequence, most_miners, run_end, run_start
+from fedgpt2.validator.plan.schedule import most_windows
 from fedgpt2.validator.roles import RoundListener
 from fedgpt2.validator.run.chat_template import run_template
 from fedgpt2.validator.run.directory import RunDirectory, begun_manifest, open_run_directory

@@ -5,12 +5,12 @@ from typing import Protocol
 
 from torch import Tensor
 
-from fedgpt2.aggregation.base import Terms
-from fedgpt2.ledger.statements import Signed
-from fedgpt2.link.base import OrderResult
+from fedgpt2.network.link.base import OrderResult
 from fedgpt2.protocol.messages import Receipt
 from fedgpt2.protocol.round_record import RoundRecord
+from fedgpt2.reporting.ledger.statements import Signed
 from fedgpt2.types import WorkId
+from fedgpt2.validator.aggregation.base import Terms
 from fedgpt2.validator.round_state import RoundState
 from fedgpt2.validator.step.admission import AdmissionResult
 from fedgpt2.validator.step.update import Step

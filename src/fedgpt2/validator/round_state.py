@@ -8,19 +8,19 @@ from msgspec import UNSET
 from msgspec.structs import asdict, replace
 
 from fedgpt2.event_loop import Threads
-from fedgpt2.link.base import Traffic
-from fedgpt2.plan.schedule import Position
+from fedgpt2.network.link.base import Traffic
 from fedgpt2.protocol.round_record import (
     MinerRecord,
     PhaseSeconds,
     RoundRecord,
 )
+from fedgpt2.training.algorithms import way_of_order
 from fedgpt2.types import Digest
+from fedgpt2.validator.audit.budget import Checks
+from fedgpt2.validator.plan.schedule import Position
 from fedgpt2.validator.step.admission import AdmissionResult, AdmittedGradient
-from fedgpt2.validator.step.budget import Checks
 from fedgpt2.validator.step.seed import RoundSeed
 from fedgpt2.validator.step.update import Combined, SkipReason, Step
-from fedgpt2.ways import way_of_order
 
 __all__ = ["Clock", "RoundState"]
 

@@ -19,15 +19,15 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass
 
 from fedgpt2.event_loop import Threads, off_loop
-from fedgpt2.link.base import IssuedOrder
-from fedgpt2.link.shared.bodies import SharedBody, SharedScratch
-from fedgpt2.link.shared.client import SharedMemory
-from fedgpt2.plan.batch import Overheads
-from fedgpt2.plan.planner import Plan
-from fedgpt2.plan.schedule import Position
+from fedgpt2.network.link.base import IssuedOrder
+from fedgpt2.network.link.shared.bodies import SharedBody, SharedScratch
+from fedgpt2.network.link.shared.client import SharedMemory
 from fedgpt2.protocol.round_record import RoundRecord
 from fedgpt2.protocol.shared_memory import Candidate, Draft
 from fedgpt2.types import Hotkey
+from fedgpt2.validator.plan.batch import Overheads
+from fedgpt2.validator.plan.planner import Plan
+from fedgpt2.validator.plan.schedule import Position
 
 __all__ = ["NextRound", "Speculator"]
 

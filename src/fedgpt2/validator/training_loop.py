@@ -5,19 +5,19 @@ import time
 from collections.abc import Mapping
 from contextlib import suppress
 
-from fedgpt2.audit.logs.short_answers import has_short_answers
 from fedgpt2.errors import CorpusError, NoMinersError, Reason
 from fedgpt2.event_loop import Stop, Stopped, off_loop, until_stopped
 from fedgpt2.model.hardware import trim_heap_if_due
-from fedgpt2.observe.observer import Observer
-from fedgpt2.plan.schedule import Position, evaluation_due, is_over, stops_early
 from fedgpt2.protocol.round_record import RoundRecord
+from fedgpt2.reporting.observe.observer import Observer
 from fedgpt2.types import Hotkey
+from fedgpt2.validator.audit.logs.short_answers import has_short_answers
 from fedgpt2.validator.context import RunContext
 from fedgpt2.validator.direct.round import DirectRound
 from fedgpt2.validator.direct.switch import Switch
 from fedgpt2.validator.leading import Judged, Leading
 from fedgpt2.validator.miners.outage import FIRST_PAUSE, NoGradientError, NoQuorumError, Outage, attempt_after_refusal
+from fedgpt2.validator.plan.schedule import Position, evaluation_due, is_over, stops_early
 from fedgpt2.validator.round import judge_round, take_step, train_round
 from fedgpt2.validator.run.notices import Watch, rate_notice, stalled_notice
 from fedgpt2.validator.step.best import has_stalled

@@ -9,9 +9,9 @@ from pathlib import Path
 
 from fedgpt2.compat.places.outcomes import RECENT
 from fedgpt2.model.state import FlatState
-from fedgpt2.optim.server import divide
-from fedgpt2.storage.checkpoints import load, write_tensors
-from fedgpt2.storage.files import fsync_folder, write_parts
+from fedgpt2.system.storage.checkpoints import load, write_tensors
+from fedgpt2.system.storage.files import fsync_folder, write_parts
+from fedgpt2.training.optim.server import divide
 from fedgpt2.types import ModelShape
 
 __all__ = ["write_converted"]

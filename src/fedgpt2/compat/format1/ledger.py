@@ -14,12 +14,12 @@ import msgspec
 from fedgpt2.compat.format1.records import Converter
 from fedgpt2.compat.format1.rows import Row
 from fedgpt2.errors import RunDirectoryError
-from fedgpt2.ledger.hash_chain import conversions_digest, pack
-from fedgpt2.ledger.tables import TABLES
 from fedgpt2.protocol.round_record import encode_record
-from fedgpt2.ranking.rank import Rank
-from fedgpt2.ranking.table import Table
-from fedgpt2.storage.database import Database
+from fedgpt2.reporting.ledger.hash_chain import conversions_digest, pack
+from fedgpt2.reporting.ledger.tables import TABLES
+from fedgpt2.system.storage.database import Database
+from fedgpt2.validator.ranking.rank import Rank
+from fedgpt2.validator.ranking.table import Table
 
 __all__ = ["convert_ledger", "is_converted"]
 

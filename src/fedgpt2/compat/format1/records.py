@@ -15,8 +15,8 @@ from fedgpt2.compat.places.outcomes import Credit, credits
 from fedgpt2.compat.places.standing import Average, Rating, Standing, places
 from fedgpt2.config import Ranking
 from fedgpt2.protocol.round_record import Audit, Evidence, MinerRanking, MinerRecord, Products, RoundRecord
-from fedgpt2.ranking.table import Table, restore
 from fedgpt2.types import Hotkey, WorkId
+from fedgpt2.validator.ranking.table import Table, restore
 
 __all__ = ["Converter", "ranking_settings"]
 

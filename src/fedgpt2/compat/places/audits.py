@@ -37,8 +37,8 @@ from fedgpt2.compat.places.outcomes import MinerOutcome
 from fedgpt2.compat.places.standing import Average, Standing, clip, ramp
 from fedgpt2.config import Ranking
 from fedgpt2.protocol.round_record import Audit
-from fedgpt2.ranking.rank import Verdict
 from fedgpt2.types import Hotkey
+from fedgpt2.validator.ranking.rank import Verdict
 
 __all__ = [
     "MEMORY",

@@ -14,8 +14,6 @@ import msgspec
 import numpy as np
 from torch import Tensor
 
-from fedgpt2.aggregation.gram import inner
-from fedgpt2.aggregation.sparse import Row
 from fedgpt2.batch import Batch
 from fedgpt2.compat.places.audits import Shared, budget, draw_sample, window_shape
 from fedgpt2.compat.places.outcomes import RECENT, is_zero
@@ -23,14 +21,16 @@ from fedgpt2.config import Ranking, ValidatorConfig
 from fedgpt2.data.corpus import Corpus
 from fedgpt2.errors import CorpusError, Refused
 from fedgpt2.model.state import FlatState
-from fedgpt2.optim.server import ServerOptimizer
 from fedgpt2.protocol.messages import Order
 from fedgpt2.protocol.round_record import Audit, BaselineVector, Evidence, Products
-from fedgpt2.ranking.table import no_evidence
+from fedgpt2.training.optim.server import ServerOptimizer
 from fedgpt2.types import Hotkey
+from fedgpt2.validator.aggregation.gram import inner
+from fedgpt2.validator.aggregation.sparse import Row
+from fedgpt2.validator.audit.measuring import MeasuredRound, Meter
+from fedgpt2.validator.ranking.table import no_evidence
 from fedgpt2.validator.step.admission import AdmittedGradient
 from fedgpt2.validator.step.held_out import draw_held_out
-from fedgpt2.validator.step.measuring import MeasuredRound, Meter
 
 __all__ = ["PlacesMeter", "measure_products"]
 

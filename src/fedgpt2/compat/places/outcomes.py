@@ -27,8 +27,8 @@ from numpy.typing import NDArray
 
 from fedgpt2.errors import Reason
 from fedgpt2.protocol.round_record import MinerRecord, Products, RoundRecord
-from fedgpt2.ranking.rank import Verdict
 from fedgpt2.types import Hotkey
+from fedgpt2.validator.ranking.rank import Verdict
 
 __all__ = [
     "RECENT",

@@ -20,9 +20,9 @@ from fedgpt2.compat.places.standing import (
 from fedgpt2.compat.places.text import history_text, table_text
 from fedgpt2.config import Ranking
 from fedgpt2.protocol.round_record import MinerRanking, MinerRecord, RoundRecord
-from fedgpt2.ranking.rank import Rank, Verdict, pay_shares, placed, to_u16
-from fedgpt2.ranking.rule import RankingRule
 from fedgpt2.types import Hotkey
+from fedgpt2.validator.ranking.rank import Rank, Verdict, pay_shares, placed, to_u16
+from fedgpt2.validator.ranking.rule import RankingRule
 
 __all__ = ["PLACES", "Places"]
 

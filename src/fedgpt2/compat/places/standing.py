@@ -42,8 +42,8 @@ from openskill.models import PlackettLuce
 
 from fedgpt2.compat.places.outcomes import MinerOutcome
 from fedgpt2.config import Ranking
-from fedgpt2.ranking.rank import Verdict
 from fedgpt2.types import Hotkey
+from fedgpt2.validator.ranking.rank import Verdict
 
 __all__ = [
     "BETA",

@@ -9,7 +9,6 @@ from itertools import chain
 from pathlib import PurePosixPath
 from typing import IO, TypeVar
 
-from fedgpt2.chat.template import Chat, Conversation
 from fedgpt2.config import DataSource
 from fedgpt2.data.formats.compression import ERRORS, decompressed, without_compression
 from fedgpt2.data.formats.decoding import decode, encoding_of, known_encoding
@@ -17,6 +16,7 @@ from fedgpt2.data.formats.stray_bytes import MixedDecoder, is_single_byte
 from fedgpt2.data.pages import SourceFile
 from fedgpt2.data.reading import Rules
 from fedgpt2.errors import Remedy, UnreadableTextError
+from fedgpt2.model.chat.template import Chat, Conversation
 
 __all__ = [
     "AS_TEXT",

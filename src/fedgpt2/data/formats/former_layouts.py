@@ -6,8 +6,8 @@ from dataclasses import dataclass
 
 import msgspec
 
-from fedgpt2.chat.template import Conversation, Message
 from fedgpt2.data.formats.cells import Columns, Record, parsed
+from fedgpt2.model.chat.template import Conversation, Message
 
 __all__ = ["Layout", "Turns", "layout_of", "named_layout", "turns_of"]
 

@@ -7,7 +7,6 @@ from dataclasses import dataclass
 
 from msgspec.structs import replace
 
-from fedgpt2.chat.template import Chat, ChatTemplate, Message, Use
 from fedgpt2.data.formats.cells import Columns, Record, as_json, as_text, first_named, is_missing, parsed, truth
 from fedgpt2.data.formats.messages import (
     CONTENTS,
@@ -20,6 +19,7 @@ from fedgpt2.data.formats.messages import (
     role_of,
 )
 from fedgpt2.data.formats.tools import tools_of
+from fedgpt2.model.chat.template import Chat, ChatTemplate, Message, Use
 
 __all__ = [
     "ANSWERS",

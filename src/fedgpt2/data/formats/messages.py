@@ -10,9 +10,9 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from fedgpt2.chat.template import Message, Use
 from fedgpt2.data.formats.cells import Record, as_json, as_text, is_missing, parsed, truth
 from fedgpt2.data.formats.tools import calls_of
+from fedgpt2.model.chat.template import Message, Use
 
 __all__ = ["CONTENTS", "MARKS", "SPEAKERS", "as_turns", "in_transcript", "joined", "messages_of", "role_of"]
 

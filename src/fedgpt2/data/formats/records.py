@@ -6,7 +6,6 @@ from typing import TypeVar
 
 from msgspec.structs import replace
 
-from fedgpt2.chat.template import Chat, Conversation, Message
 from fedgpt2.data.formats.base import Document, Numbered, OpenFile
 from fedgpt2.data.formats.cells import Columns, Record, is_missing
 from fedgpt2.data.formats.chat_exports import with_messages
@@ -14,6 +13,7 @@ from fedgpt2.data.formats.columns import SAMPLE_ROWS, USUAL_NAMES, AnyLayout, An
 from fedgpt2.data.formats.layouts import Layout, Turns
 from fedgpt2.data.formats.messages import joined
 from fedgpt2.errors import UnreadableTextError
+from fedgpt2.model.chat.template import Chat, Conversation, Message
 
 __all__ = ["conversations_of", "documents_of"]
 

@@ -10,9 +10,9 @@ from fedgpt2.batch import Batch
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.data.corpus import Corpus
 from fedgpt2.errors import EmptyShareError
-from fedgpt2.plan.planner import FIRST_WINDOWS
-from fedgpt2.plan.schedule import Position, evaluation_due, round_tokens
 from fedgpt2.protocol.deal import Deal, Deck
+from fedgpt2.validator.plan.planner import FIRST_WINDOWS
+from fedgpt2.validator.plan.schedule import Position, evaluation_due, round_tokens
 
 __all__ = ["ends_round", "read_batch", "read_by_slots", "step_windows"]
 

@@ -17,25 +17,25 @@ from msgspec.structs import replace
 from fedgpt2.batch import Batch, mean_over_targets
 from fedgpt2.errors import CorpusError, Reason, Refused, SetupError
 from fedgpt2.event_loop import Stopped, off_loop, until_stopped
-from fedgpt2.gradient.strategy import Strategy
-from fedgpt2.link.base import ConnectedMiner
-from fedgpt2.plan.planner import Plan
-from fedgpt2.plan.schedule import Position, learning_rate
+from fedgpt2.network.link.base import ConnectedMiner
 from fedgpt2.protocol.deal import Deal, joined
 from fedgpt2.protocol.messages import Envelope
 from fedgpt2.protocol.round_record import Bytes, MinerRecord, PlanRecord, RoundRecord
-from fedgpt2.ranking.table import no_evidence
-from fedgpt2.storage.mps import one_at_a_time
+from fedgpt2.system.storage.mps import one_at_a_time
+from fedgpt2.training.algorithms.steps import TakenStep
+from fedgpt2.training.gradient.strategy import Strategy
 from fedgpt2.types import Digest, WorkId
 from fedgpt2.validator.context import RunContext
 from fedgpt2.validator.direct.batches import ends_round, read_batch, read_by_slots, step_windows
 from fedgpt2.validator.evaluating import evaluate_round
 from fedgpt2.validator.leading import Judged
-from fedgpt2.validator.miners.planning import encode_plan, stored_plan
+from fedgpt2.validator.plan.planner import Plan
+from fedgpt2.validator.plan.planning import encode_plan, stored_plan
+from fedgpt2.validator.plan.schedule import Position, learning_rate
+from fedgpt2.validator.ranking.table import no_evidence
 from fedgpt2.validator.round_state import RoundState
 from fedgpt2.validator.run.commit import commit_round, note_round
 from fedgpt2.validator.step.evaluation import diverged
-from fedgpt2.ways.steps import TakenStep
 
 __all__ = ["DirectRound", "OwnDevice"]
 

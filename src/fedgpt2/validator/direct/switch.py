@@ -16,13 +16,13 @@ import torch
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.errors import CorpusError, SetupError
 from fedgpt2.event_loop import Stopped, off_loop, until_stopped
-from fedgpt2.link.base import ConnectedMiner
 from fedgpt2.model.hardware import release_memory
 from fedgpt2.model.lora.frozen import load_base
 from fedgpt2.model.state import FlatState
-from fedgpt2.observe.observer import Observer
+from fedgpt2.network.link.base import ConnectedMiner
 from fedgpt2.protocol.miner_status import MinerStatus
-from fedgpt2.storage.mps import one_at_a_time
+from fedgpt2.reporting.observe.observer import Observer
+from fedgpt2.system.storage.mps import one_at_a_time
 from fedgpt2.validator.context import RunContext
 from fedgpt2.validator.direct.round import DirectRound, OwnDevice
 from fedgpt2.validator.leading import Judged

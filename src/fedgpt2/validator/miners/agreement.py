@@ -13,16 +13,14 @@ little with gradients. With local steps it would lose most of the training, so t
 from collections.abc import Iterable, Sequence
 from itertools import takewhile
 
-from fedgpt2 import codec
 from fedgpt2.config import Codec, ValidatorConfig
 from fedgpt2.config.conditions import may_stream
 from fedgpt2.config.training import PLANNED_ANSWERS, PLANNED_UPDATES
 from fedgpt2.data.pages import EPOCHS, NEWEST, Manifest, Pool
 from fedgpt2.errors import printable
-from fedgpt2.link.base import SOFTWARE, ConnectedMiner, Substitutes
 from fedgpt2.model.families.spec import INSTALL
 from fedgpt2.model.lora import spec as lora
-from fedgpt2.observe.text import volume
+from fedgpt2.network.link.base import SOFTWARE, ConnectedMiner, Substitutes
 from fedgpt2.protocol.messages import (
     PROTOCOL_VERSION,
     REQUIRED_CODEC,
@@ -32,9 +30,11 @@ from fedgpt2.protocol.messages import (
     Info,
 )
 from fedgpt2.protocol.streaming import STREAMING
+from fedgpt2.reporting.observe.text import volume
+from fedgpt2.training import codec
+from fedgpt2.training.algorithms import all_ways, way_of, way_of_strategy
 from fedgpt2.types import ModelShape
 from fedgpt2.validator.miners.memory import miner_bytes
-from fedgpt2.ways import all_ways, way_of, way_of_strategy
 
 __all__ = [
     "can_stream",

@@ -8,8 +8,8 @@ from collections.abc import Callable
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.errors import BaseModelError, SetupError, printable
 from fedgpt2.event_loop import off_loop
-from fedgpt2.link.client import AxonClient
-from fedgpt2.pretrained.bases.pieces import read_piece
+from fedgpt2.model.pretrained.bases.pieces import read_piece
+from fedgpt2.network.link.client import AxonClient
 from fedgpt2.protocol.base_model import BaseOffer, BaseStatus
 from fedgpt2.protocol.terms import Term
 from fedgpt2.units import volume

@@ -13,12 +13,12 @@ from dataclasses import replace
 from functools import partial
 
 from fedgpt2.errors import Culprit, NetworkError, NoMinersError, PeerError, Reason, Refused
-from fedgpt2.identity.signing import Signer
-from fedgpt2.ledger.receipts import MAX_WAITING, Outbox
-from fedgpt2.link.base import ConnectedMiner, IssuedOrder, Link, OrderResult, Traffic, culprit
-from fedgpt2.link.blobs import Blob
-from fedgpt2.observe.text import Phase, some_of
+from fedgpt2.network.link.base import ConnectedMiner, IssuedOrder, Link, OrderResult, Traffic, culprit
+from fedgpt2.network.link.blobs import Blob
+from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.protocol.messages import Envelope, Receipt
+from fedgpt2.reporting.ledger.receipts import MAX_WAITING, Outbox
+from fedgpt2.reporting.observe.text import Phase, some_of
 from fedgpt2.types import Digest, Hotkey
 from fedgpt2.validator.miners.downloads import Downloads
 from fedgpt2.validator.miners.left_out import left_out_receipt

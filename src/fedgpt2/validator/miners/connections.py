@@ -9,14 +9,14 @@ from functools import partial
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.config.conditions import may_share_memory
 from fedgpt2.event_loop import off_loop
-from fedgpt2.identity.pins import KeyBook
-from fedgpt2.identity.signing import Signer
-from fedgpt2.ledger.ledger import Ledger
-from fedgpt2.link.client import Address, open_session, parse
-from fedgpt2.link.reverse import ReverseListener
-from fedgpt2.link.shared.client import SharedMemory
-from fedgpt2.link.wsl import wsl_advice
-from fedgpt2.observe.observer import Observer
+from fedgpt2.network.link.client import Address, open_session, parse
+from fedgpt2.network.link.reverse import ReverseListener
+from fedgpt2.network.link.shared.client import SharedMemory
+from fedgpt2.network.link.wsl import wsl_advice
+from fedgpt2.protocol.identity.pins import KeyBook
+from fedgpt2.protocol.identity.signing import Signer
+from fedgpt2.reporting.ledger.ledger import Ledger
+from fedgpt2.reporting.observe.observer import Observer
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.miners.base_supply import BaseSupply, offer_of
 from fedgpt2.validator.miners.collector import Collector

@@ -15,17 +15,17 @@ from fedgpt2.config import Axons, Codec, Limits, ValidatorConfig
 from fedgpt2.data.pages import EPOCHS, Manifest
 from fedgpt2.errors import BaseModelError, NetworkError, PeerError
 from fedgpt2.event_loop import off_loop
-from fedgpt2.identity.pins import KeyBook
-from fedgpt2.identity.signing import Signer
-from fedgpt2.ledger.ledger import Ledger
-from fedgpt2.link.aiohttp_internals import has_hung_up
-from fedgpt2.link.base import ConnectedMiner
-from fedgpt2.link.client import Address, AxonClient, InterceptedError, parse
-from fedgpt2.link.dial import DialLink
-from fedgpt2.link.shared.client import SharedMemory
+from fedgpt2.network.link.aiohttp_internals import has_hung_up
+from fedgpt2.network.link.base import ConnectedMiner
+from fedgpt2.network.link.client import Address, AxonClient, InterceptedError, parse
+from fedgpt2.network.link.dial import DialLink
+from fedgpt2.network.link.shared.client import SharedMemory
+from fedgpt2.protocol.identity.pins import KeyBook
+from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.protocol.messages import Info
 from fedgpt2.protocol.names import clean_name
 from fedgpt2.protocol.work_log import MOST_PARTS, log_bytes
+from fedgpt2.reporting.ledger.ledger import Ledger
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.miners.agreement import (
     can_stream,

@@ -8,9 +8,9 @@ import asyncio
 from collections.abc import Callable, Collection
 from dataclasses import dataclass
 
-from fedgpt2.link.base import IssuedOrder, OrderResult, Traffic
-from fedgpt2.plan.link import Download
+from fedgpt2.network.link.base import IssuedOrder, OrderResult, Traffic
 from fedgpt2.types import Hotkey
+from fedgpt2.validator.plan.link import Download
 
 __all__ = ["Downloads"]
 

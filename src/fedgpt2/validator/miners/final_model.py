@@ -5,9 +5,9 @@ from collections.abc import Mapping
 import msgspec
 
 from fedgpt2.errors import PeerError
-from fedgpt2.link.blobs import Blob
-from fedgpt2.link.client import AxonClient
-from fedgpt2.pretrained.writing import with_end_of_turn
+from fedgpt2.model.pretrained.writing import with_end_of_turn
+from fedgpt2.network.link.blobs import Blob
+from fedgpt2.network.link.client import AxonClient
 from fedgpt2.protocol.messages import MANIFEST_CODEC, Envelope
 from fedgpt2.protocol.news import FinalModel
 from fedgpt2.validator.context import RunContext

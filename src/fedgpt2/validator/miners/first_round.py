@@ -7,8 +7,8 @@ newcomers, for which no round waits.
 from collections.abc import Sequence
 
 from fedgpt2.config import ValidatorConfig
-from fedgpt2.link.base import ConnectedMiner
-from fedgpt2.link.client import parse
+from fedgpt2.network.link.base import ConnectedMiner
+from fedgpt2.network.link.client import parse
 from fedgpt2.validator.miners.collector import Collector
 
 __all__ = ["await_own_miners", "first_miners"]

@@ -13,14 +13,14 @@ from fedgpt2.config import DataSource, MinerConfig, ValidatorConfig
 from fedgpt2.config.flags import changed_flags
 from fedgpt2.errors import Reason, Refused, SetupError
 from fedgpt2.event_loop import off_loop
-from fedgpt2.identity.links import new_secret, proof_of
-from fedgpt2.ledger.invitations import FILE, Invitation, Invitations, changing, read_invitations
-from fedgpt2.link.calling import checked_place
-from fedgpt2.link.client import Address
-from fedgpt2.link.ports import reachable
-from fedgpt2.link.reverse import Guest
+from fedgpt2.network.link.calling import checked_place
+from fedgpt2.network.link.client import Address
+from fedgpt2.network.link.ports import reachable
+from fedgpt2.network.link.reverse import Guest
+from fedgpt2.protocol.identity.links import new_secret, proof_of
+from fedgpt2.reporting.ledger.invitations import FILE, Invitation, Invitations, changing, read_invitations
 from fedgpt2.settings import part_of
-from fedgpt2.storage.files import disk_errors, write_durably
+from fedgpt2.system.storage.files import disk_errors, write_durably
 from fedgpt2.types import Hotkey
 
 __all__ = ["Door", "invitation_line", "open_invitations", "public_place"]

@@ -3,7 +3,7 @@
 import secrets
 
 from fedgpt2.errors import printable
-from fedgpt2.identity.signing import Signer
+from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.protocol.messages import NO_RUN, Envelope, Receipt
 
 __all__ = ["left_out_receipt"]

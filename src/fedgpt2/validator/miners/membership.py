@@ -23,12 +23,12 @@ from enum import Enum, auto
 from typing import Literal
 
 from fedgpt2.errors import Reason
-from fedgpt2.plan.workload import OVERTIME, latest
 from fedgpt2.protocol.messages import MAX_UPDATES
 from fedgpt2.protocol.miner_status import MinerStatus
 from fedgpt2.protocol.round_record import MinerRecord, RoundRecord
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.miners.rotation import Stay
+from fedgpt2.validator.plan.workload import OVERTIME, latest
 
 __all__ = ["NEWCOMERS", "TRANSITIONS", "Event", "Member", "Membership", "Rules", "still_receiving"]
 

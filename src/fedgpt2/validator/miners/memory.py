@@ -1,11 +1,11 @@
 """Estimate the memory that a run takes on a miner's device."""
 
-from fedgpt2.codec import decoded_bytes
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.model.lora.memory import base_bytes, pass_bytes
+from fedgpt2.training.algorithms import way_of
+from fedgpt2.training.algorithms.base import Way
+from fedgpt2.training.codec import decoded_bytes
 from fedgpt2.validator.step.device_memory import logits_bytes
-from fedgpt2.ways import way_of
-from fedgpt2.ways.base import Way
 
 __all__ = ["adapter_bytes", "miner_bytes"]
 

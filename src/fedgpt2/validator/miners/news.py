@@ -10,20 +10,20 @@ import msgspec
 
 from fedgpt2.errors import PeerError, RunDirectoryError, printable
 from fedgpt2.event_loop import Stopped, off_loop, until_stopped
-from fedgpt2.ledger.invitations import read_invitations
-from fedgpt2.link.client import AxonClient
-from fedgpt2.observe.names import Names
-from fedgpt2.observe.observer import Observer, RunStart
-from fedgpt2.observe.progress import RECENT, Progress
-from fedgpt2.observe.text import some_of, stall_line
+from fedgpt2.network.link.client import AxonClient
 from fedgpt2.protocol.messages import Envelope
 from fedgpt2.protocol.news import NEWS_SECONDS, FinalModel, News, RunState
 from fedgpt2.protocol.round_record import RoundRecord
-from fedgpt2.ranking.places import by_place
-from fedgpt2.ranking.table import Table, ranks
+from fedgpt2.reporting.ledger.invitations import read_invitations
+from fedgpt2.reporting.observe.names import Names
+from fedgpt2.reporting.observe.observer import Observer, RunStart
+from fedgpt2.reporting.observe.progress import RECENT, Progress
+from fedgpt2.reporting.observe.text import some_of, stall_line
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.context import RunContext
 from fedgpt2.validator.miners.final_model import final_model, send_model
+from fedgpt2.validator.ranking.places import by_place
+from fedgpt2.validator.ranking.table import Table, ranks
 
 __all__ = ["Newsroom", "personal_news"]
 

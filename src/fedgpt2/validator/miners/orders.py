@@ -10,18 +10,16 @@ from typing import NamedTuple
 
 from msgspec import UNSET, to_builtins
 
-from fedgpt2 import codec
-from fedgpt2.audit.logs.parts import asking_for_log
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.data.corpus import Corpus
 from fedgpt2.errors import EmptyShareError
-from fedgpt2.identity.signing import Signer
-from fedgpt2.link.base import ConnectedMiner, IssuedOrder
-from fedgpt2.link.blobs import Blob
-from fedgpt2.link.client import parse
-from fedgpt2.link.mirror import Mirror
 from fedgpt2.model.tokenizer.custom import CustomTokenizer
+from fedgpt2.network.link.base import ConnectedMiner, IssuedOrder
+from fedgpt2.network.link.blobs import Blob
+from fedgpt2.network.link.client import parse
+from fedgpt2.network.link.mirror import Mirror
 from fedgpt2.protocol.deal import Deal, Ranges
+from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.protocol.messages import (
     MANIFEST_CODEC,
     Assignment,
@@ -32,10 +30,12 @@ from fedgpt2.protocol.messages import (
 from fedgpt2.protocol.round_record import TransferRecord
 from fedgpt2.protocol.tensors import work_id
 from fedgpt2.protocol.terms import NO_TERM, Term
+from fedgpt2.training import codec
+from fedgpt2.training.algorithms.base import Instructions
 from fedgpt2.types import Digest, Hotkey
+from fedgpt2.validator.audit.logs.parts import asking_for_log
 from fedgpt2.validator.miners.agreement import state_for
 from fedgpt2.validator.miners.pages import Piece, SharedPages
-from fedgpt2.ways.base import Instructions
 
 __all__ = ["OrderBook"]
 

@@ -4,7 +4,7 @@ from collections.abc import Callable, Iterable
 from functools import lru_cache, partial
 
 from fedgpt2.data.corpus import Corpus
-from fedgpt2.link.blobs import Blob
+from fedgpt2.network.link.blobs import Blob
 from fedgpt2.protocol.deal import Range
 from fedgpt2.protocol.messages import PAGE_CODEC, BlobRef
 from fedgpt2.types import Digest

@@ -5,18 +5,18 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import cache
 
-from fedgpt2.chain.neurons import Neuron, above_floor, check_permit, own_neuron, stake_shares
-from fedgpt2.chain.subnet import Subnet
-from fedgpt2.chain.weights import ChainWeights
 from fedgpt2.config import MinerChain
 from fedgpt2.errors import TooEarlyError, UsageError
-from fedgpt2.identity.signing import Signer
-from fedgpt2.link.client import Address, parse
-from fedgpt2.observe.text import many
-from fedgpt2.ranking.table import ranks
+from fedgpt2.network.chain.neurons import Neuron, above_floor, check_permit, own_neuron, stake_shares
+from fedgpt2.network.chain.subnet import Subnet
+from fedgpt2.network.chain.weights import ChainWeights
+from fedgpt2.network.link.client import Address, parse
+from fedgpt2.protocol.identity.signing import Signer
+from fedgpt2.reporting.observe.text import many
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.context import RankingState
 from fedgpt2.validator.miners.discovery import Discovery
+from fedgpt2.validator.ranking.table import ranks
 
 __all__ = ["PayWeights", "Payment", "miners_on", "too_little_stake"]
 

@@ -5,9 +5,9 @@ from contextlib import asynccontextmanager
 
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.errors import PortInUseError, UsageError
-from fedgpt2.link.calling import checked_place
-from fedgpt2.link.client import Address, parse, require_pins
-from fedgpt2.link.reverse import ReverseListener
+from fedgpt2.network.link.calling import checked_place
+from fedgpt2.network.link.client import Address, parse, require_pins
+from fedgpt2.network.link.reverse import ReverseListener
 from fedgpt2.settings import Auto
 from fedgpt2.types import Hotkey
 

@@ -8,9 +8,9 @@ answer, so a step never needs them.
 from collections.abc import Collection
 from dataclasses import dataclass, replace
 
-from fedgpt2.aggregation.base import Terms, byzantine
-from fedgpt2.aggregation.registry import quorum, terms
 from fedgpt2.types import Hotkey
+from fedgpt2.validator.aggregation.base import Terms, byzantine
+from fedgpt2.validator.aggregation.registry import quorum, terms
 
 __all__ = ["Quorum", "is_safe"]
 

@@ -9,13 +9,13 @@ from dataclasses import dataclass, field, replace
 
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.errors import NoMinersError
-from fedgpt2.ledger.slots import Lease, give_slots
 from fedgpt2.protocol.miner_status import MinerStatus
-from fedgpt2.ranking.table import Table, distrusted, ranks
+from fedgpt2.reporting.ledger.slots import Lease, give_slots
 from fedgpt2.types import Hotkey, Trust
 from fedgpt2.validator.miners.membership import NEWCOMERS, Member, Membership
 from fedgpt2.validator.miners.quorum import Quorum, is_safe
 from fedgpt2.validator.miners.rotation import choose_seats, choose_trials, slots_for
+from fedgpt2.validator.ranking.table import Table, distrusted, ranks
 
 __all__ = ["Known", "Roster", "select"]
 

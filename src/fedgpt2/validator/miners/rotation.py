@@ -15,8 +15,8 @@ from dataclasses import dataclass, replace
 from statistics import fmean
 
 from fedgpt2.errors import Reason
-from fedgpt2.ledger.slots import give_slots
 from fedgpt2.protocol.round_record import MinerRecord
+from fedgpt2.reporting.ledger.slots import give_slots
 from fedgpt2.types import Hotkey
 
 __all__ = ["Stay", "choose_seats", "choose_trials", "slots_for"]

@@ -6,9 +6,9 @@ from contextlib import suppress
 
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.errors import PeerError
-from fedgpt2.identity.signing import Signer
-from fedgpt2.link.client import Address, AxonClient, open_session
-from fedgpt2.link.reverse import ReverseListener
+from fedgpt2.network.link.client import Address, AxonClient, open_session
+from fedgpt2.network.link.reverse import ReverseListener
+from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.protocol.messages import Info
 from fedgpt2.validator.miners.agreement import why_left_out
 from fedgpt2.validator.run.masks import NamedPeer

@@ -22,14 +22,14 @@ from statistics import median_low
 
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.errors import MinerFault
-from fedgpt2.link.base import ConnectedMiner, OrderResult, Traffic
-from fedgpt2.plan.workload import OVERTIME, Workload, exceptions, latest
+from fedgpt2.network.link.base import ConnectedMiner, OrderResult, Traffic
 from fedgpt2.protocol.miner_status import MinerStatus
 from fedgpt2.protocol.round_record import PlanRecord
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.miners.membership import NEWCOMERS
 from fedgpt2.validator.miners.quorum import Quorum
 from fedgpt2.validator.miners.roster import Roster
+from fedgpt2.validator.plan.workload import OVERTIME, Workload, exceptions, latest
 
 __all__ = ["Awaited", "QuorumWait", "WaitLimit", "wait_limit"]
 

@@ -4,12 +4,12 @@ from pathlib import Path
 
 import msgspec
 
-from fedgpt2.chat.template import PLAIN, ChatTemplate, plain_template
 from fedgpt2.config import Model, ValidatorConfig, path_of
 from fedgpt2.data.pages import read_manifest
 from fedgpt2.errors import RunDirectoryError
+from fedgpt2.model.chat.template import PLAIN, ChatTemplate, plain_template
 from fedgpt2.model.tokenizer.base import Tokenizer
-from fedgpt2.storage.files import disk_errors, write_durably
+from fedgpt2.system.storage.files import disk_errors, write_durably
 from fedgpt2.validator.run.settings import has_checkpoint
 
 __all__ = ["new_template", "run_template", "store_template", "stored_template", "with_end_token"]
@@ -35,7 +35,7 @@ def new_template(model: Model, *, masks: bool = True) -> ChatTemplate:
     """
     if not model.origin:
         return plain_template() if masks else PLAIN
-    from fedgpt2.pretrained import folder  # imports torch, which `fedgpt2 data` seldom needs
+    from fedgpt2.model.pretrained import folder  # imports torch, which `fedgpt2 data` seldom needs
 
     template = folder.initial_template(model) or PLAIN
     if not masks or "eos_token" in dict(template.tokens):

@@ -2,12 +2,12 @@
 
 from collections.abc import Sequence
 
-from fedgpt2.ledger.statements import Signed
 from fedgpt2.protocol.messages import Receipt
 from fedgpt2.protocol.round_record import RoundRecord
-from fedgpt2.ranking.table import advance, encode_ranks
+from fedgpt2.reporting.ledger.statements import Signed
 from fedgpt2.types import WorkId
 from fedgpt2.validator.context import RunContext
+from fedgpt2.validator.ranking.table import advance, encode_ranks
 from fedgpt2.validator.run.summary import Knowledge, summary_after
 
 __all__ = ["commit_round", "note_round"]

@@ -16,33 +16,34 @@ from pathlib import Path
 
 import msgspec
 
-from fedgpt2 import codec
-from fedgpt2.chat.template import ChatTemplate
 from fedgpt2.config import ValidatorConfig, path_of
 from fedgpt2.config.defaults import DEFAULTS
 from fedgpt2.config.model import preset_of
 from fedgpt2.data.assignment import key_digest
 from fedgpt2.data.pages import Manifest, read_manifest
 from fedgpt2.errors import CheckpointError, DiskFullError, OtherOptimizerError, RunDirectoryError
-from fedgpt2.ledger.hash_chain import next_head
-from fedgpt2.ledger.ledger import Ledger
-from fedgpt2.ledger.receipts import Outbox
-from fedgpt2.ledger.run_info import Identity, RunInfo, package_versions, read_info, write_info
-from fedgpt2.ledger.statements import Signed
+from fedgpt2.model.chat.template import ChatTemplate
+from fedgpt2.model.pretrained.bases.keeping import keep_in_run
+from fedgpt2.model.pretrained.bases.origin import describe, read_origin, write_origin
 from fedgpt2.model.tokenizer.base import Tokenizer
 from fedgpt2.model.tokenizer.gpt2 import GPT2_TOKENIZER
-from fedgpt2.pretrained.bases.keeping import keep_in_run
-from fedgpt2.pretrained.bases.origin import describe, read_origin, write_origin
 from fedgpt2.protocol.base_model import BaseRef, base_digest
 from fedgpt2.protocol.messages import ROUNDED_CODEC, Receipt
 from fedgpt2.protocol.round_record import RoundRecord
+from fedgpt2.reporting.ledger.hash_chain import next_head
+from fedgpt2.reporting.ledger.ledger import Ledger
+from fedgpt2.reporting.ledger.receipts import Outbox
+from fedgpt2.reporting.ledger.run_info import Identity, RunInfo, package_versions, read_info, write_info
+from fedgpt2.reporting.ledger.statements import Signed
 from fedgpt2.settings import plain
-from fedgpt2.state.versions import read_blobs, remove_blobs, save_blobs
-from fedgpt2.storage import checkpoints
-from fedgpt2.storage.bases import hashed
-from fedgpt2.storage.budget import WriteBudget
-from fedgpt2.storage.checkpoints import Checkpoint
-from fedgpt2.storage.files import BufferPool, disk_errors, exclusive, file_system, write_durably
+from fedgpt2.system.storage import checkpoints
+from fedgpt2.system.storage.bases import hashed
+from fedgpt2.system.storage.budget import WriteBudget
+from fedgpt2.system.storage.checkpoints import Checkpoint
+from fedgpt2.system.storage.files import BufferPool, disk_errors, exclusive, file_system, write_durably
+from fedgpt2.training import codec
+from fedgpt2.training.algorithms import way_of
+from fedgpt2.training.state.versions import read_blobs, remove_blobs, save_blobs
 from fedgpt2.types import Hotkey, WorkId
 from fedgpt2.validator.run.chat_template import store_template
 from fedgpt2.validator.run.round_lines import append_round, mend_lines
@@ -51,7 +52,6 @@ from fedgpt2.validator.run.tokenizer import store_tokenizer
 from fedgpt2.validator.run.usage import store_extras
 from fedgpt2.validator.step.checkpoint_state import read_state
 from fedgpt2.validator.step.training import Training
-from fedgpt2.ways import way_of
 
 __all__ = ["RunDirectory", "begun_manifest", "check_same_run", "open_run_directory", "scratch_folder"]
 

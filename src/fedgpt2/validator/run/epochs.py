@@ -7,8 +7,8 @@ from fedgpt2.config import ValidatorConfig, path_of
 from fedgpt2.config.table import is_open
 from fedgpt2.data.corpus import Corpus
 from fedgpt2.data.sources import Progress
-from fedgpt2.ledger.run_info import read_info
-from fedgpt2.storage.files import disk_errors
+from fedgpt2.reporting.ledger.run_info import read_info
+from fedgpt2.system.storage.files import disk_errors
 from fedgpt2.validator.run.settings import has_checkpoint
 
 __all__ = ["shuffles", "with_epochs", "with_steps"]

@@ -1,19 +1,22 @@
 """Fetch the weights with which a new run begins, with a progress bar, and so that Ctrl-C ends the download."""
 
 from collections.abc import Callable
+from functools import partial
 from typing import TypeVar
 
+from fedgpt2.batch import Batch
 from fedgpt2.config import Model, ValidatorConfig, path_of
-from fedgpt2.data.corpus import Corpus
+from fedgpt2.data.corpus import Corpus, counted_pages
+from fedgpt2.data.pages import Pool, has_row_groups
 from fedgpt2.event_loop import Stop, Stopped, off_loop, until_stopped
-from fedgpt2.ledger.run_info import read_info
+from fedgpt2.model.pretrained.bases.fetching import check_consent
+from fedgpt2.model.pretrained.bases.origin import restore_base
+from fedgpt2.model.pretrained.folder import initial_weights, with_base
+from fedgpt2.model.pretrained.new_tokens import with_untrained_tokens
 from fedgpt2.model.state import FlatState
-from fedgpt2.observe.observer import Observer
-from fedgpt2.observe.text import announced
-from fedgpt2.pretrained.bases.fetching import check_consent
-from fedgpt2.pretrained.bases.origin import restore_base
-from fedgpt2.pretrained.folder import initial_weights, with_base
-from fedgpt2.pretrained.new_tokens import with_untrained_tokens
+from fedgpt2.reporting.ledger.run_info import read_info
+from fedgpt2.reporting.observe.observer import Observer
+from fedgpt2.reporting.observe.text import announced
 
 __all__ = ["fetch_base", "fetch_initial_weights"]
 
@@ -38,13 +41,21 @@ async def fetch_base(config: ValidatorConfig, corpus: Corpus, stop: Stop, observ
 
     def fetched(model: Model, progress: Callable[[float], None]) -> Model:
         if not adapters.base:
-            return with_untrained_tokens(with_base(model, progress), corpus)
+            return with_untrained_tokens(with_base(model, progress), corpus.tokenizer, partial(_local_data, corpus))
         begun = read_info(run)
         former = begun.identity.init if begun else None
         restore_base(adapters.base, run, (*config.base.allow, model.init, former or ""), progress)
         return model
 
     return await _fetch(fetched, config.model, stop, observer)
+
+
+def _local_data(corpus: Corpus) -> list[Batch]:
+    """Return the beginning of the training data; none of a data set that would have to be downloaded."""
+    if has_row_groups(corpus.manifest.source):
+        return []
+    pages = counted_pages(corpus.manifest, lambda page: corpus.tokens(Pool.ASSIGN, page))
+    return [Batch.of(page) for page in pages]
 
 
 async def _fetch(

@@ -7,7 +7,7 @@ from msgspec import structs
 
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.config.model import preset_of
-from fedgpt2.observe.text import volume
+from fedgpt2.reporting.observe.text import volume
 from fedgpt2.types import Adapters
 from fedgpt2.validator.miners.memory import miner_bytes
 

@@ -15,9 +15,9 @@ from fedgpt2.data.pages import Manifest
 from fedgpt2.data.sources import check_source
 from fedgpt2.errors import CorpusError, UsageError
 from fedgpt2.event_loop import off_loop
-from fedgpt2.ledger.run_info import RunInfo, read_info
+from fedgpt2.reporting.ledger.run_info import RunInfo, read_info
 from fedgpt2.settings import Auto
-from fedgpt2.storage.files import disk_errors
+from fedgpt2.system.storage.files import disk_errors
 from fedgpt2.validator.run.settings import has_checkpoint
 
 __all__ = ["NamedPeer", "begun_run", "decide_masks", "requires_masks", "with_loss_on_all"]

@@ -2,21 +2,21 @@
 
 from collections import Counter
 
-from fedgpt2 import codec
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.config.conditions import REMOTE, may_share_memory
 from fedgpt2.errors import Culprit
-from fedgpt2.observe.exclusions import Exclusions
-from fedgpt2.observe.observer import Observer
-from fedgpt2.observe.text import count, loss, many, speedup_line
-from fedgpt2.plan.forecast import Exchange, length_for_same_loss
-from fedgpt2.plan.planner import DEADLINE_SHARE
-from fedgpt2.plan.schedule import Position, learning_rate
 from fedgpt2.protocol.round_record import Limit, PlanRecord, RoundRecord, TransferRecord
+from fedgpt2.reporting.observe.exclusions import Exclusions
+from fedgpt2.reporting.observe.observer import Observer
+from fedgpt2.reporting.observe.text import count, loss, many, speedup_line
+from fedgpt2.training import codec
+from fedgpt2.training.algorithms import all_ways, way_of
+from fedgpt2.validator.plan.forecast import Exchange, length_for_same_loss
+from fedgpt2.validator.plan.planner import DEADLINE_SHARE
+from fedgpt2.validator.plan.schedule import Position, learning_rate
 from fedgpt2.validator.run.fallbacks import fallback_notices
 from fedgpt2.validator.run.lora_advice import link_advice
 from fedgpt2.validator.step.checkpoint_state import Best
-from fedgpt2.ways import all_ways, way_of
 
 __all__ = ["Watch", "best_notice", "rate_notice", "stalled_notice"]
 

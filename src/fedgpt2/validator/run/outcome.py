@@ -3,8 +3,8 @@
 from collections import Counter
 from collections.abc import Iterable
 
-from fedgpt2.observe.text import loss, many
 from fedgpt2.protocol.round_record import RoundRecord
+from fedgpt2.reporting.observe.text import loss, many
 from fedgpt2.validator.step.update import SkipReason
 
 __all__ = ["why_nothing_learnt"]

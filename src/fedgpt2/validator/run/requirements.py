@@ -11,12 +11,9 @@ from pathlib import Path
 
 import torch
 
-from fedgpt2 import codec
-from fedgpt2.codec import Codec
 from fedgpt2.config import ValidatorConfig, path_of
 from fedgpt2.config.conditions import may_share_memory
 from fedgpt2.errors import DeviceError, SetupError
-from fedgpt2.gradient.strategy import CPU_TOKENS
 from fedgpt2.model.families.options import FAMILIES
 from fedgpt2.model.families.spec import require_library
 from fedgpt2.model.hardware import physical_memory
@@ -24,17 +21,20 @@ from fedgpt2.model.lora.frozen import base_dtype
 from fedgpt2.model.lora.memory import base_bytes, pass_bytes
 from fedgpt2.model.lora.network import fit_on_cpu
 from fedgpt2.model.lora.spec import require_libraries
-from fedgpt2.observe.text import many, volume
-from fedgpt2.optim.server import state_bytes
-from fedgpt2.plan.schedule import decays, most_windows
-from fedgpt2.storage.files import existing, memory_backed
+from fedgpt2.reporting.observe.text import many, volume
+from fedgpt2.system.storage.files import existing, memory_backed
+from fedgpt2.training import codec
+from fedgpt2.training.algorithms import way_of
+from fedgpt2.training.codec import Codec
+from fedgpt2.training.gradient.strategy import CPU_TOKENS
+from fedgpt2.training.optim.server import state_bytes
 from fedgpt2.types import Schema
+from fedgpt2.validator.audit.meters import meter_of
+from fedgpt2.validator.plan.schedule import decays, most_windows
 from fedgpt2.validator.run.directory import scratch_folder
 from fedgpt2.validator.run.lora_advice import memory_advice
 from fedgpt2.validator.step.device_memory import PINNED_BODIES, free_bytes, kept_bytes
 from fedgpt2.validator.step.device_needs import device_bytes, direct_layout, fitting_bytes, is_lean
-from fedgpt2.validator.step.meters import meter_of
-from fedgpt2.ways import way_of
 
 __all__ = [
     "Machine",

@@ -10,11 +10,11 @@ from typing import Any
 
 import msgspec
 
-from fedgpt2.ledger.ledger import Ledger
 from fedgpt2.protocol.round_record import RoundRecord, decode_record
-from fedgpt2.ranking.registry import describe_rule
+from fedgpt2.reporting.ledger.ledger import Ledger
 from fedgpt2.settings import plain
-from fedgpt2.storage.files import append_line, disk_errors, end_of, replace_durably
+from fedgpt2.system.storage.files import append_line, disk_errors, end_of, replace_durably
+from fedgpt2.validator.ranking.registry import describe_rule
 
 __all__ = ["append_round", "mend_lines", "round_json"]
 

@@ -15,12 +15,12 @@ from fedgpt2.config.flags import flags_of
 from fedgpt2.config.model import preset_of
 from fedgpt2.config.training import NO_UPDATES
 from fedgpt2.errors import RunDirectoryError, UsageError
-from fedgpt2.ledger.run_info import RunInfo, read_info
-from fedgpt2.ranking.registry import describe_rule
+from fedgpt2.reporting.ledger.run_info import RunInfo, read_info
 from fedgpt2.settings import Auto, part_of, plain
-from fedgpt2.storage.files import disk_errors
-from fedgpt2.storage.moved import moved_to
+from fedgpt2.system.storage.files import disk_errors
+from fedgpt2.system.storage.moved import moved_to
 from fedgpt2.types import ModelShape
+from fedgpt2.validator.ranking.registry import describe_rule
 
 __all__ = [
     "change_notices",

@@ -13,15 +13,15 @@ import msgspec
 
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.config.conditions import may_stream
-from fedgpt2.ledger.ledger import Ledger
-from fedgpt2.plan.results import Results
-from fedgpt2.plan.workload import Workload
 from fedgpt2.protocol.round_record import RoundRecord
-from fedgpt2.ranking.replay import replay
-from fedgpt2.ranking.rule import REVISION
-from fedgpt2.ranking.table import Table, with_account_types
+from fedgpt2.reporting.ledger.ledger import Ledger
 from fedgpt2.validator.context import RankingState
 from fedgpt2.validator.miners.membership import Membership, Rules
+from fedgpt2.validator.plan.results import Results
+from fedgpt2.validator.plan.workload import Workload
+from fedgpt2.validator.ranking.replay import replay
+from fedgpt2.validator.ranking.rule import REVISION
+from fedgpt2.validator.ranking.table import Table, with_account_types
 
 __all__ = ["Knowledge", "read_rounds", "summary_after"]
 

@@ -9,11 +9,11 @@ from fedgpt2.data.pages import PageSource
 from fedgpt2.data.store import Store
 from fedgpt2.data.vocabulary import trained_tokenizer
 from fedgpt2.errors import RunDirectoryError, TokenizerError
-from fedgpt2.ledger.run_info import read_info
 from fedgpt2.model.tokenizer.base import Tokenizer
 from fedgpt2.model.tokenizer.custom import CustomTokenizer
 from fedgpt2.model.tokenizer.gpt2 import GPT2Tokenizer
-from fedgpt2.storage.files import disk_errors, write_durably
+from fedgpt2.reporting.ledger.run_info import read_info
+from fedgpt2.system.storage.files import disk_errors, write_durably
 from fedgpt2.validator.run.settings import has_checkpoint
 
 __all__ = ["new_tokenizer", "run_tokenizer", "store_tokenizer", "stored_tokenizer"]
@@ -37,7 +37,9 @@ def new_tokenizer(config: ValidatorConfig, source: PageSource) -> Tokenizer:
     if size := config.model.trained_vocabulary:
         return trained_tokenizer(source, size, Store.open(config.data.cache, config.data.cache_gb))
     if config.model.origin:
-        from fedgpt2.pretrained.folder import initial_tokenizer  # imports torch, which `fedgpt2 data` seldom needs
+        from fedgpt2.model.pretrained.folder import (
+            initial_tokenizer,
+        )  # imports torch, which `fedgpt2 data` seldom needs
 
         return initial_tokenizer(config.model)
     return GPT2Tokenizer(config.model.added_tokens)

@@ -7,9 +7,9 @@ import msgspec
 from fedgpt2.config import Model
 from fedgpt2.data.pages import read_manifest
 from fedgpt2.errors import RunDirectoryError
-from fedgpt2.pretrained.extras import Extras, Usage
-from fedgpt2.pretrained.folder import initial_extras
-from fedgpt2.storage.files import disk_errors, write_durably
+from fedgpt2.model.pretrained.extras import Extras, Usage
+from fedgpt2.model.pretrained.folder import initial_extras
+from fedgpt2.system.storage.files import disk_errors, write_durably
 from fedgpt2.validator.run.chat_template import stored_template
 
 __all__ = ["EXTRAS_FILE", "store_extras", "stored_usage"]

@@ -13,7 +13,7 @@ from fedgpt2.data.pages import Manifest
 from fedgpt2.data.reading import NO_SPLIT, REVISED
 from fedgpt2.data.validation import validation_batch, validation_size
 from fedgpt2.errors import UsageError
-from fedgpt2.plan.schedule import affordable_sequences
+from fedgpt2.validator.plan.schedule import affordable_sequences
 from fedgpt2.validator.run.masks import NamedPeer, begun_run
 from fedgpt2.validator.run.settings import new_run_advice
 

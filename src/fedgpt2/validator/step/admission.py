@@ -23,17 +23,17 @@ from itertools import accumulate
 import torch
 from torch import Tensor
 
-from fedgpt2 import codec
-from fedgpt2.aggregation.sparse import Matrix, Row, Sparse, matrix, parts
 from fedgpt2.config import Limits
 from fedgpt2.errors import MinerFault, PeerError, Reason
-from fedgpt2.link.base import IssuedOrder, OrderResult, ReceivedContribution
 from fedgpt2.model.state import FlatState
+from fedgpt2.network.link.base import IssuedOrder, OrderResult, ReceivedContribution
 from fedgpt2.protocol.round_record import Status
 from fedgpt2.protocol.streaming import Fragment
 from fedgpt2.protocol.work_log import Sketches, read_log
-from fedgpt2.storage.mps import one_at_a_time
+from fedgpt2.system.storage.mps import one_at_a_time
+from fedgpt2.training import codec
 from fedgpt2.types import Digest, Hotkey, Schema
+from fedgpt2.validator.aggregation.sparse import Matrix, Row, Sparse, matrix, parts
 from fedgpt2.validator.step.device_memory import Lease, RoundMemory
 
 __all__ = ["AdmissionResult", "AdmittedGradient", "Lease", "Tensors", "admit", "check_values"]

@@ -7,7 +7,7 @@ from fedgpt2.batch import Batch
 from fedgpt2.data.corpus import Corpus
 from fedgpt2.data.tokens import Tokens
 from fedgpt2.errors import CorpusError, Refused
-from fedgpt2.link.base import IssuedOrder
+from fedgpt2.network.link.base import IssuedOrder
 from fedgpt2.protocol.messages import Order
 from fedgpt2.types import Hotkey
 

@@ -13,11 +13,11 @@ from torch import Tensor
 
 from fedgpt2.batch import Batch
 from fedgpt2.model.state import FlatState
-from fedgpt2.plan.schedule import Position
 from fedgpt2.protocol.tensors import blob_digest
-from fedgpt2.state.versions import WeightVersions
-from fedgpt2.storage.mps import one_at_a_time
-from fedgpt2.storage.pinned import host_buffer
+from fedgpt2.system.storage.mps import one_at_a_time
+from fedgpt2.system.storage.pinned import host_buffer
+from fedgpt2.training.state.versions import WeightVersions
+from fedgpt2.validator.plan.schedule import Position
 from fedgpt2.validator.step.checkpoint_state import Best
 from fedgpt2.validator.step.evaluation import Evaluation, diverged
 from fedgpt2.validator.step.noise import noise, part_sizes

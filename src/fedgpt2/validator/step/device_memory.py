@@ -12,14 +12,14 @@ from contextlib import contextmanager
 import torch
 from torch import Tensor
 
-from fedgpt2 import codec
-from fedgpt2.aggregation.sparse import Row, Sparse
 from fedgpt2.model.hardware import held_memory, usable_memory
 from fedgpt2.model.lora import memory as lora
 from fedgpt2.model.lora.frozen import is_loaded
 from fedgpt2.protocol.streaming import Fragment
-from fedgpt2.storage.pinned import PinnedPool
+from fedgpt2.system.storage.pinned import PinnedPool
+from fedgpt2.training import codec
 from fedgpt2.types import ModelShape, Schema
+from fedgpt2.validator.aggregation.sparse import Row, Sparse
 
 __all__ = [
     "PINNED_BODIES",

@@ -8,15 +8,15 @@ where the base is.
 import math
 from dataclasses import dataclass
 
-from fedgpt2 import codec
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.config.conditions import may_stream
 from fedgpt2.model.lora.memory import base_bytes, pass_bytes
-from fedgpt2.optim.server import divide, state_bytes
-from fedgpt2.plan.schedule import decays
+from fedgpt2.training import codec
+from fedgpt2.training.algorithms import way_of
+from fedgpt2.training.optim.server import divide, state_bytes
+from fedgpt2.validator.audit.meters import meter_of
+from fedgpt2.validator.plan.schedule import decays
 from fedgpt2.validator.step.device_memory import logits_bytes, working_bytes
-from fedgpt2.validator.step.meters import meter_of
-from fedgpt2.ways import way_of
 
 __all__ = ["DirectLayout", "device_bytes", "direct_layout", "fitting_bytes", "is_lean"]
 

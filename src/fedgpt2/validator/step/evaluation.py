@@ -16,17 +16,17 @@ from torch import Tensor
 
 from fedgpt2.batch import Batch, BatchLike
 from fedgpt2.errors import SetupError, printable
-from fedgpt2.gradient.strategy import Exact
 from fedgpt2.model.factors import Factors, token_factors
 from fedgpt2.model.hardware import native_precision
 from fedgpt2.model.loss import mean_loss, part_losses, without_overflow
 from fedgpt2.model.network import Network, build_network
+from fedgpt2.model.pretrained.tokenizer import added_ids
 from fedgpt2.model.sample import generate
 from fedgpt2.model.state import FlatState
 from fedgpt2.model.tokenizer.base import Tokenizer
-from fedgpt2.pretrained.tokenizer import added_ids
-from fedgpt2.state.versions import WeightVersions
-from fedgpt2.storage.mps import one_at_a_time
+from fedgpt2.system.storage.mps import one_at_a_time
+from fedgpt2.training.gradient.strategy import Exact
+from fedgpt2.training.state.versions import WeightVersions
 from fedgpt2.types import ModelShape
 from fedgpt2.validator.step.device_memory import free_bytes
 from fedgpt2.validator.step.noise import part_sizes

@@ -21,38 +21,38 @@ import msgspec
 import torch
 from torch import Tensor
 
-from fedgpt2 import codec
-from fedgpt2.aggregation.history import History
 from fedgpt2.batch import BatchLike
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.config.training import PLANNED, PLANNED_UPDATES
 from fedgpt2.errors import CheckpointError
-from fedgpt2.gradient.strategy import Strategy
-from fedgpt2.link.base import ConnectedMiner
-from fedgpt2.link.blobs import Blob
 from fedgpt2.model.hardware import gradient_precision, supports_bf16
 from fedgpt2.model.network import random_weights
 from fedgpt2.model.state import FlatState
-from fedgpt2.optim.server import ServerOptimizer, add_weights
-from fedgpt2.plan.schedule import decays
+from fedgpt2.network.link.base import ConnectedMiner
+from fedgpt2.network.link.blobs import Blob
 from fedgpt2.protocol.messages import BlobRef
 from fedgpt2.protocol.round_record import PlanRecord
 from fedgpt2.protocol.streaming import BITS, Fragment
 from fedgpt2.protocol.tensors import model_digest
-from fedgpt2.state.versions import StateBlob, WeightVersions, round_weights
-from fedgpt2.storage.checkpoints import Checkpoint
-from fedgpt2.storage.mps import one_at_a_time
+from fedgpt2.system.storage.checkpoints import Checkpoint
+from fedgpt2.system.storage.mps import one_at_a_time
+from fedgpt2.training import codec
+from fedgpt2.training.algorithms import way_of
+from fedgpt2.training.algorithms.steps import TakenStep, take_steps
+from fedgpt2.training.gradient.strategy import Strategy
+from fedgpt2.training.optim.server import ServerOptimizer, add_weights
+from fedgpt2.training.state.versions import StateBlob, WeightVersions, round_weights
 from fedgpt2.types import Digest, Hotkey, Schema
+from fedgpt2.validator.aggregation.history import History
+from fedgpt2.validator.audit.measuring import Meter
+from fedgpt2.validator.audit.meters import meter_of, saved_names
 from fedgpt2.validator.miners.agreement import substitute_for
+from fedgpt2.validator.plan.schedule import decays
 from fedgpt2.validator.step.best import BestWeights
 from fedgpt2.validator.step.checkpoint_state import CheckpointState, read_state
 from fedgpt2.validator.step.device_memory import Contributions, free_bytes
 from fedgpt2.validator.step.device_needs import direct_layout, is_lean
 from fedgpt2.validator.step.evaluation import Evaluation
-from fedgpt2.validator.step.measuring import Meter
-from fedgpt2.validator.step.meters import meter_of, saved_names
-from fedgpt2.ways import way_of
-from fedgpt2.ways.steps import TakenStep, take_steps
 
 __all__ = ["Snapshot", "Training"]
 

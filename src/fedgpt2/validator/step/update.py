@@ -12,10 +12,6 @@ from functools import partial
 
 from torch import Tensor
 
-from fedgpt2.aggregation.base import Admitted, Terms
-from fedgpt2.aggregation.history import History
-from fedgpt2.aggregation.registry import combine
-from fedgpt2.aggregation.sparse import Matrix
 from fedgpt2.batch import Batch
 from fedgpt2.config import Aggregation
 from fedgpt2.config.defaults import MUONS
@@ -23,8 +19,12 @@ from fedgpt2.data.corpus import Corpus
 from fedgpt2.errors import MinerFault, Reason, Refused
 from fedgpt2.protocol.round_record import GateRecord
 from fedgpt2.protocol.streaming import Fragment
-from fedgpt2.storage.mps import one_at_a_time
+from fedgpt2.system.storage.mps import one_at_a_time
 from fedgpt2.types import Hotkey, Trust
+from fedgpt2.validator.aggregation.base import Admitted, Terms
+from fedgpt2.validator.aggregation.history import History
+from fedgpt2.validator.aggregation.registry import combine
+from fedgpt2.validator.aggregation.sparse import Matrix
 from fedgpt2.validator.miners.quorum import Quorum
 from fedgpt2.validator.step.admission import AdmissionResult, AdmittedGradient
 from fedgpt2.validator.step.assigned import assigned_batches, assigned_targets

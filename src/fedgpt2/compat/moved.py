@@ -1,0 +1,128 @@
+"""Let released programs import modules and names by their former paths.
+
+`MOVED` is the table. So that Python needs no import hook, each of its outermost paths has a file in `former_paths`,
+which calls `forward`. Type checkers run no code, so the paths that a manual has named also have a stub (`.pyi`) at
+their former place.
+"""
+
+import importlib
+import importlib.util
+import pkgutil
+import sys
+from collections.abc import Mapping
+from importlib.machinery import ModuleSpec
+from pathlib import Path
+
+__all__ = ["MOVED", "add_former_paths", "forward", "todays_path"]
+
+MOVED: Mapping[str, str] = {
+    # packages, with all that is in them, and modules
+    "aggregation": "validator.aggregation",
+    "audit": "validator.audit",
+    "bench": "tools.bench",
+    "chain": "network.chain",
+    "chaos": "tools.chaos",
+    "chat": "model.chat",
+    "codec": "training.codec",
+    "conformance": "tools.conformance",
+    "dashboard": "reporting.dashboard",
+    "data.tokenizer": "model.tokenizer.gpt2",
+    "doctor": "tools.doctor",
+    "followers": "validator.followers",
+    "gradient": "training.gradient",
+    "identity": "protocol.identity",
+    "launch": "system.launch",
+    "ledger": "reporting.ledger",
+    "link": "network.link",
+    "network.loop": "event_loop",
+    "observe": "reporting.observe",
+    "optim": "training.optim",
+    "plan": "validator.plan",
+    "pretrained": "model.pretrained",
+    "ranking": "validator.ranking",
+    "scores": "model.scores",
+    "simulate": "tools.simulate",
+    "simulate.crowd": "tools.simulate.honest_miners",
+    "simulate.peers": "tools.simulate.miners",
+    "simulate.scene": "tools.simulate.attacks.base",
+    "state": "training.state",
+    "storage": "system.storage",
+    "validator.follow": "validator.followers",
+    "validator.miners.choosing": "validator.plan.choosing",
+    "validator.miners.planning": "validator.plan.planning",
+    "validator.miners.supply": "validator.plan.supply",
+    "validator.step.auditing": "validator.audit.auditing",
+    "validator.step.budget": "validator.audit.budget",
+    "validator.step.judging": "validator.audit.judging",
+    "validator.step.measuring": "validator.audit.measuring",
+    "validator.step.meters": "validator.audit.meters",
+    "ways": "training.algorithms",
+    # names in these modules
+    "data.tokenizer:END_OF_TEXT": "model.tokenizer.gpt2:END_TOKEN",
+    "data.tokenizer:MOST_TOKENS": "model.tokenizer.gpt2:MOST_WITH_ADDED",
+    "data.tokenizer:Tokenizer": "model.tokenizer.gpt2:GPT2Tokenizer",
+    "simulate.peers:SimulatedPeers": "tools.simulate.miners:SimulatedMiners",
+    "simulate.scene:Liars": "tools.simulate.attacks.base:Attack",
+    "simulate.scene:Reply": "tools.simulate.attacks.base:Submission",
+    "simulate.scene:Scene": "tools.simulate.attacks.base:RoundView",
+}
+"""Former place -> today's, below `fedgpt2`. The longest path that fits a module counts."""
+
+_ROOT = "fedgpt2."
+_COMPAT = Path(__file__).parent
+
+
+def todays_path(former: str) -> str | None:
+    """Return the path to which a module has moved; None if it has not.
+
+    >>> todays_path("fedgpt2.ledger.receipts")
+    'fedgpt2.reporting.ledger.receipts'
+    """
+    if not former.startswith(_ROOT):
+        return None
+    parts = former.removeprefix(_ROOT).split(".")
+    for length in range(len(parts), 0, -1):
+        if moved := MOVED.get(".".join(parts[:length])):
+            return _ROOT + ".".join([moved, *parts[length:]])
+    return None
+
+
+def add_former_paths() -> None:
+    """Let each package that has lost a module also search its folder in `former_paths`."""
+    parents = {(_ROOT + former).rpartition(".")[0] for former in MOVED}
+    for parent in sorted(parents):
+        if not todays_path(parent):
+            folder = _COMPAT.joinpath("former_paths", *parent.split(".")[1:])
+            importlib.import_module(parent).__path__.append(str(folder))
+
+
+def forward(former: str) -> None:
+    """Put a former module, and all that were in it, into `sys.modules`. Each loads today's when it is first used."""
+    today = str(todays_path(former))
+    folder = _COMPAT.parent.joinpath(*today.split(".")[1:])
+    module = importlib.util.module_from_spec(ModuleSpec(former, None, is_package=folder.is_dir()))
+    renamed = _rows_of(former, ":")
+
+    def names() -> list[str]:
+        return [*getattr(importlib.import_module(today), "__all__", ()), *renamed]
+
+    def look_up(name: str) -> object:
+        if name == "__all__":
+            return names()
+        if name.startswith("__"):  # `inspect` and `warnings` ask every module for some of these
+            raise AttributeError(f"module {former!r} has no attribute {name!r}")
+        return pkgutil.resolve_name(_ROOT + renamed[name] if name in renamed else f"{today}:{name}")
+
+    vars(module).update(__doc__=f"The former path of `{today}`.", __getattr__=look_up, __dir__=names)
+    sys.modules[former] = module
+    children = [each.name for each in pkgutil.iter_modules([str(folder)])]
+    for child in (*children, *_rows_of(former, ".")):
+        forward(f"{former}.{child}")
+        setattr(module, child, sys.modules[f"{former}.{child}"])
+
+
+def _rows_of(former: str, separator: str) -> dict[str, str]:
+    """Return the rows of `MOVED` for the names (":") or the submodules (".") of a former module, by their last word."""
+    prefix = former.removeprefix(_ROOT) + separator
+    below = {path.removeprefix(prefix): place for path, place in MOVED.items() if path.startswith(prefix)}
+    return {name: place for name, place in below.items() if name.isidentifier()}

@@ -1,0 +1,138 @@
+"""Turn conversations into text, as `apply_chat_template` of transformers does.
+
+A template is an untrusted program. Jinja's sandbox keeps it from files and modules, but not from looping or from
+filling the memory, so it runs in a process of its own (`chat.worker`) that the kernel limits.
+"""
+
+import json
+import signal
+import subprocess
+import sys
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from fedgpt2.errors import ChatTemplateError, printable
+from fedgpt2.model.chat.template import Chat, ChatTemplate, Conversation, Message
+
+__all__ = ["OTHER_TEMPLATE", "Failure", "Output", "Rejection", "Span", "render", "render_chats", "render_each"]
+
+_WORKER = Path(__file__).with_name("worker.py")
+_BATCH_BYTES = 8 << 20  # of conversations for one process, which takes 0.1 s to start
+_REASONING = ("reasoning_content", "thinking", "reasoning")  # names of one field; templates read the first two
+OTHER_TEMPLATE = (
+    "put another chat_template.jinja into the model's folder or export; an empty one selects the plain template"
+)
+
+Span = tuple[int, int]  # start and stop in a text, in characters
+
+
+@dataclass(frozen=True)
+class Output:
+    """What a template has written for one conversation."""
+
+    text: str
+    marked: Sequence[Span]  # what stood in {% generation %}
+
+
+@dataclass(frozen=True)
+class Failure:
+    """An error of a template on one conversation, such as for a key that a message lacks."""
+
+    reason: str  # printable
+
+
+@dataclass(frozen=True)
+class Rejection:
+    """A template's refusal of one conversation, such as for roles that do not alternate."""
+
+    reason: str  # the template's words, printable
+
+
+def render(template: ChatTemplate, conversation: Conversation, *, prompt: bool = False) -> str:
+    """Return the text of one conversation. Blocking. Raises as `render_each` does, and also for a rejection."""
+    (text,) = render_each(template, [conversation], prompt=prompt)
+    if isinstance(text, Rejection):
+        raise ChatTemplateError(f"the chat template rejects the conversation: {text.reason}")
+    return text
+
+
+def render_each(
+    template: ChatTemplate, conversations: Iterable[Conversation], *, prompt: bool = False
+) -> Iterator[str | Rejection]:
+    """Yield the text of each conversation, in order; reads 8 MB of them ahead. Blocking.
+
+    `prompt`: end each text with the start of the assistant's turn (`add_generation_prompt`).
+    Raises ChatTemplateError if the template is invalid, fails, or exceeds a limit of `chat.worker`.
+    """
+    chats = (Chat(messages, variables={"add_generation_prompt": prompt}) for messages in conversations)
+    for reply in render_chats(template, chats):
+        if isinstance(reply, Failure):
+            raise ChatTemplateError(f"the chat template fails: {reply.reason}; {OTHER_TEMPLATE}")
+        yield reply.text if isinstance(reply, Output) else reply
+
+
+def render_chats(template: ChatTemplate, chats: Iterable[Chat]) -> Iterator[Output | Rejection | Failure]:
+    """Yield what the template makes of each conversation with its tools, in order; reads 8 MB ahead. Blocking.
+
+    Raises ChatTemplateError if the template is invalid, or exceeds a limit of `chat.worker`.
+    """
+    batch: list[bytes] = []
+    size = 0
+    for chat in chats:
+        messages = [_fields(message) for message in chat.messages]
+        batch.append(_line({"tools": chat.tools or None, **chat.variables, "messages": messages}))
+        size += len(batch[-1])
+        if size >= _BATCH_BYTES:
+            yield from _render_batch(template, batch)
+            batch, size = [], 0
+    if batch:
+        yield from _render_batch(template, batch)
+
+
+def _fields(message: Message) -> dict[str, Any]:
+    """Return a message as transformers gives it to a template."""
+    further = {name: value for name, value in message.further.items() if value is not None}
+    fields = {"role": message.role, "content": message.content, **further}
+    for name in _REASONING:
+        if name in fields:
+            return {"thinking": fields[name], **fields, "reasoning_content": fields[name]}
+    return fields
+
+
+def _line(value: object) -> bytes:
+    return json.dumps(value).encode() + b"\n"
+
+
+def _render_batch(template: ChatTemplate, batch: Sequence[bytes]) -> Iterator[Output | Rejection | Failure]:
+    variables = {**dict(template.tokens), "add_generation_prompt": False, "documents": None}
+    head = _line({"source": template.source, "day": template.day, "variables": variables})
+    for line in _run_worker(b"".join([head, *batch])).splitlines():
+        reply = json.loads(line)
+        if "rejected" in reply:
+            yield Rejection(printable(reply["rejected"]))
+        elif "failed" in reply:
+            yield Failure(printable(reply["failed"]))
+        else:
+            yield Output(reply["text"], [(start, stop) for start, stop in reply["marked"]])
+
+
+def _run_worker(request: bytes) -> bytes:
+    """Return the output of `chat.worker`. Raises ChatTemplateError."""
+    try:
+        ended = subprocess.run(  # noqa: S603  (our own program)
+            [sys.executable, "-P", _WORKER],  # -P: the files beside it are not importable
+            input=request,
+            capture_output=True,
+            check=False,
+            start_new_session=True,  # Ctrl-C is for the program, with which this process ends
+        )
+    except OSError as error:
+        raise ChatTemplateError(f"the chat template's process cannot be started: {error.strerror}") from error
+    if ended.returncode == -signal.SIGPROF:
+        raise ChatTemplateError(f"the chat template takes too much time; {OTHER_TEMPLATE}")
+    if ended.returncode:
+        said = ended.stderr.decode(errors="replace").splitlines() or ["its process crashed"]
+        raise ChatTemplateError(f"the chat template fails: {printable(said[-1])}; {OTHER_TEMPLATE}")
+    return ended.stdout

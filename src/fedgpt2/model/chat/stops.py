@@ -1,0 +1,61 @@
+"""Where a generated answer ends."""
+
+from collections.abc import Iterable, Iterator, Sequence
+
+from fedgpt2.model.chat.render import Rejection, render_each
+from fedgpt2.model.chat.template import ChatTemplate, Message
+
+__all__ = ["end_of_turn", "stops_of", "until"]
+
+_ANSWER, _QUESTION = "answer7319", "question7319"  # no template has these words
+
+
+def stops_of(template: ChatTemplate, tokens: Iterable[str] = ()) -> list[str]:
+    """Return the texts with which a template closes an answer, or begins the user's next turn.
+
+    A model's end-of-text token is not enough: some templates have none between turns, and Gemma's has another token.
+    The `end_of_turn` among the added `tokens` is a stop by itself, since a model does not learn what follows it.
+    Blocking. Raises as `render_each` does.
+    """
+    closing, next_turn = _after_answer(template)
+    return list(dict.fromkeys(stop for stop in (closing, _first_token(closing, tokens), next_turn) if stop))
+
+
+def end_of_turn(template: ChatTemplate, tokens: Iterable[str]) -> str | None:
+    """Return the one of the added `tokens` with which a template closes an answer, such as `<|im_end|>`, if any.
+
+    Blocking. Raises as `render_each` does.
+    """
+    closing, _ = _after_answer(template)
+    return _first_token(closing, tokens)
+
+
+def _first_token(closing: str, tokens: Iterable[str]) -> str | None:
+    found = [token for token in tokens if token.strip() and token in closing]  # Gemma's include runs of white space
+    return min(found, key=lambda token: (closing.index(token), -len(token)), default=None)
+
+
+def _after_answer(template: ChatTemplate) -> tuple[str, str]:
+    """Return the first line after the last answer, and the text between an answer and the next question."""
+    answered = [Message("user", "Hello"), Message("assistant", _ANSWER)]
+    texts = render_each(template, [answered, [*answered, Message("user", _QUESTION)]])
+    last, continued = ("" if isinstance(text, Rejection) else text.partition(_ANSWER)[2] for text in texts)
+    closing = last.strip().partition("\n")[0]
+    next_turn = continued.partition(_QUESTION)[0].rstrip()
+    return closing, next_turn
+
+
+def until(pieces: Iterable[str], stops: Sequence[str]) -> Iterator[str]:
+    """Yield the text before the first of `stops`, as soon as it cannot be the start of one; no more pieces are read."""
+    wanted = [stop for stop in stops if stop]
+    held = ""
+    for piece in pieces:
+        held += piece
+        if found := [held.index(stop) for stop in wanted if stop in held]:
+            yield held[: min(found)]
+            return
+        doubtful = (i for i in range(len(held)) if any(stop.startswith(held[i:]) for stop in wanted))
+        certain = next(doubtful, len(held))
+        yield held[:certain]
+        held = held[certain:]
+    yield held

@@ -1,0 +1,148 @@
+"""Find the base of an adapter, and apply to it what the adapter holds beside the factors of the blocks. Blocking.
+
+After new tokens, peft saves the whole embedding and output head, and trainers often let it train them too. Such an
+adapter is plain LoRA on a changed base. That base is written once, into the cache of bases.
+"""
+
+import os
+import re
+import shutil
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import torch
+from blake3 import blake3
+from safetensors.torch import load_file, save_file
+from torch import Tensor
+
+from fedgpt2.errors import UsageError
+from fedgpt2.model.pretrained.adapter_config import (
+    ADAPTER_CONFIG,
+    ADAPTER_WEIGHTS,
+    MERGE,
+    AdapterConfig,
+    read_adapter_config,
+)
+from fedgpt2.model.pretrained.adapter_weights import changes_base, tensor_name, trained_on
+from fedgpt2.model.pretrained.bases.keeping import link_file, new_folder
+from fedgpt2.model.pretrained.bases.origin import find_nearby
+from fedgpt2.model.pretrained.config import read_config, stated_shape
+from fedgpt2.model.pretrained.download import find_model
+from fedgpt2.model.pretrained.json_files import read_json, to_json
+from fedgpt2.model.pretrained.weights import INDEX, weight_files
+from fedgpt2.model.stored import HEAD, StoredTensors, open_tensors, published_name
+from fedgpt2.system.storage.bases import base_folder, copies
+from fedgpt2.system.storage.moved import moved_to
+
+__all__ = ["base_of"]
+
+# adapters name their base as it was typed, and the hub still knows these without an owner
+_SHORT_NAMES = {f"gpt2{size}": f"openai-community/gpt2{size}" for size in ("", "-medium", "-large", "-xl")}
+_SHORT_NAMES["distilgpt2"] = "distilbert/distilgpt2"
+_WRAPPERS = re.compile(r"\.(base_layer|token_adapter|modules_to_save)(?=\.)")  # that peft puts around a layer
+
+
+def base_of(adapter: Path, *, with_weights: bool, progress: Callable[[float], None] | None = None) -> Path:
+    """Return the folder of the model on which an adapter is plain LoRA; arguments as for `find_model`.
+
+    Raises UsageError, and SetupError if the cache cannot be written.
+    """
+    config = read_adapter_config(adapter)
+    name = _base_name(adapter, config)
+    with open_tensors(adapter / ADAPTER_WEIGHTS) as opened:
+        keys = [key for key in opened.offset_keys() if changes_base(tensor_name(key))]
+        changes = {_WRAPPERS.sub("", tensor_name(key)): opened.get_tensor(key) for key in keys}
+    try:
+        needs_weights = with_weights or bool(changes)
+        folder = find_model(name, with_weights=needs_weights, progress=progress, revision=config.revision or None)
+        read_config(folder)
+    except UsageError as error:
+        raise UsageError(f"{adapter / ADAPTER_CONFIG}: check base_model_name_or_path: {error}") from error
+    return _changed(folder, adapter, changes) if changes else folder
+
+
+def _base_name(adapter: Path, config: AdapterConfig) -> str:
+    """Return the base's folder, or its name on the hub. Our exports know it by its content."""
+    name = str(config.base_model_name_or_path)
+    digest = trained_on(adapter).digest
+    if digest and os.path.isabs(name):
+        known = [Path(copy[0].path).parent for copy in copies(digest)]
+        return name if Path(name) in known else str(find_nearby(digest, name, adapter) or next(iter(known), name))
+    if os.path.isdir(name):
+        return name
+    # peft reads a relative path from the working directory, which may have changed
+    nearby = moved_to(name, adapter) if os.path.isabs(name) else [adapter / name, adapter.parent / name]
+    return next((str(each) for each in nearby if os.path.isfile(each / "config.json")), _SHORT_NAMES.get(name, name))
+
+
+def _changed(base: Path, adapter: Path, changes: dict[str, Tensor]) -> Path:
+    """Return the folder of `base` with the `changes`, which are tensors of `adapter` by their published names."""
+    config = read_config(base)
+    files = [base / name for name in weight_files(base, config)]
+    # Hashing a large base would take a minute each time, and whoever uses the result hashes that.
+    sources = (*files, base / "config.json", adapter / ADAPTER_WEIGHTS, adapter / ADAPTER_CONFIG)
+    versions = [(str(file.resolve()), file.stat().st_size, file.stat().st_mtime_ns) for file in sources]
+    out = base_folder(blake3(ascii(versions).encode()).hexdigest()) / "changed"
+    if out.exists():
+        return out
+
+    shape = stated_shape(base, config)
+    stored = StoredTensors(files, shape)
+    spec = shape.spec()
+    (embedding,) = spec.names("embedding")
+    tensors = {embedding: stored.mapped(embedding), HEAD: stored.mapped(spec.head)} | changes
+    _merge_factors(tensors, embedding, adapter)
+    sizes = {**spec.schema, **dict.fromkeys((embedding, HEAD), (len(tensors[embedding]), shape.n_embd))}
+    for name, values in tensors.items():
+        if sizes.get(name) != values.shape:
+            raise UsageError(f"{adapter / ADAPTER_WEIGHTS}: {name[:100]} fits no tensor of its base; {MERGE}")
+    is_tied = spec.head == embedding and torch.equal(tensors[HEAD].float(), tensors[embedding].float())
+    if is_tied:
+        del tensors[HEAD]
+    with new_folder(out) as draft:
+        _write(base, files, tensors, draft)
+        whole = read_json(base / "config.json", dict[str, Any]) or {}
+        whole["tie_word_embeddings"] = is_tied
+        whole.get("text_config", whole).update(vocab_size=len(tensors[embedding]), tie_word_embeddings=is_tied)
+        (draft / "config.json").write_text(to_json(whole), encoding="utf-8")
+        (draft / "run.json").write_text("{}")  # marks it as ours, so that a run keeps it
+    return out
+
+
+def _merge_factors(tensors: dict[str, Tensor], embedding: str, adapter: Path) -> None:
+    """Add the LoRA factors of the embedding and the head to these, and remove them from `tensors`."""
+    config = read_adapter_config(adapter)
+    for name, factor in ((embedding, "lora_embedding_{}"), (HEAD, "lora_{}.weight")):
+        layer = name.removesuffix(".weight")
+        a, b = (f"{layer}.{factor.format(letter)}" for letter in "AB")
+        if a in tensors and b in tensors:
+            try:
+                product = config.scale_of(layer) * tensors.pop(b).float() @ tensors.pop(a).float()
+                tensors[name] = tensors[name].float() + (product if name == HEAD else product.T)
+            except RuntimeError as error:
+                raise UsageError(f"{adapter}: the factors of {layer} do not fit its base; {MERGE}") from error
+
+
+def _write(base: Path, files: list[Path], tensors: dict[str, Tensor], out: Path) -> None:
+    """Copy a model to `out` with some other `tensors`, and without a head that is not among them. Raises OSError."""
+    for file in base.iterdir():
+        if file.suffix in (".json", ".txt", ".jinja", ".model") and ".index." not in file.name:
+            shutil.copyfile(file, out / file.name)
+    places: dict[str, str] = {}
+    for file in files:
+        shard = load_file(file)
+        written = {}
+        for key, values in shard.items():
+            name = published_name(key)
+            if name != HEAD:
+                written[key] = tensors[name].clone() if name in tensors else values
+        if file is files[-1] and HEAD in tensors:
+            written[HEAD] = tensors[HEAD].clone()
+        if written.keys() == shard.keys() and all(written[key] is shard[key] for key in shard):
+            link_file(file, out)
+        elif written:
+            save_file(written, out / file.name, {"format": "pt"})
+        places |= dict.fromkeys(written, file.name)
+    if len(files) > 1:
+        (out / INDEX).write_text(to_json({"metadata": {}, "weight_map": places}), encoding="utf-8")

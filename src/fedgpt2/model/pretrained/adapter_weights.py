@@ -1,0 +1,193 @@
+"""Convert a run's adapters to and from peft's adapter_model.safetensors, and merge them into their base.
+
+peft stores the rows of trained tokens themselves, whereas a run trains what is added to the base's rows.
+"""
+
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import torch
+from safetensors.torch import save
+from torch import Tensor
+
+from fedgpt2.errors import UsageError
+from fedgpt2.model.lora.frozen import quantised, stored_base
+from fedgpt2.model.lora.spec import NEW_TOKENS, adapters_of, factor_names, require_libraries
+from fedgpt2.model.network import random_weights
+from fedgpt2.model.pretrained.adapter_config import ADAPTER_CONFIG, ADAPTER_WEIGHTS, MERGE, AdapterConfig
+from fedgpt2.model.pretrained.bases.origin import describe
+from fedgpt2.model.pretrained.json_files import to_json
+from fedgpt2.model.state import FlatState
+from fedgpt2.model.stored import HEAD, open_tensors, published_name
+from fedgpt2.system.storage.bases import copies
+from fedgpt2.types import ModelShape
+
+__all__ = ["TrainedOn", "adapter_files", "changes_base", "merged_tensors", "read_adapter", "tensor_name", "trained_on"]
+
+_PEFT = "base_model.model."  # before the path of a layer in transformers' model
+_ROWS = "token_adapter.trainable_tokens_delta"
+
+
+class TrainedOn(NamedTuple):
+    """What our exports note of their base; peft's own have no digest."""
+
+    digest: str
+    bits: int
+
+
+def merged_tensors(shape: ModelShape, weights: FlatState) -> Iterator[Tensor]:
+    """Yield the tensors of the base with the adapters added, one at a time, in fp32 and in the order of its schema."""
+    adapters = adapters_of(shape)
+    stored = stored_base(shape)
+    if adapters.bits == 4:
+        require_libraries(adapters)
+    for name, spec in sorted(shape.spec().frozen.items()):
+        values = stored.read_into(name, torch.empty(spec.shape))
+        if spec.role == "matrix":
+            matrix = values.T if spec.output_axis else values  # a view [out, in]
+            if adapters.bits == 4:  # the adapters have learnt to correct the quantised matrix, not the stored one
+                matrix.copy_(quantised(adapters.base, name, matrix, matrix.device).to(torch.float32))
+            a, b = factor_names(name)
+            matrix.addmm_(weights.views[b], weights.views[a], alpha=adapters.alpha / adapters.rank)
+        elif spec.role in NEW_TOKENS and adapters.tokens:
+            values[list(adapters.tokens)] += weights.views[NEW_TOKENS[spec.role]]
+        yield values
+
+
+def adapter_files(
+    shape: ModelShape,
+    weights: FlatState,
+    dtype: torch.dtype,
+    kept: Path | None = None,
+) -> dict[str, bytes]:
+    """Return the two files that peft reads. Raises SetupError if the base is not on this machine.
+
+    `kept`: the folder to name as the base, if it has a copy.
+    """
+    adapters = adapters_of(shape)
+    is_multimodal = any("language_model." in name for name in stored_base(shape).weight_map)
+    tokens = list(adapters.tokens)
+    tensors = {}
+    targets = set()
+    token_layers = {}
+    for name, spec in shape.spec().frozen.items():
+        layer = _layer(shape, name)
+        if is_multimodal:
+            layer = layer.replace("model.", "model.language_model.", 1)
+        leaf = layer.rpartition(".")[2]
+        if spec.role == "matrix":
+            a, b = factor_names(name)
+            tensors[f"{layer}.lora_A.weight"] = weights.views[a]
+            tensors[f"{layer}.lora_B.weight"] = weights.views[b]
+            targets.add(leaf)
+        elif spec.role in NEW_TOKENS and tokens:
+            tensors[f"{layer}.{_ROWS}"] = _base_rows(shape, name, tokens) + weights.views[NEW_TOKENS[spec.role]]
+            token_layers[leaf] = tokens
+
+    # Only the entries that matter: older versions of peft, and servers with readers of their own, refuse unknown ones.
+    base = describe(adapters.base)
+    folders = [Path(copy[0].path).parent for copy in copies(adapters.base)]
+    folder = next((each for each in folders if kept and each.resolve() == kept.resolve()), folders[0])
+    config: dict[str, Any] = {
+        "peft_type": "LORA",
+        "task_type": "CAUSAL_LM",
+        "base_model_name_or_path": base.repository or str(folder),
+        "revision": base.revision or None,
+        "r": adapters.rank,
+        "lora_alpha": int(adapters.alpha) if float(adapters.alpha).is_integer() else adapters.alpha,
+        "target_modules": sorted(targets),
+        "fan_in_fan_out": not shape.architecture,
+        "bias": "none",
+    }
+    if is_multimodal:  # the layers for images have the same names
+        config["target_modules"] = rf".*language_model\..*\.({'|'.join(sorted(targets))})"
+    if token_layers:
+        config["trainable_token_indices"] = token_layers if len(token_layers) > 1 else tokens
+    notes = {"format": "pt", "base_digest": adapters.base, "base_bits": str(adapters.bits)}
+    converted = {_PEFT + name: values.detach().to(dtype, copy=True) for name, values in tensors.items()}
+    return {ADAPTER_WEIGHTS: save(converted, notes), ADAPTER_CONFIG: to_json(config).encode()}
+
+
+def trained_on(folder: Path) -> TrainedOn:
+    """Read the notes in an adapter's file. Raises UsageError if it is missing or damaged."""
+    with open_tensors(_file(folder)) as opened:
+        notes = opened.metadata() or {}
+    return TrainedOn(notes.get("base_digest", ""), 4 if notes.get("base_bits") == "4" else 16)
+
+
+def read_adapter(folder: Path, config: AdapterConfig, shape: ModelShape) -> FlatState:
+    """Return adapters of `shape` that compute what those in `folder` do. Raises UsageError if none can.
+
+    `shape` may have a higher rank and more tokens. What the folder lacks begins as in a new run, without an effect.
+    """
+    adapters = adapters_of(shape)
+    file = _file(folder)
+    with open_tensors(file) as opened:
+        keys = {tensor_name(key): key for key in opened.offset_keys()}
+        wanted = [name for name in keys if not (changes_base(name) or _is_unused(name))]
+        unread = {name: opened.get_tensor(keys[name]) for name in wanted}
+    if not keys:
+        raise UsageError(f"{file} has no tensors; save the adapter again")
+
+    def take(name: str, *size: int) -> Tensor:
+        values: Tensor | None = unread.pop(name, None)
+        if values is None or values.shape != size or not values.is_floating_point():
+            found = "missing" if values is None else f"{values.dtype} {tuple(values.shape)}"
+            raise UsageError(f"{file}: {name} is {found}, not {size}; check the rank and the base in {ADAPTER_CONFIG}")
+        return values.float()
+
+    state = random_weights(shape, 0)
+    for name, spec in shape.spec().frozen.items():
+        stem = name.removesuffix(".weight")
+        layer = _layer(shape, name)
+        if spec.role == "matrix" and f"{stem}.lora_A.weight" in unread:
+            a, b = (state.views[factor] for factor in factor_names(name))
+            rank = config.rank_of(layer)
+            rescaling = config.scale_of(layer) / (adapters.alpha / adapters.rank)
+            a[:rank] = take(f"{stem}.lora_A.weight", rank, a.shape[1])
+            b[:, :rank] = take(f"{stem}.lora_B.weight", len(b), rank) * rescaling
+        elif spec.role in NEW_TOKENS and f"{stem}.{_ROWS}" in unread and (tokens := config.tokens_of(layer)):
+            rows = take(f"{stem}.{_ROWS}", len(tokens), shape.n_embd)
+            places = [adapters.tokens.index(token) for token in tokens]
+            state.views[NEW_TOKENS[spec.role]][places] = rows - _base_rows(shape, name, tokens)
+            tied = unread.get(f"lm_head.{_ROWS}")  # after a resize, peft saves the rows of a tied head too
+            if shape.spec().head == name and tied is not None and torch.equal(tied.float(), rows):
+                del unread[f"lm_head.{_ROWS}"]
+    if unread:
+        raise UsageError(f"{file}: {min(unread)[:100]} is no LoRA factor of a layer in the base's blocks; {MERGE}")
+    if not state.flat.isfinite().all():
+        raise UsageError(f"{file} holds NaN or Inf; name an earlier checkpoint of the adapter")
+    return state
+
+
+def tensor_name(key: str) -> str:
+    """Return the name of a tensor in an adapter's file, with its layer named as in the published checkpoints."""
+    return published_name(key.removeprefix(_PEFT))
+
+
+def changes_base(name: str) -> bool:
+    """Whether the tensor with this `tensor_name` is one that `adapter_base` applies to the base."""
+    is_factor = ".lora_" in name and not (name.startswith("lm_head.") or ".lora_embedding_" in name)
+    return not (is_factor or name.endswith(_ROWS) or _is_unused(name))
+
+
+def _is_unused(name: str) -> bool:
+    """Whether a tensor has no effect on text: it belongs to a layer for images, or to one that peft has replaced."""
+    return any(part in name for part in ("vision_tower.", "multi_modal_projector.", ".original_module."))
+
+
+def _file(folder: Path) -> Path:
+    file = folder / ADAPTER_WEIGHTS
+    if not file.is_file():
+        raise UsageError(f"{file} is missing, and no other format is read; save the adapter again with today's peft")
+    return file
+
+
+def _layer(shape: ModelShape, tensor: str) -> str:
+    """Return the path of a frozen tensor's layer in transformers' model with a head."""
+    return ("" if shape.architecture or tensor == HEAD else "transformer.") + tensor.removesuffix(".weight")
+
+
+def _base_rows(shape: ModelShape, name: str, tokens: list[int]) -> Tensor:
+    return stored_base(shape).read_into(name, torch.empty(shape.spec().frozen[name].shape))[tokens]

@@ -1,0 +1,57 @@
+"""What a model's folder has that training does not need, and that an export hands on to other programs."""
+
+from pathlib import Path
+from typing import Any, Literal, get_args
+
+import msgspec
+from msgspec import Struct
+
+from fedgpt2.model.chat.template import ChatTemplate
+from fedgpt2.model.pretrained.generation import known_settings
+from fedgpt2.model.pretrained.json_files import read_bytes, read_json
+from fedgpt2.model.tokenizer.ref import MOST_BYTES
+
+__all__ = ["Extras", "Usage", "read_extras"]
+
+# Other forms of the vocabulary. The converter of llama.cpp needs tokenizer.model for Gemma, and prefers it for Llama 2.
+_File = Literal["tokenizer.model", "spiece.model", "vocab.txt", "vocab.json", "merges.txt", "added_tokens.json"]
+# The entries of tokenizer_config.json that name neither code, nor files, nor tokens.
+_TokenizerSetting = Literal[
+    "add_bos_token",
+    "add_eos_token",
+    "add_prefix_space",
+    "clean_up_tokenization_spaces",
+    "legacy",
+    "padding_side",
+    "spaces_between_special_tokens",
+    "truncation_side",
+]
+
+
+class Extras(Struct, frozen=True):
+    """Settings and files of the model from which a run began. Decoding refuses any other name of a file."""
+
+    generation: dict[str, Any] = {}  # generation_config.json
+    tokenizer_settings: dict[_TokenizerSetting, bool | str] = {}
+    files: dict[_File, bytes] = {}
+
+
+class Usage(Struct, frozen=True):
+    """How a model is to be used, which its folder states beside the weights and the tokeniser."""
+
+    extras: Extras = Extras()
+    template: ChatTemplate | None = None
+    learnt_template: bool = False  # whether the run has trained on conversations in this template
+    end_of_turn: str | None = None  # the token that closes an answer; `writing.with_end_of_turn` finds it
+
+
+def read_extras(folder: Path) -> Extras:
+    """Read the extras of the model in `folder`. Raises UsageError if a file is damaged or too large."""
+    generation = read_json(folder / "generation_config.json", dict[str, Any], MOST_BYTES)
+    if generation is None:  # older models have these settings in config.json
+        config = read_json(folder / "config.json", dict[str, Any], MOST_BYTES) or {}
+        generation = msgspec.to_builtins(known_settings(config))
+    stated = read_json(folder / "tokenizer_config.json", dict[str, Any], MOST_BYTES) or {}
+    settings = {name: stated[name] for name in get_args(_TokenizerSetting) if isinstance(stated.get(name), bool | str)}
+    files = {name: content for name in get_args(_File) if (content := read_bytes(folder / name, MOST_BYTES))}
+    return Extras(generation, settings, files)

@@ -1,0 +1,134 @@
+"""Write a model's folder, so that transformers, Ollama and llama.cpp prompt and stop it as `fedgpt2 sample` does."""
+
+import json
+import logging
+from collections.abc import Mapping
+from pathlib import Path
+
+import msgspec
+
+from fedgpt2.config.model import Model
+from fedgpt2.errors import ChatTemplateError, UsageError
+from fedgpt2.model.chat.stops import end_of_turn
+from fedgpt2.model.chat.template import ChatTemplate
+from fedgpt2.model.families.options import FAMILIES
+from fedgpt2.model.pretrained.adapter_config import ADAPTER_CONFIG, ADAPTER_WEIGHTS
+from fedgpt2.model.pretrained.adapter_weights import adapter_files, merged_tensors
+from fedgpt2.model.pretrained.bases.keeping import set_aside
+from fedgpt2.model.pretrained.chat_template import write_template
+from fedgpt2.model.pretrained.config import model_config
+from fedgpt2.model.pretrained.extras import Usage
+from fedgpt2.model.pretrained.generation import end_tokens, known_settings
+from fedgpt2.model.pretrained.json_files import to_json
+from fedgpt2.model.pretrained.tokenizer import added_ids, role_ids, stated_roles, tokenizer_files
+from fedgpt2.model.pretrained.tokenizer_files import FILES, FOREIGN
+from fedgpt2.model.pretrained.weights import DTYPES, SINGLE, write_weights
+from fedgpt2.model.state import FlatState
+from fedgpt2.model.tokenizer.base import Tokenizer
+from fedgpt2.system.storage.files import disk_errors, write_durably
+
+__all__ = ["with_end_of_turn", "write_model"]
+
+_LOGGER = logging.getLogger(__name__)
+_SMALL_CONTEXT = 512  # tokens; without `max_length`, `pipeline` adds 256 to a prompt, also beyond a GPT-2's context
+
+
+def write_model(
+    folder: Path,
+    model: Model,
+    tokenizer: Tokenizer,
+    weights: FlatState,
+    usage: Usage | None = None,
+    dtype: str = "fp32",
+    *,
+    adapter: bool = False,
+    base: Path | None = None,
+) -> None:
+    """Write weights, configuration, tokeniser and chat template. `dtype` is a key of `DTYPES`. Blocking.
+
+    Adapters are merged into their base; with `adapter`, they are written alone, as peft reads them.
+    They then name the folder `base`, if that has a copy of theirs.
+    Raises DiskFullError or RunDirectoryError, and UsageError for an architecture that is not of transformers.
+    """
+    shape = model.shape.without_lora()
+    if shape.architecture and shape.architecture not in FAMILIES:
+        raise UsageError(f"only a model of transformers can be exported, and this one is a {shape.architecture}")
+    usage = usage or Usage()
+    roles = stated_roles(tokenizer, model.token_roles)
+    ends = end_tokens(shape, tokenizer, model.token_roles, known_settings(usage.extras.generation))
+    added = added_ids(tokenizer)
+    if usage.end_of_turn and usage.end_of_turn in added:
+        ends = list(dict.fromkeys([*ends, added[usage.end_of_turn]]))
+        if usage.learnt_template:  # llama.cpp reads no list of end tokens, only the tokeniser's one
+            roles["eos_token"] = usage.end_of_turn
+
+    named = tuple(roles.items())
+    template = usage.template and _with_own_tokens(usage.template, roles)
+    settings: list[tuple[str, object]] = [*usage.extras.tokenizer_settings.items()]
+    if template:  # Ollama reads it only there
+        settings.append(("chat_template", template.source))
+    texts = tokenizer_files(shape.block_size, tokenizer, named, settings)
+    texts |= _config_files(model, role_ids(tokenizer, named), ends, usage.extras.generation, dtype)
+    files: dict[str, bytes] = dict(usage.extras.files.items())
+    files |= {name: text.encode() for name, text in texts.items()}
+    if adapter:
+        del files["config.json"]  # with it, transformers would look for whole weights
+        files |= adapter_files(model.shape, weights, DTYPES[dtype], base)
+    if adapter and model.shape.lora and model.shape.lora.tokens:
+        _LOGGER.warning("the adapter trains new tokens, so give vLLM and llama.cpp the merged model instead")
+
+    set_aside(folder)
+    with disk_errors(folder):
+        folder.mkdir(parents=True, exist_ok=True)
+        if not adapter:
+            tensors = merged_tensors(model.shape, weights) if model.shape.lora else [weights.flat]
+            write_weights(folder, shape.schema(), tensors, dtype)
+        # an earlier export may have been of the other kind, or have had another tokeniser
+        other_kind = (SINGLE, "config.json") if adapter else (ADAPTER_WEIGHTS, ADAPTER_CONFIG)
+        for name in {*other_kind, *FILES, *FOREIGN} - files.keys():
+            (folder / name).unlink(missing_ok=True)
+    for name, content in files.items():
+        write_durably(folder / name, content)
+    write_template(folder, template)
+
+
+def with_end_of_turn(usage: Usage, tokenizer: Tokenizer) -> Usage:
+    """Run the template to find `end_of_turn`. `write_model` cannot, because miners call it and run no template."""
+    if usage.template is None or usage.template.built_in:
+        return usage
+    try:
+        return msgspec.structs.replace(usage, end_of_turn=end_of_turn(usage.template, added_ids(tokenizer)))
+    except ChatTemplateError as error:  # a run on plain text has never needed its template
+        _LOGGER.warning("the export may not stop at the end of a turn: %s", error)
+        return usage
+
+
+def _config_files(
+    model: Model, roles: Mapping[str, int], ends: list[int], generation: Mapping[str, object], dtype: str
+) -> dict[str, str]:
+    """Return config.json and generation_config.json. `roles` maps names such as "pad_token" to ids."""
+    shape = model.shape
+    end = roles.get("eos_token", ends[0])
+    ids = {"bos_token_id": roles.get("bos_token", end), "eos_token_id": ends if len(ends) > 1 else ends[0]}
+    config = model_config(shape) | ids | {"dtype": str(DTYPES[dtype]).removeprefix("torch.")}
+    defaults = ids | {"pad_token_id": roles.get("pad_token", end)}
+    if not shape.architecture:
+        config |= {f"{role}_id": roles[role] for role in ("eos_token", "pad_token") if role in roles}
+        if shape.block_size <= _SMALL_CONTEXT:
+            defaults["max_length"] = shape.block_size
+
+    kept = dict(generation)
+    for name in ("bos_token_id", "pad_token_id"):
+        if not isinstance(token := kept.get(name), int) or not 0 <= token < shape.vocab_size:
+            kept.pop(name, None)  # such as GPT-2's 50256, beside a smaller vocabulary
+    if kept.get("eos_token_id") != ends:
+        kept.pop("eos_token_id", None)
+    return {"config.json": to_json(config), "generation_config.json": to_json(defaults | kept)}
+
+
+def _with_own_tokens(template: ChatTemplate, roles: Mapping[str, str]) -> ChatTemplate:
+    """Return a template that writes the same text as in training, although the export's tokens have these `roles`."""
+    trained = dict(template.tokens)
+    changed = [role for role, token in roles.items() if role in template.source and token != trained.get(role)]
+    lines = [f"{{% set {role} = {json.dumps(trained.get(role, ''), ensure_ascii=False)} %}}\n" for role in changed]
+    return msgspec.structs.replace(template, source="".join(lines) + template.source)

@@ -1,0 +1,108 @@
+"""A model of this package as a model of lm-evaluation-harness. It answers as the harness's own `hf` model does."""
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+import torch
+from lm_eval.api.instance import Instance
+from lm_eval.api.model import TemplateLM
+from lm_eval.models.utils import normalize_gen_kwargs
+
+from fedgpt2.errors import UsageError
+from fedgpt2.model.chat.stops import until
+from fedgpt2.model.hardware import device_errors
+from fedgpt2.model.likelihood import Likelihood, likelihoods
+from fedgpt2.model.network import Network
+from fedgpt2.model.sample import Sampling, write
+from fedgpt2.model.tokenizer.base import Tokenizer
+
+__all__ = ["HarnessModel"]
+
+_TOP_K = 50  # what transformers, and so the harness's own model, samples from unless a task says otherwise
+_KNOWN = {"until", "max_gen_toks", "max_length", "do_sample", "temperature", "top_k", "top_p"}  # options of a request
+_NEUTRAL = {"num_beams": 1, "num_return_sequences": 1, "repetition_penalty": 1, "min_p": 0}  # values without effect
+
+
+class HarnessModel(TemplateLM):  # type: ignore[misc]  # the harness has no types
+    """Answers the three kinds of request: likelihood of a continuation, likelihood of a text, and generation."""
+
+    def __init__(
+        self,
+        model: Network,
+        tokenizer: Tokenizer,
+        progress: Callable[[float], None],
+        first_token: int | None = None,
+        end_tokens: Sequence[int] = (),
+    ) -> None:
+        """`progress` gets the share of the current requests that is done.
+
+        `first_token` stands before a text without context, and `end_tokens` end an answer; by default the end of text.
+        """
+        super().__init__()
+        self._model = model
+        self._tokenizer = tokenizer
+        self._progress = progress
+        self._first_token = tokenizer.end_of_text if first_token is None else first_token
+        self._end_tokens = end_tokens
+        self._generator = torch.Generator().manual_seed(0)  # so that the scores can be repeated
+
+    @property
+    def eot_token_id(self) -> int:
+        """The end of a text."""
+        return self._tokenizer.end_of_text
+
+    @property
+    def prefix_token_id(self) -> int:
+        """The token before a text without context."""
+        return self._first_token
+
+    def tok_encode(self, string: str, add_special_tokens: bool | None = None, **_options: object) -> list[int]:
+        """Tokenise a text, by default with the BOS token that transformers adds."""
+        if add_special_tokens is not False:
+            return self._tokenizer.encode_prompt(string)
+        tokens: list[int] = self._tokenizer.encode(string).tolist()
+        return tokens
+
+    def loglikelihood_rolling(self, requests: Sequence[Instance]) -> list[float]:
+        """Return the log-likelihood of each whole text."""
+        # The harness's own model puts its prefix even before a BOS token, and scores compare only if we do the same.
+        texts = [(None, [self._first_token], self.tok_encode(request.args[0])) for request in requests]
+        return [found.log_probability for found in self._loglikelihood_tokens(texts)]
+
+    def generate_until(self, requests: Sequence[Instance]) -> list[str]:
+        """Continue each prompt as its task asks. Raises UsageError for an option that cannot be followed."""
+        answers = []
+        for prompt, options in (request.args for request in requests):
+            with device_errors(self._model.device):
+                answers.append(self._answer(prompt, normalize_gen_kwargs(options)))
+            self._progress(len(answers) / len(requests))
+        return answers
+
+    def _loglikelihood_tokens(
+        self, requests: Sequence[tuple[object, list[int], list[int]]], **_options: object
+    ) -> list[Likelihood]:
+        pairs = [(context or [self._first_token], continuation) for _, context, continuation in requests]
+        with device_errors(self._model.device):
+            return likelihoods(self._model, pairs, self._progress)
+
+    def _answer(self, prompt: str, options: Mapping[str, Any]) -> str:
+        _check(options)
+        most = options["max_gen_toks"]
+        room = self._model.shape.block_size - most  # for the prompt, if the whole answer is to fit the context
+        start = (self.tok_encode(prompt) or [self._first_token])[-room if room > 0 else 0 :]
+        sampling = Sampling(
+            tokens=max(0, options["max_length"] - len(start)) if "max_length" in options else most,
+            temperature=float(options.get("temperature", 0.0)),
+            top_k=max(0, options.get("top_k", _TOP_K) or 0),
+            top_p=options.get("top_p") or 1.0,
+            ends=self._end_tokens,
+            generator=self._generator,
+        )
+        return "".join(until(write(self._model, self._tokenizer, start, sampling), options["until"]))
+
+
+def _check(options: Mapping[str, Any]) -> None:
+    """Raise UsageError for an option that would change the answers, and so must not be ignored."""
+    for name, value in options.items():
+        if name not in _KNOWN and value not in (None, _NEUTRAL.get(name)):
+            raise UsageError(f"--tasks: a task generates with {name} {value}; give an export to lm_eval --model hf")

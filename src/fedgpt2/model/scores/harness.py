@@ -1,0 +1,130 @@
+"""Run tasks of lm-evaluation-harness (EleutherAI), which makes the prompts and computes the metrics.
+
+Importing this module imports the harness, an optional dependency; `task.check_harness` says if it is missing.
+"""
+
+import io
+import math
+import os
+import sys
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager, redirect_stderr, redirect_stdout
+from pathlib import Path
+from typing import Any
+
+import lm_eval
+import lm_eval.tasks
+from lm_eval.defaults import DEFAULT_OTHER_SEED
+
+from fedgpt2.config.flags import suggestion
+from fedgpt2.errors import CorpusError, FedGPT2Error, UsageError
+from fedgpt2.model.scores.adapter import HarnessModel
+from fedgpt2.model.scores.examples import read_examples
+from fedgpt2.model.scores.score import Score
+from fedgpt2.model.scores.task import Task
+from fedgpt2.registry import plugin_errors
+
+__all__ = ["Loaded", "load_tasks", "run_task"]
+
+Loaded = Mapping[str, Any]  # the harness's objects for one name in `--tasks`: "tasks" and "groups", each by name
+
+_RESAMPLES = 1000  # for standard errors that need a bootstrap; the harness's 100,000 take minutes
+
+
+def load_tasks(tasks: Sequence[Task]) -> dict[Task, Loaded]:
+    """Load the tasks and their examples. Raises UsageError for an unknown task, CorpusError for unreadable examples."""
+    own = {task.name for task in tasks if task.name.endswith((".yaml", ".yml")) and os.path.isfile(task.name)}
+    manager = _manager([task.name for task in tasks if task.name not in own])
+    for task in tasks:
+        if task.name not in manager.all_tasks and task.name not in own:
+            hint = suggestion(task.name, manager.all_tasks) or "; lm-eval ls tasks lists them"
+            raise UsageError(f"--tasks {task.name}: no such task{hint}")
+        if task.file and task.name not in manager.all_subtasks:
+            raise UsageError(f"--tasks {task.name}={task.file}: only a single task of the harness takes a file")
+    return {task: _load(manager, task) for task in tasks}
+
+
+def _manager(names: Sequence[str]) -> lm_eval.tasks.TaskManager:
+    """Return an index with these tasks. That of all 14,000 is slow, so the folders of similar names are tried first."""
+    folders = Path(lm_eval.tasks.__file__).parent.iterdir()
+    likely = [folder for folder in folders if folder.is_dir() and any(name.startswith(folder.name) for name in names)]
+    with _contained():
+        manager = lm_eval.tasks.TaskManager(include_path=likely, include_defaults=False)
+        return manager if {*names} <= {*manager.all_subtasks} else lm_eval.tasks.TaskManager()
+
+
+def _load(manager: lm_eval.tasks.TaskManager, task: Task) -> Loaded:
+    advice = f"; if you have its examples in a file, use --tasks {task.name}=FILE"
+    with _contained(), _failures(task, advice if task.name in manager.all_subtasks else ""):
+        loaded = manager.load([_with_file(task.name, task.file) if task.file else task.name])
+    for each in loaded["tasks"].values():  # as `lm_eval.simple_evaluate` does, which also reseeds the whole process
+        each.set_config(key="num_fewshot", value=each.get_config("num_fewshot") or 0)
+        each.set_fewshot_seed(seed=DEFAULT_OTHER_SEED)
+    return {"tasks": loaded["tasks"], "groups": {} if task.file else loaded["groups"]}
+
+
+def _with_file(name: str, file: Path) -> dict[str, object]:
+    """Describe a task with other examples. The harness lets only a group change the settings of a known task."""
+    examples = read_examples(file)
+    splits = {"training_split": None, "validation_split": None, "test_split": "test", "fewshot_split": "test"}
+    return {"group": "local", "task": [{"task": name, "custom_dataset": lambda **_: {"test": examples}, **splits}]}
+
+
+def run_task(task: Task, loaded: Loaded, model: HarnessModel, limit: int | None) -> list[Score]:
+    """Score a model on the first `limit` examples of a task (None: all). Raises CorpusError if they do not fit it."""
+    with _contained(), _failures(task):
+        found = lm_eval.evaluate(model, loaded, limit=limit, bootstrap_iters=_RESAMPLES, log_samples=False)
+    return [score for name in found["results"] for score in _scores(name, found, task.file.name if task.file else "")]
+
+
+def _scores(name: str, found: Mapping[str, Any], file: str) -> Iterator[Score]:
+    """Yield the scores of a task or group from the harness's results, whose keys are "METRIC,FILTER"."""
+    values, counts = found["results"][name], list(_counts(name, found))
+    examples, available = (sum(count[key] for count in counts) for key in ("effective", "original"))
+    for key, value in values.items():
+        metric, comma, filter_ = key.partition(",")
+        if comma and not metric.endswith("_stderr") and _finite(value) is not None:
+            error = _finite(values.get(f"{metric}_stderr,{filter_}"))
+            shown = metric if filter_ == "none" else key
+            yield Score(
+                name, shown, float(value), error, min(examples, available), available, file, lm_eval.__version__
+            )
+
+
+def _counts(name: str, found: Mapping[str, Any]) -> Iterator[Mapping[str, int]]:
+    """Yield the numbers of examples of a task, or of each task of a group."""
+    if name in found["n-samples"]:
+        yield found["n-samples"][name]
+    for member in found["group_subtasks"].get(name, ()):
+        yield from _counts(member, found)
+
+
+def _finite(value: object) -> float | None:
+    return float(value) if isinstance(value, int | float) and math.isfinite(value) else None
+
+
+@contextmanager
+def _failures(task: Task, advice: str = "") -> Iterator[None]:
+    """Report the failure of a task in one line. A task is a plugin: its own code and templates may raise anything."""
+    what = f"{task.file} does not fit the task {task.name}" if task.file else f"the task {task.name} failed"
+    advice = "; every example needs the fields that it has in the task's own data set" if task.file else advice
+    try:
+        with plugin_errors(lambda cause: CorpusError(f"{what} ({cause[:300]}){advice}")):
+            yield
+    except CorpusError as error:
+        if isinstance(error.__cause__, FedGPT2Error):  # not the task's: a bad file, or a device without memory
+            raise error.__cause__ from None
+        raise
+
+
+@contextmanager
+def _contained() -> Iterator[None]:
+    """Keep the harness from printing among our results, from drawing progress bars into a log, and from forking."""
+    with ExitStack() as stack:
+        if "DISABLE_MULTIPROC" not in os.environ:
+            os.environ["DISABLE_MULTIPROC"] = "1"
+            stack.callback(os.environ.pop, "DISABLE_MULTIPROC")
+        stack.enter_context(redirect_stdout(io.StringIO()))
+        if not sys.stderr.isatty():
+            stack.enter_context(redirect_stderr(io.StringIO()))
+        yield

@@ -1,0 +1,146 @@
+"""The miner's side of a mirror: download weights and updates from a web address, and check their digests.
+
+The validator names the URL of each blob once it is there (`fetch`). Released validators name a public folder in the
+order instead (`get`). Either way, the validator sends what does not arrive.
+"""
+
+import asyncio
+import re
+import ssl
+import time
+from collections.abc import Callable, Iterable
+from functools import cached_property
+
+import truststore
+from aiohttp import ClientError, ClientSession
+from yarl import URL
+
+from fedgpt2.config import PeerLimits
+from fedgpt2.errors import NetworkError, PeerError, ProtocolError, Reason, printable
+from fedgpt2.network.link.blobs import Incoming, progress_timeout, pump
+from fedgpt2.network.link.client import open_session
+from fedgpt2.network.link.mirror import DIRECT_SECONDS
+from fedgpt2.protocol.messages import DownloadStatus, Order
+
+__all__ = ["Downloader"]
+
+_REPORT_SECONDS = 1.0  # the validator learns the progress of a download so often
+_PARTIAL = 206
+_QUERY = re.compile(r"\?\S*")  # of a URL; its signature must stay out of logs
+
+
+class Downloader:
+    """Gets one blob at a time from a mirror, over a connection that stays open between the rounds."""
+
+    def __init__(self, limits: PeerLimits, say: Callable[[str], None], *, allowed: bool = True) -> None:
+        """`allowed`: whether to use mirrors at all."""
+        self.allowed = allowed
+        self._limits = limits
+        self._say = say
+        self._session: ClientSession | None = None
+        self._running: tuple[Incoming, asyncio.Task[str | None]] | None = None
+        self._stalled = 0.0  # seconds that cancelled downloads have waited since the last byte
+        self._next = 0.0  # time from which the folders in orders are used (monotonic clock)
+
+    async def fetch(self, blob: Incoming, url: str) -> DownloadStatus:
+        """Download the rest of `blob` in the background, unless that is under way; report within a second."""
+        if not self.allowed:
+            return DownloadStatus(state="failed", have=blob.have, detail="this miner uses no mirrors")
+        if self._running is None or self._running[0] is not blob:
+            self.cancel()
+            self._running = (blob, asyncio.create_task(self._attempt(url, blob)))
+        _, task = self._running
+        await asyncio.wait({task}, timeout=_REPORT_SECONDS)
+        if not task.done() or task.cancelled():
+            return DownloadStatus(state="pending", have=blob.have)
+        if why := task.result():
+            return DownloadStatus(state="failed", have=blob.have, detail=why)
+        return DownloadStatus(state="done", have=blob.have)
+
+    def cancel(self) -> None:
+        """End the download that `fetch` has begun. Its blob keeps the bytes that have arrived."""
+        if self._running is not None:
+            self._running[1].cancel()
+            self._running = None
+
+    async def close(self) -> None:
+        """End the download, and close the connections."""
+        self.cancel()
+        if self._session is not None:
+            await self._session.close()
+
+    def uses(self, order: Order) -> bool:
+        """Whether to download the weights from a folder that this order names."""
+        return self.allowed and bool(order.mirror) and time.monotonic() >= self._next
+
+    async def get(self, order: Order, blobs: Iterable[Incoming]) -> None:
+        """Download the missing bytes of the blobs from the order's folder, in at most half of the order's time."""
+        try:
+            async with asyncio.timeout(order.budget_seconds / 2):
+                for blob in blobs:
+                    await self._download(f"{order.mirror}/{blob.ref.digest}", blob)
+        except (PeerError, TimeoutError) as error:
+            self._next = time.monotonic() + DIRECT_SECONDS
+            self._report(error)
+
+    async def _attempt(self, url: str, blob: Incoming) -> str | None:
+        """Download a blob; return why that failed, if it did."""
+        try:
+            await self._download(url, blob)
+        except PeerError as error:
+            return self._report(error)
+        return None
+
+    def _report(self, error: Exception) -> str:
+        why = printable(_QUERY.sub("", str(error)))[:200] or "took too long"
+        self._say(f"mirror of the weights: {why}; getting them from the validator for ten minutes")
+        return why
+
+    async def _download(self, url: str, blob: Incoming) -> None:
+        if blob.verified.is_set():
+            return
+        # The path must end in the digest, so that a validator cannot make the miner request just any page.
+        if not re.fullmatch(rf"https?://[^?#]+/{blob.ref.digest}(\?[!-~]*)?", url):
+            raise ProtocolError(f"{url[:100]} is not the address of a blob")
+        before = -1
+        while blob.have < blob.ref.length:
+            try:
+                await self._request(url, blob)
+            except NetworkError as error:
+                if blob.have <= before or error.reason is Reason.TIMED_OUT:
+                    raise
+            before = blob.have
+        await blob.finish()
+
+    @cached_property
+    def _tls(self) -> ssl.SSLContext:
+        """Trusts the system's certificates; the Python of python.org has none of its own on a Mac."""
+        return truststore.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+
+    async def _request(self, url: str, blob: Incoming) -> None:
+        self._session = self._session or open_session(self._limits)
+        headers = {"Range": f"bytes={blob.have}-"} if blob.have else {}
+        # Rounds may be shorter than the time limit. So it spans them, or a silent mirror would never count as failed.
+        seconds = self._limits.progress_seconds
+        left = max(0.0, seconds - self._stalled)
+        silent_since = time.monotonic() - self._stalled
+        had = blob.have
+        self._stalled = 0.0
+        try:
+            target = URL(url, encoded="?" in url)  # a signature covers the exact spelling
+            async with (
+                progress_timeout(seconds, left) as progress,
+                self._session.get(
+                    target, headers=headers, allow_redirects=False, ssl=target.scheme != "https" or self._tls
+                ) as response,
+            ):
+                if response.status not in (200, _PARTIAL):
+                    raise NetworkError(Reason.UNREACHABLE, f"status {response.status} from {url}")
+                if response.status != _PARTIAL:
+                    blob.restart()  # the server sends the whole blob
+                await pump(response.content, blob, progress)
+        except asyncio.CancelledError:
+            self._stalled = time.monotonic() - (blob.moved if blob.have > had else silent_since)
+            raise
+        except (ClientError, OSError, ValueError) as error:  # ValueError: an address that is none
+            raise NetworkError(Reason.UNREACHABLE, str(error) or type(error).__name__) from error

@@ -1,0 +1,240 @@
+"""Connections that miners open to the validator, because it cannot reach them, for example behind a router.
+
+A miner connects to the validator's port, and sends a signed `GET /v1/connect` with `Upgrade: fedgpt2`. After the
+response 101, the roles change: the validator sends its requests over this connection, and the miner responds, as if the
+validator had opened it. A miner keeps a few connections open, because the validator may send several requests at once.
+The validator begins TLS on them as on any other connection (`link.tls`), so the encryption also passes a proxy.
+
+A reverse proxy may stand between the two, if it passes on upgrades. It may also serve the port under a path of its own,
+because the signature covers only /v1/connect, and use TLS of its own.
+
+A miner whose hotkey the validator does not know may connect if it is invited: a header then proves that it has a link.
+With an invitation of version 0.2, its path is /SECRET/v1/connect instead. A miner that ends sends `DELETE /v1/connect`.
+
+This is the validator's side; `link.calling` is the miner's.
+"""
+
+import asyncio
+import hashlib
+import socket
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager, suppress
+from typing import NamedTuple
+
+from fedgpt2.errors import PeerError, ProtocolError, Reason, Refused
+from fedgpt2.network.link.floods import connection_to_close, max_strangers, network_of
+from fedgpt2.network.link.ports import accept, listen
+from fedgpt2.protocol.identity.signing import Authenticator
+from fedgpt2.protocol.identity.tickets import TICKET, StaleRequestError
+from fedgpt2.protocol.messages import RefusalBody, encode
+from fedgpt2.protocol.statuses import http_status
+from fedgpt2.types import Hotkey
+
+__all__ = ["CONNECTIONS", "HEAD_BYTES", "PATH", "PROOF", "SECONDS", "UPGRADE", "Guest", "ReverseListener", "keep_alive"]
+
+PATH = "/v1/connect"
+UPGRADE = "Connection: Upgrade\r\nUpgrade: fedgpt2\r\n"
+PROOF = "X-Fedgpt2-Invitation"
+CONNECTIONS = 4  # that a miner keeps open
+SECONDS = 10.0  # time to connect and upgrade
+HEAD_BYTES = 8192  # maximum size of a request or response, without a body
+_SWITCHING = f"HTTP/1.1 101 Switching Protocols\r\n{UPGRADE}\r\n".encode()
+_FAREWELL = b"HTTP/1.1 204 No Content\r\nConnection: close\r\n\r\n"
+_ACCEPT_PAUSE = 1.0  # seconds after a connection could not be accepted
+_UNREAD_MS = 60_000  # after this time, the kernel closes a connection whose other side does not respond
+_EMPTY = hashlib.sha256(b"").hexdigest()  # digest of an empty body
+
+
+class Guest(NamedTuple):
+    """An authenticated caller that is not named, and what it shows of an invitation; both may be anything."""
+
+    hotkey: Hotkey
+    proof: str  # see `identity.links`
+    secret: str  # the last part of its path before /v1/connect
+
+
+class ReverseListener:
+    """The validator's port for miners that open the connections; keeps them until a request needs one."""
+
+    def __init__(self, receiver: Hotkey, miners: Iterable[Hotkey], *, proxies: bool) -> None:
+        """`receiver`: the validator's hotkey; `miners`: hotkeys that may connect; `proxies`: as in `Authenticator`."""
+        self.welcome: Callable[[Guest], Awaitable[None]] | None = None  # raises Refused unless the guest is invited
+        self.port = 0  # until it has started
+        self._left: Callable[[Hotkey], None] | None = None
+        self._named = allowed = frozenset(miners)
+        self._authenticator = Authenticator(receiver, allowed=allowed, proxies=proxies)
+        # by lower-case hotkey, because the host names of URLs have no capitals
+        self._idle: dict[str, asyncio.Queue[socket.socket]] = {miner.lower(): asyncio.Queue() for miner in allowed}
+        self._handshakes: dict[asyncio.Task[None], tuple[socket.socket, str]] = {}  # with the address; the oldest first
+        self._most = max_strangers()  # maximum number of handshakes at a time
+        self._accepting: asyncio.Task[None] | None = None
+
+    async def start(self, host: str, port: int) -> int:
+        """Start to listen; return the port. Raises PortInUseError or SetupError."""
+        listening = listen(host, port, "--validator.port")
+        listening.setblocking(False)
+        self._accepting = asyncio.create_task(self._accept(listening))
+        self.port = int(listening.getsockname()[1])
+        return self.port
+
+    async def close(self) -> None:
+        """Stop to listen, and close all idle connections."""
+        tasks = [*self._handshakes, *filter(None, [self._accepting])]
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+        for waiting in self._idle.values():
+            _close_oldest(waiting, 0)
+
+    @contextmanager
+    def reporting(self, left: Callable[[Hotkey], None]) -> Iterator[None]:
+        """Within this context, call `left` when a miner takes leave. After it, no guest is welcome."""
+        self._left = left
+        try:
+            yield
+        finally:
+            self._left, self.welcome = None, None
+
+    def hang_up(self, miner: Hotkey) -> None:
+        """Close the idle connections of a miner."""
+        _close_oldest(self._idle.get(miner.lower(), asyncio.Queue()), 0)
+
+    def serves(self, host: str) -> bool:
+        """Whether `host`, the host name of a URL in small letters, stands for a miner that connects itself."""
+        return host in self._idle
+
+    async def connection(self, host: str) -> socket.socket:
+        """Wait for an open connection of the miner `host`, and return it."""
+        while True:
+            found = await self._idle[host].get()
+            if _is_open(found):
+                return found
+            found.close()
+
+    async def _accept(self, listening: socket.socket) -> None:
+        """Authenticate each caller. If there are too many at once, drop one, so that none blocks the others."""
+        with listening:
+            while True:
+                try:
+                    caller, address = await accept(listening)
+                except OSError:  # too many open files, or the caller is gone
+                    await asyncio.sleep(_ACCEPT_PAUSE)
+                    continue
+                if len(self._handshakes) >= self._most:
+                    dropped = connection_to_close({task: address for task, (_, address) in self._handshakes.items()})
+                    dropped.cancel()
+                    try:
+                        await asyncio.wait([dropped])
+                    except asyncio.CancelledError:
+                        caller.close()
+                        raise
+                task = asyncio.create_task(self._admit(caller))
+                self._handshakes[task] = caller, network_of(address[0])
+                task.add_done_callback(self._end_handshake)
+
+    def _end_handshake(self, task: asyncio.Task[None]) -> None:
+        caller, _ = self._handshakes.pop(task)
+        if task.cancelled():  # perhaps before it began
+            caller.close()
+
+    async def _admit(self, caller: socket.socket) -> None:
+        """Authenticate a caller; keep its connection, or respond and close it."""
+        loop = asyncio.get_running_loop()
+        with ExitStack() as failing, suppress(OSError, TimeoutError):
+            failing.enter_context(caller)
+            async with asyncio.timeout(SECONDS / 2):
+                try:
+                    keep_alive(caller)
+                    hotkey = await self._caller(await _request(caller))
+                except PeerError as error:
+                    await loop.sock_sendall(caller, _refusal(error))
+                    return
+                await loop.sock_sendall(caller, _SWITCHING if hotkey else _FAREWELL)
+            if hotkey and (waiting := self._idle.get(hotkey.lower())):
+                failing.pop_all()
+                _close_oldest(waiting, CONNECTIONS - 1)  # the miner has opened others since, so these may be broken
+                waiting.put_nowait(caller)
+
+    async def _caller(self, request: bytes) -> Hotkey | None:
+        """Return the hotkey of a named or invited miner that connects; None if one leaves. Raises PeerError."""
+        method, prefix, headers = _parse(request)
+        welcome, proof, secret = self.welcome, headers.get(PROOF.lower(), ""), prefix.rpartition("/")[2]
+        if proof and not welcome:  # its link may well be valid in a moment, or after a restart
+            raise Refused(Reason.BUSY, "the validator takes no invitations at present")
+        self._authenticator.allowed = None if welcome and (proof or secret) else self._named
+        hotkey = self._authenticator.verify(headers, _EMPTY, method, PATH)
+        if method == "DELETE":
+            if self.serves(hotkey.lower()):
+                self.hang_up(hotkey)
+                if self._left:
+                    self._left(hotkey)
+            return None
+        if welcome and hotkey not in self._named:
+            await welcome(Guest(hotkey, proof, secret))
+            self._idle.setdefault(hotkey.lower(), asyncio.Queue())
+        return hotkey
+
+
+def _close_oldest(waiting: asyncio.Queue[socket.socket], keep: int) -> None:
+    while waiting.qsize() > keep:
+        waiting.get_nowait().close()
+
+
+def keep_alive(connection: socket.socket) -> None:
+    """Let the kernel close a connection if the other side is gone for about a minute."""
+    connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    options = {
+        "TCP_NODELAY": 1,
+        "TCP_KEEPIDLE": 30,
+        "TCP_KEEPALIVE": 30,  # the same on macOS
+        "TCP_KEEPINTVL": 10,
+        "TCP_KEEPCNT": 3,
+        "TCP_USER_TIMEOUT": _UNREAD_MS,
+    }
+    for name, value in options.items():
+        if hasattr(socket, name):  # not on all systems
+            connection.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
+
+
+def _is_open(connection: socket.socket) -> bool:
+    try:
+        connection.recv(1, socket.MSG_PEEK)
+    except BlockingIOError:
+        return True
+    except OSError:
+        return False
+    return False  # closed, or bytes that nobody asked for
+
+
+async def _request(caller: socket.socket) -> bytes:
+    """Read a request. Raises ProtocolError if it is too long, or if anything follows its headers."""
+    loop, data = asyncio.get_running_loop(), b""
+    while b"\r\n\r\n" not in data:
+        part = await loop.sock_recv(caller, HEAD_BYTES)
+        data += part
+        if not part or len(data) > HEAD_BYTES:
+            raise ProtocolError("the request is too long or has no end")
+    if not data.endswith(b"\r\n\r\n"):
+        raise ProtocolError("the request has a body")
+    return data
+
+
+def _parse(request: bytes) -> tuple[str, str, Mapping[str, str]]:
+    """Return the method, the path before /v1/connect, and the headers by lower-case name. Raises ProtocolError."""
+    first, *lines = request.decode("latin-1").split("\r\n")[:-2]
+    method, target, *_ = [*first.split(" "), ""]
+    if method not in ("GET", "DELETE") or not target.endswith(PATH):
+        raise ProtocolError(f"only GET {PATH} is possible here")
+    pairs = [(name.strip().lower(), value.strip()) for name, _, value in (line.partition(":") for line in lines)]
+    signed = [name for name, _ in pairs if name.startswith("x-bittensor-")]
+    if len(set(signed)) < len(signed):
+        raise ProtocolError("a signed header more than once")
+    return method, target.removesuffix(PATH), dict(pairs)
+
+
+def _refusal(error: PeerError) -> bytes:
+    body = encode(RefusalBody(reason=error.reason.value, detail=error.detail))
+    status = f"HTTP/1.1 {http_status(error.reason)} Refused\r\nConnection: close\r\n"
+    if isinstance(error, StaleRequestError):
+        status += f"{TICKET}: {error.ticket}\r\n"
+    return f"{status}Content-Type: application/json\r\nContent-Length: {len(body)}\r\n\r\n".encode() + body

@@ -1,0 +1,267 @@
+"""The rounds of a run in the form in which the live page gets them: one row per round, and one per miner.
+
+A row is a JSON array without field names; `PageData.columns` has the names. Each miner also has a compact series of its
+ratings. So even a run of 2,000 rounds with 1,000 miners needs less than 100 MB, and a round with few miners 1 KB.
+"""
+
+from array import array
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from statistics import fmean
+
+import msgspec
+from msgspec import Raw, Struct
+from msgspec.structs import asdict
+
+from fedgpt2.protocol.miner_status import MinerStatus
+from fedgpt2.protocol.round_record import MinerRecord, PhaseSeconds, RoundRecord
+from fedgpt2.reporting.observe.observer import RunStart
+from fedgpt2.reporting.observe.progress import Progress, is_direct
+from fedgpt2.types import Hotkey
+
+__all__ = ["PHASES", "History", "MinerRow", "MinerSeries", "Pace", "RoundRow", "RoundRows", "Totals", "Update"]
+
+PHASES = tuple(name for name in PhaseSeconds.__struct_fields__ if name != "total")
+
+
+class RoundRow(Struct, frozen=True, kw_only=True, array_like=True):
+    """A round: its losses (nats per token), step, times, bytes, and how many miners had which result."""
+
+    round: int
+    train_loss: float
+    val_loss: float | None
+    lr: float
+    applied: bool
+    reason: str | None  # why the step was skipped or reduced
+    rule: str  # aggregation rule
+    f: int  # number of hostile gradients that it tolerates
+    tokens: int
+    admitted: int
+    refused: int
+    failed: int
+    bytes_down: int
+    bytes_up: int
+    seconds: float
+    phases: tuple[float, ...]  # seconds of each of PHASES
+    computing: float | None  # mean share of the round in which miners computed; None if unknown
+    sample: str | None  # text that the model wrote after the round
+    forecast: tuple[float, float] | None = None  # estimated seconds of the whole run, and of its fastest miner alone
+    direct: bool = False  # see `is_direct`
+
+
+class RoundRows:
+    """The rows of all rounds, stored as JSON, which takes a third of the memory."""
+
+    def __init__(self) -> None:
+        self.encoded: list[Raw] = []
+
+    def append(self, row: RoundRow) -> None:
+        """Add a row."""
+        self.encoded.append(Raw(msgspec.json.encode(row)))
+
+    def __len__(self) -> int:
+        return len(self.encoded)
+
+    def __iter__(self) -> Iterator[RoundRow]:
+        return map(_decode, self.encoded)
+
+    def __reversed__(self) -> Iterator[RoundRow]:
+        return map(_decode, reversed(self.encoded))
+
+    def __getitem__(self, place: int) -> RoundRow:
+        return _decode(self.encoded[place])
+
+
+def _decode(row: Raw) -> RoundRow:
+    return msgspec.json.decode(row, type=RoundRow)
+
+
+@dataclass
+class Totals:
+    """Sums over all rounds."""
+
+    applied: int = 0
+    tokens: int = 0
+    bytes_down: int = 0
+    bytes_up: int = 0
+    phases: list[float] = field(default_factory=lambda: [0.0] * len(PHASES))  # seconds of each of PHASES
+
+    def add(self, row: RoundRow) -> None:
+        """Add a round."""
+        self.applied += row.applied
+        self.tokens += row.tokens
+        self.bytes_down += row.bytes_down
+        self.bytes_up += row.bytes_up
+        self.phases = [total + seconds for total, seconds in zip(self.phases, row.phases, strict=True)]
+
+
+class MinerRow(Struct, kw_only=True, array_like=True):
+    """A miner: its result in its last round, and its totals."""
+
+    hotkey: str
+    axon: str
+    round: int = 0
+    rank: int | None = None
+    status: str = ""
+    fault: str | None = None
+    reason: str | None = None
+    detail: str | None = None
+    verdict: str | None = None
+    rating: float | None = None
+    sigma: float | None = None
+    pay: float | None = None
+    unpaid: str | None = None
+    pay_sentence: str | None = None
+    weight: float = 0.0  # share of the last aggregate
+    seconds: float = 0.0
+    admitted: int = 0  # number of rounds
+    refused: int = 0
+    failed: int = 0
+    tokens: int = 0
+    bytes_down: int = 0
+    bytes_up: int = 0
+    roster: MinerStatus | None = None  # its status in the last round; None if it was away or waiting, or on a follower
+    verified_tokens: int | None = None  # since round 1
+    percent: bool = False  # whether its rating is the verified share of its work, in percent
+
+    def add(self, number: int, record: MinerRecord) -> None:
+        """Add the miner's record of round `number`."""
+        for name in _LATEST:
+            setattr(self, name, getattr(record, name))
+        self.round = number
+        self.percent = record.work is not None
+        setattr(self, record.status, getattr(self, record.status) + 1)
+        self.tokens += record.tokens if record.admitted else 0
+        self.bytes_down += record.bytes_down
+        self.bytes_up += record.bytes_up
+
+
+_TOTALS = {"hotkey", "round", "admitted", "refused", "failed", "tokens", "bytes_down", "bytes_up", "roster"}
+_LATEST = tuple(name for name in MinerRow.__struct_fields__ if name not in {*_TOTALS, "percent"})
+
+
+@dataclass(frozen=True)
+class MinerSeries:
+    """The rounds of a miner after which it had a rating, with the rating, its standard deviation, and the pay."""
+
+    rounds: "array[int]" = field(default_factory=lambda: array("I"))
+    ratings: "array[float]" = field(default_factory=lambda: array("f"))
+    sigmas: "array[float]" = field(default_factory=lambda: array("f"))
+    pays: "array[float]" = field(default_factory=lambda: array("f"))
+
+    def add(self, number: int, record: MinerRecord) -> None:
+        """Add a round, if the miner was rated."""
+        if record.rating is not None and record.sigma is not None:
+            self.rounds.append(number)
+            self.ratings.append(record.rating)
+            self.sigmas.append(record.sigma)
+            self.pays.append(record.pay or 0.0)
+
+    def columns(self) -> Mapping[str, Sequence[float]]:
+        """Return the values as lists, by name."""
+        values = {"rating": self.ratings, "sigma": self.sigmas, "pay": self.pays}
+        return {"round": list(self.rounds)} | {name: [round(each, 4) for each in row] for name, row in values.items()}
+
+
+class Pace(Struct, frozen=True):
+    """The figures of `Progress`, from which the console and the miners' news get theirs too."""
+
+    tokens: int
+    epochs: float | None
+    done: float | None
+    speed: float | None
+    speedup: float | None
+    seconds_left: float | None
+    round_seconds: float | None
+    stall_seconds: float | None
+
+
+class Update(Struct, frozen=True):
+    """What changes on the page with a round."""
+
+    round: RoundRow
+    miners: list[MinerRow]
+    pace: Pace
+
+
+@dataclass
+class History:
+    """All rounds of a run so far."""
+
+    start: RunStart = field(default_factory=RunStart)
+    initial_loss: float | None = None  # held-out loss before the first step
+    held_out_loss: float | None = None  # the latest
+    rounds: RoundRows = field(default_factory=RoundRows)
+    totals: Totals = field(default_factory=Totals)
+    miners: dict[str, MinerRow] = field(default_factory=dict)  # by hotkey
+    series: dict[str, MinerSeries] = field(default_factory=dict)
+    _progress: Progress = field(default_factory=Progress)
+
+    @property
+    def pace(self) -> Pace:
+        """How far the run is, and how fast it goes."""
+        # a history also has the rounds before a restart
+        progress = replace(self._progress, start=msgspec.structs.replace(self.start, resumed_after=0, trained=0))
+        return msgspec.convert(progress, Pace, from_attributes=True)
+
+    def add(self, record: RoundRecord) -> Update:
+        """Add a round; returns what has changed."""
+        if record.initial_val_loss is not None:
+            self.initial_loss = record.initial_val_loss
+        row = _round_row(record)
+        self.rounds.append(row)
+        self.totals.add(row)
+        self._progress.add(record)
+        self.held_out_loss = self.held_out_loss if row.val_loss is None else row.val_loss
+        for miner in record.miners:
+            known = self.miners.setdefault(miner.hotkey, MinerRow(hotkey=miner.hotkey, axon=miner.axon))
+            known.add(record.round, miner)
+            self.series.setdefault(miner.hotkey, MinerSeries()).add(record.round, miner)
+        changed = dict.fromkeys([*(miner.hotkey for miner in record.miners), *self._set_statuses(record)])
+        return Update(row, [self.miners[hotkey] for hotkey in changed], self.pace)
+
+    def _set_statuses(self, record: RoundRecord) -> Iterator[str]:
+        """Give each miner its status in the round, and yield those whose status has changed."""
+        for hotkey, known in self.miners.items():
+            status = (record.roster or {}).get(Hotkey(hotkey))
+            if status != known.roster:
+                known.roster = status
+                yield hotkey
+
+
+def _round_row(record: RoundRecord) -> RoundRow:
+    counts = [miner.status for miner in record.miners]
+    seconds, forecast = asdict(record.seconds), record.plan and record.plan.forecast
+    return RoundRow(
+        round=record.round,
+        train_loss=record.train_loss,
+        val_loss=record.val_loss,
+        lr=record.learning_rate,
+        applied=record.applied,
+        reason=record.reason,
+        rule=record.rule,
+        f=record.f,
+        tokens=record.tokens,
+        admitted=counts.count("admitted"),
+        refused=counts.count("refused"),
+        failed=counts.count("failed"),
+        bytes_down=record.bytes.down,
+        bytes_up=record.bytes.up,
+        seconds=record.seconds.total,
+        phases=tuple(seconds[name] for name in PHASES),
+        computing=_computing(record),
+        sample=record.sample,
+        forecast=(forecast.seconds, forecast.alone) if forecast else None,
+        direct=is_direct(record),
+    )
+
+
+def _computing(record: RoundRecord) -> float | None:
+    """Return the mean share of the round in which the admitted miners computed, by the validator's clock."""
+    if record.plan and record.plan.streaming:  # most of it lies before the orders, so the planner's figure is used
+        return record.plan.computing
+    known = [(each.sent, each.committed) for each in record.miners if each.admitted]
+    spans = [committed - sent for sent, committed in known if sent is not None and committed is not None]
+    if not spans or not record.seconds.total:
+        return None
+    return min(1.0, fmean(spans) / record.seconds.total)

@@ -1,0 +1,303 @@
+"""The live console, which shows progress, losses, miners and traffic, and is redrawn in place."""
+
+import math
+import sys
+import threading
+import time
+from collections.abc import Collection, Mapping, Sequence
+from pathlib import Path
+
+import msgspec
+from rich.cells import cell_len
+from rich.console import Console, Group, RenderableType
+from rich.progress_bar import ProgressBar
+from rich.table import Table
+from rich.text import Text
+
+from fedgpt2.protocol.round_record import MinerRecord, RoundRecord
+from fedgpt2.reporting.observe.board import Board, MinerStats, totals_of
+from fedgpt2.reporting.observe.chart import loss_chart
+from fedgpt2.reporting.observe.display import BAR_WIDTH, Display
+from fedgpt2.reporting.observe.earlier import read_losses, read_results
+from fedgpt2.reporting.observe.observer import Observer, RunEnd, RunStart
+from fedgpt2.reporting.observe.text import (
+    closing_line,
+    duration,
+    loss,
+    model_words,
+    outlasts,
+    pace,
+    plan_line,
+    short_key,
+    speedup_line,
+    stall_line,
+    step_line,
+    volume,
+)
+from fedgpt2.types import Hotkey
+
+__all__ = ["Live", "miners_table", "rank_key"]
+
+_CHART_HEIGHT = 10
+_LEAST_CHART = 4  # lines; if fewer are free, no chart is drawn
+_CHART_WIDTH = 78
+_WORDS = ("miner", "hotkey", "now", "refusals")  # columns that are not numbers
+_DROPPED_FIRST = (
+    "down",
+    "up",
+    "seconds",
+    "tokens",
+    "hotkey",
+    "failed",
+    "refused",
+    "refusals",
+    "admitted",
+    "rating",
+    "verified",
+)
+_GAP = 2  # spaces between columns
+_COLOURS = {"admitted": "green", "refused": "red", "failed": "yellow", "awaited": "cyan", "suspended": "yellow"}
+
+
+class Live(Display, Observer):
+    """Shows a run on a terminal, redrawn in place."""
+
+    def __init__(self, console: Console) -> None:
+        super().__init__(console)
+        self.board = Board()
+        self._message = "starting"
+        self._announced: list[int] = []  # columns of each line above the display
+        self._began = time.monotonic()
+        self._lock = threading.Lock()
+        self._last_round = math.inf  # when it ended, by the monotonic clock; infinite while no round is expected
+
+    def started(self, start: RunStart) -> None:
+        """Show the model and the settings of the run."""
+        with self._lock:
+            self.board.started(start)
+        if start.resumed_after and not self.board.train:
+            threading.Thread(target=self._recall, args=(start,), name="earlier losses", daemon=True).start()
+
+    def _recall(self, start: RunStart) -> None:
+        try:
+            earlier = read_losses(Path(start.run_dir), start.resumed_after)
+            miners = totals_of(read_results(Path(start.run_dir), start.resumed_after))
+        except (OSError, msgspec.DecodeError) as error:
+            self.notice(f"earlier rounds are not shown: {error}")
+            return
+        with self._lock:
+            self.board.recall(earlier)
+            self.board.recall_miners(miners)
+
+    def waiting(self, message: str) -> None:
+        """Show what the run waits for."""
+        self._message = message
+
+    def round_done(self, record: RoundRecord) -> None:
+        """Add the round to the totals shown."""
+        self._last_round = time.monotonic()
+        if not outlasts(self._message, record):
+            self._message = ""
+        with self._lock:
+            self.board.round_done(record)
+
+    def evaluated_at_stop(self, number: int, loss: float) -> None:
+        """Show the loss in the header and the chart."""
+        with self._lock:
+            self.board.evaluated_at_stop(number, loss)
+
+    def miners_connected(self, hotkeys: Collection[Hotkey]) -> None:
+        """Show the other miners as away."""
+        with self._lock:
+            self.board.miners_connected(hotkeys)
+
+    def notice(self, line: str) -> None:
+        """Show the notice below the miners, until newer ones replace it."""
+        with self._lock:
+            self.board.notice(line)
+
+    def announce(self, line: str) -> None:
+        """Print the line above the display, which leaves room for it; unbroken, so that it can be copied."""
+        self._announced += map(cell_len, line.splitlines())
+        self._unprinted.append(line)
+
+    def named(self, hotkey: Hotkey, name: str) -> None:
+        """Show the miner by its name."""
+        with self._lock:
+            self.board.named(hotkey, name)
+
+    def finished(self, end: RunEnd) -> None:
+        """Show the miners' places, the run directory, the peak memory and the mean time of each phase of a round."""
+        self._message = closing_line(end, self.board.times)
+        self._last_round = math.inf
+        with self._lock:
+            self.board.finished(end)
+
+    def render(self) -> RenderableType:
+        """Return everything to be shown."""
+        with self._lock:
+            return Group(*self._parts())
+
+    def _parts(self) -> list[RenderableType]:
+        """Return the parts of the screen, top to bottom; old notices are left out if the chart needs their lines."""
+        board, width = self.board, self._console.width
+        top: list[RenderableType] = [_heading(board), _progress(board, time.monotonic() - self._began), _losses(board)]
+        if board.last and (plan := plan_line(board.last)):
+            top.append(Text(plan, style="dim"))
+        if gain := board.progress.gain:
+            top.append(Text(speedup_line(gain.speedup, gain.token_factor), style="dim"))
+        if stall := stall_line(board.progress, time.monotonic() - self._last_round):
+            top.append(Text(stall, style="yellow"))
+        message, awaited = board.names.awaited(self._message)
+        top.append(Text(message, style="cyan"))
+        top += [Text(bar, style="dim", no_wrap=True) for stream in self._streams if (bar := stream.bar)]
+        miners = self._miners(self._room(*top), awaited)
+        notices = [Text(board.names.within(line), style="dim") for line in board.notices]
+        while (room := self._room(*top, *miners, *notices)) < _LEAST_CHART and notices:
+            notices.pop(0)
+        chart = [_chart(board, width, min(room, _CHART_HEIGHT))] if board.train and room >= _LEAST_CHART else []
+        return [*top, *chart, *miners, *notices]
+
+    def _miners(self, room: int, awaited: Collection[str]) -> list[RenderableType]:
+        """Return the table of the best miners that fit into `room` lines, and a line that counts the others."""
+        total = len(self.board.miners)
+        most = total if total < room else max(1, room - 2)
+        table = [miners_table(self.board, self._console.width, most, awaited)] if total else []
+        return [*table, Text(f"and {total - most} more", style="dim")] if most < total else [*table]
+
+    def _room(self, *parts: RenderableType) -> int:
+        """Return how many lines of the terminal are free below `parts`; announced lines get up to half of all."""
+        width, height = self._console.size
+        above = sum(max(1, math.ceil(columns / width)) for columns in self._announced)
+        return height - min(above, height // 2) - len(self._console.render_lines(Group(*parts), pad=False))
+
+
+def _heading(board: Board) -> RenderableType:
+    start = board.start
+    text = Text("Federated GPT2", style="bold")
+    if start.model:
+        size = f"  {model_words(start)}  data set: {start.source}"
+        text.append(size, style="dim")
+    return text
+
+
+def _progress(board: Board, seconds: float) -> RenderableType:
+    number, rounds = (board.last.round if board.last else board.start.resumed_after), board.start.rounds
+    grid = Table.grid(padding=(0, 2))
+    cells: list[RenderableType] = [Text(f"round {number}{f' of {rounds}' if rounds else ''}", style="bold")]
+    if (done := board.progress.done) is not None:
+        cells.append(ProgressBar(total=1.0, completed=done, width=BAR_WIDTH))
+    trained = [] if board.start.tokens else [f"{board.progress.tokens:,} tokens"]
+    cells += [Text(duration(seconds)), Text("  ".join([*trained, *pace(board.progress)]), style="dim")]
+    grid.add_row(*cells)
+    return grid
+
+
+def _losses(board: Board) -> RenderableType:
+    train = board.train[-1][1] if board.train else None
+    held_out = board.held_out[-1][1] if board.held_out else None
+    text = Text()
+    for name, value, style in (("train", train, "cyan"), ("val", held_out, "green")):
+        text.append(f"{name} ", style="dim").append(f"{loss(value)}  ", style=style)
+    if board.bits_per_byte:
+        text.append(f"{board.bits_per_byte:.3f} bits/byte  ", style="dim")
+    for name, value in (("unigram", board.start.unigram_loss), ("bigram", board.start.bigram_loss)):
+        if value is not None:
+            text.append(f"{name} ", style="dim").append(f"{loss(value)}  ", style="yellow")
+    text.append(f"down {volume(board.bytes_down)}  up {volume(board.bytes_up)}", style="dim")
+    if board.last is not None and not board.last.applied:
+        text.append(f"  {step_line(board.last)}", style="red")
+    return text
+
+
+def _chart(board: Board, width: int, height: int) -> RenderableType:
+    lines = loss_chart(
+        board.train,
+        board.held_out,
+        board.start.unigram_loss,
+        width=min(width, _CHART_WIDTH),
+        height=height,
+    )
+    text = Text("\n".join(lines), no_wrap=True)
+    text.highlight_regex("·", "cyan")
+    text.highlight_regex("●", "bold green")
+    text.highlight_regex("╌", "yellow")
+    return text
+
+
+def miners_table(board: Board, width: int, most: int | None = None, awaited: Collection[str] = ()) -> Table:
+    """Make a table of the `most` best miners (None: all), with as many columns as fit into `width`.
+
+    When the run is over, their places replace their ranks. `awaited`: the hotkeys for which the round waits.
+    """
+    ranks = board.ranks()
+    miners = sorted(
+        board.miners.values(),
+        key=lambda each: (board.places.get(each.hotkey, math.inf), ranks.get(each.axon, math.inf)),
+    )
+    rows = [_cells(miner, ranks.get(miner.axon), board, awaited) for miner in miners[:most]]
+    table = Table(box=None, pad_edge=False, header_style="dim")
+    shown = _shown(rows, width)
+    for name in shown:
+        table.add_column(name, justify="left" if name in _WORDS else "right", no_wrap=name != "refusals")
+    for cells in rows:
+        table.add_row(*(cells[name] for name in shown))
+    return table
+
+
+def _shown(rows: Sequence[Mapping[str, Text]], width: int) -> list[str]:
+    """Choose the columns that fit into `width`; the least important are dropped first."""
+    verified = {cells["verified"].plain for cells in rows}
+    left_out = ["tokens"] if verified - {"-", "0"} else ["verified"]  # one figure of credit
+    left_out += [] if verified == {"-"} else ["rating"]
+    left_out += [] if any(cells["hotkey"].plain for cells in rows) else ["hotkey"]
+    shown = [name for name in rows[0] if name not in left_out] if rows else []
+    for name in (each for each in _DROPPED_FIRST if each in shown):
+        if sum(_wide(column, rows) for column in shown) + _GAP * (len(shown) - 1) <= width:
+            break
+        shown.remove(name)
+    return shown
+
+
+def _wide(name: str, rows: Sequence[Mapping[str, Text]]) -> int:
+    """Return how many characters wide a column must be; the column `refusals` may be wrapped between words."""
+    cells = [cells[name].plain for cells in rows]
+    pieces = " ".join(cells).split() if name == "refusals" else cells
+    return max(map(cell_len, [name, *pieces]))
+
+
+def rank_key(miner: MinerStats) -> int:
+    """Sort key: the rank; miners without a rank come last."""
+    return miner.last.rank if miner.last and miner.last.rank else sys.maxsize
+
+
+def _rating(row: MinerRecord | None) -> str:
+    if row is None or row.rating is None or row.sigma is None:
+        return "-"
+    return f"{row.rating:.1f}±{row.sigma:.1f}"
+
+
+def _cells(miner: MinerStats, rank: int | None, board: Board, awaited: Collection[str]) -> dict[str, Text]:
+    """Return the cells of a miner's row, by column."""
+    position = board.places.get(miner.hotkey) if board.places else rank
+    status = "awaited" if miner.hotkey in awaited else miner.now
+    verified = miner.verified
+    reasons = ", ".join(f"{reason} {times}x" for reason, times in miner.reasons.items())
+    label = board.names.label(miner.hotkey, miner.axon)
+    key = short_key(miner.hotkey)
+    return {
+        "place" if board.places else "rank": Text(str(position or "-")),
+        "miner": Text(label),
+        "hotkey": Text("" if key in label else key),
+        "now": Text(status, style=_COLOURS.get(status, "dim")),
+        "verified": Text("-" if verified is None else f"{verified:,}"),
+        "rating": Text(_rating(miner.last)),
+        "admitted": Text(str(miner.statuses["admitted"])),
+        "refused": Text(str(miner.statuses["refused"])),
+        "failed": Text(str(miner.statuses["failed"])),
+        "tokens": Text(f"{miner.tokens:,}"),
+        "down": Text(volume(miner.bytes_down)),
+        "up": Text(volume(miner.bytes_up)),
+        "seconds": Text(f"{miner.seconds:.2f}"),
+        "refusals": Text(reasons, style="red"),
+    }

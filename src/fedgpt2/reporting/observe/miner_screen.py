@@ -1,0 +1,80 @@
+"""What a miner reports beside its notices, and the words for the news of a run."""
+
+from collections.abc import Callable
+
+from fedgpt2.errors import printable
+from fedgpt2.protocol.news import News
+from fedgpt2.reporting.observe.observer import Observer
+from fedgpt2.reporting.observe.text import duration, loss
+
+__all__ = ["MinerScreen", "credit_line", "help_line", "helps", "news_line"]
+
+_STATES = {"running": "the run is at", "stopped": "the run was stopped after", "ended": "the run has ended after"}
+
+
+class MinerScreen(Observer):
+    """Shows the events of a miner. This class writes a line for each; `observe.miner_display` draws them in place."""
+
+    def __init__(self, say: Callable[[str], None]) -> None:
+        self._say = say
+        self._last_news = ""
+
+    def notice(self, line: str) -> None:
+        """Show something that the operator should read."""
+        self._say(line)
+
+    def waiting(self, message: str) -> None:
+        """Show what the miner has been doing for some seconds."""
+        self._say(message)
+
+    def routine(self, line: str) -> None:
+        """Show a step of a round that went as usual."""
+        self._say(line)
+
+    def stopped(self) -> None:
+        """Show that the miner has ended without an error."""
+        self._say("stopped")
+
+    def news(self, news: News) -> None:
+        """Show how the run goes."""
+        if (line := news_line(news)) != self._last_news:
+            self._say(line)
+        self._last_news = line
+
+
+def news_line(news: News) -> str:
+    """Describe the run and the miner's part in it in one line."""
+    progress = "" if news.progress is None else f" ({100 * news.progress:.0f} %)"
+    run = [f"{_STATES[news.state]} round {news.round}{progress}", f"{news.tokens:,} tokens"]
+    if news.val_loss is not None:
+        run.append(f"validation loss {loss(news.val_loss)}")
+    if news.seconds_left is not None:
+        run.append(f"{duration(news.seconds_left)} left")
+    return "; ".join(filter(None, [", ".join(run), credit_line(news), help_line(news)]))
+
+
+def credit_line(news: News) -> str:
+    """Say what the miner has earned; empty if the run does not count that."""
+    parts = [] if news.verified_tokens is None else [f"{news.verified_tokens:,} verified tokens"]
+    if news.place is not None:
+        parts.append(f"place {news.place} of {news.miners} in the whole run")
+    return f"you have {', '.join(parts)}" if parts else ""
+
+
+def helps(news: News) -> bool:
+    """Whether the miner's work is used, in a group that is not known to be slower than one of its machines."""
+    return bool(news.share) and not news.idle and (news.speedup is None or news.speedup >= 1)
+
+
+def help_line(news: News) -> str:
+    """Say whether the miner's work enters the model at present; empty if the validator does not tell."""
+    if news.state != "running" or news.share is None:
+        return ""
+    if news.idle:
+        return f"this machine had no work in the last round: {printable(news.idle)}"
+    if not news.share:
+        return "the last rounds have used no work of this machine"
+    part = f"this machine computed {100 * news.share:.3g} % of the last rounds' tokens"
+    if news.speedup is None:
+        return part
+    return f"{part}, and speeds up the run" if helps(news) else f"{part}, but one machine alone would be faster"

@@ -1,0 +1,86 @@
+"""How far a run is, how fast it goes, and how long it will still take."""
+
+from collections import deque
+from dataclasses import dataclass, field
+from statistics import median
+
+from fedgpt2.protocol.round_record import Gain, RoundRecord
+from fedgpt2.reporting.observe.observer import RunStart
+
+__all__ = ["RECENT", "Progress", "is_direct"]
+
+RECENT = 10  # rounds from which the speed is taken
+_LEAST_DELAY = 3.0  # seconds by which a round must be late to count as stalled
+
+
+def is_direct(record: RoundRecord) -> bool:
+    """Whether `train` took the steps of this round by itself (`validator.direct`), without orders."""
+    return record.is_direct
+
+
+@dataclass
+class Progress:
+    """Follows the rounds of a run, from its start or restart."""
+
+    start: RunStart = field(default_factory=RunStart)
+    gain: Gain | None = None  # of the group in the last round; None for one machine, and until it is measured
+    _rounds: int = 0  # since the start
+    _tokens: int = 0
+    _recent: deque[tuple[int, float]] = field(default_factory=lambda: deque(maxlen=RECENT))  # tokens, seconds
+
+    def add(self, record: RoundRecord) -> None:
+        """Add a round. While the orders grow, earlier rounds say little about later ones, and are forgotten."""
+        self._rounds += 1
+        self._tokens += record.progress
+        if record.plan is not None and record.plan.limit == "growth":
+            self._recent.clear()
+        self._recent.append((record.progress, record.seconds.total))
+        self.gain = record.gain or None
+
+    @property
+    def speedup(self) -> float | None:
+        """How many times as fast as one machine the group learns; see `gain`."""
+        return self.gain.speedup if self.gain else None
+
+    @property
+    def tokens(self) -> int:
+        """Tokens of all rounds of the run."""
+        return self.start.trained + self._tokens
+
+    @property
+    def epochs(self) -> float | None:
+        """The tokens of all rounds, in multiples of the text for training; None if its size is not known."""
+        return self.tokens / self.start.text_tokens if self.start.text_tokens else None
+
+    @property
+    def done(self) -> float | None:
+        """Share of the run that is done, 0 to 1; None if it has no end."""
+        ends = ((self.start.resumed_after + self._rounds, self.start.rounds), (self.tokens, self.start.tokens))
+        return max((min(1.0, done / end) for done, end in ends if end), default=None)
+
+    @property
+    def speed(self) -> float | None:
+        """Tokens a second in the last rounds; None before the first."""
+        seconds = sum(seconds for _, seconds in self._recent)
+        return sum(tokens for tokens, _ in self._recent) / seconds if seconds else None
+
+    @property
+    def round_seconds(self) -> float | None:
+        """The usual length of the last rounds; None before the first."""
+        return median(seconds for _, seconds in self._recent) if self._recent else None
+
+    @property
+    def stall_seconds(self) -> float | None:
+        """Time without a finished round after which the run counts as stalled; None if no further round is due."""
+        usual = self.round_seconds
+        return None if usual is None or self.done == 1 else usual + max(_LEAST_DELAY, usual / 2)
+
+    @property
+    def seconds_left(self) -> float | None:
+        """Seconds until the run ends, at the speed of the last rounds; None if it has no end, or no speed yet."""
+        if not (speed := self.speed):
+            return None
+        start, each = self.start, sum(seconds for _, seconds in self._recent) / len(self._recent)
+        by_rounds = [(start.rounds - start.resumed_after - self._rounds) * each] if start.rounds else []
+        by_tokens = [(start.tokens - self.tokens) / speed] if start.tokens else []
+        return min((max(0.0, seconds) for seconds in (*by_rounds, *by_tokens)), default=None)

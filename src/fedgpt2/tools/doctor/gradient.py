@@ -1,0 +1,145 @@
+"""Checks of `fedgpt2 doctor miner` that compute: the speed with the real micro-batch, and a GPU against the CPU."""
+
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext
+from dataclasses import dataclass, replace
+
+import numpy as np
+import torch
+
+from fedgpt2.batch import Batch
+from fedgpt2.config import Gradient, MinerConfig, Model
+from fedgpt2.data.tokens import Tokens
+from fedgpt2.errors import SetupError
+from fedgpt2.event_loop import off_loop
+from fedgpt2.model.hardware import check_alive, first_line, out_of_memory, physical_memory, select
+from fedgpt2.model.lora.frozen import random_base
+from fedgpt2.model.network import build_network, random_weights
+from fedgpt2.model.tokenizer.base import token_dtype
+from fedgpt2.reporting.observe.text import many, volume
+from fedgpt2.tools.doctor.report import Report, Severity
+from fedgpt2.training.codec import decoded_bytes
+from fedgpt2.training.gradient.compiler import difference
+from fedgpt2.training.gradient.processes import Processes
+from fedgpt2.training.gradient.registry import build
+from fedgpt2.training.gradient.strategy import CPU_TOKENS, Exact
+from fedgpt2.types import ModelShape
+
+__all__ = ["check_gradient", "measure_speed"]
+
+_MODEL_COPIES = 6  # memory of a miner in fp32 models: weights, gradient, the next weights, …
+_INTERPRETER_BYTES = 700_000_000  # of Python with torch
+_COMPARED_TOKENS = 128  # of the one window on which device and CPU are compared; few, because the CPU is slow
+_TOLERANCE = {"bf16": 1e-1, "fp16": 1e-1, "fp32": 1e-2}  # for `difference`; the last allows for TF32
+
+
+@dataclass(frozen=True)
+class Speed:
+    """How fast a gradient was computed."""
+
+    preset: str
+    windows: int  # of each process
+    tokens: float  # per second
+
+
+async def check_gradient(
+    report: Report, config: MinerConfig, device: torch.device, processes: Processes | None
+) -> None:
+    """Add the findings "speed" and, on a GPU, "gradient". What the miner would print meanwhile becomes notes."""
+    notices: list[str] = []
+    measuring = off_loop(_measure, config, device, processes, notices.append)
+    speed = await report.check("speed", measuring, _describe_speed)
+    for notice in notices:
+        report.add("kernels", notice, Severity.NOTE)
+    if speed and device.type != "cpu" and config.gradient.strategy == "exact":
+        comparing = off_loop(_compare, config.gradient, Model(speed.preset).shape, device)
+        await report.check(
+            "gradient", comparing, lambda error: f"differs from the CPU's by at most {error:.1e} per tensor"
+        )
+
+
+def _measure(
+    config: MinerConfig, device: torch.device, processes: Processes | None, say: Callable[[str], None]
+) -> Speed:
+    """Compute a full micro-batch of random tokens in each process. Raises SetupError if the model does not fit."""
+    preset = config.model.preset or Model().preset
+    shape = Model(preset).shape
+    needed, memory = _INTERPRETER_BYTES + _MODEL_COPIES * decoded_bytes(shape.schema()), physical_memory()
+    if device.type == "cpu" and needed > memory:
+        raise SetupError(
+            f"a miner of {preset} needs {volume(needed)} of memory, this machine has {volume(memory)}; "
+            "choose a smaller --model.preset"
+        )
+    speed, windows = measure_speed(shape, shape.window, config.gradient, device, processes, say)
+    return Speed(preset, windows, speed)
+
+
+def measure_speed(
+    shape: ModelShape,
+    length: int,
+    gradient: Gradient,
+    device: torch.device,
+    processes: Processes | None,
+    say: Callable[[str], None],
+) -> tuple[float, int]:
+    """Return tokens a second with random weights, and each process's sequences of `length`. Raises SetupError."""
+    size = 1 if processes is None else processes.size
+    each = gradient.micro_batch
+    if device.type == "cpu":
+        each = min(each, max(1, CPU_TOKENS // length))
+    windows = _random(shape, size * each, length)
+    with _computing(device), random_base(shape, device) if shape.lora else nullcontext():
+        model = build_network(shape, random_weights(shape, 0).to(device))
+        out = model.weights.empty_like()
+        strategy = build(gradient, device, processes, say, waits=True)
+        # the first call is slower: it allocates, and may compile or halve the micro-batch; a CPU does only the first
+        compiles = device.type != "cpu" or gradient.compile == "on"
+        strategy(model, Batch(windows if compiles else windows[:size]), out=out, stop=threading.Event())
+        start = time.perf_counter()
+        result = strategy(model, Batch(windows), out=out, stop=threading.Event())
+    return result.tokens / (time.perf_counter() - start), each
+
+
+def _describe_speed(speed: Speed) -> str:
+    return f"{speed.tokens:,.0f} tokens/s for the model {speed.preset}, on {many(speed.windows, 'sequence')}"
+
+
+def _compare(config: Gradient, shape: ModelShape, device: torch.device) -> float:
+    """Return the `difference` of the device's gradient and the CPU's. Raises SetupError if it is too large."""
+    windows, weights = _random(shape, 1, min(_COMPARED_TOKENS, shape.block_size)), random_weights(shape, 0)
+    exact, found, wanted = (
+        Exact.build(replace(config, compile="off"), device),
+        weights.empty_like(),
+        weights.empty_like(),
+    )
+    with _computing(device):
+        exact(build_network(shape, weights.to(device)), windows, out=found, stop=threading.Event())
+        Exact(1, "fp32")(build_network(shape, weights), windows, out=wanted, stop=threading.Event())
+    error = difference(found, wanted)
+    if not error <= _TOLERANCE[exact.precision]:  # also if it is NaN
+        first = "try --gradient.precision fp32, or " if exact.precision != "fp32" else ""
+        raise SetupError(
+            f"{device} computes a wrong gradient in {exact.precision}: a tensor differs from the CPU's by {error:.0%}; "
+            f"{first}check the GPU and its driver, or use --device cpu"
+        )
+    return error
+
+
+def _random(shape: ModelShape, windows: int, length: int) -> Tokens:
+    return np.random.default_rng(0).integers(
+        0, shape.vocab_size, (windows, length + 1), token_dtype(shape.vocab_size).type
+    )
+
+
+@contextmanager
+def _computing(device: torch.device) -> Iterator[None]:
+    """Context that turns torch's errors into SetupError."""
+    try:
+        select(device)
+        yield
+    except (MemoryError, RuntimeError) as error:  # torch raises RuntimeError if a device is out of memory
+        check_alive(device)
+        remedy = "; free some memory, or choose a smaller --model.preset" if out_of_memory(error) else ""
+        raise SetupError(f"cannot compute a gradient: {first_line(error)[:200]}{remedy}") from error

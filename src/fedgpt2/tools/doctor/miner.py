@@ -1,0 +1,162 @@
+"""`fedgpt2 doctor miner`: check what a miner needs, and measure how fast this machine computes a gradient."""
+
+import sys
+from contextlib import suppress
+from functools import partial
+
+import torch
+from aiohttp import web
+
+from fedgpt2 import event_loop
+from fedgpt2.config import Chain, Lora, MinerConfig, Model, ValidatorConfig
+from fedgpt2.config.defaults import resolve
+from fedgpt2.config.network import is_loopback
+from fedgpt2.data.pages import PageSource, Pool
+from fedgpt2.data.sources import check_source
+from fedgpt2.errors import CorpusError, UsageError
+from fedgpt2.event_loop import off_loop
+from fedgpt2.miner.metrics import MinerMetrics
+from fedgpt2.miner.program import assist, check_network, needs_own_text, validator_addresses
+from fedgpt2.model.pretrained.bases.fetching import check_consent
+from fedgpt2.model.pretrained.folder import sized
+from fedgpt2.network.chain.neurons import BURNED, Neuron, own_neuron
+from fedgpt2.network.chain.subnet import open_subnet
+from fedgpt2.network.link.calling import ValidatorAddress, open_connection
+from fedgpt2.network.link.http_server import Server
+from fedgpt2.network.link.ports import host_and_port, reachable
+from fedgpt2.protocol.identity.signing import Signer
+from fedgpt2.reporting.observe.factory import lines_for
+from fedgpt2.settings import Auto
+from fedgpt2.tools.doctor.gradient import check_gradient
+from fedgpt2.tools.doctor.machine import check_device, check_folder, check_wallet
+from fedgpt2.tools.doctor.pretrained import check_pretrained
+from fedgpt2.tools.doctor.report import Report, Severity, run_checks
+from fedgpt2.tools.doctor.settings import DoctorJoinSettings, DoctorMinerSettings
+from fedgpt2.training.gradient.processes import Processes, connected
+from fedgpt2.types import Hotkey
+
+__all__ = ["run"]
+
+
+def run(settings: DoctorMinerSettings) -> int:
+    """Print the findings; return the exit code: 0 if the miner can start, else 1."""
+    config = settings.config()
+    with connected(config.device) as processes:
+        if processes is not None and processes.rank:
+            return assist(config, processes)
+        checks = partial(_check, settings, processes)
+        return event_loop.run(lambda stop: run_checks(checks, stop, as_json=settings.json))
+
+
+async def _check(config: DoctorMinerSettings, processes: Processes | None, report: Report) -> None:
+    device = await check_device(report, config.device, config.run.threads)
+    if processes is not None:
+        report.add("torchrun", processes.describe())
+    await report.check("settings", off_loop(_settings, config), str)
+    is_guest = isinstance(config, DoctorJoinSettings)
+    if is_guest and isinstance(config.data.source, Auto):
+        report.add("text", "what the host sends")
+    elif needs_own_text(config):
+        await report.check("text", off_loop(_read_text, config), _describe_text)
+    else:
+        await _check_default_text(report, config)
+    alone = is_loopback(config.axon.host) and not config.validator and not config.chain.netuid
+    keypair = await check_wallet(report, config.wallet, create=alone or is_guest)
+    if keypair:
+        in_use = "is in use by another miner with this hotkey; choose another --wallet.hotkey"
+        await check_folder(report, config.run.dir, keypair.ss58_address, in_use)
+        if config.chain.netuid:
+            await _check_subnet(report, config.chain, Hotkey(keypair.ss58_address))
+    port = None
+    if config.validator and keypair:
+        await _check_validators(report, Signer(keypair), config.validator)
+    elif not (config.validator or is_guest):
+        port = await report.check("port", _listen(config), lambda port: f"{config.axon.host}:{port} is free")
+    if device:
+        await _check_speed(report, config, device, processes)
+    if keypair and port and not is_loopback(config.axon.host) and not config.chain.netuid:
+        axon = f"{keypair.ss58_address}@{host_and_port(reachable(config.axon.host), port)}"
+        report.add("connection", f"start the miner, then enter elsewhere: fedgpt2 doctor validator --axons {axon}")
+
+
+async def _check_speed(
+    report: Report, config: DoctorMinerSettings, device: torch.device, processes: Processes | None
+) -> None:
+    if not config.model.init and config.lora == Lora():
+        await check_gradient(report, config, device, processes)
+        return
+    sizing = off_loop(sized, Model(init=config.model.init), config.lora)
+    if model := await report.check("model", sizing, lambda model: model.title):
+        run = resolve(ValidatorConfig(model=model, lora=config.lora, device=str(device), tokens=config.tokens))
+        await check_pretrained(report, run, config.gradient, device)
+
+
+def _settings(config: MinerConfig) -> str:
+    """Check the settings that need no other machine. Raises UsageError."""
+    lines_for(sys.stdout, config.log.format)
+    check_network(config)
+    check_consent(config.base)
+    accepted = ", ".join(filter(None, (config.validator, *config.axon.validators)))
+    others = (
+        f"the validators of subnet {config.chain.netuid}" if config.chain.netuid else "every validator on this machine"
+    )
+    return f"accepts {accepted or others}"
+
+
+async def _check_subnet(report: Report, chain: Chain, hotkey: Hotkey) -> None:
+    neuron = await report.check("subnet", _look_up(chain, hotkey), "the hotkey is registered with uid {0.uid}".format)
+    if neuron and neuron.burned:
+        report.add("pay", f"this miner earns nothing: {BURNED}", Severity.NOTE)
+
+
+async def _look_up(chain: Chain, hotkey: Hotkey) -> Neuron:
+    """Return the miner's neuron. Raises ChainError, or UsageError for an unknown network."""
+    subnet = await off_loop(open_subnet, chain)
+    return own_neuron(await subnet.neurons() if subnet else (), hotkey)
+
+
+async def _check_default_text(report: Report, config: MinerConfig) -> None:
+    """Check the default text, without which this miner can start."""
+    try:
+        await report.until_stopped(off_loop(_read_text, config))
+    except CorpusError as error:
+        report.add("text", f"only a validator with --data.share can use this miner: {error}", Severity.NOTE)
+    else:
+        report.add("text", f"{config.data.source}, or what a validator with --data.share sends")
+
+
+def _read_text(config: MinerConfig) -> PageSource | None:
+    """Open the text and read a page of it. Raises CorpusError or UsageError."""
+    source = check_source(config.data)
+    if source:
+        source.documents(Pool.ASSIGN, 0)
+    return source
+
+
+def _describe_text(source: PageSource | None) -> str:
+    if source is None:
+        return "conversations; for a model with a chat template of its own, the validator needs --data.share"
+    return f"{source.name}, {source.pools[Pool.ASSIGN]:,} shards to train on"
+
+
+async def _check_validators(report: Report, signer: Signer, validators: str) -> None:
+    with suppress(UsageError):  # reported with the settings
+        for address in validator_addresses(validators):
+            await report.check("validator", _connect(signer, address), "{} accepts this miner".format)
+
+
+async def _connect(signer: Signer, address: ValidatorAddress) -> ValidatorAddress:
+    """Connect once as a miner that the validator cannot reach. Raises OSError, or PeerError if refused."""
+    (await open_connection(signer, address)).transport.close()
+    return address
+
+
+async def _listen(config: MinerConfig) -> int:
+    """Open the ports and close them again; return the axon's. Raises PortInUseError or SetupError."""
+    server = Server(web.Application(), config.axon.host, config.axon.port)
+    await server.start()
+    try:
+        async with MinerMetrics().served(config.metrics):
+            return server.port
+    finally:
+        await server.stop()

@@ -1,0 +1,67 @@
+"""`fedgpt2 doctor train`: check what `train` needs on this machine, without downloading the model's weights."""
+
+from contextlib import closing
+from dataclasses import replace
+from functools import partial
+
+from fedgpt2 import event_loop
+from fedgpt2.config import Gradient, ValidatorConfig, path_of
+from fedgpt2.config.defaults import with_profile
+from fedgpt2.event_loop import off_loop
+from fedgpt2.model.pretrained.folder import with_size
+from fedgpt2.reporting.observe.text import count
+from fedgpt2.tools.doctor.machine import check_device, check_folder
+from fedgpt2.tools.doctor.pretrained import check_pretrained
+from fedgpt2.tools.doctor.report import Report, run_checks
+from fedgpt2.validator.program import check_names, check_sequence, most_miners, open_text
+from fedgpt2.validator.run.directory import check_same_run
+from fedgpt2.validator.run.epochs import with_epochs
+from fedgpt2.validator.run.length import with_length
+from fedgpt2.validator.run.requirements import check_direct, check_machine
+from fedgpt2.validator.run.settings import has_checkpoint, resolve_for_run
+
+__all__ = ["run"]
+
+
+def run(config: ValidatorConfig, gradient: Gradient, *, direct: bool, as_json: bool) -> int:
+    """Print the findings; return the exit code: 0 if the run can start, else 1.
+
+    `config`: that of the validator which `train` starts. `direct`: whether it trains directly while it is alone.
+    """
+    checks = partial(_check, config, gradient, direct=direct)
+    return event_loop.run(lambda stop: run_checks(checks, stop, as_json=as_json))
+
+
+async def _check(typed: ValidatorConfig, gradient: Gradient, report: Report, *, direct: bool) -> None:
+    device = await check_device(report, typed.device, typed.run.threads)
+    is_usable = await check_folder(report, typed.run.dir, "", "is in use by another run; choose another --run.dir")
+    if not (device and is_usable):
+        return
+    resolving = off_loop(_resolved, replace(typed, device=str(device)))
+    resolved = await report.check("model", resolving, lambda found: found.model.title)
+    if resolved is None:
+        return
+    config = await report.check("text", off_loop(_with_data, resolved), _describe_data)
+    if config is None:
+        return
+    check = check_direct if direct else partial(check_machine, miners=most_miners(config))
+    if await report.check("memory and disk", off_loop(check, config, device), str):
+        await check_pretrained(report, config, gradient, device)
+
+
+def _resolved(config: ValidatorConfig) -> ValidatorConfig:
+    check_names(with_profile(config))
+    return resolve_for_run(with_size(config))
+
+
+def _with_data(config: ValidatorConfig) -> ValidatorConfig:
+    """Return the settings with the length of the sequences and of the run; of one without an end, an epoch."""
+    with closing(open_text(config)) as corpus:
+        check_sequence(config, corpus.manifest)
+        check_same_run(config, corpus.manifest, started=has_checkpoint(path_of("--run.dir", config.run.dir)))
+        config = with_epochs(with_length(config, corpus.manifest), corpus)
+        return replace(config, tokens=config.tokens or corpus.training_tokens())
+
+
+def _describe_data(config: ValidatorConfig) -> str:
+    return f"{count(config.tokens)} tokens to train on"

@@ -1,0 +1,272 @@
+"""`fedgpt2 doctor validator`: check what a validator needs, connect to its miners, and train for a round or two."""
+
+import sys
+import tempfile
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+
+import torch
+
+from fedgpt2 import event_loop
+from fedgpt2.config import Chain, Gradient, MirrorStore, ValidatorConfig, path_of
+from fedgpt2.config.defaults import with_profile
+from fedgpt2.data.pages import Manifest, Pool
+from fedgpt2.errors import CorpusError, FedGPT2Error, NoMinersError, Reason, SetupError, UsageError
+from fedgpt2.event_loop import Stop, off_loop
+from fedgpt2.model.pretrained.download import find_model
+from fedgpt2.model.pretrained.folder import sized
+from fedgpt2.network.chain.neurons import BURNED, Neuron, check_permit
+from fedgpt2.network.chain.subnet import open_subnet
+from fedgpt2.network.link.client import Address, AxonClient, open_session
+from fedgpt2.network.link.mirror import open_store
+from fedgpt2.protocol.identity.pins import KeyBook
+from fedgpt2.protocol.identity.signing import MAX_AGE, MAX_AHEAD, Signer
+from fedgpt2.protocol.round_record import MinerRecord
+from fedgpt2.reporting.observe.board import Board
+from fedgpt2.reporting.observe.factory import lines_for
+from fedgpt2.reporting.observe.reasons import EXPLANATIONS
+from fedgpt2.reporting.observe.scalars import check_library
+from fedgpt2.reporting.observe.text import many, volume
+from fedgpt2.system.storage.files import existing
+from fedgpt2.tools.doctor.machine import check_device, check_folder, check_wallet
+from fedgpt2.tools.doctor.pretrained import check_pretrained
+from fedgpt2.tools.doctor.report import Report, Severity, run_checks
+from fedgpt2.tools.doctor.settings import DoctorValidatorSettings
+from fedgpt2.types import Hotkey
+from fedgpt2.validator.followers.roles import run_validator
+from fedgpt2.validator.miners.agreement import differences, overlap, why_left_out
+from fedgpt2.validator.miners.payment import miners_on, too_little_stake
+from fedgpt2.validator.miners.survey import ask_miners
+from fedgpt2.validator.program import (
+    addresses_of,
+    check_names,
+    check_sequence,
+    most_miners,
+    open_listener,
+    open_text,
+)
+from fedgpt2.validator.run.directory import check_same_run
+from fedgpt2.validator.run.length import with_length
+from fedgpt2.validator.run.masks import NamedPeer, decide_masks, requires_masks
+from fedgpt2.validator.run.requirements import check_machine
+from fedgpt2.validator.run.settings import has_checkpoint, resolve_for_run
+
+__all__ = ["run"]
+
+_LEAST_DIFFERENCE = 1.0  # of two clocks, in seconds, that is reported
+_ANSWER_SECONDS = 10.0  # for the miners to say whether they take masks; they should be running already
+
+
+def run(settings: DoctorValidatorSettings, stored: str) -> int:
+    """Print the findings; return the exit code: 0 if the validator can start, else 1.
+
+    `stored`: the folder from which to read the run that would be resumed.
+    """
+
+    async def run_all(stop: Stop) -> int:
+        checks = partial(_check, settings.config(), stored, stop, trial=settings.trial)
+        return await run_checks(checks, stop, as_json=settings.json)
+
+    return event_loop.run(run_all)
+
+
+async def _check(config: ValidatorConfig, stored: str, stop: Stop, report: Report, *, trial: bool) -> None:
+    device = await check_device(report, config.device, config.run.threads)
+    addresses = await report.check("settings", off_loop(_settings, config), lambda found: many(len(found), "miner"))
+    model = await report.check("model", off_loop(sized, config.model, config.lora), lambda model: model.title)
+    manifest = None
+    if model is not None:
+        resumed = replace(config, model=model, run=replace(config.run, dir=stored))
+        with suppress(FedGPT2Error):  # the checks of the text and of the folder report it
+            resumed = await off_loop(resolve_for_run, resumed)
+        manifest = await report.check("text", off_loop(_read_text, resumed), _describe_text)
+        resumed = with_length(resumed, manifest) if manifest else resumed
+        data = replace(resumed.data, loss=config.data.loss)  # unresolved, because a typed loss must be met
+        config = replace(resumed, data=data, run=replace(resumed.run, dir=config.run.dir))
+    in_use = "is in use by another validator; choose another --run.dir"
+    usable = await check_folder(report, config.run.dir, "", in_use)
+    if device and addresses is not None and model and usable:
+        await _check_machine(report, config, device)
+    loopback = bool(addresses) and all(address.loopback for address in addresses or ()) and not config.chain.netuid
+    keypair = await check_wallet(report, config.wallet, create=loopback)
+    named = addresses or []
+    if config.chain.netuid and keypair and addresses is not None:
+        looking_up = _look_up(report, config, Hotkey(keypair.ss58_address), addresses)
+        listed = await report.check("subnet", looking_up, lambda found: f"lists {many(len(found), 'miner')}")
+        # from here on, the checks and the trial use these addresses, but not the chain
+        given = (*config.axons.addresses, *(f"{address.hotkey}@{address}" for address in listed or ()))
+        config = replace(config, chain=Chain(), axons=replace(config.axons, addresses=given))
+        addresses = [*addresses, *(listed or ())]
+    if keypair and addresses:
+        try:
+            await _check_miners(report, config, stored, Signer(keypair), addresses, named, manifest)
+        except SetupError as error:  # --validator.port is in use
+            report.add("port", str(error), Severity.ERROR)
+    if trial and not report.errors:
+        await _try_round(report, config, stop)
+
+
+async def _check_machine(report: Report, config: ValidatorConfig, device: torch.device) -> None:
+    fits = await report.check("memory and disk", off_loop(check_machine, config, device, most_miners(config)), str)
+    if fits and config.model.shape.lora:  # only the trial downloads the base
+        await check_pretrained(report, config, Gradient(), device)
+    elif fits and config.model.init:
+        await report.check("weights", off_loop(find_model, config.model.init), lambda folder: f"in {folder}")
+
+
+def _settings(config: ValidatorConfig) -> list[Address]:
+    """Check the settings that need no other machine, and return the addresses of the miners. Raises UsageError."""
+    check_names(with_profile(config))
+    lines_for(sys.stdout, config.log.format)
+    if config.run.scalars:
+        check_library(config.run.scalars)
+    if config.mirror.store:
+        open_store(config.mirror, config.round.deadline)
+    return addresses_of(config)
+
+
+async def _look_up(report: Report, config: ValidatorConfig, hotkey: Hotkey, named: Sequence[Address]) -> list[Address]:
+    """Return the addresses of the other miners on the subnet. Raises ChainError, UsageError or NoMinersError."""
+    subnet = await off_loop(open_subnet, config.chain)
+    neurons = await subnet.neurons() if subnet else ()
+    check_permit(neurons, hotkey)
+    if advice := too_little_stake(neurons, hotkey):
+        report.add("stake", advice, Severity.NOTE)
+    _check_pay(report, neurons)
+    found = list(miners_on(neurons, hotkey, named))
+    if not found and not named:
+        raise NoMinersError(f"no miner has published its address on {subnet}; start miners first")
+    return found
+
+
+def _check_pay(report: Report, neurons: Sequence[Neuron]) -> None:
+    if uids := [str(each.uid) for each in neurons if each.burned and each.axon and not each.permit]:
+        report.add("pay", f"the miners with uid {', '.join(uids)} earn nothing: {BURNED}", Severity.NOTE)
+
+
+def _read_text(config: ValidatorConfig, *, masks: bool = True) -> Manifest:
+    """Open the text, and read a part of it as a miner will. Raises CorpusError, UsageError or RunDirectoryError."""
+    corpus = open_text(config, masks=masks)
+    try:
+        check_sequence(config, corpus.manifest)
+        check_same_run(config, corpus.manifest, started=has_checkpoint(path_of("--run.dir", config.run.dir)))
+        corpus.tokens(Pool.ASSIGN, 0)
+        return corpus.manifest
+    finally:
+        corpus.close()
+
+
+def _describe_text(manifest: Manifest) -> str:
+    return f"{manifest.pools[Pool.ASSIGN]:,} shards to train on"
+
+
+async def _check_miners(
+    report: Report,
+    config: ValidatorConfig,
+    stored: str,
+    signer: Signer,
+    addresses: Sequence[Address],
+    named: Sequence[Address],
+    manifest: Manifest | None,
+) -> None:
+    """Connect to each of the `addresses`; the `named` ones, which no subnet has listed, decide on masks."""
+    reserved = {address.hotkey: str(address) for address in addresses if address.hotkey is not None}
+    book = KeyBook({}, reserved)
+    async with (
+        open_listener(config, addresses, signer.hotkey) as listener,
+        open_session(config.limits, listener) as session,
+    ):
+        if manifest:
+            brief = replace(config, axons=replace(config.axons, wait_seconds=_ANSWER_SECONDS))
+            ask = partial(ask_miners, brief, named, signer, listener)
+            manifest = await _check_masks(report, replace(config, run=replace(config.run, dir=stored)), manifest, ask)
+        for address in addresses:
+            name, client = f"miner {address}", AxonClient(session, signer, address, config.limits)
+            answers = await report.check(name, _connect(client, config, book, manifest), "answers as {}".format)
+            if answers and not client.takes_tickets:
+                _check_clock(report, name, client.clock_ahead)
+
+
+async def _check_masks(
+    report: Report, config: ValidatorConfig, manifest: Manifest, ask: Callable[[], Awaitable[Sequence[NamedPeer]]]
+) -> Manifest:
+    """Report if the run would do without masks; return the manifest that it would have."""
+    try:
+        masks = await decide_masks(
+            config,
+            manifest,
+            required=requires_masks(config.data),
+            ask=ask,
+            open_unmasked=partial(open_text, config, masks=False),
+            say=lambda line: report.add("masks", line, Severity.NOTE),
+        )
+    except (CorpusError, UsageError) as error:
+        report.add("masks", str(error), Severity.ERROR)
+        return manifest
+    return await off_loop(_read_text, config, masks=False) if manifest.packed and not masks else manifest
+
+
+async def _connect(client: AxonClient, config: ValidatorConfig, book: KeyBook, manifest: Manifest | None) -> str:
+    """Connect to a miner, and describe it. Raises PeerError, and SetupError if the miner does not support the run."""
+    info, address = await client.introduce(), client.address
+    book.check(str(address), address.hotkey, Hotkey(info.hotkey), accept_new=True)
+    if why := why_left_out(config, info, manifest):
+        raise SetupError(why)
+    remarks = differences(config.codec, info), overlap(info) if manifest and manifest.shuffled else None
+    return f"{info.hotkey}, {'; '.join(filter(None, remarks)) or 'runs the same version'}"
+
+
+def _check_clock(report: Report, name: str, ahead: float | None) -> None:
+    if ahead is None or abs(ahead) < _LEAST_DIFFERENCE:
+        return
+    accepted = -MAX_AHEAD < ahead < MAX_AGE
+    relation = f"its clock is at least {int(abs(ahead))} s {'ahead of' if ahead > 0 else 'behind'} this machine's"
+    effect = "" if accepted else ", so it refuses all requests"
+    remedy = "set both clocks, for example with: timedatectl set-ntp true"
+    report.add(name, f"{relation}{effect}: {remedy}", Severity.NOTE if accepted else Severity.ERROR)
+
+
+async def _try_round(report: Report, config: ValidatorConfig, stop: Stop) -> None:
+    """Train with the miners in a temporary run directory; report how long a round takes, and each miner's part of it.
+
+    If miners get updates instead of complete weights, the second round shows how long later rounds take.
+    """
+    rounds, board = 1 + config.codec.sends_updates, Board()
+    path = path_of("--run.dir", config.run.dir)
+    with tempfile.TemporaryDirectory(prefix=".doctor-", dir=existing(path)) as folder:
+        run = replace(config.run, dir=folder, give_up_seconds=1.0)
+        trial = replace(config, rounds=rounds, tokens=0, run=run, mirror=MirrorStore())  # it would stay in the store
+        if config.model.shape.lora:  # a round would not wait for a miner that is still fetching the base
+            everyone = min(len(config.axons.addresses), config.data.max_slots)
+            trial = replace(trial, round=replace(trial.round, min_miners=max(everyone, trial.round.min_miners)))
+        training = run_validator(trial, stop, board)
+        done = await report.check("round", training, partial(_describe_round, board), handles_stop=True)
+    if done is not None and board.last:
+        for miner in board.last.miners:
+            report.add(f"miner {miner.axon}", *_describe_miner(miner))
+
+
+def _describe_round(board: Board, _exit_code: int) -> str:
+    if board.last is None:
+        return "stopped before its end"
+    seconds = board.last.seconds.total
+    return f"takes about {seconds:.1f} s, {board.last.tokens / seconds:,.0f} tokens/s"
+
+
+def _describe_miner(miner: MinerRecord) -> tuple[str, Severity]:
+    if miner.reason == Reason.CANCELLED:
+        return "was not needed, because enough other miners had answered", Severity.OK
+    if miner.reason is not None:
+        meaning, remedy = EXPLANATIONS[Reason(miner.reason)]
+        return f"{meaning}: {remedy} ({miner.reason}{f': {miner.detail}' if miner.detail else ''})", Severity.ERROR
+    sent = miner.sent or 0.0
+    committed = miner.committed or 0.0
+    computing = "ahead" if 0.0 < committed < sent else f"in {committed - sent:.1f} s"
+    times = (
+        f"received {volume(miner.bytes_down)} in {sent:.1f} s",
+        f"computed {miner.tokens:,} tokens {computing}",
+        f"sent {volume(miner.bytes_up)} in {miner.seconds - committed:.1f} s",
+    )
+    return ", ".join(times), Severity.OK

@@ -1,0 +1,96 @@
+"""What the hostile miners of a simulation compute for their attack: ordered work, with or without a shortcut."""
+
+import threading
+from collections import defaultdict
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+
+import numpy as np
+from msgspec import structs
+from torch import Tensor
+
+from fedgpt2.batch import Batch, BatchLike
+from fedgpt2.miner.core import prepare_state
+from fedgpt2.miner.orders import answer_codec
+from fedgpt2.miner.work import KeptModel, Trainer
+from fedgpt2.model.state import FlatState
+from fedgpt2.protocol.messages import Order
+from fedgpt2.tools.simulate.attacks.base import Logged, Shortcut
+from fedgpt2.tools.simulate.attacks.false_logs import taking
+from fedgpt2.tools.simulate.honest_miners import computed
+from fedgpt2.tools.simulate.marks import with_marks
+from fedgpt2.training import codec
+from fedgpt2.training.algorithms import way_of_order
+from fedgpt2.training.gradient.strategy import for_batches
+from fedgpt2.training.optim.own_weights import OwnWeights
+
+__all__ = ["HostileWork"]
+
+
+class HostileWork:
+    """Gives `RoundView.work` and `RoundView.gradient`. The miners share one `trainer`, and compute nothing ahead."""
+
+    # of the round, set by `begin`
+    _orders: Sequence[Order]
+    _weights: Tensor
+    _halt: threading.Event
+
+    def __init__(self, trainer: Trainer, read: Callable[[Order], Batch]) -> None:
+        """`read` returns the windows of an order."""
+        self._trainer = trainer
+        self._read = read
+        self._cheating_model = KeptModel()  # a shortcut binds the trainer's model to other weights
+        self._own: defaultdict[str, OwnWeights] = defaultdict(OwnWeights)
+        self._fragments: dict[int, Logged] = {}
+
+    def begin(self, orders: Sequence[Order], weights: Tensor, halt: threading.Event) -> None:
+        """Begin a round with one order for each hostile miner."""
+        self._orders = orders
+        self._weights = weights
+        self._halt = halt
+        self._fragments = {}
+        for i, order in enumerate(orders):
+            prepare_state(order, self._own[order.receiver], None if i else self._trainer.local)
+
+    def work(self, i: int, shortcut: Shortcut | None) -> Logged:
+        """See `RoundView.work`. A fragment can be handed in only once, so later calls get a copy of it."""
+        order = self._orders[i]
+        if not way_of_order(order).fragment(order):
+            return self._work(order, shortcut)
+        if i not in self._fragments:
+            self._fragments[i] = self._work(order, shortcut)
+        return Logged(self._fragments[i].row.clone(), self._fragments[i].log)
+
+    def gradient(self, weights: Tensor, windows: BatchLike) -> Tensor:
+        """See `RoundView.gradient`.
+
+        If answers are fragments, a miner's own text gives its answer, and other text that fragment of its gradient.
+        """
+        order = self._orders[0]
+        assigned = [self._read(each) for each in self._orders]
+        windows = with_marks(windows, assigned)
+        if not way_of_order(order).fragment(order):
+            unlogged = structs.replace(order, ext={**(order.ext or {}), "log": None})
+            return computed(self._trainer, unlogged, weights, windows, self._halt)[0]
+        for i, each in enumerate(assigned):
+            if np.array_equal(windows.tokens, each.tokens):
+                return self.work(i, None).row
+        schema = order.model.schema()
+        row = self._plain_gradient(weights, windows)
+        codec.round_trip(answer_codec(order, schema), schema, row)
+        return row
+
+    def _work(self, order: Order, shortcut: Shortcut | None) -> Logged:
+        trainer = self._trainer
+        if shortcut:
+            trainer = replace(trainer, strategy=taking(shortcut, self._plain_gradient), model=self._cheating_model)
+        own = self._own[order.receiver]
+        row, result = computed(trainer, order, self._weights, self._read(order), self._halt, own=own)
+        return Logged(row, result.log)
+
+    def _plain_gradient(self, weights: Tensor, windows: Batch) -> Tensor:
+        shape = self._orders[0].model
+        out = FlatState(shape.schema())
+        model = self._trainer.model_with(shape, FlatState(out.schema, weights))
+        for_batches(self._trainer.strategy)(model, windows, out=out, stop=self._halt)
+        return out.flat

@@ -1,0 +1,286 @@
+"""Run `fedgpt2 simulate`: a validator with simulated miners in the same process.
+
+On one CPU, the same `--run.seed` gives the same result to the last bit, except for times.
+"""
+
+import asyncio
+import json
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from dataclasses import fields, replace
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from types import MappingProxyType
+
+import msgspec
+
+from fedgpt2.compat.simulation import todays_arguments
+from fedgpt2.config import Axons, Checkpoint, Emulation, SimulationConfig, ValidatorConfig, path_of
+from fedgpt2.config.defaults import with_simulation_defaults
+from fedgpt2.data.corpus import Corpus
+from fedgpt2.data.sources import notices, split_notice
+from fedgpt2.errors import NoMinersError, UsageError
+from fedgpt2.event_loop import Stop, Stopped, off_loop, until_stopped
+from fedgpt2.model.chat.template import ChatTemplate
+from fedgpt2.model.hardware import device_errors, prepare
+from fedgpt2.model.pretrained.folder import with_size
+from fedgpt2.model.state import FlatState
+from fedgpt2.protocol.identity.signing import Signer
+from fedgpt2.reporting.ledger.receipts import Outbox
+from fedgpt2.reporting.observe.observer import Observer, RunStart
+from fedgpt2.settings import plain
+from fedgpt2.system.storage.files import disk_errors
+from fedgpt2.tools.simulate.attacks.base import Attack
+from fedgpt2.tools.simulate.attacks.registry import ATTACKS, FLAG
+from fedgpt2.tools.simulate.honest_miners import Behaviour
+from fedgpt2.tools.simulate.miners import SimulatedMiners
+from fedgpt2.tools.simulate.participants import draw_participants, seeded_bytes, validator_signer
+from fedgpt2.tools.simulate.ray_engine import check_way
+from fedgpt2.tools.simulate.result import Result, summarise
+from fedgpt2.tools.simulate.text import has_masks, open_text
+from fedgpt2.training.algorithms import way_of
+from fedgpt2.validator.miners.collector import Collector
+from fedgpt2.validator.program import (
+    build_context,
+    check_names,
+    check_sequence,
+    run_end,
+    run_start,
+)
+from fedgpt2.validator.ranking.table import ranks
+from fedgpt2.validator.run.chat_template import run_template
+from fedgpt2.validator.run.directory import open_run_directory
+from fedgpt2.validator.run.epochs import with_epochs
+from fedgpt2.validator.run.initial_weights import fetch_base, fetch_initial_weights
+from fedgpt2.validator.run.length import with_length
+from fedgpt2.validator.run.masks import with_loss_on_all
+from fedgpt2.validator.run.requirements import check_model
+from fedgpt2.validator.run.settings import change_notices, resolve_for_run
+from fedgpt2.validator.run.validation import report_batch
+from fedgpt2.validator.step.training import Training
+from fedgpt2.validator.training_loop import run_rounds
+
+__all__ = ["ABSENT", "NONE", "run_simulation", "simulate"]
+
+NONE, ABSENT = "none", "absent"  # --attack none: all miners are honest; absent: the hostile ones do not take part
+
+_NEVER = 1 << 40  # a number of rounds that no run reaches
+_AT_ONCE = 0.1  # seconds; a simulation without gradients gives up after this time
+_AS_ASKED: Mapping[int, Behaviour] = MappingProxyType({})
+
+
+def simulate(
+    config: SimulationConfig,
+    observer: Observer | None = None,
+    *,
+    behaviours: Mapping[int, Behaviour] = _AS_ASKED,
+    attack: Callable[[], Attack] | None = None,
+) -> Result:
+    """Run a simulation to its end.
+
+    `behaviours`: miner index -> function that replaces what this honest miner computes (`simulate.honest_miners`);
+    ignored for hostile miners. `attack`: function that builds the attack, in place of `config.attack`.
+    Raises a FedGPT2Error for invalid settings, if training diverges, and if it is called inside an event loop.
+    """
+    with suppress(RuntimeError):  # raised if no event loop is running
+        asyncio.get_running_loop()
+        raise UsageError("simulate() cannot run inside an event loop, such as a notebook's: await run_simulation(...)")
+    return asyncio.run(run_simulation(config, None, observer, behaviours=behaviours, attack=attack))
+
+
+async def run_simulation(
+    config: SimulationConfig,
+    stop: Stop | None = None,
+    observer: Observer | None = None,
+    *,
+    behaviours: Mapping[int, Behaviour] = _AS_ASKED,
+    attack: Callable[[], Attack] | None = None,
+) -> Result:
+    """Do the same as `simulate` inside an event loop. If `stop` is set, return the result of the rounds done so far."""
+    config, observer = await todays_arguments(config, observer)
+    typed = await off_loop(with_size, config)
+    config = with_simulation_defaults(typed)
+    _check(config)
+    stop = stop or Stop()
+    if attack is None and config.attack not in (NONE, ABSENT):
+        attack = ATTACKS.get(config.attack, FLAG).build
+    hostile = 0 if attack is None and config.attack == NONE else config.byzantine
+    participants = draw_participants(config.miners, hostile, config.run.seed)
+    with _folder(config) as folder:
+        settings = await off_loop(resolve_for_run, _settings(config, folder))
+        optimizer = replace(settings.optimizer, batch=config.optimizer.batch)
+        config = replace(config, model=settings.model, round=replace(config.round, streaming=settings.round.streaming))
+        config = replace(config, codec=settings.codec, ranking=settings.ranking)
+        config = plain(replace(config, optimizer=optimizer))
+        check_names(settings)
+        for line in await off_loop(change_notices, typed):
+            observer.notice(line)
+        device = prepare(config.device, config.run.threads)
+        if settings.model.shape.architecture or settings.model.shape.lora:  # many have billions of parameters
+            await off_loop(check_model, settings, device)
+        try:
+            corpus = await until_stopped(stop, off_loop(open_text, settings))
+            try:
+                masks = await until_stopped(stop, has_masks(typed, settings, corpus.manifest, observer.notice))
+                if not masks:
+                    settings = with_loss_on_all(settings)
+                    await off_loop(corpus.close)
+                    corpus = await until_stopped(stop, off_loop(open_text, settings, masks=False))
+                settings = replace(settings, model=await fetch_base(settings, corpus, stop, observer))
+                config = replace(config, model=settings.model)
+                template = await off_loop(run_template, settings, masks=masks)
+                for line in notices(corpus.source):
+                    observer.notice(line)
+                if split := split_notice(settings.data, corpus.source):
+                    observer.notice(split)
+                settings = with_length(settings, corpus.manifest)
+                config = replace(config, data=replace(config.data, seq_len=settings.data.seq_len))
+                settings = await until_stopped(stop, off_loop(with_epochs, settings, corpus))
+                made = attack() if attack else None
+                with device_errors(device):
+                    miners = SimulatedMiners(config, participants, corpus, device, made, behaviours)
+                    return await _train(settings, corpus, template, miners, stop, observer)
+            finally:
+                await off_loop(corpus.close)
+        except Stopped:
+            return summarise(config, participants, RunStart(), (), {}, (), finished=False)
+
+
+def _check(config: SimulationConfig) -> None:
+    """Raise UsageError for an unknown attack or a wrong number of hostile miners, NoMinersError for too few miners."""
+    known = (NONE, ABSENT, *ATTACKS.names)
+    if config.attack not in known and ":" not in config.attack:
+        raise UsageError(f"--attack {config.attack}: no such attack; one of {', '.join(known)}")
+    if not (config.rounds or config.tokens or config.epochs):
+        raise UsageError("--rounds 0: at least 1, unless --tokens or --epochs ends the simulation")
+    if config.engine not in ("local", "ray"):
+        raise UsageError(f"--engine {config.engine}: no such engine; one of local, ray")
+    if config.engine == "ray":
+        check_way(way_of(config))
+    if not config.data.windows and not config.emulate.speed:
+        raise UsageError(
+            "--data.windows 0: simulated miners have no speed to plan by; give a number or --emulate.speed"
+        )
+    if not config.emulate.speed and (config.emulate != Emulation() or config.codec.planned):
+        raise UsageError("an emulated link and planned codecs need the miners' speed: add --emulate.speed")
+    if config.byzantine >= config.miners:
+        raise UsageError(f"--byzantine {config.byzantine}: at most {config.miners - 1}, one miner must be honest")
+    if config.attack != NONE and not config.byzantine:
+        raise UsageError(f"--attack {config.attack}: set --byzantine, the number of hostile miners, to at least 1")
+    present = config.miners - (config.byzantine if config.attack == ABSENT else 0)
+    if present < config.round.min_miners:
+        raise NoMinersError(f"{present} miners take part, --round.min_miners is {config.round.min_miners}")
+
+
+async def _train(
+    settings: ValidatorConfig,
+    corpus: Corpus,
+    template: ChatTemplate,
+    miners: SimulatedMiners,
+    stop: Stop,
+    observer: Observer,
+) -> Result:
+    """Run all rounds, or until `stop` is set. Raises Stopped if that happens before the first round begins."""
+    check_sequence(settings, corpus.manifest)
+    config, participants, data = miners.config, miners.participants, settings.data
+    shown = config.run.dir or "a temporary folder"
+    draw = seeded_bytes(config.run.seed)
+    opened = open_run_directory(settings, corpus.manifest, draw, tokenizer=corpus.tokenizer, template=template)
+    with opened as directory:
+        settings = replace(settings, model=replace(settings.model, init=directory.init))
+        directory.ledger.lease_slots(participants.hotkeys, 0, data.max_slots, data.lease)  # absent miners keep theirs
+        new = not directory.ledger.checkpoints(1)
+        weights = await fetch_initial_weights(settings.model, stop, observer) if new else None
+        training = await off_loop(_WatchedTraining, settings, miners, weights)
+        del weights  # or this copy would stay in memory for the whole run
+        done = await off_loop(directory.resume, settings, training, observer.notice)
+        report = await until_stopped(
+            stop, off_loop(report_batch, corpus, config.run.eval_windows, directory.key, directory.defaults)
+        )
+        signer = validator_signer(config.run.seed)
+        collector = _collector(miners, signer, directory.outbox, observer)
+        try:
+            parts = (settings, directory, training, corpus, signer, collector, report, stop)
+            # no miner is suspended or gets less text for being slow: all share this machine
+            ctx = await until_stopped(stop, off_loop(build_context, *parts, timed=False))
+            ctx.workload.stated_pause = config.emulate.pause if config.emulate.speed else None
+            start = await off_loop(run_start, ctx, [miner.axon for miner in collector.miners], done)
+            start = msgspec.structs.replace(start, run_dir=shown)
+            observer.started(start)
+            unfinished = await run_rounds(ctx, done, observer)
+        finally:
+            await collector.close()
+        if config.run.dir:
+            await off_loop(directory.save_last, training, config.checkpoint.keep)
+        observer.finished(msgspec.structs.replace(run_end(ctx), run_dir=shown))
+        records, ranking, finished = directory.ledger.records(), ranks(ctx.ranking.table), unfinished is None
+        return summarise(config, participants, start, records, miners.cosines, ranking, finished=finished)
+
+
+def _collector(miners: SimulatedMiners, signer: Signer, outbox: Outbox, observer: Observer) -> Collector:
+    """Return a collector connected to all miners, without deadlines, because the miners compute one after the other."""
+    collector = Collector(signer, outbox, miners.lease, observer.notice, deadlines=False)
+    for link in miners.links:
+        collector.connect(link)
+    return collector
+
+
+class _WatchedTraining(Training):
+    """The validator's `Training`, which also passes each aggregate, before clipping, to the simulated miners."""
+
+    def __init__(self, config: ValidatorConfig, miners: SimulatedMiners, weights: FlatState | None) -> None:
+        super().__init__(config, miners.device, weights)
+        self._miners = miners
+
+    def prepare(self) -> float:
+        """Do the same as `Training.prepare`, and pass the aggregate to the simulated miners."""
+        formed = self.aggregate.flat.to("cpu", copy=True)  # attacks compute on the CPU
+        norm = super().prepare()
+        self._miners.take_aggregate(formed)
+        return norm
+
+
+@contextmanager
+def _folder(config: SimulationConfig) -> Iterator[Path]:
+    """Yield the run directory: `--run.dir`, or a temporary one that is deleted at the end."""
+    if not config.run.dir:
+        with TemporaryDirectory(prefix="fedgpt2-simulate-") as name:
+            yield Path(name)
+        return
+    folder = path_of("--run.dir", config.run.dir)
+    with disk_errors(folder):
+        if folder.exists() and (not folder.is_dir() or any(folder.iterdir())) and not _resumable(folder, config):
+            raise UsageError(
+                f"--run.dir {folder}: not empty, and no simulation of --run.seed {config.run.seed} to resume; "
+                "choose a new folder"
+            )
+        folder.mkdir(parents=True, exist_ok=True)
+    yield folder
+
+
+def _resumable(folder: Path, config: SimulationConfig) -> bool:
+    """Whether the folder holds a simulation of this seed.
+
+    The run_id of a simulation derives from the seed; that of a real run is random.
+    """
+    draw = seeded_bytes(config.run.seed)
+    _key, name = draw(32), draw(32).hex()  # drawn in the same order as in `open_run_directory`
+    try:
+        facts = json.loads((folder / "config.json").read_text())
+    except (OSError, ValueError):
+        return False
+    return isinstance(facts, dict) and facts.get("run_id") == name
+
+
+def _settings(config: SimulationConfig, folder: Path) -> ValidatorConfig:
+    """Return the validator's settings: without trials a slot for every miner; no checkpoints in a temporary folder."""
+    slots = config.data.max_slots if config.data.trial_share else max(config.data.max_slots, config.miners)
+    shared = {field.name for field in fields(ValidatorConfig)} & {field.name for field in fields(SimulationConfig)}
+    return replace(
+        ValidatorConfig(**{name: getattr(config, name) for name in shared}),
+        axons=Axons(wait_seconds=0),  # waiting is useless: no miner can join a simulation
+        data=replace(config.data, max_slots=slots, windows=int(config.data.windows)),
+        checkpoint=config.checkpoint if config.run.dir else Checkpoint(every=_NEVER),
+        round=replace(config.round, overlap=False),  # the ranking reads the buffers in which miners compute
+        run=replace(config.run, dir=str(folder), give_up_seconds=_AT_ONCE),
+    )

@@ -1,0 +1,1 @@
+"""The arithmetic of training: gradients, optimizers, codecs, versions of the weights, and the algorithms."""

@@ -1,0 +1,229 @@
+"""The interface of a way of training.
+
+A way has two halves: the miner's work, which `miner.core` runs, and the validator's step. It keeps no state, and
+imports torch only for its annotations, because the planner runs without torch. Both halves compute with the methods of
+the objects that they are given.
+"""
+
+import threading
+from abc import ABC, abstractmethod
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, ClassVar
+
+from msgspec import UNSET, UnsetType
+
+from fedgpt2.config import Optimizer, ValidatorConfig
+from fedgpt2.config.table import RunConfig
+from fedgpt2.config.training import PLANNED
+from fedgpt2.errors import Reason, Refused
+from fedgpt2.protocol.messages import STRATEGY, LocalSteps, Order
+from fedgpt2.protocol.round_record import PlanRecord
+from fedgpt2.protocol.streaming import Fragment
+from fedgpt2.types import Hotkey
+
+if TYPE_CHECKING:
+    from fedgpt2.batch import Batch
+    from fedgpt2.model.network import Network
+    from fedgpt2.model.state import FlatState
+    from fedgpt2.training.gradient.strategy import Strategy
+    from fedgpt2.training.optim.flat import FlatOptimizer
+    from fedgpt2.training.optim.own_weights import OwnWeights
+    from fedgpt2.training.optim.server import ServerOptimizer
+
+__all__ = ["Early", "Instructions", "Overlap", "Way", "Work"]
+
+
+@dataclass(frozen=True)
+class Overlap:
+    """The share of an order, 0 to 1, that a miner may compute during the transfers before it."""
+
+    least: float = 0.0  # the planner allows this much in any case
+    most: float = 0.0  # and this much if miners would wait otherwise
+
+
+@dataclass(frozen=True)
+class Instructions:
+    """What the orders of a round say about the way to compute them."""
+
+    strategy: str = STRATEGY
+    local: LocalSteps | UnsetType = UNSET
+    ext: Mapping[str, object] = field(default_factory=dict)  # further entries of `Order.ext`
+    next_tokens: Mapping[Hotkey, int] = field(default_factory=dict)  # of the next round, which an order names already
+    answer_codec: str | None = None  # for all miners, in place of the run's
+    optimizer: Mapping[str, object] = field(default_factory=dict)  # `Way.miner_settings`, for miners that read them
+
+
+@dataclass
+class Early:
+    """The first windows of an order, which a miner has computed before the order arrived."""
+
+    windows: int = 0
+    total: "FlatState | None" = None  # their mean gradient times `weight`, if the way needs it
+    weight: float = 0.0  # see `Batch.weight`
+
+
+@dataclass(frozen=True)
+class Work:
+    """What a real or simulated miner has for one order."""
+
+    model: "Network"  # bound to the order's weights, which must stay as they are
+    windows: "Batch"  # those of the order that follow the `early` ones
+    strategy: "Strategy"  # computes a gradient
+    out: "FlatState"  # for the answer; it may be on another device than the model
+    stop: threading.Event
+    optimizer: "FlatOptimizer | None" = None  # in its state before the round, if the way has `keeps_optimizer`
+    own: "OwnWeights | None" = None  # they last from round to round, if the way has `unsent_steps`
+    early: Early = field(default_factory=Early)
+    held: str | None = None  # digest of the model's weights while they are still those of the round before
+
+
+class Way(ABC):
+    """A way of training. The settings that its methods get are resolved, except in `fits` and `check`."""
+
+    name: ClassVar[str]  # for messages
+    flag: ClassVar[str] = ""  # the setting that asks for it
+    strategy: ClassVar[str]  # `Order.strategy`; a miner lists those that it knows in its info
+    is_gradient: ClassVar[bool]  # whether the answer is the mean gradient of the text, on which audits can rely
+    stateless: ClassVar[bool] = False  # whether an order leaves nothing at the miner, so that it can be tried in vain
+    takes_steps: ClassVar[bool] = False  # whether a miner steps an optimizer
+    keeps_optimizer: ClassVar[bool] = False  # whether it saves that after each round, to be able to repeat the round
+    keeps_residual: ClassVar[bool] = True  # whether the miner's encoder adds what it lost to the next answer
+    # Whether miners compute through the ends of rounds. A round then waits for no newcomer's weights, and the
+    # validator's clock does not show how long an order took.
+    continuous: ClassVar[bool] = False
+
+    # Choosing the way
+
+    @abstractmethod
+    def fits(self, config: RunConfig, plan: PlanRecord | None) -> bool:
+        """Whether a round with `plan` trains in this way; without a plan, whether the run is set up for it."""
+
+    @abstractmethod
+    def fits_order(self, order: Order) -> bool:
+        """Whether `order`, which may be malformed, asks for this way."""
+
+    def check(self, config: RunConfig, *, raw_answers: bool) -> None:  # noqa: B027  (most ways forbid nothing)
+        """Raise UsageError if settings ask for this way and others forbid it. `raw_answers`: they are unencoded."""
+
+    # The planner
+
+    def steps(self, config: RunConfig) -> int:
+        """Return the optimizer steps of a round. A round has the tokens of so many batches."""
+        return 1
+
+    def round_steps(self, plan: PlanRecord) -> int:
+        """Return the steps among which the `plan` divides a batch each, if it decides that."""
+        return 1
+
+    def overlap(self, config: RunConfig) -> Overlap:
+        """Return how much of an order may be computed before it arrives."""
+        return Overlap()
+
+    # The order
+
+    def instructions(self, config: RunConfig, plan: PlanRecord, rate: float) -> Instructions:
+        """Return what the orders of a round say; `rate`: its scheduled learning rate."""
+        return Instructions(self.strategy)
+
+    def order_settings(self, config: ValidatorConfig) -> list[object]:
+        """Return the settings on which `instructions` depend, as JSON values. A change makes a round a new attempt."""
+        return []
+
+    def miner_settings(self, config: RunConfig) -> Mapping[str, object]:
+        """Return the optimizer's settings that only some miners read, if the run may use this way."""
+        return {}
+
+    def notice(self, config: RunConfig, plan: PlanRecord) -> str | None:
+        """Return a line for the operator if this way keeps a setting from holding as typed in the round of `plan`."""
+        return None
+
+    # The miner
+
+    def miner_optimizer(self, order: Order) -> Optimizer | None:
+        """Return the settings of the miner's optimizer; None if `order` leaves them to the miner."""
+        return None
+
+    def check_order(self, order: Order) -> None:  # noqa: B027  (most ways add nothing to an order)
+        """Raise PeerError if what `order` says about this way is malformed."""
+
+    def buffers(self, *, sparse: bool) -> int:
+        """Return the memory besides weights and answer, in copies of the model. `sparse`: the answer's codec is."""
+        return int(sparse)  # for the residual
+
+    @abstractmethod
+    def compute(self, order: Order, work: Work) -> float:
+        """Write the answer, with the sign of a gradient, to `work.out`; return the mean loss in nats per token.
+
+        The answer is that for the whole order, `work.early` included; the loss is that of `work.windows`.
+        `work.strategy` must get each window once, in their order: it also writes the work log.
+        Blocking. Raises Refused, as `work.strategy` does.
+        """
+
+    def order_steps(self, order: Order) -> int:
+        """Return into how many equal parts the miner's optimizer steps divide the windows; the first are longer."""
+        return 1
+
+    def step_windows(self, order: Order) -> int:
+        """Return how many windows are computed before the miner changes its weights.
+
+        If these are not all, checks take the answer for the change of its weights.
+        """
+        return -(-order.n_windows // self.order_steps(order))
+
+    def unsent_steps(self, order: Order) -> int:
+        """Return by how many steps the miner's weights may differ from the order's before it begins."""
+        return 0
+
+    def following(self, order: Order) -> Order | None:
+        """Return what the miner computes from its answer until the next order arrives; None if it waits."""
+        return None
+
+    def most_ahead(self, order: Order) -> int:
+        """Return how many windows of `order` may be computed before it arrives."""
+        return 0
+
+    def patience(self, order: Order) -> float | None:
+        """Return the seconds after which a miner that has worked ahead answers without the update; None: never."""
+        return None
+
+    def part_ends(self, order: Order) -> Sequence[int]:
+        """Return the numbers of windows, ascending, after which work ahead can stop and take up new weights."""
+        return [order.n_windows]
+
+    def compute_ahead(self, order: Order, work: Work) -> float:
+        """Compute a part of an `order` that `following` has returned; like `compute`, but `work.out` is scratch."""
+        raise Refused(Reason.UNSUPPORTED_STRATEGY, f"{self.name} cannot be computed ahead")
+
+    # The validator's step
+
+    def fragment(self, order: Order) -> Fragment | None:
+        """Return the part of the weights that the answer covers; None if it covers all."""
+        return None
+
+    def prepare_step(self, optimizer: "ServerOptimizer", aggregate: "FlatState", plan: PlanRecord | None) -> float:
+        """Prepare the step for the `aggregate` of the answers, which may be clipped in place; return its norm before.
+
+        `optimizer.preview` then tries the step, and `optimizer.step` takes it. Raises Refused(non_finite).
+        """
+        norm = optimizer.clip(aggregate)
+        optimizer.prepare(aggregate)
+        return norm
+
+    def update_codec(self, config: RunConfig, plan: PlanRecord | None) -> str | None:
+        """Return the codec in which miners get the result of the step; None if they get the complete weights."""
+        if plan and plan.transfers and config.codec.update == PLANNED:
+            return plan.transfers.update
+        return config.codec.finest.update if config.codec.sends_updates else None
+
+    def server_optimizer(self, config: RunConfig) -> Optimizer:
+        """Return the settings of the optimizer that gets the aggregate of the answers."""
+        return config.optimizer
+
+    def server_rate(self, rate: float) -> float:
+        """Return the learning rate of that optimizer in a round with the scheduled `rate`."""
+        return rate
+
+    def optimizer_name(self, config: RunConfig) -> str:
+        """Return a name for that optimizer's state. A run can be resumed only under the same name."""
+        return self.server_optimizer(config).name

@@ -1,0 +1,271 @@
+"""Streaming local steps: miners train without a pause, while one fragment of the weights at a time travels.
+
+In each round a miner takes some optimizer steps on weights of its own, and sends how they have changed one fragment
+since it last sent that one. It goes on with the text of the next round, which its order names, and moves these steps
+onto the validator's update when that arrives. The validator steps the fragment with an outer optimizer.
+
+See Douillard et al., "Streaming DiLoCo", 2025, https://arxiv.org/abs/2501.18512, and Thérien et al., "MuLoCo", 2025,
+https://arxiv.org/abs/2505.23725. Unlike the first, a miner keeps all steps that it took while a fragment travelled.
+In the last round, the *closing* one, it sends all fragments. `optim.streaming_laws` has the rates and momenta.
+"""
+
+import math
+from collections.abc import Hashable
+from dataclasses import replace
+from functools import lru_cache
+from itertools import repeat, takewhile
+from typing import TYPE_CHECKING, cast
+
+from msgspec import UNSET, structs, to_builtins
+
+from fedgpt2.config import Optimizer
+from fedgpt2.config.conditions import may_stream, streaming_obstacle
+from fedgpt2.config.table import RunConfig
+from fedgpt2.errors import Reason, Refused, UsageError
+from fedgpt2.protocol.messages import Assignment, Order
+from fedgpt2.protocol.round_record import PlanRecord, StreamRecord
+from fedgpt2.protocol.streaming import STREAMING, Fragment, OptimizerName, StreamRequest, stream_request
+from fedgpt2.training.algorithms.base import Instructions, Way, Work
+from fedgpt2.training.algorithms.miner_settings import changed_settings, stated_optimizer
+from fedgpt2.training.algorithms.steps import take_steps
+from fedgpt2.training.optim.streaming_laws import LAWS
+
+if TYPE_CHECKING:
+    from fedgpt2.model.state import FlatState
+    from fedgpt2.training.optim.own_weights import OwnWeights
+    from fedgpt2.training.optim.server import ServerOptimizer
+
+__all__ = ["Streaming"]
+
+_MEMORY = 0.8  # of a miner's momentum, in passes over the fragments; a longer one would outlast the updates
+_BUFFERS = 6  # own weights, their origin, the residual, Adam's two moments, and temporary values of a step or fragment
+
+
+class Streaming(Way):
+    """See `Way` for the methods. Only a plan chooses it, so a run can change to it and back."""
+
+    name = "streaming local steps"
+    flag = "--round.streaming"
+    strategy = STREAMING
+    is_gradient = False
+    takes_steps = True
+    keeps_residual = False  # `OwnWeights` has one of its own
+    continuous = True
+
+    def fits(self, config: RunConfig, plan: PlanRecord | None) -> bool:
+        """If the plan names a fragment."""
+        return bool(plan and plan.streaming)
+
+    def fits_order(self, order: Order) -> bool:
+        """If it states the steps."""
+        return "stream" in (order.ext or {})
+
+    def check(self, config: RunConfig, *, raw_answers: bool) -> None:
+        """Refuse unknown values of its settings, and `--round.streaming on` with settings that rule this way out."""
+        LAWS.get(config.optimizer.outer_step, "--optimizer.outer_step")
+        if config.round.streaming not in ("planned", "on", "off"):
+            raise UsageError(f"{self.flag} {config.round.streaming}: one of planned, on, off")
+        if config.round.streaming == "on" and (obstacle := streaming_obstacle(config)):
+            raise UsageError(f"{self.flag} on does not work with this {obstacle}: leave one of them out")
+
+    def round_steps(self, plan: PlanRecord) -> int:
+        """Return those of each miner."""
+        return plan.streaming.steps if plan.streaming else 1
+
+    def instructions(self, config: RunConfig, plan: PlanRecord, rate: float) -> Instructions:
+        """Give the miners their steps, and their next text."""
+        stream = _stream(plan)
+        return Instructions(
+            self.strategy,
+            ext={"stream": to_builtins(_request(config.optimizer, stream, rate))},
+            next_tokens=stream.next_tokens,
+            answer_codec=stream.answers.name,
+            optimizer=self.miner_settings(config),
+        )
+
+    def miner_settings(self, config: RunConfig) -> dict[str, object]:
+        """Return those that `StreamRequest` lacks."""
+        return changed_settings(config.optimizer, ("eps", "clip")) if may_stream(config) else {}
+
+    def notice(self, config: RunConfig, plan: PlanRecord) -> str | None:
+        """Say which settings streaming adapts or replaces, or why a run that must stream does not."""
+        if not plan.streaming:
+            if plan.forecast and config.round.streaming == "on":
+                needs = "support it, send a work log, and have the memory"
+                return f"{self.flag} on: the run sends gradients, because not all of its miners {needs}"
+            return None
+        return (
+            "streaming chooses the compression (--codec.gradient, --codec.update) and adapts the --optimizer "
+            f"settings to local steps; you need not act, but {self.flag} off prevents it"
+        )
+
+    def check_order(self, order: Order) -> None:
+        """Refuse malformed steps, and answers that are no fragment."""
+        self.fragment(order)
+        stated_optimizer(order)
+        if not math.isfinite(stream_request(order).lr):
+            raise Refused(Reason.BAD_MESSAGE, "ext.stream: lr is not finite")
+
+    def buffers(self, *, sparse: bool) -> int:
+        """Return the same number for every codec."""
+        return _BUFFERS
+
+    def compute(self, order: Order, work: Work) -> float:
+        """Take the order's remaining steps, and write the unsent change of its fragment to `work.out`."""
+        own = _own(work)
+        sequences = _sequences(order.assignment, order.round)
+        own.settle(order.round, sequences[0])
+        loss = self._continue(order, work)
+        own.hand_in(self.fragment(order), work.out, order.round, sequences, order.parent)
+        return loss
+
+    def compute_ahead(self, order: Order, work: Work) -> float:
+        """Take the order's steps that fall on `work.windows`. Raises Refused(non_finite) for such a gradient."""
+        own = _own(work)
+        if (
+            _sequences(order.assignment, order.round)[0] not in own.trained
+        ):  # the validator names held sequences first, so it holds no more
+            own.trained.clear()
+        return self._continue(order, work)
+
+    def _continue(self, order: Order, work: Work) -> float:
+        """Step on those of `work.windows` that have had no step yet; return the mean loss of all."""
+        own = _own(work)
+        own.follow(work.model.weights, work.held or order.parent, self.miner_optimizer(order), order.model.spec())
+        # The miner may have been late, or have dropped a head start that did not fit the order. The work log then needs
+        # the gradients of these windows again, at weights that an audit knows, but the weights have had their steps.
+        done = work.early.windows
+        sequences = _sequences(order.assignment, order.round)[done : done + len(work.windows)]
+        stepped = list(takewhile(own.trained.__contains__, sequences))
+        repeated = work.windows[: len(stepped)]
+        losses = 0.0
+        if len(repeated):
+            losses += repeated.weight * work.strategy(work.model, repeated, out=work.out, stop=work.stop).loss
+        if len(repeated) < len(work.windows):
+            losses += self._train(order, work, skipped=len(repeated))
+        return losses / (work.windows.weight or 1.0)
+
+    def _train(self, order: Order, work: Work, *, skipped: int) -> float:
+        """Step the miner's own weights on `work.windows[skipped:]`; return their mean loss times their `weight`."""
+        own = _own(work)
+        model = work.model
+        broadcast = model.weights
+        gradient = work.out if work.out.device == broadcast.device else broadcast.empty_like()
+        windows = work.windows[skipped:]
+        done = work.early.windows + skipped
+        parts = windows.split([end - done for end in self.part_ends(order) if done < end < done + len(windows)])
+        batches = zip(parts, repeat(stream_request(order).lr))
+        sequences = _sequences(order.assignment, order.round)
+        losses = 0.0
+        model.bind(own.optimizer.weights)
+        try:
+            steps = take_steps(
+                model, batches, strategy=work.strategy, optimizer=own.optimizer, gradient=gradient, stop=work.stop
+            )
+            for part, step in zip(parts, steps, strict=True):
+                losses += part.weight * step.loss
+                own.trained.update(sequences[done : done + len(part)])
+                done += len(part)
+        finally:
+            model.bind(broadcast)
+        return losses
+
+    def miner_optimizer(self, order: Order) -> Optimizer:
+        """Return the stated settings. Raises ProtocolError."""
+        request = stream_request(order)
+        return replace(
+            stated_optimizer(order) or Optimizer(),
+            name=request.optimizer,
+            momentum=request.momentum,
+            beta2=request.beta2,
+            weight_decay=request.weight_decay,
+        )
+
+    def most_ahead(self, order: Order) -> int:
+        """Return all of them."""
+        return order.n_windows
+
+    def patience(self, order: Order) -> float | None:
+        """Return the stated one."""
+        seconds = stream_request(order).patience
+        return None if seconds is UNSET else seconds
+
+    def part_ends(self, order: Order) -> list[int]:
+        """Return the ends of the steps."""
+        steps = self.order_steps(order)
+        size, longer = divmod(order.n_windows, steps)
+        return [step * size + min(step, longer) for step in range(1, steps + 1)]
+
+    def order_steps(self, order: Order) -> int:
+        """Return the stated ones, but at most one for each window."""
+        return min(stream_request(order).steps, order.n_windows)
+
+    def unsent_steps(self, order: Order) -> int:
+        """Return those of one pass over the fragments."""
+        return self.fragment(order).parts[0].count * self.order_steps(order)
+
+    def following(self, order: Order) -> Order | None:
+        """Return the next order, with the steps that this one states for it. Raises ProtocolError."""
+        ahead, request = order.ahead, stream_request(order)
+        if ahead is None:
+            return None
+        stream = to_builtins(structs.replace(request, steps=request.next_steps))
+        settings = {"stream": stream, "optimizer": (order.ext or {}).get("optimizer")}
+        return structs.replace(ahead, ext={**(ahead.ext or {}), **settings})
+
+    def fragment(self, order: Order) -> Fragment:
+        """Return the fragment whose codec the order asks for. Raises Refused(unsupported_codec) if there is none."""
+        fragment = Fragment.named(order.answer_codecs[0])
+        if fragment is None or len(order.answer_codecs) > 1:
+            raise Refused(Reason.UNSUPPORTED_CODEC, "the answer to streaming local steps is one fragment")
+        return fragment
+
+    def prepare_step(self, optimizer: "ServerOptimizer", aggregate: "FlatState", plan: PlanRecord | None) -> float:
+        """Prepare an outer step on the round's fragment. The miners have clipped their gradients."""
+        stream = _stream(plan)
+        return optimizer.prepare_outer(aggregate, stream.update, stream.momentum, stream.outer_rate)
+
+    def update_codec(self, config: RunConfig, plan: PlanRecord | None) -> str:
+        """Return that of the round's fragment."""
+        return _stream(plan).update.name
+
+    def server_rate(self, rate: float) -> float:
+        """Return 1: the miners have applied the rate."""
+        return 1.0
+
+
+def _stream(plan: PlanRecord | None) -> StreamRecord:
+    if not (plan and plan.streaming):
+        raise ValueError("the plan is not for streaming")
+    return plan.streaming
+
+
+def _own(work: Work) -> "OwnWeights":
+    if work.own is None:
+        raise Refused(Reason.UNSUPPORTED_STRATEGY, "no weights of its own for local steps")
+    return work.own
+
+
+@lru_cache(maxsize=2)  # every step needs them, and an order may have a thousand steps
+def _sequences(text: Assignment, round: int) -> tuple[Hashable, ...]:
+    """Return a name for each window of an order. Before data scheme 4, a window belongs to its round and slot."""
+    if text.sequences:
+        return tuple(
+            (text.manifest, buffer, place) for buffer, start, stop in text.sequences for place in range(start, stop)
+        )
+    return tuple((text.manifest, round, text.slot, place) for place in range(sum(map(len, text.windows))))
+
+
+def _request(optimizer: Optimizer, stream: StreamRecord, rate: float) -> StreamRequest:
+    """Return the miners' steps: those of the run's `optimizer`, adapted to the outer step."""
+    lr_factor, decay_factor = LAWS[optimizer.outer_step].inner(stream)
+    return StreamRequest(
+        steps=stream.steps,
+        next_steps=stream.next_steps,
+        lr=rate * lr_factor,
+        optimizer=cast("OptimizerName", optimizer.name),
+        momentum=min(optimizer.momentum, max(0.0, 1 - 1 / (_MEMORY * stream.usual_fragments * stream.steps))),
+        beta2=optimizer.beta2,
+        weight_decay=optimizer.weight_decay * decay_factor,
+        patience=stream.patience,
+    )

@@ -1,0 +1,133 @@
+"""Write the work log of an order while its gradients are computed, in whatever way of training.
+
+A way of training calls its strategy on consecutive windows: once, or once for each local step. Each call is cut into
+pieces where a part of the log ends. Sketches are linear, so a part's sketch is the sum of those of its pieces.
+
+Letters: p pieces, k values of a sketch.
+"""
+
+import threading
+from collections.abc import Sequence
+from functools import partial
+from typing import Protocol, runtime_checkable
+
+import numpy as np
+import torch
+from jaxtyping import Float32
+from torch import Tensor
+
+from fedgpt2.batch import Batch, BatchLike, mean_over_targets
+from fedgpt2.config import Gradient
+from fedgpt2.errors import Reason, Refused, UsageError
+from fedgpt2.model.network import Network
+from fedgpt2.model.state import FlatState
+from fedgpt2.protocol.messages import Order
+from fedgpt2.protocol.work_log import LogRequest, Sketches, log_request
+from fedgpt2.training.gradient.sketch import Sketcher
+from fedgpt2.training.gradient.strategy import Result, Strategy
+
+__all__ = ["LogWriter", "Sketching", "sketched", "writes_log"]
+
+
+@runtime_checkable
+class Sketching(Protocol):
+    """A `Strategy` that sketches pieces faster than by a call for each."""
+
+    def sketched(
+        self, model: Network, pieces: Sequence[Batch], sketcher: Sketcher, *, out: FlatState, stop: threading.Event
+    ) -> tuple[Result, Float32[Tensor, "p k"]]:
+        """See the function `sketched`."""
+        ...
+
+
+def writes_log(config: Gradient, *, own_strategy: bool = False) -> bool:
+    """Whether a miner offers a log. A user's method may be approximate, and fail the checks. Raises UsageError."""
+    if config.log not in ("auto", "on", "off"):
+        raise UsageError(f"--gradient.log {config.log}: one of auto, on, off")
+    exact = config.strategy == "exact" and not own_strategy
+    return exact if config.log == "auto" else config.log == "on"
+
+
+def sketched(
+    strategy: Strategy,
+    model: Network,
+    pieces: Sequence[Batch],
+    sketcher: Sketcher,
+    *,
+    out: FlatState,
+    stop: threading.Event,
+) -> tuple[Result, Float32[Tensor, "p k"]]:
+    """Do what `strategy` does for all `pieces` together; also sketch each one's mean gradient times its `weight`."""
+    if isinstance(strategy, Sketching):
+        return strategy.sketched(model, pieces, sketcher, out=out, stop=stop)
+    whole = Batch.join(pieces)
+    gradient = out.empty_like()
+    out.flat.zero_()
+    losses = []
+    sketches = []
+    for piece in pieces:
+        result = strategy(model, piece, out=gradient, stop=stop)
+        losses.append((result.loss, piece.n_targets))
+        out.flat.add_(gradient.flat, alpha=piece.n_targets / max(1, whole.n_targets))
+        sketches.append(sketcher(gradient.flat) * piece.weight)
+    return Result(mean_over_targets(losses), whole.n_tokens), torch.stack(sketches)
+
+
+class LogWriter:
+    """Collects the sketches of one order."""
+
+    def __init__(self, request: LogRequest, round: int) -> None:
+        self._request = request
+        self._sketcher = Sketcher(request.seed, round)
+        self._bounds = [0]  # of the pieces so far, in windows
+        self._weights: list[float] = []  # `Batch.weight` of each piece
+        self._sketches: list[Tensor] = []  # [p, k] for each call
+
+    @classmethod
+    def of(cls, order: Order) -> "LogWriter | None":
+        """Return a writer for `order`; None if it asks for no log. Raises ProtocolError."""
+        request = log_request(order)
+        return None if request is None else cls(request, order.round)
+
+    def logging(self, strategy: Strategy) -> Strategy:
+        """Return a strategy that computes with `strategy`, and takes each call's windows for the order's next ones."""
+        return partial(self._compute, strategy)
+
+    def continue_for(self, request: LogRequest) -> bool:
+        """Adopt the `request` of the order whose first windows were logged ahead; False if their pieces do not fit."""
+        done = self._bounds[-1]
+        starts = {part.start for part in request.parts(done)}
+        fits = request.seed == self._request.seed and done <= request.early and starts <= set(self._bounds)
+        if fits:
+            self._request = request
+        return fits
+
+    def sketches(self) -> Sketches:
+        """Return the sketch of each part's mean gradient. Raises Refused(compute_failed) if one is not finite."""
+        pieces = torch.cat(self._sketches).cpu().double().numpy()
+        if not np.isfinite(pieces).all():
+            raise Refused(Reason.COMPUTE_FAILED, "the gradient holds NaN or Inf")
+        parts = self._request.parts(self._bounds[-1])
+        firsts = [self._bounds.index(part.start) for part in parts]
+        sums = np.add.reduceat(pieces, firsts)
+        weights = np.add.reduceat(self._weights, firsts)[:, None]
+        means: Sketches = np.divide(sums, weights, out=np.zeros_like(sums), where=weights > 0)
+        return means
+
+    def _compute(
+        self,
+        strategy: Strategy,
+        model: Network,
+        windows: BatchLike,
+        *,
+        out: FlatState,
+        stop: threading.Event,
+    ) -> Result:
+        done = self._bounds[-1]
+        ends = [part.stop for part in self._request.parts(done + len(windows)) if part.stop > done]
+        pieces = Batch.of(windows).split([end - done for end in ends[:-1]])
+        result, sketches = sketched(strategy, model, pieces, self._sketcher, out=out, stop=stop)
+        self._bounds += ends
+        self._weights += [piece.weight for piece in pieces]
+        self._sketches.append(sketches)
+        return result

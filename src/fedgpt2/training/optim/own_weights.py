@@ -1,0 +1,124 @@
+"""The weights that a miner trains by itself in streaming rounds, and how they stay close to the validator's.
+
+The miner's weights are the broadcast weights plus the steps that it has not sent yet. When new broadcast weights
+arrive, it moves these steps onto them. Nothing here is saved: a miner that restarts begins with the broadcast weights,
+and loses at most the steps of one pass over the fragments.
+
+If an answer comes too late, the miner's next order begins with the same sequences. The miner then counts the steps of
+that answer as unsent again, and does not repeat them.
+"""
+
+from collections.abc import Collection, Hashable
+from typing import NamedTuple
+
+from torch import Tensor
+
+from fedgpt2.config import Optimizer
+from fedgpt2.model.state import FlatState
+from fedgpt2.model_spec import ModelSpec
+from fedgpt2.protocol.streaming import Fragment
+from fedgpt2.training.codec.fragments import add_blocks, blocks_of, rounded
+from fedgpt2.training.optim.flat import FlatOptimizer
+
+__all__ = ["OwnWeights"]
+
+# Rounding to few bits shortens the values, and error feedback sends the rest only a pass later. These factors, by bits,
+# send nearly all of it at once. They add noise, but the mean over the miners removes that, and no mean removes a delay.
+_GAIN = {1: 1.4, 2: 1.13, 4: 1.0}
+
+
+class _Answer(NamedTuple):
+    """What a miner has handed in last."""
+
+    round: int
+    parent: str  # digest of the weights of that round
+    sequences: Collection[Hashable]
+    values: dict[Fragment, Tensor]  # as the validator decodes them, [blocks, 64]; bf16 is far finer than their codec
+
+    def add_to(self, state: FlatState, factor: float) -> None:
+        """Add `factor` times its values to their places in `state`."""
+        for fragment, blocks in self.values.items():
+            add_blocks(state.flat, fragment, blocks, factor)
+
+
+class OwnWeights:
+    """A miner's weights, `optimizer.weights`, in one run. The buffers are allocated by the first call of `follow`."""
+
+    optimizer: FlatOptimizer
+    _origin: FlatState  # its weights without the steps that it has not sent
+    _lost: FlatState  # what encoding left out of earlier answers (error feedback)
+
+    def __init__(self) -> None:
+        self.parent = ""  # digest of the broadcast weights that it follows
+        # The steps on an order stay in the weights whatever becomes of it, so they must not be taken again.
+        self.trained: set[Hashable] = set()  # the sequences with a step, but without an answer
+        self._answer: _Answer | None = None
+
+    def follow(self, broadcast: FlatState, parent: str, settings: Optimizer, spec: ModelSpec) -> None:
+        """Move the unsent steps onto the `broadcast` weights, whose digest is `parent`; take on the `settings`."""
+        if not self.parent or settings.name != self.optimizer.config.name:
+            self.forget()
+            self.optimizer = FlatOptimizer(settings, broadcast.clone(), spec)
+            self._origin = broadcast.clone()
+            self._lost = broadcast.empty_like()
+        elif parent != self.parent:
+            self.optimizer.weights.flat.sub_(self._origin.flat).add_(broadcast.flat)
+            self._origin.copy_(broadcast)
+            if (answer := self._answer) and answer.parent == parent:
+                # The answer left before these weights arrived. Only the next ones contain it, so its steps stay.
+                for state in (self.optimizer.weights, self._origin):
+                    answer.add_to(state, -1.0)
+        self.optimizer.configure(settings)
+        self.parent = parent
+
+    def hand_in(
+        self, fragment: Fragment, out: FlatState, round: int = 0, sequences: Collection[Hashable] = (), parent: str = ""
+    ) -> None:
+        """Write to `out` the unsent steps of a fragment, with the sign of a gradient, and count them as sent.
+
+        What the fragment's codec loses of them is added to its next answer. The other arguments are the order's.
+        """
+        out.flat.zero_()
+        sent = {part: self._send(part, out) for part in fragment.parts}
+        self.trained.difference_update(sequences)
+        self._answer = _Answer(round, parent, sequences, sent)
+
+    def _send(self, fragment: Fragment, out: FlatState) -> Tensor:
+        """Add a fragment's unsent steps to `out`; return what the validator will decode of them, bf16 [blocks, 64]."""
+        steps = blocks_of(self._origin.flat, fragment).sub_(blocks_of(self.optimizer.weights.flat, fragment))
+        answer = blocks_of(self._lost.flat, fragment).add_(steps).mul_(_GAIN[fragment.bits])
+        add_blocks(self._origin.flat, fragment, steps, -1.0)
+        sent = rounded(answer, fragment.bits)
+        add_blocks(self._lost.flat, fragment, steps.sub_(sent))
+        add_blocks(out.flat, fragment, answer.to(out.device))
+        return sent.bfloat16()
+
+    def settle(self, round: int, first: Hashable) -> None:
+        """Take back the last answer if it was late: the order of a later `round` has one of its sequences `first`.
+
+        If its own round or an earlier one is ordered again, the validator has lost it, and it is trained anew.
+        """
+        answer = self._answer
+        if answer is None or answer.round >= round:
+            self._answer = None
+        elif first in answer.sequences:
+            self._answer = None
+            answer.add_to(self._origin, 1.0)
+            self.trained.update(answer.sequences)
+
+    def forget(self) -> None:
+        """Free the buffers, and begin again with the next broadcast weights."""
+        self.parent = ""
+        self.trained = set()
+        self._answer = None
+        for name in ("optimizer", "_origin", "_lost"):
+            self.__dict__.pop(name, None)
+
+    @property
+    def nbytes(self) -> int:
+        """The size of the buffers that are allocated."""
+        if not self.parent:
+            return 0
+        vectors = (self.optimizer.weights.flat, self._origin.flat, self._lost.flat)
+        sent = sum(each.nbytes for each in self._answer.values.values()) if self._answer else 0
+        return sent + sum(each.nbytes for each in (*vectors, *self.optimizer.tensors().values()))

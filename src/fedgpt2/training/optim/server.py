@@ -1,0 +1,118 @@
+"""The validator's optimizer and its averaged weights. Miners never import this module."""
+
+from collections.abc import Mapping
+
+import torch
+from torch import Tensor
+
+from fedgpt2.config import Optimizer
+from fedgpt2.model.state import FlatState
+from fedgpt2.model_spec import ModelSpec
+from fedgpt2.protocol.streaming import Fragment
+from fedgpt2.training.optim.flat import FlatOptimizer, divide
+from fedgpt2.training.optim.optimizers import OPTIMIZERS, State
+from fedgpt2.training.optim.outer import OuterStep
+
+__all__ = ["ServerOptimizer", "add_weights", "divide", "state_bytes"]
+
+
+class ServerOptimizer(FlatOptimizer):
+    """The optimizer of a run. It steps either with a gradient (`prepare`) or with a change (`prepare_outer`).
+
+    The way of training chooses between them. `preview` and `step` refer to the step that was prepared last. It also
+    gives its momentum, with which the ranking compares the miners' answers.
+    """
+
+    velocity: FlatState | None = None  # the momentum of outer steps; a step with a gradient ends it
+    outer_steps = 0  # of `steps`; they leave the rule's state alone
+    # Validators of release 38efb05 count them for the rule too, and all that check each other must take the same step.
+    counts_apart = True
+    _outer: OuterStep | None = None
+
+    @property
+    def rule_steps(self) -> int:
+        """See `FlatOptimizer`."""
+        return self.steps - self.outer_steps if self.counts_apart else self.steps
+
+    def prepare(self, gradient: FlatState) -> None:
+        """See `FlatOptimizer`."""
+        self._outer = None
+        super().prepare(gradient)
+
+    def prepare_outer(self, change: FlatState, fragment: Fragment, momentum: float, rate: float) -> float:
+        """Prepare an `OuterStep`, and return the norm of `change`. Raises Refused(non_finite)."""
+        self._outer = None  # frees its memory for the new one
+        self._outer = OuterStep(change, self.velocity, fragment, momentum, rate)
+        return self._outer.norm
+
+    @property
+    def uses_rule(self) -> bool:
+        """Whether the prepared step is one of the update rule, and so depends on `precision`."""
+        return self._outer is None
+
+    def preview(self, lr: float, out: FlatState) -> None:
+        """See `FlatOptimizer`."""
+        if self._outer:
+            self._outer.apply(lr, out.copy_(self.weights))
+        else:
+            super().preview(lr, out)
+
+    def step(self, lr: float) -> None:
+        """See `FlatOptimizer`."""
+        if self._outer:
+            self.velocity = self._outer.take(lr, self.weights)
+            self.steps += 1
+            self.outer_steps += 1
+            self._outer = None
+        else:
+            self.velocity = None
+            super().step(lr)
+
+    def update(self, gradient: FlatState, lr: float) -> None:
+        """See `FlatOptimizer`."""
+        self.velocity = None
+        super().update(gradient, lr)
+
+    @property
+    def has_momentum(self) -> bool:
+        """Whether the optimizer keeps a momentum for all tensors."""
+        return all("momentum" in state for state in self._state.values())
+
+    def momentum(self, out: FlatState | None = None) -> Tensor | None:
+        """Return the optimizer's momentum as one vector; None if it has none, or before the first step.
+
+        It is written to `out`, by default to new memory on the device of the weights.
+        """
+        if not self.steps or not self.has_momentum:
+            return None
+        return self._momentum(self._state, out or self.weights.empty_like())
+
+    def next_momentum(self, out: FlatState) -> Tensor | None:
+        """Write the momentum after the prepared step to `out`, and return it as one vector; None if there is none."""
+        return self._momentum(self._next, out) if self.has_momentum else None
+
+    def _momentum(self, state: Mapping[str, State], out: FlatState) -> Tensor:
+        for group in self._groups:
+            group.write(state[group.name]["momentum"], out)
+        return out.flat
+
+
+def add_weights(average: FlatState, weights: FlatState, steps: int, *, sparingly: bool = False) -> None:
+    """Add the weights after step `steps`, counted from 1, to their running average.
+
+    The mean age of the averaged weights is a ninth of all steps, so the average covers more steps the longer the
+    training lasts (Karras et al., "Analyzing and Improving the Training Dynamics of Diffusion Models", 2024,
+    https://arxiv.org/abs/2312.02696, section 3.1, with gamma = 7).
+
+    `sparingly`: after 64 steps, add only every fourth. On a GPU, adding costs a tenth of a small step.
+    """
+    stride = 4 if sparingly and steps > 64 else 1
+    if steps % stride == 0:
+        average.flat.lerp_(weights.flat, 1.0 - (1.0 - stride / steps) ** 8)
+
+
+def state_bytes(config: Optimizer, spec: ModelSpec) -> int:
+    """Compute the size of the optimizer's state, without allocating it. Raises UsageError for an unknown optimizer."""
+    rule = OPTIMIZERS.get(config.name, "--optimizer.name")(config)
+    stacks = ((torch.empty(len(group.members), *group.shape, device="meta"), group.role) for group in divide(spec))
+    return sum(tensor.nbytes for stack, role in stacks for tensor in rule.init(stack, role).values())

@@ -1,0 +1,95 @@
+"""What an audit is given, and the interface of a kind of audit.
+
+Letters: n windows of t tokens, d parameters.
+"""
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Protocol
+
+import numpy as np
+from numpy.typing import NDArray
+from torch import Tensor
+
+from fedgpt2.batch import Batch
+from fedgpt2.model.factors import Factors
+from fedgpt2.protocol.messages import Order
+from fedgpt2.protocol.round_record import Check, Trace
+from fedgpt2.protocol.work_log import Sketches
+from fedgpt2.types import Hotkey
+from fedgpt2.validator.aggregation.sparse import Row
+
+__all__ = ["AuditKind", "AuditedRound", "Chosen", "Findings", "Picks", "Submission"]
+
+Chosen = NDArray[np.bool_]  # [n, t]: the tokens of some windows that are audited
+Picks = tuple[tuple[int, int], ...]  # page and window of each held-out window, as `Evidence.picks` holds them
+
+
+@dataclass(frozen=True)
+class Submission:
+    """An admitted contribution, and what earlier audits have shown of its miner."""
+
+    hotkey: Hotkey
+    order: Order
+    tokens: int  # assigned by the order
+    values: Row
+    tensors: Mapping[str, Tensor]  # the same values by name
+    norm: float
+    doubt: bool = True  # whether a larger audit could change the miner's pay
+    idle: bool = False  # whether many audits have found no work
+    log: Sketches | None = None
+    chance: float = 1.0  # the least of a check of the log
+    budgeted_chance: float | None = None  # of that check, if the validator's budget has decided it
+
+
+@dataclass(frozen=True)
+class AuditedRound:
+    """The contributions of a round, its text, and functions of the weights that the miners had."""
+
+    submissions: Sequence[Submission]  # at least one
+    seq_len: int
+    assigned: Callable[[Order], Batch | None]  # an order's windows; None if they cannot be read
+    held_out: Callable[[int], tuple[Picks, Batch]]  # so many secret windows; may raise CorpusError
+    gradient: Callable[[Batch], Tensor]  # windows -> the gradient of their loss, fp32 [d]
+    factors: Callable[[Batch, Chosen, Sequence[str]], Mapping[str, Factors]]  # see `token_factors`
+    signal: float | None = None  # the usual `Trace.signal` of the last rounds; None before the first audit
+    # a change [d], a factor, windows -> like `gradient`, at those weights less so much of the change; may hold NaN
+    gradient_along: Callable[[Tensor, float, Batch], Tensor] | None = None
+
+
+@dataclass(frozen=True)
+class Findings:
+    """The results of audits; `Evidence` has fields of the same names."""
+
+    picks: Picks = ()
+    traces: tuple[Trace, ...] = ()
+    checks: tuple[Check, ...] = ()
+    effects: Mapping[Hotkey, float] = field(default_factory=dict)
+
+    def __or__(self, other: "Findings") -> "Findings":
+        """Join two kinds' results. Effects are compared with each other, so all come from one of them."""
+        return Findings(
+            picks=other.picks or self.picks,
+            traces=self.traces + other.traces,
+            checks=self.checks + other.checks,
+            effects=other.effects or self.effects,
+        )
+
+
+class AuditKind(Protocol):
+    """One way to check a miner's work. An instance serves one round: `add` each of its miners, then `check` them."""
+
+    def __init__(self, audited: AuditedRound, rng: np.random.Generator) -> None:
+        """`rng` is secret, and the source of all random draws."""
+
+    def accepts(self, submission: Submission) -> bool:
+        """Whether this kind can audit the contribution."""
+
+    def add(self, submission: Submission, tokens: int, drawn: float) -> None:
+        """Draw what to check of a contribution.
+
+        `tokens`: how many to use; 0 leaves that to the kind. `drawn`: the share of the miners that the round may audit.
+        """
+
+    def check(self) -> Findings:
+        """Check all added contributions; one whose check has no result is left out. Raises CorpusError."""

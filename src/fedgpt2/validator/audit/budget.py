@@ -1,0 +1,95 @@
+"""Decide which checks a round gets if the validator shares its device with a miner of its own. No I/O.
+
+The loss gate and the audits then take time from training, so they get `--run.check_budget` of it, and are drawn in
+secret. Beyond that budget, every round is checked while a miner is on probation or in doubt, when a miner's order,
+relative to the host's, is much larger than any that has passed a check, and for some rounds after the gate has had to
+reduce a step.
+"""
+
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+
+from fedgpt2.config import ValidatorConfig
+from fedgpt2.network.link.base import ConnectedMiner
+from fedgpt2.training.algorithms import way_of_order
+from fedgpt2.types import Hotkey, Trust
+from fedgpt2.validator.audit.logs.checks import check_tokens, usual_chance
+from fedgpt2.validator.plan.checks import chances, gate_tokens
+from fedgpt2.validator.ranking.rule import Doubts
+from fedgpt2.validator.step.admission import AdmittedGradient
+from fedgpt2.validator.step.seed import RoundSeed
+
+__all__ = ["Checks", "draw_checks", "is_host"]
+
+_UNCHECKED_GROWTH = 1.5  # the share of a miner that stops working doubles; otherwise it varies by less than this
+
+
+@dataclass(frozen=True)
+class Checks:
+    """The checks of one round; by default, all."""
+
+    gate: bool = True  # whether the loss gate tests the step
+    hosts: tuple[Hotkey, ...] = ()  # the admitted miners whose work counts without an audit; see `is_host`
+    log_chances: Mapping[Hotkey, float] = field(default_factory=dict)  # of a check; they replace the usual ones
+
+
+def is_host(config: ValidatorConfig, miner: ConnectedMiner) -> bool:
+    """Whether a miner is the operator's own on the validator's machine, in a run whose checks have a budget."""
+    return miner.own and miner.loopback and config.run.check_budget < 1
+
+
+def draw_checks(
+    config: ValidatorConfig,
+    gradients: Sequence[AdmittedGradient],
+    seed: RoundSeed,
+    *,
+    doubts: Doubts,
+    trust: Mapping[Hotkey, Trust],
+    is_alert: bool,
+) -> Checks:
+    """Return the checks of a round.
+
+    `gradients`: its admitted contributions.
+    `seed`: its secret.
+    `doubts`, `trust`: what the audits of earlier rounds have shown.
+    `is_alert`: whether the step must be tested, whoever has contributed.
+    """
+    hosts = [each for each in gradients if is_host(config, each.issued.miner)]
+    if not hosts:
+        return Checks()
+    strangers = [each for each in gradients if not is_host(config, each.issued.miner)]
+    order = hosts[0].issued.order
+    # Checks at other weights than the miner's mean something only beside those of an honest miner.
+    needs_reference = not way_of_order(order).is_gradient
+    audited = gradients if needs_reference else strangers
+    parts = {each.hotkey: len(each.log) for each in audited if each.log is not None}
+    costs = [
+        usual_chance(parts[each.hotkey]) * _cost(each, parts[each.hotkey]) for each in audited if each.hotkey in parts
+    ]
+    host_tokens = max(each.issued.tokens for each in hosts)
+    budget = config.run.check_budget * host_tokens
+    seq_len = hosts[0].issued.tokens // order.n_windows
+    chance = chances(budget, gate_tokens(config.run.score_windows, seq_len), sum(costs))
+
+    log_chances = {}
+    is_in_doubt = False
+    for each in strangers:
+        min_chance = doubts.chances.get(each.hotkey, 1.0)
+        if each.issued.tokens / host_tokens > _UNCHECKED_GROWTH * doubts.checked.get(each.hotkey, math.inf):
+            min_chance = 1.0
+        is_in_doubt |= not trust.get(each.hotkey, Trust()).proven
+        if each.hotkey in parts:
+            log_chances[each.hotkey] = max(min_chance, chance.audits * usual_chance(parts[each.hotkey]))
+            is_in_doubt |= min_chance == 1
+    reference = max(log_chances.values(), default=0.0) if needs_reference else 0.0
+    log_chances |= {each.hotkey: reference for each in hosts}
+
+    is_drawn = bool(strangers) and seed.for_gate() < chance.gate
+    return Checks(is_alert or is_in_doubt or is_drawn, tuple(each.hotkey for each in hosts), log_chances)
+
+
+def _cost(gradient: AdmittedGradient, parts: int) -> float:
+    tokens = check_tokens(gradient.issued.tokens, parts)
+    # at other weights, the first half of each sequence is recomputed once more
+    return tokens if way_of_order(gradient.issued.order).is_gradient else 1.5 * tokens

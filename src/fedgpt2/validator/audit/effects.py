@@ -1,0 +1,36 @@
+"""Measure whether contributions lower or raise the loss on some text, whichever way their work is audited."""
+
+import math
+from collections.abc import Callable, Sequence
+
+from torch import Tensor
+
+from fedgpt2.batch import Batch
+from fedgpt2.types import Hotkey
+from fedgpt2.validator.aggregation.gram import inner
+from fedgpt2.validator.audit.base import Submission
+
+__all__ = ["cosines", "effects"]
+
+_SHARE = 0.005  # of the assigned tokens, for the gradient on held-out text
+_TOKENS = (64, 2048)  # fewest and most
+
+
+def effects(
+    submissions: Sequence[Submission], gradient: Callable[[Batch], Tensor], held_out: Batch
+) -> dict[Hotkey, float]:
+    """Return the cosine of each contribution with the `gradient` on the beginnings of the `held_out` windows."""
+    tokens = _SHARE * sum(each.tokens for each in submissions)
+    length = math.ceil(min(_TOKENS[1], max(_TOKENS[0], tokens)) / len(held_out))
+    return cosines(submissions, gradient(held_out.prefix_with(length * len(held_out))))
+
+
+def cosines(submissions: Sequence[Submission], gradient: Tensor) -> dict[Hotkey, float]:
+    """Return the cosine of each contribution with `gradient`, fp32 [d]; none for a vector of zeros."""
+    square, *products = inner([gradient, *(each.values for each in submissions)], 1)[0]
+    found = {}
+    for each, product in zip(submissions, products, strict=True):
+        lengths = each.norm * math.sqrt(square)
+        if 0.0 < lengths < math.inf and math.isfinite(product):
+            found[each.hotkey] = round(min(1.0, max(-1.0, float(product / lengths))), 4)
+    return found

@@ -1,0 +1,50 @@
+"""Divide an order into the parts of its work log. Small parts make checks cheap, and large ones the miner's passes."""
+
+import math
+from typing import Any
+
+from msgspec import structs, to_builtins
+
+from fedgpt2.protocol.messages import Order
+from fedgpt2.protocol.work_log import MOST_PARTS, LogRequest, log_bytes
+from fedgpt2.training import codec
+from fedgpt2.training.algorithms import way_of_order
+
+__all__ = ["asking_for_log", "part_windows"]
+
+_PARTS = 8  # of an order whose parts would then have between `_TOKENS`
+_TOKENS = (128, 4096)  # below the first, a pass is mostly overhead; the second fills a GPU
+_UPLOAD = 0.05  # most bytes of a log with more than `_PARTS`, as a share of the answer's
+
+
+def asking_for_log(order: Order, seq_len: int, early_tokens: int = 0) -> Order:
+    """Return `order` with the request for a log; `early_tokens`: how many of it the order before has named."""
+    ext: dict[str, Any] = {**(order.ext or {}), "log": _request(order, seq_len, early_tokens)}
+    if ahead := way_of_order(order).following(order):
+        ext["ahead"] = {**ext["ahead"], "log": _request(ahead, seq_len, 0)}
+    return structs.replace(order, ext=ext)
+
+
+def _request(order: Order, seq_len: int, early_tokens: int) -> object:
+    _, answer_bytes = codec.get(order.answer_codecs[0], "gradient").size_bounds(order.model.schema())
+    step = way_of_order(order).step_windows(order)
+    windows = part_windows(order.n_windows, seq_len, step=step, answer_bytes=answer_bytes)
+    # the seed need not be secret, and this one survives a restart and a takeover
+    return to_builtins(LogRequest(order.assignment.manifest, windows, early_tokens // seq_len))
+
+
+def part_windows(windows: int, seq_len: int, *, step: int, answer_bytes: int) -> int:
+    """Return the windows of a part, for an order of so many `windows`, of which an optimizer step has `step`.
+
+    It is a power of two, so that micro-batches divide it, as do the parts that were computed ahead for a smaller order.
+    """
+    least, most = (tokens / seq_len for tokens in _TOKENS)
+    wanted = _power_of_two(min(max(windows / _PARTS, least), most))
+    half_step = _power_of_two((step + 1) / 4)  # two parts at the same weights cancel what all text shares
+    affordable = int(_UPLOAD * answer_bytes / log_bytes(1))
+    most_parts = min(max(affordable, _PARTS, 2 * math.ceil(windows / step)), MOST_PARTS)
+    return max(min(wanted, half_step), _power_of_two(windows / most_parts))
+
+
+def _power_of_two(least: float) -> int:
+    return 1 << (math.ceil(least) - 1).bit_length()

@@ -1,0 +1,77 @@
+"""The interface of a meter: the part of a ranking rule that needs tensors, and runs only in a validator. Blocking."""
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+
+from torch import Tensor
+
+from fedgpt2.batch import BatchLike
+from fedgpt2.config import ValidatorConfig
+from fedgpt2.data.corpus import Corpus
+from fedgpt2.model.factors import Factors
+from fedgpt2.model.state import FlatState
+from fedgpt2.network.link.base import ConnectedMiner
+from fedgpt2.protocol.round_record import Evidence
+from fedgpt2.training.optim.server import ServerOptimizer
+from fedgpt2.types import Hotkey
+from fedgpt2.validator.audit.base import Chosen
+from fedgpt2.validator.ranking.table import Table, no_evidence
+from fedgpt2.validator.step.admission import AdmittedGradient
+from fedgpt2.validator.step.seed import RoundSeed
+
+__all__ = ["MeasuredRound", "Meter"]
+
+
+@dataclass(frozen=True)
+class MeasuredRound:
+    """A round after its step."""
+
+    gradients: Sequence[AdmittedGradient]
+    aggregate: Tensor | None  # fp32 [d]; None if the round has none
+    weights: Mapping[Hotkey, float]  # of the contributions in the aggregate
+    applied: bool  # whether the step was taken
+    table: Table  # before the round
+    seed: RoundSeed  # need not be the one that formed the aggregate
+    corpus: Corpus
+    # These use the weights that the miners had, if the meter has `needs_weights`.
+    gradient: Callable[[BatchLike], Tensor]  # windows -> fp32 [d]; a call overwrites the result of the one before
+    factors: Callable[[BatchLike, Chosen, Sequence[str]], Mapping[str, Factors]]  # see `token_factors`
+    gradient_along: Callable[[Tensor, float, BatchLike], Tensor] | None = None  # see `Training.gradient_along`
+    log_chances: Mapping[Hotkey, float] = field(default_factory=dict)  # see `Checks`
+
+
+class Meter:
+    """Measures the `Evidence` of each round of one run. This class measures nothing; derive others from it."""
+
+    needs_weights = False  # whether the weights that the miners had are kept until the round is measured
+    audit_vectors = 0  # of its `device_vectors`, those for computing at these weights, which a lean run does on the CPU
+    saved: Sequence[str] = ()  # names of the vectors, each as large as the model, that it keeps in checkpoints
+
+    def __init__(self, config: ValidatorConfig, weights: FlatState, optimizer: ServerOptimizer) -> None:
+        """Allocate all buffers here, like `weights`, so that a lack of memory shows at the start."""
+        self.config = config
+        self.vectors: dict[str, Tensor] = {}  # by the names in `saved`
+        self.filled = 0  # how many of them, from the first, hold a value
+
+    @classmethod
+    def device_vectors(cls, optimizer_has_state: bool) -> int:
+        """Return how many vectors as large as the model it needs on a GPU, those of `needs_weights` included."""
+        return cls.needs_weights + cls.audit_vectors + len(cls.saved)
+
+    def audits(self, miners: Iterable[ConnectedMiner]) -> bool:
+        """Whether a round of these miners is audited. Its orders then ask for work logs, or are small without one."""
+        return False
+
+    def before_step(self) -> None:
+        """Copy what `measure` needs and the step would change."""
+
+    def measure(self, measured: MeasuredRound) -> Evidence:
+        """Return the evidence of a round. Its step is taken, so text that cannot be read must not end the run."""
+        return no_evidence(self.config.ranking)
+
+    def restore(self, tensors: Mapping[str, Tensor], filled: int) -> None:
+        """Load `vectors` and `filled` from a checkpoint, which a run under another rule may have written."""
+        present = [name for name in self.saved[:filled] if name in tensors]
+        for name in present:
+            self.vectors[name].copy_(tensors[name])
+        self.filled = len(present)

@@ -1,0 +1,41 @@
+"""The meters by the names that ranking rules give in `RankingRule.meter`."""
+
+from fedgpt2.errors import SetupError
+from fedgpt2.protocol.round_record import Evidence
+from fedgpt2.registry import Registry, plugin_errors
+from fedgpt2.validator.audit.auditing import AuditMeter
+from fedgpt2.validator.audit.measuring import MeasuredRound, Meter
+from fedgpt2.validator.ranking.registry import FLAG, RULES, rule_named
+
+__all__ = ["METERS", "measure", "meter_of", "saved_names"]
+
+
+def _adapt(_name: str, loaded: object) -> type[Meter]:
+    if isinstance(loaded, type) and issubclass(loaded, Meter):
+        return loaded
+    raise TypeError("expected a subclass of fedgpt2.validator.audit.measuring.Meter")
+
+
+METERS: Registry[type[Meter]] = Registry("meter", _adapt)
+METERS.register("none", Meter)
+METERS.register("audits", AuditMeter)
+
+
+def meter_of(rule: str) -> type[Meter]:
+    """Return the meter of a ranking rule. Raises UsageError if either is unknown."""
+    return METERS.get(rule_named(rule).meter, f"{FLAG} {rule}: its meter")
+
+
+def measure(meter: Meter, measured: MeasuredRound) -> Evidence:
+    """Return the evidence of a round. Raises SetupError if the meter of a user's rule fails."""
+    rule = meter.config.ranking.rule
+    name = rule_named(rule).meter
+    if rule in RULES.names or name in METERS.names:
+        return meter.measure(measured)
+    with plugin_errors(lambda what: SetupError(f"{FLAG} {rule}: its meter {name}: {what}")):
+        return meter.measure(measured)
+
+
+def saved_names(rule: str) -> set[str]:
+    """Return the names of the vectors that a checkpoint may have from the meter of `rule`, or of an earlier rule."""
+    return {name for each in (*RULES.names, rule) for name in meter_of(each).saved}

@@ -1,1 +1,0 @@
-"""The released name of `followers`."""

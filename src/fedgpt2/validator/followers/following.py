@@ -1,0 +1,101 @@
+"""A follower's part of a round: it takes the answers and the step from what the leader has signed, and checks them."""
+
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import replace
+
+from fedgpt2.event_loop import off_loop
+from fedgpt2.network.link.base import OrderResult
+from fedgpt2.protocol.messages import Receipt
+from fedgpt2.protocol.round_record import RoundRecord
+from fedgpt2.reporting.ledger.statements import Signed
+from fedgpt2.types import WorkId
+from fedgpt2.validator.aggregation.base import Terms
+from fedgpt2.validator.context import RunContext
+from fedgpt2.validator.followers.deals import check_deal
+from fedgpt2.validator.followers.fairness import Fairness
+from fedgpt2.validator.followers.joining import take_slots
+from fedgpt2.validator.followers.replay import Replay, terms_of
+from fedgpt2.validator.followers.signed_round import Finding, SignedRound
+from fedgpt2.validator.ranking.table import trust_in
+from fedgpt2.validator.roles import Stated
+from fedgpt2.validator.round_state import RoundState
+from fedgpt2.validator.step.admission import AdmissionResult
+from fedgpt2.validator.step.assigned import assigned_targets
+from fedgpt2.validator.step.update import Step
+
+__all__ = ["Following"]
+
+
+class Following:
+    """The `Role` of a follower in one round. Raises InvalidRoundError, or PeerError for what this version lacks."""
+
+    def __init__(
+        self,
+        ctx: RunContext,
+        signed: SignedRound,
+        replay: Replay,
+        fairness: Fairness,
+        *,
+        newest: bool,
+        before_saving: Callable[[], Awaitable[None]],
+    ) -> None:
+        """`newest`: no later round has arrived, so this one is saved: a takeover after a crash repeats nothing."""
+        statement, delivered = signed.statement, tuple(map(WorkId, signed.details.delivered))
+        self.now = RoundState(signed.record.round, signed.record.attempt)
+        self.aggregate = replay.spare.flat  # the step uses the leader's
+        self.must_save = newest
+        self.stated: Stated | None = Signed(statement.term, statement.ledger_head, signed.envelope), delivered
+        self.findings: list[Finding] = []
+        self._ctx = ctx
+        self._signed = signed
+        self._replay = replay
+        self._fairness = fairness
+        self._before_saving = before_saving
+
+    async def collect(self) -> list[OrderResult]:
+        """Return the results that the leader has published, with their signatures and sequences checked."""
+        ctx = self._ctx
+        results = await self.now.work("receive", self._replay.results, self._signed)
+        self.findings += await self.now.work(
+            "receive", check_deal, self._signed.record, ctx.workload.deck, ctx.corpus, ctx.directory.ledger
+        )
+        return results
+
+    async def admit(self, received: Sequence[OrderResult]) -> list[AdmissionResult]:
+        """Check the contributions again; those that the leader has admitted get a gradient."""
+        results, findings = await self.now.work("admit", self._replay.admit, self._signed, received)
+        self.findings += findings
+        return results
+
+    def terms(self) -> Terms:
+        """Return the leader's."""
+        return terms_of(self._signed.record, self._ctx.config.aggregation.rule)
+
+    async def choose_step(self) -> Step:
+        """Return the leader's: its loss gate uses secret text."""
+        record = self._signed.record
+        return Step(applied=record.applied, lr=record.lr, gate=record.gate)
+
+    async def take_step(self) -> RoundRecord:
+        """Repeat the leader's step with the leader's weights, and compare these with this validator's own."""
+        now, record, own = self.now, self._signed.record, self.now.combined
+        targets = await now.work("step", assigned_targets, self._ctx.corpus, [each.issued for each in now.admitted])
+        self.findings += await now.work("step", self._replay.step, self._signed, now.admitted, targets)
+        stated = {miner.hotkey: miner.weight for miner in record.miners if miner.admitted}
+        if record.applied and own.weights:
+            theirs = {each.hotkey: stated[each.hotkey] * each.norm for each in now.admitted}
+            ours = {each.hotkey: own.weights[each.hotkey] * each.norm for each in now.admitted}
+            self.findings += self._fairness.add(theirs, ours, trust_in(self._ctx.ranking.table, stated))
+        values = self._ctx.training.aggregate.flat if record.applied else None
+        now.combined = replace(own, values=values, weights=stated)
+        now.clock.adopt(record.seconds)  # the planner needs them if this validator takes over
+        return record
+
+    async def conclude(self, record: RoundRecord) -> RoundRecord:
+        """See `Role`."""
+        await self._before_saving()
+        await off_loop(take_slots, self._ctx.directory.ledger, record)
+        return record
+
+    def deliver(self, receipts: Sequence[Receipt]) -> None:
+        """Leave the receipts in the ledger: the leader delivers its own."""

@@ -1,0 +1,276 @@
+"""Run `fedgpt2 validator --follow`: set the run up as its leader describes it, and follow it."""
+
+import asyncio
+import shutil
+from collections.abc import AsyncIterator, Coroutine, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from dataclasses import dataclass, field, replace
+
+import aiohttp
+import torch
+
+from fedgpt2.config import ValidatorConfig
+from fedgpt2.data.corpus import Corpus
+from fedgpt2.data.pages import Manifest, has_row_groups
+from fedgpt2.data.sources import corpus_for
+from fedgpt2.errors import CheckpointError, CorpusError, Refused, SetupError, UsageError, printable
+from fedgpt2.event_loop import Stop, Stopped, entered_off_loop, off_loop, until_stopped
+from fedgpt2.model.tokenizer.custom import CustomTokenizer
+from fedgpt2.model.tokenizer.ref import TokenizerRef
+from fedgpt2.network.chain.neurons import Neuron
+from fedgpt2.network.chain.subnet import Subnet, poll
+from fedgpt2.network.link.client import Address, open_session, parse
+from fedgpt2.network.link.reverse import ReverseListener
+from fedgpt2.protocol.base_model import BaseRef
+from fedgpt2.protocol.following import Report, RunStatement
+from fedgpt2.protocol.identity.signing import Signer
+from fedgpt2.protocol.messages import MANIFEST_CODEC, BlobRef, Envelope
+from fedgpt2.reporting.ledger.ledger import Ledger
+from fedgpt2.reporting.observe.observer import Observer
+from fedgpt2.system.storage.files import MemoryPool
+from fedgpt2.validator.context import RunContext
+from fedgpt2.validator.followers.base_model import fetch_leaders_base
+from fedgpt2.validator.followers.blob_folder import BlobFolder
+from fedgpt2.validator.followers.client import DOCUMENT_BYTES, Leader, OutOfStepError, ValidatorClient
+from fedgpt2.validator.followers.follower import Follower
+from fedgpt2.validator.followers.reports import Reporter
+from fedgpt2.validator.followers.server import FollowerPort, named_validators
+from fedgpt2.validator.followers.shared_settings import manifest_of, settings_for
+from fedgpt2.validator.followers.versions import keeping_epochs
+from fedgpt2.validator.followers.witnesses import Witnesses
+from fedgpt2.validator.miners.collector import Collector
+from fedgpt2.validator.miners.payment import PayWeights, miners_on
+from fedgpt2.validator.parts import build_context, check_names, check_sequence, most_miners, run_end, run_start
+from fedgpt2.validator.run.directory import begun_manifest, open_run_directory
+from fedgpt2.validator.run.requirements import check_machine
+from fedgpt2.validator.run.validation import report_batch
+from fedgpt2.validator.step.training import Training
+
+__all__ = ["Followed", "follow", "leader_of"]
+
+_PAUSES = (0.0, 0.5, 2.0, 10.0)  # seconds before the follower joins again without progress; the last one is repeated
+
+
+@dataclass
+class Followed:
+    """How far a validator has followed."""
+
+    config: ValidatorConfig  # with the leader's training settings; a validator with these can lead the run on
+    round: int = 0  # of the newest checkpoint in its run directory; 0 if it has none, or never reached the leader
+    term: int = 0  # the highest in its ledger
+    over: bool = False  # whether the run has ended
+    reports: list[Report] = field(default_factory=list)
+    closest: float = 0.0  # the largest deviation of the leader's weights, as a multiple of what rounding explains
+
+
+def leader_of(config: ValidatorConfig) -> Address:
+    """Parse `--follow`. Raises UsageError unless it has a hotkey and an address."""
+    address = parse(config.follow, "--follow")
+    if address.hotkey is None or address.connects_itself:
+        raise UsageError(
+            f"--follow {config.follow}: name the leader's hotkey and its --followers.port: HOTKEY@HOST:PORT"
+        )
+    return address
+
+
+async def follow(
+    config: ValidatorConfig,
+    address: Address,
+    signer: Signer,
+    device: torch.device,
+    stop: Stop,
+    observer: Observer,
+    *,
+    subnet: Subnet | None = None,
+    port: FollowerPort | None = None,
+    listener: ReverseListener | None = None,
+) -> Followed:
+    """Follow the leader at `address` until the run is over or `stop` is set; wait for it as long as it is away.
+
+    The rounds that have arrived by then are still committed, and the run directory is closed with a checkpoint.
+    `port` answers other followers meanwhile; `listener` has the connections of miners that connect themselves.
+    Raises a FedGPT2Error if this machine cannot follow the run.
+    """
+    if address.hotkey == signer.hotkey:
+        raise UsageError("--follow names this validator's own hotkey; choose another with --wallet.hotkey")
+    miners = [each for each in map(parse, config.axons.addresses) if listener or not each.connects_itself]
+    if not miners and subnet is None:
+        observer.notice("name the miners with --axons, so that they can say if the leader leaves them out")
+    async with open_session(config.limits, listener) as session:
+        leader = Leader(ValidatorClient(session, signer, address, config.limits), signer.hotkey, observer.notice)
+        program = _Program(Followed(config), leader, signer, device, stop, observer, session, subnet, port, miners)
+        observer.waiting(f"looking for the leader at {address}")
+        with suppress(Stopped):
+            while not program.result.over:
+                await program.follow_run(config)
+        return program.result
+
+
+@dataclass
+class _Program:
+    """The parts of a follower that outlast a change of the leader's settings."""
+
+    result: Followed
+    leader: Leader
+    signer: Signer
+    device: torch.device
+    stop: Stop
+    observer: Observer
+    session: aiohttp.ClientSession
+    subnet: Subnet | None
+    port: FollowerPort | None
+    miners: Sequence[Address]  # of `--axons`
+
+    async def follow_run(self, own: ValidatorConfig) -> None:
+        """Follow until the run is over or the leader's settings change. Raises Stopped."""
+        run = await until_stopped(self.stop, self.leader.run())
+        config = settings_for(run[1], own)
+        check_names(config)
+        async with AsyncExitStack() as stack:
+            corpus = await until_stopped(self.stop, self._text(config, run[1]))
+            stack.push_async_callback(off_loop, corpus.close)
+            base = None
+            if config.model.shape.lora:
+                fetching = fetch_leaders_base(
+                    config, own.model.init, self.leader, self.device, self.stop, self.observer
+                )
+                base = await until_stopped(self.stop, fetching)
+            ctx = await stack.enter_async_context(self._opened(config, corpus, run[1], base))
+            folder = BlobFolder(ctx.directory.path / "followed")
+            await off_loop(folder.clear)
+            stack.push_async_callback(off_loop, shutil.rmtree, folder.path, ignore_errors=True)
+            reporter = Reporter(ctx.directory.path, run[1], self.signer, folder, self.observer.announce)
+            witnesses = Witnesses(ctx, self.leader.hotkey, self._client, self._peers(config), reporter)
+            witnesses.know(self.miners)
+            follower = Follower(ctx, self.leader, run, folder, reporter, witnesses, self.observer)
+            beside_rounds = [follower.progress.keep_telling(), witnesses.watch(), *self._on_subnet(ctx, witnesses)]
+            try:
+                await _with(beside_rounds, self._keep_following(follower, run))
+            finally:
+                self.result.reports += reporter.reports
+                self.result.closest = max(self.result.closest, follower.replay.closest)
+
+    async def _keep_following(self, follower: Follower, run: tuple[Envelope, RunStatement]) -> None:
+        ledger, failures = follower.ctx.directory.ledger, 0
+        while True:
+            before = await off_loop(ledger.last_round)
+            try:
+                if run[1].term < (term := await off_loop(ledger.statements.term)):
+                    raise OutOfStepError(f"it leads in term {run[1].term}, and term {term} has begun")
+                await follower.follow()
+            except OutOfStepError as error:
+                failures = failures + 1 if await off_loop(ledger.last_round) == before else 0
+                if failures < len(_PAUSES):
+                    self.observer.notice(printable(f"out of step with the leader: {error}; joining again"))
+            else:
+                self.result.over = True
+                return
+            await until_stopped(self.stop, asyncio.sleep(_PAUSES[min(failures, len(_PAUSES) - 1)]))
+            if (await until_stopped(self.stop, self.leader.run()))[1] != run[1]:
+                return
+
+    async def _text(self, config: ValidatorConfig, run: RunStatement) -> Corpus:
+        """Open this machine's copy of the text, divided as the leader's is. Raises CorpusError if it is another."""
+        stated = Manifest.from_bytes(await self._document(manifest_of(run), "manifest"))
+        manifest = keeping_epochs(stated, await off_loop(begun_manifest, config))
+        if manifest.seq_len != run.seq_len:
+            raise SetupError("the leader's settings do not agree with the manifest of its data set")
+        check_sequence(config, manifest)
+        if config.data.source == "refinedweb" and not has_row_groups(manifest.source):
+            raise CorpusError("the leader does not train on refinedweb: name a copy of its data set with --data.source")
+        tokenizer = await self._tokenizer(manifest.own_tokenizer, config) if manifest.own_tokenizer else None
+        try:
+            return await off_loop(corpus_for, config.data, manifest, tokenizer)
+        except Refused as error:
+            other = f"--data.source {config.data.source} is not the leader's data set ({error.detail})"
+            raise CorpusError(f"{other}; name a copy of that") from error
+
+    async def _tokenizer(self, ref: TokenizerRef, config: ValidatorConfig) -> CustomTokenizer:
+        """Fetch and load the run's tokeniser. Raises SetupError."""
+        if ref.size > config.model.shape.vocab_size:
+            raise SetupError("the leader's tokeniser has more tokens than its model")
+        file = await self._document(BlobRef(digest=ref.digest, length=ref.length, codec=MANIFEST_CODEC), "tokeniser")
+        return await off_loop(CustomTokenizer.named, ref, file)
+
+    async def _document(self, ref: BlobRef, what: str) -> bytes:
+        try:
+            return bytes(await self.leader.blob(ref, DOCUMENT_BYTES, MemoryPool().lease))
+        except OutOfStepError as error:
+            raise SetupError(f"the leader does not send the {what} of its data set: {error}") from error
+
+    @asynccontextmanager
+    async def _opened(
+        self, config: ValidatorConfig, corpus: Corpus, run: RunStatement, base: BaseRef | None
+    ) -> AsyncIterator[RunContext]:
+        """Yield the parts of a validator, whose collector has no miners; afterwards save the last round."""
+        followed = run.run_id, run.defaults
+        opening = open_run_directory(config, corpus.manifest, followed=followed, tokenizer=corpus.tokenizer, base=base)
+        async with entered_off_loop(opening) as directory:
+            miners = most_miners(config) or config.data.max_slots
+            self.observer.notice(await off_loop(check_machine, config, self.device, miners))
+            training = await off_loop(Training, config, self.device)
+            with suppress(CheckpointError):  # the leader's checkpoint replaces all but history and best weights
+                await off_loop(directory.restore, training, self.observer.notice)
+            report = await until_stopped(
+                self.stop, off_loop(report_batch, corpus, config.run.eval_windows, directory.key, directory.defaults)
+            )
+            collector = Collector(self.signer, directory.outbox, directory.buffers.lease, self.observer.notice)
+            parts = config, directory, training, corpus, self.signer, collector, report, self.stop
+            ctx = await off_loop(build_context, *parts)
+            corpus.prefetch_held_out()
+            self.observer.started(await off_loop(run_start, ctx, (), ctx.ranking.table.round))
+            self._serve(directory.ledger)
+            try:
+                yield ctx
+            except Stopped:
+                await self._close(ctx)
+                raise
+            finally:
+                self._serve(None)
+            await self._close(ctx)
+
+    async def _close(self, ctx: RunContext) -> None:
+        config, directory, result = ctx.config, ctx.directory, self.result
+        await off_loop(directory.save_last, ctx.training, config.checkpoint.keep)
+        model = replace(config.model, init="", config="")  # the leader's files; config.json has their names
+        result.config = replace(config, follow="", model=model)
+        result.round = max((number for number, _ in await off_loop(directory.ledger.checkpoints, 1)), default=0)
+        result.term = await off_loop(directory.ledger.statements.term)
+        if result.over:
+            await off_loop(directory.reveal_key)
+            self.observer.finished(await off_loop(run_end, ctx))
+
+    def _serve(self, ledger: Ledger | None) -> None:
+        if self.port:
+            self.port.ledger = ledger
+
+    def _peers(self, config: ValidatorConfig) -> list[Address]:
+        others = (each for each in named_validators(config.followers) if each.host)
+        return [each for each in others if each.hotkey not in (self.leader.hotkey, self.signer.hotkey)]
+
+    def _client(self, address: Address) -> ValidatorClient:
+        return ValidatorClient(self.session, self.signer, address, self.result.config.limits)
+
+    def _on_subnet(self, ctx: RunContext, witnesses: Witnesses) -> list[Coroutine[None, None, None]]:
+        """Return the work of finding the miners and setting the weights; none without a subnet."""
+        if self.subnet is None:
+            return []
+        weights = PayWeights(self.subnet, self.signer, ctx.ranking, self.observer.notice)
+
+        async def update(neurons: Sequence[Neuron]) -> None:
+            witnesses.know([*self.miners, *miners_on(neurons, self.signer.hotkey, self.miners)])
+            await weights.update(neurons)
+
+        return [poll(self.subnet, update, self.observer.notice)]
+
+
+async def _with(endless: Sequence[Coroutine[None, None, None]], work: Coroutine[None, None, None]) -> None:
+    """Do `work`, and `endless` work beside it; the first error of any ends all, and is raised."""
+    tasks = [asyncio.create_task(each) for each in (work, *endless)]
+    try:
+        for task in (await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED))[0]:
+            task.result()
+    finally:
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)

@@ -1,0 +1,453 @@
+"""The leader's side: sign each round, keep its blobs while followers need them, and know what the followers have.
+
+A round is offered right after its step, before the leader audits and commits it; so its record has no audits and no
+ranking, which each follower makes itself.
+
+Receipts wait for the followers, for a limited time: so one that takes over has every round of which a miner holds a
+receipt. Rounds wait only for a follower that may take over (`before_step`).
+"""
+
+import asyncio
+import logging
+import math
+import shutil
+import time
+from collections import deque
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from msgspec import UNSET
+
+from fedgpt2.config import ValidatorConfig
+from fedgpt2.errors import DiskFullError
+from fedgpt2.event_loop import off_loop
+from fedgpt2.network.link.base import OrderResult
+from fedgpt2.network.link.blobs import Blob
+from fedgpt2.protocol.following import (
+    CheckpointStatement,
+    Exchange,
+    RoundDetails,
+    RoundStatement,
+    Served,
+    statement_digest,
+)
+from fedgpt2.protocol.messages import MANIFEST_CODEC, BlobRef, Envelope, encode
+from fedgpt2.protocol.round_record import encode_record
+from fedgpt2.protocol.streaming import STREAMING
+from fedgpt2.reporting.ledger.hash_chain import next_head
+from fedgpt2.reporting.ledger.statements import Signed
+from fedgpt2.system.storage.mps import one_at_a_time
+from fedgpt2.training import codec
+from fedgpt2.training.state.versions import StateBlob
+from fedgpt2.types import Digest, Hotkey, WorkId
+from fedgpt2.validator.followers.blob_folder import BlobFolder
+from fedgpt2.validator.followers.handover import blobs_of, is_due, write_state
+from fedgpt2.validator.followers.shared_settings import describe_run
+from fedgpt2.validator.followers.signed_round import is_rounded_by_search
+from fedgpt2.validator.followers.versions import DEALS, OUTER_STEPS
+from fedgpt2.validator.miners.base_supply import offer_of
+from fedgpt2.validator.miners.orders import OrderBook
+from fedgpt2.validator.roles import RoundListener
+from fedgpt2.validator.round_state import RoundState
+from fedgpt2.validator.run.directory import RunDirectory
+from fedgpt2.validator.step.admission import AdmissionResult
+from fedgpt2.validator.step.training import Training
+
+__all__ = ["Publisher"]
+
+_LOGGER = logging.getLogger(__name__)
+_ALWAYS_KEPT = 4  # rounds; as many are kept after a start, for followers that start at the same time
+_ASKING_ROUNDS = 8  # a follower may ask for a checkpoint once in so many rounds
+_CLOSING_SECONDS = 2.0  # for which a leader that is stopped lets its followers fetch the last round
+_PACE_SECONDS = 0.2  # between two checks whether a successor for which the leader waits is still there
+_SILENT_SECONDS = 15.0  # a follower is gone after so long without a request, or after `wait_seconds` if that is more
+
+
+@dataclass
+class _Offered:
+    """What followers can fetch of one round."""
+
+    number: int
+    statement: Envelope | None  # None for the round after which this leader started
+    blobs: list[BlobRef] = field(default_factory=list)
+    checkpoint: Envelope | None = None
+
+
+@dataclass
+class _Follower:
+    """What the leader knows of a follower."""
+
+    seen: float  # when it last sent a request, by the monotonic clock
+    needs: int  # the first round that it may still fetch
+    has: int | None = None  # the last round in its ledger; None while it joins
+    asked: int = -_ASKING_ROUNDS  # the round in which it last asked for a checkpoint
+    knows_end: bool = False
+    reads: Collection[str] = (STREAMING, DEALS)  # see `versions`; until it says so, the rounds stay as they are
+    slack: float = math.inf  # rounds by which it may lag before the leader waits, if it is a successor
+
+    def lag(self, last: int) -> int:
+        """Return how many rounds up to `last` it lacks, not counting one that it has fetched and still checks."""
+        return last - min(self.needs - 1, (self.has or 0) + 1)
+
+
+class _Held(NamedTuple):
+    """The receipts of a round that wait for the followers."""
+
+    number: int
+    deliver: Callable[[], None]
+    timer: asyncio.TimerHandle
+
+
+class Publisher(RoundListener):
+    """Publishes the rounds of one leader. Call its methods on the event loop, unless they say that they block."""
+
+    def __init__(
+        self,
+        config: ValidatorConfig,
+        directory: RunDirectory,
+        training: Training,
+        orders: OrderBook,
+        notice: Callable[[str], None],
+        is_successor: Callable[[str], bool],
+    ) -> None:
+        """Blocking. `is_successor`: whether the follower with this hotkey could take over."""
+        self.ledger = directory.ledger
+        self.manifest = directory.manifest
+        self.base = offer_of(config, directory, orders.term)
+        self.folder = BlobFolder(directory.path / "published")
+        self.folder.clear()
+        term = max(orders.term.number, self.ledger.statements.term())
+        self.stated = describe_run(config, directory, orders, term)
+        self.run = orders.signer.seal("run", self.stated)
+        self._started = self.ledger.last_round()
+        self.last = self._started  # the last round that is offered
+        self.last_committed = self._started
+        self._newest = self._started, self.ledger.statements.of(self._started)  # the last round that is signed
+        self._weights: Sequence[StateBlob] = ()  # after the last step, as miners get them
+        self._documents = [self.folder.add(blob) for blob in orders.documents]
+        self._signer = orders.signer
+        self._training = training
+        self._notice = notice
+        self._is_successor = is_successor
+        self._expected = len(orders.term.validators) > 1  # so that a successor that returns can join at once
+        self._wait_seconds = config.followers.wait_seconds
+        self._most_bytes = min(1e9 * config.followers.keep_gb, shutil.disk_usage(directory.path).free / 2)
+        self._followers: dict[Hotkey, _Follower] = {}
+        self._offered: deque[_Offered] = deque()  # successive rounds, up to `last`
+        self._blobs: list[BlobRef] | None = None  # of the round in progress; None if it will not be offered
+        self._checkpoint: CheckpointStatement | None = None  # the newest
+        self._beginning: Digest | None = None  # of the first
+        self._bytes = 0  # of the rounds since then
+        self._wanted = self._over = False
+        self._streamed = (
+            self._started if training.optimizer.velocity else -1
+        )  # the last round that not all followers can read
+        self._counted = -1  # the last round that states `outer_steps`
+        self._dealt = -1  # the last round that has a deal
+        self._held: deque[_Held] = deque()  # oldest first
+        self._changed = asyncio.Event()
+
+    # --- the steps of a round ---
+
+    @property
+    def reads_streaming(self) -> bool:
+        """See `RoundListener`. Followers of version 0.2 do not."""
+        return all(STREAMING in each.reads for each in self._connected())
+
+    @property
+    def reads_deals(self) -> bool:
+        """See `RoundListener`."""
+        return all(DEALS in each.reads for each in self._connected())
+
+    async def start(self, tokens: int) -> None:
+        """Offer the state with which the leader starts; `tokens`: trained so far."""
+        self._blobs = []
+        await off_loop(self.stepped)
+        await self._offer(start := _Offered(self.last, None), tokens)
+        self._beginning = statement_digest(start.checkpoint) if start.checkpoint else None
+
+    def received(self, results: Sequence[OrderResult]) -> None:
+        """Store the bodies of a round's contributions, before admission decodes them in place. Blocking."""
+        wanted = self._expected or self._connected() or self.last < self._started + _ALWAYS_KEPT
+        self._blobs = [] if wanted else None
+        # a follower that has not called since this leader began may be of any version
+        readers = [OUTER_STEPS in each.reads for each in [*self._followers.values()]]
+        self._training.optimizer.counts_apart = not wanted or (bool(readers) and all(readers))
+        self._store(Blob(got.contribution.blob, got.header, got.data) for each in results if (got := each.received))
+
+    async def before_step(self) -> None:
+        """Wait until the fastest successor has fetched the last round, so that a takeover repeats only the next one.
+
+        One that has just joined may lag behind, but in each round by one less.
+        """
+        for each in self._successors():
+            each.slack = max(0, min(each.lag(self.last), each.slack - 1))
+
+        def ready() -> bool:
+            best = min(self._successors(), key=lambda each: (each.slack, each.lag(self.last)), default=None)
+            return best is None or best.lag(self.last) <= best.slack
+
+        end = time.monotonic() + self._wait_seconds
+        while not ready() and time.monotonic() < end:
+            await self._until(ready, _PACE_SECONDS)
+
+    def _successors(self) -> list[_Follower]:
+        following = [each for each in self._connected() if each.has is not None]
+        return [each for hotkey, each in self._followers.items() if each in following and self._is_successor(hotkey)]
+
+    def stepped(self) -> None:
+        """Encode the new weights, before the next round does. Blocking."""
+        self._weights = self._training.versions.blobs()
+
+    def _sign(self, now: RoundState, delivered: Sequence[WorkId]) -> Signed:
+        """Return the statement of a round, and store its blobs. Blocking."""
+        record = now.record
+        body = encode_record(record).decode()
+        update = next((each for each in self._weights if each.ref.base == record.parent), None)
+        sent = (update or self._weights[0]) if record.applied else None
+        details = RoundDetails(
+            record=body,
+            head_before=self.ledger.head,
+            exchanges=tuple(map(self._exchange, now.results)),
+            weights=sent.ref if sent else None,
+            precision="bf16" if self._training.optimizer.precision == "bf16" else "fp32",
+            rule_seed=f"{now.seed.for_rule():016x}",
+            delivered=tuple(sorted(delivered)),
+            outer_steps=self._outer_steps() or UNSET,
+        )
+        document = Blob.of(MANIFEST_CODEC, b"", memoryview(encode(details)))
+        self._store([document, *([Blob(sent.ref, *sent.parts)] if sent else [])])
+        statement = RoundStatement(
+            run_id=self.stated.run_id,
+            term=self.stated.term,
+            attempt=record.attempt,
+            round=record.round,
+            sender=self._signer.hotkey,
+            run=statement_digest(self.run),
+            previous=self._newest_digest() or self._beginning,
+            model=record.model,
+            ledger_head=next_head(details.head_before, body),
+            details=document.ref,
+        )
+        return Signed(statement.term, statement.ledger_head, self._signer.seal("round", statement), body)
+
+    def _outer_steps(self) -> int:
+        """Return `RoundDetails.outer_steps` for the step that was just taken; 0 if it is an outer step itself."""
+        optimizer = self._training.optimizer
+        return 0 if optimizer.velocity else optimizer.steps - optimizer.rule_steps
+
+    async def publish(self, now: RoundState, delivered: Sequence[WorkId]) -> Signed:
+        """Sign and offer a round, with a checkpoint if one is due. The next step must wait for this."""
+        signed = await off_loop(self._sign, now, delivered)
+        self._newest = now.number, signed
+        if (now.record.plan and now.record.plan.forecast) or self._training.optimizer.velocity:
+            self._streamed = now.number
+        if self._outer_steps():
+            self._counted = now.number
+        if now.record.deal:
+            self._dealt = now.number
+            self._wanted |= not self.reads_deals  # a follower that came during this round joins after it
+        await self._offer(_Offered(now.number, signed.statement), now.position.after)
+        self._weights = ()  # frees them
+        return signed
+
+    def committed(self, number: int, deliver: Callable[[], None]) -> None:
+        """Call `deliver` once all followers that are in step have the round, or after `--followers.wait_seconds`."""
+        timer = asyncio.get_running_loop().call_later(self._wait_seconds, self._release, number)
+        self._held.append(_Held(number, deliver, timer))
+        self.last_committed = number
+        self._wake()
+
+    async def finish(self) -> None:
+        """Tell the followers that the run is over, and wait for them as long as they get on."""
+        self._over = True
+        self._wake()
+
+        def behind() -> list[int | None]:
+            return [each.has for each in self._connected() if each.has != self.last or not each.knows_end]
+
+        before: list[int | None] = []
+        for _ in range(1 + len(self._offered)):
+            if behind() != before:
+                before = behind()
+                await self._until(lambda: not behind(), self._wait_seconds)
+        self._release(self.last)
+
+    async def close(self) -> None:
+        """Give the followers a moment for the last round. Receipts that still wait stay in the ledger."""
+        await self._until(lambda: not self._held, _CLOSING_SECONDS)
+        while self._held:
+            self._held.pop().timer.cancel()
+
+    async def _offer(self, offered: _Offered, tokens: int) -> None:
+        self._bytes += sum(ref.length for ref in self._blobs or ())
+        newest = self._checkpoint
+        due = newest is None or self._wanted or is_due(offered.number - newest.round, self._bytes, newest)
+        if due and self._blobs is not None:
+            self._wanted = False
+            offered.checkpoint = await off_loop(self._write_checkpoint, offered.number, tokens)
+        if self._blobs is None:
+            self._offered.clear()
+            self._checkpoint = None
+        else:
+            offered.blobs = self._blobs
+            self._offered.append(offered)
+        self.last = offered.number
+        self._drop_old()
+        self._wake()
+        await off_loop(self.folder.keep_only, {ref.digest for ref in (*self._documents, *self._kept())})
+
+    @one_at_a_time()
+    def _exchange(self, admission: AdmissionResult) -> Exchange:
+        result, gradient, rounded = admission.result, admission.gradient, None
+        if gradient and is_rounded_by_search(result):
+            body = codec.get("fp32", "state").encode(result.issued.order.model.schema(), gradient.values.to_dense())
+            self._store([blob := Blob.of("fp32", body.header, body.data)])
+            rounded = blob.ref
+        answer, received = result.traffic.answer, bool(result.received)
+        return Exchange(order=result.issued.envelope, answer=answer, received=received, rounded=rounded)
+
+    def _store(self, blobs: Iterable[Blob]) -> None:
+        if self._blobs is not None:
+            with self._unless_full():
+                self._blobs += map(self.folder.add, blobs)
+
+    def _write_checkpoint(self, number: int, tokens: int) -> Envelope | None:
+        versions = self._training.versions
+        lossy = self._weights[0] if versions.codec.relative_error and not versions.unsaved() else None
+        self._checkpoint = None
+        with self._unless_full():
+            self._checkpoint = write_state(
+                self._training,
+                self.folder,
+                self.stated,
+                run_digest=statement_digest(self.run),
+                number=number,
+                statement=self._newest_digest(),
+                tokens=tokens,
+                broadcast=lossy,
+            )
+            self._blobs, self._bytes = [*(self._blobs or ()), *blobs_of(self._checkpoint)], 0
+        return self._signer.seal("checkpoint", self._checkpoint) if self._checkpoint else None
+
+    @contextmanager
+    def _unless_full(self) -> Iterator[None]:
+        """Give up the round if the disk is full: the run itself needs the space more."""
+        try:
+            yield
+        except DiskFullError:
+            self._blobs = None
+            _LOGGER.warning("no space left in %s: followers miss round %d", self.folder.path, self.last + 1)
+
+    def _newest_digest(self) -> Digest | None:
+        statement = self._newest[1].statement
+        return statement_digest(statement) if statement else None
+
+    def _kept(self) -> set[BlobRef]:
+        return {ref for each in self._offered for ref in each.blobs}
+
+    def _drop_old(self) -> None:
+        needed = min([self.last - _ALWAYS_KEPT, *(each.needs for each in self._connected())])
+        while len(self._offered) > 2 and (
+            self._offered[0].number < needed or sum(ref.length for ref in self._kept()) > self._most_bytes
+        ):
+            self._offered.popleft()
+
+    # --- the requests of followers ---
+
+    def announce(self, hotkey: Hotkey, reads: Collection[str]) -> None:
+        """Note what a follower says of its version."""
+        follower = self._heard(hotkey)
+        lacks = {*follower.reads}.difference(reads)
+        if STREAMING in lacks and self._training.config.round.streaming != "off":
+            self._notice(
+                f"follower {hotkey} does not support Streaming DiLoCo, so the run does not use it: update that follower"
+            )
+        if DEALS in lacks and self.manifest.shuffled:
+            self._notice(
+                f"follower {hotkey} lacks shuffled epochs, so while it follows, each miner reads the shards of its "
+                "slot, and sequences may repeat: update it"
+            )
+        follower.reads = reads
+
+    async def round(self, hotkey: Hotkey, number: int, seconds: float) -> Served:
+        """Return round `number`; if it is the next one, wait up to `seconds` for it."""
+        follower = self._heard(hotkey)
+        follower.needs = number
+        self._wake()
+        await self._until(lambda: number != self.last + 1 or self._over, seconds)
+        follower.knows_end = self._over and number >= self.last
+        self._wake()
+        if DEALS not in follower.reads and number <= self._dealt:  # a deal would end it; without the round, it rejoins
+            return Served(last=self.last, over=self._over)
+        found = next((each for each in self._offered if each.number == number), _Offered(number, None))
+        return Served(last=self.last, statement=found.statement, checkpoint=found.checkpoint, over=self._over)
+
+    async def checkpoint(self, hotkey: Hotkey, least: int, seconds: float) -> Served:
+        """Return the newest checkpoint, unless it is before round `least`; then wait up to `seconds` for another."""
+        follower = self._heard(hotkey)
+        follower.has, follower.slack = None, math.inf
+
+        def offered() -> list[_Offered]:
+            first = least if STREAMING in follower.reads else max(least, self._streamed + 1)
+            first = first if OUTER_STEPS in follower.reads else max(first, self._counted + 1)
+            first = first if DEALS in follower.reads else max(first, self._dealt)
+            return [each for each in self._offered if each.checkpoint and each.number >= first]
+
+        def usable() -> list[_Offered]:
+            """A follower also needs the ledger up to its checkpoint, so that round must be committed."""
+            return [each for each in offered() if each.number <= self.last_committed]
+
+        if not offered():
+            self.ask_for_checkpoint(hotkey)
+        await self._until(lambda: bool(usable()) or self._over, seconds)
+        found = usable()[-1] if usable() else _Offered(self.last, None)
+        follower.needs = found.number
+        return Served(last=self.last, checkpoint=found.checkpoint, over=self._over)
+
+    def ask_for_checkpoint(self, hotkey: Hotkey) -> None:
+        """Give the next round a checkpoint, unless this follower has just asked for one."""
+        follower = self._heard(hotkey)
+        if self.last >= follower.asked + _ASKING_ROUNDS:
+            self._wanted, follower.asked = True, self.last
+
+    async def acknowledge(self, hotkey: Hotkey, number: int | None, head: str) -> None:
+        """Note that a follower has the round `number` whose receipts quote `head`; None: that it is still joining."""
+        follower = self._heard(hotkey)
+        ours = number is not None and number <= self.last and head == await self._head_after(number)
+        if ours and follower.has is None:
+            self._notice(f"validator {hotkey} follows this run from round {(number or 0) + 1} on")
+        follower.has = number if ours else None
+        self._wake()
+
+    async def _head_after(self, number: int) -> str:
+        newest, signed = self._newest  # the ledger may not have it yet
+        return signed.head if number == newest else (await off_loop(self.ledger.statements.of, number)).head
+
+    def _heard(self, hotkey: Hotkey) -> _Follower:
+        follower = self._followers.setdefault(hotkey, _Follower(0.0, self.last))
+        follower.seen = time.monotonic()
+        return follower
+
+    def _connected(self) -> list[_Follower]:
+        since = time.monotonic() - max(_SILENT_SECONDS, self._wait_seconds)
+        return [each for each in list(self._followers.values()) if each.seen > since]
+
+    def _release(self, number: int) -> None:
+        while self._held and self._held[0].number <= number:
+            held = self._held.popleft()
+            held.timer.cancel()
+            held.deliver()
+
+    def _wake(self) -> None:
+        self._release(min([self.last, *(each.has for each in self._connected() if each.has is not None)]))
+        self._changed.set()
+        self._changed = asyncio.Event()
+
+    async def _until(self, holds: Callable[[], bool], seconds: float) -> None:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(seconds):
+                while not holds():
+                    await self._changed.wait()

@@ -1,0 +1,260 @@
+"""One validator's part in choosing the leader: it watches the election and the others, and claims a vacant term.
+
+The last term that it has won is in the file term.json of its run directory.
+"""
+
+import asyncio
+import math
+import time
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import NamedTuple
+
+import msgspec
+
+from fedgpt2.errors import Reason, Refused, RunDirectoryError
+from fedgpt2.event_loop import off_loop
+from fedgpt2.network.link.client import Address
+from fedgpt2.protocol.standing import Mandate, Progress, Standing
+from fedgpt2.system.storage.files import disk_errors, write_durably
+from fedgpt2.validator.followers.takeover.election import Election, ElectionError
+from fedgpt2.validator.followers.takeover.peers import Peers
+from fedgpt2.validator.followers.takeover.rules import View, ahead, in_step, why_wait
+
+__all__ = ["Candidate", "Group", "Role"]
+
+_FILE = "term.json"
+_LOOKS = 20  # at the election and at each other validator, during one lease
+_IN_TOUCH = 2  # leases; an answer of the leader that is older at the vacancy does not tell how far it came
+_REST = 2  # leases for which a leader that has given way claims no term
+
+
+class Group(NamedTuple):
+    """The validators of a run, by hotkey, in the order of the settings; `me` is this one."""
+
+    me: str
+    validators: Mapping[str, Address]
+    lease: float  # seconds
+    followers_port: int  # of this validator
+
+
+class Role(NamedTuple):
+    """What a validator has to do in a term: follow the `leader` at this address, or lead if that is None."""
+
+    term: int
+    leader: Address | None = None
+
+
+class Candidate:
+    """Knows at each moment whether this validator leads or follows. Use it on the event loop only."""
+
+    def __init__(
+        self, group: Group, election: Election, peers: Peers, folder: Path, say: Callable[[str], None]
+    ) -> None:
+        """`folder`: the run directory. Blocking. Raises RunDirectoryError if its term.json is damaged."""
+        self.progress = Progress()  # the caller keeps it current
+        self.pause = group.lease / _LOOKS  # seconds between two calls of `look`
+        self._group = group
+        self._election = election
+        self._peers = peers
+        self._file = folder / _FILE
+        self._say = say
+        self._won = self._mandate = _read(self._file)
+        self._tried = self._won  # its last claim; the answer may have been lost
+        self._released = False  # whether it has given up the term `_won`
+        self._resting = -math.inf  # until when it claims no term
+        self._alive = time.monotonic()  # when a validator last heard the leader
+        self._vacant: float | None = None  # since when nobody leads
+        self._problem = ""  # with the election
+        self._told: set[str] = set()  # lines printed since the last change of the leader
+        self._one_at_a_time = asyncio.Lock()
+
+    @property
+    def leading(self) -> bool:
+        """Whether this validator may act as the leader now."""
+        own = self._mandate == self._won and self._won.leader == self._group.me
+        return own and not self._released and self._election.holds()
+
+    @property
+    def role(self) -> Role | None:
+        """What this validator has to do now; None: wait."""
+        if self.leading:
+            return Role(self._mandate.term)
+        if (heard := self._peers.heard(self._mandate)) is None:
+            return None
+        address = self._group.validators[heard[1].sender]
+        return Role(self._mandate.term, Address(address.host, heard[1].followers_port, address.hotkey))
+
+    def standing(self, challenge: str = "0" * 64) -> Standing:
+        """Return the state of this validator, as it tells it to the others."""
+        return Standing(
+            sender=self._group.me,
+            challenge=challenge,
+            mandate=self._mandate,
+            progress=self.progress,
+            leading=self.leading,
+            hears_leader=self._hears_leader(),
+            candidate=not self._problem and time.monotonic() >= self._resting,
+            followers_port=self._group.followers_port,
+        )
+
+    async def look(self) -> None:
+        """Learn who leads, renew this validator's lease, and claim the next term if it is vacant and the rules allow.
+
+        Raises RunDirectoryError or DiskFullError if a term cannot be stored.
+        """
+        async with self._one_at_a_time:
+            try:
+                self._learn(await self._election.read())
+                self._problem = ""
+                if self._won != self._mandate or time.monotonic() < self._resting:
+                    await self._release()
+                await self._consider()
+            except ElectionError as error:
+                self._learn(Mandate())
+                self._problem = str(error)
+                self._tell(f"{error}; trying again")
+
+    async def promote(self, term: int, force: bool) -> None:
+        """Take over, in a term of at least this number; `force`: also if rounds are lost. Raises Refused."""
+        async with self._one_at_a_time:
+            await self._peers.ask()
+            try:
+                self._learn(await self._election.read())
+                if self.leading and term <= self._mandate.term:
+                    return
+                if not force and (why := self._why_not_promote()):
+                    raise Refused(Reason.BUSY, f"{why}; to lose these rounds, add --force")
+                if not await self._claim(term):
+                    raise Refused(Reason.STALE_TERM, "another validator has just taken over; enter the command again")
+            except ElectionError as error:
+                raise Refused(Reason.BUSY, str(error)) from error
+
+    def is_successor(self, hotkey: str) -> bool:
+        """Whether `hotkey` is another validator of the group that answers, and could take over."""
+        return hotkey in self._peers.answering and self._peers.answering[hotkey].candidate
+
+    def give_way(self, why: str) -> None:
+        """Stop leading because of a problem that may be this machine's, if a follower can take over without loss."""
+        ready = [peer for peer in self._peers.answering.values() if peer.candidate and peer.progress.round]
+        if self.leading and self._election.automatic and any(in_step(peer.progress, self.progress) for peer in ready):
+            self._say(f"{why}; giving way to a follower")
+            self._released, self._resting = True, time.monotonic() + _REST * self._group.lease
+
+    async def close(self) -> None:
+        """Let another validator take over at once."""
+        self._resting = math.inf
+        await self._release()
+
+    async def _release(self) -> None:
+        self._released = True
+        with suppress(ElectionError):  # the lease then ends by itself
+            await self._election.release()
+
+    def _learn(self, elected: Mandate) -> None:
+        """Adopt the newest mandate that the election or another validator knows."""
+        if elected.term and elected.leader not in self._group.validators:
+            raise ElectionError(
+                f"{elected.leader} has won term {elected.term}, but --takeover.validators lacks it; "
+                "add it, or choose another --takeover.name for this run"
+            )
+        told = [
+            peer.mandate for peer in self._peers.answering.values() if peer.mandate.leader in self._group.validators
+        ]
+        newest = max([elected, self._mandate, *told], key=lambda mandate: mandate.term)  # of equal ones, the first
+        if newest != self._mandate:
+            self._begin(newest)
+        if self.leading or self._hears_leader() or any(self._vouches(peer) for peer in self._peers.answering.values()):
+            self._alive = time.monotonic()
+
+    def _begin(self, mandate: Mandate) -> None:
+        self._mandate, self._alive, self._vacant = mandate, time.monotonic(), None
+        self._told.clear()
+
+    def _hears_leader(self) -> bool:
+        leader = self._peers.answering.get(self._mandate.leader or "")
+        return leader is not None and leader.leading and leader.mandate == self._mandate
+
+    def _vouches(self, peer: Standing) -> bool:
+        return peer.hears_leader and peer.mandate == self._mandate
+
+    async def _consider(self) -> None:
+        """Claim the next term if there is a reason and nothing against it."""
+        now = time.monotonic()
+        if self.leading:
+            if self._wins_tie():
+                await self._claim()
+        elif not self._election.vacant(silent=not self._mandate.term or now - self._alive > self._group.lease):
+            self._vacant = None
+        elif now >= self._resting:
+            self._vacant = self._vacant or now
+            if why := self._why_wait(self._vacant):
+                self._tell(f"no validator leads: {why}")
+            else:
+                await self._claim()
+
+    def _wins_tie(self) -> bool:
+        """Whether a validator later in the list was promoted to the same term; its miners then need a higher one."""
+        order, term = [*self._group.validators], self._mandate.term
+        rivals = [peer.sender for peer in self._peers.answering.values() if peer.leading and peer.mandate.term == term]
+        return bool(rivals) and all(order.index(self._group.me) < order.index(rival) for rival in rivals)
+
+    def _why_wait(self, vacant: float) -> str | None:
+        overdue = time.monotonic() - vacant > self._election.patience
+        view = View(self.standing(), [*self._group.validators], self._peers.answering, self._left(vacant), overdue)
+        why = why_wait(view)
+        if why is None and self._mandate.term and self.progress.round and not self._election.automatic:
+            why = f"{self._mandate.leader} is silent"
+        if why is None or ahead(view.own, view.peers) or not (self._peers.failures or self.progress.round):
+            return why
+        command = f"fedgpt2 promote --validator {self._group.validators[self._group.me].port}"
+        return "; ".join([why, *self._peers.failures.values(), f"to lead here, enter with this wallet: {command}"])
+
+    def _left(self, vacant: float) -> Progress | None:
+        """Return how far the last leader came; None if that is unknown."""
+        if self._mandate in (self._won, self._tried):
+            return self.progress
+        heard = self._peers.last.get(self._mandate.leader or "")
+        return heard[1].progress if heard and heard[0] > vacant - _IN_TOUCH * self._group.lease else None
+
+    def _why_not_promote(self) -> str | None:
+        """Return which rounds would be lost, as far as this validator knows."""
+        own, heard = self.standing(), self._peers.last.get(self._mandate.leader or "")
+        followers = {hotkey: peer for hotkey, peer in self._peers.answering.items() if not peer.leading}
+        better = ahead(own, followers) or (heard[1] if heard and not in_step(own.progress, heard[1].progress) else None)
+        if better:
+            return f"{better.sender} has round {better.progress.round}, this validator only round {own.progress.round}"
+        if self._mandate.term and not own.progress.round:
+            return "this validator has no round of the run, and would begin a new one"
+        return None
+
+    async def _claim(self, least: int = 0) -> bool:
+        """Try to win the next term, with at least this number; store it before it is used."""
+        mandate = self._tried = Mandate(max(least, self._mandate.term + 1, self.progress.term + 1), self._group.me)
+        if not await self._election.claim(mandate):
+            return False
+        await off_loop(_write, self._file, mandate)
+        self._won, self._released, self._resting = mandate, False, -math.inf
+        self._begin(mandate)
+        return True
+
+    def _tell(self, line: str) -> None:
+        if line not in self._told:
+            self._told.add(line)
+            self._say(line)
+
+
+def _read(file: Path) -> Mandate:
+    with disk_errors(file):
+        data = file.read_bytes() if file.exists() else b"{}"
+    try:
+        return msgspec.json.decode(data, type=Mandate)
+    except (msgspec.DecodeError, UnicodeError) as error:
+        raise RunDirectoryError(f"{file} is damaged; remove it") from error
+
+
+def _write(file: Path, mandate: Mandate) -> None:
+    with disk_errors(file):
+        file.parent.mkdir(parents=True, exist_ok=True)
+    write_durably(file, msgspec.json.encode(mandate) + b"\n")

@@ -1,0 +1,254 @@
+"""Estimate how long some machines take for a run in either way of training, and how much its tokens then teach.
+
+With gradients, a token teaches as much as on one machine, but the miners wait after each batch for the gap: their
+upload, the validator's pause, their download. With streaming local steps they never wait, but need more tokens:
+
+    drift = c (sqrt(n) - 1) (lag / length of the run)^0.7, times the cost of few bits
+    token factor = 1 + drift, times the cost of a larger batch than one machine's (`batch.token_factor`)
+
+n is the number of equal miners that the group amounts to. The lag is the mean time until the other miners have a local
+step: half a pass over the fragments, and then the gap. Neither depends on the model's size. The constants are fitted to
+the scale model (studies/streaming.md).
+"""
+
+import math
+from collections.abc import Collection, Iterator, Sequence
+from dataclasses import dataclass
+from itertools import product
+from statistics import median
+
+from msgspec import UNSET
+
+from fedgpt2.config import Emulation
+from fedgpt2.protocol.round_record import StreamRecord
+from fedgpt2.protocol.streaming import BITS, FRAGMENTS, Fragment
+from fedgpt2.training.optim.streaming_laws import equal_miners
+from fedgpt2.validator.plan.batch import Overheads, fastest_batch, token_factor
+from fedgpt2.validator.plan.workload import exceptions
+
+__all__ = [
+    "Estimate",
+    "Exchange",
+    "Machine",
+    "Run",
+    "estimates",
+    "gap",
+    "length_for_same_loss",
+    "local_steps",
+    "min_period",
+    "patience",
+    "shared_link",
+    "speculation_estimate",
+    "streaming_estimate",
+    "streaming_factor",
+]
+
+_DRIFT = 13.0  # c
+_TUNING_DRIFT = 6.0  # c for a pretrained model, whose copies stay closer to each other
+_LAG_POWER = 0.7
+_PASSES = 16  # of an iteration that converges quickly
+_ANSWER_BITS = {1: 1.3, 2: 1.02, 4: 1.0}  # -> factor of the further tokens
+_UPDATE_BITS = {1: 1.45, 2: 1.15, 4: 1.0}
+_MOST_PARTS = 5  # into which miners divide one machine's batch; steps on less are mostly noise
+_MAX_STEPS = 20  # of a round; MuLoCo has trained with up to 120 between two exchanges of a weight
+_LEAST_EXCHANGES = 8  # with fewer, the miners would hardly learn from each other
+_MARGIN = 1.1  # a round is this much longer than its transfers, so that few updates are late
+
+
+@dataclass(frozen=True)
+class Machine:
+    """A miner, as the validator reaches it while it serves all others too."""
+
+    speed: float  # tokens a second
+    down: float = 0.0  # seconds per byte to the miner
+    up: float = 0.0
+    latency: float = 0.0  # seconds of a round's round trips
+    extra_down: int = 0  # bytes that come with each update
+    extra_up: int = 0  # and that go with each answer
+
+
+@dataclass(frozen=True)
+class Run:
+    """What an estimate depends on besides the machines."""
+
+    parameters: int
+    tokens: int
+    batch: int  # tokens of one machine's step
+    pause: float  # seconds of the validator between two rounds
+    weights_bytes: int  # that a miner gets in a round with gradients
+    gradient_bytes: int
+    seq_len: int = 1  # tokens of the smallest order
+    is_pretrained: bool = False
+
+
+@dataclass(frozen=True)
+class Exchange:
+    """What travels in streaming rounds."""
+
+    fragments: int
+    answer_bits: int
+    update_bits: int
+    duplex: bool = False  # whether a miner uploads its answer while it still downloads the last update
+
+    @classmethod
+    def of(cls, stream: StreamRecord) -> "Exchange":
+        """Return that of a round; for a closing one, with the usual number of fragments."""
+        return cls(stream.usual_fragments, stream.answer_bits, stream.update_bits, stream.patience is not UNSET)
+
+    def __str__(self) -> str:
+        bits = f"{self.answer_bits} bit{'s' * (self.answer_bits > 1)} up and {self.update_bits} down"
+        when = " at the same time" if self.duplex else ""
+        return f"local steps that exchange one of {self.fragments} fragments a round, in {bits}{when}"
+
+    def bytes(self, parameters: int) -> tuple[int, int]:
+        """Return the most bytes of an update and of an answer."""
+        update = Fragment(0, self.fragments, self.update_bits)
+        answer = Fragment(0, self.fragments, self.answer_bits)
+        return update.data_bytes(parameters), answer.data_bytes(parameters)
+
+
+@dataclass(frozen=True)
+class Estimate:
+    """One way to train with some machines."""
+
+    seconds: float  # for the run's tokens
+    period: float  # seconds of a round
+    exchange: Exchange | None = None  # None: gradients
+    token_factor: float = 1.0  # one machine reaches the same loss with the run's tokens divided by this
+    steps: int = 1  # optimizer steps in a round
+
+    @property
+    def cost(self) -> float:
+        """Proportional to the time until a given loss."""
+        return self.seconds * self.token_factor
+
+
+def shared_link(links: Emulation, miners: int) -> tuple[float, float]:
+    """Return the seconds per byte to and from each of so many remote miners, which share the validator's link."""
+    down, up, from_validator, to_validator = (
+        8e-6 / (mbits or math.inf) for mbits in (links.down, links.up, links.validator_up, links.validator_down)
+    )
+    sending = from_validator + down if links.mirror else max(down, miners * from_validator)
+    return sending, max(up, miners * to_validator)
+
+
+def gap(run: Run, machine: Machine, update_bytes: int, answer_bytes: int) -> float:
+    """Return the seconds from a miner's answer until it has the next weights; with 0 bytes, without that direction."""
+    sending = (answer_bytes + machine.extra_up) * machine.up if answer_bytes else 0.0
+    receiving = (update_bytes + machine.extra_down) * machine.down  # an upload too has to wait for the order
+    return sending + run.pause + machine.latency + receiving
+
+
+def estimates(
+    run: Run, machines: Sequence[Machine], *, streaming: bool = True, duplex: bool = True, forced: bool = False
+) -> Iterator[Estimate]:
+    """Yield the estimate for gradients, then one for each exchange; unless `forced`, if the run is long enough.
+
+    `streaming`, `duplex`: whether all miners can do that.
+    """
+    longest = max(gap(run, each, run.weights_bytes, run.gradient_bytes) for each in machines)
+    speeds = sorted(each.speed for each in machines)
+    outliers = exceptions(len(machines))
+    period = max(run.batch / sum(speeds), min(run.seq_len, run.batch) / speeds[len(speeds) // 4]) + longest
+    yield Estimate(run.tokens / run.batch * period, period)
+    if not streaming:
+        return
+    # The fastest few count as the next, or a stranger that answers at once with junk would make the run look short.
+    credible = speeds[-1 - outliers]
+    length = run.tokens / sum(min(each.speed, credible) for each in machines)
+    for is_duplex, answer_bits, update_bits in product([False, True] if duplex else [False], BITS, BITS):
+        found = streaming_estimate(run, machines, Exchange(FRAGMENTS, answer_bits, update_bits, is_duplex))
+        if forced or length >= _LEAST_EXCHANGES * FRAGMENTS * found.period:
+            yield found
+
+
+def speculation_estimate(run: Run, machines: Collection[Machine], overheads: Overheads, most: float) -> Estimate:
+    """Return the estimate for miners that compute while the validator checks their last gradients.
+
+    Their batch is that of `fastest_batch`, up to `most` times the run's.
+    """
+    speed = sum(each.speed for each in machines)
+    batch = fastest_batch(run.batch, speed, overheads, most)
+    period = max(batch / speed + overheads.pause, overheads.cycle)
+    return Estimate(run.tokens / batch * period, period, token_factor=token_factor(batch / run.batch))
+
+
+def min_period(run: Run, machines: Collection[Machine], exchange: Exchange) -> float:
+    """Return the seconds of the shortest streaming round in which no miner waits for its link."""
+    update_bytes, answer_bytes = exchange.bytes(run.parameters)
+    transfers = [(update_bytes, 0), (0, answer_bytes)] if exchange.duplex else [(update_bytes, answer_bytes)]
+    return _MARGIN * max(gap(run, each, down, up) for each in machines for down, up in transfers)
+
+
+def streaming_estimate(run: Run, machines: Sequence[Machine], exchange: Exchange) -> Estimate:
+    """Return the estimate for streaming local steps with this `exchange`."""
+    update_bytes, answer_bytes = exchange.bytes(run.parameters)
+    longest_gap = max(gap(run, each, update_bytes, answer_bytes) for each in machines)
+    speeds = [each.speed for each in machines]
+    transfers = min_period(run, machines, exchange)
+    period = max(transfers, _least_step(speeds, run.batch) / sum(speeds))
+    steps = local_steps([speed * period for speed in speeds], run.batch)
+
+    # Slow miners lengthen a step, but the others' larger batches make up for that. So the lag is that of equal miners.
+    lag = (exchange.fragments / 2 + 1) * max(transfers, _least_step([1] * len(speeds), run.batch) / sum(speeds))
+    if longest_gap > period:  # the update arrives during a step of the next round, and counts from the step after that
+        step = period / steps
+        lag += step * math.ceil((longest_gap - period) / step)
+    factor = streaming_factor(run, speeds, exchange, lag, period)
+    return Estimate(run.tokens / sum(speeds), period, exchange, factor, steps)
+
+
+def streaming_factor(run: Run, speeds: Sequence[float], exchange: Exchange, lag: float, period: float) -> float:
+    """Return the token factor of streaming miners.
+
+    `speeds`: their tokens a second.
+    `lag`: the mean seconds after which their steps reach each other.
+    `period`: the seconds of a round.
+    """
+    seconds = run.tokens / sum(speeds)
+    constant = _TUNING_DRIFT if run.is_pretrained else _DRIFT
+    drift = constant * (math.sqrt(equal_miners(speeds)) - 1) * math.pow(lag / seconds, _LAG_POWER)
+    bits = _ANSWER_BITS[exchange.answer_bits] * _UPDATE_BITS[exchange.update_bits]
+    batch = max(_least_step([1] * len(speeds), run.batch), period * sum(speeds) / _MAX_STEPS)
+    return (1 + drift * bits) * token_factor(batch / run.batch)
+
+
+def length_for_same_loss(token_factor: float) -> float:
+    """Return how many times as long a streaming run with this factor must be to end at the loss of one machine.
+
+    It is less than the factor, because a longer run has a lower one.
+
+    >>> round(length_for_same_loss(1.5), 2)
+    1.4
+    """
+    length = token_factor
+    for _ in range(_PASSES):
+        length = (length + 1 + (token_factor - 1) / math.pow(length, _LAG_POWER)) / 2
+    return length
+
+
+def patience(run: Run, machines: Collection[Machine], exchange: Exchange, period: float) -> float:
+    """Return the seconds after its order for which a miner can wait for the update, and still upload in time."""
+    _, answer_bytes = exchange.bytes(run.parameters)
+    return max(0.0, period / _MARGIN - max(gap(run, each, 0, answer_bytes) for each in machines))
+
+
+def local_steps(orders: Sequence[float], batch: float) -> int:
+    """Return the steps that each miner takes on its order. `batch` is that of one machine, in the orders' unit.
+
+    >>> local_steps([1024] * 4, batch=1024), local_steps([256] * 16, batch=1024)
+    (4, 1)
+    """
+    if not orders:
+        return 1
+    return min(max(1, int(_MARGIN * sum(orders) / _least_step(orders, batch))), _MAX_STEPS)
+
+
+def _least_step(orders: Sequence[float], batch: float) -> float:
+    """Return the least size of one step of all miners together, which they divide in proportion to their `orders`.
+
+    It is one machine's `batch`, or more if the median miner would get too small a part of that. Miners below half of
+    the mean count as that: they have little weight, and must not cost the others their steps.
+    """
+    parts = min(sum(orders) / median(orders), 2 * len(orders))
+    return batch * max(1.0, parts / _MOST_PARTS)

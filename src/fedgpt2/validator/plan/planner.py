@@ -1,0 +1,325 @@
+"""Decide how much text each miner gets in a round.
+
+Each order is sized from the miner's measured speed, so that all miners finish together and compute for nine tenths of
+the round. These limits come first; `PlanRecord.limit` names the one that kept the miners waiting:
+
+    growth     an order has at most twice the tokens of the miner's last one; the first has 8 windows; without a work
+               log, it stops growing where its audit would be unfair (`bounds`)
+    batch      all orders together have no more tokens than are useful in one round (`schedule.round_tokens`),
+               or than reach a loss soonest if the miners speculate (`batch`)
+    share      under a robust rule, each of n miners gets at most 4 / (3 n) of the tokens: a quarter at most a third;
+               the bound rises to all tokens as audits verify the miner's work (`Trust.history`)
+    text       a round has at most one epoch; before data scheme 4, a miner has only the pages of its slot
+    deadline   an order is planned for at most half of `--round.deadline`
+    end        the last round has the tokens that are left of `--tokens`
+
+`growth` and `share` limit what a miner gains by answering at once with junk, which looks infinitely fast.
+
+With `offers`, `transfers` chooses the codecs first, and may raise the batch. What a miner has computed ahead then
+counts towards its order.
+
+With `--data.windows`, every miner gets that many windows; only one that would delay the round gets fewer.
+"""
+
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from statistics import fmean, median_high, median_low
+from typing import NamedTuple
+
+from msgspec import Struct, structs
+
+from fedgpt2.config import ValidatorConfig
+from fedgpt2.protocol.round_record import Limit, PlanRecord, TransferRecord
+from fedgpt2.training.algorithms import way_of
+from fedgpt2.types import Hotkey, Trust
+from fedgpt2.validator.plan.batch import Overheads, fastest_batch
+from fedgpt2.validator.plan.bounds import Bound, with_finer_codecs
+from fedgpt2.validator.plan.schedule import largest_round, round_tokens
+from fedgpt2.validator.plan.shares import bounded, most_share
+from fedgpt2.validator.plan.transfers import COMPUTING, Offer, Transfers, plan_transfers
+from fedgpt2.validator.plan.workload import Speed, Workload, latest
+
+__all__ = ["DEADLINE_SHARE", "FIRST_WINDOWS", "Plan", "plan_round"]
+
+FIRST_WINDOWS = 8  # of a miner whose speed is not known
+DEADLINE_SHARE = 0.5  # share of the deadline for which orders are planned
+_MOST_WINDOWS = 1 << 16  # an order lists its windows, and must fit into a message
+_FASTEST = 1e-9  # seconds per token of a miner that answered at once
+_BISECTIONS = 40
+_LONG = 1e5  # seconds in which every miner computes many windows
+_WORTH_AHEAD = 0.5  # computing ahead gains too little if an order takes less than this share of the time between two
+_ROUNDING = 1e-6  # windows; a number that floats miss by less counts as reached
+
+# for --data.windows
+_ENOUGH = 3.0  # seconds; a miner that needs no longer than this gets all windows
+_SURE = 10.0  # seconds; a miner's first answer counts as slow only if it takes longer, because starting takes a while
+_MARGIN = 0.8  # a slow miner gets as much text as it can process in this fraction of the time allowed
+_RANKED = 3  # from so many miners on, they are compared and audited
+_LEAST = 0.5  # least fraction of the windows if miners are ranked; with less, an honest gradient may look like a fake
+
+
+class Plan(Struct, frozen=True):
+    """The orders of a round: the number of windows for each miner, 0 if it has no text or is left out."""
+
+    windows: dict[Hotkey, int]
+    record: PlanRecord
+
+
+@dataclass(frozen=True)
+class _Miner:
+    """A miner in units of windows."""
+
+    seconds: float | None  # of computing per window; None if not known
+    transfer: float  # seconds
+    grown: int  # most windows by the limit on growth
+    room: int  # most windows of its slot
+    history: float = 0.0  # see `Trust`
+    head: float = 0.0  # windows that it has computed ahead
+
+    @property
+    def most(self) -> int:
+        return min(self.grown, self.room)
+
+    def finish(self, windows: int) -> float:
+        """Return the seconds from the order to the end of the answer."""
+        return self.transfer + max(0.0, windows - self.head) * (self.seconds or 0.0)
+
+    def within(self, seconds: float) -> int:
+        """Return the windows of an order that ends after `seconds`; at least one."""
+        if self.seconds is None:
+            return max(1, self.most)
+        return max(1, min(int(self.head + (seconds - self.transfer) / self.seconds + _ROUNDING), self.most))
+
+
+class _Sizing(NamedTuple):
+    """See `plan_round`."""
+
+    timed: bool
+    robust: bool
+    batch: int  # windows that pauses ask for
+    whole_batch: bool
+
+
+def plan_round(
+    config: ValidatorConfig,
+    workload: Workload,
+    hotkeys: Sequence[Hotkey],
+    seq_len: int,
+    room: Mapping[Hotkey, int],
+    *,
+    timed: bool = True,
+    robust: bool = True,
+    trust: Mapping[Hotkey, Trust] | None = None,
+    offers: Mapping[Hotkey, Offer] | None = None,
+    bounds: Mapping[Hotkey, Bound] | None = None,
+    overheads: Overheads | None = None,
+    whole_batch: bool = False,
+) -> Plan:
+    """Plan the orders of the miners `hotkeys`, in windows of `seq_len` tokens. `config` must be resolved.
+
+    `room`: the windows in the slots of some miners; the other slots are taken to have enough. Without `timed`, no miner
+    counts as slow: simulated miners share one machine. `robust`: whether the aggregation rule is, so that shares
+    are bounded. `trust`: what audits have shown of some miners. `offers`: one for each miner, if transfers are planned.
+    `bounds`: on the orders of some miners. `overheads`: the validator's times, if the miners speculate.
+    `whole_batch`: keep the batch of the host's direct rounds, although a smaller one would keep the miners busy too.
+    """
+    able = [hotkey for hotkey in hotkeys if room.get(hotkey) != 0]
+    if not able:
+        return Plan(dict.fromkeys(hotkeys, 0), PlanRecord(limit="text"))
+    miners = [_miner(workload.speed(hotkey), seq_len, room.get(hotkey, _MOST_WINDOWS)) for hotkey in able]
+    miners = [
+        replace(each, history=(trust or {}).get(key, Trust()).history) for key, each in zip(able, miners, strict=True)
+    ]
+    bounds = bounds or {}
+    finest = {key: max(bound.values()) // seq_len for key, bound in bounds.items()}
+    by_key = _limited(dict(zip(able, miners, strict=True)), finest)
+    if not offers:
+        batch = 0
+        if overheads:
+            speed = seq_len * _rate(miners, robust=robust)
+            scheduled = round_tokens(config, workload.tokens)
+            batch = fastest_batch(scheduled, speed, overheads, config.optimizer.batch_stretch) // seq_len
+        sizing = _Sizing(timed, robust, batch, whole_batch)
+        return _planned(config, workload, hotkeys, by_key, seq_len, room, sizing)
+    seconds = _batch_seconds(config, workload, miners, seq_len, robust=robust)
+    chosen = with_finer_codecs(plan_transfers(config, workload, offers, seconds), workload, offers, bounds)
+    by_key = _limited(by_key, {key: bound[chosen.gradients[key]] // seq_len for key, bound in bounds.items()})
+    # a batch that grows to hide the transfers leaves room for the miners' encoding, which their paces include
+    speedup = max(workload.speedup, 1 / COMPUTING if seconds and chosen.seconds > seconds[0] else 1.0)
+    by_key = {key: _linked(each, key, chosen, workload, seq_len) for key, each in by_key.items()}
+    taking_part = {key: each for key, each in by_key.items() if key not in chosen.too_slow} or by_key
+    batch = int(chosen.seconds * speedup * _rate([*taking_part.values()], robust=robust) + _ROUNDING)
+    plan = _planned(config, workload, hotkeys, taking_part, seq_len, room, _Sizing(timed, robust, batch, whole_batch))
+    ahead = {
+        key: _ahead(config, each, plan.windows[key], chosen.ahead, workload.pause) for key, each in taking_part.items()
+    }
+    transfers = TransferRecord(
+        update=chosen.update,
+        update_bytes=min(offer.updates[chosen.update] for offer in offers.values()),
+        gradients={key: chosen.gradients[key] for key in taking_part},
+        ahead={key: n * seq_len for key, n in ahead.items() if n and offers[key].ahead and plan.record.limit != "end"},
+        seconds=round(chosen.seconds, 3),
+        down=chosen.down and round(8e-6 / chosen.down, 3),
+        up=chosen.up and round(8e-6 / chosen.up, 3),
+        left_out={key: why for key, why in chosen.too_slow.items() if key not in taking_part},
+    )
+    return Plan(plan.windows, structs.replace(plan.record, transfers=transfers))
+
+
+def _planned(
+    config: ValidatorConfig,
+    workload: Workload,
+    hotkeys: Sequence[Hotkey],
+    by_key: Mapping[Hotkey, _Miner],
+    seq_len: int,
+    room: Mapping[Hotkey, int],
+    sizing: _Sizing,
+) -> Plan:
+    """Size the orders of the miners `by_key`; the other `hotkeys` get none."""
+    able, miners = [*by_key], [*by_key.values()]
+    if config.data.windows:
+        wanted = _fixed(config.data.windows, workload if sizing.timed else Workload(), able, seq_len)
+        windows = [min(count, room.get(hotkey, count)) for hotkey, count in zip(able, wanted, strict=True)]
+        limit: Limit = "fixed" if windows == wanted and 0 not in room.values() else "text"
+    else:
+        windows, limit = _sized(config, workload, miners, seq_len, sizing)
+    given = dict(zip(able, windows, strict=True))
+    return Plan({hotkey: given.get(hotkey, 0) for hotkey in hotkeys}, _record(miners, windows, workload.pause, limit))
+
+
+def _miner(speed: Speed, seq_len: int, room: int) -> _Miner:
+    seconds = None if speed.pace is None else max(speed.pace, _FASTEST) * seq_len
+    grown = FIRST_WINDOWS if speed.most is None else max(1, speed.most // seq_len)
+    return _Miner(seconds, speed.transfer, grown, min(room, _MOST_WINDOWS))
+
+
+def _limited(miners: Mapping[Hotkey, _Miner], most: Mapping[Hotkey, int]) -> dict[Hotkey, _Miner]:
+    """Return the miners, of which some get at `most` so many windows, but at least one."""
+    return {key: replace(it, grown=max(1, min(it.grown, most.get(key, it.grown)))) for key, it in miners.items()}
+
+
+def _linked(miner: _Miner, hotkey: Hotkey, chosen: Transfers, workload: Workload, seq_len: int) -> _Miner:
+    """Return a miner with the transfers that are `chosen`, and with what it will have computed when they end."""
+    receiving, sending = chosen.times.get(hotkey, (miner.transfer, 0.0))
+    lead = workload.ahead.get(hotkey)
+    head = min(lead.tokens / seq_len, (lead.seconds + receiving) / miner.seconds) if lead and miner.seconds else 0.0
+    return replace(miner, transfer=receiving + sending, head=head)
+
+
+def _rate(miners: Sequence[_Miner], *, robust: bool) -> float:
+    """Return the windows a second of the miners whose speed is known, as far as the bound on shares lets them work."""
+    known = [each for each in miners if each.seconds is not None]
+    windows = [math.ceil(_LONG / (each.seconds or _LONG)) for each in known]
+    return sum(_bounded(known, windows) if robust else windows) / _LONG
+
+
+def _batch_seconds(
+    config: ValidatorConfig, workload: Workload, miners: Sequence[_Miner], seq_len: int, *, robust: bool
+) -> tuple[float, float] | None:
+    """Return the seconds of computing the scheduled and the largest batch; None if no speed is known."""
+    if not (rate := _rate(miners, robust=robust)):
+        return None
+    fixed, room = config.data.windows * len(miners), sum(each.room for each in miners)
+    batches = round_tokens(config, workload.tokens), largest_round(config, workload.tokens)
+    least, most = (
+        min(min(fixed or each / seq_len, room) / rate, DEADLINE_SHARE * config.round.deadline) for each in batches
+    )
+    return least, most
+
+
+def _ahead(config: ValidatorConfig, miner: _Miner, windows: int, share: float, pause: float) -> int:
+    """Return the most windows of its next order that a miner with an order of so many `windows` computes ahead."""
+    brief = windows * (miner.seconds or 0.0) < _WORTH_AHEAD * (miner.transfer + pause)
+    required = way_of(config).overlap(config).least
+    return 0 if brief and not required else int(share * windows + _ROUNDING)
+
+
+def _sized(
+    config: ValidatorConfig, workload: Workload, miners: Sequence[_Miner], seq_len: int, sizing: _Sizing
+) -> tuple[list[int], Limit]:
+    """Return the windows of each miner, and what limits them."""
+    largest = largest_round(config, workload.tokens) // seq_len
+    useful = max(1, round_tokens(config, workload.tokens) // seq_len, min(sizing.batch, largest))
+    left = -((workload.tokens - config.tokens) // seq_len) if config.tokens else useful
+    total = min(useful, left)
+    fair = max(1, total // len(miners))  # the most for a miner whose speed is not known
+
+    def orders(seconds: float) -> list[int]:
+        wanted = [min(each.within(seconds), fair if each.seconds is None else total) for each in miners]
+        return _bounded(miners, wanted) if sizing.robust else wanted
+
+    def in_batch(seconds: float) -> int:
+        # beside a host, a newcomer's first orders come on top of the batch, because they may never be answered
+        counts = zip(miners, orders(seconds), strict=True)
+        return sum(count for each, count in counts if each.seconds is not None or not sizing.whole_batch)
+
+    known = [each for each in miners if each.seconds is not None] or miners
+    transfer = median_high(each.transfer for each in known)
+    goal = transfer + (transfer + workload.pause) * COMPUTING / (1 - COMPUTING)
+    goal = max(goal, _most_of([each.finish(1) for each in known]))
+    if sizing.whole_batch:
+        goal = max(goal, min(each.finish(useful) for each in known))
+    # the last quarter of the miners must not be late for a round in which the others could get no more text
+    longest = min(goal, DEADLINE_SHARE * config.round.deadline, _most_of([each.finish(each.most) for each in known]))
+    if in_batch(longest) > total:
+        low, high = -max(each.head * (each.seconds or 0.0) for each in miners), longest
+        for _ in range(_BISECTIONS):
+            middle = (low + high) / 2
+            low, high = (middle, high) if in_batch(middle) <= total else (low, middle)
+        if left < useful:
+            return orders(high), "end"  # rather a few tokens more than one more round
+        return orders(low), _limit(miners, orders(low), low) or "batch"
+    windows = orders(longest)
+    return windows, _limit(miners, windows, goal) or ("deadline" if longest < goal else "time")
+
+
+def _limit(miners: Sequence[_Miner], windows: Sequence[int], seconds: float) -> Limit | None:
+    """Return why a miner has fewer windows than it could compute in `seconds`; None if none has for its own sake."""
+    found: set[Limit] = {"growth"} if all(miner.seconds is None for miner in miners) else set()
+    for miner, count in zip(miners, windows, strict=True):
+        if miner.seconds is not None and count == miner.grown < miner.room and miner.finish(count + 1) <= seconds:
+            found.add("growth")
+        elif count == miner.room and miner.finish(count + 1) <= seconds:
+            found.add("text")
+        elif count < miner.within(seconds) and count >= most_share(miner.history, sum(windows), len(windows)):
+            found.add("share")
+    first: tuple[Limit, ...] = ("text", "growth", "share")
+    return next((limit for limit in first if limit in found), None)
+
+
+def _bounded(miners: Sequence[_Miner], wanted: Sequence[int]) -> list[int]:
+    return bounded(wanted, [each.history for each in miners])
+
+
+def _most_of(values: Sequence[float]) -> float:
+    """Return the least value that three quarters of `values` do not exceed."""
+    return sorted(values)[len(values) - len(values) // 4 - 1]
+
+
+def _fixed(windows: int, workload: Workload, hotkeys: Sequence[Hotkey], seq_len: int) -> list[int]:
+    """Return `windows` for each miner; fewer for one that needs much longer than most miners of the last round."""
+    tokens = windows * seq_len
+    paces = [pace for hotkey in workload.asked if (pace := workload.speed(hotkey).pace) is not None]
+    usual = math.inf if not paces else _most_of(paces) if len(paces) > _RANKED else median_low(paces)
+    allowed, least = max(_ENOUGH, latest(tokens * usual)), _LEAST if len(workload.asked) >= _RANKED else 0.0
+
+    def share(speed: Speed) -> float:
+        needed = tokens * (speed.pace or 0.0)
+        slow = needed > (allowed if len(speed.paces) > 1 else max(allowed, _SURE))
+        return max(least, _MARGIN * allowed / needed) if slow else 1.0
+
+    return [max(1, int(windows * share(workload.speed(hotkey)) + _ROUNDING)) for hotkey in hotkeys]
+
+
+def _record(miners: Sequence[_Miner], windows: Sequence[int], pause: float, limit: Limit) -> PlanRecord:
+    """Return what is expected of the miners whose speed is known."""
+    known = [(each, count) for each, count in zip(miners, windows, strict=True) if each.seconds is not None]
+    if not known:
+        return PlanRecord(limit=limit)
+    waited_for = [each.finish(count) - each.transfer for each, count in known]
+    computing = fmean(count * (each.seconds or 0.0) for each, count in known)
+    whole = max(each.finish(count) for each, count in known) + pause
+    return PlanRecord(
+        limit=limit, seconds=round(_most_of(waited_for), 4), computing=round(min(1.0, computing / whole), 3)
+    )

@@ -1,0 +1,135 @@
+"""What each arrangement of a run has achieved: the host alone, and each group of miners in each way of training.
+
+Progress is the measured, verified tokens a second, divided by the token factor that the forecast's law gives for the
+measured speeds and rounds. So it is the speed at which one machine would learn as fast.
+"""
+
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, field
+
+from fedgpt2.protocol.round_record import Gain, RoundRecord
+from fedgpt2.types import Hotkey
+from fedgpt2.validator.plan.batch import token_factor
+from fedgpt2.validator.plan.forecast import Exchange, Run, streaming_factor
+
+__all__ = ["Results", "Stretch"]
+
+_AUDITED = 5  # rounds after which a miner that answers at once with junk has been found out
+_WARM_UP = 8  # rounds in which orders grow and newcomers are on probation; they are not measured
+_MEASURED = 12  # rounds between two reviews: two passes over the fragments, and about one check of each miner
+_SHOWN = 4  # measured rounds from which the screens show a gain
+_LOST_ROUNDS = 2.5  # that bad luck may cost a measurement, about one check of all miners
+_MEMORY = 96  # rounds; after so many, the older ones count half
+_REMEMBERED = 8  # arrangements, and direct rounds
+
+
+@dataclass
+class Stretch:
+    """Successive rounds with the same miners and the same way of training."""
+
+    miners: tuple[Hotkey, ...] = ()  # sorted
+    exchange: Exchange | None = None  # of its last round; None: gradients
+    age: int = 0  # rounds, with those of the warm-up
+    rounds: float = 0.0  # the measured ones
+    seconds: float = 0.0  # of these
+    tokens: dict[Hotkey, float] = field(default_factory=dict)  # of each miner in their steps
+
+    @property
+    def uncertainty(self) -> float:
+        """The factor by which its progress may seem too low: checks come by chance, and are frequent at first."""
+        return 1 + _LOST_ROUNDS / max(1.0, self.rounds)
+
+    def is_of(self, miners: Collection[Hotkey], *, streams: bool) -> bool:
+        """Whether it is of this arrangement."""
+        return set(miners) == set(self.miners) and streams == bool(self.exchange)
+
+    def add(self, record: RoundRecord, seconds: float) -> None:
+        """Add a round that took so many `seconds`."""
+        self.age += 1
+        if self.age <= _WARM_UP:
+            return
+        kept = 0.5 if self.rounds >= _MEMORY else 1.0
+        self.rounds = kept * self.rounds + 1
+        self.seconds = kept * self.seconds + seconds
+        for miner in record.miners:
+            used = miner.tokens if miner.admitted and record.applied else 0
+            self.tokens[miner.hotkey] = kept * self.tokens.get(miner.hotkey, 0.0) + used
+
+    def gain(self, run: Run, verified: Mapping[Hotkey, float], reference: float = 1.0) -> Gain:
+        """Return its gain against a machine of `reference` tokens a second.
+
+        `verified`: the share of its work that the audits confirm, for each miner of which they do not confirm all.
+        """
+        speeds = [tokens * verified.get(hotkey, 1.0) / self.seconds for hotkey, tokens in self.tokens.items()]
+        if not any(speeds):
+            return Gain(throughput=0.0)
+        period = self.seconds / self.rounds
+        if self.exchange:
+            lag = (self.exchange.fragments / 2 + 1) * period
+            factor = streaming_factor(run, speeds, self.exchange, lag, period)
+        else:
+            factor = token_factor(max(1.0, sum(self.tokens.values()) / self.rounds / run.batch))
+        return Gain(throughput=round(sum(speeds) / reference, 3), token_factor=round(factor, 3))
+
+
+@dataclass
+class Results:
+    """The measurements, which follow from the records of the rounds."""
+
+    present: Stretch = field(default_factory=Stretch)
+    earlier: list[Stretch] = field(default_factory=list)  # the last one of each arrangement, oldest first
+    direct: tuple[float, ...] = ()  # tokens a second of the host's last direct rounds
+    until_review: int = _WARM_UP + _MEASURED  # rounds
+
+    @property
+    def alone(self) -> float | None:
+        """The host's tokens a second in direct rounds; None if it has had none. The first ones are slow."""
+        return max(self.direct, default=None)
+
+    @property
+    def is_due(self) -> bool:
+        """Whether the present arrangement should be reviewed before the next round."""
+        return self.until_review <= 0
+
+    @property
+    def has_known_speeds(self) -> bool:
+        """Whether the present miners have just passed their probation, in which every round is audited."""
+        return self.present.age == _AUDITED
+
+    @property
+    def is_measured(self) -> bool:
+        """Whether the present arrangement has enough rounds to show its gain."""
+        return self.present.rounds >= _SHOWN and self.present.seconds > 0
+
+    def of(self, miners: Collection[Hotkey], *, streams: bool) -> Stretch | None:
+        """Return the earlier stretch of an arrangement; None if it has not been measured."""
+        return next((each for each in self.earlier if each.is_of(miners, streams=streams)), None)
+
+    def add(self, record: RoundRecord, seconds: float, *, has_newcomers: bool) -> None:
+        """Add a round that took so many `seconds`. With `has_newcomers`, it says little about any arrangement."""
+        if self.is_due:
+            self.until_review = _MEASURED
+        if record.is_direct:
+            self._begin(Stretch())
+            self.direct = (*self.direct, record.tokens / max(seconds, 1e-9))[-_REMEMBERED:]
+        elif record.plan and record.plan.stops_streaming:
+            self._begin(Stretch())
+        elif has_newcomers:
+            # their downloads have lowered the measured rates of all links, which take some rounds to recover
+            self.until_review = max(self.until_review, min(self.until_review + 1, _MEASURED))
+        else:
+            miners = tuple(sorted(miner.hotkey for miner in record.miners))
+            stream = record.plan.streaming if record.plan else None
+            if not self.present.is_of(miners, streams=bool(stream)):
+                self._begin(Stretch(miners))
+            self.present.exchange = Exchange.of(stream) if stream else None
+            self.present.add(record, seconds)
+            self.until_review -= 1
+
+    def _begin(self, stretch: Stretch) -> None:
+        ended = self.present
+        if ended.rounds >= _MEASURED and ended.seconds > 0:
+            others = [each for each in self.earlier if not each.is_of(ended.miners, streams=bool(ended.exchange))]
+            self.earlier = [*others, ended][-_REMEMBERED:]
+        self.present = stretch
+        self.until_review = _WARM_UP + _MEASURED

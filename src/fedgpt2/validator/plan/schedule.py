@@ -1,0 +1,222 @@
+"""What follows the progress of a run: the size of the batch, the learning rate, evaluations, and the end.
+
+Progress is counted in tokens; a setting that is given in rounds counts rounds. All settings must be resolved
+(`config.defaults.resolve`).
+"""
+
+import math
+from dataclasses import dataclass, replace
+
+from fedgpt2.config import ValidatorConfig
+from fedgpt2.config.defaults import peak_rate
+from fedgpt2.protocol.round_record import PlanRecord
+from fedgpt2.protocol.streaming import FRAGMENTS
+from fedgpt2.training.algorithms import way_of
+from fedgpt2.training.algorithms.base import Instructions
+from fedgpt2.training.optim.streaming_laws import LAWS
+
+__all__ = [
+    "Position",
+    "affordable_sequences",
+    "decays",
+    "evaluation_due",
+    "exchanges_left",
+    "instructions",
+    "is_over",
+    "largest_round",
+    "learning_rate",
+    "most_windows",
+    "round_tokens",
+    "server_rate",
+    "stops_early",
+    "streaming_rate",
+]
+
+_LEAST_RATE = 1e-12  # a smaller learning rate counts as 0
+_MAX_WARMUP = 0.25  # share of a run to which streaming may lengthen the warm-up
+_RAMP = 100  # the batch grows by this part of the tokens trained
+_YOUNG, _CRITICAL = 20e6, 0.47  # from so many tokens on, the critical batch grows with this power of them
+_EVALUATE = 16  # full batches between two evaluations
+_VALIDATION_SHARE = 0.05  # of the work of training
+_MAX_VALIDATION = 256  # sequences; more would delay the first step and a stop, and hardly change a decision
+_OPEN_RUN = 4096  # sequences that a run without an end is assumed to have at most
+_MIN_EVALUATIONS = 12  # for which a short run should have time
+_OFTEN = 4  # for `--run.patience`: evaluations while the tokens double, and fewest first batches between two
+
+
+@dataclass(frozen=True)
+class Position:
+    """Where a round stands in its run. Only the tokens of admitted contributions count."""
+
+    round: int  # counted from 1
+    before: int = 0  # tokens of all earlier rounds
+    tokens: int = 0  # of this round
+
+    @property
+    def after(self) -> int:
+        """Tokens of all rounds up to this one."""
+        return self.before + self.tokens
+
+
+def is_over(config: ValidatorConfig, at: Position) -> bool:
+    """Whether the run ends with this round, by `--rounds` or `--tokens`."""
+    return 0 < config.rounds <= at.round or 0 < config.tokens <= at.after
+
+
+def stops_early(config: ValidatorConfig) -> bool:
+    """Whether the run ends when its validation loss has stopped falling."""
+    has_length = config.rounds or config.tokens or config.epochs
+    return bool(config.run.patience) and not (has_length and config.run.full_length)
+
+
+def round_tokens(config: ValidatorConfig, before: int) -> int:
+    """Return the most tokens that are useful in a round after `before` tokens.
+
+    A young model gains more from further steps than from larger ones, so the batch begins small (McCandlish
+    et al., "An Empirical Model of Large-Batch Training", 2018, https://arxiv.org/abs/1812.06162). The critical
+    batch follows the tokens trained, and hardly the model (Zhang et al., 2024, https://arxiv.org/abs/2410.21676).
+    """
+    full = _full_round(config)
+    first = config.optimizer.first_batch * way_of(config).steps(config) or full // 2
+    critical = config.optimizer.critical_batch * (max(before, _YOUNG) / _YOUNG) ** _CRITICAL
+    return min(full, first + before // _RAMP, int(critical) * way_of(config).steps(config) or full)
+
+
+def largest_round(config: ValidatorConfig, before: int) -> int:
+    """Return the most tokens to which slow links may raise a round: the full batch, unless a first one is set."""
+    return round_tokens(config, before) if config.optimizer.first_batch else _full_round(config)
+
+
+def most_windows(config: ValidatorConfig) -> int:
+    """Return the number of windows in the largest possible order."""
+    seq_len = config.data.seq_len or config.model.shape.window
+    return config.data.windows or max(1, _full_round(config) // seq_len)
+
+
+def evaluation_due(config: ValidatorConfig, at: Position, first_pass: int = 0) -> bool:
+    """Whether the held-out loss is measured after this round.
+
+    By tokens, that is every 16 full batches, and before the first 16 whenever the tokens have passed a power of four.
+    A run that keeps its best weights measures more often at first, because a small text is soon learnt by heart.
+    That cannot happen within the tokens of the `first_pass` over the text, so these further evaluations can wait.
+    A run with a `first_pass` trains on the same device, and skips evaluations beyond their share, for up to a pass.
+    """
+    if is_over(config, at):
+        return True
+    if config.run.eval_every:
+        return at.round % config.run.eval_every == 0
+    every = _EVALUATE * _full_round(config)
+    has_quadrupled = (at.after.bit_length() + 1) // 2 > (at.before.bit_length() + 1) // 2
+    min_interval = min(first_pass, round(config.run.eval_windows * _tokens_per_validation(config)))
+    if config.run.patience and at.after >= first_pass:
+        every = min(every, max(_OFTEN * round_tokens(config, 0), (1 << at.after.bit_length()) // (2 * _OFTEN), 1))
+    elif at.after < every:
+        return has_quadrupled and at.after >= min_interval
+    every = max(every, min_interval)
+    return at.after // every > at.before // every
+
+
+def affordable_sequences(config: ValidatorConfig, epoch: int) -> int:
+    """Return the number of validation sequences whose evaluations cost about a twentieth of the run's training.
+
+    `epoch`: the tokens of one pass over the data.
+    """
+    seq_len = config.data.seq_len or config.model.shape.window
+    first_round = config.data.windows * seq_len or round_tokens(config, 0)
+    length = config.tokens or config.rounds * first_round or min(epoch, _OPEN_RUN * seq_len)
+    interval = config.run.eval_every * first_round or _EVALUATE * _full_round(config)
+    interval = min(interval, length // _MIN_EVALUATIONS)
+    return min(_MAX_VALIDATION, int(interval / _tokens_per_validation(config)))
+
+
+def _tokens_per_validation(config: ValidatorConfig) -> float:
+    """Return the tokens of training that pay for the evaluation of one sequence."""
+    seq_len = config.data.seq_len or config.model.shape.window
+    forward = 1 / 2 if config.model.shape.lora else 1 / 3  # of a gradient; frozen matrices need none of their own
+    passes = 1 if decays(config) else 2  # the average of the weights is measured too
+    return seq_len * forward * passes / _VALIDATION_SHARE
+
+
+def decays(config: ValidatorConfig) -> bool:
+    """Whether the learning rate falls after the warm-up."""
+    return config.optimizer.min_lr_factor != 1 and bool(config.optimizer.horizon or config.rounds or config.tokens)
+
+
+def learning_rate(config: ValidatorConfig, at: Position) -> float:
+    """Return the learning rate of a round. The way of training decides who uses it, validator or miners.
+
+    It rises linearly to its peak, then falls along a cosine to `min_lr_factor` times the peak, and stays there
+    (Loshchilov and Hutter, "SGDR", 2017, https://arxiv.org/abs/1608.03983, eq. 5 without restarts).
+    """
+    cosine = 0.5 * (1 + math.cos(math.pi * _decayed(config, at)))
+    return _rate(config, at, _warmed(config, at), cosine)
+
+
+def streaming_rate(config: ValidatorConfig, at: Position, steps: int) -> float:
+    """Return the scheduled learning rate of a streaming round in which each miner takes so many `steps`.
+
+    It may warm up for longer than `learning_rate`, and decays as `--optimizer.outer_step` says.
+    """
+    step = replace(at, tokens=at.tokens // steps)
+    warm = _warmed(config, step)
+    # Until they have met a few times, the miners' copies of a young model would each learn other features.
+    max_warmup = _MAX_WARMUP * (config.tokens or config.rounds * at.tokens or math.inf)
+    warmup = min(config.optimizer.warmup_exchanges * FRAGMENTS * at.tokens, max_warmup)
+    if warmup:
+        warm = min(warm, step.after / warmup)
+    height = LAWS[config.optimizer.outer_step].decay(_decayed(config, step), config.optimizer.name)
+    return _rate(config, step, warm, height)
+
+
+def exchanges_left(config: ValidatorConfig, at: Position) -> float:
+    """Return how often each fragment is exchanged after this round, if the others are as large; 0 to infinity."""
+    by_rounds = config.rounds - at.round if config.rounds else math.inf
+    by_tokens = (config.tokens - at.after) / at.tokens if config.tokens else math.inf
+    return max(0.0, min(by_rounds, by_tokens)) / FRAGMENTS
+
+
+def server_rate(config: ValidatorConfig, at: Position, plan: PlanRecord | None = None) -> float:
+    """Return the learning rate of the validator's optimizer in the round with this `plan`."""
+    return way_of(config, plan).server_rate(learning_rate(config, at))
+
+
+def instructions(config: ValidatorConfig, at: Position, plan: PlanRecord) -> Instructions:
+    """Return what the orders of the round with this `plan` say about the way to compute them."""
+    way = way_of(config, plan)
+    steps = way.round_steps(plan)
+    if plan.streaming:
+        return way.instructions(config, plan, streaming_rate(config, at, steps))
+    return way.instructions(config, plan, learning_rate(config, replace(at, tokens=at.tokens // steps)))
+
+
+def _rate(config: ValidatorConfig, at: Position, warm: float, height: float) -> float:
+    """Return `warm` times the rate that lies at `height` between its floor (0) and its peak (1), if the rate decays."""
+    floor = config.optimizer.min_lr_factor
+    share = floor + (1 - floor) * (height if decays(config) else 1.0)
+    rate = peak_rate(config, at.tokens) * warm * share
+    return rate if rate >= _LEAST_RATE else 0.0
+
+
+def _warmed(config: ValidatorConfig, at: Position) -> float:
+    """Return how much of the warm-up is done with a round, up to 1."""
+    settings = config.optimizer
+    done = max(_share(at.round, settings.warmup), _share(at.after, settings.warmup_tokens))
+    return min(1.0, done or 1.0)
+
+
+def _decayed(config: ValidatorConfig, at: Position) -> float:
+    """Return how much of the decay is done before a round, 0 to 1. It ends at `horizon`, or else with the run."""
+    settings = config.optimizer
+    last, end = settings.horizon or config.rounds, 0 if settings.horizon else config.tokens
+    first = min(settings.warmup, last // 2) if settings.warmup_tokens else settings.warmup  # tokens may end it earlier
+    by_rounds = _share(at.round - 1 - first, last - first)
+    by_tokens = _share(at.before - settings.warmup_tokens, end - settings.warmup_tokens)
+    return min(1.0, max(0.0, by_rounds, by_tokens))
+
+
+def _share(part: int, whole: int) -> float:
+    return part / whole if whole > 0 else 0.0
+
+
+def _full_round(config: ValidatorConfig) -> int:
+    return config.optimizer.batch * way_of(config).steps(config)

@@ -1,0 +1,214 @@
+"""Size the orders of a round of streaming local steps.
+
+Each miner gets the text that it computes in one period, and all take the same number of steps, so that their changes
+are equally long (`forecast.local_steps`). An order names the next one, which the miner begins at once;
+so this round's plan decides the sizes of the next.
+"""
+
+import math
+from collections.abc import Collection, Mapping, Sequence
+
+from msgspec import UNSET, structs
+
+from fedgpt2.config import ValidatorConfig
+from fedgpt2.protocol.round_record import Limit, PlanRecord, StreamRecord
+from fedgpt2.protocol.streaming import BITS, Fragment
+from fedgpt2.training.optim.streaming_laws import LAWS
+from fedgpt2.types import Hotkey
+from fedgpt2.validator.plan.forecast import Exchange, Machine, Run, gap, local_steps, min_period, patience
+from fedgpt2.validator.plan.planner import DEADLINE_SHARE, FIRST_WINDOWS, Plan
+from fedgpt2.validator.plan.schedule import Position, exchanges_left, is_over, round_tokens, streaming_rate
+from fedgpt2.validator.plan.shares import bounded
+from fedgpt2.validator.plan.workload import GROWTH, Lead, Speed, Workload
+
+__all__ = ["plan_streaming"]
+
+_ROUNDING = 0.1  # windows; measured speeds differ a little, so a number that is missed by less counts as reached
+_CLOSING_PERIODS = 3.0  # that the upload of all fragments should take at most
+_IN_STEP = 0.25  # periods by which a miner may answer later than most
+_CATCHING_UP = 1 / 3  # of the rest, in each round; a smaller order shows two rounds later, so more would overshoot
+
+
+def plan_streaming(
+    config: ValidatorConfig,
+    workload: Workload,
+    run: Run,
+    machines: Mapping[Hotkey, Machine],
+    exchange: Exchange,
+    period: float,
+    *,
+    number: int,
+    seq_len: int,
+    room: Mapping[Hotkey, int],
+    histories: Mapping[Hotkey, float] | None,
+    free_rate: bool = True,
+    stops: bool = False,
+    may_close: bool = True,
+) -> Plan:
+    """Plan round `number`, which should take `period` seconds, in windows of `seq_len` tokens.
+
+    `room`: the windows in the slots of some miners. `histories`: for `shares.bounded`; None if shares have no bound.
+    `free_rate`: whether the followers can read `StreamRecord.outer_lr`.
+    `stops`: whether the run goes on in another way after this round.
+    `may_close`: whether the last streaming round exchanges all fragments.
+    """
+    period = _whole_period(period, min_period(run, machines.values(), exchange), machines.values(), seq_len)
+    period = min(period, DEADLINE_SHARE * config.round.deadline)
+    update_bytes, answer_bytes = exchange.bytes(run.parameters)
+    full = {key: _full_order(each, workload.speed(key), period, seq_len, number) for key, each in machines.items()}
+    named = {key: lead.tokens // seq_len for key, lead in workload.leads.items() if key in machines}
+    longest = GROWTH * max(period, workload.stream.seconds if workload.stream else 0.0)
+    windows = {}
+    for hotkey, machine in machines.items():
+        # a miner that has not begun yet has only the time that the gap leaves, or the others would wait for it
+        seconds = period - gap(run, machine, update_bytes, answer_bytes) if named else period
+        speed = workload.speed(hotkey)
+        if speed.has_recovered and hotkey in named:  # it has long finished the small order that it was told
+            further = _windows(seconds * machine.speed, seq_len)
+            named[hotkey] = min(named[hotkey] + further, full[hotkey], speed.largest // seq_len)
+        elif named and speed.largest:
+            seconds /= GROWTH  # if it was late or away, it first has to catch up
+        fresh = min(_windows(seconds * machine.speed, seq_len), full[hotkey], _grown(workload, hotkey, seq_len))
+        most = max(GROWTH * full[hotkey], longest * machine.speed / seq_len)
+        begun = named.get(hotkey, math.inf) <= most  # else it has become much slower
+        wanted = named[hotkey] if begun else fresh
+        windows[hotkey] = min(wanted, room.get(hotkey, wanted))
+    asked = {hotkey: count for hotkey, count in windows.items() if count}
+    if not asked:
+        return Plan(windows, PlanRecord(limit="text"))
+    sizes = {key: _next_windows(workload.speed(key), count, full[key], seq_len) for key, count in asked.items()}
+    following = _in_step(workload, _following(workload, sizes, histories), period)
+    at = Position(number, workload.tokens, seq_len * sum(asked.values()))
+    following = _until_end(config, at.after, following, seq_len)
+    batch = round_tokens(config, workload.tokens) / seq_len
+    steps = workload.stream.next_steps if named and workload.stream else local_steps([*asked.values()], batch)
+    working = [full[hotkey] for hotkey in asked if hotkey in workload.current]
+    left = 0.0 if stops else exchanges_left(config, at)
+    momentum, outer_lr = LAWS[config.optimizer.outer_step].outer(working or [1], left, may_state_rate=free_rate)
+    stream = StreamRecord(
+        fragment=number % exchange.fragments,
+        fragments=exchange.fragments,
+        answer_bits=exchange.answer_bits,
+        update_bits=exchange.update_bits,
+        steps=steps,
+        momentum=momentum,
+        outer_lr=outer_lr,
+        seconds=round(period, 3),
+        next_steps=local_steps([*following.values()], batch),
+        next_tokens={hotkey: count * seq_len for hotkey, count in following.items()},
+        update_bytes=update_bytes,
+        patience=round(patience(run, machines.values(), exchange, period), 3) if exchange.duplex else UNSET,
+        lr=streaming_rate(config, at, steps),
+    )
+    if may_close and not left:
+        stream = _closing(stream, run, [machines[hotkey] for hotkey in asked])
+    busy = [count * seq_len / machines[hotkey].speed for hotkey, count in asked.items()]
+    waits = max(gap(run, machines[hotkey], update_bytes, answer_bytes) for hotkey in asked)
+    length = max(*busy, period if exchange.duplex else waits) if named else max(busy) + waits
+    limit = "end" if is_over(config, at) else _limit(asked, full, following, room)
+    computing = round(sum(busy) / len(busy) / length, 3)
+    return Plan(windows, PlanRecord(limit=limit, seconds=round(max(busy), 4), computing=computing, streaming=stream))
+
+
+def _whole_period(period: float, transfers: float, machines: Collection[Machine], seq_len: int) -> float:
+    """Round the seconds of a `period` to whole sequences of the fastest miner, so that it never waits.
+
+    Only the seconds of the `transfers` are rounded up. With few sequences in a batch, one more would cost many steps.
+    """
+    window = seq_len / max(each.speed for each in machines)  # seconds
+    covering = math.ceil(min(period, transfers) / window - _ROUNDING)
+    return window * max(1, covering, round(period / window))
+
+
+def _closing(stream: StreamRecord, run: Run, machines: Sequence[Machine]) -> StreamRecord:
+    """Turn a round into one that exchanges all fragments, so that no step stays behind with the miners."""
+
+    def upload_seconds(bits: int) -> float:
+        size = Fragment(0, 1, bits).data_bytes(run.parameters)
+        return max(gap(run, each, 0, size) for each in machines)
+
+    # No later round makes up for the rounding, so it is as fine as the time allows.
+    affordable = [bits for bits in BITS if upload_seconds(bits) <= _CLOSING_PERIODS * stream.seconds]
+    answer_bits = max(affordable, default=min(BITS))
+    update = Fragment(0, 1, max(BITS))
+    return structs.replace(
+        stream,
+        fragment=update.index,
+        fragments=update.count,
+        answer_bits=answer_bits,
+        update_bits=update.bits,
+        update_bytes=update.data_bytes(run.parameters),
+        seconds=round(stream.seconds + upload_seconds(answer_bits), 3),
+        next_tokens={},
+        patience=UNSET,
+    )
+
+
+def _windows(tokens: float, seq_len: int) -> int:
+    return max(1, int(tokens / seq_len + _ROUNDING))
+
+
+def _full_order(machine: Machine, measured: Speed, period: float, seq_len: int, number: int) -> int:
+    """Return the windows of `seq_len` tokens that a miner computes in the `period` seconds of round `number`.
+
+    A host is planned as slower than it was `measured`, which leaves time for its checks. Rounding down could take a
+    third of a small order, so its fractions of a window add up over the rounds.
+    """
+    planned = period * machine.speed  # tokens
+    possible = period / measured.pace if measured.pace else planned
+    with_fractions = int((number + 1) * planned / seq_len) - int(number * planned / seq_len)
+    return max(_windows(planned, seq_len), min(with_fractions, _windows(possible, seq_len)))
+
+
+def _grown(workload: Workload, hotkey: Hotkey, seq_len: int) -> int:
+    most = workload.speed(hotkey).most
+    return FIRST_WINDOWS if most is None else _windows(most, seq_len)
+
+
+def _next_windows(speed: Speed, present: int, full: int, seq_len: int) -> int:
+    """Return the size of the order after one of `present` windows; `full`: what the miner computes in a period."""
+    if speed.is_guess:  # it may be slower still
+        return max(1, full // GROWTH)
+    return min(full, max(GROWTH * present, speed.largest // seq_len))
+
+
+def _following(
+    workload: Workload, wanted: Mapping[Hotkey, int], histories: Mapping[Hotkey, float] | None
+) -> dict[Hotkey, int]:
+    """Bound the shares of the next round. A miner that still lacks the weights does not bound the others."""
+    if histories is None:
+        return dict(wanted)
+    present = [hotkey for hotkey in wanted if hotkey in workload.current]
+    shares = bounded([wanted[hotkey] for hotkey in present], [histories[hotkey] for hotkey in present])
+    return {**wanted, **{hotkey: max(1, count) for hotkey, count in zip(present, shares, strict=True)}}
+
+
+def _in_step(workload: Workload, windows: Mapping[Hotkey, int], period: float) -> dict[Hotkey, int]:
+    """Shorten the next orders of miners that have fallen behind, which loses none of their time.
+
+    After a delay, a miner would stay the last for ever. The others would get each order just as they run out of data,
+    and be idle during any further delay.
+    """
+    shortened = {}
+    for hotkey, count in windows.items():
+        behind = min(1.0, workload.leads.get(hotkey, Lead()).behind / period)
+        shortened[hotkey] = count - int(count * _CATCHING_UP * max(0.0, behind - _IN_STEP))
+    return shortened
+
+
+def _until_end(config: ValidatorConfig, trained: int, windows: Mapping[Hotkey, int], seq_len: int) -> dict[Hotkey, int]:
+    """Cut the next round to what is left after the `trained` tokens."""
+    share = (config.tokens - trained) / seq_len / sum(windows.values()) if config.tokens else 1.0
+    if share <= 0.0:
+        return {}
+    return {hotkey: math.ceil(count * min(1.0, share)) for hotkey, count in windows.items()}
+
+
+def _limit(
+    asked: Mapping[Hotkey, int], full: Mapping[Hotkey, int], following: Mapping[Hotkey, int], room: Mapping[Hotkey, int]
+) -> Limit:
+    if any(room.get(hotkey) == count < full[hotkey] for hotkey, count in asked.items()):
+        return "text"
+    if any(following[hotkey] == GROWTH * count <= full[hotkey] for hotkey, count in asked.items()):
+        return "growth"
+    return "share" if sum(following.values()) < sum(full[hotkey] for hotkey in asked) / GROWTH else "time"

@@ -1,0 +1,58 @@
+"""The ranking rules by name. To add one, derive it from `RankingRule` and register it here, or name it as a plugin."""
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import asdict
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+
+from fedgpt2.config import Ranking
+from fedgpt2.registry import Registry
+
+if TYPE_CHECKING:  # `import fedgpt2` loads this module, and `--help` should not wait for the rules
+    from fedgpt2.validator.ranking.rule import RankingRule
+
+__all__ = ["FLAG", "FURTHER_KEYS", "PREDECESSORS", "RULES", "describe_rule", "ranking_name", "rule_named"]
+
+FLAG = "--ranking.rule"
+
+
+def _adapt(_name: str, loaded: object) -> "RankingRule[Any]":
+    """Return a user's rule. Its account is tried now, because the first one is stored only after many rounds."""
+    from fedgpt2.validator.ranking.rule import RankingRule
+
+    rule = loaded() if isinstance(loaded, type) and issubclass(loaded, RankingRule) else loaded
+    if not isinstance(rule, RankingRule):
+        raise TypeError("expected a subclass of fedgpt2.validator.ranking.rule.RankingRule, or an instance of one")
+    msgspec.json.decode(msgspec.json.encode(rule.account()), type=rule.account)
+    return rule
+
+
+RULES: Registry["RankingRule[Any]"] = Registry("rule", _adapt)
+RULES.register_lazily("verified", "fedgpt2.validator.ranking.verified.rule:VERIFIED")
+RULES.register_lazily("off", "fedgpt2.validator.ranking.off:OFF")
+
+PREDECESSORS: dict[str, tuple[int, str]] = {}
+"""Name of a rule -> up to which revision another rule ranked its rounds, and the name of that rule."""
+
+FURTHER_KEYS: Registry[Callable[[Ranking, Sequence[int]], Mapping[str, object]]] = Registry("description")
+"""Functions that add keys to `describe_rule`, and have its arguments."""
+
+
+def rule_named(name: str) -> "RankingRule[Any]":
+    """Return a rule; a plugin is imported. Raises UsageError if there is none of this name."""
+    return RULES.get(name, FLAG)
+
+
+def ranking_name(settings: Ranking, revision: int) -> str:
+    """Return the name of the rule that ranks a round with these `settings` and this `Evidence.revision`."""
+    last, predecessor = PREDECESSORS.get(settings.rule, (-1, ""))
+    return predecessor if revision <= last else str(settings.rule)
+
+
+def describe_rule(settings: Ranking, assigned: Sequence[int]) -> dict[str, object]:
+    """Return the settings as rounds.jsonl and config.json state them. `assigned`: tokens of each admitted miner."""
+    keys = asdict(settings)
+    for name in FURTHER_KEYS.names:
+        keys |= FURTHER_KEYS[name](settings, assigned)
+    return keys

@@ -1,0 +1,148 @@
+"""Recompute the ranking from the records of a run, and list where it differs from the recorded one.
+
+Verdicts and scores are equal to the bit on every machine, ratings and pay within TOLERANCE (see "Check it" in
+docs/ranking.md).
+"""
+
+import dataclasses
+import math
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import msgspec
+
+from fedgpt2.errors import UsageError, printable
+from fedgpt2.protocol.round_record import RoundRecord
+from fedgpt2.types import Hotkey
+from fedgpt2.validator.ranking.rank import Rank
+from fedgpt2.validator.ranking.registry import FLAG, rule_named
+from fedgpt2.validator.ranking.table import Table, advance, ranking_rule_of, ranks, restore
+
+__all__ = [
+    "TOLERANCE",
+    "Difference",
+    "check_stored",
+    "differences",
+    "is_current",
+    "replay",
+    "stored_differences",
+    "table_of",
+    "without_plugins",
+]
+
+# Largest difference of ratings and pay that rounding explains; for values above 1, as a fraction of the value. A single
+# rounding error is about 1e-16, and few of them add up.
+TOLERANCE = 1e-9
+_ROUNDED = ("rating", "sigma", "pay", "weight")  # values that depend on the system's mathematics library
+_RECORDED = ("verdict", "score", "rating", "sigma", "pay")
+_STORED = ("rank", "rating", "sigma", "weight", "reliability", "trusted", "refusals")
+
+
+@dataclass(frozen=True)
+class Difference:
+    """A value of one miner that differs between the record and the replay; `what` is its name."""
+
+    round: int
+    hotkey: Hotkey
+    what: str
+    recorded: float | str | None
+    replayed: float | str | None
+
+    @property
+    def rounding(self) -> bool:
+        """Whether the rounding of another mathematics library explains the difference."""
+        one, other = self.recorded, self.replayed
+        if isinstance(one, float) and isinstance(other, float) and self.what.endswith(_ROUNDED):
+            return math.isclose(one, other, rel_tol=TOLERANCE, abs_tol=TOLERANCE)
+        return False
+
+
+def replay(
+    records: Iterable[RoundRecord], changes: Mapping[str, Any] | None = None, table: Table | None = None
+) -> Iterator[tuple[Table, RoundRecord]]:
+    """Rank the rounds again, from the measurements in their records; only one record is in memory at a time.
+
+    Each round uses its recorded ranking settings, updated by `changes`. Yields the table after each round, and the
+    record with the new ranking. `table`: the table before the first of the `records`; None if that is round 1.
+    Without `changes`, the first rounds of a run keep their recorded ranking if an earlier revision ranked them.
+    """
+    table = table or Table()
+    for record in records:
+        if not changes and _is_earlier(record, table):
+            table = restore(table, record)
+            yield table, record
+            continue
+        rule = dataclasses.replace(record.evidence.rule, **(changes or {}))
+        evidence = msgspec.structs.replace(record.evidence, rule=rule)
+        table, ranked = advance(table, msgspec.structs.replace(record, evidence=evidence))
+        yield table, ranked
+
+
+def _is_earlier(record: RoundRecord, table: Table) -> bool:
+    """Whether an earlier revision ranked the round. A run never goes back to one, so no later round escapes a check."""
+    earlier = table.revision <= record.evidence.revision < ranking_rule_of(record.evidence).revision
+    return earlier and not is_current(record) and all(miner.ranking for miner in record.miners)
+
+
+def is_current(record: RoundRecord) -> bool:
+    """Whether today's code of its rule ranks the round as the recorded revision did."""
+    return ranking_rule_of(record.evidence).reproduces(record.evidence.revision)
+
+
+def without_plugins(records: Iterable[RoundRecord], allowed: Collection[str] = ()) -> Iterator[RoundRecord]:
+    """Yield the records of a run that may be a stranger's, which must not choose the code that a replay imports.
+
+    Raises UsageError at a round whose rule is a plugin other than the `allowed` ones.
+    """
+    for record in records:
+        name = record.evidence.rule.rule
+        if ":" in name and name not in allowed:
+            advice = printable(f"if you have it and trust it, give `fedgpt2 ranking` the flag {FLAG} {name}")
+            raise UsageError(f"round {record.round} was ranked by a plugin; {advice}")
+        yield record
+
+
+def table_of(records: Iterable[RoundRecord]) -> tuple[Table, int]:
+    """Replay all rounds; return the last table, and how many rounds another version of the code had ranked."""
+    last, others = Table(), 0
+    for table, record in replay(records):
+        last, others = table, others + (not is_current(record))
+    return last, others
+
+
+def differences(records: Iterable[RoundRecord], ranked: Iterable[RoundRecord]) -> list[Difference]:
+    """List the values (_RECORDED) that differ between `records` and `ranked`, the same rounds ranked again."""
+    return [
+        each
+        for record, again in zip(records, ranked, strict=True)
+        for one, other in zip(record.miners, again.miners, strict=True)
+        for each in _compare(record.round, one.hotkey, one, other, _RECORDED)
+    ]
+
+
+def check_stored(stored: Sequence[Rank], table: Table) -> tuple[list[Rank], list[Difference]]:
+    """Return the lines to show after a replay that ended with `table`, and where the `stored` lines differ from it.
+
+    If another revision ranked the last round, its rule for order and pay is not known, so the stored lines are shown.
+    """
+    lines = ranks(table)
+    found = stored_differences(table.round, stored, lines) if stored else []
+    if not stored or table.revision == rule_named(table.name).revision:
+        return lines, found
+    return list(stored), [each for each in found if not each.what.endswith(("rank", "weight"))]
+
+
+def stored_differences(number: int, stored: Sequence[Rank], lines: Sequence[Rank]) -> list[Difference]:
+    """List the values (_STORED) that differ between the table `stored` after round `number` and `lines`, its replay."""
+    kept, made = ({line.hotkey: line for line in table} for table in (stored, lines))
+    hotkeys = sorted(kept.keys() | made.keys())
+    return [each for h in hotkeys for each in _compare(number, h, kept.get(h), made.get(h), _STORED, "stored ")]
+
+
+def _compare(
+    number: int, hotkey: Hotkey, recorded: object, replayed: object, names: Iterable[str], prefix: str = ""
+) -> list[Difference]:
+    """List the attributes `names` that differ between two records or table lines of a miner; a missing one is None."""
+    values = [(name, getattr(recorded, name, None), getattr(replayed, name, None)) for name in names]
+    return [Difference(number, hotkey, f"{prefix}{name}", one, other) for name, one, other in values if one != other]

@@ -1,0 +1,118 @@
+"""The interface of a ranking rule: what a round measures for it, and how the records of rounds become pay and trust."""
+
+from abc import ABC, abstractmethod
+from collections.abc import Iterable, Mapping, Sequence, Set
+from dataclasses import dataclass, field
+from typing import Generic, TypeVar
+
+import msgspec
+
+from fedgpt2.config import Ranking
+from fedgpt2.protocol.round_record import MinerRanking, MinerRecord, RoundRecord
+from fedgpt2.types import Hotkey, Trust
+from fedgpt2.validator.ranking.columns import columns
+from fedgpt2.validator.ranking.rank import Rank, placed, plain_verdict
+
+__all__ = ["REVISION", "Doubts", "RankingRule"]
+
+A = TypeVar("A")
+
+REVISION = 8  # see `RankingRule.revision`
+
+
+@dataclass(frozen=True)
+class Doubts:
+    """What earlier rounds say about where audits are needed. By default, every miner is in doubt."""
+
+    settled: Set[Hotkey] = frozenset()  # a larger audit could not change their pay
+    idle: Set[Hotkey] = frozenset()  # many audits have found no work
+    signal: float | None = None  # the usual `Trace.signal`; None before the first audit
+    chances: Mapping[Hotkey, float] = field(default_factory=dict)  # the least of a check of its log; 1 for others
+    checked: Mapping[Hotkey, float] = field(default_factory=dict)  # see `Account.checked`, if a check has passed
+
+
+class RankingRule(ABC, Generic[A]):
+    """A pure function from the records of rounds to the miners' pay. A rule must have `account`, `advance` and `lines`.
+
+    All that it remembers is one account (A) for each miner, so that `fedgpt2 ranking --replay` gets the same results.
+    """
+
+    account: type[A]  # a frozen dataclass that msgspec can store; `account()` is that of a newcomer
+    meter = "none"  # what the validator measures for `RoundRecord.evidence`: none, audits, or package.module:Meter
+    revision = REVISION  # raise it if a change ranks the same evidence and settings differently
+
+    @abstractmethod
+    def advance(self, accounts: Mapping[Hotkey, A], record: RoundRecord) -> tuple[Mapping[Hotkey, A], RoundRecord]:
+        """Return the accounts after a round, and its record with the miners' ranking filled in (see `with_lines`)."""
+
+    @abstractmethod
+    def lines(self, accounts: Mapping[Hotkey, A], settings: Ranking, number: int) -> list[Rank]:
+        """Return a line for each account after round `number`, best first (see `lines_by_score`)."""
+
+    def reproduces(self, revision: int) -> bool:
+        """Whether `advance` ranks a round of this `Evidence.revision` as it was ranked then; replays check those."""
+        return revision == self.revision
+
+    def restore(self, accounts: Mapping[Hotkey, A], record: RoundRecord) -> Mapping[Hotkey, A]:
+        """Return the accounts after a round that an earlier revision has ranked, and whose record stays as it is."""
+        return self.advance(accounts, record)[0]
+
+    # --- what a running validator asks ---
+
+    def weighs(self, settings: Ranking) -> bool:
+        """Whether the aggregation and the sizes of orders follow `trust`."""
+        return False
+
+    def trust(self, account: A) -> Trust:
+        """Return how far the next round relies on a miner."""
+        return Trust()
+
+    def distrusted(self, accounts: Mapping[Hotkey, A]) -> set[Hotkey]:
+        """Return those of a round's miners that lose against others, as for a place or for the credit for a copy."""
+        return {hotkey for hotkey, account in accounts.items() if not self.trust(account).share}
+
+    def confirms(self, account: A) -> bool:
+        """Whether measurements show that a miner works. A follower then believes its complaints about the leader."""
+        return False
+
+    def doubts(self, accounts: Mapping[Hotkey, A]) -> Doubts:
+        """Return where the meter `audits` should look."""
+        return Doubts()
+
+    # --- what miners and operators read ---
+
+    def sentence(self, line: Rank) -> str:
+        """Say how a miner's work gives its pay."""
+        return f"no pay: {line.unpaid}" if line.unpaid else f"score {line.score:g}: {line.weight:.1%} of the payout"
+
+    def with_lines(self, record: RoundRecord, lines: Iterable[Rank]) -> RoundRecord:
+        """Return the record with each miner's rank and pay, and the `sentence` for its receipt if it is paid."""
+        by_hotkey = {line.hotkey: line for line in lines}
+        miners = tuple(self._with_line(miner, by_hotkey[miner.hotkey]) for miner in record.miners)
+        return msgspec.structs.replace(record, miners=miners)
+
+    def _with_line(self, miner: MinerRecord, line: Rank) -> MinerRecord:
+        ranking = MinerRanking(
+            rating_before=line.rating,
+            sigma_before=line.sigma,
+            reliability=line.reliability,
+            share=line.share,
+            trusted=line.trusted,
+        )
+        if not line.weight:
+            return placed(miner, line, None, plain_verdict(miner), ranking)
+        paid = placed(miner, line, line.score, plain_verdict(miner), ranking)
+        return msgspec.structs.replace(paid, sentence=self.sentence(line))
+
+    def table_text(self, lines: Sequence[Rank]) -> list[str]:
+        """Format the table for `fedgpt2 ranking`."""
+        return columns([(str(line.rank), line.hotkey, self.sentence(line) + _refusals(line)) for line in lines])
+
+    def history_text(self, rounds: Sequence[tuple[int, MinerRecord]]) -> list[str]:
+        """Format a miner's records, each with the number of its round, for `fedgpt2 ranking --miner`."""
+        return columns([(str(number), each.reason or "admitted", each.pay_sentence or "") for number, each in rounds])
+
+
+def _refusals(line: Rank) -> str:
+    rounds = "round" if line.refusals == 1 else "rounds"
+    return f"; refused in {line.refusals:,} {rounds}" if line.refusals else ""

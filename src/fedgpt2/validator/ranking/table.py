@@ -1,0 +1,157 @@
+"""The ranking table, a pure function of the round records.
+
+`advance` adds one round to the table, by the rule that the round names. A live run and `fedgpt2 ranking --replay` both
+call it, so they get the same table. The order of the miners in a record does not matter.
+
+All functions raise UsageError for an unknown rule, and SetupError if a plugin fails.
+"""
+
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager, nullcontext
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+import msgspec
+
+from fedgpt2.config import Ranking
+from fedgpt2.errors import SetupError
+from fedgpt2.protocol.round_record import Evidence, RoundRecord
+from fedgpt2.registry import plugin_errors
+from fedgpt2.types import Hotkey, Trust
+from fedgpt2.validator.ranking.rank import Rank
+from fedgpt2.validator.ranking.registry import FLAG, ranking_name, rule_named
+from fedgpt2.validator.ranking.rule import Doubts, RankingRule
+
+__all__ = [
+    "Table",
+    "advance",
+    "check_ranking",
+    "confirmed",
+    "distrusted",
+    "doubts_in",
+    "encode_ranks",
+    "no_evidence",
+    "ranking_rule_of",
+    "ranks",
+    "restore",
+    "trust_in",
+    "with_account_types",
+]
+
+
+@dataclass(frozen=True)
+class Table:
+    """The accounts after `round` of all miners that were ever asked for a gradient."""
+
+    round: int = 0
+    # by the name of the rule: a run that changes its rule and goes back to it continues its accounts
+    by_rule: Mapping[str, Mapping[Hotkey, Any]] = field(default_factory=dict)
+    rule: Ranking = field(default_factory=lambda: Ranking(rule="verified"))  # the ranking settings of `round`
+    revision: int = 0  # of the code that ranked `round`
+
+    @property
+    def name(self) -> str:
+        """The name of the rule that ranked `round`."""
+        return ranking_name(self.rule, self.revision)
+
+    @property
+    def accounts(self) -> Mapping[Hotkey, Any]:
+        """The accounts of that rule; see `RankingRule.account`."""
+        return self.by_rule.get(self.name, {})
+
+    def under(self, settings: Ranking) -> "Table":
+        """Return the table as the next round sees it, whose `settings` may name another rule."""
+        return replace(self, rule=settings, revision=rule_named(settings.rule).revision)
+
+
+def check_ranking(settings: Ranking) -> None:
+    """Raise UsageError for an unknown ranking rule, or a plugin that is no rule."""
+    rule_named(settings.rule)
+
+
+def ranking_rule_of(evidence: Evidence) -> RankingRule[Any]:
+    """Return the rule that ranks a round."""
+    return rule_named(ranking_name(evidence.rule, evidence.revision))
+
+
+def no_evidence(settings: Ranking) -> Evidence:
+    """Return the evidence of a round in which nothing was measured."""
+    return Evidence(revision=rule_named(settings.rule).revision, rule=settings)
+
+
+@contextmanager
+def _asking(name: str) -> Iterator[RankingRule[Any]]:
+    """Yield a rule. What a plugin raises meanwhile becomes one line."""
+    rule = rule_named(name)
+    with plugin_errors(lambda what: SetupError(f"{FLAG} {name}: {what}")) if ":" in name else nullcontext():
+        yield rule
+
+
+def advance(table: Table, record: RoundRecord) -> tuple[Table, RoundRecord]:
+    """Return the table after one more round, and the record with the ranking of its miners filled in.
+
+    Raises ValueError if the round is not later than the table's.
+    """
+    if record.round <= table.round:
+        raise ValueError(f"round {record.round} after round {table.round}")
+    name = ranking_name(record.evidence.rule, record.evidence.revision)
+    with _asking(name) as rule:
+        accounts, ranked = rule.advance(table.by_rule.get(name, {}), record)
+    return Table(record.round, {**table.by_rule, name: accounts}, record.evidence.rule, rule.revision), ranked
+
+
+def restore(table: Table, record: RoundRecord) -> Table:
+    """Return the table after a round that an earlier revision has ranked: its miners were paid by those results."""
+    name = ranking_name(record.evidence.rule, record.evidence.revision)
+    with _asking(name) as rule:
+        accounts = rule.restore(table.by_rule.get(name, {}), record)
+    return Table(record.round, {**table.by_rule, name: accounts}, record.evidence.rule, record.evidence.revision)
+
+
+def ranks(table: Table) -> list[Rank]:
+    """Return the lines of the table, best first."""
+    with _asking(table.name) as rule:
+        return rule.lines(table.accounts, table.rule, table.round)
+
+
+def encode_ranks(table: Table) -> str:
+    """Return the lines of the table as JSON, as the ledger stores them."""
+    return msgspec.json.encode(ranks(table)).decode()
+
+
+def with_account_types(table: Table) -> Table:
+    """Return a table that was decoded from JSON with its rules' own accounts. Raises msgspec.ValidationError."""
+    by_rule = {
+        name: {hotkey: msgspec.convert(each, rule_named(name).account) for hotkey, each in accounts.items()}
+        for name, accounts in table.by_rule.items()
+    }
+    return replace(table, by_rule=by_rule)
+
+
+def trust_in(table: Table, miners: Iterable[Hotkey]) -> dict[Hotkey, Trust]:
+    """Return how far the next round relies on each of its `miners`."""
+    with _asking(table.name) as rule:
+        return {hotkey: rule.trust(account) for hotkey, account in _accounts_of(table, miners).items()}
+
+
+def distrusted(table: Table, miners: Iterable[Hotkey]) -> set[Hotkey]:
+    """Return those of the `miners` of a round whose audits were bad."""
+    with _asking(table.name) as rule:
+        return rule.distrusted(_accounts_of(table, miners))
+
+
+def confirmed(table: Table, miner: Hotkey) -> bool:
+    """Whether measurements show that a miner works."""
+    with _asking(table.name) as rule:
+        return miner in table.accounts and rule.confirms(table.accounts[miner])
+
+
+def doubts_in(table: Table) -> Doubts:
+    """Return where the audits of the next round should look."""
+    with _asking(table.name) as rule:
+        return rule.doubts(table.accounts)
+
+
+def _accounts_of(table: Table, miners: Iterable[Hotkey]) -> dict[Hotkey, Any]:
+    accounts, newcomer = table.accounts, rule_named(table.name).account()
+    return {hotkey: accounts.get(hotkey, newcomer) for hotkey in miners}

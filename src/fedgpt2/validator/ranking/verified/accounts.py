@@ -1,0 +1,336 @@
+"""What the rounds show of each miner's work, and the credit, pay and trust that follow from it (docs/ranking.md).
+
+A miner's latest audit decides by what it is judged: the `checks` of its work log, those in `streaming` rounds, or the
+`traces` of its text. What the validator's own machine computes counts in full, without an audit.
+
+Only arithmetic and square roots are used, in a fixed order, so every machine computes the same bits.
+"""
+
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from functools import cached_property
+from statistics import median_high
+
+from msgspec import structs
+
+from fedgpt2.protocol.round_record import Check, MinerRecord, RoundRecord, Trace
+from fedgpt2.types import Hotkey, Trust
+from fedgpt2.validator.ranking.verified.checks import CheckHistory, Usual, usual_of
+from fedgpt2.validator.ranking.verified.sequential import CONVICTED
+from fedgpt2.validator.ranking.verified.streaming import Peer, StreamHistory
+from fedgpt2.validator.ranking.verified.traces import Estimate, TraceHistory, is_clear
+
+__all__ = ["DIRECT_CREDIT", "PROBATION", "SEQUENTIAL", "Account", "Entry", "add_round", "usual_signal"]
+
+SEQUENTIAL = 9  # the first revision that accumulates the checks of streaming rounds and uses `TraceHistory.lapse`
+DIRECT_CREDIT = 10  # the first revision that credits direct rounds in full
+PROBATION = 5  # `Account.streak` that ends a miner's probation
+_ESTABLISHED = 10  # and that lifts its bound on tokens
+_HARM_ROUNDS, _HARM = 5, -3.0  # fewest rounds, and the t statistic of the effects below which a miner harms the model
+
+
+@dataclass(frozen=True)
+class Entry:
+    """One round in which a miner had an order."""
+
+    round: int
+    tokens: int  # 0 if its contribution was not admitted
+    fault: bool = False  # whether that was its own fault
+    trace: Trace | None = None
+    effect: tuple[float, float] | None = None  # its own, and the median one of the round; see `Evidence.effects`
+    credit: float | None = None  # tokens that it earned by its work log, less those that a check took back
+    direct: bool = False  # whether the validator's own machine computed the tokens, so that no audit applies to them
+
+
+@dataclass(frozen=True)
+class Account:
+    """A miner's entries of the last `Ranking.memory` rounds, and its totals."""
+
+    entries: tuple[Entry, ...] = ()
+    orders: int = 0
+    admitted: int = 0
+    refusals: int = 0  # rounds lost by its own fault
+    streak: int = 0  # clear traces in a row; with a log, admitted rounds since the last check that failed
+    checks: CheckHistory = field(default_factory=CheckHistory)
+    total: float = 0.0  # verified tokens since round 1; below 0, a debt
+    pending: int = 0  # tokens that wait for the verdict of its first audits
+    stream: StreamHistory = field(default_factory=StreamHistory)  # at most one of this and `checks` has checks
+    checked: float = 0.0  # its largest order whose log has passed a check, in multiples of the host's order
+
+    @property
+    def log(self) -> CheckHistory | StreamHistory:
+        """The checks by which it is judged; empty if its last audit was without a work log."""
+        return self.stream or self.checks
+
+    @property
+    def tokens(self) -> int:
+        """The tokens assigned in the remembered rounds whose contributions were admitted."""
+        return sum(entry.tokens for entry in self.entries)
+
+    @property
+    def direct_tokens(self) -> int:
+        """The part of `tokens` that was computed in direct rounds."""
+        return sum(entry.tokens for entry in self.entries if entry.direct)
+
+    def _with_direct(self, share: float) -> float:
+        """Convert a share of the ordered tokens to a share of all `tokens`, with direct rounds counted in full."""
+        direct = self.direct_tokens
+        if not direct:
+            return share
+        return (direct + share * (self.tokens - direct)) / self.tokens
+
+    @cached_property
+    def traces(self) -> TraceHistory:
+        """The audits of the remembered rounds without a log."""
+        return TraceHistory([(entry.tokens, entry.trace) for entry in self.entries if entry.trace])
+
+    @property
+    def audited(self) -> bool:
+        """Whether there is a check or a trace."""
+        return bool(self.log or self.traces)
+
+    @property
+    def estimate(self) -> Estimate:
+        """The share of its tokens that it used; with a log, the mean of its checks, between the worst and the best."""
+        if self.log:
+            shares = self.log.shares
+            found = Estimate(math.fsum(shares) / len(shares), min(shares), max(shares))
+        else:
+            found = self.traces.estimate
+        return Estimate(self._with_direct(found.share), self._with_direct(found.low), self._with_direct(found.high))
+
+    @property
+    def confirmed(self) -> float:
+        """The share of its tokens that a further round earns if no audit says otherwise, and its answers do no harm."""
+        if self.stream:
+            return self.stream.confirmed
+        return self.checks.earned(checked=False) if self.checks else self.traces.share
+
+    @cached_property
+    def harmful(self) -> bool:
+        """Whether its contributions surely raise the loss on held-out text, and do so more than most."""
+        effects = [entry.effect for entry in self.entries if entry.effect]
+        series = ([own for own, _ in effects], [own - usual for own, usual in effects])
+        return len(effects) >= _HARM_ROUNDS and all(map(_surely_negative, series))
+
+    @property
+    def barred(self) -> bool:
+        """Whether its answers earn nothing, however much work went into them."""
+        return self.harmful or self.log.worthless
+
+    @cached_property
+    def paid_share(self) -> float:
+        """The share of its `tokens` that the miner is paid for."""
+        return self._with_direct(self._earned_share)
+
+    @cached_property
+    def _earned_share(self) -> float:
+        """The share of its ordered tokens, which leave out direct rounds, that the audits earn the miner."""
+        if self.barred:
+            return 0.0
+        otherwise = self.traces.share if self.traces else self.confirmed
+        if all(entry.credit is None for entry in self.entries):
+            return otherwise
+        ordered = [entry for entry in self.entries if not entry.direct]
+        earned = (otherwise * entry.tokens if entry.credit is None else entry.credit for entry in ordered)
+        return max(0.0, math.fsum(earned)) / (self.tokens - self.direct_tokens)
+
+    @property
+    def unpaid(self) -> str | None:
+        """Why the miner gets no pay; None if it gets some."""
+        if self.direct_tokens:
+            return None
+        reasons = (
+            (not self.tokens, "none of its recent contributions was admitted"),
+            (not self.audited, "not audited yet"),
+            (not self.log and not self.traces.traced, "audits find no trace of its assigned text"),
+            (self.harmful, "its contributions raise the loss on held-out text"),
+            (self.log.worthless, "its contributions do not lower the loss on its assigned text"),
+            (not self.paid_share, "failed checks of its work log outweigh its recent work"),
+        )
+        return next((words for holds, words in reasons if holds), None)
+
+    @property
+    def shortfall(self) -> str | None:
+        """Why some of its recent tokens do not count as verified; None if all do, or `unpaid` says why."""
+        losses = [(each.round, each.tokens - each.credit) for each in self.entries if each.credit is not None]
+        if rounds := [number for number, tokens in losses if tokens]:
+            lost = math.fsum(tokens for _, tokens in losses)
+            return f"failed checks, the last in round {rounds[-1]}, have lately cost {lost:,.0f}"
+        if not 0 < self.paid_share < 1:
+            return None
+        if not self.audited:
+            return "its latest work is not audited yet"
+        return f"audits find only {self.paid_share:.0%} of its recent work"
+
+    @property
+    def doubt(self) -> bool:
+        """Whether a larger audit could change the miner's pay."""
+        if self.log or self._earned_share == 1.0:
+            return self.streak < PROBATION
+        return self.traces.traced or len(self.traces) < PROBATION
+
+    @property
+    def idle(self) -> bool:
+        """Whether many audits have found no trace, and the last one no clear sign of a change."""
+        return not (self.traces.traced or self.doubt or self.streak)
+
+    @property
+    def chance(self) -> float:
+        """The least chance of a check of its next log. At this one, cheating stakes as much pay as it could win."""
+        if self.checks.hopeless:
+            return 0.0
+        if not self.log or self.streak < PROBATION or (self.stream and self.stream.suspicion.following_up):
+            return 1.0
+        return 1 / (1 + self.streak)
+
+    @property
+    def trust(self) -> Trust:
+        """How far the next round relies on the miner. Without a log, one audit that finds nothing takes its weight."""
+        if not self.log and self.traces.missed:
+            return Trust(share=0.0)
+        if not self.log and self.traces.undecided:
+            return Trust()
+        share = 0.0 if self.barred else self.confirmed
+        if self.stream and self.stream.suspicion.on_probation:
+            return Trust(share)
+        return Trust(share, proven=self.streak >= PROBATION, history=share * min(1.0, self.streak / _ESTABLISHED))
+
+
+def usual_signal(accounts: Mapping[Hotkey, Account]) -> float | None:
+    """Return the median over the miners of their recent `Trace.signal`, which a minority cannot lower; None if new."""
+    histories = [each.traces for each in accounts.values() if each.traces]
+    recent = [[trace.signal for _, trace in each.traces[-PROBATION:]] for each in histories]
+    return median_high(math.fsum(signals) / len(signals) for signals in recent) if recent else None
+
+
+def _surely_negative(values: Sequence[float]) -> bool:
+    mean = math.fsum(values) / len(values)
+    variance = math.fsum((value - mean) * (value - mean) for value in values) / (len(values) - 1)
+    return mean < _HARM * math.sqrt(variance / len(values))
+
+
+def add_round(accounts: Mapping[Hotkey, Account], record: RoundRecord) -> dict[Hotkey, Account]:
+    """Return the accounts after a round, sorted by hotkey. Entries also age while a miner is away."""
+    evidence = record.evidence
+    hotkeys = sorted({*accounts, *(miner.hotkey for miner in record.miners)})
+    updated = {key: _aged(accounts.get(key, Account()), record.round - evidence.rule.memory) for key in hotkeys}
+    traces = {trace.hotkey: trace for trace in evidence.traces}
+    checks = {check.hotkey: check for check in evidence.checks or ()}
+    usual = usual_of((updated[miner.hotkey].checks, checks.get(miner.hotkey)) for miner in record.miners)
+    usual_effect = median_high(evidence.effects.values() or [0.0])
+    streams = bool(record.plan and record.plan.streaming) and evidence.revision >= SEQUENTIAL
+    peers = _peers(updated, record, checks) if streams and checks else {}
+    # A direct round has no audits. If a follower has audited a round that its leader calls direct, the audit decides.
+    direct = record.is_direct and evidence.revision >= DIRECT_CREDIT and not (checks or traces)
+    hosts = evidence.hosts or ()
+    host_tokens = max((miner.tokens for miner in record.miners if miner.hotkey in hosts), default=0)
+    for miner in record.miners:
+        hotkey = miner.hotkey
+        effect = (evidence.effects[hotkey], usual_effect) if hotkey in evidence.effects else None
+        entry = Entry(record.round, miner.tokens if miner.admitted else 0, miner.at_fault, traces.get(hotkey), effect)
+        account = _counted(updated[hotkey], miner)
+        check = checks.get(hotkey)
+        if direct or hotkey in hosts:
+            if check and streams:  # the other miners' checks are compared with it
+                account = _with_streamed(account, entry, check, [peer for key, peer in peers.items() if key != hotkey])
+            account = replace(account, entries=(*updated[hotkey].entries, replace(entry, direct=True)))
+        elif check and streams:
+            account = _with_streamed(account, entry, check, [peer for key, peer in peers.items() if key != hotkey])
+        elif account.stream and entry.tokens and not (check or entry.trace):
+            account = _with_streamed(account, entry, None, ())
+        else:
+            account = _with_audit(account, entry, check, usual)
+        if entry.trace and evidence.revision >= SEQUENTIAL:
+            account = _with_lapse_settled(account)
+        if check and host_tokens and account.log and account.log.judged[-1].passed:
+            account = replace(account, checked=max(account.checked, miner.tokens / host_tokens))
+        updated[hotkey] = _credited(account)
+    return updated
+
+
+def _peers(
+    accounts: Mapping[Hotkey, Account], record: RoundRecord, checks: Mapping[Hotkey, Check]
+) -> dict[Hotkey, Peer]:
+    """Return the miners of a streaming round that have been checked, in it or before."""
+    peers = {}
+    for miner in record.miners:
+        stream = accounts[miner.hotkey].stream
+        check = checks.get(miner.hotkey)
+        if stream or check:
+            is_host = miner.hotkey in (record.evidence.hosts or ())
+            peers[miner.hotkey] = stream.as_peer(record.round, miner.tokens, check, is_host=is_host)
+    return peers
+
+
+def _aged(account: Account, forgotten: int) -> Account:
+    kept = tuple(entry for entry in account.entries if entry.round > forgotten)
+    return replace(account, entries=kept, streak=account.streak if kept else 0)
+
+
+def _counted(account: Account, miner: MinerRecord) -> Account:
+    return replace(
+        account,
+        orders=account.orders + 1,
+        admitted=account.admitted + miner.admitted,
+        refusals=account.refusals + miner.at_fault,
+    )
+
+
+def _with_audit(account: Account, entry: Entry, check: Check | None, usual: Usual) -> Account:
+    """Add an entry, with what its trace or the `check` of its round shows."""
+    checks = account.checks.after(check, usual) if check else account.checks
+    streak = account.streak
+    if entry.trace:
+        checks = CheckHistory()
+        streak = streak + 1 if is_clear(entry.trace) else 0
+    elif checks and entry.tokens:
+        entry = replace(entry, credit=entry.tokens * checks.earned(checked=check is not None))
+        streak = streak + 1 if checks.passed else 0
+    # The suspicion stays, or a miner could clear it by one round without a log.
+    stream = replace(account.stream, judged=(), rounds=0) if check or entry.trace else account.stream
+    return replace(account, entries=(*account.entries, entry), streak=streak, checks=checks, stream=stream)
+
+
+def _with_lapse_settled(account: Account) -> Account:
+    """Count the audits since a miner stopped working as exactly no work.
+
+    Their estimates are noise around 0, which would otherwise add to the work that it did before, or cancel it.
+    """
+    lapse = account.traces.lapse
+    if not lapse:
+        return account
+    entries = list(account.entries)
+    audited = [(index, entry.trace) for index, entry in enumerate(entries) if entry.trace]
+    for index, trace in audited[-lapse:]:
+        entries[index] = replace(entries[index], trace=structs.replace(trace, share=0.0))
+    return replace(account, entries=tuple(entries))
+
+
+def _with_streamed(account: Account, entry: Entry, check: Check | None, peers: Sequence[Peer]) -> Account:
+    """Add an admitted entry of a streaming miner; its `check`, if any, is compared with the `peers`."""
+    stream = account.stream
+    if account.checks and not account.confirmed and not account.checks.judged[-1].check.steps:
+        # A check at the miner's own weights is exact, so its verdict holds when the run begins to stream.
+        stream = replace(stream, judged=account.checks.judged[-1:], suspicion=CONVICTED)
+    stream, credit = stream.after(entry.round, entry.tokens, check, peers)
+    return replace(
+        account,
+        entries=(*account.entries, replace(entry, credit=credit)),
+        streak=account.streak + (not stream.suspicion.following_up),
+        checks=CheckHistory(),
+        stream=stream,
+    )
+
+
+def _credited(account: Account) -> Account:
+    """Add the newest entry to the total."""
+    entry = account.entries[-1]
+    if entry.direct:
+        return replace(account, total=account.total + entry.tokens)
+    if not account.log and account.traces.undecided:
+        return replace(account, pending=account.pending + entry.tokens)
+    credit = entry.tokens * account.confirmed if entry.credit is None else entry.credit
+    credit += account.pending * account.confirmed
+    return replace(account, total=account.total + (min(0.0, credit) if account.barred else credit), pending=0)

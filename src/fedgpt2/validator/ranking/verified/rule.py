@@ -1,0 +1,118 @@
+"""Turn the miners' accounts into trust and into the lines of the table; docs/ranking.md explains each key."""
+
+from collections.abc import Mapping
+from dataclasses import replace
+
+import msgspec
+
+from fedgpt2.config import Ranking
+from fedgpt2.protocol.round_record import MinerRanking, MinerRecord, RoundRecord
+from fedgpt2.types import Hotkey, Trust
+from fedgpt2.validator.ranking.rank import Rank, lines_by_score, placed, plain_verdict
+from fedgpt2.validator.ranking.rule import REVISION, Doubts, RankingRule
+from fedgpt2.validator.ranking.verified.accounts import DIRECT_CREDIT, SEQUENTIAL, Account, add_round, usual_signal
+
+__all__ = ["VERIFIED", "Verified"]
+
+
+class Verified(RankingRule[Account]):
+    """Pays for the tokens that audits confirm; without audits, for all admitted tokens."""
+
+    account = Account
+    meter = "audits"
+    revision = DIRECT_CREDIT
+
+    def reproduces(self, revision: int) -> bool:
+        """Also return True for the released revisions, whose rounds `add_round` still ranks as they did."""
+        return revision in (REVISION, SEQUENTIAL, self.revision)
+
+    def advance(
+        self, accounts: Mapping[Hotkey, Account], record: RoundRecord
+    ) -> tuple[Mapping[Hotkey, Account], RoundRecord]:
+        """Add the round's tokens, audits and effects to the accounts."""
+        after, effects = add_round(accounts, record), record.evidence.effects
+        lines = {line.hotkey: line for line in self.lines(after, record.evidence.rule, record.round)}
+        miners = tuple(
+            _with_work(miner, lines[miner.hotkey], accounts.get(miner.hotkey, Account()), effects.get(miner.hotkey))
+            for miner in record.miners
+        )
+        return after, msgspec.structs.replace(record, miners=miners)
+
+    def lines(self, accounts: Mapping[Hotkey, Account], settings: Ranking, number: int) -> list[Rank]:
+        """Order the miners by paid tokens, then by refusals."""
+        ordered = sorted(accounts, key=lambda hotkey: (accounts[hotkey].refusals, hotkey))
+        scores = {hotkey: accounts[hotkey].tokens * _paid_share(accounts[hotkey], settings) for hotkey in ordered}
+        return [_line(line, accounts[line.hotkey], settings, number) for line in lines_by_score(scores)]
+
+    def weighs(self, settings: Ranking) -> bool:
+        """Whether there are audits."""
+        return settings.audits > 0
+
+    def trust(self, account: Account) -> Trust:
+        """See `Account.trust`."""
+        return account.trust
+
+    def confirms(self, account: Account) -> bool:
+        """Whether the audits earn the miner any pay."""
+        return account.paid_share > 0
+
+    def doubts(self, accounts: Mapping[Hotkey, Account]) -> Doubts:
+        """See `Account.doubt`, `Account.idle` and `Account.chance`."""
+        return Doubts(
+            settled={hotkey for hotkey, account in accounts.items() if not account.doubt},
+            idle={hotkey for hotkey, account in accounts.items() if account.idle},
+            signal=usual_signal(accounts),
+            chances={hotkey: account.chance for hotkey, account in accounts.items()},
+            checked={hotkey: account.checked for hotkey, account in accounts.items() if account.checked},
+        )
+
+    def sentence(self, line: Rank) -> str:
+        """See `Work.sentence`, which receipts use too."""
+        return line.work.sentence(line.weight, line.unpaid) if line.work else super().sentence(line)
+
+
+VERIFIED = Verified()
+
+
+def _paid_share(account: Account, settings: Ranking) -> float:
+    return account.paid_share if settings.audits else float(not account.harmful)
+
+
+def _line(line: Rank, account: Account, settings: Ranking, number: int) -> Rank:
+    estimate = account.estimate
+    admitted = sum(entry.tokens > 0 for entry in account.entries)
+    faults = sum(entry.fault for entry in account.entries)
+    return replace(
+        line,
+        rating=100 * estimate.share,
+        sigma=100 * estimate.sigma,
+        ordinal=100 * estimate.low,
+        reliability=admitted / (admitted + faults) if faults else 1.0,
+        share=float(account.confirmed > 0 or account.direct_tokens > 0),
+        presence=admitted / min(number, settings.memory),
+        tier="paid" if account.audited or account.direct_tokens or not settings.audits else "shadow",
+        clean_rounds=account.admitted,
+        rounds=account.orders,
+        refusals=account.refusals,
+        trusted=_paid_share(account, settings),
+        unpaid=None if line.weight else account.unpaid,
+        tokens=account.tokens,
+        verified=estimate.share,
+        low=estimate.low,
+        high=estimate.high,
+        total=max(0, round(account.total)),
+        shortfall=account.shortfall if settings.audits else "the run has no audits",
+    )
+
+
+def _with_work(miner: MinerRecord, line: Rank, before: Account, effect: float | None) -> MinerRecord:
+    ranking = MinerRanking(
+        raw=effect,
+        grounded=line.verified,
+        rating_before=100 * before.estimate.share,
+        sigma_before=100 * before.estimate.sigma,
+        reliability=line.reliability,
+        share=line.share,
+        trusted=line.trusted,
+    )
+    return placed(miner, line, line.score, plain_verdict(miner), ranking)

@@ -1,0 +1,182 @@
+"""What the checks of a streaming miner's work log mean, and what its rounds earn.
+
+The validator lacks the miner's weights, so honest cosines range from 0.05 to 1. A check is therefore compared with
+those of the other miners, and is only evidence for the test in `sequential`. Until its verdict, a miner earns all its
+tokens. The verdict takes back twice the work that its checks have missed, and later rounds lose the same share.
+
+Only arithmetic and square roots are used, in a fixed order, so every machine computes the same bits.
+"""
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass, field, replace
+from statistics import median_high, median_low
+
+from fedgpt2.protocol.round_record import Check
+from fedgpt2.validator.ranking.verified.checks import ALIGNMENT, KEPT, MISSES, PENALTY, Judged
+from fedgpt2.validator.ranking.verified.sequential import Finding, Suspicion
+
+__all__ = ["Peer", "StreamHistory"]
+
+_NOISE = 0.08  # of a cosine: 2.5 standard deviations for two unrelated sketches
+_CLEAR = 0.5  # if honest work has at least this cosine, a check within twice the noise is blank
+_DRIFT = 1.3  # most drift, as a multiple of the usual, while that is small
+_SCATTER = 12.0  # times the usual `_unevenness` is added to that multiple
+_UNEVEN = 2.5  # most `_unevenness`, as a multiple of the usual
+_UNEVENNESS = (0.015, 0.25)  # least and most that counts as usual: the sketches' noise, and that of a model of width 16
+_UNCOVERED = 0.04  # share of the text that any check may miss
+_FRESH = 0.25  # drift changes ever more slowly, so a check stays comparable for this share of the rounds before it
+
+
+@dataclass(frozen=True)
+class Peer:
+    """What another miner's checks show of honest work."""
+
+    tokens: int  # of the order of its newest check
+    newest: Check | None  # None if it is too old for a comparison
+    unevenness: float  # mean of its remembered checks
+    least_alignment: float
+    is_host: bool = False  # whether it is the operator's own, and so known to be honest
+
+
+@dataclass(frozen=True)
+class StreamHistory:
+    """A miner's last checks in streaming rounds, oldest first, and the evidence of all."""
+
+    judged: tuple[Judged, ...] = ()
+    suspicion: Suspicion = field(default_factory=Suspicion)
+    rounds: int = 0  # in which it has streamed
+    fresh_until: int = 0  # last round whose checks are compared with its newest
+    tokens: int = 0  # of the order of its newest check
+    unchecked: int = 0  # tokens since its last check
+    at_stake: float = 0.0  # credited tokens that a verdict would take back
+
+    def __bool__(self) -> bool:
+        """Whether there is a check."""
+        return bool(self.judged)
+
+    @property
+    def shares(self) -> list[float]:
+        """The share of the work that each check confirms; all of it, unless there is a verdict."""
+        return [each.share if self.suspicion.convicted else 1.0 for each in self.judged]
+
+    @property
+    def worthless(self) -> bool:
+        """Whether it was convicted for answers that do nothing for its own text."""
+        return self.suspicion.convicted and sum(not each.useful for each in self.judged) >= MISSES
+
+    @property
+    def confirmed(self) -> float:
+        """The share of a round's tokens that is credited."""
+        losses = [_loss(each) for each in self.judged if not each.passed]
+        if not (self.suspicion.convicted and losses):
+            return 1.0
+        return max(0.0, 1 - math.fsum(losses) / len(losses))
+
+    def as_peer(self, number: int, tokens: int, new: Check | None, *, is_host: bool = False) -> Peer:
+        """Return the miner as a peer in round `number`. Needs an earlier check, or a `new` one of `tokens`."""
+        checks = [each.check for each in self.judged] + ([new] if new else [])
+        return Peer(
+            tokens=tokens if new else self.tokens,
+            newest=checks[-1] if new or number <= self.fresh_until else None,
+            unevenness=math.fsum(map(_unevenness, checks)) / len(checks),
+            least_alignment=min(each.alignment for each in checks),
+            is_host=is_host,
+        )
+
+    def after(
+        self, number: int, tokens: int, check: Check | None, peers: Sequence[Peer]
+    ) -> tuple["StreamHistory", float]:
+        """Add round `number`, with the miner's admitted `tokens`. Also returns their credit, which may be negative."""
+        unchecked = self.unchecked + tokens
+        if check is None:
+            return replace(self, rounds=self.rounds + 1, unchecked=unchecked), tokens * self.confirmed
+        judged, finding = _compare(check, tokens, peers)
+        suspicion = self.suspicion.after(finding)
+        at_stake = self.at_stake + unchecked * _loss(judged)
+        is_open = suspicion.odds > 1 and not suspicion.convicted
+        history = StreamHistory(
+            judged=(*self.judged, judged)[-KEPT:],
+            suspicion=suspicion,
+            rounds=self.rounds + 1,
+            fresh_until=number + int(_FRESH * self.rounds),
+            tokens=tokens,
+            at_stake=at_stake if is_open else 0.0,
+        )
+        if suspicion.convicted and not self.suspicion.convicted:
+            return history, tokens - at_stake
+        return history, tokens * history.confirmed
+
+
+def _loss(judged: Judged) -> float:
+    """Return the share of the tokens that a check costs after a verdict."""
+    return max(PENALTY * (1 - judged.share), float(not judged.useful))
+
+
+def _unevenness(check: Check) -> float:
+    """Return the share of a sketch's squared error that other weights of the text's spans would explain.
+
+    Skipped text raises it. Drift does not: it enlarges the error, but mostly in other directions.
+    """
+    by_sum = check.cosine * check.cosine
+    by_spans = min(1.0, by_sum / check.coverage) if check.coverage > 0 else by_sum
+    return (by_spans - by_sum) / (1 - by_sum) if by_sum < 1 else 0.0
+
+
+def _compare(check: Check, tokens: int, peers: Sequence[Peer]) -> tuple[Judged, Finding]:
+    """Compare a check with medians over the `peers`, which a minority cannot move out of the range of the others."""
+    # A larger order has more spans in a part, which explain more of any error.
+    least, most = _UNEVENNESS
+    scaled = [max(least, each.unevenness) * math.sqrt(_excess(tokens, each.tokens)) for each in peers]
+    unevenness = min(most, median_high(scaled or [most]))
+    share = _covered(check, unevenness)
+    newest = [(each.newest, each.tokens) for each in peers if each.newest]
+    if 2 * len(newest) < len(peers):
+        return Judged(check, share, useful=True), Finding.SUSPICIOUS if share < 1 else Finding.UNCLEAR
+
+    # A miner that streams alone must only be better than chance.
+    usual = 1.0
+    enough = _NOISE
+    least_alignment = 0.0
+    if newest:
+        drift = median_high(_drift(check, tokens, each, size) for each, size in newest)
+        # Newcomers have hardly left the broadcast weights, so several of them would make honest drift look large.
+        of_hosts = (_drift(check, tokens, each.newest, each.tokens) for each in peers if each.newest and each.is_host)
+        drift = max([drift, *of_hosts])
+        usual = 1 / (1 + drift)
+        # Honest drift varies more between checks if it is large, or lies in few directions.
+        multiple = _DRIFT + 2 * drift + _SCATTER * unevenness
+        enough = 1 / (1 + multiple * drift) - _NOISE
+        # A fragment holds the steps of several rounds, so an honest one can oppose the gradient of a single part.
+        low = median_low(each.least_alignment for each in peers)
+        least_alignment = min(ALIGNMENT * median_low(each.alignment for each, _ in newest), low - abs(low) / 2)
+
+    if enough >= _NOISE and check.cosine < enough:
+        ratio = max(0.0, check.cosine) / usual
+        share = min(share, ratio * ratio)
+    judged = Judged(check, share, useful=check.alignment > least_alignment)
+    if enough >= _CLEAR and check.cosine < 2 * _NOISE:
+        return judged, Finding.BLANK
+    return judged, Finding.PASSED if judged.passed else Finding.SUSPICIOUS
+
+
+def _drift(check: Check, tokens: int, other: Check, other_tokens: int) -> float:
+    """Return the drift, 1 / cosine - 1, that another miner's check suggests for `check`; both come with their tokens.
+
+    More steps explain more drift, and so do the noisier batches of a smaller order.
+    """
+    by_steps = _excess(check.steps, other.steps)
+    by_size = math.sqrt(math.sqrt(_excess(other_tokens, tokens)))
+    return (1 / max(other.cosine, _NOISE) - 1) * by_steps * by_size
+
+
+def _excess(own: int, other: int) -> float:
+    return max(1.0, own / max(1, other))
+
+
+def _covered(check: Check, unevenness: float) -> float:
+    """Return the coverage of a check, or 1 if drift with the usual `unevenness` explains what is missing."""
+    by_sum = check.cosine * check.cosine
+    by_drift = _UNEVEN * unevenness * (1 - by_sum)
+    enough = by_sum / (by_sum + by_drift) - _UNCOVERED
+    return 1.0 if check.coverage >= enough else max(0.0, check.coverage)

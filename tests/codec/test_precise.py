@@ -1,8 +1,0 @@
-"""Which codecs keep the weak directions of a gradient."""
-
-from fedgpt2 import codec
-
-
-def test_floats_do_and_few_bits_do_not():
-    names = ("fp32", "bf16", "int4", "sparse256")
-    assert [codec.is_precise(codec.get(name, "gradient")) for name in names] == [True, True, False, False]

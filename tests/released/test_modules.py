@@ -1,0 +1,91 @@
+"""Every module of release 8fc1136 imports by its path, with the names of its `__all__` and their arguments."""
+
+import importlib
+import importlib.util
+import re
+from pathlib import Path
+
+import pytest
+
+from fedgpt2.compat.moved import todays_path
+from tests.released.make_modules import parameters, spelled
+from tests.sources import PACKAGE
+
+HERE = Path(__file__).parent
+MODULES = {name: calls for name, *calls in map(str.split, (HERE / "modules-8fc1136.txt").read_text().splitlines())}
+
+# Internals that went or changed with their mechanism. No manual, example or public signature has offered them.
+REPLACED = {
+    # who takes part, and the quorum
+    "aggregation.registry": "fewest",
+    "observe.progress": "Progress",
+    "plan.choice": "choose",
+    "plan.workload": "UNNEEDED_SECONDS Workload",
+    "validator.candidate": "candidate_weights",
+    "validator.context": "RunContext",
+    "validator.miners.choosing": "choice_for joining",
+    "validator.miners.planning": "plan_for",
+    "validator.miners.roster": "Known Roster",
+    "validator.miners.suspension": "History Suspensions",
+    "validator.miners.time_limit": "WaitLimit wait_limit",
+    "validator.run.summary": "summary_after",
+    "validator.step.update": "choose_rule",
+    # the laws of streaming
+    "plan.forecast": "outer_step",
+    # the validation set and its schedule
+    "data.spool": "Spool",
+    "validator.direct.round": "DirectRound",
+    "validator.evaluating": "evaluate_round",
+    # stored heads and new tokens
+    "model.stored": "StoredTensors",
+    "validator.run.initial_weights": "fetch_base",
+}
+
+
+def accepts(thing, former):
+    """Whether all calls that fitted the `former` parameters still fit."""
+    today = [*map(spelled, parameters(thing))]
+    positional = [each.rstrip("=") for each in former if not each.startswith("*")]
+    keeps_places = [each.rstrip("=") for each in today[: len(positional)]] == positional
+    keeps_names = {each.strip("*=") for each in former} <= {each.strip("*=") for each in today}
+    required = {each.lstrip("*") for each in today if not each.endswith("=")}
+    return keeps_places and keeps_names and required <= {each.lstrip("*") for each in former}
+
+
+def differences():
+    for path, calls in MODULES.items():
+        module = importlib.util.find_spec(path) and importlib.import_module(path)
+        for call in calls:
+            name, _, former = call.rstrip(")").partition("(")
+            if not (hasattr(module, name) and accepts(getattr(module, name), former.split(",") if former else [])):
+                yield f"{path}:{name}"
+
+
+def test_only_the_internals_of_replaced_mechanisms_differ():
+    replaced = {f"fedgpt2.{path}:{name}" for path, names in REPLACED.items() for name in names.split()}
+    assert set(differences()) == replaced
+
+
+def test_a_former_path_gives_todays_objects_in_each_form_of_import():
+    import fedgpt2.ledger.ledger
+    from fedgpt2 import codec
+    from fedgpt2.reporting.ledger.ledger import Ledger
+    from fedgpt2.simulate import peers
+    from fedgpt2.tools.simulate.miners import SimulatedMiners
+    from fedgpt2.training.codec import CODECS
+
+    assert fedgpt2.ledger.ledger.Ledger is Ledger
+    assert codec.CODECS is CODECS
+    assert peers.SimulatedPeers is SimulatedMiners
+    with pytest.raises(ModuleNotFoundError, match=r"fedgpt2\.ledger\.nothing"):
+        importlib.import_module("fedgpt2.ledger.nothing")
+
+
+def test_type_checkers_find_the_documented_paths():
+    surfaces = "".join(path.read_text() for path in HERE.glob("surface-*.txt"))
+    named = {path for path in MODULES if re.search(rf"^python {re.escape(path)}\.\w+(\(|$)", surfaces, re.MULTILINE)}
+    files = {path for path in named if todays_path(path) and MODULES[path]}
+    assert len(files) > 5
+    for path in files:
+        stub = (PACKAGE.parent / path.replace(".", "/")).with_suffix(".pyi")
+        assert f"from {todays_path(path)} import *" in stub.read_text()

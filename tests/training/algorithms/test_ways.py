@@ -1,0 +1,79 @@
+"""Which way of training a run, a round and an order get, and that only the ways know what sets them apart."""
+
+import ast
+import subprocess
+import sys
+
+import pytest
+
+from fedgpt2.config import Codec, Optimizer, Round, ValidatorConfig
+from fedgpt2.protocol.round_record import PlanRecord, TransferRecord
+from fedgpt2.training.algorithms import way_of
+from tests.sources import sources, trees
+from tests.waiting import TIMEOUT
+
+MAY_KNOW = ("training/algorithms", "config", "protocol", "compat", "tools/conformance")
+# Attributes that tell the way, with the objects on which the same word means something else: a miner's state and its
+# work between orders, a field that is copied into an order, and the amounts in the planner's records.
+TELLING = {
+    "local_steps": (),
+    "local": ("self", "trainer", "_trainer", "instructions"),
+    "ahead": ("self", "context", "_context", "chosen", "shared", "workload", "offer", "offers"),
+}
+
+
+@pytest.mark.parametrize(
+    ("settings", "name"),
+    [
+        ({}, "one gradient"),
+        ({"round": Round(ahead=0.5)}, "computing ahead"),
+        ({"codec": Codec(gradient="planned")}, "computing ahead"),
+        ({"optimizer": Optimizer(local_steps=4)}, "local steps"),
+    ],
+)
+def test_the_settings_decide_the_way_of_a_run(settings, name):
+    assert way_of(ValidatorConfig(**settings)).name == name
+
+
+def test_a_plan_decides_the_way_of_its_round():
+    config = ValidatorConfig(codec=Codec(gradient="planned", update="planned"))
+    transfers = [TransferRecord(update="int4", update_bytes=1, gradients={}, ahead=each) for each in ({}, {"key": 64})]
+    ways = [way_of(config, PlanRecord(limit="time", transfers=each)) for each in transfers]
+    assert [way.name for way in ways] == ["one gradient", "computing ahead"]
+
+
+def test_the_planner_asks_the_ways_without_loading_torch():
+    program = "import sys, fedgpt2.validator.plan.planner\n"
+    program += "assert 'fedgpt2.training.algorithms' in sys.modules and 'torch' not in sys.modules"
+    subprocess.run([sys.executable, "-c", program], check=True, timeout=TIMEOUT)
+
+
+def owner(node):
+    """Return the last name of the object whose attribute `node` is: `b` for `a.b[0].c`."""
+    value = node.value.value if isinstance(node.value, ast.Subscript) else node.value
+    return getattr(value, "attr", None) or getattr(value, "id", None)
+
+
+def tells_the_way(node):
+    if isinstance(node, ast.Attribute):
+        return node.attr in TELLING and owner(node) not in TELLING[node.attr]
+    if isinstance(node, ast.ImportFrom):
+        one_way = node.module.startswith("fedgpt2.training.algorithms.") and node.module not in (
+            "fedgpt2.training.algorithms.base",
+            "fedgpt2.training.algorithms.steps",
+        )
+        return one_way or any(each.name in ("LOCAL_STEPS", "LocalSteps", "WAYS") for each in node.names)
+    return False
+
+
+@pytest.mark.parametrize(
+    "code", ["config.optimizer.local_steps", "config.round.ahead", "issued.order.local", "orders[0].ahead"]
+)
+def test_a_test_for_the_way_is_recognised(code):
+    assert any(tells_the_way(node) for node in ast.walk(ast.parse(code)))
+
+
+def test_no_other_file_tests_for_a_way():
+    words = rf"\.({'|'.join(TELLING)})\b|\.algorithms\.|LOCAL_STEPS|LocalSteps|WAYS"
+    nodes = ((path, node) for path, tree in trees(sources(*MAY_KNOW), words) for node in ast.walk(tree))
+    assert [f"{path}:{node.lineno}" for path, node in nodes if tells_the_way(node)] == []

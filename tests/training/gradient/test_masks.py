@@ -1,0 +1,84 @@
+"""However a masked batch is divided, its loss and gradient are the means over all its targets."""
+
+import threading
+from functools import partial
+
+import numpy as np
+import pytest
+
+from fedgpt2.batch import Batch, takes_batch
+from fedgpt2.config import Gradient
+from fedgpt2.errors import Refused
+from fedgpt2.model.gpt2 import GPT2, initialise
+from fedgpt2.protocol.work_log import LogRequest
+from fedgpt2.training.algorithms.base import Early, Work
+from fedgpt2.training.algorithms.one_gradient import OneGradient
+from fedgpt2.training.gradient.log_writer import LogWriter
+from fedgpt2.training.gradient.plugin import Plugin
+from fedgpt2.training.gradient.registry import takes_masks
+from fedgpt2.training.gradient.sketch import Sketcher
+from fedgpt2.training.gradient.strategy import Exact, for_batches, obeys_masks
+from fedgpt2.types import ModelShape
+from tests.network.link.orders import issue
+from tests.packed import error, gradient_of, unequal
+
+SHAPE = ModelShape(n_layer=1, n_head=2, n_embd=16, block_size=16, vocab_size=257)
+MODEL = GPT2(SHAPE, initialise(SHAPE, 0))
+BATCH = unequal(16)
+EXACT = Exact(8, "fp32")
+SEED = "ab" * 32
+
+
+def test_a_batch_without_targets_has_a_gradient_of_zeros():
+    result, gradient = gradient_of(EXACT, MODEL, BATCH[2:3])
+    assert (result.loss, result.tokens, gradient.norm()) == (0.0, 16, 0.0)
+
+
+@pytest.mark.parametrize("windows", [1, 4])
+@pytest.mark.parametrize("strategy", [EXACT, partial(EXACT)], ids=["sketching", "piece by piece"])
+def test_work_ahead_and_its_log_count_targets(strategy, windows):
+    request = LogRequest(SEED, windows)
+    writer = LogWriter(request, 1)
+    out = MODEL.weights.empty_like()
+    work = partial(Work, MODEL, strategy=writer.logging(strategy), out=out, stop=threading.Event(), early=Early())
+    OneGradient().compute_ahead(issue().order, work(BATCH[:1]))
+    OneGradient().compute_ahead(issue().order, work(BATCH[1:3]))
+    loss = OneGradient().compute(issue().order, work(BATCH[3:]))
+    assert loss == pytest.approx(gradient_of(EXACT, MODEL, BATCH[3:])[0].loss)
+    assert error(out.flat, gradient_of(EXACT, MODEL, BATCH)[1].flat) < 1e-5
+    parts = [gradient_of(EXACT, MODEL, BATCH[part])[1].flat for part in request.parts(len(BATCH))]
+    np.testing.assert_allclose(writer.sketches(), [Sketcher(SEED, 1)(each).numpy() for each in parts], atol=1e-5)
+
+
+def test_a_strategy_gets_token_ids_unless_it_declares_more():
+    given = []
+
+    def strategy(model, windows, *, out, stop):
+        given.append(windows)
+        return EXACT(model, windows, out=out, stop=stop)
+
+    gradient_of(for_batches(strategy), MODEL, Batch(BATCH.tokens))
+    assert given.pop() is BATCH.tokens
+    assert not obeys_masks(strategy)
+    with pytest.raises(Refused, match="loss masks"):
+        gradient_of(for_batches(strategy), MODEL, BATCH)
+    gradient_of(for_batches(takes_batch(strategy)), MODEL, BATCH)
+    assert given == [BATCH]
+
+
+def test_a_plugin_for_token_ids_refuses_masks(tmp_path, monkeypatch):
+    (tmp_path / "plain.py").write_text("def gradient(weights, tokens, shape): return weights, float(tokens.sum())")
+    monkeypatch.syspath_prepend(tmp_path)
+    assert takes_masks(Gradient())
+    assert not takes_masks(Gradient(strategy="plugin", plugin="plain:gradient"))
+    plugin = Plugin("plain:gradient")
+    with pytest.raises(Refused, match=r"loss masks.*plain:gradient"):
+        gradient_of(plugin, MODEL, BATCH)
+    assert gradient_of(plugin, MODEL, Batch(BATCH.tokens))[0].loss == BATCH.tokens.sum()
+
+
+@pytest.mark.long
+def test_the_example_plugin_obeys_masks():
+    plugin = Plugin("examples.plugin_gradient:gradient")
+    assert obeys_masks(plugin)
+    assert error(*(gradient_of(each, MODEL, BATCH)[1].flat for each in (plugin, EXACT))) < 1e-5

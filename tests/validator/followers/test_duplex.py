@@ -1,0 +1,42 @@
+"""Followers check duplex rounds with updates in one bit. A released one cannot read their records, and gets none."""
+
+from functools import partial
+
+import pytest
+from msgspec import UNSET
+
+from fedgpt2.network.link.base import ConnectedMiner
+from fedgpt2.validator.followers import client
+from fedgpt2.validator.plan import choice, forecast
+
+from . import stage
+from .stage import follower, leader, models_of, settings
+from .test_streaming import STREAMING
+
+
+@pytest.fixture(autouse=True)
+def slow_uplink(monkeypatch):
+    """Let the planner choose one bit, and duplex rounds whenever it may."""
+
+    def estimates(run, machines, *, duplex, **_):
+        yield forecast.streaming_estimate(run, machines, forecast.Exchange(6, 1, 1, duplex))
+
+    monkeypatch.setattr(choice, "estimates", estimates)
+    monkeypatch.setattr(stage, "ConnectedMiner", partial(ConnectedMiner, duplex=True))
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("released", [False, True])
+async def test_a_stored_duplex_plan_is_repeated_unless_a_released_follower_has_come(tmp_path, monkeypatch, released):
+    if released:
+        monkeypatch.setattr(client, "_READS", "reads=streaming")
+    config = settings(tmp_path / "a", **STREAMING | {"checkpoint.every": 100})  # so that rounds are lost
+    async with leader(config) as first:
+        assert (await first.rounds(3)).plan.streaming.patience is not UNSET
+    async with leader(config) as first, follower(settings(tmp_path / "b"), first.address) as second:
+        repeated = await first.rounds(3 - first.ctx.directory.ledger.last_round(), second)
+        followed = await second.end()
+    assert (followed.round, followed.reports) == (3, [])
+    assert repeated.plan.streaming.update_bits == 1
+    assert (repeated.plan.streaming.patience is UNSET) == released
+    assert models_of(tmp_path / "b") == models_of(tmp_path / "a")

@@ -1,0 +1,17 @@
+"""A follower counts the targets of masked data as its leader does."""
+
+import pytest
+
+from tests.validator.followers.test_epochs import SMALL, conversations, follower, leader, models_of, settings  # noqa: F401
+
+
+@pytest.mark.long
+async def test_a_mean_by_targets_is_no_cheat(tmp_path, conversations):  # noqa: F811
+    async with (
+        leader(settings(tmp_path / "a", **SMALL | conversations | {"aggregation.rule": "mean"})) as first,
+        follower(settings(tmp_path / "b", **conversations), first.address) as second,
+    ):
+        record = await first.rounds(2, second)
+        assert (await second.end()).reports == []
+    assert len({round(miner.weight / miner.tokens, 9) for miner in record.miners}) > 1
+    assert models_of(tmp_path / "b") == models_of(tmp_path / "a")

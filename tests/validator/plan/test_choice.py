@@ -1,0 +1,200 @@
+"""The planner chooses the way of training, and the miners, that reach a loss soonest."""
+
+import json
+from dataclasses import replace
+from statistics import median
+
+import pytest
+
+import fedgpt2
+from fedgpt2.cli.main import main
+from fedgpt2.config import Codec, Model, Optimizer, ValidatorConfig
+from fedgpt2.config.defaults import resolve
+from fedgpt2.errors import UsageError
+from fedgpt2.validator.plan.batch import Overheads
+from fedgpt2.validator.plan.choice import Candidate, Forecaster, choose
+from fedgpt2.validator.plan.choosing import forecast_of, run_of
+from fedgpt2.validator.plan.forecast import Machine, speculation_estimate
+from fedgpt2.validator.plan.schedule import round_tokens
+
+SPEED = 110_000
+LOCAL = Candidate(Machine(SPEED, 1e-9, 1e-9), loopback=True)
+
+
+def remote(down=100, up=20, speed=SPEED, **more):
+    return Candidate(Machine(speed, 8e-6 / down, 8e-6 / up, 0.16), **more)
+
+
+def run(preset="small", tokens=2_500_000_000, **more):
+    config = resolve(ValidatorConfig(model=Model(preset), tokens=tokens, **more))
+    return run_of(config, 0.5)
+
+
+def chosen(candidates, what=None, **more):
+    what = what or run(codec=Codec(gradient="planned", update="planned"))
+    return choose(Forecaster(what, dict(enumerate(candidates)), what.tokens, **more))
+
+
+def test_home_links_stream_and_local_miners_send_gradients():
+    assert chosen([remote()] * 8).estimate.exchange is not None
+    assert chosen([LOCAL] * 8).estimate.exchange is None
+    assert chosen([LOCAL] * 8, forced=True).estimate.exchange is not None
+
+
+def test_the_forecast_credits_miners_that_compute_while_the_validator_checks():
+    what = replace(run(), pause=3.0)
+    waiting = chosen([LOCAL] * 4, what)
+
+    def speedup(overheads):
+        estimate = speculation_estimate(what, waiting.machines.values(), overheads, most=4.0)
+        forecast = forecast_of(what, replace(waiting, estimate=estimate))
+        return forecast.alone / forecast.seconds
+
+    assert waiting.estimate.seconds > what.tokens / SPEED
+    assert 2 < speedup(Overheads(pause=0.3, cycle=3.0)) < 3
+    assert speedup(Overheads(pause=0.0, cycle=0.0)) == pytest.approx(4, rel=1e-3)
+    assert speedup(Overheads(pause=0.3, cycle=30.0)) < 1
+
+
+def test_slower_links_get_fewer_bits_or_longer_rounds():
+    fast, slow = (chosen([remote(5 * up, up)] * 8).estimate for up in (200, 5))
+    assert slow.exchange.answer_bits < fast.exchange.answer_bits
+    assert slow.period > fast.period
+    assert slow.cost > fast.cost
+
+
+def test_the_choice_does_not_depend_on_the_size_if_links_and_speeds_keep_their_ratios():
+    large = run()
+    small = replace(
+        large, **{name: getattr(large, name) // 100 for name in vars(large) if name not in ("pause", "is_pretrained")}
+    )
+    found = [chosen([remote()] * 8, large), chosen([remote(1, 0.2, SPEED / 100)] * 8, small)]
+    assert found[0].estimate.exchange == found[1].estimate.exchange
+    assert found[0].estimate.cost == pytest.approx(found[1].estimate.cost, rel=0.01)
+
+
+@pytest.mark.parametrize("tokens", [10**5, 10**6, 10**7, 10**8, 10**9, 10**10])
+@pytest.mark.parametrize("up", [0.5, 5, 50, 500])
+def test_a_friend_never_slows_a_run(tokens, up):
+    what = run(tokens=tokens)
+    alone, both = chosen([LOCAL], what), chosen([LOCAL, remote(5 * up, up, joining=400 / up)], what)
+    assert both.estimate.cost <= alone.estimate.cost / 0.95
+
+
+def test_a_friend_helps_a_long_run_and_is_told_why_not_a_short_one():
+    friend = remote(25, 5, joining=80.0)
+    long, short = (chosen([LOCAL, friend], run(tokens=tokens)) for tokens in (2_500_000_000, 5_000_000))
+    assert (long.left_out, long.estimate.exchange is None) == ({}, False)
+    assert short.estimate.exchange is None
+    assert "25 Mbit/s down and 5 up" in short.left_out[1]
+
+
+def test_a_few_miners_that_cannot_stream_are_left_out_and_many_keep_the_gradients():
+    few, many = (chosen([remote(streams=False)] * old + [remote()] * (8 - old)) for old in (2, 3))
+    assert few.estimate.exchange is not None
+    assert few.left_out.keys() == {0, 1}
+    assert "update" in few.left_out[0]
+    assert (many.estimate.exchange, many.left_out) == (None, {})
+
+
+def test_a_miner_that_looks_infinitely_fast_does_not_get_the_run_to_itself():
+    assert len(chosen([remote(1e6, 1e6, speed=1e9), *[remote()] * 7]).machines) >= 6
+
+
+def test_enough_miners_stay():
+    assert chosen([LOCAL, remote(1, 0.1)], run(tokens=10**6), min_miners=2).left_out == {}
+
+
+def test_the_present_exchange_stays_while_it_is_nearly_the_best():
+    first = chosen([remote()] * 8).estimate.exchange
+    for change in (0.8, 0.9, 1.1, 1.2):
+        assert chosen([remote(100, 20 * change)] * 8, present=first).estimate.exchange == first
+
+
+def test_a_run_is_told_if_the_validators_uplink_is_the_limit():
+    what = run(tokens=4_300_000_000, codec=Codec(gradient="planned", update="planned"))  # as in the measured run
+    shared, own = (forecast_of(what, chosen([remote(down)] * 8, what)) for down in (2.5, 100))
+    assert "--mirror.store" in shared.advice
+    assert not forecast_of(run(), chosen([remote(2.5)] * 8), mirror=True).advice
+    assert not own.advice
+    assert own.seconds < own.alone / 4
+
+
+def test_a_host_at_home_sends_one_bit_while_the_answers_come_in():
+    estimate = chosen([LOCAL, *[remote(20 / 7, 100 / 7)] * 7]).estimate
+    assert (estimate.exchange.update_bits, estimate.exchange.duplex) == (1, True)
+    with_released = chosen([LOCAL, *[remote(20 / 7, 100 / 7, duplex=False)] * 7]).estimate
+    assert not with_released.exchange.duplex
+    assert with_released.period > estimate.period
+
+
+def test_a_small_batch_leaves_no_miner_idle():
+    what = run(optimizer=Optimizer(batch=1 << 15))
+    assert chosen([remote()] * 8, what).estimate.seconds == pytest.approx(what.tokens / 8 / SPEED)
+
+
+@pytest.mark.parametrize("shares", [[1] * 8, [1] * 32, [1, 1, 0.5, 0.5, 0.25, 0.25, 0.125, 0.125]])
+def test_the_median_miner_steps_on_about_a_fifth_of_a_batch_or_more(shares):
+    choice = chosen([remote(speed=SPEED * share) for share in shares])
+    usual = median(machine.speed for machine in choice.machines.values())
+    assert usual * choice.estimate.period / choice.estimate.steps > 0.9 * run().batch / 5
+
+
+@pytest.mark.parametrize("shares", [[1] * 8, [1, 1, 0.5, 0.5, 0.25, 0.25, 0.125, 0.125]])
+def test_eight_miners_at_home_all_work(shares):
+    assert not chosen([remote(speed=SPEED * share) for share in shares]).left_out
+
+
+def test_equal_miners_are_left_out_only_of_a_run_that_is_too_short_for_them_and_are_told_so():
+    miners = [remote()] * 32
+    short = chosen(miners)
+    assert short.estimate.seconds < 20 * 60
+    assert short.estimate.cost < chosen(miners, min_miners=32).estimate.cost
+    assert all("a longer run" in why and "device" not in why for why in short.left_out.values())
+    assert not chosen(miners, run(tokens=25_000_000_000, codec=Codec(gradient="planned", update="planned"))).left_out
+
+
+def test_the_host_has_the_first_machines_link_unless_it_is_given():
+    group = {"speeds": [str(SPEED)] * 3, "down": ["50"], "up": ["40", "10", "10"]}
+    usual = fedgpt2.forecast(**group)
+    assert usual == fedgpt2.forecast(**group, validator={"down": 50.0, "up": 40.0})
+    assert usual.hours < fedgpt2.forecast(**group, validator={"down": 100.0, "up": 20.0}).hours
+
+
+def test_a_host_whose_friends_cannot_help_takes_the_time_of_one_machine():
+    found = fedgpt2.forecast(speeds=[str(SPEED)] * 3, tokens=10**6)
+    assert found.left_out.keys() == {2, 3}
+    assert found.hours == found.hours_alone
+
+
+def test_the_batch_follows_the_tokens_unless_it_is_given_or_the_run_is_older():
+    new, old = resolve(ValidatorConfig()), resolve(ValidatorConfig(), 3)
+    typed = resolve(ValidatorConfig(optimizer=Optimizer(batch=1 << 20)))
+    assert [round_tokens(new, tokens) for tokens in (0, 10**9, 10**11)] == pytest.approx([48e3, 3e5, 1 << 20], rel=0.02)
+    assert round_tokens(old, 0) == round_tokens(typed, 0) == 1 << 19
+    assert (new.round.streaming, old.round.streaming) == ("planned", "off")
+
+
+def test_the_command_names_the_validators_link_and_what_helps(capsys):
+    flags = ["plan", "--speeds", *[str(SPEED)] * 8, "--down", "100", "--up", "20", "--tokens", "2.5B"]
+    assert main(flags) == 0
+    text = capsys.readouterr().out
+    assert all(words in text for words in ("validator's bandwidth is the bottleneck", "mirror", "estimate"))
+    assert main([*flags, "--json", "--step_tokens", "0", "--validator.down", "0", "--validator.up", "0"]) == 0
+    found = json.loads(capsys.readouterr().out)
+    assert found["hours_alone"] == pytest.approx(2.5e9 / SPEED / 3600)
+    assert found["hours"] == pytest.approx(found["group_tokens"] / 7.9 / SPEED / 3600, rel=0.01)  # the host checks too
+
+
+@pytest.mark.parametrize(
+    ("settings", "cause"),
+    [
+        ({}, "--speeds is missing"),
+        ({"speeds": ["fast"]}, "numbers above 0"),
+        ({"speeds": ["1", "nan"]}, "numbers above 0"),
+        ({"speeds": ["1", "2", "3"], "up": ["5", "6"]}, "one for each"),
+    ],
+)
+def test_wrong_input_gets_one_line(settings, cause):
+    with pytest.raises(UsageError, match=cause):
+        fedgpt2.forecast(**settings)

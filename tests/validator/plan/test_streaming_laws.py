@@ -1,0 +1,133 @@
+"""The rates and momenta of streaming rounds, as a plan and its orders state them."""
+
+import math
+import random
+from dataclasses import replace
+
+import pytest
+from msgspec import UNSET, structs
+
+from fedgpt2.config import Axons, Model, Optimizer, ValidatorConfig
+from fedgpt2.config.defaults import DEFAULTS, resolve
+from fedgpt2.training.optim.streaming_laws import is_moderate
+from fedgpt2.validator.plan.choosing import run_of
+from fedgpt2.validator.plan.forecast import Exchange, Machine, streaming_estimate
+from fedgpt2.validator.plan.schedule import Position, instructions, learning_rate, streaming_rate
+from fedgpt2.validator.plan.streaming import plan_streaming
+from fedgpt2.validator.plan.workload import Speed, Workload
+
+TOKENS = 6 * 10**9
+SPEED = 110_000
+EXCHANGE = Exchange(6, 2, 2)
+RELEASED = 5  # the defaults of version 0.3
+
+
+def settings(version=DEFAULTS, init="", **optimizer):
+    given = ValidatorConfig(model=Model("small", init), tokens=TOKENS, axons=Axons(("10.0.0.2:8091",)))
+    return resolve(replace(given, optimizer=Optimizer(**optimizer)), version)
+
+
+def planned(config, shares, trained, **more):
+    """Return the record of a round of ten seconds, its orders' steps, and their rate as a share of the schedule's."""
+    machines = {str(number): Machine(SPEED * share) for number, share in enumerate(shares)}
+    workload = Workload(trained, dict.fromkeys(machines, Speed(most=TOKENS)), current=tuple(machines))
+    chosen = (run_of(config, 0.5), machines, EXCHANGE, 10.0)
+    plan = plan_streaming(config, workload, *chosen, number=1000, seq_len=1024, room={}, histories=None, **more)
+    tokens = 1024 * sum(plan.windows.values())
+    steps = instructions(config, Position(1000, trained, tokens), plan.record).ext["stream"]
+    scheduled = learning_rate(config, Position(1000, trained, tokens // steps["steps"]))
+    return plan.record.streaming, steps, steps["lr"] / scheduled
+
+
+@pytest.mark.parametrize("n_miners", [1, 2, 4, 8])
+def test_the_miners_rate_does_not_fall_with_their_number_and_the_outer_step_makes_up_for_their_mean(n_miners):
+    stream, _, share = planned(settings(min_lr_factor=1.0), [1] * n_miners, TOKENS // 2)
+    assert share == 1
+    assert stream.outer_rate / (1 - stream.momentum) == pytest.approx(math.sqrt(n_miners), rel=0.16)
+
+
+def test_the_outer_momentum_falls_to_zero_with_the_exchanges_that_are_left():
+    streams = [planned(settings(), [1] * 8, TOKENS - left)[0] for left in (10**9, 3 * 10**8, 10**8, 10**6)]
+    momenta = [stream.momentum for stream in streams]
+    assert momenta[0] > momenta[1] > momenta[2] > momenta[3] == 0
+    assert [stream.is_closing for stream in streams] == [False, False, False, True]
+
+
+def test_the_miners_rates_have_the_sum_and_the_end_of_the_typed_schedule():
+    config = settings(lr=0.01, min_lr_factor=0.2, warmup=0)
+    rounds = [Position(1, trained, 10**6) for trained in range(0, TOKENS + 1, 10**7)]
+    rates = [streaming_rate(config, at, steps=1) for at in rounds]
+    assert sum(rates) == pytest.approx(sum(learning_rate(config, at) for at in rounds), rel=0.01)
+    assert rates == sorted(rates, reverse=True)
+    assert rates[-1] == pytest.approx(0.002)
+
+
+def test_only_a_new_model_without_a_typed_warm_up_warms_up_for_longer():
+    def share(**typed):
+        return planned(settings(min_lr_factor=1.0, **typed), [1] * 8, 10**8)[2]
+
+    assert 0.1 < share() < 0.3
+    assert share(warmup_tokens=10**6) == share(warmup=5) == share(init="gpt2") == 1
+
+
+@pytest.mark.parametrize("trained", [10**8, TOKENS - 10**8])
+def test_a_run_of_version_0_3_keeps_its_steps(trained):
+    stream, steps, share = planned(settings(RELEASED), [1, 1], trained)
+    assert (stream.momentum, stream.outer_lr) == (0.75, 0.403)
+    assert (share, steps["weight_decay"], steps["beta2"]) == pytest.approx((0.853, 0.062, 0.95), abs=1e-3)
+    assert is_moderate(stream, 2)
+    for_older_followers, _, _ = planned(settings(RELEASED), [1, 1], trained, free_rate=False)
+    assert (for_older_followers.momentum, for_older_followers.outer_lr) == (0.37, UNSET)
+
+
+def test_followers_of_every_version_accept_the_outer_step_but_no_larger_one():
+    draw = random.Random(0)  # noqa: S311
+    config = settings()
+    for _ in range(50):
+        shares = [draw.choice([1, draw.uniform(0.01, 1)]) for _ in range(draw.randint(1, 20))]
+        stream, _, _ = planned(config, shares, draw.randrange(TOKENS))
+        assert stream.outer_lr is UNSET
+        assert stream.momentum <= round(1 - len(shares) ** (-2 / 3), 3)  # the bound of released followers
+        assert is_moderate(stream, len(shares))
+        assert not is_moderate(structs.replace(stream, momentum=0.9), len(shares))
+    assert not is_moderate(structs.replace(stream, momentum=0.75, outer_lr=1.0), 2)
+
+
+def test_small_stays_within_the_published_settings_unless_others_are_typed():
+    stream, steps, _ = planned(settings(), [1] * 8, 2 * 10**8)
+    assert stream.fragments * stream.steps <= 120
+    assert (steps["momentum"], steps["beta2"]) == (0.9, 0.99)
+    _, typed, _ = planned(settings(momentum=0.95, beta2=0.95), [1] * 8, 2 * 10**8)
+    assert (typed["momentum"], typed["beta2"]) == (0.95, 0.95)
+
+
+def test_the_forecast_charges_the_larger_batches_of_long_rounds():
+    run = run_of(settings(), 0.5)
+    machines = [Machine(SPEED, 1e-6, 1e-6)] * 4
+    usual, stretched = (streaming_estimate(replace(run, batch=size), machines, EXCHANGE) for size in (500_000, 50_000))
+    assert usual.period == stretched.period
+    assert stretched.token_factor > 1.5 * usual.token_factor
+
+
+def test_a_host_with_small_orders_spares_only_its_planned_share():
+    config = settings()
+    machines = {"host": Machine(0.9 * 1024), "friend": Machine(1024)}
+    workload = Workload(speeds=dict.fromkeys(machines, Speed(paces=(1 / 1024,), most=TOKENS)), current=tuple(machines))
+    chosen = (config, workload, run_of(config, 0.5), machines, EXCHANGE, 3.0)
+    plans = [plan_streaming(*chosen, number=number, seq_len=1024, room={}, histories=None) for number in range(100)]
+    orders = [plan.record.next_tokens for plan in plans]
+    assert all(each["host"] <= each["friend"] == 3 * 1024 for each in orders)
+    assert sum(each["host"] for each in orders) == pytest.approx(0.9 * 300 * 1024, rel=0.01)
+
+
+@pytest.mark.parametrize(("pause", "sequences"), [(0.5, 2), (2.0, 3)])
+def test_a_round_has_more_sequences_than_the_batch_only_if_the_exchange_needs_the_time(pause, sequences):
+    config = settings()
+    machines = {"host": Machine(0.9 * 1024), "friend": Machine(1024)}
+    workload = Workload(speeds=dict.fromkeys(machines, Speed(most=TOKENS)), current=tuple(machines))
+    run = replace(run_of(config, pause), batch=4 * 1024)
+    period = streaming_estimate(run, [*machines.values()], EXCHANGE).period
+    plan = plan_streaming(
+        config, workload, run, machines, EXCHANGE, period, number=1, seq_len=1024, room={}, histories=None
+    )
+    assert plan.windows["friend"] == sequences

@@ -1,0 +1,106 @@
+"""The table asks the rule that a round names: `off`, a change of rules within a run, and faulty plugins."""
+
+import subprocess
+import sys
+from dataclasses import dataclass, field
+
+import pytest
+
+from fedgpt2.config import Ranking
+from fedgpt2.errors import SetupError, UsageError
+from fedgpt2.protocol.round_record import Evidence, encode_record
+from fedgpt2.settings import plain
+from fedgpt2.validator.ranking.off import Off
+from fedgpt2.validator.ranking.replay import differences, is_current, replay
+from fedgpt2.validator.ranking.table import (
+    Table,
+    advance,
+    check_ranking,
+    confirmed,
+    distrusted,
+    no_evidence,
+    ranks,
+    trust_in,
+)
+from tests.records import miner_record, round_record
+from tests.validator.ranking.test_accounts import RULE, after
+from tests.validator.ranking.worlds import noisy_rounds
+
+OFF = plain(Ranking(rule="off"))
+
+
+def unmeasured(number, evidence):
+    return round_record(number, [miner_record("a", reason="late"), miner_record("b")], evidence=evidence)
+
+
+def test_off_pays_nobody_and_says_why():
+    table, record = advance(Table(), unmeasured(1, no_evidence(OFF)))
+    assert [(line.hotkey, line.weight, line.refusals) for line in ranks(table)] == [("b", 0.0, 0), ("a", 0.0, 1)]
+    assert all("--ranking.rule off" in miner.pay_sentence for miner in record.miners)
+    assert b"sentence" not in encode_record(record)  # released followers refuse fields that they do not know
+
+
+def test_released_rounds_under_off_are_recomputed_by_the_rule_that_ranked_them():
+    _, released = advance(Table(), unmeasured(1, Evidence(revision=8, rule=OFF)))
+    _, by_places = advance(Table(), unmeasured(1, no_evidence(plain(Ranking(rule="contribution")))))
+    assert released.miners == by_places.miners
+    assert is_current(released)
+    records = [released, advance(Table(), unmeasured(2, no_evidence(OFF)))[1]]
+    assert differences(records, [ranked for _, ranked in replay(records)]) == []
+
+
+def test_a_run_that_goes_back_to_a_rule_continues_its_accounts():
+    audited = after(7, {"a": 0.0, "b": 1.0})
+    paused, _ = advance(audited, unmeasured(8, no_evidence(OFF)))
+    assert [distrusted(table, "ab") for table in (audited, paused)] == [{"a"}, set()]
+    assert [confirmed(table, "b") for table in (audited, paused)] == [True, False]
+    assert trust_in(paused.under(RULE), "ab") == trust_in(audited, "ab")
+
+
+@dataclass(frozen=True)
+class Unstorable:
+    value: object = field(default_factory=object)
+
+
+class Forgetful(Off):
+    account = Unstorable
+
+
+class Failing(Off):
+    def advance(self, accounts, record):
+        raise ZeroDivisionError("nothing to divide")
+
+
+@pytest.mark.parametrize(
+    ("name", "words"),
+    [
+        ("json:dumps", "expected a subclass of"),
+        ("fedgpt2.validator.ranking.rule:RankingRule", "abstract"),
+        (f"{__name__}:Forgetful", "unsupported"),
+    ],
+)
+def test_a_plugin_that_is_no_usable_rule_is_refused_at_the_start(name, words):
+    with pytest.raises(UsageError, match=f"^--ranking.rule {name}: .*{words}"):
+        check_ranking(Ranking(rule=name))
+
+
+def test_a_plugin_that_fails_is_named():
+    evidence = no_evidence(plain(Ranking(rule=f"{__name__}:Failing")))
+    with pytest.raises(SetupError, match=r"^--ranking.rule .*:Failing: ZeroDivisionError: nothing to divide$"):
+        advance(Table(), unmeasured(1, evidence))
+
+
+def test_the_rule_by_places_is_loaded_when_used_and_ranks_without_torch():
+    (record,) = noisy_rounds({"a": 1.0, "b": 2.0, "c": 3.0}, 1, rule=Ranking(rule="contribution"))
+    program = """
+import sys
+from fedgpt2.protocol.round_record import decode_record
+from fedgpt2.validator.ranking.table import Table, advance
+assert "fedgpt2.compat.places" not in sys.modules
+advance(Table(), decode_record(sys.argv[1]))
+assert "fedgpt2.compat.places" in sys.modules
+assert "torch" not in sys.modules
+"""
+    command = [sys.executable, "-c", program, encode_record(record)]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr
