@@ -61,6 +61,7 @@ MOVED: Mapping[str, str] = {
     "data.tokenizer:END_OF_TEXT": "model.tokenizer.gpt2:END_TOKEN",
     "data.tokenizer:MOST_TOKENS": "model.tokenizer.gpt2:MOST_WITH_ADDED",
     "data.tokenizer:Tokenizer": "model.tokenizer.gpt2:GPT2Tokenizer",
+    "launch.process_group:end_with_parent": "system.launch.child:end_with_parent",
     "simulate.peers:SimulatedPeers": "tools.simulate.miners:SimulatedMiners",
     "simulate.scene:Liars": "tools.simulate.attacks.base:Attack",
     "simulate.scene:Reply": "tools.simulate.attacks.base:Submission",

@@ -6,8 +6,6 @@ filling the memory, so it runs in a process of its own (`chat.worker`) that the 
 
 import json
 import signal
-import subprocess
-import sys
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -15,6 +13,7 @@ from typing import Any
 
 from fedgpt2.errors import ChatTemplateError, printable
 from fedgpt2.model.chat.template import Chat, ChatTemplate, Conversation, Message
+from fedgpt2.system.launch.child import PIPE, Child, python_command
 
 __all__ = ["OTHER_TEMPLATE", "Failure", "Output", "Rejection", "Span", "render", "render_chats", "render_each"]
 
@@ -121,18 +120,13 @@ def _render_batch(template: ChatTemplate, batch: Sequence[bytes]) -> Iterator[Ou
 def _run_worker(request: bytes) -> bytes:
     """Return the output of `chat.worker`. Raises ChatTemplateError."""
     try:
-        ended = subprocess.run(  # noqa: S603  (our own program)
-            [sys.executable, "-P", _WORKER],  # -P: the files beside it are not importable
-            input=request,
-            capture_output=True,
-            check=False,
-            start_new_session=True,  # Ctrl-C is for the program, with which this process ends
-        )
+        with Child(python_command(_WORKER), stdin=PIPE, stdout=PIPE, stderr=PIPE) as worker:
+            output, errors = worker.process.communicate(request)
     except OSError as error:
         raise ChatTemplateError(f"the chat template's process cannot be started: {error.strerror}") from error
-    if ended.returncode == -signal.SIGPROF:
+    if worker.process.returncode == -signal.SIGPROF:
         raise ChatTemplateError(f"the chat template takes too much time; {OTHER_TEMPLATE}")
-    if ended.returncode:
-        said = ended.stderr.decode(errors="replace").splitlines() or ["its process crashed"]
+    if worker.process.returncode:
+        said = errors.decode(errors="replace").splitlines() or ["its process crashed"]
         raise ChatTemplateError(f"the chat template fails: {printable(said[-1])}; {OTHER_TEMPLATE}")
-    return ended.stdout
+    return output

@@ -6,19 +6,18 @@ may make the library panic or abort. No thread can be stopped in native code, bu
 
 import os
 import signal
-import subprocess
-import sys
-import weakref
 from collections.abc import Sequence
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from dataclasses import dataclass
-from typing import IO, cast
+from pathlib import Path
+from typing import cast
 
 import msgspec
 
 from fedgpt2.errors import TokenizerError, printable
 from fedgpt2.model.tokenizer import worker
 from fedgpt2.model.tokenizer.ref import MOST_BYTES, MOST_TOKENS
+from fedgpt2.system.launch.child import DEVNULL, PIPE, Child, python_command
 
 __all__ = ["LIMITS", "Limits", "TokenizerProcess"]
 
@@ -47,8 +46,7 @@ class TokenizerProcess:
     def __init__(self, file: bytes, limits: Limits) -> None:
         """Start the process and load `file`. Raises TokenizerError. Blocking."""
         self._limits = limits
-        self._process = _start()
-        self._end = weakref.finalize(self, _end, self._process)
+        self._child = _start()
         request = limits.load_seconds, file, MOST_TOKENS
         reply = self._ask("be loaded", request, MOST_BYTES)
         pieces, added = cast("tuple[list[bytes], dict[str, int]]", reply)
@@ -58,7 +56,7 @@ class TokenizerProcess:
     @property
     def running(self) -> bool:
         """Whether it can encode."""
-        return self._end.alive and self._process.poll() is None
+        return self._child.process.poll() is None
 
     def encode(self, texts: Sequence[bytes], *, offsets: bool = False) -> list[bytes]:
         """Return the ids of each text (UTF-8) as uint32, and then its `offsets`. Raises TokenizerError. Blocking."""
@@ -71,7 +69,7 @@ class TokenizerProcess:
     def _ask(self, task: str, request: _Request, most_bytes: int) -> object:
         """Send a request, which begins with its time limit, and return the reply."""
         with ExitStack() as unless_answered:
-            unless_answered.callback(self._end)  # also after Ctrl-C, or the next request would get this reply
+            unless_answered.callback(self._child.close)  # also after Ctrl-C, or the next request would get this reply
             reply = self._exchange(request, most_bytes)
             if isinstance(reply, str):
                 raise TokenizerError(f"the tokeniser cannot {task}: {printable(reply)}")
@@ -80,38 +78,25 @@ class TokenizerProcess:
 
     def _exchange(self, request: _Request, most_bytes: int) -> object:
         """Return the reply, or why there is none."""
-        requests, replies = _pipes(self._process)
+        requests, replies = self._child.pipes
         try:
             worker.write_frame(requests, request)
             return msgspec.msgpack.decode(worker.read_frame(replies, most_bytes))
         except OverflowError:
             return "the result is too long"
         except (EOFError, BrokenPipeError):
-            late = self._process.wait() == -signal.SIGPROF
+            late = self._child.process.wait() == -signal.SIGPROF
             return f"it takes more than {request[0]:.3g} s" if late else "it crashes or needs too much memory"
 
 
-def _start() -> subprocess.Popen[bytes]:
+def _start() -> Child:
     try:
-        return subprocess.Popen(  # noqa: S603  (our own program)
-            [sys.executable, "-P", worker.__file__],  # -P: the files beside it are not importable
-            stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE,
-            stderr=subprocess.DEVNULL,  # the library prints its panics
-            env={**os.environ, "TOKENIZERS_PARALLELISM": "false", "RUST_BACKTRACE": "0"},
-            start_new_session=True,  # Ctrl-C is for the program, with which this process ends
+        return Child(
+            python_command(Path(worker.__file__)),
+            stdin=PIPE,
+            stdout=PIPE,
+            stderr=DEVNULL,  # the library prints its panics
+            environment={**os.environ, "TOKENIZERS_PARALLELISM": "false", "RUST_BACKTRACE": "0"},
         )
     except OSError as error:
         raise TokenizerError(f"the tokeniser's process cannot be started: {error.strerror}") from error
-
-
-def _pipes(process: subprocess.Popen[bytes]) -> tuple[IO[bytes], IO[bytes]]:
-    return cast("IO[bytes]", process.stdin), cast("IO[bytes]", process.stdout)
-
-
-def _end(process: subprocess.Popen[bytes]) -> None:
-    process.kill()
-    process.wait()
-    for pipe in _pipes(process):
-        with suppress(BrokenPipeError):  # for the unsent rest of a request
-            pipe.close()

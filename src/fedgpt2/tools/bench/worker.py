@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import IO, Any
 
 from fedgpt2.errors import FedGPT2Error
+from fedgpt2.system.launch.child import PIPE, Child, python_command, with_package
 
 __all__ = ["Worker", "forget_peak", "memory", "on_loop", "release", "serve"]
 
@@ -25,7 +26,7 @@ __all__ = ["Worker", "forget_peak", "memory", "on_loop", "release", "serve"]
 class Worker:
     """Sends commands to a worker process, and returns their results."""
 
-    def __init__(self, name: str, process: subprocess.Popen[str], log: IO[str]) -> None:
+    def __init__(self, name: str, process: subprocess.Popen[bytes], log: IO[str]) -> None:
         self.name = name
         self.pid = process.pid
         self._process = process
@@ -33,8 +34,9 @@ class Worker:
 
     def __call__(self, command: str, **arguments: object) -> Any:  # noqa: ANN401  (whatever the command returns)
         """Run a command and return its result. Raises FedGPT2Error with the last error if the worker has ended."""
-        if self._process.poll() is None:
-            print(json.dumps([command, arguments]), file=self._process.stdin, flush=True)
+        if self._process.stdin and self._process.poll() is None:
+            self._process.stdin.write(json.dumps([command, arguments]).encode() + b"\n")
+            self._process.stdin.flush()
         if self._process.stdout and (result := self._process.stdout.readline()):
             return json.loads(result)
         with contextlib.suppress(subprocess.TimeoutExpired):
@@ -50,22 +52,13 @@ class Worker:
 
         `unset`: environment variables that the worker does not get.
         """
-        package_root = str(Path(__file__).parents[3])
-        path = os.pathsep.join(filter(None, (package_root, os.environ.get("PYTHONPATH"))))
-        with tempfile.TemporaryFile("w+") as log:
-            process = subprocess.Popen(  # noqa: S603  (our own module)
-                [sys.executable, "-P", "-u", "-m", module, *arguments],
-                stdin=subprocess.PIPE,
-                stdout=subprocess.PIPE,
-                stderr=log,
-                text=True,
-                env={k: v for k, v in os.environ.items() if k not in unset} | {"PYTHONPATH": path},
-            )
-            with process:
-                try:
-                    yield cls(name, process, log)
-                finally:
-                    process.kill()
+        command = python_command(module, *arguments)
+        kept = {variable: value for variable, value in os.environ.items() if variable not in unset}
+        with (
+            tempfile.TemporaryFile("w+") as log,
+            Child(command, stdin=PIPE, stdout=PIPE, stderr=log, environment=with_package(kept)) as child,
+        ):
+            yield cls(name, child.process, log)
 
 
 def serve(commands: Mapping[str, Callable[..., object]]) -> None:

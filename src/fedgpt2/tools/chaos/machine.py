@@ -15,7 +15,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from fedgpt2.system.launch.process_group import end_with_parent
+from fedgpt2.system.launch.child import end_with_parent
 
 __all__ = ["CLOCK", "DISK", "PACE", "WINDOW", "disturb", "pace", "shared_numbers"]
 

@@ -6,19 +6,17 @@ loads them in a few seconds. All blocks share one kernel, so the trial's model h
 """
 
 import os
-import subprocess
-import sys
 import tempfile
 import weakref
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
-from typing import IO
 
 import msgspec
 import torch
 
 from fedgpt2.model.network import Kernels
 from fedgpt2.model.state import FlatState
+from fedgpt2.system.launch.child import PIPE, Child, python_command, with_same_imports
 from fedgpt2.training.gradient.compiler import FAILURES, MOST_TRIALS, Compiler, Compute, Trial, failure_in_words
 
 __all__ = ["BackgroundCompiler", "Request", "Verdict"]
@@ -48,26 +46,19 @@ class _Running:
         self.trial = request.trial
         with ExitStack() as unless_started:
             self._output = unless_started.enter_context(tempfile.TemporaryFile())
-            self._process = subprocess.Popen(  # noqa: S603  (our own module)
-                [
-                    sys.executable,
-                    "-P",
-                    "-m",
-                    "fedgpt2.training.gradient.trial_process",
-                    msgspec.json.encode(request).decode(),
-                ],
-                stdin=subprocess.PIPE,  # it ends when this is closed
+            self._child = Child(
+                python_command("fedgpt2.training.gradient.trial_process", msgspec.json.encode(request).decode()),
+                stdin=PIPE,  # it ends when this is closed
                 stdout=self._output,
                 stderr=self._output,
-                env=os.environ | {"PYTHONPATH": os.pathsep.join(filter(None, sys.path))},
-                start_new_session=True,  # a terminal's Ctrl-C does not reach it
+                environment=with_same_imports(os.environ),
             )
             unless_started.pop_all()
-        weakref.finalize(self, _end, self._process, self._output)
+        weakref.finalize(self, self._output.close)
 
     def verdict(self) -> Verdict | None:
         """Return the result; None while the trial runs."""
-        if (code := self._process.poll()) is None:
+        if (code := self._child.process.poll()) is None:
             return None
         self._output.seek(0)
         lines = self._output.read().decode(errors="replace").strip().splitlines() or ["no output"]
@@ -75,12 +66,6 @@ class _Running:
             with suppress(msgspec.DecodeError):  # torch prints, too
                 return msgspec.json.decode(line, type=Verdict)
         return Verdict(used=False, finding=f"its trial ended with code {code} ({lines[-1][:200]})")
-
-
-def _end(process: "subprocess.Popen[bytes]", output: IO[bytes]) -> None:
-    process.kill()
-    process.communicate()
-    output.close()
 
 
 class BackgroundCompiler(Compiler):

@@ -18,14 +18,10 @@ It runs in a process of its own, which is killed if the validator's order is can
 
 import json
 import os
-import signal
 import socket
-import subprocess
-import sys
 import threading
 import weakref
 from collections.abc import Callable
-from contextlib import suppress
 
 import msgspec
 import torch
@@ -35,6 +31,7 @@ from fedgpt2.config import Gradient
 from fedgpt2.errors import Reason, Refused, UsageError
 from fedgpt2.model.network import Network
 from fedgpt2.model.state import FlatState
+from fedgpt2.system.launch.child import Child, python_command, with_same_imports
 from fedgpt2.training.gradient.plugin_process import HEAD
 from fedgpt2.training.gradient.strategy import Result, check_stop, masks_refused
 
@@ -92,23 +89,11 @@ class Plugin:
         """Start the process; its first message says whether it has loaded the function."""
         self._socket, theirs = socket.socketpair()
         self._socket.settimeout(_CHECK_SECONDS)
-        path, threads = os.pathsep.join(filter(None, sys.path)), str(torch.get_num_threads())
+        command = python_command("fedgpt2.training.gradient.plugin_process", self._name, str(theirs.fileno()))
+        environment = with_same_imports(os.environ) | {"OMP_NUM_THREADS": str(torch.get_num_threads())}
         with theirs:
-            process = subprocess.Popen(  # noqa: S603  (our own module)
-                [
-                    sys.executable,
-                    "-P",
-                    "-m",
-                    "fedgpt2.training.gradient.plugin_process",
-                    self._name,
-                    str(theirs.fileno()),
-                ],
-                stdin=subprocess.DEVNULL,
-                env=os.environ | {"PYTHONPATH": path, "OMP_NUM_THREADS": threads},
-                pass_fds=[theirs.fileno()],
-                start_new_session=True,  # a terminal's Ctrl-C does not reach it
-            )
-        self._kill = weakref.finalize(self, _kill, process, self._socket)
+            child = Child(command, environment=environment, descriptors=[theirs.fileno()])
+        self._kill = weakref.finalize(self, _kill, child, self._socket)
         self.takes_masks = bool(self._ask(stop)["takes_masks"])
 
     def _ask(
@@ -148,9 +133,6 @@ class Plugin:
             left = left[count:]
 
 
-def _kill(process: subprocess.Popen[bytes], connection: socket.socket) -> None:
-    """Kill the process and those that it has started."""
-    with suppress(ProcessLookupError, PermissionError):  # the process has already ended
-        os.killpg(process.pid, signal.SIGKILL)
-    process.wait()
+def _kill(child: Child, connection: socket.socket) -> None:
+    child.close()
     connection.close()
