@@ -30,11 +30,12 @@ from fedgpt2.api.settings import from_python
 from fedgpt2.config import TrainConfig
 from fedgpt2.data.pages import Pool
 from fedgpt2.data.sample import SampleSource
+from fedgpt2.data.sampler import EpochSampler
 from fedgpt2.data.validation import validation_batch
 from fedgpt2.model.pretrained.download import find_model
 from fedgpt2.protocol.deal import Deck
 from fedgpt2.tools.bench.report import commit, hardware
-from fedgpt2.validator.direct.batches import read_batch, step_windows
+from fedgpt2.validator.direct.batches import step_windows
 from fedgpt2.validator.plan.schedule import Position, evaluation_due, learning_rate
 from fedgpt2.validator.program import open_text
 from fedgpt2.validator.run.settings import resolve_for_run
@@ -112,7 +113,8 @@ def loop_job(folder: Path, model: str) -> dict[str, object]:
         validation = validation_batch(corpus, config.run.eval_windows).tokens
         while at.after < TOKENS:
             step = at.round + 1
-            batch, deal = read_batch(corpus, deck, step_windows(config, corpus.manifest.seq_len, step, at.after))
+            count = step_windows(config, corpus.manifest.seq_len, step, at.after)
+            batch, deal = EpochSampler(corpus).next_batch(step, deck, count)
             deck = deal.rest
             at = Position(step, at.after, batch.n_tokens)
             is_due = evaluation_due(config, at, corpus.training_tokens())

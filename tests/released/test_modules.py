@@ -36,6 +36,8 @@ REPLACED = {
     "data.spool": "Spool",
     "validator.direct.round": "DirectRound",
     "validator.evaluating": "evaluate_round",
+    # the samplers
+    "validator.direct.batches": "read_batch read_by_slots",
     # stored heads and new tokens
     "model.stored": "StoredTensors",
     "validator.run.initial_weights": "fetch_base",

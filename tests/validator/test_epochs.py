@@ -9,6 +9,7 @@ import pytest
 
 from fedgpt2.config import Aggregation, Checkpoint, Data, Model, Optimizer, Ranking, Round, ValidatorConfig
 from fedgpt2.config.defaults import resolve
+from fedgpt2.data.sampler import within
 from fedgpt2.data.sources import divide, open_source
 from fedgpt2.event_loop import Stop
 from fedgpt2.network.link.base import Traffic
@@ -17,7 +18,6 @@ from fedgpt2.reporting.observe.observer import Observer
 from fedgpt2.system.storage.files import MemoryPool
 from fedgpt2.validator.miners.collector import Collector
 from fedgpt2.validator.parts import build_context
-from fedgpt2.validator.plan.supply import within
 from fedgpt2.validator.run.epochs import with_epochs, with_steps
 from fedgpt2.validator.training_loop import run_rounds
 from tests.validator.conftest import SIGNER, connected, gone, nan, noisy

@@ -66,6 +66,7 @@ MOVED: Mapping[str, str] = {
     "simulate.scene:Liars": "tools.simulate.attacks.base:Attack",
     "simulate.scene:Reply": "tools.simulate.attacks.base:Submission",
     "simulate.scene:Scene": "tools.simulate.attacks.base:RoundView",
+    "validator.miners.supply:within": "data.sampler:within",
 }
 """Former place -> today's, below `fedgpt2`. The longest path that fits a module counts."""
 

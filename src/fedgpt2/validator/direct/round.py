@@ -15,6 +15,7 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from fedgpt2.batch import Batch, mean_over_targets
+from fedgpt2.data.sampler import sampler_of
 from fedgpt2.errors import CorpusError, Reason, Refused, SetupError
 from fedgpt2.event_loop import Stopped, off_loop, until_stopped
 from fedgpt2.network.link.base import ConnectedMiner
@@ -26,7 +27,7 @@ from fedgpt2.training.algorithms.steps import TakenStep
 from fedgpt2.training.gradient.strategy import Strategy
 from fedgpt2.types import Digest, WorkId
 from fedgpt2.validator.context import RunContext
-from fedgpt2.validator.direct.batches import ends_round, read_batch, read_by_slots, step_windows
+from fedgpt2.validator.direct.batches import ends_round, step_windows
 from fedgpt2.validator.evaluating import evaluate_round
 from fedgpt2.validator.leading import Judged
 from fedgpt2.validator.plan.planner import Plan
@@ -152,12 +153,10 @@ class DirectRound:
             before = at.after
 
     def _read(self, step: int, windows: int, halt: threading.Event) -> Batch:
-        corpus = self._ctx.corpus
-        if not corpus.manifest.shuffled:
-            return read_by_slots(corpus, step, windows, halt)
         deck = self._deals[-1].rest if self._deals else self._ctx.workload.deck
-        batch, deal = read_batch(corpus, deck, windows, halt)
-        self._deals.append(deal)
+        batch, deal = sampler_of(self._ctx.corpus).next_batch(step, deck, windows, halt)
+        if deal:
+            self._deals.append(deal)
         return batch
 
     def _whole_deal(self, slot: int) -> Deal | None:

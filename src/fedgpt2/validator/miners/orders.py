@@ -6,19 +6,19 @@ writes the same orders, with the same work ids, and miners answer with the gradi
 """
 
 from collections.abc import Mapping, Sequence
-from typing import NamedTuple
 
 from msgspec import UNSET, to_builtins
 
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.data.corpus import Corpus
+from fedgpt2.data.sampler import EpochSampler, OrderData, SlotSampler
 from fedgpt2.errors import EmptyShareError
 from fedgpt2.model.tokenizer.custom import CustomTokenizer
 from fedgpt2.network.link.base import ConnectedMiner, IssuedOrder
 from fedgpt2.network.link.blobs import Blob
 from fedgpt2.network.link.client import parse
 from fedgpt2.network.link.mirror import Mirror
-from fedgpt2.protocol.deal import Deal, Ranges
+from fedgpt2.protocol.deal import Deal
 from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.protocol.messages import (
     MANIFEST_CODEC,
@@ -40,14 +40,6 @@ from fedgpt2.validator.miners.pages import Piece, SharedPages
 __all__ = ["OrderBook"]
 
 _ONE_GRADIENT = Instructions()
-
-
-class _Data(NamedTuple):
-    """What an order says about the training data."""
-
-    now: Assignment
-    following: Assignment | None  # the beginning of the next order
-    prefetch: tuple[int, ...] = ()  # shuffle buffers
 
 
 class OrderBook:
@@ -91,22 +83,27 @@ class OrderBook:
     ) -> list[IssuedOrder]:
         """Write a signed order for each (miner, slot) in `chosen`, unless the slot has no text in this round.
 
-        `parent`: digest of the weights; `state`: references to the encoded weights; `instructions`: those of the way
-        of training; `windows`: for each miner, None: `--data.windows` for all; `mirrors`: for the miners that
-        may use one; `substitutes`: the complete weights for the miners that cannot read `state`;
-        `transfers`: the planned codecs; `logs`: the miners that must send a work log, with the tokens that each may
-        have computed ahead. `deal`: the sequences of the slots that it names; the others get their own pages.
+        `number`, `attempt`: the round, and how often it was begun before.
+        `parent`: the digest of the weights.
+        `state`: references to the encoded weights.
+        `instructions`: those of the round's training algorithm.
+        `windows`: the number of sequences for each miner; None: `--data.windows` for all.
+        `mirrors`: for the miners that may download the weights from one.
+        `substitutes`: the complete weights for the miners that cannot read `state`.
+        `transfers`: the planned codecs.
+        `logs`: the miners that must send a work log, with the tokens that each may have computed ahead.
+        `deal`: the sequences of the epoch for the slots that it names; the others get their own shards.
         `brief`: what the orders of some miners name in place of `state`.
+
         Raises CorpusError if the text cannot be read, or if no slot has text.
         """
+        corpus = self._corpus
         dealt = []
         for miner, slot in chosen:
-            if deal is not None and slot in deal.orders:
-                dealt.append((miner, self._from_deal(deal, slot)))
-                continue
+            sampler = EpochSampler(corpus, deal) if deal and slot in deal.orders else SlotSampler(corpus)
             count = self._config.data.windows if windows is None else windows[miner.hotkey]
             next_tokens = instructions.next_tokens.get(miner.hotkey, 0) if miner.computes_ahead else 0
-            if count and (data := self._from_slot(number, slot, count, next_tokens)):
+            if data := sampler.order_data(number, slot, count, next_tokens // corpus.manifest.seq_len):
                 dealt.append((miner, data))
         if chosen and not dealt:
             raise EmptyShareError(f"round {number}: none of the slots' shards holds text; lower --data.span")
@@ -125,38 +122,6 @@ class OrderBook:
             orders.append(self._issue(miner, order, pages, mirror))
         return orders
 
-    def _from_deal(self, deal: Deal, slot: int) -> _Data:
-        ref = self.manifest.ref
-
-        def assignment(sequences: Ranges) -> Assignment:
-            return Assignment(
-                manifest=ref.digest, manifest_length=ref.length, slot=slot, pages=(), windows=(), sequences=sequences
-            )
-
-        ahead = deal.rest.reserved.get(slot)
-        in_use = {each.buffer for each in deal.orders[slot]}
-        prefetch = tuple(buffer for buffer in deal.rest.fetched.get(slot, ()) if buffer not in in_use)
-        return _Data(assignment(deal.orders[slot]), assignment(ahead) if ahead else None, prefetch)
-
-    def _from_slot(self, number: int, slot: int, windows: int, next_tokens: int) -> _Data | None:
-        """Return a slot's data by data schemes 1 to 3; None if it has none in this round."""
-        now = self._share(number, slot, windows)
-        for later in (number, number + 1) if next_tokens else (number,):
-            self._corpus.prefetch_next(later, [slot], windows)
-        if now is None:
-            return None
-        return _Data(now, self._share(number + 1, slot, next_tokens // self._corpus.manifest.seq_len))
-
-    def _share(self, number: int, slot: int, windows: int) -> Assignment | None:
-        try:
-            share = self._corpus.assign(number, slot, windows)
-        except EmptyShareError:
-            return None
-        ref = self.released_manifest.ref
-        return Assignment(
-            manifest=ref.digest, manifest_length=ref.length, slot=slot, pages=share.pages, windows=share.windows
-        )
-
     def _order(
         self,
         number: int,
@@ -164,7 +129,7 @@ class OrderBook:
         parent: Digest,
         state: Sequence[BlobRef],
         miner: ConnectedMiner,
-        data: _Data,
+        data: OrderData,
         instructions: Instructions,
         mirror: str,
         transfers: TransferRecord | None,

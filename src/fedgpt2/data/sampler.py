@@ -1,0 +1,184 @@
+"""The order of the training data: which sequences each miner, or each step of a direct round, gets.
+
+New runs shuffle each epoch (data scheme 4). Earlier runs, and miners that know only the protocol's baseline, walk the
+shards of their slot. The methods of both samplers are blocking, and raise CorpusError if the data cannot be read.
+"""
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from threading import Event
+from typing import NamedTuple, Protocol, TypeVar
+
+from msgspec.structs import replace
+
+from fedgpt2.batch import Batch
+from fedgpt2.data.corpus import Corpus
+from fedgpt2.data.pages import Manifest
+from fedgpt2.errors import EmptyShareError
+from fedgpt2.protocol.deal import Deal, Deck, Ranges
+from fedgpt2.protocol.messages import Assignment
+
+__all__ = ["EpochSampler", "OrderData", "Sampler", "SlotSampler", "sampler_of", "within"]
+
+K = TypeVar("K")
+
+
+class OrderData(NamedTuple):
+    """What an order says about the training data."""
+
+    now: Assignment
+    following: Assignment | None  # the beginning of the next order
+    prefetch: tuple[int, ...] = ()  # shuffle buffers
+
+
+class Sampler(Protocol):
+    """One order of a data set's sequences."""
+
+    def available(self, number: int, wanted: Mapping[int, int], left: int | None) -> dict[int, int]:
+        """Return the number of sequences that each slot can get in round `number`.
+
+        `wanted`: slot -> sequences. If there are too few for all, the first slots are served.
+        `left`: the sequences until the end of the run's last epoch; None if epochs do not end the run.
+        """
+
+    def order_data(self, number: int, slot: int, count: int, ahead: int) -> OrderData | None:
+        """Return the data of an order; None if there is none.
+
+        `number`: the order's round.
+        `slot`: its miner's.
+        `count`: the sequences that are planned for it.
+        `ahead`: the sequences of the next round that it should name.
+        """
+
+    def next_batch(self, step: int, deck: Deck, count: int, stop: Event | None = None) -> tuple[Batch, Deal | None]:
+        """Read the batch of a direct step. Also returns the deal that records it, if this sampler has a state.
+
+        `step`: counted from 1.
+        `deck`: the sampler's state before the step.
+        `count`: the batch has at most so many sequences.
+        `stop`: ends a download with Refused(cancelled).
+        """
+
+
+def sampler_of(corpus: Corpus) -> Sampler:
+    """Return the sampler that the manifest of a run names."""
+    return EpochSampler(corpus) if corpus.manifest.shuffled else SlotSampler(corpus)
+
+
+@dataclass(frozen=True)
+class EpochSampler:
+    """The `Sampler` that uses each sequence once an epoch. `deal`: the round's sequences, once they are drawn."""
+
+    corpus: Corpus
+    deal: Deal | None = None
+
+    def available(self, number: int, wanted: Mapping[int, int], left: int | None) -> dict[int, int]:
+        """Scale the `wanted` sequences of the slots down to one epoch, and to those that are `left`."""
+        found = dict(wanted)
+        if found and self.corpus.manifest.buffers == 1:  # more than an epoch would give two miners the same data
+            found = within(found, max(1, self.corpus.epochs.size(0)))
+        return found if left is None else within(found, left)
+
+    def order_data(self, number: int, slot: int, count: int, ahead: int) -> OrderData | None:
+        """Return the sequences that the deal has for `slot`, whatever the counts; None if it has none."""
+        deal = self.deal
+        if deal is None or slot not in deal.orders:
+            return None
+        reserved = deal.rest.reserved.get(slot)
+        following = self._assignment(slot, reserved) if reserved else None
+        in_use = {each.buffer for each in deal.orders[slot]}
+        prefetch = tuple(buffer for buffer in deal.rest.fetched.get(slot, ()) if buffer not in in_use)
+        return OrderData(self._assignment(slot, deal.orders[slot]), following, prefetch)
+
+    def next_batch(self, step: int, deck: Deck, count: int, stop: Event | None = None) -> tuple[Batch, Deal]:
+        """Read the next `count` sequences of `deck`, but at most an epoch. They are dealt to the last slot."""
+        corpus = self.corpus
+        slot = corpus.manifest.max_slots - 1
+        if corpus.manifest.buffers == 1:
+            count = min(count, max(1, corpus.epochs.size(0, stop)))
+        deal = corpus.deal(deck, {slot: count}, stop=stop)
+        return corpus.sequences(deal.orders[slot], stop), deal
+
+    def _assignment(self, slot: int, sequences: Ranges) -> Assignment:
+        return replace(_empty_assignment(self.corpus.manifest, slot), sequences=sequences)
+
+
+@dataclass(frozen=True)
+class SlotSampler:
+    """The `Sampler` of data schemes 1 to 3. It has no state: the round and the slot decide the sequences."""
+
+    corpus: Corpus
+
+    def available(self, number: int, wanted: Mapping[int, int], left: int | None) -> dict[int, int]:
+        """Cut the `wanted` sequences of each slot to those that its shards hold in round `number`."""
+        for slot, count in wanted.items():
+            self.corpus.prefetch(number, [slot], count)
+        found = {slot: self._assignment(number, slot, count) for slot, count in wanted.items()}
+        return {slot: sum(map(len, each.windows)) if each else 0 for slot, each in found.items()}
+
+    def order_data(self, number: int, slot: int, count: int, ahead: int) -> OrderData | None:
+        """Return up to `count` sequences from the shards of `slot`, and prefetch its next shards."""
+        if not count:
+            return None
+        now = self._assignment(number, slot, count)
+        self.corpus.prefetch_next(number, [slot], count)
+        if ahead:
+            self.corpus.prefetch_next(number + 1, [slot], count)
+        if now is None:
+            return None
+        return OrderData(now, self._assignment(number + 1, slot, ahead))
+
+    def next_batch(self, step: int, deck: Deck, count: int, stop: Event | None = None) -> tuple[Batch, None]:
+        """Read the sequences that the last slot has in round `step`; if they are too few, the slots before add theirs.
+
+        Miners get the first slots, so they do not repeat this data when they join.
+        """
+        corpus = self.corpus
+        parts: list[Batch] = []
+        missing = count
+        for slot in reversed(range(corpus.manifest.max_slots)):
+            try:
+                share = corpus.assign(step, slot, missing, stop)
+            except EmptyShareError:
+                if slot == 0 and not parts:
+                    raise
+                continue
+            corpus.prefetch_next(step, [slot], missing)
+            parts.append(corpus.batch(share))
+            missing -= share.n_windows
+            if not missing:
+                break
+        return Batch.join(parts), None
+
+    def _assignment(self, number: int, slot: int, count: int) -> Assignment | None:
+        try:
+            share = self.corpus.assign(number, slot, count)
+        except EmptyShareError:
+            return None
+        manifest = self.corpus.released or self.corpus.manifest
+        return replace(_empty_assignment(manifest, slot), pages=share.pages, windows=share.windows)
+
+
+def _empty_assignment(manifest: Manifest, slot: int) -> Assignment:
+    length = len(manifest.to_bytes())
+    return Assignment(manifest=manifest.digest(), manifest_length=length, slot=slot, pages=(), windows=())
+
+
+def within(wanted: Mapping[K, int], most: int) -> dict[K, int]:
+    """Scale the `wanted` amounts down to a sum of `most`. Each keeps at least one, or else only the first ones do.
+
+    >>> within({"fast": 9, "slow": 3, "slowest": 1}, 8)
+    {'fast': 5, 'slow': 2, 'slowest': 1}
+    """
+    if sum(wanted.values()) <= most:
+        return dict(wanted)
+    served = [key for key, count in wanted.items() if count][: max(0, most)]
+    spare = most - len(served)
+    further = sum(wanted[key] - 1 for key in served)
+    given = dict.fromkeys(wanted, 0)
+    for key in served:
+        share = spare * (wanted[key] - 1) // max(1, further)
+        given[key] = 1 + share
+        spare -= share
+        further -= wanted[key] - 1
+    return given
