@@ -38,6 +38,8 @@ REPLACED = {
     "validator.evaluating": "evaluate_round",
     # the samplers
     "validator.direct.batches": "read_batch read_by_slots",
+    # the start of a run
+    "simulate.text": "has_masks",
     # stored heads and new tokens
     "model.stored": "StoredTensors",
     "validator.run.initial_weights": "fetch_base",

@@ -15,12 +15,12 @@ from msgspec import structs
 from fedgpt2.config import ValidatorConfig, path_of
 from fedgpt2.config.defaults import with_profile
 from fedgpt2.data.corpus import Corpus
-from fedgpt2.data.sources import Progress, divide, notices, open_source, split_notice
+from fedgpt2.data.sources import Progress, divide, open_source
 from fedgpt2.errors import CorpusError, NoMinersError, UsageError
 from fedgpt2.event_loop import Stop, Stopped, entered_off_loop, off_loop, until_stopped
-from fedgpt2.model.chat.template import ChatTemplate
 from fedgpt2.model.hardware import device_errors, prepare
 from fedgpt2.model.pretrained.folder import with_size
+from fedgpt2.model.state import FlatState
 from fedgpt2.network.chain.subnet import Subnet, open_subnet, poll
 from fedgpt2.network.link.client import Address
 from fedgpt2.network.link.mirror import Mirror, open_store
@@ -50,16 +50,16 @@ from fedgpt2.validator.plan.schedule import most_windows
 from fedgpt2.validator.roles import RoundListener
 from fedgpt2.validator.run.chat_template import run_template
 from fedgpt2.validator.run.directory import RunDirectory, begun_manifest, open_run_directory
-from fedgpt2.validator.run.epochs import shuffles, with_epochs, with_steps
-from fedgpt2.validator.run.initial_weights import fetch_base, fetch_initial_weights
-from fedgpt2.validator.run.length import longest_sequence, with_length
-from fedgpt2.validator.run.masks import NamedPeer, decide_masks, requires_masks, with_loss_on_all
+from fedgpt2.validator.run.epochs import shuffles
+from fedgpt2.validator.run.length import longest_sequence
+from fedgpt2.validator.run.masks import NamedPeer
 from fedgpt2.validator.run.notices import best_notice
 from fedgpt2.validator.run.requirements import check_direct, check_machine, check_model
 from fedgpt2.validator.run.settings import change_notices, resolve_for_run
 from fedgpt2.validator.run.tokenizer import run_tokenizer
-from fedgpt2.validator.run.validation import data_of, needs_former_split, report_batch, with_validation
+from fedgpt2.validator.run.validation import data_of
 from fedgpt2.validator.speculation import Speculator
+from fedgpt2.validator.startup import LoadedRun, PreparedRun, load_run, prepare_run
 from fedgpt2.validator.step.training import Training
 from fedgpt2.validator.training_loop import run_rounds
 
@@ -197,35 +197,11 @@ async def _train(
         if corpus.manifest.packed and not leadership.miners_port and any(each.connects_itself for each in addresses):
             port = await stack.enter_async_context(open_listener(config, addresses, signer.hotkey, observer.notice))
             leadership = replace(leadership, miners_port=port)
-        peers: list[NamedPeer] = []
-
-        async def ask() -> list[NamedPeer]:
-            peers.extend(await _named_peers(config, addresses, signer, leadership, observer))
-            return peers
-
-        unmasked = partial(open_text, config, masks=False)
-        required = requires_masks(typed.data)
-        deciding = decide_masks(
-            config, corpus.manifest, required=required, ask=ask, open_unmasked=unmasked, say=observer.notice
-        )
-        masks = await until_stopped(stop, deciding)
-        if not masks:
-            config = with_loss_on_all(config)
-        if not masks and corpus.manifest.packed:
-            corpus = await until_stopped(stop, off_loop(unmasked))
-            stack.push_async_callback(off_loop, corpus.close)
-        elif await off_loop(needs_former_split, config, corpus.manifest, peers, observer.notice):
-            corpus = await until_stopped(stop, off_loop(open_text, config, revised=False))
-            stack.push_async_callback(off_loop, corpus.close)
-
-        config = with_length(config, corpus.manifest)
-        async with announced("tokenising the data set", observer.waiting) as progress:
-            config = await until_stopped(stop, off_loop(with_epochs, config, corpus, progress))
-            await until_stopped(stop, off_loop(corpus.training_tokens))
-            config = await off_loop(with_steps, config, typed, corpus)
-            config = await until_stopped(stop, off_loop(with_validation, config, typed, corpus))
-        template = await off_loop(run_template, config, masks=masks)
-        return await _train_on(corpus, template, signer, config, device, addresses, subnet, stop, observer, leadership)
+        ask = partial(_named_peers, config, addresses, signer, leadership, observer)
+        async with prepare_run(
+            config, typed, corpus, open_data=open_text, ask=ask, stop=stop, observer=observer
+        ) as run:
+            return await _train_on(run, signer, device, addresses, subnet, stop, observer, leadership)
 
 
 async def _named_peers(
@@ -242,10 +218,8 @@ async def _named_peers(
 
 
 async def _train_on(
-    corpus: Corpus,
-    template: ChatTemplate,
+    run: PreparedRun,
     signer: Signer,
-    config: ValidatorConfig,
     device: torch.device,
     addresses: list[Address],
     subnet: Subnet | None,
@@ -253,22 +227,13 @@ async def _train_on(
     observer: Observer,
     leadership: Leadership,
 ) -> bool:
-    for line in notices(corpus.source):
-        observer.notice(line)
-    if split := split_notice(config.data, corpus.source):
-        observer.notice(split)
+    config, corpus, template = run
     if corpus.manifest.must_be_sent and not config.data.share:
         observer.notice("this machine applies the model's chat template, so others can join only with --data.share")
-    config = replace(config, model=await fetch_base(config, corpus, stop, observer))
     opened = open_run_directory(config, corpus.manifest, tokenizer=corpus.tokenizer, template=template)
     async with entered_off_loop(opened) as directory:
         directory.direct = leadership.machine is not None
-        config = replace(config, model=replace(config.model, init=directory.init))
-        training, done = await _load(config, device, directory, stop, observer)
-        async with announced("preparing the run", observer.waiting):
-            report = await until_stopped(
-                stop, off_loop(report_batch, corpus, config.run.eval_windows, directory.key, directory.defaults)
-            )
+        config, training, done, report = await _load(run, device, directory, stop, observer)
         corpus.prefetch_held_out()
         lease = training.contributions.receiving(directory.buffers.lease)
         port, tenure = leadership.miners_port, leadership.tenure
@@ -305,18 +270,19 @@ async def _train_on(
 
 
 async def _load(
-    config: ValidatorConfig, device: torch.device, directory: RunDirectory, stop: Stop, observer: Observer
-) -> tuple[Training, int]:
-    """Check that the run fits this machine, and load its weights; also returns the number of its last round."""
+    run: PreparedRun, device: torch.device, directory: RunDirectory, stop: Stop, observer: Observer
+) -> LoadedRun:
+    """Check that the run fits this machine, and load it."""
+    config = run.config
     if directory.direct:
         observer.notice(await off_loop(check_direct, config, device))
     else:
         observer.notice(await off_loop(check_machine, config, device, most_miners(config)))
-    is_new = not await off_loop(directory.ledger.checkpoints, 1)
-    weights = await fetch_initial_weights(config.model, stop, observer) if is_new else None
-    async with announced("preparing the run", observer.waiting):
-        training = await off_loop(Training, config, device, weights, direct=directory.direct)
-        return training, await off_loop(directory.resume, config, training, observer.notice)
+
+    def build(config: ValidatorConfig, weights: FlatState | None) -> Training:
+        return Training(config, device, weights, direct=directory.direct)
+
+    return await load_run(config, run.corpus, directory, build=build, stop=stop, observer=observer)
 
 
 class _Attendance(Observer):

@@ -2,7 +2,7 @@
 
 import sys
 import tempfile
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -49,9 +49,9 @@ from fedgpt2.validator.program import (
 )
 from fedgpt2.validator.run.directory import check_same_run
 from fedgpt2.validator.run.length import with_length
-from fedgpt2.validator.run.masks import NamedPeer, decide_masks, requires_masks
 from fedgpt2.validator.run.requirements import check_machine
 from fedgpt2.validator.run.settings import has_checkpoint, resolve_for_run
+from fedgpt2.validator.startup import AskPeers, choose_reading
 
 __all__ = ["run"]
 
@@ -146,9 +146,9 @@ def _check_pay(report: Report, neurons: Sequence[Neuron]) -> None:
         report.add("pay", f"the miners with uid {', '.join(uids)} earn nothing: {BURNED}", Severity.NOTE)
 
 
-def _read_text(config: ValidatorConfig, *, masks: bool = True) -> Manifest:
+def _read_text(config: ValidatorConfig, *, masks: bool = True, revised: bool = True) -> Manifest:
     """Open the text, and read a part of it as a miner will. Raises CorpusError, UsageError or RunDirectoryError."""
-    corpus = open_text(config, masks=masks)
+    corpus = open_text(config, masks=masks, revised=revised)
     try:
         check_sequence(config, corpus.manifest)
         check_same_run(config, corpus.manifest, started=has_checkpoint(path_of("--run.dir", config.run.dir)))
@@ -189,23 +189,20 @@ async def _check_miners(
                 _check_clock(report, name, client.clock_ahead)
 
 
-async def _check_masks(
-    report: Report, config: ValidatorConfig, manifest: Manifest, ask: Callable[[], Awaitable[Sequence[NamedPeer]]]
-) -> Manifest:
-    """Report if the run would do without masks; return the manifest that it would have."""
+async def _check_masks(report: Report, config: ValidatorConfig, manifest: Manifest, ask: AskPeers) -> Manifest:
+    """Report if the run would read its data otherwise for a peer; return the manifest that it would have."""
+
+    def say(line: str) -> None:
+        report.add("masks", line, Severity.NOTE)
+
     try:
-        masks = await decide_masks(
-            config,
-            manifest,
-            required=requires_masks(config.data),
-            ask=ask,
-            open_unmasked=partial(open_text, config, masks=False),
-            say=lambda line: report.add("masks", line, Severity.NOTE),
-        )
+        reading = await choose_reading(config, config, manifest, open_data=open_text, ask=ask, say=say)
     except (CorpusError, UsageError) as error:
         report.add("masks", str(error), Severity.ERROR)
         return manifest
-    return await off_loop(_read_text, config, masks=False) if manifest.packed and not masks else manifest
+    if not reading.differs:
+        return manifest
+    return await off_loop(_read_text, config, masks=reading.masks, revised=reading.revised)
 
 
 async def _connect(client: AxonClient, config: ValidatorConfig, book: KeyBook, manifest: Manifest | None) -> str:

@@ -5,9 +5,10 @@ On one CPU, the same `--run.seed` gives the same result to the last bit, except 
 
 import asyncio
 import json
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping
+from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import fields, replace
+from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from types import MappingProxyType
@@ -17,11 +18,8 @@ import msgspec
 from fedgpt2.compat.simulation import todays_arguments
 from fedgpt2.config import Axons, Checkpoint, Emulation, SimulationConfig, ValidatorConfig, path_of
 from fedgpt2.config.defaults import with_simulation_defaults
-from fedgpt2.data.corpus import Corpus
-from fedgpt2.data.sources import notices, split_notice
 from fedgpt2.errors import NoMinersError, UsageError
 from fedgpt2.event_loop import Stop, Stopped, off_loop, until_stopped
-from fedgpt2.model.chat.template import ChatTemplate
 from fedgpt2.model.hardware import device_errors, prepare
 from fedgpt2.model.pretrained.folder import with_size
 from fedgpt2.model.state import FlatState
@@ -37,7 +35,7 @@ from fedgpt2.tools.simulate.miners import SimulatedMiners
 from fedgpt2.tools.simulate.participants import draw_participants, seeded_bytes, validator_signer
 from fedgpt2.tools.simulate.ray_engine import check_way
 from fedgpt2.tools.simulate.result import Result, summarise
-from fedgpt2.tools.simulate.text import has_masks, open_text
+from fedgpt2.tools.simulate.text import limited_miners, open_text
 from fedgpt2.training.algorithms import way_of
 from fedgpt2.validator.miners.collector import Collector
 from fedgpt2.validator.program import (
@@ -48,15 +46,10 @@ from fedgpt2.validator.program import (
     run_start,
 )
 from fedgpt2.validator.ranking.table import ranks
-from fedgpt2.validator.run.chat_template import run_template
 from fedgpt2.validator.run.directory import open_run_directory
-from fedgpt2.validator.run.epochs import with_epochs
-from fedgpt2.validator.run.initial_weights import fetch_base, fetch_initial_weights
-from fedgpt2.validator.run.length import with_length
-from fedgpt2.validator.run.masks import with_loss_on_all
 from fedgpt2.validator.run.requirements import check_model
 from fedgpt2.validator.run.settings import change_notices, resolve_for_run
-from fedgpt2.validator.run.validation import report_batch
+from fedgpt2.validator.startup import PreparedRun, load_run, prepare_run
 from fedgpt2.validator.step.training import Training
 from fedgpt2.validator.training_loop import run_rounds
 
@@ -119,29 +112,13 @@ async def run_simulation(
         if settings.model.shape.architecture or settings.model.shape.lora:  # many have billions of parameters
             await off_loop(check_model, settings, device)
         try:
-            corpus = await until_stopped(stop, off_loop(open_text, settings))
-            try:
-                masks = await until_stopped(stop, has_masks(typed, settings, corpus.manifest, observer.notice))
-                if not masks:
-                    settings = with_loss_on_all(settings)
-                    await off_loop(corpus.close)
-                    corpus = await until_stopped(stop, off_loop(open_text, settings, masks=False))
-                settings = replace(settings, model=await fetch_base(settings, corpus, stop, observer))
-                config = replace(config, model=settings.model)
-                template = await off_loop(run_template, settings, masks=masks)
-                for line in notices(corpus.source):
-                    observer.notice(line)
-                if split := split_notice(settings.data, corpus.source):
-                    observer.notice(split)
-                settings = with_length(settings, corpus.manifest)
-                config = replace(config, data=replace(config.data, seq_len=settings.data.seq_len))
-                settings = await until_stopped(stop, off_loop(with_epochs, settings, corpus))
+            async with _prepared(settings, typed, stop, observer) as run:
+                data = replace(config.data, seq_len=run.config.data.seq_len)
+                config = replace(config, model=run.config.model, data=data)
                 made = attack() if attack else None
                 with device_errors(device):
-                    miners = SimulatedMiners(config, participants, corpus, device, made, behaviours)
-                    return await _train(settings, corpus, template, miners, stop, observer)
-            finally:
-                await off_loop(corpus.close)
+                    miners = SimulatedMiners(config, participants, run.corpus, device, made, behaviours)
+                    return await _train(run, miners, stop, observer)
         except Stopped:
             return summarise(config, participants, RunStart(), (), {}, (), finished=False)
 
@@ -172,31 +149,37 @@ def _check(config: SimulationConfig) -> None:
         raise NoMinersError(f"{present} miners take part, --round.min_miners is {config.round.min_miners}")
 
 
-async def _train(
-    settings: ValidatorConfig,
-    corpus: Corpus,
-    template: ChatTemplate,
-    miners: SimulatedMiners,
-    stop: Stop,
-    observer: Observer,
-) -> Result:
+@asynccontextmanager
+async def _prepared(
+    settings: ValidatorConfig, typed: SimulationConfig, stop: Stop, observer: Observer
+) -> AsyncIterator[PreparedRun]:
+    """Open the data set, and yield the run. Its batch and its validation keep their sizes on any data set."""
+    fixed = replace(settings, data=typed.data)
+    ask = partial(limited_miners, typed.gradient)
+    corpus = await until_stopped(stop, off_loop(open_text, settings))
+    try:
+        async with prepare_run(
+            settings, fixed, corpus, open_data=open_text, ask=ask, stop=stop, observer=observer
+        ) as run:
+            yield run
+    finally:
+        await off_loop(corpus.close)
+
+
+async def _train(run: PreparedRun, miners: SimulatedMiners, stop: Stop, observer: Observer) -> Result:
     """Run all rounds, or until `stop` is set. Raises Stopped if that happens before the first round begins."""
+    settings, corpus, template = run
     check_sequence(settings, corpus.manifest)
     config, participants, data = miners.config, miners.participants, settings.data
     shown = config.run.dir or "a temporary folder"
     draw = seeded_bytes(config.run.seed)
     opened = open_run_directory(settings, corpus.manifest, draw, tokenizer=corpus.tokenizer, template=template)
     with opened as directory:
-        settings = replace(settings, model=replace(settings.model, init=directory.init))
         directory.ledger.lease_slots(participants.hotkeys, 0, data.max_slots, data.lease)  # absent miners keep theirs
-        new = not directory.ledger.checkpoints(1)
-        weights = await fetch_initial_weights(settings.model, stop, observer) if new else None
-        training = await off_loop(_WatchedTraining, settings, miners, weights)
-        del weights  # or this copy would stay in memory for the whole run
-        done = await off_loop(directory.resume, settings, training, observer.notice)
-        report = await until_stopped(
-            stop, off_loop(report_batch, corpus, config.run.eval_windows, directory.key, directory.defaults)
+        loading = load_run(
+            settings, corpus, directory, build=partial(_WatchedTraining, miners), stop=stop, observer=observer
         )
+        settings, training, done, report = await loading
         signer = validator_signer(config.run.seed)
         collector = _collector(miners, signer, directory.outbox, observer)
         try:
@@ -228,7 +211,7 @@ def _collector(miners: SimulatedMiners, signer: Signer, outbox: Outbox, observer
 class _WatchedTraining(Training):
     """The validator's `Training`, which also passes each aggregate, before clipping, to the simulated miners."""
 
-    def __init__(self, config: ValidatorConfig, miners: SimulatedMiners, weights: FlatState | None) -> None:
+    def __init__(self, miners: SimulatedMiners, config: ValidatorConfig, weights: FlatState | None) -> None:
         super().__init__(config, miners.device, weights)
         self._miners = miners
 

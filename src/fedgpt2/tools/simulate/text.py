@@ -1,12 +1,11 @@
 """Open the text of a simulation. A stored one keeps the pages that suited its number of miners."""
 
-from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 
-from fedgpt2.config import Data, SimulationConfig, ValidatorConfig
+from fedgpt2.config import Data, Gradient, ValidatorConfig
 from fedgpt2.data.corpus import Corpus
-from fedgpt2.data.pages import Manifest, PageSource, Pool
+from fedgpt2.data.pages import PageSource, Pool
 from fedgpt2.data.sample import DealtSample, SampleSource
 from fedgpt2.data.sources import divide, open_source
 from fedgpt2.event_loop import off_loop
@@ -16,17 +15,18 @@ from fedgpt2.validator.run.chat_template import run_template
 from fedgpt2.validator.run.directory import begun_manifest
 from fedgpt2.validator.run.epochs import shuffles
 from fedgpt2.validator.run.length import longest_sequence
-from fedgpt2.validator.run.masks import NamedPeer, decide_masks, requires_masks
+from fedgpt2.validator.run.masks import NamedPeer
 from fedgpt2.validator.run.tokenizer import run_tokenizer
 
-__all__ = ["has_masks", "open_text"]
+__all__ = ["limited_miners", "open_text"]
 
 
-def open_text(settings: ValidatorConfig, *, masks: bool = True) -> Corpus:
+def open_text(settings: ValidatorConfig, *, masks: bool = True, revised: bool = True) -> Corpus:
     """Open the text for resolved settings. Blocking. Raises as `open_source`, `run_tokenizer` and `divide` do."""
     data, begun = settings.data, begun_manifest(settings)
     shuffled = begun.shuffled if begun else shuffles(settings)
-    source = open_source(data, begun, template=run_template(settings, masks=masks), whole=masks and shuffled)
+    template = run_template(settings, masks=masks)
+    source = open_source(data, begun, template=template, whole=masks and shuffled, revised=revised)
     divided = partial(
         divide,
         seq_len=settings.model.shape.window,
@@ -45,19 +45,11 @@ def open_text(settings: ValidatorConfig, *, masks: bool = True) -> Corpus:
     return divided(_enough_pages(source, data.max_slots * (data.max_pages or Data().max_pages)), data)
 
 
-async def has_masks(
-    typed: SimulationConfig, settings: ValidatorConfig, manifest: Manifest, say: Callable[[str], None]
-) -> bool:
-    """Return False if the simulation does without masks for its gradient plugin. Raises as `decide_masks` does."""
-
-    async def ask() -> list[NamedPeer]:
-        if await off_loop(takes_masks, typed.gradient):
-            return []
-        return [NamedPeer(typed.gradient.plugin or typed.gradient.strategy, lambda data: not data.packed)]
-
-    unmasked = partial(open_text, settings, masks=False)
-    required = requires_masks(typed.data)
-    return await decide_masks(settings, manifest, required=required, ask=ask, open_unmasked=unmasked, say=say)
+async def limited_miners(gradient: Gradient) -> list[NamedPeer]:
+    """Return one peer that stands for the simulated miners if their gradient plugin takes no masks; otherwise none."""
+    if await off_loop(takes_masks, gradient):
+        return []
+    return [NamedPeer(gradient.plugin or gradient.strategy, lambda data: not data.packed)]
 
 
 def _enough_pages(source: PageSource, pages: int) -> PageSource:

@@ -13,7 +13,7 @@ from fedgpt2.config import ValidatorConfig
 from fedgpt2.data.corpus import Corpus
 from fedgpt2.data.pages import Manifest, has_row_groups
 from fedgpt2.data.sources import corpus_for
-from fedgpt2.errors import CheckpointError, CorpusError, Refused, SetupError, UsageError, printable
+from fedgpt2.errors import CorpusError, Refused, SetupError, UsageError, printable
 from fedgpt2.event_loop import Stop, Stopped, entered_off_loop, off_loop, until_stopped
 from fedgpt2.model.tokenizer.custom import CustomTokenizer
 from fedgpt2.model.tokenizer.ref import TokenizerRef
@@ -43,7 +43,7 @@ from fedgpt2.validator.miners.payment import PayWeights, miners_on
 from fedgpt2.validator.parts import build_context, check_names, check_sequence, most_miners, run_end, run_start
 from fedgpt2.validator.run.directory import begun_manifest, open_run_directory
 from fedgpt2.validator.run.requirements import check_machine
-from fedgpt2.validator.run.validation import report_batch
+from fedgpt2.validator.startup import load_run
 from fedgpt2.validator.step.training import Training
 
 __all__ = ["Followed", "follow", "leader_of"]
@@ -208,11 +208,14 @@ class _Program:
         async with entered_off_loop(opening) as directory:
             miners = most_miners(config) or config.data.max_slots
             self.observer.notice(await off_loop(check_machine, config, self.device, miners))
-            training = await off_loop(Training, config, self.device)
-            with suppress(CheckpointError):  # the leader's checkpoint replaces all but history and best weights
-                await off_loop(directory.restore, training, self.observer.notice)
-            report = await until_stopped(
-                self.stop, off_loop(report_batch, corpus, config.run.eval_windows, directory.key, directory.defaults)
+            _, training, _, report = await load_run(
+                config,
+                corpus,
+                directory,
+                build=lambda config, weights: Training(config, self.device, weights),
+                stop=self.stop,
+                observer=self.observer,
+                follows=True,
             )
             collector = Collector(self.signer, directory.outbox, directory.buffers.lease, self.observer.notice)
             parts = config, directory, training, corpus, self.signer, collector, report, self.stop

@@ -1,0 +1,176 @@
+"""The start of a run, in the stages that leaders, followers, simulations and the doctor share.
+
+    choose_reading  how the data set is read, so that the named peers can take part; the doctor stops here
+    prepare_run     the data set as it is read, and the settings that depend on it; a follower has the leader's
+    load_run        the weights, the optimizer and the validation sequences, from the run's open directory
+
+Each returns a value, and raises a FedGPT2Error with a one-line message. The last two raise Stopped after a stop.
+"""
+
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from dataclasses import replace
+from functools import partial
+from typing import NamedTuple, Protocol
+
+from fedgpt2.batch import Batch
+from fedgpt2.config import ValidatorConfig
+from fedgpt2.data.corpus import Corpus
+from fedgpt2.data.pages import Manifest
+from fedgpt2.data.sources import notices, split_notice
+from fedgpt2.errors import CheckpointError
+from fedgpt2.event_loop import Stop, off_loop, until_stopped
+from fedgpt2.model.chat.template import ChatTemplate
+from fedgpt2.model.state import FlatState
+from fedgpt2.reporting.observe.observer import Observer
+from fedgpt2.reporting.observe.text import announced
+from fedgpt2.validator.run.chat_template import run_template
+from fedgpt2.validator.run.directory import RunDirectory
+from fedgpt2.validator.run.epochs import with_epochs, with_steps
+from fedgpt2.validator.run.initial_weights import fetch_base, fetch_initial_weights
+from fedgpt2.validator.run.length import with_length
+from fedgpt2.validator.run.masks import NamedPeer, decide_masks, requires_masks, with_loss_on_all
+from fedgpt2.validator.run.validation import needs_former_split, report_batch, with_validation
+from fedgpt2.validator.step.training import Training
+
+__all__ = ["AskPeers", "LoadedRun", "PreparedRun", "choose_reading", "load_run", "prepare_run"]
+
+AskPeers = Callable[[], Awaitable[Sequence[NamedPeer]]]
+"""Returns the miners and followers that the operator has named, with what each of them can read."""
+
+
+class _OpenData(Protocol):
+    def __call__(self, config: ValidatorConfig, /, *, masks: bool = True, revised: bool = True) -> Corpus: ...
+
+
+class _Reading(NamedTuple):
+    masks: bool  # whether conversations have loss masks
+    revised: bool  # whether they are split by today's rules, and not as in version 0.3
+    differs: bool  # whether the data set must be opened again for that
+
+
+class PreparedRun(NamedTuple):
+    """All that a run's directory is opened with."""
+
+    config: ValidatorConfig  # with the lengths that follow from the data, and the digest of a frozen base
+    corpus: Corpus
+    template: ChatTemplate
+
+
+class LoadedRun(NamedTuple):
+    """A run that is ready for its next round."""
+
+    config: ValidatorConfig
+    training: Training
+    done: int  # the round after which a leader goes on
+    report: Batch  # the validation sequences
+
+
+async def choose_reading(
+    config: ValidatorConfig,
+    typed: ValidatorConfig,
+    manifest: Manifest,
+    *,
+    open_data: _OpenData,
+    ask: AskPeers,
+    say: Callable[[str], None],
+) -> _Reading:
+    """Decide whether a run does without loss masks or today's split, for its earlier rounds or for older peers.
+
+    `config`: the resolved settings.
+    `typed`: the same before they were resolved.
+    `manifest`: that of the data set as a new run without peers reads it.
+    `open_data`: opens the data set in another way.
+    `ask`: is called only for a new run on conversations.
+    `say`: tells the operator what the run does without.
+    """
+    peers: list[NamedPeer] = []
+
+    async def ask_once() -> list[NamedPeer]:
+        peers.extend(await ask())
+        return peers
+
+    unmasked = partial(open_data, config, masks=False)
+    required = requires_masks(typed.data)
+    masks = await decide_masks(config, manifest, required=required, ask=ask_once, open_unmasked=unmasked, say=say)
+    if not masks and manifest.packed:
+        return _Reading(masks, revised=True, differs=True)
+    is_former = await off_loop(needs_former_split, config, manifest, peers, say)
+    return _Reading(masks, revised=not is_former, differs=is_former)
+
+
+@asynccontextmanager
+async def prepare_run(
+    config: ValidatorConfig,
+    typed: ValidatorConfig,
+    corpus: Corpus,
+    *,
+    open_data: _OpenData,
+    ask: AskPeers,
+    stop: Stop,
+    observer: Observer,
+) -> AsyncIterator[PreparedRun]:
+    """Yield a run with its final data set and settings, after fetching the frozen base if it has one.
+
+    `config`: the resolved settings.
+    `typed`: the same before they were resolved; only those that are still open there follow the data.
+    `corpus`: the result of `open_data(config)`, which the caller closes.
+    `open_data`, `ask`: as for `choose_reading`.
+    """
+    choosing = choose_reading(config, typed, corpus.manifest, open_data=open_data, ask=ask, say=observer.notice)
+    reading = await until_stopped(stop, choosing)
+    async with AsyncExitStack() as stack:
+        if reading.differs:
+            opening = off_loop(open_data, config, masks=reading.masks, revised=reading.revised)
+            corpus = await until_stopped(stop, opening)
+            stack.push_async_callback(off_loop, corpus.close)
+        if not reading.masks:
+            config = with_loss_on_all(config)
+
+        config = with_length(config, corpus.manifest)
+        async with announced("tokenising the data set", observer.waiting) as progress:
+            config = await until_stopped(stop, off_loop(with_epochs, config, corpus, progress))
+            await until_stopped(stop, off_loop(corpus.training_tokens))
+            config = await off_loop(with_steps, config, typed, corpus)
+            config = await until_stopped(stop, off_loop(with_validation, config, typed, corpus))
+        template = await off_loop(run_template, config, masks=reading.masks)
+        for line in notices(corpus.source):
+            observer.notice(line)
+        if split := split_notice(config.data, corpus.source):
+            observer.notice(split)
+        config = replace(config, model=await fetch_base(config, corpus, stop, observer))
+        yield PreparedRun(config, corpus, template)
+
+
+async def load_run(
+    config: ValidatorConfig,
+    corpus: Corpus,
+    directory: RunDirectory,
+    *,
+    build: Callable[[ValidatorConfig, FlatState | None], Training],
+    stop: Stop,
+    observer: Observer,
+    follows: bool = False,
+) -> LoadedRun:
+    """Load the newest checkpoint in `directory`, or the initial weights of a new run.
+
+    `config`, `corpus`: the final settings and data set.
+    `build`: allocates the training state for some settings and initial weights (None: random ones).
+    `follows`: whether the weights will come from a leader.
+    """
+    weights = None
+    if not follows:
+        config = replace(config, model=replace(config.model, init=directory.init))
+        if not await off_loop(directory.ledger.checkpoints, 1):
+            weights = await fetch_initial_weights(config.model, stop, observer)
+    async with announced("preparing the run", observer.waiting):
+        training = await off_loop(build, config, weights)
+        del weights  # or this copy would stay in memory beside the validation's
+        done = 0
+        if follows:
+            with suppress(CheckpointError):  # the leader's checkpoint replaces all but history and best weights
+                await off_loop(directory.restore, training, observer.notice)
+        else:
+            done = await off_loop(directory.resume, config, training, observer.notice)
+        reading = off_loop(report_batch, corpus, config.run.eval_windows, directory.key, directory.defaults)
+        return LoadedRun(config, training, done, await until_stopped(stop, reading))
