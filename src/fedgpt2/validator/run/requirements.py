@@ -24,17 +24,22 @@ from fedgpt2.model.lora.spec import require_libraries
 from fedgpt2.reporting.observe.text import many, volume
 from fedgpt2.system.storage.files import existing, memory_backed
 from fedgpt2.training import codec
-from fedgpt2.training.algorithms import way_of
 from fedgpt2.training.codec import Codec
 from fedgpt2.training.gradient.strategy import CPU_TOKENS
-from fedgpt2.training.optim.server import state_bytes
 from fedgpt2.types import Schema
-from fedgpt2.validator.audit.meters import meter_of
 from fedgpt2.validator.plan.schedule import decays, most_windows
 from fedgpt2.validator.run.directory import scratch_folder
 from fedgpt2.validator.run.lora_advice import memory_advice
 from fedgpt2.validator.step.device_memory import PINNED_BODIES, free_bytes, kept_bytes
-from fedgpt2.validator.step.device_needs import device_bytes, direct_layout, fitting_bytes, is_lean
+from fedgpt2.validator.step.device_needs import (
+    checked_buffers,
+    device_bytes,
+    direct_buffers,
+    direct_layout,
+    fitting_bytes,
+    is_lean,
+    saved_bytes,
+)
 
 __all__ = [
     "Machine",
@@ -156,13 +161,13 @@ def _records(config: ValidatorConfig, miners: int) -> str:
 def _direct_needs(config: ValidatorConfig, device: torch.device) -> tuple[Needs, str]:
     """Return what direct rounds need of the host, and words on a GPU. Raises DeviceError if that is too small."""
     shape = config.model.shape
-    body = codec.decoded_bytes(shape.schema())
-    state = state_bytes(config.optimizer, shape.spec())
-    best = body if config.run.patience else 0
+    sizes = {name: each.size for name, each in direct_buffers(config).items()}
+    body = sizes["weights"]
+    state = sizes["optimizer"]
     if device.type == "cpu":
         layout = direct_layout(config)
         if shape.lora:
-            memory = (2 + layout.has_average) * body + state
+            memory = body + sizes["scratch"] + sizes["average"] + state
         else:
             memory = layout.size + CPU_TOKENS * shape.spec().activation_bytes
         words = ""
@@ -181,8 +186,8 @@ def _direct_needs(config: ValidatorConfig, device: torch.device) -> tuple[Needs,
             words += ", without an average of the weights"
         if not layout.has_state:
             words += "; the optimizer's state is on the host, which is slower"
-    saved = (1 + layout.has_average) * body + state + best
-    memory += _PROGRAM + best + _base_on_host(config, device)
+    saved = saved_bytes(direct_buffers(config, has_average=layout.has_average))
+    memory += _PROGRAM + sizes["best"] + _base_on_host(config, device)
     return Needs(memory, (config.checkpoint.keep + 1) * saved, contributions=0, miners=0), words
 
 
@@ -225,13 +230,15 @@ def check_model(config: ValidatorConfig, device: torch.device, *, direct: bool =
 
 def _run_needs(config: ValidatorConfig, device: torch.device, miners: int) -> Needs:
     schema, updates = config.model.shape.schema(), config.codec.sends_updates
-    optimizer = state_bytes(way_of(config).server_optimizer(config), config.model.shape.spec())
+    buffers = checked_buffers(config)
+    body = buffers["weights"].size
+    optimizer = buffers["optimizer"].size
     needed = needs(
-        codec.decoded_bytes(schema),
+        body,
         optimizer=optimizer,
-        vectors=len(meter_of(config.ranking.rule).saved) + (not decays(config)) + updates + bool(config.run.patience),
+        vectors=(saved_bytes(buffers) - body - optimizer) // body,
         # the updates (changes of the weights) that are kept for miners together have fewer bytes than the weights
-        state=codec.decoded_bytes(schema) if updates else _encoded(codec.get(config.codec.state, "state"), schema),
+        state=body if updates else _encoded(codec.get(config.codec.state, "state"), schema),
         gradient=_encoded(codec.get(config.codec.gradient, "gradient"), schema),
         miners=miners,
         checkpoints=config.checkpoint.keep,
@@ -242,9 +249,9 @@ def _run_needs(config: ValidatorConfig, device: torch.device, miners: int) -> Ne
         segment = codec.get(config.codec.state, "state").longest_body(schema)
         needed = replace(needed, memory=needed.memory + segment * (2 if device.type == "cuda" else 1))
     if updates:  # also on disk: the updates, and complete weights for new miners, at times two versions of them
-        needed = replace(needed, checkpoints=needed.checkpoints + 3 * codec.decoded_bytes(schema))
+        needed = replace(needed, checkpoints=needed.checkpoints + 3 * body)
     if device.type != "cpu" and is_lean(config, free_bytes(device, config.model.shape)):
-        aside = 2 * optimizer + _LEAN_AUDITS * codec.decoded_bytes(schema)
+        aside = 2 * optimizer + _LEAN_AUDITS * body
         needed = replace(needed, memory=needed.memory + aside)
     return replace(needed, memory=needed.memory + _base_on_host(config, device))
 

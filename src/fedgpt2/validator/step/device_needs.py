@@ -1,4 +1,4 @@
-"""What a validator needs of its GPU, in full and when it is lean, and for direct rounds.
+"""The table of a validator's buffers. `Training` allocates by it, and the estimates of memory and disk add it up.
 
 A lean validator keeps the optimizer's state on the host, and computes the gradients of its audits on the CPU. That is
 slower, but about halves its need, and all miners are audited and paid as before. Audits of adapters stay on the GPU,
@@ -6,7 +6,9 @@ where the base is.
 """
 
 import math
+from collections.abc import Mapping
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.config.conditions import may_stream
@@ -18,10 +20,95 @@ from fedgpt2.validator.audit.meters import meter_of
 from fedgpt2.validator.plan.schedule import decays
 from fedgpt2.validator.step.device_memory import logits_bytes, working_bytes
 
-__all__ = ["DirectLayout", "device_bytes", "direct_layout", "fitting_bytes", "is_lean"]
+__all__ = [
+    "Buffer",
+    "Buffers",
+    "DirectLayout",
+    "checked_buffers",
+    "device_bytes",
+    "direct_buffers",
+    "direct_layout",
+    "fitting_buffers",
+    "fitting_bytes",
+    "is_lean",
+    "on_device",
+    "saved_bytes",
+]
 
 _HEAD_COPIES = 2  # temporary values of a gradient, in multiples of the output head
 _GROUP_COPIES = 7  # the same of a step that is not AdamW's, in multiples of the largest group of equal tensors
+
+
+class Buffer(NamedTuple):
+    """Memory that a validator keeps from round to round."""
+
+    size: int  # bytes; 0 if the run has no such buffer
+    on_host: bool = False  # whether it stays on the host although the run has a GPU
+    is_saved: bool = False  # whether checkpoints hold it
+
+
+Buffers = Mapping[str, Buffer]
+
+
+def direct_buffers(config: ValidatorConfig, *, has_average: bool = True, has_state: bool = True) -> Buffers:
+    """Return the buffers of direct rounds, which are those of a plain training loop.
+
+    `has_average`: whether there is room for an average of the weights, which only a constant rate needs.
+    `has_state`: whether the optimizer's state is on the device.
+    """
+    shape = config.model.shape
+    body = codec.decoded_bytes(shape.schema())
+    state = state_bytes(way_of(config).server_optimizer(config), shape.spec())
+    is_rounded = codec.get(config.codec.state, "state").relative_error > 0
+    return {
+        "frozen base": Buffer(base_bytes(shape)),
+        "weights": Buffer(body, is_saved=True),
+        "broadcast": Buffer(body if is_rounded else 0),  # the weights as miners decode them
+        "scratch": Buffer(body),  # a gradient, or the weights that the loss gate tries
+        "average": Buffer(body if has_average and not decays(config) else 0, is_saved=True),
+        "best": Buffer(body if config.run.patience else 0, on_host=True, is_saved=True),
+        "optimizer": Buffer(state, on_host=not has_state, is_saved=True),
+    }
+
+
+def checked_buffers(config: ValidatorConfig, *, lean: bool = False) -> Buffers:
+    """Return the buffers of rounds with miners, without their contributions. `lean`: keep some on the host."""
+    buffers = dict(direct_buffers(config, has_state=not lean))
+    body = buffers["weights"].size
+    state = buffers["optimizer"].size
+    meter = meter_of(config.ranking.rule)
+    audits_on_host = lean and not config.model.shape.lora  # the CPU would need a base of its own
+    other_vectors = meter.device_vectors(state > 0) - meter.needs_weights - meter.audit_vectors - len(meter.saved)
+    if config.codec.sends_updates:
+        buffers["broadcast"] = Buffer(body, is_saved=True)
+    return buffers | {
+        "aggregate": Buffer(body),
+        "direction": Buffer(body),  # of the step that the loss gate tries
+        "next optimizer": Buffer(state, on_host=lean),  # its state after that step
+        "velocity": Buffer(body if config.codec.planned and may_stream(config) else 0),  # of the outer optimizer
+        "audited weights": Buffer(meter.needs_weights * body, on_host=audits_on_host),  # those before the last step
+        "audit gradients": Buffer(meter.audit_vectors * body, on_host=audits_on_host),
+        "meter": Buffer(len(meter.saved) * body, is_saved=True),
+        "meter scratch": Buffer(other_vectors * body),
+    }
+
+
+def fitting_buffers(config: ValidatorConfig, free: float, *, direct: bool) -> Buffers:
+    """Return the buffers of a run that can have `free` bytes of its device; `direct`: for direct rounds only."""
+    if direct:
+        layout = direct_layout(config, free)
+        return direct_buffers(config, has_average=layout.has_average, has_state=layout.has_state)
+    return checked_buffers(config, lean=math.isfinite(free) and is_lean(config, int(free)))
+
+
+def on_device(buffers: Buffers) -> int:
+    """Return the bytes of the `buffers` that are on a GPU."""
+    return sum(each.size for each in buffers.values() if not each.on_host)
+
+
+def saved_bytes(buffers: Buffers) -> int:
+    """Return the bytes of the `buffers` that a checkpoint holds."""
+    return sum(each.size for each in buffers.values() if each.is_saved)
 
 
 @dataclass(frozen=True)
@@ -42,10 +129,6 @@ def direct_layout(config: ValidatorConfig, free: float = math.inf) -> DirectLayo
     shape = config.model.shape
     spec = shape.spec()
     body = codec.decoded_bytes(shape.schema())
-    state = state_bytes(config.optimizer, spec)
-    is_rounded = codec.get(config.codec.state, "state").relative_error > 0
-    lasting = (2 + is_rounded) * body + logits_bytes(shape) + base_bytes(shape)
-
     head = _HEAD_COPIES * 4 * shape.vocab_size * shape.n_embd
     seq_len = config.data.seq_len or shape.window
     activations = seq_len * spec.activation_bytes
@@ -57,28 +140,21 @@ def direct_layout(config: ValidatorConfig, free: float = math.inf) -> DirectLayo
         recomputing = pass_bytes(shape, seq_len, recomputing=True)
         storing = recomputing
 
-    average = 0 if decays(config) else body
+    def with_buffers(temporary: int, *, has_average: bool = False, has_state: bool = True) -> DirectLayout:
+        lasting = on_device(direct_buffers(config, has_average=has_average, has_state=has_state))
+        return DirectLayout(has_average, has_state, lasting + logits_bytes(shape) + temporary)
+
     layouts = (
-        DirectLayout(bool(average), has_state=True, size=lasting + average + state + max(step, storing)),
-        DirectLayout(has_average=False, has_state=True, size=lasting + state + max(step, recomputing)),
-        DirectLayout(has_average=False, has_state=False, size=lasting + max(step + 2 * group, recomputing)),
+        with_buffers(max(step, storing), has_average=not decays(config)),
+        with_buffers(max(step, recomputing)),
+        with_buffers(max(step + 2 * group, recomputing), has_state=False),
     )
     return next((layout for layout in layouts if layout.size <= free), layouts[-1])
 
 
 def device_bytes(config: ValidatorConfig, *, lean: bool = False) -> int:
     """Return the bytes that a run needs on a GPU, without contributions, which can stay on the host."""
-    shape, meter = config.model.shape, meter_of(config.ranking.rule)
-    optimizer = state_bytes(way_of(config).server_optimizer(config), shape.spec())
-    rounded = config.codec.sends_updates or codec.get(config.codec.state, "state").relative_error > 0
-    # always the weights, the aggregate, the direction of the step, and one buffer for scoring and loss gate
-    vectors = 4 + meter.device_vectors(optimizer > 0) + rounded + (not decays(config))
-    vectors += config.codec.planned and may_stream(config)  # the outer optimizer's momentum
-    if lean and not shape.lora:
-        vectors -= meter.needs_weights + meter.audit_vectors
-    state = 0 if lean else 2 * optimizer  # before and after a step
-    lasting = base_bytes(shape) + vectors * codec.decoded_bytes(shape.schema()) + state
-    return lasting + working_bytes(shape, config.data.seq_len)
+    return on_device(checked_buffers(config, lean=lean)) + working_bytes(config.model.shape, config.data.seq_len)
 
 
 def is_lean(config: ValidatorConfig, free: int) -> bool:

@@ -47,11 +47,10 @@ from fedgpt2.validator.aggregation.history import History
 from fedgpt2.validator.audit.measuring import Meter
 from fedgpt2.validator.audit.meters import meter_of, saved_names
 from fedgpt2.validator.miners.agreement import substitute_for
-from fedgpt2.validator.plan.schedule import decays
 from fedgpt2.validator.step.best import BestWeights
 from fedgpt2.validator.step.checkpoint_state import CheckpointState, read_state
 from fedgpt2.validator.step.device_memory import Contributions, free_bytes
-from fedgpt2.validator.step.device_needs import direct_layout, is_lean
+from fedgpt2.validator.step.device_needs import fitting_buffers
 from fedgpt2.validator.step.evaluation import Evaluation
 
 __all__ = ["Snapshot", "Training"]
@@ -80,7 +79,7 @@ class Snapshot:
 class Training:
     """Weights, aggregate and optimizer state, in buffers on the device that are allocated once.
 
-    If the device has too little memory for all of them, the run is lean, see `device_needs`.
+    `device_needs` has their table, which puts some on the host if the device has too little memory.
     Order of use in a round: write the aggregate of the contributions to `aggregate`, then call `prepare`, `trial`
     and `step`. A direct round calls `take_steps`, then `end_steps`.
     """
@@ -99,30 +98,29 @@ class Training:
         if start is None and config.codec.update == PLANNED:
             round_weights(weights)  # as random as before, and half the bytes for the first miners
         free = math.inf if device.type == "cpu" else free_bytes(device, shape) + weights.flat.nbytes
-        layout = direct_layout(config, free) if direct else None
-        lean = not layout.has_state if layout else device.type != "cpu" and is_lean(config, int(free))
-        aside = torch.device("cpu") if lean else device  # for the optimizer's state and the audits
+        buffers = fitting_buffers(config, free, direct=direct)
+        places = {name: torch.device("cpu") if each.on_host else device for name, each in buffers.items()}
+        needed = {name for name, each in buffers.items() if each.size}
+
         settings = way_of(config).server_optimizer(config)
-        self.optimizer = ServerOptimizer(settings, weights, shape.spec(), aside)
-        if not direct:
+        self.optimizer = ServerOptimizer(settings, weights, shape.spec(), places["optimizer"])
+        if "direction" in needed:
             self.optimizer.reserve()
-        has_average = layout.has_average if layout else not decays(config)
-        self.average = weights.clone() if has_average else None
+        self.average = weights.clone() if "average" in needed else None
         others = PLANNED_UPDATES if config.codec.update == PLANNED else ()
         self._plan: PlanRecord | None = None  # of the round in progress
         self.versions = WeightVersions(weights, codec.get(config.codec.state, "state"), self._update_codec(), others)
         # training waits for the evaluations of direct rounds and of a shared base, and fp32 is slow on a GPU
         precision = gradient_precision(device) if (direct or shape.lora) and device.type == "cuda" else "fp32"
         self.evaluation = Evaluation(self.versions, shape, precision)
-        self.best = BestWeights(self.versions, self.average, self.evaluation) if config.run.patience else None
-        self.aggregate = self.evaluation.scratch if direct else weights.empty_like()
+        self.best = BestWeights(self.versions, self.average, self.evaluation) if "best" in needed else None
+        self.aggregate = weights.empty_like() if "aggregate" in needed else self.evaluation.scratch
         meter = Meter if direct else meter_of(config.ranking.rule)
         self.meter = meter(config, weights, self.optimizer)
         # copy of the broadcast weights before the last step; the ranking computes gradients at these weights
         self.before = weights
         if self.meter.needs_weights:
-            audits = device if shape.lora else aside  # the CPU would need a base of its own
-            self.before = FlatState(weights.schema, torch.zeros(weights.flat.shape, device=audits))
+            self.before = FlatState(weights.schema, torch.zeros(weights.flat.shape, device=places["audited weights"]))
         self.history: History = {}
         self.contributions = Contributions(shape, device, config.data.seq_len)
 
