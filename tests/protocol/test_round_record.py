@@ -9,6 +9,7 @@ from fedgpt2.protocol.round_record import Audit, Evidence, Gain, Products, decod
 from fedgpt2.protocol.tensors import write_header
 from fedgpt2.training.codec import get
 from fedgpt2.types import Hotkey
+from fedgpt2.validator.followers.versions import shared_record
 from tests.records import miner_record, round_record
 
 NOTHING = Evidence(revision=1, rule=Ranking())
@@ -86,3 +87,9 @@ def test_only_a_round_of_the_hosts_own_steps_is_direct():
 def test_the_speedup_of_a_group_allows_for_the_further_tokens_that_it_needs() -> None:
     record = round_record(1, [A], gain=Gain(throughput=3.0, token_factor=1.5))
     assert decode_record(encode_record(record)).gain.speedup == 2.0
+
+
+def test_a_record_states_its_kind_only_to_followers_that_read_it():
+    record = msgspec.structs.replace(round_record(1, [A]), kind="direct")
+    assert decode_record(encode_record(shared_record(record, ["kinds"]))).is_direct
+    assert b'"kind"' not in encode_record(shared_record(record, ["streaming", "deals"]))

@@ -5,7 +5,7 @@ that a statement and these blobs prove to anyone what the leader did.
 """
 
 import hashlib
-from typing import Annotated, Literal
+from typing import Annotated, Literal, NamedTuple
 
 import msgspec
 from msgspec import Meta
@@ -23,6 +23,7 @@ __all__ = [
     "PastRounds",
     "Report",
     "RoundDetails",
+    "RoundFeatures",
     "RoundStatement",
     "RunStatement",
     "Served",
@@ -178,3 +179,11 @@ def decode_details(data: bytes | memoryview) -> RoundDetails:
         return msgspec.json.decode(data, type=RoundDetails)
     except (msgspec.DecodeError, UnicodeError, RecursionError) as error:
         raise ProtocolError(f"not the details of a round: {str(error)[:200]}") from error
+
+
+class RoundFeatures(NamedTuple):
+    """What a round may use, because all its peers support it. Released followers refuse any field that they lack."""
+
+    streaming: bool = True  # Streaming DiLoCo, the planner's forecasts, and the times that miners claim
+    deals: bool = True  # shuffled epochs, and what came with them: duplex rounds, `outer_lr`, `bytes_mirrored`
+    outer_steps: bool = True  # a bias correction of Adam that leaves out the steps of streaming rounds

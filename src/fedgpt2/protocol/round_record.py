@@ -415,6 +415,7 @@ class RoundRecord(Record, frozen=True, kw_only=True):
     round: int
     attempt: int
     term: int | UnsetType = UNSET  # of the leader, if the run has several validators
+    kind: Literal["direct"] | UnsetType = UNSET  # unset: a round with orders, whose `plan` names the algorithm
     parent: Digest  # digest of the weights before the round
     model: Digest  # digest of the weights after the round
     applied: bool
@@ -466,7 +467,8 @@ class RoundRecord(Record, frozen=True, kw_only=True):
         if len(self.miners) != 1:
             return False
         host = self.miners[0]
-        return host.admitted and (host.detail or "").startswith("direct steps ")
+        is_of_release = (host.detail or "").startswith("direct steps ")  # records up to version 0.3 state no kind
+        return host.admitted and (self.kind == "direct" or is_of_release)
 
     @property
     def progress(self) -> int:

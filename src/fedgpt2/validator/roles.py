@@ -6,6 +6,7 @@ from typing import Protocol
 from torch import Tensor
 
 from fedgpt2.network.link.base import OrderResult
+from fedgpt2.protocol.following import RoundFeatures
 from fedgpt2.protocol.messages import Receipt
 from fedgpt2.protocol.round_record import RoundRecord
 from fedgpt2.reporting.ledger.statements import Signed
@@ -55,14 +56,9 @@ class RoundListener:
     """Is told of the rounds that a validator leads, in the order of these methods. This one does nothing."""
 
     @property
-    def reads_streaming(self) -> bool:
-        """Whether all who get the rounds can read those of streaming local steps, and the planner's forecasts."""
-        return True
-
-    @property
-    def reads_deals(self) -> bool:
-        """Whether they can read orders and records of data scheme 4; otherwise each miner gets its slot's pages."""
-        return True
+    def features(self) -> RoundFeatures:
+        """What all followers can read at this moment."""
+        return RoundFeatures()
 
     def received(self, results: Sequence[OrderResult]) -> None:
         """The answers are in; admission will decode their bodies in place. Called in a thread."""

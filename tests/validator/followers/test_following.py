@@ -15,7 +15,7 @@ from fedgpt2.errors import CorpusError, RunDirectoryError, SetupError, UsageErro
 from fedgpt2.network.chain.neurons import Neuron
 from fedgpt2.reporting.ledger.receipt_file import compare, of_other_ledgers
 from fedgpt2.training.state import versions
-from fedgpt2.validator import leading
+from fedgpt2.validator import ordering
 from fedgpt2.validator.followers.program import leader_of
 from fedgpt2.validator.followers.server import named_validators
 from fedgpt2.validator.followers.shared_settings import settings_for
@@ -223,14 +223,14 @@ def test_followers_need_a_hotkey_and_a_port():
 @pytest.mark.long
 async def test_a_follower_learns_of_other_codecs_and_of_rounded_weights_from_the_leader(tmp_path, monkeypatch):
     monkeypatch.setattr(versions, "MAX_UPDATES", 1)
-    names, plan = iter(["int4", "signs64", "signs256", "signs64"]), leading.plan_for
+    names, plan = iter(["int4", "signs64", "signs256", "signs64"]), ordering.plan_for
 
     def planning(*args, **more):
         made = plan(*args, **more)
         transfers = replace(made.record.transfers, update=next(names))
         return replace(made, record=replace(made.record, transfers=transfers))
 
-    monkeypatch.setattr(leading, "plan_for", planning)
+    monkeypatch.setattr(ordering, "plan_for", planning)
     planned = SMALL | {"codec.gradient": "planned", "codec.update": "planned"}
     async with (
         leader(settings(tmp_path / "a", **planned), miners=2) as first,

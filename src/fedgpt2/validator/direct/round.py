@@ -180,7 +180,7 @@ class DirectRound:
             slot=ctx.corpus.manifest.max_slots - 1,
             work_id=WorkId(hashlib.sha256(work.encode()).hexdigest()),
             status="admitted",
-            # released followers refuse a record with a new field, so `observe.progress.is_direct` reads this
+            # released followers get no `kind`, and know the round by the first two words
             detail=f"direct steps {last - len(self._taken) + 1} to {last}",
             claimed_loss=loss,
             tokens=tokens,
@@ -193,6 +193,7 @@ class DirectRound:
         return RoundRecord(
             round=now.number,
             attempt=now.attempt,
+            kind="direct",
             parent=parent,
             model=parent,
             applied=True,

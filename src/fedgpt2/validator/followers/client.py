@@ -21,7 +21,7 @@ from fedgpt2.protocol.identity.signing import Signer, open_envelope
 from fedgpt2.protocol.messages import MANIFEST_CODEC, BlobRef, Envelope, decode
 from fedgpt2.protocol.streaming import STREAMING
 from fedgpt2.validator.followers.blob_folder import BlobFolder
-from fedgpt2.validator.followers.versions import DEALS, LORA, OUTER_STEPS, SPLIT
+from fedgpt2.validator.followers.versions import DEALS, KINDS, LORA, OUTER_STEPS, SPLIT
 from fedgpt2.validator.step.admission import Lease
 
 __all__ = ["DOCUMENT_BYTES", "Leader", "OutOfStepError", "ValidatorClient"]
@@ -31,7 +31,7 @@ T = TypeVar("T")
 DOCUMENT_BYTES = 1 << 26  # most bytes of a manifest, or of a round's record
 _POLL_SECONDS = 10
 # without these, a leader keeps to rounds that earlier versions read
-_READS = f"reads={STREAMING}&reads={OUTER_STEPS}&reads={DEALS}&reads={LORA}&reads={SPLIT}"
+_READS = f"reads={STREAMING}&reads={OUTER_STEPS}&reads={DEALS}&reads={LORA}&reads={SPLIT}&reads={KINDS}"
 _PAUSES = (0.1, 0.2, 0.5)  # seconds before each retry; the last one is repeated
 _QUIET_RETRIES = 4  # before the operator is told
 

@@ -1,22 +1,16 @@
-"""The leader's side: sign each round, keep its blobs while followers need them, and know what the followers have.
+"""The leader's side: sign each round, keep its blobs while followers need them, and answer their requests.
 
 A round is offered right after its step, before the leader audits and commits it; so its record has no audits and no
 ranking, which each follower makes itself.
-
-Receipts wait for the followers, for a limited time: so one that takes over has every round of which a miner holds a
-receipt. Rounds wait only for a follower that may take over (`before_step`).
 """
 
-import asyncio
 import logging
 import math
 import shutil
-import time
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import dataclass, field
-from typing import NamedTuple
 
 from msgspec import UNSET
 
@@ -29,6 +23,7 @@ from fedgpt2.protocol.following import (
     CheckpointStatement,
     Exchange,
     RoundDetails,
+    RoundFeatures,
     RoundStatement,
     Served,
     statement_digest,
@@ -42,11 +37,12 @@ from fedgpt2.system.storage.mps import one_at_a_time
 from fedgpt2.training import codec
 from fedgpt2.training.state.versions import StateBlob
 from fedgpt2.types import Digest, Hotkey, WorkId
+from fedgpt2.validator.followers.audience import Audience
 from fedgpt2.validator.followers.blob_folder import BlobFolder
 from fedgpt2.validator.followers.handover import blobs_of, is_due, write_state
 from fedgpt2.validator.followers.shared_settings import describe_run
 from fedgpt2.validator.followers.signed_round import is_rounded_by_search
-from fedgpt2.validator.followers.versions import DEALS, OUTER_STEPS
+from fedgpt2.validator.followers.versions import DEALS, Readable
 from fedgpt2.validator.miners.base_supply import offer_of
 from fedgpt2.validator.miners.orders import OrderBook
 from fedgpt2.validator.roles import RoundListener
@@ -59,10 +55,6 @@ __all__ = ["Publisher"]
 
 _LOGGER = logging.getLogger(__name__)
 _ALWAYS_KEPT = 4  # rounds; as many are kept after a start, for followers that start at the same time
-_ASKING_ROUNDS = 8  # a follower may ask for a checkpoint once in so many rounds
-_CLOSING_SECONDS = 2.0  # for which a leader that is stopped lets its followers fetch the last round
-_PACE_SECONDS = 0.2  # between two checks whether a successor for which the leader waits is still there
-_SILENT_SECONDS = 15.0  # a follower is gone after so long without a request, or after `wait_seconds` if that is more
 
 
 @dataclass
@@ -76,28 +68,21 @@ class _Offered:
 
 
 @dataclass
-class _Follower:
-    """What the leader knows of a follower."""
+class _Shelf:
+    """The successive rounds that followers can still fetch."""
 
-    seen: float  # when it last sent a request, by the monotonic clock
-    needs: int  # the first round that it may still fetch
-    has: int | None = None  # the last round in its ledger; None while it joins
-    asked: int = -_ASKING_ROUNDS  # the round in which it last asked for a checkpoint
-    knows_end: bool = False
-    reads: Collection[str] = (STREAMING, DEALS)  # see `versions`; until it says so, the rounds stay as they are
-    slack: float = math.inf  # rounds by which it may lag before the leader waits, if it is a successor
+    max_bytes: float  # of their blobs
+    rounds: deque[_Offered] = field(default_factory=deque)
 
-    def lag(self, last: int) -> int:
-        """Return how many rounds up to `last` it lacks, not counting one that it has fetched and still checks."""
-        return last - min(self.needs - 1, (self.has or 0) + 1)
+    def blobs(self) -> set[BlobRef]:
+        return {ref for each in self.rounds for ref in each.blobs}
 
-
-class _Held(NamedTuple):
-    """The receipts of a round that wait for the followers."""
-
-    number: int
-    deliver: Callable[[], None]
-    timer: asyncio.TimerHandle
+    def drop_before(self, needed: int) -> None:
+        """Drop the rounds before round `needed`, and further ones while there are too many bytes; two always stay."""
+        while len(self.rounds) > 2:
+            if self.rounds[0].number >= needed and sum(ref.length for ref in self.blobs()) <= self.max_bytes:
+                return
+            self.rounds.popleft()
 
 
 class Publisher(RoundListener):
@@ -122,7 +107,6 @@ class Publisher(RoundListener):
         self.stated = describe_run(config, directory, orders, term)
         self.run = orders.signer.seal("run", self.stated)
         self._started = self.ledger.last_round()
-        self.last = self._started  # the last round that is offered
         self.last_committed = self._started
         self._newest = self._started, self.ledger.statements.of(self._started)  # the last round that is signed
         self._weights: Sequence[StateBlob] = ()  # after the last step, as miners get them
@@ -130,36 +114,31 @@ class Publisher(RoundListener):
         self._signer = orders.signer
         self._training = training
         self._notice = notice
-        self._is_successor = is_successor
         self._expected = len(orders.term.validators) > 1  # so that a successor that returns can join at once
-        self._wait_seconds = config.followers.wait_seconds
-        self._most_bytes = min(1e9 * config.followers.keep_gb, shutil.disk_usage(directory.path).free / 2)
-        self._followers: dict[Hotkey, _Follower] = {}
-        self._offered: deque[_Offered] = deque()  # successive rounds, up to `last`
+        self._audience = Audience(self._started, config.followers.wait_seconds, is_successor)
+        self._shelf = _Shelf(min(1e9 * config.followers.keep_gb, shutil.disk_usage(directory.path).free / 2))
         self._blobs: list[BlobRef] | None = None  # of the round in progress; None if it will not be offered
         self._checkpoint: CheckpointStatement | None = None  # the newest
         self._beginning: Digest | None = None  # of the first
         self._bytes = 0  # of the rounds since then
-        self._wanted = self._over = False
-        self._streamed = (
-            self._started if training.optimizer.velocity else -1
-        )  # the last round that not all followers can read
-        self._counted = -1  # the last round that states `outer_steps`
-        self._dealt = -1  # the last round that has a deal
-        self._held: deque[_Held] = deque()  # oldest first
-        self._changed = asyncio.Event()
+        self._wanted = False  # whether the next round gets a checkpoint
+        self._over = False
+        self._readable = Readable(streaming=self._started if training.optimizer.velocity else -1)
+
+    @property
+    def last(self) -> int:
+        """The last round that is offered."""
+        return self._audience.last
 
     # --- the steps of a round ---
 
     @property
-    def reads_streaming(self) -> bool:
-        """See `RoundListener`. Followers of version 0.2 do not."""
-        return all(STREAMING in each.reads for each in self._connected())
+    def features(self) -> RoundFeatures:
+        """What all followers can read at this moment; everything, if the round will not be offered."""
+        return self._audience.features() if self._is_followed() else RoundFeatures()
 
-    @property
-    def reads_deals(self) -> bool:
-        """See `RoundListener`."""
-        return all(DEALS in each.reads for each in self._connected())
+    def _is_followed(self) -> bool:
+        return self._expected or bool(self._audience.connected()) or self.last < self._started + _ALWAYS_KEPT
 
     async def start(self, tokens: int) -> None:
         """Offer the state with which the leader starts; `tokens`: trained so far."""
@@ -170,32 +149,12 @@ class Publisher(RoundListener):
 
     def received(self, results: Sequence[OrderResult]) -> None:
         """Store the bodies of a round's contributions, before admission decodes them in place. Blocking."""
-        wanted = self._expected or self._connected() or self.last < self._started + _ALWAYS_KEPT
-        self._blobs = [] if wanted else None
-        # a follower that has not called since this leader began may be of any version
-        readers = [OUTER_STEPS in each.reads for each in [*self._followers.values()]]
-        self._training.optimizer.counts_apart = not wanted or (bool(readers) and all(readers))
+        self._blobs = [] if self._is_followed() else None
         self._store(Blob(got.contribution.blob, got.header, got.data) for each in results if (got := each.received))
 
     async def before_step(self) -> None:
-        """Wait until the fastest successor has fetched the last round, so that a takeover repeats only the next one.
-
-        One that has just joined may lag behind, but in each round by one less.
-        """
-        for each in self._successors():
-            each.slack = max(0, min(each.lag(self.last), each.slack - 1))
-
-        def ready() -> bool:
-            best = min(self._successors(), key=lambda each: (each.slack, each.lag(self.last)), default=None)
-            return best is None or best.lag(self.last) <= best.slack
-
-        end = time.monotonic() + self._wait_seconds
-        while not ready() and time.monotonic() < end:
-            await self._until(ready, _PACE_SECONDS)
-
-    def _successors(self) -> list[_Follower]:
-        following = [each for each in self._connected() if each.has is not None]
-        return [each for hotkey, each in self._followers.items() if each in following and self._is_successor(hotkey)]
+        """Wait until a follower that may take over has fetched the last round."""
+        await self._audience.wait_for_successor()
 
     def stepped(self) -> None:
         """Encode the new weights, before the next round does. Blocking."""
@@ -243,43 +202,29 @@ class Publisher(RoundListener):
         signed = await off_loop(self._sign, now, delivered)
         self._newest = now.number, signed
         if (now.record.plan and now.record.plan.forecast) or self._training.optimizer.velocity:
-            self._streamed = now.number
+            self._readable.streaming = now.number
         if self._outer_steps():
-            self._counted = now.number
+            self._readable.outer_steps = now.number
         if now.record.deal:
-            self._dealt = now.number
-            self._wanted |= not self.reads_deals  # a follower that came during this round joins after it
+            self._readable.deals = now.number
+            self._wanted |= not self.features.deals  # a follower that came during this round joins after it
         await self._offer(_Offered(now.number, signed.statement), now.position.after)
         self._weights = ()  # frees them
         return signed
 
     def committed(self, number: int, deliver: Callable[[], None]) -> None:
         """Call `deliver` once all followers that are in step have the round, or after `--followers.wait_seconds`."""
-        timer = asyncio.get_running_loop().call_later(self._wait_seconds, self._release, number)
-        self._held.append(_Held(number, deliver, timer))
         self.last_committed = number
-        self._wake()
+        self._audience.hold(number, deliver)
 
     async def finish(self) -> None:
         """Tell the followers that the run is over, and wait for them as long as they get on."""
         self._over = True
-        self._wake()
-
-        def behind() -> list[int | None]:
-            return [each.has for each in self._connected() if each.has != self.last or not each.knows_end]
-
-        before: list[int | None] = []
-        for _ in range(1 + len(self._offered)):
-            if behind() != before:
-                before = behind()
-                await self._until(lambda: not behind(), self._wait_seconds)
-        self._release(self.last)
+        await self._audience.see_off(1 + len(self._shelf.rounds))
 
     async def close(self) -> None:
         """Give the followers a moment for the last round. Receipts that still wait stay in the ledger."""
-        await self._until(lambda: not self._held, _CLOSING_SECONDS)
-        while self._held:
-            self._held.pop().timer.cancel()
+        await self._audience.close()
 
     async def _offer(self, offered: _Offered, tokens: int) -> None:
         self._bytes += sum(ref.length for ref in self._blobs or ())
@@ -289,15 +234,15 @@ class Publisher(RoundListener):
             self._wanted = False
             offered.checkpoint = await off_loop(self._write_checkpoint, offered.number, tokens)
         if self._blobs is None:
-            self._offered.clear()
+            self._shelf.rounds.clear()
             self._checkpoint = None
         else:
             offered.blobs = self._blobs
-            self._offered.append(offered)
-        self.last = offered.number
-        self._drop_old()
-        self._wake()
-        await off_loop(self.folder.keep_only, {ref.digest for ref in (*self._documents, *self._kept())})
+            self._shelf.rounds.append(offered)
+        self._audience.last = offered.number
+        self._shelf.drop_before(min([self.last - _ALWAYS_KEPT, *(each.needs for each in self._audience.connected())]))
+        self._audience.wake()
+        await off_loop(self.folder.keep_only, {ref.digest for ref in (*self._documents, *self._shelf.blobs())})
 
     @one_at_a_time()
     def _exchange(self, admission: AdmissionResult) -> Exchange:
@@ -345,21 +290,11 @@ class Publisher(RoundListener):
         statement = self._newest[1].statement
         return statement_digest(statement) if statement else None
 
-    def _kept(self) -> set[BlobRef]:
-        return {ref for each in self._offered for ref in each.blobs}
-
-    def _drop_old(self) -> None:
-        needed = min([self.last - _ALWAYS_KEPT, *(each.needs for each in self._connected())])
-        while len(self._offered) > 2 and (
-            self._offered[0].number < needed or sum(ref.length for ref in self._kept()) > self._most_bytes
-        ):
-            self._offered.popleft()
-
     # --- the requests of followers ---
 
     def announce(self, hotkey: Hotkey, reads: Collection[str]) -> None:
         """Note what a follower says of its version."""
-        follower = self._heard(hotkey)
+        follower = self._audience.heard(hotkey)
         lacks = {*follower.reads}.difference(reads)
         if STREAMING in lacks and self._training.config.round.streaming != "off":
             self._notice(
@@ -374,27 +309,27 @@ class Publisher(RoundListener):
 
     async def round(self, hotkey: Hotkey, number: int, seconds: float) -> Served:
         """Return round `number`; if it is the next one, wait up to `seconds` for it."""
-        follower = self._heard(hotkey)
+        follower = self._audience.heard(hotkey)
         follower.needs = number
-        self._wake()
-        await self._until(lambda: number != self.last + 1 or self._over, seconds)
+        self._audience.wake()
+        await self._audience.until(lambda: number != self.last + 1 or self._over, seconds)
         follower.knows_end = self._over and number >= self.last
-        self._wake()
-        if DEALS not in follower.reads and number <= self._dealt:  # a deal would end it; without the round, it rejoins
+        self._audience.wake()
+        if (
+            DEALS not in follower.reads and number <= self._readable.deals
+        ):  # a deal would end it; without the round, it rejoins
             return Served(last=self.last, over=self._over)
-        found = next((each for each in self._offered if each.number == number), _Offered(number, None))
+        found = next((each for each in self._shelf.rounds if each.number == number), _Offered(number, None))
         return Served(last=self.last, statement=found.statement, checkpoint=found.checkpoint, over=self._over)
 
     async def checkpoint(self, hotkey: Hotkey, least: int, seconds: float) -> Served:
         """Return the newest checkpoint, unless it is before round `least`; then wait up to `seconds` for another."""
-        follower = self._heard(hotkey)
+        follower = self._audience.heard(hotkey)
         follower.has, follower.slack = None, math.inf
 
         def offered() -> list[_Offered]:
-            first = least if STREAMING in follower.reads else max(least, self._streamed + 1)
-            first = first if OUTER_STEPS in follower.reads else max(first, self._counted + 1)
-            first = first if DEALS in follower.reads else max(first, self._dealt)
-            return [each for each in self._offered if each.checkpoint and each.number >= first]
+            first = max(least, self._readable.first_checkpoint(follower.reads))
+            return [each for each in self._shelf.rounds if each.checkpoint and each.number >= first]
 
         def usable() -> list[_Offered]:
             """A follower also needs the ledger up to its checkpoint, so that round must be committed."""
@@ -402,52 +337,24 @@ class Publisher(RoundListener):
 
         if not offered():
             self.ask_for_checkpoint(hotkey)
-        await self._until(lambda: bool(usable()) or self._over, seconds)
+        await self._audience.until(lambda: bool(usable()) or self._over, seconds)
         found = usable()[-1] if usable() else _Offered(self.last, None)
         follower.needs = found.number
         return Served(last=self.last, checkpoint=found.checkpoint, over=self._over)
 
     def ask_for_checkpoint(self, hotkey: Hotkey) -> None:
         """Give the next round a checkpoint, unless this follower has just asked for one."""
-        follower = self._heard(hotkey)
-        if self.last >= follower.asked + _ASKING_ROUNDS:
-            self._wanted, follower.asked = True, self.last
+        self._wanted |= self._audience.heard(hotkey).may_ask(self.last)
 
     async def acknowledge(self, hotkey: Hotkey, number: int | None, head: str) -> None:
         """Note that a follower has the round `number` whose receipts quote `head`; None: that it is still joining."""
-        follower = self._heard(hotkey)
+        follower = self._audience.heard(hotkey)
         ours = number is not None and number <= self.last and head == await self._head_after(number)
         if ours and follower.has is None:
             self._notice(f"validator {hotkey} follows this run from round {(number or 0) + 1} on")
         follower.has = number if ours else None
-        self._wake()
+        self._audience.wake()
 
     async def _head_after(self, number: int) -> str:
         newest, signed = self._newest  # the ledger may not have it yet
         return signed.head if number == newest else (await off_loop(self.ledger.statements.of, number)).head
-
-    def _heard(self, hotkey: Hotkey) -> _Follower:
-        follower = self._followers.setdefault(hotkey, _Follower(0.0, self.last))
-        follower.seen = time.monotonic()
-        return follower
-
-    def _connected(self) -> list[_Follower]:
-        since = time.monotonic() - max(_SILENT_SECONDS, self._wait_seconds)
-        return [each for each in list(self._followers.values()) if each.seen > since]
-
-    def _release(self, number: int) -> None:
-        while self._held and self._held[0].number <= number:
-            held = self._held.popleft()
-            held.timer.cancel()
-            held.deliver()
-
-    def _wake(self) -> None:
-        self._release(min([self.last, *(each.has for each in self._connected() if each.has is not None)]))
-        self._changed.set()
-        self._changed = asyncio.Event()
-
-    async def _until(self, holds: Callable[[], bool], seconds: float) -> None:
-        with suppress(TimeoutError):
-            async with asyncio.timeout(seconds):
-                while not holds():
-                    await self._changed.wait()

@@ -1,7 +1,7 @@
 """What a follower can read, by the words `reads=…` in its requests, and how earlier versions get a run. No I/O."""
 
 from collections.abc import Collection
-from dataclasses import replace
+from dataclasses import dataclass, replace
 
 from msgspec import UNSET, structs
 
@@ -9,12 +9,38 @@ from fedgpt2.data.pages import NEWEST, Manifest
 from fedgpt2.protocol.round_record import RoundRecord
 from fedgpt2.protocol.streaming import STREAMING
 
-__all__ = ["DEALS", "LORA", "OUTER_STEPS", "SPLIT", "can_follow", "keeping_epochs", "shared_record"]
+__all__ = [
+    "DEALS",
+    "KINDS",
+    "LORA",
+    "OUTER_STEPS",
+    "SPLIT",
+    "Readable",
+    "can_follow",
+    "keeping_epochs",
+    "shared_record",
+]
 
 OUTER_STEPS = "outer_steps"  # `RoundDetails.outer_steps`
 DEALS = "deals"  # data scheme 4: its manifest, `RoundRecord.deal`, orders with ranges, and masks
 SPLIT = "split"  # `Manifest.split`
 LORA = "lora"  # models with adapters, and the routes of their base
+KINDS = "kinds"  # `RoundRecord.kind`
+
+
+@dataclass
+class Readable:
+    """The last round that has used each of the `RoundFeatures`; -1 if none has."""
+
+    streaming: int = -1
+    deals: int = -1
+    outer_steps: int = -1
+
+    def first_checkpoint(self, reads: Collection[str]) -> int:
+        """Return the first round from whose checkpoint a follower can go on, if it `reads` these words."""
+        # a deal leaves nothing in the checkpoint of its own round
+        first = {STREAMING: self.streaming + 1, OUTER_STEPS: self.outer_steps + 1, DEALS: self.deals}
+        return max((number for word, number in first.items() if word not in reads), default=0)
 
 
 def can_follow(reads: Collection[str], manifest: Manifest) -> bool:
@@ -37,7 +63,8 @@ def shared_record(record: RoundRecord, reads: Collection[str]) -> RoundRecord:
     if DEALS not in reads:
         plan = plan and structs.replace(plan, streaming=UNSET)
         deal = UNSET
-    return structs.replace(record, roster=UNSET, gain=UNSET, plan=plan, deal=deal, miners=tuple(miners))
+    kind = record.kind if KINDS in reads else UNSET
+    return structs.replace(record, kind=kind, roster=UNSET, gain=UNSET, plan=plan, deal=deal, miners=tuple(miners))
 
 
 def keeping_epochs(stated: Manifest, own: Manifest | None) -> Manifest:

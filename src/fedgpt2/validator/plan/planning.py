@@ -16,6 +16,7 @@ from fedgpt2.config.conditions import may_stream
 from fedgpt2.config.training import PLANNED, PLANNED_ANSWERS, PLANNED_UPDATES
 from fedgpt2.data.corpus import Corpus
 from fedgpt2.network.link.base import ConnectedMiner
+from fedgpt2.protocol.following import RoundFeatures
 from fedgpt2.protocol.messages import REQUIRED_CODEC, ROUNDED_CODEC
 from fedgpt2.protocol.miner_status import MinerStatus
 from fedgpt2.protocol.round_record import ForecastRecord, PlanRecord
@@ -39,6 +40,8 @@ from fedgpt2.validator.plan.workload import GROWTH, Speed, Workload
 
 __all__ = ["encode_plan", "fair_orders", "offers_of", "plan_for", "planned_miners", "run_for", "stored_plan"]
 
+_ALL_FEATURES = RoundFeatures()
+
 
 def plan_for(
     config: ValidatorConfig,
@@ -55,6 +58,7 @@ def plan_for(
     overheads: Overheads | None = None,
     audited: bool = False,
     may_close: bool = True,
+    features: RoundFeatures = _ALL_FEATURES,
 ) -> Plan:
     """Plan round `number` for the miners of `supply`; for the further arguments see `plan_round`.
 
@@ -69,13 +73,12 @@ def plan_for(
     robust = rule_of(config.aggregation.rule).robust
     run = run_for(config, workload, corpus if group else None)
     same_weights = audited and has_short_answers(corpus)
-    new_fields = bool(supply.dealt_to)  # sequences are dealt only while no released validator follows
     choice = None
     if group:
         workload = _as_believed(workload, group, seq_len)
         unlogged = bounds or ()
         choice = choice_for(
-            config, workload, run, group, unlogged, data_allows_streaming=not same_weights, duplex=new_fields
+            config, workload, run, group, unlogged, data_allows_streaming=not same_weights, duplex=features.deals
         )
     if choice and overheads and not choice.estimate.exchange:
         estimate = speculation_estimate(run, choice.machines.values(), overheads, config.optimizer.batch_stretch)
@@ -99,7 +102,7 @@ def plan_for(
             number=number,
             seq_len=seq_len,
             histories=histories,
-            free_rate=new_fields,
+            free_rate=features.deals,
             stops=closing is not None,
             may_close=may_close,
         )

@@ -1,0 +1,289 @@
+"""A leader's work before the orders of a round leave: select the miners, plan, draw the data, and write the orders."""
+
+import dataclasses
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass
+
+from msgspec import UNSET
+
+from fedgpt2.config.conditions import may_stream
+from fedgpt2.errors import CorpusError
+from fedgpt2.network.link.base import ConnectedMiner, IssuedOrder
+from fedgpt2.network.link.mirror import Mirror
+from fedgpt2.protocol.deal import Deal, Deck
+from fedgpt2.protocol.following import RoundFeatures
+from fedgpt2.protocol.miner_status import MinerStatus
+from fedgpt2.protocol.round_record import Gain
+from fedgpt2.training.algorithms import way_of
+from fedgpt2.types import Hotkey
+from fedgpt2.validator.audit.budget import is_host
+from fedgpt2.validator.audit.judging import trust_of
+from fedgpt2.validator.context import RunContext
+from fedgpt2.validator.miners.first_round import first_miners
+from fedgpt2.validator.miners.roster import Known, Roster, select
+from fedgpt2.validator.plan.arrangement import measured_gain, to_recall
+from fedgpt2.validator.plan.choosing import Group
+from fedgpt2.validator.plan.planner import Plan
+from fedgpt2.validator.plan.planning import (
+    encode_plan,
+    fair_orders,
+    offers_of,
+    plan_for,
+    planned_miners,
+    run_for,
+    stored_plan,
+)
+from fedgpt2.validator.plan.schedule import Position, instructions, is_over
+from fedgpt2.validator.plan.supply import Supply
+from fedgpt2.validator.plan.workload import Lead
+from fedgpt2.validator.ranking.table import doubts_in
+from fedgpt2.validator.round_state import Clock, RoundState
+from fedgpt2.validator.speculation import NextRound, Speculator
+from fedgpt2.validator.step.training import Snapshot
+
+__all__ = ["PreparedRound", "Selection", "prepare_round"]
+
+
+@dataclass(frozen=True)
+class PreparedRound:
+    """A round whose orders are written, but not yet sent."""
+
+    selection: "Selection"
+    plan: Plan
+    deal: Deal | None  # the sequences of the epoch in its orders
+    snapshot: Snapshot  # the weights that they name
+    orders: Sequence[IssuedOrder]
+
+    @property
+    def roster(self) -> Roster:
+        """The round's miners, of which only those with an order have a slot."""
+        return self.selection.roster
+
+
+async def prepare_round(ctx: RunContext, now: RoundState, *, everyone: bool) -> PreparedRound:
+    """Wait for miners, and write their orders. Raises a SetupError, such as NoMinersError.
+
+    `everyone`: the last attempt at this round has failed, so no miner is suspended or left out.
+    """
+    present = await ctx.collector.present(ctx.config.round.min_miners)
+    if now.number == 1:
+        present = first_miners(ctx.config, present)
+    connected = {miner.hotkey: miner for miner in present}
+    now.clock = Clock()  # the wait for miners is no part of the round
+
+    downloads = ctx.collector.downloads.look()
+    ctx.workload.add_downloads(downloads)
+    downloading = {hotkey for hotkey, download in downloads.items() if not download.is_complete}
+    # each selected miner gets a slot and the next sequences of the epoch; its speed and link decide how many
+    selection = await now.work("snapshot", _select, ctx, now, connected, downloading, everyone=everyone)
+    plan = await now.work("snapshot", selection.plan)
+    deal = await now.work("snapshot", selection.deal, ctx.workload.deck, plan)
+
+    # encode the weights once for all miners, and write the orders
+    snapshot = await now.work("snapshot", ctx.training.snapshot, selection.miners)
+    orders = await now.work(
+        "snapshot", selection.orders, Position(now.number, ctx.workload.tokens), plan, deal, snapshot
+    )
+    left_out = plan.record.left_out
+    _tell_excluded(selection, connected, left_out)
+    roster = selection.roster.with_orders({issued.miner.hotkey for issued in orders}, left_out)
+    return PreparedRound(dataclasses.replace(selection, roster=roster), plan, deal, snapshot, orders)
+
+
+@dataclass(frozen=True)
+class Selection:
+    """The miners that have a slot in a round. The methods derive the round's plan, data and orders."""
+
+    ctx: RunContext
+    number: int
+    attempt: int
+    miners: Sequence[ConnectedMiner]  # sorted by slot
+    roster: Roster
+    features: RoundFeatures
+    downloading: Collection[Hotkey]  # those whose last orders are still open, and which get no new ones
+    everyone: bool  # see `prepare_round`
+    gain: Gain | None  # of the group in the rounds before
+
+    @property
+    def speculator(self) -> Speculator | None:
+        """The run's speculator, if all these miners share memory and all followers can read their claimed times."""
+        speculator = self.ctx.speculator
+        is_possible = speculator and speculator.reaches(self.roster.slots) and self.features.streaming
+        return speculator if is_possible else None
+
+    def plan(self) -> Plan:
+        """Return the round's stored plan if it is for these miners; else store the drafted or a new one. Blocking."""
+        ctx = self.ctx
+        position = Position(self.number, ctx.workload.tokens)
+        drafted = ctx.speculator.take_plan(position, self.roster.slots) if ctx.speculator else None
+        plan = stored_plan(ctx.directory.ledger.plan(position.round), self.roster.slots)
+        if plan is None or (plan.record.streaming and not self._can_stream(plan)):
+            plan = drafted if drafted and self.speculator else self._new_plan(position)
+            ctx.directory.ledger.store_plan(position.round, encode_plan(plan))
+        return plan
+
+    def _new_plan(self, position: Position) -> Plan:
+        ctx = self.ctx
+        miners = self.miners
+        speculator = self.speculator
+        audited = ctx.training.meter.audits(miners)
+        has_host = any(is_host(ctx.config, miner) for miner in miners)
+        checked = doubts_in(ctx.ranking.table.under(ctx.config.ranking)).checked if has_host else None
+        verified = _verified(ctx, miners)
+        group = Group(miners, self.roster, ctx.membership, ctx.results, verified, checked, ctx.directory.direct)
+        return plan_for(
+            ctx.config,
+            dataclasses.replace(ctx.workload, tokens=position.before),
+            self._supply(),
+            number=position.round,
+            timed=ctx.timed,
+            trust=trust_of(ctx, miners) or {},
+            offers=offers_of(ctx.config, miners),
+            bounds=fair_orders(ctx.config, miners) if audited else {},
+            audited=audited,
+            features=self.features,
+            may_close=not self.everyone,
+            group=group if _adapts(self.ctx, self.features) else None,
+            downloading=self.downloading,
+            overheads=speculator.overheads if speculator else None,
+        )
+
+    def _supply(self) -> Supply:
+        corpus = self.ctx.corpus
+        dealt_to = {miner.hotkey for miner in self.miners if miner.knows_epochs and self.features.deals}
+        return Supply(corpus, self.roster.slots, dealt_to, self.ctx.workload.failed)
+
+    def deal(self, deck: Deck, plan: Plan) -> Deal | None:
+        """Take the sequences of the planned orders from `deck`. Blocking."""
+        seq_len = self.ctx.corpus.manifest.seq_len
+        named = plan.record.next_tokens
+        ahead = {miner.hotkey: named.get(miner.hotkey, 0) // seq_len for miner in self.miners if miner.computes_ahead}
+        return self._supply().deal(deck, plan.windows, ahead)
+
+    def _can_stream(self, plan: Plan) -> bool:
+        """Whether a stored plan for streaming is still possible; settings and software may have changed."""
+        asked = [each for each in self.miners if plan.windows[each.hotkey]]
+        stream = plan.record.streaming
+        is_duplex = stream and stream.patience is not UNSET
+        if stream and (is_duplex or stream.outer_lr) and not self.features.deals:
+            return False
+        # nobody has answered the last attempt, perhaps for lack of the memory or the time for all fragments
+        if stream and stream.is_closing and self.everyone:
+            return False
+        if is_duplex and not all(each.duplex for each in asked):
+            return False
+        return _adapts(self.ctx, self.features) and may_stream(self.ctx.config) and all(each.streams for each in asked)
+
+    def orders(self, position: Position, plan: Plan, deal: Deal | None, snapshot: Snapshot) -> list[IssuedOrder]:
+        """Write the orders of the plan. Blocking."""
+        ctx = self.ctx
+        miners = self.miners
+        planned = Position(position.round, position.before, sum(plan.windows.values()) * ctx.corpus.manifest.seq_len)
+        audited = miners if ctx.training.meter.audits(miners) else ()
+        leads = ctx.workload.leads if way_of(ctx.config, plan.record).continuous else ctx.workload.ahead
+        logs = {each.hotkey: leads.get(each.hotkey, Lead()).tokens for each in audited if each.writes_log}
+        return ctx.orders.write(
+            number=position.round,
+            attempt=self.attempt,
+            parent=snapshot.model,
+            state=snapshot.refs,
+            chosen=[(miner, self.roster.slots[miner.hotkey]) for miner in miners],
+            instructions=instructions(ctx.config, planned, plan.record),
+            windows=plan.windows,
+            mirrors=self._mirrors(),
+            substitutes=[blob.ref for blob in snapshot.substitutes],
+            transfers=plan.record.transfers or None,
+            logs=logs,
+            deal=deal,
+            brief=dict.fromkeys(ctx.workload.current, tuple(blob.ref for blob in snapshot.brief)),
+        )
+
+    def _mirrors(self) -> dict[Hotkey, Mirror]:
+        """Return the mirror for each miner that may use it."""
+        ctx = self.ctx
+        # The round does not wait for a joining miner. So an upload that must end with the round would give it nothing,
+        # while a part of a direct transfer tells the planner the speed of its link.
+        direct = () if ctx.training.versions.lasting else self.roster.having(MinerStatus.JOINING)
+        return {hotkey: ctx.mirror for hotkey in self.roster.slots if ctx.mirror and hotkey not in direct}
+
+    def draft_after(self, present: Position, dealt: Deal | None, snapshot: Snapshot) -> NextRound | None:
+        """Plan the next round for the same miners, without storing anything; None if there is none. Blocking."""
+        if is_over(self.ctx.config, present):
+            return None
+        position = Position(present.round + 1, present.after)
+        stored = stored_plan(self.ctx.directory.ledger.plan(position.round), self.roster.slots)
+        try:
+            plan = stored or self._new_plan(position)
+            deal = self.deal(dealt.rest if dealt else self.ctx.workload.deck, plan)
+            return NextRound(position, plan, self.orders(position, plan, deal, snapshot))
+        except CorpusError:  # the present round has its text; the next one meets this error itself, and reports it
+            return None
+
+
+def _select(
+    ctx: RunContext,
+    now: RoundState,
+    connected: Mapping[Hotkey, ConnectedMiner],
+    downloading: set[Hotkey],
+    *,
+    everyone: bool,
+) -> Selection:
+    """Select among the `connected` miners, and store the leases of their slots. Blocking."""
+    ledger = ctx.directory.ledger
+    features = ctx.listener.features
+    adapts = _adapts(ctx, features)
+    recalled: set[Hotkey] = set()
+    gain = None
+    if adapts:
+        run = run_for(ctx.config, ctx.workload, ctx.corpus)
+        verified = _verified(ctx, connected.values())
+        recalled = to_recall(ctx.results, run, connected.keys(), verified)
+        gain = measured_gain(ctx.results, ctx.workload, run, verified)
+    awaited = [hotkey for hotkey, miner in connected.items() if miner.loopback or not adapts]
+    known = Known(
+        membership=ctx.membership,
+        table=ctx.ranking.table,
+        own={hotkey for hotkey, miner in connected.items() if miner.own},
+        awaited=[] if ctx.config.codec.planned else awaited,
+        recalled=recalled,
+        leases=ledger.leases(),
+        planned=planned_miners(ledger.plan(now.number)),
+    )
+    roster = select(ctx.config, [*connected], now.number, known, everyone=everyone)
+    if roster.leased:
+        ledger.renew_leases(roster.leased, now.number)
+    if everyone or roster.slots.keys() <= downloading:  # a round needs somebody with an order
+        downloading = set()
+
+    miners = [connected[hotkey] for hotkey in roster.slots]
+    if not (ctx.corpus.manifest.shuffled and any(miner.knows_epochs for miner in miners)):
+        features = features._replace(deals=False)
+    downloading = downloading & roster.slots.keys()
+    return Selection(ctx, now.number, now.attempt, miners, roster, features, downloading, everyone, gain)
+
+
+def _adapts(ctx: RunContext, features: RoundFeatures) -> bool:
+    """Whether the planner chooses the miners and the algorithm, which it records as a forecast."""
+    return ctx.membership.rules.adapts and features.streaming
+
+
+def _verified(ctx: RunContext, miners: Collection[ConnectedMiner]) -> dict[Hotkey, float]:
+    """Return the share of its work that checks confirm, for each miner with a log; traces are too noisy."""
+    trust = trust_of(ctx, [miner for miner in miners if miner.writes_log]) or {}
+    return {hotkey: each.share for hotkey, each in trust.items()}
+
+
+def _tell_excluded(
+    selection: Selection, connected: Mapping[Hotkey, ConnectedMiner], left_out: Mapping[Hotkey, str]
+) -> None:
+    """Tell the miners that get no orders from this round on why; `left_out`: the plan's reasons."""
+    collector = selection.ctx.collector
+    roster = selection.roster
+    suspended = MinerStatus.SUSPENDED
+    for hotkey in sorted(left_out.keys() & roster.slots.keys()):
+        collector.tell(connected[hotkey], left_out[hotkey])
+    for hotkey in sorted(roster.having(suspended)):
+        member = roster.members[hotkey]
+        if member.stay.last == selection.number - 1:
+            why = f"{suspended.words} until round {member.suspended_until}: {suspended.meaning}"
+            collector.tell(connected[hotkey], why)
