@@ -13,7 +13,6 @@ from fedgpt2.network.link.base import ConnectedMiner, OrderResult
 from fedgpt2.protocol.messages import Receipt, decode
 from fedgpt2.reporting.ledger.receipts import MAX_WAITING, Outbox
 from fedgpt2.system.storage.files import MemoryPool
-from fedgpt2.validator.miners import collector as module
 from fedgpt2.validator.miners import time_limit
 from fedgpt2.validator.miners.collector import Collector
 from fedgpt2.validator.miners.quorum import Quorum
@@ -428,7 +427,7 @@ async def test_only_a_receipt_that_a_miner_cannot_read_is_dropped(reason, culpri
 
 
 async def test_a_miner_too_slow_for_a_receipt_is_named(monkeypatch):
-    monkeypatch.setattr(module, "_RECEIPT_SECONDS", 0.01)
+    monkeypatch.setattr("fedgpt2.validator.miners.receipts._RECEIPT_SECONDS", 0.01)
     slow = link(0)
     slow.before_receipt = lambda: asyncio.sleep(1)
     async with Miners(slow, outbox=Outbox([receipt_for(MINERS[0])])) as miners:

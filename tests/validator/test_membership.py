@@ -10,7 +10,8 @@ from fedgpt2.protocol.round_record import ForecastRecord, PlanRecord
 from fedgpt2.validator.aggregation.registry import terms
 from fedgpt2.validator.miners.membership import TRANSITIONS, Membership, Rules
 from fedgpt2.validator.miners.roster import Known, select
-from fedgpt2.validator.plan.workload import Speed, latest
+from fedgpt2.validator.plan.speed import Speed
+from fedgpt2.validator.plan.workload import latest
 from tests.records import membership_after, miner_record, round_record
 
 from .conftest import MINERS, answer, gone, nan, run_row

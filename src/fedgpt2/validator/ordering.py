@@ -34,8 +34,8 @@ from fedgpt2.validator.plan.planning import (
     stored_plan,
 )
 from fedgpt2.validator.plan.schedule import Position, instructions, is_over
+from fedgpt2.validator.plan.speed import Lead
 from fedgpt2.validator.plan.supply import Supply
-from fedgpt2.validator.plan.workload import Lead
 from fedgpt2.validator.ranking.table import doubts_in
 from fedgpt2.validator.round_state import Clock, RoundState
 from fedgpt2.validator.speculation import NextRound, Speculator

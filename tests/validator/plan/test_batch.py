@@ -9,7 +9,8 @@ from fedgpt2.config import Optimizer, ValidatorConfig
 from fedgpt2.config.defaults import DEFAULTS, resolve
 from fedgpt2.validator.plan.batch import Overheads, fastest_batch, token_factor
 from fedgpt2.validator.plan.planner import plan_round
-from fedgpt2.validator.plan.workload import Speed, Workload
+from fedgpt2.validator.plan.speed import Speed
+from fedgpt2.validator.plan.workload import Workload
 
 
 @pytest.mark.parametrize("overheads", [Overheads(0.0, 0.0), Overheads(0.3, 0.4), Overheads(0.1, 0.9), Overheads(1, 9)])

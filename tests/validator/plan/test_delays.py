@@ -5,8 +5,9 @@ import pytest
 from fedgpt2.protocol.round_record import PhaseSeconds
 from fedgpt2.validator.plan.choice import machines_of
 from fedgpt2.validator.plan.forecast import Exchange
+from fedgpt2.validator.plan.speed import Speed
 from fedgpt2.validator.plan.streaming import plan_streaming
-from fedgpt2.validator.plan.workload import Speed, Workload
+from fedgpt2.validator.plan.workload import Workload
 from tests.records import miner_record
 from tests.validator.plan.test_slow_machines import CONFIG, FULL, RUN
 

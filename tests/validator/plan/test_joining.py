@@ -13,8 +13,9 @@ from fedgpt2.validator.miners.roster import Known, select
 from fedgpt2.validator.plan.choosing import Group as Miners
 from fedgpt2.validator.plan.choosing import choice_for, run_of
 from fedgpt2.validator.plan.link import Link
+from fedgpt2.validator.plan.speed import Speed
 from fedgpt2.validator.plan.streaming import plan_streaming
-from fedgpt2.validator.plan.workload import Speed, Workload
+from fedgpt2.validator.plan.workload import Workload
 from tests.records import membership_after, miner_record, round_record
 
 UPLINK = 20e6 / 8  # bytes a second

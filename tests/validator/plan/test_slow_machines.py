@@ -8,8 +8,9 @@ from fedgpt2.protocol.round_record import PhaseSeconds
 from fedgpt2.validator.miners.membership import Membership, Rules
 from fedgpt2.validator.plan.choice import machines_of
 from fedgpt2.validator.plan.forecast import Exchange, Run
+from fedgpt2.validator.plan.speed import Speed
 from fedgpt2.validator.plan.streaming import plan_streaming
-from fedgpt2.validator.plan.workload import Speed, Workload
+from fedgpt2.validator.plan.workload import Workload
 from tests.records import miner_record, round_record
 
 CONFIG = resolve(ValidatorConfig(model=Model("tiny")))

@@ -13,8 +13,9 @@ from fedgpt2.training.optim.streaming_laws import is_moderate
 from fedgpt2.validator.plan.choosing import run_of
 from fedgpt2.validator.plan.forecast import Exchange, Machine, streaming_estimate
 from fedgpt2.validator.plan.schedule import Position, instructions, learning_rate, streaming_rate
+from fedgpt2.validator.plan.speed import Speed
 from fedgpt2.validator.plan.streaming import plan_streaming
-from fedgpt2.validator.plan.workload import Speed, Workload
+from fedgpt2.validator.plan.workload import Workload
 
 TOKENS = 6 * 10**9
 SPEED = 110_000

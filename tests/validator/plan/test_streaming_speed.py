@@ -3,7 +3,7 @@
 import pytest
 
 from fedgpt2.protocol.round_record import MinerRecord
-from fedgpt2.validator.plan.workload import Lead, Speed
+from fedgpt2.validator.plan.speed import Lead, Speed
 
 TOKENS = 1000
 SLOW = Speed(paces=(0.01,) * 3)

@@ -170,9 +170,7 @@ class _Exchange:
         self._lacking = math.inf  # bytes of blobs that the miner lacks, according to its last response
         self._advances = 0  # number of polls answered, plus responses to the order that list fewer missing bytes
         self._late: PeerError | None = None  # the miner has ended the work on this order before
-        refs = (*(blob.ref for blob in blobs.values()), *receiver.issued.order.every_page)
-        self._lengths = {ref.digest: ref.length for ref in refs}
-        self._max_sent = client.bytes_sent + _MAX_SENT * sum(self._lengths.values())
+        self._sender = _BlobSender(client, receiver, blobs, shared, liveness)
 
     async def run(self) -> ReceivedContribution:
         """Return the contribution. Raises a MinerFault at once, any other PeerError when the retries end."""
@@ -205,7 +203,7 @@ class _Exchange:
             lacks = await self._send_order()
             if self._is_duplex(lacks):
                 return await self._fetch_while_sending(lacks)
-            await self._put_each(lack for lack in lacks if not lack.downloading)
+            await self._sender.put_each(lack for lack in lacks if not lack.downloading)
             self._receiver.traffic.transfer = Traffic.transfer
             if not any(lack.downloading for lack in lacks):
                 break
@@ -232,7 +230,7 @@ class _Exchange:
 
         async with _together() as group:
             fetching = group.create_task(fetch())
-            await self._put_each(iter(updates))
+            await self._sender.put_each(iter(updates))
             traffic.note_sent()
             if traffic.transfer is sending:  # else it shows the answer's progress
                 traffic.transfer = Traffic.transfer
@@ -261,19 +259,131 @@ class _Exchange:
             await self._shared.open()  # in every round, because the miner may have been restarted
         documents = [lack for lack in lacks if self._is_document(lack)]
         if issued.pages and documents:
-            await self._put_each(iter(documents))  # with these, the miner may find that it has the text itself
+            await self._sender.put_each(iter(documents))  # with these, the miner may find that it has the text itself
             lacks = await self._post()
-        whole = sum(self._lengths[lack.digest] for lack in lacks)
-        start = whole - int(self._lacking) - self._moved()
-        self._receiver.traffic.transfer = lambda: (start + self._moved(), whole)
+        whole = sum(self._sender.lengths[lack.digest] for lack in lacks)
+        start = whole - int(self._lacking) - self._sender.moved()
+        self._receiver.traffic.transfer = lambda: (start + self._sender.moved(), whole)
         wanted = [lack for lack in lacks if not lack.downloading]
-        if mirror := self._mirror():
-            digests = {lack.digest for lack in wanted}
-            mirror.upload(self._blobs[Digest(ref.digest)] for ref in issued.order.state if ref.digest in digests)
-        await self._put_pages([lack for lack in wanted if lack.digest in issued.pages])
+        self._sender.fill_mirror(wanted)
+        await self._sender.put_pages([lack for lack in wanted if lack.digest in issued.pages])
         return [lack for lack in lacks if lack.downloading or lack.digest not in issued.pages]
 
-    def _moved(self) -> int:
+    def _is_document(self, lack: Lack) -> bool:
+        """Whether the blob is the manifest or the tokeniser."""
+        blob = self._blobs.get(Digest(lack.digest))
+        return blob is not None and blob.ref.codec == MANIFEST_CODEC
+
+    async def _post(self) -> tuple[Lack, ...]:
+        """Send the order; returns the blobs that the miner lacks."""
+        lacks = (await self._accepted()).lacks
+        named = {lack.digest for lack in lacks}
+        if len(named) < len(lacks) or not named <= self._sender.lengths.keys():
+            raise ProtocolError("asks for a blob twice, or for one that the order does not name")
+        lacking = sum(max(0, self._sender.lengths[lack.digest] - lack.have) for lack in lacks)
+        self._advances += lacking < self._lacking
+        self._lacking = lacking
+        return lacks
+
+    async def _accepted(self) -> Accepted:
+        """Send the order until its turn has come. One that was too large for a turn does not wait for another."""
+        traffic, pauses = self._receiver.traffic, chain(_BUSY_PAUSES, repeat(_BUSY_PAUSES[-1]))
+        while True:
+            began = time.monotonic()
+            try:
+                accepted = await self._client.post_order(self._receiver.issued.envelope)
+            except PeerError as error:
+                traffic.queued = error.reason is Reason.BUSY and self._late is None
+                if error.reason is not Reason.BUSY:
+                    raise
+                if self._late is not None:
+                    raise self._late from None
+                self._liveness.refused = None
+                traffic.waited, traffic.sent = traffic.elapsed(), 0.0
+                await asyncio.sleep(began + next(pauses) - time.monotonic())
+            else:
+                self._liveness.refused = None
+                traffic.round_trip = traffic.round_trip or (0.0 if traffic.queued else time.monotonic() - began)
+                traffic.waited, traffic.queued = traffic.elapsed() if traffic.queued else traffic.waited, False
+                return accepted
+
+    async def _answer(self) -> Incoming:
+        """Ask the miner repeatedly until it has an answer, and check that; returns what receives its body."""
+
+        async def ask() -> Incoming | None:
+            answer = await self._poll()
+            return self._receiver.answer(answer) if answer else None
+
+        while True:
+            if (incoming := await _twice(ask)) is not None:
+                return incoming
+
+    async def _poll(self) -> Envelope | None:
+        """Return the miner's signed answer, or None if it has none yet."""
+        began = time.monotonic()
+        status = await self._client.wait(self._receiver.issued.work_id, self._liveness.heartbeat)
+        if status.answer is None:
+            self._advances += 1
+            await asyncio.sleep(max(0.0, began + _POLL_INTERVAL - time.monotonic()))
+        return status.answer
+
+
+class _BlobSender:
+    """Gets the blobs of one order to the miner: through shared memory, or else the mirror, and the rest over HTTP.
+
+    It knows nothing of retries and turns. Its methods raise PeerError.
+    """
+
+    def __init__(
+        self,
+        client: AxonClient,
+        receiver: Receiver,
+        blobs: Mapping[Digest, Blob],
+        shared: SharedClient | None,
+        liveness: Liveness,
+    ) -> None:
+        self._liveness = liveness
+        self._shared = shared
+        self._client = client
+        self._receiver = receiver
+        self._blobs = blobs
+        refs = (*(blob.ref for blob in blobs.values()), *receiver.issued.order.every_page)
+        self.lengths = {ref.digest: ref.length for ref in refs}  # of all blobs for which the miner may ask
+        self._max_sent = client.bytes_sent + _MAX_SENT * sum(self.lengths.values())
+
+    def fill_mirror(self, lacks: Sequence[Lack]) -> None:
+        """Begin to upload the weights among `lacks`, if the miner will get them from the mirror."""
+        if mirror := self._mirror():
+            digests = {lack.digest for lack in lacks}
+            state = self._receiver.issued.order.state
+            mirror.upload(self._blobs[Digest(ref.digest)] for ref in state if ref.digest in digests)
+
+    async def put_pages(self, lacks: Sequence[Lack]) -> None:
+        """Send pages over several connections, because each takes a round trip."""
+        waiting = iter(lacks)
+        async with _together() as group:
+            for _ in lacks[:_PAGE_CONNECTIONS]:
+                group.create_task(self.put_each(waiting))
+
+    async def put_each(self, lacks: Iterator[Lack]) -> None:
+        for lack in lacks:
+            await self._put(lack)
+
+    async def _put(self, lack: Lack) -> None:
+        if self._client.bytes_sent >= self._max_sent:
+            raise Refused(Reason.TIMED_OUT, f"was sent {_MAX_SENT:g} times state and manifest and still lacks some")
+        read_page = self._receiver.issued.pages.get(Digest(lack.digest))
+        blob = self._blobs[Digest(lack.digest)] if read_page is None else await off_loop(read_page)
+        is_state = blob.ref in self._receiver.issued.order.state
+        if self._shared and is_state and blob.ref.base is None and not lack.have and await self._shared.put(blob):
+            self._client.bytes_sent += blob.ref.length
+            return
+        have = lack.have
+        if is_state and (mirror := self._mirror()):
+            have = await self._download(mirror, blob.ref, have)
+        await _twice(partial(self._client.put_blob, blob, have))  # sends nothing if the miner has it all
+
+    def moved(self) -> int:
         """Return a counter of the bytes that have gone to the miner, from the validator or from the mirror."""
         return self._client.bytes_sent + (self._receiver.traffic.bytes_mirrored or 0)
 
@@ -301,86 +411,3 @@ class _Exchange:
             if status.state != "pending":
                 return status.have
             await asyncio.sleep(began + _POLL_INTERVAL - time.monotonic())
-
-    def _is_document(self, lack: Lack) -> bool:
-        """Whether the blob is the manifest or the tokeniser."""
-        blob = self._blobs.get(Digest(lack.digest))
-        return blob is not None and blob.ref.codec == MANIFEST_CODEC
-
-    async def _post(self) -> tuple[Lack, ...]:
-        """Send the order; returns the blobs that the miner lacks."""
-        lacks = (await self._accepted()).lacks
-        named = {lack.digest for lack in lacks}
-        if len(named) < len(lacks) or not named <= self._lengths.keys():
-            raise ProtocolError("asks for a blob twice, or for one that the order does not name")
-        lacking = sum(max(0, self._lengths[lack.digest] - lack.have) for lack in lacks)
-        self._advances += lacking < self._lacking
-        self._lacking = lacking
-        return lacks
-
-    async def _accepted(self) -> Accepted:
-        """Send the order until its turn has come. One that was too large for a turn does not wait for another."""
-        traffic, pauses = self._receiver.traffic, chain(_BUSY_PAUSES, repeat(_BUSY_PAUSES[-1]))
-        while True:
-            began = time.monotonic()
-            try:
-                accepted = await self._client.post_order(self._receiver.issued.envelope)
-            except PeerError as error:
-                traffic.queued = error.reason is Reason.BUSY and self._late is None
-                if error.reason is not Reason.BUSY:
-                    raise
-                if self._late is not None:
-                    raise self._late from None
-                self._liveness.refused = None
-                traffic.waited, traffic.sent = traffic.elapsed(), 0.0
-                await asyncio.sleep(began + next(pauses) - time.monotonic())
-            else:
-                self._liveness.refused = None
-                traffic.round_trip = traffic.round_trip or (0.0 if traffic.queued else time.monotonic() - began)
-                traffic.waited, traffic.queued = traffic.elapsed() if traffic.queued else traffic.waited, False
-                return accepted
-
-    async def _put_pages(self, lacks: Sequence[Lack]) -> None:
-        """Send pages over several connections, because each takes a round trip."""
-        waiting = iter(lacks)
-        async with _together() as group:
-            for _ in lacks[:_PAGE_CONNECTIONS]:
-                group.create_task(self._put_each(waiting))
-
-    async def _put_each(self, lacks: Iterator[Lack]) -> None:
-        for lack in lacks:
-            await self._put(lack)
-
-    async def _put(self, lack: Lack) -> None:
-        if self._client.bytes_sent >= self._max_sent:
-            raise Refused(Reason.TIMED_OUT, f"was sent {_MAX_SENT:g} times state and manifest and still lacks some")
-        read_page = self._receiver.issued.pages.get(Digest(lack.digest))
-        blob = self._blobs[Digest(lack.digest)] if read_page is None else await off_loop(read_page)
-        is_state = blob.ref in self._receiver.issued.order.state
-        if self._shared and is_state and blob.ref.base is None and not lack.have and await self._shared.put(blob):
-            self._client.bytes_sent += blob.ref.length
-            return
-        have = lack.have
-        if is_state and (mirror := self._mirror()):
-            have = await self._download(mirror, blob.ref, have)
-        await _twice(partial(self._client.put_blob, blob, have))  # sends nothing if the miner has it all
-
-    async def _answer(self) -> Incoming:
-        """Ask the miner repeatedly until it has an answer, and check that; returns what receives its body."""
-
-        async def ask() -> Incoming | None:
-            answer = await self._poll()
-            return self._receiver.answer(answer) if answer else None
-
-        while True:
-            if (incoming := await _twice(ask)) is not None:
-                return incoming
-
-    async def _poll(self) -> Envelope | None:
-        """Return the miner's signed answer, or None if it has none yet."""
-        began = time.monotonic()
-        status = await self._client.wait(self._receiver.issued.work_id, self._liveness.heartbeat)
-        if status.answer is None:
-            self._advances += 1
-            await asyncio.sleep(max(0.0, began + _POLL_INTERVAL - time.monotonic()))
-        return status.answer

@@ -11,28 +11,34 @@ from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from functools import partial
+from typing import NamedTuple
 
 from fedgpt2.errors import Culprit, NetworkError, NoMinersError, PeerError, Reason, Refused
 from fedgpt2.network.link.base import ConnectedMiner, IssuedOrder, Link, OrderResult, Traffic, culprit
 from fedgpt2.network.link.blobs import Blob
 from fedgpt2.protocol.identity.signing import Signer
-from fedgpt2.protocol.messages import Envelope, Receipt
-from fedgpt2.reporting.ledger.receipts import MAX_WAITING, Outbox
+from fedgpt2.protocol.messages import Envelope
+from fedgpt2.reporting.ledger.receipts import Outbox
 from fedgpt2.reporting.observe.text import Phase, some_of
 from fedgpt2.types import Digest, Hotkey
 from fedgpt2.validator.miners.downloads import Downloads
-from fedgpt2.validator.miners.left_out import left_out_receipt
+from fedgpt2.validator.miners.receipts import Courier, left_out_receipt
 from fedgpt2.validator.miners.tenure import ALONE, Tenure
 from fedgpt2.validator.miners.time_limit import Awaited, QuorumWait, WaitLimit
 
 __all__ = ["Collector"]
 
-_RECEIPT_SECONDS = 10.0  # longest time to deliver one receipt
 _CLOSING_SECONDS = 1.0  # longest time to deliver the remaining receipts when the program ends
-# a receipt that a miner refuses for one of these reasons is not sent again
-_UNREADABLE = (Reason.BAD_MESSAGE, Reason.UNSUPPORTED_VERSION, Reason.TOO_LARGE)
 _LOST = partial(NetworkError, Reason.UNREACHABLE, "the miner is no longer connected")
 _RELEASED = partial(Refused, Reason.CANCELLED, "the miner has left", Culprit.NETWORK)
+
+
+class _Absence(NamedTuple):
+    """The state of an axon that has been tried, and has no link."""
+
+    why: str
+    is_running: bool = False  # whether a miner answers there, but cannot take part
+    has_left: bool = False  # whether its miner will not come back soon
 
 
 class Collector:
@@ -65,14 +71,10 @@ class Collector:
         self._wait_seconds = wait_seconds
         self._deadlines = deadlines
         self._tenure = tenure
-        self._links: dict[str, Link | None] = {}  # axon -> link; None: not connected
-        self._absent: dict[str, str] = {}  # axon -> why its miner cannot be reached
-        self._running: set[str] = set()  # those of these axons at which a miner answers
-        self._released: set[str] = set()  # axons whose miners will not come back soon
-        self._preparing: set[str] = set()  # axons whose miners are fetching or loading a base model
+        self._axons: dict[str, Link | _Absence | None] = {}  # None: it has not been tried yet
+        self._preparing: set[str] = set()  # axons for which a block of `preparing` is open, whatever their state
         self._changed = asyncio.Event()
-        self._delivering: set[Hotkey] = set()  # miners whose receipts are being sent
-        self._undelivered: set[Hotkey] = set()  # miners to which a delivery failed since the last call of `deliver`
+        self._courier = Courier(signer, outbox, self.downloads, self._is_usable, self.spawn, self._changed.set, notice)
         self._tasks: set[asyncio.Task[None]] = set()
         self._error: BaseException | None = None  # raised by a background task
         self._offers: list[tuple[IssuedOrder, asyncio.Task[OrderResult], Traffic]] = []  # orders of the round under way
@@ -82,7 +84,7 @@ class Collector:
         await self.downloads.cancel()
         with suppress(TimeoutError):
             async with asyncio.timeout(_CLOSING_SECONDS):
-                while self._outbox and (self._delivering or not self._all_known()):
+                while self._outbox and (self._courier.delivering or not self._all_known()):
                     await self._change()
         tasks = list(self._tasks)
         for task in tasks:
@@ -106,25 +108,23 @@ class Collector:
 
     def expect(self, axon: str) -> None:
         """Note that `axon` will be tried; `present` waits for the result: `connect` or `disconnect`."""
-        self._links.setdefault(axon, None)
+        self._axons.setdefault(axon, None)
 
     def connect(self, link: Link) -> None:
         """Use `link` to reach its miner; replaces an earlier link to the same axon."""
-        self._absent.pop(link.miner.axon, None)
-        self._released.discard(link.miner.axon)
-        self._links[link.miner.axon] = link
+        self._axons[link.miner.axon] = link
         self._changed.set()
-        self._send_receipts(link)
+        self._courier.send(link)
 
     def disconnect(self, axon: str, why: str, *, running: bool = False, quiet: bool = False) -> None:
         """Mark the miner at `axon` as unusable; writes a notice, unless the reason `why` is the same as before.
 
         `running`: the miner answers, but cannot take part. `quiet`: its absence is no news.
         """
-        self._running = self._running | {axon} if running else self._running - {axon}
-        if self._absent.get(axon) != why and not quiet:
+        before = self._absent.get(axon)
+        if not quiet and not (before and before.why == why):
             self._notice(f"{axon}: {why}; going on without it")
-        self._links[axon], self._absent[axon] = None, why
+        self._axons[axon] = _Absence(why, is_running=running, has_left=bool(before and before.has_left))
         self._changed.set()
 
     @contextmanager
@@ -147,7 +147,7 @@ class Collector:
     def release(self, axon: str, why: str, *, quiet: bool = False) -> None:
         """Disconnect a miner that has left or was sent away. The round no longer waits for it, and it has no fault."""
         self.disconnect(axon, why, quiet=quiet)
-        self._released.add(axon)
+        self._axons[axon] = _Absence(why, has_left=True)
         for issued, task, traffic in self._offers:
             if issued.miner.axon == axon and not task.done():
                 traffic.away = _RELEASED()
@@ -155,20 +155,20 @@ class Collector:
 
     def forget(self, axon: str) -> None:
         """Stop using `axon`; writes a notice if its miner was connected. An order that it works on goes on."""
-        if self._links.pop(axon, None) is not None:
+        if axon in self._links:
             self._notice(f"{axon}: no longer listed; going on without it")
-        self._absent.pop(axon, None)
+        self._axons.pop(axon, None)
         self._changed.set()
 
     @property
     def miners(self) -> list[ConnectedMiner]:
         """The connected miners, in the order in which `expect` or `connect` first got their axons."""
-        return [link.miner for link in self._links.values() if link is not None]
+        return [link.miner for link in self._links.values()]
 
     @property
     def expected(self) -> int:
         """Number of all axons that this collector was told of, whether a miner answers there or not."""
-        return len(self._links)
+        return len(self._axons)
 
     async def present(self, at_least: int) -> Sequence[ConnectedMiner]:
         """Wait until `at_least` miners are connected and every expected axon was tried; returns the connected miners.
@@ -186,7 +186,7 @@ class Collector:
             raise self._error
         if len(self.miners) < at_least:
             self._tenure.give_way("too few miners answer")
-            all_run = self._absent and self._absent.keys() <= self._running
+            all_run = self._absent and all(each.is_running for each in self._absent.values())
             raise NoMinersError(f"{self._missing(at_least)}{'' if all_run else '; start miners first'}")
         return self.miners
 
@@ -194,18 +194,26 @@ class Collector:
         """Wait until the miner at `axon` is connected, but at most `wait_seconds`."""
         with suppress(TimeoutError):
             async with asyncio.timeout(self._wait_seconds):
-                while self._links.get(axon) is None:
+                while axon not in self._links:
                     await self._change()
 
+    @property
+    def _links(self) -> dict[str, Link]:
+        return {axon: state for axon, state in self._axons.items() if state and not isinstance(state, _Absence)}
+
+    @property
+    def _absent(self) -> dict[str, _Absence]:
+        return {axon: state for axon, state in self._axons.items() if isinstance(state, _Absence)}
+
     def _all_known(self) -> bool:
-        return all(link is not None or axon in self._absent for axon, link in self._links.items())
+        return all(state is not None for state in self._axons.values())
 
     async def _change(self) -> None:
         self._changed.clear()
         await self._changed.wait()
 
     def _missing(self, at_least: int) -> str:
-        whys = "; ".join(f"{axon}: {why}" for axon, why in sorted(self._absent.items()))
+        whys = "; ".join(f"{axon}: {absence.why}" for axon, absence in sorted(self._absent.items()))
         there = len(self.miners)
         wanted = f"{there} of {at_least} miners" if there else "no miner"
         return f"{wanted} answered within {self._wait_seconds:g} s ({whys or 'none tried'})"
@@ -277,7 +285,8 @@ class Collector:
         """Send an order; if the miner cannot be reached, send it again when it has come back."""
         try:
             if (link := self._link(issued.miner)) is None:
-                raise _RELEASED() if issued.miner.axon in self._released else _LOST()
+                absence = self._absent.get(issued.miner.axon)
+                raise _RELEASED() if absence and absence.has_left else _LOST()
             received = await link.offer(issued, blobs, traffic, partial(self._lease, issued.buffer))
         except PeerError as failure:
             may_return = failure.reason in (Reason.UNREACHABLE, Reason.NO_BASE)
@@ -300,8 +309,13 @@ class Collector:
             traffic.sent = 0.0  # it may need the weights again
 
     def _link(self, miner: ConnectedMiner) -> Link | None:
-        link = self._links.get(miner.axon)
-        return link if link is not None and link.miner == miner else None
+        state = self._axons.get(miner.axon)
+        if state is None or isinstance(state, _Absence) or state.miner != miner:
+            return None
+        return state
+
+    def _is_usable(self, link: Link) -> bool:
+        return self._tenure.valid() and self._link(link.miner) is link
 
     def _given_up(self, issued: IssuedOrder, traffic: Traffic, enough: bool) -> OrderResult:
         if not traffic.answered:  # else it may be asked for again
@@ -317,60 +331,12 @@ class Collector:
 
     def deliver(self) -> None:
         """Send waiting receipts to the connected miners, in the background; receipts for other miners stay queued."""
-        self._undelivered.clear()
-        for hotkey in self._outbox.newly_overflowing():
-            self._notice(f"{hotkey}: {MAX_WAITING} receipts wait for it; from now on the oldest are dropped")
-        for link in self._links.values():
-            if link is not None:
-                self._send_receipts(link)
+        self._courier.after_round(self._links.values())
 
     def tell(self, miner: ConnectedMiner, why: str) -> None:
         """Tell a miner why it gets no orders, in the background, if it can be reached."""
         if (link := self._link(miner)) is not None:
             self.spawn(_tell(link, left_out_receipt(self._signer, miner.hotkey, why)))
-
-    def _send_receipts(self, link: Link) -> None:
-        """Start to deliver a miner's receipts, unless a delivery is running or has failed since the last round."""
-        hotkey = link.miner.hotkey
-        if hotkey not in self._delivering and hotkey not in self._undelivered and self._waiting(link):
-            self._delivering.add(hotkey)
-            self.spawn(self._deliver(link))
-
-    def _waiting(self, link: Link) -> list[Receipt]:
-        """Return a miner's waiting receipts, except those of an earlier validator key, which cannot be signed now."""
-        if link.miner.hotkey in self.downloads:  # the receipt of its order would end the download
-            return []
-        return [r for r in self._outbox.waiting(link.miner.hotkey) if r.sender == self._signer.hotkey]
-
-    async def _deliver(self, link: Link) -> None:
-        """Send the receipts of one miner, oldest first, until one fails or the miner disconnects."""
-        hotkey = link.miner.hotkey
-        try:
-            while self._tenure.valid() and self._link(link.miner) is link and (waiting := self._waiting(link)):
-                if not await self._arrives(link, waiting[0]):
-                    self._undelivered.add(hotkey)
-                    break
-                self._outbox.remove(waiting[0])
-        finally:
-            self._delivering.discard(hotkey)
-            self._changed.set()
-
-    async def _arrives(self, link: Link, receipt: Receipt) -> bool:
-        """Send one receipt; returns whether it arrived. A receipt that the miner cannot read is dropped."""
-        try:
-            async with asyncio.timeout(_RECEIPT_SECONDS):
-                await link.deliver(self._signer.seal("receipt", receipt))
-        except (PeerError, TimeoutError) as error:
-            if isinstance(error, Refused) and error.reason is Reason.STALE_TERM:
-                return False  # the miner learns of this validator's new term with the next order
-            unreadable = isinstance(error, Refused) and error.reason in _UNREADABLE and error.culprit != Culprit.MINER
-            if unreadable:
-                self._outbox.remove(receipt)
-            again = "it will not be sent again" if unreadable else "it is kept"
-            why = str(error) or "timed out"
-            self._notice(f"{link.miner.axon}: receipt of round {receipt.round} not delivered ({why}); {again}")
-            return False
-        return True
 
 
 async def _tell(link: Link, receipt: Envelope) -> None:

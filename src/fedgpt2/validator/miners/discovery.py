@@ -38,7 +38,7 @@ from fedgpt2.validator.miners.agreement import (
 )
 from fedgpt2.validator.miners.base_supply import BaseSupply
 from fedgpt2.validator.miners.collector import Collector
-from fedgpt2.validator.miners.left_out import left_out_receipt
+from fedgpt2.validator.miners.receipts import left_out_receipt
 
 __all__ = ["Discovery", "check_miner"]
 

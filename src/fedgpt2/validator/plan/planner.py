@@ -37,8 +37,9 @@ from fedgpt2.validator.plan.batch import Overheads, fastest_batch
 from fedgpt2.validator.plan.bounds import Bound, with_finer_codecs
 from fedgpt2.validator.plan.schedule import largest_round, round_tokens
 from fedgpt2.validator.plan.shares import bounded, most_share
+from fedgpt2.validator.plan.speed import Speed
 from fedgpt2.validator.plan.transfers import COMPUTING, Offer, Transfers, plan_transfers
-from fedgpt2.validator.plan.workload import Speed, Workload, latest
+from fedgpt2.validator.plan.workload import Workload, latest
 
 __all__ = ["DEADLINE_SHARE", "FIRST_WINDOWS", "Plan", "plan_round"]
 

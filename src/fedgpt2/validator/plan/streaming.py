@@ -19,7 +19,8 @@ from fedgpt2.validator.plan.forecast import Exchange, Machine, Run, gap, local_s
 from fedgpt2.validator.plan.planner import DEADLINE_SHARE, FIRST_WINDOWS, Plan
 from fedgpt2.validator.plan.schedule import Position, exchanges_left, is_over, round_tokens, streaming_rate
 from fedgpt2.validator.plan.shares import bounded
-from fedgpt2.validator.plan.workload import GROWTH, Lead, Speed, Workload
+from fedgpt2.validator.plan.speed import GROWTH, Lead, Speed
+from fedgpt2.validator.plan.workload import Workload
 
 __all__ = ["plan_streaming"]
 

@@ -1,0 +1,194 @@
+"""Estimate a miner's speed from the times of its orders. Its *pace* is the seconds of computing per token.
+
+All times are those of the validator's clock; with two exceptions below, no claim of a miner counts. A miner computes
+from when it has the weights until it announces its gradient. The median of its last three answers counts, because
+single answers mislead: a miner that has just started is slow, and one that gets the same order twice answers the second
+time at once. If a miner did not answer in time, its time is taken as three times the time that the validator waited.
+The time in which an order waited for its turn does not count.
+
+A miner that may compute ahead either did all of that, or computed without a break since its last answer. The true time
+per token is the lower of the two that follow from these. The first depends on the time that the miner needs besides
+computing, which is not known. Orders are sized with a short one, so that no miner is late; the batch is chosen
+with a long one, so that miners that wait are not taken to be busy (`Workload.speedup`).
+
+In streaming rounds a miner has begun all of its order ahead, so its time is that between two answers. Only if it
+answers at once does the clock not show for how long it was idle. Then its own claim counts, down to a quarter of that
+time or to its known pace; a false one gets it a larger order, whose time the clock shows. A miner that was slow or away
+is believed up to the largest order that it has answered before, so that it returns to its share in one step.
+
+A miner that may speculate begins before its order, and hashes beside its next gradient. It is a process of the
+validator's own user, so its claim counts.
+"""
+
+from dataclasses import dataclass, field, replace
+from statistics import median_low
+
+from fedgpt2.errors import Reason
+from fedgpt2.protocol.round_record import (
+    MinerRecord,
+)
+from fedgpt2.validator.plan.link import Link
+
+__all__ = ["GROWTH", "Lead", "Speed", "remembered"]
+
+_REMEMBERED = 3  # number of rounds whose times are kept
+_SLOWER = 3.0  # the time of a miner that did not answer in time is multiplied by this
+GROWTH = 2  # an order has at most this many times the tokens of the miner's last one
+_ENCODING = 0.15  # seconds that a miner may need besides computing
+_ENCODING_SHARE = 0.05  # or this share of a round, if that is more
+_LONGEST_ENCODING = 0.2  # share of a round that a miner with a slow host may need
+_AT_ONCE = 0.25  # most share of the time between two answers that follows the order, if the miner was idle
+_JUMP = 1.5  # a streaming miner that is so many times as fast as before has changed; older times no longer count
+_UNFINISHED = frozenset({Reason.LATE, Reason.CANCELLED})  # failures of miners that were not finished in time
+
+
+@dataclass(frozen=True)
+class Lead:
+    """What a miner could compute of its next order before that is sent."""
+
+    tokens: int = 0  # at most
+    seconds: float = 0.0  # since its last answer
+    behind: float = 0.0  # seconds by which its computing has made that answer later than most
+
+
+@dataclass(frozen=True)
+class Speed:
+    """The times of a miner's last answers, oldest first."""
+
+    paces: tuple[float, ...] = ()  # seconds of computing per token
+    transfers: tuple[float, ...] = ()  # seconds for receiving the weights and sending the answer
+    most: int | None = None  # tokens that its next order may have; None before its first
+    link: Link = field(default_factory=Link)
+    codecs: tuple[str, ...] = ()  # that the planner chose for its answers
+    speedups: tuple[float, ...] = ()  # how many times as fast as its pace says it may have been
+    largest: int = 0  # tokens of its largest admitted order for streaming
+    full_pace: float = 0.0  # its pace at that time
+    has_recovered: bool = False  # whether its last answer has shown that pace again, after slower ones
+    is_guess: bool = False  # whether the pace is from an order that it did not finish, its first or a streaming one
+
+    @property
+    def pace(self) -> float | None:
+        """Seconds per token; None if no answer is known."""
+        return median_low(self.paces) if self.paces else None
+
+    @property
+    def transfer(self) -> float:
+        """Seconds of a round in which the miner receives or sends; 0 if no answer is known."""
+        return median_low(self.transfers or [0.0])
+
+    def after(self, miner: MinerRecord, lead: Lead | None = None) -> "Speed":
+        """Return the speed after an order for a gradient. Only an admitted answer lets the next order grow.
+
+        `miner`: its record of the round.
+        `lead`: what it could compute before the order, if anything.
+        """
+        now = replace(self, most=miner.tokens * (GROWTH if miner.admitted else 1))
+        if miner.sent is None or not miner.tokens:
+            return now
+        computing = max(0.0, (miner.committed or miner.seconds) - miner.sent)
+        pace, transfer = computing / miner.tokens, max(0.0, miner.seconds - miner.waited - computing)
+        speedup = 1.0
+        if lead is not None and miner.admitted:
+            pace, speedup = _pace_ahead(miner.tokens, miner.sent, computing, lead)
+        if miner.admitted:
+            # small orders seem slow, because each has some fixed costs
+            grown = self.most is not None and 4 * miner.tokens > 3 * self.most
+            earlier = tuple(min(each, pace) for each in self.paces) if grown else self.paces
+            paces = (pace,) if self.is_guess else remembered(earlier, pace)
+            now = replace(now, speedups=remembered(self.speedups, speedup), is_guess=False)
+            return replace(now, paces=paces, transfers=remembered(self.transfers, transfer))
+        if miner.reason in _UNFINISHED:
+            paces = (max(_SLOWER * pace, self.pace or 0.0),) * _REMEMBERED
+            return replace(now, paces=paces, is_guess=self.is_guess or not self.paces)
+        return now
+
+    def after_speculation(self, tokens: int, seconds: float) -> "Speed":
+        """Return the speed after an admitted answer whose transfers did not keep the miner from computing."""
+        return replace(self, most=GROWTH * tokens, paces=remembered(self.paces, seconds / tokens), transfers=())
+
+    def after_streaming(self, miner: MinerRecord, lead: Lead | None) -> "Speed":
+        """Return the speed after an order for streaming; `lead`: what the order before has named of it."""
+        if not (miner.admitted and miner.committed):
+            return replace(_after_missed_stream(self, miner), has_recovered=False)
+        now = _after_streamed_answer(self, miner, miner.committed, lead)
+        pace = now.pace or 0.0
+        if miner.tokens > self.largest:
+            now = replace(now, largest=miner.tokens, full_pace=min(pace, self.pace or pace))
+        # Fixed costs make a small order seem slow, so a miner that is nearly as fast as before is taken to be so.
+        is_small = GROWTH * miner.tokens < self.largest
+        has_recovered = is_small and pace < _JUMP * self.full_pace < (self.pace or 0.0)
+        paces = (self.full_pace,) if has_recovered else now.paces
+        return replace(now, paces=paces, has_recovered=has_recovered, is_guess=False)
+
+
+def _pace_ahead(tokens: int, sent: float, computing: float, lead: Lead) -> tuple[float, float]:
+    """Return the pace of a miner that has computed a part of its gradient ahead, and how much faster it may be.
+
+    `tokens`: of the order.
+    `sent`: the seconds from the order until the miner had the weights.
+    `computing`: the seconds from then until its answer.
+    `lead`: what it could compute before the order.
+    """
+    since_answer = lead.seconds + sent + computing
+    fresh_tokens = max(1, tokens - lead.tokens)
+    # little is left to compute, so the time for encoding would make a miner that waits look busy
+    usual_seconds = max(computing / 2, computing - max(_ENCODING, _ENCODING_SHARE * since_answer))
+    min_seconds = max(computing / 4, computing - _LONGEST_ENCODING * since_answer)
+    pace = min(since_answer / tokens, usual_seconds / fresh_tokens)
+    if not min_seconds:
+        return pace, 1.0
+    return pace, max(1.0, pace * fresh_tokens / min_seconds)
+
+
+def _after_missed_stream(speed: Speed, miner: MinerRecord) -> Speed:
+    """Return a miner's speed after a streaming order that it has not answered in time, or at all."""
+    if miner.status != "failed":
+        return speed.after(miner)
+    if miner.reason in _UNFINISHED and miner.sent is not None and miner.committed is None:
+        return replace(speed.after(miner), is_guess=True)
+    if miner.reason == Reason.UNREACHABLE and speed.is_guess and speed.full_pace:  # it was asleep, and not slow
+        return replace(speed, paces=(speed.full_pace,), is_guess=False)
+    return speed  # a lost connection or a slow transfer says nothing about its computing
+
+
+def _after_streamed_answer(speed: Speed, miner: MinerRecord, committed: float, lead: Lead | None) -> Speed:
+    """Return a miner's speed after an admitted answer in a streaming round.
+
+    `speed`: before the round.
+    `miner`: its record of the round.
+    `committed`: the seconds from the order until it announced the answer.
+    `lead`: what the order before has named of this one.
+    """
+    computing = max(0.0, committed - (miner.sent or 0.0))
+    if lead and lead.tokens == miner.tokens:
+        seconds = lead.seconds + committed - miner.waited
+        was_idle = computing < _AT_ONCE * seconds
+        pace = (_claimed(speed, miner, seconds) if was_idle else seconds) / miner.tokens
+        # If the link has held up its last answer, it began earlier than the clock shows, and only seems faster.
+        pace = max(pace, min(speed.pace or 0.0, (miner.claimed_seconds or 0.0) / miner.tokens))
+        has_changed = speed.pace is None or not speed.pace / _JUMP < pace < speed.pace * GROWTH
+    elif miner.sent and committed < miner.sent:  # it has overtaken the update, and began at an unknown time
+        return replace(speed, most=GROWTH * miner.tokens)
+    elif speed.is_guess:
+        pace = _claimed(speed, miner, computing) / miner.tokens  # the clock includes applying the missed updates
+        has_changed = True
+    elif speed.has_recovered:  # it had begun a part of this order, so the clock shows too little
+        return replace(speed, most=GROWTH * miner.tokens)
+    else:
+        return speed.after(miner)
+    return replace(speed, most=GROWTH * miner.tokens, paces=(pace,) if has_changed else remembered(speed.paces, pace))
+
+
+def _claimed(speed: Speed, miner: MinerRecord, seconds: float) -> float:
+    """Return the miner's claim of its computing time, bounded by the measured `seconds` and by its earlier `speed`."""
+    # the order that this sizes is the next but one, so it can have grown twice
+    growth = max(GROWTH**2, speed.largest / miner.tokens)
+    min_seconds = seconds / growth
+    if speed.pace is not None:  # a long wait for others does not make it slower than it has been
+        min_seconds = min(min_seconds, speed.pace * miner.tokens)
+    return min(seconds, max(miner.claimed_seconds or seconds, min_seconds))
+
+
+def remembered(times: tuple[float, ...], new: float) -> tuple[float, ...]:
+    """Append a measurement to the earlier `times`, and keep the last three."""
+    return (*times, new)[-_REMEMBERED:]
