@@ -5,7 +5,7 @@ import time
 
 import pytest
 
-from fedgpt2.miner.service import _TURN_SECONDS
+from fedgpt2.miner.scheduler import _TURN_SECONDS
 
 from .federation import Federation, Gate, write_corpus
 from .program import start_server

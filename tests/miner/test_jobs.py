@@ -16,7 +16,7 @@ from fedgpt2.data.corpus import Corpus
 from fedgpt2.data.pages import build_manifest
 from fedgpt2.data.store import Store
 from fedgpt2.errors import CorpusError, DiskFullError, PeerError, Reason, Refused
-from fedgpt2.miner import service
+from fedgpt2.miner import scheduler
 from fedgpt2.miner.corpus import MinerCorpus
 from fedgpt2.miner.job import MinerContext
 from fedgpt2.miner.journal import OrderJournal
@@ -40,7 +40,7 @@ pytestmark = pytest.mark.usefixtures("virtual_clock")
 @pytest.fixture(autouse=True)
 def _refused_at_once(monkeypatch):
     """A repeated order is refused at once, too; test_sharing.py has orders that wait."""
-    monkeypatch.setattr(service, "_WAIT_SECONDS", 0.0)
+    monkeypatch.setattr(scheduler, "_WAIT_SECONDS", 0.0)
 
 
 class Slow:
@@ -168,7 +168,7 @@ async def test_two_runs_of_one_validator_take_turns_and_call_nothing_off(rig, sl
 
 
 async def test_a_run_that_has_ended_does_not_keep_the_next_one_out(rig, slow, monkeypatch):
-    monkeypatch.setattr(service, "_TURN_SECONDS", 0.1)
+    monkeypatch.setattr(scheduler, "_TURN_SECONDS", 0.1)
     async with rig(slow) as miner:
         first, second = miner.validator(), miner.validator(run_id="cd" * 32)
         await first.ask(first.order(0))
@@ -179,7 +179,7 @@ async def test_a_run_that_has_ended_does_not_keep_the_next_one_out(rig, slow, mo
 
 
 async def test_an_answer_nobody_asks_for_does_not_keep_others_out(rig, monkeypatch):
-    monkeypatch.setattr(service, "_HOLD_SECONDS", 0.1)
+    monkeypatch.setattr(scheduler, "_HOLD_SECONDS", 0.1)
     async with rig() as miner:
         first, second = miner.validator(1), miner.validator(2)
         await first.answer(await first.ask(first.order(0)))
@@ -190,7 +190,7 @@ async def test_an_answer_nobody_asks_for_does_not_keep_others_out(rig, monkeypat
 
 async def test_a_validator_that_sends_nothing_does_not_keep_others_out(rig, monkeypatch):
     """A day's budget and no blobs: one that was killed in mid-round, or means it."""
-    monkeypatch.setattr(service, "_HOLD_SECONDS", 0.2)
+    monkeypatch.setattr(scheduler, "_HOLD_SECONDS", 0.2)
     async with rig() as miner:
         first, second = miner.validator(1), miner.validator(2)
         held, _ = await first.post(first.order(0, budget_seconds=86_400.0))
@@ -201,8 +201,8 @@ async def test_a_validator_that_sends_nothing_does_not_keep_others_out(rig, monk
 
 
 async def test_a_validator_killed_while_it_waits_gives_way_at_once(rig, slow, monkeypatch):
-    monkeypatch.setattr(service, "_HOLD_SECONDS", 0.2)
-    monkeypatch.setattr(service, "_TURN_SECONDS", 0.2)
+    monkeypatch.setattr(scheduler, "_HOLD_SECONDS", 0.2)
+    monkeypatch.setattr(scheduler, "_TURN_SECONDS", 0.2)
     async with rig(slow) as miner:
         killed, restored = miner.validator(), miner.validator(run_id="cd" * 32)
         work = await killed.ask(killed.order(0))
@@ -220,7 +220,7 @@ async def test_a_validator_killed_while_it_waits_gives_way_at_once(rig, slow, mo
 
 async def test_a_new_run_keeps_no_answer_of_the_old_one_alive(rig, monkeypatch):
     """The old run ended without its receipt; the new one sends receipts for every round, also for those refused."""
-    monkeypatch.setattr(service, "_TURN_SECONDS", 0.3)
+    monkeypatch.setattr(scheduler, "_TURN_SECONDS", 0.3)
     async with rig() as miner:
         old, new = miner.validator(), miner.validator(run_id="cd" * 32)
         await old.answer(await old.ask(old.order(0)))
@@ -232,7 +232,7 @@ async def test_a_new_run_keeps_no_answer_of_the_old_one_alive(rig, monkeypatch):
 
 
 async def test_bytes_that_arrive_keep_others_out(rig, monkeypatch):
-    monkeypatch.setattr(service, "_HOLD_SECONDS", 0.3)
+    monkeypatch.setattr(scheduler, "_HOLD_SECONDS", 0.3)
     async with rig() as miner:
         first, second = miner.validator(1), miner.validator(2)
         _, accepted = await first.post(first.order(0))
@@ -261,7 +261,7 @@ async def request(validator, port, method, target, length=0):
 
 
 async def test_an_answer_that_is_being_fetched_keeps_others_out_however_long_it_takes(rig, monkeypatch):
-    monkeypatch.setattr(service, "_HOLD_SECONDS", 0.2)
+    monkeypatch.setattr(scheduler, "_HOLD_SECONDS", 0.2)
     shape = ModelShape(n_layer=1, n_head=1, n_embd=64, block_size=16)  # 13 MB: more than the buffers on the way hold
     async with rig() as miner:
         first, second = miner.validator(1, shape=shape), miner.validator(2, shape=shape)
@@ -272,7 +272,7 @@ async def test_an_answer_that_is_being_fetched_keeps_others_out_however_long_it_
         await asyncio.sleep(0.3)
         await refused(second.post(order), Reason.BUSY)
         await reader.readexactly(contribution.blob.length)
-        monkeypatch.setattr(service, "_WAIT_SECONDS", 5.0)
+        monkeypatch.setattr(scheduler, "_WAIT_SECONDS", 5.0)
         await second.post(order)
         writer.close()
 
@@ -345,7 +345,7 @@ async def test_a_real_computation_is_cancelled_within_a_block(rig, source, signe
 
 
 async def test_a_computation_that_does_not_stop_keeps_the_miner_busy(rig, monkeypatch):
-    monkeypatch.setattr(service, "_STOP_SECONDS", 0.1)
+    monkeypatch.setattr(scheduler, "_STOP_SECONDS", 0.1)
     stubborn = Slow(obedient=False)
     async with rig(stubborn) as miner:
         validator = miner.validator()
@@ -365,7 +365,7 @@ async def test_a_computation_that_does_not_stop_keeps_the_miner_busy(rig, monkey
 
 
 async def test_a_computation_cancelled_twice_still_writes_and_keeps_the_miner_busy(rig, monkeypatch, caplog):
-    monkeypatch.setattr(service, "_STOP_SECONDS", 0.1)
+    monkeypatch.setattr(scheduler, "_STOP_SECONDS", 0.1)
     stubborn = Slow(obedient=False)
     async with rig(stubborn) as miner:
         validator, other = miner.validator(1), miner.validator(2)
@@ -401,7 +401,7 @@ async def test_a_plugin_that_never_returns_does_not_keep_the_miner_busy(rig, pro
 
 
 def test_a_computation_that_does_not_stop_does_not_hold_up_the_exit(rig, monkeypatch):
-    monkeypatch.setattr(service, "_STOP_SECONDS", 0.1)
+    monkeypatch.setattr(scheduler, "_STOP_SECONDS", 0.1)
     begun, release, returned = threading.Event(), threading.Event(), threading.Event()
 
     def deaf(model, windows, *, out, stop):

@@ -9,12 +9,11 @@ the work ahead (`miner.ahead`) applies it.
 import asyncio
 import threading
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field
 from functools import partial
 
-from msgspec import UNSET
 from msgspec.structs import replace
 
 from fedgpt2.batch import Batch
@@ -23,6 +22,7 @@ from fedgpt2.event_loop import off_loop
 from fedgpt2.miner.ahead import OvertakenUpdate, WorkAhead
 from fedgpt2.miner.core import HeadStart, TrainingCore
 from fedgpt2.miner.corpus import MinerCorpus
+from fedgpt2.miner.inputs import OrderInputs
 from fedgpt2.miner.orders import Plan
 from fedgpt2.miner.pages import OrderPages, PageCache
 from fedgpt2.miner.speculation import ReadWindows, Speculation, Speculations
@@ -36,7 +36,7 @@ from fedgpt2.network.link.download import Downloader
 from fedgpt2.network.link.shared.answers import SharedAnswers
 from fedgpt2.network.link.shared.bodies import SharedBody
 from fedgpt2.protocol.identity.signing import Signer
-from fedgpt2.protocol.messages import MANIFEST_CODEC, Accepted, Contribution, Envelope, Failure, Lack, Order
+from fedgpt2.protocol.messages import Accepted, Contribution, Envelope, Failure, Order
 from fedgpt2.protocol.work_log import log_request
 from fedgpt2.training.algorithms import way_of_order
 from fedgpt2.types import Digest
@@ -90,16 +90,18 @@ class Job:
         before_compute: Callable[[], None],
         speculation: Speculation | None = None,
     ) -> None:
-        """`blobs` receive what the order needs: first `Plan.documents`, then weights or updates.
+        """Begin to work on an order in the background; `task` gives the result.
 
-        `pages`: the text that the validator offers; None: the miner needs its own. `before_compute` is called before
-        the gradient buffer is overwritten. `speculation`: one that already computes this order.
+        `plan`: the checked order.
+        `context`: what all jobs of the miner compute with.
+        `workspace`: the buffers of the order's run.
+        `blobs`, `pages`: the receivers of what the order needs, as for `OrderInputs`.
+        `before_compute`: is called before the gradient buffer is overwritten.
+        `speculation`: one that already computes this order.
         """
         self.plan = self._first_plan = plan
         self._handed_over: JobResult | None = None  # the answer, signed again for the validator that has taken over
-        self._documents = [incoming for incoming in blobs if incoming.ref.codec == MANIFEST_CODEC]
-        self._states = [incoming for incoming in blobs if incoming not in self._documents]
-        self._pages = pages
+        self.inputs = OrderInputs(plan.order, blobs, pages, context.downloader)
         self.touched = time.monotonic()  # time of the last request about this order
         self._ordered = time.monotonic()
         self._context = context
@@ -109,19 +111,9 @@ class Job:
         self._computing = False
         self._speculation = speculation
         self._text_checked = asyncio.Event()  # set when the manifest has passed its check or the job has ended
-        self.downloaded = asyncio.get_running_loop().create_future()  # done when the download from the mirror has ended
-        if not context.downloader.uses(plan.order):
-            self.downloaded.set_result(None)
-        self._receiving: asyncio.Task[None] | None = None  # waits for the weights; it may outlast the work
-        self._overtaken: Incoming | None = None  # the update, if the answer is computed without it
         self._limit: asyncio.Timeout | None = None  # of the work, while it goes on
         self._connections: set[asyncio.Transport] = set()  # on which the validator waits for the answer or reads it
         self.task = asyncio.create_task(self._run(), name="job")
-
-    @property
-    def blobs(self) -> tuple[Incoming, ...]:
-        """What receives the blobs that the order needs: manifest, tokeniser, pages that were lacking, weights."""
-        return *self._documents, *(self._pages.incoming.values() if self._pages else ()), *self._states
 
     @property
     def result(self) -> JobResult | None:
@@ -146,42 +138,17 @@ class Job:
         """Time of the validator's last request or byte for this job (monotonic clock); now, while a request is open."""
         if any(not connection.is_closing() for connection in self._connections):
             return time.monotonic()
-        return max(self.touched, *(incoming.moved for incoming in self.blobs))
+        return max(self.touched, *(incoming.moved for incoming in self.inputs.blobs))
 
     def accepted(self) -> Accepted:
-        """Return the response to the order: the blobs that have not arrived completely, the manifest first.
-
-        Bytes that are still on their way over an old connection no longer count: the validator sends the rest anew.
-        """
-        self._context.downloader.cancel()
-        other = [] if self.downloaded.done() else self._states
-        for incoming in self.blobs:
-            if incoming not in other:
-                incoming.claim()
-        is_open = self.result is None or self._is_receiving()
-        missing = [incoming for incoming in self.blobs if is_open and not incoming.verified.is_set()]
-        lacks = [Lack(digest=each.ref.digest, have=each.have, downloading=each in other or UNSET) for each in missing]
-        return Accepted(work_id=self.plan.work_id, lacks=tuple(lacks))
-
-    def when_received(self, callback: Callable[[], None]) -> None:
-        """Call `callback` now or, if the answer has overtaken the update, if and when that arrives."""
-        if self._overtaken is None or self._receiving is None:
-            callback()
-        else:
-            self._receiving.add_done_callback(lambda task: None if task.cancelled() else callback())
-
-    def stop_receiving(self) -> None:
-        """No longer ask for the weights, nor download them. The workspace keeps the bytes for the next order."""
-        if self._receiving is not None and self._is_receiving():
-            self._receiving.cancel()
-            self._context.downloader.cancel()
-
-    def _is_receiving(self) -> bool:
-        return self._receiving is not None and not (self._receiving.done() or self._receiving.cancelling())
+        """Return the response to the order, which lists the blobs that the validator must send or complete."""
+        lacks = self.inputs.restart()
+        is_open = self.result is None or self.inputs.is_receiving
+        return Accepted(work_id=self.plan.work_id, lacks=lacks if is_open else ())
 
     async def check_text(self) -> None:
         """If manifest and tokeniser have arrived, wait for their check: if it fails, no weights are needed."""
-        if all(incoming.verified.is_set() for incoming in self._documents):
+        if all(incoming.verified.is_set() for incoming in self.inputs.documents):
             with suppress(TimeoutError):
                 await asyncio.wait_for(self._text_checked.wait(), _CHECK_SECONDS)
 
@@ -206,11 +173,11 @@ class Job:
         same_work = all(getattr(plan.order, name) == getattr(self.plan.order, name) for name in _WORK)
         same_log = log_request(plan.order) in (None, log_request(self._first_plan.order))
         # a successor may have only the complete weights, which take a new job
-        gets_weights = all(each.verified.is_set() or each.ref in plan.order.state for each in self._states)
+        gets_weights = all(each.verified.is_set() or each.ref in plan.order.state for each in self.inputs.states)
         return under_way and same_work and same_log and gets_weights
 
     def hand_over(self, plan: Plan) -> None:
-        """Give the answer to the order `plan` instead, for which `answers` must be true."""
+        """Address the answer to `plan`, the same order from a validator that has taken over; check `answers` first."""
         self.plan = plan
         self.abort_readers()
         if self._limit is not None and not self._limit.expired():
@@ -250,27 +217,32 @@ class Job:
             return self._failed(error)
         finally:
             self._limit = None
-            if not self._is_receiving():
+            if not self.inputs.is_receiving:
                 self._context.downloader.cancel()
             self._text_checked.set()
 
     async def _work(self) -> tuple[Contribution, Blob]:
-        first, *others = [await _received(incoming) for incoming in self._documents]
-        manifest, tokenizer = bytes(first), others[0] if others else None
-        check = partial(self._context.corpus.check, tokenizer=tokenizer, offered=bool(self._pages))
+        """Go through the phases of an order, and return its unsigned answer. Raises PeerError."""
+        inputs = self.inputs
+
+        # 1. check the data set, before any weights are sent in vain
+        manifest, tokenizer = await inputs.receive_documents()
+        check = partial(self._context.corpus.check, tokenizer=tokenizer, offered=bool(inputs.pages))
         if await off_loop(check, self.plan.order, manifest):
-            self._pages = None  # the miner has the text itself
+            inputs.pages = None  # the miner has the text itself
         self._text_checked.set()
-        download = asyncio.create_task(self._download(self._states))
-        self._receiving = asyncio.create_task(_verified(self._states))
-        self._receiving.add_done_callback(lambda _task: download.cancel())
+
+        # 2. read the sequences while the weights arrive
+        receiving = inputs.receive_weights()
         read = await self._reader(manifest, tokenizer)
         self._context.speculations.read_with(self.plan.order, read)
         windows = await in_thread(read, self.plan.order)
-        if await self._overtakes(self._receiving):
-            self._overtaken = self._states[-1]
+        if await self._overtakes(receiving):
+            inputs.overtaken = inputs.states[-1]
         else:
-            await self._receiving
+            await receiving
+
+        # 3. compute the answer, unless a speculation has done so
         self._computing = True
         self._before_compute()
         if self._speculation is not None:
@@ -278,7 +250,10 @@ class Job:
         return await self._answer(windows, read)
 
     async def _overtakes(self, receiving: asyncio.Task[None]) -> bool:
-        """Wait until it is clear whether the order is answered without the update that `receiving` waits for."""
+        """Return whether the answer of a duplex round leaves without the update that `receiving` waits for.
+
+        It does if all of the order has been computed ahead, and its patience is over.
+        """
         order = self.plan.order
         patience = way_of_order(order).patience(order)
         if patience is None:
@@ -297,7 +272,7 @@ class Job:
     async def _reader(self, manifest: bytes, tokenizer: memoryview | None) -> ReadWindows:
         """Wait for the pages that the validator sends; return a function that reads the windows of an order."""
         pages = self._context.pages
-        received = await pages.receive(self._pages) if self._pages and pages else None
+        received = await pages.receive(self.inputs.pages) if self.inputs.pages and pages else None
         corpus = self._context.corpus  # the reader outlives this job, and must not keep its buffers
         return lambda order, stop: corpus.windows(order, manifest, stop, received, tokenizer=tokenizer)
 
@@ -315,7 +290,7 @@ class Job:
             unless_answered.pop_all()
         run = partial(in_thread, self._work_ahead, head, computing=True)
         update = None
-        if (incoming := self._overtaken) is not None:
+        if (incoming := self.inputs.overtaken) is not None:
             update = OvertakenUpdate(incoming, run_before=partial(run, incoming), apply=partial(self._apply, incoming))
         self._context.ahead.start(head, reading, partial(run, None), update)
         return answer
@@ -330,20 +305,11 @@ class Job:
         async with self._workspace.updating:
             await in_thread(add, computing=True)
 
-    async def _download(self, states: Sequence[Incoming]) -> None:
-        """Get the weights from the order's mirror, if it names one; what fails to arrive, the validator sends."""
-        if self.downloaded.done():
-            return
-        try:
-            await self._context.downloader.get(self.plan.order, states)
-        finally:
-            self.downloaded.set_result(None)
-
     def _compute(self, windows: Batch, done: HeadStart | None, stop: threading.Event) -> tuple[Contribution, Blob]:
         """Compute and encode the answer. Runs in a thread."""
         plan = self.plan
         encoder = self._context.encoder
-        held = self._overtaken.ref.base if self._overtaken else None
+        held = self.inputs.overtaken.ref.base if self.inputs.overtaken else None
         with self._context.trainer.using_device():
             weights = nullcontext(self._workspace.latest) if held else self._weights(stop)
             answer = self._core.answer(plan.order, plan.work_id, weights, windows, encoder, stop, done, held)
@@ -384,7 +350,7 @@ class Job:
         return JobResult(self._context.signer.seal("contribution", contribution), contribution, blob)
 
     def _failed(self, error: PeerError) -> JobResult:
-        self.stop_receiving()
+        self.inputs.stop()
         order = self.plan.order
         failure = Failure(
             run_id=order.run_id,
@@ -397,13 +363,3 @@ class Job:
         )
         error.with_traceback(None)  # it refers to the tensors of the computation
         return JobResult(self._context.signer.seal("failure", failure), failure=error)
-
-
-async def _verified(blobs: Sequence[Incoming]) -> None:
-    for incoming in blobs:
-        await incoming.verified.wait()
-
-
-async def _received(incoming: Incoming) -> memoryview:
-    await incoming.verified.wait()
-    return (await incoming.finish()).data
