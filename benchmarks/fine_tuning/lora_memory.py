@@ -53,7 +53,7 @@ from fedgpt2.protocol.tensors import write_header
 from fedgpt2.tools.bench.report import commit, hardware
 from fedgpt2.training.algorithms import way_of_order
 from fedgpt2.training.gradient.strategy import Exact
-from fedgpt2.training.optim.own_weights import OwnWeights
+from fedgpt2.training.optim.diloco import OwnWeights
 from fedgpt2.types import ModelShape
 from fedgpt2.validator.miners.memory import miner_bytes
 from fedgpt2.validator.run.requirements import check_device, host_memory

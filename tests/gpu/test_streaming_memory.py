@@ -14,7 +14,7 @@ from fedgpt2.model.network import random_weights
 from fedgpt2.protocol.messages import Assignment, Caps, Order
 from fedgpt2.training.algorithms import way_of_order
 from fedgpt2.training.gradient.strategy import Exact
-from fedgpt2.training.optim.own_weights import OwnWeights
+from fedgpt2.training.optim.diloco import OwnWeights
 from fedgpt2.types import ModelShape
 from tests.gpu import second_device
 from tests.gpu.federation import kinds

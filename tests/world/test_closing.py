@@ -5,7 +5,7 @@ from itertools import pairwise
 import pytest
 
 from fedgpt2.errors import Reason, Refused
-from fedgpt2.training.optim.own_weights import OwnWeights
+from fedgpt2.training.optim.diloco import OwnWeights
 from tests.platforms import needs_world
 from tests.world import invariants
 from tests.world.test_groups import together, works

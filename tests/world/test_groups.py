@@ -4,7 +4,7 @@ from itertools import pairwise
 
 import pytest
 
-from fedgpt2.validator.plan.checks import gate_tokens
+from fedgpt2.validator.audit.budget import gate_tokens
 from tests.platforms import needs_world
 from tests.world import invariants
 from tests.world.groups import Fault, Friend, Group, run_group

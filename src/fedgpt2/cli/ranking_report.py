@@ -20,9 +20,7 @@ from fedgpt2.reporting.ledger.receipt_file import compare, of_other_ledgers, rea
 from fedgpt2.reporting.ledger.receipts import ranked
 from fedgpt2.reporting.observe.names import Names, short_key
 from fedgpt2.reporting.observe.text import many
-from fedgpt2.validator.ranking.columns import columns
-from fedgpt2.validator.ranking.places import by_place
-from fedgpt2.validator.ranking.rank import Rank
+from fedgpt2.validator.ranking.rank import Rank, by_place
 from fedgpt2.validator.ranking.registry import RULES, ranking_name
 from fedgpt2.validator.ranking.replay import (
     TOLERANCE,
@@ -34,7 +32,7 @@ from fedgpt2.validator.ranking.replay import (
     table_of,
     without_plugins,
 )
-from fedgpt2.validator.ranking.rule import RankingRule
+from fedgpt2.validator.ranking.rule import RankingRule, columns
 from fedgpt2.validator.ranking.table import Table, ranking_rule_of, ranks
 
 __all__ = ["Replayed", "difference_lines", "report"]

@@ -36,7 +36,7 @@ from fedgpt2.training.algorithms import way_of_order
 from fedgpt2.training.algorithms.base import Early, Work
 from fedgpt2.training.gradient.log_writer import LogWriter
 from fedgpt2.training.gradient.strategy import check_stop, for_batches
-from fedgpt2.training.optim.own_weights import OwnWeights
+from fedgpt2.training.optim.diloco import OwnWeights
 from fedgpt2.types import WorkId
 
 __all__ = ["HeadStart", "TrainingCore", "prepare_state"]

@@ -12,7 +12,7 @@ from fedgpt2.miner.orders import Plan, state_codec
 from fedgpt2.model.state import FlatState
 from fedgpt2.network.link.blobs import Incoming
 from fedgpt2.protocol.messages import MANIFEST_CODEC, BlobRef
-from fedgpt2.training.optim.own_weights import OwnWeights
+from fedgpt2.training.optim.diloco import OwnWeights
 from fedgpt2.training.state.replica import Replica, StagedState, allocate
 from fedgpt2.training.state.rounding import rounding_update
 from fedgpt2.types import Digest, Schema

@@ -19,7 +19,7 @@ from fedgpt2.validator.aggregation.registry import rule_of
 from fedgpt2.validator.context import RunContext
 from fedgpt2.validator.miners.collector import Collector
 from fedgpt2.validator.miners.orders import OrderBook
-from fedgpt2.validator.ranking.places import by_place
+from fedgpt2.validator.ranking.rank import by_place
 from fedgpt2.validator.ranking.table import check_ranking, ranks
 from fedgpt2.validator.run.directory import RunDirectory
 from fedgpt2.validator.run.summary import read_rounds

@@ -23,8 +23,7 @@ from fedgpt2.reporting.observe.miner_screen import help_line
 from fedgpt2.reporting.observe.observer import Both, RunEnd, RunStart
 from fedgpt2.reporting.observe.text import Lines
 from fedgpt2.validator.miners.news import personal_news
-from fedgpt2.validator.ranking.places import by_place
-from fedgpt2.validator.ranking.rank import lines_by_score
+from fedgpt2.validator.ranking.rank import by_place, lines_by_score
 from fedgpt2.validator.ranking.table import Table
 from fedgpt2.validator.run.notices import Watch
 from tests.records import miner_record, round_record

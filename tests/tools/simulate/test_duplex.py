@@ -5,7 +5,7 @@ import torch
 from fedgpt2.config import Optimizer
 from fedgpt2.protocol.streaming import Fragment
 from fedgpt2.training.codec.fragments import blocks_of
-from fedgpt2.training.optim.own_weights import OwnWeights
+from fedgpt2.training.optim.diloco import OwnWeights
 from tests.tools.simulate.test_streaming import SPEED, length, run  # noqa: F401
 from tests.training.algorithms.test_streaming_miner import SHAPE, start
 

@@ -24,8 +24,8 @@ from fedgpt2.protocol.work_log import log_request, read_log
 from fedgpt2.training.algorithms import way_of, way_of_order
 from fedgpt2.training.algorithms.steps import take_steps
 from fedgpt2.training.gradient.strategy import Exact
+from fedgpt2.training.optim.diloco import OwnWeights
 from fedgpt2.training.optim.flat import FlatOptimizer
-from fedgpt2.training.optim.own_weights import OwnWeights
 from fedgpt2.types import ModelShape
 from fedgpt2.validator.miners.orders import OrderBook
 from tests.miner.conftest import corpus, signers, source  # noqa: F401

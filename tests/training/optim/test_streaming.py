@@ -10,8 +10,7 @@ from fedgpt2.errors import Refused
 from fedgpt2.model.network import random_weights
 from fedgpt2.protocol.streaming import Fragment
 from fedgpt2.training.codec.fragments import add_blocks, blocks_of, rounded
-from fedgpt2.training.optim.outer import OuterStep
-from fedgpt2.training.optim.own_weights import OwnWeights
+from fedgpt2.training.optim.diloco import OuterStep, OwnWeights
 from fedgpt2.types import ModelShape
 
 SHAPE = ModelShape(1, 1, 8, 8, 257)

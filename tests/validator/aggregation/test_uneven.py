@@ -12,7 +12,7 @@ from fedgpt2.model.network import build_network, random_weights
 from fedgpt2.protocol.streaming import Fragment
 from fedgpt2.training.codec.fragments import add_blocks, blocks_of, rounded
 from fedgpt2.training.gradient.strategy import Exact
-from fedgpt2.training.optim.own_weights import OwnWeights
+from fedgpt2.training.optim.diloco import OwnWeights
 from fedgpt2.types import ModelShape
 from fedgpt2.validator.aggregation.history import quarantined
 from fedgpt2.validator.aggregation.uneven import uneven, unevenness

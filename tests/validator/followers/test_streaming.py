@@ -4,7 +4,7 @@ import pytest
 import torch
 from msgspec.structs import replace
 
-from fedgpt2.training.optim.outer import OuterStep
+from fedgpt2.training.optim.diloco import OuterStep
 from fedgpt2.validator.followers import client
 from fedgpt2.validator.step.training import Training
 

@@ -16,11 +16,10 @@ from fedgpt2.network.link.base import ConnectedMiner
 from fedgpt2.protocol.round_record import PhaseSeconds
 from fedgpt2.validator.aggregation.registry import rule_of
 from fedgpt2.validator.miners.membership import Membership, Rules
-from fedgpt2.validator.plan.bounds import with_finer_codecs
 from fedgpt2.validator.plan.planner import plan_round
 from fedgpt2.validator.plan.planning import fair_orders, offers_of
 from fedgpt2.validator.plan.speed import Speed
-from fedgpt2.validator.plan.transfers import Offer, Transfers
+from fedgpt2.validator.plan.transfers import Offer, Transfers, with_finer_codecs
 from fedgpt2.validator.plan.workload import Workload
 from tests.records import miner_record, round_record
 from tests.validator.plan.test_planner import full_batch

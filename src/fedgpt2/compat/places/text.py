@@ -6,8 +6,8 @@ from fedgpt2.protocol.messages import Ranked
 from fedgpt2.protocol.round_record import MinerRecord
 from fedgpt2.reporting.ledger.receipts import ranked
 from fedgpt2.reporting.observe.text import short_key
-from fedgpt2.validator.ranking.columns import columns
 from fedgpt2.validator.ranking.rank import Rank
+from fedgpt2.validator.ranking.rule import columns
 
 __all__ = ["history_text", "table_text"]
 

@@ -37,7 +37,7 @@ from fedgpt2.protocol.tensors import PREFIX
 from fedgpt2.protocol.work_log import without_log
 from fedgpt2.tools.simulate.emulation import Overtaking
 from fedgpt2.tools.simulate.marks import with_marks
-from fedgpt2.training.optim.own_weights import OwnWeights
+from fedgpt2.training.optim.diloco import OwnWeights
 from fedgpt2.types import Schema, WorkId
 
 __all__ = ["Behaviour", "HonestMiners", "Task", "as_asked", "computed"]

@@ -22,7 +22,7 @@ from fedgpt2.tools.simulate.marks import with_marks
 from fedgpt2.training import codec
 from fedgpt2.training.algorithms import way_of_order
 from fedgpt2.training.gradient.strategy import for_batches
-from fedgpt2.training.optim.own_weights import OwnWeights
+from fedgpt2.training.optim.diloco import OwnWeights
 
 __all__ = ["HostileWork"]
 

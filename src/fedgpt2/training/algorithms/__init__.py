@@ -8,9 +8,8 @@ from fedgpt2.protocol.messages import Order
 from fedgpt2.protocol.round_record import PlanRecord
 from fedgpt2.registry import Registry
 from fedgpt2.training.algorithms.base import Way
-from fedgpt2.training.algorithms.computing_ahead import ComputingAhead
 from fedgpt2.training.algorithms.local_steps import LocalTraining
-from fedgpt2.training.algorithms.one_gradient import OneGradient
+from fedgpt2.training.algorithms.one_gradient import ComputingAhead, OneGradient
 from fedgpt2.training.algorithms.streaming import Streaming
 
 __all__ = ["WAYS", "all_ways", "way_of", "way_of_order", "way_of_strategy"]

@@ -27,8 +27,8 @@ if TYPE_CHECKING:
     from fedgpt2.model.network import Network
     from fedgpt2.model.state import FlatState
     from fedgpt2.training.gradient.strategy import Strategy
+    from fedgpt2.training.optim.diloco import OwnWeights
     from fedgpt2.training.optim.flat import FlatOptimizer
-    from fedgpt2.training.optim.own_weights import OwnWeights
     from fedgpt2.training.optim.server import ServerOptimizer
 
 __all__ = ["Early", "Instructions", "Overlap", "Way", "Work"]

@@ -32,7 +32,7 @@ from fedgpt2.training.optim.streaming_laws import LAWS
 
 if TYPE_CHECKING:
     from fedgpt2.model.state import FlatState
-    from fedgpt2.training.optim.own_weights import OwnWeights
+    from fedgpt2.training.optim.diloco import OwnWeights
     from fedgpt2.training.optim.server import ServerOptimizer
 
 __all__ = ["Streaming"]

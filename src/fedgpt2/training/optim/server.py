@@ -9,9 +9,9 @@ from fedgpt2.config import Optimizer
 from fedgpt2.model.state import FlatState
 from fedgpt2.model_spec import ModelSpec
 from fedgpt2.protocol.streaming import Fragment
+from fedgpt2.training.optim.diloco import OuterStep
 from fedgpt2.training.optim.flat import FlatOptimizer, divide
 from fedgpt2.training.optim.optimizers import OPTIMIZERS, State
-from fedgpt2.training.optim.outer import OuterStep
 
 __all__ = ["ServerOptimizer", "add_weights", "divide", "state_bytes"]
 

@@ -22,7 +22,7 @@ from fedgpt2.reporting.observe.text import some_of, stall_line
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.context import RunContext
 from fedgpt2.validator.miners.final_model import final_model, send_model
-from fedgpt2.validator.ranking.places import by_place
+from fedgpt2.validator.ranking.rank import by_place
 from fedgpt2.validator.ranking.table import Table, ranks
 
 __all__ = ["Newsroom", "personal_news"]

@@ -5,7 +5,8 @@ the miner, its codecs, and its data. So a restarted validator that repeats an at
 writes the same orders, with the same work ids, and miners answer with the gradients they already have.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import lru_cache, partial
 
 from msgspec import UNSET, to_builtins
 
@@ -18,10 +19,11 @@ from fedgpt2.network.link.base import ConnectedMiner, IssuedOrder
 from fedgpt2.network.link.blobs import Blob
 from fedgpt2.network.link.client import parse
 from fedgpt2.network.link.mirror import Mirror
-from fedgpt2.protocol.deal import Deal
+from fedgpt2.protocol.deal import Deal, Range
 from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.protocol.messages import (
     MANIFEST_CODEC,
+    PAGE_CODEC,
     Assignment,
     BlobRef,
     Caps,
@@ -35,11 +37,34 @@ from fedgpt2.training.algorithms.base import Instructions
 from fedgpt2.types import Digest, Hotkey
 from fedgpt2.validator.audit.logs.parts import asking_for_log
 from fedgpt2.validator.miners.agreement import state_for
-from fedgpt2.validator.miners.pages import Piece, SharedPages
 
-__all__ = ["OrderBook"]
+__all__ = ["OrderBook", "Piece", "SharedPages"]
 
 _ONE_GRADIENT = Instructions()
+
+Piece = int | Range  # see `Assignment.pieces`
+
+_REMEMBERED = 1 << 13  # pieces whose digests are kept
+
+
+class SharedPages:
+    """Training data as blobs. A piece is read again when it is sent, so orders hold no text in memory."""
+
+    def __init__(self, corpus: Corpus) -> None:
+        self._corpus = corpus
+        self._ref = lru_cache(_REMEMBERED)(lambda piece: self._blob(piece).ref)
+
+    def refs(self, pieces: Iterable[Piece]) -> list[BlobRef]:
+        """Return digest and length of each piece. Blocking. Raises CorpusError."""
+        return [self._ref(piece) for piece in pieces]
+
+    def readers(self, pieces: Iterable[Piece]) -> dict[Digest, Callable[[], Blob]]:
+        """Return, by digest, a function that reads each piece. These functions block, and raise CorpusError."""
+        return {Digest(self._ref(piece).digest): partial(self._blob, piece) for piece in pieces}
+
+    def _blob(self, piece: Piece) -> Blob:
+        tokens = self._corpus.epochs.read([piece]) if isinstance(piece, Range) else self._corpus.slot_page(piece)
+        return Blob.of(PAGE_CODEC, b"", memoryview(tokens.tobytes()))
 
 
 class OrderBook:

@@ -1,18 +1,33 @@
 """Forecast which of some miners reach a loss soonest, in which way of training, and say why the others would not help.
 
 A forecast only proposes. During a run, `arrangement` weighs it against the measured results.
+
+A miner that joins or returns lengthens the chosen streaming rounds. The validator keeps the last 63 updates, and these
+nearly fill its uplink, which would leave too little of it to send the complete weights before they are too old.
 """
 
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from statistics import median_high, median_low
 
+from fedgpt2.protocol.messages import MAX_UPDATES
+from fedgpt2.protocol.round_record import StreamRecord
 from fedgpt2.types import Hotkey
-from fedgpt2.validator.plan.forecast import Estimate, Exchange, Machine, Run, estimates, gap
+from fedgpt2.validator.plan.forecast import Estimate, Exchange, Machine, Run, estimates, gap, streaming_estimate
 from fedgpt2.validator.plan.link import ROUND_TRIPS
 from fedgpt2.validator.plan.workload import Workload, exceptions
 
-__all__ = ["UNCONFIRMED", "WORTH", "Candidate", "Choice", "Forecaster", "choose", "machines_of"]
+__all__ = [
+    "UNCONFIRMED",
+    "WORTH",
+    "Candidate",
+    "Choice",
+    "Forecaster",
+    "awaiting_return",
+    "choose",
+    "machines_of",
+    "with_time_to_join",
+]
 
 UNCONFIRMED = "the audits do not confirm its work; it should run an unchanged `fedgpt2 join`"
 WORTH = 0.95  # the present exchange stays, and all miners take part, unless the time is otherwise at most this share
@@ -20,6 +35,8 @@ _FASTEST = 1e-9  # seconds per token of a miner that answered at once
 _ALL_SIZES = 8  # of more miners than this, only some numbers are tried
 _SMALL_SHARE = 0.1  # of a group's tokens; checks and exchanges cost about as much
 _CLEARLY = 1.5  # so many times as slow is more than the noise of a link's measurement
+
+_ROUNDS = MAX_UPDATES // 4  # for a download; the weights may be old when it begins, and orders need some to grow
 
 
 @dataclass(frozen=True)
@@ -217,3 +234,31 @@ def choose(forecaster: Forecaster) -> Choice:
         return forecaster.forced and estimate.exchange is None, estimate.cost * (WORTH if group == everyone else 1.0)
 
     return forecaster.choice(min([everyone, *forecaster.groups()], key=cost))
+
+
+def with_time_to_join(choice: Choice, downloads: Mapping[Hotkey, float]) -> Choice:
+    """Add time to a streaming round. `downloads`: the miners that still receive the weights -> seconds for all of them.
+
+    The time is bounded by their share of the group, because a hostile miner can make its download last.
+    """
+    seconds = [downloads[hotkey] for hotkey in choice.machines if hotkey in downloads]
+    working = len(choice.machines) - len(seconds)
+    if not (choice.estimate.exchange and seconds and working):
+        return choice
+    period = choice.estimate.period
+    # A miner that works alone drifts from nobody, and fewer rounds leave the newcomers fewer updates to catch up on.
+    rounds = _ROUNDS / 2 if working == 1 else _ROUNDS
+    further = min(max(seconds) / rounds, 2 * period * len(seconds) / working)
+    return replace(choice, estimate=replace(choice.estimate, period=period + further))
+
+
+def awaiting_return(run: Run, candidates: Mapping[Hotkey, Candidate], before: StreamRecord) -> Choice:
+    """Let the operator's miners stream on as in the round `before`, in which the last remote miner has vanished.
+
+    By themselves they would take much shorter rounds, after a few of which it would need the complete weights again.
+    """
+    exchange = Exchange.of(before)
+    exchange = replace(exchange, duplex=exchange.duplex and all(each.duplex for each in candidates.values()))
+    machines = {hotkey: each.machine for hotkey, each in candidates.items()}
+    estimate = streaming_estimate(run, [*machines.values()], exchange)
+    return Choice(replace(estimate, period=max(estimate.period, before.seconds)), machines)

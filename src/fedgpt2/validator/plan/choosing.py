@@ -18,9 +18,16 @@ from fedgpt2.validator.audit.budget import is_host
 from fedgpt2.validator.miners.membership import NEWCOMERS, Member, Membership
 from fedgpt2.validator.miners.roster import Roster
 from fedgpt2.validator.plan.arrangement import arrange
-from fedgpt2.validator.plan.choice import UNCONFIRMED, Candidate, Choice, Forecaster, machines_of
+from fedgpt2.validator.plan.choice import (
+    UNCONFIRMED,
+    Candidate,
+    Choice,
+    Forecaster,
+    awaiting_return,
+    machines_of,
+    with_time_to_join,
+)
 from fedgpt2.validator.plan.forecast import Exchange, Run
-from fedgpt2.validator.plan.joining import awaiting_return, with_time_to_join
 from fedgpt2.validator.plan.results import Results
 from fedgpt2.validator.plan.schedule import round_tokens
 from fedgpt2.validator.plan.workload import Workload

@@ -34,14 +34,12 @@ from fedgpt2.protocol.round_record import Limit, PlanRecord, TransferRecord
 from fedgpt2.training.algorithms import way_of
 from fedgpt2.types import Hotkey, Trust
 from fedgpt2.validator.plan.batch import Overheads, fastest_batch
-from fedgpt2.validator.plan.bounds import Bound, with_finer_codecs
 from fedgpt2.validator.plan.schedule import largest_round, round_tokens
-from fedgpt2.validator.plan.shares import bounded, most_share
 from fedgpt2.validator.plan.speed import Speed
-from fedgpt2.validator.plan.transfers import COMPUTING, Offer, Transfers, plan_transfers
+from fedgpt2.validator.plan.transfers import COMPUTING, Bound, Offer, Transfers, plan_transfers, with_finer_codecs
 from fedgpt2.validator.plan.workload import Workload, latest
 
-__all__ = ["DEADLINE_SHARE", "FIRST_WINDOWS", "Plan", "plan_round"]
+__all__ = ["DEADLINE_SHARE", "FIRST_WINDOWS", "Plan", "bounded", "most_share", "plan_round"]
 
 FIRST_WINDOWS = 8  # of a miner whose speed is not known
 DEADLINE_SHARE = 0.5  # share of the deadline for which orders are planned
@@ -324,3 +322,18 @@ def _record(miners: Sequence[_Miner], windows: Sequence[int], pause: float, limi
     return PlanRecord(
         limit=limit, seconds=round(_most_of(waited_for), 4), computing=round(min(1.0, computing / whole), 3)
     )
+
+
+def bounded(wanted: Sequence[int], histories: Sequence[float]) -> list[int]:
+    """Cut the orders until none has more than its share of all windows; `histories`: see `Trust.history`."""
+    windows, total = list(wanted), 0
+    while total != (total := sum(windows)):
+        most = (most_share(history, total, len(windows)) for history in histories)
+        windows = [min(count, bound) for count, bound in zip(windows, most, strict=True)]
+    return windows
+
+
+def most_share(history: float, total: int, miners: int) -> int:
+    """Return the most of `total` windows for a miner: 4 / (3 n) of them, and of the rest as much as its `history`."""
+    newcomer = 4 * total // (3 * miners)
+    return newcomer + int(history * max(0, total - newcomer))

@@ -28,7 +28,6 @@ from fedgpt2.validator.audit.logs.short_answers import has_short_answers
 from fedgpt2.validator.audit.traces.estimate import fair_tokens
 from fedgpt2.validator.audit.traces.spans import manner_for
 from fedgpt2.validator.plan.batch import Overheads
-from fedgpt2.validator.plan.bounds import Bound
 from fedgpt2.validator.plan.choice import Choice
 from fedgpt2.validator.plan.choosing import Group, body_bytes, choice_for, closing_choice, forecast_of, run_of
 from fedgpt2.validator.plan.forecast import Run, speculation_estimate
@@ -36,7 +35,7 @@ from fedgpt2.validator.plan.planner import Plan, plan_round
 from fedgpt2.validator.plan.speed import GROWTH, Speed
 from fedgpt2.validator.plan.streaming import plan_streaming
 from fedgpt2.validator.plan.supply import Supply
-from fedgpt2.validator.plan.transfers import Offer
+from fedgpt2.validator.plan.transfers import Bound, Offer
 from fedgpt2.validator.plan.workload import Workload
 
 __all__ = ["encode_plan", "fair_orders", "offers_of", "plan_for", "planned_miners", "run_for", "stored_plan"]

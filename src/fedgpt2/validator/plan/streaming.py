@@ -16,9 +16,8 @@ from fedgpt2.protocol.streaming import BITS, Fragment
 from fedgpt2.training.optim.streaming_laws import LAWS
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.plan.forecast import Exchange, Machine, Run, gap, local_steps, min_period, patience
-from fedgpt2.validator.plan.planner import DEADLINE_SHARE, FIRST_WINDOWS, Plan
+from fedgpt2.validator.plan.planner import DEADLINE_SHARE, FIRST_WINDOWS, Plan, bounded
 from fedgpt2.validator.plan.schedule import Position, exchanges_left, is_over, round_tokens, streaming_rate
-from fedgpt2.validator.plan.shares import bounded
 from fedgpt2.validator.plan.speed import GROWTH, Lead, Speed
 from fedgpt2.validator.plan.workload import Workload
 

@@ -10,7 +10,7 @@ decides only its own codec, and whether it can take part.
 """
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
 from fedgpt2.config import ValidatorConfig
@@ -20,7 +20,7 @@ from fedgpt2.types import Hotkey
 from fedgpt2.validator.plan.link import ROUND_TRIPS
 from fedgpt2.validator.plan.workload import Workload, exceptions
 
-__all__ = ["COMPUTING", "Offer", "Transfers", "plan_transfers"]
+__all__ = ["COMPUTING", "Bound", "Offer", "Transfers", "plan_transfers", "with_finer_codecs"]
 
 COMPUTING = 0.9  # share of a round in which miners should compute
 
@@ -34,6 +34,8 @@ _FIRST_BYTES = 4e6  # enough to measure a link, and no long wait on a slow one
 _BAND = 1.2  # a choice is kept until it exceeds its limit by this factor
 _LEAST_ROUND = 1.0  # seconds that any miner may take
 _MEASURED = 2  # transfers after which a link may count as too slow
+
+Bound = Mapping[str, int]  # codec of the answer -> most tokens of the order; the finest codec first
 
 
 @dataclass(frozen=True)
@@ -240,3 +242,26 @@ def _too_slow(
             found.append((0.0, hotkey, f"{link}, the complete weights would take more than {MAX_UPDATES} rounds"))
     most = min(exceptions(len(offers)), max(0, len(offers) - config.round.min_miners))
     return {hotkey: f"its link is too slow for this run: {why}" for _, hotkey, why in sorted(found)[:most]}
+
+
+def with_finer_codecs(
+    chosen: Transfers, workload: Workload, offers: Mapping[Hotkey, Offer], bounds: Mapping[Hotkey, Bound]
+) -> Transfers:
+    """Spend the time that a bound leaves a miner on a finer codec, if it then gets more tokens and delays nobody."""
+    gradients, times = dict(chosen.gradients), dict(chosen.times)
+    for hotkey in bounds.keys() & times.keys():
+        pace, sizes = workload.speed(hotkey).pace, offers[hotkey].answers
+        if not pace:
+            continue
+        receiving, sending = times[hotkey]
+        longest = max(sending, chosen.seconds - receiving - workload.pause)
+        uploads = {name: sending * (size / sizes[gradients[hotkey]]) for name, size in sizes.items()}
+        tokens = {
+            name: min(bounds[hotkey][name], (chosen.seconds + sending - upload) / pace)
+            for name, upload in uploads.items()
+            if sending <= upload <= longest
+        }
+        best = max([gradients[hotkey], *reversed(tokens)], key=tokens.__getitem__)
+        gradients[hotkey] = best
+        times[hotkey] = receiving, uploads[best]
+    return replace(chosen, gradients=gradients, times=times)

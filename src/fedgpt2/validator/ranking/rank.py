@@ -10,7 +10,7 @@ import msgspec
 from fedgpt2.protocol.round_record import MinerRanking, MinerRecord, Work
 from fedgpt2.types import Hotkey
 
-__all__ = ["Rank", "Verdict", "lines_by_score", "pay_shares", "placed", "plain_verdict", "to_u16"]
+__all__ = ["Rank", "Verdict", "by_place", "lines_by_score", "pay_shares", "placed", "plain_verdict", "to_u16"]
 
 U16_MAX = 65535
 _UNRATED = (25.0, 25 / 3)  # rating and sigma under a rule without ratings; receipts and JSON must have numbers
@@ -150,3 +150,8 @@ def placed(miner: MinerRecord, line: Rank, score: float | None, verdict: Verdict
         work=line.work,
         sentence=msgspec.UNSET,  # a follower ranks its leader's record again
     )
+
+
+def by_place(lines: Sequence[Rank]) -> list[Rank]:
+    """Sort the lines of a ranking by their verified tokens since round 1; where these are equal, the rank decides."""
+    return sorted(lines, key=lambda line: (-(line.total or 0), line.rank))

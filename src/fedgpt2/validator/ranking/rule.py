@@ -10,10 +10,9 @@ import msgspec
 from fedgpt2.config import Ranking
 from fedgpt2.protocol.round_record import MinerRanking, MinerRecord, RoundRecord
 from fedgpt2.types import Hotkey, Trust
-from fedgpt2.validator.ranking.columns import columns
 from fedgpt2.validator.ranking.rank import Rank, placed, plain_verdict
 
-__all__ = ["REVISION", "Doubts", "RankingRule"]
+__all__ = ["REVISION", "Doubts", "RankingRule", "columns"]
 
 A = TypeVar("A")
 
@@ -116,3 +115,9 @@ class RankingRule(ABC, Generic[A]):
 def _refusals(line: Rank) -> str:
     rounds = "round" if line.refusals == 1 else "rounds"
     return f"; refused in {line.refusals:,} {rounds}" if line.refusals else ""
+
+
+def columns(rows: Sequence[Sequence[str]]) -> list[str]:
+    """Return a line for each row; all rows have the same number of cells."""
+    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+    return ["  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip() for row in rows]

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from fedgpt2.batch import Batch
 from fedgpt2.data.corpus import Corpus
 from fedgpt2.validator.audit.base import Picks
-from fedgpt2.validator.plan.checks import GATE_TARGETS
+from fedgpt2.validator.audit.budget import GATE_TARGETS
 from fedgpt2.validator.step.seed import RoundSeed
 
 __all__ = ["Scoring", "draw_held_out", "draw_scoring"]

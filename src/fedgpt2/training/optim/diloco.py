@@ -8,19 +8,21 @@ If an answer comes too late, the miner's next order begins with the same sequenc
 that answer as unsent again, and does not repeat them.
 """
 
+import math
 from collections.abc import Collection, Hashable
 from typing import NamedTuple
 
 from torch import Tensor
 
 from fedgpt2.config import Optimizer
+from fedgpt2.errors import Culprit, Reason, Refused
 from fedgpt2.model.state import FlatState
 from fedgpt2.model_spec import ModelSpec
 from fedgpt2.protocol.streaming import Fragment
 from fedgpt2.training.codec.fragments import add_blocks, blocks_of, rounded
 from fedgpt2.training.optim.flat import FlatOptimizer
 
-__all__ = ["OwnWeights"]
+__all__ = ["OuterStep", "OwnWeights"]
 
 # Rounding to few bits shortens the values, and error feedback sends the rest only a pass later. These factors, by bits,
 # send nearly all of it at once. They add noise, but the mean over the miners removes that, and no mean removes a delay.
@@ -122,3 +124,30 @@ class OwnWeights:
         vectors = (self.optimizer.weights.flat, self._origin.flat, self._lost.flat)
         sent = sum(each.nbytes for each in self._answer.values.values()) if self._answer else 0
         return sent + sum(each.nbytes for each in (*vectors, *self.optimizer.tensors().values()))
+
+
+class OuterStep:
+    """One step of the outer optimizer, which can be tried with several rates before it is taken."""
+
+    def __init__(
+        self, change: FlatState, velocity: FlatState | None, fragment: Fragment, momentum: float, rate: float
+    ) -> None:
+        """Compute the direction. `velocity`: None before the first step. Raises Refused(non_finite)."""
+        self.norm = change.norm()
+        if not math.isfinite(self.norm):
+            raise Refused(Reason.NON_FINITE, "the change is not finite", Culprit.VALIDATOR)
+        self._fragment = fragment
+        self._velocity = velocity or change.empty_like()
+        mean, before = blocks_of(change.flat, fragment), blocks_of(self._velocity.flat, fragment)
+        self._acceleration = mean.add(before, alpha=momentum - 1.0)
+        self._direction = mean.add_(before.add_(self._acceleration), alpha=momentum).mul_(rate)
+
+    def apply(self, lr: float, weights: FlatState) -> None:
+        """Change `weights`; nothing else changes."""
+        add_blocks(weights.flat, self._fragment, self._direction, -lr)
+
+    def take(self, lr: float, weights: FlatState) -> FlatState:
+        """Change `weights`, and return the velocity after the step; the earlier one is overwritten."""
+        self.apply(lr, weights)
+        add_blocks(self._velocity.flat, self._fragment, self._acceleration)
+        return self._velocity
