@@ -31,7 +31,7 @@ from fedgpt2.data.tokens import Tokens
 from fedgpt2.model.tokenizer.gpt2 import GPT2Tokenizer
 from fedgpt2.protocol.deal import Deck
 from fedgpt2.tools.bench.report import commit, hardware
-from fedgpt2.validator.plan.schedule import most_windows, round_tokens
+from fedgpt2.validator.plan.schedule import max_order_windows, round_tokens
 
 FILES = 5534
 GROUPS = 175
@@ -76,7 +76,7 @@ def stream(shard: Path, cache: Path, *, shuffled: bool) -> dict[str, Any]:
     batches = []
     trained = 0
     deck = Deck()
-    with closing(divide(source, config.data, seq_len, 1, most_windows(config), shuffled=shuffled)) as corpus:
+    with closing(divide(source, config.data, seq_len, 1, max_order_windows(config), shuffled=shuffled)) as corpus:
         corpus.cache.tokenizer = Remembering()
         for name, end in LENGTHS.items():
             while trained < end:

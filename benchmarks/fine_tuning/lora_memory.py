@@ -51,7 +51,7 @@ from fedgpt2.model.tokenizer.base import END_OF_TEXT
 from fedgpt2.model.tokenizer.bpe import train_bpe
 from fedgpt2.protocol.tensors import write_header
 from fedgpt2.tools.bench.report import commit, hardware
-from fedgpt2.training.algorithms import way_of_order
+from fedgpt2.training.algorithms import algorithm_of_order
 from fedgpt2.training.gradient.strategy import Exact
 from fedgpt2.training.optim.diloco import OwnWeights
 from fedgpt2.types import ModelShape
@@ -118,7 +118,7 @@ def on_gpu(folder: Path, bits: int, card: float) -> dict[str, Any]:
     return {
         "card_gb": card,
         "predicted_gb": (host_bytes(config) + CONTEXT) / 1e9,
-        "predicted_friend_gb": miner_bytes(config, 1, way_of_order(order)) / 1e9,
+        "predicted_friend_gb": miner_bytes(config, 1, algorithm_of_order(order)) / 1e9,
         "gb": (second_device.state.peak + CONTEXT) / 1e9,
         "host_gb": peak_memory() / 1e9,
         "contributions_on_gpu": held,

@@ -13,7 +13,7 @@ from fedgpt2.config import Data, Model, Run, ValidatorConfig
 from fedgpt2.config.defaults import resolve
 from fedgpt2.data.pages import read_manifest
 from fedgpt2.model.pretrained.folder import initial_tokenizer, sized
-from fedgpt2.validator.plan.schedule import most_windows
+from fedgpt2.validator.plan.schedule import max_order_windows
 from fedgpt2.validator.program import open_text
 from fedgpt2.validator.run.length import longest_within, with_length
 from tests.data.writers import lines, save
@@ -38,7 +38,7 @@ def test_conversations_overrule_the_default_length_of_a_cpu_but_not_a_typed_one(
     assert config.data.seq_len == 128
     config = with_length(config, open_text(config).manifest)
     assert 1500 < config.data.seq_len < 1600
-    assert most_windows(config) * config.data.seq_len <= config.optimizer.batch
+    assert max_order_windows(config) * config.data.seq_len <= config.optimizer.batch
     assert open_text(resolve(replace(given, data=replace(data, seq_len=128)))).manifest.seq_len == 128
     assert open_text(resolve(given), masks=False).manifest.released().seq_len == 128
 

@@ -12,7 +12,7 @@ from fedgpt2.miner.core import TrainingCore
 from fedgpt2.miner.work import HonestEncoder, Trainer
 from fedgpt2.model.network import random_weights
 from fedgpt2.protocol.messages import Assignment, Caps, Order
-from fedgpt2.training.algorithms import way_of_order
+from fedgpt2.training.algorithms import algorithm_of_order
 from fedgpt2.training.gradient.strategy import Exact
 from fedgpt2.training.optim.diloco import OwnWeights
 from fedgpt2.types import ModelShape
@@ -63,7 +63,7 @@ def test_the_peak_exceeds_that_of_a_gradient_by_at_most_the_stated_buffers(optim
     gradient = structs.replace(order, strategy="mean_gradient", answer_codecs=("fp32",), ext={"log": order.ext["log"]})
     before = peak_after(gradient)
     further = peak_after(order) - before
-    stated = way_of_order(order).buffers(sparse=False)
+    stated = algorithm_of_order(order).buffers(sparse=False)
     assert stated - 2 < further <= stated, further
 
 

@@ -11,7 +11,7 @@ from fedgpt2.validator.aggregation.registry import terms
 from fedgpt2.validator.miners.membership import TRANSITIONS, Membership, Rules
 from fedgpt2.validator.miners.roster import Known, select
 from fedgpt2.validator.plan.speed import Speed
-from fedgpt2.validator.plan.workload import latest
+from fedgpt2.validator.plan.workload import late_after
 from tests.records import membership_after, miner_record, round_record
 
 from .conftest import MINERS, answer, gone, nan, run_row
@@ -123,7 +123,7 @@ class Federation:
         applied = len(admitted) >= by.least
         assert by.f == len(self.miners) // 4 - faults
         self.membership.add(round_record(number, records, reason=None if applied else "too_few"), 1.0)
-        patience = min(self.deadline, latest(0.5)) if self.hostile <= unsteady else self.deadline
+        patience = min(self.deadline, late_after(0.5)) if self.hostile <= unsteady else self.deadline
         return applied, min(patience, max(record.seconds for record in records)) + 0.15
 
 

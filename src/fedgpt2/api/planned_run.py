@@ -13,7 +13,7 @@ from fedgpt2.config.forecast import ForecastSettings
 from fedgpt2.errors import UsageError
 from fedgpt2.model.pretrained.folder import sized
 from fedgpt2.protocol.streaming import STREAMING
-from fedgpt2.training.algorithms import way_of_strategy
+from fedgpt2.training.algorithms import algorithm_of_strategy
 from fedgpt2.validator.miners.memory import miner_bytes
 from fedgpt2.validator.program import open_text
 from fedgpt2.validator.run.epochs import with_epochs, with_steps
@@ -54,4 +54,4 @@ def _reads_data(given: ForecastSettings) -> bool:
 def gpu_bytes(run: ValidatorConfig) -> dict[str, int]:
     """Return the least memory on the GPU of the "host" of a resolved run, and on that of each other "miner"."""
     with_friends = replace(run, validator=ReversePort(invite=True))
-    return {"host": host_bytes(with_friends), "miner": miner_bytes(run, 1, way_of_strategy(STREAMING))}
+    return {"host": host_bytes(with_friends), "miner": miner_bytes(run, 1, algorithm_of_strategy(STREAMING))}

@@ -16,8 +16,8 @@ from fedgpt2.errors import DeviceError
 from fedgpt2.model.pretrained.folder import sized
 from fedgpt2.protocol.streaming import STREAMING
 from fedgpt2.reporting.observe.text import many, volume
-from fedgpt2.training.algorithms import way_of, way_of_strategy
-from fedgpt2.training.algorithms.base import Way
+from fedgpt2.training.algorithms import algorithm_of, algorithm_of_strategy
+from fedgpt2.training.algorithms.base import Algorithm
 from fedgpt2.training.codec import decoded_bytes
 from fedgpt2.validator.miners.memory import adapter_bytes, miner_bytes
 from fedgpt2.validator.parts import check_names
@@ -52,11 +52,11 @@ def host_bytes(config: ValidatorConfig, miners: int = 1) -> int:
     return device_bytes(config, lean=True) + miners * each
 
 
-def _largest_way(config: ValidatorConfig) -> Way:
+def _largest_way(config: ValidatorConfig) -> Algorithm:
     """Another machine may make the run stream at any time, and the miners then keep weights and an optimizer."""
     has_others = config.validator.invite or len(config.axons.addresses) > len(config.axons.own)
     streams = may_stream(config) and (has_others or config.round.streaming == "on")
-    return way_of_strategy(STREAMING) if streams else way_of(config)
+    return algorithm_of_strategy(STREAMING) if streams else algorithm_of(config)
 
 
 def share_gpu(config: ValidatorConfig, gradient: Gradient, device: torch.device, miners: int) -> MinerShare:

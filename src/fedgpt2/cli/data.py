@@ -31,7 +31,7 @@ from fedgpt2.data.tokens import Tokens
 from fedgpt2.errors import UsageError
 from fedgpt2.protocol.deal import Deck
 from fedgpt2.reporting.observe.text import many, volume
-from fedgpt2.validator.plan.schedule import most_windows
+from fedgpt2.validator.plan.schedule import max_order_windows
 from fedgpt2.validator.run.chat_template import new_template
 from fedgpt2.validator.run.length import longest_sequence, with_length
 from fedgpt2.validator.run.tokenizer import new_tokenizer
@@ -63,7 +63,7 @@ def prefetch(settings: PrefetchSettings) -> int:
     _print_licence(corpus)
     if settings.slots > config.data.max_slots:
         raise UsageError(f"--slots {settings.slots}: --data.max_slots is {config.data.max_slots}; raise it")
-    windows = config.data.windows or -(-most_windows(config) // settings.slots)
+    windows = config.data.windows or -(-max_order_windows(config) // settings.slots)
     wanted = dict.fromkeys(range(settings.slots), windows)
     pages = [(pool, page) for pool in (Pool.SCORE, Pool.REPORT) for page in range(corpus.manifest.pools[pool])]
     deck = Deck()
@@ -102,7 +102,7 @@ def open_new(settings: DataSettings) -> tuple[ValidatorConfig, Corpus]:
             config.data,
             config.model.shape.window,
             settings.seed,
-            most_windows(config),
+            max_order_windows(config),
             tokenizer=new_tokenizer(config, source),
             eval_windows=config.run.eval_windows,
             shuffled=True,

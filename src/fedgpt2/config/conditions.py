@@ -76,7 +76,7 @@ def may_share_memory(config: ValidatorConfig) -> bool:
 
 
 def may_stream(config: RunConfig) -> bool:
-    """Whether the planner chooses the way of training. `--rounds` counts steps with gradients, unless it must."""
+    """Whether the planner chooses the algorithm. `--rounds` counts steps with gradients, unless it must."""
     wanted = config.round.streaming == "on" or (config.round.streaming == "planned" and not config.rounds)
     return wanted and streaming_obstacle(config) is None
 

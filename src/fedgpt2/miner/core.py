@@ -8,12 +8,12 @@ Real miners (`miner.job`) and simulated ones (`simulate.honest_miners`) both run
     head.expect(next_order)                        # it has arrived; any other order drops the head start
     answer = core.answer(next_order, ..., head)    # compute the rest at the new weights
 
-In a duplex round (`Way.patience`), a miner that has done all of the order ahead does not wait for the update. It
+In a duplex round (`Algorithm.patience`), a miner that has done all of the order ahead does not wait for the update. It
 answers and goes on at the weights that it has, whose digest it gives as `held`, and calls `work_ahead` again with the
 new weights when they have arrived.
 
 Real and simulated miners differ only in what ends the work ahead: the arrival of the update, or a calculated time.
-What is computed, a gradient or optimizer steps, is the business of the order's way of training (`ways`).
+What is computed, a gradient or optimizer steps, is the business of the order's algorithm (`algorithms`).
 """
 
 import math
@@ -32,7 +32,7 @@ from fedgpt2.model.state import FlatState
 from fedgpt2.network.link.blobs import Blob
 from fedgpt2.protocol.messages import Contribution, Order
 from fedgpt2.protocol.work_log import log_request
-from fedgpt2.training.algorithms import way_of_order
+from fedgpt2.training.algorithms import algorithm_of_order
 from fedgpt2.training.algorithms.base import Early, Work
 from fedgpt2.training.gradient.log_writer import LogWriter
 from fedgpt2.training.gradient.strategy import check_stop, for_batches
@@ -46,7 +46,7 @@ class HeadStart:
     """What a miner has computed of an order before that arrived."""
 
     def __init__(self, order: Order) -> None:
-        """`order`: as the order before has named it, with the weights and the learning rate of that one."""
+        """Begin with nothing computed. `order`: the next one as announced, with the present weights and rate."""
         self.order = order
         self.most = order.n_windows  # windows to compute; another thread may lower it during `work_ahead`
         self.early = Early()
@@ -57,23 +57,23 @@ class HeadStart:
     @classmethod
     def after(cls, order: Order) -> "HeadStart | None":
         """Return the work that may follow the answer to `order`; None if the miner must wait. Raises PeerError."""
-        following = way_of_order(order).following(order)
+        following = algorithm_of_order(order).following(order)
         # a lossless answer may be sent from the gradient's buffer, which further work would overwrite
         if following is None or not answer_codec(order, order.model.schema()).relative_error:
             return None
         return cls(following)
 
     def expect(self, order: Order) -> bool:
-        """Limit the work to what `order` can use; False unless that is the named one, at most one update further."""
+        """Return whether the arrived `order` is the announced one, and limit further work to what it can use."""
         needed = order.needed_state(self.order.parent)
         one_update = len(needed) <= 1 and all(ref.base for ref in needed)
-        self.most = min(self.most, way_of_order(order).most_ahead(order))
+        self.most = min(self.most, algorithm_of_order(order).most_ahead(order))
         same_data = order.assignment.begins_like(self.order.assignment)
         return one_update and same_data and _identity(order) == _identity(self.order)
 
     def continue_for(self, order: Order) -> bool:
-        """Make this the beginning of `order`; False if it is empty or too long, or its log does not fit."""
-        if not 0 < self.early.windows <= way_of_order(order).most_ahead(order):
+        """Return whether the work so far can count for `order`; if so, continue its log as `order` asks."""
+        if not 0 < self.early.windows <= algorithm_of_order(order).most_ahead(order):
             return False
         request = log_request(order)
         if request is None:
@@ -104,9 +104,15 @@ class TrainingCore:
         head: HeadStart | None = None,
         held: str | None = None,
     ) -> tuple[Contribution, Blob]:
-        """Compute `order`, and return the message to be signed and the encoded answer.
+        """Compute an order, and return the message to be signed and the encoded answer.
 
-        The context `weights` may check them beside the computation. It ends before the encoder changes its state.
+        `order`, `work_id`: the order and its digest.
+        `weights`: yields the order's weights, and may check them meanwhile; it ends before `encoder` is called.
+        `windows`: all sequences of the order.
+        `encoder`: compresses the answer.
+        `stop`: cancels the work.
+        `head`: what was computed before the order arrived.
+        `held`: the digest of the weights, if they are still those of the round before.
         """
         with weights as broadcast:
             prepare_state(order, self.own, self.trainer.local)
@@ -124,11 +130,16 @@ class TrainingCore:
         head: HeadStart | None = None,
         held: str | None = None,
     ) -> ComputeResult:
-        """After `prepare_state`, write the answer for all `windows` to `out`. `head` must have expected `order`."""
+        """Write the unencoded answer to `out`, and return its loss, tokens, seconds and work log.
+
+        Call `prepare_state` first. The arguments are those of `answer`.
+        """
         if head is None or not head.continue_for(order):
             head = HeadStart(order)
         head.held = held
-        rest = self.compute_part(way_of_order(order).compute, order, weights, windows[head.early.windows :], stop, head)
+        rest = self.compute_part(
+            algorithm_of_order(order).compute, order, weights, windows[head.early.windows :], stop, head
+        )
         result = _joined([*head.results, rest]) if head.results else rest
         return replace(result, log=head.log.sketches()) if head.log else result
 
@@ -145,15 +156,15 @@ class TrainingCore:
 
         It returns between two parts once `until` is true. Another call goes on from there.
         """
-        way = way_of_order(head.order)
+        algorithm = algorithm_of_order(head.order)
         head.held = held
-        for end in way.part_ends(head.order):
+        for end in algorithm.part_ends(head.order):
             if until():
                 return
             part = windows[head.early.windows : min(end, head.most)]
             if len(part):
                 check_stop(stop)
-                head.results.append(self.compute_part(way.compute_ahead, head.order, weights, part, stop, head))
+                head.results.append(self.compute_part(algorithm.compute_ahead, head.order, weights, part, stop, head))
                 head.early.windows += len(part)
 
     def compute_part(
@@ -165,7 +176,7 @@ class TrainingCore:
         stop: threading.Event,
         head: HeadStart,
     ) -> ComputeResult:
-        """Let a way of training `compute` the `windows` that follow those of `head`."""
+        """Call an algorithm's method `compute` on the next `windows` of `order`, and add them to the log of `head`."""
         start = time.monotonic()
         trainer = self.trainer
         model = trainer.model_with(order.model, weights)
@@ -173,7 +184,7 @@ class TrainingCore:
         strategy = for_batches(trainer.strategy)
         if head.log:
             strategy = head.log.logging(strategy)
-        optimizer = trainer.local.optimizer if trainer.local and way_of_order(order).keeps_optimizer else None
+        optimizer = trainer.local.optimizer if trainer.local and algorithm_of_order(order).keeps_optimizer else None
         work = Work(model, batch, strategy, self.out, stop, optimizer, self.own, head.early, head.held)
         try:
             loss = compute(order, work)
@@ -190,14 +201,14 @@ class TrainingCore:
 
 def prepare_state(order: Order, own: OwnWeights, local: LocalState | None) -> None:
     """Bring the state that `order` needs to where it was before the round, and free the memory of the rest."""
-    way = way_of_order(order)
-    if not way.unsent_steps(order):
+    algorithm = algorithm_of_order(order)
+    if not algorithm.unsent_steps(order):
         own.forget()
     if local is None:
         return
-    if way.keeps_optimizer:
+    if algorithm.keeps_optimizer:
         local.begin(order)
-    elif way.keeps_residual:
+    elif algorithm.keeps_residual:
         local.release_optimizer()
     else:
         local.release()

@@ -2,8 +2,8 @@
 
 Text and gradient are processed in threads, which end early when their stop event is set.
 
-In a duplex round (`Way.patience`), the answer may overtake the update. The job then goes on receiving that update, and
-the work ahead (`miner.ahead`) applies it.
+In a duplex round (`Algorithm.patience`), the answer may overtake the update. The job then goes on receiving that
+update, and the work ahead (`miner.ahead`) applies it.
 """
 
 import asyncio
@@ -38,7 +38,7 @@ from fedgpt2.network.link.shared.bodies import SharedBody
 from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.protocol.messages import Accepted, Contribution, Envelope, Failure, Order
 from fedgpt2.protocol.work_log import log_request
-from fedgpt2.training.algorithms import way_of_order
+from fedgpt2.training.algorithms import algorithm_of_order
 from fedgpt2.types import Digest
 
 __all__ = ["Job", "JobResult", "MinerContext"]
@@ -255,7 +255,7 @@ class Job:
         It does if all of the order has been computed ahead, and its patience is over.
         """
         order = self.plan.order
-        patience = way_of_order(order).patience(order)
+        patience = algorithm_of_order(order).patience(order)
         if patience is None:
             return False
         await asyncio.wait({receiving}, timeout=min(self._ordered + patience - time.monotonic(), _MAX_BUDGET))
@@ -340,7 +340,7 @@ class Job:
         would stay in its state. In both cases it comes first.
         """
         order = self.plan.order
-        if not way_of_order(order).is_gradient or self._context.trainer.device.type == "cpu":
+        if not algorithm_of_order(order).is_gradient or self._context.trainer.device.type == "cpu":
             return nullcontext(self._workspace.weights(Digest(order.parent)))
         return self._workspace.checked_beside(Digest(order.parent), stop)
 

@@ -27,7 +27,7 @@ from fedgpt2.model_spec import ModelSpec
 from fedgpt2.protocol.messages import Order, Receipt
 from fedgpt2.system.storage.budget import WriteBudget
 from fedgpt2.system.storage.checkpoints import Checkpoint
-from fedgpt2.training.algorithms import way_of_order
+from fedgpt2.training.algorithms import algorithm_of_order
 from fedgpt2.training.optim.flat import FlatOptimizer, local_optimizer
 from fedgpt2.types import ModelShape
 
@@ -73,8 +73,8 @@ class LocalState:
         """Bring `optimizer` and `residual` to the state before the order's round: keep, load or create them."""
         self.wait()
         run = order.sender, order.run_id, order.model
-        trains = way_of_order(order).keeps_optimizer
-        settings = way_of_order(order).miner_optimizer(order)
+        trains = algorithm_of_order(order).keeps_optimizer
+        settings = algorithm_of_order(order).miner_optimizer(order)
         if run != self.run or order.round <= self._round or trains != self._trains or settings != self._settings:
             self.release()
             self.residual, self._trains = FlatState(order.model.schema()).to(self._device), trains

@@ -18,7 +18,7 @@ from fedgpt2.protocol.messages import MANIFEST_CODEC, BlobRef, Order
 from fedgpt2.protocol.tensors import PREFIX
 from fedgpt2.protocol.work_log import log_request
 from fedgpt2.training import codec
-from fedgpt2.training.algorithms import all_ways, way_of_order
+from fedgpt2.training.algorithms import algorithm_of_order, all_algorithms
 from fedgpt2.training.codec import Codec
 from fedgpt2.types import ARCHITECTURES, MOST_LAYERS, MOST_WIDTH, Hotkey, ModelShape, Schema, WorkId
 
@@ -57,10 +57,10 @@ def check_order(
     """
     if order.receiver != me:
         raise Refused(Reason.WRONG_RECEIVER, f"the order is for {order.receiver[:60]}")
-    if order.strategy != way_of_order(order).strategy:
-        supported = ", ".join(dict.fromkeys(way.strategy for way in all_ways()))
+    if order.strategy != algorithm_of_order(order).strategy:
+        supported = ", ".join(dict.fromkeys(way.strategy for way in all_algorithms()))
         raise Refused(Reason.UNSUPPORTED_STRATEGY, f"{order.strategy[:60]!r}; supported: {supported}")
-    way_of_order(order).check_order(order)
+    algorithm_of_order(order).check_order(order)
     if not isfinite(order.budget_seconds):
         raise Refused(Reason.BAD_MESSAGE, "budget_seconds is not finite")
     _ = order.term  # raises if it is malformed
@@ -143,7 +143,7 @@ def check_shape(shape: ModelShape, limits: MinerLimits, only: ModelShape | None)
 def _check_memory(order: Order, schema: Schema, memory: int) -> None:
     """Check that the buffers for an order fit into memory. fp32 weights are received in place, without a buffer."""
     sparse = codec.sparse(order.answer_codecs[0]) is not None
-    bodies = 2 + way_of_order(order).buffers(sparse=sparse)
+    bodies = 2 + algorithm_of_order(order).buffers(sparse=sparse)
     encoded = sum(ref.length for ref in order.state if not codec.traits(ref.codec).raw)
     needed = bodies * codec.decoded_bytes(schema) + encoded
     if needed > memory:

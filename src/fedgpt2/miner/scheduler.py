@@ -185,7 +185,8 @@ class Scheduler:
 
     def _is_next(self, order: Order) -> bool:
         """Queue `order`, end the present turn if it is unused or too long, and return whether `order` may begin."""
-        now, job = time.monotonic(), self.current
+        now = time.monotonic()
+        job = self.current
         if job is not None and self.turns.holder is not None:
             too_long = self.turns.exceeds(self._limits.turn_seconds, now)
             if too_long and not job.task.done():

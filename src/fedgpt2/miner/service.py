@@ -23,7 +23,7 @@ from fedgpt2.protocol.messages import NO_RUN, Accepted, Envelope, Order, Receipt
 from fedgpt2.protocol.tensors import work_id
 from fedgpt2.reporting.observe.exclusions import Exclusions
 from fedgpt2.reporting.observe.text import Phase
-from fedgpt2.training.algorithms import all_ways
+from fedgpt2.training.algorithms import all_algorithms
 from fedgpt2.training.gradient.strategy import obeys_masks
 from fedgpt2.types import Hotkey, ModelShape, WorkId
 
@@ -95,8 +95,8 @@ class Miner:
     def strategies(self) -> tuple[str, ...]:
         """What orders may ask for."""
         has_state = self._context.trainer.local is not None
-        usable = (way for way in all_ways() if has_state or not way.takes_steps)
-        return tuple(dict.fromkeys(way.strategy for way in usable))
+        usable = (algorithm for algorithm in all_algorithms() if has_state or not algorithm.takes_steps)
+        return tuple(dict.fromkeys(algorithm.strategy for algorithm in usable))
 
     @property
     def writes_log(self) -> bool:
@@ -123,7 +123,8 @@ class Miner:
         job = self._scheduler.current
         if job is None or job.task.done():
             return self.bases.phase() if self.bases else None
-        done, whole = sum(each.have for each in job.inputs.blobs), sum(each.ref.length for each in job.inputs.blobs)
+        done = sum(each.have for each in job.inputs.blobs)
+        whole = sum(each.ref.length for each in job.inputs.blobs)
         name = f"round {job.plan.order.round}"
         return Phase(f"{name}: receiving the weights", done, whole) if done < whole else Phase(f"{name}: computing")
 
@@ -145,7 +146,8 @@ class Miner:
         If it is another run's turn, the order is refused at once. If it comes again, it waits for some seconds, unless
         its `connection` is closed.
         """
-        order, name = open_envelope(envelope, "order", Order, signer=caller), work_id(envelope.payload)
+        order = open_envelope(envelope, "order", Order, signer=caller)
+        name = work_id(envelope.payload)
         plan = self._checked(order, name)
         self.testimonies.ordered(envelope, order)
         job = await self._scheduler.schedule(plan, connection)

@@ -19,7 +19,7 @@ from fedgpt2.network.link.shared.bodies import SharedBody
 from fedgpt2.protocol.messages import Order
 from fedgpt2.protocol.work_log import log_request
 from fedgpt2.training import codec
-from fedgpt2.training.algorithms import way_of_order
+from fedgpt2.training.algorithms import algorithm_of_order
 from fedgpt2.training.gradient.sketch import sign_bits
 from fedgpt2.training.state.replica import Replica
 from fedgpt2.types import Digest
@@ -109,7 +109,7 @@ class Speculations:
             return None
         draft, reading = self._draft
         same_run = all(getattr(draft, name) == getattr(answered, name) for name in ("sender", "run_id", "model"))
-        stateless = all(way_of_order(each).stateless for each in (answered, draft))
+        stateless = all(algorithm_of_order(each).stateless for each in (answered, draft))
         if not (same_run and stateless and draft.round == answered.round + 1):
             return None
         self._draft = None

@@ -18,7 +18,7 @@ from fedgpt2.network.link.shared.answers import SharedAnswers
 from fedgpt2.protocol.messages import BlobRef, Contribution, Order
 from fedgpt2.protocol.work_log import Sketches, with_log
 from fedgpt2.system.storage.mps import one_at_a_time
-from fedgpt2.training.algorithms import way_of_order
+from fedgpt2.training.algorithms import algorithm_of_order
 from fedgpt2.training.codec import Codec, Scratch, needs_feedback
 from fedgpt2.training.gradient.strategy import Exact, Strategy
 from fedgpt2.types import ModelShape, WorkId
@@ -86,10 +86,10 @@ class HonestEncoder:
 
     def _state_for(self, order: Order, codec: Codec) -> LocalState | None:
         """Return the state before the order's round; None if the answer needs no error feedback."""
-        way = way_of_order(order)
-        if self._local is None or way.keeps_optimizer:
+        algorithm = algorithm_of_order(order)
+        if self._local is None or algorithm.keeps_optimizer:
             return self._local  # `core.prepare_state` has begun with it
-        if not (way.keeps_residual and needs_feedback(codec)):
+        if not (algorithm.keeps_residual and needs_feedback(codec)):
             return None
         self._local.begin(order)
         return self._local

@@ -12,7 +12,7 @@ from fedgpt2.network.link.base import IssuedOrder, OrderResult
 from fedgpt2.network.link.shared.bodies import SharedBody, SharedScratch
 from fedgpt2.protocol.round_record import PlanRecord
 from fedgpt2.training import codec
-from fedgpt2.training.algorithms import way_of
+from fedgpt2.training.algorithms import algorithm_of
 from fedgpt2.training.codec.dense import Dense
 from fedgpt2.types import Digest
 from fedgpt2.validator.audit.judging import trust_of
@@ -31,7 +31,7 @@ def is_predictable(ctx: RunContext, plan: PlanRecord, miners: int) -> bool:
     """Whether the weights after a round with this `plan` can be predicted, and a second step is cheap enough."""
     config = ctx.config
     on_gpu = ctx.training.weights.device.type == "cuda" and miners <= ctx.training.contributions.room
-    return on_gpu and way_of(config, plan).stateless and speculation_obstacle(config) is None
+    return on_gpu and algorithm_of(config, plan).stateless and speculation_obstacle(config) is None
 
 
 def speculation_obstacle(config: ValidatorConfig) -> str | None:

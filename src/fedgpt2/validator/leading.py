@@ -85,7 +85,8 @@ class Leading:
         # A follower may have come since the orders left, and must be able to repeat the step.
         ctx.training.optimizer.counts_apart = ctx.listener.features.outer_steps
         doubted = distrusted(ctx.ranking.table, self._prepared.roster.slots)
-        lease, rows = ctx.directory.buffers.lease, ctx.training.contributions.row
+        lease = ctx.directory.buffers.lease
+        rows = ctx.training.contributions.row
         results = await now.work("admit", admit, received, ctx.config.limits, lease, doubted, rows=rows)
         gradients = [each.gradient for each in results if each.gradient is not None]
         admitted = [Admission(each.hotkey, each.issued.work_id, each.digest, each.issued.tokens) for each in gradients]
@@ -98,7 +99,10 @@ class Leading:
 
     async def choose_step(self) -> Step:
         """Draw the round's checks; if the loss gate is among them, let it test the step on secret text."""
-        ctx, now, config, training = self._ctx, self.now, self._ctx.config, self._ctx.training
+        ctx = self._ctx
+        now = self.now
+        config = self._ctx.config
+        training = self._ctx.training
         loss = training.evaluation.loss
         self._draw_checks()
         # also without contributions: if the model has diverged, the run ends here, because asking again would not help
@@ -145,7 +149,8 @@ class Leading:
         self._ctx.collector.deliver()
 
     def _draw_checks(self) -> None:
-        ctx, now = self._ctx, self.now
+        ctx = self._ctx
+        now = self.now
         miners = [each.issued.miner for each in now.admitted]
         reduced_in = ctx.workload.reduced_in
         was_reduced = reduced_in is not None and now.number - reduced_in <= PROBATION
@@ -198,7 +203,8 @@ class Leading:
 
     def _step(self) -> Digest:
         """Take the prepared step, if there is one; return the digest of the weights that miners get. Blocking."""
-        training, step = self._ctx.training, self.now.step
+        training = self._ctx.training
+        step = self.now.step
         if step.applied:
             training.step(step.lr)
         model = training.versions.digest()
@@ -206,7 +212,9 @@ class Leading:
         return model
 
     def _record(self, model: Digest) -> RoundRecord:
-        ctx, now, miners = self._ctx, self.now, self.now.miners()
+        ctx = self._ctx
+        now = self.now
+        miners = self.now.miners()
         if self._prepared.deal is None:  # released followers can read such a record, but would refuse this field
             miners = tuple(replace(miner, bytes_mirrored=UNSET) for miner in miners)
         return RoundRecord(

@@ -14,7 +14,7 @@ from fedgpt2.protocol.deal import Deal, Deck
 from fedgpt2.protocol.following import RoundFeatures
 from fedgpt2.protocol.miner_status import MinerStatus
 from fedgpt2.protocol.round_record import Gain
-from fedgpt2.training.algorithms import way_of
+from fedgpt2.training.algorithms import algorithm_of
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.audit.budget import is_host
 from fedgpt2.validator.audit.judging import trust_of
@@ -180,7 +180,7 @@ class Selection:
         miners = self.miners
         planned = Position(position.round, position.before, sum(plan.windows.values()) * ctx.corpus.manifest.seq_len)
         audited = miners if ctx.training.meter.audits(miners) else ()
-        leads = ctx.workload.leads if way_of(ctx.config, plan.record).continuous else ctx.workload.ahead
+        leads = ctx.workload.leads if algorithm_of(ctx.config, plan.record).continuous else ctx.workload.ahead
         logs = {each.hotkey: leads.get(each.hotkey, Lead()).tokens for each in audited if each.writes_log}
         return ctx.orders.write(
             number=position.round,

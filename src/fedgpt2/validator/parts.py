@@ -14,7 +14,7 @@ from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.protocol.terms import NO_TERM, Term
 from fedgpt2.reporting.observe.observer import RunEnd, RunStart
 from fedgpt2.training import codec
-from fedgpt2.training.algorithms import all_ways
+from fedgpt2.training.algorithms import all_algorithms
 from fedgpt2.validator.aggregation.registry import rule_of
 from fedgpt2.validator.context import RunContext
 from fedgpt2.validator.miners.collector import Collector
@@ -39,7 +39,7 @@ def check_names(config: ValidatorConfig) -> None:
         codec.check("--codec.update", config.codec.finest.update, "update")
         if codec.get(config.codec.state, "state").relative_error:
             raise UsageError(f"--codec.update {config.codec.update}: needs --codec.state fp32")
-    for way in all_ways():
+    for way in all_algorithms():
         way.check(config, raw_answers=codec.traits(config.codec.finest.gradient).raw)
     rule_of(config.aggregation.rule)
     check_ranking(config.ranking)
@@ -122,6 +122,6 @@ def run_end(ctx: RunContext) -> RunEnd:
     return RunEnd(
         run_dir=str(ctx.directory.path),
         rounds=ctx.directory.ledger.last_round(),
-        peak_mb=peak_memory() / 2**20,
+        peak_mb=peak_memory() / 1e6,
         verified_tokens={line.hotkey: line.total for line in by_place(ranks(ctx.ranking.table)) if line.total},
     )

@@ -46,7 +46,7 @@ from fedgpt2.validator.miners.ports import addresses_of, forwarding_line, open_l
 from fedgpt2.validator.miners.survey import ask_miners, grace_seconds
 from fedgpt2.validator.miners.tenure import ALONE, Tenure
 from fedgpt2.validator.parts import build_context, check_names, check_sequence, most_miners, run_end, run_start
-from fedgpt2.validator.plan.schedule import most_windows
+from fedgpt2.validator.plan.schedule import max_order_windows
 from fedgpt2.validator.roles import RoundListener
 from fedgpt2.validator.run.chat_template import run_template
 from fedgpt2.validator.run.directory import RunDirectory, begun_manifest, open_run_directory
@@ -102,7 +102,7 @@ def open_text(
         config.data,
         config.model.shape.window,
         config.run.seed,
-        most_windows(config),
+        max_order_windows(config),
         tokenizer=run_tokenizer(config, source),
         eval_windows=config.run.eval_windows,
         begun=begun,

@@ -76,7 +76,8 @@ async def take_step(ctx: RunContext, role: Role) -> None:
 
 async def judge_round(ctx: RunContext, role: Role) -> RoundRecord:
     """Publish the round, audit the miners, evaluate and save the weights if due, rank, commit, and send receipts."""
-    now, directory = role.now, ctx.directory
+    now = role.now
+    directory = ctx.directory
 
     # followers get the round first: should this validator fail during its audits, they need not repeat it
     delivered = directory.outbox.delivered()

@@ -14,7 +14,7 @@ from fedgpt2.protocol.round_record import (
     PhaseSeconds,
     RoundRecord,
 )
-from fedgpt2.training.algorithms import way_of_order
+from fedgpt2.training.algorithms import algorithm_of_order
 from fedgpt2.types import Digest
 from fedgpt2.validator.audit.budget import Checks
 from fedgpt2.validator.plan.schedule import Position
@@ -139,9 +139,11 @@ class RoundState:
 
 def _miner_record(result: AdmissionResult, combined: Combined, step: Step, *, speculates: bool) -> MinerRecord:
     """Return one miner's part of the record. `claimed_loss` is the loss that the miner reports, unchecked."""
-    issued, received, failure = result.result.issued, result.result.received, result.failure
+    issued = result.result.issued
+    received = result.result.received
+    failure = result.failure
     traffic = result.result.traffic
-    continuous = way_of_order(issued.order).continuous
+    continuous = algorithm_of_order(issued.order).continuous
     weight = combined.weights.get(issued.miner.hotkey, 0.0) if step.applied else 0.0
     return MinerRecord(
         hotkey=issued.miner.hotkey,

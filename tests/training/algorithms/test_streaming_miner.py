@@ -21,7 +21,7 @@ from fedgpt2.protocol.deal import Range
 from fedgpt2.protocol.messages import BlobRef
 from fedgpt2.protocol.round_record import PlanRecord, StreamRecord
 from fedgpt2.protocol.work_log import log_request, read_log
-from fedgpt2.training.algorithms import way_of, way_of_order
+from fedgpt2.training.algorithms import algorithm_of, algorithm_of_order
 from fedgpt2.training.algorithms.steps import take_steps
 from fedgpt2.training.gradient.strategy import Exact
 from fedgpt2.training.optim.diloco import OwnWeights
@@ -56,7 +56,7 @@ def order(corpus, signers):  # noqa: F811
     def written(number, windows=4, early=4, miner=MINER, **settings):
         config = resolve(ValidatorConfig(model=Model("1x1x8x16"), optimizer=Optimizer(**{"name": "muon"} | settings)))
         plan = PlanRecord(limit="time") if config.optimizer.local_steps else PlanRecord(limit="time", streaming=STREAM)
-        instructions = way_of(config, plan).instructions(config, plan, RATE)
+        instructions = algorithm_of(config, plan).instructions(config, plan, RATE)
         state = [BlobRef(digest="0" * 64, length=99, codec="fp32")]
         book = OrderBook(config, corpus, signers[1], "ab" * 32)
         (issued,) = book.write(
@@ -160,4 +160,4 @@ def test_malformed_settings_are_refused(order, local_steps, entry):
     malformed = order(1, local_steps=local_steps)
     malformed.ext["optimizer"] = entry
     with pytest.raises(ProtocolError, match=r"ext\.optimizer"):
-        way_of_order(malformed).check_order(malformed)
+        algorithm_of_order(malformed).check_order(malformed)

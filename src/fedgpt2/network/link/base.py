@@ -27,7 +27,7 @@ from fedgpt2.protocol.streaming import Fragment
 from fedgpt2.protocol.tensors import PREFIX, Layout
 from fedgpt2.protocol.work_log import without_log
 from fedgpt2.training import codec
-from fedgpt2.training.algorithms import way_of_order
+from fedgpt2.training.algorithms import algorithm_of_order
 from fedgpt2.types import Digest, Hotkey, WorkId
 from fedgpt2.version import __version__
 
@@ -328,7 +328,7 @@ def _failure(failure: Failure, issued: IssuedOrder) -> Refused:
     if failure.work_id != issued.work_id:
         return _another_order(failure.round)
     detail = f"the miner says: {failure.detail}"
-    trains = not way_of_order(issued.order).is_gradient
+    trains = not algorithm_of_order(issued.order).is_gradient
     diverged = trains and failure.reason == Reason.NON_FINITE  # by the validator's learning rate
     if failure.reason in _EXCUSED or diverged:
         return Refused(Reason(failure.reason), detail)

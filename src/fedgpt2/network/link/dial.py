@@ -11,7 +11,7 @@ far more often than all requests of an order in a row.
 
 An order that the miner refuses as `busy` waits for its turn: it is repeated until the caller cancels.
 
-In a duplex round (`Way.patience`), the answer is fetched while the update is sent, and either may end first.
+In a duplex round (`Algorithm.patience`), the answer is fetched while the update is sent, and either may end first.
 """
 
 import asyncio
@@ -33,7 +33,7 @@ from fedgpt2.network.link.liveness import Liveness
 from fedgpt2.network.link.mirror import Mirror
 from fedgpt2.network.link.shared.client import SharedClient
 from fedgpt2.protocol.messages import MANIFEST_CODEC, Accepted, BlobRef, Envelope, Lack, Order
-from fedgpt2.training.algorithms import way_of_order
+from fedgpt2.training.algorithms import algorithm_of_order
 from fedgpt2.types import Digest, WorkId
 
 __all__ = ["DialLink"]
@@ -217,7 +217,7 @@ class _Exchange:
         order = self._receiver.issued.order
         updates = {ref.digest for ref in order.state if ref.base is not None}
         only_updates = all(lack.digest in updates and not lack.downloading for lack in lacks)
-        return only_updates and way_of_order(order).patience(order) is not None
+        return only_updates and algorithm_of_order(order).patience(order) is not None
 
     async def _fetch_while_sending(self, updates: Sequence[Lack]) -> ReceivedContribution:
         traffic = self._receiver.traffic

@@ -15,7 +15,7 @@ from fedgpt2.errors import NetworkError, Reason
 from fedgpt2.network.link.base import IssuedOrder, Lease, Link, ReceivedContribution, Traffic
 from fedgpt2.network.link.blobs import Blob
 from fedgpt2.protocol.messages import Envelope, Order
-from fedgpt2.training.algorithms import way_of_order
+from fedgpt2.training.algorithms import algorithm_of_order
 from fedgpt2.types import Digest, WorkId
 from fedgpt2.validator.plan.forecast import shared_link
 
@@ -67,7 +67,7 @@ class Timetable:
         named = self._named(order)
         if named is None:
             return 0
-        most = min(named.n_windows, way_of_order(order).most_ahead(order))
+        most = min(named.n_windows, algorithm_of_order(order).most_ahead(order))
         if not self._window[order.receiver]:
             return most
         # only the order tells the miner how many it can use, and only the weights end its work
@@ -80,13 +80,13 @@ class Timetable:
         answered = self._without_update(order)
         if answered is None:
             return None
-        following = way_of_order(order).following(order)
+        following = algorithm_of_order(order).following(order)
         seconds = self._receiving(order, self._needed(order)) - answered
         return Overtaking(self._held[order.receiver], self._begun(following, seconds) if following else 0)
 
     def _without_update(self, order: Order) -> float | None:
         """Return when the miner answers, if that is before the update arrives."""
-        patience = way_of_order(order).patience(order)
+        patience = algorithm_of_order(order).patience(order)
         if patience is None or self.head_start(order) != order.n_windows:
             return None
         answered = max(self._round_trip + patience, self._seconds(order, order.n_windows) - self._lead(order))
@@ -94,19 +94,19 @@ class Timetable:
 
     def _seconds(self, order: Order, windows: int) -> float:
         """Return the time for the first `windows` of an order, with their optimizer steps."""
-        way = way_of_order(order)
+        way = algorithm_of_order(order)
         steps = round(way.order_steps(order) * windows / order.n_windows) if way.takes_steps else 0
         return (windows + steps * self._step) * self._window[order.receiver]
 
     def _begun(self, named: Order, seconds: float) -> int:
         """Return the windows up to the end of the part that a miner is in after so many `seconds` of work ahead."""
-        ends = way_of_order(named).part_ends(named)
+        ends = algorithm_of_order(named).part_ends(named)
         return next((end for end in ends if self._seconds(named, end) >= seconds), named.n_windows)
 
     def still_receiving(self, order: Order, traffic: Traffic) -> bool:
         """Whether a newcomer needs further rounds for the weights. Streaming rounds do not wait for it."""
         hotkey = order.receiver
-        if not (self._last and self._window[hotkey] and way_of_order(order).continuous):
+        if not (self._last and self._window[hotkey] and algorithm_of_order(order).continuous):
             return False
         seconds = max(each.ended for each in self._last.values())
         if (
@@ -142,13 +142,13 @@ class Timetable:
         """Return when a miner has computed an order whose weights arrive at this time."""
         early = self.head_start(order)
         free = max(arrival, self._seconds(order, early) - self._lead(order)) if early else arrival
-        usable = early if early <= way_of_order(order).most_ahead(order) else 0
+        usable = early if early <= algorithm_of_order(order).most_ahead(order) else 0
         return free + self._seconds(order, order.n_windows) - self._seconds(order, usable)
 
     def _named(self, order: Order) -> Order | None:
         """Return what the miner's last order has named of this one."""
         earlier = self._before.get(order.receiver)
-        named = earlier and way_of_order(earlier.order).following(earlier.order)
+        named = earlier and algorithm_of_order(earlier.order).following(earlier.order)
         if not named or (named.round, named.assignment.slot) != (order.round, order.assignment.slot):
             return None
         return named if named.strategy == order.strategy else None

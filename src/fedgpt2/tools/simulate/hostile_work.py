@@ -20,7 +20,7 @@ from fedgpt2.tools.simulate.attacks.false_logs import taking
 from fedgpt2.tools.simulate.honest_miners import computed
 from fedgpt2.tools.simulate.marks import with_marks
 from fedgpt2.training import codec
-from fedgpt2.training.algorithms import way_of_order
+from fedgpt2.training.algorithms import algorithm_of_order
 from fedgpt2.training.gradient.strategy import for_batches
 from fedgpt2.training.optim.diloco import OwnWeights
 
@@ -55,7 +55,7 @@ class HostileWork:
     def work(self, i: int, shortcut: Shortcut | None) -> Logged:
         """See `RoundView.work`. A fragment can be handed in only once, so later calls get a copy of it."""
         order = self._orders[i]
-        if not way_of_order(order).fragment(order):
+        if not algorithm_of_order(order).fragment(order):
             return self._work(order, shortcut)
         if i not in self._fragments:
             self._fragments[i] = self._work(order, shortcut)
@@ -69,7 +69,7 @@ class HostileWork:
         order = self._orders[0]
         assigned = [self._read(each) for each in self._orders]
         windows = with_marks(windows, assigned)
-        if not way_of_order(order).fragment(order):
+        if not algorithm_of_order(order).fragment(order):
             unlogged = structs.replace(order, ext={**(order.ext or {}), "log": None})
             return computed(self._trainer, unlogged, weights, windows, self._halt)[0]
         for i, each in enumerate(assigned):

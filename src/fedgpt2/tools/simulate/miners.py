@@ -45,7 +45,7 @@ from fedgpt2.tools.simulate.participants import Participants, derive_seed
 from fedgpt2.tools.simulate.pending_orders import Outcome, PendingOrder, RoundOrders
 from fedgpt2.tools.simulate.ray_engine import RayEngine
 from fedgpt2.training import codec
-from fedgpt2.training.algorithms import way_of_order
+from fedgpt2.training.algorithms import algorithm_of_order
 from fedgpt2.training.gradient import registry
 from fedgpt2.training.gradient.log_writer import writes_log
 from fedgpt2.training.gradient.strategy import Exact, Strategy
@@ -225,7 +225,7 @@ class SimulatedMiners:
 
     def _is_plain_gradient(self, order: Order) -> bool:
         as_ordered = self._honest.works_as_asked(self._places[Hotkey(order.receiver)])
-        return as_ordered and way_of_order(order).is_gradient and not self._timetable.head_start(order)
+        return as_ordered and algorithm_of_order(order).is_gradient and not self._timetable.head_start(order)
 
     def _honest_answer(self, pending: PendingOrder, weights: FlatState, halt: threading.Event) -> Outcome:
         order = pending.order

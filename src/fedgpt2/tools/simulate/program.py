@@ -36,7 +36,7 @@ from fedgpt2.tools.simulate.participants import draw_participants, seeded_bytes,
 from fedgpt2.tools.simulate.ray_engine import check_way
 from fedgpt2.tools.simulate.result import Result, summarise
 from fedgpt2.tools.simulate.text import limited_miners, open_text
-from fedgpt2.training.algorithms import way_of
+from fedgpt2.training.algorithms import algorithm_of
 from fedgpt2.validator.miners.collector import Collector
 from fedgpt2.validator.program import (
     build_context,
@@ -133,7 +133,7 @@ def _check(config: SimulationConfig) -> None:
     if config.engine not in ("local", "ray"):
         raise UsageError(f"--engine {config.engine}: no such engine; one of local, ray")
     if config.engine == "ray":
-        check_way(way_of(config))
+        check_way(algorithm_of(config))
     if not config.data.windows and not config.emulate.speed:
         raise UsageError(
             "--data.windows 0: simulated miners have no speed to plan by; give a number or --emulate.speed"

@@ -22,7 +22,7 @@ from fedgpt2.model.hardware import prepare
 from fedgpt2.model.network import Network, build_network
 from fedgpt2.model.state import FlatState
 from fedgpt2.registry import plugin_errors
-from fedgpt2.training.algorithms.base import Way
+from fedgpt2.training.algorithms.base import Algorithm
 from fedgpt2.training.gradient import registry
 from fedgpt2.training.gradient.log_writer import sketched
 from fedgpt2.training.gradient.sketch import Sketcher
@@ -35,8 +35,8 @@ _START_SECONDS = 120.0  # for the workers to start
 _POLL_SECONDS = 0.2  # between two looks at the stop event
 
 
-def check_way(way: Way) -> None:
-    """Raise UsageError unless the workers can compute in this way of training."""
+def check_way(way: Algorithm) -> None:
+    """Raise UsageError unless the workers can compute in this algorithm."""
     if not way.is_gradient:
         raise UsageError(f"--engine ray: works only without {way.flag}")
 

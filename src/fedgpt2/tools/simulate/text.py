@@ -10,7 +10,7 @@ from fedgpt2.data.sample import DealtSample, SampleSource
 from fedgpt2.data.sources import divide, open_source
 from fedgpt2.event_loop import off_loop
 from fedgpt2.training.gradient.registry import takes_masks
-from fedgpt2.validator.plan.schedule import most_windows
+from fedgpt2.validator.plan.schedule import max_order_windows
 from fedgpt2.validator.run.chat_template import run_template
 from fedgpt2.validator.run.directory import begun_manifest
 from fedgpt2.validator.run.epochs import shuffles
@@ -31,7 +31,7 @@ def open_text(settings: ValidatorConfig, *, masks: bool = True, revised: bool = 
         divide,
         seq_len=settings.model.shape.window,
         seed=settings.run.seed,
-        windows=most_windows(settings),
+        windows=max_order_windows(settings),
         tokenizer=run_tokenizer(settings, source),
         eval_windows=settings.run.eval_windows,
         begun=begun,

@@ -1,8 +1,8 @@
-"""The interface of a way of training.
+"""The interface of a training algorithm.
 
-A way has two halves: the miner's work, which `miner.core` runs, and the validator's step. It keeps no state, and
-imports torch only for its annotations, because the planner runs without torch. Both halves compute with the methods of
-the objects that they are given.
+An algorithm has two halves: the miner's work, which `miner.core` runs, and the validator's orders and step. It keeps no
+state, and imports torch only for its annotations, because the planner runs without torch. Both halves compute with the
+methods of the objects that they are given. A *window* is one sequence of training data.
 """
 
 import threading
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from fedgpt2.training.optim.flat import FlatOptimizer
     from fedgpt2.training.optim.server import ServerOptimizer
 
-__all__ = ["Early", "Instructions", "Overlap", "Way", "Work"]
+__all__ = ["Algorithm", "Early", "Instructions", "MinerHalf", "Overlap", "ValidatorHalf", "Work"]
 
 
 @dataclass(frozen=True)
@@ -51,7 +51,9 @@ class Instructions:
     ext: Mapping[str, object] = field(default_factory=dict)  # further entries of `Order.ext`
     next_tokens: Mapping[Hotkey, int] = field(default_factory=dict)  # of the next round, which an order names already
     answer_codec: str | None = None  # for all miners, in place of the run's
-    optimizer: Mapping[str, object] = field(default_factory=dict)  # `Way.miner_settings`, for miners that read them
+    optimizer: Mapping[str, object] = field(
+        default_factory=dict
+    )  # `Algorithm.miner_settings`, for miners that read them
 
 
 @dataclass
@@ -59,7 +61,7 @@ class Early:
     """The first windows of an order, which a miner has computed before the order arrived."""
 
     windows: int = 0
-    total: "FlatState | None" = None  # their mean gradient times `weight`, if the way needs it
+    total: "FlatState | None" = None  # their mean gradient times `weight`, if the algorithm needs it
     weight: float = 0.0  # see `Batch.weight`
 
 
@@ -72,20 +74,18 @@ class Work:
     strategy: "Strategy"  # computes a gradient
     out: "FlatState"  # for the answer; it may be on another device than the model
     stop: threading.Event
-    optimizer: "FlatOptimizer | None" = None  # in its state before the round, if the way has `keeps_optimizer`
-    own: "OwnWeights | None" = None  # they last from round to round, if the way has `unsent_steps`
+    optimizer: "FlatOptimizer | None" = None  # in its state before the round, if the algorithm has `keeps_optimizer`
+    own: "OwnWeights | None" = None  # they last from round to round, if the algorithm has `unsent_steps`
     early: Early = field(default_factory=Early)
     held: str | None = None  # digest of the model's weights while they are still those of the round before
 
 
-class Way(ABC):
-    """A way of training. The settings that its methods get are resolved, except in `fits` and `check`."""
+class MinerHalf(ABC):
+    """What follows from an order alone: the miner's work, and what audits may expect of it."""
 
     name: ClassVar[str]  # for messages
-    flag: ClassVar[str] = ""  # the setting that asks for it
-    strategy: ClassVar[str]  # `Order.strategy`; a miner lists those that it knows in its info
     is_gradient: ClassVar[bool]  # whether the answer is the mean gradient of the text, on which audits can rely
-    stateless: ClassVar[bool] = False  # whether an order leaves nothing at the miner, so that it can be tried in vain
+    stateless: ClassVar[bool] = False  # whether computing changes no state, so that a speculation can be dropped
     takes_steps: ClassVar[bool] = False  # whether a miner steps an optimizer
     keeps_optimizer: ClassVar[bool] = False  # whether it saves that after each round, to be able to repeat the round
     keeps_residual: ClassVar[bool] = True  # whether the miner's encoder adds what it lost to the next answer
@@ -93,59 +93,16 @@ class Way(ABC):
     # validator's clock does not show how long an order took.
     continuous: ClassVar[bool] = False
 
-    # Choosing the way
-
-    @abstractmethod
-    def fits(self, config: RunConfig, plan: PlanRecord | None) -> bool:
-        """Whether a round with `plan` trains in this way; without a plan, whether the run is set up for it."""
-
     @abstractmethod
     def fits_order(self, order: Order) -> bool:
-        """Whether `order`, which may be malformed, asks for this way."""
-
-    def check(self, config: RunConfig, *, raw_answers: bool) -> None:  # noqa: B027  (most ways forbid nothing)
-        """Raise UsageError if settings ask for this way and others forbid it. `raw_answers`: they are unencoded."""
-
-    # The planner
-
-    def steps(self, config: RunConfig) -> int:
-        """Return the optimizer steps of a round. A round has the tokens of so many batches."""
-        return 1
-
-    def round_steps(self, plan: PlanRecord) -> int:
-        """Return the steps among which the `plan` divides a batch each, if it decides that."""
-        return 1
-
-    def overlap(self, config: RunConfig) -> Overlap:
-        """Return how much of an order may be computed before it arrives."""
-        return Overlap()
-
-    # The order
-
-    def instructions(self, config: RunConfig, plan: PlanRecord, rate: float) -> Instructions:
-        """Return what the orders of a round say; `rate`: its scheduled learning rate."""
-        return Instructions(self.strategy)
-
-    def order_settings(self, config: ValidatorConfig) -> list[object]:
-        """Return the settings on which `instructions` depend, as JSON values. A change makes a round a new attempt."""
-        return []
-
-    def miner_settings(self, config: RunConfig) -> Mapping[str, object]:
-        """Return the optimizer's settings that only some miners read, if the run may use this way."""
-        return {}
-
-    def notice(self, config: RunConfig, plan: PlanRecord) -> str | None:
-        """Return a line for the operator if this way keeps a setting from holding as typed in the round of `plan`."""
-        return None
-
-    # The miner
+        """Whether `order`, which may be malformed, asks for this algorithm."""
 
     def miner_optimizer(self, order: Order) -> Optimizer | None:
         """Return the settings of the miner's optimizer; None if `order` leaves them to the miner."""
         return None
 
-    def check_order(self, order: Order) -> None:  # noqa: B027  (most ways add nothing to an order)
-        """Raise PeerError if what `order` says about this way is malformed."""
+    def check_order(self, order: Order) -> None:  # noqa: B027  (most algorithms add nothing to an order)
+        """Raise PeerError if what `order` says about this algorithm is malformed."""
 
     def buffers(self, *, sparse: bool) -> int:
         """Return the memory besides weights and answer, in copies of the model. `sparse`: the answer's codec is."""
@@ -161,14 +118,11 @@ class Way(ABC):
         """
 
     def order_steps(self, order: Order) -> int:
-        """Return into how many equal parts the miner's optimizer steps divide the windows; the first are longer."""
+        """Return the number of optimizer steps that the miner takes on `order`, on equal parts of its sequences."""
         return 1
 
     def step_windows(self, order: Order) -> int:
-        """Return how many windows are computed before the miner changes its weights.
-
-        If these are not all, checks take the answer for the change of its weights.
-        """
+        """Return the number of sequences in the miner's first optimizer step; no later step has more."""
         return -(-order.n_windows // self.order_steps(order))
 
     def unsent_steps(self, order: Order) -> int:
@@ -195,11 +149,62 @@ class Way(ABC):
         """Compute a part of an `order` that `following` has returned; like `compute`, but `work.out` is scratch."""
         raise Refused(Reason.UNSUPPORTED_STRATEGY, f"{self.name} cannot be computed ahead")
 
-    # The validator's step
-
     def fragment(self, order: Order) -> Fragment | None:
         """Return the part of the weights that the answer covers; None if it covers all."""
         return None
+
+
+class ValidatorHalf(ABC):
+    """What follows from the settings and the plan. The settings are resolved, except in `fits` and `check`."""
+
+    flag: ClassVar[str] = ""  # the setting that asks for it
+    strategy: ClassVar[str]  # `Order.strategy`; a miner lists those that it knows in its info
+
+    # Choosing the algorithm
+
+    @abstractmethod
+    def fits(self, config: RunConfig, plan: PlanRecord | None) -> bool:
+        """Whether a round with `plan` trains by this algorithm; without a plan, whether the run is set up for it."""
+
+    def check(self, config: RunConfig, *, raw_answers: bool) -> None:  # noqa: B027  (most algorithms forbid nothing)
+        """Raise UsageError if some settings ask for this algorithm and others forbid it.
+
+        `raw_answers`: whether miners send their gradients unencoded, from the buffer in which they compute.
+        """
+
+    # The planner
+
+    def steps(self, config: RunConfig) -> int:
+        """Return the number of optimizer steps in a round, which has one batch of tokens for each."""
+        return 1
+
+    def round_steps(self, plan: PlanRecord) -> int:
+        """Return the number of local steps that `plan` gives each miner; 1 unless plans decide that."""
+        return 1
+
+    def overlap(self, config: RunConfig) -> Overlap:
+        """Return how much of an order may be computed before it arrives."""
+        return Overlap()
+
+    # The order
+
+    def instructions(self, config: RunConfig, plan: PlanRecord, rate: float) -> Instructions:
+        """Return what the orders of a round say; `rate`: its scheduled learning rate."""
+        return Instructions(self.strategy)
+
+    def order_settings(self, config: ValidatorConfig) -> list[object]:
+        """Return the settings on which `instructions` depend, as JSON values. A change makes a round a new attempt."""
+        return []
+
+    def miner_settings(self, config: RunConfig) -> Mapping[str, object]:
+        """Return the optimizer's settings that only some miners read, if the run may use this algorithm."""
+        return {}
+
+    def notice(self, config: RunConfig, plan: PlanRecord) -> str | None:
+        """Return a line for the operator if the round of `plan` does not follow a setting as it was typed."""
+        return None
+
+    # The validator's step
 
     def prepare_step(self, optimizer: "ServerOptimizer", aggregate: "FlatState", plan: PlanRecord | None) -> float:
         """Prepare the step for the `aggregate` of the answers, which may be clipped in place; return its norm before.
@@ -221,9 +226,13 @@ class Way(ABC):
         return config.optimizer
 
     def server_rate(self, rate: float) -> float:
-        """Return the learning rate of that optimizer in a round with the scheduled `rate`."""
+        """Return the learning rate of the validator's optimizer in a round with the scheduled `rate`."""
         return rate
 
     def optimizer_name(self, config: RunConfig) -> str:
-        """Return a name for that optimizer's state. A run can be resumed only under the same name."""
+        """Return a name for the state of the validator's optimizer. A run resumes only under the same name."""
         return self.server_optimizer(config).name
+
+
+class Algorithm(MinerHalf, ValidatorHalf):
+    """A training algorithm: what its orders ask of miners, and what the validator does with their answers."""

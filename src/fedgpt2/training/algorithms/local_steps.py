@@ -15,18 +15,18 @@ from fedgpt2.config.training import PLANNED
 from fedgpt2.errors import Reason, Refused, UsageError
 from fedgpt2.protocol.messages import LOCAL_STEPS, LocalSteps, Order
 from fedgpt2.protocol.round_record import PlanRecord
-from fedgpt2.training.algorithms.base import Instructions, Way, Work
+from fedgpt2.training.algorithms.base import Algorithm, Instructions, Work
 from fedgpt2.training.algorithms.miner_settings import BUILT_IN, changed_settings, stated_optimizer
 from fedgpt2.training.algorithms.steps import take_steps
 
 __all__ = ["LocalTraining", "train"]
 
-_LEAST_RATE = 1e-12  # in place of 0, because an order must state a learning rate above 0
+_MIN_RATE = 1e-12  # in place of 0, because an order must state a learning rate above 0
 _BUFFERS = 7  # a copy of the weights, the residual, and the optimizer's state
 
 
-class LocalTraining(Way):
-    """See `Way` for the methods."""
+class LocalTraining(Algorithm):
+    """Local SGD: miners take a fixed number of steps, then wait while their whole changes are averaged."""
 
     name = "local steps"
     flag = "--optimizer.local_steps"
@@ -36,35 +36,35 @@ class LocalTraining(Way):
     keeps_optimizer = True
 
     def fits(self, config: RunConfig, plan: PlanRecord | None) -> bool:
-        """If it is asked for; then in every round."""
+        """Whether `--optimizer.local_steps` is set, which holds for all rounds of a run."""
         return bool(config.optimizer.local_steps)
 
     def fits_order(self, order: Order) -> bool:
-        """If it states steps and their learning rate."""
+        """Whether `order` states local steps and their learning rate."""
         return bool(order.local)
 
     def check(self, config: RunConfig, *, raw_answers: bool) -> None:
-        """Refuse planned codecs and computing ahead."""
+        """Raise UsageError if local steps are combined with planned codecs or with computing ahead."""
         if config.optimizer.local_steps and (config.codec.planned or config.round.ahead):
             what = "--round.ahead" if config.round.ahead else f"the codec {PLANNED}"
             raise UsageError(f"{what} is for gradients: leave it out, or {self.flag}")
 
     def steps(self, config: RunConfig) -> int:
-        """Return those of each miner."""
+        """Return the number of optimizer steps that each miner takes in a round."""
         return config.optimizer.local_steps
 
     def instructions(self, config: RunConfig, plan: PlanRecord, rate: float) -> Instructions:
-        """State the steps, and give the scheduled rate to the miners."""
-        steps = LocalSteps(steps=self.steps(config), lr=max(rate, _LEAST_RATE))
+        """Return instructions with the number of local steps, and the scheduled `rate` as their learning rate."""
+        steps = LocalSteps(steps=self.steps(config), lr=max(rate, _MIN_RATE))
         return Instructions(self.strategy, steps, optimizer=self.miner_settings(config))
 
     def miner_settings(self, config: RunConfig) -> dict[str, object]:
-        """Return all of them, unless they belong to a user's own optimizer."""
+        """Return the optimizer's settings that differ from the protocol's defaults; none for a user's optimizer."""
         usable = self.fits(config, None) and config.optimizer.name in BUILT_IN
         return changed_settings(config.optimizer) if usable else {}
 
     def notice(self, config: RunConfig, plan: PlanRecord) -> str | None:
-        """Say that miners import no code."""
+        """Return a warning if the run names a user's optimizer, because miners import no code for an order."""
         if not self.fits(config, plan) or config.optimizer.name in BUILT_IN:
             return None
         return (
@@ -73,41 +73,41 @@ class LocalTraining(Way):
         )
 
     def check_order(self, order: Order) -> None:
-        """Refuse malformed settings."""
+        """Raise ProtocolError if the optimizer's settings in `order` are malformed."""
         stated_optimizer(order)
 
     def miner_optimizer(self, order: Order) -> Optimizer | None:
-        """Return the stated settings. Raises ProtocolError."""
+        """Return the optimizer's settings that `order` states; None if it has none. Raises ProtocolError."""
         return stated_optimizer(order)
 
     def order_settings(self, config: ValidatorConfig) -> list[object]:
-        """Return all on which the learning rate depends."""
+        """Return the settings on which the learning rate in the orders depends."""
         return [astuple(config.optimizer), config.rounds, config.tokens, config.model.init]
 
     def buffers(self, *, sparse: bool) -> int:
-        """Return the same number for every codec."""
+        """Return the copies of the model that a miner needs besides weights and answer, with any codec."""
         return _BUFFERS
 
     def compute(self, order: Order, work: Work) -> float:
-        """See `train`."""
+        """Take the local steps of `order`, write the weights' change to `work.out`, and return the mean loss."""
         if not order.local:
             raise Refused(Reason.BAD_MESSAGE, "the order states no local steps")
         return train(order.local, work)
 
     def order_steps(self, order: Order) -> int:
-        """Return the stated ones."""
+        """Return the number of local steps that `order` states."""
         return order.local.steps if order.local else 1
 
     def server_optimizer(self, config: RunConfig) -> Optimizer:
-        """Return an optimizer that only applies the aggregated change."""
+        """Return the settings of plain SGD, with which the validator subtracts the aggregated change as it is."""
         return Optimizer("sgd", lr=1.0, momentum=0.0, clip=0.0, weight_decay=0.0)
 
     def server_rate(self, rate: float) -> float:
-        """Return 1: the miners have applied the rate."""
+        """Return 1 as the validator's learning rate, because the miners have applied the scheduled `rate`."""
         return 1.0
 
     def optimizer_name(self, config: RunConfig) -> str:
-        """Return the way's name, which no run with gradients has."""
+        """Return a name for the optimizer's state that keeps a run with gradients from resuming this one."""
         return self.name
 
 

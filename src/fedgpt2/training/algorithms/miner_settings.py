@@ -34,13 +34,13 @@ class _Entry(Struct, frozen=True):
 
 
 def changed_settings(settings: Optimizer, names: Iterable[str] = _Entry.__struct_fields__) -> dict[str, object]:
-    """Return the entry for the `settings` with these `names`."""
+    """Return those `settings` among `names` that differ from the protocol's defaults, for an order's `ext`."""
     usual = _Entry()
     return {name: getattr(settings, name) for name in names if getattr(settings, name) != getattr(usual, name)}
 
 
 def stated_optimizer(order: Order) -> Optimizer | None:
-    """Return the settings in the entry of `order`; None if it has none. Raises ProtocolError."""
+    """Return the optimizer's settings in `order`; None if it states none. Raises ProtocolError."""
     try:
         entry = msgspec.convert((order.ext or {}).get("optimizer"), _Entry | None)
     except msgspec.ValidationError as error:

@@ -11,7 +11,7 @@ from fedgpt2.config.table import RunConfig
 from fedgpt2.errors import UsageError
 from fedgpt2.protocol.messages import STRATEGY, Order
 from fedgpt2.protocol.round_record import PlanRecord
-from fedgpt2.training.algorithms.base import Instructions, Overlap, Way, Work
+from fedgpt2.training.algorithms.base import Algorithm, Instructions, Overlap, Work
 
 __all__ = ["ComputingAhead", "OneGradient"]
 
@@ -20,12 +20,12 @@ _MICRO_BATCH = 8  # windows; larger parts are multiples of this default
 
 # Most of an order that is computed ahead. Muon tolerates gradients that are a round late, and other optimizers do less
 # so. The large steps of a small model's whitened embedding oscillate with them (studies/many-miners.md).
-_MOST = {"muon": 0.9, "muon_whitened": 0.0}
-_MOST_OTHERWISE = 0.5
+_MAX_AHEAD = {"muon": 0.9, "muon_whitened": 0.0}
+_MAX_AHEAD_OTHERWISE = 0.5
 
 
-class OneGradient(Way):
-    """The default, which fits every run and order. See `Way` for the methods."""
+class OneGradient(Algorithm):
+    """Synchronous data-parallel training: each miner sends the mean gradient of its sequences."""
 
     name = "one gradient"
     strategy = STRATEGY
@@ -33,15 +33,15 @@ class OneGradient(Way):
     stateless = True
 
     def fits(self, config: RunConfig, plan: PlanRecord | None) -> bool:
-        """Always."""
+        """Return True: any round that asks for no other algorithm has this one."""
         return True
 
     def fits_order(self, order: Order) -> bool:
-        """Always."""
+        """Return True: any order that asks for no other algorithm has this one."""
         return True
 
     def compute(self, order: Order, work: Work) -> float:
-        """Compute the mean gradient over the targets of all windows."""
+        """Write the mean gradient over all targets of `order` to `work.out`; return the loss of `work.windows`."""
         loss = work.strategy(work.model, work.windows, out=work.out, stop=work.stop).loss
         if work.early.total is not None and work.early.weight:
             weight = work.early.weight + work.windows.weight
@@ -49,18 +49,18 @@ class OneGradient(Way):
         return loss
 
     def most_ahead(self, order: Order) -> int:
-        """Leave one window for the order's own weights."""
+        """Return how many sequences may be computed before `order` arrives: all but one."""
         return order.n_windows - 1
 
     def part_ends(self, order: Order) -> list[int]:
-        """Divide the windows into about eight parts."""
+        """Return the sequence counts at which work ahead can stop, which divide `order` into about eight parts."""
         size = max(1, order.n_windows // _PARTS)
         if size > _MICRO_BATCH:
             size -= size % _MICRO_BATCH
         return [*range(size, order.n_windows, size), order.n_windows]
 
     def compute_ahead(self, order: Order, work: Work) -> float:
-        """Add the gradients of the windows to `work.early`."""
+        """Add the gradient of `work.windows` to the sum in `work.early`, and return their mean loss."""
         loss = work.strategy(work.model, work.windows, out=work.out, stop=work.stop).loss
         work.early.total = work.early.total or work.out.empty_like()
         work.early.total.flat.add_(work.out.flat, alpha=work.windows.weight)
@@ -69,20 +69,20 @@ class OneGradient(Way):
 
 
 class ComputingAhead(OneGradient):
-    """See `Way` for the methods."""
+    """One gradient a round, a part of which the miner computes at the last weights while transfers go on."""
 
     name = "computing ahead"
     flag = "--round.ahead"
     stateless = False
 
     def fits(self, config: RunConfig, plan: PlanRecord | None) -> bool:
-        """If it is asked for, or if the planner chooses the codecs; then the plan decides in each round."""
+        """Whether `plan` lets a miner compute ahead; without a plan, whether the settings allow that."""
         if plan is None:
             return bool(config.round.ahead) or config.codec.planned
         return bool(plan.transfers and plan.transfers.ahead)
 
     def fits_order(self, order: Order) -> bool:
-        """If it names windows of the next round."""
+        """Whether `order` names sequences of the next round."""
         return "ahead" in (order.ext or {})
 
     def check(self, config: RunConfig, *, raw_answers: bool) -> None:
@@ -91,22 +91,22 @@ class ComputingAhead(OneGradient):
             raise UsageError(f"{self.flag} needs updates and lossy gradients, as with --codec.profile lan")
 
     def overlap(self, config: RunConfig) -> Overlap:
-        """Return the share of `--round.ahead`; without one, up to as much as the optimizer tolerates."""
+        """Return the share of an order to compute ahead: `--round.ahead`, or up to what the optimizer tolerates."""
         typed = config.round.ahead
-        return Overlap(least=typed, most=typed or _MOST.get(config.optimizer.name, _MOST_OTHERWISE))
+        return Overlap(least=typed, most=typed or _MAX_AHEAD.get(config.optimizer.name, _MAX_AHEAD_OTHERWISE))
 
     def instructions(self, config: RunConfig, plan: PlanRecord, rate: float) -> Instructions:
-        """Name as many tokens of the next round as the plan allows each miner."""
+        """Return instructions that name as many tokens of the next round as `plan` allows each miner."""
         return Instructions(self.strategy, next_tokens=plan.transfers.ahead if plan.transfers else {})
 
     def order_settings(self, config: ValidatorConfig) -> list[object]:
-        """Return the share, if it is given."""
+        """Return `--round.ahead` if it is set: a change of it changes the orders."""
         return [config.round.ahead] if config.round.ahead else []
 
     def buffers(self, *, sparse: bool) -> int:
-        """Add one for the sum of the gradients that are computed ahead."""
+        """Return a miner's further copies of the model: the sum of early gradients, and a residual if `sparse`."""
         return super().buffers(sparse=sparse) + 1
 
     def following(self, order: Order) -> Order | None:
-        """Return the first windows of the next round. Raises ProtocolError if they are malformed."""
+        """Return the beginning of the next order, as `order` names it. Raises ProtocolError if it is malformed."""
         return order.ahead

@@ -37,11 +37,17 @@ def take_steps(
     gradient: "FlatState",
     stop: threading.Event,
 ) -> Iterator[TakenStep]:
-    """Take one step in place for each of the `batches`, and yield after it.
+    """Take one optimizer step in place for each batch, and yield after it.
 
-    Each batch comes with the learning rate of its step. `model` must be bound to `optimizer.weights`,
-    and `gradient` is a buffer on their device. Raises the errors of `strategy`, such as Refused(cancelled) after
-    `stop`, and Refused(non_finite) for a gradient with NaN or Inf. The weights are then those of the last whole step.
+    `model`: bound to `optimizer.weights`.
+    `batches`: the sequences and the learning rate of each step.
+    `strategy`: computes a gradient.
+    `optimizer`: clips and applies it.
+    `gradient`: a buffer on the device of the weights.
+    `stop`: ends the work with Refused(cancelled).
+
+    Raises the errors of `strategy`, and Refused(non_finite) for a gradient with NaN or Inf. The weights are then those
+    of the last whole step.
     """
     for windows, lr in batches:
         batch = Batch.of(windows)

@@ -7,6 +7,15 @@ onto the validator's update when that arrives. The validator steps the fragment 
 See Douillard et al., "Streaming DiLoCo", 2025, https://arxiv.org/abs/2501.18512, and Thérien et al., "MuLoCo", 2025,
 https://arxiv.org/abs/2505.23725. Unlike the first, a miner keeps all steps that it took while a fragment travelled.
 In the last round, the *closing* one, it sends all fragments. `optim.streaming_laws` has the rates and momenta.
+
+A miner's change of a fragment is its *pseudo-gradient*. It becomes new weights in these steps:
+
+    miner      1. `Streaming.compute` takes the inner steps, on the `OwnWeights` of `optim/diloco.py`
+               2. `OwnWeights.hand_in` forms the pseudo-gradient, which `miner/work.py` encodes in a few bits a value
+    validator  3. `validator/round.py` admits the pseudo-gradients, and aggregates them like gradients
+               4. `Streaming.prepare_step` has `optim/server.py` make an `OuterStep`, which the loss gate tries
+               5. `OuterStep.take` changes the weights, and `state/versions.py` encodes that change as the *update*
+    miner      6. `OwnWeights.follow` moves the steps that it has taken since onto the updated weights
 """
 
 import math
@@ -25,7 +34,7 @@ from fedgpt2.errors import Reason, Refused, UsageError
 from fedgpt2.protocol.messages import Assignment, Order
 from fedgpt2.protocol.round_record import PlanRecord, StreamRecord
 from fedgpt2.protocol.streaming import STREAMING, Fragment, OptimizerName, StreamRequest, stream_request
-from fedgpt2.training.algorithms.base import Instructions, Way, Work
+from fedgpt2.training.algorithms.base import Algorithm, Instructions, Work
 from fedgpt2.training.algorithms.miner_settings import changed_settings, stated_optimizer
 from fedgpt2.training.algorithms.steps import take_steps
 from fedgpt2.training.optim.streaming_laws import LAWS
@@ -41,8 +50,8 @@ _MEMORY = 0.8  # of a miner's momentum, in passes over the fragments; a longer o
 _BUFFERS = 6  # own weights, their origin, the residual, Adam's two moments, and temporary values of a step or fragment
 
 
-class Streaming(Way):
-    """See `Way` for the methods. Only a plan chooses it, so a run can change to it and back."""
+class Streaming(Algorithm):
+    """Streaming DiLoCo. Only a round's plan chooses it, so a run can change to it and back."""
 
     name = "streaming local steps"
     flag = "--round.streaming"
@@ -53,15 +62,15 @@ class Streaming(Way):
     continuous = True
 
     def fits(self, config: RunConfig, plan: PlanRecord | None) -> bool:
-        """If the plan names a fragment."""
+        """Whether `plan` is that of a streaming round."""
         return bool(plan and plan.streaming)
 
     def fits_order(self, order: Order) -> bool:
-        """If it states the steps."""
+        """Whether `order` asks for the inner steps of a streaming round."""
         return "stream" in (order.ext or {})
 
     def check(self, config: RunConfig, *, raw_answers: bool) -> None:
-        """Refuse unknown values of its settings, and `--round.streaming on` with settings that rule this way out."""
+        """Raise UsageError for an unknown value of a streaming setting, or if streaming is forced but impossible."""
         LAWS.get(config.optimizer.outer_step, "--optimizer.outer_step")
         if config.round.streaming not in ("planned", "on", "off"):
             raise UsageError(f"{self.flag} {config.round.streaming}: one of planned, on, off")
@@ -69,11 +78,11 @@ class Streaming(Way):
             raise UsageError(f"{self.flag} on does not work with this {obstacle}: leave one of them out")
 
     def round_steps(self, plan: PlanRecord) -> int:
-        """Return those of each miner."""
+        """Return the number of inner optimizer steps that each miner takes in the round of `plan`."""
         return plan.streaming.steps if plan.streaming else 1
 
     def instructions(self, config: RunConfig, plan: PlanRecord, rate: float) -> Instructions:
-        """Give the miners their steps, and their next text."""
+        """Return instructions with the inner steps at the scheduled `rate`, the fragment, and the next tokens."""
         stream = _stream(plan)
         return Instructions(
             self.strategy,
@@ -84,7 +93,7 @@ class Streaming(Way):
         )
 
     def miner_settings(self, config: RunConfig) -> dict[str, object]:
-        """Return those that `StreamRequest` lacks."""
+        """Return the optimizer's `eps` and `clip` if they are unusual; all other settings are in `StreamRequest`."""
         return changed_settings(config.optimizer, ("eps", "clip")) if may_stream(config) else {}
 
     def notice(self, config: RunConfig, plan: PlanRecord) -> str | None:
@@ -100,18 +109,18 @@ class Streaming(Way):
         )
 
     def check_order(self, order: Order) -> None:
-        """Refuse malformed steps, and answers that are no fragment."""
+        """Raise PeerError if the inner steps of `order` are malformed, or its answer would be no fragment."""
         self.fragment(order)
         stated_optimizer(order)
         if not math.isfinite(stream_request(order).lr):
             raise Refused(Reason.BAD_MESSAGE, "ext.stream: lr is not finite")
 
     def buffers(self, *, sparse: bool) -> int:
-        """Return the same number for every codec."""
+        """Return the copies of the model that a miner needs besides weights and answer, with any codec."""
         return _BUFFERS
 
     def compute(self, order: Order, work: Work) -> float:
-        """Take the order's remaining steps, and write the unsent change of its fragment to `work.out`."""
+        """Take the order's remaining inner steps, write the pseudo-gradient to `work.out`, and return the loss."""
         own = _own(work)
         sequences = _sequences(order.assignment, order.round)
         own.settle(order.round, sequences[0])
@@ -122,9 +131,8 @@ class Streaming(Way):
     def compute_ahead(self, order: Order, work: Work) -> float:
         """Take the order's steps that fall on `work.windows`. Raises Refused(non_finite) for such a gradient."""
         own = _own(work)
-        if (
-            _sequences(order.assignment, order.round)[0] not in own.trained
-        ):  # the validator names held sequences first, so it holds no more
+        first = _sequences(order.assignment, order.round)[0]
+        if first not in own.trained:  # the validator names held sequences first, so it holds no more
             own.trained.clear()
         return self._continue(order, work)
 
@@ -171,7 +179,7 @@ class Streaming(Way):
         return losses
 
     def miner_optimizer(self, order: Order) -> Optimizer:
-        """Return the stated settings. Raises ProtocolError."""
+        """Return the settings of the inner optimizer that `order` states. Raises ProtocolError."""
         request = stream_request(order)
         return replace(
             stated_optimizer(order) or Optimizer(),
@@ -182,31 +190,32 @@ class Streaming(Way):
         )
 
     def most_ahead(self, order: Order) -> int:
-        """Return all of them."""
+        """Return how many sequences may be trained on before `order` arrives: all of them."""
         return order.n_windows
 
     def patience(self, order: Order) -> float | None:
-        """Return the stated one."""
+        """Return the seconds after which a miner answers without the update; None unless the round is duplex."""
         seconds = stream_request(order).patience
         return None if seconds is UNSET else seconds
 
     def part_ends(self, order: Order) -> list[int]:
-        """Return the ends of the steps."""
+        """Return for each inner step of `order` the number of sequences that are done after it."""
         steps = self.order_steps(order)
         size, longer = divmod(order.n_windows, steps)
         return [step * size + min(step, longer) for step in range(1, steps + 1)]
 
     def order_steps(self, order: Order) -> int:
-        """Return the stated ones, but at most one for each window."""
+        """Return the number of inner steps that `order` states, but at most one for each sequence."""
         return min(stream_request(order).steps, order.n_windows)
 
     def unsent_steps(self, order: Order) -> int:
-        """Return those of one pass over the fragments."""
+        """Return by how many steps a miner's weights may be ahead: the steps of one pass over the fragments."""
         return self.fragment(order).parts[0].count * self.order_steps(order)
 
     def following(self, order: Order) -> Order | None:
         """Return the next order, with the steps that this one states for it. Raises ProtocolError."""
-        ahead, request = order.ahead, stream_request(order)
+        ahead = order.ahead
+        request = stream_request(order)
         if ahead is None:
             return None
         stream = to_builtins(structs.replace(request, steps=request.next_steps))
@@ -221,16 +230,16 @@ class Streaming(Way):
         return fragment
 
     def prepare_step(self, optimizer: "ServerOptimizer", aggregate: "FlatState", plan: PlanRecord | None) -> float:
-        """Prepare an outer step on the round's fragment. The miners have clipped their gradients."""
+        """Prepare the outer step for the `aggregate` of the pseudo-gradients, and return the aggregate's norm."""
         stream = _stream(plan)
         return optimizer.prepare_outer(aggregate, stream.update, stream.momentum, stream.outer_rate)
 
     def update_codec(self, config: RunConfig, plan: PlanRecord | None) -> str:
-        """Return that of the round's fragment."""
+        """Return the name of the codec in which miners get the outer step's change of the round's fragment."""
         return _stream(plan).update.name
 
     def server_rate(self, rate: float) -> float:
-        """Return 1: the miners have applied the rate."""
+        """Return 1 as the factor on the outer step, because the miners have applied the scheduled `rate`."""
         return 1.0
 
 
@@ -257,14 +266,16 @@ def _sequences(text: Assignment, round: int) -> tuple[Hashable, ...]:
 
 
 def _request(optimizer: Optimizer, stream: StreamRecord, rate: float) -> StreamRequest:
-    """Return the miners' steps: those of the run's `optimizer`, adapted to the outer step."""
+    """Return the inner steps that orders ask for: the run's `optimizer` and `rate`, adapted to the outer step."""
     lr_factor, decay_factor = LAWS[optimizer.outer_step].inner(stream)
+    # A momentum m remembers about 1 / (1 - m) steps, which must not reach back beyond the last pass over the fragments.
+    max_momentum = max(0.0, 1 - 1 / (_MEMORY * stream.usual_fragments * stream.steps))
     return StreamRequest(
         steps=stream.steps,
         next_steps=stream.next_steps,
         lr=rate * lr_factor,
         optimizer=cast("OptimizerName", optimizer.name),
-        momentum=min(optimizer.momentum, max(0.0, 1 - 1 / (_MEMORY * stream.usual_fragments * stream.steps))),
+        momentum=min(optimizer.momentum, max_momentum),
         beta2=optimizer.beta2,
         weight_decay=optimizer.weight_decay * decay_factor,
         patience=stream.patience,

@@ -1,6 +1,6 @@
-"""Write the work log of an order while its gradients are computed, in whatever way of training.
+"""Write the work log of an order while its gradients are computed, in whatever algorithm.
 
-A way of training calls its strategy on consecutive windows: once, or once for each local step. Each call is cut into
+A training algorithm calls its strategy on consecutive windows: once, or once for each local step. Each call is cut into
 pieces where a part of the log ends. Sketches are linear, so a part's sketch is the sum of those of its pieces.
 
 Letters: p pieces, k values of a sketch.

@@ -1,4 +1,7 @@
-"""The weights that a miner trains by itself in streaming rounds, and how they stay close to the validator's.
+"""The arithmetic of Streaming DiLoCo: the weights that a miner trains by itself, and the validator's outer step.
+
+See Douillard et al., "Streaming DiLoCo with overlapping communication", 2025, https://arxiv.org/abs/2501.18512,
+algorithm 2. `algorithms/streaming.py` says in which order they are used.
 
 The miner's weights are the broadcast weights plus the steps that it has not sent yet. When new broadcast weights
 arrive, it moves these steps onto them. Nothing here is saved: a miner that restarts begins with the broadcast weights,
@@ -43,32 +46,51 @@ class _Answer(NamedTuple):
             add_blocks(state.flat, fragment, blocks, factor)
 
 
-class OwnWeights:
-    """A miner's weights, `optimizer.weights`, in one run. The buffers are allocated by the first call of `follow`."""
+class _Buffers(NamedTuple):
+    optimizer: FlatOptimizer  # with the miner's weights
+    origin: FlatState  # its weights without the steps that it has not sent
+    lost: FlatState  # what encoding left out of earlier answers (error feedback)
 
-    optimizer: FlatOptimizer
-    _origin: FlatState  # its weights without the steps that it has not sent
-    _lost: FlatState  # what encoding left out of earlier answers (error feedback)
+
+class OwnWeights:
+    """A miner's weights, `optimizer.weights`, in one run. It holds memory only from `follow` until `forget`."""
 
     def __init__(self) -> None:
         self.parent = ""  # digest of the broadcast weights that it follows
         # The steps on an order stay in the weights whatever becomes of it, so they must not be taken again.
         self.trained: set[Hashable] = set()  # the sequences with a step, but without an answer
         self._answer: _Answer | None = None
+        self._allocated: _Buffers | None = None
+
+    @property
+    def optimizer(self) -> FlatOptimizer:
+        """The inner optimizer, which holds the miner's weights. Raises RuntimeError unless it follows a validator's."""
+        return self._buffers.optimizer
+
+    @property
+    def _buffers(self) -> _Buffers:
+        if self._allocated is None:
+            raise RuntimeError("a miner has no weights of its own before `follow`")
+        return self._allocated
 
     def follow(self, broadcast: FlatState, parent: str, settings: Optimizer, spec: ModelSpec) -> None:
-        """Move the unsent steps onto the `broadcast` weights, whose digest is `parent`; take on the `settings`."""
+        """Move the unsent steps onto new weights of the validator.
+
+        `broadcast`: these weights.
+        `parent`: their digest; nothing moves if the miner follows them already.
+        `settings`: of the inner optimizer from now on; another kind of optimizer drops the unsent steps.
+        `spec`: the model's.
+        """
         if not self.parent or settings.name != self.optimizer.config.name:
             self.forget()
-            self.optimizer = FlatOptimizer(settings, broadcast.clone(), spec)
-            self._origin = broadcast.clone()
-            self._lost = broadcast.empty_like()
+            optimizer = FlatOptimizer(settings, broadcast.clone(), spec)
+            self._allocated = _Buffers(optimizer, broadcast.clone(), broadcast.empty_like())
         elif parent != self.parent:
-            self.optimizer.weights.flat.sub_(self._origin.flat).add_(broadcast.flat)
-            self._origin.copy_(broadcast)
+            self.optimizer.weights.flat.sub_(self._buffers.origin.flat).add_(broadcast.flat)
+            self._buffers.origin.copy_(broadcast)
             if (answer := self._answer) and answer.parent == parent:
                 # The answer left before these weights arrived. Only the next ones contain it, so its steps stay.
-                for state in (self.optimizer.weights, self._origin):
+                for state in (self.optimizer.weights, self._buffers.origin):
                     answer.add_to(state, -1.0)
         self.optimizer.configure(settings)
         self.parent = parent
@@ -76,9 +98,11 @@ class OwnWeights:
     def hand_in(
         self, fragment: Fragment, out: FlatState, round: int = 0, sequences: Collection[Hashable] = (), parent: str = ""
     ) -> None:
-        """Write to `out` the unsent steps of a fragment, with the sign of a gradient, and count them as sent.
+        """Form the pseudo-gradient of a fragment from its unsent steps, and count these as sent.
 
-        What the fragment's codec loses of them is added to its next answer. The other arguments are the order's.
+        `fragment`: what its codec loses is added to its next pseudo-gradient (error feedback).
+        `out`: gets the weights before the steps minus those after them, and zeros outside the fragment.
+        `round`, `sequences`, `parent`: those of the order, by which `settle` recognises a late answer.
         """
         out.flat.zero_()
         sent = {part: self._send(part, out) for part in fragment.parts}
@@ -87,11 +111,11 @@ class OwnWeights:
 
     def _send(self, fragment: Fragment, out: FlatState) -> Tensor:
         """Add a fragment's unsent steps to `out`; return what the validator will decode of them, bf16 [blocks, 64]."""
-        steps = blocks_of(self._origin.flat, fragment).sub_(blocks_of(self.optimizer.weights.flat, fragment))
-        answer = blocks_of(self._lost.flat, fragment).add_(steps).mul_(_GAIN[fragment.bits])
-        add_blocks(self._origin.flat, fragment, steps, -1.0)
+        steps = blocks_of(self._buffers.origin.flat, fragment).sub_(blocks_of(self.optimizer.weights.flat, fragment))
+        answer = blocks_of(self._buffers.lost.flat, fragment).add_(steps).mul_(_GAIN[fragment.bits])
+        add_blocks(self._buffers.origin.flat, fragment, steps, -1.0)
         sent = rounded(answer, fragment.bits)
-        add_blocks(self._lost.flat, fragment, steps.sub_(sent))
+        add_blocks(self._buffers.lost.flat, fragment, steps.sub_(sent))
         add_blocks(out.flat, fragment, answer.to(out.device))
         return sent.bfloat16()
 
@@ -105,7 +129,7 @@ class OwnWeights:
             self._answer = None
         elif first in answer.sequences:
             self._answer = None
-            answer.add_to(self._origin, 1.0)
+            answer.add_to(self._buffers.origin, 1.0)
             self.trained.update(answer.sequences)
 
     def forget(self) -> None:
@@ -113,41 +137,51 @@ class OwnWeights:
         self.parent = ""
         self.trained = set()
         self._answer = None
-        for name in ("optimizer", "_origin", "_lost"):
-            self.__dict__.pop(name, None)
+        self._allocated = None
 
     @property
     def nbytes(self) -> int:
         """The size of the buffers that are allocated."""
         if not self.parent:
             return 0
-        vectors = (self.optimizer.weights.flat, self._origin.flat, self._lost.flat)
+        vectors = (self.optimizer.weights.flat, self._buffers.origin.flat, self._buffers.lost.flat)
         sent = sum(each.nbytes for each in self._answer.values.values()) if self._answer else 0
         return sent + sum(each.nbytes for each in (*vectors, *self.optimizer.tensors().values()))
 
 
 class OuterStep:
-    """One step of the outer optimizer, which can be tried with several rates before it is taken."""
+    """One step of Nesterov's momentum on a fragment, which can be tried with several rates before it is taken.
+
+    With v the velocity, g the aggregated pseudo-gradient and mu the momentum: v <- mu v + g, w <- w - lr (g + mu v).
+    The rate is the planned one, times the share that the loss gate allows.
+    """
 
     def __init__(
         self, change: FlatState, velocity: FlatState | None, fragment: Fragment, momentum: float, rate: float
     ) -> None:
-        """Compute the direction. `velocity`: None before the first step. Raises Refused(non_finite)."""
+        """Compute the direction of the step. Raises Refused(non_finite).
+
+        `change`: the aggregated pseudo-gradient, g.
+        `velocity`: v; None before the first step.
+        `fragment`: the part of the weights that changes.
+        `momentum`, `rate`: mu, and the planned outer learning rate.
+        """
         self.norm = change.norm()
         if not math.isfinite(self.norm):
             raise Refused(Reason.NON_FINITE, "the change is not finite", Culprit.VALIDATOR)
         self._fragment = fragment
         self._velocity = velocity or change.empty_like()
-        mean, before = blocks_of(change.flat, fragment), blocks_of(self._velocity.flat, fragment)
+        mean = blocks_of(change.flat, fragment)
+        before = blocks_of(self._velocity.flat, fragment)
         self._acceleration = mean.add(before, alpha=momentum - 1.0)
         self._direction = mean.add_(before.add_(self._acceleration), alpha=momentum).mul_(rate)
 
     def apply(self, lr: float, weights: FlatState) -> None:
-        """Change `weights`; nothing else changes."""
+        """Subtract the share `lr` of the step from `weights`, and leave the velocity as it is."""
         add_blocks(weights.flat, self._fragment, self._direction, -lr)
 
     def take(self, lr: float, weights: FlatState) -> FlatState:
-        """Change `weights`, and return the velocity after the step; the earlier one is overwritten."""
+        """Subtract the share `lr` of the step from `weights`; update the velocity in place, and return it."""
         self.apply(lr, weights)
         add_blocks(self._velocity.flat, self._fragment, self._acceleration)
         return self._velocity

@@ -19,7 +19,7 @@ __all__ = ["ServerOptimizer", "add_weights", "divide", "state_bytes"]
 class ServerOptimizer(FlatOptimizer):
     """The optimizer of a run. It steps either with a gradient (`prepare`) or with a change (`prepare_outer`).
 
-    The way of training chooses between them. `preview` and `step` refer to the step that was prepared last. It also
+    The algorithm chooses between them. `preview` and `step` refer to the step that was prepared last. It also
     gives its momentum, with which the ranking compares the miners' answers.
     """
 

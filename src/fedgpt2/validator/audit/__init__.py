@@ -1,6 +1,9 @@
-"""Check whether miners computed on the text that they were assigned. Pure: tensors and text in, findings out.
+"""Check whether miners computed on the text that they were assigned.
 
 `base` has the values and the interface of a kind of audit, `round` draws the miners and lists the kinds, and `effects`
 measures what each contribution does to the loss. `logs` is the kind for miners that send a work log; `traces` needs
-nothing but the answer, and is fair only for small orders.
+nothing but the answer, and is fair only for small orders. All these are pure: tensors and text in, findings out.
+
+A running validator enters through `judging`. It asks the *meter* of its ranking rule (`measuring`, `meters`), which is
+`auditing` by default, and `budget` decides which rounds a host checks.
 """

@@ -1,4 +1,4 @@
-"""The meter `audits`: it gives `fedgpt2.validator.audit` the values of a round, and records its findings. Blocking."""
+"""The meter `audits`: it gives `audit_round` the values of a round, and records its findings. Blocking."""
 
 import logging
 from collections.abc import Iterable
@@ -34,7 +34,7 @@ class AuditMeter(Meter):
     audit_vectors = 3  # for gradients and factors
 
     def audits(self, miners: Iterable[ConnectedMiner]) -> bool:
-        """See `Meter`."""
+        """Whether a round of these `miners` is audited: audits are on, and a stranger takes part or is expected."""
         config = self.config
         asked = list(miners)
         # A streaming miner begins its order a round early. Without a log, it would begin anew when a friend returns.
@@ -43,8 +43,9 @@ class AuditMeter(Meter):
         return config.ranking.audits > 0 and (stays_ready or not _all_own(config, asked))
 
     def measure(self, measured: MeasuredRound) -> Evidence:
-        """Measure nothing if all miners are the validator's own, or the held-out text cannot be read."""
-        settings, seed = self.config.ranking, measured.seed
+        """Audit a round, and return the findings; none if all miners are the operator's, or the data is unreadable."""
+        settings = self.config.ranking
+        seed = measured.seed
         evidence = no_evidence(settings)
         if _all_own(self.config, (each.issued.miner for each in measured.gradients)):
             return evidence
@@ -66,7 +67,8 @@ def _all_own(config: ValidatorConfig, miners: Iterable[ConnectedMiner]) -> bool:
 
 
 def _audited(measured: MeasuredRound) -> AuditedRound:
-    corpus, doubts = measured.corpus, doubts_in(measured.table)
+    corpus = measured.corpus
+    doubts = doubts_in(measured.table)
     return AuditedRound(
         submissions=[_submission(each, doubts, measured.log_chances.get(each.hotkey)) for each in measured.gradients],
         seq_len=corpus.manifest.seq_len,

@@ -38,7 +38,7 @@ class Submission:
     doubt: bool = True  # whether a larger audit could change the miner's pay
     idle: bool = False  # whether many audits have found no work
     log: Sketches | None = None
-    chance: float = 1.0  # the least of a check of the log
+    chance: float = 1.0  # lower bound on the probability that its work log is checked
     budgeted_chance: float | None = None  # of that check, if the validator's budget has decided it
 
 
@@ -80,7 +80,7 @@ class AuditKind(Protocol):
     """One way to check a miner's work. An instance serves one round: `add` each of its miners, then `check` them."""
 
     def __init__(self, audited: AuditedRound, rng: np.random.Generator) -> None:
-        """`rng` is secret, and the source of all random draws."""
+        """Begin the audits of the round `audited`. All their random draws come from the secret `rng`."""
 
     def accepts(self, submission: Submission) -> bool:
         """Whether this kind can audit the contribution."""

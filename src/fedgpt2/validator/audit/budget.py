@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.network.link.base import ConnectedMiner
-from fedgpt2.training.algorithms import way_of_order
+from fedgpt2.training.algorithms import algorithm_of_order
 from fedgpt2.types import Hotkey, Trust
 from fedgpt2.validator.audit.logs.checks import check_tokens, usual_chance
 from fedgpt2.validator.ranking.rule import Doubts
@@ -92,7 +92,7 @@ def draw_checks(
     strangers = [each for each in gradients if not is_host(config, each.issued.miner)]
     order = hosts[0].issued.order
     # Checks at other weights than the miner's mean something only beside those of an honest miner.
-    needs_reference = not way_of_order(order).is_gradient
+    needs_reference = not algorithm_of_order(order).is_gradient
     audited = gradients if needs_reference else strangers
     parts = {each.hotkey: len(each.log) for each in audited if each.log is not None}
     costs = [
@@ -123,4 +123,4 @@ def draw_checks(
 def _cost(gradient: AdmittedGradient, parts: int) -> float:
     tokens = check_tokens(gradient.issued.tokens, parts)
     # at other weights, the first half of each sequence is recomputed once more
-    return tokens if way_of_order(gradient.issued.order).is_gradient else 1.5 * tokens
+    return tokens if algorithm_of_order(gradient.issued.order).is_gradient else 1.5 * tokens

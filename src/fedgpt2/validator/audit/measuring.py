@@ -24,7 +24,7 @@ __all__ = ["MeasuredRound", "Meter"]
 
 @dataclass(frozen=True)
 class MeasuredRound:
-    """A round after its step."""
+    """What a meter gets of a round after its step: the contributions, the data, and functions of the old weights."""
 
     gradients: Sequence[AdmittedGradient]
     aggregate: Tensor | None  # fp32 [d]; None if the round has none
@@ -63,7 +63,7 @@ class Meter:
         return False
 
     def before_step(self) -> None:
-        """Copy what `measure` needs and the step would change."""
+        """Keep a copy of any state that `measure` will need, because the optimizer's step is about to change it."""
 
     def measure(self, measured: MeasuredRound) -> Evidence:
         """Return the evidence of a round. Its step is taken, so text that cannot be read must not end the run."""

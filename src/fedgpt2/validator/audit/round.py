@@ -24,9 +24,15 @@ _IDLE_CHANCE = 0.25  # of an audit for a miner whose last ones found no work
 def audit_round(
     audited: AuditedRound, *, miners: int, tokens: int, seed: int, kinds: Sequence[type[AuditKind]] = KINDS
 ) -> Findings:
-    """Audit up to `miners` contributions on about `tokens` tokens in all (0: by the size of the orders). Blocking.
+    """Draw some contributions of a round, whatever their order, and return what their audits find. Blocking.
 
-    The order of the contributions does not matter. Raises CorpusError if the held-out text cannot be read.
+    `audited`: the contributions, and the means to recompute them.
+    `miners`: the maximum number of contributions to audit.
+    `tokens`: about how many to recompute in all; 0: in proportion to the orders.
+    `seed`: the round's secret.
+    `kinds`: the first that accepts a contribution audits it.
+
+    Raises CorpusError if the held-out text cannot be read.
     """
     rng = np.random.default_rng(seed)
     submissions = sorted(audited.submissions, key=lambda each: each.hotkey)

@@ -8,7 +8,7 @@ from fedgpt2.protocol.messages import Contribution, Envelope, Failure, Order, Re
 from fedgpt2.protocol.round_record import MinerRecord
 from fedgpt2.protocol.tensors import work_id
 from fedgpt2.validator.followers.signed_round import Finding, SignedRound
-from fedgpt2.validator.plan.workload import latest
+from fedgpt2.validator.plan.workload import late_after
 
 __all__ = ["is_plain", "omission", "other_receipt", "two_records"]
 
@@ -45,7 +45,7 @@ def omission(signed: SignedRound, testimony: Testimony) -> Finding | None:
     if (miner and miner.admitted) or _has_failed(signed, testimony) or not _fits(testimony.order, answer, testimony):
         return None
     waited = miner.seconds if miner else signed.record.seconds.total
-    if not testimony.sent and latest(testimony.seconds) > waited:
+    if not testimony.sent and late_after(testimony.seconds) > waited:
         return None
     claim = "that the leader fetched its answer" if testimony.sent else f"that it answered in {testimony.seconds:.1f} s"
     stated = f"says {miner.reason} after {waited:.1f} s" if miner else "lacks its order"

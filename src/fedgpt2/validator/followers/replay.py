@@ -30,7 +30,7 @@ from fedgpt2.protocol.following import CheckpointStatement, Exchange, RunStateme
 from fedgpt2.protocol.messages import BlobRef
 from fedgpt2.protocol.round_record import MinerRecord, RoundRecord
 from fedgpt2.training import codec
-from fedgpt2.training.algorithms import way_of
+from fedgpt2.training.algorithms import algorithm_of
 from fedgpt2.training.optim.server import ServerOptimizer
 from fedgpt2.training.optim.streaming_laws import is_moderate
 from fedgpt2.training.state.rounding import may_round
@@ -261,7 +261,7 @@ class Replay:
         optimizer = training.optimizer
         try:
             with _in_fp32(optimizer):
-                way_of(training.config, record.plan).prepare_step(optimizer, training.aggregate, record.plan)
+                algorithm_of(training.config, record.plan).prepare_step(optimizer, training.aggregate, record.plan)
         except Refused as error:
             raise InvalidRoundError("the aggregate of the step is not finite") from error
         optimizer.preview(record.lr, ours)

@@ -32,7 +32,7 @@ from fedgpt2.protocol.messages import (
 from fedgpt2.protocol.streaming import STREAMING
 from fedgpt2.reporting.observe.text import volume
 from fedgpt2.training import codec
-from fedgpt2.training.algorithms import all_ways, way_of, way_of_strategy
+from fedgpt2.training.algorithms import algorithm_of, algorithm_of_strategy, all_algorithms
 from fedgpt2.types import ModelShape
 from fedgpt2.validator.miners.memory import miner_bytes
 
@@ -94,7 +94,7 @@ def unsupported(config: ValidatorConfig, info: Info, scheme: int = 1) -> str | N
         return _lacks(info, what, "for plain text, begin a run with --data.source text:PATH")
     if not info.reads_scheme(scheme):
         return _lacks(info, f"data scheme {scheme}, by which this run's data set is read")
-    way = way_of(config)
+    way = algorithm_of(config)
     if way.strategy != STRATEGY and way.strategy not in info.strategies:
         return _lacks(info, f"{way.name} ({way.flag})", "begin a run without that setting")
     for what, usable, offered in (
@@ -134,7 +134,7 @@ def can_stream(config: ValidatorConfig, info: Info) -> bool:
 
 
 def _streaming_bytes(config: ValidatorConfig) -> int:
-    return miner_bytes(config, 1, way_of_strategy(STREAMING))  # a miner halves its micro-batch until it fits
+    return miner_bytes(config, 1, algorithm_of_strategy(STREAMING))  # a miner halves its micro-batch until it fits
 
 
 def limits_of_steps(config: ValidatorConfig, info: Info) -> list[str]:
@@ -143,7 +143,7 @@ def limits_of_steps(config: ValidatorConfig, info: Info) -> list[str]:
     if may_stream(config) and STREAMING in info.strategies and not can_stream(config, info):
         needed = volume(_streaming_bytes(config))
         remarks.append(f"sends only gradients, because streaming needs {needed} and it has {volume(info.memory)}")
-    offered = [way for way in all_ways() if way.strategy in info.strategies]
+    offered = [way for way in all_algorithms() if way.strategy in info.strategies]
     flags = [f"--optimizer.{name}" for way in offered for name in way.miner_settings(config)]
     if flags and not info.reads_optimizer:
         remarks.append(f"cannot follow {', '.join(flags)} in local steps, and uses the default: update that miner")

@@ -10,6 +10,11 @@ Orders, quorum, time limit, the change to direct rounds and the screens all read
     suspended  no     it has harmed 2 of its last 6 rounds; for 3 rounds, then 15, and each later time 31
     left out   no     the run is faster without it (`plan.arrangement`); for 10 minutes, then 4 times as long each time
 
+The planner leaves a miner out (`arrange` in `plan/arrangement.py`) if it `keeps_failing`, if audits confirm none of its
+work beside a host, if its link is hopeless, or if a review finds the run faster without it. It returns as a joining
+miner when its pause ends, when a miner that worked beside it leaves, when the planner recalls it (`to_recall`), or when
+a round has failed or would have too few miners (`select` in `roster.py`).
+
 An answer that is missing or late delays a round, whoever is at fault. It also harms the round, unless the planner can
 help by a smaller order: then it does so from the third miss in a row, and in streaming rounds, which wait only while
 the others have work, from the 127th. Waiting for a turn at a miner that works for other runs does no harm. But anyone
@@ -28,7 +33,7 @@ from fedgpt2.protocol.miner_status import MinerStatus
 from fedgpt2.protocol.round_record import MinerRecord, RoundRecord
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.miners.rotation import Stay
-from fedgpt2.validator.plan.workload import OVERTIME, latest
+from fedgpt2.validator.plan.workload import OVERTIME, late_after
 
 __all__ = ["NEWCOMERS", "TRANSITIONS", "Event", "Member", "Membership", "Rules", "still_receiving"]
 
@@ -92,7 +97,7 @@ _PROGRESS = 8 << 20  # bytes in a round; a miner that receives fewer may only pr
 
 @dataclass(frozen=True)
 class Rules:
-    """The settings of a run on which the events depend."""
+    """The settings of a run that decide when an answer is late, and whether rounds wait for a download."""
 
     deadline: float | None = None  # seconds of a round; None: no answer is late, as in simulations
     updates: bool = False  # whether the complete weights last, so that a miner can receive them over several rounds
@@ -131,7 +136,7 @@ class Member:
 
 @dataclass
 class Membership:
-    """The `Member` of each miner that the records name."""
+    """The state of every miner of a run. It follows from the records of the rounds, so it survives a restart."""
 
     rules: Rules = field(default_factory=Rules)
     members: dict[Hotkey, Member] = field(default_factory=dict)
@@ -143,7 +148,11 @@ class Membership:
     # --- before a round ---
 
     def member(self, hotkey: Hotkey, connected: Collection[Hotkey] | None = None, *, recall: bool = False) -> Member:
-        """Return a miner's state in the next round. `connected`: all miners that are; `recall`: end its pause."""
+        """Return a miner's state in the next round, in which a suspension or a time left out may have ended.
+
+        `connected`: all connected miners; one that is left out returns if a miner beside it is missing here.
+        `recall`: end its pause in any case.
+        """
         number = self.round + 1
         member = self.members.get(hotkey, Member())
         if member.status is MinerStatus.SUSPENDED:
@@ -211,7 +220,7 @@ class Membership:
     # --- after a round ---
 
     def add(self, record: RoundRecord, seconds: float) -> None:
-        """Add the record of a round that took so many `seconds`."""
+        """Update the states of the miners by the record of a round, which took `seconds`."""
         working = [each.hotkey for each in record.miners if each.admitted and each.hotkey != self.host]
         left_out = record.plan.left_out if record.plan else {}
         for hotkey, why in left_out.items():
@@ -228,7 +237,7 @@ class Membership:
             self.host = record.miners[0].hotkey
 
     def leave_out(self, hotkey: Hotkey, why: str, working: Sequence[Hotkey] = ()) -> None:
-        """Begin a miner's next pause, unless it is in one. `working`: the other miners that go on."""
+        """Leave a miner out for the reason `why`, unless it is already. `working`: the other miners that go on."""
         member = self.member(hotkey)
         if member.status is MinerStatus.LEFT_OUT:
             self.members[hotkey] = replace(member, beside=tuple(each for each in member.beside if each in working))
@@ -307,10 +316,10 @@ class _Limits:
     def of(cls, record: RoundRecord, deadline: float | None) -> "_Limits":
         answered = [miner for miner in record.miners if miner.admitted]
         usual = _usual([miner.seconds - miner.waited for miner in answered], len(record.miners))
-        working = math.inf if deadline is None else min(_LAST_MOMENT * deadline, latest(usual))
+        working = math.inf if deadline is None else min(_LAST_MOMENT * deadline, late_after(usual))
         if record.plan and record.plan.streaming:  # miners that are ahead answer at once, which makes nobody else late
             working = max(working, OVERTIME * record.plan.streaming.seconds)
-        return cls(working, latest(_usual([miner.seconds for miner in answered], len(record.miners))))
+        return cls(working, late_after(_usual([miner.seconds for miner in answered], len(record.miners))))
 
 
 def _usual(seconds: Sequence[float], orders: int) -> float:
@@ -344,7 +353,7 @@ def _cause(miner: MinerRecord) -> Cause:
 
 
 def _with_suspension(member: Member, number: int, *, grows: bool) -> Member:
-    """Return a member with the end of the suspension that follows round `number`."""
+    """Return `member` with a suspension after round `number`. `grows`: whether repeated ones get longer."""
     earlier = member.suspensions if grows and number <= member.suspended_until + _FORGIVEN else 0
     rounds = _SUSPENSIONS[min(earlier, len(_SUSPENSIONS) - 1)]
     return replace(member, suspensions=earlier + 1, suspended_until=number + rounds)

@@ -48,7 +48,7 @@ _REMEMBERED = 1 << 13  # pieces whose digests are kept
 
 
 class SharedPages:
-    """Training data as blobs. A piece is read again when it is sent, so orders hold no text in memory."""
+    """Training data as blobs, for `--data.share`; never held-out data. A piece is read again when it is sent."""
 
     def __init__(self, corpus: Corpus) -> None:
         self._corpus = corpus

@@ -62,7 +62,7 @@ class Roster:
         return {hotkey for hotkey, member in self.members.items() if member.stay.misses}
 
     def is_safe(self, group: Collection[Hotkey]) -> bool:
-        """Whether `group` may train without the other miners that have worked in this run; see `quorum.is_safe`."""
+        """Whether hostile miners, at most a quarter of all that have worked, cannot be the majority of `group`."""
         counted = self.not_relied_on.union(self.slots)
         return is_safe(group, self.own, sum(self.members[hotkey].stay.admitted > 0 for hotkey in counted))
 
@@ -91,7 +91,7 @@ class Roster:
         return replace(self, statuses=statuses, slots={each: self.slots[each] for each in self.slots if each in asked})
 
     def with_audits(self, doubted: Collection[Hotkey], trust: Mapping[Hotkey, Trust]) -> "Roster":
-        """Return the roster with what the audits so far show of the miners on which the round relies."""
+        """Return the roster in which active miners are distrusted if `doubted`, or on probation by their `trust`."""
         statuses = dict(self.statuses)
         for hotkey in self.having(MinerStatus.ACTIVE):
             if hotkey in doubted:
@@ -104,7 +104,13 @@ class Roster:
 def select(
     config: ValidatorConfig, connected: Sequence[Hotkey], number: int, known: Known, *, everyone: bool = False
 ) -> Roster:
-    """Return the roster of round `number`. `everyone`: the round has failed, so nobody is suspended or left out.
+    """Return the status of each connected miner in a round, and the slots of those that may get an order.
+
+    `config`: the resolved settings.
+    `connected`: all miners that can be reached.
+    `number`: the round.
+    `known`: their states, ranks and leases.
+    `everyone`: the last attempt at the round has failed, so nobody is suspended or left out.
 
     Raises NoMinersError if all slots are leased to miners that are not connected.
     """

@@ -29,7 +29,7 @@ from fedgpt2.types import Hotkey
 from fedgpt2.validator.miners.membership import NEWCOMERS
 from fedgpt2.validator.miners.quorum import Quorum
 from fedgpt2.validator.miners.roster import Roster
-from fedgpt2.validator.plan.workload import OVERTIME, Workload, exceptions, latest
+from fedgpt2.validator.plan.workload import OVERTIME, Workload, late_after, max_outliers
 
 __all__ = ["Awaited", "QuorumWait", "WaitLimit", "wait_limit"]
 
@@ -156,7 +156,7 @@ class QuorumWait:
             alive = [each for each in pending if not each.traffic.away]
         if not self._given:  # nobody is kept waiting, so the links may go on trying
             return 0.0 if all(each.traffic.away for each in pending) else math.inf
-        usual = latest(max(self._answered, self._limit.usual))
+        usual = late_after(max(self._answered, self._limit.usual))
         enough = self._enough(gone=len(pending) - len(alive))
         if not alive:  # if the step needs them, one more round for a restart costs as much as giving up this one
             return usual if pending and not enough else 0.0
@@ -167,7 +167,7 @@ class QuorumWait:
             return seconds
         relied_on = any(map(self._is_relied_on, alive))
         if relied_on and enough and has_own and self._limit.last_round:
-            return latest(self._limit.usual + self._limit.last_round)
+            return late_after(self._limit.usual + self._limit.last_round)
         if relied_on and len(alive) > len(self._orders) // 4:
             return math.inf
         if not enough:  # a step needs them, but they may also never answer
@@ -181,7 +181,7 @@ class QuorumWait:
             if self._limit.lasting or are_on_trial:
                 return 0.0
             # If they are many, a few quick miners could keep the run to themselves.
-            if len(alive) <= exceptions(len(self._orders)):
+            if len(alive) <= max_outliers(len(self._orders)):
                 return _JOINING_SECONDS
         if are_on_trial and not any(each.traffic.described for each in alive):
             return OVERTIME * self._answered

@@ -47,7 +47,7 @@ def arrange(
     untried: Collection[Hotkey] = (),
     failing: Mapping[Hotkey, str] | None = None,
 ) -> Choice:
-    """Return the choice for the next round.
+    """Return the miners and the algorithm of the next round, and a reason for each miner that is left out.
 
     `forecaster`: has all miners that are not paused.
     `results`: those of the earlier rounds.
@@ -74,7 +74,7 @@ def arrange(
         choice = replace(forecaster.choice(smaller), left_out=dict.fromkeys(candidates.keys() - set(smaller), why))
     else:
         needs_updates = forecaster.has_host and any(hotkey in candidates for hotkey in receiving)
-        choice = forecaster.choice(group, needs_updates or _way_between_reviews(forecaster, results))
+        choice = forecaster.choice(group, needs_updates or _streams_between_reviews(forecaster, results))
     return replace(choice, left_out={**dismissed, **choice.left_out})
 
 
@@ -83,7 +83,10 @@ def to_recall(
 ) -> set[Hotkey]:
     """Return the miners to bring back, if a review is due and an earlier arrangement with them was better.
 
-    `verified`: see `Stretch.gain`.
+    `results`: the measured progress of each arrangement.
+    `run`: the sizes of the run.
+    `connected`: all miners that could work now.
+    `verified`: the share of each miner's work that the audits confirm, where that is not all.
     """
     if not (results.is_due and results.is_measured):
         return set()
@@ -96,9 +99,12 @@ def to_recall(
 
 
 def measured_gain(results: Results, workload: Workload, run: Run, verified: Mapping[Hotkey, float]) -> Gain | None:
-    """Return what the miners of the last round gain together; None for one, and until that is measured.
+    """Return the throughput and token cost of the last round's group, relative to one machine; None until measured.
 
-    `verified`: see `Stretch.gain`.
+    `results`: the measured progress of each arrangement.
+    `workload`: the miners' speeds, of which the highest is the reference unless the host has trained alone.
+    `run`: the sizes of the run.
+    `verified`: the share of each miner's work that the audits confirm, where that is not all.
     """
     miners = results.present.miners
     if not results.is_measured or len(miners) < 2 or not set(miners) <= set(workload.asked):
@@ -108,7 +114,7 @@ def measured_gain(results: Results, workload: Workload, run: Run, verified: Mapp
     return results.present.gain(run, verified, reference) if reference else None
 
 
-def _way_between_reviews(forecaster: Forecaster, results: Results) -> bool | None:
+def _streams_between_reviews(forecaster: Forecaster, results: Results) -> bool | None:
     """Return whether the miners stream; None leaves it to the forecast.
 
     The end of streaming costs a closing round, and a download needs it. So only a review ends it.
@@ -155,7 +161,7 @@ def _dismissed(forecaster: Forecaster, judged: Collection[Hotkey], failing: Mapp
 
 
 def _is_hopeless(forecaster: Forecaster, hotkey: Hotkey, others: Sequence[Hotkey]) -> bool:
-    """Whether a miner would slow the `others`, however favourable all is that has not been measured."""
+    """Whether the miner `hotkey` would slow the `others`, even with the best speed and link that it may have."""
     candidate = forecaster.candidates[hotkey]
     machine = candidate.machine
     if not candidate.has_answered:
@@ -168,7 +174,7 @@ def _is_hopeless(forecaster: Forecaster, hotkey: Hotkey, others: Sequence[Hotkey
 
 
 def _review(forecaster: Forecaster, results: Results) -> Choice:
-    """Return the best arrangement of the candidates, which have been measured together."""
+    """Return the arrangement with the best progress: the present one, an earlier one, a forecast, or the host alone."""
     verified = {hotkey: each.verified for hotkey, each in forecaster.candidates.items()}
     progress = results.present.gain(forecaster.run, verified).speedup
     streams = bool(forecaster.present)
@@ -197,7 +203,11 @@ def _far_better(forecaster: Forecaster, results: Results) -> _Option | None:
 def _options(
     forecaster: Forecaster, results: Results, progress: float, verified: Mapping[Hotkey, float]
 ) -> Iterator[_Option]:
-    """Yield the other arrangements of the candidates. `progress`: that of the present one, which scales forecasts."""
+    """Yield the alternatives to the present arrangement: those that were measured, and forecasts for the rest.
+
+    `progress`: the measured one of the present arrangement, to which the forecasts are scaled.
+    `verified`: the share of each miner's work that the audits confirm.
+    """
     everyone = [*forecaster.candidates]
     streams = bool(forecaster.present)
     for stretch in results.earlier:
@@ -209,7 +219,7 @@ def _options(
 
 
 def _proposals(forecaster: Forecaster, results: Results, progress: float) -> Iterator[_Option]:
-    """Yield the forecasts for the arrangements that have not been measured; `progress`: as for `_options`."""
+    """Yield forecasts for the unmeasured arrangements, scaled so that the present one has this `progress`."""
     everyone = [*forecaster.candidates]
     streams = bool(forecaster.present)
     views = (forecaster, _with_credible_speeds(forecaster))  # a proposal must be good in both
@@ -223,7 +233,7 @@ def _proposals(forecaster: Forecaster, results: Results, progress: float) -> Ite
 
 
 def _with_credible_speeds(forecaster: Forecaster) -> Forecaster:
-    """Let the fastest quarter of the miners count as the next, so that it cannot get the others left out."""
+    """Cap remote speeds at the upper quartile, so that instant junk cannot get honest miners left out."""
     machines = {hotkey: each.machine for hotkey, each in forecaster.candidates.items()}
     credible = sorted(each.speed for each in machines.values())[-1 - len(machines) // 4]
     faster = [

@@ -38,9 +38,12 @@ def token_factor(multiple: float) -> float:
 
 
 def fastest_batch(scheduled: int, speed: float, overheads: Overheads, most: float) -> int:
-    """Return the tokens of a step, from `scheduled` to `most` times that, which minimise the time to a loss.
+    """Return the batch size, in tokens, that minimises the time until a given loss.
 
-    `speed`: tokens a second of all miners together.
+    `scheduled`: the batch size of the schedule, which is the minimum.
+    `speed`: the tokens a second of all miners together.
+    `overheads`: the validator's seconds in each round.
+    `most`: the maximum, as a multiple of `scheduled`.
     """
     # the minimum of token_factor(batch / scheduled) * (1 / speed + pause / batch)
     balanced = math.sqrt(_NOISE_SCALE * scheduled * speed * overheads.pause)

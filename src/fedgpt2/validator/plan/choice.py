@@ -1,4 +1,4 @@
-"""Forecast which of some miners reach a loss soonest, in which way of training, and say why the others would not help.
+"""Forecast which of some miners reach a loss soonest, by which algorithm, and say why the others would not help.
 
 A forecast only proposes. During a run, `arrangement` weighs it against the measured results.
 
@@ -15,7 +15,7 @@ from fedgpt2.protocol.round_record import StreamRecord
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.plan.forecast import Estimate, Exchange, Machine, Run, estimates, gap, streaming_estimate
 from fedgpt2.validator.plan.link import ROUND_TRIPS
-from fedgpt2.validator.plan.workload import Workload, exceptions
+from fedgpt2.validator.plan.workload import Workload, max_outliers
 
 __all__ = [
     "UNCONFIRMED",
@@ -77,13 +77,13 @@ class Forecaster:
     already_out: int = 0  # connected miners that are left out
 
     def allows(self, group: Collection[Hotkey]) -> bool:
-        """Whether the other candidates may be left out.
+        """Whether the run may go on with only the miners in `group`.
 
         Without a miner on the validator's machine, only a few may: a stranger that answers at once with junk looks
         infinitely fast, and must not get the run to itself.
         """
         n_miners = len(self.candidates) + self.already_out
-        keeps_most = self.has_host or n_miners - len(group) <= exceptions(n_miners)
+        keeps_most = self.has_host or n_miners - len(group) <= max_outliers(n_miners)
         return len(group) >= self.min_miners and keeps_most and self.is_safe(group)
 
     @property
@@ -95,7 +95,7 @@ class Forecaster:
         """Yield the allowed groups that lack the miners with the slowest links, the slowest devices, or both."""
         remote = [hotkey for hotkey, each in self.candidates.items() if not each.loopback]
         counts = {*range(1, _ALL_SIZES + 1), *(1 << power for power in range(len(remote).bit_length())), len(remote)}
-        counts.add(exceptions(len(self.candidates)))
+        counts.add(max_outliers(len(self.candidates)))
         seen = set()
         for by_speed, by_link in ((0, 1), (1, 0), (1, 1)):
             remote.sort(key=lambda hotkey: self.usefulness(hotkey, by_speed=by_speed, by_link=by_link))
@@ -107,7 +107,10 @@ class Forecaster:
                     yield group
 
     def usefulness(self, hotkey: Hotkey, *, by_speed: int, by_link: int) -> tuple[bool, float, float]:
-        """Return a key that sorts the least useful miner first; the arguments are the powers of its two qualities."""
+        """Return a key that sorts the least useful miner first.
+
+        `by_speed`, `by_link`: 1 if the speed of its device, or of its link, should count; otherwise 0.
+        """
         candidate = self.candidates[hotkey]
         machine = candidate.machine
         seconds = gap(self.run, machine, *(self.present or Exchange(1, 1, 1)).bytes(self.run.parameters))
@@ -128,7 +131,7 @@ class Forecaster:
         return found
 
     def estimate(self, group: Collection[Hotkey], streams: bool | None = None) -> Estimate:
-        """Return the best estimate for a group; `streams`: the way of training, if it is decided and possible."""
+        """Return the fastest estimate for `group`. `streams`: whether it must stream, if it can; None: either."""
         members = [self.candidates[hotkey] for hotkey in group]
         machines = [*self.machines(group).values()]
         if not all(each.joining for each in members):  # a newcomer counts for the time in which it has the weights
@@ -146,12 +149,12 @@ class Forecaster:
         return min(allowed, key=lambda each: each.cost * (WORTH if each.exchange == self.present else 1.0))
 
     def choice(self, group: Sequence[Hotkey], streams: bool | None = None) -> Choice:
-        """Return the choice of a group, with a reason for each other candidate."""
+        """Return the decision to train with `group`, and why each other candidate is left out."""
         left_out = {hotkey: self.why_not(hotkey, group) for hotkey in self.candidates if hotkey not in group}
         return Choice(self.estimate(group, streams), self.machines(group), left_out)
 
     def changing(self, changed: Mapping[Hotkey, Machine]) -> "Forecaster":
-        """Return the forecaster for other speeds or links of some candidates, once these have the weights."""
+        """Return a copy in which some candidates have the `changed` speeds and links, and have the weights."""
         others = {
             hotkey: replace(self.candidates[hotkey], machine=machine, joining=0.0)
             for hotkey, machine in changed.items()
@@ -198,7 +201,7 @@ def _mbits(seconds_per_byte: float) -> str:
 
 
 def machines_of(workload: Workload, hotkeys: Sequence[Hotkey], local: Collection[Hotkey] = ()) -> dict[Hotkey, Machine]:
-    """Return the measured speeds and links, with the usual for what is not known; none if no speed is known.
+    """Return each miner's measured speed and link, with medians for what is unknown; nothing if no speed is known.
 
     `local`: the miners on the validator's machine, whose links say nothing about those of the others.
     """
@@ -226,7 +229,7 @@ def machines_of(workload: Workload, hotkeys: Sequence[Hotkey], local: Collection
 
 
 def choose(forecaster: Forecaster) -> Choice:
-    """Return the choice by the forecast alone, as before a run."""
+    """Return the miners and the algorithm that the forecast expects to reach a loss soonest."""
     everyone = [*forecaster.candidates]
 
     def cost(group: Sequence[Hotkey]) -> tuple[bool, float]:

@@ -1,4 +1,4 @@
-"""Describe a run and its miners to the planner, which then chooses the way of training and the miners of a round."""
+"""Describe a run and its miners to the planner, which then chooses the algorithm and the miners of a round."""
 
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field, replace
@@ -57,8 +57,14 @@ class Group:
 
 
 def run_of(config: ValidatorConfig, pause: float, text_tokens: Callable[[], int] | None = None) -> Run:
-    """Describe a run with resolved settings. Without `--tokens`, it lasts one pass over `text_tokens`, if given."""
-    shape, finest = config.model.shape, config.codec.finest
+    """Return the sizes of a run that forecasts need.
+
+    `config`: the resolved settings.
+    `pause`: the validator's seconds between two rounds.
+    `text_tokens`: returns the tokens of an epoch, which are the run's length unless it has `--tokens`.
+    """
+    shape = config.model.shape
+    finest = config.codec.finest
     parameters = shape.spec().parameters
     tokens = config.tokens or (text_tokens() if text_tokens else _TOKENS_PER_PARAMETER * parameters)
     sent: tuple[str, Role] = (finest.update, "update") if finest.sends_updates else (finest.state, "state")
@@ -84,9 +90,14 @@ def choice_for(
     data_allows_streaming: bool = True,
     duplex: bool = True,
 ) -> Choice | None:
-    """Choose for the miners of a `group`; None before a speed is known.
+    """Return the miners and the algorithm of the next round; None while no miner's speed is known.
 
-    `unlogged`: the miners whose audits need whole answers.
+    `config`: the resolved settings.
+    `workload`: the measured speeds and links.
+    `run`: the sizes of the run.
+    `group`: the miners with a slot, their states, and the earlier results.
+    `unlogged`: the miners whose audits need whole answers, so that they cannot stream.
+    `data_allows_streaming`: whether work on this data can be audited at other weights than the miner's.
     `duplex`: whether the followers can read the record of a duplex round.
     """
     candidates = _candidates(config, workload, group, unlogged, duplex=duplex)
@@ -191,7 +202,7 @@ def _why_failing(member: Member, membership: Membership) -> str:
 
 
 def forecast_of(run: Run, choice: Choice, *, mirror: bool = False) -> ForecastRecord:
-    """Return what a round's record says of the choice; `mirror`: whether the run already has one."""
+    """Return the expected seconds and any advice for a round's record. `mirror`: whether the run has a mirror."""
     machines = choice.machines.values()
     # at home a download is faster than an upload
     shared = len(machines) >= _SHARED_UPLINK and median_low(each.down - 1.5 * each.up for each in machines) > 0.0

@@ -1,4 +1,4 @@
-"""Estimate how long some machines take for a run in either way of training, and how much its tokens then teach.
+"""Estimate how long some machines take for a run with either algorithm, and how much its tokens then teach.
 
 With gradients, a token teaches as much as on one machine, but the miners wait after each batch for the gap: their
 upload, the validator's pause, their download. With streaming local steps they never wait, but need more tokens:
@@ -24,7 +24,7 @@ from fedgpt2.protocol.round_record import StreamRecord
 from fedgpt2.protocol.streaming import BITS, FRAGMENTS, Fragment
 from fedgpt2.training.optim.streaming_laws import equal_miners
 from fedgpt2.validator.plan.batch import Overheads, fastest_batch, token_factor
-from fedgpt2.validator.plan.workload import exceptions
+from fedgpt2.validator.plan.workload import max_outliers
 
 __all__ = [
     "Estimate",
@@ -49,15 +49,15 @@ _LAG_POWER = 0.7
 _PASSES = 16  # of an iteration that converges quickly
 _ANSWER_BITS = {1: 1.3, 2: 1.02, 4: 1.0}  # -> factor of the further tokens
 _UPDATE_BITS = {1: 1.45, 2: 1.15, 4: 1.0}
-_MOST_PARTS = 5  # into which miners divide one machine's batch; steps on less are mostly noise
+_MAX_PARTS = 5  # into which miners divide one machine's batch; steps on less are mostly noise
 _MAX_STEPS = 20  # of a round; MuLoCo has trained with up to 120 between two exchanges of a weight
-_LEAST_EXCHANGES = 8  # with fewer, the miners would hardly learn from each other
+_MIN_EXCHANGES = 8  # with fewer, the miners would hardly learn from each other
 _MARGIN = 1.1  # a round is this much longer than its transfers, so that few updates are late
 
 
 @dataclass(frozen=True)
 class Machine:
-    """A miner, as the validator reaches it while it serves all others too."""
+    """A miner's speed, and its link while the validator serves all other miners too."""
 
     speed: float  # tokens a second
     down: float = 0.0  # seconds per byte to the miner
@@ -69,7 +69,7 @@ class Machine:
 
 @dataclass(frozen=True)
 class Run:
-    """What an estimate depends on besides the machines."""
+    """The sizes of a run and its transfers, on which a forecast depends."""
 
     parameters: int
     tokens: int
@@ -83,7 +83,7 @@ class Run:
 
 @dataclass(frozen=True)
 class Exchange:
-    """What travels in streaming rounds."""
+    """The fragments and precisions in which streaming rounds send pseudo-gradients and updates."""
 
     fragments: int
     answer_bits: int
@@ -92,7 +92,7 @@ class Exchange:
 
     @classmethod
     def of(cls, stream: StreamRecord) -> "Exchange":
-        """Return that of a round; for a closing one, with the usual number of fragments."""
+        """Return the fragments and bits of a streaming round; for a closing round, the usual number of fragments."""
         return cls(stream.usual_fragments, stream.answer_bits, stream.update_bits, stream.patience is not UNSET)
 
     def __str__(self) -> str:
@@ -109,7 +109,7 @@ class Exchange:
 
 @dataclass(frozen=True)
 class Estimate:
-    """One way to train with some machines."""
+    """The expected duration of a run with some machines and one algorithm, and what its tokens are worth."""
 
     seconds: float  # for the run's tokens
     period: float  # seconds of a round
@@ -119,7 +119,7 @@ class Estimate:
 
     @property
     def cost(self) -> float:
-        """Proportional to the time until a given loss."""
+        """The run's seconds times its token factor, which is proportional to the time until a given loss."""
         return self.seconds * self.token_factor
 
 
@@ -133,7 +133,12 @@ def shared_link(links: Emulation, miners: int) -> tuple[float, float]:
 
 
 def gap(run: Run, machine: Machine, update_bytes: int, answer_bytes: int) -> float:
-    """Return the seconds from a miner's answer until it has the next weights; with 0 bytes, without that direction."""
+    """Return the seconds from the end of a miner's computing until it has the next weights.
+
+    `run`: has the validator's pause.
+    `machine`: has the link.
+    `update_bytes`, `answer_bytes`: of the download and the upload; 0 leaves that direction out.
+    """
     sending = (answer_bytes + machine.extra_up) * machine.up if answer_bytes else 0.0
     receiving = (update_bytes + machine.extra_down) * machine.down  # an upload too has to wait for the order
     return sending + run.pause + machine.latency + receiving
@@ -142,23 +147,25 @@ def gap(run: Run, machine: Machine, update_bytes: int, answer_bytes: int) -> flo
 def estimates(
     run: Run, machines: Sequence[Machine], *, streaming: bool = True, duplex: bool = True, forced: bool = False
 ) -> Iterator[Estimate]:
-    """Yield the estimate for gradients, then one for each exchange; unless `forced`, if the run is long enough.
+    """Yield the estimate of a `run` on these `machines` with gradients, and then one for each form of streaming.
 
-    `streaming`, `duplex`: whether all miners can do that.
+    `streaming`: whether all miners can stream.
+    `duplex`: whether they can upload and download at once.
+    `forced`: also yield the forms that would leave the run too few exchanges.
     """
     longest = max(gap(run, each, run.weights_bytes, run.gradient_bytes) for each in machines)
     speeds = sorted(each.speed for each in machines)
-    outliers = exceptions(len(machines))
+    outliers = max_outliers(len(machines))
     period = max(run.batch / sum(speeds), min(run.seq_len, run.batch) / speeds[len(speeds) // 4]) + longest
     yield Estimate(run.tokens / run.batch * period, period)
     if not streaming:
         return
-    # The fastest few count as the next, or a stranger that answers at once with junk would make the run look short.
+    # Cap speeds at the upper quartile, so that instant junk cannot make the run look short.
     credible = speeds[-1 - outliers]
     length = run.tokens / sum(min(each.speed, credible) for each in machines)
     for is_duplex, answer_bits, update_bits in product([False, True] if duplex else [False], BITS, BITS):
         found = streaming_estimate(run, machines, Exchange(FRAGMENTS, answer_bits, update_bits, is_duplex))
-        if forced or length >= _LEAST_EXCHANGES * FRAGMENTS * found.period:
+        if forced or length >= _MIN_EXCHANGES * FRAGMENTS * found.period:
             yield found
 
 
@@ -181,16 +188,16 @@ def min_period(run: Run, machines: Collection[Machine], exchange: Exchange) -> f
 
 
 def streaming_estimate(run: Run, machines: Sequence[Machine], exchange: Exchange) -> Estimate:
-    """Return the estimate for streaming local steps with this `exchange`."""
+    """Return the duration and the token factor of a `run` in which these `machines` stream by `exchange`."""
     update_bytes, answer_bytes = exchange.bytes(run.parameters)
     longest_gap = max(gap(run, each, update_bytes, answer_bytes) for each in machines)
     speeds = [each.speed for each in machines]
     transfers = min_period(run, machines, exchange)
-    period = max(transfers, _least_step(speeds, run.batch) / sum(speeds))
+    period = max(transfers, _min_step(speeds, run.batch) / sum(speeds))
     steps = local_steps([speed * period for speed in speeds], run.batch)
 
     # Slow miners lengthen a step, but the others' larger batches make up for that. So the lag is that of equal miners.
-    lag = (exchange.fragments / 2 + 1) * max(transfers, _least_step([1] * len(speeds), run.batch) / sum(speeds))
+    lag = (exchange.fragments / 2 + 1) * max(transfers, _min_step([1] * len(speeds), run.batch) / sum(speeds))
     if longest_gap > period:  # the update arrives during a step of the next round, and counts from the step after that
         step = period / steps
         lag += step * math.ceil((longest_gap - period) / step)
@@ -199,7 +206,7 @@ def streaming_estimate(run: Run, machines: Sequence[Machine], exchange: Exchange
 
 
 def streaming_factor(run: Run, speeds: Sequence[float], exchange: Exchange, lag: float, period: float) -> float:
-    """Return the token factor of streaming miners.
+    """Return how many times the tokens of one machine streaming miners need for the same loss.
 
     `speeds`: their tokens a second.
     `lag`: the mean seconds after which their steps reach each other.
@@ -209,7 +216,7 @@ def streaming_factor(run: Run, speeds: Sequence[float], exchange: Exchange, lag:
     constant = _TUNING_DRIFT if run.is_pretrained else _DRIFT
     drift = constant * (math.sqrt(equal_miners(speeds)) - 1) * math.pow(lag / seconds, _LAG_POWER)
     bits = _ANSWER_BITS[exchange.answer_bits] * _UPDATE_BITS[exchange.update_bits]
-    batch = max(_least_step([1] * len(speeds), run.batch), period * sum(speeds) / _MAX_STEPS)
+    batch = max(_min_step([1] * len(speeds), run.batch), period * sum(speeds) / _MAX_STEPS)
     return (1 + drift * bits) * token_factor(batch / run.batch)
 
 
@@ -241,14 +248,14 @@ def local_steps(orders: Sequence[float], batch: float) -> int:
     """
     if not orders:
         return 1
-    return min(max(1, int(_MARGIN * sum(orders) / _least_step(orders, batch))), _MAX_STEPS)
+    return min(max(1, int(_MARGIN * sum(orders) / _min_step(orders, batch))), _MAX_STEPS)
 
 
-def _least_step(orders: Sequence[float], batch: float) -> float:
+def _min_step(orders: Sequence[float], batch: float) -> float:
     """Return the least size of one step of all miners together, which they divide in proportion to their `orders`.
 
     It is one machine's `batch`, or more if the median miner would get too small a part of that. Miners below half of
     the mean count as that: they have little weight, and must not cost the others their steps.
     """
     parts = min(sum(orders) / median(orders), 2 * len(orders))
-    return batch * max(1.0, parts / _MOST_PARTS)
+    return batch * max(1.0, parts / _MAX_PARTS)

@@ -49,12 +49,12 @@ class Link:
 
     @property
     def round_trip(self) -> float:
-        """Seconds; the least counts, because a miner also needs time to accept an order."""
+        """The seconds of a round trip: the shortest measured, because accepting an order takes time too."""
         return min(self.round_trips, default=0.0)
 
     @property
     def down(self) -> float | None:
-        """Seconds per byte to the miner, at least; None if not known."""
+        """The median seconds per byte to the miner, or a lower bound while no download has ended; None if unknown."""
         return median_high(self.downs) if self.downs else self.min_down
 
     @property
@@ -63,7 +63,7 @@ class Link:
         return median_high(self.ups) if self.ups else None
 
     def after(self, miner: MinerRecord, update: int = 0, answer: int = 0, sharers: int = 1) -> "Link":
-        """Return the link with one more order.
+        """Return the measurements with those in a miner's record of one more round.
 
         `update`: most bytes of the update, if the miner needed only that.
         `answer`: most bytes of a streaming miner's fragment.
@@ -99,7 +99,7 @@ class Link:
         return replace(link, ups=_kept(self.ups, up))
 
     def after_download(self, download: Download, sharers: int) -> "Link":
-        """Return the link with one more look at a download, during which `sharers` used the validator's uplink."""
+        """Return the measurements with those of a `download` that shared the uplink among `sharers` miners."""
         down = _seconds_per_byte(download.size, download.seconds, (ROUND_TRIPS - 1) * self.round_trip)
         if down is None:
             return self
@@ -125,7 +125,10 @@ def with_even_shares(miners: Sequence[MinerRecord]) -> list[MinerRecord]:
 
 
 def with_even_rates(downloads: Mapping[Hotkey, Download]) -> dict[Hotkey, Download]:
-    """Return the downloads that tell a rate; unfinished ones get their mean, for the reason of `with_even_shares`."""
+    """Return the downloads that are large enough to measure; the unfinished ones all get their mean rate.
+
+    They compete for the validator's uplink, so their differences say nothing about the miners' links.
+    """
     unfinished = {key: each for key, each in downloads.items() if not each.is_complete and each.size >= _MIN_BYTES}
     rate = fmean([each.size / each.seconds for each in unfinished.values()] or [0.0])
     complete = {key: each for key, each in downloads.items() if each.is_complete}

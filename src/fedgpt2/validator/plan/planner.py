@@ -31,19 +31,19 @@ from msgspec import Struct, structs
 
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.protocol.round_record import Limit, PlanRecord, TransferRecord
-from fedgpt2.training.algorithms import way_of
+from fedgpt2.training.algorithms import algorithm_of
 from fedgpt2.types import Hotkey, Trust
 from fedgpt2.validator.plan.batch import Overheads, fastest_batch
 from fedgpt2.validator.plan.schedule import largest_round, round_tokens
 from fedgpt2.validator.plan.speed import Speed
 from fedgpt2.validator.plan.transfers import COMPUTING, Bound, Offer, Transfers, plan_transfers, with_finer_codecs
-from fedgpt2.validator.plan.workload import Workload, latest
+from fedgpt2.validator.plan.workload import Workload, late_after
 
-__all__ = ["DEADLINE_SHARE", "FIRST_WINDOWS", "Plan", "bounded", "most_share", "plan_round"]
+__all__ = ["DEADLINE_SHARE", "FIRST_WINDOWS", "Plan", "bounded", "max_share", "plan_round"]
 
 FIRST_WINDOWS = 8  # of a miner whose speed is not known
 DEADLINE_SHARE = 0.5  # share of the deadline for which orders are planned
-_MOST_WINDOWS = 1 << 16  # an order lists its windows, and must fit into a message
+_MAX_WINDOWS = 1 << 16  # an order lists its windows, and must fit into a message
 _FASTEST = 1e-9  # seconds per token of a miner that answered at once
 _BISECTIONS = 40
 _LONG = 1e5  # seconds in which every miner computes many windows
@@ -67,7 +67,7 @@ class Plan(Struct, frozen=True):
 
 @dataclass(frozen=True)
 class _Miner:
-    """A miner in units of windows."""
+    """A miner's speed and limits, counted in sequences."""
 
     seconds: float | None  # of computing per window; None if not known
     transfer: float  # seconds
@@ -85,14 +85,14 @@ class _Miner:
         return self.transfer + max(0.0, windows - self.head) * (self.seconds or 0.0)
 
     def within(self, seconds: float) -> int:
-        """Return the windows of an order that ends after `seconds`; at least one."""
+        """Return the number of sequences that the miner can answer within `seconds`; at least one."""
         if self.seconds is None:
             return max(1, self.most)
         return max(1, min(int(self.head + (seconds - self.transfer) / self.seconds + _ROUNDING), self.most))
 
 
 class _Sizing(NamedTuple):
-    """See `plan_round`."""
+    """The arguments of `plan_round` that decide how large the orders of a round are."""
 
     timed: bool
     robust: bool
@@ -115,18 +115,25 @@ def plan_round(
     overheads: Overheads | None = None,
     whole_batch: bool = False,
 ) -> Plan:
-    """Plan the orders of the miners `hotkeys`, in windows of `seq_len` tokens. `config` must be resolved.
+    """Return the number of sequences for each miner in a round that does not stream.
 
-    `room`: the windows in the slots of some miners; the other slots are taken to have enough. Without `timed`, no miner
-    counts as slow: simulated miners share one machine. `robust`: whether the aggregation rule is, so that shares
-    are bounded. `trust`: what audits have shown of some miners. `offers`: one for each miner, if transfers are planned.
-    `bounds`: on the orders of some miners. `overheads`: the validator's times, if the miners speculate.
+    `config`: the resolved settings.
+    `workload`: the tokens so far, and the measured speeds and links.
+    `hotkeys`: the miners of the round.
+    `seq_len`: the tokens of a sequence.
+    `room`: the most sequences that some miners can get; the others are taken to have enough data.
+    `timed`: whether a miner can count as slow; simulated miners share one machine.
+    `robust`: whether the aggregation rule is, so that no miner may have too large a share.
+    `trust`: what audits have shown of some miners, which lifts that bound.
+    `offers`: the bytes of each miner's transfers in each codec, if the planner chooses the codecs.
+    `bounds`: the largest orders of the miners without a work log, by codec.
+    `overheads`: the validator's times, if the miners speculate.
     `whole_batch`: keep the batch of the host's direct rounds, although a smaller one would keep the miners busy too.
     """
     able = [hotkey for hotkey in hotkeys if room.get(hotkey) != 0]
     if not able:
         return Plan(dict.fromkeys(hotkeys, 0), PlanRecord(limit="text"))
-    miners = [_miner(workload.speed(hotkey), seq_len, room.get(hotkey, _MOST_WINDOWS)) for hotkey in able]
+    miners = [_miner(workload.speed(hotkey), seq_len, room.get(hotkey, _MAX_WINDOWS)) for hotkey in able]
     miners = [
         replace(each, history=(trust or {}).get(key, Trust()).history) for key, each in zip(able, miners, strict=True)
     ]
@@ -176,7 +183,8 @@ def _planned(
     sizing: _Sizing,
 ) -> Plan:
     """Size the orders of the miners `by_key`; the other `hotkeys` get none."""
-    able, miners = [*by_key], [*by_key.values()]
+    able = [*by_key]
+    miners = [*by_key.values()]
     if config.data.windows:
         wanted = _fixed(config.data.windows, workload if sizing.timed else Workload(), able, seq_len)
         windows = [min(count, room.get(hotkey, count)) for hotkey, count in zip(able, wanted, strict=True)]
@@ -190,11 +198,11 @@ def _planned(
 def _miner(speed: Speed, seq_len: int, room: int) -> _Miner:
     seconds = None if speed.pace is None else max(speed.pace, _FASTEST) * seq_len
     grown = FIRST_WINDOWS if speed.most is None else max(1, speed.most // seq_len)
-    return _Miner(seconds, speed.transfer, grown, min(room, _MOST_WINDOWS))
+    return _Miner(seconds, speed.transfer, grown, min(room, _MAX_WINDOWS))
 
 
 def _limited(miners: Mapping[Hotkey, _Miner], most: Mapping[Hotkey, int]) -> dict[Hotkey, _Miner]:
-    """Return the miners, of which some get at `most` so many windows, but at least one."""
+    """Return the `miners` with their orders capped at `most[hotkey]` sequences, but never below one."""
     return {key: replace(it, grown=max(1, min(it.grown, most.get(key, it.grown)))) for key, it in miners.items()}
 
 
@@ -219,7 +227,8 @@ def _batch_seconds(
     """Return the seconds of computing the scheduled and the largest batch; None if no speed is known."""
     if not (rate := _rate(miners, robust=robust)):
         return None
-    fixed, room = config.data.windows * len(miners), sum(each.room for each in miners)
+    fixed = config.data.windows * len(miners)
+    room = sum(each.room for each in miners)
     batches = round_tokens(config, workload.tokens), largest_round(config, workload.tokens)
     least, most = (
         min(min(fixed or each / seq_len, room) / rate, DEADLINE_SHARE * config.round.deadline) for each in batches
@@ -228,16 +237,21 @@ def _batch_seconds(
 
 
 def _ahead(config: ValidatorConfig, miner: _Miner, windows: int, share: float, pause: float) -> int:
-    """Return the most windows of its next order that a miner with an order of so many `windows` computes ahead."""
+    """Return the maximum number of sequences that a miner may compute before its next order.
+
+    `windows`: the sequences of its present order.
+    `share`: the part of an order that may be computed ahead.
+    `pause`: the validator's seconds between two rounds.
+    """
     brief = windows * (miner.seconds or 0.0) < _WORTH_AHEAD * (miner.transfer + pause)
-    required = way_of(config).overlap(config).least
+    required = algorithm_of(config).overlap(config).least
     return 0 if brief and not required else int(share * windows + _ROUNDING)
 
 
 def _sized(
     config: ValidatorConfig, workload: Workload, miners: Sequence[_Miner], seq_len: int, sizing: _Sizing
 ) -> tuple[list[int], Limit]:
-    """Return the windows of each miner, and what limits them."""
+    """Return the number of sequences with which all `miners` finish together, and the limit that decided them."""
     largest = largest_round(config, workload.tokens) // seq_len
     useful = max(1, round_tokens(config, workload.tokens) // seq_len, min(sizing.batch, largest))
     left = -((workload.tokens - config.tokens) // seq_len) if config.tokens else useful
@@ -255,14 +269,18 @@ def _sized(
 
     known = [each for each in miners if each.seconds is not None] or miners
     transfer = median_high(each.transfer for each in known)
+    # the length of a round in which transfers and pause leave the share `COMPUTING` for computing
     goal = transfer + (transfer + workload.pause) * COMPUTING / (1 - COMPUTING)
-    goal = max(goal, _most_of([each.finish(1) for each in known]))
+    goal = max(goal, _upper_quartile([each.finish(1) for each in known]))
     if sizing.whole_batch:
         goal = max(goal, min(each.finish(useful) for each in known))
     # the last quarter of the miners must not be late for a round in which the others could get no more text
-    longest = min(goal, DEADLINE_SHARE * config.round.deadline, _most_of([each.finish(each.most) for each in known]))
-    if in_batch(longest) > total:
-        low, high = -max(each.head * (each.seconds or 0.0) for each in miners), longest
+    longest = min(
+        goal, DEADLINE_SHARE * config.round.deadline, _upper_quartile([each.finish(each.most) for each in known])
+    )
+    if in_batch(longest) > total:  # bisect for the length of the round whose orders just fill the batch
+        low = -max(each.head * (each.seconds or 0.0) for each in miners)
+        high = longest
         for _ in range(_BISECTIONS):
             middle = (low + high) / 2
             low, high = (middle, high) if in_batch(middle) <= total else (low, middle)
@@ -274,14 +292,14 @@ def _sized(
 
 
 def _limit(miners: Sequence[_Miner], windows: Sequence[int], seconds: float) -> Limit | None:
-    """Return why a miner has fewer windows than it could compute in `seconds`; None if none has for its own sake."""
+    """Return the per-miner cap (data, growth or share) that kept an order shorter than `seconds`; None if none did."""
     found: set[Limit] = {"growth"} if all(miner.seconds is None for miner in miners) else set()
     for miner, count in zip(miners, windows, strict=True):
         if miner.seconds is not None and count == miner.grown < miner.room and miner.finish(count + 1) <= seconds:
             found.add("growth")
         elif count == miner.room and miner.finish(count + 1) <= seconds:
             found.add("text")
-        elif count < miner.within(seconds) and count >= most_share(miner.history, sum(windows), len(windows)):
+        elif count < miner.within(seconds) and count >= max_share(miner.history, sum(windows), len(windows)):
             found.add("share")
     first: tuple[Limit, ...] = ("text", "growth", "share")
     return next((limit for limit in first if limit in found), None)
@@ -291,7 +309,7 @@ def _bounded(miners: Sequence[_Miner], wanted: Sequence[int]) -> list[int]:
     return bounded(wanted, [each.history for each in miners])
 
 
-def _most_of(values: Sequence[float]) -> float:
+def _upper_quartile(values: Sequence[float]) -> float:
     """Return the least value that three quarters of `values` do not exceed."""
     return sorted(values)[len(values) - len(values) // 4 - 1]
 
@@ -300,8 +318,9 @@ def _fixed(windows: int, workload: Workload, hotkeys: Sequence[Hotkey], seq_len:
     """Return `windows` for each miner; fewer for one that needs much longer than most miners of the last round."""
     tokens = windows * seq_len
     paces = [pace for hotkey in workload.asked if (pace := workload.speed(hotkey).pace) is not None]
-    usual = math.inf if not paces else _most_of(paces) if len(paces) > _RANKED else median_low(paces)
-    allowed, least = max(_ENOUGH, latest(tokens * usual)), _LEAST if len(workload.asked) >= _RANKED else 0.0
+    usual = math.inf if not paces else _upper_quartile(paces) if len(paces) > _RANKED else median_low(paces)
+    allowed = max(_ENOUGH, late_after(tokens * usual))
+    least = _LEAST if len(workload.asked) >= _RANKED else 0.0
 
     def share(speed: Speed) -> float:
         needed = tokens * (speed.pace or 0.0)
@@ -312,7 +331,7 @@ def _fixed(windows: int, workload: Workload, hotkeys: Sequence[Hotkey], seq_len:
 
 
 def _record(miners: Sequence[_Miner], windows: Sequence[int], pause: float, limit: Limit) -> PlanRecord:
-    """Return what is expected of the miners whose speed is known."""
+    """Return a plan's record: the expected seconds of computing, and their share of the round, for these `windows`."""
     known = [(each, count) for each, count in zip(miners, windows, strict=True) if each.seconds is not None]
     if not known:
         return PlanRecord(limit=limit)
@@ -320,20 +339,27 @@ def _record(miners: Sequence[_Miner], windows: Sequence[int], pause: float, limi
     computing = fmean(count * (each.seconds or 0.0) for each, count in known)
     whole = max(each.finish(count) for each, count in known) + pause
     return PlanRecord(
-        limit=limit, seconds=round(_most_of(waited_for), 4), computing=round(min(1.0, computing / whole), 3)
+        limit=limit, seconds=round(_upper_quartile(waited_for), 4), computing=round(min(1.0, computing / whole), 3)
     )
 
 
 def bounded(wanted: Sequence[int], histories: Sequence[float]) -> list[int]:
-    """Cut the orders until none has more than its share of all windows; `histories`: see `Trust.history`."""
-    windows, total = list(wanted), 0
+    """Cut the `wanted` orders until none exceeds `max_share`, so that a hostile quarter has at most a third.
+
+    `histories`: for each miner, from 0 (new) to 1 (audits have long confirmed its work).
+    """
+    windows = list(wanted)
+    total = 0
     while total != (total := sum(windows)):
-        most = (most_share(history, total, len(windows)) for history in histories)
+        most = (max_share(history, total, len(windows)) for history in histories)
         windows = [min(count, bound) for count, bound in zip(windows, most, strict=True)]
     return windows
 
 
-def most_share(history: float, total: int, miners: int) -> int:
-    """Return the most of `total` windows for a miner: 4 / (3 n) of them, and of the rest as much as its `history`."""
+def max_share(history: float, total: int, miners: int) -> int:
+    """Return the maximum order of one among n `miners` that share `total` sequences.
+
+    A newcomer gets 4 / (3 n) of them. That rises to all as its `history` of passed audits goes from 0 to 1.
+    """
     newcomer = 4 * total // (3 * miners)
     return newcomer + int(history * max(0, total - newcomer))

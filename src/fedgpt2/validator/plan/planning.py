@@ -21,7 +21,7 @@ from fedgpt2.protocol.messages import REQUIRED_CODEC, ROUNDED_CODEC
 from fedgpt2.protocol.miner_status import MinerStatus
 from fedgpt2.protocol.round_record import ForecastRecord, PlanRecord
 from fedgpt2.training import codec
-from fedgpt2.training.algorithms import way_of
+from fedgpt2.training.algorithms import algorithm_of
 from fedgpt2.types import Hotkey, Trust
 from fedgpt2.validator.aggregation.registry import rule_of
 from fedgpt2.validator.audit.logs.short_answers import has_short_answers
@@ -60,11 +60,18 @@ def plan_for(
     may_close: bool = True,
     features: RoundFeatures = _ALL_FEATURES,
 ) -> Plan:
-    """Plan round `number` for the miners of `supply`; for the further arguments see `plan_round`.
+    """Return the plan of a round: who works, by which algorithm, and on how many sequences.
 
-    With a `group`, the plan may leave some miners out, or choose streaming local steps. Those that are still
-    `downloading` get no order. If miners are `audited` on short answers, they neither stream nor compute ahead.
+    `config`: the resolved settings.
+    `workload`: the tokens so far, and the measured speeds and links.
+    `supply`: the miners with a slot, and the data that they can get.
+    `number`: the round.
+    `timed`, `trust`, `offers`, `bounds`, `overheads`: for `plan_round`, which sizes the orders of gradients.
+    `group`: the miners' states and results; without it, all miners work, and none streams.
+    `downloading`: the miners that still receive the weights, and so get no order.
+    `audited`: whether the round is. On short answers, miners then neither stream nor compute ahead.
     `may_close`: whether streaming ends with a round that exchanges all fragments.
+    `features`: what the round's peers support.
 
     Raises CorpusError if the text cannot be read.
     """
@@ -121,7 +128,7 @@ def plan_for(
 
 
 def _histories(miners: Collection[Hotkey], group: Group, trust: Mapping[Hotkey, Trust]) -> dict[Hotkey, float]:
-    """Return `Trust.history` of each miner; those on the validator's machine have no bound on their share."""
+    """Return how far the bound on each miner's share is lifted, 0 to 1: by audits, or fully on this machine."""
     local = {each.hotkey for each in group.miners if each.loopback}
     return {hotkey: 1.0 if hotkey in local else trust.get(hotkey, Trust()).history for hotkey in miners}
 
@@ -147,7 +154,7 @@ def _within_text(
 
 
 def run_for(config: ValidatorConfig, workload: Workload, corpus: Corpus | None) -> Run:
-    """Describe a run as it goes; fine-tuning without a length lasts one pass over the `corpus`, if that is given."""
+    """Return the sizes of a run for forecasts. Fine-tuning without a length lasts one pass over a given `corpus`."""
     return run_of(config, workload.pause, corpus.training_tokens if corpus and config.model.init else None)
 
 
@@ -183,24 +190,28 @@ def _forecast(config: ValidatorConfig, run: Run, choice: Choice, group: Group) -
 
 def fair_orders(config: ValidatorConfig, miners: Collection[ConnectedMiner]) -> dict[Hotkey, Bound]:
     """Return for each miner without a work log the largest orders in which an audit finds the trace of its text."""
-    run, shape, way = config.codec, config.model.shape, way_of(config)
+    run = config.codec
+    shape = config.model.shape
+    algorithm = algorithm_of(config)
     names = PLANNED_ANSWERS if run.gradient == PLANNED else [run.gradient]
 
     def tokens(miner: ConnectedMiner, name: str) -> int:
         ordered = run.finest.gradient if name in miner.lacks or miner.substitutes.gradient else name
-        return fair_tokens(shape, manner_for(shape, way, ordered))
+        return fair_tokens(shape, manner_for(shape, algorithm, ordered))
 
     return {miner.hotkey: {name: tokens(miner, name) for name in names} for miner in miners if not miner.writes_log}
 
 
 def offers_of(config: ValidatorConfig, miners: Collection[ConnectedMiner]) -> dict[Hotkey, Offer]:
     """Return the bytes that each miner would move with each possible codec; none if no transfers are planned."""
-    planned = config.codec.planned or way_of(config).overlap(config).least
+    planned = config.codec.planned or algorithm_of(config).overlap(config).least
     return {miner.hotkey: _offer(config, miner) for miner in miners} if planned else {}
 
 
 def _offer(config: ValidatorConfig, miner: ConnectedMiner) -> Offer:
-    run, shape, other = config.codec, config.model.shape, miner.substitutes
+    run = config.codec
+    shape = config.model.shape
+    other = miner.substitutes
 
     def answer(name: str) -> int:
         return body_bytes(
@@ -221,7 +232,7 @@ def _offer(config: ValidatorConfig, miner: ConnectedMiner) -> Offer:
 
 
 def encode_plan(plan: Plan) -> str:
-    """Return a plan as it is stored."""
+    """Return a plan as the JSON that the ledger stores."""
     return msgspec.json.encode(plan).decode()
 
 

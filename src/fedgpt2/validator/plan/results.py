@@ -1,4 +1,4 @@
-"""What each arrangement of a run has achieved: the host alone, and each group of miners in each way of training.
+"""What each arrangement of a run has achieved: the host alone, and each group of miners with each algorithm.
 
 Progress is the measured, verified tokens a second, divided by the token factor that the forecast's law gives for the
 measured speeds and rounds. So it is the speed at which one machine would learn as fast.
@@ -25,7 +25,7 @@ _REMEMBERED = 8  # arrangements, and direct rounds
 
 @dataclass
 class Stretch:
-    """Successive rounds with the same miners and the same way of training."""
+    """Successive rounds with the same miners and the same algorithm."""
 
     miners: tuple[Hotkey, ...] = ()  # sorted
     exchange: Exchange | None = None  # of its last round; None: gradients
@@ -40,11 +40,11 @@ class Stretch:
         return 1 + _LOST_ROUNDS / max(1.0, self.rounds)
 
     def is_of(self, miners: Collection[Hotkey], *, streams: bool) -> bool:
-        """Whether it is of this arrangement."""
+        """Whether these rounds had exactly these `miners`, and streamed or not as `streams` says."""
         return set(miners) == set(self.miners) and streams == bool(self.exchange)
 
     def add(self, record: RoundRecord, seconds: float) -> None:
-        """Add a round that took so many `seconds`."""
+        """Count a round of `seconds`; after the warm-up, also its time and the tokens that were trained on."""
         self.age += 1
         if self.age <= _WARM_UP:
             return
@@ -56,7 +56,7 @@ class Stretch:
             self.tokens[miner.hotkey] = kept * self.tokens.get(miner.hotkey, 0.0) + used
 
     def gain(self, run: Run, verified: Mapping[Hotkey, float], reference: float = 1.0) -> Gain:
-        """Return its gain against a machine of `reference` tokens a second.
+        """Return the group's token factor, and its throughput in multiples of `reference` tokens a second.
 
         `verified`: the share of its work that the audits confirm, for each miner of which they do not confirm all.
         """
@@ -74,7 +74,7 @@ class Stretch:
 
 @dataclass
 class Results:
-    """The measurements, which follow from the records of the rounds."""
+    """The measured progress of the host alone and of each arrangement; it follows from the records."""
 
     present: Stretch = field(default_factory=Stretch)
     earlier: list[Stretch] = field(default_factory=list)  # the last one of each arrangement, oldest first
@@ -102,11 +102,11 @@ class Results:
         return self.present.rounds >= _SHOWN and self.present.seconds > 0
 
     def of(self, miners: Collection[Hotkey], *, streams: bool) -> Stretch | None:
-        """Return the earlier stretch of an arrangement; None if it has not been measured."""
+        """Return the earlier measurement of these `miners`, streaming or not; None if there is none."""
         return next((each for each in self.earlier if each.is_of(miners, streams=streams)), None)
 
     def add(self, record: RoundRecord, seconds: float, *, has_newcomers: bool) -> None:
-        """Add a round that took so many `seconds`. With `has_newcomers`, it says little about any arrangement."""
+        """Add a round of `seconds` to its arrangement, unless it `has_newcomers`, whose downloads distort it."""
         if self.is_due:
             self.until_review = _MEASURED
         if record.is_direct:

@@ -11,7 +11,7 @@ from fedgpt2.config import ValidatorConfig
 from fedgpt2.config.defaults import peak_rate
 from fedgpt2.protocol.round_record import PlanRecord
 from fedgpt2.protocol.streaming import FRAGMENTS
-from fedgpt2.training.algorithms import way_of
+from fedgpt2.training.algorithms import algorithm_of
 from fedgpt2.training.algorithms.base import Instructions
 from fedgpt2.training.optim.streaming_laws import LAWS
 
@@ -25,17 +25,19 @@ __all__ = [
     "is_over",
     "largest_round",
     "learning_rate",
-    "most_windows",
+    "max_order_windows",
     "round_tokens",
     "server_rate",
     "stops_early",
     "streaming_rate",
 ]
 
-_LEAST_RATE = 1e-12  # a smaller learning rate counts as 0
+_MIN_RATE = 1e-12  # a smaller learning rate counts as 0
 _MAX_WARMUP = 0.25  # share of a run to which streaming may lengthen the warm-up
 _RAMP = 100  # the batch grows by this part of the tokens trained
-_YOUNG, _CRITICAL = 20e6, 0.47  # from so many tokens on, the critical batch grows with this power of them
+# After 20M tokens, the critical batch size grows as (tokens / 20M) ** 0.47.
+_YOUNG = 20e6
+_CRITICAL = 0.47
 _EVALUATE = 16  # full batches between two evaluations
 _VALIDATION_SHARE = 0.05  # of the work of training
 _MAX_VALIDATION = 256  # sequences; more would delay the first step and a stop, and hardly change a decision
@@ -77,9 +79,9 @@ def round_tokens(config: ValidatorConfig, before: int) -> int:
     batch follows the tokens trained, and hardly the model (Zhang et al., 2024, https://arxiv.org/abs/2410.21676).
     """
     full = _full_round(config)
-    first = config.optimizer.first_batch * way_of(config).steps(config) or full // 2
+    first = config.optimizer.first_batch * algorithm_of(config).steps(config) or full // 2
     critical = config.optimizer.critical_batch * (max(before, _YOUNG) / _YOUNG) ** _CRITICAL
-    return min(full, first + before // _RAMP, int(critical) * way_of(config).steps(config) or full)
+    return min(full, first + before // _RAMP, int(critical) * algorithm_of(config).steps(config) or full)
 
 
 def largest_round(config: ValidatorConfig, before: int) -> int:
@@ -87,7 +89,7 @@ def largest_round(config: ValidatorConfig, before: int) -> int:
     return round_tokens(config, before) if config.optimizer.first_batch else _full_round(config)
 
 
-def most_windows(config: ValidatorConfig) -> int:
+def max_order_windows(config: ValidatorConfig) -> int:
     """Return the number of windows in the largest possible order."""
     seq_len = config.data.seq_len or config.model.shape.window
     return config.data.windows or max(1, _full_round(config) // seq_len)
@@ -106,10 +108,13 @@ def evaluation_due(config: ValidatorConfig, at: Position, first_pass: int = 0) -
     if config.run.eval_every:
         return at.round % config.run.eval_every == 0
     every = _EVALUATE * _full_round(config)
+    # half of the bit length is the number of digits in base four
     has_quadrupled = (at.after.bit_length() + 1) // 2 > (at.before.bit_length() + 1) // 2
     min_interval = min(first_pass, round(config.run.eval_windows * _tokens_per_validation(config)))
     if config.run.patience and at.after >= first_pass:
-        every = min(every, max(_OFTEN * round_tokens(config, 0), (1 << at.after.bit_length()) // (2 * _OFTEN), 1))
+        last_doubling = (1 << at.after.bit_length()) // 2  # the largest power of two that the tokens have reached
+        by_growth = max(last_doubling // _OFTEN, _OFTEN * round_tokens(config, 0), 1)
+        every = min(every, by_growth)
     elif at.after < every:
         return has_quadrupled and at.after >= min_interval
     every = max(every, min_interval)
@@ -143,7 +148,7 @@ def decays(config: ValidatorConfig) -> bool:
 
 
 def learning_rate(config: ValidatorConfig, at: Position) -> float:
-    """Return the learning rate of a round. The way of training decides who uses it, validator or miners.
+    """Return the learning rate of a round. The algorithm decides who uses it, validator or miners.
 
     It rises linearly to its peak, then falls along a cosine to `min_lr_factor` times the peak, and stays there
     (Loshchilov and Hutter, "SGDR", 2017, https://arxiv.org/abs/1608.03983, eq. 5 without restarts).
@@ -169,7 +174,7 @@ def streaming_rate(config: ValidatorConfig, at: Position, steps: int) -> float:
 
 
 def exchanges_left(config: ValidatorConfig, at: Position) -> float:
-    """Return how often each fragment is exchanged after this round, if the others are as large; 0 to infinity."""
+    """Return the passes over the fragments that follow the round `at`, if later rounds are as large; 0 to infinity."""
     by_rounds = config.rounds - at.round if config.rounds else math.inf
     by_tokens = (config.tokens - at.after) / at.tokens if config.tokens else math.inf
     return max(0.0, min(by_rounds, by_tokens)) / FRAGMENTS
@@ -177,24 +182,28 @@ def exchanges_left(config: ValidatorConfig, at: Position) -> float:
 
 def server_rate(config: ValidatorConfig, at: Position, plan: PlanRecord | None = None) -> float:
     """Return the learning rate of the validator's optimizer in the round with this `plan`."""
-    return way_of(config, plan).server_rate(learning_rate(config, at))
+    return algorithm_of(config, plan).server_rate(learning_rate(config, at))
 
 
 def instructions(config: ValidatorConfig, at: Position, plan: PlanRecord) -> Instructions:
     """Return what the orders of the round with this `plan` say about the way to compute them."""
-    way = way_of(config, plan)
-    steps = way.round_steps(plan)
+    algorithm = algorithm_of(config, plan)
+    steps = algorithm.round_steps(plan)
     if plan.streaming:
-        return way.instructions(config, plan, streaming_rate(config, at, steps))
-    return way.instructions(config, plan, learning_rate(config, replace(at, tokens=at.tokens // steps)))
+        return algorithm.instructions(config, plan, streaming_rate(config, at, steps))
+    return algorithm.instructions(config, plan, learning_rate(config, replace(at, tokens=at.tokens // steps)))
 
 
 def _rate(config: ValidatorConfig, at: Position, warm: float, height: float) -> float:
-    """Return `warm` times the rate that lies at `height` between its floor (0) and its peak (1), if the rate decays."""
+    """Return a learning rate from its two factors.
+
+    `warm`: the share of the warm-up that is done.
+    `height`: the place between the rate's floor (0) and its peak (1), if the rate decays.
+    """
     floor = config.optimizer.min_lr_factor
     share = floor + (1 - floor) * (height if decays(config) else 1.0)
     rate = peak_rate(config, at.tokens) * warm * share
-    return rate if rate >= _LEAST_RATE else 0.0
+    return rate if rate >= _MIN_RATE else 0.0
 
 
 def _warmed(config: ValidatorConfig, at: Position) -> float:
@@ -207,7 +216,8 @@ def _warmed(config: ValidatorConfig, at: Position) -> float:
 def _decayed(config: ValidatorConfig, at: Position) -> float:
     """Return how much of the decay is done before a round, 0 to 1. It ends at `horizon`, or else with the run."""
     settings = config.optimizer
-    last, end = settings.horizon or config.rounds, 0 if settings.horizon else config.tokens
+    last = settings.horizon or config.rounds
+    end = 0 if settings.horizon else config.tokens
     first = min(settings.warmup, last // 2) if settings.warmup_tokens else settings.warmup  # tokens may end it earlier
     by_rounds = _share(at.round - 1 - first, last - first)
     by_tokens = _share(at.before - settings.warmup_tokens, end - settings.warmup_tokens)
@@ -219,4 +229,4 @@ def _share(part: int, whole: int) -> float:
 
 
 def _full_round(config: ValidatorConfig) -> int:
-    return config.optimizer.batch * way_of(config).steps(config)
+    return config.optimizer.batch * algorithm_of(config).steps(config)

@@ -86,7 +86,8 @@ class Speed:
         if miner.sent is None or not miner.tokens:
             return now
         computing = max(0.0, (miner.committed or miner.seconds) - miner.sent)
-        pace, transfer = computing / miner.tokens, max(0.0, miner.seconds - miner.waited - computing)
+        pace = computing / miner.tokens
+        transfer = max(0.0, miner.seconds - miner.waited - computing)
         speedup = 1.0
         if lead is not None and miner.admitted:
             pace, speedup = _pace_ahead(miner.tokens, miner.sent, computing, lead)

@@ -45,11 +45,20 @@ def plan_streaming(
     stops: bool = False,
     may_close: bool = True,
 ) -> Plan:
-    """Plan round `number`, which should take `period` seconds, in windows of `seq_len` tokens.
+    """Return the plan of a streaming round: each miner's sequences now and next, and the inner and outer step.
 
-    `room`: the windows in the slots of some miners. `histories`: for `shares.bounded`; None if shares have no bound.
+    `config`: the resolved settings.
+    `workload`: the tokens so far, the measured speeds, and what the last orders have announced.
+    `run`: the sizes of the run.
+    `machines`: the miners that work.
+    `exchange`: the fragments and their precision.
+    `period`: the seconds that the round should take.
+    `number`: the round.
+    `seq_len`: the tokens of a sequence.
+    `room`: the most sequences that some miners can get.
+    `histories`: how far audits have lifted the bound on each miner's share, 0 to 1; None: shares have no bound.
     `free_rate`: whether the followers can read `StreamRecord.outer_lr`.
-    `stops`: whether the run goes on in another way after this round.
+    `stops`: whether the run goes on with another algorithm after this round.
     `may_close`: whether the last streaming round exchanges all fragments.
     """
     period = _whole_period(period, min_period(run, machines.values(), exchange), machines.values(), seq_len)
@@ -57,29 +66,20 @@ def plan_streaming(
     update_bytes, answer_bytes = exchange.bytes(run.parameters)
     full = {key: _full_order(each, workload.speed(key), period, seq_len, number) for key, each in machines.items()}
     named = {key: lead.tokens // seq_len for key, lead in workload.leads.items() if key in machines}
-    longest = GROWTH * max(period, workload.stream.seconds if workload.stream else 0.0)
-    windows = {}
-    for hotkey, machine in machines.items():
-        # a miner that has not begun yet has only the time that the gap leaves, or the others would wait for it
-        seconds = period - gap(run, machine, update_bytes, answer_bytes) if named else period
-        speed = workload.speed(hotkey)
-        if speed.has_recovered and hotkey in named:  # it has long finished the small order that it was told
-            further = _windows(seconds * machine.speed, seq_len)
-            named[hotkey] = min(named[hotkey] + further, full[hotkey], speed.largest // seq_len)
-        elif named and speed.largest:
-            seconds /= GROWTH  # if it was late or away, it first has to catch up
-        fresh = min(_windows(seconds * machine.speed, seq_len), full[hotkey], _grown(workload, hotkey, seq_len))
-        most = max(GROWTH * full[hotkey], longest * machine.speed / seq_len)
-        begun = named.get(hotkey, math.inf) <= most  # else it has become much slower
-        wanted = named[hotkey] if begun else fresh
-        windows[hotkey] = min(wanted, room.get(hotkey, wanted))
+    gaps = {hotkey: gap(run, machine, update_bytes, answer_bytes) for hotkey, machine in machines.items()}
+    wanted = _present_orders(workload, machines, gaps=gaps, full=full, named=named, period=period, seq_len=seq_len)
+    windows = {hotkey: min(count, room.get(hotkey, count)) for hotkey, count in wanted.items()}
     asked = {hotkey: count for hotkey, count in windows.items() if count}
     if not asked:
         return Plan(windows, PlanRecord(limit="text"))
+
+    # the next round, which these orders name
     sizes = {key: _next_windows(workload.speed(key), count, full[key], seq_len) for key, count in asked.items()}
     following = _in_step(workload, _following(workload, sizes, histories), period)
     at = Position(number, workload.tokens, seq_len * sum(asked.values()))
     following = _until_end(config, at.after, following, seq_len)
+
+    # the inner and the outer step
     batch = round_tokens(config, workload.tokens) / seq_len
     steps = workload.stream.next_steps if named and workload.stream else local_steps([*asked.values()], batch)
     working = [full[hotkey] for hotkey in asked if hotkey in workload.current]
@@ -102,12 +102,49 @@ def plan_streaming(
     )
     if may_close and not left:
         stream = _closing(stream, run, [machines[hotkey] for hotkey in asked])
+
+    # what the record expects of the round
     busy = [count * seq_len / machines[hotkey].speed for hotkey, count in asked.items()]
-    waits = max(gap(run, machines[hotkey], update_bytes, answer_bytes) for hotkey in asked)
+    waits = max(gaps[hotkey] for hotkey in asked)
     length = max(*busy, period if exchange.duplex else waits) if named else max(busy) + waits
     limit = "end" if is_over(config, at) else _limit(asked, full, following, room)
     computing = round(sum(busy) / len(busy) / length, 3)
     return Plan(windows, PlanRecord(limit=limit, seconds=round(max(busy), 4), computing=computing, streaming=stream))
+
+
+def _present_orders(
+    workload: Workload,
+    machines: Mapping[Hotkey, Machine],
+    *,
+    gaps: Mapping[Hotkey, float],
+    full: Mapping[Hotkey, int],
+    named: Mapping[Hotkey, int],
+    period: float,
+    seq_len: int,
+) -> dict[Hotkey, int]:
+    """Return the number of sequences for each miner in this round, which is usually what it has begun already.
+
+    `gaps`: the seconds from each miner's answer until it has the next weights.
+    `full`: the sequences that each computes in the `period` seconds of a round.
+    `named`: the sequences that the last orders have announced to some miners.
+    """
+    named = dict(named)
+    longest = GROWTH * max(period, workload.stream.seconds if workload.stream else 0.0)
+    windows = {}
+    for hotkey, machine in machines.items():
+        # a miner that has not begun yet has only the time that the gap leaves, or the others would wait for it
+        seconds = period - gaps[hotkey] if named else period
+        speed = workload.speed(hotkey)
+        if speed.has_recovered and hotkey in named:  # it has long finished the small order that it was told
+            further = _windows(seconds * machine.speed, seq_len)
+            named[hotkey] = min(named[hotkey] + further, full[hotkey], speed.largest // seq_len)
+        elif named and speed.largest:
+            seconds /= GROWTH  # if it was late or away, it first has to catch up
+        fresh = min(_windows(seconds * machine.speed, seq_len), full[hotkey], _grown(workload, hotkey, seq_len))
+        max_order = max(GROWTH * full[hotkey], longest * machine.speed / seq_len)
+        begun = named.get(hotkey, math.inf) <= max_order  # else it has become much slower
+        windows[hotkey] = named[hotkey] if begun else fresh
+    return windows
 
 
 def _whole_period(period: float, transfers: float, machines: Collection[Machine], seq_len: int) -> float:
@@ -197,7 +234,7 @@ def _in_step(workload: Workload, windows: Mapping[Hotkey, int], period: float) -
 
 
 def _until_end(config: ValidatorConfig, trained: int, windows: Mapping[Hotkey, int], seq_len: int) -> dict[Hotkey, int]:
-    """Cut the next round to what is left after the `trained` tokens."""
+    """Scale the next round's `windows` down to the tokens that the run has left after the `trained` ones."""
     share = (config.tokens - trained) / seq_len / sum(windows.values()) if config.tokens else 1.0
     if share <= 0.0:
         return {}

@@ -39,7 +39,7 @@ class Supply:
         return {hotkey: found[self.slots[hotkey]] for hotkey in wanted}
 
     def deal(self, deck: Deck, windows: Mapping[Hotkey, int], ahead: Mapping[Hotkey, int]) -> Deal | None:
-        """Give out the planned `windows`, and those `ahead` for the next round; None if no miner gets any."""
+        """Draw from `deck` each miner's `windows` sequences, and reserve those `ahead`; None if no miner gets any."""
         wanted = {self.slots[hotkey]: count for hotkey, count in windows.items() if count and hotkey in self.dealt_to}
         named = {self.slots[hotkey]: count for hotkey, count in ahead.items()}
         return self.corpus.deal(deck, wanted, named) if wanted else None

@@ -5,7 +5,7 @@ download. Miners fill it by computing ahead, so it may take most of a round. The
 it. Only if these would be sparser than `signs256` and `sparse256` does the batch grow before its time; if that is
 not enough, miners wait.
 
-All that concerns every miner follows the usual link, the slowest but for a few (`exceptions`). A miner's own link
+All that concerns every miner follows the usual link, the slowest but for a few (`max_outliers`). A miner's own link
 decides only its own codec, and whether it can take part.
 """
 
@@ -15,24 +15,22 @@ from typing import NamedTuple
 
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.protocol.messages import MAX_UPDATES
-from fedgpt2.training.algorithms import way_of
+from fedgpt2.training.algorithms import algorithm_of
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.plan.link import ROUND_TRIPS
-from fedgpt2.validator.plan.workload import Workload, exceptions
+from fedgpt2.validator.plan.workload import Workload, max_outliers
 
 __all__ = ["COMPUTING", "Bound", "Offer", "Transfers", "plan_transfers", "with_finer_codecs"]
 
 COMPUTING = 0.9  # share of a round in which miners should compute
 
-_FILLED = 0.78  # part of the share that is computed ahead which the gap may take; the rest is for slower rounds
-_TOLERABLE = (
-    32.0  # most `_Option.cost` of the usual link's answers; sparser ones cost more than a larger batch or a wait
-)
+_FILLED = 0.78  # share of the time of computing ahead that communication may use; the rest absorbs jitter
+_TOLERABLE = 32.0  # maximum `_Option.cost` of the usual answers; sparser ones cost more than a larger batch
 _FAST = 8 / 400e6  # seconds per byte; a link of 400 Mbit/s keeps the finest codec
 _BRIEF = 0.1  # seconds; so does a transfer that takes no longer
 _FIRST_BYTES = 4e6  # enough to measure a link, and no long wait on a slow one
 _BAND = 1.2  # a choice is kept until it exceeds its limit by this factor
-_LEAST_ROUND = 1.0  # seconds that any miner may take
+_MIN_ROUND = 1.0  # seconds that any miner may take
 _MEASURED = 2  # transfers after which a link may count as too slow
 
 Bound = Mapping[str, int]  # codec of the answer -> most tokens of the order; the finest codec first
@@ -50,7 +48,7 @@ class Offer:
 
 @dataclass(frozen=True)
 class Transfers:
-    """The choices for a round."""
+    """The codecs of a round, the share to compute ahead, and the times that they are expected to take."""
 
     update: str
     gradients: Mapping[Hotkey, str]
@@ -64,9 +62,8 @@ class Transfers:
 
 class _Option(NamedTuple):
     name: str
-    cost: (
-        float  # the loss that a codec adds is about proportional to its ratio; signs add half as much as sparse values
-    )
+    # The loss that a codec adds is about proportional to its ratio; signs add half as much as sparse values.
+    cost: float
     seconds: float
 
 
@@ -97,23 +94,28 @@ class _Shared:
 def plan_transfers(
     config: ValidatorConfig, workload: Workload, offers: Mapping[Hotkey, Offer], seconds: tuple[float, float] | None
 ) -> Transfers:
-    """Choose for the miners with these `offers`; `seconds`: those of computing the scheduled and the largest batch."""
+    """Choose the codec of the update and of each miner's answer, and how much miners compute ahead.
+
+    `config`: the resolved settings.
+    `workload`: the measured links, and the latest choices.
+    `offers`: the bytes of each miner's transfers in each codec.
+    `seconds`: of computing the scheduled and the largest batch; None while no speed is known.
+    """
     times = _times(workload, offers)
     if seconds is None or not times or not config.codec.planned:
         names = next(iter(offers.values())).updates
         update = _first({name: _usual([offer.updates[name] for offer in offers.values()]) for name in names})
         first = {hotkey: _first(offer.answers) for hotkey, offer in offers.items()}
-        return Transfers(update, first, ahead=way_of(config).overlap(config).least)
+        return Transfers(update, first, ahead=algorithm_of(config).overlap(config).least)
     usual = _usual_times([each for hotkey, each in times.items() if workload.speed(hotkey).link.downs])
     shared = _shared(config, workload, offers, usual, seconds)
-    gradients, expected = {}, {}
+    gradients = {}
+    expected = {}
     for hotkey, own in times.items():
         gradients[hotkey], _, upload = _answer(own, shared, workload.speed(hotkey).codecs)
         arriving = next((name for name in workload.updates[-1:] if name in own.updates), shared.update)
         expected[hotkey] = own.latency + own.updates[arriving], upload
-    too_slow = _too_slow(
-        config, workload, offers, times, shared.update, max(shared.period, _LEAST_ROUND) - shared.pause
-    )
+    too_slow = _too_slow(config, workload, offers, times, shared.update, max(shared.period, _MIN_ROUND) - shared.pause)
     return Transfers(shared.update, gradients, shared.length, shared.ahead, usual.down, usual.up, expected, too_slow)
 
 
@@ -129,16 +131,20 @@ def _shared(
     usual: _Times,
     seconds: tuple[float, float],
 ) -> _Shared:
-    """Choose what concerns all miners, by the `usual` link. `seconds`: see `plan_transfers`."""
+    """Choose the update's codec, the round's length and the share to compute ahead, all by the `usual` link.
+
+    `seconds`: of computing the scheduled and the largest batch.
+    """
     last = [name for hotkey in offers for name in workload.speed(hotkey).codecs[-1:]]
     answered = [max(last, key=last.count)] if last else []
     downs = _options(usual.updates, usual.down, workload.updates)
     ups = [each for each in _options(usual.answers, usual.up, answered) if each.cost <= _TOLERABLE]
     fast = _is_fast(usual.updates, usual.down) and _is_fast(usual.answers, usual.up)
     needless = fast or _usual([not offer.ahead for offer in offers.values()])
-    overlap = way_of(config).overlap(config)
+    overlap = algorithm_of(config).overlap(config)
     ahead = overlap.least if needless else overlap.most
-    hidden, fixed = max(1 - COMPUTING, _FILLED * ahead), workload.pause + usual.latency
+    hidden = max(1 - COMPUTING, _FILLED * ahead)
+    fixed = workload.pause + usual.latency
 
     least = _BAND**0.5 * sum(min(each.seconds for each in way) for way in (downs, ups))  # in the middle of the band
     length = min(max(seconds[0], (fixed + least) / hidden if ahead else 0.0), seconds[1])
@@ -160,21 +166,27 @@ def _shared(
 
 
 def _answer(own: _Times, shared: _Shared, recent: Sequence[str]) -> _Option:
-    """Choose the codec of a miner's answers, which get the rest of the gap; on a slow link some more, if they can."""
+    """Choose the finest codec in which a miner's upload fits into what its download leaves of the gap.
+
+    `own`: the seconds of its transfers.
+    `shared`: the choices for all miners.
+    `recent`: its latest codecs, of which the last is preferred.
+    """
     before = shared.pause + own.latency + own.updates[shared.update]
     allowed = max(shared.fixed + shared.allowed - before, min(shared.allowed / 4, shared.period - before))
     return _choose(_options(own.answers, own.up, recent), allowed, (_BAND - 1) * shared.allowed, recent)
 
 
 def _times(workload: Workload, offers: Mapping[Hotkey, Offer]) -> dict[Hotkey, _Times]:
-    """Return the times of all miners, with the usual rate for one that is not known; none if no link is known."""
+    """Return the seconds of each miner's transfers; an unmeasured link counts as usual. Empty if none is measured."""
     links = {hotkey: workload.speed(hotkey).link for hotkey in offers}
     downs = [link.down for link in links.values() if link.down is not None]
     ups = [link.up for link in links.values() if link.up is not None]
     times = {}
     for hotkey, offer in offers.items() if downs and ups else ():
         link = links[hotkey]
-        down, up = link.down or _usual(downs), link.up or _usual(ups)
+        down = link.down or _usual(downs)
+        up = link.up or _usual(ups)
         updates = {name: size * down for name, size in offer.updates.items()}
         answers = {name: size * up for name, size in offer.answers.items()}
         times[hotkey] = _Times(ROUND_TRIPS * link.round_trip, down, up, updates, answers)
@@ -182,7 +194,7 @@ def _times(workload: Workload, offers: Mapping[Hotkey, Offer]) -> dict[Hotkey, _
 
 
 def _usual(values: Sequence[float]) -> float:
-    return sorted(values)[-1 - exceptions(len(values))]
+    return sorted(values)[-1 - max_outliers(len(values))]
 
 
 def _usual_times(times: Sequence[_Times]) -> _Times:
@@ -229,8 +241,10 @@ def _too_slow(
     """Return the few miners whose transfers alone take longer than the `allowed` seconds, with the reasons."""
     found = []
     for hotkey, own in times.items():
-        free, offer = allowed - own.latency - own.updates[update], offers[hotkey]
-        upload, size = min(own.answers.values()), offer.updates[update]
+        free = allowed - own.latency - own.updates[update]
+        offer = offers[hotkey]
+        upload = min(own.answers.values())
+        size = offer.updates[update]
         if len(workload.speed(hotkey).link.downs) < _MEASURED:
             continue
         up = f", {8e-6 / own.up:.3g} up" if workload.speed(hotkey).link.ups else ""
@@ -240,17 +254,25 @@ def _too_slow(
             found.append((free - upload, hotkey, f"{link}, an update of {size / 1e6:.2g} MB and an answer {seconds}"))
         elif hotkey not in workload.current and offer.weights * own.down > MAX_UPDATES * free:
             found.append((0.0, hotkey, f"{link}, the complete weights would take more than {MAX_UPDATES} rounds"))
-    most = min(exceptions(len(offers)), max(0, len(offers) - config.round.min_miners))
+    most = min(max_outliers(len(offers)), max(0, len(offers) - config.round.min_miners))
     return {hotkey: f"its link is too slow for this run: {why}" for _, hotkey, why in sorted(found)[:most]}
 
 
 def with_finer_codecs(
     chosen: Transfers, workload: Workload, offers: Mapping[Hotkey, Offer], bounds: Mapping[Hotkey, Bound]
 ) -> Transfers:
-    """Spend the time that a bound leaves a miner on a finer codec, if it then gets more tokens and delays nobody."""
-    gradients, times = dict(chosen.gradients), dict(chosen.times)
+    """Give finer codecs to miners without a work log, where that lets them compute more and delays nobody.
+
+    `chosen`: the transfers by the links alone.
+    `workload`: the measured speeds.
+    `offers`: the bytes of each miner's transfers in each codec.
+    `bounds`: the largest order that can be audited in each codec, for these miners.
+    """
+    gradients = dict(chosen.gradients)
+    times = dict(chosen.times)
     for hotkey in bounds.keys() & times.keys():
-        pace, sizes = workload.speed(hotkey).pace, offers[hotkey].answers
+        pace = workload.speed(hotkey).pace
+        sizes = offers[hotkey].answers
         if not pace:
             continue
         receiving, sending = times[hotkey]

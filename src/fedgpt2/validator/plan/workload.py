@@ -19,7 +19,7 @@ from fedgpt2.types import Hotkey
 from fedgpt2.validator.plan.link import Download, with_even_rates, with_even_shares
 from fedgpt2.validator.plan.speed import Lead, Speed, remembered
 
-__all__ = ["OVERTIME", "Workload", "exceptions", "latest"]
+__all__ = ["OVERTIME", "Workload", "late_after", "max_outliers"]
 
 
 OVERTIME = 1.25  # periods after which a streaming miner's answer keeps the others from computing
@@ -27,13 +27,16 @@ _SHRINK = 4  # if no miner answered in time, their orders are divided by this
 _CHOICES = 8  # number of rounds whose codecs are kept
 
 
-def latest(usual: float) -> float:
+def late_after(usual: float) -> float:
     """Seconds after which an answer is late. `usual`: seconds that the other miners, or most of them, needed."""
     return 2.0 * usual + 1.0
 
 
-def exceptions(miners: int) -> int:
-    """Return how many of so many miners a run need not adapt to: a quarter, or one of three."""
+def max_outliers(miners: int) -> int:
+    """Return the number of a run's `miners` whose speed or link the planner may ignore.
+
+    Hostile miners can fake both, so it is the quarter that the aggregation tolerates, or one of three.
+    """
     return max(miners // 4, miners >= 3)
 
 
@@ -61,7 +64,7 @@ class Workload:
     reduced_in: int | None = None  # the last round whose step the loss gate has reduced or skipped
 
     def add_round(self, record: RoundRecord) -> None:
-        """Add a round, whose step must be taken. Ranking, evaluation and checkpoint need not have ended."""
+        """Add the tokens, times and sampler state of a round. Its step must be taken, but it need not be ranked."""
         self.add(record.miners, record.seconds, record.plan)
         self.tokens -= record.tokens - record.progress
         if record.gate and record.gate.share < 1:
@@ -110,7 +113,8 @@ class Workload:
             self.speeds.pop(hotkey, None)
 
     def _speed_after(self, miner: MinerRecord, stream: StreamRecord | None, sharers: int) -> Speed:
-        hotkey, speed = miner.hotkey, self.speed(miner.hotkey)
+        hotkey = miner.hotkey
+        speed = self.speed(miner.hotkey)
         update = self.update_bytes if hotkey in self.current else 0
         answer = stream.update_bytes * stream.answer_bits // stream.update_bits if stream else 0
         speed = replace(speed, link=speed.link.after(miner, update, answer, sharers))
@@ -129,12 +133,14 @@ class Workload:
             self.vanished_in = None
 
     def _add_transfers(self, miners: Sequence[MinerRecord], chosen: TransferRecord, seconds: float) -> None:
-        """Add what was `chosen` for a round of `seconds`."""
+        """Remember the codecs that were `chosen` for a round of `seconds`, and what miners may compute ahead."""
         for miner in miners:
-            hotkey, speed = miner.hotkey, self.speed(miner.hotkey)
+            hotkey = miner.hotkey
+            speed = self.speed(miner.hotkey)
             self.speeds[hotkey] = replace(speed, codecs=(*speed.codecs, chosen.gradients.get(hotkey, ""))[-_CHOICES:])
         self.ahead = _leads(miners, chosen.ahead, seconds)
-        self.updates, self.update_bytes = (*self.updates, chosen.update)[-_CHOICES:], chosen.update_bytes
+        self.updates = (*self.updates, chosen.update)[-_CHOICES:]
+        self.update_bytes = chosen.update_bytes
 
     def shrink(self, late: Iterable[tuple[Hotkey, int]]) -> None:
         """Make the next orders smaller after a round without any gradient; `late`: miners, and their tokens."""
@@ -142,12 +148,12 @@ class Workload:
         self.leads = {}
 
     def speed(self, hotkey: Hotkey) -> Speed:
-        """Return what is known of a miner."""
+        """Return the measured speed and link of a miner; empty ones for a newcomer."""
         return self.speeds.get(hotkey, Speed())
 
     @property
     def speedup(self) -> float:
-        """How many times as fast as their paces say most miners of the last round may be; at least 1."""
+        """The median factor, at least 1, by which miners that compute ahead may be faster than they seem."""
         return median_low([median_low(self.speed(hotkey).speedups or [1.0]) for hotkey in self.asked] or [1.0])
 
     @property
@@ -157,7 +163,12 @@ class Workload:
 
 
 def _leads(miners: Sequence[MinerRecord], tokens: Mapping[Hotkey, int], seconds: float) -> dict[Hotkey, Lead]:
-    """Return the leads after a round of `seconds` whose orders named so many `tokens` of the next."""
+    """Return for each miner that has answered what it can compute before its next order arrives.
+
+    `miners`: their records of the round.
+    `tokens`: of the next round, as its orders have named them.
+    `seconds`: the length of the round.
+    """
     usual = median_high([miner.seconds for miner in miners] or [0.0])
     leads = {}
     for miner in miners:

@@ -21,7 +21,7 @@ class Attendance:
     refusals: int = 0
 
     def add(self, miner: MinerRecord) -> "Attendance":
-        """Return the numbers after one more order."""
+        """Return the counts after one more round, of which `miner` is this miner's record."""
         return Attendance(self.orders + 1, self.admitted + miner.admitted, self.refusals + miner.at_fault)
 
     @property
@@ -31,7 +31,7 @@ class Attendance:
 
 
 class Off(RankingRule[Attendance]):
-    """Lists the most reliable miners first."""
+    """The ranking rule that pays nobody, and lists the most reliable miners first."""
 
     account = Attendance
     revision = 9
@@ -45,7 +45,7 @@ class Off(RankingRule[Attendance]):
         return after, self.with_lines(record, self.lines(after, record.evidence.rule, record.round))
 
     def lines(self, accounts: Mapping[Hotkey, Attendance], settings: Ranking, number: int) -> list[Rank]:
-        """Return lines without pay."""
+        """Return a line of the table for each miner, the most reliable first, and all without pay."""
         ordered = sorted(accounts, key=lambda hotkey: (-accounts[hotkey].reliability, hotkey))
         return [_line(line, accounts[line.hotkey], number) for line in lines_by_score(dict.fromkeys(ordered, 0.0))]
 

@@ -1,7 +1,6 @@
 """Recompute the ranking from the records of a run, and list where it differs from the recorded one.
 
-Verdicts and scores are equal to the bit on every machine, ratings and pay within TOLERANCE (see "Check it" in
-docs/ranking.md).
+Verdicts and scores are equal to the bit on every machine, ratings and pay within TOLERANCE.
 """
 
 import dataclasses
@@ -52,7 +51,8 @@ class Difference:
     @property
     def rounding(self) -> bool:
         """Whether the rounding of another mathematics library explains the difference."""
-        one, other = self.recorded, self.replayed
+        one = self.recorded
+        other = self.replayed
         if isinstance(one, float) and isinstance(other, float) and self.what.endswith(_ROUNDED):
             return math.isclose(one, other, rel_tol=TOLERANCE, abs_tol=TOLERANCE)
         return False
@@ -105,9 +105,11 @@ def without_plugins(records: Iterable[RoundRecord], allowed: Collection[str] = (
 
 def table_of(records: Iterable[RoundRecord]) -> tuple[Table, int]:
     """Replay all rounds; return the last table, and how many rounds another version of the code had ranked."""
-    last, others = Table(), 0
+    last = Table()
+    others = 0
     for table, record in replay(records):
-        last, others = table, others + (not is_current(record))
+        last = table
+        others = others + (not is_current(record))
     return last, others
 
 

@@ -26,7 +26,7 @@ class Doubts:
     settled: Set[Hotkey] = frozenset()  # a larger audit could not change their pay
     idle: Set[Hotkey] = frozenset()  # many audits have found no work
     signal: float | None = None  # the usual `Trace.signal`; None before the first audit
-    chances: Mapping[Hotkey, float] = field(default_factory=dict)  # the least of a check of its log; 1 for others
+    chances: Mapping[Hotkey, float] = field(default_factory=dict)  # minimum probability of a check; by default 1
     checked: Mapping[Hotkey, float] = field(default_factory=dict)  # see `Account.checked`, if a check has passed
 
 
@@ -59,7 +59,7 @@ class RankingRule(ABC, Generic[A]):
     # --- what a running validator asks ---
 
     def weighs(self, settings: Ranking) -> bool:
-        """Whether the aggregation and the sizes of orders follow `trust`."""
+        """Whether the miners' trust decides their weights in the aggregate and the sizes of their orders."""
         return False
 
     def trust(self, account: A) -> Trust:
@@ -67,7 +67,7 @@ class RankingRule(ABC, Generic[A]):
         return Trust()
 
     def distrusted(self, accounts: Mapping[Hotkey, A]) -> set[Hotkey]:
-        """Return those of a round's miners that lose against others, as for a place or for the credit for a copy."""
+        """Return the miners among `accounts` that have no trust, and so lose a contested slot or a copy's credit."""
         return {hotkey for hotkey, account in accounts.items() if not self.trust(account).share}
 
     def confirms(self, account: A) -> bool:
@@ -75,7 +75,7 @@ class RankingRule(ABC, Generic[A]):
         return False
 
     def doubts(self, accounts: Mapping[Hotkey, A]) -> Doubts:
-        """Return where the meter `audits` should look."""
+        """Return which miners need larger or more frequent audits, and which need fewer."""
         return Doubts()
 
     # --- what miners and operators read ---

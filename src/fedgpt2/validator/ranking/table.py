@@ -56,7 +56,7 @@ class Table:
 
     @property
     def accounts(self) -> Mapping[Hotkey, Any]:
-        """The accounts of that rule; see `RankingRule.account`."""
+        """Each miner's account under the rule that ranked the last round."""
         return self.by_rule.get(self.name, {})
 
     def under(self, settings: Ranking) -> "Table":
@@ -81,7 +81,7 @@ def no_evidence(settings: Ranking) -> Evidence:
 
 @contextmanager
 def _asking(name: str) -> Iterator[RankingRule[Any]]:
-    """Yield a rule. What a plugin raises meanwhile becomes one line."""
+    """Yield the ranking rule `name`. If it is a plugin, any exception in the block becomes a SetupError."""
     rule = rule_named(name)
     with plugin_errors(lambda what: SetupError(f"{FLAG} {name}: {what}")) if ":" in name else nullcontext():
         yield rule
@@ -147,11 +147,12 @@ def confirmed(table: Table, miner: Hotkey) -> bool:
 
 
 def doubts_in(table: Table) -> Doubts:
-    """Return where the audits of the next round should look."""
+    """Return which miners need larger or more frequent audits in the next round, and which need fewer."""
     with _asking(table.name) as rule:
         return rule.doubts(table.accounts)
 
 
 def _accounts_of(table: Table, miners: Iterable[Hotkey]) -> dict[Hotkey, Any]:
-    accounts, newcomer = table.accounts, rule_named(table.name).account()
+    accounts = table.accounts
+    newcomer = rule_named(table.name).account()
     return {hotkey: accounts.get(hotkey, newcomer) for hotkey in miners}

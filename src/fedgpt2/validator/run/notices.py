@@ -10,7 +10,7 @@ from fedgpt2.reporting.observe.exclusions import Exclusions
 from fedgpt2.reporting.observe.observer import Observer
 from fedgpt2.reporting.observe.text import count, loss, many, speedup_line
 from fedgpt2.training import codec
-from fedgpt2.training.algorithms import all_ways, way_of
+from fedgpt2.training.algorithms import algorithm_of, all_algorithms
 from fedgpt2.validator.plan.forecast import Exchange, length_for_same_loss
 from fedgpt2.validator.plan.planner import DEADLINE_SHARE
 from fedgpt2.validator.plan.schedule import Position, learning_rate
@@ -46,7 +46,7 @@ class Watch:
 
     A notice says that the aggregation rule has changed, why a miner's work failed (each reason once for each miner),
     what keeps the orders too small (each limit once), that transfers are slow (once), that nobody is paid, or why the
-    planner has chosen other codecs, another way of training or fewer miners.
+    planner has chosen other codecs, another algorithm or fewer miners.
     """
 
     def __init__(self, config: ValidatorConfig, observer: Observer, *, short_answers: bool = False) -> None:
@@ -57,7 +57,7 @@ class Watch:
         self._rule = config.aggregation.rule
         # with shared memory, the advised codecs would only end the speculation
         shares = config.axons.addresses and not REMOTE.holds(config) and may_share_memory(config)
-        self._advise = not shares and not config.codec.sends_updates and way_of(config).is_gradient
+        self._advise = not shares and not config.codec.sends_updates and algorithm_of(config).is_gradient
         self._observer = observer
         self._told: set[tuple[str, str]] = set()
         self._limits: Counter[Limit] = Counter()
@@ -119,13 +119,13 @@ class Watch:
         return [lines[key] for key in shown]
 
     def _settings(self, record: RoundRecord) -> list[str]:
-        """Say once which settings a way of training does not follow as typed."""
+        """Say once which settings a training algorithm does not follow as typed."""
         is_audited = record.evidence.checks or record.evidence.traces or _SHORT_ANSWERS in self._about_settings
         held_back = self._short_answers and is_audited
-        ways = [way for way in all_ways() if not (held_back and way.continuous)]  # it would name another cause
+        ways = [way for way in all_algorithms() if not (held_back and way.continuous)]  # it would name another cause
         notices = [way.notice(self._config, record.plan) for way in ways] if record.plan else []
         notices.append(_SHORT_ANSWERS if held_back else None)
-        if held_back and way_of(self._config).steps(self._config) > 1:
+        if held_back and algorithm_of(self._config).steps(self._config) > 1:
             notices.append("on short answers, audits check only the first local step of an order")
         if not record.is_direct:
             notices += self._fallbacks
@@ -140,7 +140,7 @@ class Watch:
         if self._unpaid != _UNPAID:
             return []
         answers = codec.get(self._config.codec.finest.gradient, "gradient")
-        lossy = way_of(self._config, record.plan).is_gradient and not codec.is_precise(answers)
+        lossy = algorithm_of(self._config, record.plan).is_gradient and not codec.is_precise(answers)
         size = "--data.windows" if self._config.data.windows else "--optimizer.batch"
         return [
             f"no miner's work was verified in {_UNPAID} audited rounds, so nobody is paid. If the miners are honest, "

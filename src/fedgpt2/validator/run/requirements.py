@@ -27,7 +27,7 @@ from fedgpt2.training import codec
 from fedgpt2.training.codec import Codec
 from fedgpt2.training.gradient.strategy import CPU_TOKENS
 from fedgpt2.types import Schema
-from fedgpt2.validator.plan.schedule import decays, most_windows
+from fedgpt2.validator.plan.schedule import decays, max_order_windows
 from fedgpt2.validator.run.directory import scratch_folder
 from fedgpt2.validator.run.lora_advice import memory_advice
 from fedgpt2.validator.step.device_memory import PINNED_BODIES, free_bytes, kept_bytes
@@ -199,7 +199,7 @@ def _base_on_host(config: ValidatorConfig, device: torch.device) -> int:
     if device.type != "cpu":  # while it is loaded: the largest tensor in the file, converted, and in fp32 for its mean
         return 8 * max(tensor.size for tensor in shape.spec().frozen.values())
     seq_len = config.data.seq_len or shape.window
-    windows, recomputing = fit_on_cpu(shape, seq_len, most_windows(config))
+    windows, recomputing = fit_on_cpu(shape, seq_len, max_order_windows(config))
     return base_bytes(shape, base_dtype(device).itemsize) + pass_bytes(
         shape, windows * seq_len, recomputing=recomputing
     )

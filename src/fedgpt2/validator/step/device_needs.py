@@ -14,7 +14,7 @@ from fedgpt2.config import ValidatorConfig
 from fedgpt2.config.conditions import may_stream
 from fedgpt2.model.lora.memory import base_bytes, pass_bytes
 from fedgpt2.training import codec
-from fedgpt2.training.algorithms import way_of
+from fedgpt2.training.algorithms import algorithm_of
 from fedgpt2.training.optim.server import divide, state_bytes
 from fedgpt2.validator.audit.meters import meter_of
 from fedgpt2.validator.plan.schedule import decays
@@ -58,7 +58,7 @@ def direct_buffers(config: ValidatorConfig, *, has_average: bool = True, has_sta
     """
     shape = config.model.shape
     body = codec.decoded_bytes(shape.schema())
-    state = state_bytes(way_of(config).server_optimizer(config), shape.spec())
+    state = state_bytes(algorithm_of(config).server_optimizer(config), shape.spec())
     is_rounded = codec.get(config.codec.state, "state").relative_error > 0
     return {
         "frozen base": Buffer(base_bytes(shape)),

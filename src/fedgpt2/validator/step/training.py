@@ -37,7 +37,7 @@ from fedgpt2.protocol.tensors import model_digest
 from fedgpt2.system.storage.checkpoints import Checkpoint
 from fedgpt2.system.storage.mps import one_at_a_time
 from fedgpt2.training import codec
-from fedgpt2.training.algorithms import way_of
+from fedgpt2.training.algorithms import algorithm_of
 from fedgpt2.training.algorithms.steps import TakenStep, take_steps
 from fedgpt2.training.gradient.strategy import Strategy
 from fedgpt2.training.optim.server import ServerOptimizer, add_weights
@@ -102,7 +102,7 @@ class Training:
         places = {name: torch.device("cpu") if each.on_host else device for name, each in buffers.items()}
         needed = {name for name, each in buffers.items() if each.size}
 
-        settings = way_of(config).server_optimizer(config)
+        settings = algorithm_of(config).server_optimizer(config)
         self.optimizer = ServerOptimizer(settings, weights, shape.spec(), places["optimizer"])
         if "direction" in needed:
             self.optimizer.reserve()
@@ -151,16 +151,16 @@ class Training:
         self.versions.change_codec(codec.get(Fragment(0, 1, max(BITS)).name, "update"))
 
     def _update_codec(self) -> codec.Codec | None:
-        name = way_of(self.config, self._plan).update_codec(self.config, self._plan)
+        name = algorithm_of(self.config, self._plan).update_codec(self.config, self._plan)
         return codec.get(name, "update") if name else None
 
     @one_at_a_time()
     def prepare(self) -> float:
-        """Compute the direction of the step from the aggregate, in the round's way of training.
+        """Compute the direction of the step from the aggregate, in the round's algorithm.
 
         Returns the aggregate's norm before clipping. Raises Refused(non_finite) if it is NaN or infinite.
         """
-        norm = way_of(self.config, self._plan).prepare_step(self.optimizer, self.aggregate, self._plan)
+        norm = algorithm_of(self.config, self._plan).prepare_step(self.optimizer, self.aggregate, self._plan)
         self.versions.weigh(lambda: self.optimizer.next_momentum(self.evaluation.scratch))
         return norm
 
@@ -208,7 +208,7 @@ class Training:
     def take_steps(
         self, batches: Iterable[tuple[BatchLike, float]], strategy: Strategy, stop: threading.Event
     ) -> Iterator[TakenStep]:
-        """Train `weights` in place, as `ways.steps.take_steps` does. The digest stays the old one until `end_steps`."""
+        """Train `weights` in place, and yield after each step. The digest stays the old one until `end_steps`."""
         model = self.evaluation.network(self.weights)
         for step in take_steps(
             model, batches, strategy=strategy, optimizer=self.optimizer, gradient=self.aggregate, stop=stop

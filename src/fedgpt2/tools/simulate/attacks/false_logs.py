@@ -24,7 +24,7 @@ from fedgpt2.model_spec import TensorRole
 from fedgpt2.protocol.work_log import log_request
 from fedgpt2.tools.simulate.attacks.base import Attack, Gradients, Logged, LoggedAttack, RoundView, Shortcut
 from fedgpt2.tools.simulate.marks import with_marks
-from fedgpt2.training.algorithms import way_of_order
+from fedgpt2.training.algorithms import algorithm_of_order
 from fedgpt2.training.gradient.strategy import Result, Strategy
 
 __all__ = ["CHEATS", "taking", "with_honest_log"]
@@ -66,7 +66,7 @@ def _work(view: RoundView, i: int, shortcut: Shortcut | None = None) -> Logged:
 
 def _each_part(cheat: _Cheat) -> _Send:
     def shortcut(view: RoundView, gradients: Gradients, weights: Tensor, windows: Tokens) -> Tensor:
-        first_step = way_of_order(view.orders[0]).keeps_optimizer and torch.equal(weights, view.weights)
+        first_step = algorithm_of_order(view.orders[0]).keeps_optimizer and torch.equal(weights, view.weights)
         return gradients(weights, windows) if first_step else cheat(view, gradients, weights, windows)
 
     return lambda view: [_work(view, i, partial(shortcut, view)) for i in range(view.f)]

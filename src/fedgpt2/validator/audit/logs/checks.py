@@ -30,7 +30,7 @@ from fedgpt2.protocol.messages import Order
 from fedgpt2.protocol.round_record import Check
 from fedgpt2.protocol.work_log import LogRequest, Sketches, log_request
 from fedgpt2.training import codec
-from fedgpt2.training.algorithms import way_of_order
+from fedgpt2.training.algorithms import algorithm_of_order
 from fedgpt2.training.gradient.sketch import Sketcher
 from fedgpt2.validator.aggregation.gram import norm
 from fedgpt2.validator.audit.base import AuditedRound, Findings, Submission
@@ -41,9 +41,9 @@ from fedgpt2.validator.audit.logs.short_answers import varied_rows
 __all__ = ["LogAudit", "check_tokens", "usual_chance"]
 
 _COST = 0.01  # share of a miner's tokens that checks recompute
-_LEAST_CHANCE = 0.1  # of a check in a round, however few parts an order has
+_MIN_CHANCE = 0.1  # of a check in a round, however few parts an order has
 _FACTORS = (1.0, -0.9)  # of the two parts; with -1, two equal texts would leave only rounding errors
-_MOST_GROUPS = 32  # of windows in a part that are sketched apart; each takes two of the k dimensions
+_MAX_GROUPS = 32  # of windows in a part that are sketched apart; each takes two of the k dimensions
 _LONGEST = 2.0  # times the usual norm; a longer answer could lead to weights at which gradients are cheap
 _SHORTEST = 0.05  # an answer with less than this share of the usual norm is worth that much less
 
@@ -66,7 +66,7 @@ class _Sample:
 
 def usual_chance(parts: int) -> float:
     """Return the chance that a round checks a log of so many parts, if there is no doubt about its miner."""
-    return max(_LEAST_CHANCE, _COST * parts / len(_FACTORS))
+    return max(_MIN_CHANCE, _COST * parts / len(_FACTORS))
 
 
 def check_tokens(tokens: int, parts: int) -> float:
@@ -94,12 +94,14 @@ class LogAudit:
         return self._rng.random()
 
     def accepts(self, submission: Submission) -> bool:
-        """Whether it has a log."""
+        """Whether the contribution has a work log."""
         return submission.log is not None
 
     def add(self, submission: Submission, tokens: int, drawn: float) -> None:
         """Draw whether the log is checked, and where; it is not if its text cannot be read."""
-        order, log, request = submission.order, submission.log, log_request(submission.order)
+        order = submission.order
+        log = submission.log
+        request = log_request(submission.order)
         if log is None or request is None:
             return
         chance = submission.budgeted_chance
@@ -107,8 +109,8 @@ class LogAudit:
             wanted = tokens / check_tokens(submission.tokens, len(log)) or usual_chance(len(log))
             chance = max(submission.chance, wanted)
         chance = min(1.0, chance)
-        way = way_of_order(order)
-        draw = self._rng.random() if way.is_gradient else self._common_draw
+        algorithm = algorithm_of_order(order)
+        draw = self._rng.random() if algorithm.is_gradient else self._common_draw
         text = self._audited.assigned(order) if draw < chance else None
         if text is None:
             return
@@ -120,7 +122,7 @@ class LogAudit:
         if not can_be_checked.any():
             return
         usable = part_of_row[can_be_checked]
-        if way.is_gradient or way.unsent_steps(order):
+        if algorithm.is_gradient or algorithm.unsent_steps(order):
             first = usable[self._rng.integers(len(usable))]
         else:
             first = usable[int(self._common_position * len(usable))]
@@ -141,7 +143,10 @@ class LogAudit:
         self._samples.append(sample)
 
     def check(self) -> Findings:
-        """Check the drawn parts. The last ones are unseen text for the other miners, and so give their effects."""
+        """Recompute the drawn parts, and compare them with the logs.
+
+        The last parts are unseen text for the other miners, so they also measure the effects of those contributions.
+        """
         if not self._samples:
             return Findings()
         checks = []
@@ -159,7 +164,7 @@ class LogAudit:
         order = submission.order
         if codec.needs_feedback(codec.get(order.answer_codecs[0], "gradient")):
             return 0.0
-        before: int = part.start - part.start % way_of_order(order).step_windows(order)
+        before: int = part.start - part.start % algorithm_of_order(order).step_windows(order)
         longest = _LONGEST * self._usual_norm
         clipping = longest / submission.norm if submission.norm > longest else 1.0
         return clipping * before / order.n_windows
@@ -170,7 +175,7 @@ class LogAudit:
         return self._audited.gradient(windows)
 
     def _pair(self, first: int, usable: np.ndarray, steps: Sequence[int]) -> list[int]:
-        """Return `first`, and a `usable` part that was computed at the same weights, or else at the nearest."""
+        """Return the indices of two parts to check: `first`, and the `usable` one whose `steps` are nearest to its."""
         others = [int(i) for i in self._rng.permutation(len(steps)) if i != first and i in usable]
         others.sort(key=lambda i: (abs(steps[i] - steps[first]), abs(i - first) if steps[first] else 0))
         return [first, *others[:1]]
@@ -203,7 +208,8 @@ class LogAudit:
         if sample.steps and len(sample.others):
             # what all text shares changes with the weights, so it does not cancel; the other parts show it
             rest = without(np.vstack([claimed, spans]), sample.others)
-            claimed, spans = rest[0], rest[1:]
+            claimed = rest[0]
+            spans = rest[1:]
         usual_norm = self._usual_norm
         if sample.typical is not None:
             gradient = self._audited.gradient(sample.typical)
@@ -226,16 +232,16 @@ class LogAudit:
 
 def _steps_away(order: Order, request: LogRequest, part: slice) -> int:
     """Return how many optimizer steps may lie between the order's weights and those at which a part was computed."""
-    way = way_of_order(order)
-    if part.start < request.early and way.is_gradient:
+    algorithm = algorithm_of_order(order)
+    if part.start < request.early and algorithm.is_gradient:
         return 1
-    return way.unsent_steps(order) + int(part.stop - 1) // way.step_windows(order)
+    return algorithm.unsent_steps(order) + int(part.stop - 1) // algorithm.step_windows(order)
 
 
 def _groups(sample: _Sample) -> Iterator[tuple[float, Batch]]:
     """Yield the windows that are sketched together, with the factor of their mean gradient in the difference."""
     for factor, text in zip(_FACTORS, sample.texts, strict=False):
-        for windows in text.split(min(len(text), _MOST_GROUPS) if sample.steps else 1):
+        for windows in text.split(min(len(text), _MAX_GROUPS) if sample.steps else 1):
             yield factor * windows.n_targets / max(1, text.n_targets), windows
 
 

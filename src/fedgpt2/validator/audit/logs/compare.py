@@ -48,7 +48,10 @@ def most_typical(sketches: Float64, weights: Float64) -> int:
 
 
 def without(sketches: Float64, others: Float64) -> Float64:
-    """Return `sketches` [m, k] without what combinations of the `others` explain; sections count as in the last one."""
+    """Return the residuals of `sketches` [m, k] after a least-squares fit by the sketches `others`.
+
+    The fit weighs the sections by the inverse of their norms in the last of `sketches`.
+    """
     units = _units(sketches[-1])
     coefficients, *_ = np.linalg.lstsq((others * units).T, (sketches * units).T)
     rest: Float64 = (sketches - coefficients.T @ others) * (units > 0)

@@ -8,7 +8,7 @@ from msgspec import structs, to_builtins
 from fedgpt2.protocol.messages import Order
 from fedgpt2.protocol.work_log import MOST_PARTS, LogRequest, log_bytes
 from fedgpt2.training import codec
-from fedgpt2.training.algorithms import way_of_order
+from fedgpt2.training.algorithms import algorithm_of_order
 
 __all__ = ["asking_for_log", "part_windows"]
 
@@ -20,21 +20,26 @@ _UPLOAD = 0.05  # most bytes of a log with more than `_PARTS`, as a share of the
 def asking_for_log(order: Order, seq_len: int, early_tokens: int = 0) -> Order:
     """Return `order` with the request for a log; `early_tokens`: how many of it the order before has named."""
     ext: dict[str, Any] = {**(order.ext or {}), "log": _request(order, seq_len, early_tokens)}
-    if ahead := way_of_order(order).following(order):
+    if ahead := algorithm_of_order(order).following(order):
         ext["ahead"] = {**ext["ahead"], "log": _request(ahead, seq_len, 0)}
     return structs.replace(order, ext=ext)
 
 
 def _request(order: Order, seq_len: int, early_tokens: int) -> object:
     _, answer_bytes = codec.get(order.answer_codecs[0], "gradient").size_bounds(order.model.schema())
-    step = way_of_order(order).step_windows(order)
+    step = algorithm_of_order(order).step_windows(order)
     windows = part_windows(order.n_windows, seq_len, step=step, answer_bytes=answer_bytes)
     # the seed need not be secret, and this one survives a restart and a takeover
     return to_builtins(LogRequest(order.assignment.manifest, windows, early_tokens // seq_len))
 
 
 def part_windows(windows: int, seq_len: int, *, step: int, answer_bytes: int) -> int:
-    """Return the windows of a part, for an order of so many `windows`, of which an optimizer step has `step`.
+    """Return the number of sequences in each part of a work log.
+
+    `windows`: the sequences of the order.
+    `seq_len`: the tokens of a sequence.
+    `step`: the sequences of one optimizer step.
+    `answer_bytes`: the size of the answer, beside which the log must stay small.
 
     It is a power of two, so that micro-batches divide it, as do the parts that were computed ahead for a smaller order.
     """

@@ -15,7 +15,7 @@ from fedgpt2.data.pages import Pool
 __all__ = ["has_short_answers", "varied_rows"]
 
 _DIFFERENT = 16  # fewest different targets of a varied sequence
-_LEAST_SHARE = 0.75  # of varied sequences; checks at other weights may overlook a quarter of plain text too
+_MIN_SHARE = 0.75  # of varied sequences; checks at other weights may overlook a quarter of plain text too
 _PAGES = 8  # that stand for the data set, whose conversations are packed in a random order
 
 
@@ -34,4 +34,4 @@ def has_short_answers(corpus: Corpus) -> bool:
         return False
     pages = range(min(_PAGES, corpus.manifest.pools[Pool.ASSIGN]))
     rows = np.concatenate([corpus.page_rows(Pool.ASSIGN, page) for page in pages])
-    return bool(varied_rows(Batch.from_marked(rows)).mean() < _LEAST_SHARE)
+    return bool(varied_rows(Batch.from_marked(rows)).mean() < _MIN_SHARE)

@@ -49,8 +49,8 @@ _LEAK = 0.08  # l: text shares words with the used text of its document
 _COST = 0.015  # share of the miner's computing that an audit spends on the blocks, and again on the output head
 _BACKWARD = 2 / 3  # cost of a pass without the gradients of weights, relative to the miner's
 _SPANS = (8, 128)  # fewest and most spans of an audit
-_FEWEST_TOKENS = 32  # of an audit in doubt
-_MOST_TOKENS, _LONGEST = 4096, 256  # of an audit and of a span; their factors are in memory at once
+_MIN_TOKENS = 32  # of an audit in doubt
+_MAX_TOKENS, _LONGEST = 4096, 256  # of an audit and of a span; their factors are in memory at once
 _NULL_SPANS, _NULL_TOKENS = 24, 64  # fewest held-out spans and tokens
 _CROWDED = 16  # tokens of an order, per unit of the model's width, from which what they share hides their traces
 _WHOLE, _FADING = 48, 0.8  # up to this compression of fp32, a trace stays whole; beyond, it falls with this power
@@ -60,7 +60,7 @@ _SPANS_AS_ONE = 4  # a miner may skip whole windows, so more spans of one window
 
 @dataclass(frozen=True)
 class Manner:
-    """What the orders of a run allow, as far as it changes the trace of honest work."""
+    """How strong and how even the trace of honest work is, under some algorithm and codec."""
 
     signal: float  # d / sqrt(parameters of a block x tokens of a span / tokens of the order), for a weak honest miner
     spread: float  # c
@@ -89,7 +89,7 @@ class Audit:
 
 
 def thinned(ratio: float) -> Manner:
-    """Return the manner of gradients in a lossy codec that has 1 / `ratio` of the bytes of fp32."""
+    """Return the trace to expect of gradients whose codec compresses fp32 by the factor `ratio`."""
     return replace(COMPRESSED, kept=min(1.0, _WHOLE / ratio) ** _FADING)
 
 
@@ -107,16 +107,25 @@ def fair_tokens(shape: ModelShape, manner: Manner) -> int:
 
 
 def plan_audit(shape: ModelShape, manner: Manner, windows: int, seq_len: int, *, doubt: bool, tokens: int = 0) -> Audit:
-    """Size the audit of an order of `windows`. Without `doubt` it is half as large. `tokens`: 0, or those to use."""
-    spec, assigned = shape.spec(), windows * seq_len
+    """Return the number and length of the spans on which one contribution is audited.
+
+    `shape`: the model.
+    `manner`: the trace that honest work leaves.
+    `windows`, `seq_len`: the order's sequences, and the targets of each.
+    `doubt`: whether the result could change the miner's pay; otherwise the audit is half as large.
+    `tokens`: to audit; 0: as many as cost a small share of the miner's work.
+    """
+    spec = shape.spec()
+    assigned = windows * seq_len
     block = spec.count("matrix") / shape.n_layer
     per_token = manner.signal * manner.kept * math.sqrt(block / assigned)
+    # a trace grows with the square root of its span, so this is the shortest power of two that reaches `_STRENGTH`
     span = min(1 << max(0, math.ceil(2 * math.log2(_STRENGTH / per_token))), max(1, seq_len // 2), _LONGEST)
     matrices = shape.without_lora().spec().count("matrix")  # frozen ones take time too
     in_blocks = matrices / (matrices + spec.loaded[spec.head].size)
-    budget, fewest = (each / (1 if doubt else 2) for each in (_COST / _BACKWARD, _FEWEST_TOKENS))
+    budget, fewest = (each / (1 if doubt else 2) for each in (_COST / _BACKWARD, _MIN_TOKENS))
     wanted = tokens or max(fewest, _SPANS[0] * span, budget * assigned / (1 - in_blocks))
-    spans = max(1, min(min(int(wanted), _MOST_TOKENS) // span, _SPANS[1], windows * (seq_len // span)))
+    spans = max(1, min(min(int(wanted), _MAX_TOKENS) // span, _SPANS[1], windows * (seq_len // span)))
     audited = max(4 if doubt else 2, -(-spans // (seq_len // span)), int(windows * min(1 / 8, budget / in_blocks)))
     strength = per_token * math.sqrt(span)
     return Audit(
@@ -135,13 +144,15 @@ def read_trace(
 ) -> Trace:
     """Estimate the used share of a miner's text from the matches of `assigned` and of `held_out` spans."""
     z = _standardised(assigned, held_out)
-    mean, cdf = float(z.mean()), NormalDist().cdf
+    mean = float(z.mean())
+    cdf = NormalDist().cdf
     strength = max(audit.least, _strength(z, manner))
     threshold = _THRESHOLD * strength
     false = cdf(_LEAK * strength - threshold)
     spread = math.hypot(1.0, manner.spread * strength)
     found = NormalDist(strength, spread)
-    true, independent = 1.0 - found.cdf(threshold), min(len(z), _SPANS_AS_ONE * audit.windows)
+    true = 1.0 - found.cdf(threshold)
+    independent = min(len(z), _SPANS_AS_ONE * audit.windows)
     gap = true - false
     # what would scatter the count of full work: missed spans, and the error of the held-out mean
     variance = true * (1.0 - true) / independent + found.pdf(threshold) ** 2 / len(held_out)
@@ -178,12 +189,12 @@ def refined(trace: Trace, audit: Audit, manner: Manner, halves: Iterable[tuple[i
 
 
 def _standardised(assigned: Float64, held_out: Float64) -> Float64:
-    """Return z of each assigned span; zeros for a contribution of zeros."""
+    """Return the `assigned` matches in standard deviations of the `held_out` ones; zeros if these do not vary."""
     scale = float(held_out.std(ddof=1))
     return (assigned - float(held_out.mean())) / scale if scale > 0.0 else np.zeros(len(assigned))
 
 
 def _strength(z: Float64, manner: Manner) -> float:
-    """Estimate d."""
+    """Estimate the mean match of a used span, d, from the first two moments of the standardised matches `z`."""
     mean = float(z.mean())
     return (float(np.square(z).mean()) - 1.0) / (mean * (1.0 + manner.spread**2)) if mean > 0.0 else 0.0

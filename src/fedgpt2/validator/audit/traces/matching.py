@@ -51,7 +51,8 @@ class Query:
 def whiten(factors: Factors, damping: float) -> Whitened:
     """Whiten the factors of m tokens. `damping`, times the mean eigenvalue, is added to each covariance."""
     read, error = (each / each.square().mean().sqrt().clamp(min=_TINY) for each in factors)
-    left, right = _inverse_root(read, damping), _inverse_root(error, damping)
+    left = _inverse_root(read, damping)
+    right = _inverse_root(error, damping)
     return Whitened(read @ left.T, error @ right.T, left, right)
 
 
@@ -90,7 +91,8 @@ def _matches(factors: Whitened, name: str, queries: Sequence[Query]) -> list[Flo
         unit = whole
         if query.muted:
             unit = _muted(white, unit) if len(unit) <= unit.shape[1] else _muted(white.T, unit.T).T
-        read, error = factors.read.index_select(0, query.rows), factors.error.index_select(0, query.rows)
+        read = factors.read.index_select(0, query.rows)
+        error = factors.error.index_select(0, query.rows)
         matches.append(((read @ unit) * error if len(unit) >= unit.shape[1] else (error @ unit.T) * read).sum(1))
     return matches
 

@@ -19,8 +19,8 @@ from fedgpt2.model.factors import Factors
 from fedgpt2.protocol.messages import Order
 from fedgpt2.protocol.round_record import Trace
 from fedgpt2.training import codec
-from fedgpt2.training.algorithms import way_of_order
-from fedgpt2.training.algorithms.base import Way
+from fedgpt2.training.algorithms import algorithm_of_order
+from fedgpt2.training.algorithms.base import Algorithm
 from fedgpt2.types import ModelShape
 from fedgpt2.validator.audit.base import AuditedRound, Chosen, Findings, Submission
 from fedgpt2.validator.audit.effects import effects
@@ -109,20 +109,21 @@ class TraceAudit:
             yield from _traces(group, factors, layer=self._layer, null_span=span)
 
     def _held_out_spans(self) -> tuple[int, int]:
-        """Return their length and number. All audits share them, so they are as long as the longest of any."""
+        """Return the length and the number of the held-out spans, which all audits share: the maxima that any needs."""
         return max(((each.audit.span, each.audit.held_out) for each in self._samples), default=(1, 1))
 
 
 def manner_of(order: Order) -> Manner:
-    """Return what an order allows. The miner's own choices do not count: it could choose to hide its trace."""
-    return manner_for(order.model, way_of_order(order), order.answer_codecs[0])
+    """Return the trace to expect of honest work on `order`. A miner's own choice of codec must not lower it."""
+    return manner_for(order.model, algorithm_of_order(order), order.answer_codecs[0])
 
 
-def manner_for(shape: ModelShape, way: Way, answer_codec: str) -> Manner:
-    """Return what orders in this way of training and this codec allow."""
+def manner_for(shape: ModelShape, way: Algorithm, answer_codec: str) -> Manner:
+    """Return the trace to expect of honest work on a model of `shape`, by the algorithm `way` and in this codec."""
     if not way.is_gradient:
         return LOCAL
-    which, schema = codec.get(answer_codec, "gradient"), shape.schema()
+    which = codec.get(answer_codec, "gradient")
+    schema = shape.schema()
     if codec.is_precise(which):
         return EXACT
     return thinned(codec.decoded_bytes(schema) / which.size_bounds(schema)[1])

@@ -87,12 +87,12 @@ class Account:
 
     @property
     def audited(self) -> bool:
-        """Whether there is a check or a trace."""
+        """Whether the miner has had an audit, of its work log or of its trace."""
         return bool(self.log or self.traces)
 
     @property
     def estimate(self) -> Estimate:
-        """The share of its tokens that it used; with a log, the mean of its checks, between the worst and the best."""
+        """The share of its assigned tokens that the miner has computed, with an interval; all from 0 to 1."""
         if self.log:
             shares = self.log.shares
             found = Estimate(math.fsum(shares) / len(shares), min(shares), max(shares))
@@ -102,7 +102,7 @@ class Account:
 
     @property
     def confirmed(self) -> float:
-        """The share of its tokens that a further round earns if no audit says otherwise, and its answers do no harm."""
+        """The share of a further round's tokens that the miner is credited with, by its audits so far."""
         if self.stream:
             return self.stream.confirmed
         return self.checks.earned(checked=False) if self.checks else self.traces.share
@@ -178,7 +178,7 @@ class Account:
 
     @property
     def chance(self) -> float:
-        """The least chance of a check of its next log. At this one, cheating stakes as much pay as it could win."""
+        """The minimum probability that the miner's next log is checked, at which a cheat risks what it could win."""
         if self.checks.hopeless:
             return 0.0
         if not self.log or self.streak < PROBATION or (self.stream and self.stream.suspicion.following_up):
@@ -279,7 +279,10 @@ def _counted(account: Account, miner: MinerRecord) -> Account:
 
 
 def _with_audit(account: Account, entry: Entry, check: Check | None, usual: Usual) -> Account:
-    """Add an entry, with what its trace or the `check` of its round shows."""
+    """Return `account` with the `entry` of a round that did not stream, judged by its trace or its `check`.
+
+    `usual`: the drift and alignment of the other miners, with which the check is compared.
+    """
     checks = account.checks.after(check, usual) if check else account.checks
     streak = account.streak
     if entry.trace:
@@ -325,7 +328,7 @@ def _with_streamed(account: Account, entry: Entry, check: Check | None, peers: S
 
 
 def _credited(account: Account) -> Account:
-    """Add the newest entry to the total."""
+    """Return `account` with the credit for its newest entry in `total`, or in `pending` until audits decide."""
     entry = account.entries[-1]
     if entry.direct:
         return replace(account, total=account.total + entry.tokens)

@@ -32,7 +32,7 @@ MISSES = 3  # so many remembered checks without a useful answer end the pay
 
 @dataclass(frozen=True)
 class Usual:
-    """Medians over the miners, which a quarter of them cannot move out of the range of the others."""
+    """The median drift and alignment of the miners' checks, which a hostile quarter cannot move far."""
 
     drift: float = 0.0  # by which 1 / cosine grows with each step
     alignment: float = 0.0
@@ -40,7 +40,7 @@ class Usual:
 
 @dataclass(frozen=True)
 class Judged:
-    """A check, and what it shows."""
+    """A check of a work log, with the share of the work that it confirms and whether the answer was useful."""
 
     check: Check
     share: float  # of the work that it confirms, 0 to 1
@@ -84,7 +84,7 @@ class CheckHistory:
 
     @property
     def hopeless(self) -> bool:
-        """Whether so many checks in a row have earned nothing that more would be a waste."""
+        """Whether all eight remembered checks have earned nothing, so that frequent ones would be a waste."""
         failed = [each for each in self.judged if not each.useful or PENALTY * (1 - each.share) >= 1]
         return len(failed) == KEPT
 
@@ -100,7 +100,8 @@ def usual_of(miners: Iterable[tuple[CheckHistory, Check | None]]) -> Usual:
 
     Only the newest checks count: a young model's alignments fall thirtyfold, and honest ones would then seem low.
     """
-    drifts, alignments = [], []
+    drifts = []
+    alignments = []
     for history, new in miners:
         checks = [*(each.check for each in history.judged), *([new] if new else [])]
         drifts += [_drift(each) for each in checks if each.steps][-1:]

@@ -23,14 +23,15 @@ class Verified(RankingRule[Account]):
     revision = DIRECT_CREDIT
 
     def reproduces(self, revision: int) -> bool:
-        """Also return True for the released revisions, whose rounds `add_round` still ranks as they did."""
+        """Whether rounds that were ranked by this `revision` replay exactly, as those of all releases do."""
         return revision in (REVISION, SEQUENTIAL, self.revision)
 
     def advance(
         self, accounts: Mapping[Hotkey, Account], record: RoundRecord
     ) -> tuple[Mapping[Hotkey, Account], RoundRecord]:
         """Add the round's tokens, audits and effects to the accounts."""
-        after, effects = add_round(accounts, record), record.evidence.effects
+        after = add_round(accounts, record)
+        effects = record.evidence.effects
         lines = {line.hotkey: line for line in self.lines(after, record.evidence.rule, record.round)}
         miners = tuple(
             _with_work(miner, lines[miner.hotkey], accounts.get(miner.hotkey, Account()), effects.get(miner.hotkey))
@@ -39,17 +40,17 @@ class Verified(RankingRule[Account]):
         return after, msgspec.structs.replace(record, miners=miners)
 
     def lines(self, accounts: Mapping[Hotkey, Account], settings: Ranking, number: int) -> list[Rank]:
-        """Order the miners by paid tokens, then by refusals."""
+        """Return a line of the table for each miner, ordered by paid tokens and then by fewest refusals."""
         ordered = sorted(accounts, key=lambda hotkey: (accounts[hotkey].refusals, hotkey))
         scores = {hotkey: accounts[hotkey].tokens * _paid_share(accounts[hotkey], settings) for hotkey in ordered}
         return [_line(line, accounts[line.hotkey], settings, number) for line in lines_by_score(scores)]
 
     def weighs(self, settings: Ranking) -> bool:
-        """Whether there are audits."""
+        """Whether trust decides the miners' weights and orders, which it does if the run has audits."""
         return settings.audits > 0
 
     def trust(self, account: Account) -> Trust:
-        """See `Account.trust`."""
+        """Return a miner's weight in the next aggregate, whether it has passed probation, and its history."""
         return account.trust
 
     def confirms(self, account: Account) -> bool:
@@ -57,7 +58,7 @@ class Verified(RankingRule[Account]):
         return account.paid_share > 0
 
     def doubts(self, accounts: Mapping[Hotkey, Account]) -> Doubts:
-        """See `Account.doubt`, `Account.idle` and `Account.chance`."""
+        """Return the miners whose audits are settled or fruitless, and each one's minimum probability of a check."""
         return Doubts(
             settled={hotkey for hotkey, account in accounts.items() if not account.doubt},
             idle={hotkey for hotkey, account in accounts.items() if account.idle},
@@ -67,7 +68,7 @@ class Verified(RankingRule[Account]):
         )
 
     def sentence(self, line: Rank) -> str:
-        """See `Work.sentence`, which receipts use too."""
+        """Say how many of a miner's tokens are verified and what they earn, in the words of its receipts."""
         return line.work.sentence(line.weight, line.unpaid) if line.work else super().sentence(line)
 
 

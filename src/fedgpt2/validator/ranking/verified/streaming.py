@@ -74,7 +74,13 @@ class StreamHistory:
         return max(0.0, 1 - math.fsum(losses) / len(losses))
 
     def as_peer(self, number: int, tokens: int, new: Check | None, *, is_host: bool = False) -> Peer:
-        """Return the miner as a peer in round `number`. Needs an earlier check, or a `new` one of `tokens`."""
+        """Summarise this miner's checks, so that those of others can be compared with them.
+
+        `number`: the present round.
+        `tokens`: of its order in that round.
+        `new`: its check in that round; without one, there must be an earlier one.
+        `is_host`: whether it is the operator's own.
+        """
         checks = [each.check for each in self.judged] + ([new] if new else [])
         return Peer(
             tokens=tokens if new else self.tokens,
@@ -87,7 +93,13 @@ class StreamHistory:
     def after(
         self, number: int, tokens: int, check: Check | None, peers: Sequence[Peer]
     ) -> tuple["StreamHistory", float]:
-        """Add round `number`, with the miner's admitted `tokens`. Also returns their credit, which may be negative."""
+        """Return the history after a streaming round, and the tokens credited for it, which may be negative.
+
+        `number`: the round.
+        `tokens`: of the miner's admitted order.
+        `check`: of its work log, if one was drawn.
+        `peers`: the other miners, with whose checks it is compared.
+        """
         unchecked = self.unchecked + tokens
         if check is None:
             return replace(self, rounds=self.rounds + 1, unchecked=unchecked), tokens * self.confirmed

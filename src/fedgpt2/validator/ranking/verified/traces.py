@@ -14,7 +14,7 @@ from fedgpt2.protocol.round_record import Trace
 __all__ = ["Estimate", "TraceHistory", "is_clear"]
 
 _Z = 1.96  # standard deviations on each side of a 95 % interval
-_LEAST_SHARE = 0.06  # text from the same documents leaves a trace of up to this share
+_MIN_SHARE = 0.06  # text from the same documents leaves a trace of up to this share
 _SURE, _LASTING = 4.5, 1.2  # sigmas of all audits together, and of each on average, from which there is a trace
 _TAILS = 2.0  # sigmas added, because a single audit has heavier tails than a normal distribution
 _NONE, _CLEAR = 1.0, 2.0  # sigmas of one audit below which it shows no trace, and from which it shows one
@@ -52,8 +52,10 @@ class TraceHistory:
         if not total:
             return Estimate()
         share = min(1.0, max(0.0, math.fsum(tokens * trace.share for tokens, trace in self.traces) / total))
+        # Wilson's score interval, for the effective number of trials of the weighted mean
         n = total * total / math.fsum(tokens * tokens / max(trace.trials, 0.1) for tokens, trace in self.traces)
-        middle, width = share + _Z * _Z / (2 * n), _Z * math.sqrt(share * (1 - share) / n + _Z * _Z / (4 * n * n))
+        middle = share + _Z * _Z / (2 * n)
+        width = _Z * math.sqrt(share * (1 - share) / n + _Z * _Z / (4 * n * n))
         low, high = ((middle + side * width) / (1 + _Z * _Z / n) for side in (-1, 1))
         # Wilson's interval narrows towards 1, but the error of a weak trace does not
         errors = [tokens * trace.error for tokens, trace in self.traces]
@@ -63,9 +65,10 @@ class TraceHistory:
     @cached_property
     def traced(self) -> bool:
         """Whether the audits together show a trace of the assigned text."""
-        count, total = len(self.traces), math.fsum(trace.sigmas for _, trace in self.traces)
+        count = len(self.traces)
+        total = math.fsum(trace.sigmas for _, trace in self.traces)
         sure = total > max(_SURE * math.sqrt(count) + _TAILS, _LASTING * count)
-        return sure and self.estimate.share >= _LEAST_SHARE
+        return sure and self.estimate.share >= _MIN_SHARE
 
     @property
     def share(self) -> float:

@@ -8,7 +8,7 @@ import pytest
 
 from fedgpt2.config import Codec, Optimizer, Round, ValidatorConfig
 from fedgpt2.protocol.round_record import PlanRecord, TransferRecord
-from fedgpt2.training.algorithms import way_of
+from fedgpt2.training.algorithms import algorithm_of
 from tests.sources import sources, trees
 from tests.waiting import TIMEOUT
 
@@ -32,13 +32,13 @@ TELLING = {
     ],
 )
 def test_the_settings_decide_the_way_of_a_run(settings, name):
-    assert way_of(ValidatorConfig(**settings)).name == name
+    assert algorithm_of(ValidatorConfig(**settings)).name == name
 
 
 def test_a_plan_decides_the_way_of_its_round():
     config = ValidatorConfig(codec=Codec(gradient="planned", update="planned"))
     transfers = [TransferRecord(update="int4", update_bytes=1, gradients={}, ahead=each) for each in ({}, {"key": 64})]
-    ways = [way_of(config, PlanRecord(limit="time", transfers=each)) for each in transfers]
+    ways = [algorithm_of(config, PlanRecord(limit="time", transfers=each)) for each in transfers]
     assert [way.name for way in ways] == ["one gradient", "computing ahead"]
 
 
@@ -62,7 +62,7 @@ def tells_the_way(node):
             "fedgpt2.training.algorithms.base",
             "fedgpt2.training.algorithms.steps",
         )
-        return one_way or any(each.name in ("LOCAL_STEPS", "LocalSteps", "WAYS") for each in node.names)
+        return one_way or any(each.name in ("LOCAL_STEPS", "LocalSteps", "ALGORITHMS") for each in node.names)
     return False
 
 
@@ -74,6 +74,6 @@ def test_a_test_for_the_way_is_recognised(code):
 
 
 def test_no_other_file_tests_for_a_way():
-    words = rf"\.({'|'.join(TELLING)})\b|\.algorithms\.|LOCAL_STEPS|LocalSteps|WAYS"
+    words = rf"\.({'|'.join(TELLING)})\b|\.algorithms\.|LOCAL_STEPS|LocalSteps|ALGORITHMS"
     nodes = ((path, node) for path, tree in trees(sources(*MAY_KNOW), words) for node in ast.walk(tree))
     assert [f"{path}:{node.lineno}" for path, node in nodes if tells_the_way(node)] == []

@@ -7,8 +7,8 @@ from fedgpt2.config import Optimizer
 from fedgpt2.errors import PeerError, Reason
 from fedgpt2.tools.simulate.honest_miners import as_asked
 from fedgpt2.tools.simulate.program import simulate
-from fedgpt2.training.algorithms import WAYS
-from fedgpt2.training.algorithms.base import Instructions, Way
+from fedgpt2.training.algorithms import ALGORITHMS
+from fedgpt2.training.algorithms.base import Algorithm, Instructions
 from tests.miner.conftest import corpus, rig, signers, source  # noqa: F401
 from tests.tools.simulate.conftest import small, text  # noqa: F401
 
@@ -16,7 +16,7 @@ BATCH = 64
 RATE = 2**-6
 
 
-class SignSteps(Way):
+class SignSteps(Algorithm):
     """Miners send the signs of a gradient over two batches, times the rate. The validator takes half of that step."""
 
     name = "sign steps"
@@ -49,8 +49,8 @@ class SignSteps(Way):
 
 @pytest.fixture
 def register(monkeypatch):
-    monkeypatch.setattr(WAYS, "_items", dict(WAYS._items))
-    return lambda: WAYS.register("sign_steps", SignSteps())
+    monkeypatch.setattr(ALGORITHMS, "_items", dict(ALGORITHMS._items))
+    return lambda: ALGORITHMS.register("sign_steps", SignSteps())
 
 
 def two_rounds(config):
