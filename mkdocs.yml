@@ -36,15 +36,13 @@ nav:
       - Train together:
           - Train with friends: join.md
           - Plan a run: planning.md
-          - Get the base model to friends: base-models.md
-          - Check a miner's pay: pay.md
+          - Pay and audits: pay.md
       - Operate a run:
           - Run a validator: run-a-validator.md
           - Run a miner: run-a-miner.md
           - Deploy: deploy.md
           - Run a subnet: subnet.md
-          - Follow a leader: followers.md
-          - Let a follower take over: takeover.md
+          - Follow a leader, and take over: followers.md
           - Work with earlier releases: upgrading.md
       - Program and experiment:
           - Use it from Python: python.md
@@ -56,11 +54,8 @@ nav:
       - How a run works: architecture.md
       - Streaming DiLoCo: streaming.md
       - Aggregation: aggregation.md
-      - Audits and pay: ranking.md
-      - Optimizers: optimizers.md
       - Reliability: reliability.md
       - Threats: threats.md
-      - Older algorithms: older-algorithms.md
   - Reference:
       - Glossary: glossary.md
       - Results: results.md

@@ -14,7 +14,7 @@ class BaseConsent(Settings):
     allow: tuple[str, ...] = setting(
         (),
         "private base models that may be used: OWNER/NAME (with your hub token), or a folder",
-        note="A run directory stands for the base of that run. See base-models.md.",
+        note="A run directory stands for the base of that run. See lora.md.",
         paths=True,
     )
     max_gb: float = setting(
@@ -29,5 +29,5 @@ class BaseSharing(BaseConsent):
     share: bool = setting(
         False,
         "send the base model to miners and followers that cannot get it from the hub",
-        note="They keep it, so its licence must allow that. See base-models.md.",
+        note="They keep it, so its licence must allow that. See lora.md.",
     )

@@ -15,7 +15,7 @@ class Takeover(Settings):
     validators: tuple[str, ...] = setting(
         (),
         "all validators that may lead this run, this one included: HOTKEY@HOST:PORT",
-        note="Followers use the next port, unless `--followers.port` is set. See takeover.md.",
+        note="Followers use the next port, unless `--followers.port` is set. See followers.md.",
     )
     etcd: tuple[str, ...] = setting((), "addresses of an etcd cluster that chooses the leader: http(s)://HOST:PORT")
     etcd_tls: str = setting("", "folder with ca.crt for an https etcd, and tls.crt and tls.key if it checks clients")

@@ -56,7 +56,7 @@ class Round(Settings):
     ahead: float = setting(
         0.0,
         "maximum fraction of a round's work computed ahead, during transfers; 0: automatic",
-        note="See older-algorithms.md.",
+        note="See upgrading.md.",
         least=0,
         most=0.95,
     )
@@ -132,7 +132,7 @@ class Gradient(Settings):
     log: str = setting(
         "auto",
         "send a work log, which proves the work: on, off, or auto: if the strategy is exact",
-        note="Only exact gradients pass its checks. See ranking.md.",
+        note="Only exact gradients pass its checks. See pay.md.",
     )
 
 
@@ -144,7 +144,7 @@ class Codec(Settings):
         "",
         "compression preset: loopback, lan or wan; empty: chosen from the miners' connections",
         common=True,
-        note="See older-algorithms.md.",
+        note="See upgrading.md.",
     )
     state: str = setting(
         auto("fp32"),
@@ -216,7 +216,7 @@ class Optimizer(Settings):
     local_steps: int = setting(
         auto(0),
         "optimizer steps that each miner takes per round; 0: none, miners send gradients",
-        note="Miners then send pseudo-gradients, and `--optimizer.lr` is their learning rate. See older-algorithms.md.",
+        note="Miners then send pseudo-gradients, and `--optimizer.lr` is their learning rate. See upgrading.md.",
         least=0,
     )
     weight_decay: float = setting(0.1, "decoupled weight decay, applied to matrices only", least=0)

@@ -1,11 +1,10 @@
-"""A ranking rule with a measurement of its own, written in this file alone, pays the miners of a simulation."""
+"""A ranking rule with a measurement of its own, the one in examples/, pays the miners of a simulation."""
 
 import json
 from contextlib import closing
-from dataclasses import dataclass, replace
 
-import msgspec
 import pytest
+from examples.ranking_rule import Downhill
 
 from fedgpt2.cli.main import main
 from fedgpt2.config import Ranking
@@ -14,52 +13,9 @@ from fedgpt2.reporting.ledger.ledger import Ledger
 from fedgpt2.reporting.ledger.receipts import receipts_of
 from fedgpt2.reporting.observe.observer import Observer
 from fedgpt2.tools.simulate.program import simulate
-from fedgpt2.validator.aggregation.gram import inner
 from fedgpt2.validator.audit.measuring import Meter
-from fedgpt2.validator.ranking.rank import lines_by_score
-from fedgpt2.validator.ranking.rule import RankingRule
-from fedgpt2.validator.step.assigned import assigned_texts
 
-RULE = f"{__name__}:Downhill"
-
-
-class Slopes(Meter):
-    """The inner product of each contribution with the gradient on the miner's first window."""
-
-    needs_weights = True
-
-    def measure(self, measured):
-        slopes = {}
-        for each in measured.gradients:
-            own = measured.gradient(assigned_texts(measured.corpus, [each.issued.order])[each.hotkey][:1])
-            slopes[each.hotkey] = float(inner([own, each.values], 1)[0, 1])
-        return msgspec.structs.replace(super().measure(measured), effects=slopes)
-
-
-@dataclass(frozen=True)
-class Points:
-    count: int = 0
-
-
-class Downhill(RankingRule):
-    """A point for each contribution that lowers the loss; pay by points."""
-
-    account = Points
-    meter = f"{__name__}:Slopes"
-
-    def advance(self, accounts, record):
-        after = dict(accounts)
-        for miner in record.miners:
-            won = record.evidence.effects.get(miner.hotkey, 0.0) > 0
-            after[miner.hotkey] = Points(accounts.get(miner.hotkey, Points()).count + won)
-        return after, self.with_lines(record, self.lines(after, record.evidence.rule, record.round))
-
-    def lines(self, accounts, settings, number):
-        lines = lines_by_score({hotkey: accounts[hotkey].count for hotkey in sorted(accounts)})
-        return [line if line.weight else replace(line, unpaid="always uphill") for line in lines]
-
-    def sentence(self, line):
-        return f"{line.score:.0f} times downhill"
+RULE = "examples.ranking_rule:Downhill"
 
 
 class BrokenMeter(Meter):

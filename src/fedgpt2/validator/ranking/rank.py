@@ -31,7 +31,7 @@ class Verdict(StrEnum):
 class Rank:
     """A line of the table, as `fedgpt2 ranking --json` prints it.
 
-    The comments are for the rule `contribution`; docs/ranking.md says what the keys hold under the rule `verified`.
+    The comments are for the rule `contribution`; docs/pay.md says what the keys hold under the rule `verified`.
     """
 
     rank: int  # 1 is the best

@@ -1,4 +1,4 @@
-"""What the rounds show of each miner's work, and the credit, pay and trust that follow from it (docs/ranking.md).
+"""What the rounds show of each miner's work, and the credit, pay and trust that follow from it (docs/pay.md).
 
 A miner's latest audit decides by what it is judged: the `checks` of its work log, those in `streaming` rounds, or the
 `traces` of its text. What the validator's own machine computes counts in full, without an audit.
