@@ -12,7 +12,7 @@ from fedgpt2.api.settings import from_python
 from fedgpt2.config import TrainConfig
 from fedgpt2.errors import UsageError
 
-RECORDS = [{"question": "Was ist groß?", "answer": "Der Berg."}, {"question": "Two?", "answer": None}]
+RECORDS = [{"question": "Wie groß?", "answer": "Der Berg."}, {"question": "Two?", "answer": None}]
 
 
 def stored(folder, source):

@@ -248,7 +248,7 @@ async def test_a_validator_that_was_stopped_gives_its_miners_the_time_back(colle
 async def test_no_round_waits_long_for_an_unsteady_miner_or_for_the_last_quarter(collect, monkeypatch):
     monkeypatch.setattr(time_limit, "_TICK", 0.02)
     monkeypatch.setattr(time_limit, "_LEAST_SECONDS", 0.1)
-    monkeypatch.setattr(time_limit, "latest", lambda usual: usual + 0.05)
+    monkeypatch.setattr(time_limit, "late_after", lambda usual: usual + 0.05)
     async with Miners(link(0), link(1), link(2), link(3, seconds=60)) as miners:
         for unsteady in ({MINERS[3]}, ()):
             results, seconds = await collect(miners, deadline=60.0, unsteady=unsteady)
@@ -260,7 +260,7 @@ async def test_no_round_waits_long_for_an_unsteady_miner_or_for_the_last_quarter
 async def test_a_round_waits_longer_for_the_last_quarter_if_its_step_needs_it(collect, monkeypatch):
     monkeypatch.setattr(time_limit, "_TICK", 0.02)
     monkeypatch.setattr(time_limit, "_LEAST_SECONDS", 0.1)
-    monkeypatch.setattr(time_limit, "latest", lambda usual: usual + 0.05)
+    monkeypatch.setattr(time_limit, "late_after", lambda usual: usual + 0.05)
     async with Miners(link(0), link(1), link(2, fails(REFUSED)), link(3, seconds=0.6)) as miners:
         results, _ = await collect(miners, deadline=60.0, needs=Quorum("default", 4, 4))
         assert results[3].received is not None
@@ -270,7 +270,7 @@ async def test_stored_answers_do_not_shorten_the_time_of_a_miner_that_computes(c
     """After a restart of the validator, most miners answer the same orders at once."""
     monkeypatch.setattr(time_limit, "_TICK", 0.02)
     monkeypatch.setattr(time_limit, "_LEAST_SECONDS", 0.1)
-    monkeypatch.setattr(time_limit, "latest", lambda usual: usual + 0.05)
+    monkeypatch.setattr(time_limit, "late_after", lambda usual: usual + 0.05)
     async with Miners(link(0), link(1), link(2), link(3, seconds=0.9)) as miners:
         results, _ = await collect(miners, deadline=60.0, usual=0.5)
         assert results[3].received is not None
@@ -280,7 +280,7 @@ async def test_a_round_waits_for_unsteady_miners_that_its_step_needs(collect, mo
     """Else slow miners that lost their connection twice would never take part again, and there would be no step."""
     monkeypatch.setattr(time_limit, "_TICK", 0.02)
     monkeypatch.setattr(time_limit, "_LEAST_SECONDS", 0.1)
-    monkeypatch.setattr(time_limit, "latest", lambda usual: usual + 0.05)
+    monkeypatch.setattr(time_limit, "late_after", lambda usual: usual + 0.05)
     refusal = fails(MinerFault(Reason.NON_FINITE, "the loss is nan"), answered=True)
     busy = link(3, fails(Refused(Reason.BUSY)))
     for others, last, answers in (

@@ -136,7 +136,9 @@ def test_a_path_that_does_not_load_is_one_line(small, changes, said):
 
 
 def test_an_optimizer_that_fails_ends_the_run_with_one_line(small):
-    with pytest.raises(SetupError, match=r"--optimizer\.name tests\.simulate\.test_seams:Broken: ValueError: no"):
+    with pytest.raises(
+        SetupError, match=r"--optimizer\.name tests\.tools\.simulate\.test_seams:Broken: ValueError: no"
+    ):
         simulate(small(optimizer={"name": "tests.tools.simulate.test_seams:Broken"}))
 
 
