@@ -61,6 +61,7 @@ def figures(results: Path) -> Figures:
     found = _records(results)
     found |= {
         "streaming_attacks": robustness_streaming.figures(pay.read(results / "robustness-streaming.jsonl")),
+        "export_choice": _export_choice(results / "export-choice.jsonl"),
         "pay": _pay(results / "pay.jsonl"),
         "groups": group_figures.figures(group_figures.read(results / "groups.jsonl")),
         "speedup": speedup_figures.pretraining(speedup_figures.read(results / "speedup.jsonl")),
@@ -93,6 +94,25 @@ def _records(results: Path) -> Figures:
             "machines": [record["hardware"]],
         }
     return found
+
+
+def _export_choice(path: Path) -> Figures:
+    """Return the figures of `fine_tuning/export_choice.py`, with the seeds of a row side by side."""
+    rows = sorted(speedup_figures.read(path), key=lambda row: row["seed"])
+    kinds = {
+        "30 facts": ("facts", 0),
+        "the same with `--epochs 40`": ("facts", 40),
+        "300 questions and answers": ("answers", 0),
+        "five books beside 20 conversations": ("books", 0),
+    }
+    lines = []
+    for name, (data, epochs) in kinds.items():
+        runs = speedup_figures.matching(rows, group=data, epochs=epochs, held_out="")
+        excess = ", ".join(f"{run['export'] - run['best']:+.3f}" for run in runs)
+        noise = ", ".join(f"{run['noise']:.3f}" for run in runs)
+        lines.append(f"| {name} | {excess} | {noise} |")
+    known = min(run["known"] for run in speedup_figures.matching(rows, held_out="off"))
+    return speedup_figures.origin(rows) | {"table": "\n".join(lines), "known": known}
 
 
 def _command(recorded: str) -> str:

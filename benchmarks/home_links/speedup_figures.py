@@ -101,7 +101,7 @@ def pretraining(rows: Sequence[Row]) -> Row:
             errors.append(abs(planned / fmean(map(loop.speedup, runs)) - 1))
             link = "100/20" if group.at_home else "1,000"
             lines.append([group.name, link, *loop.cells(runs), f"{planned:.2f}", f"{mean(runs, 'copy_loss'):.2f}"])
-    return _origin(rows) | {
+    return origin(rows) | {
         "loop": loop,
         "copying": spread([row["copy_loss"] for row in loop.runs], ".2f"),
         "table": _table(lines),
@@ -112,7 +112,7 @@ def pretraining(rows: Sequence[Row]) -> Row:
 
 def lora(rows: Sequence[Row]) -> Row:
     """Return the figures of `lora_speedup.py`; those of one model are under its name."""
-    found = _origin(rows)
+    found = origin(rows)
     lines = []
     for model in ("small", "distilgpt2"):
         loop = Baseline.of(matching(rows, model=model, group="loop"))
@@ -146,7 +146,7 @@ def learning(rows: Sequence[Row]) -> Row:
             for name, runs in groups.items()
         )
 
-    return _origin(rows) | {
+    return origin(rows) | {
         "alone": alone,
         "ordinary": _table([name, *alone.cells(runs), throughput(runs)] for name, runs in ordinary.items() if runs),
         "short": at_equal_tokens(short),
@@ -179,7 +179,8 @@ def _planned_lora(machines: int) -> float:
     return plan.hours_alone / plan.hours
 
 
-def _origin(rows: Sequence[Row]) -> Row:
+def origin(rows: Sequence[Row]) -> Row:
+    """Return the date, commits and machines of some runs, and the lowest credit of a miner in them."""
     return {
         "date": max(row["date"] for row in rows),
         "commit": ", ".join(sorted({row["commit"] for row in rows})),
