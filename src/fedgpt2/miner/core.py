@@ -200,7 +200,10 @@ class TrainingCore:
 
 
 def prepare_state(order: Order, own: OwnWeights, local: LocalState | None) -> None:
-    """Bring the state that `order` needs to where it was before the round, and free the memory of the rest."""
+    """Restore the miner's optimizer for local steps to its state before `order`, if the algorithm keeps one.
+
+    Frees whatever that algorithm does not need: the miner's `own` weights, and parts of its `local` state.
+    """
     algorithm = algorithm_of_order(order)
     if not algorithm.unsent_steps(order):
         own.forget()
@@ -215,7 +218,7 @@ def prepare_state(order: Order, own: OwnWeights, local: LocalState | None) -> No
 
 
 def _identity(order: Order) -> tuple[object, ...]:
-    """Return what two orders share if their windows are computed alike."""
+    """Return an order's validator, run, round, model and algorithm, in which work ahead must agree with it."""
     return order.sender, order.run_id, order.round, order.model, order.strategy
 
 

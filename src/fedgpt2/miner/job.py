@@ -177,7 +177,10 @@ class Job:
         return under_way and same_work and same_log and gets_weights
 
     def hand_over(self, plan: Plan) -> None:
-        """Address the answer to `plan`, the same order from a validator that has taken over; check `answers` first."""
+        """Readdress this job's answer to `plan`, by which a validator that has taken over orders the same work.
+
+        The caller must have made sure that `answers(plan)` is true.
+        """
         self.plan = plan
         self.abort_readers()
         if self._limit is not None and not self._limit.expired():

@@ -171,7 +171,7 @@ class Scheduler:
         return True
 
     async def _wait_for_turn(self, order: Order, end: float, connection: asyncio.Transport | None) -> None:
-        """Wait until it is worth calling `_job_for` again. Raises Refused: busy, at the time `end`; cut_off."""
+        """Wait until `order` is next or replaces the current job. Raises Refused at the time `end`, or on a hang-up."""
         while time.monotonic() < end:
             self._turn_ended.clear()
             with suppress(TimeoutError):

@@ -59,7 +59,7 @@ async def train_round(ctx: RunContext, role: Role) -> None:
     weigh = partial(aggregate, rule, out=role.aggregate, corpus=ctx.corpus, trust=trust, optimizer=optimizer)
     now.combined = await now.work("aggregate", weigh, role.terms(), now.admitted, ctx.training.history, now.seed)
 
-    # the loss gate: lower the learning rate until the step raises the loss on secret text little or not at all
+    # the loss gate, if drawn: lower the rate until the step raises the loss on secret text little or not at all
     now.step = await role.choose_step()
     await ctx.listener.before_step()
 

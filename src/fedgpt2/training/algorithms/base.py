@@ -105,7 +105,10 @@ class MinerHalf(ABC):
         """Raise PeerError if what `order` says about this algorithm is malformed."""
 
     def buffers(self, *, sparse: bool) -> int:
-        """Return the memory besides weights and answer, in copies of the model. `sparse`: the answer's codec is."""
+        """Return the miner's memory besides weights and answer, in copies of the model.
+
+        `sparse`: whether the answer's codec sends only some values, so that the rest must be kept.
+        """
         return int(sparse)  # for the residual
 
     @abstractmethod
@@ -130,7 +133,10 @@ class MinerHalf(ABC):
         return 0
 
     def following(self, order: Order) -> Order | None:
-        """Return what the miner computes from its answer until the next order arrives; None if it waits."""
+        """Return an order for the next round's sequences that `order` announces; None if it announces none.
+
+        The miner works on it between its answer and the arrival of the real next order.
+        """
         return None
 
     def most_ahead(self, order: Order) -> int:
@@ -146,7 +152,10 @@ class MinerHalf(ABC):
         return [order.n_windows]
 
     def compute_ahead(self, order: Order, work: Work) -> float:
-        """Compute a part of an `order` that `following` has returned; like `compute`, but `work.out` is scratch."""
+        """Work on `work.windows` of an announced `order` that has not arrived yet, and return their mean loss.
+
+        The result stays in `work.early` or `work.own`, and `work.out` may be overwritten.
+        """
         raise Refused(Reason.UNSUPPORTED_STRATEGY, f"{self.name} cannot be computed ahead")
 
     def fragment(self, order: Order) -> Fragment | None:

@@ -86,7 +86,10 @@ class ComputingAhead(OneGradient):
         return "ahead" in (order.ext or {})
 
     def check(self, config: RunConfig, *, raw_answers: bool) -> None:
-        """Refuse `--round.ahead` if transfers use the buffers of the miner's weights or gradient."""
+        """Raise UsageError for `--round.ahead` unless both updates and answers are compressed.
+
+        Uncompressed ones travel in the very buffers in which the miner would compute.
+        """
         if config.round.ahead and (not config.codec.sends_updates or raw_answers):
             raise UsageError(f"{self.flag} needs updates and lossy gradients, as with --codec.profile lan")
 
@@ -108,5 +111,5 @@ class ComputingAhead(OneGradient):
         return super().buffers(sparse=sparse) + 1
 
     def following(self, order: Order) -> Order | None:
-        """Return the beginning of the next order, as `order` names it. Raises ProtocolError if it is malformed."""
+        """Return an order for the next round's sequences that `order` announces; None if it announces none."""
         return order.ahead

@@ -10,11 +10,13 @@ In the last round, the *closing* one, it sends all fragments. `optim.streaming_l
 
 A miner's change of a fragment is its *pseudo-gradient*. It becomes new weights in these steps:
 
-    miner      1. `Streaming.compute` takes the inner steps, on the `OwnWeights` of `optim/diloco.py`
-               2. `OwnWeights.hand_in` forms the pseudo-gradient, which `miner/work.py` encodes in a few bits a value
-    validator  3. `validator/round.py` admits the pseudo-gradients, and aggregates them like gradients
-               4. `Streaming.prepare_step` has `optim/server.py` make an `OuterStep`, which the loss gate tries
-               5. `OuterStep.take` changes the weights, and `state/versions.py` encodes that change as the *update*
+    miner      1. `Streaming.compute` takes the inner steps (`take_steps`) on the `OwnWeights` of `optim/diloco.py`
+               2. `OwnWeights.hand_in` forms the pseudo-gradient, which `HonestEncoder.encode` compresses
+    validator  3. `train_round` (`validator/round.py`) has `Leading` collect and admit them, and calls `aggregate`
+               4. `Leading.choose_step` calls `Training.prepare`, and that `Streaming.prepare_step`, which makes an
+                  `OuterStep`; if the loss gate is drawn, it tries that step (`Training.trial`)
+               5. `Leading.take_step` calls `Training.step`, in which `ServerOptimizer.step` lets `OuterStep.take`
+                  change the weights, and `WeightVersions.advance` encodes that change as the *update*
     miner      6. `OwnWeights.follow` moves the steps that it has taken since onto the updated weights
 """
 
@@ -129,7 +131,7 @@ class Streaming(Algorithm):
         return loss
 
     def compute_ahead(self, order: Order, work: Work) -> float:
-        """Take the order's steps that fall on `work.windows`. Raises Refused(non_finite) for such a gradient."""
+        """Take the inner steps on `work.windows` before `order` has arrived, and return their mean loss."""
         own = _own(work)
         first = _sequences(order.assignment, order.round)[0]
         if first not in own.trained:  # the validator names held sequences first, so it holds no more
@@ -213,7 +215,7 @@ class Streaming(Algorithm):
         return self.fragment(order).parts[0].count * self.order_steps(order)
 
     def following(self, order: Order) -> Order | None:
-        """Return the next order, with the steps that this one states for it. Raises ProtocolError."""
+        """Return the next round's order as `order` announces it, with its inner steps; None if it announces none."""
         ahead = order.ahead
         request = stream_request(order)
         if ahead is None:

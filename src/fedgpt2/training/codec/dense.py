@@ -40,7 +40,7 @@ class Dense(FixedLength, DeviceCodec):
     @property
     def dtype(self) -> str:
         """See `FixedLength`."""
-        return "F32" if self.kind == torch.float32 else "BF16"
+        return {torch.float32: "F32", torch.bfloat16: "BF16"}[self.kind]
 
     @property
     def traits(self) -> Traits:

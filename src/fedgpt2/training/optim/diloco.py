@@ -120,8 +120,9 @@ class OwnWeights:
         return sent.bfloat16()
 
     def settle(self, round: int, first: Hashable) -> None:
-        """Take back the last answer if it was late: the order of a later `round` has one of its sequences `first`.
+        """Count the last pseudo-gradient as unsent again if it reached the validator too late.
 
+        That shows when `first`, the first sequence of the order for a later `round`, is one that it covered.
         If its own round or an earlier one is ordered again, the validator has lost it, and it is trained anew.
         """
         answer = self._answer

@@ -67,7 +67,7 @@ class Findings:
     effects: Mapping[Hotkey, float] = field(default_factory=dict)
 
     def __or__(self, other: "Findings") -> "Findings":
-        """Join two kinds' results. Effects are compared with each other, so all come from one of them."""
+        """Return the traces and checks of both, with the picks and effects of `other` unless it has none."""
         return Findings(
             picks=other.picks or self.picks,
             traces=self.traces + other.traces,

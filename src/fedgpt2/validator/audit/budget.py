@@ -38,7 +38,7 @@ class Chances(NamedTuple):
 
 
 def gate_tokens(sequences: int, seq_len: int) -> float:
-    """Return the cost of the loss gate, which measures the loss of some sequences before and after the step."""
+    """Return the cost of one test by the loss gate, in tokens of training: two forward passes over its sequences."""
     return 2 * FORWARD * sequences * min(seq_len, GATE_TARGETS)
 
 
@@ -79,7 +79,7 @@ def draw_checks(
     trust: Mapping[Hotkey, Trust],
     is_alert: bool,
 ) -> Checks:
-    """Return the checks of a round.
+    """Draw whether the loss gate tests a round's step, and set the probability that each work log is checked.
 
     `gradients`: its admitted contributions.
     `seed`: its secret.

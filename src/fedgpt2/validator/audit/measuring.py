@@ -59,14 +59,17 @@ class Meter:
         return cls.needs_weights + cls.audit_vectors + len(cls.saved)
 
     def audits(self, miners: Iterable[ConnectedMiner]) -> bool:
-        """Whether a round of these miners is audited. Its orders then ask for work logs, or are small without one."""
+        """Whether this meter will audit a round of these `miners`; this base class never does.
+
+        If so, the round's orders ask for work logs, and a miner that writes none gets only a small order.
+        """
         return False
 
     def before_step(self) -> None:
         """Keep a copy of any state that `measure` will need, because the optimizer's step is about to change it."""
 
     def measure(self, measured: MeasuredRound) -> Evidence:
-        """Return the evidence of a round. Its step is taken, so text that cannot be read must not end the run."""
+        """Return the measurements for a round's record; none in this base class. It must raise no CorpusError."""
         return no_evidence(self.config.ranking)
 
     def restore(self, tensors: Mapping[str, Tensor], filled: int) -> None:

@@ -10,10 +10,13 @@ Orders, quorum, time limit, the change to direct rounds and the screens all read
     suspended  no     it has harmed 2 of its last 6 rounds; for 3 rounds, then 15, and each later time 31
     left out   no     the run is faster without it (`plan.arrangement`); for 10 minutes, then 4 times as long each time
 
-The planner leaves a miner out (`arrange` in `plan/arrangement.py`) if it `keeps_failing`, if audits confirm none of its
-work beside a host, if its link is hopeless, or if a review finds the run faster without it. It returns as a joining
-miner when its pause ends, when a miner that worked beside it leaves, when the planner recalls it (`to_recall`), or when
-a round has failed or would have too few miners (`select` in `roster.py`).
+In streaming rounds, every suspension lasts 3 rounds, and no miner is left out for more than a day at a time.
+
+The planner leaves a remote miner out if it `keeps_failing`, or if audits confirm none of its work beside a host
+(`choice_for` in `plan/choosing.py`). It also does so if the miner's link is hopeless, if a review or a far better
+forecast prefers a group without it, or if hostile miners could be the majority (`arrange` in `plan/arrangement.py`).
+The miner joins again when its pause ends, when one that worked beside it leaves, when the planner recalls it
+(`to_recall`), or when a round has failed or would have too few miners (`select` in `roster.py`).
 
 An answer that is missing or late delays a round, whoever is at fault. It also harms the round, unless the planner can
 help by a smaller order: then it does so from the third miss in a row, and in streaming rounds, which wait only while

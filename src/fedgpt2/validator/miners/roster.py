@@ -169,7 +169,10 @@ def _take_turns(
     *,
     drawn: bool,
 ) -> tuple[list[Hotkey], list[Hotkey]]:
-    """Return the `ready` miners that get a seat, and those that get a trial slot; see `rotation`."""
+    """Choose among more `ready` miners than slots: return those with a regular slot, and those with a trial slot.
+
+    `drawn`: the last attempt at round `number` has failed, so the trials are drawn anew.
+    """
     # the ranking may be a round behind, so a repeated round takes the miners that it had, if they are there
     repeated = not drawn and known.planned and set(known.planned) <= set(ready)
     stays = {each: members[each].stay for each in (known.planned if repeated else ready)}

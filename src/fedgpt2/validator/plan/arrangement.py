@@ -1,8 +1,8 @@
 """Decide which miners work in the next round, and whether they stream. A machine that joins helps, or costs nothing.
 
 A newcomer is tried beside the others, and the rounds do not wait for it. An arrangement then stays until it has been
-measured (`results`), with two exceptions: a miner that keeps missing its orders goes at once, and so does one whose
-link would slow the run even if its device were the fastest.
+measured (`results`), but a miner goes at once if it keeps missing its orders, if audits confirm none of its work, or if
+its link would slow the run even with the fastest device. Others go with it if hostile miners could now be the majority.
 
 A forecast that is far better than that of the present group is followed as soon as the audits have confirmed the
 speeds. Otherwise a review compares the measured progress with that of the host alone, with that of earlier
@@ -54,7 +54,7 @@ def arrange(
     `newcomers`: the miners that download the weights, or have not answered since.
     `receiving`: those of them whose download takes longer than a round.
     `untried`: the newcomers that have had too little time to be judged.
-    `failing`: the miners that keep missing their orders, each with the reason to give.
+    `failing`: the miners that keep missing their orders or whose work no audit confirms, each with the reason to give.
     """
     # while newcomers download, the links of the others seem slower than they are
     judged = [hotkey for hotkey in newcomers or forecaster.candidates if hotkey not in untried]
@@ -115,7 +115,7 @@ def measured_gain(results: Results, workload: Workload, run: Run, verified: Mapp
 
 
 def _streams_between_reviews(forecaster: Forecaster, results: Results) -> bool | None:
-    """Return whether the miners stream; None leaves it to the forecast.
+    """Return whether the next round streams, while no review is due; None leaves it to the forecast.
 
     The end of streaming costs a closing round, and a download needs it. So only a review ends it.
     """
@@ -132,7 +132,10 @@ def _streams_between_reviews(forecaster: Forecaster, results: Results) -> bool |
 
 
 def _dismissed(forecaster: Forecaster, judged: Collection[Hotkey], failing: Mapping[Hotkey, str]) -> dict[Hotkey, str]:
-    """Return the miners that go without a review, with the reasons. `judged`: those whose links may be the cause."""
+    """Return the remote miners to leave out at once, each with the reason, as far as the rest may go on alone.
+
+    These are the `failing` ones, and those among `judged` whose links would slow the run at any speed.
+    """
     candidates = forecaster.candidates
     dismissed: dict[Hotkey, str] = {}
     if forecaster.has_host:  # `arrange` makes the rest safe

@@ -107,7 +107,7 @@ class Forecaster:
                     yield group
 
     def usefulness(self, hotkey: Hotkey, *, by_speed: int, by_link: int) -> tuple[bool, float, float]:
-        """Return a key that sorts the least useful miner first.
+        """Return a miner's sort key: whether it can stream, its speed over its transfer time, and its speed.
 
         `by_speed`, `by_link`: 1 if the speed of its device, or of its link, should count; otherwise 0.
         """
@@ -117,7 +117,7 @@ class Forecaster:
         return candidate.streams, machine.speed**by_speed / max(seconds, _FASTEST) ** by_link, machine.speed
 
     def machines(self, group: Collection[Hotkey]) -> dict[Hotkey, Machine]:
-        """Return the machines of a group. Fewer miners get more of the validator's uplink, as far as their links allow.
+        """Return the speed and link of each miner in `group`, if only these shared the validator's uplink.
 
         A link downloads at least as fast as it uploads, so that much is certain.
         """
@@ -240,8 +240,9 @@ def choose(forecaster: Forecaster) -> Choice:
 
 
 def with_time_to_join(choice: Choice, downloads: Mapping[Hotkey, float]) -> Choice:
-    """Add time to a streaming round. `downloads`: the miners that still receive the weights -> seconds for all of them.
+    """Return `choice` with longer streaming rounds, which leave bandwidth for the downloads of newcomers.
 
+    `downloads`: the seconds that each newcomer needs for the complete weights.
     The time is bounded by their share of the group, because a hostile miner can make its download last.
     """
     seconds = [downloads[hotkey] for hotkey in choice.machines if hotkey in downloads]
@@ -256,8 +257,9 @@ def with_time_to_join(choice: Choice, downloads: Mapping[Hotkey, float]) -> Choi
 
 
 def awaiting_return(run: Run, candidates: Mapping[Hotkey, Candidate], before: StreamRecord) -> Choice:
-    """Let the operator's miners stream on as in the round `before`, in which the last remote miner has vanished.
+    """Return a choice in which the local `candidates` keep streaming, with rounds as long as the round `before`.
 
+    The last remote miner has vanished in that round, and may return.
     By themselves they would take much shorter rounds, after a few of which it would need the complete weights again.
     """
     exchange = Exchange.of(before)

@@ -182,7 +182,7 @@ def _planned(
     room: Mapping[Hotkey, int],
     sizing: _Sizing,
 ) -> Plan:
-    """Size the orders of the miners `by_key`; the other `hotkeys` get none."""
+    """Return a plan with an order for each miner in `by_key`, fixed or by its speed, and 0 for other `hotkeys`."""
     able = [*by_key]
     miners = [*by_key.values()]
     if config.data.windows:
@@ -207,7 +207,7 @@ def _limited(miners: Mapping[Hotkey, _Miner], most: Mapping[Hotkey, int]) -> dic
 
 
 def _linked(miner: _Miner, hotkey: Hotkey, chosen: Transfers, workload: Workload, seq_len: int) -> _Miner:
-    """Return a miner with the transfers that are `chosen`, and with what it will have computed when they end."""
+    """Return `miner` with the seconds of its `chosen` transfers, and the sequences that it computes during them."""
     receiving, sending = chosen.times.get(hotkey, (miner.transfer, 0.0))
     lead = workload.ahead.get(hotkey)
     head = min(lead.tokens / seq_len, (lead.seconds + receiving) / miner.seconds) if lead and miner.seconds else 0.0

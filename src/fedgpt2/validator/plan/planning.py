@@ -136,7 +136,7 @@ def _histories(miners: Collection[Hotkey], group: Group, trust: Mapping[Hotkey, 
 def _within_text(
     size_orders: Callable[..., Plan], supply: Supply, number: int, left: int | None, without_order: Collection[Hotkey]
 ) -> Plan:
-    """Plan round `number` until there is data for all of its orders.
+    """Return a plan for round `number` whose orders fit the data, by planning again with caps where they do not.
 
     `size_orders`: returns a plan for the keyword `room`, the most sequences that some miners can get.
     `left`: see `Supply.available`.
@@ -159,7 +159,7 @@ def run_for(config: ValidatorConfig, workload: Workload, corpus: Corpus | None) 
 
 
 def _as_believed(workload: Workload, group: Group, seq_len: int) -> Workload:
-    """Return the workload in which only verified work counts as speed.
+    """Return `workload` with smaller next orders and lower speeds for miners whose work audits have not confirmed.
 
     Beside a host, a miner is at most twice as fast as in the fastest order that has passed a check.
     """
@@ -248,8 +248,9 @@ def planned_miners(text: str | None) -> set[Hotkey]:
 
 
 def _within_next_text(record: PlanRecord, supply: Supply, number: int, left: int | None) -> PlanRecord:
-    """Cut what a round names of the orders of round `number` to the data that there is; `left`: see `Supply`.
+    """Return `record` with the tokens that it announces for round `number` cut to the available data.
 
+    `left`: the sequences until the end of the run's last epoch, if epochs end the run.
     A miner whose order differs from the named one counts as not having begun it, and would seem to need no time.
     """
     seq_len = supply.corpus.manifest.seq_len

@@ -85,7 +85,10 @@ def round_tokens(config: ValidatorConfig, before: int) -> int:
 
 
 def largest_round(config: ValidatorConfig, before: int) -> int:
-    """Return the most tokens to which slow links may raise a round: the full batch, unless a first one is set."""
+    """Return the maximum tokens of a round after `before` tokens, to which the planner may grow it on slow links.
+
+    That is `--optimizer.batch`, or the scheduled batch size in a run with `--optimizer.first_batch`.
+    """
     return round_tokens(config, before) if config.optimizer.first_batch else _full_round(config)
 
 

@@ -104,11 +104,14 @@ class Speed:
         return now
 
     def after_speculation(self, tokens: int, seconds: float) -> "Speed":
-        """Return the speed after an admitted answer whose transfers did not keep the miner from computing."""
+        """Return the estimate with a pace of `seconds` for `tokens`, no transfer time, and a doubled order limit."""
         return replace(self, most=GROWTH * tokens, paces=remembered(self.paces, seconds / tokens), transfers=())
 
     def after_streaming(self, miner: MinerRecord, lead: Lead | None) -> "Speed":
-        """Return the speed after an order for streaming; `lead`: what the order before has named of it."""
+        """Return the estimate with the pace and order limit that the record `miner` of a streaming round shows.
+
+        `lead`: the tokens that the miner was told in advance, and the seconds that it had for them.
+        """
         if not (miner.admitted and miner.committed):
             return replace(_after_missed_stream(self, miner), has_recovered=False)
         now = _after_streamed_answer(self, miner, miner.committed, lead)
@@ -142,7 +145,7 @@ def _pace_ahead(tokens: int, sent: float, computing: float, lead: Lead) -> tuple
 
 
 def _after_missed_stream(speed: Speed, miner: MinerRecord) -> Speed:
-    """Return a miner's speed after a streaming order that it has not answered in time, or at all."""
+    """Return `speed` after a missed streaming order: slower if the miner was still computing, otherwise no slower."""
     if miner.status != "failed":
         return speed.after(miner)
     if miner.reason in _UNFINISHED and miner.sent is not None and miner.committed is None:
@@ -153,12 +156,12 @@ def _after_missed_stream(speed: Speed, miner: MinerRecord) -> Speed:
 
 
 def _after_streamed_answer(speed: Speed, miner: MinerRecord, committed: float, lead: Lead | None) -> Speed:
-    """Return a miner's speed after an admitted answer in a streaming round.
+    """Return `speed` with the pace of an admitted streaming answer, if measurable, and a doubled order limit.
 
     `speed`: before the round.
     `miner`: its record of the round.
     `committed`: the seconds from the order until it announced the answer.
-    `lead`: what the order before has named of this one.
+    `lead`: the tokens of this order that the miner was told in advance, and the seconds that it had for them.
     """
     computing = max(0.0, committed - (miner.sent or 0.0))
     if lead and lead.tokens == miner.tokens:

@@ -203,7 +203,10 @@ def _grown(workload: Workload, hotkey: Hotkey, seq_len: int) -> int:
 
 
 def _next_windows(speed: Speed, present: int, full: int, seq_len: int) -> int:
-    """Return the size of the order after one of `present` windows; `full`: what the miner computes in a period."""
+    """Return the sequences of a miner's next order: `full`, a period's work, but at most twice the `present` ones.
+
+    It may return at once to its largest earlier order, and gets half of `full` while its speed is a guess.
+    """
     if speed.is_guess:  # it may be slower still
         return max(1, full // GROWTH)
     return min(full, max(GROWTH * present, speed.largest // seq_len))
@@ -212,7 +215,10 @@ def _next_windows(speed: Speed, present: int, full: int, seq_len: int) -> int:
 def _following(
     workload: Workload, wanted: Mapping[Hotkey, int], histories: Mapping[Hotkey, float] | None
 ) -> dict[Hotkey, int]:
-    """Bound the shares of the next round. A miner that still lacks the weights does not bound the others."""
+    """Cap the `wanted` next orders so that no unproven miner has too large a share of those that have the weights.
+
+    `histories`: how far audits have lifted each miner's cap, 0 to 1; None: there are no caps.
+    """
     if histories is None:
         return dict(wanted)
     present = [hotkey for hotkey in wanted if hotkey in workload.current]

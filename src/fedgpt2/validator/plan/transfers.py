@@ -166,7 +166,7 @@ def _shared(
 
 
 def _answer(own: _Times, shared: _Shared, recent: Sequence[str]) -> _Option:
-    """Choose the finest codec in which a miner's upload fits into what its download leaves of the gap.
+    """Return the finest codec for a miner's upload that fits the round's time for transfers, or else the fastest.
 
     `own`: the seconds of its transfers.
     `shared`: the choices for all miners.
@@ -208,12 +208,22 @@ def _usual_times(times: Sequence[_Times]) -> _Times:
 
 
 def _is_fast(seconds: Mapping[str, float], rate: float, band: float = 1.0) -> bool:
-    """Whether one direction of a link keeps the finest codec; `seconds`: by codec; `rate`: seconds per byte."""
+    """Whether one direction of a link has 400 Mbit/s, or moves the finest codec in 0.1 s.
+
+    `seconds`: of a transfer in each codec, the finest first.
+    `rate`: seconds per byte.
+    `band`: the factor by which both limits are relaxed.
+    """
     return rate <= band * _FAST or next(iter(seconds.values())) <= band * _BRIEF
 
 
 def _options(seconds: Mapping[str, float], rate: float, recent: Sequence[str]) -> list[_Option]:
-    """Return the codecs that one direction of a link may get; each costs twice as much as the one before."""
+    """Return the candidate codecs for one direction of a link, with their harm to the loss; if fast, only the finest.
+
+    `seconds`: of a transfer in each codec, the finest first.
+    `rate`: seconds per byte.
+    `recent`: the latest choices.
+    """
     options = [_Option(name, 2.0**place, each) for place, (name, each) in enumerate(seconds.items())]
     return options[:1] if _is_fast(seconds, rate, _BAND if options[0].name in recent[-1:] else 1.0) else options
 

@@ -76,11 +76,11 @@ class Workload:
             self.deck = record.deal.deck_after(trained, late if self.stream else ())
 
     def add_failures(self, hotkeys: Sequence[Hotkey]) -> None:
-        """Note the miners of a round in which nobody was admitted. Such a round has no record."""
+        """Put `hotkeys` last in the queue for scarce data, after a round in which none of them was admitted."""
         self.failed = (*(hotkey for hotkey in self.failed if hotkey not in hotkeys), *hotkeys)
 
     def add_downloads(self, downloads: Mapping[Hotkey, Download]) -> None:
-        """Note the downloads that have outlasted their rounds. No record has them, so a restart forgets them."""
+        """Update the miners' links by the `downloads` that have outlasted their rounds; a restart forgets these."""
         sharers = max(1, len({*self.asked, *downloads}) - 1)
         for hotkey, download in with_even_rates(downloads).items():
             speed = self.speed(hotkey)
@@ -88,7 +88,7 @@ class Workload:
         self.downloads = sum(not each.is_complete for each in downloads.values())
 
     def add(self, miners: Sequence[MinerRecord], seconds: PhaseSeconds, plan: PlanRecord | None = None) -> None:
-        """Add the tokens and times of a round."""
+        """Update the token count, each miner's speed and link, and the validator's pause by the records of a round."""
         self.tokens += sum(miner.tokens for miner in miners if miner.admitted)
         stream = plan.streaming or None if plan else None
         sharers = max(1, len(miners) + self.downloads - 1)  # one miner is usually the host's

@@ -60,7 +60,7 @@ class Rank:
 
     @property
     def work(self) -> Work | None:
-        """What the audits show; None under another rule than `verified`."""
+        """The miner's recent tokens and the share that audits confirm; None under another rule than `verified`."""
         if self.tokens is None or self.verified is None or self.low is None or self.high is None:
             return None
         return Work(
@@ -129,14 +129,14 @@ def to_u16(shares: Sequence[float]) -> list[int]:
 
 
 def plain_verdict(miner: MinerRecord) -> Verdict:
-    """Return the verdict of a rule that looks for no copies and replays."""
+    """Return OWN for an admitted contribution, FAULT if the miner is to blame for its failure, and else UNHEARD."""
     if miner.admitted:
         return Verdict.OWN
     return Verdict.FAULT if miner.at_fault else Verdict.UNHEARD
 
 
 def placed(miner: MinerRecord, line: Rank, score: float | None, verdict: Verdict, ranking: MinerRanking) -> MinerRecord:
-    """Return a miner's record with its line of the table, and what the round added to it."""
+    """Return the record `miner` with the rank, rating and pay of its `line`, and the round's score and verdict."""
     return msgspec.structs.replace(
         miner,
         rank=line.rank,

@@ -114,7 +114,7 @@ def table_of(records: Iterable[RoundRecord]) -> tuple[Table, int]:
 
 
 def differences(records: Iterable[RoundRecord], ranked: Iterable[RoundRecord]) -> list[Difference]:
-    """List the values (_RECORDED) that differ between `records` and `ranked`, the same rounds ranked again."""
+    """List the verdicts, scores, ratings and pay that differ between `records` and the same rounds `ranked` again."""
     return [
         each
         for record, again in zip(records, ranked, strict=True)
@@ -136,7 +136,7 @@ def check_stored(stored: Sequence[Rank], table: Table) -> tuple[list[Rank], list
 
 
 def stored_differences(number: int, stored: Sequence[Rank], lines: Sequence[Rank]) -> list[Difference]:
-    """List the values (_STORED) that differ between the table `stored` after round `number` and `lines`, its replay."""
+    """List the ranks, ratings and pay that differ between the `stored` table of round `number` and replayed `lines`."""
     kept, made = ({line.hotkey: line for line in table} for table in (stored, lines))
     hotkeys = sorted(kept.keys() | made.keys())
     return [each for h in hotkeys for each in _compare(number, h, kept.get(h), made.get(h), _STORED, "stored ")]

@@ -1,7 +1,7 @@
 """Aggregate the admitted contributions and update the weights, or keep the weights and return the reason. Blocking.
 
 `aggregation.default` lists what hostile miners could do with admitted contributions, and what stops them. If they
-raise the loss in spite of that, the loss gate finds it: it tests each step on text that nobody knows in advance.
+raise the loss in spite of that, the loss gate finds it: it tests steps on text that nobody knows in advance.
 """
 
 import math

@@ -160,7 +160,7 @@ class LogAudit:
         return Findings(checks=tuple(checks), effects=cosines(others, gradient))
 
     def _moved(self, submission: Submission, part: slice) -> float:
-        """Return the share of the miner's steps before a part; 0 if its answer shows too little of them."""
+        """Return the share of the miner's weight change that precedes `part`; 0 if it was sent in a sparse codec."""
         order = submission.order
         if codec.needs_feedback(codec.get(order.answer_codecs[0], "gradient")):
             return 0.0
@@ -181,8 +181,9 @@ class LogAudit:
         return [first, *others[:1]]
 
     def _recompute(self, sample: _Sample) -> tuple[Sketches, Tensor]:
-        """Return sketches [m, k] whose sum is the difference of the parts, and the sum of their gradients [d].
+        """Recompute the two drawn parts; return sketches [m, k] that sum to their difference, and a gradient [d].
 
+        The gradient is the sum of theirs.
         If the miner had other weights, each window is two spans, cut at a secret token near its middle target.
         """
         share = self._rng.uniform(3 / 8, 5 / 8) if sample.steps else 0.0
@@ -239,7 +240,7 @@ def _steps_away(order: Order, request: LogRequest, part: slice) -> int:
 
 
 def _groups(sample: _Sample) -> Iterator[tuple[float, Batch]]:
-    """Yield the windows that are sketched together, with the factor of their mean gradient in the difference."""
+    """Split the two drawn parts into batches; yield each after its signed weight in the difference of the parts."""
     for factor, text in zip(_FACTORS, sample.texts, strict=False):
         for windows in text.split(min(len(text), _MAX_GROUPS) if sample.steps else 1):
             yield factor * windows.n_targets / max(1, text.n_targets), windows

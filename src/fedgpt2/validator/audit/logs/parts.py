@@ -18,7 +18,11 @@ _UPLOAD = 0.05  # most bytes of a log with more than `_PARTS`, as a share of the
 
 
 def asking_for_log(order: Order, seq_len: int, early_tokens: int = 0) -> Order:
-    """Return `order` with the request for a log; `early_tokens`: how many of it the order before has named."""
+    """Return `order` with a request for a work log, also for the next round's sequences that it announces.
+
+    `seq_len`: the tokens of a sequence.
+    `early_tokens`: its first tokens, which the miner may have computed at the weights of the round before.
+    """
     ext: dict[str, Any] = {**(order.ext or {}), "log": _request(order, seq_len, early_tokens)}
     if ahead := algorithm_of_order(order).following(order):
         ext["ahead"] = {**ext["ahead"], "log": _request(ahead, seq_len, 0)}

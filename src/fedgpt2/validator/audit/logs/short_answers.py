@@ -20,7 +20,10 @@ _PAGES = 8  # that stand for the data set, whose conversations are packed in a r
 
 
 def varied_rows(batch: Batch) -> NDArray[np.bool_]:
-    """Return for each sequence whether it can be checked at other weights, [n]. Plain text always can."""
+    """Return for each sequence whether it is plain text or has at least 16 different target tokens, [n].
+
+    Only then can an audit check it at other weights than the miner's.
+    """
     if not batch.is_masked:
         return np.ones(len(batch), np.bool_)
     targets = np.sort(np.where(batch.loss_mask, batch.tokens[:, 1:].astype(np.int64), -1))
@@ -29,7 +32,7 @@ def varied_rows(batch: Batch) -> NDArray[np.bool_]:
 
 
 def has_short_answers(corpus: Corpus) -> bool:
-    """Whether so few sequences are varied that audited miners must compute at the order's weights. Blocking."""
+    """Whether over a quarter of a data set's sequences have fewer than 16 different targets. Blocking."""
     if not corpus.manifest.packed:
         return False
     pages = range(min(_PAGES, corpus.manifest.pools[Pool.ASSIGN]))

@@ -94,7 +94,7 @@ def thinned(ratio: float) -> Manner:
 
 
 def adapted(manner: Manner, signal: float | None) -> Manner:
-    """Lower the expected signal, and so lengthen the spans, if most miners of a run have a weak one (`signal`)."""
+    """Return `manner` with a weaker expected trace if `signal`, the miners' usual strength of it, is low."""
     if signal is None:
         return manner
     return replace(manner, signal=min(manner.signal, max(_MARGIN * signal, manner.signal / _WEAKER)))
@@ -142,7 +142,13 @@ def plan_audit(shape: ModelShape, manner: Manner, windows: int, seq_len: int, *,
 def read_trace(
     hotkey: Hotkey, layer: int, audit: Audit, manner: Manner, *, assigned: Float64, held_out: Float64
 ) -> Trace:
-    """Estimate the used share of a miner's text from the matches of `assigned` and of `held_out` spans."""
+    """Estimate which share of its text a miner has trained on, by counting the spans that stand out from unseen ones.
+
+    `hotkey`, `layer`: the miner and the audited layer, for the record.
+    `audit`: the number and length of the spans.
+    `manner`: the trace that honest work leaves.
+    `assigned`, `held_out`: the inner products of its contribution with the gradients of both kinds of spans.
+    """
     z = _standardised(assigned, held_out)
     mean = float(z.mean())
     cdf = NormalDist().cdf
@@ -171,8 +177,10 @@ def read_trace(
 
 
 def refined(trace: Trace, audit: Audit, manner: Manner, halves: Iterable[tuple[int, Float64, Float64]]) -> Trace:
-    """Count the used share again, on the shortest pieces of the spans that still leave a clear trace.
+    """Estimate anew which share of its text a miner has trained on, from shorter spans if its `trace` is strong.
 
+    `audit` has the planned spans, and `manner` the trace of honest work. A *match* is the inner product of a span's
+    gradient with the contribution.
     Spans are planned for a weak trace. In a strong one, a third of a span passes for all of it, so a miner could skip
     the rest. `halves`: for ever shorter pieces, their tokens and the matches of the assigned and the held-out ones.
     """

@@ -180,7 +180,11 @@ def _factors(
 def _traces(
     samples: Sequence[_Sample], factors: Mapping[str, Factors], *, layer: int, null_span: int
 ) -> Iterator[Trace]:
-    """Match each contribution against its own spans and the held-out ones; all are whitened together."""
+    """Yield for each of the `samples` the estimated share of its text that went into its contribution.
+
+    `factors`: the inputs and output gradients of the matrices of `layer`, first for the held-out tokens.
+    `null_span`: the tokens of a held-out span.
+    """
     damping = max(sample.manner.damping for sample in samples)
     white = {name: whiten(each, damping) for name, each in factors.items()}
     squares = token_squares(white)
@@ -233,6 +237,9 @@ def _sums(tokens: NDArray[np.float64], span: int) -> NDArray[np.float64]:
 
 
 def _span_matches(*kinds: NDArray[np.float64]) -> list[NDArray[np.float64]]:
-    """Divide each span's match by its norm, and leave out the faint spans of all `kinds` by one measure."""
+    """Turn pairs of inner products and squared norms [2, spans] into their ratios to the norms, for each of `kinds`.
+
+    Spans with less than 0.7 of the median norm over all `kinds` are left out.
+    """
     least = _FAINT**2 * float(np.median(np.concatenate([squares for _, squares in kinds])))
     return [matches[squares > least] / np.sqrt(squares[squares > least]) for matches, squares in kinds]

@@ -60,7 +60,7 @@ class Account:
 
     @property
     def log(self) -> CheckHistory | StreamHistory:
-        """The checks by which it is judged; empty if its last audit was without a work log."""
+        """The miner's recent checks of its work log; empty if its last audit was without a log."""
         return self.stream or self.checks
 
     @property
@@ -74,7 +74,10 @@ class Account:
         return sum(entry.tokens for entry in self.entries if entry.direct)
 
     def _with_direct(self, share: float) -> float:
-        """Convert a share of the ordered tokens to a share of all `tokens`, with direct rounds counted in full."""
+        """Return the verified share of all `tokens`, if audits confirm `share` of those that came by orders.
+
+        The tokens of direct rounds need no audit, so all of them count as verified.
+        """
         direct = self.direct_tokens
         if not direct:
             return share
@@ -116,7 +119,7 @@ class Account:
 
     @property
     def barred(self) -> bool:
-        """Whether its answers earn nothing, however much work went into them."""
+        """Whether the miner earns nothing because its answers raise the loss, or do not lower it on its own text."""
         return self.harmful or self.log.worthless
 
     @cached_property
@@ -173,7 +176,7 @@ class Account:
 
     @property
     def idle(self) -> bool:
-        """Whether many audits have found no trace, and the last one no clear sign of a change."""
+        """Whether at least five audits have together found no trace of work, and the last one no clear trace either."""
         return not (self.traces.traced or self.doubt or self.streak)
 
     @property
@@ -199,7 +202,7 @@ class Account:
 
 
 def usual_signal(accounts: Mapping[Hotkey, Account]) -> float | None:
-    """Return the median over the miners of their recent `Trace.signal`, which a minority cannot lower; None if new."""
+    """Return the median over the miners of how strong their last five traces were; None before the first audit."""
     histories = [each.traces for each in accounts.values() if each.traces]
     recent = [[trace.signal for _, trace in each.traces[-PROBATION:]] for each in histories]
     return median_high(math.fsum(signals) / len(signals) for signals in recent) if recent else None

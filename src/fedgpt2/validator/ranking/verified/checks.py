@@ -79,7 +79,7 @@ class CheckHistory:
 
     @property
     def worthless(self) -> bool:
-        """Whether its answers, whatever its log shows, often do nothing for its own text."""
+        """Whether in three of the remembered checks, the miner's answer did not lower the loss on its own text."""
         return sum(not each.useful for each in self.judged) >= MISSES
 
     @property
@@ -89,14 +89,17 @@ class CheckHistory:
         return len(failed) == KEPT
 
     def earned(self, *, checked: bool) -> float:
-        """Return the share of a round's tokens that is credited; it is negative if earlier credit is taken back."""
+        """Return the credited share of a round's tokens: 1, less twice the work that the last check found missing.
+
+        If this round was `checked`, that penalty also stands for the unchecked ones, so the share can be negative.
+        """
         last = self.judged[-1]
         lost = PENALTY * (1 - last.share)
         return 1 - lost / last.check.chance if checked else max(0.0, 1 - lost)
 
 
 def usual_of(miners: Iterable[tuple[CheckHistory, Check | None]]) -> Usual:
-    """Return what is usual among the `miners`: the history of each, and its check in this round.
+    """Return the median drift and alignment of the `miners`, each given as its history and any new check.
 
     Only the newest checks count: a young model's alignments fall thirtyfold, and honest ones would then seem low.
     """

@@ -57,7 +57,7 @@ class StreamHistory:
 
     @property
     def shares(self) -> list[float]:
-        """The share of the work that each check confirms; all of it, unless there is a verdict."""
+        """For each remembered check, the share of the work that it found if the miner is convicted, and otherwise 1."""
         return [each.share if self.suspicion.convicted else 1.0 for each in self.judged]
 
     @property
@@ -67,7 +67,7 @@ class StreamHistory:
 
     @property
     def confirmed(self) -> float:
-        """The share of a round's tokens that is credited."""
+        """The credited share of a round's tokens: 1, or for a convicted miner 1 less the mean penalty of its checks."""
         losses = [_loss(each) for each in self.judged if not each.passed]
         if not (self.suspicion.convicted and losses):
             return 1.0
@@ -121,13 +121,14 @@ class StreamHistory:
 
 
 def _loss(judged: Judged) -> float:
-    """Return the share of the tokens that a check costs after a verdict."""
+    """Return a check's penalty as a share of tokens: twice the missing work, and at least 1 for a useless answer."""
     return max(PENALTY * (1 - judged.share), float(not judged.useful))
 
 
 def _unevenness(check: Check) -> float:
-    """Return the share of a sketch's squared error that other weights of the text's spans would explain.
+    """Return how unevenly a miner seems to have used the checked text, from 0 to 1.
 
+    It is the share of its sketch's squared error that goes away if each span of the text gets a free coefficient.
     Skipped text raises it. Drift does not: it enlarges the error, but mostly in other directions.
     """
     by_sum = check.cosine * check.cosine
@@ -136,7 +137,10 @@ def _unevenness(check: Check) -> float:
 
 
 def _compare(check: Check, tokens: int, peers: Sequence[Peer]) -> tuple[Judged, Finding]:
-    """Compare a check with medians over the `peers`, which a minority cannot move out of the range of the others."""
+    """Return the share of work that the `check` of an order of `tokens` confirms, and whether it is suspicious.
+
+    The standard is the median of the `peers`, which a hostile minority cannot move far.
+    """
     # A larger order has more spans in a part, which explain more of any error.
     least, most = _UNEVENNESS
     scaled = [max(least, each.unevenness) * math.sqrt(_excess(tokens, each.tokens)) for each in peers]
@@ -187,7 +191,7 @@ def _excess(own: int, other: int) -> float:
 
 
 def _covered(check: Check, unevenness: float) -> float:
-    """Return the coverage of a check, or 1 if drift with the usual `unevenness` explains what is missing."""
+    """Return the share of the text that a check found used; 1 if the `unevenness` of honest work explains the rest."""
     by_sum = check.cosine * check.cosine
     by_drift = _UNEVEN * unevenness * (1 - by_sum)
     enough = by_sum / (by_sum + by_drift) - _UNCOVERED

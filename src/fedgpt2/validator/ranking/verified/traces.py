@@ -47,7 +47,7 @@ class TraceHistory:
 
     @cached_property
     def estimate(self) -> Estimate:
-        """The used share over all audits; each counts by the tokens of its order."""
+        """The share of its assigned text that the miner has trained on, as a token-weighted mean of the audits."""
         total = sum(tokens for tokens, _ in self.traces)
         if not total:
             return Estimate()
@@ -72,7 +72,7 @@ class TraceHistory:
 
     @property
     def share(self) -> float:
-        """The share of the tokens that counts as verified: all, if the evidence agrees with full work."""
+        """The verified share of tokens: 0 without a trace, 1 if the interval allows full work, else the estimate."""
         if not self.traced:
             return 0.0
         return 1.0 if self.estimate.high >= self.traces[-1][1].full else self.estimate.share
