@@ -72,7 +72,10 @@ class HeadStart:
         return one_update and same_data and _identity(order) == _identity(self.order)
 
     def continue_for(self, order: Order) -> bool:
-        """Return whether the work so far can count for `order`; if so, continue its log as `order` asks."""
+        """Whether the work so far counts for `order`: there is some, not too much, and its work log has fitting parts.
+
+        If so, the rest of `order` will be added to that log.
+        """
         if not 0 < self.early.windows <= algorithm_of_order(order).most_ahead(order):
             return False
         request = log_request(order)

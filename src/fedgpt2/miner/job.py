@@ -123,7 +123,7 @@ class Job:
 
     @property
     def valid(self) -> bool:
-        """Whether the same order, sent again, gets this job's answer; otherwise it starts a new job."""
+        """Whether the job is neither cancelled nor has failed for a passing cause, so that a repeated order gets it."""
         if self.result is None:
             return not self.task.cancelling()
         return self.result.failure is None or self.result.failure.reason not in _RETRYABLE
@@ -280,7 +280,10 @@ class Job:
         return lambda order, stop: corpus.windows(order, manifest, stop, received, tokenizer=tokenizer)
 
     async def _answer(self, windows: Batch, read: ReadWindows) -> tuple[Contribution, Blob]:
-        """Compute what was not computed ahead; then begin with the next round, if the order names its first windows."""
+        """Compute the rest of `windows`, and return the unsigned contribution and its encoded values.
+
+        If the order announces sequences of the next round, `read` fetches these, and work on them begins.
+        """
         done = await self._context.ahead.finish(self.plan.order)
         head = HeadStart.after(self.plan.order)
         if head is None:

@@ -139,7 +139,10 @@ class Scheduler:
         raise Refused(Reason.UNKNOWN_WORK, f"no current order is {work[:64]}")
 
     async def _job_for(self, plan: Plan) -> Job | None:
-        """Return the job of an order, which begins if there is none; None if the order has to wait. Raises Refused."""
+        """Return the existing job of `plan`, or start one; None while it is another run's turn.
+
+        Raises Refused if the order is outdated, the last computation does not stop, or the miner is closing.
+        """
         order = plan.order
         async with self._accepting:
             own = next((job for job in self.jobs_of(order.sender) if job.plan.order.run_id == order.run_id), None)

@@ -8,9 +8,9 @@ Orders, quorum, time limit, the change to direct rounds and the screens all read
     active     yes    yes
     unsteady   yes    briefly: it has delayed 2 of its last 6 rounds
     suspended  no     it has harmed 2 of its last 6 rounds; for 3 rounds, then 15, and each later time 31
-    left out   no     the run is faster without it (`plan.arrangement`); for 10 minutes, then 4 times as long each time
+    left out   no     the planner does without it, see below; for 10 minutes, then 4 times as long each time
 
-In streaming rounds, every suspension lasts 3 rounds, and no miner is left out for more than a day at a time.
+No miner is left out for more than a day at a time. In streaming rounds, every suspension lasts 3 rounds.
 
 The planner leaves a remote miner out if it `keeps_failing`, or if audits confirm none of its work beside a host
 (`choice_for` in `plan/choosing.py`). It also does so if the miner's link is hopeless, if a review or a far better

@@ -224,7 +224,10 @@ def _rate(miners: Sequence[_Miner], *, robust: bool) -> float:
 def _batch_seconds(
     config: ValidatorConfig, workload: Workload, miners: Sequence[_Miner], seq_len: int, *, robust: bool
 ) -> tuple[float, float] | None:
-    """Return the seconds of computing the scheduled and the largest batch; None if no speed is known."""
+    """Return the seconds that all `miners` need for the scheduled batch, and for the largest that slow links allow.
+
+    None if no speed is known. `robust`: whether the cap on each miner's share slows the fast ones.
+    """
     if not (rate := _rate(miners, robust=robust)):
         return None
     fixed = config.data.windows * len(miners)

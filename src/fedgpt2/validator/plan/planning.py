@@ -189,7 +189,7 @@ def _forecast(config: ValidatorConfig, run: Run, choice: Choice, group: Group) -
 
 
 def fair_orders(config: ValidatorConfig, miners: Collection[ConnectedMiner]) -> dict[Hotkey, Bound]:
-    """Return for each miner without a work log the largest orders in which an audit finds the trace of its text."""
+    """Return for each miner without a work log, and each codec, the most tokens of an order that can be audited."""
     run = config.codec
     shape = config.model.shape
     algorithm = algorithm_of(config)

@@ -36,7 +36,7 @@ class Stretch:
 
     @property
     def uncertainty(self) -> float:
-        """The factor by which its progress may seem too low: checks come by chance, and are frequent at first."""
+        """The factor by which random audits may have lowered the measured progress; it falls from 3.5 towards 1."""
         return 1 + _LOST_ROUNDS / max(1.0, self.rounds)
 
     def is_of(self, miners: Collection[Hotkey], *, streams: bool) -> bool:

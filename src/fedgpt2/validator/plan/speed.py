@@ -104,7 +104,10 @@ class Speed:
         return now
 
     def after_speculation(self, tokens: int, seconds: float) -> "Speed":
-        """Return the estimate with a pace of `seconds` for `tokens`, no transfer time, and a doubled order limit."""
+        """Return the estimate after an order of `tokens` that a speculating miner has computed in `seconds`.
+
+        Its transfers cost it no time, and its next order may have twice the tokens.
+        """
         return replace(self, most=GROWTH * tokens, paces=remembered(self.paces, seconds / tokens), transfers=())
 
     def after_streaming(self, miner: MinerRecord, lead: Lead | None) -> "Speed":

@@ -218,11 +218,11 @@ def _is_fast(seconds: Mapping[str, float], rate: float, band: float = 1.0) -> bo
 
 
 def _options(seconds: Mapping[str, float], rate: float, recent: Sequence[str]) -> list[_Option]:
-    """Return the candidate codecs for one direction of a link, with their harm to the loss; if fast, only the finest.
+    """Return all codecs in `seconds` with their harm to the loss; only the finest if the link `_is_fast`.
 
     `seconds`: of a transfer in each codec, the finest first.
     `rate`: seconds per byte.
-    `recent`: the latest choices.
+    `recent`: the latest choices; if the last was the finest, a slightly slower link still counts as fast.
     """
     options = [_Option(name, 2.0**place, each) for place, (name, each) in enumerate(seconds.items())]
     return options[:1] if _is_fast(seconds, rate, _BAND if options[0].name in recent[-1:] else 1.0) else options

@@ -90,7 +90,7 @@ class LogAudit:
 
     @cached_property
     def _common_position(self) -> float:
-        """How far into each order the checked part lies, from 0 to 1."""
+        """A random number from 0 to 1, drawn once a round: how far into each order the checked part lies."""
         return self._rng.random()
 
     def accepts(self, submission: Submission) -> bool:

@@ -182,7 +182,8 @@ def refined(trace: Trace, audit: Audit, manner: Manner, halves: Iterable[tuple[i
     `audit` has the planned spans, and `manner` the trace of honest work. A *match* is the inner product of a span's
     gradient with the contribution.
     Spans are planned for a weak trace. In a strong one, a third of a span passes for all of it, so a miner could skip
-    the rest. `halves`: for ever shorter pieces, their tokens and the matches of the assigned and the held-out ones.
+    the rest. `halves`: for ever shorter pieces, their length and the matches of the assigned and the held-out ones.
+    A weak `trace` is returned as it is.
     """
     if trace.sigmas < _CERTAIN:
         return trace

@@ -300,7 +300,7 @@ def _with_audit(account: Account, entry: Entry, check: Check | None, usual: Usua
 
 
 def _with_lapse_settled(account: Account) -> Account:
-    """Count the audits since a miner stopped working as exactly no work.
+    """Set the found share to 0 in the last audits, if three or more since a clear trace have shown none on average.
 
     Their estimates are noise around 0, which would otherwise add to the work that it did before, or cancel it.
     """
