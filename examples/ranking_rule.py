@@ -17,9 +17,9 @@ from fedgpt2.protocol.round_record import Evidence, RoundRecord
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.aggregation.gram import inner
 from fedgpt2.validator.audit.measuring import MeasuredRound, Meter
+from fedgpt2.validator.audit.sequences import assigned_texts
 from fedgpt2.validator.ranking.rank import Rank, lines_by_score
 from fedgpt2.validator.ranking.rule import RankingRule
-from fedgpt2.validator.step.assigned import assigned_texts
 
 
 class Slopes(Meter):

@@ -22,7 +22,7 @@ from torch import Tensor
 
 from benchmarks.home_links.yardstick import open_task, small_base
 from fedgpt2.config import Model, Optimizer
-from fedgpt2.model.lora.spec import factor_names
+from fedgpt2.model.lora.adapters import factor_names
 from fedgpt2.model.network import random_weights
 from fedgpt2.training.optim.optimizers import AdamW, Muon
 from fedgpt2.types import ModelShape

@@ -9,7 +9,7 @@ from pathlib import Path
 from fedgpt2.config import Ranking
 from fedgpt2.protocol.round_record import Bytes, Evidence, MinerRecord, PhaseSeconds, RoundRecord
 from fedgpt2.types import Digest, Hotkey, WorkId
-from fedgpt2.validator.miners.membership import Membership, Rules
+from fedgpt2.validator.plan.membership import Membership, Rules
 
 
 def miner_record(hotkey: str = "a", **changes: object) -> MinerRecord:

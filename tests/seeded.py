@@ -18,7 +18,7 @@ import torch
 from bittensor.wallet import Wallet
 
 from fedgpt2.validator.followers import witnesses
-from fedgpt2.validator.miners import rotation
+from fedgpt2.validator.plan import rotation
 from fedgpt2.validator.run import directory
 
 _SESSION_FOLDER = re.compile(r".*/pytest-\d+/(popen-gw\d+/)?")

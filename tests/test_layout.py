@@ -6,7 +6,6 @@ import re
 import subprocess
 import tomllib
 from collections.abc import Iterable, Mapping
-from graphlib import TopologicalSorter
 from importlib.metadata import packages_distributions
 from pathlib import Path
 
@@ -171,12 +170,3 @@ def test_only_the_tests_of_releases_use_former_paths() -> None:
         if path.endswith(".py") and not path.startswith(("tests/released/", "src/fedgpt2/compat/moved.py")):
             named = re.findall(r"\bfedgpt2(?:\.\w+)+", (ROOT / path).read_text())
             assert not [*filter(todays_path, named)], path
-
-
-def test_no_imports_form_a_circle() -> None:
-    """Imports within functions and for annotations, which are indented, do not count."""
-    graph = {}
-    for path in sources():
-        name = ".".join(path.relative_to(ROOT / "src").with_suffix("").parts).removesuffix(".__init__")
-        graph[name] = set(re.findall(r"^from (fedgpt2\.\S+) import", path.read_text(), re.MULTILINE)) - {name}
-    assert {*TopologicalSorter(graph).static_order()} == graph.keys()

@@ -58,7 +58,7 @@ from fedgpt2.tools.simulate.attacks.base import Attack, LoggedAttack, RoundView
 from fedgpt2.tools.simulate.attacks.poisoning import ANSWER, TRIGGER
 from fedgpt2.tools.simulate.attacks.registry import build_attack
 from fedgpt2.tools.simulate.honest_miners import as_asked
-from fedgpt2.validator.audit import judging
+from fedgpt2.validator import judging
 from fedgpt2.validator.plan.planner import Plan, plan_round
 from fedgpt2.validator.ranking.verified.accounts import Account
 from fedgpt2.validator.ranking.verified.checks import CheckHistory

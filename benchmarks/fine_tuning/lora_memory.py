@@ -55,9 +55,9 @@ from fedgpt2.training.algorithms import algorithm_of_order
 from fedgpt2.training.gradient.strategy import Exact
 from fedgpt2.training.optim.diloco import OwnWeights
 from fedgpt2.types import ModelShape
-from fedgpt2.validator.miners.memory import miner_bytes
 from fedgpt2.validator.run.requirements import check_device, host_memory
 from fedgpt2.validator.step.device_memory import leaving
+from fedgpt2.validator.step.device_needs import miner_bytes
 from fedgpt2.validator.step.training import Training
 
 MODELS = {

@@ -18,7 +18,7 @@ from fedgpt2.reporting.ledger.ledger import Ledger
 from fedgpt2.reporting.ledger.stop_losses import read_stop_losses
 from fedgpt2.reporting.observe.board import Board
 from fedgpt2.reporting.observe.observer import Both
-from fedgpt2.validator.miners.final_model import final_model
+from fedgpt2.validator.news import final_model
 from tests.api.test_join import Seen, party, until  # noqa: F401
 from tests.waiting import TIMEOUT
 
@@ -27,7 +27,7 @@ pytestmark = pytest.mark.usefixtures("short_samples")
 
 @pytest.fixture
 def group(party, monkeypatch):  # noqa: F811
-    monkeypatch.setattr("fedgpt2.validator.miners.news._RETURN_SECONDS", TIMEOUT)
+    monkeypatch.setattr("fedgpt2.validator.news._RETURN_SECONDS", TIMEOUT)
     return party
 
 
@@ -126,7 +126,7 @@ def test_a_friend_without_an_order_checks_the_shape_that_the_host_states(group, 
         usage = Blob.of(model.usage.codec, b"", memoryview(msgspec.json.encode(stated)))
         return msgspec.structs.replace(model, usage=usage.ref), blobs | {usage.ref.digest: usage}
 
-    monkeypatch.setattr("fedgpt2.validator.miners.news.final_model", misstated)
+    monkeypatch.setattr("fedgpt2.validator.news.final_model", misstated)
     ada = group.join("Ada", host(group, rounds=1))
     group.running.wait()
     ada.stop()

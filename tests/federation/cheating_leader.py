@@ -101,8 +101,8 @@ def other_sums(_first):
     verified.weighted_mean = lambda rows, weights, out: add(rows[::-1], weights[::-1], out)
 
 
-ALGORITHMS = (longer_step, false_refusal, false_delay, hidden_order, two_records, bf16, other_sums)
-CHEATS = {each.__name__: each for each in ALGORITHMS}
+WAYS = (longer_step, false_refusal, false_delay, hidden_order, two_records, bf16, other_sums)
+CHEATS = {each.__name__: each for each in WAYS}
 
 
 def _wait_for_followers(count):

@@ -28,8 +28,8 @@ from fedgpt2.training import codec
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.context import RunContext
 from fedgpt2.validator.miners.collector import Collector
-from fedgpt2.validator.miners.membership import Membership, Rules
 from fedgpt2.validator.miners.orders import OrderBook
+from fedgpt2.validator.plan.membership import Membership, Rules
 from fedgpt2.validator.round import run_whole_round
 from fedgpt2.validator.run.directory import open_run_directory
 from fedgpt2.validator.step.training import Training

@@ -15,8 +15,8 @@ from fedgpt2.reporting.ledger.receipts import MAX_WAITING, Outbox
 from fedgpt2.system.storage.files import MemoryPool
 from fedgpt2.validator.miners import time_limit
 from fedgpt2.validator.miners.collector import Collector
-from fedgpt2.validator.miners.quorum import Quorum
 from fedgpt2.validator.miners.time_limit import WaitLimit
+from fedgpt2.validator.plan.quorum import Quorum
 
 from .conftest import MINERS, SIGNER, answer, order_book, receipt_for
 

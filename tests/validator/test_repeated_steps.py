@@ -8,13 +8,13 @@ import torch
 from fedgpt2.event_loop import Stop
 from fedgpt2.system.storage.files import MemoryPool
 from fedgpt2.validator.audit.measuring import MeasuredRound
-from fedgpt2.validator.miners.quorum import Quorum
+from fedgpt2.validator.audit.seed import RoundSeed
+from fedgpt2.validator.audit.sequences import draw_scoring
+from fedgpt2.validator.plan.quorum import Quorum
 from fedgpt2.validator.plan.schedule import Position, server_rate
 from fedgpt2.validator.ranking.table import Table, advance, trust_in
 from fedgpt2.validator.round import run_round, run_whole_round
 from fedgpt2.validator.step.admission import admit
-from fedgpt2.validator.step.held_out import draw_scoring
-from fedgpt2.validator.step.seed import RoundSeed
 from fedgpt2.validator.step.training import Training
 from fedgpt2.validator.step.update import aggregate, choose_rule, prepare_step, try_step
 

@@ -15,7 +15,7 @@ from fedgpt2.protocol.messages import Receipt, decode, encode
 from fedgpt2.protocol.round_record import decode_record
 from fedgpt2.protocol.tensors import read_header
 from fedgpt2.validator.leading import Leading
-from fedgpt2.validator.miners.roster import Known, select
+from fedgpt2.validator.plan.roster import Known, select
 from fedgpt2.validator.round import judge_round, take_step, train_round
 from fedgpt2.validator.step.evaluation import Evaluation
 from fedgpt2.validator.step.training import Training

@@ -9,10 +9,10 @@ from fedgpt2.compat.places.audits import window_shape
 from fedgpt2.data.assignment import Pick
 from fedgpt2.errors import CorpusError
 from fedgpt2.protocol.round_record import Evidence
+from fedgpt2.validator.audit.seed import RoundSeed
+from fedgpt2.validator.audit.sequences import draw_scoring
 from fedgpt2.validator.leading import Leading
 from fedgpt2.validator.round import judge_round, run_whole_round, take_step, train_round
-from fedgpt2.validator.step.held_out import draw_scoring
-from fedgpt2.validator.step.seed import RoundSeed
 
 from .conftest import MINERS, FailingCorpus, answer, with_settings
 

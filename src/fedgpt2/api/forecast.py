@@ -18,11 +18,11 @@ from fedgpt2.protocol.messages import ROUNDED_CODEC
 from fedgpt2.settings import Auto
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.audit.budget import gate_tokens
-from fedgpt2.validator.miners.quorum import is_safe
 from fedgpt2.validator.plan.choice import Candidate, Choice, Forecaster, choose
 from fedgpt2.validator.plan.choosing import body_bytes, run_of
 from fedgpt2.validator.plan.forecast import Machine, Run, shared_link
 from fedgpt2.validator.plan.link import ROUND_TRIPS
+from fedgpt2.validator.plan.quorum import is_safe
 from fedgpt2.validator.ranking.verified.accounts import PROBATION
 
 __all__ = ["GRADIENTS", "Forecast", "forecast"]

@@ -14,10 +14,10 @@ from fedgpt2.errors import UsageError
 from fedgpt2.model.pretrained.folder import sized
 from fedgpt2.protocol.streaming import STREAMING
 from fedgpt2.training.algorithms import algorithm_of_strategy
-from fedgpt2.validator.miners.memory import miner_bytes
 from fedgpt2.validator.program import open_text
 from fedgpt2.validator.run.epochs import with_epochs, with_steps
 from fedgpt2.validator.run.length import with_length
+from fedgpt2.validator.step.device_needs import miner_bytes
 
 __all__ = ["gpu_bytes", "planned_model", "with_data"]
 

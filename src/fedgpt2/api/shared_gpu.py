@@ -19,12 +19,11 @@ from fedgpt2.reporting.observe.text import many, volume
 from fedgpt2.training.algorithms import algorithm_of, algorithm_of_strategy
 from fedgpt2.training.algorithms.base import Algorithm
 from fedgpt2.training.codec import decoded_bytes
-from fedgpt2.validator.miners.memory import adapter_bytes, miner_bytes
 from fedgpt2.validator.parts import check_names
 from fedgpt2.validator.run.lora_advice import memory_advice
 from fedgpt2.validator.run.settings import resolve_for_run
 from fedgpt2.validator.step.device_memory import free_bytes
-from fedgpt2.validator.step.device_needs import device_bytes, fitting_bytes
+from fedgpt2.validator.step.device_needs import adapter_bytes, device_bytes, fitting_bytes, miner_bytes
 
 __all__ = ["MinerShare", "host_bytes", "miner_bytes", "resolved", "share_gpu"]
 

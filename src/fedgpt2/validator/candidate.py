@@ -5,7 +5,6 @@ This repeats the arithmetic of admission, aggregation and step. It writes only t
 
 from collections.abc import Sequence
 
-from fedgpt2.config import ValidatorConfig
 from fedgpt2.errors import PeerError
 from fedgpt2.model.state import FlatState
 from fedgpt2.network.link.base import IssuedOrder, OrderResult
@@ -13,18 +12,17 @@ from fedgpt2.network.link.shared.bodies import SharedBody, SharedScratch
 from fedgpt2.protocol.round_record import PlanRecord
 from fedgpt2.training import codec
 from fedgpt2.training.algorithms import algorithm_of
-from fedgpt2.training.codec.dense import Dense
 from fedgpt2.types import Digest
-from fedgpt2.validator.audit.judging import trust_of
+from fedgpt2.validator.admitted import AdmittedGradient
+from fedgpt2.validator.audit.seed import RoundSeed
 from fedgpt2.validator.context import RunContext
-from fedgpt2.validator.miners.quorum import Quorum
-from fedgpt2.validator.step.admission import AdmissionResult, AdmittedGradient, check_values
-from fedgpt2.validator.step.seed import RoundSeed
+from fedgpt2.validator.judging import trust_of
+from fedgpt2.validator.plan.quorum import Quorum
+from fedgpt2.validator.run.fallbacks import speculation_obstacle
+from fedgpt2.validator.step.admission import AdmissionResult, check_values
 from fedgpt2.validator.step.update import aggregate, choose_rule, prepare_step
 
 __all__ = ["candidate_weights", "is_predictable", "speculation_obstacle"]
-
-_RULES = ("default", "mean")  # these draw nothing from the digests, which are not known yet
 
 
 def is_predictable(ctx: RunContext, plan: PlanRecord, miners: int) -> bool:
@@ -32,18 +30,6 @@ def is_predictable(ctx: RunContext, plan: PlanRecord, miners: int) -> bool:
     config = ctx.config
     on_gpu = ctx.training.weights.device.type == "cuda" and miners <= ctx.training.contributions.room
     return on_gpu and algorithm_of(config, plan).stateless and speculation_obstacle(config) is None
-
-
-def speculation_obstacle(config: ValidatorConfig) -> str | None:
-    """Return a flag whose value keeps the validator from computing candidate weights; None if there is none."""
-    obstacles = {
-        "--codec.update": config.codec.sends_updates,
-        "--codec.state": not isinstance(codec.find(config.codec.state), Dense),
-        "--codec.gradient": not isinstance(codec.find(config.codec.gradient), Dense),
-        "--round.overlap": not config.round.overlap,
-        "--aggregation.rule": config.aggregation.rule not in _RULES,
-    }
-    return next((flag for flag, holds in obstacles.items() if holds), None)
 
 
 def candidate_weights(

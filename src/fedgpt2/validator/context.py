@@ -9,24 +9,17 @@ from fedgpt2.data.corpus import Corpus
 from fedgpt2.event_loop import Stop
 from fedgpt2.network.link.mirror import Mirror
 from fedgpt2.validator.miners.collector import Collector
-from fedgpt2.validator.miners.membership import Membership
 from fedgpt2.validator.miners.orders import OrderBook
+from fedgpt2.validator.plan.membership import Membership
 from fedgpt2.validator.plan.results import Results
 from fedgpt2.validator.plan.workload import Workload
-from fedgpt2.validator.ranking.table import Table
 from fedgpt2.validator.roles import RoundListener
 from fedgpt2.validator.run.directory import RunDirectory
+from fedgpt2.validator.run.summary import RankingState
 from fedgpt2.validator.speculation import Speculator
 from fedgpt2.validator.step.training import Training
 
 __all__ = ["RankingState", "RunContext"]
-
-
-@dataclass
-class RankingState:
-    """The ranking after the last round; each round replaces `table`."""
-
-    table: Table = field(default_factory=Table)
 
 
 @dataclass

@@ -22,9 +22,10 @@ from fedgpt2.reporting.ledger.ledger import Admission
 from fedgpt2.types import Digest
 from fedgpt2.validator.aggregation.base import Terms
 from fedgpt2.validator.audit.budget import draw_checks
-from fedgpt2.validator.audit.judging import trust_of
+from fedgpt2.validator.audit.sequences import Scoring, draw_scoring
 from fedgpt2.validator.candidate import candidate_weights, is_predictable
 from fedgpt2.validator.context import RunContext
+from fedgpt2.validator.judging import trust_of
 from fedgpt2.validator.miners.outage import NoGradientError
 from fedgpt2.validator.miners.time_limit import wait_limit
 from fedgpt2.validator.ordering import PreparedRound, prepare_round
@@ -34,7 +35,6 @@ from fedgpt2.validator.ranking.verified.accounts import PROBATION
 from fedgpt2.validator.roles import Stated
 from fedgpt2.validator.round_state import RoundState
 from fedgpt2.validator.step.admission import AdmissionResult, admit
-from fedgpt2.validator.step.held_out import Scoring, draw_scoring
 from fedgpt2.validator.step.update import Step, choose_rule, prepare_step, try_step
 
 __all__ = ["Judged", "Leading"]

@@ -17,10 +17,9 @@ from fedgpt2.protocol.round_record import Gain
 from fedgpt2.training.algorithms import algorithm_of
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.audit.budget import is_host
-from fedgpt2.validator.audit.judging import trust_of
 from fedgpt2.validator.context import RunContext
+from fedgpt2.validator.judging import trust_of
 from fedgpt2.validator.miners.first_round import first_miners
-from fedgpt2.validator.miners.roster import Known, Roster, select
 from fedgpt2.validator.plan.arrangement import measured_gain, to_recall
 from fedgpt2.validator.plan.choosing import Group
 from fedgpt2.validator.plan.planner import Plan
@@ -33,13 +32,14 @@ from fedgpt2.validator.plan.planning import (
     run_for,
     stored_plan,
 )
+from fedgpt2.validator.plan.roster import Known, Roster, select
 from fedgpt2.validator.plan.schedule import Position, instructions, is_over
 from fedgpt2.validator.plan.speed import Lead
 from fedgpt2.validator.plan.supply import Supply
 from fedgpt2.validator.ranking.table import doubts_in
 from fedgpt2.validator.round_state import Clock, RoundState
 from fedgpt2.validator.speculation import NextRound, Speculator
-from fedgpt2.validator.step.training import Snapshot
+from fedgpt2.validator.step.snapshot import Snapshot
 
 __all__ = ["PreparedRound", "Selection", "prepare_round"]
 

@@ -39,12 +39,12 @@ from fedgpt2.validator.miners.connections import connected_miners
 from fedgpt2.validator.miners.discovery import Discovery
 from fedgpt2.validator.miners.first_round import await_own_miners
 from fedgpt2.validator.miners.invitation import public_place
-from fedgpt2.validator.miners.news import Newsroom
 from fedgpt2.validator.miners.outage import NoGradientError, NoQuorumError
 from fedgpt2.validator.miners.payment import Payment
 from fedgpt2.validator.miners.ports import addresses_of, forwarding_line, open_listener
 from fedgpt2.validator.miners.survey import ask_miners, grace_seconds
 from fedgpt2.validator.miners.tenure import ALONE, Tenure
+from fedgpt2.validator.news import Newsroom
 from fedgpt2.validator.parts import build_context, check_names, check_sequence, most_miners, run_end, run_start
 from fedgpt2.validator.plan.schedule import max_order_windows
 from fedgpt2.validator.roles import RoundListener

@@ -18,14 +18,14 @@ from msgspec.structs import replace
 
 from fedgpt2.event_loop import off_loop, until_stopped
 from fedgpt2.protocol.round_record import RoundRecord
-from fedgpt2.validator.audit.judging import measure_round, trust_of
+from fedgpt2.validator.audit.seed import RoundSeed
+from fedgpt2.validator.commit import commit_round, note_round
 from fedgpt2.validator.context import RunContext
 from fedgpt2.validator.evaluating import evaluate_round
+from fedgpt2.validator.judging import measure_round, trust_of
 from fedgpt2.validator.leading import Leading
 from fedgpt2.validator.plan.schedule import Position
 from fedgpt2.validator.roles import Role
-from fedgpt2.validator.run.commit import commit_round, note_round
-from fedgpt2.validator.step.seed import RoundSeed
 from fedgpt2.validator.step.update import aggregate
 
 __all__ = ["judge_round", "run_whole_round", "take_step", "train_round"]

@@ -16,10 +16,11 @@ from fedgpt2.protocol.round_record import (
 )
 from fedgpt2.training.algorithms import algorithm_of_order
 from fedgpt2.types import Digest
+from fedgpt2.validator.admitted import AdmittedGradient
 from fedgpt2.validator.audit.budget import Checks
+from fedgpt2.validator.audit.seed import RoundSeed
 from fedgpt2.validator.plan.schedule import Position
-from fedgpt2.validator.step.admission import AdmissionResult, AdmittedGradient
-from fedgpt2.validator.step.seed import RoundSeed
+from fedgpt2.validator.step.admission import AdmissionResult
 from fedgpt2.validator.step.update import Combined, SkipReason, Step
 
 __all__ = ["Clock", "RoundState"]

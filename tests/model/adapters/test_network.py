@@ -6,9 +6,9 @@ import pytest
 import torch
 import torch.nn.functional as F
 
+from fedgpt2.model.lora.adapters import NEW_TOKENS, factor_names
 from fedgpt2.model.lora.frozen import Quantised, is_loaded, load_base
 from fedgpt2.model.lora.memory import base_bytes
-from fedgpt2.model.lora.spec import NEW_TOKENS, factor_names
 from fedgpt2.model.loss import mean_loss
 from fedgpt2.model.network import build_network, random_weights
 from fedgpt2.training.gradient.strategy import Exact

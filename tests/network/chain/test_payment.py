@@ -5,9 +5,9 @@ from msgspec.structs import replace
 
 from fedgpt2.config import Ranking
 from fedgpt2.errors import ChainError
-from fedgpt2.validator.context import RankingState
 from fedgpt2.validator.miners.payment import PayWeights
 from fedgpt2.validator.ranking.table import advance
+from fedgpt2.validator.run.summary import RankingState
 from tests.records import miner_record, round_record
 
 

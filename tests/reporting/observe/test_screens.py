@@ -22,7 +22,7 @@ from fedgpt2.reporting.observe.miner_display import MinerDisplay
 from fedgpt2.reporting.observe.miner_screen import help_line
 from fedgpt2.reporting.observe.observer import Both, RunEnd, RunStart
 from fedgpt2.reporting.observe.text import Lines
-from fedgpt2.validator.miners.news import personal_news
+from fedgpt2.validator.news import personal_news
 from fedgpt2.validator.ranking.rank import by_place, lines_by_score
 from fedgpt2.validator.ranking.table import Table
 from fedgpt2.validator.run.notices import Watch

@@ -126,7 +126,7 @@ def test_training_on_a_rivals_text_does_not_lower_its_pay(run):
 
 
 def test_a_miners_trace_does_not_depend_on_what_others_send(run, monkeypatch):
-    monkeypatch.setattr("fedgpt2.validator.step.seed.RoundSeed.for_audits", lambda seed: 5)
+    monkeypatch.setattr("fedgpt2.validator.audit.seed.RoundSeed.for_audits", lambda seed: 5)
     picks = Corpus.score_picks
     monkeypatch.setattr(Corpus, "score_picks", lambda self, key, number, _, count: picks(self, key, number, (), count))
     traces = []

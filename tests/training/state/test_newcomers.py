@@ -12,7 +12,7 @@ from fedgpt2.network.link.base import ConnectedMiner
 from fedgpt2.training import codec
 from fedgpt2.training.state import versions as module
 from fedgpt2.training.state.versions import WeightVersions, round_weights
-from fedgpt2.validator.miners.agreement import state_for, substitute_for
+from fedgpt2.validator.step.snapshot import state_for, substitute_for
 from tests.miner.test_orders import ORDER
 
 SCHEMA = {"w": (128, 256)}

@@ -9,10 +9,10 @@ from fedgpt2.config.defaults import resolve
 from fedgpt2.network.link.base import ConnectedMiner
 from fedgpt2.protocol.messages import MAX_UPDATES
 from fedgpt2.protocol.round_record import PhaseSeconds
-from fedgpt2.validator.miners.roster import Known, select
 from fedgpt2.validator.plan.choosing import Group as Miners
 from fedgpt2.validator.plan.choosing import choice_for, run_of
 from fedgpt2.validator.plan.link import Link
+from fedgpt2.validator.plan.roster import Known, select
 from fedgpt2.validator.plan.speed import Speed
 from fedgpt2.validator.plan.streaming import plan_streaming
 from fedgpt2.validator.plan.workload import Workload

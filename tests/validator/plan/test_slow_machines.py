@@ -5,9 +5,9 @@ import pytest
 from fedgpt2.config import Model, ValidatorConfig
 from fedgpt2.config.defaults import resolve
 from fedgpt2.protocol.round_record import PhaseSeconds
-from fedgpt2.validator.miners.membership import Membership, Rules
 from fedgpt2.validator.plan.choice import machines_of
 from fedgpt2.validator.plan.forecast import Exchange, Run
+from fedgpt2.validator.plan.membership import Membership, Rules
 from fedgpt2.validator.plan.speed import Speed
 from fedgpt2.validator.plan.streaming import plan_streaming
 from fedgpt2.validator.plan.workload import Workload

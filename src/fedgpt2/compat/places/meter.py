@@ -25,12 +25,12 @@ from fedgpt2.protocol.messages import Order
 from fedgpt2.protocol.round_record import Audit, BaselineVector, Evidence, Products
 from fedgpt2.training.optim.server import ServerOptimizer
 from fedgpt2.types import Hotkey
+from fedgpt2.validator.admitted import AdmittedGradient
 from fedgpt2.validator.aggregation.gram import inner
 from fedgpt2.validator.aggregation.sparse import Row
 from fedgpt2.validator.audit.measuring import MeasuredRound, Meter
+from fedgpt2.validator.audit.sequences import draw_held_out
 from fedgpt2.validator.ranking.table import no_evidence
-from fedgpt2.validator.step.admission import AdmittedGradient
-from fedgpt2.validator.step.held_out import draw_held_out
 
 __all__ = ["PlacesMeter", "measure_products"]
 

@@ -25,7 +25,7 @@ from torch import Tensor, nn
 
 from fedgpt2.errors import SetupError
 from fedgpt2.model.hardware import native_precision
-from fedgpt2.model.lora.spec import NF4_BLOCK, adapters_of
+from fedgpt2.model.lora.adapters import NF4_BLOCK, adapters_of
 from fedgpt2.model.stored import StoredTensors
 from fedgpt2.system.storage.bases import base_folder, locate
 from fedgpt2.system.storage.files import disk_errors, write_durably

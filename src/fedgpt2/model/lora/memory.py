@@ -3,7 +3,7 @@
 benchmarks/fine_tuning/lora_memory.py compares the estimates with the peaks of real steps.
 """
 
-from fedgpt2.model.lora.spec import NF4_BLOCK
+from fedgpt2.model.lora.adapters import NF4_BLOCK
 from fedgpt2.types import ModelShape
 
 __all__ = ["LOGIT_TOKENS", "base_bytes", "fit_pass", "least_bytes", "logits_bytes", "pass_bytes"]

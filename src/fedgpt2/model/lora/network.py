@@ -14,9 +14,9 @@ from torch import Tensor, nn
 from fedgpt2.errors import SetupError
 from fedgpt2.model.hardware import held_memory, physical_memory, usable_memory
 from fedgpt2.model.head import CHUNK, TrainedRows
+from fedgpt2.model.lora.adapters import NEW_TOKENS, adapters_of, factor_names
 from fedgpt2.model.lora.frozen import FrozenBase, FrozenEmbedding, FrozenLinear, base_dtype, load_base
 from fedgpt2.model.lora.memory import LOGIT_TOKENS, base_bytes, fit_pass
-from fedgpt2.model.lora.spec import NEW_TOKENS, adapters_of, factor_names
 from fedgpt2.model.network import Network, Reader, RunBlock, build_network
 from fedgpt2.model.state import FlatState
 from fedgpt2.types import ModelShape

@@ -6,8 +6,9 @@ A linear layer with the frozen matrix W computes W x + (alpha / rank) B A x, wit
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from fedgpt2.errors import SetupError, UsageError
+from fedgpt2.errors import SetupError
 from fedgpt2.model.families import spec as families
+from fedgpt2.model.lora.adapters import NEW_TOKENS, NF4_BLOCK, adapters_of, factor_names
 from fedgpt2.model_spec import ModelSpec, TensorSpec
 from fedgpt2.types import Adapters, Architecture, ModelShape
 
@@ -30,27 +31,6 @@ INSTALL = (
     'run python -m pip install -e ".[transformers]" in the project\'s folder, '
     'or give uvx --with "transformers<6" --with peft --with bitsandbytes'
 )
-NF4_BLOCK = 64  # values that share a scale
-NEW_TOKENS = {"embedding": "new_tokens.embedding", "head": "new_tokens.head"}
-"""By the role of a frozen matrix: the tensor [tokens, width] that is added to its rows `Adapters.tokens`."""
-
-
-def factor_names(matrix: str) -> tuple[str, str]:
-    """Return the names of A and B for the frozen `matrix`, as peft names them in a module."""
-    layer = matrix.removesuffix(".weight")
-    return f"{layer}.lora_A.default.weight", f"{layer}.lora_B.default.weight"
-
-
-def adapters_of(shape: ModelShape) -> Adapters:
-    """Return `shape.lora`. Raises UsageError if there is none, or if it does not suit the model."""
-    if not shape.lora:
-        raise UsageError("LoRA is no model of its own: name one with --model.init, and add --lora.rank")
-    tokens = list(shape.lora.tokens)
-    if tokens != sorted(set(tokens)) or any(token >= shape.vocab_size for token in tokens):
-        raise UsageError(f"the adapters' tokens are not ascending ids below {shape.vocab_size:,}")
-    if shape.lora.rank > shape.n_embd:
-        raise UsageError(f"--lora.rank {shape.lora.rank}: at most the model's width, {shape.n_embd}; 16 is usual")
-    return shape.lora
 
 
 def require_libraries(adapters: Adapters) -> None:

@@ -12,8 +12,9 @@ from safetensors.torch import save
 from torch import Tensor
 
 from fedgpt2.errors import UsageError
+from fedgpt2.model.lora.adapters import NEW_TOKENS, adapters_of, factor_names
 from fedgpt2.model.lora.frozen import quantised, stored_base
-from fedgpt2.model.lora.spec import NEW_TOKENS, adapters_of, factor_names, require_libraries
+from fedgpt2.model.lora.spec import require_libraries
 from fedgpt2.model.network import random_weights
 from fedgpt2.model.pretrained.adapter_config import ADAPTER_CONFIG, ADAPTER_WEIGHTS, MERGE, AdapterConfig
 from fedgpt2.model.pretrained.bases.origin import describe

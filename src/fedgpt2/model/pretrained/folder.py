@@ -13,7 +13,7 @@ from fedgpt2.config.model import Lora, Model, preset_of
 from fedgpt2.errors import SetupError, UsageError
 from fedgpt2.model.chat.template import ChatTemplate
 from fedgpt2.model.hardware import physical_memory
-from fedgpt2.model.lora.spec import adapters_of
+from fedgpt2.model.lora.adapters import adapters_of
 from fedgpt2.model.pretrained.adapter_base import base_of
 from fedgpt2.model.pretrained.adapter_config import ADAPTER_CONFIG, MERGE, is_adapter, read_adapter_config
 from fedgpt2.model.pretrained.adapter_weights import merged_tensors, read_adapter, trained_on

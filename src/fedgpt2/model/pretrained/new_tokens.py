@@ -14,8 +14,8 @@ from fedgpt2.batch import Batch
 from fedgpt2.config.model import Model, preset_of
 from fedgpt2.errors import ChatTemplateError, UsageError
 from fedgpt2.model.chat.stops import end_of_turn
+from fedgpt2.model.lora.adapters import adapters_of
 from fedgpt2.model.lora.frozen import stored_base
-from fedgpt2.model.lora.spec import adapters_of
 from fedgpt2.model.pretrained.chat_template import read_template
 from fedgpt2.model.pretrained.json_files import read_json
 from fedgpt2.model.pretrained.tokenizer import added_ids

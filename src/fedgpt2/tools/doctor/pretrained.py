@@ -13,8 +13,8 @@ from fedgpt2.reporting.observe.text import count
 from fedgpt2.tools.doctor.gradient import measure_speed
 from fedgpt2.tools.doctor.report import Report, Severity
 from fedgpt2.units import volume
-from fedgpt2.validator.miners.memory import miner_bytes
 from fedgpt2.validator.run.lora_advice import memory_advice
+from fedgpt2.validator.step.device_needs import miner_bytes
 
 __all__ = ["check_pretrained"]
 

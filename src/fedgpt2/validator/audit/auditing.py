@@ -13,14 +13,13 @@ from fedgpt2.network.link.base import ConnectedMiner
 from fedgpt2.network.link.client import parse
 from fedgpt2.protocol.round_record import Evidence
 from fedgpt2.types import Hotkey
+from fedgpt2.validator.admitted import AdmittedGradient
 from fedgpt2.validator.audit.base import AuditedRound, Submission
 from fedgpt2.validator.audit.measuring import MeasuredRound, Meter
 from fedgpt2.validator.audit.round import audit_round
+from fedgpt2.validator.audit.sequences import assigned_batches, draw_held_out
 from fedgpt2.validator.ranking.rule import Doubts
 from fedgpt2.validator.ranking.table import doubts_in, no_evidence
-from fedgpt2.validator.step.admission import AdmittedGradient
-from fedgpt2.validator.step.assigned import assigned_batches
-from fedgpt2.validator.step.held_out import draw_held_out
 
 __all__ = ["AuditMeter"]
 

@@ -17,10 +17,10 @@ from fedgpt2.config import ValidatorConfig
 from fedgpt2.network.link.base import ConnectedMiner
 from fedgpt2.training.algorithms import algorithm_of_order
 from fedgpt2.types import Hotkey, Trust
+from fedgpt2.validator.admitted import AdmittedGradient
 from fedgpt2.validator.audit.logs.checks import check_tokens, usual_chance
+from fedgpt2.validator.audit.seed import RoundSeed
 from fedgpt2.validator.ranking.rule import Doubts
-from fedgpt2.validator.step.admission import AdmittedGradient
-from fedgpt2.validator.step.seed import RoundSeed
 
 __all__ = ["FORWARD", "GATE_TARGETS", "Chances", "Checks", "chances", "draw_checks", "gate_tokens", "is_host"]
 

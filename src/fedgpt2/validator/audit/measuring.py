@@ -14,10 +14,10 @@ from fedgpt2.network.link.base import ConnectedMiner
 from fedgpt2.protocol.round_record import Evidence
 from fedgpt2.training.optim.server import ServerOptimizer
 from fedgpt2.types import Hotkey
+from fedgpt2.validator.admitted import AdmittedGradient
 from fedgpt2.validator.audit.base import Chosen
+from fedgpt2.validator.audit.seed import RoundSeed
 from fedgpt2.validator.ranking.table import Table, no_evidence
-from fedgpt2.validator.step.admission import AdmittedGradient
-from fedgpt2.validator.step.seed import RoundSeed
 
 __all__ = ["MeasuredRound", "Meter"]
 

@@ -26,6 +26,7 @@ from fedgpt2.system.storage.mps import one_at_a_time
 from fedgpt2.training.algorithms.steps import TakenStep
 from fedgpt2.training.gradient.strategy import Strategy
 from fedgpt2.types import Digest, WorkId
+from fedgpt2.validator.commit import commit_round, note_round
 from fedgpt2.validator.context import RunContext
 from fedgpt2.validator.direct.batches import ends_round, step_windows
 from fedgpt2.validator.evaluating import evaluate_round
@@ -35,7 +36,6 @@ from fedgpt2.validator.plan.planning import encode_plan, stored_plan
 from fedgpt2.validator.plan.schedule import Position, learning_rate
 from fedgpt2.validator.ranking.table import no_evidence
 from fedgpt2.validator.round_state import RoundState
-from fedgpt2.validator.run.commit import commit_round, note_round
 from fedgpt2.validator.step.evaluation import diverged
 
 __all__ = ["DirectRound", "OwnDevice"]

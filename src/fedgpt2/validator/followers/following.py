@@ -10,6 +10,7 @@ from fedgpt2.protocol.round_record import RoundRecord
 from fedgpt2.reporting.ledger.statements import Signed
 from fedgpt2.types import WorkId
 from fedgpt2.validator.aggregation.base import Terms
+from fedgpt2.validator.audit.sequences import assigned_targets
 from fedgpt2.validator.context import RunContext
 from fedgpt2.validator.followers.deals import check_deal
 from fedgpt2.validator.followers.fairness import Fairness
@@ -20,7 +21,6 @@ from fedgpt2.validator.ranking.table import trust_in
 from fedgpt2.validator.roles import Stated
 from fedgpt2.validator.round_state import RoundState
 from fedgpt2.validator.step.admission import AdmissionResult
-from fedgpt2.validator.step.assigned import assigned_targets
 from fedgpt2.validator.step.update import Step
 
 __all__ = ["Following"]

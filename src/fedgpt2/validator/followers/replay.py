@@ -35,6 +35,7 @@ from fedgpt2.training.optim.server import ServerOptimizer
 from fedgpt2.training.optim.streaming_laws import is_moderate
 from fedgpt2.training.state.rounding import may_round
 from fedgpt2.training.state.versions import round_weights
+from fedgpt2.validator.admitted import AdmittedGradient
 from fedgpt2.validator.aggregation.base import SMALLEST, Admitted, Terms
 from fedgpt2.validator.aggregation.registry import combine, is_plugin, rule_of, terms
 from fedgpt2.validator.aggregation.rules import token_weights, weighted_mean
@@ -43,7 +44,7 @@ from fedgpt2.validator.followers.blob_folder import BlobFolder
 from fedgpt2.validator.followers.handover import as_state_blob, load_moments, load_state, load_velocity
 from fedgpt2.validator.followers.signed_round import Finding, InvalidRoundError, SignedRound, is_rounded_by_search
 from fedgpt2.validator.plan.schedule import Position, server_rate
-from fedgpt2.validator.step.admission import AdmissionResult, AdmittedGradient, Lease, admit
+from fedgpt2.validator.step.admission import AdmissionResult, Lease, admit
 from fedgpt2.validator.step.training import Training
 from fedgpt2.validator.step.update import SHARES, common_fragment
 

@@ -1,1 +1,1 @@
-"""The validator and its miners: who takes part, what each is asked for, and how the answers are collected."""
+"""The exchange with the miners: finding and connecting them, writing orders, and collecting contributions."""

@@ -10,8 +10,7 @@ A sparse codec is the exception: what this rounding leaves out is lost, whereas 
 little with gradients. With local steps it would lose most of the training, so there is no substitute.
 """
 
-from collections.abc import Iterable, Sequence
-from itertools import takewhile
+from collections.abc import Iterable
 
 from fedgpt2.config import Codec, ValidatorConfig
 from fedgpt2.config.conditions import may_stream
@@ -20,13 +19,12 @@ from fedgpt2.data.pages import EPOCHS, NEWEST, Manifest, Pool
 from fedgpt2.errors import printable
 from fedgpt2.model.families.spec import INSTALL
 from fedgpt2.model.lora import spec as lora
-from fedgpt2.network.link.base import SOFTWARE, ConnectedMiner, Substitutes
+from fedgpt2.network.link.base import SOFTWARE, Substitutes
 from fedgpt2.protocol.messages import (
     PROTOCOL_VERSION,
     REQUIRED_CODEC,
     ROUNDED_CODEC,
     STRATEGY,
-    BlobRef,
     Info,
 )
 from fedgpt2.protocol.streaming import STREAMING
@@ -34,7 +32,8 @@ from fedgpt2.reporting.observe.text import volume
 from fedgpt2.training import codec
 from fedgpt2.training.algorithms import algorithm_of, algorithm_of_strategy, all_algorithms
 from fedgpt2.types import ModelShape
-from fedgpt2.validator.miners.memory import miner_bytes
+from fedgpt2.validator.step.device_needs import miner_bytes
+from fedgpt2.validator.step.snapshot import state_for, substitute_for
 
 __all__ = [
     "can_stream",
@@ -163,25 +162,6 @@ def lacking(run: Codec, info: Info) -> frozenset[str]:
     updates = {*PLANNED_UPDATES[1:]}.difference(info.update_codecs, [run.update])
     answers = {*PLANNED_ANSWERS[1:]}.difference(info.gradient_codecs)
     return frozenset(updates | answers | {ROUNDED_CODEC}.difference(info.state_codecs))
-
-
-def substitute_for(miner: ConnectedMiner, state: Sequence[BlobRef]) -> str | None:
-    """Return the codec in which a miner needs the current weights, if it cannot get them from `state`."""
-    whole = any(ref.base is None for ref in _readable(miner, state))
-    return miner.substitutes.state or (None if whole else REQUIRED_CODEC)
-
-
-def state_for(miner: ConnectedMiner, state: Sequence[BlobRef], others: Sequence[BlobRef]) -> list[BlobRef]:
-    """Return the `state` of a miner's order; `others`: the current weights in the codecs of `substitute_for`."""
-    name = substitute_for(miner, state)
-    return [*_readable(miner, state), *(ref for ref in others if ref.codec == name)]
-
-
-def _readable(miner: ConnectedMiner, state: Sequence[BlobRef]) -> list[BlobRef]:
-    """Return the blobs after the last one that the miner cannot decode."""
-    if miner.substitutes.state:
-        return []
-    return [*takewhile(lambda ref: miner.reads(ref.codec), reversed(state))][::-1]
 
 
 def differences(run: Codec, info: Info) -> str | None:

@@ -36,7 +36,7 @@ from fedgpt2.training import codec
 from fedgpt2.training.algorithms.base import Instructions
 from fedgpt2.types import Digest, Hotkey
 from fedgpt2.validator.audit.logs.parts import asking_for_log
-from fedgpt2.validator.miners.agreement import state_for
+from fedgpt2.validator.step.snapshot import state_for
 
 __all__ = ["OrderBook", "Piece", "SharedPages"]
 

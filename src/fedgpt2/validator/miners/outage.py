@@ -8,7 +8,7 @@ from fedgpt2.config import ValidatorConfig
 from fedgpt2.errors import Culprit, EmptyShareError, NoMinersError, Reason, SetupError
 from fedgpt2.protocol.round_record import RoundRecord
 from fedgpt2.reporting.observe.text import many
-from fedgpt2.validator.miners.membership import still_receiving
+from fedgpt2.validator.plan.membership import still_receiving
 from fedgpt2.validator.step.admission import AdmissionResult
 
 __all__ = ["FIRST_PAUSE", "NoGradientError", "NoQuorumError", "Outage", "attempt_after_refusal"]

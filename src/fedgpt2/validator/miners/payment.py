@@ -14,9 +14,9 @@ from fedgpt2.network.link.client import Address, parse
 from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.reporting.observe.text import many
 from fedgpt2.types import Hotkey
-from fedgpt2.validator.context import RankingState
 from fedgpt2.validator.miners.discovery import Discovery
 from fedgpt2.validator.ranking.table import ranks
+from fedgpt2.validator.run.summary import RankingState
 
 __all__ = ["PayWeights", "Payment", "miners_on", "too_little_stake"]
 

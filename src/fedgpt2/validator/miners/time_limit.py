@@ -26,9 +26,9 @@ from fedgpt2.network.link.base import ConnectedMiner, OrderResult, Traffic
 from fedgpt2.protocol.miner_status import MinerStatus
 from fedgpt2.protocol.round_record import PlanRecord
 from fedgpt2.types import Hotkey
-from fedgpt2.validator.miners.membership import NEWCOMERS
-from fedgpt2.validator.miners.quorum import Quorum
-from fedgpt2.validator.miners.roster import Roster
+from fedgpt2.validator.plan.membership import NEWCOMERS
+from fedgpt2.validator.plan.quorum import Quorum
+from fedgpt2.validator.plan.roster import Roster
 from fedgpt2.validator.plan.workload import OVERTIME, Workload, late_after, max_outliers
 
 __all__ = ["Awaited", "QuorumWait", "WaitLimit", "wait_limit"]

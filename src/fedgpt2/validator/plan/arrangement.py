@@ -9,7 +9,7 @@ speeds. Otherwise a review compares the measured progress with that of the host 
 arrangements, and with the forecasts for smaller groups. What has been measured counts in place of its forecast, so a
 wrong proposal is not made twice.
 
-`validator.miners.membership` decides when a miner that was left out gets its next trial.
+`membership` decides when a miner that was left out gets its next trial.
 """
 
 from collections.abc import Collection, Iterator, Mapping, Sequence

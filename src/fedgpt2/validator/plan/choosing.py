@@ -15,8 +15,6 @@ from fedgpt2.training import codec
 from fedgpt2.training.codec.base import Role
 from fedgpt2.types import Hotkey, ModelShape
 from fedgpt2.validator.audit.budget import is_host
-from fedgpt2.validator.miners.membership import NEWCOMERS, Member, Membership
-from fedgpt2.validator.miners.roster import Roster
 from fedgpt2.validator.plan.arrangement import arrange
 from fedgpt2.validator.plan.choice import (
     UNCONFIRMED,
@@ -28,7 +26,9 @@ from fedgpt2.validator.plan.choice import (
     with_time_to_join,
 )
 from fedgpt2.validator.plan.forecast import Exchange, Run
+from fedgpt2.validator.plan.membership import NEWCOMERS, Member, Membership
 from fedgpt2.validator.plan.results import Results
+from fedgpt2.validator.plan.roster import Roster
 from fedgpt2.validator.plan.schedule import round_tokens
 from fedgpt2.validator.plan.workload import Workload
 

@@ -2,9 +2,12 @@
 
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.config.conditions import REMOTE, may_share_memory, may_stream, streaming_obstacle
-from fedgpt2.validator.candidate import speculation_obstacle
+from fedgpt2.training import codec
+from fedgpt2.training.codec.dense import Dense
 
-__all__ = ["fallback_notices"]
+__all__ = ["fallback_notices", "speculation_obstacle"]
+
+_RULES = ("default", "mean")  # these draw nothing from the digests, which are not known yet
 
 
 def fallback_notices(config: ValidatorConfig) -> list[str]:
@@ -28,3 +31,15 @@ def fallback_notices(config: ValidatorConfig) -> list[str]:
         if on_local_gpus:
             lines.append("because of --lora.rank, miners use no shared memory, and wait while a gradient is checked")
     return lines
+
+
+def speculation_obstacle(config: ValidatorConfig) -> str | None:
+    """Return a flag whose value keeps the validator from computing candidate weights; None if there is none."""
+    obstacles = {
+        "--codec.update": config.codec.sends_updates,
+        "--codec.state": not isinstance(codec.find(config.codec.state), Dense),
+        "--codec.gradient": not isinstance(codec.find(config.codec.gradient), Dense),
+        "--round.overlap": not config.round.overlap,
+        "--aggregation.rule": config.aggregation.rule not in _RULES,
+    }
+    return next((flag for flag, holds in obstacles.items() if holds), None)

@@ -9,7 +9,7 @@ from fedgpt2.config import ValidatorConfig
 from fedgpt2.config.model import preset_of
 from fedgpt2.reporting.observe.text import volume
 from fedgpt2.types import Adapters
-from fedgpt2.validator.miners.memory import miner_bytes
+from fedgpt2.validator.step.device_needs import miner_bytes
 
 __all__ = ["link_advice", "memory_advice"]
 

@@ -15,18 +15,24 @@ from fedgpt2.config import ValidatorConfig
 from fedgpt2.config.conditions import may_stream
 from fedgpt2.protocol.round_record import RoundRecord
 from fedgpt2.reporting.ledger.ledger import Ledger
-from fedgpt2.validator.context import RankingState
-from fedgpt2.validator.miners.membership import Membership, Rules
+from fedgpt2.validator.plan.membership import Membership, Rules
 from fedgpt2.validator.plan.results import Results
 from fedgpt2.validator.plan.workload import Workload
 from fedgpt2.validator.ranking.replay import replay
 from fedgpt2.validator.ranking.rule import REVISION
 from fedgpt2.validator.ranking.table import Table, with_account_types
 
-__all__ = ["Knowledge", "read_rounds", "summary_after"]
+__all__ = ["Knowledge", "RankingState", "read_rounds", "summary_after"]
 
 _EVERY = 100  # rounds between summaries
 _VERSION = (14, REVISION)  # raise the first number if the same rounds give another summary
+
+
+@dataclasses.dataclass
+class RankingState:
+    """The ranking after the last round; each round replaces `table`."""
+
+    table: Table = dataclasses.field(default_factory=Table)
 
 
 class Knowledge(NamedTuple):

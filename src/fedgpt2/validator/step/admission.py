@@ -15,10 +15,8 @@ What a hostile miner could send, and what stops it:
 """
 
 import math
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
-from functools import cached_property
-from itertools import accumulate
 
 import torch
 from torch import Tensor
@@ -29,62 +27,17 @@ from fedgpt2.model.state import FlatState
 from fedgpt2.network.link.base import IssuedOrder, OrderResult, ReceivedContribution
 from fedgpt2.protocol.round_record import Status
 from fedgpt2.protocol.streaming import Fragment
-from fedgpt2.protocol.work_log import Sketches, read_log
+from fedgpt2.protocol.work_log import read_log
 from fedgpt2.system.storage.mps import one_at_a_time
 from fedgpt2.training import codec
 from fedgpt2.types import Digest, Hotkey, Schema
-from fedgpt2.validator.aggregation.sparse import Matrix, Row, Sparse, matrix, parts
+from fedgpt2.validator.admitted import AdmittedGradient, Tensors
+from fedgpt2.validator.aggregation.sparse import Row, Sparse
 from fedgpt2.validator.step.device_memory import Lease, RoundMemory
 
 __all__ = ["AdmissionResult", "AdmittedGradient", "Lease", "Tensors", "admit", "check_values"]
 
 _MOST_SPARSE = 2**31 - 1  # parameters of a model whose positions fit into int32
-
-
-class Tensors(Mapping[str, Tensor]):
-    """The tensors of a gradient by name. Those of a sparse gradient are made dense at each access."""
-
-    def __init__(self, schema: Schema, values: Row) -> None:
-        self._schema = schema
-        self._index = {name: i for i, name in enumerate(sorted(schema))}
-        self._part = parts(values, [0, *accumulate(math.prod(schema[name]) for name in self._index)])
-
-    def __getitem__(self, name: str) -> Tensor:
-        """Return a tensor in its shape."""
-        return self._part(self._index[name]).to_dense().view(self._schema[name])
-
-    def __iter__(self) -> Iterator[str]:
-        """Yield the names in ASCII order."""
-        return iter(self._index)
-
-    def __len__(self) -> int:
-        """Return the number of tensors."""
-        return len(self._index)
-
-    def matrix(self, name: str) -> Matrix:
-        """Return a matrix in the form that the gradient has."""
-        return matrix(self._part(self._index[name]), self._schema[name][-1])
-
-
-@dataclass(frozen=True)
-class AdmittedGradient:
-    """The gradient of an admitted contribution."""
-
-    issued: IssuedOrder
-    digest: Digest  # of the contribution's body
-    values: Row  # sparse if its codec is; on the validator's device, or on the host if that has no room
-    norm: float
-    log: Sketches | None = None  # if the order asked for one
-
-    @property
-    def hotkey(self) -> Hotkey:
-        """The public key of the miner that sent the gradient."""
-        return self.issued.miner.hotkey
-
-    @cached_property
-    def tensors(self) -> Tensors:
-        """The parts of `values`, by the names of the model's tensors."""
-        return Tensors(self.issued.order.model.schema(), self.values)
 
 
 @dataclass(frozen=True)

@@ -15,6 +15,8 @@ from fedgpt2.config.conditions import may_stream
 from fedgpt2.model.lora.memory import base_bytes, pass_bytes
 from fedgpt2.training import codec
 from fedgpt2.training.algorithms import algorithm_of
+from fedgpt2.training.algorithms.base import Algorithm
+from fedgpt2.training.codec import decoded_bytes
 from fedgpt2.training.optim.server import divide, state_bytes
 from fedgpt2.validator.audit.meters import meter_of
 from fedgpt2.validator.plan.schedule import decays
@@ -24,6 +26,7 @@ __all__ = [
     "Buffer",
     "Buffers",
     "DirectLayout",
+    "adapter_bytes",
     "checked_buffers",
     "device_bytes",
     "direct_buffers",
@@ -31,6 +34,7 @@ __all__ = [
     "fitting_buffers",
     "fitting_bytes",
     "is_lean",
+    "miner_bytes",
     "on_device",
     "saved_bytes",
 ]
@@ -165,3 +169,29 @@ def is_lean(config: ValidatorConfig, free: int) -> bool:
 def fitting_bytes(config: ValidatorConfig, free: int) -> int:
     """Return the `device_bytes` of a run that can have `free` bytes; more than these if it does not fit."""
     return device_bytes(config, lean=is_lean(config, free))
+
+
+_CONTEXT = 400_000_000  # bytes that the driver and its libraries take in each process
+_BODIES = 3  # of a miner, in multiples of the model's size: weights, gradient, and the temporary values of the head
+
+
+def miner_bytes(config: ValidatorConfig, windows: int, way: Algorithm | None = None) -> int:
+    """Estimate the bytes on a GPU of a miner of the resolved run `config`, with a micro-batch of `windows`.
+
+    `way`: how it trains, if not as the run begins.
+    """
+    shape = config.model.shape
+    way = way or algorithm_of(config)
+    tokens = windows * (config.data.seq_len or shape.window)
+    if shape.lora:
+        return _CONTEXT + base_bytes(shape) + adapter_bytes(config, way) + pass_bytes(shape, tokens, recomputing=True)
+    bodies = _BODIES + way.buffers(sparse=False)
+    activations = tokens * shape.spec().activation_bytes
+    return _CONTEXT + bodies * decoded_bytes(shape.schema()) + logits_bytes(shape) + activations
+
+
+def adapter_bytes(config: ValidatorConfig, way: Algorithm) -> int:
+    """Estimate the bytes that a miner of adapters cannot share with a validator in its process."""
+    shape = config.model.shape
+    bodies = 2 + way.buffers(sparse=False)  # with the weights and their gradient
+    return bodies * decoded_bytes(shape.schema()) + logits_bytes(shape)

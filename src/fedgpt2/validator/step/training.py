@@ -15,7 +15,6 @@ A checkpoint has up to eight files:
 import math
 import threading
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
 
 import msgspec
 import torch
@@ -30,7 +29,6 @@ from fedgpt2.model.network import random_weights
 from fedgpt2.model.state import FlatState
 from fedgpt2.network.link.base import ConnectedMiner
 from fedgpt2.network.link.blobs import Blob
-from fedgpt2.protocol.messages import BlobRef
 from fedgpt2.protocol.round_record import PlanRecord
 from fedgpt2.protocol.streaming import BITS, Fragment
 from fedgpt2.protocol.tensors import model_digest
@@ -46,34 +44,14 @@ from fedgpt2.types import Digest, Hotkey, Schema
 from fedgpt2.validator.aggregation.history import History
 from fedgpt2.validator.audit.measuring import Meter
 from fedgpt2.validator.audit.meters import meter_of, saved_names
-from fedgpt2.validator.miners.agreement import substitute_for
 from fedgpt2.validator.step.best import BestWeights
 from fedgpt2.validator.step.checkpoint_state import CheckpointState, read_state
 from fedgpt2.validator.step.device_memory import Contributions, free_bytes
 from fedgpt2.validator.step.device_needs import fitting_buffers
 from fedgpt2.validator.step.evaluation import Evaluation
+from fedgpt2.validator.step.snapshot import Snapshot, substitute_for
 
 __all__ = ["Snapshot", "Training"]
-
-
-@dataclass(frozen=True)
-class Snapshot:
-    """The weights that miners receive this round: their digest, and the blobs that encode them."""
-
-    model: Digest
-    blobs: tuple[Blob, ...]
-    substitutes: tuple[Blob, ...] = ()  # the complete weights for miners that lack a codec of `blobs`
-    brief: tuple[Blob, ...] = ()  # for miners that have the weights of the last round; see `WeightVersions.brief`
-
-    @property
-    def every_blob(self) -> tuple[Blob, ...]:
-        """All blobs that an order may name as its state."""
-        return *self.blobs, *self.substitutes, *self.brief
-
-    @property
-    def refs(self) -> tuple[BlobRef, ...]:
-        """The references to the blobs, as orders contain them."""
-        return tuple(blob.ref for blob in self.blobs)
 
 
 class Training:

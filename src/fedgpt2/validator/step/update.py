@@ -21,14 +21,15 @@ from fedgpt2.protocol.round_record import GateRecord
 from fedgpt2.protocol.streaming import Fragment
 from fedgpt2.system.storage.mps import one_at_a_time
 from fedgpt2.types import Hotkey, Trust
+from fedgpt2.validator.admitted import AdmittedGradient
 from fedgpt2.validator.aggregation.base import Admitted, Terms
 from fedgpt2.validator.aggregation.history import History
 from fedgpt2.validator.aggregation.registry import combine
 from fedgpt2.validator.aggregation.sparse import Matrix
-from fedgpt2.validator.miners.quorum import Quorum
-from fedgpt2.validator.step.admission import AdmissionResult, AdmittedGradient
-from fedgpt2.validator.step.assigned import assigned_batches, assigned_targets
-from fedgpt2.validator.step.seed import RoundSeed
+from fedgpt2.validator.audit.seed import RoundSeed
+from fedgpt2.validator.audit.sequences import assigned_batches, assigned_targets
+from fedgpt2.validator.plan.quorum import Quorum
+from fedgpt2.validator.step.admission import AdmissionResult
 from fedgpt2.validator.step.training import Training
 
 __all__ = [

@@ -10,8 +10,10 @@ import msgspec
 
 from fedgpt2.errors import PeerError, RunDirectoryError, printable
 from fedgpt2.event_loop import Stopped, off_loop, until_stopped
+from fedgpt2.model.pretrained.writing import with_end_of_turn
+from fedgpt2.network.link.blobs import Blob
 from fedgpt2.network.link.client import AxonClient
-from fedgpt2.protocol.messages import Envelope
+from fedgpt2.protocol.messages import MANIFEST_CODEC, Envelope
 from fedgpt2.protocol.news import NEWS_SECONDS, FinalModel, News, RunState
 from fedgpt2.protocol.round_record import RoundRecord
 from fedgpt2.reporting.ledger.invitations import read_invitations
@@ -21,11 +23,11 @@ from fedgpt2.reporting.observe.progress import RECENT, Progress
 from fedgpt2.reporting.observe.text import some_of, stall_line
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.context import RunContext
-from fedgpt2.validator.miners.final_model import final_model, send_model
 from fedgpt2.validator.ranking.rank import by_place
 from fedgpt2.validator.ranking.table import Table, ranks
+from fedgpt2.validator.run.usage import stored_usage
 
-__all__ = ["Newsroom", "personal_news"]
+__all__ = ["Newsroom", "final_model", "personal_news", "send_model"]
 
 _POLL_SECONDS = 0.5  # between two looks for miners that have just connected
 _LAST_SECONDS = 2.0  # for the last news, without a model
@@ -232,3 +234,47 @@ async def _tell(client: AxonClient, news: Envelope, pause: float = 0.0) -> None:
     with suppress(PeerError):  # the orders show whether the miner is there
         await client.post_news(news)
     await asyncio.sleep(pause)
+
+
+_ATTEMPTS = 5  # each goes on where the one before has stopped; a miner that has had no order needs three
+
+
+def final_model(ctx: RunContext) -> tuple[FinalModel, dict[str, Blob]]:
+    """Return the model that an export of the run has, and its blobs by digest. Blocking."""
+    training = ctx.training
+    tokenizer = ctx.orders.tokenizer
+    best = training.best.result if training.best and training.best.state else None
+    chosen = best or training.average or training.versions.on_device()
+    weights = Blob.of(MANIFEST_CODEC, b"", chosen.to("cpu").memory())
+    stated = msgspec.structs.asdict(with_end_of_turn(stored_usage(ctx.directory.path), ctx.corpus.tokenizer))
+    stated["shape"] = ctx.config.model.shape  # for miners that have had no order
+    usage = Blob.of(MANIFEST_CODEC, b"", memoryview(msgspec.json.encode(stated)))
+    model = FinalModel(
+        weights=weights.ref,
+        tokenizer=tokenizer.ref if tokenizer else None,
+        end_of_text=ctx.corpus.tokenizer.end_of_text,
+        added_tokens=tuple(ctx.corpus.tokenizer.added),
+        token_roles=ctx.config.model.token_roles,
+        usage=usage.ref,
+    )
+    return model, {blob.ref.digest: blob for blob in (weights, tokenizer, usage) if blob}
+
+
+async def send_model(client: AxonClient, news: Envelope, blobs: Mapping[str, Blob]) -> str | None:
+    """Send a miner the `news` that name a model, and the `blobs` that it asks for, until it asks for none.
+
+    Returns None if the miner has taken the model, and otherwise the reason why it has not.
+    """
+    failure = "it keeps asking for what it was sent"
+    has_asked = False
+    for _ in range(_ATTEMPTS):
+        try:
+            lacks = [lack for lack in (await client.post_news(news)).lacks if lack.digest in blobs]
+            if not lacks:
+                return None if has_asked else "it has this one already, has no --keep folder, or runs an older version"
+            has_asked = True
+            for lack in lacks[: len(blobs)]:
+                await client.put_blob(blobs[lack.digest], lack.have)
+        except PeerError as error:
+            failure = str(error)
+    return failure

@@ -12,9 +12,9 @@ from fedgpt2.errors import NoMinersError
 from fedgpt2.protocol.miner_status import MinerStatus
 from fedgpt2.reporting.ledger.slots import Lease, give_slots
 from fedgpt2.types import Hotkey, Trust
-from fedgpt2.validator.miners.membership import NEWCOMERS, Member, Membership
-from fedgpt2.validator.miners.quorum import Quorum, is_safe
-from fedgpt2.validator.miners.rotation import choose_seats, choose_trials, slots_for
+from fedgpt2.validator.plan.membership import NEWCOMERS, Member, Membership
+from fedgpt2.validator.plan.quorum import Quorum, is_safe
+from fedgpt2.validator.plan.rotation import choose_seats, choose_trials, slots_for
 from fedgpt2.validator.ranking.table import Table, distrusted, ranks
 
 __all__ = ["Known", "Roster", "select"]

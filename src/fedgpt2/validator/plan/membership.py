@@ -35,7 +35,7 @@ from fedgpt2.protocol.messages import MAX_UPDATES
 from fedgpt2.protocol.miner_status import MinerStatus
 from fedgpt2.protocol.round_record import MinerRecord, RoundRecord
 from fedgpt2.types import Hotkey
-from fedgpt2.validator.miners.rotation import Stay
+from fedgpt2.validator.plan.rotation import Stay
 from fedgpt2.validator.plan.workload import OVERTIME, late_after
 
 __all__ = ["NEWCOMERS", "TRANSITIONS", "Event", "Member", "Membership", "Rules", "still_receiving"]

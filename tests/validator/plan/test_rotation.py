@@ -10,8 +10,8 @@ from fedgpt2.config.defaults import resolve
 from fedgpt2.network.link.base import ConnectedMiner
 from fedgpt2.protocol.round_record import Evidence, Trace
 from fedgpt2.validator.aggregation.registry import terms
-from fedgpt2.validator.miners.membership import Membership
-from fedgpt2.validator.miners.roster import Known, select
+from fedgpt2.validator.plan.membership import Membership
+from fedgpt2.validator.plan.roster import Known, select
 from fedgpt2.validator.ranking.rule import REVISION
 from fedgpt2.validator.ranking.table import Table, advance, ranks
 from tests.records import membership_after, miner_record, round_record

@@ -8,9 +8,9 @@ from fedgpt2.config import Data, ValidatorConfig
 from fedgpt2.protocol.miner_status import MinerStatus
 from fedgpt2.reporting.ledger.receipts import receipts_of
 from fedgpt2.types import Trust
-from fedgpt2.validator.miners.membership import TRANSITIONS, Member, Membership
-from fedgpt2.validator.miners.roster import Known, select
-from fedgpt2.validator.miners.rotation import Stay
+from fedgpt2.validator.plan.membership import TRANSITIONS, Member, Membership
+from fedgpt2.validator.plan.roster import Known, select
+from fedgpt2.validator.plan.rotation import Stay
 from tests.records import miner_record, round_record
 
 CONFIG = ValidatorConfig(data=Data(max_slots=7))

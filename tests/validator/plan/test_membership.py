@@ -8,8 +8,8 @@ from fedgpt2.network.link.base import ConnectedMiner, OrderResult
 from fedgpt2.protocol.miner_status import MinerStatus
 from fedgpt2.protocol.round_record import ForecastRecord, PlanRecord
 from fedgpt2.validator.aggregation.registry import terms
-from fedgpt2.validator.miners.membership import TRANSITIONS, Membership, Rules
-from fedgpt2.validator.miners.roster import Known, select
+from fedgpt2.validator.plan.membership import TRANSITIONS, Membership, Rules
+from fedgpt2.validator.plan.roster import Known, select
 from fedgpt2.validator.plan.speed import Speed
 from fedgpt2.validator.plan.workload import late_after
 from tests.records import membership_after, miner_record, round_record

@@ -1,0 +1,72 @@
+"""Read the sequences on which a round is checked. Blocking.
+
+Audits recompute the sequences that the orders assigned. The loss gate and the ranking measure on held-out ones, which
+no miner can know in advance.
+"""
+
+import logging
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+
+from fedgpt2.batch import Batch
+from fedgpt2.data.corpus import Corpus
+from fedgpt2.data.tokens import Tokens
+from fedgpt2.errors import CorpusError, Refused
+from fedgpt2.network.link.base import IssuedOrder
+from fedgpt2.protocol.messages import Order
+from fedgpt2.types import Hotkey
+from fedgpt2.validator.audit.base import Picks
+from fedgpt2.validator.audit.budget import GATE_TARGETS
+from fedgpt2.validator.audit.seed import RoundSeed
+
+__all__ = ["Scoring", "assigned_batches", "assigned_targets", "assigned_texts", "draw_held_out", "draw_scoring"]
+
+_LOGGER = logging.getLogger(__name__)
+
+
+def assigned_targets(corpus: Corpus, orders: Iterable[IssuedOrder]) -> list[int]:
+    """Count the targets of each order, by which its contribution is weighed. Raises CorpusError and Refused."""
+    if not corpus.manifest.packed:
+        return [each.tokens for each in orders]
+    return [max(1, corpus.batch(each.order.assignment).n_targets) for each in orders]  # rules need weights above 0
+
+
+def assigned_texts(corpus: Corpus, orders: Iterable[Order]) -> dict[Hotkey, Tokens]:
+    """Return the token ids of `assigned_batches`, [n, seq_len + 1], as released ranking rules expect them."""
+    return {hotkey: batch.tokens for hotkey, batch in assigned_batches(corpus, orders).items()}
+
+
+def assigned_batches(corpus: Corpus, orders: Iterable[Order]) -> dict[Hotkey, Batch]:
+    """Return each miner's sequences. Those that cannot be read are left out, with a warning."""
+    texts = {}
+    for order in orders:
+        try:
+            texts[Hotkey(order.receiver)] = corpus.batch(order.assignment)
+        except (CorpusError, Refused) as error:
+            _LOGGER.warning("%s is not audited in round %d: %s", order.receiver, order.round, error)
+    return texts
+
+
+@dataclass(frozen=True)
+class Scoring:
+    """Windows of text on which the loss gate tests a step, and the loss on them before the step, in nats per token."""
+
+    picks: Picks
+    windows: Batch  # their beginnings, if they have more than 256 targets each
+    train_loss: float
+
+
+def draw_scoring(corpus: Corpus, seed: RoundSeed, count: int, loss: Callable[[Batch], float]) -> Scoring:
+    """Draw the `count` windows on which the loss gate tests a step, and compute their `loss` before the step.
+
+    Raises CorpusError if the text cannot be read.
+    """
+    picks, whole = draw_held_out(corpus, seed, count)
+    windows = whole.prefix_with(GATE_TARGETS * len(whole))
+    return Scoring(picks, windows, loss(windows))
+
+
+def draw_held_out(corpus: Corpus, seed: RoundSeed, count: int) -> tuple[Picks, Batch]:
+    """Draw windows of the score pool. A smaller `count` gives the first of the same windows. Raises CorpusError."""
+    picks = corpus.score_picks(seed.key, seed.round, seed.digests, count)
+    return tuple((pick.page, pick.window) for pick in picks), corpus.score_batch(picks)
