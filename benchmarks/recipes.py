@@ -28,7 +28,7 @@ from benchmarks import RESULTS, ROOT, figures
 from fedgpt2.api.runs import open_run
 from fedgpt2.api.settings import from_python
 from fedgpt2.config import TrainConfig
-from fedgpt2.data.pages import Pool
+from fedgpt2.data.page_source import Pool
 from fedgpt2.data.sample import SampleSource
 from fedgpt2.data.sampler import EpochSampler
 from fedgpt2.data.validation import validation_batch

@@ -13,7 +13,8 @@ from fedgpt2.api.models import open_any
 from fedgpt2.batch import Batch
 from fedgpt2.cli.main import main
 from fedgpt2.config import DataSource
-from fedgpt2.data.pages import Pool, read_manifest
+from fedgpt2.data.manifest import read_manifest
+from fedgpt2.data.page_source import Pool
 from fedgpt2.data.sources import corpus_for
 
 pytestmark = pytest.mark.timeout(5400)

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from tests.documents import ROOT, Block, blocks
 
-from fedgpt2.data.pages import Pool
+from fedgpt2.data.page_source import Pool
 from fedgpt2.data.sample import SampleSource
 
 PAGES = ("../README", "run-a-validator", "run-a-miner", "simulation", "extend", "followers", "pay", "conversations")

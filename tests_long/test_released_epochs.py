@@ -12,7 +12,7 @@ from tests.sums import write_conversations
 from tests.waiting import TIMEOUT
 
 import fedgpt2
-from fedgpt2.data.pages import read_manifest
+from fedgpt2.data.manifest import read_manifest
 
 from .test_released_peers import FOURTH, RELEASES, ROOT, THIRD, TODAY
 from .test_released_peers import peers as peers

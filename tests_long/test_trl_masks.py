@@ -13,7 +13,7 @@ from trl import SFTConfig, SFTTrainer
 
 from fedgpt2.batch import Batch
 from fedgpt2.config import Data, Model
-from fedgpt2.data.pages import Pool
+from fedgpt2.data.page_source import Pool
 from fedgpt2.data.sources import open_corpus
 from fedgpt2.model.pretrained.folder import initial_tokenizer
 from fedgpt2.validator.run.chat_template import new_template

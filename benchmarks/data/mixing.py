@@ -21,7 +21,7 @@ from benchmarks.recipes import timed
 from benchmarks.record import cpu_seconds
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.config.defaults import resolve
-from fedgpt2.data.pages import Pool, SourceFile
+from fedgpt2.data.page_source import Pool, SourceFile
 from fedgpt2.data.parquet import open_parquet
 from fedgpt2.data.sample import SampleSource
 from fedgpt2.data.shards import Shards, read_range

@@ -23,7 +23,8 @@ from benchmarks.data import dictionary
 from benchmarks.recipes import timed
 from fedgpt2.api.runs import open_run
 from fedgpt2.config import DataSource
-from fedgpt2.data.pages import Pool, read_manifest
+from fedgpt2.data.manifest import read_manifest
+from fedgpt2.data.page_source import Pool
 from fedgpt2.data.sources import open_source
 from fedgpt2.model.network import random_weights
 from fedgpt2.tools.bench.report import commit, hardware

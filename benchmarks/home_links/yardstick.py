@@ -13,7 +13,8 @@ from torch import Tensor
 
 import fedgpt2
 from fedgpt2.config import DataSource
-from fedgpt2.data.pages import Pool, read_manifest
+from fedgpt2.data.manifest import read_manifest
+from fedgpt2.data.page_source import Pool
 from fedgpt2.data.sources import corpus_for
 from fedgpt2.reporting.observe.observer import Observer
 from fedgpt2.tools.bench.report import commit, hardware

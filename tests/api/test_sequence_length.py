@@ -11,7 +11,7 @@ import torch.nn.functional as F
 import fedgpt2
 from fedgpt2.config import Data, Model, Run, ValidatorConfig
 from fedgpt2.config.defaults import resolve
-from fedgpt2.data.pages import read_manifest
+from fedgpt2.data.manifest import read_manifest
 from fedgpt2.model.pretrained.folder import initial_tokenizer, sized
 from fedgpt2.validator.plan.schedule import max_order_windows
 from fedgpt2.validator.program import open_text

@@ -12,7 +12,7 @@ import pytest
 from fedgpt2.api.runs import open_run
 from fedgpt2.cli.data import _range as span_of
 from fedgpt2.cli.main import main
-from fedgpt2.data.pages import Pool
+from fedgpt2.data.page_source import Pool
 
 from ..data.conftest import serve  # noqa: F401, TID252  (a fixture)
 from ..data.hub import LoopbackHub  # noqa: TID252

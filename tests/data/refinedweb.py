@@ -8,7 +8,7 @@ from functools import cache
 import pyarrow as pa
 import pyarrow.parquet as pq
 
-from fedgpt2.data.pages import Pool
+from fedgpt2.data.page_source import Pool
 from fedgpt2.data.parquet import REFINEDWEB, REFINEDWEB_COMMIT
 from fedgpt2.data.sample import SampleSource
 

@@ -18,7 +18,8 @@ from fedgpt2.data.assignment import (
     slice_windows,
     verify,
 )
-from fedgpt2.data.pages import Manifest, Pool
+from fedgpt2.data.manifest import Manifest
+from fedgpt2.data.page_source import Pool
 from fedgpt2.errors import CorpusError, Reason, Refused, UsageError
 
 

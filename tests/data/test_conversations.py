@@ -8,7 +8,8 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
-from fedgpt2.data.pages import Manifest, Pool
+from fedgpt2.data.manifest import Manifest
+from fedgpt2.data.page_source import Pool
 from fedgpt2.data.sources import check_source, corpus_for, notices, open_corpus
 from fedgpt2.errors import CorpusError
 from fedgpt2.model.chat.template import ChatTemplate

@@ -16,7 +16,8 @@ from fedgpt2.config import Data
 from fedgpt2.data.corpus import Corpus
 from fedgpt2.data.dealing import deal
 from fedgpt2.data.epochs import buffer_pages, sequence_order
-from fedgpt2.data.pages import Manifest, Pool
+from fedgpt2.data.manifest import Manifest
+from fedgpt2.data.page_source import Pool
 from fedgpt2.data.sources import divide, open_source
 from fedgpt2.errors import CorpusError, Reason, Refused
 from fedgpt2.protocol.deal import Deal, Deck, Range, count_sequences

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from fedgpt2.data.formats.base import LONGEST
 from fedgpt2.data.formats.decoding import decode
-from fedgpt2.data.pages import Pool
+from fedgpt2.data.page_source import Pool
 from fedgpt2.errors import CorpusError, UsageError
 
 from .writers import (

@@ -12,7 +12,8 @@ from fedgpt2.config import Data
 from fedgpt2.data.account import COPIES, CUT_AT_TURN, CUT_IN_TURN, NO_ANSWER, NO_ROOM
 from fedgpt2.data.conversations import Rendered
 from fedgpt2.data.examples import examples_of, in_pieces
-from fedgpt2.data.pages import Manifest, Pool
+from fedgpt2.data.manifest import Manifest
+from fedgpt2.data.page_source import Pool
 from fedgpt2.data.sources import corpus_for, divide, notices, open_corpus, open_source
 from fedgpt2.errors import CorpusError, Refused, UsageError
 from fedgpt2.model.tokenizer.base import END_OF_TEXT as END

@@ -19,7 +19,9 @@ from fedgpt2.config import Data
 from fedgpt2.data.corpus import Corpus
 from fedgpt2.data.files import Files
 from fedgpt2.data.hub import ADVICE
-from fedgpt2.data.pages import Manifest, Pool, build_manifest
+from fedgpt2.data.manifest import Manifest
+from fedgpt2.data.new_manifest import build_manifest
+from fedgpt2.data.page_source import Pool
 from fedgpt2.data.parquet import REFINEDWEB_COMMIT, ParquetSource, Place
 from fedgpt2.data.sources import open_corpus, open_source
 from fedgpt2.data.store import Store
@@ -381,7 +383,7 @@ FETCH = """
 import sys
 from fedgpt2.config import Data
 from fedgpt2.data.sources import open_corpus
-from fedgpt2.data.pages import Pool
+from fedgpt2.data.page_source import Pool
 corpus = open_corpus(Data(cache=sys.argv[1], max_slots=2, max_pages=3, windows=4), 32, 5)
 print("open", flush=True)
 for page in range(4):

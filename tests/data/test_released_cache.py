@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from fedgpt2.config import Data
-from fedgpt2.data.pages import Pool
+from fedgpt2.data.page_source import Pool
 from fedgpt2.data.sources import open_source
 from fedgpt2.data.store import Store
 from fedgpt2.data.tokens import TokenCache, pack

@@ -6,7 +6,8 @@ import time
 import pytest
 
 from fedgpt2.data.assignment import assign, assigned_page, page_of, slice_windows, verify
-from fedgpt2.data.pages import Manifest, Pool
+from fedgpt2.data.manifest import Manifest
+from fedgpt2.data.page_source import Pool
 
 from .test_permutation import by_the_book
 

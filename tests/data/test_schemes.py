@@ -15,7 +15,8 @@ import pytest
 from fedgpt2.data.account import COPIES
 from fedgpt2.data.assignment import verify
 from fedgpt2.data.files import Files
-from fedgpt2.data.pages import Manifest, Pool
+from fedgpt2.data.manifest import Manifest
+from fedgpt2.data.page_source import Pool
 from fedgpt2.data.sources import check_source, corpus_for, divide, open_corpus, open_source
 from fedgpt2.data.splits import Split, splits_of
 from fedgpt2.data.text import open_text

@@ -13,7 +13,7 @@ import pytest
 
 from fedgpt2.config import Data, Run, ValidatorConfig
 from fedgpt2.data.assignment import key_digest
-from fedgpt2.data.pages import Pool
+from fedgpt2.data.page_source import Pool
 from fedgpt2.data.sources import open_corpus
 from fedgpt2.protocol.messages import Receipt, encode
 from fedgpt2.reporting.ledger.ledger import Admission

@@ -18,7 +18,7 @@ import pytest
 from fedgpt2.config import Data
 from fedgpt2.data import store as store_module
 from fedgpt2.data import tokens as tokens_module
-from fedgpt2.data.pages import Pool
+from fedgpt2.data.page_source import Pool
 from fedgpt2.data.sources import open_corpus
 from fedgpt2.data.store import Store
 from fedgpt2.data.tokens import TokenCache, Tokens, identity

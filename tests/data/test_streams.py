@@ -6,7 +6,7 @@ from itertools import accumulate, pairwise
 import blake3
 import pytest
 
-from fedgpt2.data.pages import Pool
+from fedgpt2.data.page_source import Pool
 
 from .writers import documents_of, json_lines, opened, save
 

@@ -7,7 +7,7 @@ from typing import BinaryIO
 import pytest
 
 from fedgpt2.config import Data
-from fedgpt2.data.pages import PageSource, Pool
+from fedgpt2.data.page_source import PageSource, Pool
 from fedgpt2.data.sources import open_corpus, open_source
 from fedgpt2.errors import CorpusError, UsageError
 from tests.platforms import linux_only

@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from fedgpt2.config import Data
-from fedgpt2.data.pages import Pool
+from fedgpt2.data.page_source import Pool
 from fedgpt2.data.sources import corpus_for, divide, open_corpus, open_source, split_notice
 from fedgpt2.data.validation import validation_batch, validation_size
 from fedgpt2.errors import UnreadableTextError, UsageError

@@ -15,7 +15,7 @@ import pyarrow.parquet as pq
 
 from fedgpt2.batch import Batch
 from fedgpt2.config import Data
-from fedgpt2.data.pages import Pool
+from fedgpt2.data.page_source import Pool
 from fedgpt2.data.sources import divide, open_source
 from fedgpt2.model.chat.template import PLAIN
 from fedgpt2.model.tokenizer.gpt2 import EOT, load

@@ -24,7 +24,7 @@ from torch import Tensor
 
 from fedgpt2.config import Data, Model, Optimizer, Run
 from fedgpt2.data.corpus import Corpus
-from fedgpt2.data.pages import read_manifest
+from fedgpt2.data.manifest import read_manifest
 from fedgpt2.data.sources import open_corpus
 from fedgpt2.errors import FedGPT2Error
 from fedgpt2.model.gpt2 import GPT2, initialise

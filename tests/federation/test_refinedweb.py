@@ -3,7 +3,8 @@
 import pytest
 
 from fedgpt2.config import Data
-from fedgpt2.data.pages import Pool, read_manifest
+from fedgpt2.data.manifest import read_manifest
+from fedgpt2.data.page_source import Pool
 from fedgpt2.data.sources import open_corpus
 
 from ..data.conftest import serve  # noqa: F401, TID252  (a fixture)

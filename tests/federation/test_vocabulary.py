@@ -11,7 +11,7 @@ import transformers
 import fedgpt2
 from fedgpt2.api.models import open_any
 from fedgpt2.config import DataSource
-from fedgpt2.data.pages import read_manifest
+from fedgpt2.data.manifest import read_manifest
 from fedgpt2.data.sources import corpus_for
 from tests.model.tokenizer_files import ALPHABETS
 

@@ -20,7 +20,7 @@ import numpy as np
 import torch
 
 from fedgpt2.config import Limits, MinerLimits
-from fedgpt2.data.pages import Manifest
+from fedgpt2.data.manifest import Manifest
 from fedgpt2.data.parquet import TAIL_BYTES, decode_documents, footer_start, parse_footer
 from fedgpt2.errors import CorpusError, PeerError, UsageError
 from fedgpt2.miner.corpus import MinerCorpus

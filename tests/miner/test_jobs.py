@@ -13,7 +13,7 @@ import torch
 
 from fedgpt2.config import Gradient, MinerLimits
 from fedgpt2.data.corpus import Corpus
-from fedgpt2.data.pages import build_manifest
+from fedgpt2.data.new_manifest import build_manifest
 from fedgpt2.data.store import Store
 from fedgpt2.errors import CorpusError, DiskFullError, PeerError, Reason, Refused
 from fedgpt2.miner import scheduler

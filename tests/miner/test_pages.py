@@ -17,7 +17,7 @@ from hypothesis import strategies as st
 
 from fedgpt2.config import Axons, Data, DataSource, Limits, MinerLimits, Model, ValidatorConfig
 from fedgpt2.data.corpus import Corpus
-from fedgpt2.data.pages import Pool
+from fedgpt2.data.page_source import Pool
 from fedgpt2.data.sources import open_corpus
 from fedgpt2.errors import PeerError, ProtocolError, Reason
 from fedgpt2.miner.corpus import MinerCorpus, default_source

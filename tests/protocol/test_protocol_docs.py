@@ -12,8 +12,8 @@ import torch
 from msgspec import inspect
 
 from fedgpt2 import config
-from fedgpt2.data import pages
 from fedgpt2.data import text as splitting
+from fedgpt2.data.manifest import MANIFEST_BYTES
 from fedgpt2.errors import Culprit, ProtocolError, Reason
 from fedgpt2.miner.axon import Axon
 from fedgpt2.protocol import base_model, messages
@@ -182,7 +182,7 @@ def test_protocol_document_states_the_limits() -> None:
     limits = config.Limits()
     assert f"2 ≤ N ≤ {limits.header_bytes >> 20} MiB" in section("Bodies of tensors")
     assert stated["message"].startswith(f"{limits.message_bytes >> 20} MiB")
-    assert f"2 bytes to {pages.MANIFEST_BYTES >> 20} MiB" in section("Rules of an order")
+    assert f"2 bytes to {MANIFEST_BYTES >> 20} MiB" in section("Rules of an order")
     assert stated["gradient norm"] == f"{limits.gradient_norm:g}"
     assert stated["request with messages"].startswith(f"{limits.request_seconds:g} s")
     assert stated["transfer without progress"].startswith(f"{limits.progress_seconds:g} s")

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 import fedgpt2
-from fedgpt2.data.pages import Manifest, read_manifest
+from fedgpt2.data.manifest import Manifest, read_manifest
 from fedgpt2.data.sources import corpus_for, open_corpus
 from tests.platforms import TAR_FILTER
 

@@ -4,7 +4,7 @@ import tarfile
 
 import pytest
 
-from fedgpt2.data.pages import Manifest
+from fedgpt2.data.manifest import Manifest
 from fedgpt2.data.sources import check_source, corpus_for, open_corpus
 from tests.platforms import TAR_FILTER
 

@@ -12,7 +12,7 @@ from fedgpt2.config import Aggregation, Checkpoint, Data, Model, Ranking, Valida
 from fedgpt2.config import Run as RunConfig
 from fedgpt2.config.conditions import may_stream
 from fedgpt2.data.corpus import Corpus
-from fedgpt2.data.pages import Pool
+from fedgpt2.data.page_source import Pool
 from fedgpt2.data.sample import SampleSource
 from fedgpt2.data.sources import divide, open_corpus
 from fedgpt2.errors import MinerFault, NetworkError, Reason

@@ -8,7 +8,7 @@ from functools import partial
 from pathlib import Path
 
 import fedgpt2
-from fedgpt2.data.pages import Pool
+from fedgpt2.data.page_source import Pool
 from fedgpt2.data.sample import SampleSource
 from fedgpt2.system.launch.local_miners import free_ports
 from tests.world import invariants

@@ -28,7 +28,7 @@ import msgspec
 import psutil
 import pyarrow as pa
 
-from fedgpt2.data.pages import Pool
+from fedgpt2.data.page_source import Pool
 from fedgpt2.data.sample import SampleSource
 from fedgpt2.tools.bench.report import commit, hardware
 

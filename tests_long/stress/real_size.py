@@ -28,7 +28,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 from fedgpt2.batch import Batch
 from fedgpt2.config import Model, Ranking
-from fedgpt2.data.pages import Pool
+from fedgpt2.data.page_source import Pool
 from fedgpt2.data.sample import SampleSource
 from fedgpt2.data.tokens import Tokens, encode
 from fedgpt2.model.hardware import prepare

@@ -22,7 +22,7 @@ from fedgpt2.api.tasks import score_tasks
 from fedgpt2.batch import Batch
 from fedgpt2.config import Data, DataSource
 from fedgpt2.data.corpus import Corpus
-from fedgpt2.data.pages import read_manifest
+from fedgpt2.data.manifest import read_manifest
 from fedgpt2.data.sources import open_corpus
 from fedgpt2.errors import CorpusError, UsageError
 from fedgpt2.model.hardware import device_errors, gradient_precision, resolve

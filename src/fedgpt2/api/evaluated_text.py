@@ -15,7 +15,7 @@ from fedgpt2.config.data import NO_FILES, OFF
 from fedgpt2.data.corpus import Corpus, batch_of
 from fedgpt2.data.files import Files
 from fedgpt2.data.packed import pack
-from fedgpt2.data.pages import CONVERSATIONS, DOCUMENTS, Pool
+from fedgpt2.data.page_source import CONVERSATIONS, DOCUMENTS, Pool
 from fedgpt2.data.prepared import RENDERED, PreparedSource
 from fedgpt2.data.sources import divide, open_source
 from fedgpt2.data.tokens import TokenCache

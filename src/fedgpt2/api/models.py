@@ -10,7 +10,7 @@ import torch
 from fedgpt2.api.runs import StoredRun, find_run, open_run, open_weights
 from fedgpt2.api.settings import warn
 from fedgpt2.config import Lora, Model
-from fedgpt2.data.pages import Manifest, read_manifest
+from fedgpt2.data.manifest import Manifest, read_manifest
 from fedgpt2.errors import DeviceError, UsageError
 from fedgpt2.model.chat.template import ChatTemplate
 from fedgpt2.model.hardware import device_errors, physical_memory, usable_memory

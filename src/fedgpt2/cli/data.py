@@ -22,7 +22,7 @@ from fedgpt2.config import ValidatorConfig
 from fedgpt2.config.defaults import resolve
 from fedgpt2.data.corpus import Corpus
 from fedgpt2.data.epochs import buffer_pages
-from fedgpt2.data.pages import Pool
+from fedgpt2.data.page_source import Pool
 from fedgpt2.data.parquet import ParquetSource
 from fedgpt2.data.prepared import PreparedSource
 from fedgpt2.data.sample import SampleSource

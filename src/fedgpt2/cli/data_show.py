@@ -16,7 +16,7 @@ from fedgpt2.batch import Batch
 from fedgpt2.cli.commands import ShowSettings
 from fedgpt2.cli.data import describe, open_new, print_notices
 from fedgpt2.data.corpus import Corpus
-from fedgpt2.data.pages import Pool
+from fedgpt2.data.page_source import Pool
 from fedgpt2.data.parquet import ParquetSource
 from fedgpt2.data.prepared import PreparedSource
 from fedgpt2.errors import UsageError

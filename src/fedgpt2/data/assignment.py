@@ -25,7 +25,8 @@ from typing import NamedTuple
 import blake3
 import numpy as np
 
-from fedgpt2.data.pages import Manifest, Pool
+from fedgpt2.data.manifest import Manifest
+from fedgpt2.data.page_source import Pool
 from fedgpt2.data.tokens import Tokens, page_windows, window_count
 from fedgpt2.errors import CorpusError, EmptyShareError, Reason, Refused, UsageError
 from fedgpt2.types import Digest

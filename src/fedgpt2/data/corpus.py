@@ -29,7 +29,8 @@ from fedgpt2.data.assignment import (
 )
 from fedgpt2.data.dealing import deal
 from fedgpt2.data.epochs import Epochs
-from fedgpt2.data.pages import Manifest, PageSource, Pool, check_manifest, has_row_groups, usual_page_tokens
+from fedgpt2.data.manifest import Manifest, check_manifest
+from fedgpt2.data.page_source import PageSource, Pool, has_row_groups, usual_page_tokens
 from fedgpt2.data.store import Store
 from fedgpt2.data.tokens import TokenCache, Tokens, page_windows, with_begin
 from fedgpt2.errors import CorpusError, Reason, Refused, UsageError

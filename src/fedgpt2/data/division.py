@@ -11,7 +11,7 @@ from numpy.typing import NDArray
 
 from fedgpt2.data.account import COPIES, EMPTY, IN_COPIED_FILE, LAST, Account
 from fedgpt2.data.held_out import HELD_OUT_BYTES, HELD_OUT_PART, Mask, by_hash, by_kind, first_bytes
-from fedgpt2.data.pages import Pool, pool_of
+from fedgpt2.data.page_source import Pool, pool_of
 from fedgpt2.data.reading import NO_SPLIT, REVISED
 from fedgpt2.data.splits import Split
 from fedgpt2.data.spool import ENTRY, SPANS, START, Entries, Spool

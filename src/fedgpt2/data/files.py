@@ -34,7 +34,7 @@ from fedgpt2.data.formats.base import SEPARATOR
 from fedgpt2.data.formats.columns import USUAL_NAMES
 from fedgpt2.data.formats.parquet import SUFFIXES
 from fedgpt2.data.listing import Listing, list_files
-from fedgpt2.data.pages import DOCUMENTS, PageSource, Pool, split_of
+from fedgpt2.data.page_source import DOCUMENTS, PageSource, Pool, split_of
 from fedgpt2.data.prepared import RENDERED, PreparedSource, finish
 from fedgpt2.data.reading import Rules
 from fedgpt2.data.splits import Split

@@ -1,6 +1,6 @@
 """Fit a run to its text: the length of the windows, and the added tokens that the manifest must list."""
 
-from fedgpt2.data.pages import DOCUMENTS, PageSource, Pool, has_row_groups
+from fedgpt2.data.page_source import DOCUMENTS, PageSource, Pool, has_row_groups
 from fedgpt2.data.reading import reading_of
 from fedgpt2.data.tokens import TokenCache, window_count
 from fedgpt2.errors import CorpusError

@@ -24,7 +24,7 @@ from huggingface_hub import constants, get_token
 from huggingface_hub.errors import OfflineModeIsEnabled
 from huggingface_hub.utils import get_session, parse_ratelimit_headers
 
-from fedgpt2.data.pages import SourceFile
+from fedgpt2.data.page_source import SourceFile
 from fedgpt2.data.shards import Shards, fixed_folder, to_json
 from fedgpt2.data.store import Store
 from fedgpt2.errors import CorpusError

@@ -16,7 +16,7 @@ import pyarrow.parquet as pq
 from fedgpt2.config import DataSource
 from fedgpt2.data.account import Account
 from fedgpt2.data.hub import Hub, hub_shards
-from fedgpt2.data.pages import Pool, SourceFile, check_page, page_number, pool_sizes
+from fedgpt2.data.page_source import Pool, SourceFile, check_page, page_number, pool_sizes
 from fedgpt2.data.shards import Shards
 from fedgpt2.data.store import Store
 from fedgpt2.data.thrift import read_struct

@@ -21,7 +21,7 @@ import msgspec
 from fedgpt2.batch import MARKED
 from fedgpt2.data.account import Account
 from fedgpt2.data.division import Division
-from fedgpt2.data.pages import CONVERSATIONS, Pool, SourceFile, check_page
+from fedgpt2.data.page_source import CONVERSATIONS, Pool, SourceFile, check_page
 from fedgpt2.data.reading import Reading
 from fedgpt2.data.spool import START, Spool, decoded
 from fedgpt2.data.store import Store

@@ -13,7 +13,7 @@ from functools import cache, cached_property
 from importlib.resources import files
 
 from fedgpt2.data.account import LAST, Account
-from fedgpt2.data.pages import Pool, SourceFile, check_page, pool_of
+from fedgpt2.data.page_source import Pool, SourceFile, check_page, pool_of
 from fedgpt2.data.store import Store
 from fedgpt2.errors import CorpusError
 

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from fedgpt2.batch import Batch
 from fedgpt2.data.corpus import Corpus
-from fedgpt2.data.pages import Manifest
+from fedgpt2.data.manifest import Manifest
 from fedgpt2.errors import EmptyShareError
 from fedgpt2.protocol.deal import Deal, Deck, Ranges
 from fedgpt2.protocol.messages import Assignment

@@ -10,7 +10,7 @@ from pathlib import Path, PurePosixPath
 
 import blake3
 
-from fedgpt2.data.pages import SourceFile
+from fedgpt2.data.page_source import SourceFile
 from fedgpt2.data.store import Store
 from fedgpt2.errors import CorpusError
 

@@ -13,8 +13,10 @@ from fedgpt2.data.account import Account
 from fedgpt2.data.corpus import Corpus
 from fedgpt2.data.files import Files
 from fedgpt2.data.fitting import check_length, fitted_length, occurring, suits_slots
+from fedgpt2.data.manifest import NEWEST, Manifest, difference
+from fedgpt2.data.new_manifest import build_manifest
 from fedgpt2.data.packed import pack
-from fedgpt2.data.pages import DOCUMENTS, NEWEST, Manifest, PageSource, Pool, build_manifest, difference, split_of
+from fedgpt2.data.page_source import DOCUMENTS, PageSource, Pool, split_of
 from fedgpt2.data.prepared import RENDERED, PreparedSource
 from fedgpt2.data.reading import NO_SPLIT, Rules
 from fedgpt2.data.sample import DealtSample, SampleSource

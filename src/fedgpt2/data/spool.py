@@ -28,7 +28,7 @@ from fedgpt2.data.formats.base import LONGEST, SEPARATOR, Format, LongDocument, 
 from fedgpt2.data.formats.decoding import with_line_feeds
 from fedgpt2.data.formats.plain import separated
 from fedgpt2.data.listing import ListedFile, Listing
-from fedgpt2.data.pages import SourceFile
+from fedgpt2.data.page_source import SourceFile
 from fedgpt2.data.reading import NO_SPLIT, REVISED, Rules
 from fedgpt2.data.relatives import Relatives
 from fedgpt2.data.splits import Split, splits_by_words, splits_of

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from fedgpt2.data.pages import Pool, SourceFile, check_page, page_number, pool_sizes
+from fedgpt2.data.page_source import Pool, SourceFile, check_page, page_number, pool_sizes
 from fedgpt2.data.shards import Shards
 from fedgpt2.data.store import Store
 from fedgpt2.errors import CorpusError

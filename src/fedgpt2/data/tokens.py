@@ -11,7 +11,7 @@ import blake3
 import numpy as np
 
 from fedgpt2.batch import MARKED
-from fedgpt2.data.pages import CONVERSATIONS, DOCUMENTS, PageSource, Pool, has_row_groups, usual_page_tokens
+from fedgpt2.data.page_source import CONVERSATIONS, DOCUMENTS, PageSource, Pool, has_row_groups, usual_page_tokens
 from fedgpt2.data.prepared import PreparedSource
 from fedgpt2.data.reading import reading_of
 from fedgpt2.data.store import Store

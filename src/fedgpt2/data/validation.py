@@ -5,7 +5,7 @@ from numpy.typing import NDArray
 
 from fedgpt2.batch import Batch
 from fedgpt2.data.corpus import Corpus, batch_of, counted_pages
-from fedgpt2.data.pages import CONVERSATIONS, DOCUMENTS, Pool
+from fedgpt2.data.page_source import CONVERSATIONS, DOCUMENTS, Pool
 from fedgpt2.data.reading import NO_SPLIT
 from fedgpt2.data.tokens import Tokens
 

@@ -6,7 +6,7 @@ from importlib import metadata
 
 from fedgpt2.data.assignment import Permutation
 from fedgpt2.data.conversations import Rendered
-from fedgpt2.data.pages import PageSource, Pool
+from fedgpt2.data.page_source import PageSource, Pool
 from fedgpt2.data.store import Store
 from fedgpt2.data.tokens import identity
 from fedgpt2.model.tokenizer.base import END_OF_TEXT

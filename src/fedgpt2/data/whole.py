@@ -11,7 +11,7 @@ from fedgpt2.batch import Batch
 from fedgpt2.data.corpus import BigramModel
 from fedgpt2.data.division import in_one_stream
 from fedgpt2.data.files import Files
-from fedgpt2.data.pages import DOCUMENTS, Pool
+from fedgpt2.data.page_source import DOCUMENTS, Pool
 from fedgpt2.data.prepared import RENDERED, PreparedSource, finish
 from fedgpt2.data.spool import Spool, check_files
 from fedgpt2.data.tokens import TokenCache, Tokens, with_begin

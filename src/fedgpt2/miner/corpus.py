@@ -12,7 +12,8 @@ from fedgpt2.batch import Batch
 from fedgpt2.config import DataSource
 from fedgpt2.data.assignment import Assignment, gather_windows, verify
 from fedgpt2.data.corpus import Corpus, batch_of
-from fedgpt2.data.pages import Manifest, PageSource, Pool
+from fedgpt2.data.manifest import Manifest
+from fedgpt2.data.page_source import PageSource, Pool
 from fedgpt2.data.sources import corpus_for
 from fedgpt2.data.tokens import Tokens
 from fedgpt2.errors import CorpusError, Reason, Refused

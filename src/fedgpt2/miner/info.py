@@ -9,7 +9,7 @@ from weakref import WeakKeyDictionary
 
 from msgspec import UNSET
 
-from fedgpt2.data.pages import SCHEMES
+from fedgpt2.data.manifest import SCHEMES
 from fedgpt2.miner.orders import architectures
 from fedgpt2.miner.service import Miner
 from fedgpt2.network.link.base import SOFTWARE

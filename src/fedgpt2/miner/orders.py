@@ -10,7 +10,7 @@ from math import isfinite
 from msgspec import UNSET
 
 from fedgpt2.config import MinerLimits
-from fedgpt2.data.pages import MANIFEST_BYTES
+from fedgpt2.data.manifest import MANIFEST_BYTES
 from fedgpt2.errors import Reason, Refused, UsageError
 from fedgpt2.model.tokenizer.gpt2 import GPT2_TOKENIZER
 from fedgpt2.model.tokenizer.ref import MOST_BYTES

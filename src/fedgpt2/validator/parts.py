@@ -6,7 +6,8 @@ from collections.abc import Sequence
 from fedgpt2.batch import Batch
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.data.corpus import Corpus
-from fedgpt2.data.pages import Manifest, Pool, has_row_groups
+from fedgpt2.data.manifest import Manifest
+from fedgpt2.data.page_source import Pool, has_row_groups
 from fedgpt2.errors import UsageError
 from fedgpt2.event_loop import Stop
 from fedgpt2.model.hardware import peak_memory

@@ -16,7 +16,7 @@ from typing import NamedTuple, Protocol
 from fedgpt2.batch import Batch
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.data.corpus import Corpus
-from fedgpt2.data.pages import Manifest
+from fedgpt2.data.manifest import Manifest
 from fedgpt2.data.sources import notices, split_notice
 from fedgpt2.errors import CheckpointError
 from fedgpt2.event_loop import Stop, off_loop, until_stopped

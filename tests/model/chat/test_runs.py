@@ -12,7 +12,7 @@ import fedgpt2
 from fedgpt2.api.models import open_any
 from fedgpt2.cli.main import main
 from fedgpt2.config import Data
-from fedgpt2.data.pages import read_manifest
+from fedgpt2.data.manifest import read_manifest
 from fedgpt2.data.sources import corpus_for, open_corpus
 from fedgpt2.errors import RunDirectoryError
 from fedgpt2.model.chat.template import ChatTemplate, plain_template

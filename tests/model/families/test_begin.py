@@ -13,7 +13,7 @@ import fedgpt2
 from fedgpt2.api.evaluated_text import evaluated_text
 from fedgpt2.api.models import open_any
 from fedgpt2.config import Data, DataSource
-from fedgpt2.data.pages import Pool
+from fedgpt2.data.page_source import Pool
 from fedgpt2.data.sample import SampleSource
 from fedgpt2.data.sources import divide, open_source
 from fedgpt2.data.tokens import TokenCache, pack

@@ -9,7 +9,7 @@ import pytest
 
 from fedgpt2.api.models import open_any
 from fedgpt2.config import Data, Model, Run, SimulationConfig
-from fedgpt2.data.pages import read_manifest
+from fedgpt2.data.manifest import read_manifest
 from fedgpt2.data.sources import corpus_for
 from fedgpt2.data.validation import validation_batch
 from fedgpt2.errors import RunDirectoryError

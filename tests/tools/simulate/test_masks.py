@@ -8,7 +8,7 @@ import pytest
 import fedgpt2
 from fedgpt2.batch import Batch
 from fedgpt2.data.corpus import Corpus
-from fedgpt2.data.pages import Pool
+from fedgpt2.data.page_source import Pool
 from fedgpt2.data.sample import SampleSource
 from fedgpt2.model.network import build_network, random_weights
 from fedgpt2.protocol.round_record import Check

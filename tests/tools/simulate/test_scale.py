@@ -8,7 +8,8 @@ from fedgpt2.cli.parsing import parse
 from fedgpt2.config import Data, Optimizer, Run, SimulationConfig
 from fedgpt2.config.defaults import with_simulation_defaults
 from fedgpt2.config.flags import values_of
-from fedgpt2.data.pages import Pool, read_manifest
+from fedgpt2.data.manifest import read_manifest
+from fedgpt2.data.page_source import Pool
 from fedgpt2.data.sample import DealtSample, SampleSource
 from fedgpt2.data.sources import corpus_for
 from fedgpt2.protocol.deal import Range, joined

@@ -13,7 +13,7 @@ import torch
 
 from fedgpt2.api.models import open_any
 from fedgpt2.config import Data
-from fedgpt2.data.pages import Pool
+from fedgpt2.data.page_source import Pool
 from fedgpt2.data.sources import divide, open_source
 from fedgpt2.errors import NoMinersError, Reason, Refused, SetupError, UsageError
 from fedgpt2.event_loop import Stop

@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 import fedgpt2
-from fedgpt2.data.pages import read_manifest
+from fedgpt2.data.manifest import read_manifest
 from fedgpt2.protocol.deal import Deal, Deck, Range, joined
 from fedgpt2.validator.followers import client
 from fedgpt2.validator.followers.deals import check_deal

@@ -8,7 +8,7 @@ import msgspec
 
 from fedgpt2.compat.format1.records import ranking_settings
 from fedgpt2.compat.format1.rows import RowRule
-from fedgpt2.data.pages import Manifest
+from fedgpt2.data.manifest import Manifest
 from fedgpt2.errors import CorpusError, RunDirectoryError
 from fedgpt2.reporting.ledger.run_info import RunInfo
 from fedgpt2.system.storage.files import disk_errors

@@ -13,7 +13,7 @@ from fedgpt2.config import DataSource
 from fedgpt2.data.formats.compression import ERRORS, decompressed, without_compression
 from fedgpt2.data.formats.decoding import decode, encoding_of, known_encoding
 from fedgpt2.data.formats.stray_bytes import MixedDecoder, is_single_byte
-from fedgpt2.data.pages import SourceFile
+from fedgpt2.data.page_source import SourceFile
 from fedgpt2.data.reading import Rules
 from fedgpt2.errors import Remedy, UnreadableTextError
 from fedgpt2.model.chat.template import Chat, Conversation

@@ -7,7 +7,7 @@ from itertools import chain
 
 from fedgpt2.data.formats.base import LONGEST, SEPARATOR, Batch, Format, LongDocument, OpenFile, too_long
 from fedgpt2.data.formats.compression import without_compression
-from fedgpt2.data.pages import SourceFile
+from fedgpt2.data.page_source import SourceFile
 from fedgpt2.data.text import DOCUMENT_BYTES, document_spans
 
 __all__ = ["CUT", "FORMAT", "between_separators", "separated"]

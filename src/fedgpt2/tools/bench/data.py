@@ -20,7 +20,8 @@ from fedgpt2.config import Data, Model
 from fedgpt2.data.assignment import assigned_page
 from fedgpt2.data.corpus import Corpus
 from fedgpt2.data.files import Files
-from fedgpt2.data.pages import Manifest, Pool
+from fedgpt2.data.manifest import Manifest
+from fedgpt2.data.page_source import Pool
 from fedgpt2.data.sample import SampleSource
 from fedgpt2.data.sources import divide
 from fedgpt2.data.tokens import Tokens

@@ -11,7 +11,7 @@ from torch import Tensor
 
 from fedgpt2.batch import Batch
 from fedgpt2.config import Gradient, Model
-from fedgpt2.data.pages import EPOCHS
+from fedgpt2.data.manifest import EPOCHS
 from fedgpt2.event_loop import off_loop
 from fedgpt2.model.gpt2 import uniform_weights
 from fedgpt2.model.network import build_network, random_weights

@@ -5,7 +5,7 @@ from dataclasses import replace
 
 from fedgpt2.config import Codec, Data, Model, Round, ValidatorConfig
 from fedgpt2.data.corpus import Corpus
-from fedgpt2.data.pages import EPOCHS
+from fedgpt2.data.manifest import EPOCHS
 from fedgpt2.data.sources import open_corpus
 from fedgpt2.network.link.base import ConnectedMiner, IssuedOrder
 from fedgpt2.network.link.blobs import Blob

@@ -13,7 +13,7 @@ from msgspec import UNSET
 
 from fedgpt2 import event_loop
 from fedgpt2.config import Limits
-from fedgpt2.data.pages import SCHEMES
+from fedgpt2.data.manifest import SCHEMES
 from fedgpt2.errors import PeerError, UsageError
 from fedgpt2.event_loop import Stop, Stopped, off_loop, until_stopped
 from fedgpt2.network.link.client import Address, AxonClient, open_session, parse

@@ -11,7 +11,7 @@ from fedgpt2 import event_loop
 from fedgpt2.config import Chain, Lora, MinerConfig, Model, ValidatorConfig
 from fedgpt2.config.defaults import resolve
 from fedgpt2.config.network import is_loopback
-from fedgpt2.data.pages import PageSource, Pool
+from fedgpt2.data.page_source import PageSource, Pool
 from fedgpt2.data.sources import check_source
 from fedgpt2.errors import CorpusError, UsageError
 from fedgpt2.event_loop import off_loop

@@ -12,7 +12,8 @@ import torch
 from fedgpt2 import event_loop
 from fedgpt2.config import Chain, Gradient, MirrorStore, ValidatorConfig, path_of
 from fedgpt2.config.defaults import with_profile
-from fedgpt2.data.pages import Manifest, Pool
+from fedgpt2.data.manifest import Manifest
+from fedgpt2.data.page_source import Pool
 from fedgpt2.errors import CorpusError, FedGPT2Error, NoMinersError, Reason, SetupError, UsageError
 from fedgpt2.event_loop import Stop, off_loop
 from fedgpt2.model.pretrained.download import find_model

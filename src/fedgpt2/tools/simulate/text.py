@@ -5,7 +5,7 @@ from functools import partial
 
 from fedgpt2.config import Data, Gradient, ValidatorConfig
 from fedgpt2.data.corpus import Corpus
-from fedgpt2.data.pages import PageSource, Pool
+from fedgpt2.data.page_source import PageSource, Pool
 from fedgpt2.data.sample import DealtSample, SampleSource
 from fedgpt2.data.sources import divide, open_source
 from fedgpt2.event_loop import off_loop

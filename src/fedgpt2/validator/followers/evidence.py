@@ -12,7 +12,7 @@ import msgspec
 import torch
 
 from fedgpt2.config import ValidatorConfig
-from fedgpt2.data.pages import Manifest
+from fedgpt2.data.manifest import Manifest
 from fedgpt2.errors import PeerError, ProtocolError, UsageError, printable
 from fedgpt2.protocol.following import (
     CheckpointStatement,

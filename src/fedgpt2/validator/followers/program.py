@@ -11,7 +11,8 @@ import torch
 
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.data.corpus import Corpus
-from fedgpt2.data.pages import Manifest, has_row_groups
+from fedgpt2.data.manifest import Manifest
+from fedgpt2.data.page_source import has_row_groups
 from fedgpt2.data.sources import corpus_for
 from fedgpt2.errors import CorpusError, Refused, SetupError, UsageError, printable
 from fedgpt2.event_loop import Stop, Stopped, entered_off_loop, off_loop, until_stopped

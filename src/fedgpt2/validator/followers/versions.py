@@ -5,7 +5,7 @@ from dataclasses import dataclass, replace
 
 from msgspec import UNSET, structs
 
-from fedgpt2.data.pages import NEWEST, Manifest
+from fedgpt2.data.manifest import NEWEST, Manifest
 from fedgpt2.protocol.round_record import RoundRecord
 from fedgpt2.protocol.streaming import STREAMING
 

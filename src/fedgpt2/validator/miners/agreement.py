@@ -15,7 +15,8 @@ from collections.abc import Iterable
 from fedgpt2.config import Codec, ValidatorConfig
 from fedgpt2.config.conditions import may_stream
 from fedgpt2.config.training import PLANNED_ANSWERS, PLANNED_UPDATES
-from fedgpt2.data.pages import EPOCHS, NEWEST, Manifest, Pool
+from fedgpt2.data.manifest import EPOCHS, NEWEST, Manifest
+from fedgpt2.data.page_source import Pool
 from fedgpt2.errors import printable
 from fedgpt2.model.families.spec import INSTALL
 from fedgpt2.model.lora import spec as lora

@@ -12,7 +12,7 @@ import aiohttp
 from msgspec import UNSET
 
 from fedgpt2.config import Axons, Codec, Limits, ValidatorConfig
-from fedgpt2.data.pages import EPOCHS, Manifest
+from fedgpt2.data.manifest import EPOCHS, Manifest
 from fedgpt2.errors import BaseModelError, NetworkError, PeerError
 from fedgpt2.event_loop import off_loop
 from fedgpt2.network.link.aiohttp_internals import has_hung_up

@@ -5,7 +5,7 @@ from pathlib import Path
 import msgspec
 
 from fedgpt2.config import Model, ValidatorConfig, path_of
-from fedgpt2.data.pages import read_manifest
+from fedgpt2.data.manifest import read_manifest
 from fedgpt2.errors import RunDirectoryError
 from fedgpt2.model.chat.template import PLAIN, ChatTemplate, plain_template
 from fedgpt2.model.tokenizer.base import Tokenizer

@@ -20,7 +20,7 @@ from fedgpt2.config import ValidatorConfig, path_of
 from fedgpt2.config.defaults import DEFAULTS
 from fedgpt2.config.model import preset_of
 from fedgpt2.data.assignment import key_digest
-from fedgpt2.data.pages import Manifest, read_manifest
+from fedgpt2.data.manifest import Manifest, read_manifest
 from fedgpt2.errors import CheckpointError, DiskFullError, OtherOptimizerError, RunDirectoryError
 from fedgpt2.model.chat.template import ChatTemplate
 from fedgpt2.model.pretrained.bases.keeping import keep_in_run

@@ -7,7 +7,7 @@ from typing import TypeVar
 from fedgpt2.batch import Batch
 from fedgpt2.config import Model, ValidatorConfig, path_of
 from fedgpt2.data.corpus import Corpus, counted_pages
-from fedgpt2.data.pages import Pool, has_row_groups
+from fedgpt2.data.page_source import Pool, has_row_groups
 from fedgpt2.event_loop import Stop, Stopped, off_loop, until_stopped
 from fedgpt2.model.pretrained.bases.fetching import check_consent
 from fedgpt2.model.pretrained.bases.origin import restore_base

@@ -3,7 +3,7 @@
 from dataclasses import replace
 
 from fedgpt2.config import ValidatorConfig
-from fedgpt2.data.pages import Manifest
+from fedgpt2.data.manifest import Manifest
 from fedgpt2.model.lora.memory import base_bytes, pass_bytes
 from fedgpt2.types import ModelShape
 

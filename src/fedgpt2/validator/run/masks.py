@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from fedgpt2.config import Data, ValidatorConfig, path_of
 from fedgpt2.data.corpus import Corpus
-from fedgpt2.data.pages import Manifest
+from fedgpt2.data.manifest import Manifest
 from fedgpt2.data.sources import check_source
 from fedgpt2.errors import CorpusError, UsageError
 from fedgpt2.event_loop import off_loop

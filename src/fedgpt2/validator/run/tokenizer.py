@@ -5,7 +5,7 @@ from pathlib import Path
 from msgspec import UNSET
 
 from fedgpt2.config import Model, ValidatorConfig, path_of
-from fedgpt2.data.pages import PageSource
+from fedgpt2.data.page_source import PageSource
 from fedgpt2.data.store import Store
 from fedgpt2.data.vocabulary import trained_tokenizer
 from fedgpt2.errors import RunDirectoryError, TokenizerError

@@ -5,7 +5,7 @@ from pathlib import Path
 import msgspec
 
 from fedgpt2.config import Model
-from fedgpt2.data.pages import read_manifest
+from fedgpt2.data.manifest import read_manifest
 from fedgpt2.errors import RunDirectoryError
 from fedgpt2.model.pretrained.extras import Extras, Usage
 from fedgpt2.model.pretrained.folder import initial_extras

@@ -9,7 +9,7 @@ from fedgpt2.config.conditions import REMOTE
 from fedgpt2.config.data import NO_FILES, OFF
 from fedgpt2.config.table import is_open
 from fedgpt2.data.corpus import Corpus
-from fedgpt2.data.pages import Manifest
+from fedgpt2.data.manifest import Manifest
 from fedgpt2.data.reading import NO_SPLIT, REVISED
 from fedgpt2.data.validation import validation_batch, validation_size
 from fedgpt2.errors import UsageError

@@ -10,7 +10,7 @@ from numpy.typing import NDArray
 
 from fedgpt2.batch import Batch
 from fedgpt2.data.corpus import Corpus
-from fedgpt2.data.pages import Pool
+from fedgpt2.data.page_source import Pool
 
 __all__ = ["has_short_answers", "varied_rows"]
 

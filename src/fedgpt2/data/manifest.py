@@ -1,171 +1,62 @@
-"""Pages, the units in which text is fetched, and the manifest, which states the text of a run and how it is divided.
+"""The manifest, which states the data set of a run, how it is read into pages, and in which order these are used.
 
 The validator's orders name pages by number. With the same manifest, a number means the same tokens to validator and
-miner. docs/data-scheme.md defines pages and manifest.
+miner. docs/data-scheme.md defines it, and `new_manifest` chooses its values for a run.
 """
 
 import json
-import logging
 import re
 from collections.abc import Iterable, Mapping
 from dataclasses import asdict, dataclass, replace
-from enum import StrEnum
 from functools import cached_property
 from pathlib import Path
-from typing import Any, NamedTuple, Protocol
+from typing import Any
 
 import blake3
 import msgspec
 import numpy as np
 
 from fedgpt2.batch import MARKED
-from fedgpt2.config import Data
-from fedgpt2.data.reading import NO_SPLIT, REVISED, reading_of
-from fedgpt2.data.store import Store
+from fedgpt2.data.page_source import (
+    CONVERSATIONS,
+    DOCUMENTS,
+    PageSource,
+    Pool,
+    SourceFile,
+    split_of,
+)
 from fedgpt2.errors import CorpusError, Reason, Refused
 from fedgpt2.model.chat.template import ChatTemplate
 from fedgpt2.model.tokenizer.base import Tokenizer, token_dtype
 from fedgpt2.model.tokenizer.gpt2 import GPT2_TOKENIZER, MOST_WITH_ADDED
 from fedgpt2.model.tokenizer.ref import TokenizerRef
-from fedgpt2.settings import Auto
 from fedgpt2.types import AddedToken, Digest
 
 __all__ = [
-    "CONVERSATIONS",
-    "DOCUMENTS",
+    "BOUNDS",
+    "BUFFER_PAGES",
     "EPOCHS",
     "MANIFEST_BYTES",
     "NEWEST",
     "SCHEMES",
     "Manifest",
-    "PageSource",
-    "Pool",
-    "SourceFile",
-    "build_manifest",
     "check_manifest",
-    "check_page",
     "difference",
-    "has_row_groups",
-    "page_number",
-    "pool_of",
-    "pool_sizes",
+    "lowest_scheme",
     "read_manifest",
-    "split_of",
-    "usual_page_tokens",
 ]
-
-
-_LOGGER = logging.getLogger(__name__)
-
-
-class Pool(StrEnum):
-    """The use of a page; every page is in exactly one pool."""
-
-    ASSIGN = "assign"  # training by miners
-    SCORE = "score"  # ranking of miners, and test of each optimizer step (loss gate); its windows are drawn secretly
-    REPORT = "report"  # validation loss (val_loss), which decides no pay
-
-
-class SourceFile(NamedTuple):
-    """A file of a corpus, as the manifest lists it."""
-
-    path: str  # relative, with forward slashes: the same on every machine
-    size: int  # bytes
-    sha256: str  # 64 lower-case hex characters
-
-
-class PageSource(Protocol):
-    """A corpus divided into pages, each a list of documents."""
-
-    @property
-    def name(self) -> str:
-        """Kind of source, such as "text"; the manifest states it."""
-        ...
-
-    @property
-    def page_documents(self) -> int:
-        """Number of documents per page; 0 if it varies."""
-        ...
-
-    @property
-    def page_tokens(self) -> int:
-        """Approximate number of tokens per page if `page_documents` is 0; otherwise 0."""
-        ...
-
-    @property
-    def pools(self) -> Mapping[Pool, int]:
-        """Number of pages in each pool; each pool's pages are numbered from 0."""
-        ...
-
-    @property
-    def attribution(self) -> str:
-        """The line that the licence of the text requires programs to print; may be empty."""
-        ...
-
-    @property
-    def store(self) -> Store | None:
-        """Disk cache for tokenised pages; None if tokenising again is faster."""
-        ...
-
-    def files(self) -> list[SourceFile]:
-        """The files as the manifest lists them, in path order."""
-        ...
-
-    def documents(self, pool: Pool, page: int) -> list[str]:
-        """Read the documents of a page, in order. Raises CorpusError if it does not exist or cannot be read.
-
-        In a source named `DOCUMENTS`, the first is the rest of a document that began in an earlier page, or empty.
-        """
-        ...
-
-
-def check_page(source: PageSource, pool: Pool, page: int) -> None:
-    """Raise CorpusError unless the source has the page."""
-    if not 0 <= page < source.pools[pool]:
-        raise CorpusError(f"{source.name}: no shard {page} in the {pool} pool of {source.pools[pool]} shards")
-
-
-def split_of(files: Iterable[SourceFile]) -> str:
-    """Return `Manifest.split` for the files of a source."""
-    return next((file.path for file in files if file.path in (REVISED, NO_SPLIT) and not file.size), "")
-
-
-def pool_of(number: int) -> Pool:
-    """Return the pool of page `number`, counted from 0: of every 20 pages, the 10th and 20th are held out."""
-    return {9: Pool.SCORE, 19: Pool.REPORT}.get(number % 20, Pool.ASSIGN)
-
-
-def pool_sizes(pages: int) -> Mapping[Pool, int]:
-    """Return the number of pages in each pool, for a corpus of `pages` pages that `pool_of` divides into pools."""
-    score, report = (pages + 10) // 20, pages // 20
-    return {Pool.ASSIGN: pages - score - report, Pool.SCORE: score, Pool.REPORT: report}
-
-
-def page_number(pool: Pool, page: int) -> int:
-    """Convert a page's number in `pool` to its number in the corpus, for a corpus that `pool_of` divides into pools."""
-    if pool is Pool.ASSIGN:
-        group, place = divmod(page, 18)
-        return 20 * group + place + (place >= 9)
-    return 20 * page + (9 if pool is Pool.SCORE else 19)
-
 
 VERSION = 1  # version of the manifest's fields
 SCHEMES = (1, 2, 3, 4)  # versions of the rules in docs/data-scheme.md: documents, pages, tokens, assignment, windows
 NEWEST = 3  # the scheme of other tokenisers than GPT-2's, and of files from which schemes 1 and 2 read other documents
 EPOCHS = 4  # the scheme of new runs: shuffled epochs over the pages of an earlier scheme, or over packed conversations
-CONVERSATIONS = "conversations"  # name of the source whose pages are whole sequences with marks (`Batch.marked`)
-DOCUMENTS = "documents"  # name of the source whose pools are streams of documents; scheme 1 lacks it
 
 _SHA256 = re.compile(r"[0-9a-f]{64}")
-_DOCUMENT_TOKENS = 550  # in a document of about 2.5 KB
-_PAGES = 8  # least pages of a slot, if the text has enough
-_PLANNED_PAGES = 32  # the same if orders vary in size: a small order then uses much of the few pages that it fetches
 MANIFEST_BYTES = 8 << 20  # maximum size of a manifest; a list of RefinedWeb's 5,534 files would take 0.7 MB
 _MOST_PAGES = 1 << 32  # most pages of a pool; limits the memory that a miner allocates for a validator's manifest
-_BUFFER_TOKENS = (1 << 23, 1 << 25)  # of a shuffle buffer: usually, and at most if its pages are large
-_BUFFER_PAGES = (16, 1 << 13)  # the same in pages; a buffer may have twice as many
+BUFFER_PAGES = (16, 1 << 13)  # the same in pages; a buffer may have twice as many
 _EPOCH_FIELDS: Mapping[str, Any] = {"buffers": 0, "released_scheme": 0, "begin": None, "loss": "all"}  # before scheme 4
-_BOUNDS = {
+BOUNDS = {
     "version": (VERSION, VERSION),
     "scheme": (min(SCHEMES), max(SCHEMES)),
     "seq_len": (1, 1 << 20),
@@ -206,7 +97,7 @@ class Manifest:
     loss: str = "all"  # which tokens of conversations are learnt: "assistant" or "all"
 
     def __post_init__(self) -> None:
-        for name, (low, high) in _BOUNDS.items():
+        for name, (low, high) in BOUNDS.items():
             if not low <= getattr(self, name) <= high:
                 raise CorpusError(f"manifest: {name} is {getattr(self, name)}, not in {low}..{high}")
         if not _has_fields_of_scheme(self):
@@ -333,75 +224,14 @@ def read_manifest(run: Path) -> Manifest | None:
         return None
 
 
-def build_manifest(
-    source: PageSource,
-    config: Data,
-    seq_len: int,
-    seed: int,
-    windows: int = 0,
-    tokenizer: Tokenizer = GPT2_TOKENIZER,
-    page_tokens: int = 0,
-    begun: Manifest | None = None,
-    *,
-    shuffled: bool = False,
-    released: bool = True,
-    begin: int | None = None,
-    loss: str = "all",
-) -> Manifest:
-    """Make the manifest of a run. If there is little text, a miner gets fewer pages than `--data.max_pages`.
+def lowest_scheme(source: str, tokenizer: str | TokenizerRef, added: tuple[AddedToken, ...], *, new_rules: bool) -> int:
+    """Return the lowest data scheme, 1 to 3, that can read a data set, so that the most miners can take part.
 
-    `windows`: those of the largest order; 0: `config.windows`. `page_tokens`: the usual tokens of a page; 0:
-    `usual_page_tokens`. `begun`: the manifest of a resumed run, which keeps its scheme. `shuffled`: whether another run
-    has scheme 4, with `begin` and `loss`; it always has if no `released` scheme reads these pages.
-    Raises CorpusError if there are too many files or, before scheme 4, fewer pages than slots.
+    `source`: the name of its `PageSource`.
+    `tokenizer`: the name of its tokeniser.
+    `added`: the tokens that this has beside GPT-2's.
+    `new_rules`: whether schemes 1 and 2 would find other documents in its files.
     """
-    pages, windows = source.pools[Pool.ASSIGN], windows or config.windows or 1
-    page_tokens = page_tokens or usual_page_tokens(source)
-    wanted = config.max_pages or _needed_pages(page_tokens, config, windows * seq_len)
-    max_pages = max(1, min(int(wanted), pages // config.max_slots))
-    if max_pages < config.max_pages and not isinstance(config.max_pages, Auto):
-        _LOGGER.warning(
-            "small data set: %d shards for %d slots (--data.max_slots), so a miner gets at most %d at a time",
-            pages,
-            config.max_slots,
-            max_pages,
-        )
-    reading = reading_of(source)
-    new_rules = bool(reading.template) or (
-        NEWEST in (begun.scheme, begun.released_scheme) if begun else reading.new_rules
-    )
-    scheme = _scheme(source.name, tokenizer.name, tokenizer.added, new_rules=new_rules)
-    released = released and source.name != CONVERSATIONS
-    epochs: dict[str, Any] = {}
-    if not released or (begun.shuffled if begun else shuffled):
-        epochs = {
-            "buffers": min(begun.buffers, pages) if begun and begun.shuffled else _buffers(pages, page_tokens),
-            "released_scheme": scheme if released else 0,
-            "begin": begun.begin if begun else begin,
-            "loss": loss,
-        }
-    manifest = Manifest(
-        source=source.name,
-        files=tuple(source.files()),
-        tokenizer=tokenizer.name,
-        seq_len=seq_len,
-        seed=seed,
-        max_slots=config.max_slots,
-        max_pages=max_pages,
-        span=config.span or _default_span(source, page_tokens, config, windows, seq_len, max_pages),
-        page_documents=source.page_documents,
-        pools=dict(source.pools),
-        scheme=EPOCHS if epochs else scheme,
-        added_tokens=tokenizer.added,
-        template=reading.template,
-        **epochs,
-    )
-    if len(manifest.to_bytes()) > MANIFEST_BYTES:
-        raise CorpusError(f"{len(manifest.files):,} files are too many to list them for miners; join them into fewer")
-    return manifest
-
-
-def _scheme(source: str, tokenizer: str | TokenizerRef, added: tuple[AddedToken, ...], *, new_rules: bool) -> int:
     if isinstance(tokenizer, TokenizerRef) or (new_rules and source == DOCUMENTS):
         return NEWEST
     return 2 if source == DOCUMENTS or added else 1
@@ -415,46 +245,9 @@ def _has_fields_of_scheme(manifest: Manifest) -> bool:
         return True
     if manifest.packed or (manifest.template and (manifest.source, scheme) != (DOCUMENTS, NEWEST)):
         return False
-    return scheme == _scheme(manifest.source, manifest.tokenizer, manifest.added_tokens, new_rules=scheme == NEWEST)
-
-
-def _buffers(pages: int, page_tokens: int) -> int:
-    """Return the number of shuffle buffers. Larger ones mix better, but more must be read before the first step."""
-    usual, most = (tokens // max(1, page_tokens) for tokens in _BUFFER_TOKENS)
-    least = max(2, min(_BUFFER_PAGES[0], most))
-    return max(1, pages // min(max(least, usual), _BUFFER_PAGES[1]))
-
-
-def has_row_groups(source: str) -> bool:
-    """Whether the pages of the source with this name are row groups, which are large and may be on the hub."""
-    return source == "refinedweb" or source.startswith("parquet:")
-
-
-def _needed_pages(page_tokens: int, config: Data, tokens: int) -> int:
-    """Return the pages that a slot needs for orders of `tokens` tokens, with a third more for pages below average."""
-    needed = -(-4 * tokens * (config.span or 1) // (3 * page_tokens))
-    return min(max(needed, _PAGES if config.windows else _PLANNED_PAGES), _BOUNDS["max_pages"][1])
-
-
-def _default_span(source: PageSource, page_tokens: int, config: Data, order: int, seq_len: int, max_pages: int) -> int:
-    """Return the number of rounds for which a slot (miner) keeps its pages; `order`: windows of the largest order.
-
-    It is the number of rounds for which three quarters of a slot's pages would suffice if all had average size. So a
-    miner trains on most of the text that it fetches, an order mixes many pages, and the last quarter is a reserve for
-    pages below average size. With a fixed number of windows and pages of a few documents, it is 4, or less if the text
-    is small, or if a round needs more windows than a fourth of the pages have. Pages of `DOCUMENTS` are small and
-    cost little to read, so they too last at most 4 rounds.
-    """
-    if source.page_tokens == 0 and config.windows:
-        windows = max_pages * page_tokens // seq_len
-        return max(1, min(4, 4 * max_pages // (config.max_pages or _PAGES), windows // order))
-    windows = page_tokens * max(1, max_pages * 3 // 4) // seq_len
-    return min(max(1, windows // order), 4 if source.name == DOCUMENTS else _BOUNDS["span"][1])
-
-
-def usual_page_tokens(source: PageSource) -> int:
-    """Estimate GPT-2's tokens of a page without reading one."""
-    return source.page_tokens or source.page_documents * _DOCUMENT_TOKENS
+    return scheme == lowest_scheme(
+        manifest.source, manifest.tokenizer, manifest.added_tokens, new_rules=scheme == NEWEST
+    )
 
 
 def check_manifest(manifest: Manifest, source: PageSource, tokenizer: Tokenizer = GPT2_TOKENIZER) -> None:
@@ -515,7 +308,7 @@ def _check_pools(manifest: Manifest) -> None:
         if not 1 <= pages <= _MOST_PAGES:
             raise CorpusError(f"manifest: the {pool} pool has {pages} pages, not 1 to {_MOST_PAGES}")
     if manifest.shuffled:
-        if not manifest.buffers <= pools[Pool.ASSIGN] <= manifest.buffers * 2 * _BUFFER_PAGES[1]:
+        if not manifest.buffers <= pools[Pool.ASSIGN] <= manifest.buffers * 2 * BUFFER_PAGES[1]:
             raise CorpusError(f"manifest: {pools[Pool.ASSIGN]} pages do not suit {manifest.buffers} shuffle buffers")
     elif manifest.epoch_spans < 1:
         raise CorpusError(

@@ -1,0 +1,132 @@
+"""Choose the values of a run's manifest: its data scheme, its shuffle buffers, and the pages of a slot."""
+
+import logging
+from typing import Any
+
+from fedgpt2.config import Data
+from fedgpt2.data.manifest import (
+    BOUNDS,
+    BUFFER_PAGES,
+    EPOCHS,
+    MANIFEST_BYTES,
+    NEWEST,
+    Manifest,
+    lowest_scheme,
+)
+from fedgpt2.data.page_source import (
+    CONVERSATIONS,
+    DOCUMENTS,
+    PageSource,
+    Pool,
+    usual_page_tokens,
+)
+from fedgpt2.data.reading import reading_of
+from fedgpt2.errors import CorpusError
+from fedgpt2.model.tokenizer.base import Tokenizer
+from fedgpt2.model.tokenizer.gpt2 import GPT2_TOKENIZER
+from fedgpt2.settings import Auto
+
+__all__ = ["build_manifest"]
+
+_LOGGER = logging.getLogger(__name__)
+
+_PAGES = 8  # least pages of a slot, if the text has enough
+_PLANNED_PAGES = 32  # the same if orders vary in size: a small order then uses much of the few pages that it fetches
+_BUFFER_TOKENS = (1 << 23, 1 << 25)  # of a shuffle buffer: usually, and at most if its pages are large
+
+
+def build_manifest(
+    source: PageSource,
+    config: Data,
+    seq_len: int,
+    seed: int,
+    windows: int = 0,
+    tokenizer: Tokenizer = GPT2_TOKENIZER,
+    page_tokens: int = 0,
+    begun: Manifest | None = None,
+    *,
+    shuffled: bool = False,
+    released: bool = True,
+    begin: int | None = None,
+    loss: str = "all",
+) -> Manifest:
+    """Make the manifest of a run. If there is little text, a miner gets fewer pages than `--data.max_pages`.
+
+    `windows`: those of the largest order; 0: `config.windows`. `page_tokens`: the usual tokens of a page; 0:
+    `usual_page_tokens`. `begun`: the manifest of a resumed run, which keeps its scheme. `shuffled`: whether another run
+    has scheme 4, with `begin` and `loss`; it always has if no `released` scheme reads these pages.
+    Raises CorpusError if there are too many files or, before scheme 4, fewer pages than slots.
+    """
+    pages, windows = source.pools[Pool.ASSIGN], windows or config.windows or 1
+    page_tokens = page_tokens or usual_page_tokens(source)
+    wanted = config.max_pages or _needed_pages(page_tokens, config, windows * seq_len)
+    max_pages = max(1, min(int(wanted), pages // config.max_slots))
+    if max_pages < config.max_pages and not isinstance(config.max_pages, Auto):
+        _LOGGER.warning(
+            "small data set: %d shards for %d slots (--data.max_slots), so a miner gets at most %d at a time",
+            pages,
+            config.max_slots,
+            max_pages,
+        )
+    reading = reading_of(source)
+    new_rules = bool(reading.template) or (
+        NEWEST in (begun.scheme, begun.released_scheme) if begun else reading.new_rules
+    )
+    scheme = lowest_scheme(source.name, tokenizer.name, tokenizer.added, new_rules=new_rules)
+    released = released and source.name != CONVERSATIONS
+    epochs: dict[str, Any] = {}
+    if not released or (begun.shuffled if begun else shuffled):
+        epochs = {
+            "buffers": min(begun.buffers, pages) if begun and begun.shuffled else _buffers(pages, page_tokens),
+            "released_scheme": scheme if released else 0,
+            "begin": begun.begin if begun else begin,
+            "loss": loss,
+        }
+    manifest = Manifest(
+        source=source.name,
+        files=tuple(source.files()),
+        tokenizer=tokenizer.name,
+        seq_len=seq_len,
+        seed=seed,
+        max_slots=config.max_slots,
+        max_pages=max_pages,
+        span=config.span or _default_span(source, page_tokens, config, windows, seq_len, max_pages),
+        page_documents=source.page_documents,
+        pools=dict(source.pools),
+        scheme=EPOCHS if epochs else scheme,
+        added_tokens=tokenizer.added,
+        template=reading.template,
+        **epochs,
+    )
+    if len(manifest.to_bytes()) > MANIFEST_BYTES:
+        raise CorpusError(f"{len(manifest.files):,} files are too many to list them for miners; join them into fewer")
+    return manifest
+
+
+def _buffers(pages: int, page_tokens: int) -> int:
+    """Return the number of shuffle buffers. Larger ones mix better, but more must be read before the first step."""
+    usual, most = (tokens // max(1, page_tokens) for tokens in _BUFFER_TOKENS)
+    least = max(2, min(BUFFER_PAGES[0], most))
+    return max(1, pages // min(max(least, usual), BUFFER_PAGES[1]))
+
+
+def _needed_pages(page_tokens: int, config: Data, tokens: int) -> int:
+    """Return the pages that a slot needs for orders of `tokens` tokens, with a third more for pages below average."""
+    needed = -(-4 * tokens * (config.span or 1) // (3 * page_tokens))
+    return min(max(needed, _PAGES if config.windows else _PLANNED_PAGES), BOUNDS["max_pages"][1])
+
+
+def _default_span(source: PageSource, page_tokens: int, config: Data, order: int, seq_len: int, max_pages: int) -> int:
+    """Return the number of rounds for which a slot (miner) keeps its pages; `order`: windows of the largest order.
+
+    It is the number of rounds for which three quarters of a slot's pages would suffice if all had average size. So a
+    miner trains on most of the text that it fetches, an order mixes many pages, and the last quarter is a reserve for
+    pages below average size. With a fixed number of windows and pages of a few documents, it is 4, or less if the text
+    is small, or if a round needs more windows than a fourth of the pages have. Pages of `DOCUMENTS` are small and
+    cost little to read, so they too last at most 4 rounds.
+    """
+    if source.page_tokens == 0 and config.windows:
+        windows = max_pages * page_tokens // seq_len
+        return max(1, min(4, 4 * max_pages // (config.max_pages or _PAGES), windows // order))
+    windows = page_tokens * max(1, max_pages * 3 // 4) // seq_len
+    return min(max(1, windows // order), 4 if source.name == DOCUMENTS else BOUNDS["span"][1])
