@@ -80,7 +80,7 @@ MOVED: Mapping[str, str] = {
     "data.pages:EPOCHS": "data.manifest:EPOCHS",
     "data.pages:MANIFEST_BYTES": "data.manifest:MANIFEST_BYTES",
     "data.pages:Manifest": "data.manifest:Manifest",
-    "data.pages:NEWEST": "data.manifest:NEWEST",
+    "data.pages:NEWEST": "data.manifest:ANY_READER",
     "data.pages:SCHEMES": "data.manifest:SCHEMES",
     "data.pages:build_manifest": "data.new_manifest:build_manifest",
     "data.pages:check_manifest": "data.manifest:check_manifest",

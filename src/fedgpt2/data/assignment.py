@@ -26,7 +26,7 @@ import blake3
 import numpy as np
 
 from fedgpt2.data.manifest import Manifest
-from fedgpt2.data.page_source import Pool
+from fedgpt2.data.page_source import DOCUMENTS, Pool
 from fedgpt2.data.tokens import Tokens, page_windows, window_count
 from fedgpt2.errors import CorpusError, EmptyShareError, Reason, Refused, UsageError
 from fedgpt2.types import Digest
@@ -107,9 +107,13 @@ def assigned_page(manifest: Manifest, round: int, slot: int, j: int) -> int:
 
 def page_of(manifest: Manifest, epoch: int, counter: int) -> int:
     """Return the page at position `counter` of an epoch, which goes through shuffled blocks of neighbouring pages."""
-    block, place = divmod(counter, manifest.block_pages)
-    order = _block_order(manifest.digest(), manifest.seed, epoch, manifest.epoch_blocks)
-    return order(block) * manifest.block_pages + place
+    # Row groups of one parquet file share a footer, which a slot fetches only once if it gets neighbouring ones.
+    are_row_groups = manifest.page_documents == 0 and manifest.source != DOCUMENTS
+    block_pages = manifest.max_pages if are_row_groups else 1
+    blocks = manifest.pools[Pool.ASSIGN] // block_pages
+    block, place = divmod(counter, block_pages)
+    order = _block_order(manifest.digest(), manifest.seed, epoch, blocks)
+    return order(block) * block_pages + place
 
 
 def slice_windows(manifest: Manifest, round: int, j: int, page: int, count: int) -> tuple[int, ...]:

@@ -33,11 +33,11 @@ from fedgpt2.model.tokenizer.ref import TokenizerRef
 from fedgpt2.types import AddedToken, Digest
 
 __all__ = [
+    "ANY_READER",
     "BOUNDS",
     "BUFFER_PAGES",
     "EPOCHS",
     "MANIFEST_BYTES",
-    "NEWEST",
     "SCHEMES",
     "Manifest",
     "check_manifest",
@@ -48,7 +48,7 @@ __all__ = [
 
 VERSION = 1  # version of the manifest's fields
 SCHEMES = (1, 2, 3, 4)  # versions of the rules in docs/data-scheme.md: documents, pages, tokens, assignment, windows
-NEWEST = 3  # the scheme of other tokenisers than GPT-2's, and of files from which schemes 1 and 2 read other documents
+ANY_READER = 3  # the scheme that adds other tokenisers than GPT-2's, and further rules for reading files
 EPOCHS = 4  # the scheme of new runs: shuffled epochs over the pages of an earlier scheme, or over packed conversations
 
 _SHA256 = re.compile(r"[0-9a-f]{64}")
@@ -106,10 +106,12 @@ class Manifest:
         _check_pools(self)
         _check_tokens(self)
 
+    # --- the reader: how files become pages of tokens ---
+
     @property
-    def shuffled(self) -> bool:
-        """Whether sequences are given out in shuffled epochs; otherwise each slot walks its own pages."""
-        return self.scheme == EPOCHS
+    def reader_scheme(self) -> int:
+        """The data scheme, 1 to 3, that reads these pages, in whatever order they are used; 0 if only scheme 4 can."""
+        return self.released_scheme if self.shuffled else self.scheme
 
     @property
     def packed(self) -> bool:
@@ -125,14 +127,6 @@ class Manifest:
     def must_be_sent(self) -> bool:
         """Whether miners need the data from the validator: a model's chat template is a program that none runs."""
         return self.template is not None and not self.template.built_in
-
-    def released(self) -> "Manifest | None":
-        """Return the manifest of the same pages for peers that lack scheme 4; None if they cannot take part."""
-        if not self.shuffled:
-            return self
-        if not self.released_scheme or self.epoch_spans < 1:
-            return None
-        return replace(self, scheme=self.released_scheme, **_EPOCH_FIELDS)
 
     @property
     def own_tokenizer(self) -> TokenizerRef | None:
@@ -151,28 +145,32 @@ class Manifest:
         """Whether the tokens after a page's last whole window are used too, in a window that ends with the page."""
         return self.source == DOCUMENTS
 
+    # --- the sampler: in which order the pages are used (`data.sampler`) ---
+
+    @property
+    def shuffled(self) -> bool:
+        """Whether sequences are given out in shuffled epochs; otherwise each slot walks its own pages."""
+        return self.scheme == EPOCHS
+
+    def released(self) -> "Manifest | None":
+        """Return the manifest of the same pages for peers that lack scheme 4; None if they cannot take part."""
+        if not self.shuffled:
+            return self
+        if not self.released_scheme or self.epoch_spans < 1:
+            return None
+        return replace(self, scheme=self.released_scheme, **_EPOCH_FIELDS)
+
     @property
     def span_pages(self) -> int:
         """Number of pages that all slots together use in one span of rounds."""
         return self.max_slots * self.max_pages
 
     @cached_property
-    def block_pages(self) -> int:
-        """Number of neighbouring pages that are always assigned to the same slot.
-
-        More than 1 only if pages are row groups of parquet files: neighbours share a footer, which is fetched once.
-        """
-        return self.max_pages if self.page_documents == 0 and self.source != DOCUMENTS else 1
-
-    @cached_property
-    def epoch_blocks(self) -> int:
-        """Number of whole blocks of neighbouring pages for training; an epoch shuffles them."""
-        return self.pools[Pool.ASSIGN] // self.block_pages
-
-    @cached_property
     def epoch_spans(self) -> int:
         """Number of spans in an epoch, at least 1. Each epoch shuffles the pages for training anew."""
         return self.pools[Pool.ASSIGN] // self.span_pages
+
+    # --- the encoding ---
 
     def to_bytes(self) -> bytes:
         """The manifest as canonical JSON: UTF-8, keys sorted, no white space, no numbers but integers."""
@@ -233,20 +231,20 @@ def lowest_scheme(source: str, tokenizer: str | TokenizerRef, added: tuple[Added
     `new_rules`: whether schemes 1 and 2 would find other documents in its files.
     """
     if isinstance(tokenizer, TokenizerRef) or (new_rules and source == DOCUMENTS):
-        return NEWEST
+        return ANY_READER
     return 2 if source == DOCUMENTS or added else 1
 
 
 def _has_fields_of_scheme(manifest: Manifest) -> bool:
-    scheme = manifest.released_scheme if manifest.shuffled else manifest.scheme
+    scheme = manifest.reader_scheme
     if not manifest.shuffled and any(getattr(manifest, name) != value for name, value in _EPOCH_FIELDS.items()):
         return False
     if not scheme:
         return True
-    if manifest.packed or (manifest.template and (manifest.source, scheme) != (DOCUMENTS, NEWEST)):
+    if manifest.packed or (manifest.template and (manifest.source, scheme) != (DOCUMENTS, ANY_READER)):
         return False
     return scheme == lowest_scheme(
-        manifest.source, manifest.tokenizer, manifest.added_tokens, new_rules=scheme == NEWEST
+        manifest.source, manifest.tokenizer, manifest.added_tokens, new_rules=scheme == ANY_READER
     )
 
 

@@ -5,11 +5,11 @@ from typing import Any
 
 from fedgpt2.config import Data
 from fedgpt2.data.manifest import (
+    ANY_READER,
     BOUNDS,
     BUFFER_PAGES,
     EPOCHS,
     MANIFEST_BYTES,
-    NEWEST,
     Manifest,
     lowest_scheme,
 )
@@ -52,26 +52,27 @@ def build_manifest(
 ) -> Manifest:
     """Make the manifest of a run. If there is little text, a miner gets fewer pages than `--data.max_pages`.
 
-    `windows`: those of the largest order; 0: `config.windows`. `page_tokens`: the usual tokens of a page; 0:
-    `usual_page_tokens`. `begun`: the manifest of a resumed run, which keeps its scheme. `shuffled`: whether another run
-    has scheme 4, with `begin` and `loss`; it always has if no `released` scheme reads these pages.
+    `source`, `config`: the data set, and its settings.
+    `seq_len`: the tokens of a sequence.
+    `seed`: decides the order of the data.
+    `windows`: the sequences of the largest order; 0: `config.windows`.
+    `tokenizer`: the run's.
+    `page_tokens`: the usual tokens of a page; 0: `usual_page_tokens`.
+    `begun`: the manifest of a resumed run, which keeps its scheme.
+    `shuffled`: whether a new run has scheme 4.
+    `released`: whether an earlier scheme can use these pages; if not, the run has scheme 4 in any case.
+    `begin`, `loss`: the fields of these names, for scheme 4.
+
     Raises CorpusError if there are too many files or, before scheme 4, fewer pages than slots.
     """
-    pages, windows = source.pools[Pool.ASSIGN], windows or config.windows or 1
+    pages = source.pools[Pool.ASSIGN]
+    windows = windows or config.windows or 1
     page_tokens = page_tokens or usual_page_tokens(source)
-    wanted = config.max_pages or _needed_pages(page_tokens, config, windows * seq_len)
-    max_pages = max(1, min(int(wanted), pages // config.max_slots))
-    if max_pages < config.max_pages and not isinstance(config.max_pages, Auto):
-        _LOGGER.warning(
-            "small data set: %d shards for %d slots (--data.max_slots), so a miner gets at most %d at a time",
-            pages,
-            config.max_slots,
-            max_pages,
-        )
+    max_pages = _slot_pages(config, pages, page_tokens, windows * seq_len)
+
     reading = reading_of(source)
-    new_rules = bool(reading.template) or (
-        NEWEST in (begun.scheme, begun.released_scheme) if begun else reading.new_rules
-    )
+    new_rules = begun.reader_scheme == ANY_READER if begun else reading.new_rules
+    new_rules = new_rules or bool(reading.template)
     scheme = lowest_scheme(source.name, tokenizer.name, tokenizer.added, new_rules=new_rules)
     released = released and source.name != CONVERSATIONS
     epochs: dict[str, Any] = {}
@@ -108,6 +109,20 @@ def _buffers(pages: int, page_tokens: int) -> int:
     usual, most = (tokens // max(1, page_tokens) for tokens in _BUFFER_TOKENS)
     least = max(2, min(BUFFER_PAGES[0], most))
     return max(1, pages // min(max(least, usual), BUFFER_PAGES[1]))
+
+
+def _slot_pages(config: Data, pages: int, page_tokens: int, order_tokens: int) -> int:
+    """Return the pages that a slot has at a time: enough for `order_tokens`, within its share of all `pages`."""
+    wanted = config.max_pages or _needed_pages(page_tokens, config, order_tokens)
+    max_pages = max(1, min(int(wanted), pages // config.max_slots))
+    if max_pages < config.max_pages and not isinstance(config.max_pages, Auto):
+        _LOGGER.warning(
+            "small data set: %d shards for %d slots (--data.max_slots), so a miner gets at most %d at a time",
+            pages,
+            config.max_slots,
+            max_pages,
+        )
+    return max_pages
 
 
 def _needed_pages(page_tokens: int, config: Data, tokens: int) -> int:

@@ -9,18 +9,39 @@ from dataclasses import dataclass
 from threading import Event
 from typing import NamedTuple, Protocol, TypeVar
 
+import numpy as np
 from msgspec.structs import replace
 
 from fedgpt2.batch import Batch
-from fedgpt2.data.corpus import Corpus
+from fedgpt2.data.assignment import Assignment as SlotAssignment
+from fedgpt2.data.assignment import gather_windows, verify
+from fedgpt2.data.corpus import Corpus, batch_of
 from fedgpt2.data.manifest import Manifest
-from fedgpt2.errors import EmptyShareError
-from fedgpt2.protocol.deal import Deal, Deck, Ranges
-from fedgpt2.protocol.messages import Assignment
+from fedgpt2.data.page_source import Pool
+from fedgpt2.data.tokens import Tokens
+from fedgpt2.errors import EmptyShareError, Reason, Refused
+from fedgpt2.protocol.deal import Deal, Deck, Range, Ranges
+from fedgpt2.protocol.messages import Assignment, Order
+from fedgpt2.types import Digest
 
-__all__ = ["EpochSampler", "OrderData", "Sampler", "SlotSampler", "sampler_of", "within"]
+__all__ = [
+    "EpochSampler",
+    "MinerData",
+    "OrderData",
+    "Received",
+    "Sampler",
+    "SlotSampler",
+    "sampler_class",
+    "sampler_of",
+    "within",
+]
 
 K = TypeVar("K")
+
+Received = Mapping[int | Range, memoryview]  # the bytes that the validator has sent for `Assignment.pieces`
+
+_MAX_TOKENS = 1 << 28  # of an order; a few bytes can name any number of sequences
+_MAX_PREFETCHED = 2  # shuffle buffers for each order
 
 
 class OrderData(NamedTuple):
@@ -29,6 +50,13 @@ class OrderData(NamedTuple):
     now: Assignment
     following: Assignment | None  # the beginning of the next order
     prefetch: tuple[int, ...] = ()  # shuffle buffers
+
+
+class MinerData(NamedTuple):
+    """What a miner has of a run's data set."""
+
+    manifest: Manifest
+    own: Corpus | None  # its own copy; None if the validator sends the data with each order
 
 
 class Sampler(Protocol):
@@ -59,10 +87,25 @@ class Sampler(Protocol):
         `stop`: ends a download with Refused(cancelled).
         """
 
+    @staticmethod
+    def read_order(order: Order, data: MinerData, received: Received, stop: Event) -> Batch:
+        """Read the sequences of an order, as its miner does. Raises Refused if it names others than it may.
+
+        `order`: comes from another machine, and may be wrong.
+        `data`: the manifest that it names, and the miner's copy.
+        `received`: what the validator has sent for a miner without a copy.
+        `stop`: ends the reading with Refused(cancelled).
+        """
+
+
+def sampler_class(manifest: Manifest) -> "type[EpochSampler | SlotSampler]":
+    """Return the kind of sampler that a manifest names."""
+    return EpochSampler if manifest.shuffled else SlotSampler
+
 
 def sampler_of(corpus: Corpus) -> Sampler:
     """Return the sampler that the manifest of a run names."""
-    return EpochSampler(corpus) if corpus.manifest.shuffled else SlotSampler(corpus)
+    return sampler_class(corpus.manifest)(corpus)
 
 
 @dataclass(frozen=True)
@@ -98,6 +141,28 @@ class EpochSampler:
             count = min(count, max(1, corpus.epochs.size(0, stop)))
         deal = corpus.deal(deck, {slot: count}, stop=stop)
         return corpus.sequences(deal.orders[slot], stop), deal
+
+    @staticmethod
+    def read_order(order: Order, data: MinerData, received: Received, stop: Event) -> Batch:
+        """Read the sequences of an order in data scheme 4."""
+        manifest = data.manifest
+        ranges = order.assignment.sequences
+        if not ranges or order.n_windows * manifest.seq_len > _MAX_TOKENS:
+            raise Refused(Reason.WRONG_ASSIGNMENT, f"data scheme 4 needs sequences, with at most {_MAX_TOKENS} tokens")
+        if data.own is not None:
+            batch = data.own.sequences(ranges, stop)
+            data.own.prefetch_buffers(order.prefetch[:_MAX_PREFETCHED])
+            return batch
+
+        length = manifest.seq_len + 1
+        parts = []
+        for each in ranges:
+            if each not in received:
+                raise Refused(Reason.DATA_UNAVAILABLE, f"the order does not offer the sequences {list(each)}")
+            parts.append(_tokens(received[each], manifest))
+            if len(parts[-1]) != (each.stop - each.start) * length:
+                raise Refused(Reason.WRONG_ASSIGNMENT, f"ext.pages needs {length} tokens for each sequence")
+        return batch_of(manifest, np.concatenate(parts).reshape(-1, length))
 
     def _assignment(self, slot: int, sequences: Ranges) -> Assignment:
         return replace(_empty_assignment(self.corpus.manifest, slot), sequences=sequences)
@@ -150,6 +215,28 @@ class SlotSampler:
                 break
         return Batch.join(parts), None
 
+    @staticmethod
+    def read_order(order: Order, data: MinerData, received: Received, stop: Event) -> Batch:
+        """Read the windows of an order in data schemes 1 to 3, which must be those of its slot and round."""
+        manifest = data.manifest
+        stated = order.assignment
+
+        def page(number: int) -> Tokens:
+            if stop.is_set():
+                raise Refused(Reason.CANCELLED, "the order was cancelled")
+            if data.own is not None:
+                return data.own.tokens(Pool.ASSIGN, number, stop)
+            if number not in received:
+                raise Refused(Reason.DATA_UNAVAILABLE, f"the order does not offer shard {number}")
+            return _tokens(received[number], manifest)
+
+        assignment = SlotAssignment(Digest(stated.manifest), stated.slot, stated.pages, stated.windows)
+        verify(manifest, assignment, order.round, page)
+        windows = gather_windows(page, assignment, manifest.seq_len, tail=manifest.keeps_tail)
+        if data.own is not None:
+            data.own.prefetch_next(order.round, [stated.slot], order.n_windows)
+        return Batch(windows)
+
     def _assignment(self, number: int, slot: int, count: int) -> Assignment | None:
         try:
             share = self.corpus.assign(number, slot, count)
@@ -157,6 +244,12 @@ class SlotSampler:
             return None
         manifest = self.corpus.released or self.corpus.manifest
         return replace(_empty_assignment(manifest, slot), pages=share.pages, windows=share.windows)
+
+
+def _tokens(page: memoryview, manifest: Manifest) -> Tokens:
+    if page.nbytes % manifest.dtype.itemsize:
+        raise Refused(Reason.WRONG_ASSIGNMENT, "ext.pages needs one blob of whole tokens per page")
+    return np.frombuffer(page, manifest.dtype)
 
 
 def _empty_assignment(manifest: Manifest, slot: int) -> Assignment:

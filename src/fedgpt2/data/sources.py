@@ -13,7 +13,7 @@ from fedgpt2.data.account import Account
 from fedgpt2.data.corpus import Corpus
 from fedgpt2.data.files import Files
 from fedgpt2.data.fitting import check_length, fitted_length, occurring, suits_slots
-from fedgpt2.data.manifest import NEWEST, Manifest, difference
+from fedgpt2.data.manifest import ANY_READER, Manifest, difference
 from fedgpt2.data.new_manifest import build_manifest
 from fedgpt2.data.packed import pack
 from fedgpt2.data.page_source import DOCUMENTS, PageSource, Pool, split_of
@@ -113,7 +113,7 @@ def _readings(files: Files, manifest: Manifest) -> Iterator[Callable[[], PageSou
         yield partial(files.row_groups, column)
         yield partial(files.row_groups, column, only_training=True)
         yield partial(former.row_groups, column, only_training=True)
-    variants = [files] if NEWEST in (manifest.scheme, manifest.released_scheme) else [files, former]
+    variants = [files] if manifest.reader_scheme == ANY_READER else [files, former]
     variants.append(files.by(Rules(cuts=not files.rules.cuts)))  # the validator's source has `text:`, or only this one
     if manifest.shuffled:  # as a new run reads plain text; conversations that are not packed were read as in scheme 3
         today = replace(files, template=None)

@@ -2,48 +2,30 @@
 
 import threading
 import time
-from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass
+from collections.abc import Callable, Iterable
 from functools import partial
-
-import numpy as np
 
 from fedgpt2.batch import Batch
 from fedgpt2.config import DataSource
-from fedgpt2.data.assignment import Assignment, gather_windows, verify
-from fedgpt2.data.corpus import Corpus, batch_of
+from fedgpt2.data.corpus import Corpus
 from fedgpt2.data.manifest import Manifest
-from fedgpt2.data.page_source import PageSource, Pool
+from fedgpt2.data.page_source import PageSource
+from fedgpt2.data.sampler import MinerData, Received, sampler_class
 from fedgpt2.data.sources import corpus_for
-from fedgpt2.data.tokens import Tokens
 from fedgpt2.errors import CorpusError, Reason, Refused
 from fedgpt2.miner.retention import Kept, surplus
 from fedgpt2.model.tokenizer.base import Tokenizer
 from fedgpt2.model.tokenizer.custom import CustomTokenizer
-from fedgpt2.protocol.deal import Range
 from fedgpt2.protocol.messages import Order
-from fedgpt2.types import Digest
 
 __all__ = ["MinerCorpus", "default_source"]
 
 
 Opener = Callable[[Manifest, Tokenizer | None], Corpus]  # opens the miner's own text; None: with GPT-2's tokeniser
 
-Received = Mapping[int | Range, memoryview]  # the bytes that the validator has sent for `Assignment.pieces`
-
-_MOST_TOKENS = 1 << 28  # of an order; a few bytes can name any number of sequences
-_MOST_PREFETCHED = 2  # shuffle buffers for each order
 _SHARE = "start the validator with --data.share"
 _OTHER_TEXTS = 7  # most that stay open beside that of the latest order
 _DIFFERENCE = 300  # characters, so that the advice after them still fits into a message
-
-
-@dataclass(frozen=True)
-class _Text:
-    """A run's manifest, and the miner's own copy of its text; None if the validator sends the pages."""
-
-    manifest: Manifest
-    own: Corpus | None
 
 
 def default_source(config: DataSource, say: Callable[[str], None]) -> Opener:
@@ -69,7 +51,7 @@ class MinerCorpus:
         """
         self._unused = unused
         self._open_own = source if callable(source) else partial(Corpus, source)
-        self._texts: dict[str, tuple[_Text, Kept]] = {}  # by the digest of the manifest
+        self._texts: dict[str, tuple[MinerData, Kept]] = {}  # by the digest of the manifest
         self._lock = threading.Lock()
 
     def check(
@@ -102,9 +84,8 @@ class MinerCorpus:
         if text.manifest.seq_len > model.block_size:
             detail = f"sequences of {text.manifest.seq_len} tokens for a model with a context of {model.block_size}"
             raise Refused(Reason.WRONG_ASSIGNMENT, detail)
-        read = _by_ranges if text.manifest.shuffled else _by_slot
         try:
-            batch = read(order, text, received or {}, stop)
+            batch = sampler_class(text.manifest).read_order(order, text, received or {}, stop)
         except CorpusError as error:
             raise Refused(Reason.DATA_UNAVAILABLE, str(error)) from error
         if (largest := int(batch.tokens.max())) >= model.vocab_size:
@@ -116,7 +97,7 @@ class MinerCorpus:
         with self._lock:
             self._drop(list(self._texts))
 
-    def _opened(self, order: Order, manifest: bytes, tokenizer: memoryview | None, *, offered: bool) -> _Text:
+    def _opened(self, order: Order, manifest: bytes, tokenizer: memoryview | None, *, offered: bool) -> MinerData:
         with self._lock:
             name, now = order.assignment.manifest, time.monotonic()
             text = self._texts[name][0] if name in self._texts else None
@@ -127,7 +108,7 @@ class MinerCorpus:
             self._texts[name] = text, Kept(order.sender, 1, now)
             return text
 
-    def _open(self, manifest: Manifest, file: memoryview | None, *, offered: bool) -> _Text:
+    def _open(self, manifest: Manifest, file: memoryview | None, *, offered: bool) -> MinerData:
         ref = manifest.own_tokenizer
         if (ref is None) != (file is None):
             raise Refused(Reason.WRONG_MANIFEST, "order and manifest do not name the same tokeniser")
@@ -135,14 +116,14 @@ class MinerCorpus:
             raise Refused(Reason.DATA_UNAVAILABLE, f"only the validator applies the model's chat template; {_SHARE}")
         if manifest.must_be_sent:
             self._unused("only the validator applies the model's chat template")
-            return _Text(manifest, None)
+            return MinerData(manifest, None)
         try:
             tokenizer = CustomTokenizer.named(ref, bytes(file)) if ref and file else None
-            return _Text(manifest, self._open_own(manifest, tokenizer))
+            return MinerData(manifest, self._open_own(manifest, tokenizer))
         except (CorpusError, Refused) as error:
             if offered:
                 self._unused("it is no copy of the run's data set")
-                return _Text(manifest, None)
+                return MinerData(manifest, None)
             raise _with_advice(error) from error
 
     def _drop(self, digests: Iterable[str]) -> None:
@@ -158,59 +139,9 @@ def _parse(manifest: bytes) -> Manifest:
         raise Refused(Reason.WRONG_MANIFEST, str(error)) from error
 
 
-def _tokens(page: memoryview, manifest: Manifest) -> Tokens:
-    if page.nbytes % manifest.dtype.itemsize:
-        raise Refused(Reason.WRONG_ASSIGNMENT, "ext.pages needs one blob of whole tokens per page")
-    return np.frombuffer(page, manifest.dtype)
-
-
 def _with_advice(error: CorpusError | Refused) -> Refused:
     """Return the failure of an order whose text the miner lacks; it names both ways to get the text."""
     if isinstance(error, CorpusError):
         return Refused(Reason.DATA_UNAVAILABLE, f"{str(error)[: _DIFFERENCE + 100]}; or {_SHARE}")
     copy = "copy the validator's data set to the miner and name it with --data.source"
     return Refused(error.reason, f"{error.detail[:_DIFFERENCE]}; {copy}, or {_SHARE}")
-
-
-def _by_ranges(order: Order, text: _Text, received: Received, stop: threading.Event) -> Batch:
-    """Read the sequences of an order in data scheme 4."""
-    manifest = text.manifest
-    ranges = order.assignment.sequences
-    if not ranges or order.n_windows * manifest.seq_len > _MOST_TOKENS:
-        raise Refused(Reason.WRONG_ASSIGNMENT, f"data scheme 4 needs sequences, with at most {_MOST_TOKENS} tokens")
-    if text.own is not None:
-        batch = text.own.sequences(ranges, stop)
-        text.own.prefetch_buffers(order.prefetch[:_MOST_PREFETCHED])
-        return batch
-
-    length = manifest.seq_len + 1
-    parts = []
-    for each in ranges:
-        if each not in received:
-            raise Refused(Reason.DATA_UNAVAILABLE, f"the order does not offer the sequences {list(each)}")
-        parts.append(_tokens(received[each], manifest))
-        if len(parts[-1]) != (each.stop - each.start) * length:
-            raise Refused(Reason.WRONG_ASSIGNMENT, f"ext.pages needs {length} tokens for each sequence")
-    return batch_of(manifest, np.concatenate(parts).reshape(-1, length))
-
-
-def _by_slot(order: Order, text: _Text, received: Received, stop: threading.Event) -> Batch:
-    """Read the windows of an order in data schemes 1 to 3, which must be those of its slot and round."""
-    manifest = text.manifest
-    stated = order.assignment
-
-    def page(number: int) -> Tokens:
-        if stop.is_set():
-            raise Refused(Reason.CANCELLED, "the order was cancelled")
-        if text.own is not None:
-            return text.own.tokens(Pool.ASSIGN, number, stop)
-        if number not in received:
-            raise Refused(Reason.DATA_UNAVAILABLE, f"the order does not offer shard {number}")
-        return _tokens(received[number], manifest)
-
-    assignment = Assignment(Digest(stated.manifest), stated.slot, stated.pages, stated.windows)
-    verify(manifest, assignment, order.round, page)
-    windows = gather_windows(page, assignment, manifest.seq_len, tail=manifest.keeps_tail)
-    if text.own is not None:
-        text.own.prefetch_next(order.round, [stated.slot], order.n_windows)
-    return Batch(windows)

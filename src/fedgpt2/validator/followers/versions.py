@@ -5,7 +5,7 @@ from dataclasses import dataclass, replace
 
 from msgspec import UNSET, structs
 
-from fedgpt2.data.manifest import NEWEST, Manifest
+from fedgpt2.data.manifest import ANY_READER, Manifest
 from fedgpt2.protocol.round_record import RoundRecord
 from fedgpt2.protocol.streaming import STREAMING
 
@@ -48,7 +48,7 @@ def can_follow(reads: Collection[str], manifest: Manifest) -> bool:
     if DEALS in reads:
         return True
     released = manifest.released()
-    return released is not None and (released.scheme < NEWEST or STREAMING in reads)
+    return released is not None and (released.scheme < ANY_READER or STREAMING in reads)
 
 
 def shared_record(record: RoundRecord, reads: Collection[str]) -> RoundRecord:

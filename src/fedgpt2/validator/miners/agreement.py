@@ -15,7 +15,7 @@ from collections.abc import Iterable
 from fedgpt2.config import Codec, ValidatorConfig
 from fedgpt2.config.conditions import may_stream
 from fedgpt2.config.training import PLANNED_ANSWERS, PLANNED_UPDATES
-from fedgpt2.data.manifest import EPOCHS, NEWEST, Manifest
+from fedgpt2.data.manifest import ANY_READER, EPOCHS, Manifest
 from fedgpt2.data.page_source import Pool
 from fedgpt2.errors import printable
 from fedgpt2.model.families.spec import INSTALL
@@ -89,7 +89,7 @@ def unsupported(config: ValidatorConfig, info: Info, scheme: int = 1) -> str | N
     """
     if lack := _lacks_architecture(config.model.shape, info):
         return lack
-    if scheme == NEWEST and not info.reads_scheme(scheme):
+    if scheme == ANY_READER and not info.reads_scheme(scheme):
         what = f"other tokenisers than GPT-2's, conversations and uncut texts (data scheme {scheme})"
         return _lacks(info, what, "for plain text, begin a run with --data.source text:PATH")
     if not info.reads_scheme(scheme):
