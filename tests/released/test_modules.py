@@ -38,6 +38,8 @@ REPLACED = {
     "validator.evaluating": "evaluate_round",
     # the samplers
     "validator.direct.batches": "read_batch read_by_slots",
+    # the phases of a round
+    "validator.leading": "Leading",
     # the start of a run
     "simulate.text": "has_masks",
     # stored heads and new tokens

@@ -14,9 +14,9 @@ from fedgpt2.network.link.base import OrderResult
 from fedgpt2.protocol.messages import Receipt, decode, encode
 from fedgpt2.protocol.round_record import decode_record
 from fedgpt2.protocol.tensors import read_header
-from fedgpt2.validator.leading import Leading
 from fedgpt2.validator.plan.roster import Known, select
-from fedgpt2.validator.round import judge_round, take_step, train_round
+from fedgpt2.validator.round import judge_round, lead_round, take_step
+from fedgpt2.validator.round_state import RoundState
 from fedgpt2.validator.step.evaluation import Evaluation
 from fedgpt2.validator.step.training import Training
 from tests.records import miner_record, round_record
@@ -263,8 +263,7 @@ async def test_a_round_whose_text_cannot_be_read_for_the_audits_is_committed_wit
         raise CorpusError("the hub cannot be reached")
 
     with running(config, MIXED) as run:
-        role = Leading(run, 1, 0)
-        await train_round(run, role)
+        role = await lead_round(run, RoundState(1, 0))
         await take_step(run, role)
         record = await judge_round(replace(run, corpus=FailingCorpus(corpus, unreachable)), role)
         assert run.directory.ledger.last_round() == 1

@@ -11,8 +11,8 @@ from fedgpt2.errors import CorpusError
 from fedgpt2.protocol.round_record import Evidence
 from fedgpt2.validator.audit.seed import RoundSeed
 from fedgpt2.validator.audit.sequences import draw_scoring
-from fedgpt2.validator.leading import Leading
-from fedgpt2.validator.round import judge_round, run_whole_round, take_step, train_round
+from fedgpt2.validator.round import judge_round, lead_round, run_whole_round, take_step
+from fedgpt2.validator.round_state import RoundState
 
 from .conftest import MINERS, FailingCorpus, answer, with_settings
 
@@ -93,8 +93,7 @@ async def test_a_round_whose_scoring_text_cannot_be_read_is_committed_without_a_
         raise CorpusError("the hub cannot be reached")
 
     with running(with_settings(config, ranking={"tokens": 512, "audits": 0}), THREE) as ctx:
-        role = Leading(ctx, 1, 0)
-        await train_round(ctx, role)
+        role = await lead_round(ctx, RoundState(1, 0))
         await take_step(ctx, role)
         record = await judge_round(replace(ctx, corpus=FailingCorpus(corpus, unreachable)), role)
         assert ctx.directory.ledger.last_round() == 1

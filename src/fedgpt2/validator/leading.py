@@ -28,7 +28,7 @@ from fedgpt2.validator.context import RunContext
 from fedgpt2.validator.judging import trust_of
 from fedgpt2.validator.miners.outage import NoGradientError
 from fedgpt2.validator.miners.time_limit import wait_limit
-from fedgpt2.validator.ordering import PreparedRound, prepare_round
+from fedgpt2.validator.ordering import PreparedRound
 from fedgpt2.validator.plan.schedule import Position, server_rate
 from fedgpt2.validator.ranking.table import distrusted, doubts_in, no_evidence
 from fedgpt2.validator.ranking.verified.accounts import PROBATION
@@ -44,33 +44,30 @@ Judged = Future[RoundRecord]
 
 
 class Leading:
-    """The `Role` of the leader in one round. Raises a SetupError, such as NoMinersError or NoGradientError."""
+    """The `Role` of the leader in one round. Raises a SetupError, such as NoGradientError."""
 
-    def __init__(
-        self, ctx: RunContext, number: int, attempt: int, judged: Judged | None = None, *, everyone: bool = False
-    ) -> None:
-        """`judged`: the `judge_round` of the round before, which may still be running; `everyone`: see `ordering`."""
-        self.now = RoundState(number, attempt)
+    def __init__(self, ctx: RunContext, now: RoundState, prepared: PreparedRound, judged: Judged | None = None) -> None:
+        """Lead a round whose orders are written.
+
+        `ctx`: the validator's parts.
+        `now`: gets the results of the round's steps.
+        `prepared`: its miners, plan and orders.
+        `judged`: the `judge_round` of the round before, which may still be running.
+        """
+        self.now = now
         self.aggregate = ctx.training.aggregate.flat
         self.must_save = False
         self.stated: Stated | None = None
         self._ctx = ctx
         self._judged = judged
-        self._everyone = everyone
-        self._ordered: PreparedRound | None = None
+        self._prepared = prepared
         self._scoring: Scoring | None = None  # the loss gate's sequences, if it is drawn
         self._initial_val_loss: float | None = None  # before the first step; only in round 1
 
-    @property
-    def _prepared(self) -> PreparedRound:
-        if self._ordered is None:
-            raise RuntimeError("a round begins with `collect`")
-        return self._ordered
-
     async def collect(self) -> list[OrderResult]:
-        """Order the work; return the results once the round before is committed, too."""
+        """Send the orders; return the results once the round before is committed, too."""
         now = self.now
-        prepared = self._ordered = await prepare_round(self._ctx, now, everyone=self._everyone)
+        prepared = self._prepared
         async with self._speculating(prepared):
             if self._judged is None:
                 return await self._send(prepared)

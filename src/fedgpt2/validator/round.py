@@ -23,27 +23,42 @@ from fedgpt2.validator.commit import commit_round, note_round
 from fedgpt2.validator.context import RunContext
 from fedgpt2.validator.evaluating import evaluate_round
 from fedgpt2.validator.judging import measure_round, trust_of
-from fedgpt2.validator.leading import Leading
+from fedgpt2.validator.leading import Judged, Leading
+from fedgpt2.validator.ordering import prepare_round
 from fedgpt2.validator.plan.schedule import Position
 from fedgpt2.validator.roles import Role
+from fedgpt2.validator.round_state import RoundState
 from fedgpt2.validator.step.update import aggregate
 
-__all__ = ["judge_round", "run_whole_round", "take_step", "train_round"]
+__all__ = ["judge_round", "lead_round", "run_whole_round", "take_step", "train_round"]
 
 
 async def run_whole_round(ctx: RunContext, number: int, attempt: int = 0) -> RoundRecord:
     """Lead and commit one round, without overlap or retries. Raises Stopped if `ctx.stop` is set before its step."""
-    role = Leading(ctx, number, attempt)
-    await until_stopped(ctx.stop, train_round(ctx, role))
+    role = await until_stopped(ctx.stop, lead_round(ctx, RoundState(number, attempt)))
     await take_step(ctx, role)
     return await judge_round(ctx, role)
+
+
+async def lead_round(
+    ctx: RunContext, now: RoundState, judged: Judged | None = None, *, everyone: bool = False
+) -> Leading:
+    """Select the miners, plan and write their orders, and run `train_round` as the leader. Raises a SetupError.
+
+    `judged`: the `judge_round` of the round before, which may still be running.
+    `everyone`: the last attempt at this round has failed, so no miner is suspended or left out.
+    """
+    prepared = await prepare_round(ctx, now, everyone=everyone)
+    role = Leading(ctx, now, prepared, judged)
+    await train_round(ctx, role)
+    return role
 
 
 async def train_round(ctx: RunContext, role: Role) -> None:
     """Collect, admit and aggregate the contributions, and choose the step. Raises the errors of the `role`."""
     now = role.now
 
-    # select miners, plan and send their orders, and collect the answers until the quorum or the time limit
+    # send the orders, and collect the answers until the quorum or the time limit
     received = await role.collect()
     await now.work("admit", ctx.listener.received, received)
 

@@ -18,7 +18,8 @@ from fedgpt2.validator.direct.switch import Switch
 from fedgpt2.validator.leading import Judged, Leading
 from fedgpt2.validator.miners.outage import FIRST_PAUSE, NoGradientError, NoQuorumError, Outage, attempt_after_refusal
 from fedgpt2.validator.plan.schedule import Position, evaluation_due, is_over, stops_early
-from fedgpt2.validator.round import judge_round, take_step, train_round
+from fedgpt2.validator.round import judge_round, lead_round, take_step
+from fedgpt2.validator.round_state import RoundState
 from fedgpt2.validator.run.notices import Watch, rate_notice, stalled_notice
 from fedgpt2.validator.step.best import has_stalled
 from fedgpt2.validator.step.checkpoint_state import Best
@@ -125,9 +126,9 @@ async def _next_round(ctx: RunContext, number: int, attempt: int, judged: Judged
     """Run a round, including its step. If text, miners or gradients are missing, try again while `outage` allows it."""
     failed = False
     while True:
-        role = Leading(ctx, number, attempt, judged, everyone=failed)
+        now = RoundState(number, attempt)
         try:
-            await until_stopped(ctx.stop, train_round(ctx, role))
+            role = await until_stopped(ctx.stop, lead_round(ctx, now, judged, everyone=failed))
         except (CorpusError, NoGradientError, NoMinersError) as error:
             if judged is not None and judged.done():
                 judged.result()  # raises if it was the round before that failed, which cannot be repeated

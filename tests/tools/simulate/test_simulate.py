@@ -82,7 +82,7 @@ def minus_the_mean(view, i):
 
 def test_the_round_is_the_validators_own():
     assert program.run_rounds is training_loop.run_rounds
-    assert training_loop.train_round is validator_round.train_round
+    assert training_loop.lead_round is validator_round.lead_round
     assert training_loop.judge_round is validator_round.judge_round
     assert program.build_context is validator_program.build_context
 
