@@ -18,7 +18,7 @@ from fedgpt2.protocol.messages import MANIFEST_CODEC, BlobRef, Order
 from fedgpt2.protocol.tensors import PREFIX
 from fedgpt2.protocol.work_log import log_request
 from fedgpt2.training import codec
-from fedgpt2.training.algorithms import algorithm_of_order, all_algorithms
+from fedgpt2.training.algorithms import algorithm_of_order, check_algorithm
 from fedgpt2.training.codec import Codec
 from fedgpt2.types import ARCHITECTURES, MOST_LAYERS, MOST_WIDTH, Hotkey, ModelShape, Schema, WorkId
 
@@ -57,10 +57,7 @@ def check_order(
     """
     if order.receiver != me:
         raise Refused(Reason.WRONG_RECEIVER, f"the order is for {order.receiver[:60]}")
-    if order.strategy != algorithm_of_order(order).strategy:
-        supported = ", ".join(dict.fromkeys(way.strategy for way in all_algorithms()))
-        raise Refused(Reason.UNSUPPORTED_STRATEGY, f"{order.strategy[:60]!r}; supported: {supported}")
-    algorithm_of_order(order).check_order(order)
+    check_algorithm(order)
     if not isfinite(order.budget_seconds):
         raise Refused(Reason.BAD_MESSAGE, "budget_seconds is not finite")
     _ = order.term  # raises if it is malformed

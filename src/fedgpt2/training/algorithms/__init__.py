@@ -4,7 +4,8 @@
 """
 
 from fedgpt2.config.table import RunConfig
-from fedgpt2.protocol.messages import Order
+from fedgpt2.errors import Reason, Refused
+from fedgpt2.protocol.messages import STRATEGY, Order
 from fedgpt2.protocol.round_record import PlanRecord
 from fedgpt2.registry import Registry
 from fedgpt2.training.algorithms.base import Algorithm
@@ -12,12 +13,21 @@ from fedgpt2.training.algorithms.local_steps import LocalTraining
 from fedgpt2.training.algorithms.one_gradient import ComputingAhead, OneGradient
 from fedgpt2.training.algorithms.streaming import Streaming
 
-__all__ = ["ALGORITHMS", "algorithm_of", "algorithm_of_order", "algorithm_of_strategy", "all_algorithms"]
+__all__ = [
+    "ALGORITHMS",
+    "algorithm_of",
+    "algorithm_of_order",
+    "algorithm_of_strategy",
+    "all_algorithms",
+    "check_algorithm",
+]
+
+_ONE_GRADIENT = OneGradient()  # the default
+_COMPUTING_AHEAD = ComputingAhead()  # an option of it; all other algorithms have an `Order.strategy` of their own
 
 ALGORITHMS: Registry[Algorithm] = Registry("algorithm")
-"""Of the algorithms that fit a run, a round or an order, the one that was registered last is used."""
-ALGORITHMS.register("one_gradient", OneGradient())
-ALGORITHMS.register("computing_ahead", ComputingAhead())
+ALGORITHMS.register("one_gradient", _ONE_GRADIENT)
+ALGORITHMS.register("computing_ahead", _COMPUTING_AHEAD)
 ALGORITHMS.register("local_steps", LocalTraining())
 ALGORITHMS.register("streaming", Streaming())
 
@@ -29,7 +39,12 @@ def all_algorithms() -> list[Algorithm]:
 
 def algorithm_of(config: RunConfig, plan: PlanRecord | None = None) -> Algorithm:
     """Return the algorithm of the round with this `plan`; without a plan, the one that the run is set up for."""
-    return next(algorithm for algorithm in reversed(all_algorithms()) if algorithm.fits(config, plan))
+    wanted = [each for each in _besides_gradients() if each.fits(config, plan)]
+    # Settings that ask for two algorithms are refused at the start (`Algorithm.check`), and a plan overrules them.
+    planned = [each for each in wanted if not each.fits(config, None)]
+    if wanted:
+        return (planned or wanted)[0]
+    return _COMPUTING_AHEAD if _COMPUTING_AHEAD.fits(config, plan) else _ONE_GRADIENT
 
 
 def algorithm_of_strategy(strategy: str) -> Algorithm:
@@ -38,5 +53,21 @@ def algorithm_of_strategy(strategy: str) -> Algorithm:
 
 
 def algorithm_of_order(order: Order) -> Algorithm:
-    """Return the algorithm that computes `order`. A miner must still compare their values of `strategy`."""
-    return next(algorithm for algorithm in reversed(all_algorithms()) if algorithm.fits_order(order))
+    """Return the algorithm that `order.strategy` names. An order from another machine needs `check_algorithm` first."""
+    for algorithm in _besides_gradients():
+        if algorithm.strategy == order.strategy:
+            return algorithm
+    return _COMPUTING_AHEAD if _COMPUTING_AHEAD.fits_order(order) else _ONE_GRADIENT
+
+
+def check_algorithm(order: Order) -> None:
+    """Raise PeerError unless `order` names a known algorithm, and has well-formed instructions for only that one."""
+    instructed = [each.strategy for each in _besides_gradients() if each.fits_order(order)] or [STRATEGY]
+    if instructed != [order.strategy]:
+        supported = ", ".join(dict.fromkeys(each.strategy for each in all_algorithms()))
+        raise Refused(Reason.UNSUPPORTED_STRATEGY, f"{order.strategy[:60]!r}; supported: {supported}")
+    algorithm_of_order(order).check_order(order)
+
+
+def _besides_gradients() -> list[Algorithm]:
+    return [each for each in all_algorithms() if each.strategy != STRATEGY]

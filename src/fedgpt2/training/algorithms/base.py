@@ -95,7 +95,7 @@ class MinerHalf(ABC):
 
     @abstractmethod
     def fits_order(self, order: Order) -> bool:
-        """Whether `order`, which may be malformed, asks for this algorithm."""
+        """Whether `order`, which may be malformed, has instructions for this algorithm."""
 
     def miner_optimizer(self, order: Order) -> Optimizer | None:
         """Return the settings of the miner's optimizer; None if `order` leaves them to the miner."""
