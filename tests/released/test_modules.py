@@ -40,6 +40,8 @@ REPLACED = {
     "validator.direct.batches": "read_batch read_by_slots",
     # the phases of a round
     "validator.leading": "Leading",
+    # the table of buffers
+    "validator.run.requirements": "needs",
     # the start of a run
     "simulate.text": "has_masks",
     # stored heads and new tokens

@@ -8,11 +8,20 @@ import torch
 from fedgpt2.config import Model, Run, ValidatorConfig
 from fedgpt2.config.defaults import resolve
 from fedgpt2.errors import SetupError
+from fedgpt2.training.buffers import Buffer
 from fedgpt2.validator.run.requirements import Machine, check, check_direct, check_machine, look_at, needs, statement
 
 BODY = 1_000_000_000
-ADAMW = {"optimizer": 2 * BODY, "vectors": 2, "miners": 4, "checkpoints": 2}
-NEEDED = needs(BODY, state=0, gradient=0, **ADAMW)
+TABLE = {
+    "weights": Buffer(BODY, is_saved=True),
+    "optimizer": Buffer(2 * BODY, is_saved=True),
+    "meter": Buffer(2 * BODY, is_saved=True),
+    "broadcast": Buffer(0),
+    "others": Buffer(6 * BODY),
+    "audit gradients": Buffer(3 * BODY),
+}
+ADAMW = {"miners": 4, "checkpoints": 2}
+NEEDED = needs(TABLE, state=0, gradient=0, **ADAMW)
 ENOUGH = Machine(
     memory=NEEDED.memory,
     run_disk=NEEDED.checkpoints + NEEDED.contributions,
@@ -23,29 +32,33 @@ ENOUGH = Machine(
 
 
 def bodies(needed):
-    return (needed.memory - needs(0, state=0, gradient=0, **{**ADAMW, "optimizer": 0}).memory) / BODY
+    return (needed.memory - needs(dict.fromkeys(TABLE, Buffer(0)), state=0, gradient=0, **ADAMW).memory) / BODY
 
 
 def test_fp32_on_a_cpu_is_counted_in_bodies():
-    # weights now and before the step, aggregate and two recent ones, scratch, the step's direction, two moments before
-    # and after it, the momentum as one vector, four for temporary values
+    # eleven that last, and five for temporary values, which include the audits' gradients
     assert bodies(NEEDED) == 16
     assert NEEDED.checkpoints == 3 * 5 * BODY
     assert NEEDED.contributions == 2 * 4 * BODY
 
 
 def test_another_codec_adds_what_miners_hold_and_a_body_to_decode():
-    needed = needs(BODY, state=BODY // 2, gradient=BODY // 2, **ADAMW)
+    needed = needs(TABLE, state=BODY // 2, gradient=BODY // 2, **ADAMW)
     assert bodies(needed) == 17.5
     assert needed.contributions == 2 * 4 * BODY + BODY // 2
 
 
 def test_on_a_device_weights_and_moments_take_no_memory_here():
-    assert bodies(needs(BODY, state=0, gradient=0, on_cpu=False, **ADAMW)) == 6
+    assert bodies(needs(TABLE, state=0, gradient=0, on_cpu=False, **ADAMW)) == 6
+
+
+def test_what_the_table_keeps_off_the_device_is_counted_on_the_host():
+    lean = TABLE | {"optimizer": Buffer(2 * BODY, on_host=True)}
+    assert bodies(needs(lean, state=0, gradient=0, on_cpu=False, **ADAMW)) == 8
 
 
 def test_memory_does_not_grow_with_miners():
-    many = needs(BODY, state=0, gradient=0, **{**ADAMW, "miners": 400})
+    many = needs(TABLE, state=0, gradient=0, **{**ADAMW, "miners": 400})
     assert (many.memory, many.checkpoints) == (NEEDED.memory, NEEDED.checkpoints)
 
 
@@ -75,7 +88,7 @@ def test_what_cannot_fit_is_refused_with_the_way_out(changes, way_out):
 
 
 def test_sparse_contributions_need_disk_by_their_size():
-    assert needs(BODY, state=0, gradient=5, sparse=30, **ADAMW).contributions == 4 * (2 * 5 + 30)
+    assert needs(TABLE, state=0, gradient=5, sparse=30, **ADAMW).contributions == 4 * (2 * 5 + 30)
 
 
 def test_it_is_stated():

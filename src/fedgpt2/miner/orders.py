@@ -19,6 +19,7 @@ from fedgpt2.protocol.tensors import PREFIX
 from fedgpt2.protocol.work_log import log_request
 from fedgpt2.training import codec
 from fedgpt2.training.algorithms import algorithm_of_order, check_algorithm
+from fedgpt2.training.buffers import miner_buffers, on_device
 from fedgpt2.training.codec import Codec
 from fedgpt2.types import ARCHITECTURES, MOST_LAYERS, MOST_WIDTH, Hotkey, ModelShape, Schema, WorkId
 
@@ -140,9 +141,9 @@ def check_shape(shape: ModelShape, limits: MinerLimits, only: ModelShape | None)
 def _check_memory(order: Order, schema: Schema, memory: int) -> None:
     """Check that the buffers for an order fit into memory. fp32 weights are received in place, without a buffer."""
     sparse = codec.sparse(order.answer_codecs[0]) is not None
-    bodies = 2 + algorithm_of_order(order).buffers(sparse=sparse)
+    buffers = miner_buffers(schema, algorithm_of_order(order), sparse=sparse)
     encoded = sum(ref.length for ref in order.state if not codec.traits(ref.codec).raw)
-    needed = bodies * codec.decoded_bytes(schema) + encoded
+    needed = on_device(buffers) + encoded
     if needed > memory:
         raise _unsupported(f"{needed} bytes for weights and gradient, this machine has {memory}")
 

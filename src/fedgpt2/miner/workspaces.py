@@ -10,12 +10,11 @@ from fedgpt2.miner.retention import Kept, surplus
 from fedgpt2.miner.turns import Run
 from fedgpt2.miner.workspace import Workspace
 from fedgpt2.model.hardware import physical_memory
-from fedgpt2.training.codec import decoded_bytes
+from fedgpt2.training.buffers import miner_buffers, on_device
 
 __all__ = ["Workspaces"]
 
 _MEMORY_SHARE = 0.25  # of the host's memory, and of the GPU's, for the runs that do not have the turn
-_BODIES = 2  # of a workspace, in multiples of the model's size: the weights, and a buffer for new ones or a gradient
 
 
 @dataclass(frozen=True)
@@ -26,7 +25,7 @@ class _Entry:
 
     @property
     def nbytes(self) -> int:
-        return _BODIES * decoded_bytes(self.plan.schema) + self.workspace.own.nbytes
+        return on_device(miner_buffers(self.plan.schema)) + self.workspace.own.nbytes
 
 
 class Workspaces:

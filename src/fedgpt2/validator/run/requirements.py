@@ -24,6 +24,7 @@ from fedgpt2.model.lora.spec import require_libraries
 from fedgpt2.reporting.observe.text import many, volume
 from fedgpt2.system.storage.files import existing, memory_backed
 from fedgpt2.training import codec
+from fedgpt2.training.buffers import Buffers, on_host, saved_bytes
 from fedgpt2.training.codec import Codec
 from fedgpt2.training.gradient.strategy import CPU_TOKENS
 from fedgpt2.types import Schema
@@ -38,7 +39,6 @@ from fedgpt2.validator.step.device_needs import (
     direct_layout,
     fitting_bytes,
     is_lean,
-    saved_bytes,
 )
 
 __all__ = [
@@ -59,8 +59,7 @@ __all__ = [
 _PROGRAM = 700_000_000  # bytes of the interpreter with torch, and of the logits of an evaluation
 # Bodies for temporary values on a CPU: those of the optimizer, the activations of the ranking's gradients, and the free
 # blocks between them. tests_long/stress/validator_memory.py prints the estimate and the measured peak.
-_TEMPORARY = 4
-_LEAN_AUDITS = 3  # bodies on the host of a lean run: the weights before the step, a gradient, and its activations
+_TEMPORARY = 5
 # Bytes that a round adds to rounds.jsonl and the ledger. Measured: 7.6 kB with two streaming miners, 18 kB with 8.
 _ROUND_BYTES = 4000
 _MINER_BYTES = 1900
@@ -90,36 +89,34 @@ class Machine:
 
 
 def needs(
-    body: int,
-    *,
-    optimizer: int,
-    vectors: int,
-    state: int,
-    gradient: int,
-    miners: int,
-    checkpoints: int,
-    on_cpu: bool = True,
-    sparse: int = 0,
+    buffers: Buffers, *, state: int, gradient: int, miners: int, checkpoints: int, on_cpu: bool = True, sparse: int = 0
 ) -> Needs:
-    """Compute what a run needs if its model has `body` bytes.
+    """Compute the host's memory and disk for a run with miners, without a frozen base.
 
-    `optimizer`: bytes of the optimizer's state; `vectors`: number of vectors as large as the model that are kept from
-    round to round besides its weights (of the ranking, averaged weights, the weights that miners have); `state` and
-    `gradient`: bytes of the encoded weights and of one encoded gradient, 0 for fp32; `checkpoints`: number of
-    checkpoints kept; `on_cpu`: whether the optimizer runs on the CPU; `sparse`: bytes of an admitted gradient, if it
-    is kept sparse.
+    `buffers`: the validator's table.
+    `state`: the bytes of the encoded weights; 0 for fp32.
+    `gradient`: the bytes of one encoded gradient; 0 for fp32.
+    `miners`: how many send a gradient in a round.
+    `checkpoints`: how many are kept.
+    `on_cpu`: whether the validator has no GPU.
+    `sparse`: the bytes of an admitted gradient, if it is kept sparse.
     """
-    saved = (1 + vectors) * body + optimizer
-    # On a CPU, a run needs besides `saved` five vectors (aggregate, weights before the step, direction of the step, one
-    # buffer for scoring and loss gate, the momentum for the ranking) and a second copy of the optimizer's state.
-    # With a GPU, the host holds the initial weights and the buffers in which contributions are received.
-    memory = saved + (5 + _TEMPORARY) * body + optimizer if on_cpu else (1 + PINNED_BODIES) * body
+    body = buffers["weights"].size
+    if on_cpu:
+        # The base has another type there (`_base_on_host`), and the audits' gradients are among the temporary values.
+        counted_elsewhere = {"frozen base", "audit gradients"}
+        if not buffers["broadcast"].is_saved:  # it only decodes the state, which is added below
+            counted_elsewhere.add("broadcast")
+        lasting = sum(each.size for name, each in buffers.items() if name not in counted_elsewhere)
+        memory = lasting + _TEMPORARY * body
+    else:  # with the initial weights, and the buffers in which contributions are received
+        memory = on_host(buffers) + (1 + PINNED_BODIES) * body
     encoded = body + state if state or not on_cpu else 0  # the weights sent to miners, decoded and encoded
     # the bodies of two rounds; sparse ones are decoded beside them, dense ones in their place and through one copy
     contributions = miners * (2 * gradient + sparse) if sparse else 2 * miners * body + gradient
     return Needs(
         memory=_PROGRAM + memory + encoded,
-        checkpoints=(checkpoints + 1) * saved,  # one is written before the oldest is removed
+        checkpoints=(checkpoints + 1) * saved_bytes(buffers),  # one is written before the oldest is removed
         contributions=contributions,
         miners=miners,
     )
@@ -229,14 +226,13 @@ def check_model(config: ValidatorConfig, device: torch.device, *, direct: bool =
 
 
 def _run_needs(config: ValidatorConfig, device: torch.device, miners: int) -> Needs:
-    schema, updates = config.model.shape.schema(), config.codec.sends_updates
-    buffers = checked_buffers(config)
+    schema = config.model.shape.schema()
+    updates = config.codec.sends_updates
+    lean = device.type != "cpu" and is_lean(config, free_bytes(device, config.model.shape))
+    buffers = checked_buffers(config, lean=lean)
     body = buffers["weights"].size
-    optimizer = buffers["optimizer"].size
     needed = needs(
-        body,
-        optimizer=optimizer,
-        vectors=(saved_bytes(buffers) - body - optimizer) // body,
+        buffers,
         # the updates (changes of the weights) that are kept for miners together have fewer bytes than the weights
         state=body if updates else _encoded(codec.get(config.codec.state, "state"), schema),
         gradient=_encoded(codec.get(config.codec.gradient, "gradient"), schema),
@@ -250,9 +246,6 @@ def _run_needs(config: ValidatorConfig, device: torch.device, miners: int) -> Ne
         needed = replace(needed, memory=needed.memory + segment * (2 if device.type == "cuda" else 1))
     if updates:  # also on disk: the updates, and complete weights for new miners, at times two versions of them
         needed = replace(needed, checkpoints=needed.checkpoints + 3 * body)
-    if device.type != "cpu" and is_lean(config, free_bytes(device, config.model.shape)):
-        aside = 2 * optimizer + _LEAN_AUDITS * body
-        needed = replace(needed, memory=needed.memory + aside)
     return replace(needed, memory=needed.memory + _base_on_host(config, device))
 
 

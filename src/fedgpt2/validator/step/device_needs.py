@@ -1,14 +1,14 @@
 """The table of a validator's buffers. `Training` allocates by it, and the estimates of memory and disk add it up.
 
+The estimates of what a run needs on a GPU are here too, for the validator and for its miners.
+
 A lean validator keeps the optimizer's state on the host, and computes the gradients of its audits on the CPU. That is
 slower, but about halves its need, and all miners are audited and paid as before. Audits of adapters stay on the GPU,
 where the base is.
 """
 
 import math
-from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import NamedTuple
 
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.config.conditions import may_stream
@@ -16,15 +16,13 @@ from fedgpt2.model.lora.memory import base_bytes, pass_bytes
 from fedgpt2.training import codec
 from fedgpt2.training.algorithms import algorithm_of
 from fedgpt2.training.algorithms.base import Algorithm
-from fedgpt2.training.codec import decoded_bytes
+from fedgpt2.training.buffers import Buffer, Buffers, miner_buffers, on_device
 from fedgpt2.training.optim.server import divide, state_bytes
 from fedgpt2.validator.audit.meters import meter_of
 from fedgpt2.validator.plan.schedule import decays
 from fedgpt2.validator.step.device_memory import logits_bytes, working_bytes
 
 __all__ = [
-    "Buffer",
-    "Buffers",
     "DirectLayout",
     "adapter_bytes",
     "checked_buffers",
@@ -35,23 +33,11 @@ __all__ = [
     "fitting_bytes",
     "is_lean",
     "miner_bytes",
-    "on_device",
-    "saved_bytes",
 ]
 
+_CONTEXT = 400_000_000  # bytes that the driver and its libraries take in each process
 _HEAD_COPIES = 2  # temporary values of a gradient, in multiples of the output head
 _GROUP_COPIES = 7  # the same of a step that is not AdamW's, in multiples of the largest group of equal tensors
-
-
-class Buffer(NamedTuple):
-    """Memory that a validator keeps from round to round."""
-
-    size: int  # bytes; 0 if the run has no such buffer
-    on_host: bool = False  # whether it stays on the host although the run has a GPU
-    is_saved: bool = False  # whether checkpoints hold it
-
-
-Buffers = Mapping[str, Buffer]
 
 
 def direct_buffers(config: ValidatorConfig, *, has_average: bool = True, has_state: bool = True) -> Buffers:
@@ -103,16 +89,6 @@ def fitting_buffers(config: ValidatorConfig, free: float, *, direct: bool) -> Bu
         layout = direct_layout(config, free)
         return direct_buffers(config, has_average=layout.has_average, has_state=layout.has_state)
     return checked_buffers(config, lean=math.isfinite(free) and is_lean(config, int(free)))
-
-
-def on_device(buffers: Buffers) -> int:
-    """Return the bytes of the `buffers` that are on a GPU."""
-    return sum(each.size for each in buffers.values() if not each.on_host)
-
-
-def saved_bytes(buffers: Buffers) -> int:
-    """Return the bytes of the `buffers` that a checkpoint holds."""
-    return sum(each.size for each in buffers.values() if each.is_saved)
 
 
 @dataclass(frozen=True)
@@ -171,10 +147,6 @@ def fitting_bytes(config: ValidatorConfig, free: int) -> int:
     return device_bytes(config, lean=is_lean(config, free))
 
 
-_CONTEXT = 400_000_000  # bytes that the driver and its libraries take in each process
-_BODIES = 3  # of a miner, in multiples of the model's size: weights, gradient, and the temporary values of the head
-
-
 def miner_bytes(config: ValidatorConfig, windows: int, way: Algorithm | None = None) -> int:
     """Estimate the bytes on a GPU of a miner of the resolved run `config`, with a micro-batch of `windows`.
 
@@ -185,13 +157,13 @@ def miner_bytes(config: ValidatorConfig, windows: int, way: Algorithm | None = N
     tokens = windows * (config.data.seq_len or shape.window)
     if shape.lora:
         return _CONTEXT + base_bytes(shape) + adapter_bytes(config, way) + pass_bytes(shape, tokens, recomputing=True)
-    bodies = _BODIES + way.buffers(sparse=False)
+    buffers = miner_buffers(shape.schema(), way)
+    head = buffers["gradient"].size  # bounds the temporary values of the output head
     activations = tokens * shape.spec().activation_bytes
-    return _CONTEXT + bodies * decoded_bytes(shape.schema()) + logits_bytes(shape) + activations
+    return _CONTEXT + on_device(buffers) + head + logits_bytes(shape) + activations
 
 
 def adapter_bytes(config: ValidatorConfig, way: Algorithm) -> int:
     """Estimate the bytes that a miner of adapters cannot share with a validator in its process."""
     shape = config.model.shape
-    bodies = 2 + way.buffers(sparse=False)  # with the weights and their gradient
-    return bodies * decoded_bytes(shape.schema()) + logits_bytes(shape)
+    return on_device(miner_buffers(shape.schema(), way)) + logits_bytes(shape)
