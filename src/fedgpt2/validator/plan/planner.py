@@ -81,7 +81,7 @@ class _Miner:
         return min(self.grown, self.room)
 
     def finish(self, windows: int) -> float:
-        """Return the seconds from the order to the end of the answer."""
+        """Return the seconds from an order of `windows` sequences until its answer has arrived."""
         return self.transfer + max(0.0, windows - self.head) * (self.seconds or 0.0)
 
     def within(self, seconds: float) -> int:
@@ -91,12 +91,16 @@ class _Miner:
         return max(1, min(int(self.head + (seconds - self.transfer) / self.seconds + _ROUNDING), self.most))
 
 
-class _Sizing(NamedTuple):
-    """The arguments of `plan_round` that decide how large the orders of a round are."""
+class _Round(NamedTuple):
+    """The settings and measurements by which all orders of a round are sized; `plan_round` explains each."""
 
+    config: ValidatorConfig
+    workload: Workload
+    hotkeys: Sequence[Hotkey]
+    seq_len: int
+    room: Mapping[Hotkey, int]
     timed: bool
     robust: bool
-    batch: int  # windows that pauses ask for
     whole_batch: bool
 
 
@@ -133,33 +137,49 @@ def plan_round(
     able = [hotkey for hotkey in hotkeys if room.get(hotkey) != 0]
     if not able:
         return Plan(dict.fromkeys(hotkeys, 0), PlanRecord(limit="text"))
-    miners = [_miner(workload.speed(hotkey), seq_len, room.get(hotkey, _MAX_WINDOWS)) for hotkey in able]
-    miners = [
-        replace(each, history=(trust or {}).get(key, Trust()).history) for key, each in zip(able, miners, strict=True)
-    ]
+    trust = trust or {}
     bounds = bounds or {}
-    finest = {key: max(bound.values()) // seq_len for key, bound in bounds.items()}
-    by_key = _limited(dict(zip(able, miners, strict=True)), finest)
-    if not offers:
-        batch = 0
-        if overheads:
-            speed = seq_len * _rate(miners, robust=robust)
-            scheduled = round_tokens(config, workload.tokens)
-            batch = fastest_batch(scheduled, speed, overheads, config.optimizer.batch_stretch) // seq_len
-        sizing = _Sizing(timed, robust, batch, whole_batch)
-        return _planned(config, workload, hotkeys, by_key, seq_len, room, sizing)
-    seconds = _batch_seconds(config, workload, miners, seq_len, robust=robust)
-    chosen = with_finer_codecs(plan_transfers(config, workload, offers, seconds), workload, offers, bounds)
-    by_key = _limited(by_key, {key: bound[chosen.gradients[key]] // seq_len for key, bound in bounds.items()})
-    # a batch that grows to hide the transfers leaves room for the miners' encoding, which their paces include
-    speedup = max(workload.speedup, 1 / COMPUTING if seconds and chosen.seconds > seconds[0] else 1.0)
-    by_key = {key: _linked(each, key, chosen, workload, seq_len) for key, each in by_key.items()}
-    taking_part = {key: each for key, each in by_key.items() if key not in chosen.too_slow} or by_key
-    batch = int(chosen.seconds * speedup * _rate([*taking_part.values()], robust=robust) + _ROUNDING)
-    plan = _planned(config, workload, hotkeys, taking_part, seq_len, room, _Sizing(timed, robust, batch, whole_batch))
-    ahead = {
-        key: _ahead(config, each, plan.windows[key], chosen.ahead, workload.pause) for key, each in taking_part.items()
+    miners = {
+        key: _miner(workload.speed(key), seq_len, room.get(key, _MAX_WINDOWS), trust.get(key, Trust())) for key in able
     }
+    miners = _limited(miners, {key: max(bound.values()) // seq_len for key, bound in bounds.items()})
+    terms = _Round(config, workload, hotkeys, seq_len, room, timed, robust, whole_batch)
+    if offers:
+        return _planned_with_codecs(terms, miners, offers, bounds)
+    batch = 0
+    if overheads:
+        speed = seq_len * _rate([*miners.values()], robust=robust)
+        scheduled = round_tokens(config, workload.tokens)
+        batch = fastest_batch(scheduled, speed, overheads, config.optimizer.batch_stretch) // seq_len
+    return _planned(terms, miners, batch)
+
+
+def _planned_with_codecs(
+    terms: _Round, miners: Mapping[Hotkey, _Miner], offers: Mapping[Hotkey, Offer], bounds: Mapping[Hotkey, Bound]
+) -> Plan:
+    """Choose the codecs by the links, and return a plan whose orders are long enough to hide the transfers.
+
+    `terms`: the round's settings and measurements.
+    `miners`: the speed and limits of each miner that has data.
+    `offers`: the bytes of each miner's transfers in each codec.
+    `bounds`: the largest orders of the miners without a work log, by codec.
+    """
+    config = terms.config
+    workload = terms.workload
+    seq_len = terms.seq_len
+    seconds = _batch_seconds(terms, [*miners.values()])
+    chosen = with_finer_codecs(plan_transfers(config, workload, offers, seconds), workload, offers, bounds)
+    miners = _limited(miners, {key: bound[chosen.gradients[key]] // seq_len for key, bound in bounds.items()})
+    miners = {key: _linked(each, key, chosen, workload, seq_len) for key, each in miners.items()}
+    taking_part = {key: each for key, each in miners.items() if key not in chosen.too_slow} or miners
+
+    # a batch that grows to hide the transfers leaves room for the miners' encoding, which their paces include
+    has_grown = seconds and chosen.seconds > seconds[0]
+    speedup = max(workload.speedup, 1 / COMPUTING if has_grown else 1.0)
+    batch = int(chosen.seconds * speedup * _rate([*taking_part.values()], robust=terms.robust) + _ROUNDING)
+    plan = _planned(terms, taking_part, batch)
+
+    ahead = {key: _ahead(terms, each, plan.windows[key], chosen.ahead) for key, each in taking_part.items()}
     transfers = TransferRecord(
         update=chosen.update,
         update_bytes=min(offer.updates[chosen.update] for offer in offers.values()),
@@ -173,32 +193,27 @@ def plan_round(
     return Plan(plan.windows, structs.replace(plan.record, transfers=transfers))
 
 
-def _planned(
-    config: ValidatorConfig,
-    workload: Workload,
-    hotkeys: Sequence[Hotkey],
-    by_key: Mapping[Hotkey, _Miner],
-    seq_len: int,
-    room: Mapping[Hotkey, int],
-    sizing: _Sizing,
-) -> Plan:
-    """Return a plan with an order for each miner in `by_key`, fixed or by its speed, and 0 for other `hotkeys`."""
+def _planned(terms: _Round, by_key: Mapping[Hotkey, _Miner], batch: int) -> Plan:
+    """Return a plan with an order for each miner in `by_key`, fixed or by its speed, and none for the round's others.
+
+    `batch`: the sequences to which the scheduled batch may grow so that miners wait less; 0 if it need not.
+    """
     able = [*by_key]
     miners = [*by_key.values()]
-    if config.data.windows:
-        wanted = _fixed(config.data.windows, workload if sizing.timed else Workload(), able, seq_len)
-        windows = [min(count, room.get(hotkey, count)) for hotkey, count in zip(able, wanted, strict=True)]
-        limit: Limit = "fixed" if windows == wanted and 0 not in room.values() else "text"
+    if fixed := terms.config.data.windows:
+        wanted = _fixed(fixed, terms.workload if terms.timed else Workload(), able, terms.seq_len)
+        windows = [min(count, terms.room.get(hotkey, count)) for hotkey, count in zip(able, wanted, strict=True)]
+        limit: Limit = "fixed" if windows == wanted and 0 not in terms.room.values() else "text"
     else:
-        windows, limit = _sized(config, workload, miners, seq_len, sizing)
-    given = dict(zip(able, windows, strict=True))
-    return Plan({hotkey: given.get(hotkey, 0) for hotkey in hotkeys}, _record(miners, windows, workload.pause, limit))
+        windows, limit = _sized(terms, miners, batch)
+    given = dict.fromkeys(terms.hotkeys, 0) | dict(zip(able, windows, strict=True))
+    return Plan(given, _record(miners, windows, terms.workload.pause, limit))
 
 
-def _miner(speed: Speed, seq_len: int, room: int) -> _Miner:
+def _miner(speed: Speed, seq_len: int, room: int, trust: Trust) -> _Miner:
     seconds = None if speed.pace is None else max(speed.pace, _FASTEST) * seq_len
     grown = FIRST_WINDOWS if speed.most is None else max(1, speed.most // seq_len)
-    return _Miner(seconds, speed.transfer, grown, min(room, _MAX_WINDOWS))
+    return _Miner(seconds, speed.transfer, grown, min(room, _MAX_WINDOWS), trust.history)
 
 
 def _limited(miners: Mapping[Hotkey, _Miner], most: Mapping[Hotkey, int]) -> dict[Hotkey, _Miner]:
@@ -207,7 +222,12 @@ def _limited(miners: Mapping[Hotkey, _Miner], most: Mapping[Hotkey, int]) -> dic
 
 
 def _linked(miner: _Miner, hotkey: Hotkey, chosen: Transfers, workload: Workload, seq_len: int) -> _Miner:
-    """Return `miner` with the seconds of its `chosen` transfers, and the sequences that it computes during them."""
+    """Return `miner` with the seconds of its transfers, and the sequences that it computes ahead during them.
+
+    `hotkey`: its key in `chosen`, the round's codecs and their expected times.
+    `workload`: has the tokens that its last order announced.
+    `seq_len`: the tokens of a sequence.
+    """
     receiving, sending = chosen.times.get(hotkey, (miner.transfer, 0.0))
     lead = workload.ahead.get(hotkey)
     head = min(lead.tokens / seq_len, (lead.seconds + receiving) / miner.seconds) if lead and miner.seconds else 0.0
@@ -215,20 +235,24 @@ def _linked(miner: _Miner, hotkey: Hotkey, chosen: Transfers, workload: Workload
 
 
 def _rate(miners: Sequence[_Miner], *, robust: bool) -> float:
-    """Return the windows a second of the miners whose speed is known, as far as the bound on shares lets them work."""
+    """Return the sequences a second that the miners of known speed compute together.
+
+    `robust`: whether each miner's share is capped (`max_share`), which leaves fast ones partly idle.
+    """
     known = [each for each in miners if each.seconds is not None]
     windows = [math.ceil(_LONG / (each.seconds or _LONG)) for each in known]
     return sum(_bounded(known, windows) if robust else windows) / _LONG
 
 
-def _batch_seconds(
-    config: ValidatorConfig, workload: Workload, miners: Sequence[_Miner], seq_len: int, *, robust: bool
-) -> tuple[float, float] | None:
+def _batch_seconds(terms: _Round, miners: Sequence[_Miner]) -> tuple[float, float] | None:
     """Return the seconds that all `miners` need for the scheduled batch, and for the largest that slow links allow.
 
-    None if no speed is known. `robust`: whether the cap on each miner's share slows the fast ones.
+    None if no speed is known.
     """
-    if not (rate := _rate(miners, robust=robust)):
+    config = terms.config
+    workload = terms.workload
+    seq_len = terms.seq_len
+    if not (rate := _rate(miners, robust=terms.robust)):
         return None
     fixed = config.data.windows * len(miners)
     room = sum(each.room for each in miners)
@@ -239,43 +263,46 @@ def _batch_seconds(
     return least, most
 
 
-def _ahead(config: ValidatorConfig, miner: _Miner, windows: int, share: float, pause: float) -> int:
+def _ahead(terms: _Round, miner: _Miner, windows: int, share: float) -> int:
     """Return the maximum number of sequences that a miner may compute before its next order.
 
     `windows`: the sequences of its present order.
     `share`: the part of an order that may be computed ahead.
-    `pause`: the validator's seconds between two rounds.
     """
-    brief = windows * (miner.seconds or 0.0) < _WORTH_AHEAD * (miner.transfer + pause)
-    required = algorithm_of(config).overlap(config).least
+    brief = windows * (miner.seconds or 0.0) < _WORTH_AHEAD * (miner.transfer + terms.workload.pause)
+    required = algorithm_of(terms.config).overlap(terms.config).least
     return 0 if brief and not required else int(share * windows + _ROUNDING)
 
 
-def _sized(
-    config: ValidatorConfig, workload: Workload, miners: Sequence[_Miner], seq_len: int, sizing: _Sizing
-) -> tuple[list[int], Limit]:
-    """Return the number of sequences with which all `miners` finish together, and the limit that decided them."""
+def _sized(terms: _Round, miners: Sequence[_Miner], batch: int) -> tuple[list[int], Limit]:
+    """Return for each miner the sequences with which all finish together, and the name of the limit that applied.
+
+    `batch`: the sequences to which the scheduled batch may grow so that miners wait less; 0 if it need not.
+    """
+    config = terms.config
+    workload = terms.workload
+    seq_len = terms.seq_len
     largest = largest_round(config, workload.tokens) // seq_len
-    useful = max(1, round_tokens(config, workload.tokens) // seq_len, min(sizing.batch, largest))
+    useful = max(1, round_tokens(config, workload.tokens) // seq_len, min(batch, largest))
     left = -((workload.tokens - config.tokens) // seq_len) if config.tokens else useful
     total = min(useful, left)
     fair = max(1, total // len(miners))  # the most for a miner whose speed is not known
 
     def orders(seconds: float) -> list[int]:
         wanted = [min(each.within(seconds), fair if each.seconds is None else total) for each in miners]
-        return _bounded(miners, wanted) if sizing.robust else wanted
+        return _bounded(miners, wanted) if terms.robust else wanted
 
     def in_batch(seconds: float) -> int:
         # beside a host, a newcomer's first orders come on top of the batch, because they may never be answered
         counts = zip(miners, orders(seconds), strict=True)
-        return sum(count for each, count in counts if each.seconds is not None or not sizing.whole_batch)
+        return sum(count for each, count in counts if each.seconds is not None or not terms.whole_batch)
 
     known = [each for each in miners if each.seconds is not None] or miners
     transfer = median_high(each.transfer for each in known)
     # the length of a round in which transfers and pause leave the share `COMPUTING` for computing
     goal = transfer + (transfer + workload.pause) * COMPUTING / (1 - COMPUTING)
     goal = max(goal, _upper_quartile([each.finish(1) for each in known]))
-    if sizing.whole_batch:
+    if terms.whole_batch:
         goal = max(goal, min(each.finish(useful) for each in known))
     # the last quarter of the miners must not be late for a round in which the others could get no more text
     longest = min(
@@ -286,7 +313,10 @@ def _sized(
         high = longest
         for _ in range(_BISECTIONS):
             middle = (low + high) / 2
-            low, high = (middle, high) if in_batch(middle) <= total else (low, middle)
+            if in_batch(middle) <= total:
+                low = middle
+            else:
+                high = middle
         if left < useful:
             return orders(high), "end"  # rather a few tokens more than one more round
         return orders(low), _limit(miners, orders(low), low) or "batch"
@@ -318,7 +348,10 @@ def _upper_quartile(values: Sequence[float]) -> float:
 
 
 def _fixed(windows: int, workload: Workload, hotkeys: Sequence[Hotkey], seq_len: int) -> list[int]:
-    """Return `windows` for each miner; fewer for one that needs much longer than most miners of the last round."""
+    """Return the size of each order under `--data.windows`: `windows` sequences, or fewer for a slow miner.
+
+    A miner is slow if, by its speed in `workload`, it would need over twice as long as most miners of the last round.
+    """
     tokens = windows * seq_len
     paces = [pace for hotkey in workload.asked if (pace := workload.speed(hotkey).pace) is not None]
     usual = math.inf if not paces else _upper_quartile(paces) if len(paces) > _RANKED else median_low(paces)
@@ -334,7 +367,12 @@ def _fixed(windows: int, workload: Workload, hotkeys: Sequence[Hotkey], seq_len:
 
 
 def _record(miners: Sequence[_Miner], windows: Sequence[int], pause: float, limit: Limit) -> PlanRecord:
-    """Return a plan's record: the expected seconds of computing, and their share of the round, for these `windows`."""
+    """Return a plan's record, with the expected seconds of computing and their share of the round.
+
+    `miners`, `windows`: the speeds, and the sequences of each order.
+    `pause`: the validator's seconds between two rounds.
+    `limit`: the name of what has kept the orders from being larger.
+    """
     known = [(each, count) for each, count in zip(miners, windows, strict=True) if each.seconds is not None]
     if not known:
         return PlanRecord(limit=limit)

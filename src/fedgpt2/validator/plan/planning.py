@@ -80,7 +80,10 @@ def plan_for(
     robust = rule_of(config.aggregation.rule).robust
     run = run_for(config, workload, corpus if group else None)
     same_weights = audited and has_short_answers(corpus)
+
+    # who works, and by which algorithm
     choice = None
+    closing = None
     if group:
         workload = _as_believed(workload, group, seq_len)
         unlogged = bounds or ()
@@ -90,12 +93,12 @@ def plan_for(
     if choice and overheads and not choice.estimate.exchange:
         estimate = speculation_estimate(run, choice.machines.values(), overheads, config.optimizer.batch_stretch)
         choice = dataclasses.replace(choice, estimate=estimate)
-    closing = None
     if group and choice and may_close and may_stream(config) and not same_weights:
         closing = closing_choice(choice, workload, group)
     choice = closing or choice
     asked = [hotkey for hotkey in supply.slots if not (choice and hotkey in choice.left_out)]
 
+    # how large their orders should be
     if group and choice and (exchange := choice.estimate.exchange):
         histories = _histories(asked, group, trust or {}) if robust else None
         size_orders = partial(
@@ -121,6 +124,7 @@ def plan_for(
         whole_batch = bool(group and group.results.alone)
         size_orders = partial(gradients, offers=offers, bounds=bounds, overheads=overheads, whole_batch=whole_batch)
 
+    # how large they can be with the data that is left
     left = -((workload.tokens - config.tokens) // seq_len) if config.epochs else None
     plan = _within_text(size_orders, supply, number, left, downloading)
     forecast = _forecast(config, run, choice, group) if choice and group else UNSET
@@ -128,7 +132,10 @@ def plan_for(
 
 
 def _histories(miners: Collection[Hotkey], group: Group, trust: Mapping[Hotkey, Trust]) -> dict[Hotkey, float]:
-    """Return how far the bound on each miner's share is lifted, 0 to 1: by audits, or fully on this machine."""
+    """Return for each miner how far the cap on its share of a round's tokens is lifted, from 0 (not) to 1 (fully).
+
+    Passed audits lift it (`trust`). A miner on the validator's machine has no cap.
+    """
     local = {each.hotkey for each in group.miners if each.loopback}
     return {hotkey: 1.0 if hotkey in local else trust.get(hotkey, Trust()).history for hotkey in miners}
 
@@ -139,8 +146,9 @@ def _within_text(
     """Return a plan for round `number` whose orders fit the data, by planning again with caps where they do not.
 
     `size_orders`: returns a plan for the keyword `room`, the most sequences that some miners can get.
-    `left`: see `Supply.available`.
-    `without_order`: the miners that get none.
+    `supply`: the data that each miner can get.
+    `left`: the sequences until the end of the run's last epoch; None if epochs do not end the run.
+    `without_order`: the miners that get no order.
     """
     room = dict.fromkeys(without_order, 0)
     while True:  # only the pages that a plan needs are read, so what a slot lacks shows only then
@@ -154,7 +162,10 @@ def _within_text(
 
 
 def run_for(config: ValidatorConfig, workload: Workload, corpus: Corpus | None) -> Run:
-    """Return the sizes of a run for forecasts. Fine-tuning without a length lasts one pass over a given `corpus`."""
+    """Return what forecasts need of a run: its parameters, tokens, batch size, and the bytes of its transfers.
+
+    Fine-tuning without `--tokens` is taken to last one pass over `corpus`, if that is given.
+    """
     return run_of(config, workload.pause, corpus.training_tokens if corpus and config.model.init else None)
 
 
@@ -181,7 +192,7 @@ def _as_believed(workload: Workload, group: Group, seq_len: int) -> Workload:
 
 
 def _forecast(config: ValidatorConfig, run: Run, choice: Choice, group: Group) -> ForecastRecord:
-    """Return the record of a choice, which also names the miners that were left out before."""
+    """Return the expected duration of the run under `choice`, and all miners that are left out, for the record."""
     roster = group.roster
     earlier = {hotkey: roster.members[hotkey].why for hotkey in sorted(roster.having(MinerStatus.LEFT_OUT))}
     choice = dataclasses.replace(choice, left_out={**earlier, **choice.left_out})

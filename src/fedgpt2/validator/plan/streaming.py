@@ -103,11 +103,14 @@ def plan_streaming(
     if may_close and not left:
         stream = _closing(stream, run, [machines[hotkey] for hotkey in asked])
 
-    # what the record expects of the round
-    busy = [count * seq_len / machines[hotkey].speed for hotkey, count in asked.items()]
-    waits = max(gaps[hotkey] for hotkey in asked)
-    length = max(*busy, period if exchange.duplex else waits) if named else max(busy) + waits
     limit = "end" if is_over(config, at) else _limit(asked, full, following, room)
+    busy = [count * seq_len / machines[hotkey].speed for hotkey, count in asked.items()]
+    longest_gap = max(gaps[hotkey] for hotkey in asked)
+    if named:  # the miners have begun their orders, and compute during the transfers
+        transfers = period if exchange.duplex else longest_gap
+        length = max(*busy, transfers)
+    else:
+        length = max(busy) + longest_gap
     computing = round(sum(busy) / len(busy) / length, 3)
     return Plan(windows, PlanRecord(limit=limit, seconds=round(max(busy), 4), computing=computing, streaming=stream))
 
@@ -148,9 +151,10 @@ def _present_orders(
 
 
 def _whole_period(period: float, transfers: float, machines: Collection[Machine], seq_len: int) -> float:
-    """Round the seconds of a `period` to whole sequences of the fastest miner, so that it never waits.
+    """Return the length of a round in seconds: `period`, rounded to whole sequences of the fastest machine.
 
-    Only the seconds of the `transfers` are rounded up. With few sequences in a batch, one more would cost many steps.
+    That machine then never waits. It is the nearest number, because with few sequences in a batch one more would cost
+    many steps; but it is rounded up if the round would otherwise be shorter than the seconds of its `transfers`.
     """
     window = seq_len / max(each.speed for each in machines)  # seconds
     covering = math.ceil(min(period, transfers) / window - _ROUNDING)
@@ -186,10 +190,13 @@ def _windows(tokens: float, seq_len: int) -> int:
 
 
 def _full_order(machine: Machine, measured: Speed, period: float, seq_len: int, number: int) -> int:
-    """Return the windows of `seq_len` tokens that a miner computes in the `period` seconds of round `number`.
+    """Return the number of sequences that fill one round of a miner.
 
-    A host is planned as slower than it was `measured`, which leaves time for its checks. Rounding down could take a
-    third of a small order, so its fractions of a window add up over the rounds.
+    `machine`: its speed as planned, which for a host leaves time for the checks.
+    `measured`: its real speed, which the order never exceeds by rounding.
+    `period`: the seconds of a round.
+    `seq_len`: the tokens of a sequence.
+    `number`: the round. Rounding down could take a third of a small order, so fractions carry over to later rounds.
     """
     planned = period * machine.speed  # tokens
     possible = period / measured.pace if measured.pace else planned
@@ -215,8 +222,9 @@ def _next_windows(speed: Speed, present: int, full: int, seq_len: int) -> int:
 def _following(
     workload: Workload, wanted: Mapping[Hotkey, int], histories: Mapping[Hotkey, float] | None
 ) -> dict[Hotkey, int]:
-    """Cap the `wanted` next orders so that no unproven miner has too large a share of those that have the weights.
+    """Return the `wanted` sequences of each next order, cut so that no miner has too large a share (`max_share`).
 
+    Miners that still download the weights, as `workload` shows, are neither counted nor cut.
     `histories`: how far audits have lifted each miner's cap, 0 to 1; None: there are no caps.
     """
     if histories is None:
@@ -227,10 +235,10 @@ def _following(
 
 
 def _in_step(workload: Workload, windows: Mapping[Hotkey, int], period: float) -> dict[Hotkey, int]:
-    """Shorten the next orders of miners that have fallen behind, which loses none of their time.
+    """Return the next orders, `windows` sequences each, shortened for miners that answer later than most.
 
-    After a delay, a miner would stay the last for ever. The others would get each order just as they run out of data,
-    and be idle during any further delay.
+    A miner that lags by over a quarter of the `period` makes up a third of the excess in each round. Otherwise it would
+    stay the last for ever, and the others would get each order just as they run out of data.
     """
     shortened = {}
     for hotkey, count in windows.items():
