@@ -25,7 +25,7 @@ _LOGGER = logging.getLogger(__name__)
 
 @dataclass(frozen=True)
 class OvertakenUpdate:
-    """The update of an order that was answered without it."""
+    """An update of the weights that was still on its way when the miner answered the order that named it."""
 
     incoming: Incoming
     run_before: Callable[[Batch], Awaitable[None]]  # works ahead at the old weights, at most until it has arrived
@@ -33,7 +33,7 @@ class OvertakenUpdate:
 
 
 class WorkAhead:
-    """Runs one `HeadStart` at a time. Call its methods only on the event loop's thread."""
+    """The background task in which a miner computes its next order early. Use it only on the event loop's thread."""
 
     def __init__(self) -> None:
         self._head: HeadStart | None = None
@@ -48,7 +48,13 @@ class WorkAhead:
         run: Callable[[Batch], Awaitable[None]],
         update: OvertakenUpdate | None = None,
     ) -> None:
-        """Call `run`, which works on `head`, when the windows are read. Call `finish` before the next start."""
+        """Begin to compute the next order in the background. Call `finish` before the next start.
+
+        `head`: gets the results.
+        `reading`: gives the announced sequences.
+        `run`: computes them.
+        `update`: of the weights, if it is still on its way; the work then begins without it, and applies it on arrival.
+        """
 
         async def work() -> None:
             try:
@@ -94,9 +100,9 @@ class WorkAhead:
             self._task.cancel()
 
     async def finish(self, order: Order) -> HeadStart | None:
-        """Wait until the device is free; return what was computed of `order`, if anything. Raises DeviceError.
+        """End the work ahead after its present part; return what it has computed of `order`, or None if nothing.
 
-        `order` must have passed `expect`, and its windows must have been checked: then both lists begin alike.
+        Call `expect(order)` first, and check the order's sequences. Raises DeviceError.
         """
         if self._head is not None and self._started:
             self._head.most = 0

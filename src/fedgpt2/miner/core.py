@@ -56,7 +56,10 @@ class HeadStart:
 
     @classmethod
     def after(cls, order: Order) -> "HeadStart | None":
-        """Return the work that may follow the answer to `order`; None if the miner must wait. Raises PeerError."""
+        """Return an empty head start on the next order, as `order` announces it; None if the miner must wait for it.
+
+        Raises PeerError if the announcement is malformed.
+        """
         following = algorithm_of_order(order).following(order)
         # a lossless answer may be sent from the gradient's buffer, which further work would overwrite
         if following is None or not answer_codec(order, order.model.schema()).relative_error:
@@ -72,9 +75,10 @@ class HeadStart:
         return one_update and same_data and _identity(order) == _identity(self.order)
 
     def continue_for(self, order: Order) -> bool:
-        """Whether the work so far counts for `order`: there is some, not too much, and its work log has fitting parts.
+        """Return whether the sequences computed so far can serve as the beginning of the arrived `order`.
 
-        If so, the rest of `order` will be added to that log.
+        They can if there are some, no more than its algorithm allows, and their work log is divided as `order` asks.
+        The rest of `order` is then added to that log.
         """
         if not 0 < self.early.windows <= algorithm_of_order(order).most_ahead(order):
             return False
@@ -87,9 +91,10 @@ class HeadStart:
 
 @dataclass(frozen=True)
 class TrainingCore:
-    """One miner in one run. The broadcast weights stay as they are.
+    """The computations of one miner in one run: answering an order, and working ahead on the next.
 
-    The methods raise Refused: cancelled, soon after `stop` is set; compute_failed; non_finite; unsupported_strategy.
+    They never change the validator's weights. The methods raise Refused: cancelled, soon after `stop` is set;
+    compute_failed; non_finite; unsupported_strategy.
     """
 
     trainer: Trainer
@@ -133,9 +138,13 @@ class TrainingCore:
         head: HeadStart | None = None,
         held: str | None = None,
     ) -> ComputeResult:
-        """Write the unencoded answer to `out`, and return its loss, tokens, seconds and work log.
+        """Write the unencoded answer to `self.out`, and return its loss, tokens, seconds and work log.
 
-        Call `prepare_state` first. The arguments are those of `answer`.
+        Call `prepare_state` first.
+        `order`, `weights`, `windows`: the order, its weights, and all its sequences.
+        `stop`: cancels the work.
+        `head`: what was computed before the order arrived.
+        `held`: the digest of `weights`, if they are still those of the round before.
         """
         if head is None or not head.continue_for(order):
             head = HeadStart(order)
@@ -155,9 +164,14 @@ class TrainingCore:
         held: str | None = None,
         until: Callable[[], bool] = lambda: False,
     ) -> None:
-        """Compute the `windows` of `head.order` part by part, up to `head.most`, at the last answer's `weights`.
+        """Compute the next order part by part before it arrives, and add the results to `head`.
 
-        It returns between two parts once `until` is true. Another call goes on from there.
+        `head`: has the announced order, what is done of it, and the most sequences to compute.
+        `weights`: the newest that the miner has.
+        `windows`: all announced sequences.
+        `stop`: cancels the work.
+        `held`: the digest of `weights`, if the last order's update has not arrived yet.
+        `until`: is asked between two parts; if true, the call returns, and another one goes on from there.
         """
         algorithm = algorithm_of_order(head.order)
         head.held = held
@@ -179,7 +193,14 @@ class TrainingCore:
         stop: threading.Event,
         head: HeadStart,
     ) -> ComputeResult:
-        """Call an algorithm's method `compute` on the next `windows` of `order`, and add them to the log of `head`."""
+        """Compute some sequences of an order, and return their loss, tokens and seconds.
+
+        `compute`: the algorithm's `compute` or `compute_ahead`.
+        `order`, `weights`: the order, and the weights to compute at.
+        `windows`: the sequences that follow those in `head`.
+        `stop`: cancels the work.
+        `head`: the work so far, whose log gets these sequences too.
+        """
         start = time.monotonic()
         trainer = self.trainer
         model = trainer.model_with(order.model, weights)

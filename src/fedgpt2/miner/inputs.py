@@ -79,7 +79,7 @@ class OrderInputs:
         return self._receiving
 
     def when_received(self, callback: Callable[[], None]) -> None:
-        """Call `callback` now or, if the answer has overtaken the update, if and when that arrives."""
+        """Call `callback` once an answered order's weights are here: at once, unless the answer left before them."""
         if self.overtaken is None or self._receiving is None:
             callback()
         else:

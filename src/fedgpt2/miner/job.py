@@ -123,7 +123,7 @@ class Job:
 
     @property
     def valid(self) -> bool:
-        """Whether the job is neither cancelled nor has failed for a passing cause, so that a repeated order gets it."""
+        """Whether this job can serve a repetition of its order: not if it was cancelled, timed out or lacked data."""
         if self.result is None:
             return not self.task.cancelling()
         return self.result.failure is None or self.result.failure.reason not in _RETRYABLE
@@ -147,7 +147,10 @@ class Job:
         return Accepted(work_id=self.plan.work_id, lacks=lacks if is_open else ())
 
     async def check_text(self) -> None:
-        """If manifest and tokeniser have arrived, wait for their check: if it fails, no weights are needed."""
+        """Wait up to 3 seconds for the check of the order's data set, if its manifest and tokeniser have arrived.
+
+        The server calls it before it accepts weights, which are not needed if that check fails.
+        """
         if all(incoming.verified.is_set() for incoming in self.inputs.documents):
             with suppress(TimeoutError):
                 await asyncio.wait_for(self._text_checked.wait(), _CHECK_SECONDS)
@@ -189,7 +192,11 @@ class Job:
             self._handed_over = self._signed(result.contribution, result.blob)
 
     def speculate(self, draft: Order, windows: Batch, candidate: SharedBody) -> None:
-        """Compute the `draft` of the next order in this job's buffers, if the job has its answer. Raises PeerError."""
+        """Begin the next gradient before its order arrives; do nothing unless this job has answered. Raises PeerError.
+
+        `draft`, `windows`: the order that the validator expects to send, and its sequences.
+        `candidate`: the weights that it expects after this round, in shared memory.
+        """
         if self.result is not None and self.result.blob is not None:
             self._context.speculations.start(draft, windows, candidate, self._core, self._workspace.replica)
 
@@ -253,9 +260,10 @@ class Job:
         return await self._answer(windows, read)
 
     async def _overtakes(self, receiving: asyncio.Task[None]) -> bool:
-        """Return whether the answer of a duplex round leaves without the update that `receiving` waits for.
+        """Wait, and return True if the miner should answer before the order's new weights have arrived.
 
-        It does if all of the order has been computed ahead, and its patience is over.
+        It should if it has computed the whole order ahead, and has waited as long as the order allows.
+        `receiving`: ends when the weights have arrived, and makes the result False.
         """
         order = self.plan.order
         patience = algorithm_of_order(order).patience(order)
@@ -280,7 +288,7 @@ class Job:
         return lambda order, stop: corpus.windows(order, manifest, stop, received, tokenizer=tokenizer)
 
     async def _answer(self, windows: Batch, read: ReadWindows) -> tuple[Contribution, Blob]:
-        """Compute the rest of `windows`, and return the unsigned contribution and its encoded values.
+        """Compute the order's `windows`, as far as they were not done ahead; return the unsigned message and its body.
 
         If the order announces sequences of the next round, `read` fetches these, and work on them begins.
         """
@@ -302,7 +310,10 @@ class Job:
         return answer
 
     async def _apply(self, update: Incoming) -> None:
-        """Add the overtaken update to the weights. Raises Refused(wrong_state) unless that gives the order's."""
+        """Add an `update` that arrived after the answer to the miner's copy of the weights.
+
+        Raises Refused(wrong_state) unless the result has the digest that the order names.
+        """
 
         def add(_stop: threading.Event) -> None:
             with self._context.trainer.using_device():
@@ -331,7 +342,10 @@ class Job:
         return answer
 
     def _work_ahead(self, head: HeadStart, lacking: Incoming | None, windows: Batch, stop: threading.Event) -> None:
-        """Compute the next order; if an update is `lacking`, only until that has arrived. Runs in a thread."""
+        """Compute the announced `windows` of the next order into `head`. Runs in a thread.
+
+        `lacking`: an update of the weights that is still on its way; the call returns when it has arrived.
+        """
         weights = self._workspace.latest
         with self._context.trainer.using_device():
             if lacking is None:

@@ -44,7 +44,7 @@ class Overlap:
 
 @dataclass(frozen=True)
 class Instructions:
-    """What the orders of a round say about the way to compute them."""
+    """The algorithm's part of a round's orders: its name, any local steps, and what miners may compute ahead."""
 
     strategy: str = STRATEGY
     local: LocalSteps | UnsetType = UNSET
@@ -67,7 +67,7 @@ class Early:
 
 @dataclass(frozen=True)
 class Work:
-    """What a real or simulated miner has for one order."""
+    """The model, data and buffers with which a real or simulated miner computes one order."""
 
     model: "Network"  # bound to the order's weights, which must stay as they are
     windows: "Batch"  # those of the order that follow the `early` ones
@@ -81,7 +81,7 @@ class Work:
 
 
 class MinerHalf(ABC):
-    """What follows from an order alone: the miner's work, and what audits may expect of it."""
+    """The miner's side of a training algorithm: how it computes an order, and what audits may expect of that."""
 
     name: ClassVar[str]  # for messages
     is_gradient: ClassVar[bool]  # whether the answer is the mean gradient of the text, on which audits can rely
@@ -129,7 +129,7 @@ class MinerHalf(ABC):
         return -(-order.n_windows // self.order_steps(order))
 
     def unsent_steps(self, order: Order) -> int:
-        """Return by how many steps the miner's weights may differ from the order's before it begins."""
+        """Return how many earlier local steps the miner's weights may hold that the order's weights lack."""
         return 0
 
     def following(self, order: Order) -> Order | None:
@@ -144,11 +144,17 @@ class MinerHalf(ABC):
         return 0
 
     def patience(self, order: Order) -> float | None:
-        """Return the seconds after which a miner that has worked ahead answers without the update; None: never."""
+        """Return the seconds after `order` for which a miner that has computed it ahead waits for the new weights.
+
+        After them it answers at the old weights. None: it always waits.
+        """
         return None
 
     def part_ends(self, order: Order) -> Sequence[int]:
-        """Return the numbers of windows, ascending, after which work ahead can stop and take up new weights."""
+        """Split `order` into parts, and return for each the number of sequences that are done at its end.
+
+        A miner that computes ahead can stop, or change to new weights, only between two parts.
+        """
         return [order.n_windows]
 
     def compute_ahead(self, order: Order, work: Work) -> float:
@@ -164,7 +170,10 @@ class MinerHalf(ABC):
 
 
 class ValidatorHalf(ABC):
-    """What follows from the settings and the plan. The settings are resolved, except in `fits` and `check`."""
+    """The validator's side of a training algorithm: when it is used, what its orders say, and its optimizer step.
+
+    The methods get resolved settings, except `fits` and `check`.
+    """
 
     flag: ClassVar[str] = ""  # the setting that asks for it
     strategy: ClassVar[str]  # `Order.strategy`; a miner lists those that it knows in its info
@@ -184,7 +193,7 @@ class ValidatorHalf(ABC):
     # The planner
 
     def steps(self, config: RunConfig) -> int:
-        """Return the number of optimizer steps in a round, which has one batch of tokens for each."""
+        """Return how many batches a round has by the settings: the number of local steps, or 1 for a gradient."""
         return 1
 
     def round_steps(self, plan: PlanRecord) -> int:
@@ -198,15 +207,21 @@ class ValidatorHalf(ABC):
     # The order
 
     def instructions(self, config: RunConfig, plan: PlanRecord, rate: float) -> Instructions:
-        """Return what the orders of a round say; `rate`: its scheduled learning rate."""
+        """Return the algorithm's part of the orders of a round, whose scheduled learning rate is `rate`."""
         return Instructions(self.strategy)
 
     def order_settings(self, config: ValidatorConfig) -> list[object]:
-        """Return the settings on which `instructions` depend, as JSON values. A change makes a round a new attempt."""
+        """Return, as JSON values, the settings that shape this algorithm's orders.
+
+        If a restart changes one, the validator repeats its round under a new attempt number.
+        """
         return []
 
     def miner_settings(self, config: RunConfig) -> Mapping[str, object]:
-        """Return the optimizer's settings that only some miners read, if the run may use this algorithm."""
+        """Return the optimizer's settings that orders carry as an extension, which older miners cannot read.
+
+        There are none if the run does not use this algorithm, or has only the protocol's defaults.
+        """
         return {}
 
     def notice(self, config: RunConfig, plan: PlanRecord) -> str | None:
@@ -216,9 +231,10 @@ class ValidatorHalf(ABC):
     # The validator's step
 
     def prepare_step(self, optimizer: "ServerOptimizer", aggregate: "FlatState", plan: PlanRecord | None) -> float:
-        """Prepare the step for the `aggregate` of the answers, which may be clipped in place; return its norm before.
+        """Let `optimizer` compute its next step from the `aggregate` of the answers, without changing the weights.
 
-        `optimizer.preview` then tries the step, and `optimizer.step` takes it. Raises Refused(non_finite).
+        Returns the aggregate's norm before it is clipped in place. `optimizer.preview` then tries the step, and
+        `optimizer.step` takes it. Raises Refused(non_finite).
         """
         norm = optimizer.clip(aggregate)
         optimizer.prepare(aggregate)

@@ -139,7 +139,10 @@ class Streaming(Algorithm):
         return self._continue(order, work)
 
     def _continue(self, order: Order, work: Work) -> float:
-        """Step on those of `work.windows` that have had no step yet; return the mean loss of all."""
+        """Move the miner's own weights onto the newest broadcast ones, and take the inner steps on `work.windows`.
+
+        Sequences that have had their step are only computed again for the work log. Returns the mean loss of all.
+        """
         own = _own(work)
         own.follow(work.model.weights, work.held or order.parent, self.miner_optimizer(order), order.model.spec())
         # The miner may have been late, or have dropped a head start that did not fit the order. The work log then needs
@@ -156,7 +159,7 @@ class Streaming(Algorithm):
         return losses / (work.windows.weight or 1.0)
 
     def _train(self, order: Order, work: Work, *, skipped: int) -> float:
-        """Step the miner's own weights on `work.windows[skipped:]`; return their mean loss times their `weight`."""
+        """Take the inner steps on `work.windows[skipped:]`; return the sum of each step's loss times `Batch.weight`."""
         own = _own(work)
         model = work.model
         broadcast = model.weights
@@ -196,7 +199,7 @@ class Streaming(Algorithm):
         return order.n_windows
 
     def patience(self, order: Order) -> float | None:
-        """Return the seconds after which a miner answers without the update; None unless the round is duplex."""
+        """Return the seconds after `order` at which a miner answers without the new weights; None if it must wait."""
         seconds = stream_request(order).patience
         return None if seconds is UNSET else seconds
 
@@ -211,7 +214,7 @@ class Streaming(Algorithm):
         return min(stream_request(order).steps, order.n_windows)
 
     def unsent_steps(self, order: Order) -> int:
-        """Return by how many steps a miner's weights may be ahead: the steps of one pass over the fragments."""
+        """Return how many local steps a miner may not have sent yet: an order's steps times the number of fragments."""
         return self.fragment(order).parts[0].count * self.order_steps(order)
 
     def following(self, order: Order) -> Order | None:
@@ -259,7 +262,10 @@ def _own(work: Work) -> "OwnWeights":
 
 @lru_cache(maxsize=2)  # every step needs them, and an order may have a thousand steps
 def _sequences(text: Assignment, round: int) -> tuple[Hashable, ...]:
-    """Return a name for each window of an order. Before data scheme 4, a window belongs to its round and slot."""
+    """Return an identifier for each sequence that an order assigns, by which a repeated one is recognised.
+
+    Before data scheme 4, sequences are never assigned again, so the identifier includes the `round`.
+    """
     if text.sequences:
         return tuple(
             (text.manifest, buffer, place) for buffer, start, stop in text.sequences for place in range(start, stop)

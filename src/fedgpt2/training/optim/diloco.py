@@ -110,7 +110,10 @@ class OwnWeights:
         self._answer = _Answer(round, parent, sequences, sent)
 
     def _send(self, fragment: Fragment, out: FlatState) -> Tensor:
-        """Add a fragment's unsent steps to `out`; return what the validator will decode of them, bf16 [blocks, 64]."""
+        """Add a fragment's pseudo-gradient to `out`, and keep its rounding error for the next one (error feedback).
+
+        Returns the rounded values that the validator will decode, bf16 [blocks, 64].
+        """
         steps = blocks_of(self._buffers.origin.flat, fragment).sub_(blocks_of(self.optimizer.weights.flat, fragment))
         answer = blocks_of(self._buffers.lost.flat, fragment).add_(steps).mul_(_GAIN[fragment.bits])
         add_blocks(self._buffers.origin.flat, fragment, steps, -1.0)
@@ -120,10 +123,11 @@ class OwnWeights:
         return sent.bfloat16()
 
     def settle(self, round: int, first: Hashable) -> None:
-        """Count the last pseudo-gradient as unsent again if it reached the validator too late.
+        """Count the miner's last pseudo-gradient as unsent again if a new order shows that it arrived too late.
 
-        That shows when `first`, the first sequence of the order for a later `round`, is one that it covered.
-        If its own round or an earlier one is ordered again, the validator has lost it, and it is trained anew.
+        `round`: of the new order. If it is no later than the last one, the validator has lost that, and it is trained
+        anew.
+        `first`: the new order's first sequence. The validator assigns a sequence again only if its answer was late.
         """
         answer = self._answer
         if answer is None or answer.round >= round:

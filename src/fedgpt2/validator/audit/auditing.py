@@ -27,7 +27,7 @@ _LOGGER = logging.getLogger(__name__)
 
 
 class AuditMeter(Meter):
-    """Audits up to `Ranking.audits` contributions of a round, and measures the effect of all."""
+    """The default meter: it audits some contributions of a round, and measures whether each lowers the loss."""
 
     needs_weights = True
     audit_vectors = 3  # for gradients and factors

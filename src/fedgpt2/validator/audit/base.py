@@ -67,7 +67,7 @@ class Findings:
     effects: Mapping[Hotkey, float] = field(default_factory=dict)
 
     def __or__(self, other: "Findings") -> "Findings":
-        """Return the traces and checks of both, with the picks and effects of `other` unless it has none."""
+        """Merge two results: traces and checks are concatenated, and `other`'s picks and effects win unless empty."""
         return Findings(
             picks=other.picks or self.picks,
             traces=self.traces + other.traces,
@@ -86,9 +86,10 @@ class AuditKind(Protocol):
         """Whether this kind can audit the contribution."""
 
     def add(self, submission: Submission, tokens: int, drawn: float) -> None:
-        """Draw what to check of a contribution.
+        """Queue a contribution for `check`, and draw at random which of its data is recomputed.
 
-        `tokens`: how many to use; 0 leaves that to the kind. `drawn`: the share of the miners that the round may audit.
+        `tokens`: about how many to recompute; 0 leaves that to the kind of audit.
+        `drawn`: the probability with which the round has chosen this miner for an audit.
         """
 
     def check(self) -> Findings:

@@ -19,7 +19,11 @@ _TOKENS = (64, 2048)  # fewest and most
 def effects(
     submissions: Sequence[Submission], gradient: Callable[[Batch], Tensor], held_out: Batch
 ) -> dict[Hotkey, float]:
-    """Return the cosine of each contribution with the `gradient` on the beginnings of the `held_out` windows."""
+    """Return each contribution's cosine with the gradient on held-out text; above 0, it lowers that text's loss.
+
+    `gradient`: computes the gradient of a batch, fp32 [d].
+    `held_out`: the sequences, of which only the beginnings are used: 64 to 2,048 tokens in all.
+    """
     tokens = _SHARE * sum(each.tokens for each in submissions)
     length = math.ceil(min(_TOKENS[1], max(_TOKENS[0], tokens)) / len(held_out))
     return cosines(submissions, gradient(held_out.prefix_with(length * len(held_out))))

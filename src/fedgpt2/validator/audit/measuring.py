@@ -55,7 +55,7 @@ class Meter:
 
     @classmethod
     def device_vectors(cls, optimizer_has_state: bool) -> int:
-        """Return how many vectors as large as the model it needs on a GPU, those of `needs_weights` included."""
+        """Return how many vectors as large as the model this meter needs on a GPU, with any copy of the old weights."""
         return cls.needs_weights + cls.audit_vectors + len(cls.saved)
 
     def audits(self, miners: Iterable[ConnectedMiner]) -> bool:
@@ -73,7 +73,10 @@ class Meter:
         return no_evidence(self.config.ranking)
 
     def restore(self, tensors: Mapping[str, Tensor], filled: int) -> None:
-        """Load `vectors` and `filled` from a checkpoint, which a run under another rule may have written."""
+        """Load the meter's vectors from a checkpoint's `tensors`, where the first `filled` of them had a value.
+
+        Missing ones are skipped, because a run under another rule may have written the checkpoint.
+        """
         present = [name for name in self.saved[:filled] if name in tensors]
         for name in present:
             self.vectors[name].copy_(tensors[name])

@@ -115,9 +115,10 @@ def measured_gain(results: Results, workload: Workload, run: Run, verified: Mapp
 
 
 def _streams_between_reviews(forecaster: Forecaster, results: Results) -> bool | None:
-    """Return whether the next round streams, while no review is due; None leaves it to the forecast.
+    """Return True if the next round must stream, False if it must use gradients, and None if the forecast decides.
 
-    The end of streaming costs a closing round, and a download needs it. So only a review ends it.
+    It applies until the present group has been measured. Streaming then goes on, because its end costs a closing round.
+    It does not begin again for a group that has tried it, nor beside a host unless it promises much.
     """
     if forecaster.present:
         return True
@@ -132,9 +133,11 @@ def _streams_between_reviews(forecaster: Forecaster, results: Results) -> bool |
 
 
 def _dismissed(forecaster: Forecaster, judged: Collection[Hotkey], failing: Mapping[Hotkey, str]) -> dict[Hotkey, str]:
-    """Return the remote miners to leave out at once, each with the reason, as far as the rest may go on alone.
+    """Return the remote miners to leave out without waiting for a measurement, each with the reason.
 
-    These are the `failing` ones, and those among `judged` whose links would slow the run at any speed.
+    A miner stays if the others would be too few without it.
+    `judged`: the miners whose links are examined; one goes if its link would slow the run at any speed of its device.
+    `failing`: the miners that go whatever their links, with the reasons.
     """
     candidates = forecaster.candidates
     dismissed: dict[Hotkey, str] = {}
@@ -177,7 +180,10 @@ def _is_hopeless(forecaster: Forecaster, hotkey: Hotkey, others: Sequence[Hotkey
 
 
 def _review(forecaster: Forecaster, results: Results) -> Choice:
-    """Return the arrangement with the best progress: the present one, an earlier one, a forecast, or the host alone."""
+    """Return the miners and the algorithm with which the run learns fastest.
+
+    The present ones stay unless an earlier measurement, a forecast, or the host alone is clearly better.
+    """
     verified = {hotkey: each.verified for hotkey, each in forecaster.candidates.items()}
     progress = results.present.gain(forecaster.run, verified).speedup
     streams = bool(forecaster.present)
@@ -198,7 +204,7 @@ def _review(forecaster: Forecaster, results: Results) -> Choice:
 
 
 def _far_better(forecaster: Forecaster, results: Results) -> _Option | None:
-    """Return the best arrangement by the forecast, if it is so much better that a measurement would not pay."""
+    """Return the best untried group and algorithm if the forecast makes it 1.5 times as fast as today's; else None."""
     best = max(_proposals(forecaster, results, progress=1.0), key=lambda each: each.progress, default=None)
     return best if best and best.progress > _CLEAR_MARGIN else None
 
@@ -206,9 +212,11 @@ def _far_better(forecaster: Forecaster, results: Results) -> _Option | None:
 def _options(
     forecaster: Forecaster, results: Results, progress: float, verified: Mapping[Hotkey, float]
 ) -> Iterator[_Option]:
-    """Yield the alternatives to the present arrangement: those that were measured, and forecasts for the rest.
+    """Yield each other group and algorithm that could work now, with its measured or expected speed of learning.
 
-    `progress`: the measured one of the present arrangement, to which the forecasts are scaled.
+    `forecaster`: has the present miners.
+    `results`: the measurements of earlier groups.
+    `progress`: the present group's measured speed of learning, in tokens a second; forecasts are scaled to it.
     `verified`: the share of each miner's work that the audits confirm.
     """
     everyone = [*forecaster.candidates]
@@ -222,7 +230,10 @@ def _options(
 
 
 def _proposals(forecaster: Forecaster, results: Results, progress: float) -> Iterator[_Option]:
-    """Yield forecasts for the unmeasured arrangements, scaled so that the present one has this `progress`."""
+    """Yield each group and algorithm that has not been measured, with its expected speed of learning.
+
+    That is `progress`, the present group's speed of learning, times the speed-up that the forecast expects.
+    """
     everyone = [*forecaster.candidates]
     streams = bool(forecaster.present)
     views = (forecaster, _with_credible_speeds(forecaster))  # a proposal must be good in both
@@ -236,7 +247,10 @@ def _proposals(forecaster: Forecaster, results: Results, progress: float) -> Ite
 
 
 def _with_credible_speeds(forecaster: Forecaster) -> Forecaster:
-    """Cap remote speeds at the upper quartile, so that instant junk cannot get honest miners left out."""
+    """Return a copy with the speeds of remote miners capped at the upper quartile of all.
+
+    A hostile miner that answers at once with junk looks very fast, and must not get honest ones left out.
+    """
     machines = {hotkey: each.machine for hotkey, each in forecaster.candidates.items()}
     credible = sorted(each.speed for each in machines.values())[-1 - len(machines) // 4]
     faster = [

@@ -24,9 +24,10 @@ class Overheads:
 
     @classmethod
     def usual(cls, rounds: Sequence["Overheads"]) -> "Overheads":
-        """Return the median pause and the upper quartile of the cycles, which vary with the audits.
+        """Return the overheads to plan with: the median `pause` and the upper quartile of `cycle` in earlier `rounds`.
 
-        Waiting for the validator costs about four times as much as computing for longer than it needs.
+        The cycle varies with the audits, and waiting for the validator costs about four times as much as computing for
+        longer than it needs.
         """
         cycles = sorted(each.cycle for each in rounds)
         return cls(median_low(each.pause for each in rounds), cycles[3 * (len(cycles) - 1) // 4])

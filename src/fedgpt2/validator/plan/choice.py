@@ -92,7 +92,10 @@ class Forecaster:
         return any(each.loopback for each in self.candidates.values())
 
     def groups(self) -> Iterator[list[Hotkey]]:
-        """Yield the allowed groups that lack the miners with the slowest links, the slowest devices, or both."""
+        """Yield smaller groups worth trying: all candidates less the 1, 2, 3, ... worst remote ones.
+
+        The worst are those by link, then by device, then by both. Only groups that may go on alone are yielded.
+        """
         remote = [hotkey for hotkey, each in self.candidates.items() if not each.loopback]
         counts = {*range(1, _ALL_SIZES + 1), *(1 << power for power in range(len(remote).bit_length())), len(remote)}
         counts.add(max_outliers(len(self.candidates)))
@@ -107,9 +110,9 @@ class Forecaster:
                     yield group
 
     def usefulness(self, hotkey: Hotkey, *, by_speed: int, by_link: int) -> tuple[bool, float, float]:
-        """Return a miner's sort key: whether it can stream, its speed over its transfer time, and its speed.
+        """Return a key that sorts the least useful miner first: (can stream, quality, tokens a second).
 
-        `by_speed`, `by_link`: 1 if the speed of its device, or of its link, should count; otherwise 0.
+        The quality is speed ** `by_speed` / (seconds of a round's transfers) ** `by_link`; both powers are 0 or 1.
         """
         candidate = self.candidates[hotkey]
         machine = candidate.machine
@@ -131,7 +134,10 @@ class Forecaster:
         return found
 
     def estimate(self, group: Collection[Hotkey], streams: bool | None = None) -> Estimate:
-        """Return the fastest estimate for `group`. `streams`: whether it must stream, if it can; None: either."""
+        """Return the duration and token cost of the run for `group`, by the algorithm that reaches a loss soonest.
+
+        `streams`: True to use streaming if the group can, False to use gradients, None to take the better one.
+        """
         members = [self.candidates[hotkey] for hotkey in group]
         machines = [*self.machines(group).values()]
         if not all(each.joining for each in members):  # a newcomer counts for the time in which it has the weights
@@ -149,12 +155,15 @@ class Forecaster:
         return min(allowed, key=lambda each: each.cost * (WORTH if each.exchange == self.present else 1.0))
 
     def choice(self, group: Sequence[Hotkey], streams: bool | None = None) -> Choice:
-        """Return the decision to train with `group`, and why each other candidate is left out."""
+        """Return the decision to train with `group`, and why each other candidate is left out.
+
+        `streams`: True to use streaming if the group can, False to use gradients, None to take the better one.
+        """
         left_out = {hotkey: self.why_not(hotkey, group) for hotkey in self.candidates if hotkey not in group}
         return Choice(self.estimate(group, streams), self.machines(group), left_out)
 
     def changing(self, changed: Mapping[Hotkey, Machine]) -> "Forecaster":
-        """Return a copy in which some candidates have the `changed` speeds and links, and have the weights."""
+        """Return a copy that assumes the `changed` speeds and links for some miners, and that they need no download."""
         others = {
             hotkey: replace(self.candidates[hotkey], machine=machine, joining=0.0)
             for hotkey, machine in changed.items()
@@ -257,10 +266,12 @@ def with_time_to_join(choice: Choice, downloads: Mapping[Hotkey, float]) -> Choi
 
 
 def awaiting_return(run: Run, candidates: Mapping[Hotkey, Candidate], before: StreamRecord) -> Choice:
-    """Return a choice in which the local `candidates` keep streaming, with rounds as long as the round `before`.
+    """Return a choice that keeps streaming after the last remote miner has vanished, so that it can return cheaply.
 
-    The last remote miner has vanished in that round, and may return.
-    By themselves they would take much shorter rounds, after a few of which it would need the complete weights again.
+    By themselves the local miners would take much shorter rounds, after a few of which the vanished one would need the
+    complete weights again.
+    `candidates`: the miners on the validator's machine.
+    `before`: the round in which it vanished, whose length and fragments are kept.
     """
     exchange = Exchange.of(before)
     exchange = replace(exchange, duplex=exchange.duplex and all(each.duplex for each in candidates.values()))

@@ -170,9 +170,10 @@ def estimates(
 
 
 def speculation_estimate(run: Run, machines: Collection[Machine], overheads: Overheads, most: float) -> Estimate:
-    """Return the estimate for miners that compute while the validator checks their last gradients.
+    """Return the duration of a `run` whose `machines` begin each gradient while the validator checks the last one.
 
-    Their batch is that of `fastest_batch`, up to `most` times the run's.
+    `overheads`: the validator's seconds in each round.
+    `most`: the largest multiple of the run's batch size that may be used to hide them.
     """
     speed = sum(each.speed for each in machines)
     batch = fastest_batch(run.batch, speed, overheads, most)
@@ -221,9 +222,10 @@ def streaming_factor(run: Run, speeds: Sequence[float], exchange: Exchange, lag:
 
 
 def length_for_same_loss(token_factor: float) -> float:
-    """Return how many times as long a streaming run with this factor must be to end at the loss of one machine.
+    """Return by what factor a streaming run must be lengthened to end at the loss of one machine.
 
-    It is less than the factor, because a longer run has a lower one.
+    `token_factor`: how many of its tokens teach as much as one token on one machine, at its present length. The result
+    is smaller, because a longer run wastes a smaller share of its tokens.
 
     >>> round(length_for_same_loss(1.5), 2)
     1.4
@@ -241,7 +243,11 @@ def patience(run: Run, machines: Collection[Machine], exchange: Exchange, period
 
 
 def local_steps(orders: Sequence[float], batch: float) -> int:
-    """Return the steps that each miner takes on its order. `batch` is that of one machine, in the orders' unit.
+    """Return the number of inner optimizer steps, 1 to 20, that every miner takes in a streaming round.
+
+    One step of all miners together covers about one machine's batch, or more if there are over five miners.
+    `orders`: the size of each miner's order, in tokens or in sequences.
+    `batch`: the batch size of one machine, in the same unit.
 
     >>> local_steps([1024] * 4, batch=1024), local_steps([256] * 16, batch=1024)
     (4, 1)
@@ -252,10 +258,10 @@ def local_steps(orders: Sequence[float], batch: float) -> int:
 
 
 def _min_step(orders: Sequence[float], batch: float) -> float:
-    """Return the least size of one step of all miners together, which they divide in proportion to their `orders`.
+    """Return the minimum batch size of one inner step, summed over all miners, in the unit of `batch`.
 
-    It is one machine's `batch`, or more if the median miner would get too small a part of that. Miners below half of
-    the mean count as that: they have little weight, and must not cost the others their steps.
+    Miners divide it in proportion to their `orders`. It is one machine's `batch`, or as much more as gives the median
+    miner a fifth of that. The median counts as at least half of the mean, so slow miners cost the others no steps.
     """
     parts = min(sum(orders) / median(orders), 2 * len(orders))
     return batch * max(1.0, parts / _MAX_PARTS)

@@ -63,11 +63,12 @@ class Link:
         return median_high(self.ups) if self.ups else None
 
     def after(self, miner: MinerRecord, update: int = 0, answer: int = 0, sharers: int = 1) -> "Link":
-        """Return the measurements with those in a miner's record of one more round.
+        """Return a copy that also holds the round trip and the transfer rates that were measured in one more round.
 
-        `update`: most bytes of the update, if the miner needed only that.
-        `answer`: most bytes of a streaming miner's fragment.
-        `sharers`: the miners that used the validator's uplink in that round.
+        `miner`: the miner's record of that round.
+        `update`: the maximum bytes of the update, if the miner needed only that; otherwise 0.
+        `answer`: the maximum bytes of its fragment, if the round streamed; otherwise 0.
+        `sharers`: the number of miners that used the validator's uplink.
         """
         if not miner.round_trip:
             return self
@@ -99,7 +100,10 @@ class Link:
         return replace(link, ups=_kept(self.ups, up))
 
     def after_download(self, download: Download, sharers: int) -> "Link":
-        """Return the measurements with those of a `download` that shared the uplink among `sharers` miners."""
+        """Return a copy that also holds the rate of a `download`; an unfinished one only bounds the rate.
+
+        `sharers`: the number of miners that used the validator's uplink meanwhile.
+        """
         down = _seconds_per_byte(download.size, download.seconds, (ROUND_TRIPS - 1) * self.round_trip)
         if down is None:
             return self
@@ -110,9 +114,9 @@ class Link:
 
 
 def with_even_shares(miners: Sequence[MinerRecord]) -> list[MinerRecord]:
-    """Return the records of a round, in which all downloads that outlasted it have their mean number of bytes.
+    """Return the miners' records of a round, with the bytes of each unfinished download replaced by their mean.
 
-    They compete for the validator's uplink, and TCP may give one of them ten times as much as another. That says
+    These downloads compete for the validator's uplink, and TCP may give one ten times as much as another. That says
     nothing about the miners' links. One that is really slow shows when the other downloads have ended.
     """
     unfinished = {
@@ -136,7 +140,10 @@ def with_even_rates(downloads: Mapping[Hotkey, Download]) -> dict[Hotkey, Downlo
 
 
 def _received(miner: MinerRecord, update: int) -> int:
-    """Return the bytes that the miner got from the validator and the mirror; 0 if they say nothing about its link."""
+    """Return the bytes that a miner downloaded in a round; 0 if it only waited for an upload to the mirror.
+
+    `update`: the bytes of the round's update, which are assumed for a released miner that has used a mirror.
+    """
     if miner.bytes_mirrored is UNSET:  # released miners use a mirror without reporting it
         mirrored = miner.sent is not None and miner.bytes_down < update / 8
         return update if mirrored else miner.bytes_down

@@ -153,8 +153,8 @@ class Membership:
     def member(self, hotkey: Hotkey, connected: Collection[Hotkey] | None = None, *, recall: bool = False) -> Member:
         """Return a miner's state in the next round, in which a suspension or a time left out may have ended.
 
-        `connected`: all connected miners; one that is left out returns if a miner beside it is missing here.
-        `recall`: end its pause in any case.
+        `connected`: all connected miners. One that is left out returns if a miner that worked in its place has gone.
+        `recall`: end its suspension or its time left out now.
         """
         number = self.round + 1
         member = self.members.get(hotkey, Member())
@@ -175,7 +175,7 @@ class Membership:
         return member
 
     def has_had_time(self, member: Member, trials: int = 1) -> bool:
-        """Whether a member has had its status for long enough to be judged, or for several such `trials`."""
+        """Whether a miner has had its status for `trials` times 3 rounds and 20 seconds, and an order in that time."""
         number, seconds = member.since
         is_present = member.ordered_at >= seconds
         return (
@@ -303,6 +303,9 @@ class Membership:
 def still_receiving(reason: str | None, sent: float | None, bytes_down: int, *, mirror: bool = False) -> bool:
     """Whether a miner failed because it needs longer than a round to receive the weights, and has made progress.
 
+    `reason`: why its order failed, if it did.
+    `sent`: the seconds after which it had the weights; None if it never had.
+    `bytes_down`: what it received in that round.
     `mirror`: whether it could get them from a mirror; then only the miner knows how many bytes it received.
     """
     return reason == Reason.TIMED_OUT and not sent and (mirror or bytes_down >= _PROGRESS)
@@ -332,7 +335,14 @@ def _usual(seconds: Sequence[float], orders: int) -> float:
 
 
 def _conduct(member: Member, miner: MinerRecord, record: RoundRecord, limits: _Limits) -> tuple[bool, bool]:
-    """Return whether a miner has harmed a round, and whether it has delayed it."""
+    """Return whether a miner's answer counts towards its suspension (harm), and whether it counts as late (delay).
+
+    A late or missing answer is harm, but only a delay while smaller orders may still help, or if the miner was busy
+    with another run.
+    `member`: its state before the round.
+    `miner`, `record`: its part of the round's record, and the whole.
+    `limits`: the seconds after which an answer to that round is late.
+    """
     is_step_lost = record.reason == "too_few"
     if miner.admitted:
         harm = miner.seconds - miner.waited > limits.working

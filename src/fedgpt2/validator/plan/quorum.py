@@ -30,20 +30,21 @@ def is_safe(group: Collection[Hotkey], own: Collection[Hotkey], n_miners: int) -
 
 @dataclass(frozen=True)
 class Quorum:
-    """What a round knows of its miners before any has answered."""
+    """The counts of a round's miners, from which follows how many answers its step needs."""
 
     rule: str  # of the run's aggregation
     miners: int  # with an order or without
     voters: int  # those with an order of which an honest majority must answer; see `Roster.quorum`
 
     def terms(self, *, admitted: int, strangers: int, refused: int, gone: int) -> Terms:
-        """Return the aggregation rule and its f; the round has a step if `admitted` is at least their `least`.
+        """Return a round's aggregation rule, and the number f of hostile contributions that it must tolerate.
 
+        The round has a step only with at least `Terms.least` contributions.
         `admitted`: the number of contributions.
         `strangers`: how many of them are not from the operator's miners.
-        `refused`: the miners whose signed messages prove a fault.
-        `gone`: the miners that have left or cannot be reached. If the operator's own has answered, they do not count
-        when the step needs that. The next round would have those terms anyway, so cutting them off gains nothing new.
+        `refused`: the number of miners whose signed messages prove a fault; each lowers f.
+        `gone`: the number that have left or cannot be reached. They are not counted if that would cost the step and the
+        operator's own miner has answered: the next round would not count them either.
         """
         found = self._terms(admitted, strangers, refused)
         if not strangers < admitted < found.least:
@@ -55,7 +56,10 @@ class Quorum:
         return found
 
     def ample(self, orders: int, share: float) -> int:
-        """Return after how many answers a round of so many `orders` ends; `share`: `--round.quorum`."""
+        """Return the number of answers after which a round of `orders` orders stops waiting for the rest.
+
+        `share`: the wanted share of the orders (`--round.quorum`); the aggregation rule may need more.
+        """
         return min(orders, quorum(self.rule, orders, share, self.miners - orders))
 
     def _terms(self, admitted: int, strangers: int, refused: int) -> Terms:

@@ -56,9 +56,11 @@ class Stretch:
             self.tokens[miner.hotkey] = kept * self.tokens.get(miner.hotkey, 0.0) + used
 
     def gain(self, run: Run, verified: Mapping[Hotkey, float], reference: float = 1.0) -> Gain:
-        """Return the group's token factor, and its throughput in multiples of `reference` tokens a second.
+        """Return the measured throughput of these rounds, and how many of their tokens teach as much as one machine's.
 
-        `verified`: the share of its work that the audits confirm, for each miner of which they do not confirm all.
+        `run`: the sizes of the run.
+        `verified`: the share of each miner's work that the audits confirm, by default all; only that share counts.
+        `reference`: the tokens a second that count as a throughput of 1.
         """
         speeds = [tokens * verified.get(hotkey, 1.0) / self.seconds for hotkey, tokens in self.tokens.items()]
         if not any(speeds):
@@ -88,12 +90,12 @@ class Results:
 
     @property
     def is_due(self) -> bool:
-        """Whether the present arrangement should be reviewed before the next round."""
+        """Whether enough rounds have passed to compare the present miners and algorithm with the alternatives."""
         return self.until_review <= 0
 
     @property
     def has_known_speeds(self) -> bool:
-        """Whether the present miners have just passed their probation, in which every round is audited."""
+        """Whether the present group has worked for exactly five rounds, in which audits expose a faked speed."""
         return self.present.age == _AUDITED
 
     @property

@@ -38,7 +38,7 @@ class Known:
 
 @dataclass(frozen=True)
 class Roster:
-    """The miners of a round."""
+    """The status of every connected miner in one round, and the slots of those that get an order."""
 
     members: Mapping[Hotkey, Member]  # all connected miners
     statuses: Mapping[Hotkey, MinerStatus]  # of the same; the slots, the plan and the audits refine their states
@@ -53,7 +53,10 @@ class Roster:
 
     @property
     def not_relied_on(self) -> set[Hotkey]:
-        """The miners for which a round waits little or not at all, but which count towards the hostile quarter."""
+        """The miners that are new, often late, suspended or left out, for which a round waits little or not at all.
+
+        They still count in the number of which a quarter may be hostile.
+        """
         return self.having(*NEWCOMERS, MinerStatus.UNSTEADY, *(() if self.crowded else _PAUSED))
 
     @property
@@ -67,10 +70,11 @@ class Roster:
         return is_safe(group, self.own, sum(self.members[hotkey].stay.admitted > 0 for hotkey in counted))
 
     def quorum(self, rule: str) -> Quorum:
-        """Return the quorum of a round under this aggregation rule, once its orders are written.
+        """Return the counts of miners that decide how many answers a step needs under the aggregation `rule`.
 
-        It rests on the miners on which the round relies. If they are too few to be safe, the unsteady ones count too,
-        and without a host so do those that return; newcomers count only if there is nobody else.
+        An honest majority of the *voters* must answer: the active miners with an order. If hostile ones could be most
+        of these, miners that are often late vote too, and without a host so do those that return. Newcomers vote only
+        if there is nobody else.
         """
         voters = self.having(*_RELIED_ON).intersection(self.slots)
         if not self.is_safe(voters):
@@ -81,7 +85,7 @@ class Roster:
         return Quorum(rule, miners=len(self.not_relied_on.union(self.slots)), voters=len(voters))
 
     def with_orders(self, asked: Collection[Hotkey], left_out: Collection[Hotkey]) -> "Roster":
-        """Return the roster once the miners `asked` have orders, and the plan has `left_out` some others."""
+        """Return a copy in which only the `asked` miners have a slot; the others are marked `left_out` or waiting."""
         statuses = dict(self.statuses)
         for hotkey in self.slots.keys() - set(asked):
             if hotkey in left_out:
@@ -91,7 +95,7 @@ class Roster:
         return replace(self, statuses=statuses, slots={each: self.slots[each] for each in self.slots if each in asked})
 
     def with_audits(self, doubted: Collection[Hotkey], trust: Mapping[Hotkey, Trust]) -> "Roster":
-        """Return the roster in which active miners are distrusted if `doubted`, or on probation by their `trust`."""
+        """Return a copy that marks active miners as distrusted if `doubted`, or else on probation if not yet proven."""
         statuses = dict(self.statuses)
         for hotkey in self.having(MinerStatus.ACTIVE):
             if hotkey in doubted:

@@ -30,7 +30,7 @@ _HANDICAP, _HALF = 0.1, 100  # most that long service takes off a miner's work; 
 
 @dataclass(frozen=True)
 class Stay:
-    """A miner's latest orders; the default is that of a newcomer."""
+    """A miner's latest series of orders, by which it competes for a slot; the default is that of a newcomer."""
 
     slot: int = 0
     first: int = 0  # round in which the stay began
@@ -41,7 +41,7 @@ class Stay:
     tokens: tuple[int, ...] = ()  # of its last orders that had their turn; 0 if not admitted
 
     def after(self, number: int, miner: MinerRecord) -> "Stay":
-        """Return the stay with the order of round `number`."""
+        """Return a copy that counts the order in the record `miner` of round `number`; a long gap begins a new stay."""
         now = self
         if not self.last or number - self.last > _AWAY:
             now = replace(self, first=number, returned=self.last > 0, misses=0)
@@ -60,15 +60,19 @@ class Stay:
         return self.last == number - 1 > 0 and self.misses < _PATIENCE
 
     def on_trial(self, number: int) -> bool:
-        """Whether a trial of the miner goes on in round `number`."""
+        """Whether the miner keeps a trial slot in round `number`: until its first answer, and later for 12 rounds."""
         return self.present(number) and (not self.admitted or (self.returned and number - self.first < _TRIAL))
 
 
 def choose_seats(stays: Mapping[Hotkey, Stay], paid: Mapping[Hotkey, float], number: int, count: int) -> list[Hotkey]:
-    """Return the `count` miners with a seat in round `number`; `paid`: the share of its tokens that each is paid for.
+    """Return the miners that get the regular slots (seats) of a round: those with the most verified work.
 
     Of about equal miners, those with fewer answers win, so that they share the seats over time. Seats that no verified
     miner claims stay with their miners, or go to those that have waited longest.
+    `stays`: the latest orders of each candidate.
+    `paid`: the share of its tokens that each is paid for.
+    `number`: the round.
+    `count`: the number of seats.
     """
 
     def claim(hotkey: Hotkey) -> tuple[int, float, int]:
@@ -82,8 +86,12 @@ def choose_seats(stays: Mapping[Hotkey, Stay], paid: Mapping[Hotkey, float], num
 def choose_trials(
     stays: Mapping[Hotkey, Stay], distrusted: Collection[Hotkey], number: int, count: int, *, drawn: bool = False
 ) -> list[Hotkey]:
-    """Return the `count` miners on trial in round `number`; `stays`: of those without a seat.
+    """Return the miners that get the trial slots of a round: those whose trial goes on, then the longest waiting.
 
+    `stays`: the latest orders of each miner without a regular slot.
+    `distrusted`: the miners whose audits have failed, which ends their trials.
+    `number`: the round.
+    `count`: the number of trial slots.
     `drawn`: begin trials at random, because the round has failed with those that have waited longest.
     """
     queue = _queue(stays)

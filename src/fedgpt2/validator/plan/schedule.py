@@ -72,11 +72,11 @@ def stops_early(config: ValidatorConfig) -> bool:
 
 
 def round_tokens(config: ValidatorConfig, before: int) -> int:
-    """Return the most tokens that are useful in a round after `before` tokens.
+    """Return the scheduled batch size of a round, in tokens of all miners, after `before` tokens of training.
 
-    A young model gains more from further steps than from larger ones, so the batch begins small (McCandlish
-    et al., "An Empirical Model of Large-Batch Training", 2018, https://arxiv.org/abs/1812.06162). The critical
-    batch follows the tokens trained, and hardly the model (Zhang et al., 2024, https://arxiv.org/abs/2410.21676).
+    A young model gains more from further steps than from larger ones, so the batch begins small (McCandlish et al., "An
+    Empirical Model of Large-Batch Training", 2018, https://arxiv.org/abs/1812.06162). The critical batch follows the
+    tokens trained, and hardly the model (Zhang et al., 2024, https://arxiv.org/abs/2410.21676).
     """
     full = _full_round(config)
     first = config.optimizer.first_batch * algorithm_of(config).steps(config) or full // 2
@@ -99,12 +99,13 @@ def max_order_windows(config: ValidatorConfig) -> int:
 
 
 def evaluation_due(config: ValidatorConfig, at: Position, first_pass: int = 0) -> bool:
-    """Whether the held-out loss is measured after this round.
+    """Whether the validation loss is measured after the round `at`.
 
-    By tokens, that is every 16 full batches, and before the first 16 whenever the tokens have passed a power of four.
-    A run that keeps its best weights measures more often at first, because a small text is soon learnt by heart.
-    That cannot happen within the tokens of the `first_pass` over the text, so these further evaluations can wait.
-    A run with a `first_pass` trains on the same device, and skips evaluations beyond their share, for up to a pass.
+    That is after the last round, and every `--run.eval_every` rounds. Without that setting it is every 16 full batches,
+    and before the first 16 whenever the tokens have passed a power of four. With `--run.patience` it is more often at
+    first, because a small data set is soon learnt by heart.
+    `first_pass`: the tokens of an epoch if evaluations take time from training, otherwise 0. The more frequent ones
+    then begin after that epoch, and all are spaced to cost a twentieth of the work, but at most an epoch apart.
     """
     if is_over(config, at):
         return True
@@ -138,7 +139,7 @@ def affordable_sequences(config: ValidatorConfig, epoch: int) -> int:
 
 
 def _tokens_per_validation(config: ValidatorConfig) -> float:
-    """Return the tokens of training that pay for the evaluation of one sequence."""
+    """Return the number of training tokens that cost twenty times as much as evaluating one sequence."""
     seq_len = config.data.seq_len or config.model.shape.window
     forward = 1 / 2 if config.model.shape.lora else 1 / 3  # of a gradient; frozen matrices need none of their own
     passes = 1 if decays(config) else 2  # the average of the weights is measured too
@@ -177,7 +178,10 @@ def streaming_rate(config: ValidatorConfig, at: Position, steps: int) -> float:
 
 
 def exchanges_left(config: ValidatorConfig, at: Position) -> float:
-    """Return the passes over the fragments that follow the round `at`, if later rounds are as large; 0 to infinity."""
+    """Return how often streaming will still exchange the whole model after the round `at`; infinite without an end.
+
+    It assumes that later rounds have as many tokens as this one.
+    """
     by_rounds = config.rounds - at.round if config.rounds else math.inf
     by_tokens = (config.tokens - at.after) / at.tokens if config.tokens else math.inf
     return max(0.0, min(by_rounds, by_tokens)) / FRAGMENTS
@@ -189,7 +193,7 @@ def server_rate(config: ValidatorConfig, at: Position, plan: PlanRecord | None =
 
 
 def instructions(config: ValidatorConfig, at: Position, plan: PlanRecord) -> Instructions:
-    """Return what the orders of the round with this `plan` say about the way to compute them."""
+    """Return the algorithm's part of a round's orders: its name, and any local steps with their learning rate."""
     algorithm = algorithm_of(config, plan)
     steps = algorithm.round_steps(plan)
     if plan.streaming:
@@ -198,9 +202,9 @@ def instructions(config: ValidatorConfig, at: Position, plan: PlanRecord) -> Ins
 
 
 def _rate(config: ValidatorConfig, at: Position, warm: float, height: float) -> float:
-    """Return a learning rate from its two factors.
+    """Return the learning rate of the round `at`: the peak rate, scaled by the warm-up and by the decay.
 
-    `warm`: the share of the warm-up that is done.
+    `warm`: the share of the warm-up that is done, 0 to 1.
     `height`: the place between the rate's floor (0) and its peak (1), if the rate decays.
     """
     floor = config.optimizer.min_lr_factor

@@ -44,7 +44,7 @@ _UNFINISHED = frozenset({Reason.LATE, Reason.CANCELLED})  # failures of miners t
 
 @dataclass(frozen=True)
 class Lead:
-    """What a miner could compute of its next order before that is sent."""
+    """A miner's head start: the tokens of its next order that it was told in advance, and its time for them."""
 
     tokens: int = 0  # at most
     seconds: float = 0.0  # since its last answer
@@ -53,7 +53,7 @@ class Lead:
 
 @dataclass(frozen=True)
 class Speed:
-    """The times of a miner's last answers, oldest first."""
+    """The estimate of one miner's speed and link, from its last answers; all tuples have the oldest first."""
 
     paces: tuple[float, ...] = ()  # seconds of computing per token
     transfers: tuple[float, ...] = ()  # seconds for receiving the weights and sending the answer
@@ -77,10 +77,11 @@ class Speed:
         return median_low(self.transfers or [0.0])
 
     def after(self, miner: MinerRecord, lead: Lead | None = None) -> "Speed":
-        """Return the speed after an order for a gradient. Only an admitted answer lets the next order grow.
+        """Return the estimate with the measured times of one more order for a gradient.
 
+        An admitted answer lets the next order double; a miner that was not finished in time counts as slower.
         `miner`: its record of the round.
-        `lead`: what it could compute before the order, if anything.
+        `lead`: its head start on that order, if it had one.
         """
         now = replace(self, most=miner.tokens * (GROWTH if miner.admitted else 1))
         if miner.sent is None or not miner.tokens:
@@ -129,12 +130,13 @@ class Speed:
 
 
 def _pace_ahead(tokens: int, sent: float, computing: float, lead: Lead) -> tuple[float, float]:
-    """Return the pace of a miner that has computed a part of its gradient ahead, and how much faster it may be.
+    """Estimate the seconds per token of a miner that has computed a part of its gradient before the order.
 
+    Also returns the factor, at least 1, by which it may be faster than that, since its time for encoding is unknown.
     `tokens`: of the order.
     `sent`: the seconds from the order until the miner had the weights.
     `computing`: the seconds from then until its answer.
-    `lead`: what it could compute before the order.
+    `lead`: the tokens that it was told in advance, and the seconds that it had for them.
     """
     since_answer = lead.seconds + sent + computing
     fresh_tokens = max(1, tokens - lead.tokens)
@@ -187,7 +189,11 @@ def _after_streamed_answer(speed: Speed, miner: MinerRecord, committed: float, l
 
 
 def _claimed(speed: Speed, miner: MinerRecord, seconds: float) -> float:
-    """Return the miner's claim of its computing time, bounded by the measured `seconds` and by its earlier `speed`."""
+    """Return the seconds of computing that a streaming miner claims, clamped to what the validator believes.
+
+    The maximum is the measured `seconds`. The minimum is a quarter of them, or less if its earlier `speed` explains
+    that.
+    """
     # the order that this sizes is the next but one, so it can have grown twice
     growth = max(GROWTH**2, speed.largest / miner.tokens)
     min_seconds = seconds / growth

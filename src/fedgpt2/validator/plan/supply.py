@@ -39,7 +39,12 @@ class Supply:
         return {hotkey: found[self.slots[hotkey]] for hotkey in wanted}
 
     def deal(self, deck: Deck, windows: Mapping[Hotkey, int], ahead: Mapping[Hotkey, int]) -> Deal | None:
-        """Draw from `deck` each miner's `windows` sequences, and reserve those `ahead`; None if no miner gets any."""
+        """Draw the next sequences of the epoch for a round's orders; None if no miner gets any.
+
+        `deck`: the sequences that are not yet given out.
+        `windows`: how many each miner gets now.
+        `ahead`: how many are reserved for its next order.
+        """
         wanted = {self.slots[hotkey]: count for hotkey, count in windows.items() if count and hotkey in self.dealt_to}
         named = {self.slots[hotkey]: count for hotkey, count in ahead.items()}
         return self.corpus.deal(deck, wanted, named) if wanted else None

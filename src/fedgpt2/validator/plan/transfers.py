@@ -80,7 +80,7 @@ class _Times:
 
 @dataclass(frozen=True)
 class _Shared:
-    """The choices for all miners; times are in seconds."""
+    """What is chosen once for all miners of a round: the update's codec, and the budget of seconds for transfers."""
 
     update: str
     length: float  # of computing the batch
@@ -131,8 +131,12 @@ def _shared(
     usual: _Times,
     seconds: tuple[float, float],
 ) -> _Shared:
-    """Choose the update's codec, the round's length and the share to compute ahead, all by the `usual` link.
+    """Choose the update's codec, the round's length, and the share of an order that miners compute ahead.
 
+    `config`: the resolved settings.
+    `workload`: the validator's pause, and the latest choices.
+    `offers`: what each miner supports.
+    `usual`: the transfer times of the slowest link but for a few outliers, to which all this is fitted.
     `seconds`: of computing the scheduled and the largest batch.
     """
     last = [name for hotkey in offers for name in workload.speed(hotkey).codecs[-1:]]
@@ -218,8 +222,9 @@ def _is_fast(seconds: Mapping[str, float], rate: float, band: float = 1.0) -> bo
 
 
 def _options(seconds: Mapping[str, float], rate: float, recent: Sequence[str]) -> list[_Option]:
-    """Return all codecs in `seconds` with their harm to the loss; only the finest if the link `_is_fast`.
+    """Return the codecs to choose from for one direction of a link, each with its seconds and its harm to the loss.
 
+    A fast link has only the finest codec.
     `seconds`: of a transfer in each codec, the finest first.
     `rate`: seconds per byte.
     `recent`: the latest choices; if the last was the finest, a slightly slower link still counts as fast.
@@ -229,9 +234,12 @@ def _options(seconds: Mapping[str, float], rate: float, recent: Sequence[str]) -
 
 
 def _choose(options: Sequence[_Option], seconds: float, slack: float, recent: Sequence[str]) -> _Option:
-    """Return the cheapest option that takes at most `seconds`, or else the fastest; `recent`: the latest choices.
+    """Return the codec with the least harm to the loss that fits a time limit, or else the fastest one.
 
-    The last choice stays while it takes at most `slack` longer, unless a cheaper one fits and all `recent` agree.
+    `options`: the codecs, with their harm and their seconds.
+    `seconds`: the limit.
+    `slack`: the seconds by which the present codec may exceed it and still stay, so that choices do not oscillate.
+    `recent`: the latest choices, the present one last. It gives way to a finer codec only if they are all the same.
     """
     wanted = min(options, key=lambda each: (max(each.seconds, seconds), each.cost))
     limit = max(seconds, wanted.seconds) + slack
@@ -248,7 +256,13 @@ def _too_slow(
     update: str,
     allowed: float,
 ) -> dict[Hotkey, str]:
-    """Return the few miners whose transfers alone take longer than the `allowed` seconds, with the reasons."""
+    """Return the miners whose links are too slow to take part, with the reasons; at most `max_outliers` of them.
+
+    `config`, `workload`: the resolved settings, and the measured links.
+    `offers`, `times`: the bytes and the seconds of each miner's transfers in each codec.
+    `update`: the codec of the round's update.
+    `allowed`: the seconds into which that update and a miner's smallest answer must fit.
+    """
     found = []
     for hotkey, own in times.items():
         free = allowed - own.latency - own.updates[update]

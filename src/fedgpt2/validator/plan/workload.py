@@ -163,10 +163,10 @@ class Workload:
 
 
 def _leads(miners: Sequence[MinerRecord], tokens: Mapping[Hotkey, int], seconds: float) -> dict[Hotkey, Lead]:
-    """Return for each miner that has answered what it can compute before its next order arrives.
+    """Return the head start of each miner that has answered: its announced tokens, and its time until the next order.
 
     `miners`: their records of the round.
-    `tokens`: of the next round, as its orders have named them.
+    `tokens`: of the next round, as its orders have announced them.
     `seconds`: the length of the round.
     """
     usual = median_high([miner.seconds for miner in miners] or [0.0])

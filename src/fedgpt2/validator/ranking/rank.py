@@ -75,9 +75,10 @@ class Rank:
 
 
 def lines_by_score(scores: Mapping[Hotkey, float]) -> list[Rank]:
-    """Return lines that pay in proportion to the `scores`, best first; equal ones keep their order.
+    """Return a ranking table in which each miner's pay is proportional to its score, best first.
 
-    A rule fills in what else it knows with `dataclasses.replace`. Raises ValueError as `pay_shares` does.
+    Miners with equal scores keep their order. The other fields are neutral; a rule sets those that it knows with
+    `dataclasses.replace`. Raises ValueError for a score that is negative or not finite.
     """
     ordered = sorted(scores, key=lambda hotkey: -scores[hotkey])
     shares = pay_shares([scores[hotkey] for hotkey in ordered])
@@ -136,7 +137,12 @@ def plain_verdict(miner: MinerRecord) -> Verdict:
 
 
 def placed(miner: MinerRecord, line: Rank, score: float | None, verdict: Verdict, ranking: MinerRanking) -> MinerRecord:
-    """Return the record `miner` with the rank, rating and pay of its `line`, and the round's score and verdict."""
+    """Return a miner's record of a round with the results of the ranking filled in.
+
+    `line`: its line of the table after the round, with rank, rating and pay.
+    `score`, `verdict`: of its contribution to this round.
+    `ranking`: the details for its receipt.
+    """
     return msgspec.structs.replace(
         miner,
         rank=line.rank,

@@ -18,7 +18,10 @@ FLAG = "--ranking.rule"
 
 
 def _adapt(_name: str, loaded: object) -> "RankingRule[Any]":
-    """Return a user's rule. Its account is tried now, because the first one is stored only after many rounds."""
+    """Return the ranking rule that a plugin has `loaded`, a class or an instance. Raises TypeError if it is none.
+
+    It also tests that the rule's accounts can be stored as JSON, which a run first does after many rounds.
+    """
     from fedgpt2.validator.ranking.rule import RankingRule
 
     rule = loaded() if isinstance(loaded, type) and issubclass(loaded, RankingRule) else loaded
@@ -51,7 +54,10 @@ def ranking_name(settings: Ranking, revision: int) -> str:
 
 
 def describe_rule(settings: Ranking, assigned: Sequence[int]) -> dict[str, object]:
-    """Return the settings as rounds.jsonl and config.json state them. `assigned`: tokens of each admitted miner."""
+    """Return the ranking's `settings` as JSON values for rounds.jsonl and config.json, with the keys of old releases.
+
+    `assigned`: the tokens of each admitted miner, from which some of those keys are computed.
+    """
     keys = asdict(settings)
     for name in FURTHER_KEYS.names:
         keys |= FURTHER_KEYS[name](settings, assigned)

@@ -80,7 +80,10 @@ def replay(
 
 
 def _is_earlier(record: RoundRecord, table: Table) -> bool:
-    """Whether an earlier revision ranked the round. A run never goes back to one, so no later round escapes a check."""
+    """Whether an older version of the rule ranked this round, so that a replay keeps its recorded ranking.
+
+    It is False once `table` has had a newer version, or any round could escape the check by naming an old one.
+    """
     earlier = table.revision <= record.evidence.revision < ranking_rule_of(record.evidence).revision
     return earlier and not is_current(record) and all(miner.ranking for miner in record.miners)
 
@@ -124,9 +127,10 @@ def differences(records: Iterable[RoundRecord], ranked: Iterable[RoundRecord]) -
 
 
 def check_stored(stored: Sequence[Rank], table: Table) -> tuple[list[Rank], list[Difference]]:
-    """Return the lines to show after a replay that ended with `table`, and where the `stored` lines differ from it.
+    """Compare the ranking `stored` in a ledger with a replayed `table`; return the lines to show, and the differences.
 
-    If another revision ranked the last round, its rule for order and pay is not known, so the stored lines are shown.
+    The replayed lines are shown, unless another version of the rule ranked the last round. The stored ones are shown
+    then, and ranks and pay are not compared.
     """
     lines = ranks(table)
     found = stored_differences(table.round, stored, lines) if stored else []

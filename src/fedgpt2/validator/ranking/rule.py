@@ -53,7 +53,10 @@ class RankingRule(ABC, Generic[A]):
         return revision == self.revision
 
     def restore(self, accounts: Mapping[Hotkey, A], record: RoundRecord) -> Mapping[Hotkey, A]:
-        """Return the accounts after a round that an earlier revision has ranked, and whose record stays as it is."""
+        """Return the accounts after a round that an older version of this rule has ranked; by default, as `advance`.
+
+        Override it to take over the results in `record`, by which the miners were paid.
+        """
         return self.advance(accounts, record)[0]
 
     # --- what a running validator asks ---
@@ -63,11 +66,11 @@ class RankingRule(ABC, Generic[A]):
         return False
 
     def trust(self, account: A) -> Trust:
-        """Return how far the next round relies on a miner."""
+        """Return a miner's weight in the next aggregate and its probation; by default, those of a newcomer."""
         return Trust()
 
     def distrusted(self, accounts: Mapping[Hotkey, A]) -> set[Hotkey]:
-        """Return the miners among `accounts` that have no trust, and so lose a contested slot or a copy's credit."""
+        """Return the miners whose trust is 0. They lose their trial slots, and the credit for identical answers."""
         return {hotkey for hotkey, account in accounts.items() if not self.trust(account).share}
 
     def confirms(self, account: A) -> bool:

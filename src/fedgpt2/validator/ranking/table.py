@@ -60,7 +60,7 @@ class Table:
         return self.by_rule.get(self.name, {})
 
     def under(self, settings: Ranking) -> "Table":
-        """Return the table as the next round sees it, whose `settings` may name another rule."""
+        """Return a copy that is read by the rule and `settings` of the next round, which a restart may have changed."""
         return replace(self, rule=settings, revision=rule_named(settings.rule).revision)
 
 
@@ -101,7 +101,7 @@ def advance(table: Table, record: RoundRecord) -> tuple[Table, RoundRecord]:
 
 
 def restore(table: Table, record: RoundRecord) -> Table:
-    """Return the table after a round that an earlier revision has ranked: its miners were paid by those results."""
+    """Return the table after a round that an older version of its rule has ranked, without changing its record."""
     name = ranking_name(record.evidence.rule, record.evidence.revision)
     with _asking(name) as rule:
         accounts = rule.restore(table.by_rule.get(name, {}), record)
@@ -120,7 +120,10 @@ def encode_ranks(table: Table) -> str:
 
 
 def with_account_types(table: Table) -> Table:
-    """Return a table that was decoded from JSON with its rules' own accounts. Raises msgspec.ValidationError."""
+    """Return a `table` that was decoded from JSON, with each account converted from a dict to its rule's class.
+
+    Raises msgspec.ValidationError.
+    """
     by_rule = {
         name: {hotkey: msgspec.convert(each, rule_named(name).account) for hotkey, each in accounts.items()}
         for name, accounts in table.by_rule.items()
@@ -129,7 +132,7 @@ def with_account_types(table: Table) -> Table:
 
 
 def trust_in(table: Table, miners: Iterable[Hotkey]) -> dict[Hotkey, Trust]:
-    """Return how far the next round relies on each of its `miners`."""
+    """Return for each of the `miners` its weight in the next aggregate, and whether it has passed probation."""
     with _asking(table.name) as rule:
         return {hotkey: rule.trust(account) for hotkey, account in _accounts_of(table, miners).items()}
 

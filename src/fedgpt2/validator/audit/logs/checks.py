@@ -98,7 +98,12 @@ class LogAudit:
         return submission.log is not None
 
     def add(self, submission: Submission, tokens: int, drawn: float) -> None:
-        """Draw whether the log is checked, and where; it is not if its text cannot be read."""
+        """Decide at random whether a contribution's work log is checked, and if so queue two of its parts.
+
+        Nothing is queued if its data cannot be read.
+        `tokens`: how many to recompute on average; 0: about 1 % of the order.
+        `drawn`: the probability with which the round has chosen this miner for an audit.
+        """
         order = submission.order
         log = submission.log
         request = log_request(submission.order)
@@ -143,9 +148,10 @@ class LogAudit:
         self._samples.append(sample)
 
     def check(self) -> Findings:
-        """Recompute the drawn parts, and compare them with the logs.
+        """Recompute the queued parts of the work logs, and return how well each miner's claims match.
 
-        The last parts are unseen text for the other miners, so they also measure the effects of those contributions.
+        The findings also hold the cosine of every other contribution with the last recomputed gradient, whose text
+        those miners have not seen.
         """
         if not self._samples:
             return Findings()
@@ -160,7 +166,11 @@ class LogAudit:
         return Findings(checks=tuple(checks), effects=cosines(others, gradient))
 
     def _moved(self, submission: Submission, part: slice) -> float:
-        """Return the share of the miner's weight change that precedes `part`; 0 if it was sent in a sparse codec."""
+        """Estimate which share, 0 to 1, of its weight change a miner had made when it began the sequences `part`.
+
+        The check is computed at weights that are moved so far. It is 0 for a gradient, which has no steps, and for a
+        sparse answer, which says too little about them.
+        """
         order = submission.order
         if codec.needs_feedback(codec.get(order.answer_codecs[0], "gradient")):
             return 0.0
@@ -175,16 +185,20 @@ class LogAudit:
         return self._audited.gradient(windows)
 
     def _pair(self, first: int, usable: np.ndarray, steps: Sequence[int]) -> list[int]:
-        """Return the indices of two parts to check: `first`, and the `usable` one whose `steps` are nearest to its."""
+        """Return the indices of the parts of a log to check: `first`, and the one computed at the nearest weights.
+
+        `usable`: the indices of the parts that can be checked; if there is no other, only `first` is returned.
+        `steps`: for each part, the optimizer steps that the miner had taken before it.
+        """
         others = [int(i) for i in self._rng.permutation(len(steps)) if i != first and i in usable]
         others.sort(key=lambda i: (abs(steps[i] - steps[first]), abs(i - first) if steps[first] else 0))
         return [first, *others[:1]]
 
     def _recompute(self, sample: _Sample) -> tuple[Sketches, Tensor]:
-        """Recompute the two drawn parts; return sketches [m, k] that sum to their difference, and a gradient [d].
+        """Recompute the gradients of a sample's two parts; return their sketches [m, k] and their sum, fp32 [d].
 
-        The gradient is the sum of theirs.
-        If the miner had other weights, each window is two spans, cut at a secret token near its middle target.
+        Each sketch covers one span of text. Those of the second part are negated and scaled, so that all add up to the
+        difference of the parts. If the miner had other weights, each sequence is cut into two spans at a secret token.
         """
         share = self._rng.uniform(3 / 8, 5 / 8) if sample.steps else 0.0
         spans: list[np.ndarray] = []
@@ -240,7 +254,10 @@ def _steps_away(order: Order, request: LogRequest, part: slice) -> int:
 
 
 def _groups(sample: _Sample) -> Iterator[tuple[float, Batch]]:
-    """Split the two drawn parts into batches; yield each after its signed weight in the difference of the parts."""
+    """Split a sample's two parts into batches, and yield (factor, batch) for each.
+
+    The sum of factor times gradient is the first part's mean gradient less 0.9 times the second's.
+    """
     for factor, text in zip(_FACTORS, sample.texts, strict=False):
         for windows in text.split(min(len(text), _MAX_GROUPS) if sample.steps else 1):
             yield factor * windows.n_targets / max(1, text.n_targets), windows

@@ -20,7 +20,11 @@ _TINY = 1e-150
 
 
 def cosine(claimed: Float64, true: Float64) -> float:
-    """Return the cosine of two sketches [k], in which all sections count alike unless `true` has only zeros there."""
+    """Return the cosine of a `claimed` and a `true` sketch [k], after scaling each of their sections to the norm 1.
+
+    A sketch is a random projection of a gradient, in sections of equal length. Sections in which `true` has only zeros
+    are ignored.
+    """
     ours = true * _units(true)
     theirs = claimed * _units(claimed)
     return float(theirs @ ours / max(float(ours @ ours), _TINY))
@@ -48,9 +52,9 @@ def most_typical(sketches: Float64, weights: Float64) -> int:
 
 
 def without(sketches: Float64, others: Float64) -> Float64:
-    """Return the residuals of `sketches` [m, k] after a least-squares fit by the sketches `others`.
+    """Return `sketches` [m, k], each less its least-squares projection on the rows of `others`.
 
-    The fit weighs the sections by the inverse of their norms in the last of `sketches`.
+    For the fit, the values are scaled so that each section of the last row of `sketches` has the norm 1.
     """
     units = _units(sketches[-1])
     coefficients, *_ = np.linalg.lstsq((others * units).T, (sketches * units).T)
@@ -65,7 +69,7 @@ def _explained(vector: Float64, rows: Float64) -> float:
 
 
 def _units(sketch: Float64) -> Float64:
-    """Return the factors [k] that give each section the norm 1; 0 for a section of zeros."""
+    """Return the factors [k] that scale each equal section of a `sketch` [k] to the norm 1; 0 for one of zeros."""
     sections = sketch.reshape(SECTIONS, -1)
     norms = np.linalg.norm(sections, axis=1)
     factors: Float64 = np.divide(1.0, norms, out=np.zeros_like(norms), where=norms > _TINY)

@@ -60,7 +60,7 @@ _SPANS_AS_ONE = 4  # a miner may skip whole windows, so more spans of one window
 
 @dataclass(frozen=True)
 class Manner:
-    """How strong and how even the trace of honest work is, under some algorithm and codec."""
+    """How clearly honest work on a text shows in a contribution (its *trace*), under some algorithm and codec."""
 
     signal: float  # d / sqrt(parameters of a block x tokens of a span / tokens of the order), for a weak honest miner
     spread: float  # c
@@ -89,12 +89,15 @@ class Audit:
 
 
 def thinned(ratio: float) -> Manner:
-    """Return the trace to expect of gradients whose codec compresses fp32 by the factor `ratio`."""
+    """Return how clearly a text shows in a gradient whose codec compresses fp32 by the factor `ratio`."""
     return replace(COMPRESSED, kept=min(1.0, _WHOLE / ratio) ** _FADING)
 
 
 def adapted(manner: Manner, signal: float | None) -> Manner:
-    """Return `manner` with a weaker expected trace if `signal`, the miners' usual strength of it, is low."""
+    """Return `manner` with its expected `signal` lowered to 0.7 of the measured one, but at most eightfold.
+
+    `signal`: how clearly the miners' texts have lately shown in their contributions; None before the first audit.
+    """
     if signal is None:
         return manner
     return replace(manner, signal=min(manner.signal, max(_MARGIN * signal, manner.signal / _WEAKER)))
@@ -177,13 +180,14 @@ def read_trace(
 
 
 def refined(trace: Trace, audit: Audit, manner: Manner, halves: Iterable[tuple[int, Float64, Float64]]) -> Trace:
-    """Estimate anew which share of its text a miner has trained on, from shorter spans if its `trace` is strong.
+    """Estimate anew which share of its text a miner has trained on, from the shortest spans that still show clearly.
 
-    `audit` has the planned spans, and `manner` the trace of honest work. A *match* is the inner product of a span's
-    gradient with the contribution.
-    Spans are planned for a weak trace. In a strong one, a third of a span passes for all of it, so a miner could skip
-    the rest. `halves`: for ever shorter pieces, their length and the matches of the assigned and the held-out ones.
-    A weak `trace` is returned as it is.
+    If text shows strongly in a contribution, a third of a span passes for all of it, and a miner could skip the rest.
+    `trace`: the estimate from whole spans; it is returned as it is unless it is far above the noise.
+    `audit`: the number and length of these spans.
+    `manner`: how clearly honest work shows.
+    `halves`: for ever shorter spans, their length and the inner products of the contribution with the gradients of the
+    assigned and of the held-out ones.
     """
     if trace.sigmas < _CERTAIN:
         return trace
@@ -198,12 +202,15 @@ def refined(trace: Trace, audit: Audit, manner: Manner, halves: Iterable[tuple[i
 
 
 def _standardised(assigned: Float64, held_out: Float64) -> Float64:
-    """Return the `assigned` matches in standard deviations of the `held_out` ones; zeros if these do not vary."""
+    """Return the z-scores of `assigned` by the mean and deviation of `held_out`; zeros if these do not vary."""
     scale = float(held_out.std(ddof=1))
     return (assigned - float(held_out.mean())) / scale if scale > 0.0 else np.zeros(len(assigned))
 
 
 def _strength(z: Float64, manner: Manner) -> float:
-    """Estimate the mean match of a used span, d, from the first two moments of the standardised matches `z`."""
+    """Estimate the mean z-score of the spans that a miner has trained on, from the z-scores `z` of all assigned ones.
+
+    Unused spans have the mean 0, so the first two moments of `z` give it whatever their share is.
+    """
     mean = float(z.mean())
     return (float(np.square(z).mean()) - 1.0) / (mean * (1.0 + manner.spread**2)) if mean > 0.0 else 0.0

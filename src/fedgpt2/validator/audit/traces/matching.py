@@ -31,7 +31,10 @@ _DEVICE_VALUES = 8 * 768 * 3072  # of the matrices that a GPU orthogonalises at 
 
 @dataclass(frozen=True)
 class Whitened:
-    """The whitened factors of one matrix, and the two maps that whiten them."""
+    """The decorrelated inputs (`read`) and output gradients (`error`) of a weight matrix, with a row for each token.
+
+    `left` and `right` are the linear maps that have decorrelated them.
+    """
 
     read: Float32[Tensor, "m i"]
     error: Float32[Tensor, "m o"]
@@ -49,7 +52,10 @@ class Query:
 
 
 def whiten(factors: Factors, damping: float) -> Whitened:
-    """Whiten the factors of m tokens. `damping`, times the mean eigenvalue, is added to each covariance."""
+    """Decorrelate the `factors` of a weight matrix: its inputs and its output gradients, with a row for each token.
+
+    `damping`, times the mean eigenvalue, is added to the diagonal of each covariance.
+    """
     read, error = (each / each.square().mean().sqrt().clamp(min=_TINY) for each in factors)
     left = _inverse_root(read, damping)
     right = _inverse_root(error, damping)
@@ -82,7 +88,10 @@ def token_matches(matrices: Mapping[str, Whitened], queries: Sequence[Query]) ->
 
 
 def _matches(factors: Whitened, name: str, queries: Sequence[Query]) -> list[Float32[Tensor, " _"]]:
-    """Return the part of `token_matches` that is due to the matrix `name`."""
+    """Return for each query the inner products of its matrix `name` with each chosen token's gradient of that matrix.
+
+    Both are in the whitened coordinates of `factors`, and the query's matrix is orthogonalised first.
+    """
     values = torch.stack([query.sent[name].to(query.rows.device) for query in queries])
     whites = factors.left @ (values / values.abs().amax((1, 2), keepdim=True).clamp(min=_TINY)) @ factors.right.T
     units = orthogonalise(whites, "fp32") * max(whites.shape[1:]) ** 0.5  # entries of size 1
@@ -98,7 +107,11 @@ def _matches(factors: Whitened, name: str, queries: Sequence[Query]) -> list[Flo
 
 
 def _muted(white: Float32[Tensor, "i o"], unit: Float32[Tensor, "i o"]) -> Float32[Tensor, "i o"]:
-    """Mute the directions of `unit` in which `white` is strong; i <= o. The entries keep their size."""
+    """Return `unit`, damped along the large singular directions of `white` and rescaled to a mean square of 1.
+
+    `white`: a whitened matrix of a contribution, with no more rows than columns.
+    `unit`: the same matrix, orthogonalised.
+    """
     mean = (white * unit).sum() / unit.square().sum().clamp(min=_TINY) * unit.shape[1] ** 0.5
     root = _inverse_root(white.T / mean.clamp(min=_TINY) * unit.shape[1] ** 0.5, _MUTED_FROM)
     muted: Tensor = torch.linalg.matrix_power(root.T @ root, _MUTINGS) @ unit

@@ -56,7 +56,10 @@ class _Sample:
 
 
 class TraceAudit:
-    """The `AuditKind` that looks for traces, in the matrices of one secret layer."""
+    """The audit of miners without a work log: it tests whether their assigned text shows in their contributions.
+
+    It looks only at the matrices of one layer, which is drawn in secret.
+    """
 
     def __init__(self, audited: AuditedRound, rng: np.random.Generator) -> None:
         self._audited = audited
@@ -69,7 +72,11 @@ class TraceAudit:
         return True
 
     def add(self, submission: Submission, tokens: int, drawn: float) -> None:
-        """Draw the windows and spans of a contribution; it is left out if its text cannot be read."""
+        """Queue a contribution for `check`, with random spans of its text; it is left out if that cannot be read.
+
+        `tokens`: of all spans together; 0: as many as cost a small share of the miner's work.
+        `drawn`: is not used by this kind of audit.
+        """
         order = submission.order
         text = self._audited.assigned(order)
         if text is None or not text.n_targets:
@@ -84,7 +91,11 @@ class TraceAudit:
         self._samples.append(_Sample(submission, manner, size, windows, chosen))
 
     def check(self) -> Findings:
-        """Find the trace of each added contribution; unless all have a log, measure their effects on held-out text."""
+        """Return for each queued contribution the estimated share of its assigned text that went into it.
+
+        The findings also hold every contribution's cosine with a gradient on held-out text. They are empty if all
+        miners have sent a work log.
+        """
         audited = self._audited
         if all(each.log is not None for each in audited.submissions):
             return Findings()
@@ -114,12 +125,12 @@ class TraceAudit:
 
 
 def manner_of(order: Order) -> Manner:
-    """Return the trace to expect of honest work on `order`. A miner's own choice of codec must not lower it."""
+    """Return how clearly the text of `order` should show in an honest answer, by its algorithm and first codec."""
     return manner_for(order.model, algorithm_of_order(order), order.answer_codecs[0])
 
 
 def manner_for(shape: ModelShape, way: Algorithm, answer_codec: str) -> Manner:
-    """Return the trace to expect of honest work on a model of `shape`, by the algorithm `way` and in this codec."""
+    """Return how clearly the assigned text should show in an honest answer, by model, algorithm (`way`) and codec."""
     if not way.is_gradient:
         return LOCAL
     which = codec.get(answer_codec, "gradient")
@@ -136,7 +147,7 @@ def _spread(count: int, drawn: int, rng: np.random.Generator) -> NDArray[np.int6
 
 
 def _choose(windows: Batch, spans: int, span: int, rng: np.random.Generator) -> Chosen:
-    """Choose up to `spans` spans of `span` targets, as evenly as possible from all windows."""
+    """Return a mask [n, t] of up to `spans` random runs of `span` target tokens, spread evenly over the `windows`."""
     room = windows.loss_mask.sum(1) // span
     _, turns = np.nonzero(np.arange(room.max())[:, None] < room)  # the windows take turns while they have room
     counts = np.bincount(turns[:spans], minlength=len(windows))
@@ -161,9 +172,13 @@ def _groups(samples: Sequence[_Sample]) -> Iterator[list[_Sample]]:
 def _factors(
     groups: Iterable[list[_Sample]], held_out: Batch, chosen: Chosen, audited: AuditedRound, names: Sequence[str]
 ) -> Iterator[tuple[list[_Sample], Mapping[str, Factors]]]:
-    """Yield each group with the factors of the `chosen` held-out tokens, followed by those of its own.
+    """Yield each group of audits with the inputs and output gradients of some matrices, a row for each audited token.
 
-    The former are computed once, in the pass of the first group: for few tokens, a pass costs mostly its start.
+    The rows of the held-out tokens come first. They are computed once, with the first group, to save passes.
+    `groups`: the audits that share a backward pass.
+    `held_out`, `chosen`: the held-out sequences, and the mask of their audited tokens.
+    `audited`: computes the passes.
+    `names`: the matrices.
     """
     null: dict[str, Factors] = {}
     held = int(chosen.sum())
@@ -208,9 +223,11 @@ def _traces(
 def _halving(
     own: NDArray[np.float64], null: NDArray[np.float64], longest: int
 ) -> Iterator[tuple[int, NDArray[np.float64], NDArray[np.float64]]]:
-    """Yield a length, and the matches of assigned and of held-out pieces of it: whole spans, their halves, and so on.
+    """Yield (length, scores of assigned spans, scores of held-out spans) for `longest` tokens, half that, and so on.
 
-    `own` [2, tokens] and `null` [2, spans, tokens of each] are the matches and the squared norms of single tokens.
+    A span's score is the inner product of its gradient with the contribution, divided by that gradient's norm.
+    `own`: the inner product and the squared norm of each assigned token, [2, tokens].
+    `null`: the same of each held-out token, [2, spans, tokens of each].
     """
     kinds = (own.reshape(2, -1, longest), null)
     span = longest
@@ -231,15 +248,15 @@ def _ends(first: int, rows: Sequence[NDArray[np.int64]]) -> NDArray[np.int64]:
 
 
 def _sums(tokens: NDArray[np.float64], span: int) -> NDArray[np.float64]:
-    """Sum the matches and the squared norms [2, ...] of tokens over each span; returns [2, spans]."""
+    """Sum both rows of `tokens` [2, ...] over each run of `span` values; returns [2, spans]."""
     sums: NDArray[np.float64] = tokens.reshape(2, -1, span).sum(2)
     return sums
 
 
 def _span_matches(*kinds: NDArray[np.float64]) -> list[NDArray[np.float64]]:
-    """Turn pairs of inner products and squared norms [2, spans] into their ratios to the norms, for each of `kinds`.
+    """Return product / sqrt(squared norm) for each array in `kinds`, whose two rows hold these values for some spans.
 
-    Spans with less than 0.7 of the median norm over all `kinds` are left out.
+    Spans with less than 0.7 of the median norm over all arrays are left out.
     """
     least = _FAINT**2 * float(np.median(np.concatenate([squares for _, squares in kinds])))
     return [matches[squares > least] / np.sqrt(squares[squares > least]) for matches, squares in kinds]

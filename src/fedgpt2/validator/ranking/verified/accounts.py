@@ -129,7 +129,7 @@ class Account:
 
     @cached_property
     def _earned_share(self) -> float:
-        """The share of its ordered tokens, which leave out direct rounds, that the audits earn the miner."""
+        """The paid share, 0 to 1, of the miner's recent tokens, not counting those that it computed as the host."""
         if self.barred:
             return 0.0
         otherwise = self.traces.share if self.traces else self.confirmed
@@ -169,7 +169,7 @@ class Account:
 
     @property
     def doubt(self) -> bool:
-        """Whether a larger audit could change the miner's pay."""
+        """Whether the miner's pay is still open: it is on probation, has had few audits, or they show partial work."""
         if self.log or self._earned_share == 1.0:
             return self.streak < PROBATION
         return self.traces.traced or len(self.traces) < PROBATION
@@ -181,7 +181,11 @@ class Account:
 
     @property
     def chance(self) -> float:
-        """The minimum probability that the miner's next log is checked, at which a cheat risks what it could win."""
+        """The minimum probability that the miner's next work log is checked.
+
+        It is 1 on probation or under suspicion, and 1 / (1 + n) after n good rounds, at which a cheat risks what it
+        could win. It is 0 for a miner that has failed all its remembered checks.
+        """
         if self.checks.hopeless:
             return 0.0
         if not self.log or self.streak < PROBATION or (self.stream and self.stream.suspicion.following_up):
@@ -190,7 +194,11 @@ class Account:
 
     @property
     def trust(self) -> Trust:
-        """How far the next round relies on the miner. Without a log, one audit that finds nothing takes its weight."""
+        """The miner's weight in the next aggregate, whether it has passed probation, and how long it has done well.
+
+        The weight is the share of its work that audits confirm. Without a work log, one audit that finds none makes it
+        0.
+        """
         if not self.log and self.traces.missed:
             return Trust(share=0.0)
         if not self.log and self.traces.undecided:
@@ -202,7 +210,10 @@ class Account:
 
 
 def usual_signal(accounts: Mapping[Hotkey, Account]) -> float | None:
-    """Return the median over the miners of how strong their last five traces were; None before the first audit."""
+    """Return how clearly assigned text has lately shown in contributions; None before the first audit without a log.
+
+    It is the median over the miners of the mean `Trace.signal` of their last five audits.
+    """
     histories = [each.traces for each in accounts.values() if each.traces]
     recent = [[trace.signal for _, trace in each.traces[-PROBATION:]] for each in histories]
     return median_high(math.fsum(signals) / len(signals) for signals in recent) if recent else None
@@ -256,7 +267,10 @@ def add_round(accounts: Mapping[Hotkey, Account], record: RoundRecord) -> dict[H
 def _peers(
     accounts: Mapping[Hotkey, Account], record: RoundRecord, checks: Mapping[Hotkey, Check]
 ) -> dict[Hotkey, Peer]:
-    """Return the miners of a streaming round that have been checked, in it or before."""
+    """Return a summary of the work-log checks of each miner in a streaming round, for comparison with the others.
+
+    It covers those in `accounts` and the round's new `checks`. Miners without any are left out.
+    """
     peers = {}
     for miner in record.miners:
         stream = accounts[miner.hotkey].stream
@@ -282,9 +296,11 @@ def _counted(account: Account, miner: MinerRecord) -> Account:
 
 
 def _with_audit(account: Account, entry: Entry, check: Check | None, usual: Usual) -> Account:
-    """Return `account` with the `entry` of a round that did not stream, judged by its trace or its `check`.
+    """Return `account` with one more round that did not stream, and with the credit and the streak that it earns.
 
-    `usual`: the drift and alignment of the other miners, with which the check is compared.
+    `entry`: the round's tokens, and any audit without a work log.
+    `check`: of the miner's work log, if one was drawn.
+    `usual`: the median results of all miners' checks, with which `check` is compared.
     """
     checks = account.checks.after(check, usual) if check else account.checks
     streak = account.streak
@@ -300,9 +316,10 @@ def _with_audit(account: Account, entry: Entry, check: Check | None, usual: Usua
 
 
 def _with_lapse_settled(account: Account) -> Account:
-    """Set the found share to 0 in the last audits, if three or more since a clear trace have shown none on average.
+    """If a miner without a work log has stopped working, return `account` with 0 as the result of each audit since.
 
-    Their estimates are noise around 0, which would otherwise add to the work that it did before, or cancel it.
+    It has stopped if its last three or more audits show no work on average. Their estimates are noise around 0, which
+    would otherwise add to the work that it did before, or cancel it.
     """
     lapse = account.traces.lapse
     if not lapse:
@@ -315,7 +332,12 @@ def _with_lapse_settled(account: Account) -> Account:
 
 
 def _with_streamed(account: Account, entry: Entry, check: Check | None, peers: Sequence[Peer]) -> Account:
-    """Add an admitted entry of a streaming miner; its `check`, if any, is compared with the `peers`."""
+    """Return `account` with one more admitted streaming round, and with the tokens that are credited for it.
+
+    `entry`: the round and its tokens.
+    `check`: of the miner's work log, if one was drawn.
+    `peers`: the other miners, with whose checks it is compared.
+    """
     stream = account.stream
     if account.checks and not account.confirmed and not account.checks.judged[-1].check.steps:
         # A check at the miner's own weights is exact, so its verdict holds when the run begins to stream.
@@ -331,7 +353,10 @@ def _with_streamed(account: Account, entry: Entry, check: Check | None, peers: S
 
 
 def _credited(account: Account) -> Account:
-    """Return `account` with the credit for its newest entry in `total`, or in `pending` until audits decide."""
+    """Return `account` with the verified tokens of its newest round added to `total`.
+
+    While a newcomer's first audits are inconclusive, the round's tokens wait in `pending` instead.
+    """
     entry = account.entries[-1]
     if entry.direct:
         return replace(account, total=account.total + entry.tokens)

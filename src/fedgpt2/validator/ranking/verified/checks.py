@@ -32,7 +32,7 @@ MISSES = 3  # so many remembered checks without a useful answer end the pay
 
 @dataclass(frozen=True)
 class Usual:
-    """The median drift and alignment of the miners' checks, which a hostile quarter cannot move far."""
+    """The median results of the miners' work-log checks: the standard by which a single check is judged."""
 
     drift: float = 0.0  # by which 1 / cosine grows with each step
     alignment: float = 0.0
@@ -63,7 +63,7 @@ class CheckHistory:
         return bool(self.judged)
 
     def after(self, check: Check, usual: Usual) -> "CheckHistory":
-        """Return the history with one more check."""
+        """Return the history with one more `check`, which is judged against the `usual` results of all miners."""
         useful = check.alignment > ALIGNMENT * max(0.0, usual.alignment)
         return CheckHistory((*self.judged, Judged(check, _confirmed(check, usual), useful))[-KEPT:])
 
@@ -89,9 +89,10 @@ class CheckHistory:
         return len(failed) == KEPT
 
     def earned(self, *, checked: bool) -> float:
-        """Return the credited share of a round's tokens: 1, less twice the work that the last check found missing.
+        """Return the credited share of a round's tokens: 1, less twice the share that the last check found missing.
 
-        If this round was `checked`, that penalty also stands for the unchecked ones, so the share can be negative.
+        `checked`: whether that check is of this round. The penalty is then divided by the check's probability, to make
+        up for the unchecked rounds, and the result can be negative.
         """
         last = self.judged[-1]
         lost = PENALTY * (1 - last.share)
@@ -99,9 +100,10 @@ class CheckHistory:
 
 
 def usual_of(miners: Iterable[tuple[CheckHistory, Check | None]]) -> Usual:
-    """Return the median drift and alignment of the `miners`, each given as its history and any new check.
+    """Return the median results of the newest work-log check of each miner, given as its history and any new check.
 
-    Only the newest checks count: a young model's alignments fall thirtyfold, and honest ones would then seem low.
+    The *drift* is the error that each local step adds to a check, and the *alignment* is the cosine of an answer with
+    the recomputed gradient. Older checks do not count, because a young model's alignments fall thirtyfold.
     """
     drifts = []
     alignments = []

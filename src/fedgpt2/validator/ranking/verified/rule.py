@@ -58,7 +58,7 @@ class Verified(RankingRule[Account]):
         return account.paid_share > 0
 
     def doubts(self, accounts: Mapping[Hotkey, Account]) -> Doubts:
-        """Return the miners whose audits are settled or fruitless, and each one's minimum probability of a check."""
+        """Return which miners need fewer audits because their work is proven or absent, and how often to check each."""
         return Doubts(
             settled={hotkey for hotkey, account in accounts.items() if not account.doubt},
             idle={hotkey for hotkey, account in accounts.items() if account.idle},

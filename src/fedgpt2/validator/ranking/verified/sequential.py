@@ -35,7 +35,7 @@ _VERDICT = 10_000.0
 
 @dataclass(frozen=True)
 class Suspicion:
-    """The state of the test for one miner."""
+    """The evidence that one miner cheats, accumulated over its checks as odds."""
 
     odds: float = 1.0
     following_up: bool = False  # whether the next round checks the miner for certain
@@ -47,7 +47,7 @@ class Suspicion:
         return self.odds >= _PROBATION
 
     def after(self, finding: Finding) -> "Suspicion":
-        """Return the state after one more check."""
+        """Return the state after one more check: a bad `finding` raises the odds, and a surprise pass lowers them."""
         passed = finding is Finding.PASSED
         if finding is Finding.UNCLEAR or (passed and self.following_up):
             return replace(self, following_up=False)

@@ -30,7 +30,7 @@ _FRESH = 0.25  # drift changes ever more slowly, so a check stays comparable for
 
 @dataclass(frozen=True)
 class Peer:
-    """What another miner's checks show of honest work."""
+    """A summary of another miner's work-log checks, with which a streaming miner's check is compared."""
 
     tokens: int  # of the order of its newest check
     newest: Check | None  # None if it is too old for a comparison
@@ -62,7 +62,7 @@ class StreamHistory:
 
     @property
     def worthless(self) -> bool:
-        """Whether it was convicted for answers that do nothing for its own text."""
+        """Whether the miner is convicted, and three of its checked answers did not lower the loss on their own text."""
         return self.suspicion.convicted and sum(not each.useful for each in self.judged) >= MISSES
 
     @property
@@ -177,9 +177,10 @@ def _compare(check: Check, tokens: int, peers: Sequence[Peer]) -> tuple[Judged, 
 
 
 def _drift(check: Check, tokens: int, other: Check, other_tokens: int) -> float:
-    """Return the drift, 1 / cosine - 1, that another miner's check suggests for `check`; both come with their tokens.
+    """Return the error, 1 / cosine - 1, to expect in `check` of an honest miner, judging by an `other` miner's check.
 
-    More steps explain more drift, and so do the noisier batches of a smaller order.
+    It is the other's error, scaled up if this miner has taken more steps or had a smaller order, with noisier batches.
+    `tokens`, `other_tokens`: the sizes of the two orders.
     """
     by_steps = _excess(check.steps, other.steps)
     by_size = math.sqrt(math.sqrt(_excess(other_tokens, tokens)))
@@ -191,7 +192,10 @@ def _excess(own: int, other: int) -> float:
 
 
 def _covered(check: Check, unevenness: float) -> float:
-    """Return the share of the text that a check found used; 1 if the `unevenness` of honest work explains the rest."""
+    """Return the share of the checked text that a miner has used: `check.coverage`, or 1 if it is within honest noise.
+
+    `unevenness`: how unevenly honest miners seem to use their text, 0 to 1; the larger, the more is tolerated.
+    """
     by_sum = check.cosine * check.cosine
     by_drift = _UNEVEN * unevenness * (1 - by_sum)
     enough = by_sum / (by_sum + by_drift) - _UNCOVERED

@@ -72,7 +72,10 @@ class TraceHistory:
 
     @property
     def share(self) -> float:
-        """The verified share of tokens: 0 without a trace, 1 if the interval allows full work, else the estimate."""
+        """The share of its tokens that the miner is paid for, which is usually the estimate of its audits.
+
+        It is 0 if they show no work at all, and 1 if full work lies within the estimate's interval.
+        """
         if not self.traced:
             return 0.0
         return 1.0 if self.estimate.high >= self.traces[-1][1].full else self.estimate.share
@@ -105,5 +108,5 @@ class TraceHistory:
 
 
 def is_clear(trace: Trace) -> bool:
-    """Whether this audit alone shows a trace."""
+    """Whether this one audit finds the assigned text in the contribution, at least two sigmas above chance."""
     return trace.sigmas >= _CLEAR
