@@ -2,6 +2,7 @@
 
 import asyncio
 import contextvars
+import itertools
 import selectors
 import threading
 from queue import SimpleQueue
@@ -31,12 +32,28 @@ class Clock(selectors.DefaultSelector):
         return ready
 
 
+class _Moment(float):
+    """The time of a timer. Many are equal here, and asyncio's heap would order those by its own past."""
+
+    def __new__(cls, seconds, number):
+        moment = super().__new__(cls, seconds)
+        moment.key = (float(seconds), number)
+        return moment
+
+    def __lt__(self, other):
+        return self.key < other.key if isinstance(other, _Moment) else float(self) < other
+
+
 class VirtualLoop(asyncio.SelectorEventLoop):
     """`connect` replaces `sock_connect`, and returns False for a connection that it leaves to the system."""
 
     def __init__(self, clock, connect):
         super().__init__(clock)
         self._connect = connect
+        self._timers = itertools.count()
+
+    def call_at(self, when, callback, *args, context=None):
+        return super().call_at(_Moment(when, next(self._timers)), callback, *args, context=context)
 
     def run_in_executor(self, executor, function, *args):
         future = self.create_future()

@@ -14,7 +14,7 @@ from unittest import mock
 
 import bittensor_core
 import torch
-from aiohttp import web
+from aiohttp import connector, web
 
 from fedgpt2.api.own_machine import LocalMachine
 from fedgpt2.api.settings import from_python
@@ -60,6 +60,7 @@ def play(scene, folder, seed=0, log=None):
 
     replaced = [
         (time, "monotonic", clock.monotonic),
+        (connector, "monotonic", clock.monotonic),  # it has imported the real clock, to close idle connections
         (Threads, "run", run_blocking),
         (random.SystemRandom, "randbytes", secret),
         (directory, "_evaluation_key", inspect.unwrap(directory._evaluation_key)),  # the seed decides, not the folder
@@ -192,12 +193,12 @@ class Machine(Observer):
                 await serve_validator(validator, stop, self)
 
         direct = partial(serve_validator, validator, shown=self, machine=own)
-        return self._start(direct if config.direct == "on" else checked)
+        return self.start(direct if config.direct == "on" else checked)
 
     def validate(self, flags):
         """Start `fedgpt2 validator`."""
         config = from_python(ValidatorConfig(), None, _nested(self._serving(flags) | flags))
-        return self._start(partial(serve_validator, config, shown=self))
+        return self.start(partial(serve_validator, config, shown=self))
 
     def join(self, host, flags=None):
         """Start `fedgpt2 join` as soon as `host` has printed its link."""
@@ -206,7 +207,7 @@ class Machine(Observer):
             given = self._own() | {"validator": await asyncio.shield(host.link), "name": self.name} | (flags or {})
             await run_miner(from_python(MinerConfig(), None, _nested(given)), stop, self.notice)
 
-        return self._start(joined)
+        return self.start(joined)
 
     def _own(self):
         return {
@@ -223,7 +224,8 @@ class Machine(Observer):
         place = {"validator.host": "127.0.0.1", "validator.port": self.port, "followers.host": "127.0.0.1"}
         return self._own() | place | {"validator.address": f"127.0.0.1:{self.port}", "dashboard.port": 0}
 
-    def _start(self, main):
+    def start(self, main):
+        """Run the coroutine function `main(stop)` on this machine."""
         self._stop = Stop()
         self.site.is_cut_off = False
         context = contextvars.copy_context()
