@@ -42,7 +42,7 @@ from fedgpt2.training.gradient.sketch import Sketcher
 from fedgpt2.training.gradient.strategy import Exact, Result, check_stop
 from fedgpt2.training.optim.flat import FlatOptimizer
 from fedgpt2.training.state import versions
-from fedgpt2.validator import evaluating, leading, speculation
+from fedgpt2.validator import evaluating, leading, ordering, speculation
 from fedgpt2.validator.plan import planner
 from fedgpt2.validator.round_state import RoundState
 from fedgpt2.validator.run.directory import RunDirectory
@@ -224,7 +224,7 @@ def distinct(number: int) -> float:
 
 def skip_through_schedule(rounds: int) -> None:
     """Let the planner see the scheduled batch of each stage for so many `rounds`; it chooses the orders itself."""
-    plan_for = leading.plan_for
+    plan_for = ordering.plan_for
     batches: list[int] = []
 
     def at_stage(config: ValidatorConfig, *args: object, number: int, **kwargs: object) -> object:
@@ -233,7 +233,7 @@ def skip_through_schedule(rounds: int) -> None:
         planner.round_tokens = lambda _config, _before: batches[stage_of(number, rounds)]
         return plan_for(config, *args, number=number, **kwargs)
 
-    leading.plan_for = at_stage
+    ordering.plan_for = at_stage
     evaluating.evaluation_due = lambda _config, at, *_: at.round == _EVALUATED
     RunDirectory.checkpoint_due = lambda *_: False  # the one at the end is timed, and the report adds the others
 

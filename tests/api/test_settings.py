@@ -113,6 +113,8 @@ def test_any_settings_give_the_same_run_by_every_way(defaults, tmp_path, data):
 
 
 def with_values(defaults, values):
+    if "run.patience" in values:  # a typed one also ends a run with a typed length early
+        values = values | {"run.full_length": False}
     config = replace_values(defaults, values)
     if isinstance(config, ValidatorConfig):
         config = with_typed_checks(config, values)

@@ -110,7 +110,8 @@ def _wait_for_followers(count):
     keep = Publisher.received
 
     def ready(self):
-        rounds = [each.has for each in list(self._followers.values())]  # None: it joins, or has other records
+        followers = list(self._audience._followers.values())
+        rounds = [each.has for each in followers]  # None: it joins, or has other records
         return len(rounds) == count and all(each == self.last or (each is None and self.last) for each in rounds)
 
     def waiting(self, received):

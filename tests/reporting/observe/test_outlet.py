@@ -48,7 +48,9 @@ def test_a_reader_that_has_left_is_told_of_once(gone: TextIO) -> None:
 
 
 def test_complaints_that_nobody_reads_are_not_made(gone: TextIO) -> None:
-    SafeStream(gone, gone).say("a line")
+    outlet = SafeStream(gone, gone)
+    outlet.say("a line")
+    assert outlet.write("a word") == 6
 
 
 @pytest.mark.skipif(not FULL.exists(), reason="this system has no /dev/full")
