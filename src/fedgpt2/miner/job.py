@@ -117,7 +117,7 @@ class Job:
 
     @property
     def result(self) -> JobResult | None:
-        """The result; None before the job has ended."""
+        """The signed answer or failure; None while the job runs, and if its task was cancelled or has crashed."""
         ended = self.task.done() and not self.task.cancelled() and self.task.exception() is None
         return self._handed_over or (self.task.result() if ended else None)
 

@@ -5,6 +5,8 @@ local steps, the miner also has an optimizer. Both are kept after each answer (`
 or after a restart, the miner goes back to the state before that round, or to the closest one that it still has.
 
 A residual of gradients decays with every round, because the weights move away from where these gradients were taken.
+Rare rows of the embedding would otherwise arrive late and in bursts, which Adam enlarges to full steps. (The
+validator's residual of updates must not decay, because its steps were already taken.)
 
 With local steps, it does not. So if a receipt says that an answer was not used, its effect on the residual is undone.
 Otherwise the values that earlier rounds had left for this answer would be lost. This happens before the round after the

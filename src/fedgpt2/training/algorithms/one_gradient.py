@@ -19,7 +19,7 @@ _PARTS = 8  # of the work ahead
 _MICRO_BATCH = 8  # windows; larger parts are multiples of this default
 
 # Most of an order that is computed ahead. Muon tolerates gradients that are a round late, and other optimizers do less
-# so. The large steps of a small model's whitened embedding oscillate with them (studies/many-miners.md).
+# so. The large steps of a small model's whitened embedding oscillate with them.
 _MAX_AHEAD = {"muon": 0.9, "muon_whitened": 0.0}
 _MAX_AHEAD_OTHERWISE = 0.5
 

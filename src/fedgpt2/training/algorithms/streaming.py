@@ -8,16 +8,18 @@ See Douillard et al., "Streaming DiLoCo", 2025, https://arxiv.org/abs/2501.18512
 https://arxiv.org/abs/2505.23725. Unlike the first, a miner keeps all steps that it took while a fragment travelled.
 In the last round, the *closing* one, it sends all fragments. `optim.streaming_laws` has the rates and momenta.
 
-A miner's change of a fragment is its *pseudo-gradient*. It becomes new weights in these steps:
+A miner's change of a fragment is its *pseudo-gradient*. Only three files compute with it: `optim/diloco.py` forms it
+and takes the outer step, `codec/fragments.py` rounds it, and `validator/aggregation/verified.py` averages it.
+`validator/round.py` calls the validator's steps in their order.
 
-    miner      1. `Streaming.compute` takes the inner steps (`take_steps`) on the `OwnWeights` of `optim/diloco.py`
-               2. `OwnWeights.hand_in` forms the pseudo-gradient, which `HonestEncoder.encode` compresses
-    validator  3. `train_round` (`validator/round.py`) has `Leading` collect and admit them, and calls `aggregate`
-               4. `Leading.choose_step` calls `Training.prepare`, and that `Streaming.prepare_step`, which makes an
-                  `OuterStep`; if the loss gate is drawn, it tries that step (`Training.trial`)
-               5. `Leading.take_step` calls `Training.step`, in which `ServerOptimizer.step` lets `OuterStep.take`
-                  change the weights, and `WeightVersions.advance` encodes that change as the *update*
+    miner      1. `Streaming.compute` takes the inner steps (`take_steps`) on the miner's `OwnWeights`
+               2. `OwnWeights.hand_in` forms the pseudo-gradient, which is sent in 1 to 4 bits a value
+    validator  3. `train_round` collects and admits those of all miners, and `verified_mean` clips and averages them
+               4. `Streaming.prepare_step` makes an `OuterStep` of the mean; the loss gate may shorten or skip it
+               5. `take_step` ends in `OuterStep.take`, which changes the weights; that change is sent as the *update*
     miner      6. `OwnWeights.follow` moves the steps that it has taken since onto the updated weights
+
+`Leading`, `Training` and `ServerOptimizer` only pass on the calls of steps 4 and 5, for any algorithm.
 """
 
 import math

@@ -4,7 +4,8 @@ Each tensor has a step. A value is rounded to a multiple of it, mostly towards z
 are sent, in a Huffman code. At few bits per value, this quantiser with a dead zone is close to the best scalar one
 (Sullivan, "Efficient scalar quantization of exponential and Laplacian random variables", 1996). Steps are proportional
 to the tensors' root mean squares, because optimizers take steps of one size in all tensors. So the bytes go where a
-tensor's values are concentrated, as those of the embedding are in the rows of the tokens that a text has.
+tensor's values are concentrated, as those of the embedding are in the rows of the tokens that a text has. On a
+small model, that raised the loss half as much as a top-k codec, which gives every chunk the same share.
 
 A body has one tensor of bytes, "data". It divides the values into s segments; numbers are little-endian:
 

@@ -101,7 +101,8 @@ class OwnWeights:
         """Form the pseudo-gradient of a fragment from its unsent steps, and count these as sent.
 
         `fragment`: what its codec loses is added to its next pseudo-gradient (error feedback).
-        `out`: gets the weights before the steps minus those after them, and zeros outside the fragment.
+        `out`: gets the weights before the steps minus those after them, and zeros outside the fragment. The earlier
+        rounding errors are added, and the sum is enlarged by as much as rounding to few bits will shorten it.
         `round`, `sequences`, `parent`: those of the order, by which `settle` recognises a late answer.
         """
         out.flat.zero_()

@@ -22,7 +22,7 @@ METERS.register("audits", AuditMeter)
 
 
 def meter_of(rule: str) -> type[Meter]:
-    """Return the meter of a ranking rule. Raises UsageError if either is unknown."""
+    """Return the class that measures each round for the ranking `rule`. Raises UsageError if either is unknown."""
     return METERS.get(rule_named(rule).meter, f"{FLAG} {rule}: its meter")
 
 

@@ -25,7 +25,7 @@ class RoundSeed:
         return self._derive(b"sample")
 
     def for_audits(self) -> int:
-        """Return the seed that decides on which parts of their text they are audited, 256 bits."""
+        """Return the seed that decides which parts of the miners' data the audits recompute, 256 bits."""
         return int.from_bytes(self._derive(b"audit"), "big")
 
     def for_gate(self) -> float:

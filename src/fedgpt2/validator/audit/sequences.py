@@ -32,7 +32,7 @@ def assigned_targets(corpus: Corpus, orders: Iterable[IssuedOrder]) -> list[int]
 
 
 def assigned_texts(corpus: Corpus, orders: Iterable[Order]) -> dict[Hotkey, Tokens]:
-    """Return the token ids of `assigned_batches`, [n, seq_len + 1], as released ranking rules expect them."""
+    """Return the token ids, [n, seq_len + 1], that each miner's order assigned; unreadable ones are left out."""
     return {hotkey: batch.tokens for hotkey, batch in assigned_batches(corpus, orders).items()}
 
 

@@ -2,7 +2,11 @@
 
 A larger batch has fewer pauses for the same tokens, but needs more tokens for the same loss: in proportion to
 1 + batch / noise scale (McCandlish et al., "An Empirical Model of Large-Batch Training", 2018,
-https://arxiv.org/abs/1812.06162). studies/batch.md has the measurements on the scale model.
+https://arxiv.org/abs/1812.06162).
+
+On the scale model, twice and four times the default batch needed 1.19 and 1.62 times the tokens, where this law gives
+1.2 and 1.6 (studies/results/batch.jsonl: one seed, untuned rates, about 3 % of noise). That it also holds for larger
+models, relative to their scheduled batch, is an assumption.
 """
 
 import math

@@ -207,7 +207,7 @@ def streaming_estimate(run: Run, machines: Sequence[Machine], exchange: Exchange
 
 
 def streaming_factor(run: Run, speeds: Sequence[float], exchange: Exchange, lag: float, period: float) -> float:
-    """Return how many times the tokens of one machine streaming miners need for the same loss.
+    """Return the tokens that streaming miners need for some loss, divided by those that one machine needs.
 
     `speeds`: their tokens a second.
     `lag`: the mean seconds after which their steps reach each other.

@@ -10,13 +10,18 @@ Orders, quorum, time limit, the change to direct rounds and the screens all read
     suspended  no     it has harmed 2 of its last 6 rounds; for 3 rounds, then 15, and each later time 31
     left out   no     the planner does without it, see below; for 10 minutes, then 4 times as long each time
 
-No miner is left out for more than a day at a time. In streaming rounds, every suspension lasts 3 rounds.
+These times are sums of the rounds' seconds, and no miner is left out for more than a day at a time. A suspension lasts
+3 rounds again after 62 rounds without one, and always in streaming rounds.
 
 The planner leaves a remote miner out if it `keeps_failing`, or if audits confirm none of its work beside a host
-(`choice_for` in `plan/choosing.py`). It also does so if the miner's link is hopeless, if a review or a far better
-forecast prefers a group without it, or if hostile miners could be the majority (`arrange` in `plan/arrangement.py`).
-The miner joins again when its pause ends, when one that worked beside it leaves, when the planner recalls it
-(`to_recall`), or when a round has failed or would have too few miners (`select` in `roster.py`).
+(`choice_for` in `choosing.py`). It also does so if the miner's link is hopeless, if a review or a far better forecast
+prefers a group without it, or if hostile miners could be the majority (`arrange` in `arrangement.py`). It always keeps
+`--round.min_miners`, and without a host about three quarters of the miners. Besides the planner, only a host that
+cannot begin checked rounds leaves miners out: all others.
+
+The miner joins again when its pause ends, when one that worked beside it leaves, or when the planner recalls it
+(`to_recall` in `arrangement.py`). All return when a round has failed, would have too few miners, or could have a
+hostile majority without a host (`select` in `roster.py`).
 
 An answer that is missing or late delays a round, whoever is at fault. It also harms the round, unless the planner can
 help by a smaller order: then it does so from the third miss in a row, and in streaming rounds, which wait only while
@@ -132,7 +137,7 @@ class Member:
     stay: Stay = field(default_factory=Stay)
 
     def on(self, event: Event, number: int, seconds: float) -> "Member":
-        """Return the member after an event in round `number`, at the time `seconds`."""
+        """Return the member with the status to which `event` leads, dated to round `number` and the time `seconds`."""
         status = TRANSITIONS[self.status].get(event, self.status)
         return self if status is self.status else replace(self, status=status, since=(number, seconds))
 

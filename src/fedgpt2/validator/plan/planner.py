@@ -119,7 +119,7 @@ def plan_round(
     overheads: Overheads | None = None,
     whole_batch: bool = False,
 ) -> Plan:
-    """Return the number of sequences for each miner in a round that does not stream.
+    """Return the plan of a round that does not stream: each miner's number of sequences, and any planned codecs.
 
     `config`: the resolved settings.
     `workload`: the tokens so far, and the measured speeds and links.
@@ -127,7 +127,7 @@ def plan_round(
     `seq_len`: the tokens of a sequence.
     `room`: the most sequences that some miners can get; the others are taken to have enough data.
     `timed`: whether a miner can count as slow; simulated miners share one machine.
-    `robust`: whether the aggregation rule is, so that no miner may have too large a share.
+    `robust`: whether the aggregation rule tolerates hostile miners, so that no miner may have too large a share.
     `trust`: what audits have shown of some miners, which lifts that bound.
     `offers`: the bytes of each miner's transfers in each codec, if the planner chooses the codecs.
     `bounds`: the largest orders of the miners without a work log, by codec.

@@ -69,7 +69,7 @@ def plan_for(
     `timed`, `trust`, `offers`, `bounds`, `overheads`: for `plan_round`, which sizes the orders of gradients.
     `group`: the miners' states and results; without it, all miners work, and none streams.
     `downloading`: the miners that still receive the weights, and so get no order.
-    `audited`: whether the round is. On short answers, miners then neither stream nor compute ahead.
+    `audited`: whether the round has audits. On short answers, miners then neither stream nor compute ahead.
     `may_close`: whether streaming ends with a round that exchanges all fragments.
     `features`: what the round's peers support.
 

@@ -210,9 +210,9 @@ def _grown(workload: Workload, hotkey: Hotkey, seq_len: int) -> int:
 
 
 def _next_windows(speed: Speed, present: int, full: int, seq_len: int) -> int:
-    """Return the sequences of a miner's next order: `full`, a period's work, but at most twice the `present` ones.
+    """Return the number of sequences in a miner's next order: `full`, a round's work, but at most twice `present`.
 
-    It may return at once to its largest earlier order, and gets half of `full` while its speed is a guess.
+    The order may also be as large as the miner's largest earlier one. It is half of `full` while `speed` is a guess.
     """
     if speed.is_guess:  # it may be slower still
         return max(1, full // GROWTH)

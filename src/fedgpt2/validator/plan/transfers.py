@@ -1,4 +1,8 @@
-"""Choose the codecs and the length of a round from the miners' links. studies/many-miners.md explains the rules.
+"""Choose the codecs and the length of a round from the miners' links.
+
+This serves runs on slow links that cannot stream. Sparse gradients teach less than local steps: eight simulated miners
+of a small model did not reach one machine's loss with twice its tokens. At equal bytes, a mask shared by all miners,
+low-rank gradients and larger batches did worse still.
 
 The gap is the time from a miner's answer until it has the next weights: its upload, the validator's pause, its
 download. Miners fill it by computing ahead, so it may take most of a round. The codecs are the finest that fit into

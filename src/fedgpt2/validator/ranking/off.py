@@ -39,7 +39,7 @@ class Off(RankingRule[Attendance]):
     def advance(
         self, accounts: Mapping[Hotkey, Attendance], record: RoundRecord
     ) -> tuple[Mapping[Hotkey, Attendance], RoundRecord]:
-        """Count the round for each of its miners."""
+        """Return the miners' counts of rounds with this one added, and its record with their ranks filled in."""
         counted = {miner.hotkey: accounts.get(miner.hotkey, Attendance()).add(miner) for miner in record.miners}
         after = {**accounts, **counted}
         return after, self.with_lines(record, self.lines(after, record.evidence.rule, record.round))

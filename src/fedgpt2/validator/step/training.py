@@ -136,7 +136,7 @@ class Training:
     def prepare(self) -> float:
         """Compute the direction of the step from the aggregate, in the round's algorithm.
 
-        Returns the aggregate's norm before clipping. Raises Refused(non_finite) if it is NaN or infinite.
+        Returns the aggregate's norm before any clipping. Raises Refused(non_finite) if it is NaN or infinite.
         """
         norm = algorithm_of(self.config, self._plan).prepare_step(self.optimizer, self.aggregate, self._plan)
         self.versions.weigh(lambda: self.optimizer.next_momentum(self.evaluation.scratch))

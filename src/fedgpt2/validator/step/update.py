@@ -63,7 +63,7 @@ class Combined:
     by: Terms  # the aggregation rule and the number of hostile gradients that it must tolerate
     history: History  # running means of the miners' gradients, after this round
     reason: SkipReason | None = None
-    values: Tensor | None = None  # the aggregate, fp32 [d]; `prepare_step` clips it in place
+    values: Tensor | None = None  # the aggregate, fp32 [d]; `prepare_step` may clip it in place
     norm: float | None = None  # of the aggregate before it is clipped; None before `prepare_step`
     weights: Mapping[Hotkey, float] = field(default_factory=dict)  # of each miner's gradient in the aggregate
     clusters: Mapping[Hotkey, int] = field(default_factory=dict)  # miners with near-identical gradients share a number

@@ -101,8 +101,8 @@ class LogAudit:
         """Decide at random whether a contribution's work log is checked, and if so queue two of its parts.
 
         Nothing is queued if its data cannot be read.
-        `tokens`: how many to recompute on average; 0: about 1 % of the order.
-        `drawn`: the probability with which the round has chosen this miner for an audit.
+        `tokens`: how many to recompute on average; 0: about 1 % of the order. A host's budget overrides it.
+        `drawn`: the probability with which the round has chosen this miner for an audit, for the record.
         """
         order = submission.order
         log = submission.log
@@ -195,10 +195,11 @@ class LogAudit:
         return [first, *others[:1]]
 
     def _recompute(self, sample: _Sample) -> tuple[Sketches, Tensor]:
-        """Recompute the gradients of a sample's two parts; return their sketches [m, k] and their sum, fp32 [d].
+        """Recompute a sample's two parts; return sketches [m, k] of them, and the plain sum of their gradients [d].
 
-        Each sketch covers one span of text. Those of the second part are negated and scaled, so that all add up to the
-        difference of the parts. If the miner had other weights, each sequence is cut into two spans at a secret token.
+        Each sketch covers one span of text. Those of the second part are negated and scaled, so that the sketches add
+        up to the difference of the parts. If the miner had other weights, all sequences are cut in two at one secret
+        place.
         """
         share = self._rng.uniform(3 / 8, 5 / 8) if sample.steps else 0.0
         spans: list[np.ndarray] = []

@@ -141,7 +141,7 @@ def manner_for(shape: ModelShape, way: Algorithm, answer_codec: str) -> Manner:
 
 
 def _spread(count: int, drawn: int, rng: np.random.Generator) -> NDArray[np.int64]:
-    """Draw `drawn` numbers below `count`, one from each of as many equal parts; every number has the same chance."""
+    """Draw `drawn` distinct numbers below `count`, about evenly spaced and unsorted; each has the same chance."""
     bounds = np.arange(drawn + 1) * count // drawn
     return (rng.integers(bounds[:-1], bounds[1:]) + rng.integers(count)) % count
 

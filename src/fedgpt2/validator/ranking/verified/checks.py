@@ -59,7 +59,7 @@ class CheckHistory:
     judged: tuple[Judged, ...] = ()
 
     def __bool__(self) -> bool:
-        """Whether there is a check."""
+        """Whether the history holds the result of at least one check of the miner's work log."""
         return bool(self.judged)
 
     def after(self, check: Check, usual: Usual) -> "CheckHistory":

@@ -29,7 +29,7 @@ class Verified(RankingRule[Account]):
     def advance(
         self, accounts: Mapping[Hotkey, Account], record: RoundRecord
     ) -> tuple[Mapping[Hotkey, Account], RoundRecord]:
-        """Add the round's tokens, audits and effects to the accounts."""
+        """Return the accounts with the round's tokens and audits added, and its record with ranks and pay filled in."""
         after = add_round(accounts, record)
         effects = record.evidence.effects
         lines = {line.hotkey: line for line in self.lines(after, record.evidence.rule, record.round)}

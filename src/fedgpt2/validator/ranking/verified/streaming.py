@@ -52,7 +52,7 @@ class StreamHistory:
     at_stake: float = 0.0  # credited tokens that a verdict would take back
 
     def __bool__(self) -> bool:
-        """Whether there is a check."""
+        """Whether the history holds the result of at least one check of the miner's work log."""
         return bool(self.judged)
 
     @property
