@@ -16,10 +16,13 @@ and takes the outer step, `codec/fragments.py` rounds it, and `validator/aggrega
                2. `OwnWeights.hand_in` forms the pseudo-gradient, which is sent in 1 to 4 bits a value
     validator  3. `train_round` collects and admits those of all miners, and `verified_mean` clips and averages them
                4. `Streaming.prepare_step` makes an `OuterStep` of the mean; the loss gate may shorten or skip it
-               5. `take_step` ends in `OuterStep.take`, which changes the weights; that change is sent as the *update*
-    miner      6. `OwnWeights.follow` moves the steps that it has taken since onto the updated weights
+               5. `take_step` ends in `OuterStep.take`, which changes the optimizer's weights
 
-`Leading`, `Training` and `ServerOptimizer` only pass on the calls of steps 4 and 5, for any algorithm.
+`Leading`, `Training` and `ServerOptimizer` pass on the calls of steps 4 and 5, for any algorithm.
+
+Miners hold the *broadcast* weights, which follow the optimizer's (`state/versions.py`). The difference between the two
+is sent in 1 to 4 bits as the *update*, and both sides add what they decode, so the next update makes up for the
+rounding. `OwnWeights.follow` then moves the steps that a miner has taken meanwhile onto the new broadcast weights.
 """
 
 import math

@@ -33,7 +33,10 @@ class AuditMeter(Meter):
     audit_vectors = 3  # for gradients and factors
 
     def audits(self, miners: Iterable[ConnectedMiner]) -> bool:
-        """Whether a round of these `miners` is audited: audits are on, and a stranger takes part or is expected."""
+        """Whether a round of these `miners` is audited: audits are on, and not all miners are the operator's own.
+
+        Under `--round.streaming on`, it is also True while strangers may join, if all `miners` write a work log.
+        """
         config = self.config
         asked = list(miners)
         # A streaming miner begins its order a round early. Without a log, it would begin anew when a friend returns.

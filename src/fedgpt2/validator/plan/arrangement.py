@@ -99,8 +99,9 @@ def to_recall(
 
 
 def measured_gain(results: Results, workload: Workload, run: Run, verified: Mapping[Hotkey, float]) -> Gain | None:
-    """Return the throughput and token cost of the last round's group, relative to one machine; None until measured.
+    """Return the throughput and token cost of the last round's group, relative to one machine.
 
+    It is None until the group is measured, and for a single miner.
     `results`: the measured progress of each arrangement.
     `workload`: the miners' speeds, of which the highest is the reference unless the host has trained alone.
     `run`: the sizes of the run.

@@ -202,7 +202,7 @@ def _why_failing(member: Member, membership: Membership) -> str:
 
 
 def forecast_of(run: Run, choice: Choice, *, mirror: bool = False) -> ForecastRecord:
-    """Return the expected seconds and any advice for a round's record. `mirror`: whether the run has a mirror."""
+    """Return the run's expected seconds and any advice, for a round's record. `mirror`: whether the run has one."""
     machines = choice.machines.values()
     # at home a download is faster than an upload
     shared = len(machines) >= _SHARED_UPLINK and median_low(each.down - 1.5 * each.up for each in machines) > 0.0

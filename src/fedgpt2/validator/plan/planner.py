@@ -159,6 +159,7 @@ def _planned_with_codecs(
 ) -> Plan:
     """Choose the codecs by the links, and return a plan whose orders are long enough to hide the transfers.
 
+    It also says how much each miner may compute ahead, and leaves out the few whose links are too slow.
     `terms`: the round's settings and measurements.
     `miners`: the speed and limits of each miner that has data.
     `offers`: the bytes of each miner's transfers in each codec.
@@ -264,7 +265,7 @@ def _batch_seconds(terms: _Round, miners: Sequence[_Miner]) -> tuple[float, floa
 
 
 def _ahead(terms: _Round, miner: _Miner, windows: int, share: float) -> int:
-    """Return the maximum number of sequences that a miner may compute before its next order.
+    """Return the maximum number of sequences that a miner may compute before its next order; 0 if it gains little.
 
     `windows`: the sequences of its present order.
     `share`: the part of an order that may be computed ahead.

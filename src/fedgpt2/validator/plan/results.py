@@ -85,7 +85,7 @@ class Results:
 
     @property
     def alone(self) -> float | None:
-        """The host's tokens a second in direct rounds; None if it has had none. The first ones are slow."""
+        """The host's highest tokens a second in its last eight direct rounds; None if it has had none."""
         return max(self.direct, default=None)
 
     @property

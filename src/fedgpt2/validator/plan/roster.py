@@ -85,7 +85,11 @@ class Roster:
         return Quorum(rule, miners=len(self.not_relied_on.union(self.slots)), voters=len(voters))
 
     def with_orders(self, asked: Collection[Hotkey], left_out: Collection[Hotkey]) -> "Roster":
-        """Return a copy in which only the `asked` miners have a slot; the others are marked `left_out` or waiting."""
+        """Return a copy in which only the `asked` miners have a slot.
+
+        Of those that lose theirs, the `left_out` ones get that status, active ones are waiting, and the rest keep their
+        status.
+        """
         statuses = dict(self.statuses)
         for hotkey in self.slots.keys() - set(asked):
             if hotkey in left_out:

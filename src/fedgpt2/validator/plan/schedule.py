@@ -56,7 +56,7 @@ class Position:
 
     @property
     def after(self) -> int:
-        """Tokens of all rounds up to this one."""
+        """The tokens of all rounds so far, this one included."""
         return self.before + self.tokens
 
 

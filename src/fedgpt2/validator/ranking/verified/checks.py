@@ -48,7 +48,7 @@ class Judged:
 
     @property
     def passed(self) -> bool:
-        """Whether it found all work, and a useful answer."""
+        """Whether the check confirmed all of the work, and the miner's answer lowers the loss on the checked text."""
         return self.share == 1.0 and self.useful
 
 
