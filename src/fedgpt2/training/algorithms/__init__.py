@@ -53,9 +53,12 @@ def algorithm_of_strategy(strategy: str) -> Algorithm:
 
 
 def algorithm_of_order(order: Order) -> Algorithm:
-    """Return the algorithm that `order.strategy` names. An order from another machine needs `check_algorithm` first."""
+    """Return the algorithm whose instructions `order` holds; an order without any asks for a gradient.
+
+    `check_algorithm` makes sure that it holds those of only one, and that this is the one which its `strategy` names.
+    """
     for algorithm in _besides_gradients():
-        if algorithm.strategy == order.strategy:
+        if algorithm.fits_order(order):
             return algorithm
     return _COMPUTING_AHEAD if _COMPUTING_AHEAD.fits_order(order) else _ONE_GRADIENT
 

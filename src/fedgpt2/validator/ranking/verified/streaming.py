@@ -67,7 +67,7 @@ class StreamHistory:
 
     @property
     def confirmed(self) -> float:
-        """The credited share of a round's tokens: 1, or once convicted, 1 less the mean penalty of its failed checks."""
+        """The credited share of a round's tokens: 1, or if convicted, 1 less the mean penalty of its failed checks."""
         losses = [_loss(each) for each in self.judged if not each.passed]
         if not (self.suspicion.convicted and losses):
             return 1.0
