@@ -77,6 +77,18 @@ def test_beside_exact_newcomers_a_miner_may_drift_as_much_as_the_host(cosine, is
     assert (lines(table)["a"].total < 6 * TOKENS) == is_suspicious
 
 
+def test_the_others_are_checked_along_with_a_miner_on_probation_so_that_its_check_can_clear_it(proven):
+    table = streamed(streamed(proven, 3, a=THREE_QUARTERS), a={})
+    assert not trust(table).proven
+    chances = doubts_in(table).chances
+    assert chances["b"] == chances["a"] < 1
+
+    cleared = streamed(table, a={})
+    assert trust(cleared).proven
+    for later in (cleared, streamed(table), streamed(table, 3, a=BLANK)):  # or it has left, or is convicted
+        assert doubts_in(later).chances["b"] < doubts_in(later).chances["a"]
+
+
 def test_a_repaired_miner_recovers_but_not_by_a_round_without_a_log(proven):
     table = streamed(proven, 20, a=BLANK)
     assert trust(streamed(table, 5, a={})) == TRUSTED

@@ -63,7 +63,7 @@ class Verified(RankingRule[Account]):
             settled={hotkey for hotkey, account in accounts.items() if not account.doubt},
             idle={hotkey for hotkey, account in accounts.items() if account.idle},
             signal=usual_signal(accounts),
-            chances={hotkey: account.chance for hotkey, account in accounts.items()},
+            chances=_check_chances(accounts),
             checked={hotkey: account.checked for hotkey, account in accounts.items() if account.checked},
         )
 
@@ -73,6 +73,22 @@ class Verified(RankingRule[Account]):
 
 
 VERIFIED = Verified()
+
+
+def _check_chances(accounts: Mapping[Hotkey, Account]) -> dict[Hotkey, float]:
+    """Return the minimum probability that each miner's next work log is checked.
+
+    A streaming miner ends its probation only by passing a surprise check, and that check is inconclusive unless the
+    others have one in the same round. One draw decides for all, so they get at least the same probability.
+    """
+    newest = max((each.entries[-1].round for each in accounts.values() if each.entries), default=0)
+    shared = 0.0
+    for account in accounts.values():
+        suspicion = account.stream.suspicion
+        is_streaming = account.stream and account.entries and account.entries[-1].round == newest
+        if is_streaming and account.entries[-1].tokens and suspicion.awaits_surprise:
+            shared = max(shared, account.chance)
+    return {hotkey: max(each.chance, shared if each.stream else 0.0) for hotkey, each in accounts.items()}
 
 
 def _paid_share(account: Account, settings: Ranking) -> float:

@@ -46,6 +46,11 @@ class Suspicion:
         """Whether the aggregation should treat the miner like a newcomer."""
         return self.odds >= _PROBATION
 
+    @property
+    def awaits_surprise(self) -> bool:
+        """Whether the miner is on probation but not convicted, and its next check is one that could clear it."""
+        return self.on_probation and not (self.convicted or self.following_up)
+
     def after(self, finding: Finding) -> "Suspicion":
         """Return the state after one more check: a bad `finding` raises the odds, and a surprise pass lowers them."""
         passed = finding is Finding.PASSED
