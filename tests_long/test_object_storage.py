@@ -7,6 +7,7 @@ import subprocess
 import sys
 from contextlib import closing, suppress
 from datetime import timedelta
+from functools import partial
 from http.client import HTTPConnection
 from urllib.parse import urlsplit
 
@@ -102,12 +103,16 @@ def test_friends_join_a_run_by_the_recipe(federation, environment):
     command += ["--model.vocabulary", 300, "--run.eval_every", 1000]
     command += ["--run.eval_windows", 4, "--run.patience", 1000, "--run.dir", folder / "run"]
     command = [sys.executable, "-m", "fedgpt2", *command, *common]
-    host = federation.start("host", command, kind=Command, environment={**environment, "PYTHONPATH": str(SRC)})
+    start_host = partial(federation.start, kind=Command, environment={**environment, "PYTHONPATH": str(SRC)})
+    host = start_host("alone", command)
     link = re.search(r"fedgpt2 join (\S+)", host.wait_for("fedgpt2 join"))[1].strip("'")
     wait_until(federation.rows, "a round alone", [host])
     store = store_of(environment, "weights")
     assert not store.list("fedgpt2").collect()
 
+    # Friends on the host's own cores add no speed, so the planner would rightly leave them out.
+    host.interrupt()
+    host = start_host("host", [*command, "--round.min_miners", 3])
     friends = [
         federation.start(name, ["join", link, *common, "--wallet.hotkey", name, "--run.dir", folder / name])
         for name in ("Ada", "Bob")
