@@ -89,6 +89,18 @@ def test_the_others_are_checked_along_with_a_miner_on_probation_so_that_its_chec
         assert doubts_in(later).chances["b"] < doubts_in(later).chances["a"]
 
 
+@pytest.mark.parametrize(("revision", "rounds", "is_barred"), [(10, 5, False), (10, 7, True), (9, 5, True)])
+def test_five_slightly_negative_effects_are_no_proof_of_harm(revision, rounds, is_barred):
+    """The five are an honest newcomer's, with orders of one or two sequences. Released rounds keep their verdict."""
+    effects = [(-0.0156, -0.012), (-0.0058, 0.0038), (-0.0086, 0.0055), (-0.0059, 0.01), (-0.0133, 0.0062)]
+    table = Table()
+    for number, (own, other) in enumerate((2 * effects)[:rounds], 1):
+        record = streaming_round(number, a={})
+        evidence = replace(record.evidence, revision=revision, effects={"a": own, "b": other})
+        table, _ = advance(table, replace(record, evidence=evidence))
+    assert (trust(table).share == 0) == is_barred
+
+
 def test_a_repaired_miner_recovers_but_not_by_a_round_without_a_log(proven):
     table = streamed(proven, 20, a=BLANK)
     assert trust(streamed(table, 5, a={})) == TRUSTED

@@ -24,10 +24,10 @@ from fedgpt2.validator.ranking.verified.traces import Estimate, TraceHistory, is
 __all__ = ["DIRECT_CREDIT", "PROBATION", "SEQUENTIAL", "Account", "Entry", "add_round", "usual_signal"]
 
 SEQUENTIAL = 9  # the first revision that accumulates the checks of streaming rounds and uses `TraceHistory.lapse`
-DIRECT_CREDIT = 10  # the first revision that credits direct rounds in full
+DIRECT_CREDIT = 10  # the first revision that credits direct rounds in full, and tests for harm by Student's t
 PROBATION = 5  # `Account.streak` that ends a miner's probation
 _ESTABLISHED = 10  # and that lifts its bound on tokens
-_HARM_ROUNDS, _HARM = 5, -3.0  # fewest rounds, and the t statistic of the effects below which a miner harms the model
+_HARM_ROUNDS, _HARM = 5, -3.0  # fewest rounds, and the z-score of the effects below which a miner harms the model
 
 
 @dataclass(frozen=True)
@@ -57,6 +57,7 @@ class Account:
     pending: int = 0  # tokens that wait for the verdict of its first audits
     stream: StreamHistory = field(default_factory=StreamHistory)  # at most one of this and `checks` has checks
     checked: float = 0.0  # its largest order whose log has passed a check, in multiples of the host's order
+    revision: int = 0  # of the rule that ranked its last round
 
     @property
     def log(self) -> CheckHistory | StreamHistory:
@@ -115,7 +116,15 @@ class Account:
         """Whether its contributions surely raise the loss on held-out text, and do so more than most."""
         effects = [entry.effect for entry in self.entries if entry.effect]
         series = ([own for own, _ in effects], [own - usual for own, usual in effects])
-        return len(effects) >= _HARM_ROUNDS and all(map(_surely_negative, series))
+        if len(effects) < _HARM_ROUNDS:
+            return False
+        limit = _HARM
+        if self.revision >= DIRECT_CREDIT:
+            # Few rounds estimate their own scatter poorly: by five, one in 50 miners without any effect would reach
+            # the plain limit. This approximates the quantile of Student's t that is as rare as that z-score.
+            degrees = len(effects) - 1
+            limit *= degrees / (degrees - 2)
+        return all(_is_below(each, limit) for each in series)
 
     @property
     def barred(self) -> bool:
@@ -219,10 +228,11 @@ def usual_signal(accounts: Mapping[Hotkey, Account]) -> float | None:
     return median_high(math.fsum(signals) / len(signals) for signals in recent) if recent else None
 
 
-def _surely_negative(values: Sequence[float]) -> bool:
+def _is_below(values: Sequence[float], limit: float) -> bool:
+    """Whether the mean of `values`, in units of its standard error, is below `limit`."""
     mean = math.fsum(values) / len(values)
     variance = math.fsum((value - mean) * (value - mean) for value in values) / (len(values) - 1)
-    return mean < _HARM * math.sqrt(variance / len(values))
+    return mean < limit * math.sqrt(variance / len(values))
 
 
 def add_round(accounts: Mapping[Hotkey, Account], record: RoundRecord) -> dict[Hotkey, Account]:
@@ -244,7 +254,7 @@ def add_round(accounts: Mapping[Hotkey, Account], record: RoundRecord) -> dict[H
         hotkey = miner.hotkey
         effect = (evidence.effects[hotkey], usual_effect) if hotkey in evidence.effects else None
         entry = Entry(record.round, miner.tokens if miner.admitted else 0, miner.at_fault, traces.get(hotkey), effect)
-        account = _counted(updated[hotkey], miner)
+        account = replace(_counted(updated[hotkey], miner), revision=evidence.revision)
         check = checks.get(hotkey)
         if direct or hotkey in hosts:
             if check and streams:  # the other miners' checks are compared with it
