@@ -14,7 +14,7 @@ from tests.waiting import TIMEOUT
 import fedgpt2
 from fedgpt2.data.manifest import read_manifest
 
-from .test_released_peers import FOURTH, RELEASES, ROOT, THIRD, TODAY
+from .test_released_peers import FIFTH, FOURTH, RELEASES, ROOT, THIRD, TODAY
 from .test_released_peers import peers as peers
 from .test_released_peers import sources as sources
 
@@ -36,13 +36,14 @@ def test_miners_of_all_releases_are_admitted_and_paid_beside_a_new_one(peers, da
         miners = [
             peers.miner(version, version, "--data.cache", peers.folder / f"{version}.cache") for version in versions
         ]
-        flags = () if data == "sample" else ("--data.max_slots", 5)
+        flags = () if data == "sample" else ("--data.max_slots", len(versions))
         validator = peers.train(TODAY, miners, *flags, "--data.cache", peers.folder / "cache", "--round.quorum", 1)
     records = peers.all_admitted(miners)
     pay = {version: record["pay"] for version, record in zip(versions, records, strict=True)}
     assert min(pay.values()) > 0.1, pay
-    assert all(list(row["deal"]["orders"]) == [str(records[-1]["slot"])] for row in peers.rows())
-    assert len(validator.lines(OVERLAP)) == len(RELEASES)
+    shuffling = {str(record["slot"]) for record in records[versions.index(FIFTH) :]}
+    assert all(row["deal"]["orders"].keys() == shuffling for row in peers.rows())
+    assert len(validator.lines(OVERLAP)) == len(versions) - len(shuffling)
 
 
 def test_released_miners_are_sent_their_pages_beside_a_miner_that_is_sent_its_sequences(peers):

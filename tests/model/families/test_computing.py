@@ -72,7 +72,8 @@ def test_each_block_is_traced_whole_and_blocks_of_one_kind_only_once(pair, monke
     block = torch.compile(lambda block, x, **context: block(x, **context), fullgraph=True, backend=backend)
     network, tokens = pair[0].network, torch.from_numpy(WINDOWS[:, :-1])
     torch.testing.assert_close(network(tokens, kernels=Kernels(block, softmax_gradient)), network(tokens))
-    assert len(graphs) <= len(set(options_of(network.shape).layer_types))
+    options = options_of(network.shape)  # blocks differ in their attention, and in whether they rotate by position
+    assert len(graphs) <= len(set(options.layer_types)) * len(set(options.no_rope_layers))
 
 
 def test_a_gradient_can_be_cancelled(pair):
