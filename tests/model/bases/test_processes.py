@@ -92,7 +92,6 @@ def test_friends_join_by_one_line_are_credited_and_outlive_the_host(homes):
     train = ["train", "--run.dir", "run", "--validator.share_model", "--validator.host", "127.0.0.1"]
     train += ["--validator.port", port, "--validator.address", f"127.0.0.1:{public}"]
     model = ["--model.init", NAME, "--lora.rank", 4, "--data.source", homes.text, "--data.share"]
-    # So small a model is fastest alone, so the orders are fixed; else the planner would leave the friends out.
     host = homes.start("host", *train, *model, "--data.windows", 4, "--run.patience", 0, "--checkpoint.every", 5)
     line = shlex.split(host.wait_for("joins with").partition("fedgpt2 ")[2])
 
@@ -109,13 +108,15 @@ def test_friends_join_by_one_line_are_credited_and_outlive_the_host(homes):
     print(f"base {size:,} bytes; {sum(crossed):,} left the host until a friend had it")
     assert sum(crossed) < size
 
-    wait_until(lambda: homes.admitted("host")[half] >= AUDITED_ROUNDS, "audits", [host, *friends], seconds=900)
+    wait_until(lambda: homes.admitted("host").keys() >= {ada, half}, "answers of both", [host, *friends])
     host.kill()
     killed = len(homes.rows("host"))
-    host = homes.start("host", *train, "--rounds", killed + 40)
+    # The planner would rightly leave both out: one cheats, and so small a model is fastest alone.
+    host = homes.start("host", *train, "--rounds", killed + AUDITED_ROUNDS + 10, "--round.min_miners", 3)
     host.wait_for("saved the adapter")
     assert host.exit_code(300) == 0
     assert homes.admitted("host", after=killed)[ada]
+    assert homes.admitted("host")[half] >= AUDITED_ROUNDS
     friends[0].ended()
     (kept,) = (homes.folder / "ada").glob("models/*/adapter_model.safetensors")
     assert kept.stat().st_size < size / 10
