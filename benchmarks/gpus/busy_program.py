@@ -42,7 +42,7 @@ from fedgpt2.training.gradient.sketch import Sketcher
 from fedgpt2.training.gradient.strategy import Exact, Result, check_stop
 from fedgpt2.training.optim.flat import FlatOptimizer
 from fedgpt2.training.state import versions
-from fedgpt2.validator import evaluating, leading, ordering, speculation
+from fedgpt2.validator import judging, leading, ordering, speculation
 from fedgpt2.validator.plan import planner
 from fedgpt2.validator.round_state import RoundState
 from fedgpt2.validator.run.directory import RunDirectory
@@ -234,7 +234,7 @@ def skip_through_schedule(rounds: int) -> None:
         return plan_for(config, *args, number=number, **kwargs)
 
     ordering.plan_for = at_stage
-    evaluating.evaluation_due = lambda _config, at, *_: at.round == _EVALUATED
+    judging.evaluation_due = lambda _config, at, *_: at.round == _EVALUATED
     RunDirectory.checkpoint_due = lambda *_: False  # the one at the end is timed, and the report adds the others
 
 

@@ -13,8 +13,7 @@ from typing import Any
 
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.system.storage.budget import WriteBudget
-from fedgpt2.validator.plan.batch import token_factor
-from fedgpt2.validator.plan.schedule import Position, evaluation_due, round_tokens
+from fedgpt2.validator.plan.schedule import Position, evaluation_due, round_tokens, token_factor
 
 __all__ = [
     "A100",

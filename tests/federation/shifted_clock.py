@@ -5,7 +5,7 @@ import time
 from pathlib import Path
 
 from fedgpt2.cli.main import main as real_main
-from fedgpt2.miner.info import InfoWriter
+from fedgpt2.miner.axon import InfoWriter
 
 true_time, true_nanoseconds = time.time, time.time_ns
 

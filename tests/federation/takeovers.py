@@ -18,8 +18,8 @@ from fedgpt2.system.launch.local_miners import free_ports
 from fedgpt2.system.launch.process_group import ProcessGroup
 from fedgpt2.tools.chaos.faults import LINK
 from fedgpt2.tools.chaos.relay import Relay
+from fedgpt2.validator.followers.takeover.election import in_step
 from fedgpt2.validator.followers.takeover.peers import Peers
-from fedgpt2.validator.followers.takeover.rules import in_step
 from tests.waiting import TIMEOUT
 
 from .federation import Federation, write_corpus

@@ -7,7 +7,6 @@ import pytest
 
 from fedgpt2.config import Limits, MinerLimits
 from fedgpt2.errors import Reason
-from fedgpt2.miner import workspaces
 from fedgpt2.network.link.base import ConnectedMiner, IssuedOrder, Traffic
 from fedgpt2.network.link.dial import DialLink
 from fedgpt2.protocol.tensors import work_id
@@ -76,7 +75,7 @@ async def test_a_turn_that_is_too_long_ends_only_if_another_validator_waits(rig,
 
 @pytest.mark.parametrize(("memory", "sent_again"), [(1 << 40, False), (1 << 20, True)])
 async def test_each_run_finds_its_weights_again_if_the_memory_allows(rig, monkeypatch, memory, sent_again):
-    monkeypatch.setattr(workspaces, "physical_memory", lambda: memory)
+    monkeypatch.setattr("fedgpt2.miner.workspace.physical_memory", lambda: memory)
     async with rig() as miner:
         validators = miner.validator(1), miner.validator(2)  # with the same run id
         for number in (0, 1):

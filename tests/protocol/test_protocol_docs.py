@@ -16,8 +16,8 @@ from fedgpt2.data import text as splitting
 from fedgpt2.data.manifest import MANIFEST_BYTES
 from fedgpt2.errors import Culprit, ProtocolError, Reason
 from fedgpt2.miner.axon import Axon
+from fedgpt2.network.link.http_bodies import http_status
 from fedgpt2.protocol import base_model, messages
-from fedgpt2.protocol.statuses import http_status
 from fedgpt2.protocol.tensors import PREFIX
 from fedgpt2.training import codec
 from fedgpt2.types import Adapters, ModelShape

@@ -13,7 +13,7 @@ from fedgpt2.reporting.observe.text import Lines
 from fedgpt2.validator.plan.schedule import Position
 from fedgpt2.validator.step.best import has_stalled
 from fedgpt2.validator.step.checkpoint_state import Best
-from fedgpt2.validator.step.noise import noise
+from fedgpt2.validator.step.evaluation import noise
 from fedgpt2.validator.step.training import Training
 
 from .conftest import with_settings

@@ -1,21 +1,27 @@
 """Estimate, before a run, how long a group of machines would take, by the laws with which a validator plans."""
 
 import os
+import tempfile
+from contextlib import closing
 from dataclasses import dataclass, field, replace
 from functools import partial
 from statistics import fmean
 from typing import Any
 
-from fedgpt2.api.planned_run import gpu_bytes, planned_model, with_data
-from fedgpt2.api.settings import from_python
-from fedgpt2.config import Codec, Emulation, ValidatorConfig
+from fedgpt2.api.run_export import exported_init
+from fedgpt2.api.settings import from_python, warn
+from fedgpt2.api.shared_gpu import host_bytes
+from fedgpt2.config import Codec, Data, Emulation, Model, ReversePort, ValidatorConfig
 from fedgpt2.config import Run as RunSettings
 from fedgpt2.config.defaults import CHECK_BUDGET, resolve
 from fedgpt2.config.forecast import ForecastSettings, ValidatorLink
 from fedgpt2.config.training import PLANNED, positive_numbers
 from fedgpt2.errors import UsageError
+from fedgpt2.model.pretrained.folder import sized
 from fedgpt2.protocol.messages import ROUNDED_CODEC
+from fedgpt2.protocol.streaming import STREAMING
 from fedgpt2.settings import Auto
+from fedgpt2.training.algorithms import algorithm_of_strategy
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.audit.budget import gate_tokens
 from fedgpt2.validator.plan.choice import Candidate, Choice, Forecaster, choose
@@ -23,9 +29,12 @@ from fedgpt2.validator.plan.choosing import body_bytes, run_of
 from fedgpt2.validator.plan.forecast import Machine, Run, shared_link
 from fedgpt2.validator.plan.link import ROUND_TRIPS
 from fedgpt2.validator.plan.quorum import is_safe
+from fedgpt2.validator.program import open_text
 from fedgpt2.validator.ranking.verified.accounts import PROBATION
+from fedgpt2.validator.run.length import with_epochs, with_length, with_steps
+from fedgpt2.validator.step.device_needs import miner_bytes
 
-__all__ = ["GRADIENTS", "Forecast", "forecast"]
+__all__ = ["GRADIENTS", "Forecast", "forecast", "gpu_bytes", "planned_model", "with_data"]
 
 GRADIENTS = "a gradient a round"  # `Forecast.way` of a run that does not stream
 _PASSES = 8
@@ -138,3 +147,38 @@ def _each(flag: str, words: tuple[str, ...], machines: int) -> list[float]:
     if len(rates) not in (1, machines):
         raise UsageError(f"{flag} has {len(rates)} numbers: give one, or one for each of the {machines} --speeds")
     return rates * (machines // len(rates))
+
+
+def planned_model(given: ForecastSettings) -> Model:
+    """Return the model with its sizes and adapters, without downloading weights. Raises UsageError. Blocking."""
+    init = given.model.init
+    if init and not (given.tokens or _reads_data(given)):
+        raise UsageError("--model.init needs a length: add --data.source and --epochs, or --tokens")
+    return sized(exported_init(Model(given.model.preset, init), warn), given.lora)
+
+
+def with_data(typed: ValidatorConfig, given: ForecastSettings) -> ValidatorConfig:
+    """Give unresolved settings the length and the first batch that `train` has on the data set, if one is named.
+
+    Blocking. Raises UsageError or CorpusError.
+    """
+    if not _reads_data(given):
+        return typed
+    with tempfile.TemporaryDirectory() as empty:  # the machines need not be this one, so no device is asked
+        epochs = given.epochs or (0.0 if given.tokens else 1.0)
+        config = resolve(replace(typed, epochs=epochs, device="cpu", run=RunSettings(dir=empty)))
+        with closing(open_text(config)) as corpus:
+            config = with_steps(with_epochs(with_length(config, corpus.manifest), corpus), typed, corpus)
+    optimizer = replace(typed.optimizer, first_batch=config.optimizer.first_batch)
+    data = replace(typed.data, seq_len=corpus.manifest.seq_len) if corpus.manifest.packed else typed.data
+    return replace(typed, tokens=config.tokens, optimizer=optimizer, data=data)
+
+
+def _reads_data(given: ForecastSettings) -> bool:
+    return bool(given.epochs) or given.data.source != Data().source
+
+
+def gpu_bytes(run: ValidatorConfig) -> dict[str, int]:
+    """Return the least memory on the GPU of the "host" of a resolved run, and on that of each other "miner"."""
+    with_friends = replace(run, validator=ReversePort(invite=True))
+    return {"host": host_bytes(with_friends), "miner": miner_bytes(run, 1, algorithm_of_strategy(STREAMING))}

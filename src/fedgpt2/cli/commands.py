@@ -22,7 +22,7 @@ from fedgpt2.config import (
     setting,
 )
 from fedgpt2.config.forecast import ForecastSettings
-from fedgpt2.config.inviting import InviteSettings
+from fedgpt2.config.network import InviteSettings
 from fedgpt2.config.programs import JoinConfig
 from fedgpt2.settings import LARGEST_SEED, auto, part_of
 from fedgpt2.tools.bench.settings import BenchSettings, CodecBenchSettings, ComputeBenchSettings, RoundBenchSettings

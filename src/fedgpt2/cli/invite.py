@@ -5,7 +5,7 @@ from contextlib import closing
 from pathlib import Path
 
 from fedgpt2.config import path_of
-from fedgpt2.config.inviting import InviteSettings
+from fedgpt2.config.network import InviteSettings
 from fedgpt2.errors import UsageError
 from fedgpt2.network.link.calling import checked_place
 from fedgpt2.reporting.ledger.invitations import FILE, Invitation, Invitations, changing, read_invitations

@@ -9,9 +9,9 @@ from fedgpt2.config import PeerLimits, PromoteSettings
 from fedgpt2.errors import PeerError, Reason, SetupError, UsageError
 from fedgpt2.event_loop import Stop, Stopped, until_stopped
 from fedgpt2.network.link.client import Address, open_session, parse
+from fedgpt2.protocol.following import Standing
 from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.protocol.identity.wallet import open_hotkey
-from fedgpt2.protocol.standing import Standing
 from fedgpt2.validator.followers.takeover.peers import ValidatorClient
 
 __all__ = ["run"]

@@ -3,10 +3,9 @@
 `sources` reads their values; `defaults` gives values to those that the user has left to the run.
 """
 
-from fedgpt2.config.base_model import BaseConsent, BaseSharing
 from fedgpt2.config.data import Data, DataSource
-from fedgpt2.config.following import Followers
-from fedgpt2.config.model import PRESETS, Lora, MinerModel, Model, ModelSize
+from fedgpt2.config.following import Followers, PromoteSettings, Takeover
+from fedgpt2.config.model import PRESETS, BaseConsent, BaseSharing, Lora, MinerModel, Model, ModelSize
 from fedgpt2.config.network import (
     Axon,
     Axons,
@@ -21,7 +20,6 @@ from fedgpt2.config.network import (
 )
 from fedgpt2.config.output import Checkpoint, Dashboard, Log, Metrics, MinerRun, Run
 from fedgpt2.config.programs import MinerConfig, SimulationConfig, TrainConfig, ValidatorConfig
-from fedgpt2.config.takeover import PromoteSettings, Takeover
 from fedgpt2.config.training import Aggregation, Codec, Emulation, Gradient, Optimizer, Ranking, Round
 from fedgpt2.settings import path_of, setting
 

@@ -1,4 +1,4 @@
-"""Settings of the model: its size, a trained model to start from, and adapters on it."""
+"""Settings of the model: its size, a trained model to start from, adapters, and the sharing of their frozen base."""
 
 from collections.abc import Mapping
 from dataclasses import KW_ONLY, dataclass, field
@@ -11,7 +11,7 @@ from fedgpt2.errors import UsageError
 from fedgpt2.settings import Settings, auto, setting
 from fedgpt2.types import ARCHITECTURES, MOST_RANK, Adapters, AddedToken, ModelShape
 
-__all__ = ["PRESETS", "Lora", "MinerModel", "Model", "ModelSize", "preset_of"]
+__all__ = ["PRESETS", "BaseConsent", "BaseSharing", "Lora", "MinerModel", "Model", "ModelSize", "preset_of"]
 
 PRESETS: Mapping[str, ModelShape] = {
     "tiny": ModelShape(n_layer=2, n_head=2, n_embd=16, block_size=64),
@@ -189,3 +189,29 @@ def preset_of(shape: ModelShape) -> str:
     architecture = "" if shape.architecture is UNSET else f"{shape.architecture}:"
     in_full = architecture + size + vocabulary + (shape.options or "")
     return next((name for name, preset in PRESETS.items() if preset == shape), in_full)
+
+
+@dataclass(frozen=True)
+class BaseConsent(Settings):
+    """Base models on which this machine computes for a validator that trains adapters."""
+
+    allow: tuple[str, ...] = setting(
+        (),
+        "private base models that may be used: OWNER/NAME (with your hub token), or a folder",
+        note="A run directory stands for the base of that run. See lora.md.",
+        paths=True,
+    )
+    max_gb: float = setting(
+        0.0, "size limit of a base model's files, in GB; 0: four times the memory of the device", least=0
+    )
+
+
+@dataclass(frozen=True)
+class BaseSharing(BaseConsent):
+    """The base model below the adapters of a run."""
+
+    share: bool = setting(
+        False,
+        "send the base model to miners and followers that cannot get it from the hub",
+        note="They keep it, so its licence must allow that. See lora.md.",
+    )

@@ -1,4 +1,4 @@
-"""Settings of keys, addresses, and limits on what other programs may send."""
+"""Settings of keys, addresses, invitations, and limits on what other programs may send."""
 
 import ipaddress
 from dataclasses import KW_ONLY, dataclass
@@ -10,6 +10,7 @@ __all__ = [
     "Axon",
     "Axons",
     "Chain",
+    "InviteSettings",
     "Limits",
     "MinerChain",
     "MinerLimits",
@@ -187,3 +188,17 @@ class Limits(PeerLimits):
     """Limits on the memory and time that a miner can cost a validator, and on the gradients that are accepted."""
 
     gradient_norm: float = setting(1e3, "maximum norm of a gradient; larger ones are refused", least=0, most=1e36)
+
+
+@dataclass(frozen=True)
+class InviteSettings:
+    """Settings of `fedgpt2 invite`."""
+
+    run_dir: str = setting("runs", "run directory, or a folder of runs", flag="run.dir")
+    people: int = setting(1, "number of miners that may use the link", least=1, most=10_000)
+    note: str = setting("", "note on who gets the link; --list shows it")
+    text: bool = setting(False, "send training data to the miners that use the link")
+    own_copy: bool = setting(False, "send no training data; the miners have their own copy of the data set")
+    address: str = setting("", "public HOST:PORT of the validator")
+    list: bool = setting(False, "list the run's links and who has used them")
+    withdraw: tuple[str, ...] = setting((), "numbers of the links to withdraw; their miners are removed from the run")

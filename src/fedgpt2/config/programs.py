@@ -4,13 +4,11 @@
 
 from dataclasses import KW_ONLY, dataclass
 
-from fedgpt2.config.base_model import BaseConsent, BaseSharing
 from fedgpt2.config.data import Data, DataSource
-from fedgpt2.config.following import Followers
-from fedgpt2.config.model import Lora, MinerModel, Model
+from fedgpt2.config.following import Followers, Takeover
+from fedgpt2.config.model import BaseConsent, BaseSharing, Lora, MinerModel, Model
 from fedgpt2.config.network import Axon, Axons, Chain, Limits, MinerChain, MinerLimits, MirrorStore, ReversePort, Wallet
 from fedgpt2.config.output import Checkpoint, Dashboard, Log, Metrics, MinerRun, Run
-from fedgpt2.config.takeover import Takeover
 from fedgpt2.config.training import Aggregation, Codec, Emulation, Gradient, Optimizer, Ranking, Round
 from fedgpt2.settings import Settings, auto, setting
 

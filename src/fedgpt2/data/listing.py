@@ -13,13 +13,12 @@ from urllib.parse import unquote
 
 from fedgpt2.config import DataSource, path_of
 from fedgpt2.config.data import NO_FILES, OFF
-from fedgpt2.data.own_folders import own_folder
 from fedgpt2.data.shards import Shards, fixed_folder, local_shards, read_range
 from fedgpt2.data.splits import matches, subsets_of
 from fedgpt2.data.store import Store
 from fedgpt2.errors import CorpusError, UsageError
 
-__all__ = ["ListedFile", "Listing", "list_files"]
+__all__ = ["ListedFile", "Listing", "list_files", "own_folder"]
 
 _HUB = re.compile(r"hf://datasets/([^/@]+/[^/@]+)(?:@(refs/convert/\w+|refs/pr/\d+|[^/]+))?(?:/(.*))?")
 # files in a folder that describe the text, or that other programs leave there
@@ -31,6 +30,15 @@ _BESIDE = re.compile(
 _BESIDE_ARROW = re.compile(r"state\.json|cache-[0-9a-f]{16}.*\.arrow")  # in a folder of `save_to_disk`
 _BESIDE_TOKENS = re.compile(r"prepare\.py|input\.txt|readme\.md")  # nanoGPT's; the text has the held-out part too
 _REQUEST_BYTES = 4 << 20  # least bytes to fetch from the hub at once
+_RUN = "a run's directory"
+# The locks are made before any other file of their folders.
+_MARKS = {
+    "ledger.sqlite": _RUN,
+    "logs/lock": _RUN,
+    "journal.sqlite": "a miner's directory",
+    "text/locks": "the cache",
+    "hotkeys": "a wallet",
+}
 
 
 @dataclass(frozen=True)
@@ -232,3 +240,26 @@ def _on_hub(config: DataSource, url: str, store: Store) -> Listing:
     subsets = [] if found[3] else [f"{url}/{name}" for name in subsets_of([entry.path for entry in entries])]
     chosen = partial(Shards, shards.name, entries, shards.read)
     return Listing(shards.name, shards.name, shards.name, files, beside, chosen, remote=True, subsets=subsets)
+
+
+def own_folder(folder: Path) -> str:
+    """Return what this program keeps in a folder, such as "a run's directory"; "" for any other folder.
+
+    Such a folder must not become a part of the data set around it. It is known by its content, because a miner does not
+    know the validator's `--run.dir`, and earlier runs stay too.
+    """
+    for mark, what in _MARKS.items():
+        if os.path.exists(folder / mark) and (mark != "hotkeys" or _has_keys(folder / mark)):
+            return what
+    try:
+        return _RUN if (folder / "lock").is_file() and not (folder / "lock").stat().st_size else ""
+    except OSError:  # the listing reports a folder that cannot be read
+        return ""
+
+
+def _has_keys(folder: Path) -> bool:
+    """Whether all files are named as hotkeys are, and none as texts on keyboards might be."""
+    try:
+        return all(not file.suffix or file.name.endswith("pub.txt") for file in folder.iterdir())
+    except OSError:
+        return False

@@ -20,8 +20,7 @@ from fedgpt2.miner.metrics import MinerMetrics
 from fedgpt2.miner.orders import Plan
 from fedgpt2.miner.testimony import Testimonies
 from fedgpt2.miner.turns import Run, Turns
-from fedgpt2.miner.workspace import Workspace
-from fedgpt2.miner.workspaces import Workspaces
+from fedgpt2.miner.workspace import Workspace, Workspaces
 from fedgpt2.network.link.shared.bodies import SharedBody
 from fedgpt2.protocol.messages import Order
 from fedgpt2.reporting.observe.text import many

@@ -1,4 +1,4 @@
-"""The messages between a run's leader and its followers; docs/protocol.md has the routes.
+"""The messages between the validators of one run; docs/protocol-followers.md has the routes.
 
 A statement is a short message that the leader signs. It names by their digests the larger data that belongs to it, so
 that a statement and these blobs prove to anyone what the leader did.
@@ -8,7 +8,7 @@ import hashlib
 from typing import Annotated, Literal, NamedTuple
 
 import msgspec
-from msgspec import Meta
+from msgspec import Meta, Struct
 
 from fedgpt2.errors import ProtocolError
 from fedgpt2.protocol.messages import PROTOCOL_VERSION, BlobRef, Envelope, Hex64, Line, Message, Natural, Word
@@ -19,14 +19,17 @@ __all__ = [
     "Charge",
     "CheckpointStatement",
     "Exchange",
+    "Mandate",
     "PastRound",
     "PastRounds",
+    "Progress",
     "Report",
     "RoundDetails",
     "RoundFeatures",
     "RoundStatement",
     "RunStatement",
     "Served",
+    "Standing",
     "Testimony",
     "decode_details",
     "statement_digest",
@@ -187,3 +190,31 @@ class RoundFeatures(NamedTuple):
     streaming: bool = True  # Streaming DiLoCo, the planner's forecasts, and the times that miners claim
     deals: bool = True  # shuffled epochs, and what came with them: duplex rounds, `outer_lr`, `bytes_mirrored`
     outer_steps: bool = True  # a bias correction of Adam that leaves out the steps of streaming rounds
+
+
+class Mandate(Struct, frozen=True):
+    """A term and the validator that has won it. Before the first term, its number is 0 and there is no leader."""
+
+    term: Natural = 0
+    leader: Word | None = None
+
+
+class Progress(Struct, frozen=True, order=True):
+    """The last round that a validator has, and the term in which it was trained; the greater, the newer."""
+
+    term: Natural = 0
+    round: Natural = 0
+
+
+class Standing(Message, frozen=True, kw_only=True):
+    """A validator's state. The random `challenge` from the request proves that the message is new."""
+
+    v: int = PROTOCOL_VERSION
+    sender: Word
+    challenge: Hex64
+    mandate: Mandate  # the newest that it knows
+    progress: Progress
+    leading: bool
+    hears_leader: bool  # whether the leader of `mandate` answers it
+    candidate: bool  # whether it could take over
+    followers_port: Natural  # on which it serves followers

@@ -1,27 +1,40 @@
-"""What a round asks of the run's ranking rule: trust before the step, and measurements after it. Blocking."""
+"""The second half of a round, which runs while the miners compute the next: audit, evaluate, rank and commit.
 
-from collections.abc import Collection, Mapping
+`trust_of` and `note_round` belong to the first half. They read and update what the validator knows of its miners.
+"""
+
+import time
+from collections.abc import Collection, Mapping, Sequence
 from functools import partial
 
-from msgspec import UNSET
+from msgspec import UNSET, structs
 from msgspec.structs import replace
 
+from fedgpt2.event_loop import Stopped, off_loop, until_stopped
 from fedgpt2.network.link.base import ConnectedMiner
-from fedgpt2.protocol.round_record import Evidence
+from fedgpt2.protocol.messages import Receipt
+from fedgpt2.protocol.round_record import Evidence, RoundRecord
+from fedgpt2.reporting.ledger.statements import Signed
+from fedgpt2.reporting.ledger.stop_losses import read_stop_losses, store_stop_loss
+from fedgpt2.reporting.observe.observer import Observer
+from fedgpt2.reporting.observe.text import loss as loss_text
 from fedgpt2.system.storage.mps import one_at_a_time
-from fedgpt2.types import Hotkey, Trust
+from fedgpt2.types import Hotkey, Trust, WorkId
 from fedgpt2.validator.aggregation.registry import rule_of
 from fedgpt2.validator.audit.budget import is_host
 from fedgpt2.validator.audit.measuring import MeasuredRound
 from fedgpt2.validator.audit.meters import measure
 from fedgpt2.validator.context import RunContext
+from fedgpt2.validator.plan.schedule import Position, evaluation_due
 from fedgpt2.validator.ranking.registry import rule_named
-from fedgpt2.validator.ranking.table import trust_in
+from fedgpt2.validator.ranking.table import advance, encode_ranks, trust_in
 from fedgpt2.validator.round_state import RoundState
+from fedgpt2.validator.run.summary import Knowledge, summary_after
 
-__all__ = ["measure_round", "trust_of"]
+__all__ = ["commit_round", "evaluate_latest", "evaluate_round", "measure_round", "note_round", "trust_of"]
 
 _FULL_TRUST = Trust(proven=True, history=1.0)
+_SAMPLE_SECONDS = 60.0  # between two texts that the model writes, if the device could train meanwhile
 
 
 def trust_of(ctx: RunContext, miners: Collection[ConnectedMiner]) -> Mapping[Hotkey, Trust] | None:
@@ -51,3 +64,87 @@ def measure_round(ctx: RunContext, now: RoundState) -> Evidence:
         log_chances=now.checks.log_chances,
     )
     return replace(measure(training.meter, measured), hosts=now.checks.hosts or UNSET)
+
+
+async def evaluate_round(ctx: RunContext, now: RoundState) -> tuple[float | None, str | None]:
+    """If it is due, compute the validation loss, keep the weights if they are the best, and let the model write a text.
+
+    Returns None for both otherwise, or if stopped. Where the same device also trains, both are done more rarely.
+    """
+    if ctx.stop.is_set() or not evaluation_due(ctx.config, now.position, ctx.first_pass):
+        return None, None
+    evaluation = ctx.training.evaluation
+    best = ctx.training.best
+    try:
+        if best:
+            comparing = now.work("evaluate", best.compare, now.position, ctx.report, ctx.training.optimizer.steps)
+            loss, state = await until_stopped(ctx.stop, comparing)
+            await now.work("evaluate", best.keep, state)
+        else:
+            loss = await until_stopped(ctx.stop, now.work("evaluate", evaluation.loss, ctx.report))
+    except Stopped:
+        return None, None
+    if ctx.directory.direct and time.monotonic() < ctx.sampled_at + _SAMPLE_SECONDS:
+        return loss, None
+    sample = await now.work("evaluate", evaluation.sample, ctx.corpus.tokenizer, ctx.report)
+    ctx.sampled_at = time.monotonic()
+    return loss, sample
+
+
+async def evaluate_latest(ctx: RunContext, observer: Observer) -> None:
+    """After a stop, let the weights of the last round compete for the best, unless they already have.
+
+    Call it after they are saved, so that a second Ctrl-C loses nothing. It does not count towards `--run.patience`.
+    """
+    training = ctx.training
+    best = training.best
+    at = Position(await off_loop(ctx.directory.ledger.last_round), ctx.workload.tokens)
+    if best is None or best.evaluated_tokens == at.after:
+        return
+    if at.round in await off_loop(read_stop_losses, ctx.directory.ledger):
+        return
+    observer.announce(f"round {at.round} is saved; evaluating its weights (Ctrl-C skips that and the export)")
+    loss, state = await off_loop(best.compare, at, ctx.report, training.optimizer.steps)
+    observer.announce(f"the weights after round {at.round} have a validation loss of {loss_text(loss)}")
+    observer.evaluated_at_stop(at.round, loss)
+    await off_loop(best.keep, structs.replace(state, later=max(0, state.later - 1)))
+    await off_loop(ctx.directory.save_last, training, ctx.config.checkpoint.keep, again=True)
+    await off_loop(store_stop_loss, ctx.directory.ledger, at.round, loss)
+
+
+def note_round(ctx: RunContext, record: RoundRecord) -> None:
+    """Note the miners' conduct and times, which the next round needs for its roster and its plan."""
+    _knowledge(ctx).note(record)
+
+
+def _knowledge(ctx: RunContext) -> Knowledge:
+    return Knowledge(ctx.membership, ctx.workload, ctx.results, ctx.ranking)
+
+
+def commit_round(
+    ctx: RunContext,
+    record: RoundRecord,
+    signed: Signed | None,
+    checkpoint: str | None = None,
+    delivered: Sequence[WorkId] = (),
+    *,
+    with_receipts: bool = True,
+) -> tuple[RoundRecord, list[Receipt]]:
+    """Rank the miners of a noted round, and commit it in one transaction; returns its ranked record and its receipts.
+
+    `signed`: by the leader, in a run with followers. `delivered`: the earlier orders whose receipts can be deleted.
+    A follower keeps its receipts until the leader has delivered its own, in case it takes over. Blocking.
+    """
+    table, record = advance(ctx.ranking.table, record)
+    receipts = ctx.directory.commit(
+        record,
+        checkpoint,
+        keep=ctx.config.checkpoint.keep,
+        sender=ctx.orders.signer.hotkey if with_receipts else None,
+        ranking=encode_ranks(table),
+        summary=summary_after(table, _knowledge(ctx)),
+        delivered=tuple(delivered),
+        signed=signed,
+    )
+    ctx.ranking.table = table
+    return record, receipts

@@ -6,9 +6,11 @@ from dataclasses import dataclass
 
 from msgspec import UNSET
 
+from fedgpt2.config import ValidatorConfig
 from fedgpt2.config.conditions import may_stream
 from fedgpt2.errors import CorpusError
 from fedgpt2.network.link.base import ConnectedMiner, IssuedOrder
+from fedgpt2.network.link.client import parse
 from fedgpt2.network.link.mirror import Mirror
 from fedgpt2.protocol.deal import Deal, Deck
 from fedgpt2.protocol.following import RoundFeatures
@@ -19,7 +21,7 @@ from fedgpt2.types import Hotkey
 from fedgpt2.validator.audit.budget import is_host
 from fedgpt2.validator.context import RunContext
 from fedgpt2.validator.judging import trust_of
-from fedgpt2.validator.miners.first_round import first_miners
+from fedgpt2.validator.miners.collector import Collector
 from fedgpt2.validator.plan.arrangement import measured_gain, to_recall
 from fedgpt2.validator.plan.choosing import Group
 from fedgpt2.validator.plan.planner import Plan
@@ -41,7 +43,7 @@ from fedgpt2.validator.round_state import Clock, RoundState
 from fedgpt2.validator.speculation import NextRound, Speculator
 from fedgpt2.validator.step.snapshot import Snapshot
 
-__all__ = ["PreparedRound", "Selection", "prepare_round"]
+__all__ = ["PreparedRound", "Selection", "await_own_miners", "first_miners", "prepare_round"]
 
 
 @dataclass(frozen=True)
@@ -287,3 +289,24 @@ def _tell_excluded(
         if member.stay.last == selection.number - 1:
             why = f"{suspended.words} until round {member.suspended_until}: {suspended.meaning}"
             collector.tell(connected[hotkey], why)
+
+
+async def await_own_miners(config: ValidatorConfig, collector: Collector) -> None:
+    """Wait until the operator's miners on this machine have started, for each at most `--axons.wait_seconds`."""
+    for address in map(parse, config.axons.own):
+        if address.loopback:
+            await collector.wait_for(str(address))
+
+
+def first_miners(config: ValidatorConfig, connected: Sequence[ConnectedMiner]) -> Sequence[ConnectedMiner]:
+    """Return the `connected` miners that take part in round 1.
+
+    No speed or link is known yet, so that round waits for all of its miners. If the operator has miners on this
+    machine, invited friends therefore join from round 2 on, as newcomers for which no round waits.
+    """
+    listed = {str(address) for address in map(parse, config.axons.addresses)}
+    first = [miner for miner in connected if miner.axon in listed]
+    has_host = any(miner.own and miner.loopback for miner in first)
+    if has_host and len(first) >= config.round.min_miners:
+        return first
+    return connected

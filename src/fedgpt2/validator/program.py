@@ -34,10 +34,9 @@ from fedgpt2.reporting.observe.observer import Both, Observer
 from fedgpt2.reporting.observe.text import announced, report_progress
 from fedgpt2.validator.context import RunContext
 from fedgpt2.validator.direct.switch import OwnMachine, Switch
-from fedgpt2.validator.evaluating import evaluate_latest
+from fedgpt2.validator.judging import evaluate_latest
 from fedgpt2.validator.miners.connections import connected_miners
 from fedgpt2.validator.miners.discovery import Discovery
-from fedgpt2.validator.miners.first_round import await_own_miners
 from fedgpt2.validator.miners.invitation import public_place
 from fedgpt2.validator.miners.outage import NoGradientError, NoQuorumError
 from fedgpt2.validator.miners.payment import Payment
@@ -45,13 +44,13 @@ from fedgpt2.validator.miners.ports import addresses_of, forwarding_line, open_l
 from fedgpt2.validator.miners.survey import ask_miners, grace_seconds
 from fedgpt2.validator.miners.tenure import ALONE, Tenure
 from fedgpt2.validator.news import Newsroom
+from fedgpt2.validator.ordering import await_own_miners
 from fedgpt2.validator.parts import build_context, check_names, check_sequence, most_miners, run_end, run_start
 from fedgpt2.validator.plan.schedule import max_order_windows
 from fedgpt2.validator.roles import RoundListener
 from fedgpt2.validator.run.chat_template import run_template
 from fedgpt2.validator.run.directory import RunDirectory, begun_manifest, open_run_directory
-from fedgpt2.validator.run.epochs import shuffles
-from fedgpt2.validator.run.length import longest_sequence
+from fedgpt2.validator.run.length import longest_sequence, shuffles
 from fedgpt2.validator.run.masks import NamedPeer
 from fedgpt2.validator.run.notices import best_notice
 from fedgpt2.validator.run.requirements import check_direct, check_machine, check_model

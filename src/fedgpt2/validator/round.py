@@ -19,10 +19,8 @@ from msgspec.structs import replace
 from fedgpt2.event_loop import off_loop, until_stopped
 from fedgpt2.protocol.round_record import RoundRecord
 from fedgpt2.validator.audit.seed import RoundSeed
-from fedgpt2.validator.commit import commit_round, note_round
 from fedgpt2.validator.context import RunContext
-from fedgpt2.validator.evaluating import evaluate_round
-from fedgpt2.validator.judging import measure_round, trust_of
+from fedgpt2.validator.judging import commit_round, evaluate_round, measure_round, note_round, trust_of
 from fedgpt2.validator.leading import Judged, Leading
 from fedgpt2.validator.ordering import prepare_round
 from fedgpt2.validator.plan.schedule import Position

@@ -26,9 +26,8 @@ from fedgpt2.reporting.observe.observer import Observer
 from fedgpt2.reporting.observe.text import announced
 from fedgpt2.validator.run.chat_template import run_template
 from fedgpt2.validator.run.directory import RunDirectory
-from fedgpt2.validator.run.epochs import with_epochs, with_steps
 from fedgpt2.validator.run.initial_weights import fetch_base, fetch_initial_weights
-from fedgpt2.validator.run.length import with_length
+from fedgpt2.validator.run.length import with_epochs, with_length, with_steps
 from fedgpt2.validator.run.masks import NamedPeer, decide_masks, requires_masks, with_loss_on_all
 from fedgpt2.validator.run.validation import needs_former_split, report_batch, with_validation
 from fedgpt2.validator.step.training import Training

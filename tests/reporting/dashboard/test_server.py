@@ -17,8 +17,7 @@ from fedgpt2.config import Dashboard
 from fedgpt2.event_loop import Stop
 from fedgpt2.reporting.dashboard.live import LiveRun
 from fedgpt2.reporting.dashboard.program import show_run, watched
-from fedgpt2.reporting.dashboard.readers import is_operator
-from fedgpt2.reporting.dashboard.server import serve
+from fedgpt2.reporting.dashboard.server import is_operator, serve
 from fedgpt2.reporting.ledger.invitations import changing, join_command
 from fedgpt2.reporting.ledger.ledger import Ledger
 from fedgpt2.reporting.observe.observer import Observer, RunStart
@@ -269,7 +268,7 @@ async def test_another_user_of_the_machine_is_not_the_operator(user, shown, tmp_
     table = tmp_path / "tcp"
     row = "  1: 0100007F:{} 0100007F:{} 01 00000000:00000000 00:00000000 00000000 {:5} 0 7 1\n"
     table.write_text(row.format("1F9A", "C000", os.getuid()) + row.format("C000", "1F9A", user))
-    monkeypatch.setattr("fedgpt2.reporting.dashboard.readers._SOCKETS", (table,))
+    monkeypatch.setattr("fedgpt2.reporting.dashboard.server._SOCKETS", (table,))
     ends = {"peername": ("127.0.0.1", 0xC000), "sockname": ("127.0.0.1", 0x1F9A)}
     request = make_mocked_request("GET", "/", {"Host": "localhost"}, transport=Mock(get_extra_info=ends.get))
     assert await is_operator(request) == shown

@@ -43,4 +43,4 @@ def small(text, preset, monkeypatch, short_samples):
 @pytest.fixture
 def by_slots(monkeypatch):
     """Simulations get their data as runs from before data scheme 4 do."""
-    monkeypatch.setattr("fedgpt2.tools.simulate.text.shuffles", lambda config: False)
+    monkeypatch.setattr("fedgpt2.tools.simulate.program.shuffles", lambda config: False)

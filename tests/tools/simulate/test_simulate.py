@@ -24,7 +24,7 @@ from fedgpt2.protocol.identity.signing import is_hotkey
 from fedgpt2.protocol.tensors import model_digest
 from fedgpt2.reporting.observe.observer import Observer
 from fedgpt2.system.storage import checkpoints as checkpoints
-from fedgpt2.tools.simulate import honest_miners, program, text
+from fedgpt2.tools.simulate import honest_miners, program
 from fedgpt2.tools.simulate.attacks.base import Submission, encode
 from fedgpt2.tools.simulate.program import run_simulation, simulate
 from fedgpt2.training.gradient.strategy import Exact
@@ -451,8 +451,8 @@ def test_fifty_miners_each_have_text_of_their_own(small):
 
 def test_the_embedded_corpus_has_a_page_for_each_of_a_thousand():
     source = open_source(program.SimulationConfig().data)
-    assert text._enough_pages(source, 128) is source
-    finer = text._enough_pages(source, 3000)
+    assert program._enough_pages(source, 128) is source
+    finer = program._enough_pages(source, 3000)
     assert finer.pools[Pool.ASSIGN] >= 3000
     assert sum(map(len, finer.texts.values())) == sum(map(len, source.texts.values()))
 

@@ -9,7 +9,7 @@ import fedgpt2
 from fedgpt2.data.manifest import read_manifest
 from fedgpt2.protocol.deal import Deal, Deck, Range, joined
 from fedgpt2.validator.followers import client
-from fedgpt2.validator.followers.deals import check_deal
+from fedgpt2.validator.followers.following import check_deal
 from fedgpt2.validator.followers.versions import keeping_epochs
 from fedgpt2.validator.leading import Leading
 from tests.sums import write_conversations

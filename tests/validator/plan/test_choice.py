@@ -11,11 +11,10 @@ from fedgpt2.cli.main import main
 from fedgpt2.config import Codec, Model, Optimizer, ValidatorConfig
 from fedgpt2.config.defaults import resolve
 from fedgpt2.errors import UsageError
-from fedgpt2.validator.plan.batch import Overheads
 from fedgpt2.validator.plan.choice import Candidate, Forecaster, choose
 from fedgpt2.validator.plan.choosing import forecast_of, run_of
 from fedgpt2.validator.plan.forecast import Machine, speculation_estimate
-from fedgpt2.validator.plan.schedule import round_tokens
+from fedgpt2.validator.plan.schedule import Overheads, round_tokens
 
 SPEED = 110_000
 LOCAL = Candidate(Machine(SPEED, 1e-9, 1e-9), loopback=True)

@@ -3,10 +3,14 @@
 Importing this module imports the harness, an optional dependency; `task.check_harness` says if it is missing.
 """
 
+import gzip
 import io
+import json
 import math
 import os
+import re
 import sys
+import zlib
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, redirect_stderr, redirect_stdout
 from pathlib import Path
@@ -14,21 +18,24 @@ from typing import Any
 
 import lm_eval
 import lm_eval.tasks
+import pyarrow as pa
+import pyarrow.parquet as pq
+from datasets import Dataset
 from lm_eval.defaults import DEFAULT_OTHER_SEED
 
 from fedgpt2.config.flags import suggestion
 from fedgpt2.errors import CorpusError, FedGPT2Error, UsageError
 from fedgpt2.model.scores.adapter import HarnessModel
-from fedgpt2.model.scores.examples import read_examples
 from fedgpt2.model.scores.score import Score
 from fedgpt2.model.scores.task import Task
 from fedgpt2.registry import plugin_errors
 
-__all__ = ["Loaded", "load_tasks", "run_task"]
+__all__ = ["Loaded", "load_tasks", "read_examples", "run_task"]
 
 Loaded = Mapping[str, Any]  # the harness's objects for one name in `--tasks`: "tasks" and "groups", each by name
 
 _RESAMPLES = 1000  # for standard errors that need a bootstrap; the harness's 100,000 take minutes
+_SPACE = re.compile(r"[\s\ufeff]*")  # joined files have a BOM in the middle
 
 
 def load_tasks(tasks: Sequence[Task]) -> dict[Task, Loaded]:
@@ -128,3 +135,25 @@ def _contained() -> Iterator[None]:
         if not sys.stderr.isatty():
             stack.enter_context(redirect_stderr(io.StringIO()))
         yield
+
+
+def read_examples(file: Path) -> Dataset:
+    """Read a task's examples from JSON, JSON Lines or parquet, also under gzip, by content. Raises CorpusError."""
+    try:
+        raw = file.read_bytes()
+        raw = gzip.decompress(raw) if raw.startswith(b"\x1f\x8b") else raw
+        rows = pq.read_table(pa.BufferReader(raw)).to_pylist() if raw.startswith(b"PAR1") else list(_json_rows(raw))
+        if not rows or not all(isinstance(row, dict) for row in rows):
+            raise ValueError("it is no list of objects" if rows else "it is empty")
+        fields = dict.fromkeys(field for row in rows for field in row)
+        return Dataset.from_dict({field: [row.get(field) for row in rows] for field in fields})
+    except (OSError, ValueError, EOFError, RecursionError, OverflowError, zlib.error, pa.ArrowException) as error:
+        raise CorpusError(f"{file}: no examples in JSON Lines, a JSON list or parquet: {error}") from error
+
+
+def _json_rows(raw: bytes) -> Iterator[Any]:
+    """Yield the JSON values that follow each other in UTF-8, -16 or -32; of a list, its items."""
+    text, decoder, place = raw.decode(json.detect_encoding(raw)), json.JSONDecoder(), 0
+    while (place := next(_SPACE.finditer(text, place)).end()) < len(text):
+        value, place = decoder.raw_decode(text, place)
+        yield from value if isinstance(value, list) else [value]

@@ -18,7 +18,6 @@ from fedgpt2.errors import NetworkError, PeerError, ProtocolError, Reason
 from fedgpt2.network.link.blobs import Blob, Incoming, progress_timeout, pump
 from fedgpt2.protocol.identity.tickets import TICKET, StaleRequestError
 from fedgpt2.protocol.messages import Message, RefusalBody, encode
-from fedgpt2.protocol.statuses import http_status
 
 __all__ = [
     "READ_BUFFER",
@@ -27,6 +26,7 @@ __all__ = [
     "empty_response",
     "flushed",
     "hold_body",
+    "http_status",
     "message_response",
     "read_message",
     "receive_blob",
@@ -40,6 +40,22 @@ _RESPONSE_SECONDS = 10.0  # time for a client to read a response that is not a b
 _RANGE = re.compile(r"bytes=([0-9]{1,16})-", re.ASCII)
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
+_STATUS = {
+    Reason.BAD_SIGNATURE: 401,
+    Reason.REPLAY: 401,
+    Reason.STALE_REQUEST: 401,
+    Reason.WRONG_RECEIVER: 401,
+    Reason.UNKNOWN_CALLER: 403,
+    Reason.FORWARDED: 403,
+    Reason.UNKNOWN_BLOB: 404,
+    Reason.UNKNOWN_WORK: 404,
+    Reason.STALE_ORDER: 409,
+    Reason.STALE_TERM: 409,
+    Reason.BUSY: 409,
+    Reason.WRONG_LENGTH: 411,
+    Reason.TOO_LARGE: 413,
+    Reason.DIGEST_MISMATCH: 422,
+}
 
 
 class _Response(web.Response):
@@ -203,3 +219,8 @@ async def _send_continue(request: web.Request) -> None:
         raise NetworkError(Reason.CUT_OFF, "the connection was closed")
     if request.headers.get("Expect", "").lower() == "100-continue":
         await request.writer.write(b"HTTP/1.1 100 Continue\r\n\r\n")
+
+
+def http_status(reason: Reason) -> int:
+    """Return the HTTP status of a refusal; 400 by default. It serves proxies and logs; peers read the body."""
+    return _STATUS.get(reason, 400)

@@ -23,11 +23,11 @@ from typing import NamedTuple
 
 from fedgpt2.errors import PeerError, ProtocolError, Reason, Refused
 from fedgpt2.network.link.floods import connection_to_close, max_strangers, network_of
+from fedgpt2.network.link.http_bodies import http_status
 from fedgpt2.network.link.ports import accept, listen
 from fedgpt2.protocol.identity.signing import Authenticator
 from fedgpt2.protocol.identity.tickets import TICKET, StaleRequestError
 from fedgpt2.protocol.messages import RefusalBody, encode
-from fedgpt2.protocol.statuses import http_status
 from fedgpt2.types import Hotkey
 
 __all__ = ["CONNECTIONS", "HEAD_BYTES", "PATH", "PROOF", "SECONDS", "UPGRADE", "Guest", "ReverseListener", "keep_alive"]

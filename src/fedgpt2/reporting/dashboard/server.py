@@ -7,7 +7,7 @@
     GET /ratings?miner=HOTKEY  the ratings of one or more miners over the run
     GET /miners/HOTKEY         the same for one miner, and its records of the last rounds
     GET /settings              the settings of the run
-    GET /invitation            the command with which a miner joins; null unless the operator asks (`readers`)
+    GET /invitation            the command with which a miner joins; null unless the operator asks (`is_operator`)
     GET /metrics               the same numbers for Prometheus
 
 On loopback, everybody on this machine may read the page. On other addresses, the page asks for a token: it is part of
@@ -15,6 +15,8 @@ the address that the program prints, and then kept in a cookie. Prometheus sends
 """
 
 import hmac
+import os
+import re
 import secrets
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager, closing, suppress
@@ -37,14 +39,13 @@ from fedgpt2.protocol.round_record import MinerRecord
 from fedgpt2.reporting.dashboard.history import MinerSeries
 from fedgpt2.reporting.dashboard.live import LiveRun
 from fedgpt2.reporting.dashboard.metrics import exposition
-from fedgpt2.reporting.dashboard.readers import is_operator, names_loopback
 from fedgpt2.reporting.ledger import invitations
 from fedgpt2.reporting.ledger.ledger import Ledger
 from fedgpt2.reporting.ledger.run_info import read_info
 from fedgpt2.reporting.observe.reasons import EXPLANATIONS
 from fedgpt2.system.storage.files import disk_errors, write_durably
 
-__all__ = ["LAST_ROUNDS", "POLICY", "assets", "explanations", "serve"]
+__all__ = ["LAST_ROUNDS", "POLICY", "assets", "explanations", "is_operator", "names_loopback", "serve"]
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
@@ -60,6 +61,8 @@ _HEADERS = {
 }
 _TOKEN = Path("~/.fedgpt2/reporting/dashboard.token")  # the same for all runs, so that bookmarks stay valid
 _SEARCHED = 200  # rounds in which a miner's last ones are searched
+_OF_PROXIES = ("Forwarded", "X-Forwarded-For", "X-Real-IP", "Via")
+_SOCKETS = (Path("/proc/net/tcp"), Path("/proc/net/tcp6"))
 
 
 class MinerRound(Struct, frozen=True):
@@ -245,3 +248,33 @@ def _rounds_of(folder: Path, hotkey: str) -> list[MinerRound]:
             if len(found) == LAST_ROUNDS or searched == _SEARCHED:
                 break
     return found
+
+
+async def is_operator(request: web.Request) -> bool:
+    """Whether a request comes from this machine, without a proxy; on Linux also from this user or from root.
+
+    Only such a reader may see the invitation's secret. The page's token does not suffice: Prometheus has it, and so has
+    everyone to whom the operator has shown the run.
+    """
+    if request.transport is None or not is_loopback(request.remote or "") or not names_loopback(request):
+        return False
+    if any(name in request.headers for name in _OF_PROXIES):
+        return False
+    theirs, ours = (request.transport.get_extra_info(end)[1] for end in ("peername", "sockname"))
+    return await off_loop(_is_own, theirs, ours)
+
+
+def names_loopback(request: web.Request) -> bool:
+    """Whether a request calls this machine by a name of loopback."""
+    try:
+        return is_loopback(request.url.host or "")
+    except ValueError:  # not the name of a host
+        return False
+
+
+def _is_own(theirs: int, ours: int) -> bool:
+    """Whether this user or root has the open connection from port `theirs` to `ours`; True if the system cannot say."""
+    tables = [file.read_text(encoding="ascii") for file in _SOCKETS if file.exists()]
+    connection = rf":{theirs:04X} \w+:{ours:04X} 01 \S+ \S+ \S+ +(\d+) "  # 01: established; then the user's id
+    users = {int(user) for table in tables for user in re.findall(connection, table)}
+    return not tables or (bool(users) and users <= {os.getuid(), 0})

@@ -7,12 +7,11 @@ import signal
 import sys
 import threading
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
+from pathlib import Path
 from typing import NoReturn
 
-from fedgpt2.system.storage.downloads import remove_partial_downloads
-
-__all__ = ["SPIN_COUNT", "exit_process", "importing", "limit_spinning", "prepare_streams"]
+__all__ = ["SPIN_COUNT", "exit_process", "importing", "limit_spinning", "prepare_streams", "remove_partial_downloads"]
 
 SPIN_COUNT = "GOMP_SPINCOUNT"
 # Iterations that a waiting thread spins before it sleeps. With 3000, computing a gradient of preset nano on idle cores
@@ -88,3 +87,17 @@ def exit_process(code: int) -> NoReturn:
         os._exit(code)
     gc.freeze()  # otherwise a last garbage collection would examine all objects
     sys.exit(code)
+
+
+def remove_partial_downloads() -> None:
+    """Delete the incomplete files of the hub's cache that this process has open. Call it just before the exit.
+
+    The hub never continues such a file, and its own clean-up is in threads that nobody waits for.
+    """
+    if (constants := sys.modules.get("huggingface_hub.constants")) is None:
+        return
+    for file in Path(constants.HF_HUB_CACHE).glob("models--*/blobs/*.incomplete"):
+        for descriptor in os.listdir("/dev/fd"):
+            with suppress(OSError):  # the file or the descriptor is gone
+                if os.path.samestat(file.stat(), os.fstat(int(descriptor))):
+                    file.unlink()

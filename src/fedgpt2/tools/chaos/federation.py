@@ -4,19 +4,24 @@ Every second miner connects to the validators, the others wait for them. If ther
 a pair of processes that torchrun starts.
 """
 
+import asyncio
 import os
 import resource
 import shutil
 import signal
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
+from contextlib import asynccontextmanager, closing, contextmanager, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from fedgpt2.config import Data, Wallet
+import bittensor_core as core
+
+from fedgpt2.config import Data, PeerLimits, Wallet
 from fedgpt2.config.flags import flags_of
-from fedgpt2.network.link.client import Address
+from fedgpt2.network.link.client import Address, open_session
+from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.protocol.identity.wallet import open_hotkey
+from fedgpt2.reporting.ledger.ledger import Ledger
 from fedgpt2.settings import Auto, plain
 from fedgpt2.system.launch.local_etcd import start_etcd
 from fedgpt2.system.launch.local_miners import LOCAL, free_ports, miner_flags
@@ -25,16 +30,20 @@ from fedgpt2.tools.chaos import machine
 from fedgpt2.tools.chaos.relay import Relay
 from fedgpt2.tools.chaos.settings import ChaosSettings
 from fedgpt2.types import Hotkey
+from fedgpt2.validator.followers.takeover.election import in_step
+from fedgpt2.validator.followers.takeover.peers import Peers
 
 __all__ = [
     "VALIDATOR",
     "WINDOWS",
     "Federation",
+    "Leadership",
     "Member",
     "Miner",
     "create_federation",
     "create_hotkey",
     "streaming_flags",
+    "watch_leadership",
 ]
 
 VALIDATOR = "validator"
@@ -47,6 +56,7 @@ _SEQ_LEN = 16  # tokens of such a window; short, to save CPU time
 _DYING_SECONDS = 10.0
 _HOST = "127.0.0.1"
 _READY = ("looking for miners", "listening on", "uses this miner with")  # printed by a program that has started
+_PAUSE = 0.2  # seconds between two requests to a validator
 
 
 class Member:
@@ -267,3 +277,50 @@ def _cpu_seconds(pid: int) -> float:
         fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
         return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
     return 0.0
+
+
+class Leadership:
+    """What the validators say about themselves. Without followers, the only validator leads."""
+
+    def __init__(self, federation: Federation, peers: Peers) -> None:
+        self.leader = federation.validators[0]  # the last one that has led
+        self._term = 0
+        self._peers = peers
+        hotkeys = (str(address.hotkey) for address in federation.addresses)
+        self._members = dict(zip(hotkeys, federation.validators, strict=False))
+
+    def look(self) -> tuple[Member, int]:
+        """Return the last leader and its term."""
+        for hotkey, standing in self._peers.answering.items():
+            if standing.leading and standing.mandate.term > self._term:
+                self.leader, self._term = self._members[hotkey], standing.mandate.term
+        return self.leader, self._term
+
+    def in_step(self) -> bool:
+        """Whether one validator leads, and all others lack at most its last round."""
+        standings = self._peers.answering.values()
+        leaders = [each.progress for each in standings if each.leading]
+        return len(standings) == len(self._members) and all(
+            len(leaders) == 1 and each.progress.round and in_step(each.progress, leaders[0]) for each in standings
+        )
+
+    def committed(self) -> int:
+        """Return the number of the last round that the leader has committed; 0 if that is unknown."""
+        if self._members and not self.leader.ended():
+            said = (each for hotkey, each in self._peers.answering.items() if self._members[hotkey] is self.leader)
+            return next((each.progress.round for each in said), 0)
+        with closing(Ledger(self.leader.run_dir / "ledger.sqlite", reading=True)) as ledger:
+            return ledger.last_round()
+
+
+@asynccontextmanager
+async def watch_leadership(federation: Federation, lease: float) -> AsyncIterator[Leadership]:
+    """Ask the validators again and again, for as long as the context lasts."""
+    addresses = {str(address.hotkey): address for address in federation.addresses}
+    async with open_session(PeerLimits()) as session:
+        peers = Peers(session, Signer(core.Keypair.create_from_uri("//chaos")), addresses, lease)  # it signs nothing
+        watching = asyncio.create_task(peers.watch(_PAUSE))
+        try:
+            yield Leadership(federation, peers)
+        finally:
+            watching.cancel()

@@ -24,8 +24,7 @@ from fedgpt2.system.launch.local_etcd import has_etcd
 from fedgpt2.system.launch.local_miners import new_folder
 from fedgpt2.system.launch.process_group import ProcessGroup
 from fedgpt2.tools.chaos.faults import DEATH, LINK, MACHINE, OUTAGES, PlannedFault, death, schedule, with_deaths
-from fedgpt2.tools.chaos.federation import VALIDATOR, Federation, create_federation
-from fedgpt2.tools.chaos.leadership import Leadership, watch_leadership
+from fedgpt2.tools.chaos.federation import VALIDATOR, Federation, Leadership, create_federation, watch_leadership
 from fedgpt2.tools.chaos.report import Fault, Observed, Period, make_report
 from fedgpt2.tools.chaos.settings import ChaosSettings
 

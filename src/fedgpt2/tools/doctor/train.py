@@ -15,8 +15,7 @@ from fedgpt2.tools.doctor.pretrained import check_pretrained
 from fedgpt2.tools.doctor.report import Report, run_checks
 from fedgpt2.validator.program import check_names, check_sequence, most_miners, open_text
 from fedgpt2.validator.run.directory import check_same_run
-from fedgpt2.validator.run.epochs import with_epochs
-from fedgpt2.validator.run.length import with_length
+from fedgpt2.validator.run.length import with_epochs, with_length
 from fedgpt2.validator.run.requirements import check_direct, check_machine
 from fedgpt2.validator.run.settings import has_checkpoint, resolve_for_run
 

@@ -50,8 +50,7 @@ from fedgpt2.training.gradient import registry
 from fedgpt2.training.gradient.log_writer import writes_log
 from fedgpt2.training.gradient.strategy import Exact, Strategy
 from fedgpt2.training.optim.server import ServerOptimizer
-from fedgpt2.training.state.rounding import rounding_update
-from fedgpt2.training.state.versions import round_weights
+from fedgpt2.training.state.versions import round_weights, rounding_update
 from fedgpt2.types import Digest, Hotkey
 from fedgpt2.validator.aggregation.registry import pipeline, terms
 

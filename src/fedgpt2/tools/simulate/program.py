@@ -16,8 +16,12 @@ from types import MappingProxyType
 import msgspec
 
 from fedgpt2.compat.simulation import todays_arguments
-from fedgpt2.config import Axons, Checkpoint, Emulation, SimulationConfig, ValidatorConfig, path_of
+from fedgpt2.config import Axons, Checkpoint, Data, Emulation, Gradient, SimulationConfig, ValidatorConfig, path_of
 from fedgpt2.config.defaults import with_simulation_defaults
+from fedgpt2.data.corpus import Corpus
+from fedgpt2.data.page_source import PageSource, Pool
+from fedgpt2.data.sample import DealtSample, SampleSource
+from fedgpt2.data.sources import divide, open_source
 from fedgpt2.errors import NoMinersError, UsageError
 from fedgpt2.event_loop import Stop, Stopped, off_loop, until_stopped
 from fedgpt2.model.hardware import device_errors, prepare
@@ -35,9 +39,10 @@ from fedgpt2.tools.simulate.miners import SimulatedMiners
 from fedgpt2.tools.simulate.participants import draw_participants, seeded_bytes, validator_signer
 from fedgpt2.tools.simulate.ray_engine import check_way
 from fedgpt2.tools.simulate.result import Result, summarise
-from fedgpt2.tools.simulate.text import limited_miners, open_text
 from fedgpt2.training.algorithms import algorithm_of
+from fedgpt2.training.gradient.registry import takes_masks
 from fedgpt2.validator.miners.collector import Collector
+from fedgpt2.validator.plan.schedule import max_order_windows
 from fedgpt2.validator.program import (
     build_context,
     check_names,
@@ -46,14 +51,18 @@ from fedgpt2.validator.program import (
     run_start,
 )
 from fedgpt2.validator.ranking.table import ranks
-from fedgpt2.validator.run.directory import open_run_directory
+from fedgpt2.validator.run.chat_template import run_template
+from fedgpt2.validator.run.directory import begun_manifest, open_run_directory
+from fedgpt2.validator.run.length import longest_sequence, shuffles
+from fedgpt2.validator.run.masks import NamedPeer
 from fedgpt2.validator.run.requirements import check_model
 from fedgpt2.validator.run.settings import change_notices, resolve_for_run
+from fedgpt2.validator.run.tokenizer import run_tokenizer
 from fedgpt2.validator.startup import PreparedRun, load_run, prepare_run
 from fedgpt2.validator.step.training import Training
 from fedgpt2.validator.training_loop import run_rounds
 
-__all__ = ["ABSENT", "NONE", "run_simulation", "simulate"]
+__all__ = ["ABSENT", "NONE", "limited_miners", "open_text", "run_simulation", "simulate"]
 
 NONE, ABSENT = "none", "absent"  # --attack none: all miners are honest; absent: the hostile ones do not take part
 
@@ -267,3 +276,44 @@ def _settings(config: SimulationConfig, folder: Path) -> ValidatorConfig:
         round=replace(config.round, overlap=False),  # the ranking reads the buffers in which miners compute
         run=replace(config.run, dir=str(folder), give_up_seconds=_AT_ONCE),
     )
+
+
+def open_text(settings: ValidatorConfig, *, masks: bool = True, revised: bool = True) -> Corpus:
+    """Open the data set for resolved settings. A stored simulation keeps the pages that suited its number of miners.
+
+    Blocking. Raises as `open_source`, `run_tokenizer` and `divide` do.
+    """
+    data, begun = settings.data, begun_manifest(settings)
+    shuffled = begun.shuffled if begun else shuffles(settings)
+    template = run_template(settings, masks=masks)
+    source = open_source(data, begun, template=template, whole=masks and shuffled, revised=revised)
+    divided = partial(
+        divide,
+        seq_len=settings.model.shape.window,
+        seed=settings.run.seed,
+        windows=max_order_windows(settings),
+        tokenizer=run_tokenizer(settings, source),
+        eval_windows=settings.run.eval_windows,
+        begun=begun,
+        shuffled=shuffled,
+        longest=longest_sequence(settings),
+    )
+    if begun and isinstance(source, DealtSample):
+        return divided(source, replace(data, max_pages=data.max_pages or begun.max_pages, span=data.span or begun.span))
+    if shuffled:
+        return divided(source, data)
+    return divided(_enough_pages(source, data.max_slots * (data.max_pages or Data().max_pages)), data)
+
+
+async def limited_miners(gradient: Gradient) -> list[NamedPeer]:
+    """Return one peer that stands for the simulated miners if their gradient plugin takes no masks; otherwise none."""
+    if await off_loop(takes_masks, gradient):
+        return []
+    return [NamedPeer(gradient.plugin or gradient.strategy, lambda data: not data.packed)]
+
+
+def _enough_pages(source: PageSource, pages: int) -> PageSource:
+    """Return the source; if the embedded corpus has fewer than `pages` pages, return it with smaller pages."""
+    while isinstance(source, SampleSource) and source.pools[Pool.ASSIGN] < pages and source.page_documents > 1:
+        source = replace(source, page_documents=source.page_documents // 2)
+    return source

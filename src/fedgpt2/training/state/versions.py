@@ -17,7 +17,7 @@ miner needs the complete weights again. Everything here blocks the calling threa
 
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
-from itertools import takewhile
+from itertools import pairwise, takewhile
 from pathlib import Path
 
 import numpy as np
@@ -25,19 +25,28 @@ import torch
 from torch import Tensor
 
 from fedgpt2.model.state import FlatState
-from fedgpt2.protocol.messages import MAX_UPDATES, REQUIRED_CODEC, ROUNDED_CODEC, BlobRef
+from fedgpt2.protocol.messages import MAX_UPDATES, REQUIRED_CODEC, ROUNDED_CODEC, BlobRef, Order
 from fedgpt2.protocol.streaming import Fragment
 from fedgpt2.protocol.tensors import PREFIX, blob_digest, model_digest
 from fedgpt2.system.storage.files import disk_errors, replace_durably
 from fedgpt2.system.storage.mps import one_at_a_time
 from fedgpt2.system.storage.pinned import host_buffer
+from fedgpt2.training import codec
 from fedgpt2.training import codec as codecs
 from fedgpt2.training.codec import Codec, Payload, Scratch
 from fedgpt2.training.codec.base import WeightedCodec
-from fedgpt2.training.state.rounding import may_round
 from fedgpt2.types import Digest
 
-__all__ = ["StateBlob", "WeightVersions", "read_blobs", "remove_blobs", "round_weights", "save_blobs"]
+__all__ = [
+    "StateBlob",
+    "WeightVersions",
+    "may_round",
+    "read_blobs",
+    "remove_blobs",
+    "round_weights",
+    "rounding_update",
+    "save_blobs",
+]
 
 _DIGEST_THREADS = (2, 8)  # fewest and most; more than eight would wait for the memory
 _SMALL_BYTES = 16 << 20  # of weights; a fragment of more is many times as large as the longest list of updates
@@ -327,3 +336,16 @@ def remove_blobs(folder: Path, keep: Collection[str]) -> None:
     for path in folder.iterdir() if folder.is_dir() else ():
         if path.name not in keep:
             path.unlink(missing_ok=True)
+
+
+def may_round(ref: BlobRef) -> bool:
+    """Whether `ref` is an update after which the weights may be rounded to `ROUNDED_CODEC`.
+
+    New miners can then get the complete weights in half the bytes.
+    """
+    return ref.base is not None and codec.traits(ref.codec).rounds_weights
+
+
+def rounding_update(order: Order) -> BlobRef | None:
+    """Return the update after which the weights are rounded: the rounded weights follow it in `order.state`."""
+    return next((ref for ref, after in pairwise(order.state) if may_round(ref) and after.codec == ROUNDED_CODEC), None)

@@ -1,13 +1,107 @@
-"""The meters by the names that ranking rules give in `RankingRule.meter`."""
+"""The default meter, which audits the miners, and the registry of all meters. Blocking.
 
-from fedgpt2.errors import SetupError
+A ranking rule names its meter in `RankingRule.meter`; `measuring` has the interface.
+"""
+
+import logging
+from collections.abc import Iterable
+from functools import partial
+
+from msgspec import UNSET
+from msgspec.structs import replace
+
+from fedgpt2.config import ValidatorConfig
+from fedgpt2.errors import CorpusError, SetupError
+from fedgpt2.network.link.base import ConnectedMiner
+from fedgpt2.network.link.client import parse
 from fedgpt2.protocol.round_record import Evidence
 from fedgpt2.registry import Registry, plugin_errors
-from fedgpt2.validator.audit.auditing import AuditMeter
+from fedgpt2.types import Hotkey
+from fedgpt2.validator.admitted import AdmittedGradient
+from fedgpt2.validator.audit.base import AuditedRound, Submission
 from fedgpt2.validator.audit.measuring import MeasuredRound, Meter
+from fedgpt2.validator.audit.round import audit_round
+from fedgpt2.validator.audit.sequences import assigned_batches, draw_held_out
 from fedgpt2.validator.ranking.registry import FLAG, RULES, rule_named
+from fedgpt2.validator.ranking.rule import Doubts
+from fedgpt2.validator.ranking.table import doubts_in, no_evidence
 
-__all__ = ["METERS", "measure", "meter_of", "saved_names"]
+__all__ = ["METERS", "AuditMeter", "measure", "meter_of", "saved_names"]
+
+_LOGGER = logging.getLogger(__name__)
+
+
+class AuditMeter(Meter):
+    """The default meter: it audits some contributions of a round, and measures whether each lowers the loss."""
+
+    needs_weights = True
+    audit_vectors = 3  # for gradients and factors
+
+    def audits(self, miners: Iterable[ConnectedMiner]) -> bool:
+        """Whether a round of these `miners` is audited: audits are on, and not all miners are the operator's own.
+
+        Under `--round.streaming on`, it is also True while strangers may join, if all `miners` write a work log.
+        """
+        config = self.config
+        asked = list(miners)
+        # A streaming miner begins its order a round early. Without a log, it would begin anew when a friend returns.
+        expects_others = config.validator.invite or len(config.axons.addresses) > len(config.axons.own)
+        stays_ready = expects_others and config.round.streaming == "on" and all(each.writes_log for each in asked)
+        return config.ranking.audits > 0 and (stays_ready or not _all_own(config, asked))
+
+    def measure(self, measured: MeasuredRound) -> Evidence:
+        """Audit a round, and return the findings; none if all miners are the operator's, or the data is unreadable."""
+        settings = self.config.ranking
+        seed = measured.seed
+        evidence = no_evidence(settings)
+        if _all_own(self.config, (each.issued.miner for each in measured.gradients)):
+            return evidence
+        try:
+            found = audit_round(
+                _audited(measured), miners=settings.audits, tokens=settings.tokens, seed=seed.for_audits()
+            )
+        except CorpusError as error:
+            _LOGGER.warning("the miners of round %d are not audited: %s", seed.round, error)
+            return evidence
+        return replace(
+            evidence, picks=found.picks, traces=found.traces, effects=found.effects, checks=found.checks or UNSET
+        )
+
+
+def _all_own(config: ValidatorConfig, miners: Iterable[ConnectedMiner]) -> bool:
+    own = {str(parse(axon)) for axon in config.axons.own}
+    return all(miner.axon in own for miner in miners)
+
+
+def _audited(measured: MeasuredRound) -> AuditedRound:
+    corpus = measured.corpus
+    doubts = doubts_in(measured.table)
+    return AuditedRound(
+        submissions=[_submission(each, doubts, measured.log_chances.get(each.hotkey)) for each in measured.gradients],
+        seq_len=corpus.manifest.seq_len,
+        assigned=lambda order: assigned_batches(corpus, [order]).get(Hotkey(order.receiver)),
+        held_out=partial(draw_held_out, corpus, measured.seed),
+        gradient=measured.gradient,
+        factors=measured.factors,
+        signal=doubts.signal,
+        gradient_along=measured.gradient_along,
+    )
+
+
+def _submission(gradient: AdmittedGradient, doubts: Doubts, budgeted_chance: float | None) -> Submission:
+    return Submission(
+        hotkey=gradient.hotkey,
+        order=gradient.issued.order,
+        tokens=gradient.issued.tokens,
+        values=gradient.values,
+        tensors=gradient.tensors,
+        norm=gradient.norm,
+        doubt=gradient.hotkey not in doubts.settled,
+        idle=gradient.log is None and gradient.hotkey in doubts.idle,
+        log=gradient.log,
+        chance=doubts.chances.get(gradient.hotkey, 1.0),
+        budgeted_chance=budgeted_chance,
+    )
 
 
 def _adapt(_name: str, loaded: object) -> type[Meter]:

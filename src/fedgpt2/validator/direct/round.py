@@ -1,6 +1,9 @@
 """A direct round: some seconds of optimizer steps in place, and then the record that every round has.
 
 `train` needs the device. `commit` hashes a copy of the weights on the host, so a GPU goes on with the next round.
+
+The batch size of a step (`step_windows`), and whether the round must end with it (`ends_round`), follow from the steps
+before it. So the weights do not depend on how the steps are divided into rounds, which varies with the machine's speed.
 """
 
 import asyncio
@@ -15,6 +18,7 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from fedgpt2.batch import Batch, mean_over_targets
+from fedgpt2.config import ValidatorConfig
 from fedgpt2.data.sampler import sampler_of
 from fedgpt2.errors import CorpusError, Reason, Refused, SetupError
 from fedgpt2.event_loop import Stopped, off_loop, until_stopped
@@ -26,19 +30,17 @@ from fedgpt2.system.storage.mps import one_at_a_time
 from fedgpt2.training.algorithms.steps import TakenStep
 from fedgpt2.training.gradient.strategy import Strategy
 from fedgpt2.types import Digest, WorkId
-from fedgpt2.validator.commit import commit_round, note_round
 from fedgpt2.validator.context import RunContext
-from fedgpt2.validator.direct.batches import ends_round, step_windows
-from fedgpt2.validator.evaluating import evaluate_round
+from fedgpt2.validator.judging import commit_round, evaluate_round, note_round
 from fedgpt2.validator.leading import Judged
-from fedgpt2.validator.plan.planner import Plan
+from fedgpt2.validator.plan.planner import FIRST_WINDOWS, Plan
 from fedgpt2.validator.plan.planning import encode_plan, stored_plan
-from fedgpt2.validator.plan.schedule import Position, learning_rate
+from fedgpt2.validator.plan.schedule import Position, evaluation_due, learning_rate, round_tokens
 from fedgpt2.validator.ranking.table import no_evidence
 from fedgpt2.validator.round_state import RoundState
 from fedgpt2.validator.step.evaluation import diverged
 
-__all__ = ["DirectRound", "OwnDevice"]
+__all__ = ["DirectRound", "OwnDevice", "ends_round", "step_windows"]
 
 _SECONDS = 5.0  # of steps in a round: the screen moves, a friend gets in soon, and the record costs under 1 % on a GPU
 
@@ -219,3 +221,27 @@ class DirectRound:
         loss = record.val_loss
         bits = UNSET if loss is None else ctx.corpus.tokenizer.bits_per_byte(loss, ctx.report.targets)
         return replace(record, model=ctx.training.versions.digest(), val_bits_per_byte=bits)
+
+
+def step_windows(config: ValidatorConfig, seq_len: int, step: int, before: int) -> int:
+    """Return the number of sequences in `step`, counted from 1, after `before` tokens."""
+    left = -((before - config.tokens) // seq_len)
+    if config.data.windows:
+        return min(config.data.windows, left) if config.epochs else config.data.windows
+    windows = max(1, round_tokens(config, before) // seq_len)
+    if step <= windows.bit_length():  # it doubles as a new miner's orders do, so a slow device shows a first step soon
+        windows = min(windows, FIRST_WINDOWS << (step - 1))
+    if config.tokens:
+        windows = min(windows, left)
+    return windows
+
+
+def ends_round(config: ValidatorConfig, step: Position, first_pass: int) -> bool:
+    """Whether a round must end with this step, however little time it has taken.
+
+    A setting that counts rounds was chosen for rounds of one step, so rounds stay that short while it has an effect.
+    For `first_pass`, see `evaluation_due`.
+    """
+    counts_rounds = config.rounds or config.optimizer.horizon or config.run.eval_every or config.checkpoint.every
+    is_warming_up = step.round <= config.optimizer.warmup
+    return bool(counts_rounds or config.data.windows or is_warming_up or evaluation_due(config, step, first_pass))

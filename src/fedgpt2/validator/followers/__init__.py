@@ -6,7 +6,6 @@ versions              what it gives to followers of earlier releases
 client, joining       a follower fetches the rounds, and brings its ledger to the leader's
 following             its part of the validator's round
 replay, tolerance     it repeats the step; the same code checks evidence
-deals                 it checks which sequences the orders have
 follower, program     it goes from round to round, and sets its own weights on the chain
 witnesses             it asks miners and other followers what the leader has told them
 reports, evidence     it reports a leader that cheats, and anyone can check that

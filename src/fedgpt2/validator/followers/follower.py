@@ -19,12 +19,11 @@ from fedgpt2.validator.followers.client import Leader, OutOfStepError
 from fedgpt2.validator.followers.fairness import Fairness
 from fedgpt2.validator.followers.fetching import Fetched, Fetcher, Progress, SignedCheckpoint
 from fedgpt2.validator.followers.following import Following
-from fedgpt2.validator.followers.handover import blobs_of
+from fedgpt2.validator.followers.handover import Trail, blobs_of
 from fedgpt2.validator.followers.joining import add_past, common_round
 from fedgpt2.validator.followers.replay import Replay
 from fedgpt2.validator.followers.reports import Reporter
 from fedgpt2.validator.followers.signed_round import Finding, InvalidRoundError, SignedRound
-from fedgpt2.validator.followers.trail import Trail
 from fedgpt2.validator.followers.witnesses import Witnesses
 from fedgpt2.validator.round import judge_round, take_step, train_round
 from fedgpt2.validator.run.summary import read_rounds

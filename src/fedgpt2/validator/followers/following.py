@@ -1,18 +1,23 @@
 """A follower's part of a round: it takes the answers and the step from what the leader has signed, and checks them."""
 
+import logging
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
 
+from fedgpt2.data.corpus import Corpus
+from fedgpt2.data.dealing import deal
+from fedgpt2.errors import CorpusError
 from fedgpt2.event_loop import off_loop
 from fedgpt2.network.link.base import OrderResult
+from fedgpt2.protocol.deal import Deal, Deck, count_sequences
 from fedgpt2.protocol.messages import Receipt
 from fedgpt2.protocol.round_record import RoundRecord
+from fedgpt2.reporting.ledger.ledger import Ledger
 from fedgpt2.reporting.ledger.statements import Signed
 from fedgpt2.types import WorkId
 from fedgpt2.validator.aggregation.base import Terms
 from fedgpt2.validator.audit.sequences import assigned_targets
 from fedgpt2.validator.context import RunContext
-from fedgpt2.validator.followers.deals import check_deal
 from fedgpt2.validator.followers.fairness import Fairness
 from fedgpt2.validator.followers.joining import take_slots
 from fedgpt2.validator.followers.replay import Replay, terms_of
@@ -23,7 +28,9 @@ from fedgpt2.validator.round_state import RoundState
 from fedgpt2.validator.step.admission import AdmissionResult
 from fedgpt2.validator.step.update import Step
 
-__all__ = ["Following"]
+__all__ = ["Following", "check_deal"]
+
+_LOGGER = logging.getLogger(__name__)
 
 
 class Following:
@@ -99,3 +106,47 @@ class Following:
 
     def deliver(self, receipts: Sequence[Receipt]) -> None:
         """Leave the receipts in the ledger: the leader delivers its own."""
+
+
+class _SkippedBufferError(Exception):
+    """The rule takes sequences from a buffer that the stated deal does not use."""
+
+
+def check_deal(record: RoundRecord, deck: Deck, corpus: Corpus, ledger: Ledger) -> list[Finding]:
+    """Compare the deal of the next round with the one that follows from `deck`, which the `ledger`'s rounds left.
+
+    A deal gives out the sequences of an epoch by the rule of `data.dealing`. Checking it takes the earlier records and
+    the data set, which evidence does not hold, so a finding is only the follower's word. Blocking.
+    """
+    if not record.deal:
+        return []
+    # A released leader passes on its history without the deals, so after its rounds two validators' decks may differ.
+    previous = next(ledger.newest(), None)
+    if previous is not None and not previous.deal:
+        return []
+    try:
+        if corpus.manifest.shuffled and _dealt_again(record.deal, deck, corpus) == record.deal:
+            corpus.prefetch_buffers(record.deal.rest.unread)
+            return []
+    except CorpusError as error:
+        _LOGGER.warning("the sequences of round %d are not checked: %s", record.round, error)
+        return []
+    return [Finding("wrong_data", "its deal does not follow from the records before it", proof=False)]
+
+
+def _dealt_again(stated: Deal, deck: Deck, corpus: Corpus) -> Deal | None:
+    """Deal the amounts of `stated` from `deck`; None if that needs other buffers. Raises CorpusError."""
+    wanted = {slot: count_sequences(ranges) for slot, ranges in stated.orders.items()}
+    ahead = {slot: count_sequences(ranges) for slot, ranges in stated.rest.reserved.items()}
+    used = {each.buffer for ranges in (*stated.orders.values(), *stated.rest.reserved.values()) for each in ranges}
+
+    def size(buffer: int) -> int:
+        sequences = corpus.epochs.size(buffer)
+        if sequences and buffer not in used:  # else one huge amount would make this validator read without end
+            raise _SkippedBufferError
+        return sequences
+
+    try:
+        return deal(deck, wanted, ahead, buffers=corpus.manifest.buffers, size=size)
+    except _SkippedBufferError:
+        return None

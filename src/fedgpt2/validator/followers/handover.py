@@ -1,9 +1,11 @@
-"""Write the leader's training state as blobs, and load it into a follower's `Training`. Blocking.
+"""The leader's training state as blobs: write it, load it into a follower's `Training`, and keep it. Blocking.
+
+A follower keeps the last checkpoint and the rounds since then as evidence (`Trail`).
 
 The histories of the miners stay out: they are projections with the leader's secret key, and could betray it.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 import torch
 from torch import Tensor
@@ -12,7 +14,7 @@ from fedgpt2.errors import ProtocolError
 from fedgpt2.model.state import FlatState
 from fedgpt2.network.link.blobs import Blob
 from fedgpt2.protocol.following import CheckpointStatement, RunStatement
-from fedgpt2.protocol.messages import BlobRef
+from fedgpt2.protocol.messages import BlobRef, Envelope
 from fedgpt2.system.storage.mps import one_at_a_time
 from fedgpt2.training import codec
 from fedgpt2.training.state.versions import StateBlob
@@ -22,6 +24,7 @@ from fedgpt2.validator.step.training import Training
 
 __all__ = [
     "CHECKPOINT_ROUNDS",
+    "Trail",
     "as_state_blob",
     "blobs_of",
     "is_due",
@@ -34,6 +37,7 @@ __all__ = [
 CHECKPOINT_ROUNDS = 32  # most rounds between two checkpoints; rounding errors add up meanwhile
 VELOCITY = "outer.velocity"  # among the optimizer's tensors, while the run streams
 _TRAFFIC = 8  # rounds of this many times its size make a checkpoint due; evidence holds the rounds since the last one
+_PATIENCE = 3  # a trail is given up at this multiple of its usual length, or a leader could fill the disk
 
 
 def is_due(rounds: int, size: int, checkpoint: CheckpointStatement) -> bool:
@@ -128,3 +132,23 @@ def as_state_blob(blob: Blob) -> StateBlob:
 
 def _vector(values: Tensor) -> Schema:
     return {"values": (len(values),)}
+
+
+class Trail:
+    """The signed messages and blobs from which anyone can compute the state that the follower has."""
+
+    def __init__(self, envelope: Envelope, checkpoint: CheckpointStatement) -> None:
+        """Begin with a checkpoint."""
+        self.messages = [envelope]  # empty if the trail was given up
+        self.blobs = set(blobs_of(checkpoint))
+        self._checkpoint = checkpoint
+        self._rounds = self._bytes = 0
+
+    def add(self, envelope: Envelope, blobs: Sequence[BlobRef]) -> None:
+        """Add the statement of a round, and its blobs."""
+        if not self.messages or is_due(self._rounds // _PATIENCE, self._bytes // _PATIENCE, self._checkpoint):
+            self.messages, self.blobs = [], set()
+            return
+        self.messages.append(envelope)
+        self.blobs.update(blobs)
+        self._rounds, self._bytes = self._rounds + 1, self._bytes + sum(ref.length for ref in blobs)

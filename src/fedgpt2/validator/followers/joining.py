@@ -14,9 +14,9 @@ from fedgpt2.protocol.messages import Envelope, decode
 from fedgpt2.protocol.round_record import RoundRecord, decode_record
 from fedgpt2.reporting.ledger.ledger import Ledger
 from fedgpt2.reporting.ledger.statements import Signed
-from fedgpt2.validator.commit import commit_round, note_round
 from fedgpt2.validator.context import RunContext
 from fedgpt2.validator.followers.client import Leader, OutOfStepError
+from fedgpt2.validator.judging import commit_round, note_round
 from fedgpt2.validator.ranking.table import no_evidence
 
 __all__ = ["add_past", "common_round", "take_slots"]

@@ -8,7 +8,7 @@ What a leader could do, and what shows it:
     state a rate that its schedule lacks          the schedule is in its signed settings
     change what miners do not see of its state    its next checkpoint is compared, too
     order other sequences than it states          its signed orders (`signed_round`)
-    repeat or skip sequences of an epoch          only the follower's own records and data (`deals`)
+    repeat or skip sequences of an epoch          only the follower's own records and data (`check_deal`)
     state unfair weights                          only the follower's own audits (`fairness`)
 
 All of it blocks.
@@ -33,8 +33,7 @@ from fedgpt2.training import codec
 from fedgpt2.training.algorithms import algorithm_of
 from fedgpt2.training.optim.server import ServerOptimizer
 from fedgpt2.training.optim.streaming_laws import is_moderate
-from fedgpt2.training.state.rounding import may_round
-from fedgpt2.training.state.versions import round_weights
+from fedgpt2.training.state.versions import may_round, round_weights
 from fedgpt2.validator.admitted import AdmittedGradient
 from fedgpt2.validator.aggregation.base import SMALLEST, Admitted, Terms
 from fedgpt2.validator.aggregation.registry import combine, is_plugin, rule_of, terms

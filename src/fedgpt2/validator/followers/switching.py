@@ -14,10 +14,10 @@ from fedgpt2.model.hardware import device_errors, prepare
 from fedgpt2.network.chain.subnet import Subnet, open_subnet
 from fedgpt2.network.link.client import Address
 from fedgpt2.network.link.reverse import ReverseListener
+from fedgpt2.protocol.following import Progress
 from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.protocol.identity.wallet import open_hotkey
 from fedgpt2.protocol.round_record import RoundRecord
-from fedgpt2.protocol.standing import Progress
 from fedgpt2.protocol.terms import Term
 from fedgpt2.reporting.ledger.ledger import Ledger
 from fedgpt2.reporting.observe.observer import Both, Observer

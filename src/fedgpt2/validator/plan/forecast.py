@@ -23,7 +23,7 @@ from fedgpt2.config import Emulation
 from fedgpt2.protocol.round_record import StreamRecord
 from fedgpt2.protocol.streaming import BITS, FRAGMENTS, Fragment
 from fedgpt2.training.optim.streaming_laws import equal_miners
-from fedgpt2.validator.plan.batch import Overheads, fastest_batch, token_factor
+from fedgpt2.validator.plan.schedule import Overheads, fastest_batch, token_factor
 from fedgpt2.validator.plan.workload import max_outliers
 
 __all__ = [

@@ -33,8 +33,7 @@ from fedgpt2.config import ValidatorConfig
 from fedgpt2.protocol.round_record import Limit, PlanRecord, TransferRecord
 from fedgpt2.training.algorithms import algorithm_of
 from fedgpt2.types import Hotkey, Trust
-from fedgpt2.validator.plan.batch import Overheads, fastest_batch
-from fedgpt2.validator.plan.schedule import largest_round, round_tokens
+from fedgpt2.validator.plan.schedule import Overheads, fastest_batch, largest_round, round_tokens
 from fedgpt2.validator.plan.speed import Speed
 from fedgpt2.validator.plan.transfers import COMPUTING, Bound, Offer, Transfers, plan_transfers, with_finer_codecs
 from fedgpt2.validator.plan.workload import Workload, late_after

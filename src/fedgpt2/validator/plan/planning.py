@@ -27,11 +27,11 @@ from fedgpt2.validator.aggregation.registry import rule_of
 from fedgpt2.validator.audit.logs.short_answers import has_short_answers
 from fedgpt2.validator.audit.traces.estimate import fair_tokens
 from fedgpt2.validator.audit.traces.spans import manner_for
-from fedgpt2.validator.plan.batch import Overheads
 from fedgpt2.validator.plan.choice import Choice
 from fedgpt2.validator.plan.choosing import Group, body_bytes, choice_for, closing_choice, forecast_of, run_of
 from fedgpt2.validator.plan.forecast import Run, speculation_estimate
 from fedgpt2.validator.plan.planner import Plan, plan_round
+from fedgpt2.validator.plan.schedule import Overheads
 from fedgpt2.validator.plan.speed import GROWTH, Speed
 from fedgpt2.validator.plan.streaming import plan_streaming
 from fedgpt2.validator.plan.supply import Supply

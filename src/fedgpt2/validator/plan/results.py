@@ -9,8 +9,8 @@ from dataclasses import dataclass, field
 
 from fedgpt2.protocol.round_record import Gain, RoundRecord
 from fedgpt2.types import Hotkey
-from fedgpt2.validator.plan.batch import token_factor
 from fedgpt2.validator.plan.forecast import Exchange, Run, streaming_factor
+from fedgpt2.validator.plan.schedule import token_factor
 
 __all__ = ["Results", "Stretch"]
 

@@ -19,8 +19,7 @@ from fedgpt2.system.storage.pinned import host_buffer
 from fedgpt2.training.state.versions import WeightVersions
 from fedgpt2.validator.plan.schedule import Position
 from fedgpt2.validator.step.checkpoint_state import Best
-from fedgpt2.validator.step.evaluation import Evaluation, diverged
-from fedgpt2.validator.step.noise import noise, part_sizes
+from fedgpt2.validator.step.evaluation import Evaluation, diverged, noise, part_sizes
 
 __all__ = ["BestWeights", "has_stalled"]
 

@@ -29,14 +29,15 @@ from fedgpt2.training.gradient.strategy import Exact
 from fedgpt2.training.state.versions import WeightVersions
 from fedgpt2.types import ModelShape
 from fedgpt2.validator.step.device_memory import free_bytes
-from fedgpt2.validator.step.noise import part_sizes
 
-__all__ = ["Evaluation", "diverged"]
+__all__ = ["Evaluation", "diverged", "noise", "part_sizes"]
 
 _LOSS_TOKENS = 4096  # tokens per forward pass
 _SAMPLE_TOKENS = 40
 _QUESTION_CHARACTERS = 200  # of the end of a question that a sample shows
 _GRADIENT_TOKENS = 1024  # tokens per forward and backward pass; more would raise the validator's peak memory
+_MAX_PARTS = 16  # each costs a product with the output head
+_STANDARD_ERRORS = 2.0
 
 
 class Evaluation:
@@ -76,7 +77,7 @@ class Evaluation:
 
     @one_at_a_time()
     def parts_of(self, weights: FlatState, batch: Batch) -> tuple[float, ...]:
-        """Compute the terms of `loss_of` for the parts of `noise.part_sizes`."""
+        """Compute the terms of `loss_of` for the parts of `part_sizes`."""
         with self._measuring:
             model = self.network(weights)
             measure = partial(part_losses, model, batch, part_sizes(batch), micro_batch=_micro_batch(batch))
@@ -154,3 +155,29 @@ def _first_exchange(batch: Batch | None) -> tuple[list[int], list[int]]:
 def diverged(what: str) -> SetupError:
     """Return the error that ends a run because of `what`."""
     return SetupError(f"{what}: training has diverged; start a run with a lower --optimizer.lr")
+
+
+def part_sizes(batch: Batch) -> list[int]:
+    """Divide the targets of a batch into successive parts, and return their sizes.
+
+    No conversation or sequence is divided, because the losses within one are not independent.
+    """
+    documents = np.cumsum(batch.positions == 0)[batch.loss_mask.ravel()]
+    sizes = np.unique(documents, return_counts=True)[1]
+    return [int(part.sum()) for part in np.array_split(sizes, min(len(sizes), _MAX_PARTS))]
+
+
+def noise(first: Sequence[float], second: Sequence[float], sizes: Sequence[int]) -> float:
+    """Return two standard errors of the difference of two losses, in nats per token; infinity for a single part.
+
+    Both models are measured on the same parts of the validation set, so the difficulty of a part cancels (Miller,
+    "Adding Error Bars to Evals", 2024, https://arxiv.org/abs/2411.00640, on paired differences).
+
+    `first`, `second`: the term of each part in the two losses. `sizes`: the targets of each part.
+    """
+    n_parts = len(sizes)
+    if n_parts < 2:
+        return math.inf
+    differences = np.subtract(second, first)
+    residuals = differences - differences.sum() * np.divide(sizes, sum(sizes))
+    return _STANDARD_ERRORS * math.sqrt(n_parts / (n_parts - 1) * float(residuals @ residuals))

@@ -9,8 +9,8 @@ from bittensor_core import Keypair
 from fedgpt2.config import PeerLimits, Takeover
 from fedgpt2.event_loop import Stop
 from fedgpt2.network.link.client import Address, open_session
+from fedgpt2.protocol.following import Progress
 from fedgpt2.protocol.identity.signing import Signer
-from fedgpt2.protocol.standing import Progress
 from fedgpt2.system.launch.local_miners import free_ports
 from fedgpt2.validator.followers.takeover.peers import ValidatorClient
 from fedgpt2.validator.followers.takeover.roles import election_for, group_of, open_candidate, play_roles

@@ -10,7 +10,7 @@ from etcd3gw.client import Etcd3Client
 
 from fedgpt2.config import Takeover
 from fedgpt2.errors import SetupError
-from fedgpt2.protocol.standing import Mandate
+from fedgpt2.protocol.following import Mandate
 from fedgpt2.system.launch.local_etcd import start_etcd
 from fedgpt2.system.launch.local_miners import free_ports
 from fedgpt2.system.launch.process_group import ProcessGroup

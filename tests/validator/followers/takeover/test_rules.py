@@ -3,8 +3,8 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fedgpt2.protocol.standing import Mandate, Progress, Standing
-from fedgpt2.validator.followers.takeover.rules import View, why_wait
+from fedgpt2.protocol.following import Mandate, Progress, Standing
+from fedgpt2.validator.followers.takeover.election import View, why_wait
 
 
 def standing(name, progress, term=1, candidate=True):

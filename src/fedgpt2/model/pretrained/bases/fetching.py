@@ -19,7 +19,7 @@ from pathlib import Path
 from blake3 import blake3
 from msgspec import structs
 
-from fedgpt2.config.base_model import BaseConsent
+from fedgpt2.config.model import BaseConsent
 from fedgpt2.errors import (
     BaseModelError,
     BaseUnavailableError,

@@ -16,11 +16,10 @@ import msgspec
 from fedgpt2.errors import Reason, Refused, RunDirectoryError
 from fedgpt2.event_loop import off_loop
 from fedgpt2.network.link.client import Address
-from fedgpt2.protocol.standing import Mandate, Progress, Standing
+from fedgpt2.protocol.following import Mandate, Progress, Standing
 from fedgpt2.system.storage.files import disk_errors, write_durably
-from fedgpt2.validator.followers.takeover.election import Election, ElectionError
+from fedgpt2.validator.followers.takeover.election import Election, ElectionError, View, ahead, in_step, why_wait
 from fedgpt2.validator.followers.takeover.peers import Peers
-from fedgpt2.validator.followers.takeover.rules import View, ahead, in_step, why_wait
 
 __all__ = ["Candidate", "Group", "Role"]
 

@@ -13,8 +13,8 @@ from contextlib import contextmanager
 from fedgpt2.errors import ChainError
 from fedgpt2.network.chain.neurons import Neuron, check_permit
 from fedgpt2.network.chain.subnet import Subnet
+from fedgpt2.protocol.following import Mandate
 from fedgpt2.protocol.identity.signing import Signer
-from fedgpt2.protocol.standing import Mandate
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.followers.takeover.election import Election, ElectionError
 

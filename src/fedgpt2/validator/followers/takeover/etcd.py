@@ -20,7 +20,7 @@ import msgspec
 from fedgpt2.config import Takeover, path_of
 from fedgpt2.errors import SetupError, UsageError, printable
 from fedgpt2.event_loop import off_loop
-from fedgpt2.protocol.standing import Mandate
+from fedgpt2.protocol.following import Mandate
 from fedgpt2.validator.followers.takeover.election import Election, ElectionError
 
 if TYPE_CHECKING:

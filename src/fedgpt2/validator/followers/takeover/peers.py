@@ -18,9 +18,9 @@ from fedgpt2.config import PeerLimits
 from fedgpt2.errors import PeerError, ProtocolError, Reason, Refused
 from fedgpt2.network.link.client import Address, AxonClient
 from fedgpt2.network.link.http_bodies import message_response, refusal_response
+from fedgpt2.protocol.following import Mandate, Standing
 from fedgpt2.protocol.identity.signing import Authenticator, Signer, open_envelope
 from fedgpt2.protocol.messages import Envelope, decode
-from fedgpt2.protocol.standing import Mandate, Standing
 
 __all__ = ["Peers", "ValidatorClient", "application"]
 

@@ -12,8 +12,8 @@ from fedgpt2.event_loop import Stop, Stopped, off_loop, until_stopped
 from fedgpt2.network.chain.subnet import Subnet
 from fedgpt2.network.link.client import Address, open_session, parse
 from fedgpt2.network.link.http_server import Server
+from fedgpt2.protocol.following import Progress
 from fedgpt2.protocol.identity.signing import Signer
-from fedgpt2.protocol.standing import Progress
 from fedgpt2.protocol.terms import MOST_VALIDATORS
 from fedgpt2.validator.followers.takeover.candidate import Candidate, Group, Role
 from fedgpt2.validator.followers.takeover.chain import ChainElection
