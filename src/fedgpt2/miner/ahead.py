@@ -76,7 +76,10 @@ class WorkAhead:
         self._task = asyncio.create_task(work(), name="ahead")
 
     def expect(self, order: Order) -> None:
-        """Stop the work unless it is for `order`, which has just arrived. It does not wait."""
+        """Limit the work ahead to what the newly arrived `order` can use, or cancel it if it is for another order.
+
+        This does not wait for cancelled work to end.
+        """
         if self._head is None or not self._head.expect(order):
             self.abandon()
 
@@ -100,9 +103,9 @@ class WorkAhead:
             self._task.cancel()
 
     async def finish(self, order: Order) -> HeadStart | None:
-        """End the work ahead after its present part; return what it has computed of `order`, or None if nothing.
+        """End the work ahead after its present part; return the head start on `order`, or None if it was dropped.
 
-        Call `expect(order)` first, and check the order's sequences. Raises DeviceError.
+        The head start may be empty. Call `expect(order)` first, and check the order's sequences. Raises DeviceError.
         """
         if self._head is not None and self._started:
             self._head.most = 0

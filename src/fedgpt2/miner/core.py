@@ -43,10 +43,10 @@ __all__ = ["HeadStart", "TrainingCore", "prepare_state"]
 
 
 class HeadStart:
-    """What a miner has computed of an order before that arrived."""
+    """The part of an order that a miner has computed before the order arrived."""
 
     def __init__(self, order: Order) -> None:
-        """Begin with nothing computed. `order`: the next one as announced, with the present weights and rate."""
+        """Begin with nothing computed. `order`: the announced next order, with this round's weights and rate."""
         self.order = order
         self.most = order.n_windows  # windows to compute; another thread may lower it during `work_ahead`
         self.early = Early()
@@ -56,8 +56,9 @@ class HeadStart:
 
     @classmethod
     def after(cls, order: Order) -> "HeadStart | None":
-        """Return an empty head start on the next order, as `order` announces it; None if the miner must wait for it.
+        """Return an empty head start on the next order, as `order` announces it.
 
+        Returns None if `order` announces none, or if the answer to `order` is encoded without loss.
         Raises PeerError if the announcement is malformed.
         """
         following = algorithm_of_order(order).following(order)
@@ -78,7 +79,7 @@ class HeadStart:
         """Return whether the sequences computed so far can serve as the beginning of the arrived `order`.
 
         They can if there are some, no more than its algorithm allows, and their work log is divided as `order` asks.
-        The rest of `order` is then added to that log.
+        If so, the log is prepared for the rest of `order`, or dropped if `order` asks for none.
         """
         if not 0 < self.early.windows <= algorithm_of_order(order).most_ahead(order):
             return False

@@ -52,9 +52,10 @@ class OrderInputs:
         return self._receiving is not None and not (self._receiving.done() or self._receiving.cancelling())
 
     def restart(self) -> tuple[Lack, ...]:
-        """Return the blobs that have not arrived completely, the manifest first, so that the validator sends the rest.
+        """End the transfers in progress, and return the blobs that are incomplete, the manifest first.
 
-        Bytes that are still on their way over an old connection no longer count.
+        A download from the mirror is cancelled, and old connections can no longer write. Received bytes are kept, so
+        the validator sends only the rest.
         """
         self._downloader.cancel()
         mirrored = [] if self.downloaded.done() else self.states
@@ -67,7 +68,7 @@ class OrderInputs:
         )
 
     async def receive_documents(self) -> tuple[bytes, memoryview | None]:
-        """Wait for the manifest and the tokeniser, and return them; None if the order names no tokeniser."""
+        """Wait for the manifest and the tokeniser, and return both; the tokeniser is None if the order names none."""
         manifest, *others = [await _received(incoming) for incoming in self.documents]
         return bytes(manifest), others[0] if others else None
 
@@ -79,7 +80,10 @@ class OrderInputs:
         return self._receiving
 
     def when_received(self, callback: Callable[[], None]) -> None:
-        """Call `callback` once an answered order's weights are here: at once, unless the answer left before them."""
+        """Call `callback` once an answered order's weights are here: at once, unless the answer left before them.
+
+        It is never called if `stop` ends the wait for the weights.
+        """
         if self.overtaken is None or self._receiving is None:
             callback()
         else:

@@ -123,7 +123,10 @@ class Job:
 
     @property
     def valid(self) -> bool:
-        """Whether this job can serve a repetition of its order: not if it was cancelled, timed out or lacked data."""
+        """Whether this job can serve a repetition of its order.
+
+        It cannot if it was cancelled, ran out of time or lacked data. Any other failure is answered again.
+        """
         if self.result is None:
             return not self.task.cancelling()
         return self.result.failure is None or self.result.failure.reason not in _RETRYABLE
@@ -141,7 +144,10 @@ class Job:
         return max(self.touched, *(incoming.moved for incoming in self.inputs.blobs))
 
     def accepted(self) -> Accepted:
-        """Return the response to the order, which lists the blobs that the validator must send or complete."""
+        """Return the response to the order, which lists the blobs that the validator must send or complete.
+
+        This also ends the blobs' transfers in progress, as `OrderInputs.restart` does.
+        """
         lacks = self.inputs.restart()
         is_open = self.result is None or self.inputs.is_receiving
         return Accepted(work_id=self.plan.work_id, lacks=lacks if is_open else ())
@@ -171,7 +177,10 @@ class Job:
             self.touched = time.monotonic()
 
     def answers(self, plan: Plan) -> bool:
-        """Whether this job computes, or has computed, what `plan` asks for."""
+        """Whether this job is computing, or has computed, the answer that `plan` asks for.
+
+        It is False while the job still waits to begin computing, and after a failure.
+        """
         under_way = self.computing and self.valid if self.result is None else self.result.blob is not None
         same_work = all(getattr(plan.order, name) == getattr(self.plan.order, name) for name in _WORK)
         same_log = log_request(plan.order) in (None, log_request(self._first_plan.order))
@@ -182,6 +191,7 @@ class Job:
     def hand_over(self, plan: Plan) -> None:
         """Readdress this job's answer to `plan`, by which a validator that has taken over orders the same work.
 
+        This closes the former validator's connections, and restarts the time limit of unfinished work.
         The caller must have made sure that `answers(plan)` is true.
         """
         self.plan = plan
@@ -206,7 +216,7 @@ class Job:
             self._limit.reschedule(0.0)
 
     def abort_readers(self) -> None:
-        """Close the connections over which the validator reads the gradient, because its memory will be overwritten."""
+        """Abort the connections on which the validator waits for this job's answer or reads it."""
         for transport in self._connections:
             transport.abort()
 
@@ -260,10 +270,11 @@ class Job:
         return await self._answer(windows, read)
 
     async def _overtakes(self, receiving: asyncio.Task[None]) -> bool:
-        """Wait, and return True if the miner should answer before the order's new weights have arrived.
+        """Wait for the order's new weights; return True if the miner should answer before they have arrived.
 
-        It should if it has computed the whole order ahead, and has waited as long as the order allows.
-        `receiving`: ends when the weights have arrived, and makes the result False.
+        It should if it has computed the whole order ahead, lacks only one update, and has waited for
+        `Algorithm.patience` seconds since the order came.
+        `receiving`: the task that ends when the weights have arrived.
         """
         order = self.plan.order
         patience = algorithm_of_order(order).patience(order)
@@ -344,7 +355,7 @@ class Job:
     def _work_ahead(self, head: HeadStart, lacking: Incoming | None, windows: Batch, stop: threading.Event) -> None:
         """Compute the announced `windows` of the next order into `head`. Runs in a thread.
 
-        `lacking`: an update of the weights that is still on its way; the call returns when it has arrived.
+        `lacking`: an update of the weights that is still on its way; once it has arrived, no further part is begun.
         """
         weights = self._workspace.latest
         with self._context.trainer.using_device():
@@ -356,8 +367,8 @@ class Job:
     def _weights(self, stop: threading.Event) -> AbstractContextManager[FlatState]:
         """Return a context with the order's weights. Their digest is checked at the latest when it ends.
 
-        On a CPU, the check would only take cores from the gradient; if the miner keeps an optimizer, wrong weights
-        would stay in its state. In both cases it comes first.
+        The check runs beside the computation only for a gradient on an accelerator. On a CPU it would take cores from
+        the gradient, and with local steps wrong weights would stay in the optimizer's state.
         """
         order = self.plan.order
         if not algorithm_of_order(order).is_gradient or self._context.trainer.device.type == "cpu":

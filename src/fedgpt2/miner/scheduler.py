@@ -78,15 +78,18 @@ class Scheduler:
         self._closing = False
 
     def fail(self, error: BaseException) -> None:
-        """End the program with this error."""
+        """Set `error` on the future `failed`, which ends the program. Only the first error counts."""
         if not self.failed.done():
             self.failed.set_exception(error)
 
     async def schedule(self, plan: Plan, connection: asyncio.Transport | None) -> Job:
-        """Return the job of a checked order, which begins if it is the turn of the order's run. Raises Refused.
+        """Return the job of a checked order: the existing one for a repeated order, or else a new one.
 
-        Otherwise the order is refused as busy: at once, or if it has come before, after some seconds of waiting, which
-        end when its `connection` is closed.
+        A new job replaces the current job of the same run. During another run's turn, the order's run is queued and the
+        order is refused as busy. If the run was queued already, the call first waits up to 5 seconds while `connection`
+        is open, and returns the job if the turn comes.
+
+        Also raises Refused if the order is outdated, the last computation does not stop, or the miner is closing.
         """
         order = plan.order
         end = time.monotonic() + (_WAIT_SECONDS if self.turns.waits(_run(order), time.monotonic()) else 0.0)
@@ -96,7 +99,11 @@ class Scheduler:
         return job
 
     async def speculate(self, candidate: SharedBody, caller: Hotkey) -> None:
-        """Begin the draft of the next order at `candidate` weights, unless another has come. Raises PeerError."""
+        """Begin to compute the next order, as `caller` has drafted it, at the `candidate` weights. Raises PeerError.
+
+        This waits for the current job to end. It does nothing unless that job is `caller`'s, has a draft that follows
+        it, succeeds, and is still the current one.
+        """
         job = self.current
         if job is None or job.plan.order.sender != caller:
             return
@@ -125,12 +132,16 @@ class Scheduler:
             await asyncio.wait({self.current.task}, timeout=_STOP_SECONDS)
 
     def jobs_of(self, caller: str) -> list[Job]:
-        """Return the current job and the one before, as far as the validator `caller` has ordered them."""
+        """Return the current job and the previous one, leaving out any that the validator `caller` did not order."""
         jobs = (self.current, self._previous)
         return [job for job in jobs if job is not None and job.plan.order.sender == caller]
 
     def job(self, work: str, caller: Hotkey) -> Job:
-        """Return the job `work`, and note that `caller` has asked about it. Raises Refused(unknown_work)."""
+        """Return the job with the work id `work`, and record the time of this request.
+
+        This is also the ownership check: only the jobs that the validator `caller` has ordered are searched, and any
+        other id raises Refused(unknown_work).
+        """
         for job in self.jobs_of(caller):
             if job.plan.work_id == work:
                 job.touched = time.monotonic()
@@ -213,8 +224,8 @@ class Scheduler:
     def _holds(self, job: Job, caller: str) -> bool:
         """Whether an order of another run, sent by `caller`, must wait for `job`.
 
-        It must wait while the job's validator sends requests about it. If `caller` is another validator, it must also
-        wait while the job computes.
+        It must wait until the job's validator has been silent for some seconds. If `caller` is another validator, it
+        must also wait while the job computes. It never waits for a failed or cancelled job.
         """
         in_use = job.valid if job.result is None else job.result.blob is not None
         own = job.plan.order.sender == caller

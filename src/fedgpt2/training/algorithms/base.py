@@ -144,9 +144,9 @@ class MinerHalf(ABC):
         return 0
 
     def patience(self, order: Order) -> float | None:
-        """Return the seconds after `order` for which a miner that has computed it ahead waits for the new weights.
+        """Return how many seconds after the arrival of `order` a miner waits for the new weights; None: without limit.
 
-        After them it answers at the old weights. None: it always waits.
+        A miner that has computed all of `order` ahead then answers at the old weights.
         """
         return None
 
@@ -193,7 +193,7 @@ class ValidatorHalf(ABC):
     # The planner
 
     def steps(self, config: RunConfig) -> int:
-        """Return how many batches a round has by the settings: the number of local steps, or 1 for a gradient."""
+        """Return the number of local steps in a round if the settings fix it; 1 for a gradient or if plans decide."""
         return 1
 
     def round_steps(self, plan: PlanRecord) -> int:

@@ -59,7 +59,10 @@ class LocalTraining(Algorithm):
         return Instructions(self.strategy, steps, optimizer=self.miner_settings(config))
 
     def miner_settings(self, config: RunConfig) -> dict[str, object]:
-        """Return the optimizer's settings that differ from the protocol's defaults; none for a user's optimizer."""
+        """Return the optimizer's settings that differ from the protocol's defaults.
+
+        The result is empty if the run takes no local steps, or if its optimizer is not built in.
+        """
         usable = self.fits(config, None) and config.optimizer.name in BUILT_IN
         return changed_settings(config.optimizer) if usable else {}
 

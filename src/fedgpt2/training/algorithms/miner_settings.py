@@ -23,7 +23,7 @@ BUILT_IN = get_args(_Name)
 
 
 class _Entry(Struct, frozen=True):
-    """The defaults are what miners use that do not read the entry, so they must never change."""
+    """The value of `ext.optimizer`. Miners that cannot read it use these defaults, so they must never change."""
 
     name: _Name = "muon"
     momentum: _Decay = 0.8

@@ -86,9 +86,9 @@ class ComputingAhead(OneGradient):
         return "ahead" in (order.ext or {})
 
     def check(self, config: RunConfig, *, raw_answers: bool) -> None:
-        """Raise UsageError for `--round.ahead` unless both updates and answers are compressed.
+        """Raise UsageError for `--round.ahead` unless miners get updates of the weights and send lossy answers.
 
-        Uncompressed ones travel in the very buffers in which the miner would compute.
+        Complete weights and raw answers travel in the very buffers in which the miner would compute.
         """
         if config.round.ahead and (not config.codec.sends_updates or raw_answers):
             raise UsageError(f"{self.flag} needs updates and lossy gradients, as with --codec.profile lan")

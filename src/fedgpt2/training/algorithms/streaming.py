@@ -100,7 +100,10 @@ class Streaming(Algorithm):
         )
 
     def miner_settings(self, config: RunConfig) -> dict[str, object]:
-        """Return the optimizer's `eps` and `clip` if they are unusual; all other settings are in `StreamRequest`."""
+        """Return the optimizer's `eps` and `clip` where they differ from the protocol's defaults.
+
+        The result is empty if the run cannot stream. All other settings are in `StreamRequest`.
+        """
         return changed_settings(config.optimizer, ("eps", "clip")) if may_stream(config) else {}
 
     def notice(self, config: RunConfig, plan: PlanRecord) -> str | None:
@@ -116,7 +119,7 @@ class Streaming(Algorithm):
         )
 
     def check_order(self, order: Order) -> None:
-        """Raise PeerError if the inner steps of `order` are malformed, or its answer would be no fragment."""
+        """Raise PeerError if `order` has malformed inner steps or optimizer settings, or names no single fragment."""
         self.fragment(order)
         stated_optimizer(order)
         if not math.isfinite(stream_request(order).lr):
@@ -127,7 +130,10 @@ class Streaming(Algorithm):
         return _BUFFERS
 
     def compute(self, order: Order, work: Work) -> float:
-        """Take the order's remaining inner steps, write the pseudo-gradient to `work.out`, and return the loss."""
+        """Take the order's remaining inner steps, write the pseudo-gradient to `work.out`, and return the loss.
+
+        The steps change `work.own`, and stay there even if the order is cancelled or its answer is late.
+        """
         own = _own(work)
         sequences = _sequences(order.assignment, order.round)
         own.settle(order.round, sequences[0])
@@ -204,7 +210,10 @@ class Streaming(Algorithm):
         return order.n_windows
 
     def patience(self, order: Order) -> float | None:
-        """Return the seconds after `order` at which a miner answers without the new weights; None if it must wait."""
+        """Return how many seconds after the arrival of `order` a miner waits for the new weights; None: without limit.
+
+        The limit holds only for a miner that has taken all steps of `order` ahead.
+        """
         seconds = stream_request(order).patience
         return None if seconds is UNSET else seconds
 
@@ -233,7 +242,10 @@ class Streaming(Algorithm):
         return structs.replace(ahead, ext={**(ahead.ext or {}), **settings})
 
     def fragment(self, order: Order) -> Fragment:
-        """Return the fragment whose codec the order asks for. Raises Refused(unsupported_codec) if there is none."""
+        """Return the fragment that the answer to `order` covers.
+
+        Raises Refused(unsupported_codec) unless the order names exactly one answer codec, which is a fragment's.
+        """
         fragment = Fragment.named(order.answer_codecs[0])
         if fragment is None or len(order.answer_codecs) > 1:
             raise Refused(Reason.UNSUPPORTED_CODEC, "the answer to streaming local steps is one fragment")

@@ -33,7 +33,7 @@ _GAIN = {1: 1.4, 2: 1.13, 4: 1.0}
 
 
 class _Answer(NamedTuple):
-    """What a miner has handed in last."""
+    """The last pseudo-gradient that a miner has sent, kept in case it arrives too late."""
 
     round: int
     parent: str  # digest of the weights of that round
@@ -53,7 +53,10 @@ class _Buffers(NamedTuple):
 
 
 class OwnWeights:
-    """A miner's weights, `optimizer.weights`, in one run. It holds memory only from `follow` until `forget`."""
+    """The weights that a miner trains in one run: the validator's weights plus the miner's unsent steps.
+
+    They are in `optimizer.weights`. Memory is held only from `follow` until `forget`.
+    """
 
     def __init__(self) -> None:
         self.parent = ""  # digest of the broadcast weights that it follows
@@ -64,7 +67,7 @@ class OwnWeights:
 
     @property
     def optimizer(self) -> FlatOptimizer:
-        """The inner optimizer, which holds the miner's weights. Raises RuntimeError unless it follows a validator's."""
+        """The inner optimizer, which holds the miner's weights. Raises RuntimeError before `follow` is called."""
         return self._buffers.optimizer
 
     @property
@@ -74,12 +77,12 @@ class OwnWeights:
         return self._allocated
 
     def follow(self, broadcast: FlatState, parent: str, settings: Optimizer, spec: ModelSpec) -> None:
-        """Move the unsent steps onto new weights of the validator.
+        """Move the unsent steps onto new weights of the validator. The first call allocates the buffers.
 
-        `broadcast`: these weights.
+        `broadcast`: the validator's weights.
         `parent`: their digest; nothing moves if the miner follows them already.
         `settings`: of the inner optimizer from now on; another kind of optimizer drops the unsent steps.
-        `spec`: the model's.
+        `spec`: the model's architecture.
         """
         if not self.parent or settings.name != self.optimizer.config.name:
             self.forget()
@@ -126,9 +129,11 @@ class OwnWeights:
     def settle(self, round: int, first: Hashable) -> None:
         """Count the miner's last pseudo-gradient as unsent again if a new order shows that it arrived too late.
 
-        `round`: of the new order. If it is no later than the last one, the validator has lost that, and it is trained
-        anew.
-        `first`: the new order's first sequence. The validator assigns a sequence again only if its answer was late.
+        Its sequences are then added to `trained`, so that their steps are not taken twice.
+
+        `round`: of the new order. If it is no later than the last answer's round, the validator is repeating rounds;
+        the answer is then forgotten, and its sequences can be trained on again.
+        `first`: the new order's first sequence. The last answer was late if it covers this sequence.
         """
         answer = self._answer
         if answer is None or answer.round >= round:
@@ -139,7 +144,7 @@ class OwnWeights:
             self.trained.update(answer.sequences)
 
     def forget(self) -> None:
-        """Free the buffers, and begin again with the next broadcast weights."""
+        """Drop the unsent steps and the optimizer's state, and free the buffers. The next `follow` begins anew."""
         self.parent = ""
         self.trained = set()
         self._answer = None

@@ -21,27 +21,34 @@ _TAPER = 4.0  # the outer momentum's memory is at most the exchanges that are le
 
 
 class Laws(Protocol):
-    """A value of `--optimizer.outer_step`."""
+    """The rules that set the outer step and adapt the inner optimizer to it; `--optimizer.outer_step` picks them."""
 
     def outer(
         self, orders: Sequence[int], exchanges_left: float, *, may_state_rate: bool
     ) -> tuple[float, float | UnsetType]:
-        """Return `StreamRecord.momentum` and `StreamRecord.outer_lr` for a round.
+        """Return a round's outer momentum and outer learning rate; UNSET if the rate follows from the momentum.
 
         `orders`: the sizes of the miners' orders, in any unit.
-        `exchanges_left`: after this round; infinite if the run has no set length.
-        `may_state_rate`: whether all followers can read `outer_lr`.
+        `exchanges_left`: the passes over all fragments after this round; infinite if the run has no set length.
+        `may_state_rate`: whether all following validators can read `StreamRecord.outer_lr`.
         """
 
     def inner(self, stream: "StreamRecord") -> tuple[float, float]:
         """Return the factors by which the miners' learning rate and weight decay differ from one machine's."""
 
     def decay(self, done: float, optimizer: str) -> float:
-        """Return the rate of the miners' `optimizer`, from 0 (floor) to 1 (peak), after this share of the decay."""
+        """Return the miners' learning rate on a scale from 0 (the schedule's floor) to 1 (its peak).
+
+        `done`: the share of the decay phase that has passed, 0 to 1.
+        `optimizer`: the name of the inner optimizer.
+        """
 
 
 class _Tapered:
-    """The miners' rate does not depend on their number; the outer momentum lengthens their mean. See `Laws`."""
+    """Laws whose outer momentum grows with the number of miners, and falls to 0 towards the end of the run.
+
+    The miners' learning rate does not depend on their number.
+    """
 
     def outer(
         self, orders: Sequence[int], exchanges_left: float, *, may_state_rate: bool
@@ -70,7 +77,10 @@ LAWS.register("tapered", _Tapered())
 
 
 def is_moderate(stream: "StreamRecord", n_miners: int) -> bool:
-    """Whether some laws allow a round's outer step for so many miners. Followers report a leader that exceeds it."""
+    """Whether one of `LAWS` allows a round's outer momentum and stated rate for `n_miners` equal miners.
+
+    Smaller values are allowed too. Validators that replay the leader's rounds report a round with larger ones.
+    """
     for name in LAWS.names:
         momentum, rate = LAWS[name].outer([1] * n_miners, math.inf, may_state_rate=bool(stream.outer_lr))
         if stream.momentum <= momentum and (stream.outer_lr or 0.0) <= (rate or 0.0):
