@@ -118,8 +118,8 @@ def measured_gain(results: Results, workload: Workload, run: Run, verified: Mapp
 def _streams_between_reviews(forecaster: Forecaster, results: Results) -> bool | None:
     """Return True if the next round must stream, False if it must use gradients, and None if the forecast decides.
 
-    It applies until the present group has been measured. Streaming then goes on, because its end costs a closing round.
-    It does not begin again for a group that has tried it, nor beside a host unless it promises much.
+    Streaming goes on once it has begun, because its end costs a closing round. It does not begin for a group whose
+    streaming has been measured before, nor beside a host unless it is forecast to be over 1.5 times as fast.
     """
     if forecaster.present:
         return True
@@ -205,7 +205,10 @@ def _review(forecaster: Forecaster, results: Results) -> Choice:
 
 
 def _far_better(forecaster: Forecaster, results: Results) -> _Option | None:
-    """Return the best untried group and algorithm if the forecast makes it 1.5 times as fast as today's; else None."""
+    """Return the best unmeasured option if it is forecast to be over 1.5 times as fast as the present one, or None.
+
+    The option's `progress` is that ratio, not tokens a second.
+    """
     best = max(_proposals(forecaster, results, progress=1.0), key=lambda each: each.progress, default=None)
     return best if best and best.progress > _CLEAR_MARGIN else None
 

@@ -64,7 +64,10 @@ class Choice:
 
 @dataclass(frozen=True)
 class Forecaster:
-    """Estimates what groups of the `candidates` would achieve in the last `left` tokens of a run."""
+    """Estimates how soon groups of the `candidates` would reach a loss.
+
+    Estimates cover the whole run. `left`, the tokens that remain, only decides how much a newcomer can still add.
+    """
 
     run: Run
     candidates: Mapping[Hotkey, Candidate]
@@ -77,10 +80,10 @@ class Forecaster:
     already_out: int = 0  # connected miners that are left out
 
     def allows(self, group: Collection[Hotkey]) -> bool:
-        """Whether the run may go on with only the miners in `group`.
+        """Whether the run may go on with only the miners in `group`, which needs `min_miners` and must pass `is_safe`.
 
-        Without a miner on the validator's machine, only a few may: a stranger that answers at once with junk looks
-        infinitely fast, and must not get the run to itself.
+        Without a miner on the validator's machine, only about a quarter of all miners may be left out: a stranger that
+        answers at once with junk looks infinitely fast, and must not get the run to itself.
         """
         n_miners = len(self.candidates) + self.already_out
         keeps_most = self.has_host or n_miners - len(group) <= max_outliers(n_miners)
@@ -94,7 +97,7 @@ class Forecaster:
     def groups(self) -> Iterator[list[Hotkey]]:
         """Yield smaller groups worth trying: all candidates less the 1, 2, 3, ... worst remote ones.
 
-        The worst are those by link, then by device, then by both. Only groups that may go on alone are yielded.
+        Miners are ranked in three ways: by link, by device, and by both. Only groups that pass `allows` are yielded.
         """
         remote = [hotkey for hotkey, each in self.candidates.items() if not each.loopback]
         counts = {*range(1, _ALL_SIZES + 1), *(1 << power for power in range(len(remote).bit_length())), len(remote)}
@@ -120,9 +123,9 @@ class Forecaster:
         return candidate.streams, machine.speed**by_speed / max(seconds, _FASTEST) ** by_link, machine.speed
 
     def machines(self, group: Collection[Hotkey]) -> dict[Hotkey, Machine]:
-        """Return the speed and link of each miner in `group`, if only these shared the validator's uplink.
+        """Return the speed and link that each miner in `group` would have if only they shared the validator's uplink.
 
-        A link downloads at least as fast as it uploads, so that much is certain.
+        Fewer miners make a download faster than it was measured, but only up to the rate of the miner's own upload.
         """
         remote = sum(not self.candidates[hotkey].loopback for hotkey in group)
         found = {}
@@ -136,7 +139,9 @@ class Forecaster:
     def estimate(self, group: Collection[Hotkey], streams: bool | None = None) -> Estimate:
         """Return the duration and token cost of the run for `group`, by the algorithm that reaches a loss soonest.
 
-        `streams`: True to use streaming if the group can, False to use gradients, None to take the better one.
+        The present algorithm is kept unless another saves about 5% of the time.
+        `streams`: True to stream if the group can and has a remote miner, False to use gradients, None to take the
+        better one. With `forced`, a group that can stream does so whatever `streams` says.
         """
         members = [self.candidates[hotkey] for hotkey in group]
         machines = [*self.machines(group).values()]
@@ -157,7 +162,8 @@ class Forecaster:
     def choice(self, group: Sequence[Hotkey], streams: bool | None = None) -> Choice:
         """Return the decision to train with `group`, and why each other candidate is left out.
 
-        `streams`: True to use streaming if the group can, False to use gradients, None to take the better one.
+        `streams`: True to stream if the group can and has a remote miner, False to use gradients, None to take the
+        better one. With `forced`, a group that can stream does so whatever `streams` says.
         """
         left_out = {hotkey: self.why_not(hotkey, group) for hotkey in self.candidates if hotkey not in group}
         return Choice(self.estimate(group, streams), self.machines(group), left_out)
@@ -238,7 +244,10 @@ def machines_of(workload: Workload, hotkeys: Sequence[Hotkey], local: Collection
 
 
 def choose(forecaster: Forecaster) -> Choice:
-    """Return the miners and the algorithm that the forecast expects to reach a loss soonest."""
+    """Return the miners and the algorithm that the forecast expects to reach a loss soonest.
+
+    All candidates take part unless a smaller group saves over 5% of the time, or is needed for forced streaming.
+    """
     everyone = [*forecaster.candidates]
 
     def cost(group: Sequence[Hotkey]) -> tuple[bool, float]:
@@ -251,8 +260,9 @@ def choose(forecaster: Forecaster) -> Choice:
 def with_time_to_join(choice: Choice, downloads: Mapping[Hotkey, float]) -> Choice:
     """Return `choice` with longer streaming rounds, which leave bandwidth for the downloads of newcomers.
 
+    `choice` is unchanged unless it streams and has both newcomers and other miners. The added time is bounded by the
+    ratio of newcomers to other miners, because a hostile miner can make its download last.
     `downloads`: the seconds that each newcomer needs for the complete weights.
-    The time is bounded by their share of the group, because a hostile miner can make its download last.
     """
     seconds = [downloads[hotkey] for hotkey in choice.machines if hotkey in downloads]
     working = len(choice.machines) - len(seconds)

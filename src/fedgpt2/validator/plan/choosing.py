@@ -61,7 +61,8 @@ def run_of(config: ValidatorConfig, pause: float, text_tokens: Callable[[], int]
 
     `config`: the resolved settings.
     `pause`: the validator's seconds between two rounds.
-    `text_tokens`: returns the tokens of an epoch, which are the run's length unless it has `--tokens`.
+    `text_tokens`: returns the tokens of an epoch, which are the run's length unless it has `--tokens`. With neither,
+    the length is taken as 20 tokens per parameter.
     """
     shape = config.model.shape
     finest = config.codec.finest
@@ -141,10 +142,11 @@ def choice_for(
 
 
 def closing_choice(choice: Choice, workload: Workload, group: Group) -> Choice | None:
-    """If `choice` ends streaming, return the choice for a closing round before it; otherwise None.
+    """If `choice` ends streaming, return the choice for a closing round, which collects unsent local steps.
 
-    That round has the chosen miners that hold unsent steps. Waiting for one that is left out would cost more time than
-    its steps are worth.
+    Only chosen miners that hold such steps take part: waiting for one that is left out would cost more than its steps
+    are worth. The result is None if streaming does not end here, if no chosen miner holds unsent steps, or if hostile
+    miners could be the majority of the holders.
     """
     if choice.estimate.exchange or not workload.stream or workload.stream.is_closing:
         return None

@@ -124,7 +124,7 @@ class Estimate:
 
 
 def shared_link(links: Emulation, miners: int) -> tuple[float, float]:
-    """Return the seconds per byte to and from each of so many remote miners, which share the validator's link."""
+    """Return the seconds per byte to and from one remote miner, if `miners` of them share the validator's link."""
     down, up, from_validator, to_validator = (
         8e-6 / (mbits or math.inf) for mbits in (links.down, links.up, links.validator_up, links.validator_down)
     )
@@ -137,7 +137,8 @@ def gap(run: Run, machine: Machine, update_bytes: int, answer_bytes: int) -> flo
 
     `run`: has the validator's pause.
     `machine`: has the link.
-    `update_bytes`, `answer_bytes`: of the download and the upload; 0 leaves that direction out.
+    `update_bytes`: of the download; the machine's `extra_down` bytes are added even to 0.
+    `answer_bytes`: of the upload; 0 leaves the upload out.
     """
     sending = (answer_bytes + machine.extra_up) * machine.up if answer_bytes else 0.0
     receiving = (update_bytes + machine.extra_down) * machine.down  # an upload too has to wait for the order
@@ -182,7 +183,7 @@ def speculation_estimate(run: Run, machines: Collection[Machine], overheads: Ove
 
 
 def min_period(run: Run, machines: Collection[Machine], exchange: Exchange) -> float:
-    """Return the seconds of the shortest streaming round in which no miner waits for its link."""
+    """Return the seconds of the shortest streaming round in which no miner waits for its link, plus a 10% margin."""
     update_bytes, answer_bytes = exchange.bytes(run.parameters)
     transfers = [(update_bytes, 0), (0, answer_bytes)] if exchange.duplex else [(update_bytes, answer_bytes)]
     return _MARGIN * max(gap(run, each, down, up) for each in machines for down, up in transfers)

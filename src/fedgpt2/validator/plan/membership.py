@@ -138,7 +138,10 @@ class Member:
     stay: Stay = field(default_factory=Stay)
 
     def on(self, event: Event, number: int, seconds: float) -> "Member":
-        """Return the member with the status to which `event` leads, dated to round `number` and the time `seconds`."""
+        """Return the member with the status to which `event` leads.
+
+        Only a change of status resets `since`, to round `number` and the time `seconds`.
+        """
         status = TRANSITIONS[self.status].get(event, self.status)
         return self if status is self.status else replace(self, status=status, since=(number, seconds))
 
@@ -157,10 +160,11 @@ class Membership:
     # --- before a round ---
 
     def member(self, hotkey: Hotkey, connected: Collection[Hotkey] | None = None, *, recall: bool = False) -> Member:
-        """Return a miner's state in the next round, in which a suspension or a time left out may have ended.
+        """Return a miner's state in the next round, without storing it.
 
+        A suspension or a time left out may have ended, and a miner that must first download the weights is joining.
         `connected`: all connected miners. One that is left out returns if a miner that worked in its place has gone.
-        `recall`: end its suspension or its time left out now.
+        `recall`: end the miner's suspension or its time left out now.
         """
         number = self.round + 1
         member = self.members.get(hotkey, Member())
@@ -191,7 +195,7 @@ class Membership:
         )
 
     def keeps_failing(self, member: Member) -> bool:
-        """Whether a member has missed its orders for so long that smaller ones will not help."""
+        """Whether a miner has missed its orders, or failed to download the weights, for so long that it should go."""
         if member.status is MinerStatus.JOINING and self._has_updates:
             return self.round - member.since[0] > _PATIENCE >= self.round - member.stay.last
         if member.status is MinerStatus.JOINING:  # each round's download begins anew
@@ -221,7 +225,7 @@ class Membership:
         return f"{member.why} (the next trial is in about {minutes} min)"
 
     def seconds_alone(self) -> float:
-        """Return the time since the last order of a miner that is neither the host nor left out."""
+        """Return the seconds since the last order of a miner that is neither the host nor left out; inf if none is."""
         others = [each for key, each in self.members.items() if key != self.host]
         times = [each.ordered_at for each in others if each.status is not MinerStatus.LEFT_OUT]
         return self.seconds - max(times, default=-math.inf)
@@ -246,7 +250,12 @@ class Membership:
             self.host = record.miners[0].hotkey
 
     def leave_out(self, hotkey: Hotkey, why: str, working: Sequence[Hotkey] = ()) -> None:
-        """Leave a miner out for the reason `why`, unless it is already. `working`: the other miners that go on."""
+        """Give a miner no orders for 10 minutes, or 4 times as long as the last time, up to a day; forget its misses.
+
+        `why`: the reason to show.
+        `working`: the miners that go on. The miner returns early if one of them disconnects.
+        If the miner is already left out, only its list of such miners changes: any not in `working` are dropped.
+        """
         member = self.member(hotkey)
         if member.status is MinerStatus.LEFT_OUT:
             self.members[hotkey] = replace(member, beside=tuple(each for each in member.beside if each in working))
@@ -335,7 +344,10 @@ class _Limits:
 
 
 def _usual(seconds: Sequence[float], orders: int) -> float:
-    """Return the time within which three quarters of the `orders` were answered; `seconds`: those of the answers."""
+    """Return the seconds within which three quarters of the `orders` were answered; inf if fewer were answered.
+
+    `seconds`: the duration of each answer.
+    """
     count = orders - orders // 4
     return sorted(seconds)[count - 1] if 0 < count <= len(seconds) else math.inf
 
@@ -343,9 +355,9 @@ def _usual(seconds: Sequence[float], orders: int) -> float:
 def _conduct(member: Member, miner: MinerRecord, record: RoundRecord, limits: _Limits) -> tuple[bool, bool]:
     """Return whether a miner's answer counts towards its suspension (harm), and whether it counts as late (delay).
 
-    A late or missing answer is harm, but only a delay while smaller orders may still help, or if the miner was busy
-    with another run.
-    `member`: its state before the round.
+    A late or missing answer is harm. It is only a delay if the miner was busy with another run, or while smaller orders
+    may still help; in the second case, a newcomer's answer counts as neither.
+    `member`: the miner's state before the round.
     `miner`, `record`: its part of the round's record, and the whole.
     `limits`: the seconds after which an answer to that round is late.
     """
@@ -372,7 +384,10 @@ def _cause(miner: MinerRecord) -> Cause:
 
 
 def _with_suspension(member: Member, number: int, *, grows: bool) -> Member:
-    """Return `member` with a suspension after round `number`. `grows`: whether repeated ones get longer."""
+    """Return `member` with the count and the end of a suspension after round `number`; the caller sets its status.
+
+    `grows`: whether repeated suspensions get longer.
+    """
     earlier = member.suspensions if grows and number <= member.suspended_until + _FORGIVEN else 0
     rounds = _SUSPENSIONS[min(earlier, len(_SUSPENSIONS) - 1)]
     return replace(member, suspensions=earlier + 1, suspended_until=number + rounds)

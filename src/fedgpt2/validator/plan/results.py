@@ -44,7 +44,10 @@ class Stretch:
         return set(miners) == set(self.miners) and streams == bool(self.exchange)
 
     def add(self, record: RoundRecord, seconds: float) -> None:
-        """Count a round of `seconds`; after the warm-up, also its time and the tokens that were trained on."""
+        """Count a round of `seconds`; after 8 rounds of warm-up, also its time and the tokens that were trained on.
+
+        Whenever 96 rounds are measured, the sums are halved, so that recent rounds weigh more.
+        """
         self.age += 1
         if self.age <= _WARM_UP:
             return
@@ -56,8 +59,9 @@ class Stretch:
             self.tokens[miner.hotkey] = kept * self.tokens.get(miner.hotkey, 0.0) + used
 
     def gain(self, run: Run, verified: Mapping[Hotkey, float], reference: float = 1.0) -> Gain:
-        """Return the measured throughput of these rounds, and how many of their tokens teach as much as one machine's.
+        """Return the measured throughput of these rounds, and the estimated token factor.
 
+        The token factor is the tokens that the group needs for some loss, divided by those that one machine needs.
         `run`: the sizes of the run.
         `verified`: the share of each miner's work that the audits confirm, by default all; only that share counts.
         `reference`: the tokens a second that count as a throughput of 1.
@@ -100,15 +104,24 @@ class Results:
 
     @property
     def is_measured(self) -> bool:
-        """Whether the present arrangement has enough rounds to show its gain."""
+        """Whether the present miners and algorithm have four measured rounds, which is enough to report their gain."""
         return self.present.rounds >= _SHOWN and self.present.seconds > 0
 
     def of(self, miners: Collection[Hotkey], *, streams: bool) -> Stretch | None:
-        """Return the earlier measurement of these `miners`, streaming or not; None if there is none."""
+        """Return the last finished measurement of exactly these `miners`, streaming or not as `streams` says, or None.
+
+        Only stretches of at least 12 measured rounds are kept, and only the last eight of them.
+        """
         return next((each for each in self.earlier if each.is_of(miners, streams=streams)), None)
 
     def add(self, record: RoundRecord, seconds: float, *, has_newcomers: bool) -> None:
-        """Add a round of `seconds` to its arrangement, unless it `has_newcomers`, whose downloads distort it."""
+        """Record a round that took `seconds`, and update the countdown to the next review (`is_due`).
+
+        A direct round, in which the host trains alone, counts towards `alone` even if it `has_newcomers`. A round that
+        stops streaming is not measured. Both end the present stretch and restart the countdown.
+        Any other round that `has_newcomers` is not measured, because their downloads distort it, and may delay the
+        review. The rest are added to the present stretch, or begin a new one if the miners or the algorithm differ.
+        """
         if self.is_due:
             self.until_review = _MEASURED
         if record.is_direct:

@@ -55,7 +55,8 @@ class Roster:
     def not_relied_on(self) -> set[Hotkey]:
         """The miners that are new, often late, suspended or left out, for which a round waits little or not at all.
 
-        They still count in the number of which a quarter may be hostile.
+        They still count in the number of which a quarter may be hostile. If the round is `crowded`, suspended and
+        left-out miners are not included, because others replace them.
         """
         return self.having(*NEWCOMERS, MinerStatus.UNSTEADY, *(() if self.crowded else _PAUSED))
 

@@ -56,7 +56,10 @@ class Stay:
         )
 
     def present(self, number: int) -> bool:
-        """Whether the miner had an order in the round before `number`, and has not failed too often."""
+        """Whether the miner had an order in the round before `number`, and has fewer than four misses in a row.
+
+        A proven fault counts as four misses.
+        """
         return self.last == number - 1 > 0 and self.misses < _PATIENCE
 
     def on_trial(self, number: int) -> bool:
@@ -65,10 +68,11 @@ class Stay:
 
 
 def choose_seats(stays: Mapping[Hotkey, Stay], paid: Mapping[Hotkey, float], number: int, count: int) -> list[Hotkey]:
-    """Return the miners that get the regular slots (seats) of a round: those with the most verified work.
+    """Return the miners that get the regular slots (seats) of a round.
 
-    Of about equal miners, those with fewer answers win, so that they share the seats over time. Seats that no verified
-    miner claims stay with their miners, or go to those that have waited longest.
+    Miners with verified work come first: by their number of admitted answers up to 12, then by their recent verified
+    tokens per order. Long service takes up to 10% off these tokens, so that about equal miners share the seats over
+    time. Seats that no verified miner claims stay with their miners, or go to the miners that have waited longest.
     `stays`: the latest orders of each candidate.
     `paid`: the share of its tokens that each is paid for.
     `number`: the round.
