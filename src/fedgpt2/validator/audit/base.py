@@ -86,9 +86,9 @@ class AuditKind(Protocol):
         """Whether this kind can audit the contribution."""
 
     def add(self, submission: Submission, tokens: int, drawn: float) -> None:
-        """Queue a contribution for `check`, and draw at random which of its data is recomputed.
+        """Offer a contribution for `check`, and draw at random whether and on which of its data it is recomputed.
 
-        `tokens`: about how many to recompute; 0 leaves that to the kind of audit.
+        `tokens`: about how many to recompute; 0 leaves the number to the kind of audit.
         `drawn`: the probability with which the round has chosen this miner for an audit.
         """
 

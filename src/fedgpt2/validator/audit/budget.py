@@ -43,10 +43,10 @@ def gate_tokens(sequences: int, seq_len: int) -> float:
 
 
 def chances(budget: float, gate_cost: float, audit_cost: float) -> Chances:
-    """Return the chances at which a round's checks cost at most `budget` on average.
+    """Return how often to run the loss gate and the audits, so that a round's checks average at most `budget`.
 
-    `gate_cost` is that of one test, and `audit_cost` the mean of a round at the usual probabilities. Gate and audits
-    each get half of the budget, and what the other does not need.
+    `gate_cost` is the cost of one test by the gate, and `audit_cost` the mean cost of a round's audits at their usual
+    probabilities; all costs are in tokens of training. Each gets half of the budget, plus what the other does not need.
 
     >>> chances(100, gate_cost=400, audit_cost=20)
     Chances(gate=0.2, audits=1.0)
@@ -58,7 +58,7 @@ def chances(budget: float, gate_cost: float, audit_cost: float) -> Chances:
 
 @dataclass(frozen=True)
 class Checks:
-    """The checks of one round; by default, all."""
+    """Which checks a round gets. By default, its step is tested, and work logs are checked as often as usual."""
 
     gate: bool = True  # whether the loss gate tests the step
     hosts: tuple[Hotkey, ...] = ()  # the admitted miners whose work counts without an audit; see `is_host`
@@ -81,8 +81,9 @@ def draw_checks(
 ) -> Checks:
     """Draw whether the loss gate tests a round's step, and set the probability that each work log is checked.
 
-    `gradients`: its admitted contributions.
-    `seed`: its secret.
+    If no contribution is from a host (`is_host`), there is no budget, and the result is the default `Checks()`.
+    `gradients`: the round's admitted contributions.
+    `seed`: the round's secret.
     `doubts`, `trust`: what the audits of earlier rounds have shown.
     `is_alert`: whether the step must be tested, whoever has contributed.
     """

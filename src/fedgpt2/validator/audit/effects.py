@@ -30,7 +30,10 @@ def effects(
 
 
 def cosines(submissions: Sequence[Submission], gradient: Tensor) -> dict[Hotkey, float]:
-    """Return the cosine of each contribution with `gradient`, fp32 [d]; none for a vector of zeros."""
+    """Return the cosine of each contribution with `gradient`, fp32 [d], rounded to four decimals.
+
+    A miner is left out if either vector is zero or not finite.
+    """
     square, *products = inner([gradient, *(each.values for each in submissions)], 1)[0]
     found = {}
     for each, product in zip(submissions, products, strict=True):

@@ -48,7 +48,7 @@ class Meter:
     saved: Sequence[str] = ()  # names of the vectors, each as large as the model, that it keeps in checkpoints
 
     def __init__(self, config: ValidatorConfig, weights: FlatState, optimizer: ServerOptimizer) -> None:
-        """Allocate all buffers here, like `weights`, so that a lack of memory shows at the start."""
+        """Begin with no vectors. A subclass allocates its buffers here, so that a lack of memory shows early."""
         self.config = config
         self.vectors: dict[str, Tensor] = {}  # by the names in `saved`
         self.filled = 0  # how many of them, from the first, hold a value

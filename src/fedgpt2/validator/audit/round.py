@@ -48,7 +48,7 @@ def audit_round(
 def _draw(submissions: Sequence[Submission], count: int, rng: np.random.Generator) -> list[Submission]:
     """Draw up to `count` contributions to audit. A miner whose pay is in doubt has twice the usual weight.
 
-    One in whose earlier audits no work was found is a candidate only in a quarter of the rounds.
+    A miner marked `idle`, whose earlier audits found no work, is a candidate only with the probability 1/4.
     """
     candidates = [each for each in submissions if not each.idle or rng.random() < _IDLE_CHANCE]
     rates = 1 + np.array([each.doubt for each in candidates])

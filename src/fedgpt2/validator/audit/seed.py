@@ -10,7 +10,10 @@ __all__ = ["RoundSeed"]
 
 @dataclass(frozen=True)
 class RoundSeed:
-    """No miner can know what is drawn from it before all contributions are in; anybody can check it after the run."""
+    """The secret source of a round's random draws.
+
+    Miners cannot predict the draws. Anybody can check them after the run, when `key` is no longer secret.
+    """
 
     key: bytes = field(repr=False)  # the evaluation key, which is secret until the run is over
     round: int
@@ -21,11 +24,11 @@ class RoundSeed:
         return int.from_bytes(self._derive(b"aggregate", "".join(sorted(self.digests)).encode("ascii"))[:8], "big")
 
     def for_sample(self) -> bytes:
-        """Return the seed that decides which miners are audited."""
+        """Return the seed that decides which miners the older meter in `fedgpt2.compat.places` audits."""
         return self._derive(b"sample")
 
     def for_audits(self) -> int:
-        """Return the seed that decides which parts of the miners' data the audits recompute, 256 bits."""
+        """Return the seed that decides which miners are audited, and on which parts of their data, 256 bits."""
         return int.from_bytes(self._derive(b"audit"), "big")
 
     def for_gate(self) -> float:

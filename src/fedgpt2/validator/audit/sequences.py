@@ -25,7 +25,10 @@ _LOGGER = logging.getLogger(__name__)
 
 
 def assigned_targets(corpus: Corpus, orders: Iterable[IssuedOrder]) -> list[int]:
-    """Count the targets of each order, by which its contribution is weighed. Raises CorpusError and Refused."""
+    """Return each order's number of target tokens, at least 1, by which its contribution is weighed.
+
+    Raises CorpusError and Refused.
+    """
     if not corpus.manifest.packed:
         return [each.tokens for each in orders]
     return [max(1, corpus.batch(each.order.assignment).n_targets) for each in orders]  # rules need weights above 0
@@ -67,6 +70,9 @@ def draw_scoring(corpus: Corpus, seed: RoundSeed, count: int, loss: Callable[[Ba
 
 
 def draw_held_out(corpus: Corpus, seed: RoundSeed, count: int) -> tuple[Picks, Batch]:
-    """Draw windows of the score pool. A smaller `count` gives the first of the same windows. Raises CorpusError."""
+    """Draw up to `count` secret held-out sequences; return their positions in the corpus, and their batch.
+
+    A smaller `count` gives the first of the same sequences. Raises CorpusError.
+    """
     picks = corpus.score_picks(seed.key, seed.round, seed.digests, count)
     return tuple((pick.page, pick.window) for pick in picks), corpus.score_batch(picks)

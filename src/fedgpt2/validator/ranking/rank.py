@@ -121,7 +121,7 @@ def pay_shares(pays: Sequence[float]) -> list[float]:
 
 
 def to_u16(shares: Sequence[float]) -> list[int]:
-    """Scale the shares to integers as blockchains expect them: the largest becomes 65535, the others are rounded.
+    """Scale the shares in proportion to rounded integers, of which the largest is 65535; all 0 if all shares are.
 
     bittensor's `set_weights` computes the same values (but leaves out zeros, and fails if all are 0).
     """

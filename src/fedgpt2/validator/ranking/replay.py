@@ -89,7 +89,7 @@ def _is_earlier(record: RoundRecord, table: Table) -> bool:
 
 
 def is_current(record: RoundRecord) -> bool:
-    """Whether today's code of its rule ranks the round as the recorded revision did."""
+    """Whether the installed ranking rule ranks this round exactly as the revision that recorded it did."""
     return ranking_rule_of(record.evidence).reproduces(record.evidence.revision)
 
 
@@ -107,7 +107,7 @@ def without_plugins(records: Iterable[RoundRecord], allowed: Collection[str] = (
 
 
 def table_of(records: Iterable[RoundRecord]) -> tuple[Table, int]:
-    """Replay all rounds; return the last table, and how many rounds another version of the code had ranked."""
+    """Replay all rounds; return the last table, and the number of rounds whose revision today's rule does not match."""
     last = Table()
     others = 0
     for table, record in replay(records):
@@ -117,7 +117,10 @@ def table_of(records: Iterable[RoundRecord]) -> tuple[Table, int]:
 
 
 def differences(records: Iterable[RoundRecord], ranked: Iterable[RoundRecord]) -> list[Difference]:
-    """List the verdicts, scores, ratings and pay that differ between `records` and the same rounds `ranked` again."""
+    """List the verdicts, scores, ratings and pay that differ between `records` and the same rounds `ranked` again.
+
+    The comparison is exact; `Difference.rounding` tells which differences are only rounding errors.
+    """
     return [
         each
         for record, again in zip(records, ranked, strict=True)
@@ -140,7 +143,10 @@ def check_stored(stored: Sequence[Rank], table: Table) -> tuple[list[Rank], list
 
 
 def stored_differences(number: int, stored: Sequence[Rank], lines: Sequence[Rank]) -> list[Difference]:
-    """List the ranks, ratings and pay that differ between the `stored` table of round `number` and replayed `lines`."""
+    """List the differences between the `stored` table of round `number` and the replayed `lines`.
+
+    Rank, rating, sigma, weight, reliability, `trusted` and refusals are compared exactly; see `Difference.rounding`.
+    """
     kept, made = ({line.hotkey: line for line in table} for table in (stored, lines))
     hotkeys = sorted(kept.keys() | made.keys())
     return [each for h in hotkeys for each in _compare(number, h, kept.get(h), made.get(h), _STORED, "stored ")]

@@ -49,7 +49,10 @@ class RankingRule(ABC, Generic[A]):
         """Return a line for each account after round `number`, best first (see `lines_by_score`)."""
 
     def reproduces(self, revision: int) -> bool:
-        """Whether `advance` ranks a round of this `Evidence.revision` as it was ranked then; replays check those."""
+        """Whether `advance` gives the recorded results for a round that this `revision` of the rule has ranked.
+
+        If so, a replay ranks such a round again, and compares the results.
+        """
         return revision == self.revision
 
     def restore(self, accounts: Mapping[Hotkey, A], record: RoundRecord) -> Mapping[Hotkey, A]:
@@ -84,7 +87,7 @@ class RankingRule(ABC, Generic[A]):
     # --- what miners and operators read ---
 
     def sentence(self, line: Rank) -> str:
-        """Say how a miner's work gives its pay."""
+        """Return the sentence that tells a miner its score and share of the payout, or why it is not paid."""
         return f"no pay: {line.unpaid}" if line.unpaid else f"score {line.score:g}: {line.weight:.1%} of the payout"
 
     def with_lines(self, record: RoundRecord, lines: Iterable[Rank]) -> RoundRecord:

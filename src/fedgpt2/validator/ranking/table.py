@@ -60,7 +60,7 @@ class Table:
         return self.by_rule.get(self.name, {})
 
     def under(self, settings: Ranking) -> "Table":
-        """Return a copy that is read by the rule and `settings` of the next round, which a restart may have changed."""
+        """Return a copy whose accounts and ranks are those of the rule in `settings`, at its current revision."""
         return replace(self, rule=settings, revision=rule_named(settings.rule).revision)
 
 
@@ -138,13 +138,13 @@ def trust_in(table: Table, miners: Iterable[Hotkey]) -> dict[Hotkey, Trust]:
 
 
 def distrusted(table: Table, miners: Iterable[Hotkey]) -> set[Hotkey]:
-    """Return those of the `miners` of a round whose audits were bad."""
+    """Return the `miners` that the table's rule distrusts; by default, those whose weight in the aggregate is 0."""
     with _asking(table.name) as rule:
         return rule.distrusted(_accounts_of(table, miners))
 
 
 def confirmed(table: Table, miner: Hotkey) -> bool:
-    """Whether measurements show that a miner works."""
+    """Whether the table's rule has evidence that `miner` works; under `verified`, whether its paid share is above 0."""
     with _asking(table.name) as rule:
         return miner in table.accounts and rule.confirms(table.accounts[miner])
 

@@ -65,12 +65,12 @@ class _Sample:
 
 
 def usual_chance(parts: int) -> float:
-    """Return the chance that a round checks a log of so many parts, if there is no doubt about its miner."""
+    """Return the probability that a round checks a work log with `parts` parts, if its miner is not in doubt."""
     return max(_MIN_CHANCE, _COST * parts / len(_FACTORS))
 
 
 def check_tokens(tokens: int, parts: int) -> float:
-    """Return how many of an order's `tokens` a check recomputes, if its log has so many `parts`."""
+    """Return how many of an order's `tokens` a check recomputes: those of two of the `parts` of its work log."""
     return tokens * min(1.0, len(_FACTORS) / parts)
 
 
@@ -188,7 +188,7 @@ class LogAudit:
         """Return the indices of the parts of a log to check: `first`, and the one computed at the nearest weights.
 
         `usable`: the indices of the parts that can be checked; if there is no other, only `first` is returned.
-        `steps`: for each part, the optimizer steps that the miner had taken before it.
+        `steps`: for each part, how many optimizer steps may lie between its weights and the order's.
         """
         others = [int(i) for i in self._rng.permutation(len(steps)) if i != first and i in usable]
         others.sort(key=lambda i: (abs(steps[i] - steps[first]), abs(i - first) if steps[first] else 0))

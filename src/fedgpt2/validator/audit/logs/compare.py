@@ -46,7 +46,7 @@ def coverage(claimed: Float64, spans: Float64) -> float:
 
 
 def most_typical(sketches: Float64, weights: Float64) -> int:
-    """Return the index of the one of `sketches` [m, k] that has the largest cosine with their weighted sum."""
+    """Return the index of the row of `sketches` [m, k] that has the largest cosine with `weights @ sketches`."""
     lengths = np.linalg.norm(sketches, axis=1).clip(min=_TINY)
     return int(np.argmax(sketches @ (weights @ sketches) / lengths))
 

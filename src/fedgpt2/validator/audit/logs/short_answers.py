@@ -32,7 +32,10 @@ def varied_rows(batch: Batch) -> NDArray[np.bool_]:
 
 
 def has_short_answers(corpus: Corpus) -> bool:
-    """Whether over a quarter of a data set's sequences have fewer than 16 different targets. Blocking."""
+    """Whether over a quarter of the sequences on the first eight training pages have under 16 different targets.
+
+    Always False for a data set that is not packed. Blocking.
+    """
     if not corpus.manifest.packed:
         return False
     pages = range(min(_PAGES, corpus.manifest.pools[Pool.ASSIGN]))

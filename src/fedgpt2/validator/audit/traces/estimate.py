@@ -77,7 +77,7 @@ LOCAL = Manner(signal=0.04, spread=0.4, damping=0.3, full=0.88)  # local steps: 
 
 @dataclass(frozen=True)
 class Audit:
-    """The size of one miner's audit."""
+    """The plan of the audit of one miner without a work log: how many spans of text are tested, and how."""
 
     windows: int
     spans: int
@@ -96,6 +96,7 @@ def thinned(ratio: float) -> Manner:
 def adapted(manner: Manner, signal: float | None) -> Manner:
     """Return `manner` with its expected `signal` lowered to 0.7 of the measured one, but at most eightfold.
 
+    The expected signal is never raised.
     `signal`: how clearly the miners' texts have lately shown in their contributions; None before the first audit.
     """
     if signal is None:
@@ -104,7 +105,7 @@ def adapted(manner: Manner, signal: float | None) -> Manner:
 
 
 def fair_tokens(shape: ModelShape, manner: Manner) -> int:
-    """Return the most tokens of an order in which honest work leaves a clear trace."""
+    """Return the largest order, in tokens, at which an audit without a work log clearly detects honest work."""
     block = shape.spec().count("matrix") / shape.n_layer
     return int(block * _FAIR_SPAN * (manner.signal * manner.kept / _STRENGTH) ** 2)
 
@@ -147,10 +148,11 @@ def read_trace(
 ) -> Trace:
     """Estimate which share of its text a miner has trained on, by counting the spans that stand out from unseen ones.
 
+    Noise can put the estimate outside 0 to 1.
     `hotkey`, `layer`: the miner and the audited layer, for the record.
     `audit`: the number and length of the spans.
-    `manner`: the trace that honest work leaves.
-    `assigned`, `held_out`: the inner products of its contribution with the gradients of both kinds of spans.
+    `manner`: how clearly honest work shows.
+    `assigned`, `held_out`: the contribution's inner product with the normalised gradient of each span of either text.
     """
     z = _standardised(assigned, held_out)
     mean = float(z.mean())

@@ -76,7 +76,10 @@ def token_squares(matrices: Mapping[str, Whitened]) -> Float32[Tensor, " m"]:
 
 
 def token_matches(matrices: Mapping[str, Whitened], queries: Sequence[Query]) -> list[Float32[Tensor, " _"]]:
-    """Return for each query the inner products of its contribution with the whitened gradient of each chosen token."""
+    """Return for each query the inner products of its contribution with the whitened gradient of each chosen token.
+
+    The contribution's matrices are whitened and orthogonalised first, so its scale does not affect the result.
+    """
     device = queries[0].rows.device
     largest = max(len(each.left) * len(each.right) for each in matrices.values())
     size = 1 if device.type == "cpu" else max(1, _DEVICE_VALUES // largest)

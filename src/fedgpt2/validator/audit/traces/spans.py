@@ -72,9 +72,9 @@ class TraceAudit:
         return True
 
     def add(self, submission: Submission, tokens: int, drawn: float) -> None:
-        """Queue a contribution for `check`, with random spans of its text; it is left out if that cannot be read.
+        """Queue a contribution for `check`, with random spans of its text, unless that is unreadable or has no targets.
 
-        `tokens`: of all spans together; 0: as many as cost a small share of the miner's work.
+        `tokens`: about how many all spans have together; 0: as many as cost a small share of the miner's work.
         `drawn`: is not used by this kind of audit.
         """
         order = submission.order
@@ -93,8 +93,8 @@ class TraceAudit:
     def check(self) -> Findings:
         """Return for each queued contribution the estimated share of its assigned text that went into it.
 
-        The findings also hold every contribution's cosine with a gradient on held-out text. They are empty if all
-        miners have sent a work log.
+        One without usable spans or with non-finite results is left out. The findings also hold every contribution's
+        cosine with a gradient on held-out text. They are empty if all miners have sent a work log. Raises CorpusError.
         """
         audited = self._audited
         if all(each.log is not None for each in audited.submissions):

@@ -71,14 +71,11 @@ class Account:
 
     @property
     def direct_tokens(self) -> int:
-        """The part of `tokens` that was computed in direct rounds."""
+        """The part of `tokens` that the validator's own machine computed, and that counts without an audit."""
         return sum(entry.tokens for entry in self.entries if entry.direct)
 
     def _with_direct(self, share: float) -> float:
-        """Return the verified share of all `tokens`, if audits confirm `share` of those that came by orders.
-
-        The tokens of direct rounds need no audit, so all of them count as verified.
-        """
+        """Return the verified share of all `tokens`: all `direct_tokens`, and the fraction `share` of the others."""
         direct = self.direct_tokens
         if not direct:
             return share
@@ -91,7 +88,7 @@ class Account:
 
     @property
     def audited(self) -> bool:
-        """Whether the miner has had an audit, of its work log or of its trace."""
+        """Whether the account still remembers an audit of the miner, with or without a work log."""
         return bool(self.log or self.traces)
 
     @property
@@ -113,7 +110,10 @@ class Account:
 
     @cached_property
     def harmful(self) -> bool:
-        """Whether its contributions surely raise the loss on held-out text, and do so more than most."""
+        """Whether the miner's recent contributions raise the loss on held-out text, and more than the median one does.
+
+        Both must hold by at least three standard errors, over five or more measured rounds.
+        """
         effects = [entry.effect for entry in self.entries if entry.effect]
         series = ([own for own, _ in effects], [own - usual for own, usual in effects])
         if len(effects) < _HARM_ROUNDS:
@@ -128,7 +128,7 @@ class Account:
 
     @property
     def barred(self) -> bool:
-        """Whether the miner earns nothing because its answers raise the loss, or do not lower it on its own text."""
+        """Whether the miner's orders earn nothing, because it is `harmful` or its checked answers are `worthless`."""
         return self.harmful or self.log.worthless
 
     @cached_property
@@ -150,7 +150,7 @@ class Account:
 
     @property
     def unpaid(self) -> str | None:
-        """Why the miner gets no pay; None if it gets some."""
+        """Why the miner gets no pay in a run with audits; None if it gets some."""
         if self.direct_tokens:
             return None
         reasons = (
@@ -178,7 +178,11 @@ class Account:
 
     @property
     def doubt(self) -> bool:
-        """Whether the miner's pay is still open: it is on probation, has had few audits, or they show partial work."""
+        """Whether more audits could change the miner's pay.
+
+        With a work log or full pay, this holds until its `streak` reaches five. Otherwise it holds if its audits show
+        partial work, or are fewer than five.
+        """
         if self.log or self._earned_share == 1.0:
             return self.streak < PROBATION
         return self.traces.traced or len(self.traces) < PROBATION
@@ -192,8 +196,8 @@ class Account:
     def chance(self) -> float:
         """The minimum probability that the miner's next work log is checked.
 
-        It is 1 on probation or under suspicion, and 1 / (1 + n) after n good rounds, at which a cheat risks what it
-        could win. It is 0 for a miner that has failed all its remembered checks.
+        It is 1 on probation or right after a suspicious check, and otherwise 1 / (1 + `streak`), at which a cheat risks
+        what it could win. It is 0 if the miner's last eight checks, all outside streaming rounds, have earned nothing.
         """
         if self.checks.hopeless:
             return 0.0
@@ -205,8 +209,8 @@ class Account:
     def trust(self) -> Trust:
         """The miner's weight in the next aggregate, whether it has passed probation, and how long it has done well.
 
-        The weight is the share of its work that audits confirm. Without a work log, one audit that finds none makes it
-        0.
+        The weight is `confirmed`, or 0 if the miner is `barred`. Without a work log, it is 0 from an audit that finds
+        no work until one that clearly does, and otherwise 1 while a newcomer's first audits are inconclusive.
         """
         if not self.log and self.traces.missed:
             return Trust(share=0.0)
@@ -236,7 +240,10 @@ def _is_below(values: Sequence[float], limit: float) -> bool:
 
 
 def add_round(accounts: Mapping[Hotkey, Account], record: RoundRecord) -> dict[Hotkey, Account]:
-    """Return the accounts after a round, sorted by hotkey. Entries also age while a miner is away."""
+    """Return the accounts after a round, sorted by hotkey.
+
+    All accounts, also those of absent miners, lose the entries that are older than `Ranking.memory` rounds.
+    """
     evidence = record.evidence
     hotkeys = sorted({*accounts, *(miner.hotkey for miner in record.miners)})
     updated = {key: _aged(accounts.get(key, Account()), record.round - evidence.rule.memory) for key in hotkeys}
@@ -363,9 +370,10 @@ def _with_streamed(account: Account, entry: Entry, check: Check | None, peers: S
 
 
 def _credited(account: Account) -> Account:
-    """Return `account` with the verified tokens of its newest round added to `total`.
+    """Return `account` with the verified tokens of its newest round, and of any pending ones, added to `total`.
 
-    While a newcomer's first audits are inconclusive, the round's tokens wait in `pending` instead.
+    While a newcomer's first audits are inconclusive, the round's tokens wait in `pending` instead. A failed check can
+    lower `total`, and the orders of a `barred` miner never raise it.
     """
     entry = account.entries[-1]
     if entry.direct:

@@ -63,7 +63,7 @@ class CheckHistory:
         return bool(self.judged)
 
     def after(self, check: Check, usual: Usual) -> "CheckHistory":
-        """Return the history with one more `check`, which is judged against the `usual` results of all miners."""
+        """Return the history of at most eight checks with `check` added, judged against all miners' `usual` results."""
         useful = check.alignment > ALIGNMENT * max(0.0, usual.alignment)
         return CheckHistory((*self.judged, Judged(check, _confirmed(check, usual), useful))[-KEPT:])
 
@@ -79,20 +79,23 @@ class CheckHistory:
 
     @property
     def worthless(self) -> bool:
-        """Whether in three of the remembered checks, the miner's answer did not lower the loss on its own text."""
+        """Whether the miner's answer was not useful in three or more of the remembered checks.
+
+        A useful answer's cosine with the recomputed gradient is positive, and above an eighth of the miners' median.
+        """
         return sum(not each.useful for each in self.judged) >= MISSES
 
     @property
     def hopeless(self) -> bool:
-        """Whether all eight remembered checks have earned nothing, so that frequent ones would be a waste."""
+        """Whether each of the last eight checks found at most half of the work, or an answer that was not useful."""
         failed = [each for each in self.judged if not each.useful or PENALTY * (1 - each.share) >= 1]
         return len(failed) == KEPT
 
     def earned(self, *, checked: bool) -> float:
         """Return the credited share of a round's tokens: 1, less twice the share that the last check found missing.
 
-        `checked`: whether that check is of this round. The penalty is then divided by the check's probability, to make
-        up for the unchecked rounds, and the result can be negative.
+        `checked`: whether the last check is of this round. If so, the penalty is divided by the check's probability, to
+        make up for the unchecked rounds, and the result can be negative. If not, the result is at least 0.
         """
         last = self.judged[-1]
         lost = PENALTY * (1 - last.share)

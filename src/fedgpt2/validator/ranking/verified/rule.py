@@ -16,7 +16,7 @@ __all__ = ["VERIFIED", "Verified"]
 
 
 class Verified(RankingRule[Account]):
-    """Pays for the tokens that audits confirm; without audits, for all admitted tokens."""
+    """Pays for the tokens that audits confirm; without audits, for all admitted tokens of miners that do no harm."""
 
     account = Account
     meter = "audits"
@@ -54,7 +54,7 @@ class Verified(RankingRule[Account]):
         return account.trust
 
     def confirms(self, account: Account) -> bool:
-        """Whether the audits earn the miner any pay."""
+        """Whether any of the miner's recent tokens are verified, by audits or as the validator's own work."""
         return account.paid_share > 0
 
     def doubts(self, accounts: Mapping[Hotkey, Account]) -> Doubts:

@@ -52,7 +52,11 @@ class Suspicion:
         return self.on_probation and not (self.convicted or self.following_up)
 
     def after(self, finding: Finding) -> "Suspicion":
-        """Return the state after one more check: a bad `finding` raises the odds, and a surprise pass lowers them."""
+        """Return the state after one more check, with `convicted` and `following_up` updated.
+
+        A suspicious or blank `finding` raises the odds. A pass lowers them, unless the check was a follow-up, which the
+        miner could foresee.
+        """
         passed = finding is Finding.PASSED
         if finding is Finding.UNCLEAR or (passed and self.following_up):
             return replace(self, following_up=False)

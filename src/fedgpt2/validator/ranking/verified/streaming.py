@@ -41,7 +41,7 @@ class Peer:
 
 @dataclass(frozen=True)
 class StreamHistory:
-    """A miner's last checks in streaming rounds, oldest first, and the evidence of all."""
+    """A miner's last work-log checks in streaming rounds, oldest first, and the suspicion that all have built up."""
 
     judged: tuple[Judged, ...] = ()
     suspicion: Suspicion = field(default_factory=Suspicion)
@@ -62,7 +62,7 @@ class StreamHistory:
 
     @property
     def worthless(self) -> bool:
-        """Whether the miner is convicted, and three of its checked answers did not lower the loss on their own text."""
+        """Whether the miner is convicted, and three or more remembered checks judged its answer not useful."""
         return self.suspicion.convicted and sum(not each.useful for each in self.judged) >= MISSES
 
     @property
@@ -74,12 +74,12 @@ class StreamHistory:
         return max(0.0, 1 - math.fsum(losses) / len(losses))
 
     def as_peer(self, number: int, tokens: int, new: Check | None, *, is_host: bool = False) -> Peer:
-        """Summarise this miner's checks, so that those of others can be compared with them.
+        """Summarise this miner's checks, so that the checks of other miners can be compared with them.
 
         `number`: the present round.
-        `tokens`: of its order in that round.
-        `new`: its check in that round; without one, there must be an earlier one.
-        `is_host`: whether it is the operator's own.
+        `tokens`: the size of the miner's order in this round.
+        `new`: the miner's check in this round; if None, the history must not be empty.
+        `is_host`: whether the miner is the operator's own.
         """
         checks = [each.check for each in self.judged] + ([new] if new else [])
         return Peer(

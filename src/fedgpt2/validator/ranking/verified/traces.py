@@ -31,13 +31,13 @@ class Estimate:
 
     @property
     def sigma(self) -> float:
-        """The standard error that would give an interval as wide."""
+        """The standard error of a normal estimate whose 95 % interval is as wide as `low` to `high`."""
         return (self.high - self.low) / (2 * _Z)
 
 
 @dataclass(frozen=True)
 class TraceHistory:
-    """A miner's recent audits."""
+    """A miner's recent audits without a work log, which look for its assigned text in its contributions."""
 
     traces: Sequence[tuple[int, Trace]]  # oldest first, each with the tokens of its order
 
@@ -64,7 +64,7 @@ class TraceHistory:
 
     @cached_property
     def traced(self) -> bool:
-        """Whether the audits together show a trace of the assigned text."""
+        """Whether the audits together show, well beyond chance, that the miner trained on at least 6 % of its text."""
         count = len(self.traces)
         total = math.fsum(trace.sigmas for _, trace in self.traces)
         sure = total > max(_SURE * math.sqrt(count) + _TAILS, _LASTING * count)
@@ -74,7 +74,7 @@ class TraceHistory:
     def share(self) -> float:
         """The share of its tokens that the miner is paid for, which is usually the estimate of its audits.
 
-        It is 0 if they show no work at all, and 1 if full work lies within the estimate's interval.
+        It is 0 unless `traced` holds, and 1 if the estimate's interval reaches the newest audit's `Trace.full`.
         """
         if not self.traced:
             return 0.0
@@ -82,20 +82,23 @@ class TraceHistory:
 
     @property
     def undecided(self) -> bool:
-        """Whether there are too few audits to say that there is no trace."""
+        """Whether the audits do not yet show work (`traced` is False), but are too few, at most two, to rule it out."""
         return not self.traced and len(self.traces) <= _UNDECIDED
 
     @property
     def missed(self) -> bool:
-        """Whether an audit showed no trace, and none has shown a clear one since.
+        """Whether an audit found no sign of the assigned text (under one sigma), and no later one a clear sign (two).
 
-        Chance gives a faint trace to some answers without any work, so that must not restore the miner's weight.
+        Chance gives a faint sign to some answers without any work, so that must not restore the miner's weight.
         """
         return any(trace.sigmas < _NONE for trace in self._unclear)
 
     @property
     def lapse(self) -> int:
-        """The number of audits since the miner stopped working; 0 if it never worked, or may not have stopped."""
+        """The number of audits since the last one that clearly found work, if the miner has stopped working; else 0.
+
+        It has stopped if these audits are three or more, and average under one sigma. Without a clear audit, it is 0.
+        """
         count = len(self._unclear)
         blank = math.fsum(trace.sigmas for trace in self._unclear) < _NONE * count
         return count if blank and _UNDECIDED < count < len(self.traces) else 0
