@@ -66,8 +66,8 @@ class Link:
         """Return a copy that also holds the round trip and the transfer rates that were measured in one more round.
 
         `miner`: the miner's record of that round.
-        `update`: the maximum bytes of the update, if the miner needed only that; otherwise 0.
-        `answer`: the maximum bytes of its fragment, if the round streamed; otherwise 0.
+        `update`: the maximum bytes of the latest weight update; 0 if the miner needed more than that update.
+        `answer`: the maximum bytes of the model fragment that the miner uploads in a streaming round; otherwise 0.
         `sharers`: the number of miners that used the validator's uplink.
         """
         if not miner.round_trip:
@@ -129,9 +129,10 @@ def with_even_shares(miners: Sequence[MinerRecord]) -> list[MinerRecord]:
 
 
 def with_even_rates(downloads: Mapping[Hotkey, Download]) -> dict[Hotkey, Download]:
-    """Return the downloads that are large enough to measure; the unfinished ones all get their mean rate.
+    """Return the complete downloads unchanged, and the unfinished ones with their sizes set by their mean rate.
 
-    They compete for the validator's uplink, so their differences say nothing about the miners' links.
+    Unfinished downloads compete for the validator's uplink, so their differences say nothing about the miners' links.
+    An unfinished download of less than 16 KiB is dropped.
     """
     unfinished = {key: each for key, each in downloads.items() if not each.is_complete and each.size >= _MIN_BYTES}
     rate = fmean([each.size / each.seconds for each in unfinished.values()] or [0.0])
@@ -142,7 +143,8 @@ def with_even_rates(downloads: Mapping[Hotkey, Download]) -> dict[Hotkey, Downlo
 def _received(miner: MinerRecord, update: int) -> int:
     """Return the bytes that a miner downloaded in a round; 0 if it only waited for an upload to the mirror.
 
-    `update`: the bytes of the round's update, which are assumed for a released miner that has used a mirror.
+    `update`: the bytes of the round's weight update. They are returned for a miner of an older release that seems to
+    have used the mirror, because such a miner does not report its bytes from there.
     """
     if miner.bytes_mirrored is UNSET:  # released miners use a mirror without reporting it
         mirrored = miner.sent is not None and miner.bytes_down < update / 8
@@ -153,7 +155,7 @@ def _received(miner: MinerRecord, update: int) -> int:
 
 
 def _seconds_per_byte(size: int, seconds: float, latency: float) -> float | None:
-    """Return the rate of a transfer whose round trips take `latency` seconds; None if it was too small to tell."""
+    """Return the seconds per byte of a transfer, without its `latency` in seconds; None if it is too small to tell."""
     if size <= 0 or seconds <= 0.0 or (size < _MIN_BYTES and seconds - latency < _MIN_SECONDS):
         return None
     return max(seconds - latency, _MIN_SHARE * seconds) / size

@@ -84,7 +84,10 @@ class _Miner:
         return self.transfer + max(0.0, windows - self.head) * (self.seconds or 0.0)
 
     def within(self, seconds: float) -> int:
-        """Return the number of sequences that the miner can answer within `seconds`; at least one."""
+        """Return the number of sequences that the miner can answer within `seconds`, from 1 to its limit `most`.
+
+        A miner of unknown speed gets its limit.
+        """
         if self.seconds is None:
             return max(1, self.most)
         return max(1, min(int(self.head + (seconds - self.transfer) / self.seconds + _ROUNDING), self.most))
@@ -125,13 +128,14 @@ def plan_round(
     `hotkeys`: the miners of the round.
     `seq_len`: the tokens of a sequence.
     `room`: the most sequences that some miners can get; the others are taken to have enough data.
-    `timed`: whether a miner can count as slow; simulated miners share one machine.
+    `timed`: whether a slow miner gets fewer sequences than `--data.windows`; simulated miners share one machine.
     `robust`: whether the aggregation rule tolerates hostile miners, so that no miner may have too large a share.
-    `trust`: what audits have shown of some miners, which lifts that bound.
+    `trust`: the audit history of some miners, which lifts the cap on their share.
     `offers`: the bytes of each miner's transfers in each codec, if the planner chooses the codecs.
     `bounds`: the largest orders of the miners without a work log, by codec.
-    `overheads`: the validator's times, if the miners speculate.
-    `whole_batch`: keep the batch of the host's direct rounds, although a smaller one would keep the miners busy too.
+    `overheads`: the validator's times, if the miners speculate (see `Overheads`); ignored with `offers`.
+    `whole_batch`: whether to fill the scheduled batch even if a smaller one would keep the miners busy. The orders of
+    miners of unknown speed then come on top of the batch.
     """
     able = [hotkey for hotkey in hotkeys if room.get(hotkey) != 0]
     if not able:
@@ -194,9 +198,10 @@ def _planned_with_codecs(
 
 
 def _planned(terms: _Round, by_key: Mapping[Hotkey, _Miner], batch: int) -> Plan:
-    """Return a plan with an order for each miner in `by_key`, fixed or by its speed, and none for the round's others.
+    """Return a plan in which only the miners in `by_key` get sequences, by `--data.windows` or else by their speeds.
 
-    `batch`: the sequences to which the scheduled batch may grow so that miners wait less; 0 if it need not.
+    `batch`: the total of sequences to allow if it exceeds the scheduled batch; 0 keeps the scheduled batch.
+    `--data.windows` overrides it.
     """
     able = [*by_key]
     miners = [*by_key.values()]
@@ -247,7 +252,8 @@ def _rate(miners: Sequence[_Miner], *, robust: bool) -> float:
 def _batch_seconds(terms: _Round, miners: Sequence[_Miner]) -> tuple[float, float] | None:
     """Return the seconds that all `miners` need for the scheduled batch, and for the largest that slow links allow.
 
-    None if no speed is known.
+    With `--data.windows`, both are the time for the fixed orders. Both are capped by the available data and at half of
+    `--round.deadline`. Returns None if no speed is known.
     """
     config = terms.config
     workload = terms.workload
@@ -264,8 +270,9 @@ def _batch_seconds(terms: _Round, miners: Sequence[_Miner]) -> tuple[float, floa
 
 
 def _ahead(terms: _Round, miner: _Miner, windows: int, share: float) -> int:
-    """Return the maximum number of sequences that a miner may compute before its next order; 0 if it gains little.
+    """Return the maximum number of sequences that a miner may compute before its next order.
 
+    It is 0 if the order is short compared with the miner's wait between orders, unless `--round.ahead` is set.
     `windows`: the sequences of its present order.
     `share`: the part of an order that may be computed ahead.
     """
@@ -277,7 +284,9 @@ def _ahead(terms: _Round, miner: _Miner, windows: int, share: float) -> int:
 def _sized(terms: _Round, miners: Sequence[_Miner], batch: int) -> tuple[list[int], Limit]:
     """Return for each miner the sequences with which all finish together, and the name of the limit that applied.
 
-    `batch`: the sequences to which the scheduled batch may grow so that miners wait less; 0 if it need not.
+    The total is bounded by the scheduled batch, and by what is left of `--tokens`, which the last round may slightly
+    exceed. Every miner gets at least one sequence, even if the total then exceeds its bound.
+    `batch`: a number of sequences that replaces the scheduled batch if it is larger, up to `largest_round`.
     """
     config = terms.config
     workload = terms.workload
@@ -325,7 +334,11 @@ def _sized(terms: _Round, miners: Sequence[_Miner], batch: int) -> tuple[list[in
 
 
 def _limit(miners: Sequence[_Miner], windows: Sequence[int], seconds: float) -> Limit | None:
-    """Return the per-miner cap (data, growth or share) that kept an order shorter than `seconds`; None if none did."""
+    """Return the per-miner cap ("text", "growth" or "share") that kept an order shorter than `seconds`, or None.
+
+    The first in this list wins if several apply. "growth" also applies while no miner's speed is known.
+    `windows`: the sequences of each miner's order.
+    """
     found: set[Limit] = {"growth"} if all(miner.seconds is None for miner in miners) else set()
     for miner, count in zip(miners, windows, strict=True):
         if miner.seconds is not None and count == miner.grown < miner.room and miner.finish(count + 1) <= seconds:

@@ -69,7 +69,8 @@ def plan_for(
     `timed`, `trust`, `offers`, `bounds`, `overheads`: for `plan_round`, which sizes the orders of gradients.
     `group`: the miners' states and results; without it, all miners work, and none streams.
     `downloading`: the miners that still receive the weights, and so get no order.
-    `audited`: whether the round has audits. On short answers, miners then neither stream nor compute ahead.
+    `audited`: whether the round has audits. If the data `has_short_answers`, miners then neither stream nor compute
+    ahead.
     `may_close`: whether streaming ends with a round that exchanges all fragments.
     `features`: what the round's peers support.
 
@@ -172,7 +173,9 @@ def run_for(config: ValidatorConfig, workload: Workload, corpus: Corpus | None) 
 def _as_believed(workload: Workload, group: Group, seq_len: int) -> Workload:
     """Return `workload` with smaller next orders and lower speeds for miners whose work audits have not confirmed.
 
-    Beside a host, a miner is at most twice as fast as in the fastest order that has passed a check.
+    If the validator has miners of its own and checks the others, another miner counts as at most twice as fast as the
+    fastest own miner or its own fastest checked order, whichever is faster. A miner on trial whose speed is only a
+    guess is limited to one sequence.
     """
     speeds = dict(workload.speeds)
     host_pace = min((pace for hotkey in group.roster.own if (pace := workload.speed(hotkey).pace)), default=0.0)
@@ -261,8 +264,9 @@ def planned_miners(text: str | None) -> set[Hotkey]:
 def _within_next_text(record: PlanRecord, supply: Supply, number: int, left: int | None) -> PlanRecord:
     """Return `record` with the tokens that it announces for round `number` cut to the available data.
 
-    `left`: the sequences until the end of the run's last epoch, if epochs end the run.
-    A miner whose order differs from the named one counts as not having begun it, and would seem to need no time.
+    A miner whose order differs from the announced one counts as not having begun it, and would seem to need no time.
+    The record's `limit` becomes "text" if a streaming run lacks data before its end, and "end" if nothing is `left`.
+    `left`: the sequences until the end of the run's last epoch; None if epochs do not end the run.
     """
     seq_len = supply.corpus.manifest.seq_len
     replace = msgspec.structs.replace

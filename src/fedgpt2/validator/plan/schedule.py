@@ -93,7 +93,7 @@ def round_tokens(config: ValidatorConfig, before: int) -> int:
 def largest_round(config: ValidatorConfig, before: int) -> int:
     """Return the maximum tokens of a round after `before` tokens, to which the planner may grow it on slow links.
 
-    That is `--optimizer.batch`, or the scheduled batch size in a run with `--optimizer.first_batch`.
+    That is `--optimizer.batch` for each local step, or the scheduled batch in a run with `--optimizer.first_batch`.
     """
     return round_tokens(config, before) if config.optimizer.first_batch else _full_round(config)
 
@@ -134,6 +134,7 @@ def evaluation_due(config: ValidatorConfig, at: Position, first_pass: int = 0) -
 def affordable_sequences(config: ValidatorConfig, epoch: int) -> int:
     """Return the number of validation sequences whose evaluations cost about a twentieth of the run's training.
 
+    It is at most 256, and may be 0 for a short run.
     `epoch`: the tokens of one pass over the data.
     """
     seq_len = config.data.seq_len or config.model.shape.window
@@ -168,7 +169,7 @@ def learning_rate(config: ValidatorConfig, at: Position) -> float:
 
 
 def streaming_rate(config: ValidatorConfig, at: Position, steps: int) -> float:
-    """Return the scheduled learning rate of a streaming round in which each miner takes so many `steps`.
+    """Return the learning rate of the miners' inner optimizer in a streaming round with `steps` local steps each.
 
     It may warm up for longer than `learning_rate`, and decays as `--optimizer.outer_step` says.
     """
@@ -247,7 +248,10 @@ def _full_round(config: ValidatorConfig) -> int:
 
 @dataclass(frozen=True)
 class Overheads:
-    """The validator's seconds in a round with speculation, which lasts max(computing + `pause`, `cycle`)."""
+    """The validator's seconds in a round with speculation, which lasts max(computing + `pause`, `cycle`).
+
+    Miners speculate when they begin the next gradient on candidate weights, before the last round is committed.
+    """
 
     pause: float  # from the last gradient to the candidate weights; the miners wait for this
     cycle: float  # from the last gradient until its round is checked, audited and committed

@@ -77,11 +77,13 @@ class Speed:
         return median_low(self.transfers or [0.0])
 
     def after(self, miner: MinerRecord, lead: Lead | None = None) -> "Speed":
-        """Return the estimate with the measured times of one more order for a gradient.
+        """Return the estimate with the measured times of one more order; `link` is not updated.
 
-        An admitted answer lets the next order double; a miner that was not finished in time counts as slower.
-        `miner`: its record of the round.
-        `lead`: its head start on that order, if it had one.
+        The next order may have twice this order's tokens after an admitted answer, and otherwise as many. A miner that
+        had the weights but did not finish in time counts as slower. `after_streaming` falls back on this method for
+        streaming orders that were missed or not begun ahead.
+        `miner`: the miner's record of the round.
+        `lead`: the miner's head start on the order, if it had one.
         """
         now = replace(self, most=miner.tokens * (GROWTH if miner.admitted else 1))
         if miner.sent is None or not miner.tokens:
@@ -150,7 +152,11 @@ def _pace_ahead(tokens: int, sent: float, computing: float, lead: Lead) -> tuple
 
 
 def _after_missed_stream(speed: Speed, miner: MinerRecord) -> Speed:
-    """Return `speed` after a missed streaming order: slower if the miner was still computing, otherwise no slower."""
+    """Return `speed` after a streaming order without an admitted answer; `miner` is the record of that order.
+
+    A miner that was still computing gets a slower pace, marked as a guess. An unreachable miner whose pace was a guess
+    gets its `full_pace` back. Other failures change nothing; an order that did not fail is passed to `Speed.after`.
+    """
     if miner.status != "failed":
         return speed.after(miner)
     if miner.reason in _UNFINISHED and miner.sent is not None and miner.committed is None:

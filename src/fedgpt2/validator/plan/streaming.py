@@ -162,7 +162,11 @@ def _whole_period(period: float, transfers: float, machines: Collection[Machine]
 
 
 def _closing(stream: StreamRecord, run: Run, machines: Sequence[Machine]) -> StreamRecord:
-    """Turn a round into one that exchanges all fragments, so that no step stays behind with the miners."""
+    """Return `stream` as a last streaming round, which exchanges the whole model so that no local step is lost.
+
+    The update gets the largest bit width. The answers get the largest that all `machines` can upload within three
+    round lengths, or else the smallest. The round is lengthened by that upload, and announces no next orders.
+    """
 
     def upload_seconds(bits: int) -> float:
         size = Fragment(0, 1, bits).data_bytes(run.parameters)

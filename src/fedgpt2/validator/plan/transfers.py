@@ -100,6 +100,8 @@ def plan_transfers(
 ) -> Transfers:
     """Choose the codec of the update and of each miner's answer, and how much miners compute ahead.
 
+    The result also has the expected times, and the miners whose links are too slow. It has neither if the settings fix
+    the codecs or if speeds or links are still unknown; the codecs are then chosen by their sizes alone.
     `config`: the resolved settings.
     `workload`: the measured links, and the latest choices.
     `offers`: the bytes of each miner's transfers in each codec.
@@ -124,7 +126,10 @@ def plan_transfers(
 
 
 def _first(sizes: Mapping[str, float]) -> str:
-    """Return the codec for a link that is not yet measured: the finest with few enough bytes, or else the smallest."""
+    """Return the codec for an unmeasured link: the finest of at most 4 MB, or else the smallest.
+
+    `sizes`: the bytes of a transfer in each codec, the finest first.
+    """
     return min(sizes, key=lambda name: max(sizes[name], _FIRST_BYTES))
 
 
@@ -186,7 +191,10 @@ def _answer(own: _Times, shared: _Shared, recent: Sequence[str]) -> _Option:
 
 
 def _times(workload: Workload, offers: Mapping[Hotkey, Offer]) -> dict[Hotkey, _Times]:
-    """Return the seconds of each miner's transfers; an unmeasured link counts as usual. Empty if none is measured."""
+    """Return the seconds of each miner's transfers; empty until both a download and an upload have been measured.
+
+    An unmeasured direction gets the slowest rate of the other miners, ignoring `max_outliers` of them.
+    """
     links = {hotkey: workload.speed(hotkey).link for hotkey in offers}
     downs = [link.down for link in links.values() if link.down is not None]
     ups = [link.up for link in links.values() if link.up is not None]
@@ -242,8 +250,9 @@ def _choose(options: Sequence[_Option], seconds: float, slack: float, recent: Se
 
     `options`: the codecs, with their harm and their seconds.
     `seconds`: the limit.
-    `slack`: the seconds by which the present codec may exceed it and still stay, so that choices do not oscillate.
-    `recent`: the latest choices, the present one last. It gives way to a finer codec only if they are all the same.
+    `slack`: the seconds by which the present codec may exceed the limit and stay, so that choices do not oscillate.
+    `recent`: the latest choices, the present codec last. If they differ, a present codec that fits is kept even where
+    a finer one would fit too.
     """
     wanted = min(options, key=lambda each: (max(each.seconds, seconds), each.cost))
     limit = max(seconds, wanted.seconds) + slack

@@ -64,7 +64,10 @@ class Workload:
     reduced_in: int | None = None  # the last round whose step the loss gate has reduced or skipped
 
     def add_round(self, record: RoundRecord) -> None:
-        """Add the tokens, times and sampler state of a round. Its step must be taken, but it need not be ranked."""
+        """Add the tokens, times, failures and sampler state of a round.
+
+        `record` must be from after the round's optimizer step; the ranking of its miners may still be missing.
+        """
         self.add(record.miners, record.seconds, record.plan)
         self.tokens -= record.tokens - record.progress
         if record.gate and record.gate.share < 1:
@@ -88,7 +91,14 @@ class Workload:
         self.downloads = sum(not each.is_complete for each in downloads.values())
 
     def add(self, miners: Sequence[MinerRecord], seconds: PhaseSeconds, plan: PlanRecord | None = None) -> None:
-        """Update the token count, each miner's speed and link, and the validator's pause by the records of a round."""
+        """Add the admitted tokens and the measured speeds, links and validator's pause of a round.
+
+        With a whole `RoundRecord`, call `add_round` instead: it calls this method, takes back the tokens of a void
+        round, and also updates the failed miners and the sampler state.
+        `miners`: the record of each order.
+        `seconds`: the validator's time in each phase of the round.
+        `plan`: has the round's codecs and announced orders; the speeds of the miners that it leaves out are forgotten.
+        """
         self.tokens += sum(miner.tokens for miner in miners if miner.admitted)
         stream = plan.streaming or None if plan else None
         sharers = max(1, len(miners) + self.downloads - 1)  # one miner is usually the host's
@@ -143,7 +153,10 @@ class Workload:
         self.update_bytes = chosen.update_bytes
 
     def shrink(self, late: Iterable[tuple[Hotkey, int]]) -> None:
-        """Make the next orders smaller after a round without any gradient; `late`: miners, and their tokens."""
+        """Limit each late miner's next order to a quarter of its last, and forget all announced streaming orders.
+
+        `late`: each late miner's hotkey and the tokens of its order, in a round in which no gradient arrived.
+        """
         self.speeds |= {hotkey: replace(self.speed(hotkey), most=tokens // _SHRINK) for hotkey, tokens in late}
         self.leads = {}
 
@@ -158,7 +171,10 @@ class Workload:
 
     @property
     def pause(self) -> float:
-        """Seconds from the last answer of a round to the orders of the next; 0 before the first round."""
+        """The seconds for which miners wait for the validator between two rounds.
+
+        This is `stated_pause` if that is set, otherwise the median of the last three rounds, or 0 before the first.
+        """
         return median_low(self.pauses or [0.0]) if self.stated_pause is None else self.stated_pause
 
 
