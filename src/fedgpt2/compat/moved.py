@@ -64,6 +64,7 @@ MOVED: Mapping[str, str] = {
     "ranking.columns": "validator.ranking.rule",
     "ranking.places": "validator.ranking.rank",
     "scores": "model.scores",
+    "scores.examples": "model.scores.harness",
     "simulate": "tools.simulate",
     "simulate.crowd": "tools.simulate.honest_miners",
     "simulate.peers": "tools.simulate.miners",
