@@ -25,6 +25,7 @@ from tests.gpu import second_device
 from benchmarks.gpus import busy_device
 from fedgpt2.cli.main import main as fedgpt2
 from fedgpt2.model.state import FlatState
+from fedgpt2.protocol.round_record import RoundRecord
 from fedgpt2.system.launch.process import exit_process
 from fedgpt2.training.gradient.compiler import Compiler
 from fedgpt2.training.gradient.strategy import Exact
@@ -104,7 +105,7 @@ def watch_speed(finish: Any) -> None:  # noqa: ANN401
     commit = direct.DirectRound.commit
     end_steps = Training.end_steps
 
-    async def after_commit(self: direct.DirectRound, judged: Any, **how: bool) -> None:  # noqa: ANN401
+    async def after_commit(self: direct.DirectRound, judged: Any, **how: bool) -> object:  # noqa: ANN401
         if judged is None:
             busy_device.take_counts("other")  # of the start, which the bare loop has too
             clock.skip()
@@ -112,11 +113,11 @@ def watch_speed(finish: Any) -> None:  # noqa: ANN401
             await judged  # so that the CPU time of the two can be told apart
         if clock.now() >= MINUTE:
             finish(compared(clock, self._ctx.training.weights, self.now.number - 1))
-        await train(self, judged, **how)
+        return await train(self, judged, **how)
 
-    async def timed_commit(self: direct.DirectRound) -> object:
+    async def timed_commit(self: direct.DirectRound, record: RoundRecord, checkpoint: str | None) -> object:
         began = clock.now()
-        record = await commit(self)
+        record = await commit(self, record, checkpoint)
         clock.committed = began + clock.skip()
         return record
 
@@ -148,12 +149,12 @@ def watch_memory(finish: Any) -> None:  # noqa: ANN401
     second_device.state.memory = CARD - CONTEXT
     commit = direct.DirectRound.commit
 
-    async def watched(self: direct.DirectRound) -> object:
-        if self.now.record.val_loss is not None:
+    async def watched(self: direct.DirectRound, record: RoundRecord, checkpoint: str | None) -> object:
+        if record.val_loss is not None:
             parameters = self._ctx.training.weights.flat.numel()
             finish({"gb": (second_device.state.peak + CONTEXT) / 1e9, "parameters": parameters})
         second_device.state.peak = 0
-        return await commit(self)
+        return await commit(self, record, checkpoint)
 
     direct.DirectRound.commit = watched
 

@@ -40,6 +40,8 @@ REPLACED = {
     "validator.direct.batches": "read_batch read_by_slots",
     # the phases of a round
     "validator.leading": "Leading",
+    "validator.round": "judge_round take_step",
+    "validator.step.judging": "measure_round",
     # the table of buffers
     "validator.run.requirements": "needs",
     # the start of a run

@@ -263,8 +263,8 @@ async def test_a_round_whose_text_cannot_be_read_for_the_audits_is_committed_wit
         raise CorpusError("the hub cannot be reached")
 
     with running(config, MIXED) as run:
-        role = await lead_round(run, RoundState(1, 0))
-        await take_step(run, role)
-        record = await judge_round(replace(run, corpus=FailingCorpus(corpus, unreachable)), role)
+        role, decided = await lead_round(run, RoundState(1, 0))
+        stepped = await take_step(run, role, decided)
+        record = await judge_round(replace(run, corpus=FailingCorpus(corpus, unreachable)), role, stepped)
         assert run.directory.ledger.last_round() == 1
     assert (record.applied, record.evidence.traces, record.evidence.effects) == (True, (), {})

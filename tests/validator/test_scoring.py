@@ -93,8 +93,8 @@ async def test_a_round_whose_scoring_text_cannot_be_read_is_committed_without_a_
         raise CorpusError("the hub cannot be reached")
 
     with running(with_settings(config, ranking={"tokens": 512, "audits": 0}), THREE) as ctx:
-        role = await lead_round(ctx, RoundState(1, 0))
-        await take_step(ctx, role)
-        record = await judge_round(replace(ctx, corpus=FailingCorpus(corpus, unreachable)), role)
+        role, decided = await lead_round(ctx, RoundState(1, 0))
+        stepped = await take_step(ctx, role, decided)
+        record = await judge_round(replace(ctx, corpus=FailingCorpus(corpus, unreachable)), role, stepped)
         assert ctx.directory.ledger.last_round() == 1
     assert (record.applied, record.evidence.products, len(record.evidence.picks)) == (True, None, 2)

@@ -28,7 +28,7 @@ from fedgpt2.validator.context import RunContext
 from fedgpt2.validator.plan.schedule import Position, evaluation_due
 from fedgpt2.validator.ranking.registry import rule_named
 from fedgpt2.validator.ranking.table import advance, encode_ranks, trust_in
-from fedgpt2.validator.round_state import RoundState
+from fedgpt2.validator.round_state import Decided, RoundState
 from fedgpt2.validator.run.summary import Knowledge, summary_after
 
 __all__ = ["commit_round", "evaluate_latest", "evaluate_round", "measure_round", "note_round", "trust_of"]
@@ -47,37 +47,38 @@ def trust_of(ctx: RunContext, miners: Collection[ConnectedMiner]) -> Mapping[Hot
 
 
 @one_at_a_time()
-def measure_round(ctx: RunContext, now: RoundState) -> Evidence:
-    """Measure what the run's ranking rule needs, after the step."""
+def measure_round(ctx: RunContext, decided: Decided) -> Evidence:
+    """Measure what the run's ranking rule needs, after the step. Blocking."""
     training = ctx.training
+    aggregated = decided.aggregated
     measured = MeasuredRound(
-        gradients=now.admitted,
-        aggregate=now.combined.values,
-        weights=now.combined.weights,
-        applied=now.step.applied,
+        gradients=aggregated.admitted,
+        aggregate=aggregated.combined.values,
+        weights=aggregated.combined.weights,
+        applied=decided.step.applied,
         table=ctx.ranking.table.under(ctx.config.ranking),
-        seed=now.seed,
+        seed=aggregated.seed,
         corpus=ctx.corpus,
         gradient=training.gradient_before,
         factors=partial(training.evaluation.factors, training.before),
         gradient_along=training.gradient_along,
-        log_chances=now.checks.log_chances,
+        log_chances=decided.checks.log_chances,
     )
-    return replace(measure(training.meter, measured), hosts=now.checks.hosts or UNSET)
+    return replace(measure(training.meter, measured), hosts=decided.checks.hosts or UNSET)
 
 
-async def evaluate_round(ctx: RunContext, now: RoundState) -> tuple[float | None, str | None]:
+async def evaluate_round(ctx: RunContext, now: RoundState, at: Position) -> tuple[float | None, str | None]:
     """If it is due, compute the validation loss, keep the weights if they are the best, and let the model write a text.
 
     Returns None for both otherwise, or if stopped. Where the same device also trains, both are done more rarely.
     """
-    if ctx.stop.is_set() or not evaluation_due(ctx.config, now.position, ctx.first_pass):
+    if ctx.stop.is_set() or not evaluation_due(ctx.config, at, ctx.first_pass):
         return None, None
     evaluation = ctx.training.evaluation
     best = ctx.training.best
     try:
         if best:
-            comparing = now.work("evaluate", best.compare, now.position, ctx.report, ctx.training.optimizer.steps)
+            comparing = now.work("evaluate", best.compare, at, ctx.report, ctx.training.optimizer.steps)
             loss, state = await until_stopped(ctx.stop, comparing)
             await now.work("evaluate", best.keep, state)
         else:

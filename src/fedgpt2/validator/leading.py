@@ -4,6 +4,7 @@ This module takes values from the parts of the running validator (`RunContext`) 
 nothing of these parts. A round without an admitted contribution ends before the step and is not committed.
 """
 
+import dataclasses
 from asyncio import Future
 from collections.abc import Sequence
 from contextlib import AbstractAsyncContextManager, nullcontext
@@ -21,8 +22,8 @@ from fedgpt2.protocol.round_record import Bytes, RoundRecord
 from fedgpt2.reporting.ledger.ledger import Admission
 from fedgpt2.types import Digest
 from fedgpt2.validator.aggregation.base import Terms
-from fedgpt2.validator.audit.budget import draw_checks
-from fedgpt2.validator.audit.sequences import Scoring, draw_scoring
+from fedgpt2.validator.audit.budget import Checks, draw_checks
+from fedgpt2.validator.audit.sequences import draw_scoring
 from fedgpt2.validator.candidate import candidate_weights, is_predictable
 from fedgpt2.validator.context import RunContext
 from fedgpt2.validator.judging import trust_of
@@ -33,7 +34,8 @@ from fedgpt2.validator.plan.schedule import Position, server_rate
 from fedgpt2.validator.ranking.table import distrusted, doubts_in, no_evidence
 from fedgpt2.validator.ranking.verified.accounts import PROBATION
 from fedgpt2.validator.roles import Stated
-from fedgpt2.validator.round_state import RoundState
+from fedgpt2.validator.round_state import Aggregated, Decided, RoundState, Stepped, admitted_in
+from fedgpt2.validator.speculation import Speculator
 from fedgpt2.validator.step.admission import AdmissionResult, admit
 from fedgpt2.validator.step.update import Step, choose_rule, prepare_step, try_step
 
@@ -50,7 +52,7 @@ class Leading:
         """Lead a round whose orders are written.
 
         `ctx`: the validator's parts.
-        `now`: gets the results of the round's steps.
+        `now`: its number, clock and threads.
         `prepared`: its miners, plan and orders.
         `judged`: the `judge_round` of the round before, which may still be running.
         """
@@ -61,8 +63,7 @@ class Leading:
         self._ctx = ctx
         self._judged = judged
         self._prepared = prepared
-        self._scoring: Scoring | None = None  # the loss gate's sequences, if it is drawn
-        self._initial_val_loss: float | None = None  # before the first step; only in round 1
+        self._speculator = _speculator_of(ctx, prepared)
 
     async def collect(self) -> list[OrderResult]:
         """Send the orders; return the results once the round before is committed, too."""
@@ -85,48 +86,54 @@ class Leading:
         lease = ctx.directory.buffers.lease
         rows = ctx.training.contributions.row
         results = await now.work("admit", admit, received, ctx.config.limits, lease, doubted, rows=rows)
-        gradients = [each.gradient for each in results if each.gradient is not None]
+        gradients = admitted_in(results)
         admitted = [Admission(each.hotkey, each.issued.work_id, each.digest, each.issued.tokens) for each in gradients]
         await now.work("admit", ctx.directory.ledger.admit, now.number, now.attempt, admitted)
         return results
 
-    def terms(self) -> Terms:
+    def terms(self, results: Sequence[AdmissionResult]) -> Terms:
         """Return the round's aggregation rule, and the number of hostile contributions that it must tolerate."""
-        return choose_rule(self._prepared.roster.quorum(self._ctx.config.aggregation.rule), self.now.results)
+        return choose_rule(self._prepared.roster.quorum(self._ctx.config.aggregation.rule), results)
 
-    async def choose_step(self) -> Step:
+    async def choose_step(self, aggregated: Aggregated) -> Decided:
         """Draw the round's checks; if the loss gate is among them, let it test the step on secret text."""
         ctx = self._ctx
         now = self.now
-        config = self._ctx.config
-        training = self._ctx.training
+        config = ctx.config
+        training = ctx.training
+        plan = self._prepared.plan.record
         loss = training.evaluation.loss
-        self._draw_checks()
+        checks = self._draw_checks(aggregated)
+
         # also without contributions: if the model has diverged, the run ends here, because asking again would not help
-        if now.checks.gate:
-            self._scoring = await now.work("gate", draw_scoring, ctx.corpus, now.seed, config.run.score_windows, loss)
-        if not now.admitted:
-            raise NoGradientError(now.number, now.results)
+        scoring = None
+        if checks.gate:
+            scoring = await now.work("gate", draw_scoring, ctx.corpus, aggregated.seed, config.run.score_windows, loss)
+        if not aggregated.admitted:
+            raise NoGradientError(now.number, aggregated.results)
+        initial_val_loss = None
         if now.number == 1:
-            self._initial_val_loss = await now.work("evaluate", loss, ctx.report)
+            initial_val_loss = await now.work("evaluate", loss, ctx.report)
 
-        await now.work("step", training.follow, self._prepared.plan.record)
-        now.combined = await now.work("step", prepare_step, training, now.combined)
-        if now.combined.reason:
-            return Step(applied=False, reason=now.combined.reason)
-        lr = server_rate(config, now.position, self._prepared.plan.record)
-        if self._scoring is None:
-            return Step(applied=True, lr=lr)
-        trial = partial(training.trial, windows=self._scoring.windows)
-        return await now.work("gate", try_step, config.aggregation, trial, lr=lr, before=self._scoring.train_loss)
+        await now.work("step", training.follow, plan)
+        combined = await now.work("step", prepare_step, training, aggregated.combined)
+        if combined.reason:
+            step = Step(applied=False, reason=combined.reason)
+        else:
+            step = Step(applied=True, lr=server_rate(config, aggregated.position, plan))
+        if step.applied and scoring is not None:
+            trial = partial(training.trial, windows=scoring.windows)
+            step = await now.work("gate", try_step, config.aggregation, trial, lr=step.lr, before=scoring.train_loss)
+        return Decided(dataclasses.replace(aggregated, combined=combined), step, checks, scoring, initial_val_loss)
 
-    async def take_step(self) -> RoundRecord:
-        """Change the weights; return the record of the round, without audits, evaluation and ranking."""
-        return self._record(await self.now.work("step", self._step))
+    async def take_step(self, decided: Decided) -> Stepped:
+        """Change the weights, and write the first part of the round's record."""
+        model = await self.now.work("step", self._step, decided.step)
+        return Stepped(decided, self._record(decided, model))
 
-    async def conclude(self, record: RoundRecord) -> RoundRecord:
+    async def conclude(self, decided: Decided, record: RoundRecord) -> RoundRecord:
         """Add the roster, the group's gain, and the windows of the loss gate."""
-        gate_picks = self._scoring.picks if self._scoring else ()
+        gate_picks = decided.scoring.picks if decided.scoring else ()
         picks = max(record.evidence.picks, gate_picks, key=len)  # the shorter is the beginning of the longer
         ctx = self._ctx
         ordered = self._prepared.roster
@@ -145,29 +152,30 @@ class Leading:
         self._ctx.directory.outbox.add(receipts)
         self._ctx.collector.deliver()
 
-    def _draw_checks(self) -> None:
+    def _draw_checks(self, aggregated: Aggregated) -> Checks:
         ctx = self._ctx
         now = self.now
-        miners = [each.issued.miner for each in now.admitted]
+        miners = [each.issued.miner for each in aggregated.admitted]
         reduced_in = ctx.workload.reduced_in
         was_reduced = reduced_in is not None and now.number - reduced_in <= PROBATION
         # a run that has no direct rounds has asked for checks of the operator's own work too
         is_checked_alone = not ctx.directory.direct and all(miner.own for miner in miners)
-        now.checks = draw_checks(
+        return draw_checks(
             ctx.config,
-            now.admitted,
-            now.seed,
+            aggregated.admitted,
+            aggregated.seed,
             doubts=doubts_in(ctx.ranking.table.under(ctx.config.ranking)),
             trust=trust_of(ctx, miners) or {},
             is_alert=was_reduced or is_checked_alone,
         )
 
-    def _loss_to_report(self) -> float:
+    def _loss_to_report(self, decided: Decided) -> float:
         """Return the round's training loss: the host's, as in direct rounds, or else that on the loss gate's text."""
-        now = self.now
-        if self._scoring and not (now.checks.hosts and self._ctx.directory.direct):
-            return self._scoring.train_loss
-        answers = [each.result.received for each in now.results if each.result.issued.miner.hotkey in now.checks.hosts]
+        hosts = decided.checks.hosts
+        if decided.scoring and not (hosts and self._ctx.directory.direct):
+            return decided.scoring.train_loss
+        results = [each.result for each in decided.aggregated.results]
+        answers = [each.received for each in results if each.issued.miner.hotkey in hosts]
         return fmean(answer.contribution.claimed_loss for answer in answers if answer)
 
     def _speculating(self, prepared: PreparedRound) -> AbstractAsyncContextManager[None]:
@@ -175,17 +183,14 @@ class Leading:
         ctx = self._ctx
         plan = prepared.plan.record
         orders = prepared.orders
-        miners = prepared.selection.miners
-        speculator = prepared.selection.speculator
-        if not (speculator and len(orders) == len(miners) and is_predictable(ctx, plan, len(orders))):
+        if self._speculator is None:
             return nullcontext()
-        self.now.speculates = True
         position = Position(self.now.number, ctx.workload.tokens, sum(issued.tokens for issued in orders))
         lr = server_rate(ctx.config, position, plan)
         quorum = prepared.roster.quorum(ctx.config.aggregation.rule)
         candidate = partial(candidate_weights, ctx, orders=orders, plan=plan, quorum=quorum, lr=lr)
         draft = partial(prepared.selection.draft_after, position, prepared.deal, prepared.snapshot)
-        return speculator.during(orders, self._judged, draft, candidate)
+        return self._speculator.during(orders, self._judged, draft, candidate)
 
     async def _send(self, prepared: PreparedRound) -> list[OrderResult]:
         """Send all orders at once; collect until enough miners have answered (the quorum) or the time is up."""
@@ -198,20 +203,21 @@ class Leading:
         self.now.clock.mark_collected([each.traffic for each in received])
         return received
 
-    def _step(self) -> Digest:
+    def _step(self, step: Step) -> Digest:
         """Take the prepared step, if there is one; return the digest of the weights that miners get. Blocking."""
         training = self._ctx.training
-        step = self.now.step
         if step.applied:
             training.step(step.lr)
         model = training.versions.digest()
         self._ctx.listener.stepped()
         return model
 
-    def _record(self, model: Digest) -> RoundRecord:
+    def _record(self, decided: Decided, model: Digest) -> RoundRecord:
         ctx = self._ctx
         now = self.now
-        miners = self.now.miners()
+        step = decided.step
+        combined = decided.aggregated.combined
+        miners = decided.miner_records(speculates=self._speculator is not None)
         if self._prepared.deal is None:  # released followers can read such a record, but would refuse this field
             miners = tuple(replace(miner, bytes_mirrored=UNSET) for miner in miners)
         return RoundRecord(
@@ -220,15 +226,15 @@ class Leading:
             term=ctx.orders.term.number or UNSET,
             parent=self._prepared.snapshot.model,
             model=model,
-            applied=now.step.applied,
-            reason=now.step.reason.value if now.step.reason else None,
-            train_loss=self._loss_to_report(),
-            initial_val_loss=self._initial_val_loss,
-            lr=now.step.lr,
-            norm=now.combined.norm,
-            rule=now.combined.by.rule,
-            f=now.combined.by.f,
-            gate=now.step.gate,
+            applied=step.applied,
+            reason=step.reason.value if step.reason else None,
+            train_loss=self._loss_to_report(decided),
+            initial_val_loss=decided.initial_val_loss,
+            lr=step.lr,
+            norm=combined.norm,
+            rule=combined.by.rule,
+            f=combined.by.f,
+            gate=step.gate,
             tokens=sum(miner.tokens for miner in miners if miner.admitted),
             plan=self._prepared.plan.record,
             deal=self._prepared.deal or UNSET,
@@ -237,3 +243,13 @@ class Leading:
             miners=miners,
             evidence=no_evidence(ctx.config.ranking),
         )
+
+
+def _speculator_of(ctx: RunContext, prepared: PreparedRound) -> Speculator | None:
+    """Return what lets the miners begin the next round before this one is checked; None if they must wait for it."""
+    speculator = prepared.selection.speculator
+    n_orders = len(prepared.orders)
+    all_have_orders = n_orders == len(prepared.selection.miners)
+    if speculator and all_have_orders and is_predictable(ctx, prepared.plan.record, n_orders):
+        return speculator
+    return None

@@ -12,9 +12,8 @@ from fedgpt2.protocol.round_record import RoundRecord
 from fedgpt2.reporting.ledger.statements import Signed
 from fedgpt2.types import WorkId
 from fedgpt2.validator.aggregation.base import Terms
-from fedgpt2.validator.round_state import RoundState
+from fedgpt2.validator.round_state import Aggregated, Decided, RoundState, Stepped
 from fedgpt2.validator.step.admission import AdmissionResult
-from fedgpt2.validator.step.update import Step
 
 __all__ = ["Role", "RoundListener", "Stated"]
 
@@ -36,16 +35,16 @@ class Role(Protocol):
     async def admit(self, received: Sequence[OrderResult]) -> list[AdmissionResult]:
         """Check the contributions."""
 
-    def terms(self) -> Terms:
+    def terms(self, results: Sequence[AdmissionResult]) -> Terms:
         """Return the aggregation rule of the round, and how many hostile contributions it must tolerate."""
 
-    async def choose_step(self) -> Step:
+    async def choose_step(self, aggregated: Aggregated) -> Decided:
         """Decide whether the round has a step, and its learning rate. The weights stay as they are."""
 
-    async def take_step(self) -> RoundRecord:
-        """Change the weights; return the record of the round, without audits, evaluation and ranking."""
+    async def take_step(self, decided: Decided) -> Stepped:
+        """Change the weights, and write the first part of the round's record."""
 
-    async def conclude(self, record: RoundRecord) -> RoundRecord:
+    async def conclude(self, decided: Decided, record: RoundRecord) -> RoundRecord:
         """Do what must precede the checkpoint; return the audited `record` with what only this role knows."""
 
     def deliver(self, receipts: Sequence[Receipt]) -> None:
@@ -69,7 +68,7 @@ class RoundListener:
     def stepped(self) -> None:
         """The weights are new; the next round waits for this. Called in a thread."""
 
-    async def publish(self, now: RoundState, delivered: Sequence[WorkId]) -> Signed | None:
+    async def publish(self, stepped: Stepped, delivered: Sequence[WorkId]) -> Signed | None:
         """The round has its record, before any audit; return what was signed of it. See `Stated` for `delivered`."""
         return None
 

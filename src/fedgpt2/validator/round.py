@@ -25,7 +25,7 @@ from fedgpt2.validator.leading import Judged, Leading
 from fedgpt2.validator.ordering import prepare_round
 from fedgpt2.validator.plan.schedule import Position
 from fedgpt2.validator.roles import Role
-from fedgpt2.validator.round_state import RoundState
+from fedgpt2.validator.round_state import Aggregated, Decided, RoundState, Stepped, admitted_in
 from fedgpt2.validator.step.update import aggregate
 
 __all__ = ["judge_round", "lead_round", "run_whole_round", "take_step", "train_round"]
@@ -33,14 +33,14 @@ __all__ = ["judge_round", "lead_round", "run_whole_round", "take_step", "train_r
 
 async def run_whole_round(ctx: RunContext, number: int, attempt: int = 0) -> RoundRecord:
     """Lead and commit one round, without overlap or retries. Raises Stopped if `ctx.stop` is set before its step."""
-    role = await until_stopped(ctx.stop, lead_round(ctx, RoundState(number, attempt)))
-    await take_step(ctx, role)
-    return await judge_round(ctx, role)
+    role, decided = await until_stopped(ctx.stop, lead_round(ctx, RoundState(number, attempt)))
+    stepped = await take_step(ctx, role, decided)
+    return await judge_round(ctx, role, stepped)
 
 
 async def lead_round(
     ctx: RunContext, now: RoundState, judged: Judged | None = None, *, everyone: bool = False
-) -> Leading:
+) -> tuple[Leading, Decided]:
     """Select the miners, plan and write their orders, and run `train_round` as the leader. Raises a SetupError.
 
     `judged`: the `judge_round` of the round before, which may still be running.
@@ -48,11 +48,10 @@ async def lead_round(
     """
     prepared = await prepare_round(ctx, now, everyone=everyone)
     role = Leading(ctx, now, prepared, judged)
-    await train_round(ctx, role)
-    return role
+    return role, await train_round(ctx, role)
 
 
-async def train_round(ctx: RunContext, role: Role) -> None:
+async def train_round(ctx: RunContext, role: Role) -> Decided:
     """Collect, admit and aggregate the contributions, and choose the step. Raises the errors of the `role`."""
     now = role.now
 
@@ -61,44 +60,46 @@ async def train_round(ctx: RunContext, role: Role) -> None:
     await now.work("admit", ctx.listener.received, received)
 
     # check each contribution; all random draws of the round follow from the admitted ones, so nobody knew them before
-    now.results = await role.admit(received)
-    now.seed = RoundSeed(ctx.directory.key, now.number, tuple(each.digest for each in now.admitted))
-    now.position = Position(now.number, ctx.workload.tokens, sum(each.issued.tokens for each in now.admitted))
+    results = await role.admit(received)
+    admitted = admitted_in(results)
+    seed = RoundSeed(ctx.directory.key, now.number, tuple(each.digest for each in admitted))
+    position = Position(now.number, ctx.workload.tokens, sum(each.issued.tokens for each in admitted))
 
     # weigh them by this validator's own audits, and tolerate f hostile miners
-    trust = trust_of(ctx, [each.issued.miner for each in now.admitted])
+    trust = trust_of(ctx, [each.issued.miner for each in admitted])
     rule = ctx.config.aggregation.rule
     optimizer = ctx.config.optimizer.name
     weigh = partial(aggregate, rule, out=role.aggregate, corpus=ctx.corpus, trust=trust, optimizer=optimizer)
-    now.combined = await now.work("aggregate", weigh, role.terms(), now.admitted, ctx.training.history, now.seed)
+    combined = await now.work("aggregate", weigh, role.terms(results), admitted, ctx.training.history, seed)
 
     # the loss gate, if drawn: lower the rate until the step raises the loss on secret text little or not at all
-    now.step = await role.choose_step()
+    decided = await role.choose_step(Aggregated(results, seed, position, combined))
     await ctx.listener.before_step()
+    return decided
 
 
-async def take_step(ctx: RunContext, role: Role) -> None:
-    """Take the optimizer step, if there is one. The next round may begin after this."""
-    now = role.now
-    await now.work("step", ctx.training.keep_start)  # the audits need the weights that the miners had
-    now.record = await role.take_step()
-    now.position = Position(now.number, now.position.before, now.record.progress)
-    ctx.training.history = now.combined.history
-    note_round(ctx, now.record)
+async def take_step(ctx: RunContext, role: Role, decided: Decided) -> Stepped:
+    """Take the optimizer step that `train_round` has `decided` on, if any. The next round may begin after this."""
+    await role.now.work("step", ctx.training.keep_start)  # the audits need the weights that the miners had
+    stepped = await role.take_step(decided)
+    ctx.training.history = decided.aggregated.combined.history
+    note_round(ctx, stepped.record)
+    return stepped
 
 
-async def judge_round(ctx: RunContext, role: Role) -> RoundRecord:
+async def judge_round(ctx: RunContext, role: Role, stepped: Stepped) -> RoundRecord:
     """Publish the round, audit the miners, evaluate and save the weights if due, rank, commit, and send receipts."""
     now = role.now
     directory = ctx.directory
 
     # followers get the round first: should this validator fail during its audits, they need not repeat it
     delivered = directory.outbox.delivered()
-    published = await ctx.listener.publish(now, delivered)
+    published = await ctx.listener.publish(stepped, delivered)
 
-    evidence = await now.work("rank", measure_round, ctx, now)
-    val_loss, sample = await evaluate_round(ctx, now)
-    record = await role.conclude(replace(now.record, evidence=evidence, val_loss=val_loss, sample=sample))
+    evidence = await now.work("rank", measure_round, ctx, stepped.decided)
+    val_loss, sample = await evaluate_round(ctx, now, stepped.position)
+    record = replace(stepped.record, evidence=evidence, val_loss=val_loss, sample=sample)
+    record = await role.conclude(stepped.decided, record)
 
     due = role.must_save or directory.checkpoint_due(now.number, ctx.config.checkpoint.every, ctx.training)
     checkpoint = await now.work("checkpoint", directory.save, now.number, now.attempt, ctx.training) if due else None

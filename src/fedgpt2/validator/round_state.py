@@ -1,8 +1,14 @@
-"""The state of a round in progress: its results so far, and the duration of each phase."""
+"""A round in progress: its clock and threads (`RoundState`), and the value that each of its phases returns.
+
+Aggregated    the contributions are admitted and combined
+Decided       the step is chosen; the weights are still the old ones
+Stepped       the weights are new; audits, evaluation and ranking are still to come
+"""
 
 import time
-from collections.abc import Callable, Mapping, Sequence
-from typing import ParamSpec, TypeVar
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import NamedTuple, ParamSpec, TypeVar
 
 from msgspec import UNSET
 from msgspec.structs import asdict, replace
@@ -19,11 +25,12 @@ from fedgpt2.types import Digest
 from fedgpt2.validator.admitted import AdmittedGradient
 from fedgpt2.validator.audit.budget import Checks
 from fedgpt2.validator.audit.seed import RoundSeed
+from fedgpt2.validator.audit.sequences import Scoring
 from fedgpt2.validator.plan.schedule import Position
 from fedgpt2.validator.step.admission import AdmissionResult
 from fedgpt2.validator.step.update import Combined, SkipReason, Step
 
-__all__ = ["Clock", "RoundState"]
+__all__ = ["Aggregated", "Clock", "Decided", "PendingRound", "RoundState", "Stepped", "admitted_in"]
 
 # why a round had no step (None: it had one) -> why an admitted gradient has the weight 0
 _NO_WEIGHT: Mapping[SkipReason | None, str] = {
@@ -99,21 +106,12 @@ _JUDGING = Threads("judging")
 
 
 class RoundState:
-    """The results of a round so far. `round.py` sets the attributes in this order."""
-
-    results: list[AdmissionResult]
-    seed: RoundSeed
-    position: Position
-    combined: Combined
-    step: Step
-    record: RoundRecord  # without audits, evaluation and ranking
+    """The number of a round and of the attempt at it, its clock, and the threads for its blocking work."""
 
     def __init__(self, number: int, attempt: int) -> None:
         self.number = number
         self.attempt = attempt
         self.clock = Clock()
-        self.speculates = False  # whether miners may have begun before their orders
-        self.checks = Checks()
         self._threads = _TRAINING
 
     def begin_judgement(self, *, overlap: bool) -> None:
@@ -128,14 +126,64 @@ class RoundState:
         self.clock.mark(phase)
         return result
 
+
+@dataclass(frozen=True)
+class Aggregated:
+    """A round whose contributions are admitted and combined."""
+
+    results: Sequence[AdmissionResult]  # one for each order
+    seed: RoundSeed
+    position: Position  # with the tokens of all admitted orders
+    combined: Combined
+
     @property
     def admitted(self) -> list[AdmittedGradient]:
-        """The admitted gradients."""
-        return [each.gradient for each in self.results if each.gradient is not None]
+        """The contributions that have passed admission."""
+        return admitted_in(self.results)
 
-    def miners(self) -> tuple[MinerRecord, ...]:
-        """Return the miners' parts of the record, without the ranking; call it after the step."""
-        return tuple(_miner_record(each, self.combined, self.step, speculates=self.speculates) for each in self.results)
+
+@dataclass(frozen=True)
+class Decided:
+    """A round whose step is chosen, but not taken. Only a leader draws checks and computes losses for that."""
+
+    aggregated: Aggregated
+    step: Step
+    checks: Checks = field(default_factory=Checks)
+    scoring: Scoring | None = None  # the loss gate's sequences, if it was drawn
+    initial_val_loss: float | None = None  # before the first step; only in round 1
+
+    def miner_records(self, *, speculates: bool) -> tuple[MinerRecord, ...]:
+        """Return the miners' parts of the record, without ranking. `speculates`: they may have begun before orders."""
+        combined = self.aggregated.combined
+        results = self.aggregated.results
+        return tuple(_miner_record(each, combined, self.step, speculates=speculates) for each in results)
+
+
+@dataclass(frozen=True)
+class Stepped:
+    """A round whose step is taken or skipped."""
+
+    decided: Decided
+    record: RoundRecord  # without audits, evaluation and ranking
+
+    @property
+    def position(self) -> Position:
+        """The round's place in the run, with the tokens by which it has advanced the schedule."""
+        return Position(self.record.round, self.decided.aggregated.position.before, self.record.progress)
+
+
+class PendingRound(NamedTuple):
+    """A checked or direct round after its steps. The next one may begin while `commit` runs."""
+
+    now: RoundState
+    record: RoundRecord  # so far
+    position: Position
+    commit: Callable[[], Awaitable[RoundRecord]]  # does the rest of the round, and returns its final record
+
+
+def admitted_in(results: Sequence[AdmissionResult]) -> list[AdmittedGradient]:
+    """Return the contributions that have passed admission, in the order of `results`."""
+    return [each.gradient for each in results if each.gradient is not None]
 
 
 def _miner_record(result: AdmissionResult, combined: Combined, step: Step, *, speculates: bool) -> MinerRecord:

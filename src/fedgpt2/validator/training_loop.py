@@ -4,6 +4,7 @@ import asyncio
 import time
 from collections.abc import Mapping
 from contextlib import suppress
+from functools import partial
 
 from fedgpt2.errors import CorpusError, NoMinersError, Reason
 from fedgpt2.event_loop import Stop, Stopped, off_loop, until_stopped
@@ -13,13 +14,12 @@ from fedgpt2.reporting.observe.observer import Observer
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.audit.logs.short_answers import has_short_answers
 from fedgpt2.validator.context import RunContext
-from fedgpt2.validator.direct.round import DirectRound
 from fedgpt2.validator.direct.switch import Switch
-from fedgpt2.validator.leading import Judged, Leading
+from fedgpt2.validator.leading import Judged
 from fedgpt2.validator.miners.outage import FIRST_PAUSE, NoGradientError, NoQuorumError, Outage, attempt_after_refusal
 from fedgpt2.validator.plan.schedule import Position, evaluation_due, is_over, stops_early
 from fedgpt2.validator.round import judge_round, lead_round, take_step
-from fedgpt2.validator.round_state import RoundState
+from fedgpt2.validator.round_state import PendingRound, RoundState
 from fedgpt2.validator.run.notices import Watch, rate_notice, stalled_notice
 from fedgpt2.validator.step.best import has_stalled
 from fedgpt2.validator.step.checkpoint_state import Best
@@ -53,14 +53,15 @@ async def run_rounds(
                 ctx.config, observer.notice, began=began, stepped=stepped, first_pause=first_pause
             )
             direct = await switch.direct_round(number, attempt, judged, outage) if switch else None
-            role = direct or await _next_round(ctx, number, attempt, judged, outage)
-            now = role.now
-            stale = any(each.reason == Reason.STALE_ORDER for each in now.record.miners)
-            attempt = await _raised(ctx, attempt_after_refusal(now.attempt)) if stale else now.attempt
-            over, may_stall = is_over(ctx.config, now.position), _may_stall(ctx, now.position)
-            judged = asyncio.create_task(_judge(ctx, role, watch))
-            no_quorum = NoQuorumError(now.record) if now.record.reason == SkipReason.TOO_FEW else None
-            del direct, role, now  # they refer to buffers that the `switch` may have to free
+            pending = direct or await _next_round(ctx, number, attempt, judged, outage)
+            record = pending.record
+            stale = any(each.reason == Reason.STALE_ORDER for each in record.miners)
+            attempt = await _raised(ctx, attempt_after_refusal(record.attempt)) if stale else record.attempt
+            over = is_over(ctx.config, pending.position)
+            may_stall = _may_stall(ctx, pending.position)
+            judged = asyncio.create_task(_judge(ctx, pending, watch))
+            no_quorum = NoQuorumError(record) if record.reason == SkipReason.TOO_FEW else None
+            del direct, pending  # they refer to buffers that the `switch` may have to free
             if not ctx.config.round.overlap or over or may_stall:
                 await judged
                 over = over or _report_stall(ctx, observer)
@@ -122,13 +123,15 @@ def _report_stall(ctx: RunContext, observer: Observer) -> bool:
     return True
 
 
-async def _next_round(ctx: RunContext, number: int, attempt: int, judged: Judged | None, outage: Outage) -> Leading:
+async def _next_round(
+    ctx: RunContext, number: int, attempt: int, judged: Judged | None, outage: Outage
+) -> PendingRound:
     """Run a round, including its step. If text, miners or gradients are missing, try again while `outage` allows it."""
     failed = False
     while True:
         now = RoundState(number, attempt)
         try:
-            role = await until_stopped(ctx.stop, lead_round(ctx, now, judged, everyone=failed))
+            role, decided = await until_stopped(ctx.stop, lead_round(ctx, now, judged, everyone=failed))
         except (CorpusError, NoGradientError, NoMinersError) as error:
             if judged is not None and judged.done():
                 judged.result()  # raises if it was the round before that failed, which cannot be repeated
@@ -138,8 +141,8 @@ async def _next_round(ctx: RunContext, number: int, attempt: int, judged: Judged
             if isinstance(error, NoGradientError):
                 attempt = await _raised(ctx, await _next_attempt(ctx, number, attempt, error))
         else:
-            await take_step(ctx, role)
-            return role
+            stepped = await take_step(ctx, role, decided)
+            return PendingRound(now, stepped.record, stepped.position, partial(judge_round, ctx, role, stepped))
 
 
 async def _next_attempt(ctx: RunContext, number: int, attempt: int, error: NoGradientError) -> int:
@@ -161,12 +164,12 @@ async def _raised(ctx: RunContext, attempt: int) -> int:
     return attempt
 
 
-async def _judge(ctx: RunContext, role: Leading | DirectRound, watch: Watch) -> RoundRecord:
-    """Run `judge_round` (ranking, evaluation, commit), and report the round."""
-    role.now.begin_judgement(overlap=ctx.config.round.overlap)
-    record = await (role.commit() if isinstance(role, DirectRound) else judge_round(ctx, role))
+async def _judge(ctx: RunContext, pending: PendingRound, watch: Watch) -> RoundRecord:
+    """Do the rest of a round (ranking, evaluation, commit), and report it."""
+    pending.now.begin_judgement(overlap=ctx.config.round.overlap)
+    record = await pending.commit()
     watch.round_done(record)
-    await off_loop(trim_heap_if_due, role.now.number)
+    await off_loop(trim_heap_if_due, record.round)
     return record
 
 

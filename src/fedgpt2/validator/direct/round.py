@@ -13,6 +13,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from functools import partial
 
 from msgspec import UNSET
 from msgspec.structs import replace
@@ -37,7 +38,7 @@ from fedgpt2.validator.plan.planner import FIRST_WINDOWS, Plan
 from fedgpt2.validator.plan.planning import encode_plan, stored_plan
 from fedgpt2.validator.plan.schedule import Position, evaluation_due, learning_rate, round_tokens
 from fedgpt2.validator.ranking.table import no_evidence
-from fedgpt2.validator.round_state import RoundState
+from fedgpt2.validator.round_state import PendingRound, RoundState
 from fedgpt2.validator.step.evaluation import diverged
 
 __all__ = ["DirectRound", "OwnDevice", "ends_round", "step_windows"]
@@ -55,7 +56,7 @@ class OwnDevice:
 
 
 class DirectRound:
-    """One direct round. Call `train`, then `commit`."""
+    """One direct round. `train` returns it with the call of `commit` that ends it."""
 
     def __init__(self, ctx: RunContext, own: OwnDevice, number: int, attempt: int) -> None:
         self.now = RoundState(number, attempt)
@@ -63,9 +64,8 @@ class DirectRound:
         self._own = own
         self._taken: list[TakenStep] = []
         self._deals: list[Deal] = []  # of each step that was begun
-        self._checkpoint: str | None = None
 
-    async def train(self, judged: Judged | None) -> None:
+    async def train(self, judged: Judged | None) -> PendingRound:
         """Take the steps, and evaluate and save the weights if that is due. `judged`: `commit` of the round before.
 
         A stop ends the round with its last whole step. Raises Stopped or CorpusError only if there is no such step,
@@ -84,21 +84,27 @@ class DirectRound:
         if judged is not None:
             await judged
         parent = await now.work("snapshot", training.end_steps)
-        now.position = Position(now.number, ctx.workload.tokens, sum(step.tokens for step in self._taken))
+        position = Position(now.number, ctx.workload.tokens, sum(step.tokens for step in self._taken))
 
-        val_loss, sample = await evaluate_round(ctx, now)
+        val_loss, sample = await evaluate_round(ctx, now, position)
+        checkpoint = None
         if ctx.directory.checkpoint_due(now.number, ctx.config.checkpoint.every, training):
-            self._checkpoint = await now.work("checkpoint", ctx.directory.save, now.number, now.attempt, training)
-        now.record = replace(self._record(parent), initial_val_loss=initial_loss, val_loss=val_loss, sample=sample)
-        note_round(ctx, now.record)
+            checkpoint = await now.work("checkpoint", ctx.directory.save, now.number, now.attempt, training)
+        record = self._record(parent, position.tokens)
+        record = replace(record, initial_val_loss=initial_loss, val_loss=val_loss, sample=sample)
+        note_round(ctx, record)
+        return PendingRound(now, record, position, partial(self.commit, record, checkpoint))
 
-    async def commit(self) -> RoundRecord:
-        """Hash the weights, commit the round, and store the receipts of the operator's miner."""
+    async def commit(self, record: RoundRecord, checkpoint: str | None) -> RoundRecord:
+        """Hash the weights, commit the round, and store the receipts of the operator's miner; return the final record.
+
+        `record`: as `train` has written it. `checkpoint`: the name of the one that it has saved, if any.
+        """
         ctx = self._ctx
         outbox = ctx.directory.outbox
-        record = await off_loop(self._complete)
+        record = await off_loop(self._complete, record)
         delivered = outbox.delivered()
-        record, receipts = await off_loop(commit_round, ctx, record, None, self._checkpoint, delivered)
+        record, receipts = await off_loop(commit_round, ctx, record, None, checkpoint, delivered)
         outbox.forget(delivered)
         outbox.add(receipts)
         signer = ctx.orders.signer
@@ -167,12 +173,11 @@ class DirectRound:
         ranges = joined([each for deal in deals for each in deal.orders[slot]])
         return Deal({slot: ranges}, deals[-1].rest) if deals else None
 
-    def _record(self, parent: Digest) -> RoundRecord:
+    def _record(self, parent: Digest, tokens: int) -> RoundRecord:
         """Return the record of the steps; `_complete` puts the digest of the new weights into it."""
         ctx = self._ctx
         now = self.now
         seconds = now.clock.seconds()
-        tokens = now.position.tokens
         loss = mean_over_targets((step.loss, step.targets) for step in self._taken)
         last = ctx.training.optimizer.steps
         work = f"{ctx.directory.run_id} {now.number} {now.attempt} {parent}"
@@ -212,10 +217,9 @@ class DirectRound:
             evidence=no_evidence(ctx.config.ranking),
         )
 
-    def _complete(self) -> RoundRecord:
+    def _complete(self, record: RoundRecord) -> RoundRecord:
         """Store the round's length as a plan for the validator itself, and return the final record. Blocking."""
         ctx = self._ctx
-        record = self.now.record
         windows = {ctx.orders.signer.hotkey: record.tokens // ctx.corpus.manifest.seq_len}
         ctx.directory.ledger.store_plan(record.round, encode_plan(Plan(windows, PlanRecord(limit="time"))))
         loss = record.val_loss

@@ -28,6 +28,7 @@ from fedgpt2.validator.direct.round import DirectRound, OwnDevice
 from fedgpt2.validator.leading import Judged
 from fedgpt2.validator.miners.discovery import Discovery
 from fedgpt2.validator.miners.outage import Outage
+from fedgpt2.validator.round_state import PendingRound
 from fedgpt2.validator.step.training import Training
 
 __all__ = ["OwnMachine", "Switch"]
@@ -72,7 +73,7 @@ class Switch:
 
     async def direct_round(
         self, number: int, attempt: int, judged: Judged | None, outage: Outage
-    ) -> DirectRound | None:
+    ) -> PendingRound | None:
         """Train round `number` if it is a direct one; otherwise prepare for a checked one, and return None.
 
         `judged`: the commit of the round before. Raises Stopped, and what `DirectRound.train` and `outage` raise.
@@ -91,12 +92,10 @@ class Switch:
         while True:
             direct = DirectRound(ctx, self._own, number, attempt)
             try:
-                await direct.train(judged)
+                return await direct.train(judged)
             except CorpusError as error:
                 pause = outage.pause_after(error, now=time.monotonic(), miners=1)
                 await until_stopped(ctx.stop, asyncio.sleep(pause))
-                continue
-            return direct
 
     def _is_alone(self) -> bool:
         """Whether every other miner is left out, or has been away for a while."""

@@ -135,8 +135,8 @@ class Follower:
         role = Following(ctx, signed, self.replay, self._fairness, newest=newest, before_saving=compare)
         self._trail.add(signed.envelope, fetched.blobs)
         try:
-            await train_round(ctx, role)
-            await take_step(ctx, role)
+            decided = await train_round(ctx, role)
+            stepped = await take_step(ctx, role, decided)
         except InvalidRoundError as error:
             await self._report(signed, [Finding("wrong_step", printable(str(error)))])
             self._least = number
@@ -145,7 +145,7 @@ class Follower:
             advice = "use the same version of fedgpt2 as the leader"
             raise SetupError(f"the leader's round {number} cannot be repeated ({error}); {advice}") from error
         await self._report(signed, role.findings)
-        record = await judge_round(ctx, role)
+        record = await judge_round(ctx, role, stepped)
         self.progress.wants_checkpoint = not (self.replay.in_step and self._trail.messages)
         self.progress.reach((number, signed.statement.ledger_head))
         self._observer.round_done(record)

@@ -24,7 +24,7 @@ from fedgpt2.validator.followers.replay import Replay, terms_of
 from fedgpt2.validator.followers.signed_round import Finding, SignedRound
 from fedgpt2.validator.ranking.table import trust_in
 from fedgpt2.validator.roles import Stated
-from fedgpt2.validator.round_state import RoundState
+from fedgpt2.validator.round_state import Aggregated, Decided, RoundState, Stepped
 from fedgpt2.validator.step.admission import AdmissionResult
 from fedgpt2.validator.step.update import Step
 
@@ -74,31 +74,36 @@ class Following:
         self.findings += findings
         return results
 
-    def terms(self) -> Terms:
-        """Return the leader's."""
+    def terms(self, results: Sequence[AdmissionResult]) -> Terms:
+        """Return the aggregation rule and the number of tolerated hostile contributions that the leader states."""
         return terms_of(self._signed.record, self._ctx.config.aggregation.rule)
 
-    async def choose_step(self) -> Step:
-        """Return the leader's: its loss gate uses secret text."""
+    async def choose_step(self, aggregated: Aggregated) -> Decided:
+        """Adopt the leader's step, because its loss gate uses secret text."""
         record = self._signed.record
-        return Step(applied=record.applied, lr=record.lr, gate=record.gate)
+        return Decided(aggregated, Step(applied=record.applied, lr=record.lr, gate=record.gate))
 
-    async def take_step(self) -> RoundRecord:
+    async def take_step(self, decided: Decided) -> Stepped:
         """Repeat the leader's step with the leader's weights, and compare these with this validator's own."""
-        now, record, own = self.now, self._signed.record, self.now.combined
-        targets = await now.work("step", assigned_targets, self._ctx.corpus, [each.issued for each in now.admitted])
-        self.findings += await now.work("step", self._replay.step, self._signed, now.admitted, targets)
+        now = self.now
+        record = self._signed.record
+        admitted = decided.aggregated.admitted
+        own = decided.aggregated.combined
+        targets = await now.work("step", assigned_targets, self._ctx.corpus, [each.issued for each in admitted])
+        self.findings += await now.work("step", self._replay.step, self._signed, admitted, targets)
         stated = {miner.hotkey: miner.weight for miner in record.miners if miner.admitted}
         if record.applied and own.weights:
-            theirs = {each.hotkey: stated[each.hotkey] * each.norm for each in now.admitted}
-            ours = {each.hotkey: own.weights[each.hotkey] * each.norm for each in now.admitted}
+            theirs = {each.hotkey: stated[each.hotkey] * each.norm for each in admitted}
+            ours = {each.hotkey: own.weights[each.hotkey] * each.norm for each in admitted}
             self.findings += self._fairness.add(theirs, ours, trust_in(self._ctx.ranking.table, stated))
-        values = self._ctx.training.aggregate.flat if record.applied else None
-        now.combined = replace(own, values=values, weights=stated)
         now.clock.adopt(record.seconds)  # the planner needs them if this validator takes over
-        return record
 
-    async def conclude(self, record: RoundRecord) -> RoundRecord:
+        # the audits refer to the aggregate of the step that was taken, which is the leader's
+        values = self._ctx.training.aggregate.flat if record.applied else None
+        aggregated = replace(decided.aggregated, combined=replace(own, values=values, weights=stated))
+        return Stepped(replace(decided, aggregated=aggregated), record)
+
+    async def conclude(self, decided: Decided, record: RoundRecord) -> RoundRecord:
         """See `Role`."""
         await self._before_saving()
         await off_loop(take_slots, self._ctx.directory.ledger, record)

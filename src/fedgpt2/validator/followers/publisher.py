@@ -46,7 +46,7 @@ from fedgpt2.validator.followers.versions import DEALS, Readable
 from fedgpt2.validator.miners.base_supply import offer_of
 from fedgpt2.validator.miners.orders import OrderBook
 from fedgpt2.validator.roles import RoundListener
-from fedgpt2.validator.round_state import RoundState
+from fedgpt2.validator.round_state import Stepped
 from fedgpt2.validator.run.directory import RunDirectory
 from fedgpt2.validator.step.admission import AdmissionResult
 from fedgpt2.validator.step.training import Training
@@ -65,6 +65,15 @@ class _Offered:
     statement: Envelope | None  # None for the round after which this leader started
     blobs: list[BlobRef] = field(default_factory=list)
     checkpoint: Envelope | None = None
+
+
+@dataclass
+class _Draft:
+    """What is gathered of the round in progress, until it is published."""
+
+    is_offered: bool  # False if nobody follows, or the disk is full; its blobs are then not stored
+    blobs: list[BlobRef] = field(default_factory=list)
+    weights: Sequence[StateBlob] = ()  # after its step, as miners get them
 
 
 @dataclass
@@ -109,7 +118,6 @@ class Publisher(RoundListener):
         self._started = self.ledger.last_round()
         self.last_committed = self._started
         self._newest = self._started, self.ledger.statements.of(self._started)  # the last round that is signed
-        self._weights: Sequence[StateBlob] = ()  # after the last step, as miners get them
         self._documents = [self.folder.add(blob) for blob in orders.documents]
         self._signer = orders.signer
         self._training = training
@@ -117,7 +125,7 @@ class Publisher(RoundListener):
         self._expected = len(orders.term.validators) > 1  # so that a successor that returns can join at once
         self._audience = Audience(self._started, config.followers.wait_seconds, is_successor)
         self._shelf = _Shelf(min(1e9 * config.followers.keep_gb, shutil.disk_usage(directory.path).free / 2))
-        self._blobs: list[BlobRef] | None = None  # of the round in progress; None if it will not be offered
+        self._draft = _Draft(is_offered=False)
         self._checkpoint: CheckpointStatement | None = None  # the newest
         self._beginning: Digest | None = None  # of the first
         self._bytes = 0  # of the rounds since then
@@ -142,14 +150,14 @@ class Publisher(RoundListener):
 
     async def start(self, tokens: int) -> None:
         """Offer the state with which the leader starts; `tokens`: trained so far."""
-        self._blobs = []
+        self._draft = _Draft(is_offered=True)
         await off_loop(self.stepped)
         await self._offer(start := _Offered(self.last, None), tokens)
         self._beginning = statement_digest(start.checkpoint) if start.checkpoint else None
 
     def received(self, results: Sequence[OrderResult]) -> None:
         """Store the bodies of a round's contributions, before admission decodes them in place. Blocking."""
-        self._blobs = [] if self._is_followed() else None
+        self._draft = _Draft(self._is_followed())
         self._store(Blob(got.contribution.blob, got.header, got.data) for each in results if (got := each.received))
 
     async def before_step(self) -> None:
@@ -158,21 +166,23 @@ class Publisher(RoundListener):
 
     def stepped(self) -> None:
         """Encode the new weights, before the next round does. Blocking."""
-        self._weights = self._training.versions.blobs()
+        self._draft.weights = self._training.versions.blobs()
 
-    def _sign(self, now: RoundState, delivered: Sequence[WorkId]) -> Signed:
+    def _sign(self, stepped: Stepped, delivered: Sequence[WorkId]) -> Signed:
         """Return the statement of a round, and store its blobs. Blocking."""
-        record = now.record
+        record = stepped.record
+        aggregated = stepped.decided.aggregated
+        weights = self._draft.weights
         body = encode_record(record).decode()
-        update = next((each for each in self._weights if each.ref.base == record.parent), None)
-        sent = (update or self._weights[0]) if record.applied else None
+        update = next((each for each in weights if each.ref.base == record.parent), None)
+        sent = (update or weights[0]) if record.applied else None
         details = RoundDetails(
             record=body,
             head_before=self.ledger.head,
-            exchanges=tuple(map(self._exchange, now.results)),
+            exchanges=tuple(map(self._exchange, aggregated.results)),
             weights=sent.ref if sent else None,
             precision="bf16" if self._training.optimizer.precision == "bf16" else "fp32",
-            rule_seed=f"{now.seed.for_rule():016x}",
+            rule_seed=f"{aggregated.seed.for_rule():016x}",
             delivered=tuple(sorted(delivered)),
             outer_steps=self._outer_steps() or UNSET,
         )
@@ -197,19 +207,20 @@ class Publisher(RoundListener):
         optimizer = self._training.optimizer
         return 0 if optimizer.velocity else optimizer.steps - optimizer.rule_steps
 
-    async def publish(self, now: RoundState, delivered: Sequence[WorkId]) -> Signed:
+    async def publish(self, stepped: Stepped, delivered: Sequence[WorkId]) -> Signed:
         """Sign and offer a round, with a checkpoint if one is due. The next step must wait for this."""
-        signed = await off_loop(self._sign, now, delivered)
-        self._newest = now.number, signed
-        if (now.record.plan and now.record.plan.forecast) or self._training.optimizer.velocity:
-            self._readable.streaming = now.number
+        record = stepped.record
+        signed = await off_loop(self._sign, stepped, delivered)
+        self._newest = record.round, signed
+        if (record.plan and record.plan.forecast) or self._training.optimizer.velocity:
+            self._readable.streaming = record.round
         if self._outer_steps():
-            self._readable.outer_steps = now.number
-        if now.record.deal:
-            self._readable.deals = now.number
+            self._readable.outer_steps = record.round
+        if record.deal:
+            self._readable.deals = record.round
             self._wanted |= not self.features.deals  # a follower that came during this round joins after it
-        await self._offer(_Offered(now.number, signed.statement), now.position.after)
-        self._weights = ()  # frees them
+        await self._offer(_Offered(record.round, signed.statement), stepped.position.after)
+        self._draft.weights = ()  # frees them
         return signed
 
     def committed(self, number: int, deliver: Callable[[], None]) -> None:
@@ -227,18 +238,19 @@ class Publisher(RoundListener):
         await self._audience.close()
 
     async def _offer(self, offered: _Offered, tokens: int) -> None:
-        self._bytes += sum(ref.length for ref in self._blobs or ())
+        draft = self._draft
+        self._bytes += sum(ref.length for ref in draft.blobs)
         newest = self._checkpoint
         due = newest is None or self._wanted or is_due(offered.number - newest.round, self._bytes, newest)
-        if due and self._blobs is not None:
+        if due and draft.is_offered:
             self._wanted = False
             offered.checkpoint = await off_loop(self._write_checkpoint, offered.number, tokens)
-        if self._blobs is None:
+        if draft.is_offered:  # unless the checkpoint has filled the disk
+            offered.blobs = draft.blobs
+            self._shelf.rounds.append(offered)
+        else:
             self._shelf.rounds.clear()
             self._checkpoint = None
-        else:
-            offered.blobs = self._blobs
-            self._shelf.rounds.append(offered)
         self._audience.last = offered.number
         self._shelf.drop_before(min([self.last - _ALWAYS_KEPT, *(each.needs for each in self._audience.connected())]))
         self._audience.wake()
@@ -255,13 +267,13 @@ class Publisher(RoundListener):
         return Exchange(order=result.issued.envelope, answer=answer, received=received, rounded=rounded)
 
     def _store(self, blobs: Iterable[Blob]) -> None:
-        if self._blobs is not None:
+        if self._draft.is_offered:
             with self._unless_full():
-                self._blobs += map(self.folder.add, blobs)
+                self._draft.blobs += map(self.folder.add, blobs)
 
     def _write_checkpoint(self, number: int, tokens: int) -> Envelope | None:
         versions = self._training.versions
-        lossy = self._weights[0] if versions.codec.relative_error and not versions.unsaved() else None
+        lossy = self._draft.weights[0] if versions.codec.relative_error and not versions.unsaved() else None
         self._checkpoint = None
         with self._unless_full():
             self._checkpoint = write_state(
@@ -274,7 +286,8 @@ class Publisher(RoundListener):
                 tokens=tokens,
                 broadcast=lossy,
             )
-            self._blobs, self._bytes = [*(self._blobs or ()), *blobs_of(self._checkpoint)], 0
+            self._draft.blobs += blobs_of(self._checkpoint)
+            self._bytes = 0
         return self._signer.seal("checkpoint", self._checkpoint) if self._checkpoint else None
 
     @contextmanager
@@ -283,7 +296,7 @@ class Publisher(RoundListener):
         try:
             yield
         except DiskFullError:
-            self._blobs = None
+            self._draft.is_offered = False
             _LOGGER.warning("no space left in %s: followers miss round %d", self.folder.path, self.last + 1)
 
     def _newest_digest(self) -> Digest | None:
