@@ -31,7 +31,7 @@ from fedgpt2.validator.plan.link import ROUND_TRIPS
 from fedgpt2.validator.plan.quorum import is_safe
 from fedgpt2.validator.program import open_text
 from fedgpt2.validator.ranking.verified.accounts import PROBATION
-from fedgpt2.validator.run.length import with_epochs, with_length, with_steps
+from fedgpt2.validator.startup import fit_to_data
 from fedgpt2.validator.step.device_needs import miner_bytes
 
 __all__ = ["GRADIENTS", "Forecast", "forecast", "gpu_bytes", "planned_model", "with_data"]
@@ -168,7 +168,7 @@ def with_data(typed: ValidatorConfig, given: ForecastSettings) -> ValidatorConfi
         epochs = given.epochs or (0.0 if given.tokens else 1.0)
         config = resolve(replace(typed, epochs=epochs, device="cpu", run=RunSettings(dir=empty)))
         with closing(open_text(config)) as corpus:
-            config = with_steps(with_epochs(with_length(config, corpus.manifest), corpus), typed, corpus)
+            config = fit_to_data(config, typed, corpus)
     optimizer = replace(typed.optimizer, first_batch=config.optimizer.first_batch)
     data = replace(typed.data, seq_len=corpus.manifest.seq_len) if corpus.manifest.packed else typed.data
     return replace(typed, tokens=config.tokens, optimizer=optimizer, data=data)

@@ -11,17 +11,14 @@ import torch
 
 from fedgpt2.config import Gradient, ValidatorConfig
 from fedgpt2.config.conditions import may_stream
-from fedgpt2.config.defaults import with_profile
 from fedgpt2.errors import DeviceError
-from fedgpt2.model.pretrained.folder import sized
 from fedgpt2.protocol.streaming import STREAMING
 from fedgpt2.reporting.observe.text import many, volume
 from fedgpt2.training.algorithms import algorithm_of, algorithm_of_strategy
 from fedgpt2.training.algorithms.base import Algorithm
 from fedgpt2.training.codec import decoded_bytes
-from fedgpt2.validator.parts import check_names
 from fedgpt2.validator.run.lora_advice import memory_advice
-from fedgpt2.validator.run.settings import resolve_for_run
+from fedgpt2.validator.startup import resolved
 from fedgpt2.validator.step.device_memory import free_bytes
 from fedgpt2.validator.step.device_needs import adapter_bytes, device_bytes, fitting_bytes, miner_bytes
 
@@ -35,12 +32,6 @@ class MinerShare:
     gradient: Gradient  # their settings, with a micro-batch that fits
     size: int  # bytes of all together
     validator: torch.device  # that GPU, or the CPU
-
-
-def resolved(given: ValidatorConfig) -> ValidatorConfig:
-    """Return the settings that the run will have. Blocking: it may ask the hub. Raises UsageError for wrong ones."""
-    check_names(with_profile(given))
-    return resolve_for_run(replace(given, model=sized(given.model, given.lora)))
 
 
 def host_bytes(config: ValidatorConfig, miners: int = 1) -> int:

@@ -81,7 +81,8 @@ def architectures() -> list[str]:
 
 def largest_model(limits: MinerLimits, memory: int, only: ModelShape | None) -> int:
     """Return how many parameters a model may have for `check_order` to accept it; arguments as there."""
-    most = min(limits.model_parameters, memory // (2 * 4))  # weights and gradient in fp32
+    parameter_bytes = on_device(miner_buffers({"parameter": (1,)}))
+    most = min(limits.model_parameters, memory // parameter_bytes)
     return most if only is None else min(most, only.spec().parameters)
 
 

@@ -216,8 +216,8 @@ async def serve(
         memory,
         routine=screen.routine,
         waiting=screen.waiting,
+        bases=Bases(config, context.trainer, memory, say),
     )
-    miner.bases = Bases(config, context.trainer, memory, say)
     called = _called(config)
     # on a subnet, nobody is accepted until the chain has named its validators
     allowed = frozenset((*config.axon.validators, *(each.hotkey for each in called))) or (

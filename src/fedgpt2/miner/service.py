@@ -19,7 +19,7 @@ from fedgpt2.model.hardware import physical_memory
 from fedgpt2.network.link.blobs import Blob, Incoming
 from fedgpt2.network.link.shared.bodies import SharedBody
 from fedgpt2.protocol.identity.signing import open_envelope
-from fedgpt2.protocol.messages import NO_RUN, Accepted, Envelope, Order, Receipt, WorkStatus
+from fedgpt2.protocol.messages import NO_RUN, NO_WEIGHTS_YET, Accepted, Envelope, Order, Receipt, WorkStatus
 from fedgpt2.protocol.tensors import work_id
 from fedgpt2.reporting.observe.exclusions import Exclusions
 from fedgpt2.reporting.observe.text import Phase
@@ -28,8 +28,6 @@ from fedgpt2.training.gradient.strategy import obeys_masks
 from fedgpt2.types import Hotkey, ModelShape, WorkId
 
 __all__ = ["Miner"]
-
-_NO_WEIGHTS_YET = "the state was not there by the deadline"  # as validators put it in a receipt
 
 
 class Miner:
@@ -47,16 +45,18 @@ class Miner:
         *,
         routine: Callable[[str], None] | None = None,
         waiting: Callable[[str], None] | None = None,
+        bases: Bases | None = None,
     ) -> None:
         """`say` prints a line for the operator; `only`: the one model size that the miner accepts, None for any.
 
         `device_memory`: the bytes that it can use on its device, if that is not the host.
         `routine` replaces `say` for the lines about rounds that go as usual.
         `waiting` replaces it for the lines about rounds that go on while the miner downloads the weights.
+        `bases` fetches the frozen bases of LoRA runs; without it, the miner takes no orders with adapters.
         """
         self.testimonies = Testimonies()
         self.shares_memory = False  # whether `shared_server` listens
-        self.bases: Bases | None = None  # without them, it takes no orders with adapters
+        self.bases = bases
         self.downloader = context.downloader
         self._context = context
         self._journal = journal
@@ -233,7 +233,7 @@ class Miner:
 
     def _show_receipt(self, receipt: Receipt, caller: Hotkey) -> None:
         """Show the result of an order. A round that did not wait for the miner's download is no failure to report."""
-        if receipt.reason == Reason.TIMED_OUT and (receipt.detail or "").startswith(_NO_WEIGHTS_YET):
+        if receipt.reason == Reason.TIMED_OUT and (receipt.detail or "").startswith(NO_WEIGHTS_YET):
             self._waiting(f"downloading the weights; round {receipt.round} went on without this machine")
             return
         why = ": ".join(filter(None, (receipt.reason, receipt.detail)))

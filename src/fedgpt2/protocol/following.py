@@ -191,6 +191,21 @@ class RoundFeatures(NamedTuple):
     deals: bool = True  # shuffled epochs, and what came with them: duplex rounds, `outer_lr`, `bytes_mirrored`
     outer_steps: bool = True  # a bias correction of Adam that leaves out the steps of streaming rounds
 
+    @property
+    def speculation(self) -> bool:
+        """Whether miners may begin before their orders; the record then has the times that they claim."""
+        return self.streaming
+
+    @property
+    def duplex(self) -> bool:
+        """Whether a streaming miner may answer before its update has arrived."""
+        return self.deals
+
+    @property
+    def outer_lr(self) -> bool:
+        """Whether a plan may state the outer learning rate, which otherwise follows from the momentum."""
+        return self.deals
+
 
 class Mandate(Struct, frozen=True):
     """A term and the validator that has won it. Before the first term, its number is 0 and there is no leader."""

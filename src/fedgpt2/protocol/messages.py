@@ -20,6 +20,7 @@ __all__ = [
     "MANIFEST_CODEC",
     "MAX_UPDATES",
     "NO_RUN",
+    "NO_WEIGHTS_YET",
     "PAGE_CODEC",
     "PROTOCOL_VERSION",
     "READS_EXT",
@@ -45,6 +46,7 @@ __all__ = [
     "encode",
 ]
 
+NO_WEIGHTS_YET = "the state was not there by the deadline"  # a receipt's detail, which released miners recognise
 PROTOCOL_VERSION = 1
 STRATEGY = "mean_gradient"  # what an order asks for: the mean gradient over the assigned text
 LOCAL_STEPS = "local_steps"  # what an order with `local` asks for: the change of the weights by local training

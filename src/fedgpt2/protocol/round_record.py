@@ -395,7 +395,7 @@ class Evidence(Record, frozen=True, kw_only=True, forbid_unknown_fields=False):
 
     `rule`: the ranking settings of the round; `revision`: the version of the ranking's code (`RankingRule.revision`),
     because another version may rank differently with the same settings. rounds.jsonl adds keys here and to `products`
-    (`validator.round_lines`); decoding ignores them.
+    (`validator.run.round_lines`); decoding ignores them.
     """
 
     revision: int

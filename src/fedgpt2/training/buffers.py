@@ -1,6 +1,7 @@
 """Tables of the memory that a program keeps from round to round, and the table of a miner.
 
-Every estimate of memory adds up such a table. The validator's is in `validator.step.device_needs`.
+Estimates of memory add up such a table. The validator's is in `validator.step.device_needs`. `model.lora.memory` has
+what a frozen base and a pass through it need, and `validator.run.length` the rule of thumb for a sequence's length.
 """
 
 from collections.abc import Mapping

@@ -110,7 +110,7 @@ class Selection:
     def speculator(self) -> Speculator | None:
         """The run's speculator, if all these miners share memory and all followers can read their claimed times."""
         speculator = self.ctx.speculator
-        is_possible = speculator and speculator.reaches(self.roster.slots) and self.features.streaming
+        is_possible = speculator and speculator.reaches(self.roster.slots) and self.features.speculation
         return speculator if is_possible else None
 
     def plan(self) -> Plan:
@@ -167,7 +167,9 @@ class Selection:
         asked = [each for each in self.miners if plan.windows[each.hotkey]]
         stream = plan.record.streaming
         is_duplex = stream and stream.patience is not UNSET
-        if stream and (is_duplex or stream.outer_lr) and not self.features.deals:
+        if is_duplex and not self.features.duplex:
+            return False
+        if stream and stream.outer_lr and not self.features.outer_lr:
             return False
         # nobody has answered the last attempt, perhaps for lack of the memory or the time for all fragments
         if stream and stream.is_closing and self.everyone:

@@ -1,7 +1,9 @@
 """The start of a run, in the stages that leaders, followers, simulations and the doctor share.
 
-    choose_reading  how the data set is read, so that the named peers can take part; the doctor stops here
-    prepare_run     the data set as it is read, and the settings that depend on it; a follower has the leader's
+    resolved        the typed settings, checked, with the model's sizes and all defaults that need no data
+    choose_reading  how the data set is read, so that the named peers can take part
+    fit_to_data     the lengths that follow from the data set; the doctor and `fedgpt2 plan` stop here
+    prepare_run     the last two together, for a run that will train; a follower has the leader's settings instead
     load_run        the weights, the optimizer and the validation sequences, from the run's open directory
 
 Each returns a value, and raises a FedGPT2Error with a one-line message. The last two raise Stopped after a stop.
@@ -15,24 +17,37 @@ from typing import NamedTuple, Protocol
 
 from fedgpt2.batch import Batch
 from fedgpt2.config import ValidatorConfig
+from fedgpt2.config.defaults import with_profile
 from fedgpt2.data.corpus import Corpus
 from fedgpt2.data.manifest import Manifest
-from fedgpt2.data.sources import notices, split_notice
+from fedgpt2.data.sources import Progress, notices, split_notice
 from fedgpt2.errors import CheckpointError
 from fedgpt2.event_loop import Stop, off_loop, until_stopped
 from fedgpt2.model.chat.template import ChatTemplate
+from fedgpt2.model.pretrained.folder import with_size
 from fedgpt2.model.state import FlatState
 from fedgpt2.reporting.observe.observer import Observer
 from fedgpt2.reporting.observe.text import announced
+from fedgpt2.validator.parts import check_names
 from fedgpt2.validator.run.chat_template import run_template
 from fedgpt2.validator.run.directory import RunDirectory
 from fedgpt2.validator.run.initial_weights import fetch_base, fetch_initial_weights
 from fedgpt2.validator.run.length import with_epochs, with_length, with_steps
 from fedgpt2.validator.run.masks import NamedPeer, decide_masks, requires_masks, with_loss_on_all
+from fedgpt2.validator.run.settings import resolve_for_run
 from fedgpt2.validator.run.validation import needs_former_split, report_batch, with_validation
 from fedgpt2.validator.step.training import Training
 
-__all__ = ["AskPeers", "LoadedRun", "PreparedRun", "choose_reading", "load_run", "prepare_run"]
+__all__ = [
+    "AskPeers",
+    "LoadedRun",
+    "PreparedRun",
+    "choose_reading",
+    "fit_to_data",
+    "load_run",
+    "prepare_run",
+    "resolved",
+]
 
 AskPeers = Callable[[], Awaitable[Sequence[NamedPeer]]]
 """Returns the miners and followers that the operator has named, with what each of them can read."""
@@ -63,6 +78,32 @@ class LoadedRun(NamedTuple):
     training: Training
     done: int  # the round after which a leader goes on
     report: Batch  # the validation sequences
+
+
+def resolved(given: ValidatorConfig) -> ValidatorConfig:
+    """Return the settings that a run with the `given` ones has before its data set is read. Raises UsageError.
+
+    Blocking: it may ask the hub for the model's configuration, but downloads no weights.
+    """
+    check_names(with_profile(given))
+    return resolve_for_run(with_size(given))
+
+
+def fit_to_data(
+    config: ValidatorConfig, typed: ValidatorConfig, corpus: Corpus, progress: Progress | None = None
+) -> ValidatorConfig:
+    """Return `config` with the sequence length, the tokens of its epochs, and the first batch that suit `corpus`.
+
+    `config`: the resolved settings.
+    `typed`: the same before they were resolved; a first batch that the user has typed stays.
+    `corpus`: the open data set.
+    `progress`: is told how much of it has been tokenised.
+
+    Blocking. Raises CorpusError.
+    """
+    config = with_length(config, corpus.manifest)
+    config = with_epochs(config, corpus, progress)
+    return with_steps(config, typed, corpus)
 
 
 async def choose_reading(
@@ -126,11 +167,9 @@ async def prepare_run(
         if not reading.masks:
             config = with_loss_on_all(config)
 
-        config = with_length(config, corpus.manifest)
         async with announced("tokenising the data set", observer.waiting) as progress:
-            config = await until_stopped(stop, off_loop(with_epochs, config, corpus, progress))
+            config = await until_stopped(stop, off_loop(fit_to_data, config, typed, corpus, progress))
             await until_stopped(stop, off_loop(corpus.training_tokens))
-            config = await off_loop(with_steps, config, typed, corpus)
             config = await until_stopped(stop, off_loop(with_validation, config, typed, corpus))
         template = await off_loop(run_template, config, masks=reading.masks)
         for line in notices(corpus.source):

@@ -6,18 +6,16 @@ from functools import partial
 
 from fedgpt2 import event_loop
 from fedgpt2.config import Gradient, ValidatorConfig, path_of
-from fedgpt2.config.defaults import with_profile
 from fedgpt2.event_loop import off_loop
-from fedgpt2.model.pretrained.folder import with_size
 from fedgpt2.reporting.observe.text import count
 from fedgpt2.tools.doctor.machine import check_device, check_folder
 from fedgpt2.tools.doctor.pretrained import check_pretrained
 from fedgpt2.tools.doctor.report import Report, run_checks
-from fedgpt2.validator.program import check_names, check_sequence, most_miners, open_text
+from fedgpt2.validator.program import check_sequence, most_miners, open_text
 from fedgpt2.validator.run.directory import check_same_run
-from fedgpt2.validator.run.length import with_epochs, with_length
 from fedgpt2.validator.run.requirements import check_direct, check_machine
-from fedgpt2.validator.run.settings import has_checkpoint, resolve_for_run
+from fedgpt2.validator.run.settings import has_checkpoint
+from fedgpt2.validator.startup import fit_to_data, resolved
 
 __all__ = ["run"]
 
@@ -36,11 +34,11 @@ async def _check(typed: ValidatorConfig, gradient: Gradient, report: Report, *, 
     is_usable = await check_folder(report, typed.run.dir, "", "is in use by another run; choose another --run.dir")
     if not (device and is_usable):
         return
-    resolving = off_loop(_resolved, replace(typed, device=str(device)))
-    resolved = await report.check("model", resolving, lambda found: found.model.title)
-    if resolved is None:
+    resolving = off_loop(resolved, replace(typed, device=str(device)))
+    sized = await report.check("model", resolving, lambda found: found.model.title)
+    if sized is None:
         return
-    config = await report.check("text", off_loop(_with_data, resolved), _describe_data)
+    config = await report.check("text", off_loop(_with_data, sized, typed), _describe_data)
     if config is None:
         return
     check = check_direct if direct else partial(check_machine, miners=most_miners(config))
@@ -48,17 +46,12 @@ async def _check(typed: ValidatorConfig, gradient: Gradient, report: Report, *, 
         await check_pretrained(report, config, gradient, device)
 
 
-def _resolved(config: ValidatorConfig) -> ValidatorConfig:
-    check_names(with_profile(config))
-    return resolve_for_run(with_size(config))
-
-
-def _with_data(config: ValidatorConfig) -> ValidatorConfig:
+def _with_data(config: ValidatorConfig, typed: ValidatorConfig) -> ValidatorConfig:
     """Return the settings with the length of the sequences and of the run; of one without an end, an epoch."""
     with closing(open_text(config)) as corpus:
         check_sequence(config, corpus.manifest)
         check_same_run(config, corpus.manifest, started=has_checkpoint(path_of("--run.dir", config.run.dir)))
-        config = with_epochs(with_length(config, corpus.manifest), corpus)
+        config = fit_to_data(config, typed, corpus)
         return replace(config, tokens=config.tokens or corpus.training_tokens())
 
 

@@ -14,7 +14,7 @@ from fedgpt2.config import Emulation
 from fedgpt2.errors import NetworkError, Reason
 from fedgpt2.network.link.base import IssuedOrder, Lease, Link, ReceivedContribution, Traffic
 from fedgpt2.network.link.blobs import Blob
-from fedgpt2.protocol.messages import Envelope, Order
+from fedgpt2.protocol.messages import NO_WEIGHTS_YET, Envelope, Order
 from fedgpt2.training.algorithms import algorithm_of_order
 from fedgpt2.types import Digest, WorkId
 from fedgpt2.validator.plan.forecast import shared_link
@@ -184,7 +184,7 @@ class EmulatedLink:
     ) -> ReceivedContribution:
         """See `Link`."""
         if self._timetable.still_receiving(issued.order, traffic):
-            raise NetworkError(Reason.TIMED_OUT, "the state was not there by the deadline")
+            raise NetworkError(Reason.TIMED_OUT, NO_WEIGHTS_YET)
         received = await self._link.offer(issued, blobs, traffic, lease)
         seconds = self._timetable.record(issued, received.header, traffic, hostile=self._hostile)
         return replace(received, contribution=structs.replace(received.contribution, seconds=seconds))

@@ -201,7 +201,7 @@ class ValidatorHalf(ABC):
         return 1
 
     def overlap(self, config: RunConfig) -> Overlap:
-        """Return how much of an order may be computed before it arrives."""
+        """Return the shares of an order that a miner may compute before the order arrives; by default none."""
         return Overlap()
 
     # The order

@@ -17,7 +17,7 @@ from fedgpt2.errors import Culprit, NetworkError, NoMinersError, PeerError, Reas
 from fedgpt2.network.link.base import ConnectedMiner, IssuedOrder, Link, OrderResult, Traffic, culprit
 from fedgpt2.network.link.blobs import Blob
 from fedgpt2.protocol.identity.signing import Signer
-from fedgpt2.protocol.messages import Envelope
+from fedgpt2.protocol.messages import NO_WEIGHTS_YET, Envelope
 from fedgpt2.reporting.ledger.receipts import Outbox
 from fedgpt2.reporting.observe.text import Phase, some_of
 from fedgpt2.types import Digest, Hotkey
@@ -364,5 +364,5 @@ def _why_given_up(enough: bool, traffic: Traffic) -> PeerError:
     if traffic.queued:
         return Refused(Reason.BUSY, "the order's turn did not come in time", Culprit.NETWORK)
     if not traffic.sent:
-        return NetworkError(Reason.TIMED_OUT, "the state was not there by the deadline")
+        return NetworkError(Reason.TIMED_OUT, NO_WEIGHTS_YET)
     return NetworkError(Reason.LATE, "no answer by the deadline", Culprit.NETWORK)  # nothing proves whose fault it is

@@ -4,7 +4,7 @@ With gradients, a token teaches as much as on one machine, but the miners wait a
 upload, the validator's pause, their download. With streaming local steps they never wait, but need more tokens:
 
     drift = c (sqrt(n) - 1) (lag / length of the run)^0.7, times the cost of few bits
-    token factor = 1 + drift, times the cost of a larger batch than one machine's (`batch.token_factor`)
+    token factor = 1 + drift, times the cost of a larger batch than one machine's (`schedule.token_factor`)
 
 n is the number of equal miners that the group amounts to. The lag is the mean time until the other miners have a local
 step: half a pass over the fragments, and then the gap. Neither depends on the model's size. The constants are fitted to

@@ -6,7 +6,7 @@ the round. These limits come first; `PlanRecord.limit` names the one that kept t
     growth     an order has at most twice the tokens of the miner's last one; the first has 8 windows; without a work
                log, it stops growing where its audit would be unfair (`bounds`)
     batch      all orders together have no more tokens than are useful in one round (`schedule.round_tokens`),
-               or than reach a loss soonest if the miners speculate (`batch`)
+               or than reach a loss soonest if the miners speculate (`schedule.fastest_batch`)
     share      under a robust rule, each of n miners gets at most 4 / (3 n) of the tokens: a quarter at most a third;
                the bound rises to all tokens as audits verify the miner's work (`Trust.history`)
     text       a round has at most one epoch; before data scheme 4, a miner has only the pages of its slot

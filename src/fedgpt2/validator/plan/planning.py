@@ -89,7 +89,7 @@ def plan_for(
         workload = _as_believed(workload, group, seq_len)
         unlogged = bounds or ()
         choice = choice_for(
-            config, workload, run, group, unlogged, data_allows_streaming=not same_weights, duplex=features.deals
+            config, workload, run, group, unlogged, data_allows_streaming=not same_weights, duplex=features.duplex
         )
     if choice and overheads and not choice.estimate.exchange:
         estimate = speculation_estimate(run, choice.machines.values(), overheads, config.optimizer.batch_stretch)
@@ -113,7 +113,7 @@ def plan_for(
             number=number,
             seq_len=seq_len,
             histories=histories,
-            free_rate=features.deals,
+            free_rate=features.outer_lr,
             stops=closing is not None,
             may_close=may_close,
         )

@@ -2,7 +2,7 @@
 
 A run is resumed only with the same model, text, seed, optimizer and state codec; otherwise the directory is refused.
 A start that finished no round binds the next one to nothing: one of its settings may be why it failed.
-`ledger.run_info` defines `config.json`, `validator.round_lines` defines `rounds.jsonl`.
+`ledger.run_info` defines `config.json`, `validator.run.round_lines` defines `rounds.jsonl`.
 """
 
 import contextlib

@@ -13,7 +13,7 @@ __all__ = ["Best", "CheckpointState", "read_state"]
 
 
 class Best(Struct, frozen=True, kw_only=True):
-    """The weights with the lowest held-out loss so far (`validator.best`)."""
+    """The weights with the lowest held-out loss so far (`validator.step.best`)."""
 
     round: int  # after which the run had them
     tokens: int  # trained by then
