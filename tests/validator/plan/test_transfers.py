@@ -15,11 +15,12 @@ from fedgpt2.config.training import PLANNED_ANSWERS, PLANNED_UPDATES
 from fedgpt2.network.link.base import ConnectedMiner
 from fedgpt2.protocol.round_record import PhaseSeconds
 from fedgpt2.validator.aggregation.registry import rule_of
+from fedgpt2.validator.plan.link import Link
 from fedgpt2.validator.plan.membership import Membership, Rules
 from fedgpt2.validator.plan.planner import plan_round
 from fedgpt2.validator.plan.planning import fair_orders, offers_of
 from fedgpt2.validator.plan.speed import Speed
-from fedgpt2.validator.plan.transfers import Offer, Transfers, with_finer_codecs
+from fedgpt2.validator.plan.transfers import Offer, Transfers, plan_transfers, with_finer_codecs
 from fedgpt2.validator.plan.workload import Workload
 from tests.records import miner_record, round_record
 from tests.validator.plan.test_planner import full_batch
@@ -266,3 +267,11 @@ def test_the_time_that_a_bound_leaves_goes_into_a_finer_codec(seconds, wanted):
     workload = Workload(speeds={"a": Speed(paces=(0.001,))})
     bound = {"fine": 900, "middle": 300, "coarse": 100}
     assert with_finer_codecs(chosen, workload, {"a": offer}, {"a": bound}).gradients == {"a": wanted}
+
+
+def test_codecs_are_planned_while_the_only_measured_download_is_unfinished():
+    config = Federation().config
+    offers = offers_of(config, [connected("near", FAST), connected("new", SLOW)])
+    speeds = {"near": Speed(link=Link(ups=(8e-9,))), "new": Speed(link=Link(min_down=8e-7))}
+    chosen = plan_transfers(config, Workload(speeds=speeds), offers, (10.0, 20.0))
+    assert chosen.gradients.keys() == offers.keys()

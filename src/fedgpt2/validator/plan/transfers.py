@@ -113,7 +113,9 @@ def plan_transfers(
         update = _first({name: _usual([offer.updates[name] for offer in offers.values()]) for name in names})
         first = {hotkey: _first(offer.answers) for hotkey, offer in offers.items()}
         return Transfers(update, first, ahead=algorithm_of(config).overlap(config).least)
-    usual = _usual_times([each for hotkey, each in times.items() if workload.speed(hotkey).link.downs])
+    # an unfinished download gives only a bound, so it counts only if no other was long enough to be measured
+    measured = [each for hotkey, each in times.items() if workload.speed(hotkey).link.downs]
+    usual = _usual_times(measured or [*times.values()])
     shared = _shared(config, workload, offers, usual, seconds)
     gradients = {}
     expected = {}
