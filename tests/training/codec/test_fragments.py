@@ -88,3 +88,13 @@ def test_a_fragment_is_no_complete_state_and_has_its_own_length():
     body = codec.get("fragment0of4x2", "gradient").encode(schema, noise(6400))
     with pytest.raises(ProtocolError):
         codec.get("fragment0of6x2", "gradient").open(body.header[PREFIX:], schema, body.data.nbytes)
+
+
+@pytest.mark.parametrize("bits", BITS)
+@pytest.mark.parametrize("spikes", [1, 2, 8, 64])
+def test_the_stated_error_bounds_that_of_a_block_with_few_large_values(bits, spikes):
+    fragment = Fragment(0, 1, bits)
+    values = torch.zeros(64)
+    values[:spikes] = 1.0
+    lost = received(fragment, values) - values
+    assert lost.norm() <= codec.get(fragment.name, "gradient").relative_error * values.norm()

@@ -61,7 +61,7 @@ class FragmentCodec(Packed):
 
     fragment: Fragment
     roles: Set[Role] = frozenset({"gradient", "update"})
-    relative_error: float = 1.0
+    relative_error: float = 1.21  # at 1 bit, a block with a single value decodes to 64 values of equal size
     traits: Traits = Traits(rounds_weights=True)  # noqa: RUF009  (immutable)
 
     @classmethod
