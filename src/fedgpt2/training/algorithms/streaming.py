@@ -8,17 +8,20 @@ See Douillard et al., "Streaming DiLoCo", 2025, https://arxiv.org/abs/2501.18512
 https://arxiv.org/abs/2505.23725. Unlike the first, a miner keeps all steps that it took while a fragment travelled.
 In the last round, the *closing* one, it sends all fragments. `optim.streaming_laws` has the rates and momenta.
 
-A miner's change of a fragment is its *pseudo-gradient*. Only three files compute with it: `optim/diloco.py` forms it
-and takes the outer step, `codec/fragments.py` rounds it, and `validator/aggregation/verified.py` averages it.
-`validator/round.py` calls the validator's steps in their order.
+A miner's change of a fragment is its *pseudo-gradient*. It takes this path, whose arithmetic is in `optim/diloco.py`
+(steps 2, 5 and 6), `codec/fragments.py` (3) and `validator/aggregation/verified.py` (4). `validator/round.py` calls the
+validator's steps in their order.
 
     miner      1. `Streaming.compute` takes the inner steps (`take_steps`) on the miner's `OwnWeights`
-               2. `OwnWeights.hand_in` forms the pseudo-gradient, which is sent in 1 to 4 bits a value
-    validator  3. `train_round` collects and admits those of all miners, and `verified_mean` clips and averages them
-               4. `Streaming.prepare_step` makes an `OuterStep` of the mean; the loss gate may shorten or skip it
-               5. `take_step` ends in `OuterStep.take`, which changes the optimizer's weights
+               2. `OwnWeights.hand_in` forms the pseudo-gradient
+               3. `FragmentCodec` rounds it to 1 to 4 bits a value, and decodes it at the validator
+    validator  4. `verified_mean` clips those of all miners, and averages them
+               5. `Streaming.prepare_step` makes an `OuterStep` of the mean; the loss gate may shorten or skip it
+               6. `take_step` ends in `OuterStep.take`, which changes the optimizer's weights
 
-`Leading`, `Training` and `ServerOptimizer` pass on the calls of steps 4 and 5, for any algorithm.
+Before step 4, admission and the screens for backdoors may drop a pseudo-gradient, but never change it. Without audits,
+or with another `--aggregation.rule`, a robust rule takes the place of step 4.
+`Leading`, `Training` and `ServerOptimizer` pass on the calls of steps 5 and 6, for any algorithm.
 
 Miners hold the *broadcast* weights, which follow the optimizer's (`state/versions.py`). The difference between the two
 is sent in 1 to 4 bits as the *update*, and both sides add what they decode, so the next update makes up for the

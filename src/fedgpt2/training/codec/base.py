@@ -227,7 +227,12 @@ class DeviceCodec(ABC):
 
 
 class Packed(FixedLength, DeviceCodec):
-    """Base class of codecs whose tensors are vectors of bytes; a subclass writes and reads these on any device."""
+    """Base class of codecs whose tensors are vectors of bytes; a subclass writes and reads these on any device.
+
+    It needs `name`, `roles` and `relative_error` (see `Codec`), and the methods `tensors`, `pack` and `unpack`. The
+    tensors lie in one buffer in the order of their names, without padding. So one can be viewed as fp32 only if the
+    lengths of those before it are multiples of 4.
+    """
 
     @abstractmethod
     def pack(self, values: Float32[Tensor, " d"], tensors: Mapping[str, Tensor], *, keep_lost: bool) -> None:

@@ -16,9 +16,10 @@ These times are sums of the rounds' seconds, and no miner is left out for more t
 The planner leaves a remote miner out if it `keeps_failing`, or if audits confirm none of its work beside a host
 (`choice_for` in `choosing.py`). It also does so if the miner's link is hopeless, if a review or a far better forecast
 prefers a group without it, or if hostile miners could be the majority (`arrange` in `arrangement.py`). Under planned
-codecs, a miner also goes if even the sparsest does not fit its link (`transfers.py`). The planner always keeps
-`--round.min_miners`, and without a host about three quarters of the miners. Besides the planner, only a host that
-cannot begin checked rounds leaves miners out: all others.
+codecs, a miner also goes if even the sparsest does not fit its link, or if the complete weights would take it over 63
+rounds (`_too_slow` in `transfers.py`). The planner always keeps `--round.min_miners`, and without a host about three
+quarters of the miners. Besides the planner, only a host that cannot begin checked rounds leaves miners out: all others
+(`direct/switch.py`).
 
 The miner joins again when its pause ends, when one that worked beside it leaves, or when the planner recalls it
 (`to_recall` in `arrangement.py`). All return when a round has failed, would have too few miners, or could have a
