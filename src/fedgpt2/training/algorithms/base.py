@@ -160,7 +160,8 @@ class MinerHalf(ABC):
     def compute_ahead(self, order: Order, work: Work) -> float:
         """Work on `work.windows` of an announced `order` that has not arrived yet, and return their mean loss.
 
-        The result stays in `work.early` or `work.own`, and `work.out` may be overwritten.
+        The result stays in `work.early` or `work.own`, and `work.out` may be overwritten. Raises
+        Refused(unsupported_strategy) unless the algorithm overrides this method.
         """
         raise Refused(Reason.UNSUPPORTED_STRATEGY, f"{self.name} cannot be computed ahead")
 

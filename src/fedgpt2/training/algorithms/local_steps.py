@@ -115,8 +115,9 @@ class LocalTraining(Algorithm):
 
 
 def train(plan: LocalSteps, work: Work) -> float:
-    """Take `plan.steps` optimizer steps, each on an equal part of the windows; write the change to `work.out`.
+    """Take `plan.steps` optimizer steps, each on an equal part of the windows, and form their pseudo-gradient.
 
+    `work.out` gets it: the weights before the steps minus those after them.
     A copy of the model's weights, `work.optimizer.weights`, is trained. There is at most one step per window. Returns
     the mean loss over all steps. Raises the errors of `work.strategy`, Refused(unsupported_strategy) without an
     optimizer, and Refused(non_finite) if a gradient or the new weights are not finite.

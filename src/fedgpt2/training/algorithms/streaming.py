@@ -14,8 +14,8 @@ validator's steps in their order.
 
     miner      1. `Streaming.compute` takes the inner steps (`take_steps`) on the miner's `OwnWeights`
                2. `OwnWeights.hand_in` forms the pseudo-gradient
-               3. `FragmentCodec` rounds it to 1 to 4 bits a value, and decodes it at the validator
-    validator  4. `verified_mean` clips those of all miners, and averages them
+               3. `FragmentCodec` rounds it to 1, 2 or 4 bits a value, and decodes it at the validator
+    validator  4. `verified_mean` drops outliers, clips the rest, and averages them by their verified tokens
                5. `Streaming.prepare_step` makes an `OuterStep` of the mean; the loss gate may shorten or skip it
                6. `take_step` ends in `OuterStep.take`, which changes the optimizer's weights
 

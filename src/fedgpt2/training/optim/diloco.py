@@ -163,8 +163,8 @@ class OwnWeights:
 class OuterStep:
     """One step of Nesterov's momentum on a fragment, which can be tried with several rates before it is taken.
 
-    With v the velocity, g the aggregated pseudo-gradient and mu the momentum: v <- mu v + g, w <- w - lr (g + mu v).
-    The rate is the planned one, times the share that the loss gate allows.
+    With v the velocity, g the aggregated pseudo-gradient and mu the momentum: v <- mu v + g, w <- w - r (g + mu v).
+    The rate r is the planned `rate`, times the share `lr` that the loss gate allows.
     """
 
     def __init__(

@@ -40,7 +40,7 @@ class AuditMeter(Meter):
     def audits(self, miners: Iterable[ConnectedMiner]) -> bool:
         """Whether a round of these `miners` is audited: audits are on, and not all miners are the operator's own.
 
-        Under `--round.streaming on`, it is also True while strangers may join, if all `miners` write a work log.
+        Under `--round.streaming on`, the operator's own are audited too while strangers may join, if all write a log.
         """
         config = self.config
         asked = list(miners)

@@ -253,7 +253,8 @@ def _proposals(forecaster: Forecaster, results: Results, progress: float) -> Ite
 def _with_credible_speeds(forecaster: Forecaster) -> Forecaster:
     """Return a copy with the speeds of remote miners capped at the upper quartile of all.
 
-    A hostile miner that answers at once with junk looks very fast, and must not get honest ones left out.
+    A hostile miner that answers at once with junk looks very fast, and must not get honest ones left out. The copy
+    charges no first download to the capped miners.
     """
     machines = {hotkey: each.machine for hotkey, each in forecaster.candidates.items()}
     credible = sorted(each.speed for each in machines.values())[-1 - len(machines) // 4]

@@ -102,6 +102,7 @@ class Link:
     def after_download(self, download: Download, sharers: int) -> "Link":
         """Return a copy that also holds the rate of a `download`; an unfinished one only bounds the rate.
 
+        That bound counts as a measurement if it shows a slower link than the earlier ones, and else only without any.
         `sharers`: the number of miners that used the validator's uplink meanwhile.
         """
         down = _seconds_per_byte(download.size, download.seconds, (ROUND_TRIPS - 1) * self.round_trip)

@@ -1,6 +1,7 @@
 """Who takes part in a run: one state for each miner, which the records of the rounds change by `TRANSITIONS`. No I/O.
 
-Orders, quorum, time limit, the change to direct rounds and the screens all read these states, through `roster`.
+Orders, quorum, time limit, the change to direct rounds and the screens all read these states, through `roster`. A
+*host* is a miner of the validator's own operator.
 
     state      order  the round waits for it
     joining    yes    no: it downloads the weights, over as many rounds as that takes

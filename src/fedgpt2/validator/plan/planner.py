@@ -160,7 +160,7 @@ def plan_round(
 def _planned_with_codecs(
     terms: _Round, miners: Mapping[Hotkey, _Miner], offers: Mapping[Hotkey, Offer], bounds: Mapping[Hotkey, Bound]
 ) -> Plan:
-    """Choose the codecs by the links, and return a plan whose orders are long enough to hide the transfers.
+    """Choose the codecs by the links, and return a plan whose orders hide the transfers if their limits allow.
 
     It also says how much each miner may compute ahead, and leaves out the few whose links are too slow.
     `terms`: the round's settings and measurements.
@@ -398,8 +398,9 @@ def _record(miners: Sequence[_Miner], windows: Sequence[int], pause: float, limi
 
 
 def bounded(wanted: Sequence[int], histories: Sequence[float]) -> list[int]:
-    """Cut the `wanted` orders until none exceeds `max_share`, so that a hostile quarter has at most a third.
+    """Cut the `wanted` orders, in sequences, until none exceeds the bound that the function `max_share` gives it.
 
+    A hostile quarter of the miners then has at most a third of the sequences.
     `histories`: for each miner, from 0 (new) to 1 (audits have long confirmed its work).
     """
     windows = list(wanted)

@@ -171,7 +171,7 @@ def run_for(config: ValidatorConfig, workload: Workload, corpus: Corpus | None) 
 
 
 def _as_believed(workload: Workload, group: Group, seq_len: int) -> Workload:
-    """Return `workload` with smaller next orders and lower speeds for miners whose work audits have not confirmed.
+    """Return `workload` with each miner's next order and speed cut to what audits have confirmed of its work.
 
     If the validator has miners of its own and checks the others, another miner counts as at most twice as fast as the
     fastest own miner or its own fastest checked order, whichever is faster. A miner on trial whose speed is only a

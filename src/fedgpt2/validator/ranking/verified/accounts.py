@@ -240,7 +240,7 @@ def _is_below(values: Sequence[float], limit: float) -> bool:
 
 
 def add_round(accounts: Mapping[Hotkey, Account], record: RoundRecord) -> dict[Hotkey, Account]:
-    """Return the accounts after a round, sorted by hotkey.
+    """Add the tokens and the audits of a round to the miners' accounts; return the new ones, sorted by hotkey.
 
     All accounts, also those of absent miners, lose the entries that are older than `Ranking.memory` rounds.
     """
