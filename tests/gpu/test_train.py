@@ -19,6 +19,7 @@ from fedgpt2.model.network import build_network
 from fedgpt2.model.state import FlatState
 from fedgpt2.reporting.observe.observer import Observer
 from fedgpt2.training.gradient.strategy import Exact
+from fedgpt2.validator import startup
 from fedgpt2.validator.run.requirements import check_device
 from fedgpt2.validator.step.training import Training
 from tests.gpu import second_device
@@ -43,7 +44,7 @@ def started(validate=lambda _config: None, **settings):
         raise EndedError
 
     module.serve_validator = serve
-    shared_gpu.sized = lambda model, _lora: model
+    startup.with_size = lambda config: config
     module.ProcessGroup.start = lambda _self, _name, _program, argv: seen.miners.append(
         " ".join(argv).replace("=", " ")
     )
