@@ -34,13 +34,14 @@ from fedgpt2.config import (
 from fedgpt2.config.data import OFF
 from fedgpt2.config.direct import one_step_flags, why_checked
 from fedgpt2.config.flags import changed_flags
+from fedgpt2.config.training import CHEAP
 from fedgpt2.errors import SetupError, UsageError
 from fedgpt2.event_loop import Stop
 from fedgpt2.model.hardware import NO_GPU, resolve, usable_cores, why_no_gpu
 from fedgpt2.reporting.observe.factory import lines_for
 from fedgpt2.reporting.observe.observer import Observer
 from fedgpt2.reporting.observe.text import many
-from fedgpt2.settings import part_of
+from fedgpt2.settings import Auto, part_of
 from fedgpt2.system.launch.local_miners import free_ports, is_free
 from fedgpt2.system.launch.process_group import ProcessGroup
 from fedgpt2.system.storage.files import exclusive
@@ -237,11 +238,15 @@ def _validator(config: TrainConfig, miners: Sequence[MinerConfig]) -> ValidatorC
     axons = replace(axons, addresses=ports + axons.addresses, own=ports + axons.own)
     invites = config.validator.invite and bool(config.validator.port) and not config.chain.netuid
     invites = invites and not _trains_on_all(config)
+    ranking = config.ranking
+    if isinstance(ranking.proof, Auto) and not config.chain.netuid:  # invited friends need not upload their weights
+        ranking = replace(ranking, proof=CHEAP)
     return replace(
         part_of(config, ValidatorConfig),
         axons=replace(axons, wait_seconds=max(axons.wait_seconds, _START_SECONDS)),
         validator=replace(config.validator, invite=invites),
         round=replace(config.round, min_miners=max(config.round.min_miners, len(miners))),
+        ranking=ranking,
     )
 
 

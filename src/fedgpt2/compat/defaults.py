@@ -19,6 +19,7 @@ from fedgpt2.config.conditions import (
     PLANNED_ORDERS,
     RECIPE,
     REMOTE,
+    REMOTE_STREAMING,
     SCALE,
     TUNING,
     equals,
@@ -26,7 +27,7 @@ from fedgpt2.config.conditions import (
 )
 from fedgpt2.config.table import Condition, Default, Formula, RunConfig, Value
 
-__all__ = ["FIFTH", "FIRST", "FOURTH", "SECOND", "THIRD"]
+__all__ = ["FIFTH", "FIRST", "FOURTH", "SECOND", "SIXTH", "THIRD"]
 
 
 def _row(values: dict[str, Value | Formula], condition: Condition = ALWAYS) -> Default:
@@ -182,3 +183,23 @@ FIFTH = (  # version 0.3.0
 # Versions 4 and 5 of the table only added settings. The first row turns these off.
 THIRD = (_LATER_SETTINGS, *FIFTH)
 FOURTH = (_row({"optimizer.batch_stretch": 1.0}), *FIFTH)
+
+
+def _narrow_lora_rate(config: RunConfig) -> float:
+    width = config.model.shape.n_embd
+    return 1.2e-3 * min(max(width, 192), 768) / width
+
+
+# Version 0.4.0 differs from 0.3.0 by these rows. Its momenta depend on the optimizer, and so follow the rows for that.
+_OPTIMIZER = next(index for index, row in enumerate(FIFTH) if row.values == {"optimizer.momentum": 0.9})
+
+SIXTH = (
+    _row({"optimizer.warmup_exchanges": 9}, FROM_SCRATCH & _NO_WARMUP),
+    _row({"optimizer.warmup_exchanges": 0, "optimizer.outer_step": "tapered", "run.check_budget": 0.1}),
+    _row({"lora.embeddings": "template"}),
+    _row({"optimizer.lr": Formula("by width", _narrow_lora_rate)}, LORA),
+    *FIFTH[:_OPTIMIZER],
+    _row({"optimizer.momentum": 0.9, "optimizer.beta2": 0.95}, RECIPE & _ADAMW),
+    _row({"optimizer.momentum": 0.9, "optimizer.beta2": 0.99}, RECIPE & REMOTE_STREAMING),
+    *FIFTH[_OPTIMIZER:],
+)

@@ -19,6 +19,7 @@ def register() -> None:
     TABLES.register_lazily("3", "fedgpt2.compat.defaults:THIRD")
     TABLES.register_lazily("4", "fedgpt2.compat.defaults:FOURTH")
     TABLES.register_lazily("5", "fedgpt2.compat.defaults:FIFTH")
+    TABLES.register_lazily("6", "fedgpt2.compat.defaults:SIXTH")
     LAWS.register_lazily("constant", "fedgpt2.compat.streaming_laws:CONSTANT")
     ranking.RULES.register_lazily("contribution", "fedgpt2.compat.places.rule:PLACES")
     ranking.PREDECESSORS["off"] = (8, "contribution")  # it was that rule without measurements

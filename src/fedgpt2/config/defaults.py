@@ -41,7 +41,7 @@ from fedgpt2.config.conditions import (
 from fedgpt2.config.model import PRESETS
 from fedgpt2.config.programs import SimulationConfig, ValidatorConfig
 from fedgpt2.config.table import Condition, Default, Formula, RunConfig, Value, fill, is_open
-from fedgpt2.config.training import PLANNED
+from fedgpt2.config.training import CHEAP, EXACT, PLANNED
 from fedgpt2.errors import UsageError
 from fedgpt2.registry import Registry
 from fedgpt2.settings import auto, plain
@@ -62,7 +62,7 @@ __all__ = [
 
 C = TypeVar("C", bound=RunConfig)
 
-DEFAULTS = 6  # version of the table; config.json states the one with which a run began
+DEFAULTS = 7  # version of the table; config.json states the one with which a run began
 CHECK_BUDGET = 0.1  # share of the host's time for the loss gate and audits
 MUONS = ("muon", "muon_whitened")  # the optimizers that a run may choose
 PUBLISHED_BATCH = 1 << 19  # tokens per step in the published recipes for GPT-2 small
@@ -147,6 +147,7 @@ _NO_CODEC = (_NO_PROFILE & not_given("codec.gradient", "codec.update") & _EXACT_
 _FREE_CODECS = _NO_CODEC & GRADIENTS
 _FREE_WARMUP = not_given("optimizer.warmup", "optimizer.warmup_tokens").called("no warm-up is set")
 _NO_FIRST_BATCH = Condition("`--optimizer.first_batch` is 0", lambda config: not config.optimizer.first_batch)
+_BY_PERIODS = Condition("`--ranking.period` is above 0", lambda config: config.ranking.period > 0)
 _ADAMW = equals("optimizer.name", "adamw")
 _WHITENED = equals("optimizer.name", "muon_whitened")
 
@@ -331,6 +332,17 @@ TABLE: Sequence[Default] = (
     ),
     Default({"ranking.audits": _ALL_SLOTS}, ALWAYS, "every miner is audited"),
     Default({"ranking.tokens": 0}, ALWAYS, "0 lets the size of audits follow the miners' batch sizes"),
+    Default(
+        {"ranking.period": 1000},
+        not_given("ranking.memory") & equals("ranking.rule", "verified"),
+        "the more unpaid credit a miner has, the rarer its checks can be",
+    ),
+    Default({"ranking.period": 0}, ALWAYS, "pay covers the last `--ranking.memory` rounds"),
+    Default({"ranking.memory": 20}, ALWAYS, "enough rounds to tell whether a miner harms the model"),
+    Default({"ranking.proof": EXACT}, _BY_PERIODS, "strangers are paid for what can be checked exactly"),
+    Default({"ranking.proof": CHEAP}, ALWAYS, "rare checks need unpaid credit"),
+    Default({"ranking.discount": 0.5}, _BY_PERIODS & ON_SUBNET, "no known shortcut then earns more than honest work"),
+    Default({"ranking.discount": 0.0}, ALWAYS, "the operator has chosen the miners"),
 )
 
 TABLES: Registry[Sequence[Default]] = Registry("version of the defaults")

@@ -2,12 +2,14 @@
 
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import KW_ONLY, dataclass, replace
 
 from fedgpt2.errors import UsageError
 from fedgpt2.settings import Settings, auto, setting
 
 __all__ = [
+    "CHEAP",
+    "EXACT",
     "NO_UPDATES",
     "PLANNED",
     "PLANNED_ANSWERS",
@@ -24,6 +26,8 @@ __all__ = [
 
 NO_UPDATES = "none"  # in place of a codec for updates: miners get the complete weights in every round
 PLANNED = "planned"  # in place of a codec: the planner chooses one of the following for each round
+EXACT = "exact"  # `Ranking.proof`: a streaming miner commits to its own weights, and shows them when it is checked
+CHEAP = "cheap"  # it is checked at the broadcast weights, and compared with the other miners
 _FINEST = "int4"
 PLANNED_ANSWERS = (_FINEST, *(f"sparse{16 << halved}" for halved in range(8)))
 PLANNED_UPDATES = (_FINEST, *(f"signs{32 << halved}" for halved in range(4)))
@@ -287,8 +291,32 @@ class Ranking(Settings):
     )
     audits: int = setting(auto(4), "miners audited per round; auto: all, or 4 under the rule contribution", least=0)
     tau: float = setting(0.3, "expected change of a miner's quality per round, in units of the rating", least=0)
-    memory: int = setting(20, "number of recent rounds whose work is paid", least=1)
+    memory: int = setting(
+        auto(20),
+        "number of recent rounds whose work is paid; auto: pay by periods instead",
+        note="Cheats can outlast so short a memory. See upgrading.md.",
+        least=1,
+    )
     clean_rounds: int = setting(
         5, "number of original (not copied) gradients that a miner must send before it is paid", least=0
     )
     power: float = setting(2.0, "exponent p: a miner's pay grows with its score to the power p", least=1, most=8)
+    _: KW_ONLY
+    period: int = setting(
+        auto(0),
+        "rounds of a pay period, unless a subnet's epochs set it; 0: pay by --ranking.memory",
+        note="See pay.md.",
+        least=0,
+    )
+    proof: str = setting(
+        auto(CHEAP),
+        "check of streaming miners: exact (at their own weights) or cheap (at the broadcast ones)",
+        note="`train` uses `cheap` unless you set it. See pay.md.",
+    )
+    discount: float = setting(
+        auto(0.0),
+        "fraction of the credit that work with a weaker proof loses",
+        note="See pay.md.",
+        least=0,
+        most=1,
+    )

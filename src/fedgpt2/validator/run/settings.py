@@ -8,7 +8,7 @@ from typing import Any
 
 import msgspec
 
-from fedgpt2.config import Model, Optimizer, Run, SimulationConfig, ValidatorConfig, path_of
+from fedgpt2.config import Model, Optimizer, Ranking, Run, SimulationConfig, ValidatorConfig, path_of
 from fedgpt2.config.changes import changed_defaults, describe_changes
 from fedgpt2.config.defaults import MUONS, PROFILES, peak_rate, resolve, with_profile
 from fedgpt2.config.flags import flags_of
@@ -49,6 +49,13 @@ _ANEW_DEFAULTS = 5  # version of the defaults since which a run without a checkp
 _END = ("rounds", "tokens", "epochs")
 # if the user gives one of a pair, the kept value of the other might take its effect away
 _PAIRS = (_END, ("optimizer.warmup", "optimizer.warmup_tokens"), ("ranking.rule", "ranking.tokens"))
+_OF_PERIODS = ("ranking.period", "ranking.proof", "ranking.discount")
+_FOLLOWING = {  # if the user gives one of these, the others get their defaults again
+    "optimizer.batch": ("optimizer.critical_batch",),
+    "optimizer.first_batch": ("optimizer.critical_batch",),
+    "ranking.memory": _OF_PERIODS,
+    "ranking.rule": _OF_PERIODS,
+}
 
 
 class _Schedule(msgspec.Struct):
@@ -85,8 +92,7 @@ def kept_settings(path: Path, found: RunInfo, given: Mapping[str, Any]) -> dict[
         changed.update(PROFILES.get(given["codec.profile"], ()), ("codec.state", "codec.update", "codec.gradient"))
     if any(key.startswith("codec.") and stored.get(key) != value for key, value in given.items()):
         changed.add("round.streaming")
-    if "optimizer.batch" in given or "optimizer.first_batch" in given:
-        changed.add("optimizer.critical_batch")
+    changed.update(*(_FOLLOWING[key] for key in given.keys() & _FOLLOWING))
     if "optimizer.critical_batch" in changed:
         changed.add("optimizer.batch_stretch")
     if "optimizer.warmup" in changed:
@@ -113,7 +119,8 @@ def kept_notice(config: ValidatorConfig) -> str | None:
     stored, model = _stored(found, path), Model(found.identity.preset, found.identity.init or "")
     run = config.run  # `train` has defaults of its own, and the data decides the validation sequences
     run = Run(eval_windows=run.eval_windows, patience=run.patience, full_length=run.full_length)
-    usual = flags_of(resolve(ValidatorConfig(model=model, run=run, device=config.device)))
+    ranking = Ranking(proof=config.ranking.proof)
+    usual = flags_of(resolve(ValidatorConfig(model=model, run=run, ranking=ranking, device=config.device)))
     own = [flag for flag, other in zip(flags_of(part_of(config, ValidatorConfig)), usual, strict=True) if flag != other]
     flags = [f"{flag.name} {flag.shown_default}" for flag in own if stored.get(flag.key) == flag.default]
     return f"{path} keeps its settings: {' '.join(flags)}" if flags else None
