@@ -17,6 +17,7 @@ from msgspec import UNSET, Meta, Struct, UnsetType
 from fedgpt2.config import Ranking
 from fedgpt2.protocol.deal import Deal
 from fedgpt2.protocol.miner_status import MinerStatus
+from fedgpt2.protocol.pay import Draw, Opening, Period
 from fedgpt2.protocol.streaming import FRAGMENTS, Fragment
 from fedgpt2.settings import plain
 from fedgpt2.types import Digest, Hotkey, WorkId
@@ -407,6 +408,10 @@ class Evidence(Record, frozen=True, kw_only=True, forbid_unknown_fields=False):
     effects: dict[Hotkey, float] = {}  # cosine of each contribution with the gradient of text that was not its own
     checks: tuple[Check, ...] | UnsetType = UNSET
     hosts: tuple[Hotkey, ...] | UnsetType = UNSET  # the validator's own miners, whose tokens count without an audit
+    period: Period | UnsetType = UNSET  # this and the following: only if the run pays by periods
+    weak: tuple[Hotkey, ...] | UnsetType = UNSET  # the admitted miners whose work cannot be checked exactly
+    draws: tuple[Draw, ...] | UnsetType = UNSET
+    openings: tuple[Opening, ...] | UnsetType = UNSET
 
 
 class RoundRecord(Record, frozen=True, kw_only=True):

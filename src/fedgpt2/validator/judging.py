@@ -22,16 +22,26 @@ from fedgpt2.system.storage.mps import one_at_a_time
 from fedgpt2.types import Hotkey, Trust, WorkId
 from fedgpt2.validator.aggregation.registry import rule_of
 from fedgpt2.validator.audit.budget import is_host
+from fedgpt2.validator.audit.logs.checks import is_exact
 from fedgpt2.validator.audit.measuring import MeasuredRound
 from fedgpt2.validator.audit.meters import measure
 from fedgpt2.validator.context import RunContext
 from fedgpt2.validator.plan.schedule import Position, evaluation_due
 from fedgpt2.validator.ranking.registry import rule_named
-from fedgpt2.validator.ranking.table import advance, encode_ranks, trust_in
-from fedgpt2.validator.round_state import Decided, RoundState
+from fedgpt2.validator.ranking.table import Table, advance, encode_ranks, pays_by_period, trust_in
+from fedgpt2.validator.ranking.verified.credit import period_by_rounds
+from fedgpt2.validator.round_state import Aggregated, Decided, RoundState
 from fedgpt2.validator.run.summary import Knowledge, summary_after
 
-__all__ = ["commit_round", "evaluate_latest", "evaluate_round", "measure_round", "note_round", "trust_of"]
+__all__ = [
+    "commit_round",
+    "evaluate_latest",
+    "evaluate_round",
+    "measure_round",
+    "note_round",
+    "table_before",
+    "trust_of",
+]
 
 _FULL_TRUST = Trust(proven=True, history=1.0)
 _SAMPLE_SECONDS = 60.0  # between two texts that the model writes, if the device could train meanwhile
@@ -56,7 +66,7 @@ def measure_round(ctx: RunContext, decided: Decided) -> Evidence:
         aggregate=aggregated.combined.values,
         weights=aggregated.combined.weights,
         applied=decided.step.applied,
-        table=ctx.ranking.table.under(ctx.config.ranking),
+        table=table_before(ctx, aggregated),
         seed=aggregated.seed,
         corpus=ctx.corpus,
         gradient=training.gradient_before,
@@ -64,7 +74,20 @@ def measure_round(ctx: RunContext, decided: Decided) -> Evidence:
         gradient_along=training.gradient_along,
         log_chances=decided.checks.log_chances,
     )
-    return replace(measure(training.meter, measured), hosts=decided.checks.hosts or UNSET)
+    evidence = replace(measure(training.meter, measured), hosts=decided.checks.hosts or UNSET)
+    if not pays_by_period(ctx.config.ranking):
+        return evidence
+    weak = tuple(each.hotkey for each in aggregated.admitted if not is_exact(each) and not each.issued.miner.own)
+    return replace(evidence, period=aggregated.period or UNSET, weak=weak or UNSET)
+
+
+def table_before(ctx: RunContext, aggregated: Aggregated) -> Table:
+    """Return the ranking table by which the checks of a round are drawn: the last one, after the payouts since."""
+    settings = ctx.config.ranking
+    table = ctx.ranking.table.under(settings)
+    if not pays_by_period(settings):
+        return table
+    return table.at(aggregated.period or period_by_rounds(aggregated.position.round, settings.period))
 
 
 async def evaluate_round(ctx: RunContext, now: RoundState, at: Position) -> tuple[float | None, str | None]:

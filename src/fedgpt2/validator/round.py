@@ -73,7 +73,7 @@ async def train_round(ctx: RunContext, role: Role) -> Decided:
     combined = await now.work("aggregate", weigh, role.terms(results), admitted, ctx.training.history, seed)
 
     # the loss gate, if drawn: lower the rate until the step raises the loss on secret text little or not at all
-    decided = await role.choose_step(Aggregated(results, seed, position, combined))
+    decided = await role.choose_step(Aggregated(results, seed, position, combined, ctx.ranking.period))
     await ctx.listener.before_step()
     return decided
 

@@ -15,6 +15,7 @@ from msgspec.structs import asdict, replace
 
 from fedgpt2.event_loop import Threads
 from fedgpt2.network.link.base import Traffic
+from fedgpt2.protocol.pay import Period
 from fedgpt2.protocol.round_record import (
     MinerRecord,
     PhaseSeconds,
@@ -135,6 +136,7 @@ class Aggregated:
     seed: RoundSeed
     position: Position  # with the tokens of all admitted orders
     combined: Combined
+    period: Period | None = None  # of pay, by the chain's epochs; None: by the round's number
 
     @property
     def admitted(self) -> list[AdmittedGradient]:

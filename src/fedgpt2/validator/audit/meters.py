@@ -24,7 +24,9 @@ from fedgpt2.validator.audit.round import audit_round
 from fedgpt2.validator.audit.sequences import assigned_batches, draw_held_out
 from fedgpt2.validator.ranking.registry import FLAG, RULES, rule_named
 from fedgpt2.validator.ranking.rule import Doubts
-from fedgpt2.validator.ranking.table import doubts_in, no_evidence
+from fedgpt2.validator.ranking.table import doubts_in, no_evidence, pays_by_period
+from fedgpt2.validator.ranking.verified.checks import PENALTY
+from fedgpt2.validator.ranking.verified.credit import covered_chance
 
 __all__ = ["METERS", "AuditMeter", "measure", "meter_of", "saved_names"]
 
@@ -77,7 +79,7 @@ def _audited(measured: MeasuredRound) -> AuditedRound:
     corpus = measured.corpus
     doubts = doubts_in(measured.table)
     return AuditedRound(
-        submissions=[_submission(each, doubts, measured.log_chances.get(each.hotkey)) for each in measured.gradients],
+        submissions=[_submission(each, doubts, measured) for each in measured.gradients],
         seq_len=corpus.manifest.seq_len,
         assigned=lambda order: assigned_batches(corpus, [order]).get(Hotkey(order.receiver)),
         held_out=partial(draw_held_out, corpus, measured.seed),
@@ -88,7 +90,11 @@ def _audited(measured: MeasuredRound) -> AuditedRound:
     )
 
 
-def _submission(gradient: AdmittedGradient, doubts: Doubts, budgeted_chance: float | None) -> Submission:
+def _submission(gradient: AdmittedGradient, doubts: Doubts, measured: MeasuredRound) -> Submission:
+    chance = doubts.chances.get(gradient.hotkey, 1.0)
+    if pays_by_period(measured.table.rule):
+        collateral = doubts.collateral.get(gradient.hotkey, 0.0)
+        chance = max(chance, covered_chance(gradient.issued.tokens, collateral, PENALTY))
     return Submission(
         hotkey=gradient.hotkey,
         order=gradient.issued.order,
@@ -99,8 +105,8 @@ def _submission(gradient: AdmittedGradient, doubts: Doubts, budgeted_chance: flo
         doubt=gradient.hotkey not in doubts.settled,
         idle=gradient.log is None and gradient.hotkey in doubts.idle,
         log=gradient.log,
-        chance=doubts.chances.get(gradient.hotkey, 1.0),
-        budgeted_chance=budgeted_chance,
+        chance=chance,
+        budgeted_chance=measured.log_chances.get(gradient.hotkey),
     )
 
 

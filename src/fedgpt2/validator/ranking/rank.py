@@ -57,6 +57,10 @@ class Rank:
     high: float | None = None
     total: int | None = None
     shortfall: str | None = None
+    credit: int | None = None  # from here on only if the run pays by periods: tokens that are not paid out yet
+    at_stake: int | None = None  # tokens that depend on an open check
+    payout: float | None = None  # tokens in the last payout
+    proof: str | None = None  # of its last order: "full", or "weaker" if it could not be checked exactly
 
     @property
     def work(self) -> Work | None:

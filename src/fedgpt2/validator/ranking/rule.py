@@ -8,6 +8,7 @@ from typing import Generic, TypeVar
 import msgspec
 
 from fedgpt2.config import Ranking
+from fedgpt2.protocol.pay import Period
 from fedgpt2.protocol.round_record import MinerRanking, MinerRecord, RoundRecord
 from fedgpt2.types import Hotkey, Trust
 from fedgpt2.validator.ranking.rank import Rank, placed, plain_verdict
@@ -28,6 +29,7 @@ class Doubts:
     signal: float | None = None  # the usual `Trace.signal`; None before the first audit
     chances: Mapping[Hotkey, float] = field(default_factory=dict)  # minimum probability of a check; by default 1
     checked: Mapping[Hotkey, float] = field(default_factory=dict)  # see `Account.checked`, if a check has passed
+    collateral: Mapping[Hotkey, float] = field(default_factory=dict)  # see `Credit.collateral`; by default 0
 
 
 class RankingRule(ABC, Generic[A]):
@@ -83,6 +85,10 @@ class RankingRule(ABC, Generic[A]):
     def doubts(self, accounts: Mapping[Hotkey, A]) -> Doubts:
         """Return which miners need larger or more frequent audits, and which need fewer."""
         return Doubts()
+
+    def at(self, accounts: Mapping[Hotkey, A], period: Period) -> Mapping[Hotkey, A]:
+        """Return the accounts after all payouts up to `period`; unchanged unless the rule pays by periods."""
+        return accounts
 
     # --- what miners and operators read ---
 

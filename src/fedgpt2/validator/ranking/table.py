@@ -14,7 +14,9 @@ from typing import Any
 import msgspec
 
 from fedgpt2.config import Ranking
-from fedgpt2.errors import SetupError
+from fedgpt2.config.training import CHEAP, EXACT
+from fedgpt2.errors import SetupError, UsageError
+from fedgpt2.protocol.pay import Period
 from fedgpt2.protocol.round_record import Evidence, RoundRecord
 from fedgpt2.registry import plugin_errors
 from fedgpt2.types import Hotkey, Trust
@@ -31,6 +33,8 @@ __all__ = [
     "doubts_in",
     "encode_ranks",
     "no_evidence",
+    "payout",
+    "pays_by_period",
     "ranking_rule_of",
     "ranks",
     "restore",
@@ -48,6 +52,7 @@ class Table:
     by_rule: Mapping[str, Mapping[Hotkey, Any]] = field(default_factory=dict)
     rule: Ranking = field(default_factory=lambda: Ranking(rule="verified"))  # the ranking settings of `round`
     revision: int = 0  # of the code that ranked `round`
+    period: Period = field(default_factory=Period)  # of the last round that had one from a chain
 
     @property
     def name(self) -> str:
@@ -63,10 +68,32 @@ class Table:
         """Return a copy whose accounts and ranks are those of the rule in `settings`, at its current revision."""
         return replace(self, rule=settings, revision=rule_named(settings.rule).revision)
 
+    def at(self, period: Period) -> "Table":
+        """Return a copy whose accounts have had all payouts up to `period`."""
+        with _asking(self.name) as rule:
+            return replace(self, by_rule={**self.by_rule, self.name: rule.at(self.accounts, period)})
+
 
 def check_ranking(settings: Ranking) -> None:
-    """Raise UsageError for an unknown ranking rule, or a plugin that is no rule."""
+    """Raise UsageError for an unknown ranking rule, or a plugin that is no rule, or a proof that cannot be used."""
     rule_named(settings.rule)
+    if settings.proof not in (EXACT, CHEAP):
+        raise UsageError(f"--ranking.proof {settings.proof}: one of {EXACT}, {CHEAP}")
+
+
+def pays_by_period(settings: Ranking) -> bool:
+    """Whether a run with these resolved `settings` pays each token once, in the payout of its period."""
+    return settings.rule == "verified" and settings.period > 0
+
+
+def payout(table: Table, period: Period) -> dict[Hotkey, float] | None:
+    """Return the tokens of each miner that has any in the payout of `period`; None unless the run pays by periods.
+
+    `period` may be later than the table's last round.
+    """
+    if not pays_by_period(table.rule):
+        return None if table.round else {}
+    return {line.hotkey: line.payout for line in ranks(table.at(period)) if line.payout}
 
 
 def ranking_rule_of(evidence: Evidence) -> RankingRule[Any]:
@@ -97,7 +124,8 @@ def advance(table: Table, record: RoundRecord) -> tuple[Table, RoundRecord]:
     name = ranking_name(record.evidence.rule, record.evidence.revision)
     with _asking(name) as rule:
         accounts, ranked = rule.advance(table.by_rule.get(name, {}), record)
-    return Table(record.round, {**table.by_rule, name: accounts}, record.evidence.rule, rule.revision), ranked
+    period = record.evidence.period or table.period
+    return Table(record.round, {**table.by_rule, name: accounts}, record.evidence.rule, rule.revision, period), ranked
 
 
 def restore(table: Table, record: RoundRecord) -> Table:
@@ -105,7 +133,8 @@ def restore(table: Table, record: RoundRecord) -> Table:
     name = ranking_name(record.evidence.rule, record.evidence.revision)
     with _asking(name) as rule:
         accounts = rule.restore(table.by_rule.get(name, {}), record)
-    return Table(record.round, {**table.by_rule, name: accounts}, record.evidence.rule, record.evidence.revision)
+    by_rule = {**table.by_rule, name: accounts}
+    return Table(record.round, by_rule, record.evidence.rule, record.evidence.revision, table.period)
 
 
 def ranks(table: Table) -> list[Rank]:

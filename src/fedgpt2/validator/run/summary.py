@@ -13,6 +13,7 @@ import msgspec
 
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.config.conditions import may_stream
+from fedgpt2.protocol.pay import Period
 from fedgpt2.protocol.round_record import RoundRecord
 from fedgpt2.reporting.ledger.ledger import Ledger
 from fedgpt2.validator.plan.membership import Membership, Rules
@@ -25,7 +26,7 @@ from fedgpt2.validator.ranking.table import Table, with_account_types
 __all__ = ["Knowledge", "RankingState", "read_rounds", "summary_after"]
 
 _EVERY = 100  # rounds between summaries
-_VERSION = (15, REVISION)  # raise the first number if the same rounds give another summary
+_VERSION = (16, REVISION)  # raise the first number if the same rounds give another summary
 
 
 @dataclasses.dataclass
@@ -33,6 +34,7 @@ class RankingState:
     """The ranking after the last round; each round replaces `table`."""
 
     table: Table = dataclasses.field(default_factory=Table)
+    period: Period | None = None  # by the chain's epochs, on a subnet; each round copies it into its record
 
 
 class Knowledge(NamedTuple):

@@ -32,13 +32,14 @@ from fedgpt2.protocol.work_log import LogRequest, Sketches, log_request
 from fedgpt2.training import codec
 from fedgpt2.training.algorithms import algorithm_of_order
 from fedgpt2.training.gradient.sketch import Sketcher
+from fedgpt2.validator.admitted import AdmittedGradient
 from fedgpt2.validator.aggregation.gram import norm
 from fedgpt2.validator.audit.base import AuditedRound, Findings, Submission
 from fedgpt2.validator.audit.effects import cosines
 from fedgpt2.validator.audit.logs.compare import cosine, coverage, most_typical, without
 from fedgpt2.validator.audit.logs.short_answers import varied_rows
 
-__all__ = ["LogAudit", "check_tokens", "usual_chance"]
+__all__ = ["LogAudit", "check_tokens", "is_exact", "usual_chance"]
 
 _COST = 0.01  # share of a miner's tokens that checks recompute
 _MIN_CHANCE = 0.1  # of a check in a round, however few parts an order has
@@ -72,6 +73,15 @@ def usual_chance(parts: int) -> float:
 def check_tokens(tokens: int, parts: int) -> float:
     """Return how many of an order's `tokens` a check recomputes: those of two of the `parts` of its work log."""
     return tokens * min(1.0, len(_FACTORS) / parts)
+
+
+def is_exact(gradient: AdmittedGradient) -> bool:
+    """Whether the validator can recompute every part of a contribution at the very weights that its miner had."""
+    order = gradient.issued.order
+    request = log_request(order)
+    if request is None:
+        return False
+    return algorithm_of_order(order).is_gradient and not request.early
 
 
 class LogAudit:

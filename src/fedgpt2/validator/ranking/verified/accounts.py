@@ -16,12 +16,13 @@ from msgspec import structs
 
 from fedgpt2.protocol.round_record import Check, MinerRecord, RoundRecord, Trace
 from fedgpt2.types import Hotkey, Trust
-from fedgpt2.validator.ranking.verified.checks import CheckHistory, Usual, usual_of
+from fedgpt2.validator.ranking.verified.checks import FULL, FULL_IN_RELEASES, PENALTY, CheckHistory, Usual, usual_of
+from fedgpt2.validator.ranking.verified.credit import Credit
 from fedgpt2.validator.ranking.verified.sequential import CONVICTED
 from fedgpt2.validator.ranking.verified.streaming import Peer, StreamHistory
 from fedgpt2.validator.ranking.verified.traces import Estimate, TraceHistory, is_clear
 
-__all__ = ["DIRECT_CREDIT", "PROBATION", "SEQUENTIAL", "Account", "Entry", "add_round", "usual_signal"]
+__all__ = ["DIRECT_CREDIT", "PROBATION", "SEQUENTIAL", "Account", "Entry", "Loss", "add_round", "usual_signal"]
 
 SEQUENTIAL = 9  # the first revision that accumulates the checks of streaming rounds and uses `TraceHistory.lapse`
 DIRECT_CREDIT = 10  # the first revision that credits direct rounds in full, and tests for harm by Student's t
@@ -44,6 +45,15 @@ class Entry:
 
 
 @dataclass(frozen=True)
+class Loss:
+    """What checks have cost a miner since round 1, in a run that pays by periods."""
+
+    round: int  # of the last check that has cost anything
+    tokens: float
+    is_missing: bool = False  # whether that check lacked the miner's upload
+
+
+@dataclass(frozen=True)
 class Account:
     """A miner's entries of the last `Ranking.memory` rounds, and its totals."""
 
@@ -58,6 +68,10 @@ class Account:
     stream: StreamHistory = field(default_factory=StreamHistory)  # at most one of this and `checks` has checks
     checked: float = 0.0  # its largest order whose log has passed a check, in multiples of the host's order
     revision: int = 0  # of the rule that ranked its last round
+    credit: Credit = field(default_factory=Credit)  # this and the following: only if the run pays by `periods`
+    exact: float | None = None  # share of the work that its last exact check found; None if that had no result
+    is_weak: bool = False  # whether its last order could not be checked exactly
+    loss: Loss | None = None
 
     @property
     def log(self) -> CheckHistory | StreamHistory:
@@ -209,14 +223,17 @@ class Account:
     def trust(self) -> Trust:
         """The miner's weight in the next aggregate, whether it has passed probation, and how long it has done well.
 
-        The weight is `confirmed`, or 0 if the miner is `barred`. Without a work log, it is 0 from an audit that finds
-        no work until one that clearly does, and otherwise 1 while a newcomer's first audits are inconclusive.
+        The weight is `confirmed`, less after an exact check that has failed, and 0 if the miner is `barred`. Without a
+        work log, it is 0 from an audit that finds no work until one that clearly does, and otherwise 1 while a
+        newcomer's first audits are inconclusive.
         """
         if not self.log and self.traces.missed:
             return Trust(share=0.0)
         if not self.log and self.traces.undecided:
             return Trust()
         share = 0.0 if self.barred else self.confirmed
+        if self.exact is not None and not self.is_weak:
+            share = min(share, max(0.0, 1 - PENALTY * (1 - self.exact)))
         if self.stream and self.stream.suspicion.on_probation:
             return Trust(share)
         return Trust(share, proven=self.streak >= PROBATION, history=share * min(1.0, self.streak / _ESTABLISHED))
@@ -250,6 +267,7 @@ def add_round(accounts: Mapping[Hotkey, Account], record: RoundRecord) -> dict[H
     traces = {trace.hotkey: trace for trace in evidence.traces}
     checks = {check.hotkey: check for check in evidence.checks or ()}
     usual = usual_of((updated[miner.hotkey].checks, checks.get(miner.hotkey)) for miner in record.miners)
+    usual = replace(usual, full=FULL if evidence.rule.period else FULL_IN_RELEASES)
     usual_effect = median_high(evidence.effects.values() or [0.0])
     streams = bool(record.plan and record.plan.streaming) and evidence.revision >= SEQUENTIAL
     peers = _peers(updated, record, checks) if streams and checks else {}

@@ -13,9 +13,22 @@ from statistics import median_high, median_low
 
 from fedgpt2.protocol.round_record import Check
 
-__all__ = ["ALIGNMENT", "KEPT", "MISSES", "PENALTY", "CheckHistory", "Judged", "Usual", "usual_of"]
+__all__ = [
+    "ALIGNMENT",
+    "FULL",
+    "FULL_IN_RELEASES",
+    "KEPT",
+    "MISSES",
+    "PENALTY",
+    "CheckHistory",
+    "Judged",
+    "Usual",
+    "exact_share",
+    "usual_of",
+]
 
-_FULL = 0.95  # squared cosine that counts as all work; the rest is left for rounding
+FULL = 0.98  # squared cosine that counts as all work; the rest is left for rounding
+FULL_IN_RELEASES = 0.95  # and in runs that pay by `Ranking.memory`
 _FULL_IF_SHORT = 0.8  # the gradients of short answers nearly cancel in a check, and their rounding errors do not
 PENALTY = 2.0
 KEPT = 8  # checks of a miner that are remembered, however old
@@ -36,6 +49,7 @@ class Usual:
 
     drift: float = 0.0  # by which 1 / cosine grows with each step
     alignment: float = 0.0
+    full: float = FULL_IN_RELEASES  # see `exact_share`
 
 
 @dataclass(frozen=True)
@@ -121,10 +135,21 @@ def _drift(check: Check) -> float:
     return max(0.0, 1 / max(check.cosine, _COSINES[0]) - 1) / check.steps
 
 
+def exact_share(cosine: float, *, short_answers: bool, full: float = FULL) -> float:
+    """Return the share of the work, 0 to 1, that a check at the miner's own weights confirms.
+
+    `cosine`: of the miner's sketches and the validator's. With a share s of the tokens, it is about sqrt(s).
+    `short_answers`: whether the checked sequences have only such.
+    `full`: the squared cosine that counts as all work.
+    """
+    cosine = max(0.0, cosine)
+    return min(1.0, cosine * cosine / (_FULL_IF_SHORT if short_answers else full))
+
+
 def _confirmed(check: Check, usual: Usual) -> float:
-    cosine = max(0.0, check.cosine)
     if not check.steps:
-        return min(1.0, cosine * cosine / (_FULL_IF_SHORT if check.short_answers else _FULL))
+        return exact_share(check.cosine, short_answers=bool(check.short_answers), full=usual.full)
+    cosine = max(0.0, check.cosine)
     least, most = _COSINES
     enough = max(least, most / (1 + _DRIFT * usual.drift * check.steps))
     full_coverage = _FULL_COVERAGE * min(1.0, enough / _BLURRED)

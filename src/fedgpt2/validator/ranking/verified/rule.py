@@ -1,18 +1,31 @@
 """Turn the miners' accounts into trust and into the lines of the table; docs/pay.md explains each key."""
 
+import math
 from collections.abc import Mapping
 from dataclasses import replace
 
 import msgspec
 
 from fedgpt2.config import Ranking
+from fedgpt2.config.training import EXACT
+from fedgpt2.protocol.pay import Period
 from fedgpt2.protocol.round_record import MinerRanking, MinerRecord, RoundRecord
 from fedgpt2.types import Hotkey, Trust
 from fedgpt2.validator.ranking.rank import Rank, lines_by_score, placed, plain_verdict
 from fedgpt2.validator.ranking.rule import REVISION, Doubts, RankingRule
-from fedgpt2.validator.ranking.verified.accounts import DIRECT_CREDIT, SEQUENTIAL, Account, add_round, usual_signal
+from fedgpt2.validator.ranking.verified.accounts import (
+    DIRECT_CREDIT,
+    SEQUENTIAL,
+    Account,
+    Loss,
+    add_round,
+    usual_signal,
+)
+from fedgpt2.validator.ranking.verified.periods import accounts_at, add_paid_round
 
 __all__ = ["VERIFIED", "Verified"]
+
+_PERIODS = 11  # the first revision that knows `Ranking.period`
 
 
 class Verified(RankingRule[Account]):
@@ -20,17 +33,17 @@ class Verified(RankingRule[Account]):
 
     account = Account
     meter = "audits"
-    revision = DIRECT_CREDIT
+    revision = _PERIODS
 
     def reproduces(self, revision: int) -> bool:
         """Whether rounds that were ranked by this `revision` replay exactly, as those of all releases do."""
-        return revision in (REVISION, SEQUENTIAL, self.revision)
+        return revision in (REVISION, SEQUENTIAL, DIRECT_CREDIT, self.revision)
 
     def advance(
         self, accounts: Mapping[Hotkey, Account], record: RoundRecord
     ) -> tuple[Mapping[Hotkey, Account], RoundRecord]:
         """Return the accounts with the round's tokens and audits added, and its record with ranks and pay filled in."""
-        after = add_round(accounts, record)
+        after = add_paid_round(accounts, record) if record.evidence.rule.period else add_round(accounts, record)
         effects = record.evidence.effects
         lines = {line.hotkey: line for line in self.lines(after, record.evidence.rule, record.round)}
         miners = tuple(
@@ -42,8 +55,15 @@ class Verified(RankingRule[Account]):
     def lines(self, accounts: Mapping[Hotkey, Account], settings: Ranking, number: int) -> list[Rank]:
         """Return a line of the table for each miner, ordered by paid tokens and then by fewest refusals."""
         ordered = sorted(accounts, key=lambda hotkey: (accounts[hotkey].refusals, hotkey))
-        scores = {hotkey: accounts[hotkey].tokens * _paid_share(accounts[hotkey], settings) for hotkey in ordered}
-        return [_line(line, accounts[line.hotkey], settings, number) for line in lines_by_score(scores)]
+        scores = {hotkey: _score(accounts[hotkey], settings) for hotkey in ordered}
+        lines = [_line(line, accounts[line.hotkey], settings, number) for line in lines_by_score(scores)]
+        if settings.period:
+            return [_with_credit(line, accounts[line.hotkey], settings) for line in lines]
+        return lines
+
+    def at(self, accounts: Mapping[Hotkey, Account], period: Period) -> Mapping[Hotkey, Account]:
+        """Return the accounts after all payouts up to `period`."""
+        return accounts_at(accounts, period)
 
     def weighs(self, settings: Ranking) -> bool:
         """Whether trust decides the miners' weights and orders, which it does if the run has audits."""
@@ -65,6 +85,7 @@ class Verified(RankingRule[Account]):
             signal=usual_signal(accounts),
             chances=_check_chances(accounts),
             checked={hotkey: account.checked for hotkey, account in accounts.items() if account.checked},
+            collateral={hotkey: _collateral(account) for hotkey, account in accounts.items()},
         )
 
     def sentence(self, line: Rank) -> str:
@@ -89,6 +110,47 @@ def _check_chances(accounts: Mapping[Hotkey, Account]) -> dict[Hotkey, float]:
         if is_streaming and account.entries[-1].tokens and suspicion.awaits_surprise:
             shared = max(shared, account.chance)
     return {hotkey: max(each.chance, shared if each.stream else 0.0) for hotkey, each in accounts.items()}
+
+
+def _collateral(account: Account) -> float:
+    """Return what a check can take from a miner; infinite if its unchecked orders earn nothing anyway."""
+    return math.inf if account.checks.hopeless else account.credit.collateral
+
+
+def _score(account: Account, settings: Ranking) -> float:
+    """Return the tokens that decide a miner's rank: its unpaid credit and its last payout, or else its recent ones."""
+    if settings.period:
+        return max(0.0, account.credit.unpaid) + account.credit.payout
+    return account.tokens * _paid_share(account, settings)
+
+
+def _with_credit(line: Rank, account: Account, settings: Ranking) -> Rank:
+    """Add to the `line` of a run that pays by periods what the miner is owed, and why some work earns less."""
+    credit = account.credit
+    is_marked = account.is_weak and (settings.proof == EXACT or settings.discount > 0)
+    remarks = [_loss_text(account.loss)] if account.loss else []
+    if is_marked:
+        earns = f", which earns {1 - settings.discount:.0%}" if settings.discount else ""
+        remarks.append(f"it gives only a weaker proof of its work{earns}")
+    if not (remarks or account.log) or not settings.audits:
+        remarks = [line.shortfall] if line.shortfall else []
+    unpaid = line.unpaid
+    if not line.weight and credit.unpaid < 0 and not account.barred:
+        unpaid = f"it has to work off a debt of {-credit.unpaid:,.0f} tokens"
+    return replace(
+        line,
+        unpaid=None if line.weight else unpaid or "its work has earned no credit yet",
+        shortfall="; ".join(remarks) or None,
+        credit=round(credit.unpaid),
+        at_stake=round(credit.check.stake) if credit.check else 0,
+        payout=credit.payout,
+        proof="weaker" if account.is_weak else "full",
+    )
+
+
+def _loss_text(loss: Loss) -> str:
+    what = "checks without an upload" if loss.is_missing else "failed checks"
+    return f"{what}, the last in round {loss.round}, have cost {loss.tokens:,.0f}"
 
 
 def _paid_share(account: Account, settings: Ranking) -> float:

@@ -1,0 +1,40 @@
+"""What the record of a round says about pay: its period, and the exact checks that it opens and settles."""
+
+from typing import Annotated, Literal
+
+from msgspec import UNSET, Meta, Struct, UnsetType
+
+from fedgpt2.protocol.messages import Hex64, Natural
+from fedgpt2.types import Hotkey
+
+__all__ = ["Draw", "Opening", "Period"]
+
+
+class Period(Struct, frozen=True):
+    """Where a run stands in its pay periods. On a subnet, a period's number is the block at which its epoch began."""
+
+    number: Natural = 0  # of the period to which new credit belongs
+    paid_from: Natural = 0  # the present payout has the credit from this period on; earlier credit was paid before
+    paid_until: Natural = 0  # the credit of this period and of later ones is unpaid
+
+
+class Draw(Struct, frozen=True):
+    """A local step that a round has drawn for an exact check. Its miner must upload the state that it computed at."""
+
+    hotkey: Hotkey
+    step: Natural  # index in the miner's log of this round
+    state: Hex64  # the digest that the log names for it
+
+
+class Opening(Struct, frozen=True):
+    """How an exact check has ended.
+
+    `uploaded`: the state has arrived, and was recomputed; `missing`: it has not; `cancelled`: the validator could not
+    make the check, for example after its restart.
+    """
+
+    hotkey: Hotkey
+    round: Natural  # of the `Draw`
+    outcome: Literal["uploaded", "missing", "cancelled"]
+    cosine: Annotated[float, Meta(ge=-1, le=1)] | UnsetType = UNSET  # of the miner's sketches and the validator's
+    short_answers: bool | UnsetType = UNSET  # as in `Check`

@@ -1,0 +1,136 @@
+"""What the orders and the exact checks of a round add to the miners' credit, in a run that pays by periods.
+
+An order is credited at once, and a check takes back what it finds missing, divided by its chance:
+
+    a gradient with a work log     two parts are recomputed in the same round
+    local steps with their states  one step is recomputed when its state has arrived (`Draw`, `Opening`)
+    anything else                  a *weaker proof*: the audits of `streaming` and `traces`, less `Ranking.discount`
+
+`accounts` keeps the evidence that decides a miner's weight in the aggregate, and `credit` the payouts.
+"""
+
+from collections.abc import Mapping
+from dataclasses import replace
+
+from fedgpt2.protocol.pay import Opening, Period
+from fedgpt2.protocol.round_record import Check, RoundRecord
+from fedgpt2.types import Hotkey
+from fedgpt2.validator.ranking.verified.accounts import Account, Loss, add_round
+from fedgpt2.validator.ranking.verified.checks import PENALTY, exact_share
+from fedgpt2.validator.ranking.verified.credit import period_by_rounds
+from fedgpt2.validator.ranking.verified.traces import is_clear
+
+__all__ = ["accounts_at", "add_paid_round"]
+
+# A check at other weights confirms at most its squared cosine: a cheat gets that much from this share of the work at
+# the broadcast weights. The discount leaves room to count a cosine of 0.87 as all work.
+_WEAK_FULL = 0.75
+_WEAK_NOISE = 0.16  # five standard deviations of the cosine of two unrelated sketches
+
+
+def accounts_at(accounts: Mapping[Hotkey, Account], period: Period) -> dict[Hotkey, Account]:
+    """Return the accounts after all payouts up to `period`."""
+    return {hotkey: replace(account, credit=account.credit.at(period)) for hotkey, account in accounts.items()}
+
+
+def add_paid_round(accounts: Mapping[Hotkey, Account], record: RoundRecord) -> dict[Hotkey, Account]:
+    """Add a round's evidence, credit and exact checks to the miners' accounts; return the new ones, by hotkey."""
+    evidence = record.evidence
+    period = evidence.period or period_by_rounds(record.round, evidence.rule.period)
+    updated = accounts_at(add_round(accounts, record), period)
+    checks = {check.hotkey: check for check in evidence.checks or ()}
+    drawn = {draw.hotkey for draw in evidence.draws or ()}
+    for hotkey in (miner.hotkey for miner in record.miners if miner.admitted):
+        before = accounts.get(hotkey, Account())
+        updated[hotkey] = _with_order(before, updated[hotkey], record, hotkey, checks.get(hotkey), hotkey in drawn)
+    # after the orders, so that a failed check also takes those whose chance it has made too low
+    for opening in evidence.openings or ():
+        if opening.hotkey in updated:
+            updated[opening.hotkey] = _with_opening(updated[opening.hotkey], opening, record.round)
+    return updated
+
+
+def _with_order(
+    before: Account, account: Account, record: RoundRecord, hotkey: Hotkey, check: Check | None, is_drawn: bool
+) -> Account:
+    """Credit the order that `add_round` has just added to `account`.
+
+    `before`: the account before the round.
+    `record`, `hotkey`: the round and the miner.
+    `check`: of its work log in this round, if any.
+    `is_drawn`: whether one of its steps is drawn for an exact check.
+    """
+    settings = record.evidence.rule
+    entry = account.entries[-1]
+    is_weak = hotkey in (record.evidence.weak or ())
+    streams = bool(record.plan and record.plan.streaming)
+    if entry.direct:
+        earned = float(entry.tokens)
+    elif not settings.audits:
+        earned = 0.0 if account.harmful else float(entry.tokens)
+    elif is_weak and settings.discount:
+        earned = entry.tokens * (1 - settings.discount) * _proven_share(account, check)
+    elif is_weak:
+        earned = account.total - before.total
+    elif streams or not account.checks:
+        earned = float(entry.tokens)
+    else:
+        earned = entry.tokens * account.checks.earned(checked=check is not None)
+    if account.barred and not entry.direct:
+        earned = min(0.0, earned)
+
+    credit = account.credit.drawn(record.round, earned) if is_drawn else account.credit.plus(earned)
+    account = replace(account, credit=credit, total=before.total + earned, is_weak=is_weak)
+    if check and not (is_weak or streams):
+        share = account.checks.judged[-1].share
+        account = replace(account, exact=share)
+    lost = entry.tokens * (1 - settings.discount if is_weak else 1.0) - earned
+    if check and lost > 0 and not account.barred:
+        account = _with_loss(account, Loss(record.round, lost))
+    return account
+
+
+def _proven_share(account: Account, check: Check | None) -> float:
+    """Return the share of its newest order that a miner with a weaker proof has shown; it may be negative.
+
+    Where work is discounted, strangers are paid. Nothing is then taken on trust: an order without a log earns only if
+    its own audit finds the work, and a check of a log counts at once, divided by its chance.
+    """
+    trace = account.entries[-1].trace
+    if trace:
+        return account.confirmed if is_clear(trace) else 0.0
+    if check is None:
+        return float(bool(account.log) and not account.checks.hopeless)
+    has_passed = account.log.judged[-1].passed and check.cosine >= _WEAK_NOISE
+    share = min(1.0, check.cosine * check.cosine / _WEAK_FULL) if has_passed else 0.0
+    return 1 - (1 - share) / check.chance
+
+
+def _with_opening(account: Account, opening: Opening, number: int) -> Account:
+    """Settle a miner's open check in round `number`, unless a later draw has replaced that of `opening`."""
+    check = account.credit.check
+    if check is None or check.round != opening.round:
+        return account
+    exact = account.exact
+    if opening.outcome == "uploaded":
+        exact = exact_share(opening.cosine or 0.0, short_answers=bool(opening.short_answers))
+        lost = PENALTY * (1 - exact) * check.stake
+    elif opening.outcome == "cancelled" and _is_in_good_standing(account):
+        lost = 0.0
+    else:
+        exact = None
+        lost = check.stake
+    account = replace(account, credit=account.credit.settled(lost), total=account.total - lost, exact=exact)
+    return _with_loss(account, Loss(number, lost, opening.outcome != "uploaded")) if lost else account
+
+
+def _is_in_good_standing(account: Account) -> bool:
+    """Whether a miner keeps the credit of a cancelled check. Keys that send noise would otherwise wait for one."""
+    if account.stream.suspicion.on_probation:
+        return False
+    return account.trust.proven if account.exact is None else account.exact == 1.0
+
+
+def _with_loss(account: Account, loss: Loss) -> Account:
+    earlier = account.loss.tokens if account.loss else 0.0
+    return replace(account, loss=replace(loss, tokens=earlier + loss.tokens))
