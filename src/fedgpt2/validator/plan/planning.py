@@ -119,6 +119,7 @@ def plan_for(
         )
     else:
         offers = {hotkey: offer for hotkey, offer in (offers or {}).items() if hotkey in asked}
+        bounds = {hotkey: bound for hotkey, bound in (bounds or {}).items() if hotkey in asked}
         if same_weights:
             offers = {hotkey: dataclasses.replace(offer, ahead=False) for hotkey, offer in offers.items()}
         gradients = partial(plan_round, config, workload, asked, seq_len, timed=timed, robust=robust, trust=trust)
