@@ -12,10 +12,13 @@ from transformers import AutoTokenizer
 import fedgpt2
 from fedgpt2.api.models import open_any
 from fedgpt2.cli.main import main
+from fedgpt2.config import Model
 from fedgpt2.errors import RunDirectoryError
 from fedgpt2.model.chat.stops import end_of_turn
 from fedgpt2.model.chat.template import ChatTemplate
+from fedgpt2.model.families.options import library_config
 from fedgpt2.model.pretrained.extras import Extras
+from fedgpt2.model.pretrained.folder import sized
 from fedgpt2.model.pretrained.writing import with_end_of_turn, write_model
 from tests.model.families.chat_model import END, OVER, save_chat_model, write_conversations
 from tests.model.families.models import in_transformers
@@ -49,6 +52,13 @@ def home(tmp_path_factory):
     fedgpt2.backup(home / "run", home / "copy")
     fedgpt2.export(home / "copy", home / "export")
     return home
+
+
+def test_phi_is_written_with_the_positions_in_their_published_form(saved):
+    """transformers 4 refuses any other keys, and Ollama reads only `type`."""
+    config = library_config(sized(Model(init=str(saved("phi4 mini")))).shape)
+    assert config["rope_scaling"] == {"type": "longrope", "short_factor": [1, 2], "long_factor": [3, 5]}
+    assert config["original_max_position_embeddings"] == 24
 
 
 def test_generate_stops_where_sample_does(home):

@@ -172,6 +172,17 @@ def _longrope_fault(shape: ModelShape, options: Options) -> str | None:
     return None if (rope.original_max_position_embeddings or 0) > 1 else "longrope needs the original context length"
 
 
+def _published_longrope(scaling: dict[str, Any] | None) -> dict[str, Any] | None:
+    """Return Phi's `rope_scaling` as its published models have it, which is the only form that transformers 4 reads.
+
+    The kind is named `type` there, and the original context length stands beside `rope_scaling`.
+    """
+    if scaling is None:
+        return None
+    moved = ("rope_type", "original_max_position_embeddings")
+    return {"type": scaling["rope_type"]} | {name: value for name, value in scaling.items() if name not in moved}
+
+
 def library_config(shape: ModelShape) -> dict[str, Any]:
     """Return the content of config.json, in the form that transformers 4 and 5 both read. Raises UsageError."""
     family, options = FAMILIES[str(shape.architecture)], options_of(shape)
@@ -182,6 +193,7 @@ def library_config(shape: ModelShape) -> dict[str, Any]:
     if shape.architecture == "phi3":
         original = options.rope_scaling and options.rope_scaling.original_max_position_embeddings
         config["original_max_position_embeddings"] = original or shape.block_size
+        config["rope_scaling"] = _published_longrope(config["rope_scaling"])
     if "no_rope_layers" in family.options:
         config["no_rope_layers"] = [int(digit) for digit in (options.no_rope_layers * shape.n_layer)[: shape.n_layer]]
     config["eos_token_id"] = list(options.eos_token_id) or None
