@@ -203,7 +203,7 @@ def test_who_opens_a_corpus_waits_for_three_tries(client: Hub, hub: LoopbackHub,
 
 def test_a_wait_beyond_reason_is_not_waited(client: Hub, hub: LoopbackHub, waits: list[float]):
     hub.faults.append(Fault("/resolve/", 429, {"Retry-After": "86400"}))
-    with pytest.raises(CorpusError, match=r"429\), asking to wait 86401 s"):
+    with pytest.raises(CorpusError, match=r"429; HF_TOKEN raises the limit.*, asking to wait 86401 s"):
         client.read(FILE, 0, 10)
     assert waits == []
 

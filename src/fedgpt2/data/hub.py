@@ -224,7 +224,7 @@ def _retry(what: str, attempt: Callable[[], T], tries: int) -> T:
 @contextmanager
 def _get(url: str, expected: int, headers: Mapping[str, str] | None = None) -> Iterator[httpx2.Response]:
     """Send a GET request; yields the response before its body is read. Raises _TemporaryError, _PermanentError."""
-    token = None if constants.HF_HUB_DISABLE_IMPLICIT_TOKEN else get_token()
+    token = _token()
     authorization = {"Authorization": f"Bearer {token}"} if token else {}
     headers = {"User-Agent": f"fedgpt2/{__version__}", **authorization, **(headers or {})}
     timeout = httpx2.Timeout(_SILENCE_SECONDS, connect=_CONNECT_SECONDS)
@@ -240,14 +240,19 @@ def _get(url: str, expected: int, headers: Mapping[str, str] | None = None) -> I
         raise _PermanentError(str(error)) from error
 
 
+def _token() -> str | None:
+    return None if constants.HF_HUB_DISABLE_IMPLICIT_TOKEN else get_token()
+
+
 def _check_status(answer: httpx2.Response, expected: int) -> None:
     status = answer.status_code
+    withheld = ", if you unset HF_HUB_DISABLE_IMPLICIT_TOKEN" if constants.HF_HUB_DISABLE_IMPLICIT_TOKEN else ""
     if status == 429:
-        raise _TemporaryError("the hub limits the rate of requests (429)", _asked_wait(answer.headers))
+        remedy = "" if _token() else f"; HF_TOKEN raises the limit{withheld}"
+        raise _TemporaryError(f"the hub limits the rate of requests (429{remedy})", _asked_wait(answer.headers))
     if status == 408 or 500 <= status < 600:
         raise _TemporaryError(f"the hub answers {status}", _asked_wait(answer.headers))
     if status in (401, 403):
-        withheld = ", if you unset HF_HUB_DISABLE_IMPLICIT_TOKEN" if constants.HF_HUB_DISABLE_IMPLICIT_TOKEN else ""
         raise _PermanentError(f"the hub denies access ({status}); HF_TOKEN may help{withheld}")
     if status != expected:
         raise _PermanentError(f"the hub answers {status}, not {expected}")
