@@ -109,7 +109,8 @@ async def agreement(folder: Path, rounds: int = 60, model: str = "2x2x64x64") ->
         own = [(stage.settings(folder / str(i)), stage.VALIDATORS[i]) for i in (1, 2)]
         others = [await enter(stage.follower(each, lead.address, signer=key, subnet=subnet)) for each, key in own]
         last = await lead.rounds(rounds, *others)
-        await PayWeights(subnet, stage.VALIDATORS[0], lead.ctx.ranking, lead.seen.notice).update(await subnet.neurons())
+        standing = await subnet.standing(stage.VALIDATORS[0].hotkey)
+        await PayWeights(subnet, stage.VALIDATORS[0], lead.ctx.ranking, lead.seen.notice).update(standing)
         for each in others:
             await each.says(f"miners after round {rounds}")
         reports = [report.detail for each in others for report in (await each.end()).reports]

@@ -21,7 +21,7 @@ from fedgpt2.event_loop import Stop, Stopped, entered_off_loop, off_loop, until_
 from fedgpt2.model.hardware import device_errors, prepare
 from fedgpt2.model.pretrained.folder import with_size
 from fedgpt2.model.state import FlatState
-from fedgpt2.network.chain.subnet import Subnet, open_subnet, poll
+from fedgpt2.network.chain.subnet import Subnet, open_subnet, repeat
 from fedgpt2.network.link.client import Address
 from fedgpt2.network.link.mirror import Mirror, open_store
 from fedgpt2.network.link.ports import reachable
@@ -253,7 +253,7 @@ async def _train_on(
                 await _report_start(ctx, addresses, done, observer, leadership.machine)
                 if subnet:
                     payment = Payment(subnet, signer, addresses, discovery, ctx.ranking, observer.notice)
-                    collector.spawn(poll(subnet, payment.update, observer.notice))
+                    collector.spawn(repeat(subnet, payment.poll, observer.notice))
                 unfinished = await _run(ctx, done, discovery, observer, leadership)
         await off_loop(directory.save_last, ctx.training, config.checkpoint.keep)
         if unfinished is not None and not tenure.valid():

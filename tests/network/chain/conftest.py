@@ -1,6 +1,5 @@
 """A subnet in memory, and keys."""
 
-import bittensor_core
 import pytest
 from bittensor_core import Keypair
 
@@ -8,26 +7,13 @@ from fedgpt2.config import Chain
 from fedgpt2.network.chain.subnet import Subnet
 from fedgpt2.protocol.identity.signing import Signer
 
-from .fake_chain import NETUID, PLAINTEXTS, FakeChain
+from .fake_chain import NETUID, FakeChain, offline_client
 
 
 @pytest.fixture(autouse=True)
-def _home(tmp_path, monkeypatch):
-    """bittensor stores the symbols of tokens in the home directory."""
-    monkeypatch.setenv("BTCLI_TOKEN_SYMBOLS_CACHE", str(tmp_path / "symbols.json"))
-
-
-@pytest.fixture(autouse=True)
-def _drand(monkeypatch):
-    """The fake chain learns what bittensor encrypts, so that it can reveal it."""
-    encrypt = bittensor_core.get_encrypted_commit_v2
-
-    def watched(**given):
-        commit, reveal_round = encrypt(**given)
-        PLAINTEXTS[bytes(commit)] = given["uids"], given["weights"], given["version_key"]
-        return commit, reveal_round
-
-    monkeypatch.setattr(bittensor_core, "get_encrypted_commit_v2", watched)
+def _offline(tmp_path):
+    with offline_client(tmp_path):
+        yield
 
 
 @pytest.fixture(scope="session")

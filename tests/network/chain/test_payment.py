@@ -1,5 +1,7 @@
 """The weights of a validator reach the chain, keep counting there, and are reported only when the chain shows them."""
 
+import dataclasses
+
 import pytest
 from msgspec.structs import replace
 
@@ -17,6 +19,7 @@ class Validator:
     def __init__(self, subnet, signers):
         self.said, self.miners = [], [signer.hotkey for signer in signers[1:]]
         self._subnet, self._ranking = subnet, RankingState()
+        self._hotkey = signers[0].hotkey
         self._weights = PayWeights(subnet, signers[0], self._ranking, self.said.append)
 
     def round(self, *tokens):
@@ -28,7 +31,7 @@ class Validator:
     async def poll(self):
         """Return what it says, as one text."""
         self.said.clear()
-        await self._weights.update(await self._subnet.neurons())
+        await self._weights.update(await self._subnet.standing(self._hotkey))
         return "\n".join(self.said)
 
 
@@ -87,6 +90,22 @@ async def test_weights_are_recognised_after_a_cut_and_after_a_miner_has_left(val
     said = await validator.poll()
     assert "set the weights" in said
     assert "dropped" not in said
+
+
+async def test_weights_that_the_stored_limit_cuts_are_not_taken_for_dropped(validator, chain):
+    chain.max_weight = 0.5
+    validator.round(900, 200, 100)
+    assert await validator.poll() == "subnet 7 of test: set the weights of 3 miners after round 2"
+
+
+async def test_a_poll_reads_one_metagraph_and_connects_again_only_to_send(validator, subnet, chain):
+    await validator.poll()
+    assert (chain.connections, chain.metagraphs) == (2, 1)
+    validator.round(100, 100)  # within the rate limit
+    await validator.poll()
+    subnet.config = dataclasses.replace(subnet.config, poll_seconds=3600.0)
+    assert len(await subnet.recent_neurons()) == 5  # as the port for followers asks
+    assert (chain.connections, chain.metagraphs) == (3, 2)
 
 
 async def test_unchanged_weights_are_sent_again_before_they_stop_counting(validator, chain):

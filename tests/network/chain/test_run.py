@@ -64,12 +64,12 @@ class CountedSubnet(Subnet):
         super().__init__(config, chain)
         self._chain = chain
 
-    async def neurons(self):
+    async def standing(self, validator):
         self._chain.hangs = self.outage
         self.unanswered += self.outage
         # only a request that will not be answered has a limit that a busy machine could exceed
         self.config = replace(self.config, request_seconds=60 / SPEED if self.outage else POLL["request_seconds"])
-        found = await super().neurons()
+        found = await super().standing(validator)
         self.polls += 1
         return found
 

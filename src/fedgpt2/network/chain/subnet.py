@@ -4,18 +4,21 @@ A subnet lists hotkeys (public keys) and the addresses that they have published.
 may set weights, by which the chain pays the miners.
 
 Each request uses a connection of its own, in a thread with its own event loop, and has a time limit. So a chain that
-fails or hangs cannot delay a round, and after an outage no broken connection is left.
+fails or hangs cannot delay a round, and after an outage no broken connection is left. Public nodes
+limit connections and metagraphs, so one request reads all that a poll needs.
 """
 
 import asyncio
+import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, TypeVar
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 from fedgpt2.config import Chain
 from fedgpt2.errors import ChainError, TooEarlyError, UsageError, printable
 from fedgpt2.event_loop import off_loop
-from fedgpt2.network.chain.neurons import Neuron, neurons_of
-from fedgpt2.network.chain.weights import ChainWeights, weights_of
+from fedgpt2.network.chain.neurons import Neuron, neurons_of, own_neuron
+from fedgpt2.network.chain.weights import LARGEST, ChainWeights, weights_of
 from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.types import Hotkey
 
@@ -23,7 +26,7 @@ if TYPE_CHECKING:  # bittensor is imported only where it is used, because that t
     from bittensor import Client, Substrate
     from bittensor.metagraph import Metagraph
 
-__all__ = ["Subnet", "open_subnet", "poll"]
+__all__ = ["Standing", "Subnet", "open_subnet", "poll", "repeat"]
 
 T = TypeVar("T")
 
@@ -33,6 +36,13 @@ _FIRST_PAUSE = 5.0  # seconds; it doubles after each poll, because a new run giv
 _UNREADABLE = (ArithmeticError, AttributeError, LookupError, RuntimeError, TypeError, ValueError)
 
 
+class Standing(NamedTuple):
+    """What a validator sees of its subnet at one block."""
+
+    neurons: Sequence[Neuron]  # by ascending uid
+    held: ChainWeights | None  # its weights; None if it is not registered
+
+
 class Subnet:
     """A subnet. All methods raise ChainError if the chain does not answer in time, or refuses the request."""
 
@@ -40,6 +50,7 @@ class Subnet:
         """`substrate` replaces the connection to `config.network`."""
         self.config = config
         self._substrate = substrate
+        self._recent: tuple[float, Sequence[Neuron]] | None = None  # when `standing` last read the neurons, and they
 
     def __str__(self) -> str:
         return f"subnet {self.config.netuid} of {self.config.network}"
@@ -48,22 +59,32 @@ class Subnet:
         """Return the neurons of the subnet, by ascending uid."""
 
         async def read(client: "Client") -> Sequence[Neuron]:
-            least_stake = await client.query(("SubtensorModule", "StakeThreshold"))
-            consensus = await client.query(("SubtensorModule", "SubnetEpochConsensus"), [self.config.netuid])
-            is_null = consensus in ("Null", {"Null": None})
-            return neurons_of(await self._metagraph(client), int(least_stake or 0), is_null=is_null)
+            return await self._neurons(client, await self._metagraph(client))
 
         return await self._request(read)
 
-    async def weights(self, uid: int) -> ChainWeights:
-        """Return the weights that the chain holds for the validator `uid`."""
+    async def recent_neurons(self) -> Sequence[Neuron]:
+        """Return the neurons that the polls of `standing` keep current; without such polls, ask the chain."""
+        if self._recent and time.monotonic() - self._recent[0] < 2 * self.config.poll_seconds:
+            return self._recent[1]
+        return await self.neurons()
 
-        async def read(client: "Client") -> ChainWeights:
+    async def standing(self, validator: Hotkey) -> Standing:
+        """Return the neurons, and the weights that the chain holds for `validator`."""
+
+        async def read(client: "Client") -> Standing:
             graph = await self._metagraph(client)
-            row = await client.query(("SubtensorModule", "Weights"), [self.config.netuid, uid], block=graph.block)
-            return weights_of(graph, uid, {int(miner): int(weight) for miner, weight in row or ()})
+            neurons = await self._neurons(client, graph)
+            uid = next((each.uid for each in neurons if each.hotkey == validator), None)
+            if uid is None:
+                return Standing(neurons, None)
+            row = await self._row(client, uid, graph.block)
+            limit = await client.query(("SubtensorModule", "MaxWeightsLimit"), [self.config.netuid], block=graph.block)
+            return Standing(neurons, weights_of(graph, uid, row, LARGEST if limit is None else int(limit)))
 
-        return await self._request(read)
+        standing = await self._request(read)
+        self._recent = time.monotonic(), standing.neurons
+        return standing
 
     async def commitments(self) -> Mapping[Hotkey, tuple[int, str]]:
         """Return the latest text that each registered hotkey has published with `commit`, after its block."""
@@ -99,44 +120,71 @@ class Subnet:
         """
         await self._submit("set_weights", {"weights": dict(weights), "version_key": version_key}, signer)
 
+    async def weigh(
+        self, signer: Signer, weights: Mapping[Hotkey, float], neurons: Sequence[Neuron], held: ChainWeights
+    ) -> ChainWeights:
+        """Set weights for some of the `neurons` as `set_weights` does; return `held` as it is afterwards."""
+        netuid, uid = self.config.netuid, own_neuron(neurons, signer.hotkey).uid
+        by_uid = {each.uid: weights[each.hotkey] for each in neurons if each.hotkey in weights}
+
+        async def send(client: "Client") -> ChainWeights:
+            await self._execute(client, "set_weights", {"weights": by_uid, "version_key": held.version_key}, signer)
+            block = (await client.at()).block
+            row = await self._row(client, uid, block)
+            updates = await client.query(("SubtensorModule", "LastUpdate"), [netuid], block=block)
+            stored = {each.hotkey: row[each.uid] for each in neurons if row.get(each.uid)}
+            return replace(held, block=block, weights=stored, updated=int(updates[uid]))
+
+        return await self._request(send)
+
     async def _metagraph(self, client: "Client") -> "Metagraph":
         graph = await client.subnets.metagraph(self.config.netuid, commitments=False)
         if graph is None:
             raise ChainError("there is no such subnet")
         return graph
 
+    async def _neurons(self, client: "Client", graph: "Metagraph") -> Sequence[Neuron]:
+        least_stake = await client.query(("SubtensorModule", "StakeThreshold"))
+        consensus = await client.query(("SubtensorModule", "SubnetEpochConsensus"), [self.config.netuid])
+        return neurons_of(graph, int(least_stake or 0), is_null=consensus in ("Null", {"Null": None}))
+
+    async def _row(self, client: "Client", uid: int, block: int) -> dict[int, int]:
+        """Return the weights of the validator `uid` at `block`: uid -> weight."""
+        row = await client.query(("SubtensorModule", "Weights"), [self.config.netuid, uid], block=block)
+        return {int(miner): int(weight) for miner, weight in row or ()}
+
     async def _submit(self, operation: str, arguments: Mapping[str, Any], signer: Signer) -> None:
+        await self._request(lambda client: self._execute(client, operation, arguments, signer))
+
+    async def _execute(self, client: "Client", operation: str, arguments: Mapping[str, Any], signer: Signer) -> None:
         """Sign and submit an operation of bittensor; return once it is in a block."""
         everything = {"netuid": self.config.netuid, **arguments}
-
-        async def submit(client: "Client") -> None:
-            result = await client.execute_tool(operation, everything, signer.keypair, wait_for_finalization=False)
-            result.raise_for_failure()
-
-        await self._request(submit)
+        result = await client.execute_tool(operation, everything, signer.keypair, wait_for_finalization=False)
+        result.raise_for_failure()
 
     async def _request(self, work: Callable[["Client"], Awaitable[T]]) -> T:
         """Connect, and return the result of `work`."""
         seconds = self.config.request_seconds
         try:
             async with asyncio.timeout(seconds):  # also holds if the thread blocks, for example to look up an address
-                return await off_loop(self._connected, work)
+                return await self._apart(work)
         except TimeoutError as error:
             raise ChainError(f"no answer within {seconds:g} s") from error
 
-    def _connected(self, work: Callable[["Client"], Awaitable[T]]) -> T:
-        """Do the same as `_request`, but block."""
+    async def _apart(self, work: Callable[["Client"], Awaitable[T]]) -> T:
+        """Run `_connected` in a thread with an event loop of its own."""
+        return await off_loop(lambda: asyncio.run(self._connected(work)))
+
+    async def _connected(self, work: Callable[["Client"], Awaitable[T]]) -> T:
+        """Do the same as `_request` on the present event loop, but raise TimeoutError at the time limit."""
         import bittensor
 
-        async def run() -> T:
+        try:
             async with (
                 asyncio.timeout(self.config.request_seconds),
                 bittensor.Client(self.config.network, substrate=self._substrate) as client,
             ):
                 return await work(client)
-
-        try:
-            return asyncio.run(run())
         except TimeoutError:
             raise
         except (bittensor.BittensorError, OSError, *_UNREADABLE) as error:
@@ -160,15 +208,25 @@ def open_subnet(config: Chain) -> Subnet | None:
 async def poll(
     subnet: Subnet, update: Callable[[Sequence[Neuron]], Awaitable[None]], say: Callable[[str], None]
 ) -> None:
-    """Every `--chain.poll_seconds`, at first more often, pass the neurons of the subnet to `update`, until cancelled.
+    """Pass the neurons of the subnet to `update` as often as `repeat` does, until cancelled."""
 
-    If the chain or `update` raises a ChainError, this prints a line with `say`, and another one when all works again.
+    async def step() -> None:
+        await update(await subnet.recent_neurons())
+
+    await repeat(subnet, step, say)
+
+
+async def repeat(subnet: Subnet, step: Callable[[], Awaitable[bool | None]], say: Callable[[str], None]) -> None:
+    """Call `step` every `--chain.poll_seconds`, at first more often, until it returns True.
+
+    If `step` raises a ChainError, this prints a line with `say`, and another one when all works again.
     """
     told: set[str] = set()
     pause = min(_FIRST_PAUSE, subnet.config.poll_seconds)
     while True:
         try:
-            await update(await subnet.neurons())
+            if await step():
+                return
         except ChainError as error:
             if str(error) not in told:
                 say(f"{subnet}: {error}; trying again every {subnet.config.poll_seconds:g} s")

@@ -6,7 +6,7 @@ way to know is to read them back.
 """
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from fedgpt2.types import Hotkey
@@ -14,9 +14,9 @@ from fedgpt2.types import Hotkey
 if TYPE_CHECKING:
     from bittensor.metagraph import Metagraph
 
-__all__ = ["ChainWeights", "weights_of"]
+__all__ = ["LARGEST", "ChainWeights", "weights_of"]
 
-_LARGEST = 65535  # the chain stores the largest weight as this integer
+LARGEST = 65535  # the chain stores the largest weight as this integer
 _ROUNDING = 2e-4  # of a weight, relative to the largest
 
 
@@ -32,26 +32,45 @@ class ChainWeights:
     version_key: int  # weights with a lower one are refused
     delay: int  # longest time until sent weights show; 0 without commit-reveal
     limit: float  # largest share of one miner; bittensor's client cuts the weights to it
+    epoch: int = 0  # when the present epoch began, which is when the chain last paid
+    tempo: int = 360  # length of an epoch
+    reveal_epochs: int = 0  # epochs that end before sent weights show; 0 without commit-reveal
+    rate_limit: int = 0  # least time between two sendings
+    fewest: int = 0  # hotkeys that must have a weight, unless the validator's own is the only one
+    joined: Mapping[Hotkey, int] = field(default_factory=dict)  # when each hotkey was registered
 
     @property
     def aged(self) -> bool:
         """Whether it is time to send the weights again, even if they are the same."""
         return self.block - self.updated >= self.cutoff // 2
 
-    def shows(self, sent: Mapping[Hotkey, float]) -> bool:
-        """Whether the chain holds the weights `sent`, apart from rounding and from miners that have left since."""
+    @property
+    def may_send(self) -> bool:
+        """Whether the rate limit allows new weights."""
+        return not self.updated or self.block - self.updated >= self.rate_limit
+
+    def shows(self, sent: Mapping[Hotkey, float], block: int | None = None) -> bool:
+        """Whether the chain holds the weights `sent`, apart from rounding and from miners that have left since.
+
+        Hotkeys that were registered after `block`, at which the weights were sent, are left out as well: encrypted
+        weights name uids, so a hotkey that takes over a uid before the reveal gets its weight.
+        """
         from bittensor.intents.weights import clip_to_max_weight
 
+        stayed = {hotkey for hotkey in self.registered if block is None or self.joined.get(hotkey, 0) <= block}
         cut = zip(sent, clip_to_max_weight(list(sent.values()), self.limit), strict=True)
-        wanted = _relative({hotkey: weight for hotkey, weight in cut if hotkey in self.registered})
-        held = _relative(self.weights)
+        wanted = _relative({hotkey: weight for hotkey, weight in cut if hotkey in stayed})
+        held = _relative({hotkey: weight for hotkey, weight in self.weights.items() if hotkey in stayed})
         return all(abs(wanted.get(hotkey, 0.0) - held.get(hotkey, 0.0)) <= _ROUNDING for hotkey in {*wanted, *held})
 
 
-def weights_of(graph: "Metagraph", uid: int, row: Mapping[int, int]) -> ChainWeights:
-    """Return the weights of the validator `uid`, which the chain stores as `row`: uid -> weight."""
+def weights_of(graph: "Metagraph", uid: int, row: Mapping[int, int], limit: int = LARGEST) -> ChainWeights:
+    """Return the weights of the validator `uid`, which the chain stores as `row`: uid -> weight.
+
+    `limit`: the storage item `MaxWeightsLimit`. The metagraph's field of that name is a constant.
+    """
     rules, hotkeys = graph.raw, [Hotkey(each.hotkey) for each in graph.neurons]
-    epochs = int(rules["commit_reveal_period"]) + 1 if rules["commit_reveal_weights_enabled"] else 0
+    reveal_epochs = int(rules["commit_reveal_period"]) if rules["commit_reveal_weights_enabled"] else 0
     return ChainWeights(
         block=graph.block,
         weights={hotkeys[miner]: weight for miner, weight in row.items() if weight},
@@ -59,8 +78,14 @@ def weights_of(graph: "Metagraph", uid: int, row: Mapping[int, int]) -> ChainWei
         updated=graph.neurons[uid].last_update,
         cutoff=int(rules["activity_cutoff"]),
         version_key=int(rules["weights_version"]),
-        delay=epochs * graph.tempo,
-        limit=int(rules["max_weights_limit"]) / _LARGEST,
+        delay=(reveal_epochs + 1) * graph.tempo if reveal_epochs else 0,
+        limit=limit / LARGEST,
+        epoch=graph.last_step,
+        tempo=max(1, graph.tempo),  # 0 on a subnet without epochs
+        reveal_epochs=reveal_epochs,
+        rate_limit=int(rules["weights_rate_limit"]),
+        fewest=min(int(rules["min_allowed_weights"]), len(hotkeys)),
+        joined={Hotkey(each.hotkey): each.block_at_registration for each in graph.neurons},
     )
 
 

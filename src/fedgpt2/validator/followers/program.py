@@ -18,8 +18,7 @@ from fedgpt2.errors import CorpusError, Refused, SetupError, UsageError, printab
 from fedgpt2.event_loop import Stop, Stopped, entered_off_loop, off_loop, until_stopped
 from fedgpt2.model.tokenizer.custom import CustomTokenizer
 from fedgpt2.model.tokenizer.ref import TokenizerRef
-from fedgpt2.network.chain.neurons import Neuron
-from fedgpt2.network.chain.subnet import Subnet, poll
+from fedgpt2.network.chain.subnet import Subnet, repeat
 from fedgpt2.network.link.client import Address, open_session, parse
 from fedgpt2.network.link.reverse import ReverseListener
 from fedgpt2.protocol.base_model import BaseRef
@@ -257,15 +256,16 @@ class _Program:
 
     def _on_subnet(self, ctx: RunContext, witnesses: Witnesses) -> list[Coroutine[None, None, None]]:
         """Return the work of finding the miners and setting the weights; none without a subnet."""
-        if self.subnet is None:
+        if (subnet := self.subnet) is None:
             return []
-        weights = PayWeights(self.subnet, self.signer, ctx.ranking, self.observer.notice)
+        weights = PayWeights(subnet, self.signer, ctx.ranking, self.observer.notice)
 
-        async def update(neurons: Sequence[Neuron]) -> None:
-            witnesses.know([*self.miners, *miners_on(neurons, self.signer.hotkey, self.miners)])
-            await weights.update(neurons)
+        async def poll() -> None:
+            standing = await subnet.standing(self.signer.hotkey)
+            witnesses.know([*self.miners, *miners_on(standing.neurons, self.signer.hotkey, self.miners)])
+            await weights.update(standing)
 
-        return [poll(self.subnet, update, self.observer.notice)]
+        return [repeat(subnet, poll, self.observer.notice)]
 
 
 async def _with(endless: Sequence[Coroutine[None, None, None]], work: Coroutine[None, None, None]) -> None:

@@ -7,8 +7,8 @@ from functools import cache
 
 from fedgpt2.config import MinerChain
 from fedgpt2.errors import TooEarlyError, UsageError
-from fedgpt2.network.chain.neurons import Neuron, above_floor, check_permit, own_neuron, stake_shares
-from fedgpt2.network.chain.subnet import Subnet
+from fedgpt2.network.chain.neurons import Neuron, above_floor, check_permit, stake_shares
+from fedgpt2.network.chain.subnet import Standing, Subnet
 from fedgpt2.network.chain.weights import ChainWeights
 from fedgpt2.network.link.client import Address, parse
 from fedgpt2.protocol.identity.signing import Signer
@@ -34,18 +34,20 @@ class Payment:
         notice: Callable[[str], None],
     ) -> None:
         """`named`: addresses of `--axons`; these miners take part whether they are on the subnet or not."""
+        self._subnet = subnet
         self._hotkey = signer.hotkey
         self._named = named
         self._discovery = discovery
         self._say_once = cache(notice)
         self._weights = PayWeights(subnet, signer, ranking, notice)
 
-    async def update(self, neurons: Sequence[Neuron]) -> None:
-        """Connect the miners among `neurons`, and set the weights. Raises as `PayWeights.update`."""
-        self._discovery.follow([*self._named, *miners_on(neurons, self._hotkey, self._named)])
-        if advice := too_little_stake(neurons, self._hotkey):
+    async def poll(self) -> None:
+        """Read the subnet, connect its miners, and set the weights. Raises as `PayWeights.update`."""
+        standing = await self._subnet.standing(self._hotkey)
+        self._discovery.follow([*self._named, *miners_on(standing.neurons, self._hotkey, self._named)])
+        if advice := too_little_stake(standing.neurons, self._hotkey):
             self._say_once(advice)
-        await self._weights.update(neurons)
+        await self._weights.update(standing)
 
 
 @dataclass(frozen=True)
@@ -68,31 +70,32 @@ class PayWeights:
         self._paid = 0  # last round whose ranking was sent
         self._sent: list[_Sent] = []  # oldest first
 
-    async def update(self, neurons: Sequence[Neuron]) -> None:
+    async def update(self, standing: Standing) -> None:
         """Send the weights if they are new, lost or about to expire, and the subnet's rate limit allows it.
 
         Raises ChainError, also if the validator is not registered or has no permit.
         """
+        neurons, held = standing
         check_permit(neurons, self._signer.hotkey)
-        uid, uids = own_neuron(neurons, self._signer.hotkey).uid, {each.hotkey: each.uid for each in neurons}
-        held = await self._read_back(uid)
+        if held is None:
+            return
+        self._report(held)
         table = self._ranking.table
-        weights = {line.hotkey: line.weight for line in ranks(table) if line.weight and line.hotkey in uids}
-        if not weights or (table.round <= self._paid and not held.aged):
+        weights = {line.hotkey: line.weight for line in ranks(table) if line.weight and line.hotkey in held.registered}
+        if not weights or not held.may_send or (table.round <= self._paid and not held.aged):
             return
         with suppress(TooEarlyError):
-            await self._subnet.set_weights(self._signer, {uids[key]: weights[key] for key in weights}, held.version_key)
+            after = await self._subnet.weigh(self._signer, weights, neurons, held)
             self._paid = table.round
             self._sent.append(_Sent(table.round, weights, held.block + held.delay))
             if held.delay:
                 due = f"the chain reveals them by block {self._sent[-1].due}"
                 self._notice(f"{self._subnet}: committed the weights after round {table.round}; {due}")
             else:
-                await self._read_back(uid)
+                self._report(after)
 
-    async def _read_back(self, uid: int) -> ChainWeights:
-        """Read the validator's weights; report those that have arrived, and those that are lost."""
-        held = await self._subnet.weights(uid)
+    def _report(self, held: ChainWeights) -> None:
+        """Report the weights that have arrived, and those that are lost."""
         if arrived := [index for index, sent in enumerate(self._sent) if held.shows(sent.weights)]:
             sent, self._sent = self._sent[arrived[-1]], self._sent[arrived[-1] + 1 :]
             self._notice(
@@ -103,7 +106,6 @@ class PayWeights:
             self._notice(
                 f"{self._subnet}: the chain has dropped the weights after round {lost[-1].round}; sending anew"
             )
-        return held
 
 
 def too_little_stake(neurons: Sequence[Neuron], validator: Hotkey) -> str | None:
