@@ -6,6 +6,7 @@
     DELETE /v1/work/{id}                cancel an order
     PUT    /v1/blobs/{digest}           send a blob of the order: the manifest, a page of text, or weights
     GET    /v1/blobs/{digest}           get the blob that the answer names: the encoded gradient
+    GET    /v1/states/{digest}/{start}/{length}    get a piece of the state of a local step, for an exact check
     POST   /v1/downloads                name the URL of a blob of the order at a mirror
     POST   /v1/base                     offer the frozen base of a LoRA run, and ask whether it is loaded
     PUT    /v1/base/{digest}/{offset}   send a piece of that base
@@ -37,6 +38,7 @@ from fedgpt2.network.link.base import SOFTWARE, USER_AGENT
 from fedgpt2.network.link.http_bodies import (
     READ_BUFFER,
     Handler,
+    bytes_response,
     empty_response,
     flushed,
     hold_body,
@@ -58,6 +60,7 @@ __all__ = ["Axon", "InfoWriter"]
 _REQUEST = re.compile(  # the only requests allowed; even one further parameter is refused
     r"GET /v1/info\?challenge=HEX64|(GET|DELETE) /v1/work/HEX64|GET /v1/work/HEX64\?wait=[0-9]{1,4}"
     r"|GET /v1/testimony/[0-9A-Za-z]{1,64}/HEX64/[0-9]{1,15}|POST /v1/base|PUT /v1/base/HEX64/[0-9]{1,15}"
+    r"|GET /v1/states/HEX64/[0-9]{1,15}/[0-9]{1,15}"
     r"|(GET|PUT) /v1/blobs/HEX64|POST /v1/(work|downloads|receipts|news)".replace("HEX64", "[0-9a-f]{64}")
 )
 _MAX_WAIT = 60.0  # maximum seconds of one long poll
@@ -106,6 +109,7 @@ class InfoWriter:
             "split": True,
             "memory": self._miner.usable_memory,
             "log": self._miner.writes_log,
+            "states": self._miner.writes_log,
             "name": "" if readable and self._offers["tls"] else self._name,
             **self._offers,
         }
@@ -178,6 +182,7 @@ class Axon:
         route("DELETE", "/v1/work/{id}", self._cancel)
         route("PUT", "/v1/blobs/{digest}", self._put, expect_handler=hold_body)
         route("GET", "/v1/blobs/{digest}", self._get)
+        route("GET", "/v1/states/{digest}/{start}/{length}", self._get_state)
         route("POST", "/v1/downloads", self._download, expect_handler=hold_body)
         route("POST", "/v1/receipts", self._receipt, expect_handler=hold_body)
         route("GET", "/v1/testimony/{leader}/{run}/{round}", self._testify)
@@ -249,6 +254,11 @@ class Axon:
             await flushed(request.transport, self._limits.progress_seconds)  # the next order overwrites the blob
         self._miner.answer_sent(job)
         return response
+
+    async def _get_state(self, request: web.Request) -> web.Response:
+        self._caller(request)
+        named = request.match_info
+        return bytes_response(await self._miner.read_state(named["digest"], int(named["start"]), int(named["length"])))
 
     async def _receipt(self, request: web.Request) -> web.Response:
         caller, envelope = await self._signed(request)

@@ -154,7 +154,11 @@ class TrainingCore:
             algorithm_of_order(order).compute, order, weights, windows[head.early.windows :], stop, head
         )
         result = _joined([*head.results, rest]) if head.results else rest
-        return replace(result, log=head.log.sketches()) if head.log else result
+        if head.log is None:
+            return result
+        if head.log.needs_states:
+            self.trainer.states.keep(order, head.log.states)
+        return replace(result, log=head.log.sketches(), steps=head.log.step_log())
 
     def work_ahead(
         self,
@@ -210,7 +214,8 @@ class TrainingCore:
         if head.log:
             strategy = head.log.logging(strategy)
         optimizer = trainer.local.optimizer if trainer.local and algorithm_of_order(order).keeps_optimizer else None
-        work = Work(model, batch, strategy, self.out, stop, optimizer, self.own, head.early, head.held)
+        name_weights = head.log.name_weights if head.log and head.log.needs_states else None
+        work = Work(model, batch, strategy, self.out, stop, optimizer, self.own, head.early, head.held, name_weights)
         try:
             loss = compute(order, work)
         except Refused as refusal:

@@ -17,6 +17,7 @@ from fedgpt2.miner.bases import Bases
 from fedgpt2.miner.corpus import MinerCorpus, default_source
 from fedgpt2.miner.job import MinerContext
 from fedgpt2.miner.journal import OrderJournal
+from fedgpt2.miner.kept_states import KeptStates
 from fedgpt2.miner.local_state import LocalState
 from fedgpt2.miner.metrics import MinerMetrics
 from fedgpt2.miner.news import NewsReader
@@ -112,7 +113,7 @@ async def run_miner(
     # One folder per hotkey, so that miners on one machine share nothing.
     folder = path_of("--run.dir", config.run.dir) / signer.hotkey
     local = None if encoder else LocalState(folder / "runs", device, budget=WriteBudget(time.monotonic()))
-    trainer = Trainer(device, strategy, local, offers_log)
+    trainer = Trainer(device, strategy, local, offers_log, states=await off_loop(KeptStates, folder / "states"))
     # on a subnet, strangers may be validators; they could make the miner request addresses of its own network
     downloader = Downloader(config.limits, say, allowed=subnet is None or bool(config.axon.validators))
     pages = PageCache(config.data, config.limits.page_bytes, say)

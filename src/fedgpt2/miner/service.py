@@ -20,6 +20,7 @@ from fedgpt2.network.link.blobs import Blob, Incoming
 from fedgpt2.network.link.shared.bodies import SharedBody
 from fedgpt2.protocol.identity.signing import open_envelope
 from fedgpt2.protocol.messages import NO_RUN, NO_WEIGHTS_YET, Accepted, Envelope, Order, Receipt, WorkStatus
+from fedgpt2.protocol.step_log import STATE_PIECE_BYTES
 from fedgpt2.protocol.tensors import work_id
 from fedgpt2.reporting.observe.exclusions import Exclusions
 from fedgpt2.reporting.observe.text import Phase
@@ -197,6 +198,13 @@ class Miner:
                 return job, job.result.blob
         raise Refused(Reason.UNKNOWN_BLOB, f"no stored answer names {digest}")
 
+    async def read_state(self, digest: str, start: int, length: int) -> bytes:
+        """Return up to `length` bytes of the state of a local step. Raises Refused(unknown_blob).
+
+        Only a validator that has an answer knows the `digest`, so any caller that names it may read the state.
+        """
+        return await off_loop(self._context.trainer.states.read, digest, start, min(length, STATE_PIECE_BYTES))
+
     def answer_sent(self, job: Job) -> None:
         """Note that the validator has the whole answer of `job`. It counts only once the miner has the update, too."""
         job.inputs.when_received(partial(self._scheduler.end_turn, job))
@@ -228,6 +236,8 @@ class Miner:
         for job in self._scheduler.jobs_of(caller):
             if job.plan.work_id == receipt.work_id:
                 await self._scheduler.drop(job)
+        if await off_loop(self._context.trainer.states.take_receipt, receipt):
+            self._routine(f"round {receipt.round}: a step is drawn for an exact check; its weights will be uploaded")
         if self._context.trainer.local is not None:  # after the job has ended, because it saves the state
             await off_loop(self._context.trainer.local.take_receipt, receipt)
 
@@ -246,8 +256,9 @@ class Miner:
             self._say(line)
 
     async def close(self) -> None:
-        """Refuse new orders, cancel the current job and wait a few seconds for it; save the state for local steps."""
+        """Refuse new orders, cancel the current job and wait a few seconds for it; save the states of local steps."""
         await self._scheduler.close()
+        await off_loop(self._context.trainer.states.close)
         await self.downloader.close()
         if self.bases:
             await self.bases.close()

@@ -8,6 +8,7 @@ from typing import Protocol
 import torch
 
 from fedgpt2.errors import Reason, Refused
+from fedgpt2.miner.kept_states import KeptStates
 from fedgpt2.miner.local_state import LocalState
 from fedgpt2.miner.orders import answer_codec
 from fedgpt2.model.hardware import check_alive, first_line, select
@@ -16,14 +17,15 @@ from fedgpt2.model.state import FlatState
 from fedgpt2.network.link.blobs import Blob
 from fedgpt2.network.link.shared.answers import SharedAnswers
 from fedgpt2.protocol.messages import BlobRef, Contribution, Order
-from fedgpt2.protocol.work_log import Sketches, with_log
+from fedgpt2.protocol.step_log import StepLog
+from fedgpt2.protocol.work_log import Sketches, log_request, with_log
 from fedgpt2.system.storage.mps import one_at_a_time
 from fedgpt2.training.algorithms import algorithm_of_order
 from fedgpt2.training.codec import Codec, Scratch, needs_feedback
 from fedgpt2.training.gradient.strategy import Exact, Strategy
 from fedgpt2.types import ModelShape, WorkId
 
-__all__ = ["AnswerEncoder", "ComputeResult", "HonestEncoder", "KeptModel", "Trainer", "describe"]
+__all__ = ["AnswerEncoder", "ComputeResult", "HonestEncoder", "KeptModel", "Trainer", "describe", "step_entries"]
 
 
 @dataclass(frozen=True)
@@ -35,6 +37,7 @@ class ComputeResult:
     seconds: float
     log: Sketches | None = None  # if the order asks for a work log
     targets: int = 0  # over which `loss` is the mean
+    steps: StepLog | None = None  # if the order also asks for the states of the steps
 
 
 class AnswerEncoder(Protocol):
@@ -75,7 +78,9 @@ class HonestEncoder:
         values = gradient.flat if residual is None else gradient.flat.to(residual.device)  # simulations: from the CPU
         shared = self._answers.scratch_for(order.sender) if self._answers else None
         body = codec.encode(gradient.schema, values, residual, shared or self._scratch)
-        header = body.header if result.log is None else with_log(body.header, result.log)
+        header = (
+            body.header if result.log is None else with_log(body.header, result.log, step_entries(order, result.steps))
+        )
         data = body.data
         if self._answers:  # before the digest, which takes as long as the validator's step
             data = self._answers.announce(order.sender, work_id, codec.name, header, data)
@@ -93,6 +98,12 @@ class HonestEncoder:
             return None
         self._local.begin(order)
         return self._local
+
+
+def step_entries(order: Order, steps: StepLog | None) -> dict[str, str]:
+    """Return the entries of an answer's header for the log of its `steps`; none without one."""
+    request = log_request(order)
+    return steps.entries(request) if steps and request else {}
 
 
 def describe(order: Order, work_id: WorkId, result: ComputeResult, blob: BlobRef) -> Contribution:
@@ -128,6 +139,7 @@ class Trainer:
     local: LocalState | None = None
     writes_log: bool = False  # whether the miner offers a work log
     model: KeptModel = field(default_factory=KeptModel)
+    states: KeptStates = field(default_factory=KeptStates)  # of the steps that the logs of its answers name
 
     @contextmanager
     def using_device(self) -> Iterator[None]:

@@ -376,6 +376,11 @@ class Info(Message, frozen=True, kw_only=True):
         return _entry(self.ext, "log") is True
 
     @property
+    def logs_states(self) -> bool:
+        """Whether the miner can name the weights of each local step in its log, and upload them: `states` of `ext`."""
+        return _entry(self.ext, "states") is True
+
+    @property
     def takes_masks(self) -> bool:
         """Whether the miner obeys loss masks and document boundaries: `masks` of `ext`."""
         return _entry(self.ext, "masks") is True
@@ -465,6 +470,7 @@ class Receipt(Message, frozen=True, kw_only=True):
     applied: bool  # whether the optimizer took a step
     model: Hex64  # digest of the weights after the round
     ledger_head: Hex64  # last hash of the ledger's hash chain after the round
+    opens: Hex64 | UnsetType = UNSET  # a state of the miner's log that the validator will fetch; it needs no other
 
 
 class Envelope(Message, frozen=True, kw_only=True):

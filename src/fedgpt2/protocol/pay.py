@@ -4,10 +4,12 @@ from typing import Annotated, Literal
 
 from msgspec import UNSET, Meta, Struct, UnsetType
 
-from fedgpt2.protocol.messages import Hex64, Natural
+from fedgpt2.protocol.messages import BlobRef, Hex64, Natural
 from fedgpt2.types import Hotkey
 
-__all__ = ["Draw", "Opening", "Period"]
+__all__ = ["MAX_UPLOADS", "Draw", "Opening", "Period"]
+
+MAX_UPLOADS = 4  # states that one round recomputes; further ones wait for the next
 
 
 class Period(Struct, frozen=True):
@@ -36,5 +38,6 @@ class Opening(Struct, frozen=True):
     hotkey: Hotkey
     round: Natural  # of the `Draw`
     outcome: Literal["uploaded", "missing", "cancelled"]
+    state: BlobRef | UnsetType = UNSET  # that was uploaded, unless the step had no distance; followers fetch it
     cosine: Annotated[float, Meta(ge=-1, le=1)] | UnsetType = UNSET  # of the miner's sketches and the validator's
     short_answers: bool | UnsetType = UNSET  # as in `Check`

@@ -409,7 +409,7 @@ class Evidence(Record, frozen=True, kw_only=True, forbid_unknown_fields=False):
     checks: tuple[Check, ...] | UnsetType = UNSET
     hosts: tuple[Hotkey, ...] | UnsetType = UNSET  # the validator's own miners, whose tokens count without an audit
     period: Period | UnsetType = UNSET  # this and the following: only if the run pays by periods
-    weak: tuple[Hotkey, ...] | UnsetType = UNSET  # the admitted miners whose work cannot be checked exactly
+    weak: tuple[Hotkey, ...] | UnsetType = UNSET  # the admitted miners that cannot be checked exactly; unset: no audits
     draws: tuple[Draw, ...] | UnsetType = UNSET
     openings: tuple[Opening, ...] | UnsetType = UNSET
 

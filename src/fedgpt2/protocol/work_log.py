@@ -9,11 +9,12 @@ Letters: p parts, k = 1,024 values of a sketch.
 
 import base64
 import re
+from collections.abc import Mapping
 from typing import Annotated
 
 import msgspec
 import numpy as np
-from msgspec import Meta, Struct
+from msgspec import UNSET, Meta, Struct, UnsetType
 from numpy.typing import NDArray
 
 from fedgpt2.errors import ProtocolError, Reason
@@ -26,6 +27,9 @@ __all__ = [
     "SECTIONS",
     "LogRequest",
     "Sketches",
+    "decode_sketches",
+    "encode_sketches",
+    "entry_bytes",
     "log_bytes",
     "log_request",
     "read_log",
@@ -42,7 +46,6 @@ MOST_PARTS = 64
 _KEY = "work_log"
 _ENTRY = re.compile(rb'\A\{"__metadata__":\{"work_log":"[A-Za-z0-9+/=]*"\} *,')
 _LEVELS = 127
-_SECTION = np.dtype([("scale", "<f4"), ("values", "i1", BUCKETS)])
 
 
 class LogRequest(Struct, frozen=True):
@@ -51,6 +54,7 @@ class LogRequest(Struct, frozen=True):
     seed: Hex64  # with the round, it decides the signs of the sketches
     windows: Annotated[int, Meta(ge=1, le=2**53 - 1)]  # of a part; the last one has the rest
     early: Natural = 0  # so many first windows may have been computed ahead, at the weights of the round before
+    states: bool | UnsetType = UNSET  # whether the log must also name the weights of each local step (`step_log`)
 
     def parts(self, windows: int) -> list[slice]:
         """Return the parts of an order with so many windows."""
@@ -70,20 +74,15 @@ def log_request(order: Order) -> LogRequest | None:
 
 def log_bytes(parts: int) -> int:
     """Return the length of a log of so many parts, in base64."""
-    return 4 * -(-parts * SECTIONS * _SECTION.itemsize // 3)
+    return 4 * -(-parts * SECTIONS * _section(BUCKETS).itemsize // 3)
 
 
-def with_log(header: bytes, sketches: Sketches) -> bytes:
+def with_log(header: bytes, sketches: Sketches, further: Mapping[str, str] | None = None) -> bytes:
     """Add a log to a body's header, which is preceded by its length; `sketches` must be finite in fp32.
 
-    A value is off by at most 1 / 254 of the largest one of its section.
+    `further`: other entries of the header's metadata, such as `StepLog.entries`.
     """
-    values = sketches.reshape(-1, BUCKETS)
-    scales = np.abs(values).max(1, keepdims=True) / _LEVELS
-    sections = np.empty(len(values), _SECTION)
-    sections["scale"] = scales[:, 0]
-    sections["values"] = np.rint(values / np.where(scales > 0, scales, 1.0))
-    return with_metadata(header, {_KEY: base64.b64encode(sections.tobytes()).decode()})
+    return with_metadata(header, {_KEY: encode_sketches(sketches), **(further or {})})
 
 
 def without_log(text: bytes) -> bytes:
@@ -102,17 +101,48 @@ def read_log(order: Order, header: bytes) -> Sketches | None:
     text = metadata(header[PREFIX:]).get(_KEY)
     if text is None:
         raise ProtocolError(f"the work log is missing: send __metadata__.{_KEY}, or do not announce `log` in the info")
-    parts = len(request.parts(order.n_windows))
-    try:
-        data = base64.b64decode(text, validate=True)
-    except ValueError as error:
-        raise ProtocolError("the work log is not base64 with padding and without line breaks") from error
-    expected = parts * SECTIONS * _SECTION.itemsize
+    return decode_sketches(text, "the work log", len(request.parts(order.n_windows)))
+
+
+def encode_sketches(sketches: Sketches, buckets: int = BUCKETS) -> str:
+    """Return sketches whose sections have so many `buckets` as base64, in which a value takes about a byte.
+
+    A value is off by at most 1 / 254 of the largest one of its section.
+    """
+    values = sketches.reshape(-1, buckets)
+    scales = np.abs(values).max(1, keepdims=True) / _LEVELS
+    sections = np.empty(len(values), _section(buckets))
+    sections["scale"] = scales[:, 0]
+    sections["values"] = np.rint(values / np.where(scales > 0, scales, 1.0))
+    return base64.b64encode(sections.tobytes()).decode()
+
+
+def decode_sketches(text: str, name: str, count: int, buckets: int = BUCKETS) -> Sketches:
+    """Read what `encode_sketches` has written. Raises ProtocolError(bad_message | wrong_length | non_finite).
+
+    `text`: the base64.
+    `name`: what errors call it.
+    `count`, `buckets`: the number of sketches, and of values in a section.
+    """
+    data = entry_bytes(text, name)
+    expected = count * SECTIONS * _section(buckets).itemsize
     if len(data) != expected:
-        detail = f"the work log has {len(data):,} bytes, but the order's {parts} parts take {expected:,}"
+        detail = f"{name} has {len(data):,} bytes, but the order's {count} parts take {expected:,}"
         raise ProtocolError(detail, Reason.WRONG_LENGTH)
-    sections = np.frombuffer(data, _SECTION)
+    sections = np.frombuffer(data, _section(buckets))
     if not np.isfinite(sections["scale"]).all():
-        raise ProtocolError("a scale of the work log is NaN or Inf", Reason.NON_FINITE)
+        raise ProtocolError(f"a scale of {name} is NaN or Inf", Reason.NON_FINITE)
     values: Sketches = sections["scale"].astype(np.float64)[:, None] * sections["values"]
-    return values.reshape(parts, -1)
+    return values.reshape(count, SECTIONS * buckets)
+
+
+def entry_bytes(text: str, name: str) -> bytes:
+    """Decode the base64 of an entry of a header's metadata. Raises ProtocolError, which calls the entry `name`."""
+    try:
+        return base64.b64decode(text, validate=True)
+    except ValueError as error:
+        raise ProtocolError(f"{name} is not base64 with padding and without line breaks") from error
+
+
+def _section(buckets: int) -> np.dtype[np.void]:
+    return np.dtype([("scale", "<f4"), ("values", "i1", buckets)])

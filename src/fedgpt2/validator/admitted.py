@@ -9,6 +9,7 @@ from itertools import accumulate
 from torch import Tensor
 
 from fedgpt2.network.link.base import IssuedOrder
+from fedgpt2.protocol.step_log import StepLog
 from fedgpt2.protocol.work_log import Sketches
 from fedgpt2.types import Digest, Hotkey, Schema
 from fedgpt2.validator.aggregation.sparse import Matrix, Row, matrix, parts
@@ -50,6 +51,7 @@ class AdmittedGradient:
     values: Row  # sparse if its codec is; on the validator's device, or on the host if that has no room
     norm: float
     log: Sketches | None = None  # if the order asked for one
+    steps: StepLog | None = None  # if it also asked for the states of the local steps
 
     @property
     def hotkey(self) -> Hotkey:

@@ -26,9 +26,10 @@ from fedgpt2.validator.audit.logs.checks import is_exact
 from fedgpt2.validator.audit.measuring import MeasuredRound
 from fedgpt2.validator.audit.meters import measure
 from fedgpt2.validator.context import RunContext
+from fedgpt2.validator.exact_checks import settle_checks
 from fedgpt2.validator.plan.schedule import Position, evaluation_due
 from fedgpt2.validator.ranking.registry import rule_named
-from fedgpt2.validator.ranking.table import Table, advance, encode_ranks, pays_by_period, trust_in
+from fedgpt2.validator.ranking.table import Table, advance, doubts_in, encode_ranks, pays_by_period, trust_in
 from fedgpt2.validator.ranking.verified.credit import period_by_rounds
 from fedgpt2.validator.round_state import Aggregated, Decided, RoundState
 from fedgpt2.validator.run.summary import Knowledge, summary_after
@@ -77,8 +78,10 @@ def measure_round(ctx: RunContext, decided: Decided) -> Evidence:
     evidence = replace(measure(training.meter, measured), hosts=decided.checks.hosts or UNSET)
     if not pays_by_period(ctx.config.ranking):
         return evidence
-    weak = tuple(each.hotkey for each in aggregated.admitted if not is_exact(each) and not each.issued.miner.own)
-    return replace(evidence, period=aggregated.period or UNSET, weak=weak or UNSET)
+    exact = settle_checks(ctx, aggregated, decided.exact, doubts_in(measured.table))
+    is_audited = training.meter.audits(each.issued.miner for each in aggregated.admitted)
+    weak = tuple(each.hotkey for each in aggregated.admitted if not is_exact(each)) if is_audited else UNSET
+    return replace(exact.added_to(evidence), period=aggregated.period or UNSET, weak=weak)
 
 
 def table_before(ctx: RunContext, aggregated: Aggregated) -> Table:

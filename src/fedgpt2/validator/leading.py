@@ -26,11 +26,12 @@ from fedgpt2.validator.audit.budget import Checks, draw_checks
 from fedgpt2.validator.audit.sequences import draw_scoring
 from fedgpt2.validator.candidate import candidate_weights, is_predictable
 from fedgpt2.validator.context import RunContext
-from fedgpt2.validator.judging import trust_of
+from fedgpt2.validator.exact_checks import choose_checks, finish_checks, pull_states, with_openings
+from fedgpt2.validator.judging import table_before, trust_of
 from fedgpt2.validator.miners.outage import NoGradientError
 from fedgpt2.validator.miners.time_limit import wait_limit
 from fedgpt2.validator.ordering import PreparedRound
-from fedgpt2.validator.plan.schedule import Position, server_rate
+from fedgpt2.validator.plan.schedule import Position, is_over, server_rate
 from fedgpt2.validator.ranking.table import distrusted, doubts_in, no_evidence
 from fedgpt2.validator.ranking.verified.accounts import PROBATION
 from fedgpt2.validator.roles import Stated
@@ -124,7 +125,9 @@ class Leading:
         if step.applied and scoring is not None:
             trial = partial(training.trial, windows=scoring.windows)
             step = await now.work("gate", try_step, config.aggregation, trial, lr=step.lr, before=scoring.train_loss)
-        return Decided(dataclasses.replace(aggregated, combined=combined), step, checks, scoring, initial_val_loss)
+        exact = choose_checks(ctx, aggregated, doubts_in(table_before(ctx, aggregated)))
+        aggregated = dataclasses.replace(aggregated, combined=combined)
+        return Decided(aggregated, step, checks, scoring, initial_val_loss, exact)
 
     async def take_step(self, decided: Decided) -> Stepped:
         """Change the weights, and write the first part of the round's record."""
@@ -132,7 +135,9 @@ class Leading:
         return Stepped(decided, self._record(decided, model))
 
     async def conclude(self, decided: Decided, record: RoundRecord) -> RoundRecord:
-        """Add the roster, the group's gain, and the windows of the loss gate."""
+        """Add the roster, the group's gain, and the windows of the loss gate; at the run's end, the last checks."""
+        if self._ctx.checks.held and is_over(self._ctx.config, Stepped(decided, record).position):
+            record = with_openings(record, await finish_checks(self._ctx, self.now, decided.aggregated.seed))
         gate_picks = decided.scoring.picks if decided.scoring else ()
         picks = max(record.evidence.picks, gate_picks, key=len)  # the shorter is the beginning of the longer
         ctx = self._ctx
@@ -148,9 +153,10 @@ class Leading:
         )
 
     def deliver(self, receipts: Sequence[Receipt]) -> None:
-        """Send the receipts of the committed round to the miners, in the background."""
+        """Send the receipts of the committed round to the miners, and go on with their uploads, in the background."""
         self._ctx.directory.outbox.add(receipts)
         self._ctx.collector.deliver()
+        pull_states(self._ctx)
 
     def _draw_checks(self, aggregated: Aggregated) -> Checks:
         ctx = self._ctx
@@ -241,7 +247,7 @@ class Leading:
             seconds=now.clock.seconds(),
             bytes=Bytes(down=sum(miner.bytes_down for miner in miners), up=sum(miner.bytes_up for miner in miners)),
             miners=miners,
-            evidence=no_evidence(ctx.config.ranking),
+            evidence=decided.exact.added_to(no_evidence(ctx.config.ranking)),
         )
 
 

@@ -96,6 +96,7 @@ async def judge_round(ctx: RunContext, role: Role, stepped: Stepped) -> RoundRec
     delivered = directory.outbox.delivered()
     published = await ctx.listener.publish(stepped, delivered)
 
+    # audit the answers, and recompute the local steps of earlier rounds whose states have arrived
     evidence = await now.work("rank", measure_round, ctx, stepped.decided)
     val_loss, sample = await evaluate_round(ctx, now, stepped.position)
     record = replace(stepped.record, evidence=evidence, val_loss=val_loss, sample=sample)

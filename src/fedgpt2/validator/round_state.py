@@ -15,8 +15,9 @@ from msgspec.structs import asdict, replace
 
 from fedgpt2.event_loop import Threads
 from fedgpt2.network.link.base import Traffic
-from fedgpt2.protocol.pay import Period
+from fedgpt2.protocol.pay import Draw, Opening, Period
 from fedgpt2.protocol.round_record import (
+    Evidence,
     MinerRecord,
     PhaseSeconds,
     RoundRecord,
@@ -31,7 +32,7 @@ from fedgpt2.validator.plan.schedule import Position
 from fedgpt2.validator.step.admission import AdmissionResult
 from fedgpt2.validator.step.update import Combined, SkipReason, Step
 
-__all__ = ["Aggregated", "Clock", "Decided", "PendingRound", "RoundState", "Stepped", "admitted_in"]
+__all__ = ["Aggregated", "Clock", "Decided", "ExactChecks", "PendingRound", "RoundState", "Stepped", "admitted_in"]
 
 # why a round had no step (None: it had one) -> why an admitted gradient has the weight 0
 _NO_WEIGHT: Mapping[SkipReason | None, str] = {
@@ -145,6 +146,19 @@ class Aggregated:
 
 
 @dataclass(frozen=True)
+class ExactChecks:
+    """The exact checks that a round begins and ends."""
+
+    draws: tuple[Draw, ...] = ()
+    openings: tuple[Opening, ...] = ()
+    states: Mapping[str, memoryview] = field(default_factory=dict)  # that the `openings` name, by digest
+
+    def added_to(self, evidence: Evidence) -> Evidence:
+        """Return `evidence` with these draws and openings."""
+        return replace(evidence, draws=self.draws or UNSET, openings=self.openings or UNSET)
+
+
+@dataclass(frozen=True)
 class Decided:
     """A round whose step is chosen, but not taken. Only a leader draws checks and computes losses for that."""
 
@@ -153,6 +167,7 @@ class Decided:
     checks: Checks = field(default_factory=Checks)
     scoring: Scoring | None = None  # the loss gate's sequences, if it was drawn
     initial_val_loss: float | None = None  # before the first step; only in round 1
+    exact: ExactChecks = field(default_factory=ExactChecks)  # a follower takes the leader's
 
     def miner_records(self, *, speculates: bool) -> tuple[MinerRecord, ...]:
         """Return the miners' parts of the record, without ranking. `speculates`: they may have begun before orders."""

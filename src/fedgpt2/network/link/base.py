@@ -85,6 +85,7 @@ class ConnectedMiner:
     reads_optimizer: bool = field(default=False, compare=False)  # whether its steps follow `optimizer` in an order
     knows_epochs: bool = field(default=True, compare=False)  # whether it reads orders in data scheme 4
     own: bool = field(default=False, compare=False)  # whether the validator's operator runs it (`--axons.own`)
+    logs_states: bool = field(default=False, compare=False)  # whether it can name and upload the weights of its steps
 
     def reads(self, name: str) -> bool:
         """Whether it knows the codec `name`, if that is one which the run may use."""
@@ -194,6 +195,10 @@ class Link(Protocol):
 
     async def deliver(self, receipt: Envelope) -> None:
         """Send the miner a signed receipt: the outcome of its order. Raises PeerError."""
+        ...
+
+    async def read_state(self, digest: str, start: int, length: int) -> bytes:
+        """Fetch up to `length` bytes of the state of a local step, if the miner `logs_states`. Raises PeerError."""
         ...
 
 

@@ -243,6 +243,12 @@ class AxonClient:
         """Send the piece of a base model that the miner wants next."""
         return decode(await self._request("PUT", f"/v1/base/{_hex64(digest)}/{offset}", piece), BaseStatus)
 
+    async def read_state(self, digest: str, start: int, length: int) -> bytes:
+        """Fetch up to `length` bytes of the state of a local step. They do not count among the bytes of orders."""
+        target = f"/v1/states/{_hex64(digest)}/{start}/{length}"
+        async with self._exchange("GET", target, self._limits.progress_seconds) as (response, progress):
+            return await _read(response, length, progress)
+
     async def put_blob(self, blob: Blob, have: int) -> None:
         """Send a blob, or its rest if the miner holds `have` bytes of it.
 
@@ -443,9 +449,10 @@ def _check_range(response: aiohttp.ClientResponse, incoming: Incoming) -> None:
         raise ProtocolError(f"{response.content_length} bytes, not {whole - incoming.have}", Reason.WRONG_LENGTH)
 
 
-async def _read(response: aiohttp.ClientResponse, limit: int) -> bytes:
+async def _read(response: aiohttp.ClientResponse, limit: int, progress: Progress = lambda: None) -> bytes:
     body = bytearray()
     async for chunk in response.content.iter_any():
+        progress()
         body += chunk
         if len(body) > limit:
             raise ProtocolError(f"response of more than {limit} bytes", Reason.TOO_LARGE)

@@ -150,6 +150,10 @@ class DialLink:
         except PeerError:
             await self._client.deliver_receipt(receipt)
 
+    async def read_state(self, digest: str, start: int, length: int) -> bytes:
+        """See `Link`."""
+        return await self._client.read_state(digest, start, length)
+
 
 class _Exchange:
     """Sends one order and its blobs, and receives the contribution; tries again after a failure."""

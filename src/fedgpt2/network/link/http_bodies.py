@@ -22,6 +22,7 @@ from fedgpt2.protocol.messages import Message, RefusalBody, encode
 __all__ = [
     "READ_BUFFER",
     "Handler",
+    "bytes_response",
     "content_range",
     "empty_response",
     "flushed",
@@ -105,6 +106,11 @@ def refusal_response(error: PeerError) -> web.Response:
 def message_response(message: Message, status: int = 200) -> web.Response:
     """Return a response with `message` as its body."""
     return _Response(status=status, body=encode(message), content_type="application/json")
+
+
+def bytes_response(data: bytes) -> web.Response:
+    """Return a response with a short binary body."""
+    return _Response(status=200, body=data, content_type="application/octet-stream")
 
 
 def empty_response() -> web.Response:

@@ -45,6 +45,10 @@ class MemoryMiner(Protocol):
         """Accept a message with the outcome of an order. `receipt`: its signed envelope as JSON."""
         ...
 
+    def read_state(self, hotkey: Hotkey, digest: str, start: int, length: int) -> bytes:
+        """Return up to `length` bytes of a state of the miner `hotkey`, if that `logs_states`. Raises PeerError."""
+        ...
+
 
 class MemoryLink:
     """Implements `link.base.Link` for a miner in this process."""
@@ -85,6 +89,10 @@ class MemoryLink:
     async def deliver(self, receipt: Envelope) -> None:
         """Give the miner a signed receipt: the outcome of its order."""
         self._worker.take_receipt(encode(receipt))
+
+    async def read_state(self, digest: str, start: int, length: int) -> bytes:
+        """Return up to `length` bytes of the state of a local step."""
+        return self._worker.read_state(self.miner.hotkey, digest, start, length)
 
 
 def unsigned(hotkey: str, message: bytes, signature: bytes) -> bool:

@@ -12,6 +12,7 @@ from fedgpt2.errors import LINE_LENGTH, Culprit
 from fedgpt2.protocol.messages import Ranked, Receipt
 from fedgpt2.protocol.miner_status import MinerStatus
 from fedgpt2.protocol.round_record import MinerRecord, RoundRecord
+from fedgpt2.protocol.step_log import NO_DISTANCE
 from fedgpt2.types import Digest, Hotkey, WorkId
 
 __all__ = ["MAX_WAITING", "Outbox", "ranked", "receipts_of"]
@@ -21,6 +22,7 @@ MAX_WAITING = 100  # undelivered receipts per miner; if there are more, the olde
 
 def receipts_of(record: RoundRecord, run_id: str, sender: Hotkey, head: Digest) -> list[Receipt]:
     """Make a receipt for every miner that got an order; `head`: the ledger's last hash after this round."""
+    drawn = {draw.hotkey: draw.state for draw in record.evidence.draws or () if draw.state != NO_DISTANCE}
     return [
         Receipt(
             run_id=run_id,
@@ -42,6 +44,7 @@ def receipts_of(record: RoundRecord, run_id: str, sender: Hotkey, head: Digest) 
             applied=record.applied,
             model=record.model,
             ledger_head=head,
+            opens=drawn.get(miner.hotkey, msgspec.UNSET),
         )
         for miner in record.miners
     ]

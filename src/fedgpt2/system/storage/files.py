@@ -175,6 +175,10 @@ class MemoryPool:
         """
         return memoryview(self._buffer(owner, size))[:size]
 
+    def take(self, size: int) -> memoryview:
+        """Return a new buffer without an owner, which is freed with the last view of it. Raises as `lease`."""
+        return memoryview(self._create(size))
+
     def close(self) -> None:
         """Drop all buffers; each is freed with the last view of it."""
         with self._lock:

@@ -196,3 +196,7 @@ class EmulatedLink:
     async def deliver(self, receipt: Envelope) -> None:
         """See `Link`."""
         await self._link.deliver(receipt)
+
+    async def read_state(self, digest: str, start: int, length: int) -> bytes:
+        """See `Link`. The upload takes none of the emulated time."""
+        return await self._link.read_state(digest, start, length)

@@ -2,7 +2,7 @@
 
 import threading
 from collections import defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 
 import numpy as np
@@ -11,10 +11,12 @@ from torch import Tensor
 
 from fedgpt2.batch import Batch, BatchLike
 from fedgpt2.miner.core import prepare_state
+from fedgpt2.miner.kept_states import KeptStates
 from fedgpt2.miner.orders import answer_codec
 from fedgpt2.miner.work import KeptModel, Trainer
 from fedgpt2.model.state import FlatState
 from fedgpt2.protocol.messages import Order
+from fedgpt2.protocol.step_log import StepLog
 from fedgpt2.tools.simulate.attacks.base import Logged, Shortcut
 from fedgpt2.tools.simulate.attacks.false_logs import taking
 from fedgpt2.tools.simulate.honest_miners import computed
@@ -23,6 +25,7 @@ from fedgpt2.training import codec
 from fedgpt2.training.algorithms import algorithm_of_order
 from fedgpt2.training.gradient.strategy import for_batches
 from fedgpt2.training.optim.diloco import OwnWeights
+from fedgpt2.types import Hotkey
 
 __all__ = ["HostileWork"]
 
@@ -35,8 +38,10 @@ class HostileWork:
     _weights: Tensor
     _halt: threading.Event
 
-    def __init__(self, trainer: Trainer, read: Callable[[Order], Batch]) -> None:
-        """`read` returns the windows of an order."""
+    def __init__(self, trainer: Trainer, read: Callable[[Order], Batch], states: Mapping[Hotkey, KeptStates]) -> None:
+        """`read` returns the windows of an order. `states`: those that each miner keeps for exact checks."""
+        self._states = states
+        self._steps: dict[str, StepLog | None] = {}  # of the miners that have worked in this round
         self._trainer = trainer
         self._read = read
         self._cheating_model = KeptModel()  # a shortcut binds the trainer's model to other weights
@@ -49,6 +54,7 @@ class HostileWork:
         self._weights = weights
         self._halt = halt
         self._fragments = {}
+        self._steps = {}
         for i, order in enumerate(orders):
             prepare_state(order, self._own[order.receiver], None if i else self._trainer.local)
 
@@ -60,6 +66,10 @@ class HostileWork:
         if i not in self._fragments:
             self._fragments[i] = self._work(order, shortcut)
         return Logged(self._fragments[i].row.clone(), self._fragments[i].log)
+
+    def steps(self, i: int) -> StepLog | None:
+        """See `RoundView.steps`."""
+        return self._steps.get(self._orders[i].receiver)
 
     def gradient(self, weights: Tensor, windows: BatchLike) -> Tensor:
         """See `RoundView.gradient`.
@@ -81,11 +91,12 @@ class HostileWork:
         return row
 
     def _work(self, order: Order, shortcut: Shortcut | None) -> Logged:
-        trainer = self._trainer
+        trainer = replace(self._trainer, states=self._states[Hotkey(order.receiver)])
         if shortcut:
             trainer = replace(trainer, strategy=taking(shortcut, self._plain_gradient), model=self._cheating_model)
         own = self._own[order.receiver]
         row, result = computed(trainer, order, self._weights, self._read(order), self._halt, own=own)
+        self._steps[order.receiver] = result.steps
         return Logged(row, result.log)
 
     def _plain_gradient(self, weights: Tensor, windows: Batch) -> Tensor:

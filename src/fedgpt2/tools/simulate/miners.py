@@ -24,6 +24,7 @@ from fedgpt2.config import SimulationConfig
 from fedgpt2.data.corpus import Corpus
 from fedgpt2.errors import MinerFault, PeerError, Reason, Refused
 from fedgpt2.event_loop import off_loop
+from fedgpt2.miner.kept_states import KeptStates
 from fedgpt2.miner.local_state import LocalState
 from fedgpt2.miner.work import ComputeResult, KeptModel, Trainer
 from fedgpt2.model.network import Network, build_network
@@ -86,8 +87,10 @@ class SimulatedMiners:
         self._parallel = self._strategy.parallel if isinstance(self._strategy, RayEngine) else 1
         trainers = [self._trainer(hotkey) for hotkey in self._places]
         own = [behaviours.get(i, as_asked) for i in participants.honest]
+        self._states = {hotkey: KeptStates() for hotkey in participants.hotkeys}
+        trainers = [replace(each, states=self._states[key]) for key, each in zip(self._places, trainers, strict=True)]
         self._honest = HonestMiners(own, trainers, self._schema, self._windows)
-        self._hostile = HostileWork(self._trainer("hostile"), self._windows)
+        self._hostile = HostileWork(self._trainer("hostile"), self._windows, self._states)
         self._attack = attack
         self._buffers = MemoryPool()
         self._noise = NoisePool()
@@ -116,6 +119,7 @@ class SimulatedMiners:
         place = self._places.get(miner.hotkey)
         streams = self.config.engine == "local" and (place is None or self._honest.works_as_asked(place))
         miner = replace(miner, writes_log=self._writes_log(miner.hotkey), streams=streams, duplex=streams)
+        miner = replace(miner, logs_states=miner.writes_log)
         if miner.hotkey == self._timetable.host:
             miner = replace(miner, loopback=True, own=place is not None)
         link = MemoryLink(self, miner, self.config.limits.header_bytes, verify=unsigned)
@@ -153,10 +157,15 @@ class SimulatedMiners:
     def take_receipt(self, receipt: bytes) -> None:
         """Store the weight that the miner's gradient had in the last aggregate; hostile miners use it."""
         told = decode(decode(receipt, Envelope).payload, Receipt)
+        self._states[Hotkey(told.receiver)].take_receipt(told)
         if told.applied and told.round > self._stepped:
             self._stepped, self._shares = told.round, {}
         if told.round == self._stepped:
             self._shares[told.receiver] = told.weight
+
+    def read_state(self, hotkey: Hotkey, digest: str, start: int, length: int) -> bytes:
+        """Return a piece of the state of a miner's local step; see `MemoryMiner`."""
+        return self._states[hotkey].read(digest, start, length)
 
     def take_aggregate(self, aggregate: Float32[Tensor, " d"]) -> None:
         """Store the aggregate of the round, before clipping; hostile miners use it in the next round."""
@@ -272,6 +281,7 @@ class SimulatedMiners:
             rng=self._rng("liars", self._number),
             tokenizer=self._corpus.tokenizer,
             work=self._hostile.work,
+            steps=self._hostile.steps,
         )
 
     def _windows(self, order: Order) -> Batch:

@@ -7,7 +7,7 @@ methods of the objects that they are given. A *window* is one sequence of traini
 
 import threading
 from abc import ABC, abstractmethod
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, ClassVar
 
@@ -78,6 +78,8 @@ class Work:
     own: "OwnWeights | None" = None  # they last from round to round, if the algorithm has `unsent_steps`
     early: Early = field(default_factory=Early)
     held: str | None = None  # digest of the model's weights while they are still those of the round before
+    # `LogWriter.name_weights`, to be called before each call of `strategy`; None unless the order asks for states
+    name_weights: Callable[[str, bytes | None, float], None] | None = None
 
 
 class MinerHalf(ABC):
@@ -131,6 +133,10 @@ class MinerHalf(ABC):
     def unsent_steps(self, order: Order) -> int:
         """Return how many earlier local steps the miner's weights may hold that the order's weights lack."""
         return 0
+
+    def reach(self, order: Order) -> float:
+        """Return how far those steps can move a tensor from the broadcast weights, as a root mean square."""
+        return 0.0
 
     def following(self, order: Order) -> Order | None:
         """Return an order for the next round's sequences that `order` announces; None if it announces none.

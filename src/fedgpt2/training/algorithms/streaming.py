@@ -26,13 +26,16 @@ or with another `--aggregation.rule`, a robust rule takes the place of step 4.
 Miners hold the *broadcast* weights, which follow the optimizer's (`state/versions.py`). The difference between the two
 is sent in 1 to 4 bits as the *update*, and both sides add what they decode, so the next update makes up for the
 rounding. `OwnWeights.follow` then moves the steps that a miner has taken meanwhile onto the new broadcast weights.
+
+If the order asks for the states of the steps, each gradient is taken at rounded weights (`codec/distance.py`).
 """
 
 import math
-from collections.abc import Hashable
+import struct
+from collections.abc import Hashable, Iterator
 from dataclasses import replace
 from functools import lru_cache
-from itertools import repeat, takewhile
+from itertools import takewhile
 from typing import TYPE_CHECKING, cast
 
 from msgspec import UNSET, structs, to_builtins
@@ -50,6 +53,7 @@ from fedgpt2.training.algorithms.steps import take_steps
 from fedgpt2.training.optim.streaming_laws import LAWS
 
 if TYPE_CHECKING:
+    from fedgpt2.batch import Batch
     from fedgpt2.model.state import FlatState
     from fedgpt2.training.optim.diloco import OwnWeights
     from fedgpt2.training.optim.server import ServerOptimizer
@@ -57,6 +61,7 @@ if TYPE_CHECKING:
 __all__ = ["Streaming"]
 
 _MEMORY = 0.8  # of a miner's momentum, in passes over the fragments; a longer one would outlast the updates
+_MAX_REACH = 3e38  # finite in fp32
 _BUFFERS = 6  # own weights, their origin, the residual, Adam's two moments, and temporary values of a step or fragment
 
 
@@ -167,6 +172,8 @@ class Streaming(Algorithm):
         repeated = work.windows[: len(stepped)]
         losses = 0.0
         if len(repeated):
+            if work.name_weights:
+                work.name_weights(own.parent, None, 0.0)
             losses += repeated.weight * work.strategy(work.model, repeated, out=work.out, stop=work.stop).loss
         if len(repeated) < len(work.windows):
             losses += self._train(order, work, skipped=len(repeated))
@@ -181,13 +188,22 @@ class Streaming(Algorithm):
         windows = work.windows[skipped:]
         done = work.early.windows + skipped
         parts = windows.split([end - done for end in self.part_ends(order) if done < end < done + len(windows)])
-        batches = zip(parts, repeat(stream_request(order).lr))
+        lr = stream_request(order).lr
+        reach = self.reach(order)
+
+        def batches() -> "Iterator[tuple[Batch, float]]":
+            """Yield each step's sequences once the model has the weights at which their gradient is taken."""
+            for part in parts:
+                if work.name_weights:
+                    work.name_weights(own.parent, own.round_off(broadcast, reach), reach)
+                yield part, lr
+
         sequences = _sequences(order.assignment, order.round)
         losses = 0.0
-        model.bind(own.optimizer.weights)
+        model.bind(own.rounded if work.name_weights else own.optimizer.weights)
         try:
             steps = take_steps(
-                model, batches, strategy=work.strategy, optimizer=own.optimizer, gradient=gradient, stop=work.stop
+                model, batches(), strategy=work.strategy, optimizer=own.optimizer, gradient=gradient, stop=work.stop
             )
             for part, step in zip(parts, steps, strict=True):
                 losses += part.weight * step.loss
@@ -233,6 +249,16 @@ class Streaming(Algorithm):
     def unsent_steps(self, order: Order) -> int:
         """Return how many local steps a miner may not have sent yet: an order's steps times the number of fragments."""
         return self.fragment(order).parts[0].count * self.order_steps(order)
+
+    def reach(self, order: Order) -> float:
+        """Return the learning rate times the unsent steps, also those of the next order, as a value of fp32.
+
+        No optimizer moves a weight by much more than its learning rate in a step.
+        """
+        request = stream_request(order)
+        steps = self.fragment(order).parts[0].count * max(request.steps, request.next_steps)
+        (reach,) = struct.unpack("f", struct.pack("f", min(request.lr * steps, _MAX_REACH)))
+        return float(reach)
 
     def following(self, order: Order) -> Order | None:
         """Return the next round's order as `order` announces it, with its inner steps; None if it announces none."""

@@ -22,6 +22,8 @@ from fedgpt2.errors import Reason, Refused, UsageError
 from fedgpt2.model.network import Network
 from fedgpt2.model.state import FlatState
 from fedgpt2.protocol.messages import Order
+from fedgpt2.protocol.step_log import NO_DISTANCE, LoggedStep, StepLog, folded, pieces_of
+from fedgpt2.protocol.tensors import blob_digest
 from fedgpt2.protocol.work_log import LogRequest, Sketches, log_request
 from fedgpt2.training.gradient.sketch import Sketcher
 from fedgpt2.training.gradient.strategy import Result, Strategy
@@ -82,6 +84,9 @@ class LogWriter:
         self._bounds = [0]  # of the pieces so far, in windows
         self._weights: list[float] = []  # `Batch.weight` of each piece
         self._sketches: list[Tensor] = []  # [p, k] for each call
+        self._steps: list[LoggedStep] = []  # one for each call, if the request asks for states
+        self._next: LoggedStep | None = None  # the weights of the next call
+        self.states: dict[str, bytes] = {}  # of those steps, by digest
 
     @classmethod
     def of(cls, order: Order) -> "LogWriter | None":
@@ -93,21 +98,48 @@ class LogWriter:
         """Return a strategy that computes with `strategy`, and takes each call's windows for the order's next ones."""
         return partial(self._compute, strategy)
 
+    @property
+    def needs_states(self) -> bool:
+        """Whether `name_weights` must precede each call of the strategy."""
+        return bool(self._request.states)
+
+    def name_weights(self, base: str, state: bytes | None, reach: float) -> None:
+        """State at which weights the next gradient is computed.
+
+        `base`: the digest of some broadcast weights.
+        `state`, `reach`: the distance from them, as `round_distance` gives and takes them; None: there is none.
+        """
+        digest = NO_DISTANCE
+        if state is not None:
+            digest = blob_digest(state, threads=torch.get_num_threads())
+            self.states[digest] = state
+        self._next = LoggedStep(0, reach, base, digest)
+
     def continue_for(self, request: LogRequest) -> bool:
         """Adopt the `request` of the order whose first windows were logged ahead; False if their pieces do not fit."""
         done = self._bounds[-1]
         starts = {part.start for part in request.parts(done)}
         fits = request.seed == self._request.seed and done <= request.early and starts <= set(self._bounds)
+        fits = fits and (self.needs_states or not request.states)
         if fits:
             self._request = request
         return fits
 
     def sketches(self) -> Sketches:
         """Return the sketch of each part's mean gradient. Raises Refused(compute_failed) if one is not finite."""
+        return self._means(self._request.parts(self._bounds[-1]))
+
+    def step_log(self) -> StepLog | None:
+        """Return the log of the steps, if the request asks for it. Raises Refused(compute_failed) like `sketches`."""
+        if not self.needs_states:
+            return None
+        return StepLog(self._steps, folded(self._means(pieces_of(self._request, self._steps))))
+
+    def _means(self, parts: Sequence[slice]) -> Sketches:
+        """Return the sketch of the mean gradient of each of the consecutive `parts`, which end where pieces do."""
         pieces = torch.cat(self._sketches).cpu().double().numpy()
         if not np.isfinite(pieces).all():
             raise Refused(Reason.COMPUTE_FAILED, "the gradient holds NaN or Inf")
-        parts = self._request.parts(self._bounds[-1])
         firsts = [self._bounds.index(part.start) for part in parts]
         sums = np.add.reduceat(pieces, firsts)
         weights = np.add.reduceat(self._weights, firsts)[:, None]
@@ -130,4 +162,6 @@ class LogWriter:
         self._bounds += ends
         self._weights += [piece.weight for piece in pieces]
         self._sketches.append(sketches)
+        if self._next:
+            self._steps.append(self._next._replace(end=ends[-1]))
         return result

@@ -22,6 +22,7 @@ from fedgpt2.errors import Culprit, Reason, Refused
 from fedgpt2.model.state import FlatState
 from fedgpt2.model_spec import ModelSpec
 from fedgpt2.protocol.streaming import Fragment
+from fedgpt2.training.codec.distance import round_distance
 from fedgpt2.training.codec.fragments import add_blocks, blocks_of, rounded
 from fedgpt2.training.optim.flat import FlatOptimizer
 
@@ -64,6 +65,20 @@ class OwnWeights:
         self.trained: set[Hashable] = set()  # the sequences with a step, but without an answer
         self._answer: _Answer | None = None
         self._allocated: _Buffers | None = None
+        self._rounded: FlatState | None = None
+
+    @property
+    def rounded(self) -> FlatState:
+        """The weights that the last `round_off` has stated. The first use allocates them."""
+        self._rounded = self._rounded or self.optimizer.weights.empty_like()
+        return self._rounded
+
+    def round_off(self, broadcast: FlatState, reach: float) -> bytes:
+        """Return the state of the miner's weights, and write those that it stands for to `rounded`.
+
+        `broadcast`: the weights that it follows. `reach`: see `add_distance`.
+        """
+        return round_distance(self.optimizer.weights, broadcast, reach, self.rounded)
 
     @property
     def optimizer(self) -> FlatOptimizer:
@@ -149,6 +164,7 @@ class OwnWeights:
         self.trained = set()
         self._answer = None
         self._allocated = None
+        self._rounded = None
 
     @property
     def nbytes(self) -> int:
@@ -157,7 +173,8 @@ class OwnWeights:
             return 0
         vectors = (self.optimizer.weights.flat, self._buffers.origin.flat, self._buffers.lost.flat)
         sent = sum(each.nbytes for each in self._answer.values.values()) if self._answer else 0
-        return sent + sum(each.nbytes for each in (*vectors, *self.optimizer.tensors().values()))
+        rounded_bytes = self._rounded.flat.nbytes if self._rounded else 0
+        return sent + rounded_bytes + sum(each.nbytes for each in (*vectors, *self.optimizer.tensors().values()))
 
 
 class OuterStep:

@@ -31,6 +31,10 @@ class RoundSeed:
         """Return the seed that decides which miners are audited, and on which parts of their data, 256 bits."""
         return int.from_bytes(self._derive(b"audit"), "big")
 
+    def for_steps(self) -> int:
+        """Return the seed that decides which local steps are checked exactly, and on which of their data, 256 bits."""
+        return int.from_bytes(self._derive(b"steps"), "big")
+
     def for_gate(self) -> float:
         """Return a number in [0, 1); the loss gate tests the step if it is below the chance of a test."""
         return int.from_bytes(self._derive(b"gate")[:6], "big") / 2**48

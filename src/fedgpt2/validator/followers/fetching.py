@@ -10,6 +10,7 @@ from fedgpt2.event_loop import off_loop
 from fedgpt2.protocol.following import CheckpointStatement, RoundStatement, statement_digest
 from fedgpt2.protocol.identity.signing import open_envelope
 from fedgpt2.protocol.messages import BlobRef, Envelope
+from fedgpt2.protocol.pay import MAX_UPLOADS
 from fedgpt2.training import codec
 from fedgpt2.validator.followers.blob_folder import BlobFolder
 from fedgpt2.validator.followers.client import DOCUMENT_BYTES, Leader, OutOfStepError
@@ -107,7 +108,8 @@ class Fetcher:
             blobs = signed.blobs
         except PeerError as error:
             raise OutOfStepError(f"its round {number} is invalid: {error}") from error
-        if any(not 0 <= miner.slot < self._slots for miner in signed.record.miners) or len(blobs) > 2 * self._slots + 2:
+        max_blobs = 2 * self._slots + 2 + MAX_UPLOADS
+        if any(not 0 <= miner.slot < self._slots for miner in signed.record.miners) or len(blobs) > max_blobs:
             raise OutOfStepError(f"its round {number} has more miners than slots")
         await self._download(number, blobs, self._blob_bytes)
         checkpoint = await self._checkpoint(after) if after else None

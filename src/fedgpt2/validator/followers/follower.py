@@ -52,6 +52,7 @@ class Follower:
         self.ctx = ctx
         self.replay = Replay(run[1], ctx.training, folder, lease)
         self.progress = Progress(leader)
+        self._folder = folder
         self._leader = leader
         self._run = run[0]
         self._fetcher = Fetcher(leader, run[0], ctx.config, folder, lease)
@@ -132,7 +133,7 @@ class Follower:
         """Repeat, audit and commit a round. `newest`: no later round has arrived."""
         ctx, signed, number = self.ctx, fetched.signed, fetched.signed.record.round
         compare = partial(self._compare_checkpoint, fetched)
-        role = Following(ctx, signed, self.replay, self._fairness, newest=newest, before_saving=compare)
+        role = Following(ctx, signed, self.replay, self._fairness, self._folder, newest=newest, before_saving=compare)
         self._trail.add(signed.envelope, fetched.blobs)
         try:
             decided = await train_round(ctx, role)

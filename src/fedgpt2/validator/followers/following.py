@@ -18,13 +18,16 @@ from fedgpt2.types import WorkId
 from fedgpt2.validator.aggregation.base import Terms
 from fedgpt2.validator.audit.sequences import assigned_targets
 from fedgpt2.validator.context import RunContext
+from fedgpt2.validator.exact_checks import cancel_checks, with_openings
+from fedgpt2.validator.followers.blob_folder import BlobFolder
 from fedgpt2.validator.followers.fairness import Fairness
 from fedgpt2.validator.followers.joining import take_slots
 from fedgpt2.validator.followers.replay import Replay, terms_of
 from fedgpt2.validator.followers.signed_round import Finding, SignedRound
+from fedgpt2.validator.plan.schedule import is_over
 from fedgpt2.validator.ranking.table import trust_in
 from fedgpt2.validator.roles import Stated
-from fedgpt2.validator.round_state import Aggregated, Decided, RoundState, Stepped
+from fedgpt2.validator.round_state import Aggregated, Decided, ExactChecks, RoundState, Stepped
 from fedgpt2.validator.step.admission import AdmissionResult
 from fedgpt2.validator.step.update import Step
 
@@ -42,6 +45,7 @@ class Following:
         signed: SignedRound,
         replay: Replay,
         fairness: Fairness,
+        folder: BlobFolder,
         *,
         newest: bool,
         before_saving: Callable[[], Awaitable[None]],
@@ -57,6 +61,7 @@ class Following:
         self._signed = signed
         self._replay = replay
         self._fairness = fairness
+        self._folder = folder
         self._before_saving = before_saving
 
     async def collect(self) -> list[OrderResult]:
@@ -79,9 +84,11 @@ class Following:
         return terms_of(self._signed.record, self._ctx.config.aggregation.rule)
 
     async def choose_step(self, aggregated: Aggregated) -> Decided:
-        """Adopt the leader's step, because its loss gate uses secret text."""
+        """Adopt the leader's step, because its loss gate uses secret text; also its exact checks, without results."""
         record = self._signed.record
-        return Decided(aggregated, Step(applied=record.applied, lr=record.lr, gate=record.gate))
+        states = {ref.digest: self._folder.data(ref.digest) for ref in self._signed.states}
+        exact = ExactChecks(record.evidence.draws or (), record.evidence.openings or (), states)
+        return Decided(aggregated, Step(applied=record.applied, lr=record.lr, gate=record.gate), exact=exact)
 
     async def take_step(self, decided: Decided) -> Stepped:
         """Repeat the leader's step with the leader's weights, and compare these with this validator's own."""
@@ -107,6 +114,8 @@ class Following:
         """See `Role`."""
         await self._before_saving()
         await off_loop(take_slots, self._ctx.directory.ledger, record)
+        if is_over(self._ctx.config, Stepped(decided, record).position):
+            return with_openings(record, cancel_checks(self._ctx))
         return record
 
     def deliver(self, receipts: Sequence[Receipt]) -> None:

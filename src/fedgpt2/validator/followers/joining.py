@@ -57,7 +57,7 @@ def add_past(ctx: RunContext, rounds: tuple[PastRound, ...]) -> None:
         record, signed = _read(past, last + 1)
         if last and record.parent != ledger.model_after(last):
             raise OutOfStepError("its history has changed")
-        unaudited = no_evidence(ctx.config.ranking)
+        unaudited = msgspec.structs.replace(no_evidence(ctx.config.ranking), period=record.evidence.period)
         note_round(ctx, record)
         take_slots(ledger, record)
         commit_round(ctx, msgspec.structs.replace(record, evidence=unaudited), signed, with_receipts=False)

@@ -188,6 +188,8 @@ class Publisher(RoundListener):
         )
         document = Blob.of(MANIFEST_CODEC, b"", memoryview(encode(details)))
         self._store([document, *([Blob(sent.ref, *sent.parts)] if sent else [])])
+        exact = stepped.decided.exact
+        self._store(Blob(each.state, b"", exact.states[each.state.digest]) for each in exact.openings if each.state)
         statement = RoundStatement(
             run_id=self.stated.run_id,
             term=self.stated.term,

@@ -65,7 +65,12 @@ class SignedRound:
         answers = (each.answer for each in self.details.exchanges if each.received and each.answer)
         bodies = [decode(answer.payload, Contribution).blob for answer in answers]
         others = [*(each.rounded for each in self.details.exchanges), self.details.weights]
-        return [self.statement.details, *bodies, *filter(None, others)]
+        return [self.statement.details, *bodies, *filter(None, others), *self.states]
+
+    @property
+    def states(self) -> list[BlobRef]:
+        """The states that miners have uploaded for the exact checks which end in this round."""
+        return [each.state for each in self.record.evidence.openings or () if each.state]
 
     def results(self, shape: ModelShape, seq_len: int, folder: BlobFolder, lease: Lease) -> Iterator[OrderResult]:
         """Yield the result of each order, as `admit` takes it. Raises InvalidRoundError, or Refused(unknown_blob)."""

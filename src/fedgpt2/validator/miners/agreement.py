@@ -33,10 +33,12 @@ from fedgpt2.reporting.observe.text import volume
 from fedgpt2.training import codec
 from fedgpt2.training.algorithms import algorithm_of, algorithm_of_strategy, all_algorithms
 from fedgpt2.types import ModelShape
+from fedgpt2.validator.ranking.table import checks_exactly
 from fedgpt2.validator.step.device_needs import miner_bytes
 from fedgpt2.validator.step.snapshot import state_for, substitute_for
 
 __all__ = [
+    "can_log_states",
     "can_stream",
     "differences",
     "lacking",
@@ -46,6 +48,7 @@ __all__ = [
     "substitute_for",
     "substitutes",
     "unsupported",
+    "weaker_proof",
     "why_left_out",
 ]
 
@@ -131,6 +134,26 @@ def _lacks_architecture(shape: ModelShape, info: Info) -> str | None:
 def can_stream(config: ValidatorConfig, info: Info) -> bool:
     """Whether the miner offers streaming, and has the memory for it in this run."""
     return STREAMING in info.strategies and _streaming_bytes(config) <= info.memory
+
+
+def can_log_states(config: ValidatorConfig, info: Info) -> bool:
+    """Whether a streaming miner offers the states of its steps, and has the memory for its rounded weights too."""
+    rounded = codec.decoded_bytes(config.model.shape.schema())
+    return info.logs_states and _streaming_bytes(config) + rounded <= info.memory
+
+
+def weaker_proof(config: ValidatorConfig, info: Info) -> str | None:
+    """Return the remark on a miner whose work this run cannot check exactly, although it would; else None."""
+    ranking = config.ranking
+    if not checks_exactly(ranking):
+        return None
+    earns = f", which earns {1 - ranking.discount:.0%}" if ranking.discount else ""
+    if not info.writes_log:
+        return f"its proof of work is a weaker one{earns}"
+    if can_log_states(config, info) or not (may_stream(config) and can_stream(config, info)):
+        return None
+    remedy = "it needs more memory" if info.logs_states else "update that miner"
+    return f"while streaming, its proof of work is a weaker one{earns}: {remedy}"
 
 
 def _streaming_bytes(config: ValidatorConfig) -> int:

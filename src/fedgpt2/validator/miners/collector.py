@@ -327,6 +327,10 @@ class Collector:
         if (link := self._link(issued.miner)) is not None:
             self.spawn(_cancel(link, issued))
 
+    def link_to(self, hotkey: Hotkey) -> Link | None:
+        """Return the link to the miner with this hotkey; None if it is not connected."""
+        return next((link for link in self._links.values() if link.miner.hotkey == hotkey), None)
+
     # --- receipts ---
 
     def deliver(self) -> None:

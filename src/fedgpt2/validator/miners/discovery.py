@@ -28,12 +28,14 @@ from fedgpt2.protocol.work_log import MOST_PARTS, log_bytes
 from fedgpt2.reporting.ledger.ledger import Ledger
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.miners.agreement import (
+    can_log_states,
     can_stream,
     differences,
     lacking,
     limits_of_steps,
     overlap,
     substitutes,
+    weaker_proof,
     why_left_out,
 )
 from fedgpt2.validator.miners.base_supply import BaseSupply
@@ -265,6 +267,7 @@ class Discovery:
             differences(self._codecs, info),
             overlap(info) if self._shuffled else None,
             *(limits_of_steps(self._run, info) if self._run else ()),
+            weaker_proof(self._run, info) if self._run else None,
             "the connection is not encrypted" if client.is_readable else None,
         )
         told, axon.differences = axon.differences, "; ".join(filter(None, remarks))
@@ -278,6 +281,7 @@ class Discovery:
         miner = replace(
             miner,
             streams=self._run is not None and can_stream(self._run, info),
+            logs_states=self._run is not None and can_log_states(self._run, info),
             duplex=info.duplex,
             knows_epochs=info.reads_scheme(EPOCHS),
             reads_optimizer=info.reads_optimizer,

@@ -35,7 +35,9 @@ from fedgpt2.protocol.terms import NO_TERM, Term
 from fedgpt2.training import codec
 from fedgpt2.training.algorithms.base import Instructions
 from fedgpt2.types import Digest, Hotkey
+from fedgpt2.validator.audit.budget import is_host
 from fedgpt2.validator.audit.logs.parts import asking_for_log
+from fedgpt2.validator.ranking.table import checks_exactly
 from fedgpt2.validator.step.snapshot import state_for
 
 __all__ = ["OrderBook", "Piece", "SharedPages"]
@@ -143,7 +145,8 @@ class OrderBook:
             copies = mirror.public_folder if mirror and miner.reads_ext and not miner.downloads else ""
             order, pages = self._order(number, attempt, parent, sent, miner, data, instructions, copies, transfers)
             if logs and miner.hotkey in logs:
-                order = asking_for_log(order, self._corpus.manifest.seq_len, logs[miner.hotkey])
+                states = miner.logs_states and checks_exactly(self._config.ranking) and not is_host(self._config, miner)
+                order = asking_for_log(order, self._corpus.manifest.seq_len, logs[miner.hotkey], states=states)
             orders.append(self._issue(miner, order, pages, mirror))
         return orders
 

@@ -30,6 +30,7 @@ class Doubts:
     chances: Mapping[Hotkey, float] = field(default_factory=dict)  # minimum probability of a check; by default 1
     checked: Mapping[Hotkey, float] = field(default_factory=dict)  # see `Account.checked`, if a check has passed
     collateral: Mapping[Hotkey, float] = field(default_factory=dict)  # see `Credit.collateral`; by default 0
+    open_checks: Mapping[Hotkey, int] = field(default_factory=dict)  # the round in which each was drawn
 
 
 class RankingRule(ABC, Generic[A]):

@@ -28,6 +28,7 @@ __all__ = [
     "Table",
     "advance",
     "check_ranking",
+    "checks_exactly",
     "confirmed",
     "distrusted",
     "doubts_in",
@@ -84,6 +85,11 @@ def check_ranking(settings: Ranking) -> None:
 def pays_by_period(settings: Ranking) -> bool:
     """Whether a run with these resolved `settings` pays each token once, in the payout of its period."""
     return settings.rule == "verified" and settings.period > 0
+
+
+def checks_exactly(settings: Ranking) -> bool:
+    """Whether a run with these resolved `settings` asks streaming miners for the states of their steps."""
+    return settings.proof == EXACT and settings.audits > 0 and pays_by_period(settings)
 
 
 def payout(table: Table, period: Period) -> dict[Hotkey, float] | None:

@@ -7,7 +7,7 @@ What a hostile miner could send, and what stops it:
     a body longer than announced                                   link.blobs, while receiving
     wrong tensor names, shapes or dtypes                           link.base.Receiver, from the body's header
     a body that does not match its signed BLAKE3 digest            link.blobs, while receiving
-    no work log, or one of the wrong length or form                protocol.work_log.read_log
+    no work log, or one of the wrong length or form                protocol.work_log.read_log, protocol.step_log
     NaN, Inf, a huge norm                                          check_values
     the same body from two miners                                  admit
     a copy of another miner's gradient in a finer codec            admit rounds it, so that aggregation sees the copy
@@ -26,6 +26,7 @@ from fedgpt2.errors import MinerFault, PeerError, Reason
 from fedgpt2.model.state import FlatState
 from fedgpt2.network.link.base import IssuedOrder, OrderResult, ReceivedContribution
 from fedgpt2.protocol.round_record import Status
+from fedgpt2.protocol.step_log import read_steps
 from fedgpt2.protocol.streaming import Fragment
 from fedgpt2.protocol.work_log import read_log
 from fedgpt2.system.storage.mps import one_at_a_time
@@ -101,6 +102,7 @@ def _judge(result: OrderResult, limits: Limits, seen: set[Digest], memory: Round
     digest = Digest(received.contribution.blob.digest)
     try:
         log = read_log(issued.order, received.header)
+        steps = read_steps(issued.order, received.header, log)
         values, norm = _checked(issued, received, limits.gradient_norm, memory)
         if digest in seen:
             raise MinerFault(Reason.DUPLICATE, "the same body as another miner's")
@@ -108,7 +110,7 @@ def _judge(result: OrderResult, limits: Limits, seen: set[Digest], memory: Round
         return AdmissionResult(result, MinerFault(failure.reason, failure.detail))
     seen.add(digest)
     kept = memory.keep(values, Fragment.named(received.contribution.blob.codec))
-    return AdmissionResult(result, gradient=AdmittedGradient(issued, digest, kept, norm, log))
+    return AdmissionResult(result, gradient=AdmittedGradient(issued, digest, kept, norm, log, steps))
 
 
 def _checked(

@@ -18,12 +18,13 @@ from torch import Tensor
 from fedgpt2.data.tokens import Tokens
 from fedgpt2.errors import PeerError
 from fedgpt2.miner.orders import answer_codec
-from fedgpt2.miner.work import ComputeResult, describe
+from fedgpt2.miner.work import ComputeResult, describe, step_entries
 from fedgpt2.model.tokenizer.base import Tokenizer
 from fedgpt2.model.tokenizer.gpt2 import GPT2_TOKENIZER
 from fedgpt2.network.link.blobs import Blob
 from fedgpt2.protocol.messages import Contribution, Order
-from fedgpt2.protocol.work_log import Sketches, with_log
+from fedgpt2.protocol.step_log import NO_DISTANCE, LoggedStep, StepLog, folded
+from fedgpt2.protocol.work_log import Sketches, log_request, with_log
 from fedgpt2.tools.simulate.attacks.noise import NoisePool
 from fedgpt2.types import Digest, WorkId
 from fedgpt2.validator.aggregation.pipeline import Pipeline
@@ -81,6 +82,7 @@ class RoundView:
     tokenizer: Tokenizer = GPT2_TOKENIZER
     # i, shortcut -> the result of hostile miner i's order, with the shortcut for each part; only in simulations
     work: Callable[[int, Shortcut | None], Logged] | None = None
+    steps: Callable[[int], StepLog | None] = lambda _i: None  # i -> the log of the steps that `work` has taken
 
     @property
     def f(self) -> int:
@@ -118,10 +120,21 @@ class LoggedAttack:
     def __call__(self, view: RoundView) -> Sequence[Submission]:
         """Encode each answer with its log."""
         sent = []
-        for order, (row, log) in zip(view.orders, self.send(view), strict=True):
+        for i, (order, (row, log)) in enumerate(zip(view.orders, self.send(view), strict=True)):
             body = encode(order, row)
-            sent.append(body if log is None else replace(body, header=with_log(body.header, log)))
+            if log is not None:
+                steps = view.steps(i) or _one_step(order, log)
+                body = replace(body, header=with_log(body.header, log, step_entries(order, steps)))
+            sent.append(body)
         return sent
+
+
+def _one_step(order: Order, log: Sketches) -> StepLog | None:
+    """Return the claim that all of `log` was computed at the order's weights; None if the order asks for no states."""
+    request = log_request(order)
+    if not (request and request.states):
+        return None
+    return StepLog([LoggedStep(order.n_windows, 0.0, order.parent, NO_DISTANCE)], folded(log))
 
 
 def submissions(attack: Attack, view: RoundView) -> list[Submission | PeerError]:

@@ -81,7 +81,7 @@ def is_exact(gradient: AdmittedGradient) -> bool:
     request = log_request(order)
     if request is None:
         return False
-    return algorithm_of_order(order).is_gradient and not request.early
+    return gradient.steps is not None or (algorithm_of_order(order).is_gradient and not request.early)
 
 
 class LogAudit:

@@ -3,7 +3,7 @@
 import math
 from typing import Any
 
-from msgspec import structs, to_builtins
+from msgspec import UNSET, structs, to_builtins
 
 from fedgpt2.protocol.messages import Order
 from fedgpt2.protocol.work_log import MOST_PARTS, LogRequest, log_bytes
@@ -17,24 +17,26 @@ _TOKENS = (128, 4096)  # below the first, a pass is mostly overhead; the second 
 _UPLOAD = 0.05  # most bytes of a log with more than `_PARTS`, as a share of the answer's
 
 
-def asking_for_log(order: Order, seq_len: int, early_tokens: int = 0) -> Order:
+def asking_for_log(order: Order, seq_len: int, early_tokens: int = 0, *, states: bool = False) -> Order:
     """Return `order` with a request for a work log, also for the next round's sequences that it announces.
 
     `seq_len`: the tokens of a sequence.
     `early_tokens`: its first tokens, which the miner may have computed at the weights of the round before.
+    `states`: whether the log must name the weights of each step, if the order is for streaming.
     """
-    ext: dict[str, Any] = {**(order.ext or {}), "log": _request(order, seq_len, early_tokens)}
+    states = states and bool(algorithm_of_order(order).unsent_steps(order))
+    ext: dict[str, Any] = {**(order.ext or {}), "log": _request(order, seq_len, early_tokens, states=states)}
     if ahead := algorithm_of_order(order).following(order):
-        ext["ahead"] = {**ext["ahead"], "log": _request(ahead, seq_len, 0)}
+        ext["ahead"] = {**ext["ahead"], "log": _request(ahead, seq_len, 0, states=states)}
     return structs.replace(order, ext=ext)
 
 
-def _request(order: Order, seq_len: int, early_tokens: int) -> object:
+def _request(order: Order, seq_len: int, early_tokens: int, *, states: bool) -> object:
     _, answer_bytes = codec.get(order.answer_codecs[0], "gradient").size_bounds(order.model.schema())
     step = algorithm_of_order(order).step_windows(order)
     windows = part_windows(order.n_windows, seq_len, step=step, answer_bytes=answer_bytes)
     # the seed need not be secret, and this one survives a restart and a takeover
-    return to_builtins(LogRequest(order.assignment.manifest, windows, early_tokens // seq_len))
+    return to_builtins(LogRequest(order.assignment.manifest, windows, early_tokens // seq_len, states or UNSET))
 
 
 def part_windows(windows: int, seq_len: int, *, step: int, answer_bytes: int) -> int:

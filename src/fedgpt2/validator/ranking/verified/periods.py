@@ -12,6 +12,8 @@ An order is credited at once, and a check takes back what it finds missing, divi
 from collections.abc import Mapping
 from dataclasses import replace
 
+from msgspec import UNSET
+
 from fedgpt2.protocol.pay import Opening, Period
 from fedgpt2.protocol.round_record import Check, RoundRecord
 from fedgpt2.types import Hotkey
@@ -26,6 +28,8 @@ __all__ = ["accounts_at", "add_paid_round"]
 # the broadcast weights. The discount leaves room to count a cosine of 0.87 as all work.
 _WEAK_FULL = 0.75
 _WEAK_NOISE = 0.16  # five standard deviations of the cosine of two unrelated sketches
+# What all text shares does not quite cancel in an exact check, which may thus miss half of the skipped work.
+_STEEPNESS = 2 * PENALTY
 
 
 def accounts_at(accounts: Mapping[Hotkey, Account], period: Period) -> dict[Hotkey, Account]:
@@ -62,7 +66,8 @@ def _with_order(
     """
     settings = record.evidence.rule
     entry = account.entries[-1]
-    is_weak = hotkey in (record.evidence.weak or ())
+    is_audited = record.evidence.weak is not UNSET
+    is_weak = hotkey in (record.evidence.weak or ()) and not entry.direct
     streams = bool(record.plan and record.plan.streaming)
     if entry.direct:
         earned = float(entry.tokens)
@@ -70,7 +75,7 @@ def _with_order(
         earned = 0.0 if account.harmful else float(entry.tokens)
     elif is_weak and settings.discount:
         earned = entry.tokens * (1 - settings.discount) * _proven_share(account, check)
-    elif is_weak:
+    elif is_weak or not is_audited:
         earned = account.total - before.total
     elif streams or not account.checks:
         earned = float(entry.tokens)
@@ -80,7 +85,10 @@ def _with_order(
         earned = min(0.0, earned)
 
     credit = account.credit.drawn(record.round, earned) if is_drawn else account.credit.plus(earned)
-    account = replace(account, credit=credit, total=before.total + earned, is_weak=is_weak)
+    total = before.total + earned
+    if is_audited and not is_weak:  # a follower's first check confirms the history that it took, but cannot pay it
+        total += (before.pending - account.pending) * account.confirmed if account.log else 0.0
+    account = replace(account, credit=credit, total=total, is_weak=is_weak if is_audited else account.is_weak)
     if check and not (is_weak or streams):
         share = account.checks.judged[-1].share
         account = replace(account, exact=share)
@@ -114,7 +122,7 @@ def _with_opening(account: Account, opening: Opening, number: int) -> Account:
     exact = account.exact
     if opening.outcome == "uploaded":
         exact = exact_share(opening.cosine or 0.0, short_answers=bool(opening.short_answers))
-        lost = PENALTY * (1 - exact) * check.stake
+        lost = min(PENALTY, _STEEPNESS * (1 - exact)) * check.stake
     elif opening.outcome == "cancelled" and _is_in_good_standing(account):
         lost = 0.0
     else:

@@ -86,6 +86,7 @@ class Verified(RankingRule[Account]):
             chances=_check_chances(accounts),
             checked={hotkey: account.checked for hotkey, account in accounts.items() if account.checked},
             collateral={hotkey: _collateral(account) for hotkey, account in accounts.items()},
+            open_checks={hotkey: check.round for hotkey, each in accounts.items() if (check := each.credit.check)},
         )
 
     def sentence(self, line: Rank) -> str:

@@ -1,0 +1,161 @@
+"""What a validator keeps for its exact checks: the last broadcast weights, and each drawn step until it is settled.
+
+Nothing here is saved. After a restart or a takeover, the ranking has open checks that are not here; they are cancelled.
+"""
+
+from collections import deque
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass
+from typing import NamedTuple
+
+import torch
+from msgspec import UNSET
+
+from fedgpt2.model.state import FlatState
+from fedgpt2.protocol.messages import BlobRef
+from fedgpt2.protocol.pay import MAX_UPLOADS, Draw, Opening
+from fedgpt2.protocol.step_log import NO_DISTANCE, STATE
+from fedgpt2.protocol.work_log import log_request
+from fedgpt2.training.algorithms import algorithm_of_order
+from fedgpt2.training.codec.distance import add_distance, state_bytes
+from fedgpt2.types import Hotkey
+from fedgpt2.validator.admitted import AdmittedGradient
+from fedgpt2.validator.audit.exact.recompute import DrawnStep
+from fedgpt2.validator.audit.exact.upload import Upload
+
+__all__ = ["DEADLINE", "HeldCheck", "OpenChecks"]
+
+DEADLINE = 128  # rounds after its draw in which a state must arrive; at its pace, an upload takes at most 41
+
+_RECENT = 3  # rounds whose weights a step can begin from: its own, and two more if its miner worked ahead in duplex
+_ANSWER_SHARE = 0.5  # of an answer's bytes that an upload adds to a round
+_MIN_SHARE_BYTES = 1 << 14  # a shorter request would be mostly overhead
+
+
+class _Broadcast(NamedTuple):
+    """The weights of a recent streaming round."""
+
+    digest: str
+    weights: FlatState  # on the host
+    reach: float  # that its orders allowed
+
+
+@dataclass(frozen=True)
+class HeldCheck:
+    """A drawn step, and all that is needed to recompute it."""
+
+    drawn: DrawnStep
+    base: FlatState | None  # the broadcast weights that it names, in a file; None if the validator does not have them
+    reach: float  # that the step states, or less if the orders did not allow so much
+    is_excused: bool  # whether the validator may lack `base` by its own fault
+    upload: Upload
+
+    @property
+    def round(self) -> int:
+        """The round in which it was drawn."""
+        return self.drawn.order.round
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether it still needs bytes of its state."""
+        return self.base is not None and not (self.upload.is_complete or self.upload.is_lost)
+
+    def weights(self, state: memoryview, like: FlatState) -> FlatState:
+        """Return the weights of the step, given its `state`, on the device of `like`. Raises ProtocolError."""
+        weights = like.empty_like()
+        if self.base is not None and state.nbytes:
+            add_distance(state, self.base, self.reach, weights)
+        elif self.base is not None:
+            weights.copy_(self.base)
+        return weights
+
+    def opening(self, hotkey: Hotkey, number: int) -> Opening | None:
+        """Return how the check ends in round `number`; None if it stays open."""
+        upload = self.upload
+        if self.base is None:
+            return Opening(hotkey, self.round, "cancelled" if self.is_excused else "missing")
+        if upload.is_complete:
+            ref = BlobRef(digest=upload.digest, length=upload.buffer.nbytes, codec=STATE.name)
+            return Opening(hotkey, self.round, "uploaded", ref if ref.length else UNSET)
+        if upload.is_lost or number > self.round + DEADLINE:
+            return Opening(hotkey, self.round, "missing")
+        return None
+
+
+class OpenChecks:
+    """The exact checks of one validator, at most one for each miner."""
+
+    def __init__(self) -> None:
+        self.held: Mapping[Hotkey, HeldCheck] = {}  # is replaced, never changed, so that any thread may read it
+        self._recent: deque[_Broadcast] = deque(maxlen=_RECENT)
+        self._rounds = range(0)  # that it has seen without a gap
+
+    def remember(self, number: int, digest: str, weights: FlatState, reach: float | None) -> None:
+        """Note a round, before its draws. Blocking.
+
+        `number`: the round.
+        `digest`, `weights`: its broadcast weights, which are copied.
+        `reach`: the largest that its orders allow; None if none of them asks for states.
+        """
+        if not self._rounds or number != self._rounds.stop:
+            self.held = {}
+            self._recent.clear()
+            self._rounds = range(number, number)
+        self._rounds = range(self._rounds.start, number + 1)
+        if reach is None:
+            self._recent.clear()
+            return
+        copy = self._recent[0].weights if len(self._recent) == _RECENT else FlatState(weights.schema)
+        self._recent.append(_Broadcast(digest, copy.copy_(weights), reach))
+
+    def hold(self, draw: Draw, gradient: AdmittedGradient, allocate: Callable[[int], memoryview]) -> None:
+        """Keep what is needed for a `draw` from a contribution of the last round, in place of the miner's open check.
+
+        `allocate`: returns a buffer in a file, so that the validator's memory does not grow with its miners. Blocking.
+        """
+        order = gradient.issued.order
+        request = log_request(order)
+        fragment = algorithm_of_order(order).fragment(order)
+        if request is None or fragment is None or gradient.steps is None:
+            raise ValueError(f"the answer of {draw.hotkey} has no log of steps")
+        step = gradient.steps.steps[draw.step]
+        schema = order.model.schema()
+        buffer = memoryview(b"") if step.state == NO_DISTANCE else allocate(state_bytes(schema))
+        share = max(_MIN_SHARE_BYTES, int(_ANSWER_SHARE * fragment.data_bytes(order.model.spec().parameters)))
+        check = HeldCheck(
+            drawn=DrawnStep(order, request, gradient.steps, draw.step),
+            base=self._base(step.base, allocate),
+            reach=min(step.reach, max(each.reach for each in self._recent)),
+            is_excused=len(self._rounds) < _RECENT,
+            upload=Upload(step.state, buffer, share),
+        )
+        self.held = {**self.held, draw.hotkey: check}
+
+    def _base(self, digest: str, allocate: Callable[[int], memoryview]) -> FlatState | None:
+        """Return a lasting copy of recent broadcast weights, which checks share; None if there are no such weights."""
+        weights = next((each.weights for each in self._recent if each.digest == digest), None)
+        if weights is None:
+            return None
+        for check in self.held.values():
+            if check.base is not None and check.drawn.log.steps[check.drawn.step].base == digest:
+                return check.base
+        values = torch.frombuffer(allocate(weights.flat.nbytes), dtype=torch.float32)
+        return FlatState(weights.schema, values).copy_(weights)
+
+    def ended(self, number: int) -> Iterator[Opening]:
+        """Yield the checks that end in round `number`, without their results; of the uploaded ones, the oldest few."""
+        uploads = 0
+        for hotkey, check in sorted(self.held.items(), key=lambda item: (item[1].round, item[0])):
+            opening = check.opening(hotkey, number)
+            is_upload = opening is not None and opening.outcome == "uploaded"
+            uploads += is_upload
+            if opening and not (is_upload and uploads > MAX_UPLOADS):
+                yield opening
+
+    def release(self, hotkey: Hotkey, number: int) -> HeldCheck | None:
+        """Remove and return a miner's check, if it was drawn in round `number`."""
+        check = self.held.get(hotkey)
+        if check is None or check.round != number:
+            return None
+        self.held = {other: each for other, each in self.held.items() if other != hotkey}
+        return check

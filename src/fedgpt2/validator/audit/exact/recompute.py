@@ -1,0 +1,90 @@
+"""Recompute two pieces of a local step at the miner's own weights, and compare them with the sketches in its log.
+
+The gradients of all text have a direction in common, which a miner could guess without the work. So each piece is
+compared after most of its projection on the other's gradient is taken out. If the step has only one piece, the other is
+one of another step, and serves only for that.
+
+Letters: d parameters, f = 256 values of a folded sketch.
+"""
+
+from collections.abc import Callable
+from typing import NamedTuple
+
+import numpy as np
+from torch import Tensor
+
+from fedgpt2.batch import Batch
+from fedgpt2.protocol.messages import Order
+from fedgpt2.protocol.step_log import StepLog, folded, pieces_of
+from fedgpt2.protocol.work_log import LogRequest, Sketches
+from fedgpt2.training.gradient.sketch import Sketcher
+from fedgpt2.validator.audit.logs.compare import cosine, without
+from fedgpt2.validator.audit.logs.short_answers import varied_rows
+
+__all__ = ["DrawnStep", "Recomputed", "recompute"]
+
+_REMOVED = 0.9  # of the projection; with all of it, two equal texts would leave only rounding errors
+
+
+class DrawnStep(NamedTuple):
+    """One step of an answer, and what the answer's log says."""
+
+    order: Order
+    request: LogRequest
+    log: StepLog
+    step: int  # index in `log.steps`
+
+
+class Recomputed(NamedTuple):
+    """The result of an exact check."""
+
+    cosine: float  # the lower one of the two pieces
+    short_answers: bool  # as in `Check`
+
+
+def recompute(
+    drawn: DrawnStep,
+    text: Batch,
+    gradient: Callable[[Batch], Tensor],
+    held_out: Callable[[], Batch],
+    rng: np.random.Generator,
+) -> Recomputed:
+    """Compare up to two random pieces of a step with its log. Blocking.
+
+    `drawn`: the step.
+    `text`: all sequences of its order.
+    `gradient`: computes that of some sequences at the step's weights, fp32 [d]; it may hold NaN.
+    `held_out`: returns other text, for an order with only one piece.
+    `rng`: secret.
+    """
+    steps = drawn.log.steps
+    start = steps[drawn.step - 1].end if drawn.step else 0
+    pieces = pieces_of(drawn.request, steps)
+    usable = [index for index, piece in enumerate(pieces) if text[piece].n_targets]
+    of_step = [index for index in usable if start <= pieces[index].start < steps[drawn.step].end]
+    if not of_step:  # there was nothing to compute
+        return Recomputed(1.0, short_answers=False)
+
+    # by their sequences, so that a miner gains nothing by cutting off small pieces
+    sizes = np.array([len(text[pieces[index]]) for index in of_step])
+    checked = rng.choice(of_step, min(2, len(of_step)), replace=False, p=sizes / sizes.sum()).tolist()
+    texts = [text[pieces[index]] for index in checked]
+    short_answers = not all(varied_rows(each).any() for each in texts)
+    if len(checked) == 1:
+        others = [index for index in usable if index not in checked]
+        texts.append(text[pieces[rng.choice(others)]] if others else held_out())
+
+    sketcher = Sketcher(drawn.request.seed, drawn.order.round)
+    sketches = [sketcher(gradient(each)).cpu().double().nan_to_num(posinf=0.0, neginf=0.0).numpy() for each in texts]
+    true = folded(np.stack(sketches))
+    cosines = [
+        _agreement(drawn.log.sketches[index], true[place], true[1 - place]) for place, index in enumerate(checked)
+    ]
+    return Recomputed(round(min(cosines), 4), short_answers)
+
+
+def _agreement(claimed: Sketches, true: Sketches, other: Sketches) -> float:
+    """Return the cosine of a `claimed` and a `true` sketch [f], apart from what they share with an `other` one."""
+    both = np.stack([claimed, true])
+    rest = _REMOVED * without(both, other[None]) + (1 - _REMOVED) * both
+    return cosine(rest[0], rest[1])
