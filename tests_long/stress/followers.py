@@ -102,11 +102,13 @@ async def agreement(folder: Path, rounds: int = 60, model: str = "2x2x64x64") ->
     subnet = Subnet(Chain(netuid=NETUID, network="test", poll_seconds=20.0), chain)
     lazy = {i: lambda task, by=by: task.gradient(task.weights, task.windows[::by]) for i, by in LAZY.items()}
     values = {"model.preset": model, "data.windows": 8, "data.max_slots": 12, "data.max_pages": 2, "rounds": rounds}
+    recent = {"ranking.memory": 20}  # weights after each round, and not by epochs
+    values |= recent
     config, attack = stage.settings(folder / "0", **values, **{"run.eval_every": rounds}), ATTACKS["alie"].build()
     async with AsyncExitStack() as stack:
         enter = stack.enter_async_context
         lead = await enter(stage.leader(config, miners=12, hostile=HOSTILE, attack=attack, behaviours=lazy))
-        own = [(stage.settings(folder / str(i)), stage.VALIDATORS[i]) for i in (1, 2)]
+        own = [(stage.settings(folder / str(i), **recent), stage.VALIDATORS[i]) for i in (1, 2)]
         others = [await enter(stage.follower(each, lead.address, signer=key, subnet=subnet)) for each, key in own]
         last = await lead.rounds(rounds, *others)
         standing = await subnet.standing(stage.VALIDATORS[0].hotkey)

@@ -37,6 +37,7 @@ from fedgpt2.validator.direct.switch import OwnMachine, Switch
 from fedgpt2.validator.judging import evaluate_latest
 from fedgpt2.validator.miners.connections import connected_miners
 from fedgpt2.validator.miners.discovery import Discovery
+from fedgpt2.validator.miners.epoch_pay import open_epoch_pay
 from fedgpt2.validator.miners.invitation import public_place
 from fedgpt2.validator.miners.outage import NoGradientError, NoQuorumError
 from fedgpt2.validator.miners.payment import Payment
@@ -246,13 +247,14 @@ async def _train_on(
             parts = config, directory, training, corpus, signer, collector, report, stop, tenure.term
             ctx = await until_stopped(stop, off_loop(build_context, *parts))
             del training, parts  # `Switch` must be able to free the buffers
+            by_epochs = await open_epoch_pay(ctx.config, subnet, signer, ctx.ranking, directory.ledger, observer)
             async with leadership.listener(ctx, subnet) as listener:
                 ctx.listener = listener
                 ctx.mirror = _mirror(ctx, observer)
                 ctx.speculator = Speculator(discovery.shared) if discovery.shared else None
                 await _report_start(ctx, addresses, done, observer, leadership.machine)
                 if subnet:
-                    payment = Payment(subnet, signer, addresses, discovery, ctx.ranking, observer.notice)
+                    payment = Payment(subnet, signer, addresses, discovery, ctx.ranking, observer.notice, by_epochs)
                     collector.spawn(repeat(subnet, payment.poll, observer.notice))
                 unfinished = await _run(ctx, done, discovery, observer, leadership)
         await off_loop(directory.save_last, ctx.training, config.checkpoint.keep)
@@ -265,6 +267,8 @@ async def _train_on(
         if ctx.training.best and ctx.training.best.state:
             observer.announce(best_notice(ctx.training.best.state))
         observer.finished(await off_loop(run_end, ctx))
+        if by_epochs:
+            await by_epochs.finish(stop, is_over=unfinished is None)
     return unfinished is None
 
 

@@ -5,6 +5,7 @@ drops wrong ones without any error (https://github.com/opentensor/subtensor, `co
 way to know is to read them back.
 """
 
+import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
@@ -48,6 +49,15 @@ class ChainWeights:
     def may_send(self) -> bool:
         """Whether the rate limit allows new weights."""
         return not self.updated or self.block - self.updated >= self.rate_limit
+
+    @property
+    def is_second_half(self) -> bool:
+        """Whether the present epoch has reached its middle."""
+        return 2 * (self.block - self.epoch) >= self.tempo
+
+    def epochs_since(self, block: int) -> int:
+        """Return how many epochs have ended since a transaction in `block`; the chain pays before it runs those."""
+        return max(0, math.ceil((self.epoch - block) / self.tempo))
 
     def shows(self, sent: Mapping[Hotkey, float], block: int | None = None) -> bool:
         """Whether the chain holds the weights `sent`, apart from rounding and from miners that have left since.

@@ -39,6 +39,7 @@ from fedgpt2.validator.followers.shared_settings import manifest_of, settings_fo
 from fedgpt2.validator.followers.versions import keeping_epochs
 from fedgpt2.validator.followers.witnesses import Witnesses
 from fedgpt2.validator.miners.collector import Collector
+from fedgpt2.validator.miners.epoch_pay import EpochPay, open_epoch_pay, pay_stored_run
 from fedgpt2.validator.miners.payment import PayWeights, miners_on
 from fedgpt2.validator.parts import build_context, check_names, check_sequence, most_miners, run_end, run_start
 from fedgpt2.validator.run.directory import begun_manifest, open_run_directory
@@ -120,10 +121,11 @@ class _Program:
     subnet: Subnet | None
     port: FollowerPort | None
     miners: Sequence[Address]  # of `--axons`
+    by_epochs: EpochPay | None = None  # of the run that is open
 
     async def follow_run(self, own: ValidatorConfig) -> None:
         """Follow until the run is over or the leader's settings change. Raises Stopped."""
-        run = await until_stopped(self.stop, self.leader.run())
+        run = await until_stopped(self.stop, self._leaders_run(own))
         config = settings_for(run[1], own)
         check_names(config)
         async with AsyncExitStack() as stack:
@@ -136,6 +138,9 @@ class _Program:
                 )
                 base = await until_stopped(self.stop, fetching)
             ctx = await stack.enter_async_context(self._opened(config, corpus, run[1], base))
+            self.by_epochs = await open_epoch_pay(
+                ctx.config, self.subnet, self.signer, ctx.ranking, ctx.directory.ledger, self.observer
+            )
             folder = BlobFolder(ctx.directory.path / "followed")
             await off_loop(folder.clear)
             stack.push_async_callback(off_loop, shutil.rmtree, folder.path, ignore_errors=True)
@@ -149,6 +154,22 @@ class _Program:
             finally:
                 self.result.reports += reporter.reports
                 self.result.closest = max(self.result.closest, follower.replay.closest)
+
+    async def _leaders_run(self, own: ValidatorConfig) -> tuple[Envelope, RunStatement]:
+        """Wait for the leader's description of the run. On a subnet, pay the stored credit meanwhile."""
+        if self.subnet is None:
+            return await self.leader.run()
+        asking = asyncio.create_task(self.leader.run())
+        paying = asyncio.create_task(pay_stored_run(own, self.subnet, self.signer, self.observer))
+        try:
+            await asyncio.wait([asking, paying], return_when=asyncio.FIRST_COMPLETED)
+            if paying.done():
+                paying.result()
+            return await asking
+        finally:
+            asking.cancel()
+            paying.cancel()
+            await asyncio.gather(asking, paying, return_exceptions=True)
 
     async def _keep_following(self, follower: Follower, run: tuple[Envelope, RunStatement]) -> None:
         ledger, failures = follower.ctx.directory.ledger, 0
@@ -242,6 +263,9 @@ class _Program:
         if result.over:
             await off_loop(directory.reveal_key)
             self.observer.finished(await off_loop(run_end, ctx))
+        by_epochs, self.by_epochs = self.by_epochs, None
+        if by_epochs and result.over:
+            await by_epochs.finish(self.stop, is_over=True)
 
     def _serve(self, ledger: Ledger | None) -> None:
         if self.port:
@@ -258,7 +282,7 @@ class _Program:
         """Return the work of finding the miners and setting the weights; none without a subnet."""
         if (subnet := self.subnet) is None:
             return []
-        weights = PayWeights(subnet, self.signer, ctx.ranking, self.observer.notice)
+        weights = self.by_epochs or PayWeights(subnet, self.signer, ctx.ranking, self.observer.notice)
 
         async def poll() -> None:
             standing = await subnet.standing(self.signer.hotkey)

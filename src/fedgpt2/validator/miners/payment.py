@@ -15,6 +15,7 @@ from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.reporting.observe.text import many
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.miners.discovery import Discovery
+from fedgpt2.validator.miners.epoch_pay import EpochPay
 from fedgpt2.validator.ranking.table import ranks
 from fedgpt2.validator.run.summary import RankingState
 
@@ -32,14 +33,18 @@ class Payment:
         discovery: Discovery,
         ranking: RankingState,
         notice: Callable[[str], None],
+        by_epochs: EpochPay | None = None,
     ) -> None:
-        """`named`: addresses of `--axons`; these miners take part whether they are on the subnet or not."""
+        """`named`: addresses of `--axons`; these miners take part whether they are on the subnet or not.
+
+        `by_epochs`: sets the weights in a run that pays by periods; see `open_epoch_pay`.
+        """
         self._subnet = subnet
         self._hotkey = signer.hotkey
         self._named = named
         self._discovery = discovery
         self._say_once = cache(notice)
-        self._weights = PayWeights(subnet, signer, ranking, notice)
+        self._weights = by_epochs or PayWeights(subnet, signer, ranking, notice)
 
     async def poll(self) -> None:
         """Read the subnet, connect its miners, and set the weights. Raises as `PayWeights.update`."""
@@ -60,7 +65,7 @@ class _Sent:
 
 
 class PayWeights:
-    """Sets the pay of the newest ranking as the validator's weights, and reads them back."""
+    """In a run that does not pay by periods, sets the newest ranking as the weights, and reads them back."""
 
     def __init__(self, subnet: Subnet, signer: Signer, ranking: RankingState, notice: Callable[[str], None]) -> None:
         self._subnet = subnet

@@ -1,0 +1,213 @@
+"""Pay a run's credit by the epochs of its subnet: store and send what `payouts` decides, and tell the operator."""
+
+import asyncio
+from collections.abc import Mapping
+from contextlib import closing, suppress
+from functools import cache
+from pathlib import Path
+
+import msgspec
+
+from fedgpt2.config import ValidatorConfig, path_of
+from fedgpt2.errors import RunDirectoryError, TooEarlyError
+from fedgpt2.event_loop import Stop, Stopped, off_loop, until_stopped
+from fedgpt2.network.chain.neurons import check_permit
+from fedgpt2.network.chain.subnet import Standing, Subnet, repeat
+from fedgpt2.network.chain.weights import ChainWeights
+from fedgpt2.protocol.identity.signing import Signer
+from fedgpt2.protocol.pay import Period
+from fedgpt2.reporting.ledger.ledger import Ledger
+from fedgpt2.reporting.observe.observer import Observer
+from fedgpt2.reporting.observe.text import many
+from fedgpt2.system.storage.files import exclusive
+from fedgpt2.types import Hotkey
+from fedgpt2.validator.miners.payouts import Payout, epochs_of_a_payout, weights_for
+from fedgpt2.validator.ranking.table import payout, pays_by_period
+from fedgpt2.validator.run.settings import has_checkpoint
+from fedgpt2.validator.run.summary import RankingState, read_rounds
+
+__all__ = ["EpochPay", "open_epoch_pay", "pay_stored_run", "stored_payout"]
+
+_KEY = "payout"  # in the ledger's values of the run
+_ALL_PAID = "all credit is paid, and the weights are cleared"
+_NEVER = 1 << 53  # a period after all others
+_BLOCK_SECONDS = 12.0
+_LEAST_POLLS = 4  # in an epoch, so that its second half has a poll and a retry
+_PATIENCE_SECONDS = 10.0  # after which a follower without a leader opens its stored run
+
+
+def stored_payout(ledger: Ledger) -> Payout:
+    """Return the present payout of a run; an empty one if it has made none. Blocking. Raises RunDirectoryError."""
+    try:
+        return msgspec.json.decode(ledger.meta(_KEY) or "{}", type=Payout)
+    except msgspec.DecodeError as error:
+        raise RunDirectoryError(f"the ledger's entry on the last payout is damaged: {error}") from error
+
+
+class EpochPay:
+    """Keeps `ranking.period` at the chain's epoch, and sets each payout as the validator's weights."""
+
+    def __init__(
+        self, subnet: Subnet, signer: Signer, ranking: RankingState, ledger: Ledger, observer: Observer, stored: Payout
+    ) -> None:
+        """Create this before the first round, which needs the period. `stored`: see `stored_payout`."""
+        self._subnet = subnet
+        self._signer = signer
+        self._ranking = ranking
+        self._ledger = ledger
+        self._observer = observer
+        self._payout = stored
+        self._advise = cache(self._say)
+        ranking.period = stored.period
+
+    async def update(self, standing: Standing) -> None:
+        """Make the next payout if it is due, and send the weights that the chain lacks.
+
+        Raises ChainError, also if the validator is not registered or has no permit.
+        """
+        neurons, held = standing
+        if held is not None:
+            await self._observe(held)  # periods pass without a permit too
+        check_permit(neurons, self._signer.hotkey)
+        if held is None:
+            return
+        self._check_rules(held)
+        if self._payout.may_end(held):
+            self._report_overpay(held)
+            await self._store(self._payout.next())
+        weights = weights_for(self._tokens(self._payout.period, held), self._signer.hotkey, neurons, held.fewest)
+        if not self._payout.needs(weights, held):
+            return
+        await self._store(self._payout.sending(weights, held))
+        with suppress(TooEarlyError):
+            after = await self._subnet.weigh(self._signer, weights, neurons, held)
+            if held.reveal_epochs:
+                self._say(f"committed {self._described(held)}; the chain reveals them in a later epoch")
+            await self._observe(after)
+
+    def is_settled(self, held: ChainWeights) -> bool:
+        """Whether all credit of registered miners is paid, and the chain will pay nobody again by these weights."""
+        own, present = {self._signer.hotkey}, self._payout
+        later = self._tokens(Period(_NEVER, present.period.paid_until, _NEVER), held)
+        is_sent = any(each.weights.keys() - own for each in present.sendings)
+        is_waiting = not present.is_shown and (is_sent or self._tokens(present.period, held))
+        return not (later or is_waiting or held.weights.keys() - own)
+
+    async def finish(self, stop: Stop, *, is_over: bool) -> None:
+        """If the run `is_over`, pay the rest and clear the weights, unless `stop` is set; else say what is left."""
+        if is_over:
+            with suppress(Stopped):
+                await until_stopped(stop, self._settle())
+                return
+        self._observer.announce(
+            f"{self._subnet}: the same command pays the unpaid credit; until then, the chain repeats the last payout"
+        )
+
+    async def _settle(self) -> None:
+        """Poll the chain until `is_settled`, which takes some epochs."""
+        announce = cache(self._observer.announce)
+
+        async def step() -> bool:
+            standing = await self._subnet.standing(self._signer.hotkey)
+            if standing.held and self.is_settled(standing.held):
+                return True
+            announce(
+                f"{self._subnet}: the run has ended; staying for some epochs, until its last two periods are paid and "
+                "the weights are cleared; Ctrl-C leaves, and the same command pays the rest later"
+            )
+            await self.update(standing)
+            return False
+
+        await repeat(self._subnet, step, self._observer.notice)
+        announce(f"{self._subnet}: {_ALL_PAID}")
+
+    async def _observe(self, held: ChainWeights) -> None:
+        """Take note of the epoch, and report weights that have arrived or are lost."""
+        before, seen = self._payout, self._payout.seen(held)
+        is_dropped = seen.is_dropped(held)
+        await self._store(Payout(seen.period) if is_dropped else seen)
+        if is_dropped:
+            self._say(f"the chain has dropped {self._described(held)}; sending anew")
+        elif seen.is_shown and not before.is_shown:
+            self._say(f"set {self._described(held)}")
+
+    async def _store(self, present: Payout) -> None:
+        """Let `present` take effect once it would survive a crash."""
+        if present != self._payout:
+            await off_loop(self._ledger.set_meta, {_KEY: msgspec.json.encode(present).decode()})
+            self._payout = present
+            self._ranking.period = present.period
+
+    def _tokens(self, period: Period, held: ChainWeights) -> Mapping[Hotkey, float]:
+        """Return the tokens of the registered miners in the payout of `period`."""
+        tokens = payout(self._ranking.table, period) if period.paid_until else None
+        return {hotkey: count for hotkey, count in (tokens or {}).items() if hotkey in held.registered}
+
+    def _described(self, held: ChainWeights) -> str:
+        period = self._payout.period
+        if tokens := self._tokens(period, held):
+            work = f"{sum(tokens.values()):,.0f} tokens before block {period.paid_until}"
+            return f"the weights of {many(len(tokens), 'miner')} for {work}"
+        return f"weights that pay nobody, as nothing is due from before block {period.paid_until}"
+
+    def _check_rules(self, held: ChainWeights) -> None:
+        """Say once if the subnet's rules or the polls do not allow a payout in each epoch."""
+        if (epochs := epochs_of_a_payout(held)) > 1:
+            limit = f"its weights_rate_limit is {held.rate_limit} blocks, and an epoch has {held.tempo}"
+            cause = f"it reveals weights after {epochs} epochs" if held.reveal_epochs == epochs else limit
+            self._advise(f"{cause}, so each payout covers {epochs} epochs and stands for as many")
+        if self._subnet.config.poll_seconds > (longest := held.tempo * _BLOCK_SECONDS / _LEAST_POLLS):
+            self._advise(f"an epoch has only {held.tempo} blocks; set --chain.poll_seconds {longest:g}, or pay is late")
+
+    def _report_overpay(self, held: ChainWeights) -> None:
+        """Say if the payout that ends now has paid miners in too many epochs."""
+        taken, pays = self._payout.taken, held.weights.keys() - {self._signer.hotkey}
+        if taken and pays and (further := held.epochs_since(taken) - epochs_of_a_payout(held)) > 0:
+            self._say(f"the last payout was not replaced in time, and is repeated in {many(further, 'more epoch')}")
+
+    def _say(self, line: str) -> None:
+        self._observer.notice(f"{self._subnet}: {line}")
+
+
+async def open_epoch_pay(
+    config: ValidatorConfig,
+    subnet: Subnet | None,
+    signer: Signer,
+    ranking: RankingState,
+    ledger: Ledger,
+    observer: Observer,
+) -> EpochPay | None:
+    """Restore the period before the first round; None unless the run is on a subnet and pays by periods."""
+    if subnet is None or not pays_by_period(config.ranking):
+        return None
+    return EpochPay(subnet, signer, ranking, ledger, observer, await off_loop(stored_payout, ledger))
+
+
+async def pay_stored_run(config: ValidatorConfig, subnet: Subnet, signer: Signer, observer: Observer) -> None:
+    """Pay the credit in `--run.dir`, if there is any, while a follower looks for a leader that may never return.
+
+    Raises RunDirectoryError.
+    """
+    await asyncio.sleep(_PATIENCE_SECONDS)
+    folder = path_of("--run.dir", config.run.dir)
+    if not await off_loop(has_checkpoint, folder):
+        return
+    with exclusive(folder, "is in use by another validator"), closing(Ledger(folder / "ledger.sqlite")) as ledger:
+        ranking, stored = await off_loop(_read_stored, config, folder / "ledger.sqlite")
+        if not pays_by_period(ranking.table.rule):
+            return
+        pay, say_once = EpochPay(subnet, signer, ranking, ledger, observer, stored), cache(observer.notice)
+
+        async def step() -> None:
+            standing = await subnet.standing(signer.hotkey)
+            if standing.held and pay.is_settled(standing.held):
+                say_once(f"{subnet}: {_ALL_PAID}")
+            else:
+                await pay.update(standing)
+
+        await repeat(subnet, step, observer.notice)
+
+
+def _read_stored(config: ValidatorConfig, file: Path) -> tuple[RankingState, Payout]:
+    with closing(Ledger(file, reading=True)) as ledger:
+        return read_rounds(config, ledger).ranking, stored_payout(ledger)

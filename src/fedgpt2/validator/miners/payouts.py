@@ -1,0 +1,122 @@
+"""When a validator on a subnet makes a payout, and when it sends the weights of one; without any effect.
+
+The chain pays at the end of each epoch, by the weights that it then holds. So each payout must stand at the end of
+exactly one epoch:
+
+    made     from the middle of an epoch on, of all credit from before that epoch
+    sent     at once, and again if it changes in the epoch in which the chain has taken it
+    taken    the chain has accepted it; from the end of that epoch on, the next one may be made
+    shown    the chain holds it: at once, or under commit-reveal soon after the next epoch has begun
+
+A payout that is late delays the next one, which then covers several periods. One that never shows is sent again. The
+first half of an epoch is left alone so that miners always have unpaid credit to lose.
+"""
+
+from collections.abc import Mapping, Sequence
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from fedgpt2.network.chain.neurons import Neuron
+from fedgpt2.network.chain.weights import LARGEST, ChainWeights
+from fedgpt2.protocol.pay import Period
+from fedgpt2.types import Hotkey
+
+__all__ = ["Payout", "Sending", "epochs_of_a_payout", "weights_for"]
+
+_SPARE_BLOCKS = 10  # by which a poll and a transaction may delay weights
+
+
+class Sending(Struct, frozen=True):
+    """An attempt to set weights. It is stored first, so the chain can tell after a crash whether it has succeeded."""
+
+    weights: dict[Hotkey, float]
+    block: int  # at which the chain was read for it
+    updated: int  # the validator's last update on the chain until then
+
+    def is_accepted(self, held: ChainWeights) -> bool:
+        """Whether the chain has accepted weights since."""
+        return held.updated > self.updated
+
+
+class Payout(Struct, frozen=True):
+    """The present payout, and how far it has come on the chain. Before the first one, `period.paid_until` is 0."""
+
+    period: Period = Period()
+    sendings: tuple[Sending, ...] = ()  # oldest first
+    taken: int | None = None  # block in which the chain has accepted the first of them
+    is_shown: bool = False  # whether the chain has held one of them
+
+    def seen(self, held: ChainWeights) -> "Payout":
+        """Return the payout with what the chain says: its present epoch, and what became of the sendings."""
+        payout = replace(self, period=replace(self.period, number=max(self.period.number, held.epoch)))
+        if self.is_shown or not (self.sendings and self.sendings[0].is_accepted(held)):
+            return payout
+        taken = held.updated if self.taken is None else self.taken
+        is_revealed = held.epochs_since(taken) >= held.reveal_epochs
+        is_shown = is_revealed and any(held.shows(each.weights, each.block) for each in self.sendings)
+        return replace(payout, taken=taken, is_shown=is_shown)
+
+    def is_dropped(self, held: ChainWeights) -> bool:
+        """Whether the chain has accepted the weights, but does not show them when it should.
+
+        A reveal waits for a key from outside the chain, so it has until the middle of its epoch.
+        """
+        if self.taken is None or self.is_shown:
+            return False
+        overdue = held.epochs_since(self.taken) - held.reveal_epochs
+        return not held.reveal_epochs or overdue > 0 or (overdue == 0 and held.is_second_half)
+
+    def may_end(self, held: ChainWeights) -> bool:
+        """Whether the next payout may be made now."""
+        if not (held.is_second_half and held.may_send and self.period.number > self.period.paid_until):
+            return False
+        if not self.period.paid_until:  # an earlier run may have made a payout in this epoch
+            return not held.updated or held.epochs_since(held.updated) > 0
+        return self.is_shown and held.epochs_since(self.taken or 0) >= epochs_of_a_payout(held)
+
+    def next(self) -> "Payout":
+        """Return the payout of all credit from before the present period."""
+        return Payout(Period(self.period.number, self.period.paid_until, self.period.number))
+
+    def needs(self, weights: Mapping[Hotkey, float], held: ChainWeights) -> bool:
+        """Whether the payout's `weights` are to be sent now."""
+        if not (self.period.paid_until and held.may_send):
+            return False
+        if self.taken is None:
+            return True
+        is_current = self.sendings[-1].is_accepted(held) and self.sendings[-1].weights == weights
+        return not is_current and not held.epochs_since(self.taken)
+
+    def sending(self, weights: Mapping[Hotkey, float], held: ChainWeights) -> "Payout":
+        """Return the payout just before its `weights` are sent."""
+        accepted = [each for each in self.sendings if each.is_accepted(held)]
+        return replace(self, sendings=(*accepted, Sending(dict(weights), held.block, held.updated)))
+
+
+def epochs_of_a_payout(held: ChainWeights) -> int:
+    """Return for how many epochs each payout stands; 1 unless the subnet's rules forbid it.
+
+    Weights cannot change more often than the rate limit allows. Nor can a dropped reveal be made good once later
+    payouts are committed. If each payout stands for n epochs and covers n periods, all tokens are still paid alike.
+    """
+    spare = min(_SPARE_BLOCKS, held.tempo // 4)
+    return max(held.reveal_epochs, (held.rate_limit + spare) // held.tempo + 1)
+
+
+def weights_for(
+    tokens: Mapping[Hotkey, float], validator: Hotkey, neurons: Sequence[Neuron], fewest: int
+) -> dict[Hotkey, float]:
+    """Return the weights that pay the registered miners for their `tokens`.
+
+    Weights cannot be empty. To pay nobody, the validator names only itself, which the chain always accepts and then
+    ignores (https://github.com/opentensor/subtensor, `is_self_weight` in `subnets/weights.rs`, and `run_epoch.rs`).
+    If the subnet demands weights for the `fewest` hotkeys, others get the smallest weight that there is.
+    """
+    weights = {each.hotkey: tokens[each.hotkey] for each in neurons if tokens.get(each.hotkey)}
+    if not weights:
+        return {validator: 1.0}
+    least = max(weights.values()) / LARGEST
+    weights = {hotkey: max(weight, least) for hotkey, weight in weights.items()}
+    others = sorted((each for each in neurons if each.hotkey not in weights), key=lambda each: not each.permit)
+    return weights | {each.hotkey: least for each in others[: max(0, fewest - len(weights))]}

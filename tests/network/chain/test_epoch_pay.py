@@ -1,0 +1,236 @@
+"""Each token is paid in exactly one of the chain's epochs, whatever the rounds, the chain and the validator do."""
+
+from collections import Counter
+from contextlib import closing, suppress
+from dataclasses import replace
+
+import pytest
+from msgspec import structs
+
+from fedgpt2.config import Ranking
+from fedgpt2.errors import ChainError, RunDirectoryError
+from fedgpt2.event_loop import Stop
+from fedgpt2.reporting.ledger.ledger import Ledger
+from fedgpt2.reporting.observe.observer import Observer
+from fedgpt2.validator.miners.epoch_pay import EpochPay, stored_payout
+from fedgpt2.validator.ranking.table import advance, no_evidence
+from fedgpt2.validator.run.summary import RankingState
+from tests.records import miner_record, round_record
+
+POLL = 30  # blocks
+BOTH_MODES = pytest.mark.parametrize("commit_reveal", [False, True], ids=["plain", "commit-reveal"])
+
+
+class Validator(Observer):
+    """Credits all tokens of its rounds, and pays them on a chain whose blocks it advances."""
+
+    def __init__(self, subnet, chain, signers, ledger):
+        self.said, self.miners = [], [signer.hotkey for signer in signers[1:]]
+        self.earned = {}  # period -> hotkey -> tokens
+        self.subnet, self.chain, self.signer, self.ledger = subnet, chain, signers[0], ledger
+        self.ranking = RankingState()
+        self.restart()
+
+    def notice(self, line):
+        self.said.append(line)
+
+    def says(self, words):
+        return sum(words in line for line in self.said)
+
+    def restart(self):
+        self.ranking = RankingState(self.ranking.table)
+        self.pay = EpochPay(self.subnet, self.signer, self.ranking, self.ledger, self, stored_payout(self.ledger))
+
+    def round(self, *tokens, period=None):
+        """End a round; without `tokens`, the miners' shares are others in each round."""
+        period, number = period or self.ranking.period, self.ranking.table.round + 1
+        work = dict(zip(self.miners, tokens or (1000, 100 * number), strict=False))
+        record = round_record(number, [miner_record(hotkey, tokens=count) for hotkey, count in work.items()])
+        evidence = structs.replace(no_evidence(Ranking(rule="verified", audits=0, period=1000)), period=period)
+        self.ranking.table, _ = advance(self.ranking.table, structs.replace(record, evidence=evidence))
+        self.earned.setdefault(period.number, Counter()).update(work)
+
+    async def poll(self):
+        await self.pay.update(await self.subnet.standing(self.signer.hotkey))
+
+    async def run(self, epochs, round_blocks=None, *, restarts=False):
+        """Poll for so many epochs, in which a round ends at each multiple of `round_blocks`."""
+        for _ in range(round(epochs * self.chain.tempo / POLL)):
+            with suppress(ChainError):
+                await self.poll()
+            if round_blocks and self.chain.block % round_blocks == 0:
+                self.round()
+            if restarts:
+                self.restart()
+            self.chain.block += POLL
+
+    async def settle(self):
+        """Poll until the validator would leave; the chain then goes on without it."""
+        for _ in range(20):
+            if self.pay.is_settled((await self.subnet.standing(self.signer.hotkey)).held):
+                self.chain.block += 3 * self.chain.tempo
+                return
+            await self.run(0.5)
+        pytest.fail("the validator never leaves")
+
+    def payouts(self):
+        return [epoch.pay for epoch in self.chain.epochs if epoch.pay]
+
+    def shares(self, *groups):
+        """The pay that is right for each group of periods, which count from 0; by default each period is a group."""
+        periods = list(self.earned.values())
+        sums = [sum((periods[each] for each in group), Counter()) for group in groups] or periods
+        return [pytest.approx({key: count / each.total() for key, count in each.items()}, abs=1e-4) for each in sums]
+
+
+@pytest.fixture
+def validator(subnet, chain, signers, tmp_path):
+    chain.block = 3 * chain.tempo
+    with closing(Ledger(tmp_path / "ledger.sqlite")) as ledger:
+        yield Validator(subnet, chain, signers, ledger)
+
+
+@BOTH_MODES
+@pytest.mark.parametrize("round_blocks", [POLL, 900], ids=["short rounds", "long rounds"])
+@pytest.mark.parametrize("restarts", [False, True], ids=["steady", "restarts"])
+async def test_each_period_is_paid_in_one_epoch(validator, chain, commit_reveal, round_blocks, restarts):
+    chain.commit_reveal = commit_reveal
+    await validator.run(5, round_blocks, restarts=restarts)
+    await validator.settle()
+    assert validator.payouts() == validator.shares()
+    epochs_later = 3 if commit_reveal else 2  # from the beginning of the work
+    expected = [number + epochs_later * chain.tempo for number in validator.earned]
+    assert [epoch.block for epoch in chain.epochs if epoch.pay] == expected
+    assert len(chain.weights) == len({block // chain.tempo for block, _, _ in chain.weights})  # each has a fee
+    assert not chain.refused
+    assert validator.says("dropped") == validator.says("repeated") == 0
+
+
+async def test_credit_stays_unpaid_until_the_middle_of_the_next_epoch(validator, chain):
+    await validator.run(1.5, POLL)
+    assert validator.ranking.period.paid_until == 3 * chain.tempo
+    await validator.poll()
+    assert structs.astuple(validator.ranking.period) == (4 * chain.tempo, 3 * chain.tempo, 4 * chain.tempo)
+
+
+@BOTH_MODES
+async def test_periods_merge_after_an_outage_over_a_whole_epoch(validator, chain, commit_reveal):
+    chain.commit_reveal = commit_reveal
+    await validator.run(2.25, POLL)
+    chain.failure = ConnectionResetError("reset")
+    await validator.run(1, POLL)
+    chain.failure = None
+    await validator.run(0.75, POLL)
+    await validator.settle()
+    assert validator.payouts() == validator.shares([0], [0], [1, 2], [3])  # nobody could replace the first payout
+    assert validator.says("is repeated in 1 more epoch") == 1
+
+
+@BOTH_MODES
+async def test_a_payout_that_the_chain_takes_late_delays_the_next(validator, chain, commit_reveal):
+    chain.commit_reveal = commit_reveal
+    await validator.run(1, POLL)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(chain, "_too_soon", lambda _signer: True)
+        await validator.run(1, POLL)
+    await validator.run(1, POLL)
+    await validator.settle()
+    assert validator.payouts() == validator.shares([0], [1, 2])
+
+
+@BOTH_MODES
+@pytest.mark.parametrize("arrives", [False, True])
+async def test_a_crash_while_sending_neither_repeats_nor_loses_a_payout(validator, chain, commit_reveal, arrives):
+    chain.commit_reveal, submit = commit_reveal, chain.submit
+
+    async def crashing(*arguments, **more):
+        if arrives:
+            await submit(*arguments, **more)
+        raise ConnectionResetError
+
+    await validator.run(1.5, POLL)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(chain, "submit", crashing)
+        await validator.run(0.5, POLL, restarts=True)
+    await validator.run(1, POLL)
+    await validator.settle()
+    assert validator.payouts() == validator.shares(*([[0], [1], [2]] if arrives else [[0], [1, 2]]))
+
+
+async def test_a_dropped_reveal_is_sent_again(validator, chain):
+    chain.commit_reveal = True
+    await validator.run(2, POLL)
+    chain.version_key = 1
+    await validator.run(1, POLL)
+    await validator.settle()
+    assert validator.says("has dropped the weights of 2 miners") == 1
+    assert validator.payouts() == validator.shares([0], [1, 2])
+
+
+async def test_a_uid_that_changes_hands_before_the_reveal_repeats_no_payout(validator, chain):
+    chain.commit_reveal = True
+    await validator.run(1, POLL)
+    await validator.run(0.9)
+    chain.deregister(validator.miners[1])
+    await validator.settle()
+    assert len(validator.payouts()) == 1
+
+
+@BOTH_MODES
+async def test_a_round_that_ends_after_its_payout_corrects_it(validator, chain, commit_reveal):
+    chain.commit_reveal = commit_reveal
+    await validator.run(1, POLL)
+    earlier = validator.ranking.period
+    await validator.run(0.6)
+    validator.round(1, 1, 5000, period=earlier)
+    await validator.settle()
+    assert validator.payouts() == validator.shares()
+
+
+@pytest.mark.parametrize(
+    ("rules", "cause"),
+    [
+        ({"weights_rate_limit": 360}, "its weights_rate_limit is 360 blocks"),
+        ({"commit_reveal": True, "reveal_epochs": 2}, "it reveals weights after 2 epochs"),
+    ],
+)
+async def test_where_weights_cannot_change_in_each_epoch_all_stand_equally_long(validator, chain, rules, cause):
+    vars(chain).update(rules)
+    await validator.run(4, POLL)
+    await validator.settle()
+    assert validator.payouts() == validator.shares([0, 1], [0, 1], [2, 3], [2, 3])
+    assert validator.says(cause) == validator.says("each payout covers 2 epochs") == 1
+
+
+async def test_a_subnet_that_demands_more_weights_than_there_are_miners_still_pays(validator, chain):
+    chain.fewest_weights = 4
+    await validator.run(1, POLL)
+    await validator.settle()
+    (paid,) = validator.payouts()
+    assert [{key: paid[key] for key in validator.miners[:2]}] == validator.shares()
+
+
+async def test_a_new_run_leaves_the_payout_of_the_last_one_its_epoch_and_then_clears_it(validator, subnet, signers):
+    await subnet.set_weights(signers[0], {4: 1.0})
+    await validator.run(3)
+    assert validator.payouts() == [{signers[4].hotkey: 1.0}]
+
+
+async def test_polls_that_are_too_rare_for_the_epochs_are_named(validator, subnet):
+    subnet.config = replace(subnet.config, poll_seconds=3000.0)
+    await validator.run(0.25)
+    assert validator.says("set --chain.poll_seconds 1080") == 1
+
+
+async def test_ctrl_c_leaves_at_once_and_says_what_is_left(validator):
+    await validator.run(1, POLL)
+    stop = Stop()
+    stop.set()
+    await validator.pay.finish(stop, is_over=True)
+    assert "the same command pays the unpaid credit" in validator.said[-1]
+
+
+def test_a_damaged_entry_is_not_taken_for_a_new_run(validator):
+    validator.ledger.set_meta({"payout": "{"})
+    with pytest.raises(RunDirectoryError, match="last payout is damaged"):
+        validator.restart()
