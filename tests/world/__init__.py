@@ -3,6 +3,7 @@
     clock       the event loop, and worker threads of which only one runs at a time
     hardware    devices, whose work takes virtual time, and links, whose bytes do
     machines    the programs on their machines, and the faults that they can suffer
+    subnet      a chain on which they find and pay each other
     groups      groups drawn from a seed
     invariants  what must hold for every run
 

@@ -21,9 +21,11 @@ from fedgpt2.api.settings import from_python
 from fedgpt2.api.train import programs_of
 from fedgpt2.api.validator import serve_validator
 from fedgpt2.batch import Batch
-from fedgpt2.config import MinerConfig, TrainConfig, ValidatorConfig
+from fedgpt2.config import MinerConfig, TrainConfig, ValidatorConfig, conditions
+from fedgpt2.config.network import is_loopback
 from fedgpt2.event_loop import Stop, Threads
 from fedgpt2.miner.program import run_miner
+from fedgpt2.network.link import client
 from fedgpt2.reporting.observe.observer import Observer
 from fedgpt2.system.launch.local_miners import free_ports
 from fedgpt2.training.gradient.strategy import Exact, Result
@@ -35,6 +37,7 @@ from tests.world.hardware import FORWARD, Network, Resource, Site
 HOME = 40_000  # bytes a second up: 20 Mbit/s, scaled as the adapters of a 1B model to the test's 160,000 parameters
 ASYMMETRY = 5  # a link downloads so many times as fast as it uploads
 START_SECONDS = 3.0  # of the process of the host's own miner
+REMOTE = "127.0.0.2"  # the host of all axons: on loopback, but a validator takes it for another machine
 
 _machine = contextvars.ContextVar("machine")
 
@@ -62,6 +65,8 @@ def play(scene, folder, seed=0, log=None):
         (time, "monotonic", clock.monotonic),
         (connector, "monotonic", clock.monotonic),  # it has imported the real clock, to close idle connections
         (Threads, "run", run_blocking),
+        (client, "is_loopback", _is_here),
+        (conditions, "is_loopback", _is_here),
         (random.SystemRandom, "randbytes", secret),
         (directory, "_evaluation_key", inspect.unwrap(directory._evaluation_key)),  # the seed decides, not the folder
         (Exact, "_compute", partialmethod(_timed_gradient, Exact._compute)),
@@ -69,13 +74,17 @@ def play(scene, folder, seed=0, log=None):
         (Evaluation, "parts_of", partialmethod(_timed_loss, Evaluation.parts_of)),
         (Evaluation, "factors", partialmethod(_timed_loss, Evaluation.factors)),
     ]
-    with ExitStack() as stack:
+    with world.patches as stack:
         for owner, name, value in replaced:
             stack.enter_context(mock.patch.object(owner, name, value))
         stack.enter_context(mock.patch("fedgpt2.validator.program.open_store", side_effect=lambda *_: world.bucket))
         stack.callback(workers.close)
         with asyncio.Runner(loop_factory=lambda: VirtualLoop(clock, connect)) as runner:
             return runner.run(world.stage(scene))
+
+
+def _is_here(host):
+    return host != REMOTE and is_loopback(host)
 
 
 def _timed_gradient(strategy, compute, model, pieces, note, out, stop):
@@ -104,6 +113,7 @@ class World:
         self.machines = []
         self.errors = []  # of tasks that nobody awaits
         self.bucket = None
+        self.patches = ExitStack()  # which last as long as the world
 
     @property
     def now(self):
@@ -147,6 +157,7 @@ class Machine(Observer):
         self.folder = world.folder / name
         self.hotkey = _write_hotkey(self.folder / "keys" / "default", "default", name)
         self.port = None
+        self.axon = None
         self.task = None
         self.records = []
         self.times = []  # at which the `records` were committed
@@ -208,6 +219,20 @@ class Machine(Observer):
             await run_miner(from_python(MinerConfig(), None, _nested(given)), stop, self.notice)
 
         return self.start(joined)
+
+    def mine(self, flags=None, **parts):
+        """Start `fedgpt2 miner` with an axon behind this machine's link; `axon` is then its entry for `--axons`.
+
+        `parts`: an `encoder` or a `strategy`, as `run_miner` takes them.
+        """
+        self.port = self.port or free_ports(1)[0]
+        self.world.network.sites[self.port] = self.site
+        self.axon = f"{self.hotkey}@{REMOTE}:{self.port}"
+        given = self._own() | {"axon.host": REMOTE, "axon.port": self.port, "name": self.name}
+        if flags and flags.get("chain.netuid"):
+            given["chain.axon"] = f"{REMOTE}:{self.port}"
+        config = from_python(MinerConfig(), None, _nested(given | (flags or {})))
+        return self.start(partial(run_miner, config, say=self.notice, **parts))
 
     def _own(self):
         return {
