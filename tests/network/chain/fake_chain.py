@@ -309,7 +309,10 @@ class FakeChain:
         used = max(size, _LEAST_SPACE) + (signer.space[1] if signer.space[0] == self._epoch else 0)
         if used > _COMMITMENT_SPACE:
             return "SpaceLimitExceeded"
-        signer.commitment, signer.space = {"block": self.block, "info": {"fields": fields}}, (self._epoch, used)
+        signer.commitment, signer.space = (
+            {"deposit": 0, "block": self.block, "info": {"fields": fields}},
+            (self._epoch, used),
+        )
         return ""
 
     def _set_mechanism_weights(self, signer, call):
