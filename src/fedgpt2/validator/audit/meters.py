@@ -92,9 +92,10 @@ def _audited(measured: MeasuredRound) -> AuditedRound:
 
 def _submission(gradient: AdmittedGradient, doubts: Doubts, measured: MeasuredRound) -> Submission:
     chance = doubts.chances.get(gradient.hotkey, 1.0)
-    if pays_by_period(measured.table.rule):
-        collateral = doubts.collateral.get(gradient.hotkey, 0.0)
-        chance = max(chance, covered_chance(gradient.issued.tokens, collateral, PENALTY))
+    if pays_by_period(measured.table.rule) and gradient.steps is None:  # this check then decides its pay
+        chance = max(
+            chance, covered_chance(gradient.issued.tokens, doubts.collateral.get(gradient.hotkey, 0.0), PENALTY)
+        )
     return Submission(
         hotkey=gradient.hotkey,
         order=gradient.issued.order,
