@@ -68,7 +68,7 @@ _SEQUENCE = 64  # tokens
 _FIRST_ORDER = 8 * _SEQUENCE  # the most that a new key gets
 _CHEAT = Hotkey("cheat")
 _PEERS = [Hotkey(f"peer{index}") for index in range(3)]
-_RULE = replace(resolve(ValidatorConfig(chain=Chain(netuid=1))).ranking, period=_PERIOD)
+_RULE = replace(resolve(ValidatorConfig(chain=Chain(netuid=1, network="test"))).ranking, period=_PERIOD)
 _STREAM = StreamRecord(fragment=0, fragments=6, answer_bits=2, update_bits=2, steps=4, momentum=0.5, seconds=1.0)
 _FINALISTS = 5
 

@@ -19,6 +19,7 @@ from fedgpt2.errors import SetupError, UsageError
 from fedgpt2.protocol.pay import Period
 from fedgpt2.protocol.round_record import Evidence, RoundRecord
 from fedgpt2.registry import plugin_errors
+from fedgpt2.settings import Auto
 from fedgpt2.types import Hotkey, Trust
 from fedgpt2.validator.ranking.rank import Rank
 from fedgpt2.validator.ranking.registry import FLAG, ranking_name, rule_named
@@ -80,6 +81,8 @@ def check_ranking(settings: Ranking) -> None:
     rule_named(settings.rule)
     if settings.proof not in (EXACT, CHEAP):
         raise UsageError(f"--ranking.proof {settings.proof}: one of {EXACT}, {CHEAP}")
+    if settings.proof == EXACT and not isinstance(settings.period, Auto) and not pays_by_period(settings):
+        raise UsageError(f"--ranking.proof {EXACT} needs pay by periods: leave out --ranking.memory and --ranking.rule")
 
 
 def pays_by_period(settings: Ranking) -> bool:

@@ -126,7 +126,7 @@ def _with_opening(account: Account, opening: Opening, number: int) -> Account:
     elif opening.outcome == "cancelled" and _is_in_good_standing(account):
         lost = 0.0
     else:
-        exact = None
+        exact = None if exact == 1.0 else exact  # no conviction, but no acquittal either
         lost = check.stake
     account = replace(account, credit=account.credit.settled(lost), total=account.total - lost, exact=exact)
     return _with_loss(account, Loss(number, lost, opening.outcome != "uploaded")) if lost else account

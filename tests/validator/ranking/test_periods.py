@@ -1,0 +1,219 @@
+"""Pay by periods: payouts, debts, and what rare checks leave to a cheat."""
+
+from dataclasses import replace
+
+import msgspec
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from fedgpt2.config import Chain, Ranking, ValidatorConfig
+from fedgpt2.config.defaults import resolve
+from fedgpt2.errors import UsageError
+from fedgpt2.protocol.pay import Draw, Opening, Period
+from fedgpt2.protocol.round_record import Check, PlanRecord, StreamRecord, Trace
+from fedgpt2.validator.ranking.table import (
+    Table,
+    advance,
+    check_ranking,
+    doubts_in,
+    no_evidence,
+    payout,
+    ranks,
+    trust_in,
+    with_account_types,
+)
+from fedgpt2.validator.ranking.verified.credit import Credit, covered_chance, period_by_rounds
+from tests.records import miner_record, round_record
+
+RULE = resolve(ValidatorConfig()).ranking
+ON_SUBNET = resolve(ValidatorConfig(chain=Chain(netuid=1, network="test"))).ranking
+STREAMING = PlanRecord(
+    limit="time",
+    streaming=StreamRecord(fragment=0, fragments=6, answer_bits=2, update_bits=2, steps=2, momentum=0.5, seconds=1.0),
+)
+DRAW = (Draw("a", 0, "1" * 64),)
+
+
+def after(table, tokens=100, *, rule=RULE, plan=None, **found):
+    """Add a round in which the miner `a` has an order of so many tokens, or none."""
+    evidence = msgspec.structs.replace(no_evidence(rule), **{"weak": ()} | found)
+    miners = [miner_record("a", tokens=tokens)] if tokens else []
+    return advance(table, round_record(table.round + 1, miners, plan=plan, evidence=evidence))[0]
+
+
+def check(cosine=1.0, chance=1.0, steps=0):
+    return (Check(hotkey="a", parts=(0, 1), chance=chance, steps=steps, cosine=cosine, alignment=0.5),)
+
+
+def worked(rounds, **more):
+    table = Table()
+    for _ in range(rounds):
+        table = after(table, checks=check(), **more)
+    return table
+
+
+def line(table):
+    return ranks(table)[0]
+
+
+def ending(table, outcome, cosine=msgspec.UNSET):
+    opening = Opening("a", doubts_in(table).open_checks["a"], outcome, cosine=cosine)
+    return after(table, 0, openings=(opening,))
+
+
+def test_a_typed_memory_keeps_its_meaning_and_a_stored_run_its_rule():
+    typed = resolve(ValidatorConfig(ranking=Ranking(memory=3), chain=Chain(netuid=1, network="test"))).ranking
+    assert (typed.period, typed.proof, typed.discount) == (0, "cheap", 0)
+    assert resolve(ValidatorConfig(), 6).ranking.period == 0
+    table = worked(5, rule=typed)
+    assert line(table).score == 300
+    assert payout(table, Period()) is None
+    assert line(worked(5)).score == 500
+
+
+def test_an_unknown_proof_is_refused_and_an_exact_one_needs_periods():
+    with pytest.raises(UsageError, match="exact, cheap"):
+        check_ranking(replace(RULE, proof="strong"))
+    with pytest.raises(UsageError, match="memory"):
+        check_ranking(replace(RULE, period=0))
+
+
+@given(st.lists(st.lists(st.tuples(st.booleans(), st.integers(1, 1000)), max_size=3), min_size=1, max_size=8))
+def test_each_token_is_paid_once_and_one_period_late_however_long_the_rounds_are(periods):
+    """A period has some orders, each before or after its payout."""
+    table = Table()
+    paid = []
+    for number, orders in enumerate([*periods, []], 1):
+        early = Period(number, max(0, number - 2), number - 1)
+        late = Period(number, number - 1, number)
+        for is_late, tokens in sorted(orders):
+            table = after(table, tokens, checks=check(), period=late if is_late else early)
+        paid.append(payout(table, late).get("a", 0))
+    assert paid == [0, *(sum(tokens for _, tokens in orders) for orders in periods)]
+
+
+def test_without_a_chain_the_rounds_give_the_periods_and_the_first_round_is_ranked():
+    rule = replace(RULE, period=10)
+    assert line(worked(1, rule=rule)).weight == 1
+    assert (line(worked(15, rule=rule)).credit, line(worked(15, rule=rule)).payout) == (1500, 0)
+    assert (line(worked(16, rule=rule)).credit, line(worked(16, rule=rule)).payout) == (600, 1000)
+
+
+def test_a_debt_outlasts_payouts_and_absence_until_it_is_worked_off():
+    rule = replace(RULE, period=2)
+    table = after(Table(), 1000, rule=rule, checks=check(0.0))
+    for _ in range(50):
+        table = after(table, 0, rule=rule)
+    assert "debt of 1,000" in line(table).unpaid
+    paid = 0
+    for number in range(20):
+        table = after(table, 100 if number < 12 else 0, rule=rule, checks=check() if number < 12 else ())
+        paid += line(table).payout * (table.round % 2 == 0)
+    assert paid == pytest.approx(200)
+
+
+def expected_pay(credit, orders, number, *, is_doomed=False, rounds_open=0):
+    """Return the mean credit that a streaming miner gets out of `orders`, over all draws.
+
+    An order is (tokens, whether they are computed, whether the miner refuses a bad draw at once). Otherwise it waits as
+    long as it can, in the hope of another draw. An upload takes two rounds, and a period four.
+    """
+    paid_before = credit.paid_until
+    credit = credit.at(period_by_rounds(number, 4))
+    paid = credit.payout if credit.paid_until > paid_before else 0.0
+    if not orders:
+        return paid + max(0.0, credit.unpaid - (credit.check.stake if is_doomed else 0.0))
+    (tokens, is_computed, refuses), *later = orders
+    chance = covered_chance(tokens, credit.collateral)
+    drawn = expected_pay(credit.drawn(number, tokens), later, number + 1, is_doomed=not is_computed)
+    credit = credit.plus(tokens)
+    if credit.check and (refuses if is_doomed else rounds_open):
+        credit = credit.settled(credit.check.stake if is_doomed else 0.0)
+        is_doomed = False
+    spared = expected_pay(credit, later, number + 1, is_doomed=is_doomed, rounds_open=1) if chance < 1 else 0.0
+    return paid + chance * drawn + (1 - chance) * spared
+
+
+@given(st.lists(st.tuples(st.integers(1, 10_000), st.booleans(), st.booleans()), min_size=1, max_size=9))
+def test_a_streaming_miner_expects_exactly_what_it_has_computed(orders):
+    computed = sum(tokens for tokens, is_computed, _ in orders if is_computed)
+    assert expected_pay(Credit(), orders, 1) == pytest.approx(computed, abs=1e-6)
+
+
+def test_an_open_check_holds_a_payout_back_until_the_next():
+    table = worked(3, period=Period(1, 0, 0))
+    table = after(table, plan=STREAMING, draws=DRAW, period=Period(2, 0, 1))
+    assert line(table).at_stake == 400
+    assert payout(table, Period(2, 1, 2)) == {}
+    table = after(table, plan=STREAMING, period=Period(2, 1, 2))
+    assert payout(ending(table, "uploaded", 0.999), Period(3, 2, 3)) == {"a": 500}
+
+
+def test_a_missing_upload_costs_the_order_divided_by_its_chance_but_no_trust():
+    before = worked(9)
+    chance = covered_chance(100, doubts_in(before).collateral["a"])
+    table = ending(after(before, plan=STREAMING, draws=DRAW), "missing")
+    assert line(table).total == 1000 - 100 / chance
+    assert "without an upload" in line(table).shortfall
+    assert trust_in(table, "a")["a"].share == 1
+
+
+def test_a_failed_exact_check_leaves_a_debt_and_no_weight_until_one_passes():
+    table = ending(after(worked(9), plan=STREAMING, draws=DRAW), "uploaded", 0.1)
+    assert (line(table).credit, trust_in(table, "a")["a"].share) == (-1000, 0)
+    assert covered_chance(100, doubts_in(table).collateral["a"]) == 1
+    refused = ending(after(table, plan=STREAMING, draws=DRAW), "missing")
+    assert (line(refused).credit, trust_in(refused, "a")["a"].share) == (-1000, 0)
+    passed = ending(after(refused, plan=STREAMING, draws=DRAW), "uploaded", 1.0)
+    assert (line(passed).credit, trust_in(passed, "a")["a"].share) == (-900, 1)
+
+
+def test_the_end_of_a_check_that_was_replaced_changes_nothing():
+    table = after(worked(9), plan=STREAMING, draws=DRAW)
+    table = after(table, plan=STREAMING, draws=DRAW, openings=(Opening("a", 10, "uploaded", cosine=1.0),))
+    assert doubts_in(table).open_checks == {"a": 11}
+
+
+def test_a_cancelled_check_is_free_except_for_a_key_that_has_shown_nothing():
+    known = ending(after(worked(1), plan=STREAMING, draws=DRAW), "cancelled")
+    fresh = ending(after(Table(), plan=STREAMING, draws=DRAW), "cancelled")
+    assert (line(known).credit, line(known).at_stake, line(fresh).credit) == (200, 0, 0)
+
+
+def test_the_cheap_check_takes_the_weight_of_a_miner_with_the_full_proof_but_not_its_pay():
+    table = worked(1)
+    for _ in range(8):
+        table = after(table, plan=STREAMING, checks=check(0.0, steps=6))
+    assert (line(table).credit, trust_in(table, "a")["a"].share) == (900, 0)
+
+
+def test_a_weaker_proof_is_marked_and_on_a_subnet_discounted():
+    for rule, credit in ((RULE, 100), (ON_SUBNET, 50)):
+        found = line(after(Table(), rule=rule, plan=STREAMING, weak=("a",), checks=check(0.9, steps=6)))
+        assert (found.credit, found.proof) == (credit, "weaker")
+        assert "weaker proof" in found.shortfall
+    among_friends = replace(RULE, proof="cheap")
+    assert not line(after(Table(), rule=among_friends, plan=STREAMING, weak=("a",), checks=check(steps=6))).shortfall
+
+
+def test_on_a_subnet_noise_with_a_weaker_proof_earns_nothing_before_any_verdict():
+    streamed = after(Table(), rule=ON_SUBNET, plan=STREAMING, weak=("a",), checks=check(0.1, steps=6))
+    assert line(streamed).credit == 0
+
+    def traced(table, share, sigmas):
+        trace = Trace(hotkey="a", layer=0, spans=8, span=8, share=share, trials=8, sigmas=sigmas)
+        return after(table, rule=ON_SUBNET, weak=("a",), traces=(trace,))
+
+    honest = traced(Table(), 1.0, 20.0)
+    assert line(honest).credit == line(traced(honest, 0.05, 1.0)).credit == 50
+
+
+def test_the_history_that_a_follower_takes_unchecked_is_not_paid_again():
+    table = after(after(Table(), weak=msgspec.UNSET), checks=check())
+    assert (line(table).total, line(table).credit) == (200, 100)
+
+
+def test_a_summary_keeps_credit_and_open_checks():
+    table = after(after(worked(2), checks=check(0.5)), plan=STREAMING, draws=DRAW, period=Period(7, 3, 5))
+    assert with_account_types(msgspec.json.decode(msgspec.json.encode(table), type=Table)) == table

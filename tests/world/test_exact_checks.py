@@ -1,0 +1,129 @@
+"""Streaming miners that show their weights when they are checked."""
+
+import threading
+from dataclasses import dataclass
+from functools import partial
+
+import pytest
+
+import fedgpt2
+from fedgpt2.batch import Batch
+from fedgpt2.system.launch.local_miners import free_ports
+from fedgpt2.training.gradient.strategy import Exact, Result
+from tests.platforms import needs_world
+from tests.world import invariants
+
+pytestmark = needs_world
+
+
+@dataclass
+class Skipping:
+    """Computes only three quarters of each sequence, once `is_on` is set."""
+
+    is_on: threading.Event
+
+    def __call__(self, model, windows, *, out, stop):
+        batch = Batch.of(windows)
+        used = batch.prefix(3 * batch.seq_len // 4) if self.is_on.is_set() else batch
+        return Result(Exact(8, "fp32")(model, used, out=out, stop=stop).loss, batch.n_tokens)
+
+
+@pytest.fixture
+def streaming(flags):
+    """The validator's flags. A state takes two rounds to upload."""
+    del flags["data.share"]
+    return flags | {"round.streaming": "on", "round.min_miners": 2}
+
+
+def start(world, flags, **parts):
+    """Start a validator and two miners, the second with these `parts`."""
+    validator = world.machine("validator", 1e4, link=4)
+    own = {"data.source": flags["data.source"], "axon.validators": [validator.hotkey], "gradient.log": "on"}
+    first = world.machine("first", 64).mine(own)
+    second = world.machine("second", 64).mine(own, **parts)
+    flags["axons"] = {"addresses": [first.axon, second.axon]}
+    return validator.validate(flags), first, second, own
+
+
+def openings(validator, miner):
+    ended = (each for record in validator.records for each in record.evidence.openings or ())
+    return [each for each in ended if each.hotkey == miner.hotkey]
+
+
+def is_just_drawn(validator, miner):
+    draws = validator.records[-1].evidence.draws if validator.records else ()
+    return any(each.hotkey == miner.hotkey for each in draws or ())
+
+
+def credited(validator, miner):
+    """Return the share of its admitted tokens that a miner is credited with."""
+    run = fedgpt2.open_run(validator.folder)
+    orders = [each for record in run.records() for each in record.miners if each.hotkey == miner.hotkey]
+    total = next(line.total for line in run.ranking() if line.hotkey == miner.hotkey)
+    return total / sum(each.tokens for each in orders if each.admitted)
+
+
+def test_leader_and_follower_find_who_skips_work_and_the_run_ends_without_an_open_check(run, streaming):
+    (port,) = free_ports(1)
+    is_on = threading.Event()
+
+    async def scene(world):
+        follower = world.machine("follower", 1e4, link=4)
+        served = {"followers.port": port, "followers.hotkeys": [follower.hotkey], "rounds": 14}
+        validator, honest, cheat, _ = start(world, streaming | served, strategy=Skipping(is_on))
+        follower.validate({"follow": f"{validator.hotkey}@127.0.0.1:{port}", "data.source": streaming["data.source"]})
+        await validator.until(lambda: validator.records)
+        is_on.set()
+        await validator.wait(600)
+        await follower.wait(600)
+        return validator, follower, honest, cheat
+
+    validator, follower, honest, cheat = run(scene)
+    assert not [*invariants.no_accusation(follower)]
+    for each in (validator, follower):
+        assert min(found.cosine for found in openings(each, honest) if found.cosine) > 0.999
+        assert max(found.cosine for found in openings(each, cheat) if found.cosine) < 0.97
+        assert credited(each, honest) == 1
+        assert credited(each, cheat) < 0.75
+        assert not any(line.at_stake for line in fedgpt2.open_run(each.folder).ranking())
+
+
+def test_a_miner_that_is_stopped_or_killed_after_its_draw_uploads_when_it_returns(run, streaming):
+    async def scene(world):
+        validator, first, second, own = start(world, streaming)
+        assert await validator.until(partial(is_just_drawn, validator, first), 100)
+        await first.end()
+        await second.until(lambda: any(second.folder.glob("*/states/*.open.*")))
+        await second.kill()
+        for miner in (first, second):
+            miner.mine(own)
+        assert await validator.until(lambda: openings(validator, first) and openings(validator, second), 300)
+        await validator.end()
+        return validator, first, second
+
+    validator, *miners = run(scene)
+    assert [credited(validator, miner) for miner in miners] == [1, 1]
+
+
+def test_a_restart_of_the_validator_cancels_its_open_checks_at_no_cost(run, streaming):
+    async def scene(world):
+        validator, first, _, _ = start(world, streaming)
+        assert await validator.until(partial(is_just_drawn, validator, first), 100)
+        await validator.end()
+        assert await validator.validate(streaming).until(partial(openings, validator, first), 100)
+        await validator.end()
+        return validator, first
+
+    validator, miner = run(scene)
+    assert openings(validator, miner)[0].outcome == "cancelled"
+    assert credited(validator, miner) == 1
+
+
+def test_friends_of_train_upload_no_weights(run, flags):
+    async def scene(world):
+        host = world.machine("host", 64).train(flags | {"round.streaming": "on"})
+        world.machine("friend", 64).join(host)
+        assert await host.until(lambda: sum(bool(each.evidence.weak) for each in host.records) >= 3, 300)
+        return host.records
+
+    assert not any(record.evidence.draws for record in run(scene))
