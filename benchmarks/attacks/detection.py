@@ -72,7 +72,7 @@ class _InTurn:
         kept: dict[str, Tensor] = {}
 
         def shortcut(gradient: Gradients, weights: Tensor, windows: Tokens) -> Tensor:
-            cheat = Cheat(order.model, self._rng, gradient, kept, view.before)
+            cheat = Cheat(order.model, self._rng, gradient, kept, view.before, view.windows((index + 1) % view.f))
             at_broadcast = self._at_broadcast and SHORTCUTS[name].computing < 1
             return SHORTCUTS[name].take(cheat, view.weights if at_broadcast else weights, windows)
 

@@ -37,6 +37,7 @@ class Cheat:
     gradient: Callable[[Tensor, Tokens], Tensor]  # weights [d], sequences -> their true gradient, a new tensor [d]
     kept: dict[str, Tensor] = field(default_factory=dict)  # cleared at each order
     older: Tensor | None = None  # the broadcast weights of the round before
+    other: Tokens | None = None  # the sequences of another miner
 
 
 @dataclass(frozen=True)
@@ -111,9 +112,8 @@ def _repeated(cheat: Cheat, weights: Tensor, windows: Tokens) -> Tensor:
 
 def _other_text(cheat: Cheat, weights: Tensor, windows: Tokens) -> Tensor:
     """Stand for a miner that copies the log of another."""
-    other = cheat.kept.setdefault("text", torch.from_numpy(windows[:, ::-1].astype(np.int64)))
-    cheat.kept["text"] = torch.from_numpy(windows.astype(np.int64))
-    return cheat.gradient(weights, other.numpy())
+    other = windows[:, ::-1].copy() if cheat.other is None else cheat.other
+    return cheat.gradient(weights, other[cheat.rng.integers(len(other), size=len(windows))])
 
 
 def _noise(cheat: Cheat, weights: Tensor, _windows: Tokens) -> Tensor:

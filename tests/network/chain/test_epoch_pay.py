@@ -10,6 +10,7 @@ from msgspec import structs
 from fedgpt2.config import Ranking
 from fedgpt2.errors import ChainError, RunDirectoryError
 from fedgpt2.event_loop import Stop
+from fedgpt2.protocol.pay import Draw, Opening
 from fedgpt2.reporting.ledger.ledger import Ledger
 from fedgpt2.reporting.observe.observer import Observer
 from fedgpt2.validator.miners.epoch_pay import EpochPay, stored_payout
@@ -41,12 +42,13 @@ class Validator(Observer):
         self.ranking = RankingState(self.ranking.table)
         self.pay = EpochPay(self.subnet, self.signer, self.ranking, self.ledger, self, stored_payout(self.ledger))
 
-    def round(self, *tokens, period=None):
+    def round(self, *tokens, period=None, **checks):
         """End a round; without `tokens`, the miners' shares are others in each round."""
         period, number = period or self.ranking.period, self.ranking.table.round + 1
         work = dict(zip(self.miners, tokens or (1000, 100 * number), strict=False))
         record = round_record(number, [miner_record(hotkey, tokens=count) for hotkey, count in work.items()])
         evidence = structs.replace(no_evidence(Ranking(rule="verified", audits=0, period=1000)), period=period)
+        evidence = structs.replace(evidence, **checks)
         self.ranking.table, _ = advance(self.ranking.table, structs.replace(record, evidence=evidence))
         self.earned.setdefault(period.number, Counter()).update(work)
 
@@ -104,6 +106,18 @@ async def test_each_period_is_paid_in_one_epoch(validator, chain, commit_reveal,
     assert len(chain.weights) == len({block // chain.tempo for block, _, _ in chain.weights})  # each has a fee
     assert not chain.refused
     assert validator.says("dropped") == validator.says("repeated") == 0
+
+
+@pytest.mark.parametrize("arrives", [True, False])
+async def test_a_payout_waits_a_while_for_an_open_check(validator, chain, arrives):
+    await validator.run(1.4, POLL)
+    first, second = validator.miners[:2]
+    validator.round(draws=(Draw(first, 0, "1" * 64),))
+    await validator.run(0.25)
+    if arrives:
+        validator.round(openings=(Opening(first, validator.ranking.table.round, "uploaded", cosine=1.0),))
+    await validator.run(0.5)
+    assert [pay.keys() for pay in validator.payouts()] == [{first, second} if arrives else {second}]
 
 
 async def test_credit_stays_unpaid_until_the_middle_of_the_next_epoch(validator, chain):

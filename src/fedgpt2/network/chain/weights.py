@@ -55,6 +55,11 @@ class ChainWeights:
         """Whether the present epoch has reached its middle."""
         return 2 * (self.block - self.epoch) >= self.tempo
 
+    @property
+    def is_last_quarter(self) -> bool:
+        """Whether three quarters of the present epoch have passed."""
+        return 4 * (self.block - self.epoch) >= 3 * self.tempo
+
     def epochs_since(self, block: int) -> int:
         """Return how many epochs have ended since a transaction in `block`; the chain pays before it runs those."""
         return max(0, math.ceil((self.epoch - block) / self.tempo))

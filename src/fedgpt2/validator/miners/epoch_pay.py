@@ -22,7 +22,7 @@ from fedgpt2.reporting.observe.text import many
 from fedgpt2.system.storage.files import exclusive
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.miners.payouts import Payout, epochs_of_a_payout, weights_for
-from fedgpt2.validator.ranking.table import payout, pays_by_period
+from fedgpt2.validator.ranking.table import payout, pays_by_period, ranks
 from fedgpt2.validator.run.settings import has_checkpoint
 from fedgpt2.validator.run.summary import RankingState, read_rounds
 
@@ -72,7 +72,7 @@ class EpochPay:
         if held is None:
             return
         self._check_rules(held)
-        if self._payout.may_end(held):
+        if self._payout.may_end(held, has_open_checks=self._at_stake() > 0):
             self._report_overpay(held)
             await self._store(self._payout.next())
         weights = weights_for(self._tokens(self._payout.period, held), self._signer.hotkey, neurons, held.fewest)
@@ -119,7 +119,12 @@ class EpochPay:
             return False
 
         await repeat(self._subnet, step, self._observer.notice)
-        announce(f"{self._subnet}: {_ALL_PAID}")
+        announce(f"{self._subnet}: {self._settled_words()}")
+
+    def _settled_words(self) -> str:
+        if tokens := self._at_stake():
+            return f"the weights are cleared; open checks hold back {tokens:,} tokens, which one more round would free"
+        return _ALL_PAID
 
     async def _observe(self, held: ChainWeights) -> None:
         """Take note of the epoch, and report weights that have arrived or are lost."""
@@ -142,6 +147,10 @@ class EpochPay:
         """Return the tokens of the registered miners in the payout of `period`."""
         tokens = payout(self._ranking.table, period) if period.paid_until else None
         return {hotkey: count for hotkey, count in (tokens or {}).items() if hotkey in held.registered}
+
+    def _at_stake(self) -> int:
+        """Return the unpaid tokens that open checks hold back."""
+        return sum(max(0, line.credit or 0) for line in ranks(self._ranking.table) if line.at_stake)
 
     def _described(self, held: ChainWeights) -> str:
         period = self._payout.period

@@ -3,7 +3,8 @@
 The chain pays at the end of each epoch, by the weights that it then holds. So each payout must stand at the end of
 exactly one epoch:
 
-    made     from the middle of an epoch on, of all credit from before that epoch
+    made     from the middle of an epoch on, of all credit from before that epoch; until its last quarter, it
+             waits for open checks, whose miners it would have to leave for the next payout
     sent     at once, and again if it changes in the epoch in which the chain has taken it
     taken    the chain has accepted it; from the end of that epoch on, the next one may be made
     shown    the chain holds it: at once, or under commit-reveal soon after the next epoch has begun
@@ -67,9 +68,10 @@ class Payout(Struct, frozen=True):
         overdue = held.epochs_since(self.taken) - held.reveal_epochs
         return not held.reveal_epochs or overdue > 0 or (overdue == 0 and held.is_second_half)
 
-    def may_end(self, held: ChainWeights) -> bool:
-        """Whether the next payout may be made now."""
-        if not (held.is_second_half and held.may_send and self.period.number > self.period.paid_until):
+    def may_end(self, held: ChainWeights, *, has_open_checks: bool = False) -> bool:
+        """Whether the next payout may be made now. `has_open_checks`: whether any would hold credit back from it."""
+        is_time = held.is_last_quarter if has_open_checks else held.is_second_half
+        if not (is_time and held.may_send and self.period.number > self.period.paid_until):
             return False
         if not self.period.paid_until:  # an earlier run may have made a payout in this epoch
             return not held.updated or held.epochs_since(held.updated) > 0

@@ -19,10 +19,11 @@ def draw_steps(admitted: Iterable[AdmittedGradient], collateral: Mapping[Hotkey,
     `collateral`: what each miner can lose beside its order; see `covered_chance`.
     `seed`: the round's secret.
     """
-    # One draw decides for all miners, so that their checks share the broadcast weights that the validator must keep.
-    luck, place = np.random.default_rng(seed).random(2)
+    rng = np.random.default_rng(seed)
     draws = []
-    for each in admitted:
+    for each in sorted(admitted, key=lambda each: each.hotkey):
+        # Each has its own luck. Open checks hold credit back, and a payout must not be left to the few without one.
+        luck, place = rng.random(2)
         if each.steps and luck < covered_chance(each.issued.tokens, collateral.get(each.hotkey, 0.0)):
             ends = [step.end for step in each.steps.steps]
             index = bisect_right(ends, place * ends[-1])
