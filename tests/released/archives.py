@@ -13,6 +13,7 @@ from tests.platforms import TAR_FILTER
 HERE = Path(__file__).parent
 FOURTH = "38efb05-runs"
 FIFTH = "8fc1136-runs"
+SIXTH = "4d680da-runs"
 ARCHIVES = {
     "first": "0a6a106-first",
     "default": "a612d1d-default",
@@ -62,11 +63,24 @@ FIFTH_FLAGS = {
 }
 """The same for 8fc1136. Its `validator` wrote the last of these runs, and its `train` the others, in direct rounds."""
 
+SIXTH_ROUNDS = {"checked": 104, "sparse": 8, "joined": 8}
+SIXTH_FLAGS = {
+    "checked": (*FIFTH_FLAGS["streamed"], "--round.min_miners", 3),
+    "sparse": (*_TEXT, *_GPT2, "--model.preset", "1x1x16x16", "--optimizer.name", "muon", "--round.min_miners", 2),
+    "joined": (*_TEXT, *_TUNING, "--model.init", "joined-base", "--lora.rank", 2, "--round.min_miners", 2),
+}
+"""The same for 4d680da. Its `train` wrote the last of these runs, and its `validator` the others.
+
+`sparse` has the optimizer of larger models, because with that of small ones no miner computes ahead.
+"""
+
+SHIRKER = "R2"  # the miner of `checked` that fails checks
+
 
 def unpack(name, folder):
     """Unpack an archive into `folder`; returns its run directory."""
-    stem = FIFTH if name in FIFTH_FLAGS else (ARCHIVES | {"project": PROJECT})[name]
-    with tarfile.open(fileobj=io.BytesIO(_decompressed(stem))) as archive:
+    stems = ARCHIVES | {"project": PROJECT} | dict.fromkeys(FIFTH_FLAGS, FIFTH) | dict.fromkeys(SIXTH_FLAGS, SIXTH)
+    with tarfile.open(fileobj=io.BytesIO(_decompressed(stems[name]))) as archive:
         archive.extractall(folder, **TAR_FILTER)  # noqa: S202  (our own archive)
     return folder / name
 

@@ -9,8 +9,8 @@ import tempfile
 from contextlib import ExitStack
 from pathlib import Path
 
-from tests.families.models import save_model
 from tests.federation.federation import free_port, write_corpus
+from tests.model.families.models import save_model
 from tests.released.archives import FOURTH, FOURTH_FLAGS, FOURTH_ROUNDS, HERE, HONEST, write_hotkey
 from tests.released.make_third import command, record_outputs, start_miner, validator
 

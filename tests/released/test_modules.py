@@ -1,4 +1,4 @@
-"""Every module of release 8fc1136 imports by its path, with the names of its `__all__` and their arguments."""
+"""Every module in a `modules-COMMIT.txt` imports by its path, with the names of its `__all__` and their arguments."""
 
 import importlib
 import importlib.util
@@ -12,10 +12,13 @@ from tests.released.make_modules import parameters, spelled
 from tests.sources import PACKAGE
 
 HERE = Path(__file__).parent
-MODULES = {name: calls for name, *calls in map(str.split, (HERE / "modules-8fc1136.txt").read_text().splitlines())}
+MODULES = {
+    file.stem.removeprefix("modules-"): {name: calls for name, *calls in map(str.split, file.read_text().splitlines())}
+    for file in sorted(HERE.glob("modules-*.txt"))
+}
 
 # Internals that went or changed with their mechanism. No manual, example or public signature has offered them.
-REPLACED = {
+SINCE_FIFTH = {
     # who takes part, and the quorum
     "aggregation.registry": "fewest",
     "observe.progress": "Progress",
@@ -49,7 +52,19 @@ REPLACED = {
     # stored heads and new tokens
     "model.stored": "StoredTensors",
     "validator.run.initial_weights": "fetch_base",
+    # the exact checks
+    "followers.following": "Following",
+    "simulate.hostile_work": "HostileWork",
 }
+SINCE_SIXTH = {
+    # the exact checks
+    "tools.simulate.hostile_work": "HostileWork",
+    "validator.context": "RunContext",
+    "validator.followers.following": "Following",
+}
+REPLACED = {"8fc1136": SINCE_FIFTH, "4d680da": SINCE_SIXTH}
+
+each_release = pytest.mark.parametrize("release", MODULES)
 
 
 def accepts(thing, former):
@@ -62,8 +77,8 @@ def accepts(thing, former):
     return keeps_places and keeps_names and required <= {each.lstrip("*") for each in former}
 
 
-def differences():
-    for path, calls in MODULES.items():
+def differences(release):
+    for path, calls in MODULES[release].items():
         module = importlib.util.find_spec(path) and importlib.import_module(path)
         for call in calls:
             name, _, former = call.rstrip(")").partition("(")
@@ -71,9 +86,10 @@ def differences():
                 yield f"{path}:{name}"
 
 
-def test_only_the_internals_of_replaced_mechanisms_differ():
-    replaced = {f"fedgpt2.{path}:{name}" for path, names in REPLACED.items() for name in names.split()}
-    assert set(differences()) == replaced
+@each_release
+def test_only_the_internals_of_replaced_mechanisms_differ(release):
+    replaced = {f"fedgpt2.{path}:{name}" for path, names in REPLACED[release].items() for name in names.split()}
+    assert set(differences(release)) == replaced
 
 
 def test_a_former_path_gives_todays_objects_in_each_form_of_import():
@@ -93,8 +109,9 @@ def test_a_former_path_gives_todays_objects_in_each_form_of_import():
 
 def test_type_checkers_find_the_documented_paths():
     surfaces = "".join(path.read_text() for path in HERE.glob("surface-*.txt"))
-    named = {path for path in MODULES if re.search(rf"^python {re.escape(path)}\.\w+(\(|$)", surfaces, re.MULTILINE)}
-    files = {path for path in named if todays_path(path) and MODULES[path]}
+    offering = {path for modules in MODULES.values() for path, calls in modules.items() if calls}
+    named = {path for path in offering if re.search(rf"^python {re.escape(path)}\.\w+(\(|$)", surfaces, re.MULTILINE)}
+    files = {path for path in named if todays_path(path)}
     assert len(files) > 5
     for path in files:
         stub = (PACKAGE.parent / path.replace(".", "/")).with_suffix(".pyi")
