@@ -73,21 +73,58 @@ _STREAM = StreamRecord(fragment=0, fragments=6, answer_bits=2, update_bits=2, st
 _FINALISTS = 5
 
 
+class Situation(NamedTuple):
+    """What a cheat knows of its present key."""
+
+    account: Account
+    quarter: int  # of the period, from 0; the payout is made between 1 and 2
+    is_doomed: bool  # whether its open check has drawn a step with the shortcut
+
+
 @dataclass(frozen=True)
 class Strategy:
     """What a cheat does. `_CHOICES` has the values that the search tries."""
 
     shortcut: str = HONEST
     honest_orders: int = 0  # with which each key begins
-    when: str = "always"  # it may then cheat; see `_Key.may_cheat`
+    when: str = "always"  # it may then cheat; see `may_cheat_in`
     often: float = 1.0  # the probability that it does so in an order
     of_steps: float = 1.0  # the share of such an order's steps or parts in which it takes the shortcut
     honest_size: int = 8  # sequences of the orders that it asks for by its speed, while it is honest
     cheating_size: int = 8  # and while it cheats
-    works: str = "always"  # or only in the quarter of a period "before" or "after" the payout
+    works: str = "always"  # or only in the quarter of a period "before" or "after" the payout, or "at the end"
     refuses: str = "never"  # to upload a step with a shortcut: also "at once", or "late": it waits for a new draw
     leaves: str = "never"  # or after it is "caught", "paid" or in "debt"; it then takes a fresh key
     lifetime: int = 0  # orders after which it takes a fresh key in any case; 0: none
+
+    def works_in(self, situation: Situation) -> bool:
+        """Whether it takes orders."""
+        return situation.quarter in {"always": range(4), "before": [1], "after": [2], "at the end": [3]}[self.works]
+
+    def may_cheat_in(self, situation: Situation) -> bool:
+        """Whether it considers the shortcut for its next order."""
+        account = situation.account
+        is_trusted = account.chance < 1
+        conditions = {
+            "always": True,
+            "trusted": is_trusted,
+            "no open check": account.credit.check is None,
+            "doomed": situation.is_doomed or (is_trusted and account.credit.check is None),
+            "before payout": situation.quarter == 1,
+            "after payout": situation.quarter == 2,
+        }
+        return account.admitted >= self.honest_orders and conditions[self.when]
+
+    def leaves_in(self, situation: Situation) -> bool:
+        """Whether it gives up its key."""
+        account = situation.account
+        reasons = {
+            "never": False,
+            "caught": situation.is_doomed or account.loss is not None,
+            "paid": account.credit.payout > 0,
+            "debt": account.credit.unpaid < 0,
+        }
+        return reasons[self.leaves] or 0 < self.lifetime <= account.admitted
 
 
 _CHOICES: Mapping[str, Sequence[Any]] = {
@@ -98,7 +135,7 @@ _CHOICES: Mapping[str, Sequence[Any]] = {
     "of_steps": [0.06, 0.25, 0.5, 1.0, 1.0],
     "honest_size": [1, 8],
     "cheating_size": [1, 8, 8, 64],
-    "works": ["always", "always", "before", "after"],
+    "works": ["always", "always", "before", "after", "at the end"],
     "refuses": ["never", "at once", "late"],
     "leaves": ["never", "caught", "paid", "debt"],
     "lifetime": [0, 0, 2, 13, 20, 100],
@@ -136,27 +173,9 @@ class _Key:
         """Whether its open check has drawn a step with the shortcut."""
         return self.drawn is not None and self.drawn[1] != HONEST
 
-    def may_cheat(self, number: int) -> bool:
-        quarter = 4 * ((number - 1) % _PERIOD) // _PERIOD
-        conditions = {
-            "always": True,
-            "trusted": self.account.chance < 1,
-            "no open check": self.drawn is None,
-            "doomed": self.is_doomed or (self.drawn is None and self.account.chance < 1),
-            "before payout": quarter == 1,
-            "after payout": quarter == 2,
-        }
-        return self.orders >= self.strategy.honest_orders and conditions[self.strategy.when]
-
-    def wants_to_leave(self) -> bool:
-        account = self.account
-        reasons = {
-            "never": False,
-            "caught": self.is_doomed or account.loss is not None,
-            "paid": self.paid > 0,
-            "debt": account.credit.unpaid < 0,
-        }
-        return reasons[self.strategy.leaves] or 0 < self.strategy.lifetime <= self.orders
+    def situation(self, number: int) -> Situation:
+        """Return what it knows before round `number`."""
+        return Situation(self.account, 4 * ((number - 1) % _PERIOD) // _PERIOD, self.is_doomed)
 
     def pay_until(self, period: Period) -> None:
         before = self.account.credit.paid_until
@@ -185,7 +204,7 @@ class _Key:
     def _work(self, number: int) -> float:
         """Take an order; return the share of its steps or parts that have the shortcut."""
         strategy = self.strategy
-        is_cheating = self.may_cheat(number) and self.rng.random() < strategy.often
+        is_cheating = strategy.may_cheat_in(self.situation(number)) and self.rng.random() < strategy.often
         wanted = strategy.cheating_size if is_cheating else strategy.honest_size
         self.tokens = min(wanted * _SEQUENCE, GROWTH * self.tokens)
         self.orders += 1
@@ -280,10 +299,9 @@ def _life(strategy: Strategy, proof: str, results: Results, rng: random.Random) 
     is_gone = False
     while not is_gone or key.drawn:  # it stays connected for its last check
         number += 1
-        quarter = 4 * ((number - 1) % _PERIOD) // _PERIOD
-        works = not is_gone and quarter in {"always": range(4), "before": [1], "after": [2]}[strategy.works]
+        works = not is_gone and strategy.works_in(key.situation(number))
         key.play(number, works=works, is_restart=rng.random() < 1 / _RESTART_ROUNDS)
-        is_gone = is_gone or number >= end or key.wants_to_leave()
+        is_gone = is_gone or number >= end or strategy.leaves_in(key.situation(number))
     for later in range(number, number + 3 * _PERIOD, _PERIOD // 2):
         key.pay_until(period_by_rounds(later, _PERIOD))
     return key
@@ -345,6 +363,12 @@ def measure(proof: str, results: Results, count: int, seed: int) -> Row:
     }
 
 
+def words(strategy: Row) -> str:
+    """Return the choices of a stored strategy that differ from an honest miner's."""
+    usual = asdict(Strategy())
+    return ", ".join(f"{name} {strategy[name]}" for name in usual if strategy[name] != usual[name])
+
+
 def main() -> int:
     """Search the proofs that the table lacks, and print the best strategies of all."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
@@ -364,9 +388,7 @@ def main() -> int:
     for proof, row in rows.items():
         print(f"{proof}: an honest miner earns {row['steady'][HONEST]:.3f}")
         for each in row["best"]:
-            usual = asdict(Strategy())
-            choices = ", ".join(f"{name} {each[name]}" for name in usual if each[name] != usual[name])
-            print(f"  {each['earned']:.3f} ± {each['error']:.3f}  {choices}")
+            print(f"  {each['earned']:.3f} ± {each['error']:.3f}  {words(each)}")
     return int(any(each["earned"] > MAX_EARNED for row in rows.values() for each in row["best"]))
 
 

@@ -24,6 +24,7 @@ from fedgpt2.batch import Batch
 from fedgpt2.config import MinerConfig, TrainConfig, ValidatorConfig, conditions
 from fedgpt2.config.network import is_loopback
 from fedgpt2.event_loop import Stop, Threads
+from fedgpt2.miner.kept_states import KeptStates
 from fedgpt2.miner.program import run_miner
 from fedgpt2.network.link import client
 from fedgpt2.reporting.observe.observer import Observer
@@ -69,6 +70,7 @@ def play(scene, folder, seed=0, log=None):
         (conditions, "is_loopback", _is_here),
         (random.SystemRandom, "randbytes", secret),
         (directory, "_evaluation_key", inspect.unwrap(directory._evaluation_key)),  # the seed decides, not the folder
+        (KeptStates, "close", partialmethod(_unless_killed, KeptStates.close)),
         (Exact, "_compute", partialmethod(_timed_gradient, Exact._compute)),
         (Evaluation, "loss_of", partialmethod(_timed_loss, Evaluation.loss_of)),
         (Evaluation, "parts_of", partialmethod(_timed_loss, Evaluation.parts_of)),
@@ -85,6 +87,16 @@ def play(scene, folder, seed=0, log=None):
 
 def _is_here(host):
     return host != REMOTE and is_loopback(host)
+
+
+def present_machine():
+    """Return the machine whose program is calling."""
+    return _machine.get()
+
+
+def _unless_killed(owner, method):
+    if not present_machine().site.is_cut_off:  # a cancelled program still runs its clean-up
+        method(owner)
 
 
 def _timed_gradient(strategy, compute, model, pieces, note, out, stop):
