@@ -140,8 +140,6 @@ def _pay(path: Path) -> Figures:
         "table": "\n".join(lines),
         "verified": min(values("cheats", "verified")),
         "worthless": max(values("cheats", "paid at the end")),
-        "unlogged_sparse": max(values("streaming unlogged", "log_quarter earns per computing")),
-        "unlogged_verified": min(values("streaming unlogged", "verified")),
         "date": max(row["date"] for row in rows.values()),
         "commit": _listed({row["commit"] for row in rows.values()}),
         "machines": {row["hardware"] for row in rows.values()},

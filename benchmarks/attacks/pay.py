@@ -10,7 +10,7 @@ only missing ones are run, two at a time with a thread each. The exit code is 1 
     cheats      6 honest miners beside 2 with a false log, or with a worthless answer. None may earn more than 1.1 times
                 the honest pay per unit of computing, or 1.2 times outside `gradients`; those without any, below 1 %
     unlogged    like `cheats`, but for 40 rounds, with a bar of 1.2, and neither the cheats nor two honest miners send
-                a log. Such miners cannot stream, so on the links of `streaming` the planner chooses gradients
+                a log. Such miners cannot stream
     attack      3 of 12 miners attack from round 1 with an honest log; 95 % must be kept of what the honest nine alone
                 gain on a unigram model. The aggregation is on its own: the audits do not judge the answers here
     demo        the 4 honest miners of `fedgpt2 demo`, with `nano`; audits may take 8 % of their processor time
@@ -147,9 +147,7 @@ def _unlogged_cells() -> Iterator[Cell]:
     for names in (beginnings, *others):
         yield Cell(f"gradients unlogged {' '.join(names)}", short, attacks=names, logged=False)
     lan = {"model.preset": "2x2x64x64x512", "codec.profile": "lan", "data.windows": 12}
-    slow = {**EMULATION, "round.streaming": "on", "round.min_miners": 8, "optimizer.horizon": 1200}
-    for mode, settings in (("lan", lan), ("streaming", slow)):
-        yield Cell(f"{mode} unlogged {' '.join(beginnings)}", short | settings, attacks=beginnings, logged=False)
+    yield Cell(f"lan unlogged {' '.join(beginnings)}", short | lan, attacks=beginnings, logged=False)
 
 
 def run(cell: Cell) -> Row:

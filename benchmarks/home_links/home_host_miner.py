@@ -7,7 +7,6 @@ not decode what it receives, and reads no data. In place of computing it pauses,
 answers are random bytes of the real length.
 """
 
-import os
 import sys
 import threading
 import time
@@ -16,7 +15,6 @@ from unittest import mock
 import numpy as np
 import torch
 
-from benchmarks.home_links import busy_sparse
 from fedgpt2.batch import Batch
 from fedgpt2.cli.main import main as fedgpt2
 from fedgpt2.miner.orders import answer_codec
@@ -65,12 +63,10 @@ def encode(_encoder: object, order: Order, work: WorkId, result: ComputeResult, 
     """Return a random answer in the order's codec, with a work log of zeros."""
     schema = order.model.schema()
     codec = answer_codec(order, schema)
-    if isinstance(codec, FixedLength):
-        data = np.random.default_rng().bytes(codec.size_bounds(schema)[1])
-        header = write_header(codec.tensors(schema), codec.dtype)
-    else:
-        data = bytes(busy_sparse.answer(schema, codec.name, os.getpid()))
-        header = write_header({"data": (len(data),)}, "U8")
+    if not isinstance(codec, FixedLength):
+        raise TypeError(f"{codec.name}: random bytes are no valid answer in this codec")
+    data = np.random.default_rng().bytes(codec.size_bounds(schema)[1])
+    header = write_header(codec.tensors(schema), codec.dtype)
     if request := log_request(order):
         header = with_log(header, np.zeros((len(request.parts(order.n_windows)), SECTIONS * BUCKETS)))
     blob = Blob.of(codec.name, header, memoryview(data))

@@ -17,7 +17,6 @@ from typing import Any
 
 from benchmarks.gpus import busy_device
 from benchmarks.gpus.paced import pass_audits
-from benchmarks.home_links import busy_sparse
 from fedgpt2.batch import Batch, BatchLike
 from fedgpt2.cli.main import main as fedgpt2
 from fedgpt2.event_loop import Threads
@@ -110,7 +109,6 @@ def make_up_values() -> None:
     after(versions.WeightVersions, "__init__", lambda self, _: busy_device.set_first_value(self._broadcast.flat, 1.0))
     after(versions.WeightVersions, "_add_update", lambda self, _: count(self._broadcast))
     after(Packed, "encode", mark)
-    busy_sparse.install()
 
 
 if __name__ == "__main__":

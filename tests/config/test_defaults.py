@@ -61,14 +61,14 @@ def test_every_automatic_setting_has_a_row_that_always_fits():
 def test_all_that_a_number_of_windows_changes_is_named():
     without, with_windows = (values_of(resolve(typed(REMOTE_NANO + more))) for more in ("", " --data.windows 8"))
     differing = {key: value for key, value in with_windows.items() if value != without[key] and key != "data.windows"}
-    assert len(differing) == 6
-    assert changes(f"{REMOTE_NANO} --data.windows 8") == {
+    assert len(differing) == 4
+    assert changes(f"{REMOTE_NANO} --data.windows 8") == changes(REMOTE_NANO) | {
         key: (value, "--data.windows 8") for key, value in differing.items()
     }
 
 
 def test_a_line_names_the_typed_setting_the_values_and_their_causes():
-    found = changed_defaults(typed(f"{REMOTE_NANO} --data.windows 8"))
+    found = changed_defaults(typed("--model.preset nano --data.windows 8"))
     [line] = describe_changes(found)
     assert line.startswith("--data.windows 8 ")
     assert all(f"--{change.key} {change.value}" in line and line.count(change.cause) == 1 for change in found)

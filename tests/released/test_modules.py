@@ -2,6 +2,7 @@
 
 import importlib
 import importlib.util
+import pkgutil
 import re
 from pathlib import Path
 
@@ -105,6 +106,21 @@ def test_a_former_path_gives_todays_objects_in_each_form_of_import():
     assert peers.SimulatedPeers is SimulatedMiners
     with pytest.raises(ModuleNotFoundError, match=r"fedgpt2\.ledger\.nothing"):
         importlib.import_module("fedgpt2.ledger.nothing")
+
+
+@pytest.mark.parametrize(
+    ("former", "today"),
+    [
+        ("training.codec.deadzone:DeadZone", "codecs.deadzone:DeadZone"),
+        ("training.codec.largest:Largest", "codecs.largest:Largest"),
+        ("training.codec.signs:Signs", "codecs.signs:Signs"),
+        ("training.algorithms.local_steps:LocalTraining", "algorithms.local_steps:LocalTraining"),
+        ("training.algorithms.one_gradient:ComputingAhead", "algorithms.computing_ahead:ComputingAhead"),
+        ("validator.plan.transfers:plan_transfers", "planner.transfers:plan_transfers"),
+    ],
+)
+def test_a_frozen_algorithm_keeps_its_former_path(former, today):
+    assert pkgutil.resolve_name(f"fedgpt2.{former}") is pkgutil.resolve_name(f"fedgpt2.compat.{today}")
 
 
 def test_type_checkers_find_the_documented_paths():

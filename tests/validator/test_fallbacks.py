@@ -28,6 +28,7 @@ def notices(flags, **miner):
 def test_what_rules_out_streaming_is_named_if_other_machines_may_take_part(typed):
     (line,) = notices(f"--validator.port 8089 {typed}")
     assert line.startswith(f"{typed.split()[0]} rules out Streaming DiLoCo")
+    assert typed.split()[0] in line.partition("to allow it, ")[2]
     assert not notices(f"--axons 8091 {typed}")
     assert not notices(f"--validator.port 8089 --round.streaming off {typed}")
 

@@ -15,7 +15,7 @@ from fedgpt2.config import Codec, Data, Emulation, Model, ReversePort, Validator
 from fedgpt2.config import Run as RunSettings
 from fedgpt2.config.defaults import CHECK_BUDGET, resolve
 from fedgpt2.config.forecast import ForecastSettings, ValidatorLink
-from fedgpt2.config.training import PLANNED, positive_numbers
+from fedgpt2.config.training import positive_numbers
 from fedgpt2.errors import UsageError
 from fedgpt2.model.pretrained.folder import sized
 from fedgpt2.protocol.messages import ROUNDED_CODEC
@@ -68,7 +68,7 @@ def forecast(
     speeds = positive_numbers("--speeds", given.speeds)
     if not speeds:
         raise UsageError("--speeds is missing: give each machine's tokens per second, such as --speeds 110000 55000")
-    validator = ValidatorConfig(model=planned_model(given), codec=Codec(gradient=PLANNED, update=PLANNED))
+    validator = ValidatorConfig(model=planned_model(given), codec=Codec(profile="lan"))
     validator = with_data(replace(validator, tokens=given.tokens, data=given.data, optimizer=given.optimizer), given)
     resolved = resolve(validator)
     run = run_of(resolved, given.validator.pause)

@@ -1,13 +1,17 @@
 """Register what only released programs and runs use. `import fedgpt2` calls this, so it must load no torch."""
 
 from fedgpt2.compat.groups import FORMER_GROUPS
-from fedgpt2.compat.moved import add_former_paths
+from fedgpt2.compat.moved import add_former_names_of, add_former_paths, add_former_paths_of
 from fedgpt2.config.defaults import TABLES
+from fedgpt2.config.training import PLANNED, PLANNED_ANSWERS, PLANNED_UPDATES
+from fedgpt2.registry import on_import
 from fedgpt2.settings import FORMER_FORMS
 from fedgpt2.training.optim.streaming_laws import LAWS
 from fedgpt2.validator.ranking import registry as ranking
 
 __all__ = ["register"]
+
+_SPARSE_CODECS = ("top512", "top128", "top64", "top32", *PLANNED_ANSWERS[1:], *PLANNED_UPDATES[1:])
 
 
 def register() -> None:
@@ -24,3 +28,37 @@ def register() -> None:
     ranking.RULES.register_lazily("contribution", "fedgpt2.compat.places.rule:PLACES")
     ranking.PREDECESSORS["off"] = (8, "contribution")  # it was that rule without measurements
     ranking.FURTHER_KEYS.register_lazily("contribution", "fedgpt2.compat.places.description:former_keys")
+    # these modules are slow to import, so they are extended only if a program needs them
+    on_import("fedgpt2.training.codec", _add_codecs)
+    on_import("fedgpt2.training.algorithms", _add_algorithms)
+    on_import("fedgpt2.validator.plan.planner", _add_codec_planner)
+    on_import("fedgpt2.validator.plan.planning", _add_offers)
+
+
+def _add_codecs() -> None:
+    from fedgpt2.training.codec import CODECS
+
+    add_former_paths_of("fedgpt2.training.codec")
+    for name in _SPARSE_CODECS:
+        CODECS.register_lazily(name, f"fedgpt2.compat.codecs:BY_NAME.{name}")
+
+
+def _add_algorithms() -> None:
+    from fedgpt2.training.algorithms import ALGORITHMS
+
+    add_former_paths_of("fedgpt2.training.algorithms")
+    add_former_names_of("fedgpt2.training.algorithms.one_gradient")
+    ALGORITHMS.register_lazily("computing_ahead", "fedgpt2.compat.algorithms.computing_ahead:COMPUTING_AHEAD")
+    ALGORITHMS.register_lazily("local_steps", "fedgpt2.compat.algorithms.local_steps:LOCAL_TRAINING")
+
+
+def _add_codec_planner() -> None:
+    from fedgpt2.validator.plan.planner import CODEC_PLANNERS
+
+    CODEC_PLANNERS.register_lazily(PLANNED, "fedgpt2.compat.planner.orders:plan_with_codecs")
+
+
+def _add_offers() -> None:
+    from fedgpt2.validator.plan.planning import OFFERS
+
+    OFFERS.register_lazily(PLANNED, "fedgpt2.compat.planner.offers:offer_of")

@@ -13,7 +13,7 @@ from collections.abc import Mapping
 from importlib.machinery import ModuleSpec
 from pathlib import Path
 
-__all__ = ["MOVED", "add_former_paths", "forward", "todays_path"]
+__all__ = ["MOVED", "add_former_names_of", "add_former_paths", "add_former_paths_of", "forward", "todays_path"]
 
 MOVED: Mapping[str, str] = {
     # packages, with all that is in them, and modules
@@ -26,6 +26,9 @@ MOVED: Mapping[str, str] = {
     "chaos.leadership": "tools.chaos.federation",
     "chat": "model.chat",
     "codec": "training.codec",
+    "codec.deadzone": "compat.codecs.deadzone",
+    "codec.largest": "compat.codecs.largest",
+    "codec.signs": "compat.codecs.signs",
     "config.base_model": "config.model",
     "config.inviting": "config.network",
     "config.takeover": "config.following",
@@ -54,9 +57,10 @@ MOVED: Mapping[str, str] = {
     "optim.own_weights": "training.optim.diloco",
     "plan": "validator.plan",
     "plan.batch": "validator.plan.schedule",
-    "plan.bounds": "validator.plan.transfers",
+    "plan.bounds": "compat.planner.transfers",
     "plan.joining": "validator.plan.choice",
     "plan.shares": "validator.plan.planner",
+    "plan.transfers": "compat.planner.transfers",
     "pretrained": "model.pretrained",
     "protocol.standing": "protocol.following",
     "protocol.statuses": "network.link.http_bodies",
@@ -73,6 +77,10 @@ MOVED: Mapping[str, str] = {
     "state": "training.state",
     "state.rounding": "training.state.versions",
     "storage": "system.storage",
+    "training.algorithms.local_steps": "compat.algorithms.local_steps",
+    "training.codec.deadzone": "compat.codecs.deadzone",
+    "training.codec.largest": "compat.codecs.largest",
+    "training.codec.signs": "compat.codecs.signs",
     "validator.direct.batches": "validator.direct.round",
     "validator.evaluating": "validator.judging",
     "validator.follow": "validator.followers",
@@ -85,6 +93,7 @@ MOVED: Mapping[str, str] = {
     "validator.miners.roster": "validator.plan.roster",
     "validator.miners.rotation": "validator.plan.rotation",
     "validator.miners.supply": "validator.plan.supply",
+    "validator.plan.transfers": "compat.planner.transfers",
     "validator.run.commit": "validator.judging",
     "validator.run.epochs": "validator.run.length",
     "validator.step.assigned": "validator.audit.sequences",
@@ -96,7 +105,8 @@ MOVED: Mapping[str, str] = {
     "validator.step.meters": "validator.audit.meters",
     "validator.step.seed": "validator.audit.seed",
     "ways": "training.algorithms",
-    "ways.computing_ahead": "training.algorithms.one_gradient",
+    "ways.computing_ahead": "compat.algorithms.computing_ahead",
+    "ways.local_steps": "compat.algorithms.local_steps",
     # names in these modules
     "data.pages:EPOCHS": "data.manifest:EPOCHS",
     "data.pages:MANIFEST_BYTES": "data.manifest:MANIFEST_BYTES",
@@ -122,6 +132,7 @@ MOVED: Mapping[str, str] = {
     "simulate.scene:Liars": "tools.simulate.attacks.base:Attack",
     "simulate.scene:Reply": "tools.simulate.attacks.base:Submission",
     "simulate.scene:Scene": "tools.simulate.attacks.base:RoundView",
+    "training.algorithms.one_gradient:ComputingAhead": "compat.algorithms.computing_ahead:ComputingAhead",
     "validator.miners.supply:within": "data.sampler:within",
     "ways.base:Way": "training.algorithms.base:Algorithm",
     "ways:WAYS": "training.algorithms:ALGORITHMS",
@@ -134,6 +145,7 @@ MOVED: Mapping[str, str] = {
 
 _ROOT = "fedgpt2."
 _COMPAT = Path(__file__).parent
+_SLOW = ("fedgpt2.training.algorithms", "fedgpt2.training.codec")  # to import; `door` extends them when they are used
 
 
 def todays_path(former: str) -> str | None:
@@ -152,12 +164,29 @@ def todays_path(former: str) -> str | None:
 
 
 def add_former_paths() -> None:
-    """Let each package that has lost a module also search its folder in `former_paths`."""
+    """Call `add_former_paths_of` for each package that has lost a module, unless it is slow to import."""
     parents = {(_ROOT + former).rpartition(".")[0] for former in MOVED}
-    for parent in sorted(parents):
+    for parent in sorted(parents.difference(_SLOW)):
         if not todays_path(parent):
-            folder = _COMPAT.joinpath("former_paths", *parent.split(".")[1:])
-            importlib.import_module(parent).__path__.append(str(folder))
+            add_former_paths_of(parent)
+
+
+def add_former_paths_of(package: str) -> None:
+    """Let a package that has lost a module also search its folder in `former_paths`."""
+    folder = _COMPAT.joinpath("former_paths", *package.split(".")[1:])
+    importlib.import_module(package).__path__.append(str(folder))
+
+
+def add_former_names_of(module: str) -> None:
+    """Let a module that still exists look up the names that it has lost."""
+    renamed = _rows_of(module, ":")
+
+    def look_up(name: str) -> object:
+        if name not in renamed:
+            raise AttributeError(f"module {module!r} has no attribute {name!r}")
+        return pkgutil.resolve_name(_ROOT + renamed[name])
+
+    vars(importlib.import_module(module)).update(__getattr__=look_up)
 
 
 def forward(former: str) -> None:

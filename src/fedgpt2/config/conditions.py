@@ -35,11 +35,13 @@ __all__ = [
     "SIMULATED",
     "TOKENS_GIVEN",
     "TUNING",
+    "downloads_outlast_rounds",
     "equals",
     "may_share_memory",
     "may_stream",
     "not_given",
     "streaming_obstacle",
+    "streams_after_updates",
 ]
 
 _SHARED_PARAMETERS = 10_000_000  # a smaller model crosses a socket within some hundredths of a second
@@ -79,6 +81,17 @@ def may_stream(config: RunConfig) -> bool:
     """Whether the planner chooses the algorithm. `--rounds` counts steps with gradients, unless it must."""
     wanted = config.round.streaming == "on" or (config.round.streaming == "planned" and not config.rounds)
     return wanted and streaming_obstacle(config) is None
+
+
+def streams_after_updates(config: RunConfig) -> bool:
+    """Whether a run sends updates from its first round on and may change to streaming, as with remote miners."""
+    return config.codec.sends_updates and may_stream(config)
+
+
+def downloads_outlast_rounds(config: RunConfig) -> bool:
+    """Whether even rounds with gradients go on while a newcomer gets the weights; updates then bring it up to date."""
+    has_links = _is_remote(config) or _is_emulated(config)
+    return config.codec.planned or (has_links and config.codec.sends_updates and not _has_fixed_orders(config))
 
 
 def _on_subnet(config: RunConfig) -> bool:

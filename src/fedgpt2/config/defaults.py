@@ -41,7 +41,7 @@ from fedgpt2.config.conditions import (
 from fedgpt2.config.model import PRESETS
 from fedgpt2.config.programs import SimulationConfig, ValidatorConfig
 from fedgpt2.config.table import Condition, Default, Formula, RunConfig, Value, fill, is_open
-from fedgpt2.config.training import CHEAP, EXACT, PLANNED
+from fedgpt2.config.training import CHEAP, EXACT
 from fedgpt2.errors import UsageError
 from fedgpt2.registry import Registry
 from fedgpt2.settings import auto, plain
@@ -139,12 +139,11 @@ _TUNING_WINDOW = Formula(
 )
 _ALL_SLOTS = Formula("`--data.max_slots`", lambda config: config.data.max_slots)
 _WHOLE_BATCH = Formula("`--optimizer.batch`", lambda config: config.optimizer.batch)
-_BOTH_PLANNED = {"codec.gradient": PLANNED, "codec.update": PLANNED}
+_FEWER_BYTES = "4-bit values take an eighth of the bytes of fp32"
 
 _NO_PROFILE = equals("codec.profile", "").called("`--codec.profile` is not set")
 _EXACT_WEIGHTS = equals("codec.state", "fp32")
 _NO_CODEC = (_NO_PROFILE & not_given("codec.gradient", "codec.update") & _EXACT_WEIGHTS).called("no codec is set")
-_FREE_CODECS = _NO_CODEC & GRADIENTS
 _FREE_WARMUP = not_given("optimizer.warmup", "optimizer.warmup_tokens").called("no warm-up is set")
 _NO_FIRST_BATCH = Condition("`--optimizer.first_batch` is 0", lambda config: not config.optimizer.first_batch)
 _BY_PERIODS = Condition("`--ranking.period` is above 0", lambda config: config.ranking.period > 0)
@@ -153,20 +152,11 @@ _WHITENED = equals("optimizer.name", "muon_whitened")
 
 _LINKS = (  # these rows need no model, so they are known before it is loaded
     Default({"round.streaming": "planned"}, _NO_CODEC, "a remote miner may join at any time"),
-    Default(PROFILES["lan"], equals("codec.profile", "lan"), "4-bit values take an eighth of the bytes of fp32"),
+    Default(PROFILES["lan"], equals("codec.profile", "lan"), _FEWER_BYTES),
     Default(PROFILES["wan"], equals("codec.profile", "wan"), "home connections need few and small transfers"),
-    Default(_BOTH_PLANNED, EMULATED & _FREE_CODECS, "compression adapts to the emulated bandwidth"),
-    Default(
-        _BOTH_PLANNED, REMOTE & PLANNED_ORDERS & _FREE_CODECS, "compression adapts to the bandwidth of remote miners"
-    ),
-    Default(
-        {"codec.gradient": "int4"}, REMOTE & _NO_PROFILE, "4-bit values save bandwidth where compression cannot adapt"
-    ),
-    Default(
-        {"codec.update": "int4"},
-        REMOTE & _NO_PROFILE & _EXACT_WEIGHTS,
-        "4-bit values save bandwidth where compression cannot adapt",
-    ),
+    Default(PROFILES["lan"], EMULATED & _NO_CODEC & GRADIENTS, _FEWER_BYTES),
+    Default({"codec.gradient": "int4"}, REMOTE & _NO_PROFILE, _FEWER_BYTES),
+    Default({"codec.update": "int4"}, REMOTE & _NO_PROFILE & _EXACT_WEIGHTS, _FEWER_BYTES),
     Default({"data.windows": 0}, EMULATED, "each miner's batch size follows its emulated speed"),
 )
 

@@ -59,7 +59,7 @@ class Round(Settings):
     )
     ahead: float = setting(
         0.0,
-        "maximum fraction of a round's work computed ahead, during transfers; 0: automatic",
+        "maximum fraction of a round's work computed ahead; 0: only with planned codecs",
         note="See upgrading.md.",
         least=0,
         most=0.95,
@@ -77,7 +77,7 @@ class Emulation(Settings):
 
     speed: float = setting(
         0.0,
-        "tokens per second of each emulated miner; enables automatic batch sizes and codecs",
+        "tokens per second of each emulated miner; enables automatic batch sizes and streaming",
         note="`--data.windows` and codecs that you give stay as they are.",
         least=0,
     )
@@ -146,7 +146,7 @@ class Codec(Settings):
 
     profile: str = setting(
         "",
-        "compression preset: loopback, lan or wan; empty: chosen from the miners' connections",
+        "compression preset: loopback, lan or wan; empty: 4-bit values for remote miners",
         common=True,
         note="See upgrading.md.",
     )

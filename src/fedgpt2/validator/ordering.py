@@ -248,7 +248,7 @@ def _select(
         membership=ctx.membership,
         table=ctx.ranking.table,
         own={hotkey for hotkey, miner in connected.items() if miner.own},
-        awaited=[] if ctx.config.codec.planned else awaited,
+        awaited=[] if ctx.membership.rules.planned else awaited,
         recalled=recalled,
         leases=ledger.leases(),
         planned=planned_miners(ledger.plan(now.number)),

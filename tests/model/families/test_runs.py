@@ -77,7 +77,7 @@ def test_a_run_learns_is_resumed_and_its_export_works_in_transformers(simulated,
 
 @pytest.mark.long
 def test_the_planner_fits_codecs_to_slow_links(simulated, some_folder):
-    gradients = {"round": {"streaming": "off"}, "optimizer": {"batch": 256}}
+    gradients = {"codec": {"gradient": "planned", "update": "planned"}, "optimizer": {"batch": 256}}
     result, rounds = simulated(some_folder, miners=2, rounds=6, emulate=SLOW_LINK, **gradients)
     assert all(miner.admitted for record in rounds for miner in record.miners)
     assert rounds[-1].plan.transfers.update_bytes < rounds[0].plan.transfers.update_bytes

@@ -8,6 +8,7 @@ from fedgpt2.settings import auto
 from fedgpt2.tools.simulate.program import simulate
 
 MUON = {"name": "muon", "batch": 512}
+PLANNED = {"gradient": "planned", "update": "planned"}
 LINK = {"speed": 200.0, "down": 2.0, "up": 0.5, "delay": 10.0, "pause": 0.1}
 
 
@@ -37,7 +38,8 @@ def quick(small):
 @pytest.mark.gpt2_vocabulary
 def test_the_planner_chooses_codecs_and_keeps_the_miners_busy(quick):
     larger = {name: 100 * LINK[name] for name in ("speed", "down", "up")} | {"scale": 100.0}  # beside its messages
-    told = run(quick(rounds=5, emulate=LINK | larger, data={"windows": auto(2), "max_pages": 0}, optimizer=MUON))
+    data = {"windows": auto(2), "max_pages": 0}
+    told = run(quick(rounds=5, emulate=LINK | larger, data=data, optimizer=MUON, codec=PLANNED))
     first, *_, last = (record.plan.transfers for record in told.records)
     assert {first.update, *first.gradients.values()} == {"int4"}
     assert last.update.startswith("signs")
@@ -46,6 +48,12 @@ def test_the_planner_chooses_codecs_and_keeps_the_miners_busy(quick):
     assert any(f"updates in {last.update}" in line for line in told.notices)
     miners = told.records[-1].miners
     assert sum(each.tokens for each in miners) / 2 / LINK["speed"] > 0.9 * (max(each.seconds for each in miners) + 0.1)
+
+
+def test_slow_links_get_no_sparse_codecs_and_compute_nothing_ahead_by_default(quick):
+    told = run(quick(rounds=4, emulate=LINK, data={"windows": auto(2), "max_pages": 0}, optimizer=MUON))
+    assert not any(record.plan.transfers for record in told.records)
+    assert all(record.applied for record in told.records)
 
 
 def test_a_given_share_is_computed_with_the_weights_of_the_round_before(quick):

@@ -144,7 +144,8 @@ def test_the_factors_of_all_tokens_give_the_gradient_of_each_matrix():
 @pytest.mark.long
 def test_it_learns_over_slow_links_with_planned_codecs(simulated):
     link = {"speed": 1000.0, "down": 0.5, "up": 0.1, "delay": 40.0, "pause": 0.1}
-    result, rounds = simulated(miners=3, rounds=8, emulate=link, optimizer={"batch": 1024})
+    planned = {"gradient": "planned", "update": "planned"}
+    result, rounds = simulated(miners=3, rounds=8, emulate=link, codec=planned, optimizer={"batch": 1024})
     first, last = rounds[0].plan.transfers, rounds[-1].plan.transfers
     assert all(miner.admitted for record in rounds for miner in record.miners)
     assert last.update_bytes < first.update_bytes

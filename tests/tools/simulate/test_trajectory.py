@@ -9,10 +9,11 @@ import pytest
 import fedgpt2
 
 HOME_LINK = {"speed": 100.0, "down": 2.0, "up": 0.5, "delay": 40.0, "pause": 0.2}
+PLANNED = {"emulate": HOME_LINK, "codec": {"gradient": "planned", "update": "planned"}}
 FEW_TOKENS = {"preset": "2x2x16x32x300"}
 RUNS = {
-    "home-links": {"miners": 8, "byzantine": 2, "attack": "sign_flip", "rounds": 8, "emulate": HOME_LINK},
-    "ahead": {"miners": 2, "rounds": 4, "emulate": HOME_LINK, "round": {"ahead": 0.5}, "optimizer": {"batch": 512}},
+    "home-links": {"miners": 8, "byzantine": 2, "attack": "sign_flip", "rounds": 8, **PLANNED},
+    "ahead": {"miners": 2, "rounds": 4, "round": {"ahead": 0.5}, "optimizer": {"batch": 512}, **PLANNED},
     "backdoor": {"miners": 5, "byzantine": 1, "attack": "backdoor", "rounds": 5, "model": FEW_TOKENS},
     "faults": {
         "miners": 5,

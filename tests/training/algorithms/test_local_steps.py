@@ -7,12 +7,12 @@ import pytest
 import torch
 
 from fedgpt2.batch import Batch
+from fedgpt2.compat.algorithms.local_steps import train
 from fedgpt2.config import Gradient, Optimizer
 from fedgpt2.errors import Reason, Refused
 from fedgpt2.model.gpt2 import GPT2, initialise
 from fedgpt2.protocol.messages import LocalSteps
 from fedgpt2.training.algorithms.base import Work
-from fedgpt2.training.algorithms.local_steps import train
 from fedgpt2.training.gradient.strategy import Exact
 from fedgpt2.training.optim.server import ServerOptimizer
 from fedgpt2.types import ModelShape

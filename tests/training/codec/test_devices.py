@@ -3,9 +3,9 @@
 import pytest
 import torch
 
+from fedgpt2.compat.codecs import largest
 from fedgpt2.protocol.tensors import PREFIX
 from fedgpt2.training import codec
-from fedgpt2.training.codec import largest
 from fedgpt2.training.codec.base import FixedLength
 from tests.gpu import second_device
 from tests.gpu.isolated import isolated

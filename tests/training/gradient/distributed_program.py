@@ -14,13 +14,13 @@ import numpy as np
 import torch
 
 from fedgpt2.batch import Batch, takes_batch
+from fedgpt2.compat.algorithms.local_steps import train
 from fedgpt2.config import PRESETS, Optimizer
 from fedgpt2.errors import FedGPT2Error
 from fedgpt2.model.gpt2 import GPT2, initialise
 from fedgpt2.protocol.messages import LocalSteps
 from fedgpt2.protocol.work_log import LogRequest
 from fedgpt2.training.algorithms.base import Work
-from fedgpt2.training.algorithms.local_steps import train
 from fedgpt2.training.gradient.distributed import Distributed, compute_parts
 from fedgpt2.training.gradient.log_writer import LogWriter
 from fedgpt2.training.gradient.processes import connected

@@ -9,9 +9,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from fedgpt2.compat.planner.transfers import Offer, Transfers, plan_transfers, with_finer_codecs
 from fedgpt2.config import Axons, Codec, Data, Model, Optimizer, ValidatorConfig
-from fedgpt2.config.defaults import resolve
-from fedgpt2.config.training import PLANNED_ANSWERS, PLANNED_UPDATES
+from fedgpt2.config.defaults import DEFAULTS, resolve
+from fedgpt2.config.training import PLANNED, PLANNED_ANSWERS, PLANNED_UPDATES
 from fedgpt2.network.link.base import ConnectedMiner
 from fedgpt2.protocol.round_record import PhaseSeconds
 from fedgpt2.validator.aggregation.registry import rule_of
@@ -20,7 +21,6 @@ from fedgpt2.validator.plan.membership import Membership, Rules
 from fedgpt2.validator.plan.planner import plan_round
 from fedgpt2.validator.plan.planning import fair_orders, offers_of
 from fedgpt2.validator.plan.speed import Speed
-from fedgpt2.validator.plan.transfers import Offer, Transfers, plan_transfers, with_finer_codecs
 from fedgpt2.validator.plan.workload import Workload
 from tests.records import miner_record, round_record
 from tests.validator.plan.test_planner import full_batch
@@ -54,7 +54,8 @@ class Federation:
     """Miners that compute ahead until their next order has arrived; the rounds wait for all."""
 
     def __init__(self, noise=0.0, **settings):
-        self.config, self.workload = full_batch(resolve(ValidatorConfig(axons=REMOTE, **settings))), Workload()
+        config = ValidatorConfig(axons=REMOTE, **{"codec": Codec(gradient=PLANNED, update=PLANNED)} | settings)
+        self.config, self.workload = full_batch(resolve(config)), Workload()
         self.noise, self.draw, self.ahead, self.update = noise, random.Random(0), {}, "int4"  # noqa: S311
         self.bounds = {}
         self.membership = Membership(Rules(planned=True))
@@ -236,6 +237,10 @@ def test_a_miner_that_answers_at_once_makes_nobodys_codec_much_sparser():
 @pytest.mark.parametrize(
     ("settings", "version", "expected"),
     [
+        ({}, DEFAULTS, ("int4", "int4")),
+        ({"rounds": 100}, DEFAULTS, ("int4", "int4")),
+        ({"codec": Codec(gradient="planned")}, DEFAULTS, ("planned", "int4")),
+        ({}, 6, ("planned", "planned")),
         ({}, 3, ("planned", "planned")),
         ({}, 2, ("int4", "int4")),
         ({"codec": Codec(profile="lan")}, 3, ("int4", "int4")),
@@ -246,7 +251,7 @@ def test_a_miner_that_answers_at_once_makes_nobodys_codec_much_sparser():
         ({"optimizer": Optimizer(local_steps=4)}, 3, ("int4", "int4")),
     ],
 )
-def test_codecs_are_planned_only_if_nothing_else_was_asked_for(settings, version, expected):
+def test_codecs_are_planned_only_by_a_flag_or_in_a_run_that_began_with_them(settings, version, expected):
     config = resolve(ValidatorConfig(axons=REMOTE, **settings), version)
     assert (config.codec.gradient, config.codec.update) == expected
     assert resolve(config) == config

@@ -1,16 +1,16 @@
 """The training algorithms: what an order asks a miner to compute, and what the validator does with the answers.
 
-`base.Algorithm` is their interface. A new algorithm is one file and one line below.
+`base.Algorithm` is their interface. The planner chooses between gradients and streaming. Any other algorithm is one
+file and one entry in `ALGORITHMS`, and a setting asks for it; `compat` adds two in that way.
 """
 
 from fedgpt2.config.table import RunConfig
 from fedgpt2.errors import Reason, Refused
 from fedgpt2.protocol.messages import STRATEGY, Order
 from fedgpt2.protocol.round_record import PlanRecord
-from fedgpt2.registry import Registry
+from fedgpt2.registry import Registry, announce_import
 from fedgpt2.training.algorithms.base import Algorithm
-from fedgpt2.training.algorithms.local_steps import LocalTraining
-from fedgpt2.training.algorithms.one_gradient import ComputingAhead, OneGradient
+from fedgpt2.training.algorithms.one_gradient import OneGradient
 from fedgpt2.training.algorithms.streaming import Streaming
 
 __all__ = [
@@ -22,14 +22,10 @@ __all__ = [
     "check_algorithm",
 ]
 
-_ONE_GRADIENT = OneGradient()  # the default
-_COMPUTING_AHEAD = ComputingAhead()  # an option of it; all other algorithms have an `Order.strategy` of their own
-
 ALGORITHMS: Registry[Algorithm] = Registry("algorithm")
-ALGORITHMS.register("one_gradient", _ONE_GRADIENT)
-ALGORITHMS.register("computing_ahead", _COMPUTING_AHEAD)
-ALGORITHMS.register("local_steps", LocalTraining())
+ALGORITHMS.register("one_gradient", OneGradient())  # the default
 ALGORITHMS.register("streaming", Streaming())
+announce_import(__name__)
 
 
 def all_algorithms() -> list[Algorithm]:
@@ -39,12 +35,10 @@ def all_algorithms() -> list[Algorithm]:
 
 def algorithm_of(config: RunConfig, plan: PlanRecord | None = None) -> Algorithm:
     """Return the algorithm of the round with this `plan`; without a plan, the one that the run is set up for."""
-    wanted = [each for each in _besides_gradients() if each.fits(config, plan)]
+    wanted = [each for each in _by_precedence() if each.fits(config, plan)]
     # Settings that ask for two algorithms are refused at the start (`Algorithm.check`), and a plan overrules them.
     planned = [each for each in wanted if not each.fits(config, None)]
-    if wanted:
-        return (planned or wanted)[0]
-    return _COMPUTING_AHEAD if _COMPUTING_AHEAD.fits(config, plan) else _ONE_GRADIENT
+    return (planned or wanted)[0]
 
 
 def algorithm_of_strategy(strategy: str) -> Algorithm:
@@ -57,10 +51,7 @@ def algorithm_of_order(order: Order) -> Algorithm:
 
     `check_algorithm` makes sure that it holds those of only one, and that this is the one which its `strategy` names.
     """
-    for algorithm in _besides_gradients():
-        if algorithm.fits_order(order):
-            return algorithm
-    return _COMPUTING_AHEAD if _COMPUTING_AHEAD.fits_order(order) else _ONE_GRADIENT
+    return next(algorithm for algorithm in _by_precedence() if algorithm.fits_order(order))
 
 
 def check_algorithm(order: Order) -> None:
@@ -70,6 +61,12 @@ def check_algorithm(order: Order) -> None:
         supported = ", ".join(dict.fromkeys(each.strategy for each in all_algorithms()))
         raise Refused(Reason.UNSUPPORTED_STRATEGY, f"{order.strategy[:60]!r}; supported: {supported}")
     algorithm_of_order(order).check_order(order)
+
+
+def _by_precedence() -> list[Algorithm]:
+    """Return the algorithms with a strategy of their own, then the variants of the default, and last the default."""
+    default, *others = all_algorithms()
+    return [*sorted(others, key=lambda each: each.strategy == STRATEGY), default]
 
 
 def _besides_gradients() -> list[Algorithm]:

@@ -78,13 +78,21 @@ class WeightVersions:
     """
 
     def __init__(
-        self, weights: FlatState, codec: Codec, update: Codec | None = None, others: Collection[str] = ()
+        self,
+        weights: FlatState,
+        codec: Codec,
+        update: Codec | None = None,
+        others: Collection[str] = (),
+        *,
+        compact: bool = False,
     ) -> None:
         """`codec`: for complete weights; `update`: for updates, or None.
 
         `others`: the codecs that may replace `update`.
+        `compact`: send the complete weights in bf16 whenever that loses nothing, as is also done with `others`.
         """
         self._usable = {*others, update.name} if update else set()
+        self._is_compact = compact or len(self._usable) > 1
         self.weights = weights
         self.codec = codec
         self._update = update  # of the next step
@@ -250,7 +258,7 @@ class WeightVersions:
     def _for_newcomers(self) -> StateBlob:
         """Encode the broadcast weights so that the result outlasts the next steps."""
         whole = self.broadcast()
-        if len(self._usable) > 1 and not whole.flat.view(torch.int16)[::2].any():  # the halves that bf16 drops
+        if self._is_compact and not whole.flat.view(torch.int16)[::2].any():  # the halves that bf16 drops
             return _compact(whole)
         exact = codecs.get(REQUIRED_CODEC, "state") if self.codec.relative_error else self.codec
         return _named(exact, exact.encode(whole.schema, whole.clone().flat))

@@ -16,9 +16,9 @@ These times are sums of the rounds' seconds, and no miner is left out for more t
 
 The planner leaves a remote miner out if it `keeps_failing`, or if audits confirm none of its work beside a host
 (`choice_for` in `choosing.py`). It also does so if the miner's link is hopeless, if a review or a far better forecast
-prefers a group without it, or if hostile miners could be the majority (`arrange` in `arrangement.py`). Under planned
+prefers a group without it, or if hostile miners could be the majority (`arrange` in `arrangement.py`). Under `planned`
 codecs, a miner also goes if even the sparsest does not fit its link, or if the complete weights would take it over 63
-rounds (`_too_slow` in `transfers.py`). The planner always keeps `--round.min_miners`, and without a host about three
+rounds (`compat/planner/`). The planner always keeps `--round.min_miners`, and without a host about three
 quarters of the miners. Besides the planner, only a host that cannot begin checked rounds leaves miners out: all others
 (`direct/switch.py`).
 
@@ -113,7 +113,7 @@ class Rules:
     deadline: float | None = None  # seconds of a round; None: no answer is late, as in simulations
     updates: bool = False  # whether the complete weights last, so that a miner can receive them over several rounds
     mirror: bool = False  # whether miners can get them from a mirror
-    planned: bool = False  # whether the planner chooses codecs; rounds then never wait for a download
+    planned: bool = False  # whether no round waits for a download; see `downloads_outlast_rounds`
     adapts: bool = False  # whether the planner chooses the miners
 
 

@@ -15,38 +15,50 @@ the round. These limits come first; `PlanRecord.limit` names the one that kept t
 
 `growth` and `share` limit what a miner gains by answering at once with junk, which looks infinitely fast.
 
-With `offers`, `transfers` chooses the codecs first, and may raise the batch. What a miner has computed ahead then
-counts towards its order.
-
 With `--data.windows`, every miner gets that many windows; only one that would delay the round gets fewer.
 """
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from statistics import fmean, median_high, median_low
 from typing import NamedTuple
 
-from msgspec import Struct, structs
+from msgspec import Struct
 
 from fedgpt2.config import ValidatorConfig
-from fedgpt2.protocol.round_record import Limit, PlanRecord, TransferRecord
-from fedgpt2.training.algorithms import algorithm_of
+from fedgpt2.config.training import PLANNED
+from fedgpt2.protocol.round_record import Limit, PlanRecord
+from fedgpt2.registry import Registry, announce_import
 from fedgpt2.types import Hotkey, Trust
+from fedgpt2.validator.plan.offers import Bound, Offer
 from fedgpt2.validator.plan.schedule import Overheads, fastest_batch, largest_round, round_tokens
 from fedgpt2.validator.plan.speed import Speed
-from fedgpt2.validator.plan.transfers import COMPUTING, Bound, Offer, Transfers, plan_transfers, with_finer_codecs
 from fedgpt2.validator.plan.workload import Workload, late_after
 
-__all__ = ["DEADLINE_SHARE", "FIRST_WINDOWS", "Plan", "bounded", "max_share", "plan_round"]
+__all__ = [
+    "CODEC_PLANNERS",
+    "COMPUTING",
+    "DEADLINE_SHARE",
+    "FIRST_WINDOWS",
+    "Plan",
+    "RoundTerms",
+    "Worker",
+    "bounded",
+    "joint_rate",
+    "limited",
+    "max_share",
+    "plan_orders",
+    "plan_round",
+]
 
+COMPUTING = 0.9  # share of a round in which miners should compute
 FIRST_WINDOWS = 8  # of a miner whose speed is not known
 DEADLINE_SHARE = 0.5  # share of the deadline for which orders are planned
 _MAX_WINDOWS = 1 << 16  # an order lists its windows, and must fit into a message
 _FASTEST = 1e-9  # seconds per token of a miner that answered at once
 _BISECTIONS = 40
 _LONG = 1e5  # seconds in which every miner computes many windows
-_WORTH_AHEAD = 0.5  # computing ahead gains too little if an order takes less than this share of the time between two
 _ROUNDING = 1e-6  # windows; a number that floats miss by less counts as reached
 
 # for --data.windows
@@ -65,7 +77,7 @@ class Plan(Struct, frozen=True):
 
 
 @dataclass(frozen=True)
-class _Miner:
+class Worker:
     """A miner's speed and limits, counted in sequences."""
 
     seconds: float | None  # of computing per window; None if not known
@@ -93,7 +105,7 @@ class _Miner:
         return max(1, min(int(self.head + (seconds - self.transfer) / self.seconds + _ROUNDING), self.most))
 
 
-class _Round(NamedTuple):
+class RoundTerms(NamedTuple):
     """The settings and measurements by which all orders of a round are sized; `plan_round` explains each."""
 
     config: ValidatorConfig
@@ -104,6 +116,12 @@ class _Round(NamedTuple):
     timed: bool
     robust: bool
     whole_batch: bool
+
+
+CodecPlanner = Callable[[RoundTerms, Mapping[Hotkey, Worker], Mapping[Hotkey, Offer], Mapping[Hotkey, Bound]], Plan]
+CODEC_PLANNERS: Registry[CodecPlanner] = Registry("planner of codecs")
+"""Its entry `planned`, which `compat` adds, plans the rounds with `offers`."""
+announce_import(__name__)
 
 
 def plan_round(
@@ -121,7 +139,7 @@ def plan_round(
     overheads: Overheads | None = None,
     whole_batch: bool = False,
 ) -> Plan:
-    """Return the plan of a round that does not stream: each miner's number of sequences, and any planned codecs.
+    """Return the plan of a round that does not stream: each miner's number of sequences.
 
     `config`: the resolved settings.
     `workload`: the tokens so far, and the measured speeds and links.
@@ -131,7 +149,7 @@ def plan_round(
     `timed`: whether a slow miner gets fewer sequences than `--data.windows`; simulated miners share one machine.
     `robust`: whether the aggregation rule tolerates hostile miners, so that no miner may have too large a share.
     `trust`: the audit history of some miners, which lifts the cap on their share.
-    `offers`: the bytes of each miner's transfers in each codec, if the planner chooses the codecs.
+    `offers`: the bytes of each miner's transfers in each codec, in a run with `planned` codecs or `--round.ahead`.
     `bounds`: the largest orders of the miners without a work log, by codec.
     `overheads`: the validator's times, if the miners speculate (see `Overheads`); ignored with `offers`.
     `whole_batch`: whether to fill the scheduled batch even if a smaller one would keep the miners busy. The orders of
@@ -145,59 +163,19 @@ def plan_round(
     miners = {
         key: _miner(workload.speed(key), seq_len, room.get(key, _MAX_WINDOWS), trust.get(key, Trust())) for key in able
     }
-    miners = _limited(miners, {key: max(bound.values()) // seq_len for key, bound in bounds.items()})
-    terms = _Round(config, workload, hotkeys, seq_len, room, timed, robust, whole_batch)
+    miners = limited(miners, {key: max(bound.values()) // seq_len for key, bound in bounds.items()})
+    terms = RoundTerms(config, workload, hotkeys, seq_len, room, timed, robust, whole_batch)
     if offers:
-        return _planned_with_codecs(terms, miners, offers, bounds)
+        return CODEC_PLANNERS[PLANNED](terms, miners, offers, bounds)
     batch = 0
     if overheads:
-        speed = seq_len * _rate([*miners.values()], robust=robust)
+        speed = seq_len * joint_rate([*miners.values()], robust=robust)
         scheduled = round_tokens(config, workload.tokens)
         batch = fastest_batch(scheduled, speed, overheads, config.optimizer.batch_stretch) // seq_len
-    return _planned(terms, miners, batch)
+    return plan_orders(terms, miners, batch)
 
 
-def _planned_with_codecs(
-    terms: _Round, miners: Mapping[Hotkey, _Miner], offers: Mapping[Hotkey, Offer], bounds: Mapping[Hotkey, Bound]
-) -> Plan:
-    """Choose the codecs by the links, and return a plan whose orders hide the transfers if their limits allow.
-
-    It also says how much each miner may compute ahead, and leaves out the few whose links are too slow.
-    `terms`: the round's settings and measurements.
-    `miners`: the speed and limits of each miner that has data.
-    `offers`: the bytes of each miner's transfers in each codec.
-    `bounds`: the largest orders of the miners without a work log, by codec.
-    """
-    config = terms.config
-    workload = terms.workload
-    seq_len = terms.seq_len
-    seconds = _batch_seconds(terms, [*miners.values()])
-    chosen = with_finer_codecs(plan_transfers(config, workload, offers, seconds), workload, offers, bounds)
-    miners = _limited(miners, {key: bound[chosen.gradients[key]] // seq_len for key, bound in bounds.items()})
-    miners = {key: _linked(each, key, chosen, workload, seq_len) for key, each in miners.items()}
-    taking_part = {key: each for key, each in miners.items() if key not in chosen.too_slow} or miners
-
-    # a batch that grows to hide the transfers leaves room for the miners' encoding, which their paces include
-    has_grown = seconds and chosen.seconds > seconds[0]
-    speedup = max(workload.speedup, 1 / COMPUTING if has_grown else 1.0)
-    batch = int(chosen.seconds * speedup * _rate([*taking_part.values()], robust=terms.robust) + _ROUNDING)
-    plan = _planned(terms, taking_part, batch)
-
-    ahead = {key: _ahead(terms, each, plan.windows[key], chosen.ahead) for key, each in taking_part.items()}
-    transfers = TransferRecord(
-        update=chosen.update,
-        update_bytes=min(offer.updates[chosen.update] for offer in offers.values()),
-        gradients={key: chosen.gradients[key] for key in taking_part},
-        ahead={key: n * seq_len for key, n in ahead.items() if n and offers[key].ahead and plan.record.limit != "end"},
-        seconds=round(chosen.seconds, 3),
-        down=chosen.down and round(8e-6 / chosen.down, 3),
-        up=chosen.up and round(8e-6 / chosen.up, 3),
-        left_out={key: why for key, why in chosen.too_slow.items() if key not in taking_part},
-    )
-    return Plan(plan.windows, structs.replace(plan.record, transfers=transfers))
-
-
-def _planned(terms: _Round, by_key: Mapping[Hotkey, _Miner], batch: int) -> Plan:
+def plan_orders(terms: RoundTerms, by_key: Mapping[Hotkey, Worker], batch: int) -> Plan:
     """Return a plan in which only the miners in `by_key` get sequences, by `--data.windows` or else by their speeds.
 
     `batch`: the total of sequences to allow if it exceeds the scheduled batch; 0 keeps the scheduled batch.
@@ -215,31 +193,18 @@ def _planned(terms: _Round, by_key: Mapping[Hotkey, _Miner], batch: int) -> Plan
     return Plan(given, _record(miners, windows, terms.workload.pause, limit))
 
 
-def _miner(speed: Speed, seq_len: int, room: int, trust: Trust) -> _Miner:
+def _miner(speed: Speed, seq_len: int, room: int, trust: Trust) -> Worker:
     seconds = None if speed.pace is None else max(speed.pace, _FASTEST) * seq_len
     grown = FIRST_WINDOWS if speed.most is None else max(1, speed.most // seq_len)
-    return _Miner(seconds, speed.transfer, grown, min(room, _MAX_WINDOWS), trust.history)
+    return Worker(seconds, speed.transfer, grown, min(room, _MAX_WINDOWS), trust.history)
 
 
-def _limited(miners: Mapping[Hotkey, _Miner], most: Mapping[Hotkey, int]) -> dict[Hotkey, _Miner]:
+def limited(miners: Mapping[Hotkey, Worker], most: Mapping[Hotkey, int]) -> dict[Hotkey, Worker]:
     """Return the `miners` with their orders capped at `most[hotkey]` sequences, but never below one."""
     return {key: replace(it, grown=max(1, min(it.grown, most.get(key, it.grown)))) for key, it in miners.items()}
 
 
-def _linked(miner: _Miner, hotkey: Hotkey, chosen: Transfers, workload: Workload, seq_len: int) -> _Miner:
-    """Return `miner` with the seconds of its transfers, and the sequences that it computes ahead during them.
-
-    `hotkey`: its key in `chosen`, the round's codecs and their expected times.
-    `workload`: has the tokens that its last order announced.
-    `seq_len`: the tokens of a sequence.
-    """
-    receiving, sending = chosen.times.get(hotkey, (miner.transfer, 0.0))
-    lead = workload.ahead.get(hotkey)
-    head = min(lead.tokens / seq_len, (lead.seconds + receiving) / miner.seconds) if lead and miner.seconds else 0.0
-    return replace(miner, transfer=receiving + sending, head=head)
-
-
-def _rate(miners: Sequence[_Miner], *, robust: bool) -> float:
+def joint_rate(miners: Sequence[Worker], *, robust: bool) -> float:
     """Return the sequences a second that the miners of known speed compute together.
 
     `robust`: whether each miner's share is capped (`max_share`), which leaves fast ones partly idle.
@@ -249,39 +214,7 @@ def _rate(miners: Sequence[_Miner], *, robust: bool) -> float:
     return sum(_bounded(known, windows) if robust else windows) / _LONG
 
 
-def _batch_seconds(terms: _Round, miners: Sequence[_Miner]) -> tuple[float, float] | None:
-    """Return the seconds that all `miners` need for the scheduled batch, and for the largest that slow links allow.
-
-    With `--data.windows`, both are the time for the fixed orders. Both are capped by the available data and at half of
-    `--round.deadline`. Returns None if no speed is known.
-    """
-    config = terms.config
-    workload = terms.workload
-    seq_len = terms.seq_len
-    if not (rate := _rate(miners, robust=terms.robust)):
-        return None
-    fixed = config.data.windows * len(miners)
-    room = sum(each.room for each in miners)
-    batches = round_tokens(config, workload.tokens), largest_round(config, workload.tokens)
-    least, most = (
-        min(min(fixed or each / seq_len, room) / rate, DEADLINE_SHARE * config.round.deadline) for each in batches
-    )
-    return least, most
-
-
-def _ahead(terms: _Round, miner: _Miner, windows: int, share: float) -> int:
-    """Return the maximum number of sequences that a miner may compute before its next order.
-
-    It is 0 if the order is short compared with the miner's wait between orders, unless `--round.ahead` is set.
-    `windows`: the sequences of its present order.
-    `share`: the part of an order that may be computed ahead.
-    """
-    brief = windows * (miner.seconds or 0.0) < _WORTH_AHEAD * (miner.transfer + terms.workload.pause)
-    required = algorithm_of(terms.config).overlap(terms.config).least
-    return 0 if brief and not required else int(share * windows + _ROUNDING)
-
-
-def _sized(terms: _Round, miners: Sequence[_Miner], batch: int) -> tuple[list[int], Limit]:
+def _sized(terms: RoundTerms, miners: Sequence[Worker], batch: int) -> tuple[list[int], Limit]:
     """Return for each miner the sequences with which all finish together, and the name of the limit that applied.
 
     The total is bounded by the scheduled batch, and by what is left of `--tokens`, which the last round may slightly
@@ -333,7 +266,7 @@ def _sized(terms: _Round, miners: Sequence[_Miner], batch: int) -> tuple[list[in
     return windows, _limit(miners, windows, goal) or ("deadline" if longest < goal else "time")
 
 
-def _limit(miners: Sequence[_Miner], windows: Sequence[int], seconds: float) -> Limit | None:
+def _limit(miners: Sequence[Worker], windows: Sequence[int], seconds: float) -> Limit | None:
     """Return the per-miner cap ("text", "growth" or "share") that kept an order shorter than `seconds`, or None.
 
     The first in this list wins if several apply. "growth" also applies while no miner's speed is known.
@@ -351,7 +284,7 @@ def _limit(miners: Sequence[_Miner], windows: Sequence[int], seconds: float) -> 
     return next((limit for limit in first if limit in found), None)
 
 
-def _bounded(miners: Sequence[_Miner], wanted: Sequence[int]) -> list[int]:
+def _bounded(miners: Sequence[Worker], wanted: Sequence[int]) -> list[int]:
     return bounded(wanted, [each.history for each in miners])
 
 
@@ -379,7 +312,7 @@ def _fixed(windows: int, workload: Workload, hotkeys: Sequence[Hotkey], seq_len:
     return [max(1, int(windows * share(workload.speed(hotkey)) + _ROUNDING)) for hotkey in hotkeys]
 
 
-def _record(miners: Sequence[_Miner], windows: Sequence[int], pause: float, limit: Limit) -> PlanRecord:
+def _record(miners: Sequence[Worker], windows: Sequence[int], pause: float, limit: Limit) -> PlanRecord:
     """Return a plan's record, with the expected seconds of computing and their share of the round.
 
     `miners`, `windows`: the speeds, and the sequences of each order.

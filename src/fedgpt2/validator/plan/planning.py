@@ -13,14 +13,13 @@ from msgspec import UNSET
 
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.config.conditions import may_stream
-from fedgpt2.config.training import PLANNED, PLANNED_ANSWERS, PLANNED_UPDATES
+from fedgpt2.config.training import PLANNED, PLANNED_ANSWERS
 from fedgpt2.data.corpus import Corpus
 from fedgpt2.network.link.base import ConnectedMiner
 from fedgpt2.protocol.following import RoundFeatures
-from fedgpt2.protocol.messages import REQUIRED_CODEC, ROUNDED_CODEC
 from fedgpt2.protocol.miner_status import MinerStatus
 from fedgpt2.protocol.round_record import ForecastRecord, PlanRecord
-from fedgpt2.training import codec
+from fedgpt2.registry import Registry, announce_import
 from fedgpt2.training.algorithms import algorithm_of
 from fedgpt2.types import Hotkey, Trust
 from fedgpt2.validator.aggregation.registry import rule_of
@@ -28,19 +27,23 @@ from fedgpt2.validator.audit.logs.short_answers import has_short_answers
 from fedgpt2.validator.audit.traces.estimate import fair_tokens
 from fedgpt2.validator.audit.traces.spans import manner_for
 from fedgpt2.validator.plan.choice import Choice
-from fedgpt2.validator.plan.choosing import Group, body_bytes, choice_for, closing_choice, forecast_of, run_of
+from fedgpt2.validator.plan.choosing import Group, choice_for, closing_choice, forecast_of, run_of
 from fedgpt2.validator.plan.forecast import Run, speculation_estimate
+from fedgpt2.validator.plan.offers import Bound, Offer
 from fedgpt2.validator.plan.planner import Plan, plan_round
 from fedgpt2.validator.plan.schedule import Overheads
 from fedgpt2.validator.plan.speed import GROWTH, Speed
 from fedgpt2.validator.plan.streaming import plan_streaming
 from fedgpt2.validator.plan.supply import Supply
-from fedgpt2.validator.plan.transfers import Bound, Offer
 from fedgpt2.validator.plan.workload import Workload
 
-__all__ = ["encode_plan", "fair_orders", "offers_of", "plan_for", "planned_miners", "run_for", "stored_plan"]
+__all__ = ["OFFERS", "encode_plan", "fair_orders", "offers_of", "plan_for", "planned_miners", "run_for", "stored_plan"]
 
 _ALL_FEATURES = RoundFeatures()
+
+OFFERS: Registry[Callable[[ValidatorConfig, ConnectedMiner], Offer]] = Registry("source of offers")
+"""Its entry `planned`, which `compat` adds, serves `offers_of`."""
+announce_import(__name__)
 
 
 def plan_for(
@@ -218,32 +221,9 @@ def fair_orders(config: ValidatorConfig, miners: Collection[ConnectedMiner]) -> 
 
 
 def offers_of(config: ValidatorConfig, miners: Collection[ConnectedMiner]) -> dict[Hotkey, Offer]:
-    """Return the bytes that each miner would move with each possible codec; none if no transfers are planned."""
+    """Return the bytes that each miner would move in each codec; none without `planned` codecs or `--round.ahead`."""
     planned = config.codec.planned or algorithm_of(config).overlap(config).least
-    return {miner.hotkey: _offer(config, miner) for miner in miners} if planned else {}
-
-
-def _offer(config: ValidatorConfig, miner: ConnectedMiner) -> Offer:
-    run = config.codec
-    shape = config.model.shape
-    other = miner.substitutes
-
-    def answer(name: str) -> int:
-        return body_bytes(
-            shape, other.gradient or run.finest.gradient if name in miner.lacks or other.gradient else name
-        )
-
-    def update(name: str) -> int:
-        if name in miner.lacks or other.state:
-            return body_bytes(shape, REQUIRED_CODEC)
-        return body_bytes(shape, name, "update") if run.sends_updates else body_bytes(shape, run.state, "state")
-
-    return Offer(
-        answers={name: answer(name) for name in (PLANNED_ANSWERS if run.gradient == PLANNED else [run.gradient])},
-        updates={name: update(name) for name in (PLANNED_UPDATES if run.update == PLANNED else [run.update])},
-        weights=body_bytes(shape, ROUNDED_CODEC if run.update == PLANNED else run.state, "state"),
-        ahead=miner.computes_ahead and run.sends_updates and not codec.traits(run.gradient).raw,
-    )
+    return {miner.hotkey: OFFERS[PLANNED](config, miner) for miner in miners} if planned else {}
 
 
 def encode_plan(plan: Plan) -> str:

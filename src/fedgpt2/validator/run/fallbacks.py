@@ -17,9 +17,7 @@ def fallback_notices(config: ValidatorConfig) -> list[str]:
 
     # Streaming helps only miners on other machines.
     if (is_remote or config.validator.port) and config.round.streaming == "planned" and not may_stream(config):
-        obstacle = streaming_obstacle(config)
-        advice = "" if obstacle else "; --tokens or --epochs in its place allows it"
-        lines.append(f"{obstacle or '--rounds'} rules out Streaming DiLoCo, which is faster over slow links{advice}")
+        lines.append(_why_not_streaming(config))
 
     # Miners speculate only if all of them share memory with a validator on a GPU.
     on_local_gpus = config.device.startswith("cuda") and bool(config.axons.addresses) and not is_remote
@@ -31,6 +29,16 @@ def fallback_notices(config: ValidatorConfig) -> list[str]:
         if on_local_gpus:
             lines.append("because of --lora.rank, miners use no shared memory, and wait while a gradient is checked")
     return lines
+
+
+def _why_not_streaming(config: ValidatorConfig) -> str:
+    """Name the flag that keeps a run from streaming, and the changes that would let it."""
+    obstacle = streaming_obstacle(config)
+    changes = [f"leave out {obstacle}"] if obstacle else []
+    if config.rounds:
+        changes.append("give --tokens or --epochs in place of --rounds")
+    cause = f"{obstacle or '--rounds'} rules out Streaming DiLoCo, which is faster over slow links"
+    return f"{cause}; to allow it, {' and '.join(changes)}"
 
 
 def speculation_obstacle(config: ValidatorConfig) -> str | None:

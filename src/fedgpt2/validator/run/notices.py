@@ -3,7 +3,7 @@
 from collections import Counter
 
 from fedgpt2.config import ValidatorConfig
-from fedgpt2.config.conditions import REMOTE, may_share_memory
+from fedgpt2.config.conditions import REMOTE, downloads_outlast_rounds, may_share_memory
 from fedgpt2.errors import Culprit
 from fedgpt2.protocol.round_record import Limit, PlanRecord, RoundRecord, TransferRecord
 from fedgpt2.reporting.observe.exclusions import Exclusions
@@ -28,7 +28,7 @@ _LINK_FAILED = ("unreachable", "timed_out", "cut_off")  # no notice here: the co
 _IDLE = 0.8  # miners that are planned to compute for less of a round get a notice
 _NEAR_DEADLINE = DEADLINE_SHARE / 2  # a round that takes a smaller share of the deadline was not cut short by it
 _LASTING = 3  # rounds in which that must happen first
-_SETTLED = 20  # the same with planned codecs, which need some rounds to follow the links
+_SETTLED = 20  # the same over links, which the planner needs some rounds to measure
 _UNPAID = 8  # audited rounds in a row without pay for anybody that get a notice; a weak trace needs several
 _GRADIENTS = "synchronous data parallelism (a gradient a round)"
 _SHORT_ANSWERS = (
@@ -207,7 +207,7 @@ class Watch:
         if plan.limit == "deadline" and record.seconds.total < _NEAR_DEADLINE * self._config.round.deadline:
             return []
         self._limits[plan.limit] += 1
-        lasting = _SETTLED if self._config.codec.planned else _LASTING
+        lasting = _SETTLED if downloads_outlast_rounds(self._config) else _LASTING
         if self._limits[plan.limit] != (1 if plan.limit == "text" else lasting):
             return []
         advice = _advice(self._config, record, plan.limit)

@@ -12,7 +12,7 @@ from typing import NamedTuple
 import msgspec
 
 from fedgpt2.config import ValidatorConfig
-from fedgpt2.config.conditions import may_stream
+from fedgpt2.config.conditions import downloads_outlast_rounds, may_stream
 from fedgpt2.protocol.pay import Period
 from fedgpt2.protocol.round_record import RoundRecord
 from fedgpt2.reporting.ledger.ledger import Ledger
@@ -79,7 +79,7 @@ def read_rounds(config: ValidatorConfig, ledger: Ledger, *, timed: bool = True, 
         deadline=config.round.deadline if timed else None,
         updates=config.codec.sends_updates,
         mirror=bool(config.mirror.store),
-        planned=config.codec.planned,
+        planned=downloads_outlast_rounds(config),
         adapts=direct or may_stream(config),
     )
     known = Knowledge(Membership(rules), Workload(), Results(), RankingState())

@@ -11,7 +11,7 @@ import math
 from dataclasses import dataclass
 
 from fedgpt2.config import ValidatorConfig
-from fedgpt2.config.conditions import may_stream
+from fedgpt2.config.conditions import streams_after_updates
 from fedgpt2.model.lora.memory import base_bytes, pass_bytes
 from fedgpt2.training import codec
 from fedgpt2.training.algorithms import algorithm_of
@@ -75,7 +75,7 @@ def checked_buffers(config: ValidatorConfig, *, lean: bool = False) -> Buffers:
         "aggregate": Buffer(body),
         "direction": Buffer(body),  # of the step that the loss gate tries
         "next optimizer": Buffer(state, on_host=lean),  # its state after that step
-        "velocity": Buffer(body if config.codec.planned and may_stream(config) else 0),  # of the outer optimizer
+        "velocity": Buffer(body if streams_after_updates(config) else 0),  # of the outer optimizer
         "audited weights": Buffer(meter.needs_weights * body, on_host=audits_on_host),  # those before the last step
         "audit gradients": Buffer(meter.audit_vectors * body, on_host=audits_on_host),
         "meter": Buffer(len(meter.saved) * body, is_saved=True),

@@ -22,6 +22,7 @@ from torch import Tensor
 
 from fedgpt2.batch import BatchLike
 from fedgpt2.config import ValidatorConfig
+from fedgpt2.config.conditions import streams_after_updates
 from fedgpt2.config.training import PLANNED, PLANNED_UPDATES
 from fedgpt2.errors import CheckpointError
 from fedgpt2.model.hardware import gradient_precision, supports_bf16
@@ -73,7 +74,8 @@ class Training:
         self.is_direct = direct
         shape = config.model.shape
         weights = (start or random_weights(shape, config.run.seed)).to(device)
-        if start is None and config.codec.update == PLANNED:
+        is_compact = config.codec.update == PLANNED or streams_after_updates(config)
+        if start is None and is_compact:
             round_weights(weights)  # as random as before, and half the bytes for the first miners
         free = math.inf if device.type == "cpu" else free_bytes(device, shape) + weights.flat.nbytes
         buffers = fitting_buffers(config, free, direct=direct)
@@ -87,7 +89,8 @@ class Training:
         self.average = weights.clone() if "average" in needed else None
         others = PLANNED_UPDATES if config.codec.update == PLANNED else ()
         self._plan: PlanRecord | None = None  # of the round in progress
-        self.versions = WeightVersions(weights, codec.get(config.codec.state, "state"), self._update_codec(), others)
+        whole = codec.get(config.codec.state, "state")
+        self.versions = WeightVersions(weights, whole, self._update_codec(), others, compact=is_compact)
         # training waits for the evaluations of direct rounds and of a shared base, and fp32 is slow on a GPU
         precision = gradient_precision(device) if (direct or shape.lora) and device.type == "cuda" else "fp32"
         self.evaluation = Evaluation(self.versions, shape, precision)

@@ -1,7 +1,7 @@
 """Choose the codecs and the length of a round from the miners' links.
 
-This serves runs on slow links that cannot stream. Sparse gradients teach less than local steps: eight simulated miners
-of a small model did not reach one machine's loss with twice its tokens. At equal bytes, a mask shared by all miners,
+This serves runs with `planned` codecs. Sparse gradients teach less than local steps: eight simulated miners of a
+small model did not reach one machine's loss with twice its tokens. At equal bytes, a mask shared by all miners,
 low-rank gradients and larger batches did worse still.
 
 The gap is the time from a miner's answer until it has the next weights: its upload, the validator's pause, its
@@ -22,11 +22,11 @@ from fedgpt2.protocol.messages import MAX_UPDATES
 from fedgpt2.training.algorithms import algorithm_of
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.plan.link import ROUND_TRIPS
+from fedgpt2.validator.plan.offers import Bound, Offer
+from fedgpt2.validator.plan.planner import COMPUTING
 from fedgpt2.validator.plan.workload import Workload, max_outliers
 
 __all__ = ["COMPUTING", "Bound", "Offer", "Transfers", "plan_transfers", "with_finer_codecs"]
-
-COMPUTING = 0.9  # share of a round in which miners should compute
 
 _FILLED = 0.78  # share of the time of computing ahead that communication may use; the rest absorbs jitter
 _TOLERABLE = 32.0  # maximum `_Option.cost` of the usual answers; sparser ones cost more than a larger batch
@@ -36,18 +36,6 @@ _FIRST_BYTES = 4e6  # enough to measure a link, and no long wait on a slow one
 _BAND = 1.2  # a choice is kept until it exceeds its limit by this factor
 _MIN_ROUND = 1.0  # seconds that any miner may take
 _MEASURED = 2  # transfers after which a link may count as too slow
-
-Bound = Mapping[str, int]  # codec of the answer -> most tokens of the order; the finest codec first
-
-
-@dataclass(frozen=True)
-class Offer:
-    """The bytes that a miner would move with each codec that the planner may choose, the finest codec first."""
-
-    answers: Mapping[str, int]
-    updates: Mapping[str, int]  # without updates, the only entry is for the complete weights
-    weights: int  # complete, for a newcomer
-    ahead: bool  # whether it can compute ahead
 
 
 @dataclass(frozen=True)

@@ -19,7 +19,7 @@ from fedgpt2.training.algorithms.base import Algorithm, Instructions, Work
 from fedgpt2.training.algorithms.miner_settings import BUILT_IN, changed_settings, stated_optimizer
 from fedgpt2.training.algorithms.steps import take_steps
 
-__all__ = ["LocalTraining", "train"]
+__all__ = ["LOCAL_TRAINING", "LocalTraining", "train"]
 
 _MIN_RATE = 1e-12  # in place of 0, because an order must state a learning rate above 0
 _BUFFERS = 7  # a copy of the weights, the residual, and the optimizer's state
@@ -112,6 +112,9 @@ class LocalTraining(Algorithm):
     def optimizer_name(self, config: RunConfig) -> str:
         """Return a name for the optimizer's state that keeps a run with gradients from resuming this one."""
         return self.name
+
+
+LOCAL_TRAINING = LocalTraining()
 
 
 def train(plan: LocalSteps, work: Work) -> float:

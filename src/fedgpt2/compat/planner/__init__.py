@@ -1,0 +1,1 @@
+"""The plans of runs with `planned` codecs or `--round.ahead`. Frozen: no new run chooses these by itself."""
