@@ -23,7 +23,8 @@ from fedgpt2.protocol.work_log import log_bytes
 
 ROOT = Path(__file__).parents[1]
 ASSETS = ROOT / "src" / "fedgpt2" / "data" / "assets"
-FIRST, SECOND, THIRD, FOURTH, FIFTH = RELEASES = ("0a6a106", "a612d1d", "f459135", "38efb05", "8fc1136")
+RELEASES = ("0a6a106", "a612d1d", "f459135", "38efb05", "8fc1136", "4d680da")
+FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH = RELEASES
 TODAY = "today"
 ROUNDS = 5
 FOLLOWED_ROUNDS = 12  # a follower joins some rounds late
@@ -193,7 +194,7 @@ def test_a_released_miner_is_left_out_of_a_run_with_another_tokeniser_and_told_w
 
 
 both_ways = pytest.mark.parametrize(
-    ("one", "other"), [(THIRD, TODAY), (TODAY, THIRD), (FOURTH, TODAY), (TODAY, FOURTH)]
+    ("one", "other"), [pair for release in (THIRD, FOURTH, SIXTH) for pair in ((release, TODAY), (TODAY, release))]
 )
 
 
@@ -261,16 +262,17 @@ def test_the_fourth_release_streams_with_a_typed_clip_and_returns_to_gradients_w
     assert not (peers.folder / "copy" / "evidence").exists()
 
 
+@pytest.mark.parametrize(("one", "other"), [(FIFTH, TODAY), (SIXTH, TODAY), (TODAY, SIXTH)])
 @pytest.mark.parametrize("streaming", ["off", "on"])
-def test_a_miner_and_a_follower_of_the_fifth_release_take_part_in_shuffled_epochs(peers, streaming):
+def test_a_miner_and_a_follower_take_part_in_the_shuffled_epochs_of_another_release(peers, one, other, streaming):
     """The follower comes after a restart, so it gets the first rounds as history."""
     peers.source = str(write_corpus(peers.folder / "book.txt"))
-    miners = [peers.miner(FIFTH, "old"), peers.miner(TODAY, "new")]
+    miners = [peers.miner(one, "first"), peers.miner(other, "second")]
     flags = ("--round.streaming", streaming, "--model.vocabulary", 300)
-    peers.train(TODAY, miners, *flags, windows=None)
-    follower = peers.follower(FIFTH, miners)
+    peers.train(other, miners, *flags, windows=None)
+    follower = peers.follower(one, miners)
     last = ROUNDS + FOLLOWED_ROUNDS
-    peers.train(TODAY, miners, *follower.serving, *flags, rounds=last, windows=None)
+    peers.train(other, miners, *follower.serving, *flags, rounds=last, windows=None)
     follower.ended()
 
     rows = peers.rows()
@@ -278,7 +280,7 @@ def test_a_miner_and_a_follower_of_the_fifth_release_take_part_in_shuffled_epoch
     fragments = [row["plan"].get("streaming", {}).get("fragments") for row in rows[-2:]]
     assert fragments == ([6, 1] if streaming == "on" else [None, None])
     assert [miner["status"] for miner in rows[-1]["miners"]] == ["admitted"] * 2
-    assert all(miner["work"]["total"] > 0 for miner in rows[-1]["miners"])
+    assert all(miner["work"]["total"] > 0 and miner["pay"] > 0 for miner in rows[-1]["miners"])
     assert [row["model"] for row in peers.rows("copy")] == [row["model"] for row in rows]
     assert follower.lines(f"round {last}/")  # it has checked rounds, and not only copied them
     assert not (peers.folder / "copy" / "evidence").exists()
@@ -375,4 +377,4 @@ def test_a_released_miner_passes_the_required_checks(peers, release):
     result = json.loads(checking.out)
     assert result["passed"]
     assert result["offers"]["local steps"] == (release != FIRST)
-    assert all(check["passed"] for check in result["checks"]) == (release in (THIRD, FOURTH, FIFTH))
+    assert all(check["passed"] for check in result["checks"]) == (release not in (FIRST, SECOND))
