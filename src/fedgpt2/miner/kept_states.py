@@ -2,6 +2,7 @@
 
 The receipt of a round names at most one state. The miner writes that one to its disk, where it stays until the same run
 opens another, and drops the rest. States without a receipt stay in memory, unless that is short or the miner stops.
+Receipts can be many rounds late, because a leader holds them back for its followers.
 
 A file is named VALIDATOR.RUN.ROUND.DIGEST, with `open` in place of the round once a receipt has named it.
 """
@@ -9,9 +10,11 @@ A file is named VALIDATOR.RUN.ROUND.DIGEST, with `open` in place of the round on
 import logging
 import re
 import threading
+from collections import Counter
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from itertools import accumulate
 from pathlib import Path
 
 from fedgpt2.errors import Reason, Refused, SetupError
@@ -22,7 +25,9 @@ from fedgpt2.system.storage.files import disk_errors, write_parts
 __all__ = ["KeptStates"]
 
 _LOGGER = logging.getLogger(__name__)
-_ORDERS = 4  # of one validator whose receipts may be outstanding; as many of its runs may have an open check
+_MIN_ORDERS = 4  # of one validator whose states wait for a receipt, however large they are
+_MAX_ORDERS = 128  # while their states take at most `_MEMORY_SHARE`; a validator waits so many rounds for an upload
+_OPEN_RUNS = 4  # of one validator that may have an open check
 _MEMORY_SHARE = 0.25  # of the host's memory
 _OPEN = "open"
 _NAME = re.compile(r"([0-9A-Za-z]+)\.([0-9a-f]{64})\.([0-9]+|open)\.([0-9a-f]{64})")
@@ -34,7 +39,8 @@ class _State:
     run_id: str
     round: int | None  # None: a receipt has opened it
     digest: str
-    body: bytes | None  # None: it is in a file
+    size: int  # bytes
+    body: bytes | memoryview | None  # None: it is in a file
 
     @property
     def name(self) -> str:
@@ -50,15 +56,29 @@ class KeptStates:
         self._lock = threading.Lock()
         self._states = _stored(folder) if folder else []  # oldest first
 
-    def keep(self, order: Order, states: Mapping[str, bytes]) -> None:
+    def keep(self, order: Order, states: Mapping[str, bytes | memoryview]) -> None:
         """Keep the `states`, by digest, that the log of the answer to `order` names."""
+        new = [
+            _State(order.sender, order.run_id, order.round, digest, len(body), body) for digest, body in states.items()
+        ]
+        names = {each.name for each in new}
+        budget = _MEMORY_SHARE * physical_memory()
         with self._lock:
-            self._states += [_State(order.sender, order.run_id, order.round, *each) for each in states.items()]
-            waiting = [each for each in self._states if each.validator == order.sender and each.round is not None]
-            orders = [*dict.fromkeys((each.run_id, each.round) for each in reversed(waiting))]
-            self._drop(lambda each: each.validator == order.sender and (each.run_id, each.round) in orders[_ORDERS:])
-            if sum(len(each.body or b"") for each in self._states) > _MEMORY_SHARE * physical_memory():
+            self._drop(lambda each: each.name in names)  # an order that is computed again may give the same states
+            self._states += new
+            surplus = self._surplus(order.sender, budget)
+            self._drop(lambda each: each.validator == order.sender and (each.run_id, each.round) in surplus)
+            if sum(len(each.body or b"") for each in self._states) > budget:
                 self._states = [self._saved(each) for each in self._states]
+
+    def _surplus(self, validator: str, budget: float) -> list[tuple[str, int | None]]:
+        """Return run and round of the oldest orders of `validator`, which exceed the limits. `budget`: in bytes."""
+        sizes: Counter[tuple[str, int | None]] = Counter()  # newest first
+        for state in reversed(self._states):
+            if state.validator == validator and state.round is not None:
+                sizes[state.run_id, state.round] += state.size
+        fitting = sum(total <= budget for total in accumulate(sizes.values()))
+        return [*sizes][min(max(fitting, _MIN_ORDERS), _MAX_ORDERS) :]
 
     def take_receipt(self, receipt: Receipt) -> bool:
         """Save the state that `receipt` opens, and drop the others up to its round; return whether it opens one."""
@@ -67,15 +87,25 @@ class KeptStates:
             return (state.validator, state.run_id) == (receipt.sender, receipt.run_id)
 
         with self._lock:
-            # of any validator, because one that has taken over may check an answer that another has ordered
-            drawn = next((each for each in self._states if each.digest == receipt.opens), None)
-            if drawn:
-                opened = _State(receipt.sender, receipt.run_id, None, drawn.digest, self._read(drawn))
-                others = [each for each in self._states if each.validator == receipt.sender and each.round is None]
-                self._drop(lambda each: each.round is None and (is_of_run(each) or each in others[: 1 - _ORDERS]))
+            opened = self._opened(receipt)
+            if opened:
+                checks = [each for each in self._states if each.validator == receipt.sender and each.round is None]
+                oldest = [each for each in checks if not is_of_run(each)][: 1 - _OPEN_RUNS]
+                self._drop(lambda each: each.round is None and (is_of_run(each) or each in oldest))
                 self._states.append(self._saved(opened))
             self._drop(lambda each: is_of_run(each) and each.round is not None and each.round <= receipt.round)
-        return drawn is not None
+        return opened is not None
+
+    def _opened(self, receipt: Receipt) -> _State | None:
+        """Return the state that `receipt` opens, in memory; None if it opens none, or one that is lost."""
+        # of any validator, because one that has taken over may check an answer that another has ordered
+        for state in self._states:
+            if state.digest == receipt.opens:
+                with suppress(Refused):  # its file is gone; the validator would repeat a refused receipt for ever
+                    return _State(receipt.sender, receipt.run_id, None, state.digest, state.size, self._read(state))
+        if receipt.opens:
+            _LOGGER.warning("round %d checks a step whose state is lost, which costs unpaid credit", receipt.round)
+        return None
 
     def read(self, digest: str, start: int, length: int) -> bytes:
         """Return up to `length` bytes of a state from `start` on. Raises Refused(unknown_blob)."""
@@ -92,10 +122,10 @@ class KeptStates:
 
     def _read(self, state: _State, start: int = 0, length: int | None = None) -> bytes:
         if state.body is not None or self._folder is None:
-            return (state.body or b"")[start : None if length is None else start + length]
+            return bytes((state.body or b"")[start : None if length is None else start + length])
         try:
             with (self._folder / state.name).open("rb") as file:
-                file.seek(start)
+                file.seek(min(start, state.size))
                 return file.read(length)
         except OSError as error:
             raise Refused(Reason.UNKNOWN_BLOB, f"the state {state.digest} cannot be read: {error.strerror}") from error
@@ -131,8 +161,9 @@ class KeptStates:
 def _stored(folder: Path) -> list[_State]:
     """List the states in `folder`, oldest first. Raises RunDirectoryError."""
     with disk_errors(folder):
-        paths = sorted(folder.iterdir(), key=lambda path: path.stat().st_mtime) if folder.is_dir() else []
-    names = [found.groups() for path in paths if (found := _NAME.fullmatch(path.name))]
+        paths = folder.iterdir() if folder.is_dir() else ()
+        files = [(found.groups(), path.stat()) for path in paths if (found := _NAME.fullmatch(path.name))]
     return [
-        _State(validator, run, None if at == _OPEN else int(at), digest, None) for validator, run, at, digest in names
+        _State(validator, run, None if at == _OPEN else int(at), digest, file.st_size, None)
+        for (validator, run, at, digest), file in sorted(files, key=lambda each: each[1].st_mtime_ns)
     ]
