@@ -5,6 +5,7 @@ real      use this machine's GPU, not the emulator
 memory    bytes that the program may use on it
 broken    the round in which a miner's GPU fails for good; 0: before the first order
 wrong     the emulated GPU computes wrong numbers
+drawing   a validator draws a step of every streaming answer for an exact check
 report    file for the emulator's counts, by round, and for the GPUs that were used
 """
 
@@ -21,6 +22,7 @@ from fedgpt2.cli.main import main as fedgpt2
 from fedgpt2.miner.job import Job
 from fedgpt2.model import gpt2
 from fedgpt2.training.gradient import background
+from fedgpt2.validator.audit.exact import draws
 from fedgpt2.validator.round_state import RoundState
 from fedgpt2.validator.step import evaluation
 from tests.gpu import second_device
@@ -43,6 +45,8 @@ def main(argv):
     if gpu.get("wrong"):
         attend = gpt2.Attention.forward
         gpt2.Attention.forward = lambda self, x, *how: attend(self, x, *how) * (1.0 if x.device.type == "cpu" else 1.5)
+    if gpu.get("drawing"):
+        draws.covered_chance = lambda *_: 1.0
     try:
         return fedgpt2(argv)
     finally:

@@ -1,4 +1,4 @@
-"""What streaming takes on a miner's GPU is what its way of training says."""
+"""What streaming takes on a miner's GPU is what its way of training says, and the miner passes exact checks."""
 
 import threading
 from contextlib import nullcontext
@@ -12,6 +12,7 @@ from fedgpt2.miner.core import TrainingCore
 from fedgpt2.miner.work import HonestEncoder, Trainer
 from fedgpt2.model.network import random_weights
 from fedgpt2.protocol.messages import Assignment, Caps, Order
+from fedgpt2.protocol.step_log import STATE
 from fedgpt2.training.algorithms import algorithm_of_order
 from fedgpt2.training.gradient.strategy import Exact
 from fedgpt2.training.optim.diloco import OwnWeights
@@ -65,6 +66,41 @@ def test_the_peak_exceeds_that_of_a_gradient_by_at_most_the_stated_buffers(optim
     further = peak_after(order) - before
     stated = algorithm_of_order(order).buffers(sparse=False)
     assert stated - 2 < further <= stated, further
+
+
+@isolated
+def test_states_take_one_more_copy_of_the_weights_and_cross_to_the_host_once():
+    second_device.install()
+    device = torch.device("cuda:0")
+    weights = random_weights(SHAPE, 0).to(device)
+    core = TrainingCore(Trainer(device, Exact(1, "fp32")), OwnWeights(), weights.empty_like())
+
+    def measured(label, *, states):
+        order = streaming_order("adamw")
+        order = structs.replace(order, ext=order.ext | {"log": order.ext["log"] | {"states": states}})
+        with second_device.label(label):
+            core.answer(order, DIGEST, nullcontext(weights), WINDOWS, HonestEncoder(), threading.Event())
+        return second_device.state.peak / weights.flat.nbytes, second_device.counts[label]
+
+    measured("first", states=False)
+    peak, counts = measured("without", states=False)
+    measured("first", states=True)
+    peak_with_states, with_states = measured("with", states=True)
+    assert 1 <= round(peak_with_states - peak, 3) < 1.1
+    state = STATE.data_bytes(len(weights.flat))
+    further = {name: with_states[name] - counts[name] for name in ("d2h_bytes", "h2d_bytes", "pageable_bytes")}
+    sketches = 2 * 1024 * 4
+    limits = 2 * len(weights.schema) * 4
+    assert further == {"d2h_bytes": 2 * state + sketches, "h2d_bytes": limits, "pageable_bytes": sketches + limits}
+    assert with_states["pinned_bytes"] == counts["pinned_bytes"]
+
+
+@kinds("cuda")
+def test_a_streaming_miner_on_a_gpu_passes_exact_checks(gpus):
+    gpus.validator([gpus.miner("M0")], *STREAMING, rounds=4, drawing=True).ended(0)
+    openings = [each for row in gpus.rows() for each in row["evidence"].get("openings", ())]
+    assert {each["outcome"] for each in openings} == {"uploaded"}
+    assert all("state" in each and each["cosine"] > 0.995 for each in openings), openings
 
 
 @pytest.mark.long

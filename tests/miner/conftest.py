@@ -170,7 +170,7 @@ def rig(tmp_path, source, corpus, signers):
     """`async with rig(...) as running`: starts a miner; the same folder each time, so a second start is a restart."""
 
     @asynccontextmanager
-    async def start(strategy=EXACT, encoder=None, limits=None, validators=(), text=source, cache=None):
+    async def start(strategy=EXACT, encoder=None, limits=None, validators=(), text=source, cache=None, trainer=None):
         config = MinerConfig(axon=Axon(port=0, validators=validators), limits=limits or MinerLimits(), device="cpu")
         stop, said, listening = Stop(), [], asyncio.Event()
 
@@ -179,7 +179,8 @@ def rig(tmp_path, source, corpus, signers):
             listening.set()
 
         pages = PageCache(cache or DataSource(cache=str(tmp_path / "cache")), config.limits.page_bytes, say)
-        trainer, downloader = Trainer(CPU, strategy, writes_log=True), Downloader(MinerLimits(), print)
+        trainer = trainer or Trainer(CPU, strategy, writes_log=True)
+        downloader = Downloader(MinerLimits(), print)
         tools = MinerContext(signers[0], MinerCorpus(text), trainer, encoder or HonestEncoder(), downloader, pages)
         serving = asyncio.create_task(serve(config, tools, OrderJournal(tmp_path / "miner"), stop, say))
         await asyncio.wait({serving, asyncio.ensure_future(listening.wait())}, return_when="FIRST_COMPLETED")

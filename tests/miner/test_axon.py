@@ -20,6 +20,7 @@ pytestmark = pytest.mark.usefixtures("virtual_clock")
 
 WORK = "/v1/work/" + "ab" * 32
 BLOB = "/v1/blobs/" + "0" * 64
+STATE = "/v1/states/" + "ab" * 32
 
 
 async def refused(awaitable, reason):
@@ -62,6 +63,12 @@ async def request(miner, method, target, body=b"", headers=None, signer=1):
         ("DELETE", WORK, 404, "unknown_work"),
         ("GET", BLOB, 404, "unknown_blob"),
         ("PUT", BLOB, 404, "unknown_blob"),
+        ("GET", f"{STATE}/0/1", 404, "unknown_blob"),
+        ("GET", f"{STATE}/0", 400, "bad_message"),
+        ("GET", f"{STATE}/-1/1", 400, "bad_message"),
+        ("GET", f"{STATE}/0/{10**15}", 400, "bad_message"),
+        ("GET", f"/v1/states/{'AB' * 32}/0/1", 400, "bad_message"),
+        ("PUT", f"{STATE}/0/1", 400, "bad_message"),
         ("GET", "/v2/info", 400, "bad_message"),
         ("PATCH", "/v1/work", 400, "bad_message"),
     ],
@@ -77,6 +84,7 @@ async def test_every_route_but_info_wants_a_signature(rig):
             ("POST", "/v1/work"),
             ("GET", WORK),
             ("DELETE", WORK),
+            ("GET", f"{STATE}/0/1"),
             ("PUT", BLOB),
             ("GET", BLOB),
             ("POST", "/v1/receipts"),

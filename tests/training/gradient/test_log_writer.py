@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from fedgpt2.config import Gradient
-from fedgpt2.errors import Refused, UsageError
+from fedgpt2.errors import Reason, Refused, UsageError
 from fedgpt2.model.network import build_network, random_weights
 from fedgpt2.protocol.tensors import PREFIX, metadata, write_header
 from fedgpt2.protocol.work_log import LogRequest, with_log
@@ -87,6 +87,31 @@ def test_a_gradient_with_nan_is_a_failure():
     computed(writer.logging(broken), WINDOWS)
     with pytest.raises(Refused, match="compute_failed"):
         writer.sketches()
+
+
+def test_a_state_that_is_a_view_is_copied_while_its_gradient_is_computed():
+    writer = LogWriter(LogRequest(SEED, 2, states=True), 3)
+    scratch = bytearray(4)
+    for state, windows in ((b"one.", WINDOWS[:3]), (b"two.", WINDOWS[3:])):
+        scratch[:] = state
+        writer.name_weights(SEED, memoryview(scratch), 0.5)
+        computed(writer.logging(Exact(8, "fp32")), windows)
+    digests = [blake3(state).hexdigest() for state in (b"one.", b"two.")]
+    assert writer.step_log().steps == [(3, 0.5, SEED, digests[0]), (7, 0.5, SEED, digests[1])]
+    assert writer.states == dict(zip(digests, (b"one.", b"two."), strict=True))
+
+
+@pytest.mark.parametrize("state", [b"state", memoryview(b"state"), None])
+def test_a_step_whose_gradient_fails_is_not_logged(state):
+    def cancelled(model, windows, *, out, stop):
+        raise Refused(Reason.CANCELLED)
+
+    writer = LogWriter(LogRequest(SEED, 2, states=True), 3)
+    writer.name_weights(SEED, state, 0.5)
+    with pytest.raises(Refused, match="cancelled"):
+        computed(writer.logging(cancelled), WINDOWS)
+    computed(writer.logging(Exact(8, "fp32")), WINDOWS)
+    assert [step.end for step in writer.step_log().steps] == [7]
 
 
 def test_a_users_own_method_gets_a_log_only_on_request():

@@ -79,7 +79,7 @@ class Work:
     early: Early = field(default_factory=Early)
     held: str | None = None  # digest of the model's weights while they are still those of the round before
     # `LogWriter.name_weights`, to be called before each call of `strategy`; None unless the order asks for states
-    name_weights: Callable[[str, bytes | None, float], None] | None = None
+    name_weights: Callable[[str, bytes | memoryview | None, float], None] | None = None
 
 
 class MinerHalf(ABC):

@@ -7,7 +7,9 @@ Letters: p pieces, k values of a sketch.
 """
 
 import threading
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from functools import partial
 from typing import Protocol, runtime_checkable
 
@@ -85,8 +87,8 @@ class LogWriter:
         self._weights: list[float] = []  # `Batch.weight` of each piece
         self._sketches: list[Tensor] = []  # [p, k] for each call
         self._steps: list[LoggedStep] = []  # one for each call, if the request asks for states
-        self._next: LoggedStep | None = None  # the weights of the next call
-        self.states: dict[str, bytes] = {}  # of those steps, by digest
+        self._next: tuple[str, bytes | memoryview | None, float] | None = None  # what `name_weights` was given
+        self.states: dict[str, bytes | memoryview] = {}  # of those steps, by digest
 
     @classmethod
     def of(cls, order: Order) -> "LogWriter | None":
@@ -103,17 +105,14 @@ class LogWriter:
         """Whether `name_weights` must precede each call of the strategy."""
         return bool(self._request.states)
 
-    def name_weights(self, base: str, state: bytes | None, reach: float) -> None:
+    def name_weights(self, base: str, state: bytes | memoryview | None, reach: float) -> None:
         """State at which weights the next gradient is computed.
 
         `base`: the digest of some broadcast weights.
-        `state`, `reach`: the distance from them, as `round_distance` gives and takes them; None: there is none.
+        `state`, `reach`: the distance from them, as `round_distance` gives and takes them; None: there is none. A view
+        must stay as it is until that gradient is done.
         """
-        digest = NO_DISTANCE
-        if state is not None:
-            digest = blob_digest(state, threads=torch.get_num_threads())
-            self.states[digest] = state
-        self._next = LoggedStep(0, reach, base, digest)
+        self._next = (base, state, reach)
 
     def continue_for(self, request: LogRequest) -> bool:
         """Adopt the `request` of the order whose first windows were logged ahead; False if their pieces do not fit."""
@@ -130,9 +129,14 @@ class LogWriter:
         return self._means(self._request.parts(self._bounds[-1]))
 
     def step_log(self) -> StepLog | None:
-        """Return the log of the steps, if the request asks for it. Raises Refused(compute_failed) like `sketches`."""
+        """Return the log of the steps, if the request asks for it.
+
+        Raises Refused: compute_failed like `sketches`; unsupported_strategy if the algorithm has named no weights.
+        """
         if not self.needs_states:
             return None
+        if not self._steps:
+            raise Refused(Reason.UNSUPPORTED_STRATEGY, "ext.log.states is only for streaming")
         return StepLog(self._steps, folded(self._means(pieces_of(self._request, self._steps))))
 
     def _means(self, parts: Sequence[slice]) -> Sketches:
@@ -158,10 +162,33 @@ class LogWriter:
         done = self._bounds[-1]
         ends = [part.stop for part in self._request.parts(done + len(windows)) if part.stop > done]
         pieces = Batch.of(windows).split([end - done for end in ends[:-1]])
-        result, sketches = sketched(strategy, model, pieces, self._sketcher, out=out, stop=stop)
+        with self._logging_step(ends[-1]):
+            result, sketches = sketched(strategy, model, pieces, self._sketcher, out=out, stop=stop)
         self._bounds += ends
         self._weights += [piece.weight for piece in pieces]
         self._sketches.append(sketches)
-        if self._next:
-            self._steps.append(self._next._replace(end=ends[-1]))
         return result
+
+    @contextmanager
+    def _logging_step(self, end: int) -> Iterator[None]:
+        """Log the step whose gradient the block computes, if its weights were named. `end`: as in `LoggedStep`."""
+        if self._next is None:
+            yield
+            return
+        base, state, reach = self._next
+        if isinstance(state, memoryview):  # from a GPU, which would otherwise wait about as long as for a small step
+            with ThreadPoolExecutor(1, "keep state") as beside:
+                keeping = beside.submit(self._keep, state)
+                yield
+            digest = keeping.result()
+        else:
+            yield
+            digest = NO_DISTANCE if state is None else self._keep(state)
+        self._steps.append(LoggedStep(end, reach, base, digest))
+
+    def _keep(self, state: bytes | memoryview) -> str:
+        """Add a state to `states`, and return its digest. A view is copied by numpy, which lets other threads run."""
+        own = state if isinstance(state, bytes) else np.array(state).data
+        digest = blob_digest(own, threads=torch.get_num_threads())
+        self.states[digest] = own
+        return digest

@@ -22,6 +22,7 @@ from fedgpt2.errors import Culprit, Reason, Refused
 from fedgpt2.model.state import FlatState
 from fedgpt2.model_spec import ModelSpec
 from fedgpt2.protocol.streaming import Fragment
+from fedgpt2.training.codec.base import Scratch
 from fedgpt2.training.codec.distance import round_distance
 from fedgpt2.training.codec.fragments import add_blocks, blocks_of, rounded
 from fedgpt2.training.optim.flat import FlatOptimizer
@@ -66,6 +67,7 @@ class OwnWeights:
         self._answer: _Answer | None = None
         self._allocated: _Buffers | None = None
         self._rounded: FlatState | None = None
+        self._scratch = Scratch()
 
     @property
     def rounded(self) -> FlatState:
@@ -73,12 +75,12 @@ class OwnWeights:
         self._rounded = self._rounded or self.optimizer.weights.empty_like()
         return self._rounded
 
-    def round_off(self, broadcast: FlatState, reach: float) -> bytes:
+    def round_off(self, broadcast: FlatState, reach: float) -> bytes | memoryview:
         """Return the state of the miner's weights, and write those that it stands for to `rounded`.
 
-        `broadcast`: the weights that it follows. `reach`: see `add_distance`.
+        `broadcast`: the weights that it follows. `reach`: see `add_distance`. A view lasts until the next call.
         """
-        return round_distance(self.optimizer.weights, broadcast, reach, self.rounded)
+        return round_distance(self.optimizer.weights, broadcast, reach, self.rounded, self._scratch)
 
     @property
     def optimizer(self) -> FlatOptimizer:
@@ -165,6 +167,7 @@ class OwnWeights:
         self._answer = None
         self._allocated = None
         self._rounded = None
+        self._scratch = Scratch()
 
     @property
     def nbytes(self) -> int:
