@@ -27,6 +27,7 @@ from fedgpt2.miner.corpus import MinerCorpus
 from fedgpt2.miner.orders import check_order, check_shape
 from fedgpt2.model.lora.memory import least_bytes
 from fedgpt2.model.pretrained.tokenizer import read_tokenizer
+from fedgpt2.model.state import FlatState
 from fedgpt2.model.tokenizer.custom import CustomTokenizer
 from fedgpt2.model.tokenizer.process import Limits as TokenizerLimits
 from fedgpt2.network.link.base import check_contribution
@@ -39,9 +40,11 @@ from fedgpt2.protocol.identity.signing import Authenticator
 from fedgpt2.protocol.messages import BlobRef, Contribution, Order, decode
 from fedgpt2.protocol.news import News
 from fedgpt2.protocol.shared_memory import decode_note
+from fedgpt2.protocol.step_log import pieces_of, read_steps
 from fedgpt2.protocol.tensors import PREFIX, read_header, with_metadata, write_header
-from fedgpt2.protocol.work_log import read_log
+from fedgpt2.protocol.work_log import log_request, read_log
 from fedgpt2.training import codec
+from fedgpt2.training.codec.distance import add_distance
 from fedgpt2.types import WorkId
 from fedgpt2.validator.audit.logs.compare import cosine, coverage
 from tests.network.link.orders import issue
@@ -59,6 +62,7 @@ KINDS = [
 FOLLOWING = [each for name in following.__all__ if isinstance(each := getattr(following, name), type)]
 ISSUED = issue()
 LOGGED = issue(ext={"log": {"seed": "0" * 64, "windows": 1}}).order
+STEPPED = issue(ext={"log": {"seed": "0" * 64, "windows": 2, "states": True}}).order
 SPANS = np.random.default_rng(0).normal(size=(2, 1024))
 
 
@@ -95,6 +99,22 @@ def _log(data: bytes) -> None:
     first, second = read_log(LOGGED, with_metadata(write_header(SCHEMA, "F32"), {"work_log": text}))
     assert abs(cosine(first - second, SPANS.sum(0))) <= 1
     assert 0 <= coverage(first - second, SPANS) <= 1
+
+
+def _steps(data: bytes) -> None:
+    """A body's header with a log of steps; then the bytes of one step or two, followed by those of the cut pieces."""
+    with suppress(PeerError):
+        read_steps(STEPPED, bytes(PREFIX) + data, SPANS[:1])
+    end = 76 if len(data) < 2 * 76 else 2 * 76
+    entries = {"work_steps": b64encode(data[:end]).decode(), "work_pieces": b64encode(data[end:]).decode()}
+    log = read_steps(STEPPED, with_metadata(write_header(SCHEMA, "F32"), entries), SPANS[:1])
+    assert log.sketches.shape == (len(pieces_of(log_request(STEPPED), log.steps)), 256)
+    assert abs(cosine(log.sketches[0], SPANS[0, :256])) <= 1
+
+
+def _state(data: bytes) -> None:
+    """The state of a local step."""
+    add_distance(memoryview(bytearray(data)), FlatState(SCHEMA), 0.01, FlatState(SCHEMA))
 
 
 def _received_page(data: bytes) -> None:
@@ -227,6 +247,8 @@ _FUNCTIONS: dict[str, Callable[[bytes], object]] = {
     "contributions": _contribution,
     "headers": _header,
     "logs": _log,
+    "steps": _steps,
+    "states": _state,
     "received-pages": _received_page,
     "signatures": _signature,
     "certificates": _certificate,

@@ -18,9 +18,11 @@ from fedgpt2.errors import Culprit, ProtocolError, Reason
 from fedgpt2.miner.axon import Axon
 from fedgpt2.network.link.http_bodies import http_status
 from fedgpt2.protocol import base_model, messages
+from fedgpt2.protocol.step_log import STATE, STATE_PIECE_BYTES
 from fedgpt2.protocol.tensors import PREFIX
 from fedgpt2.training import codec
 from fedgpt2.types import Adapters, ModelShape
+from fedgpt2.validator.audit.exact.open_checks import DEADLINE
 
 ROOT = Path(__file__).parents[2]
 TEXT = (ROOT / "docs" / "protocol.md").read_text(encoding="utf-8")
@@ -202,6 +204,9 @@ def test_protocol_document_states_the_limits() -> None:
         "heldout",
         "scheme2",
         "tokenizer",
+        "state",
+        "step_log",
+        "exact_checks",
     ],
 )
 def test_every_key_of_the_vectors_is_described(name: str) -> None:
@@ -209,6 +214,14 @@ def test_every_key_of_the_vectors_is_described(name: str) -> None:
     text = (folder / "README.md").read_text(encoding="utf-8")
     keys = json.loads((folder / f"{name}.json").read_text(encoding="utf-8"))
     assert [key for key in (f"{name}.json", *keys) if f"`{key}`" not in text] == []
+
+
+def test_protocol_document_states_the_header_of_a_state_and_the_size_of_its_pieces() -> None:
+    vector = json.loads((ROOT / "tests" / "golden" / "state.json").read_text(encoding="utf-8"))
+    assert f"    {vector['header'][PREFIX:].rstrip()}\n" in section("The state of a step")
+    assert f"`{STATE.name}`" in section("The state of a step")
+    assert f"at most {STATE_PIECE_BYTES >> 10} KiB" in section("Keeping and uploading states")
+    assert f"missing after {DEADLINE} rounds" in section("Times and caps")
 
 
 def test_data_document_names_what_to_fetch() -> None:

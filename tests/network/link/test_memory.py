@@ -61,6 +61,9 @@ class Miner:
     def take_receipt(self, receipt):
         self.receipts.append(receipt)
 
+    def read_state(self, hotkey, digest, start, length):
+        return f"{hotkey} {digest}".encode()[start : start + length]
+
 
 @pytest.fixture(scope="module")
 def quick():
@@ -356,3 +359,8 @@ async def test_the_golden_bf16_values_arrive_byte_for_byte():
     sent = Blob.of("bf16", write_header(SCHEMA, "BF16"), memoryview(data)[: SIZE // 2])
     result = await over_memory(sent)
     assert bytes(result.received.data) == data[: SIZE // 2]
+
+
+async def test_a_piece_of_a_state_is_that_of_the_links_miner():
+    link = MemoryLink(Miner(STATE), CONNECTED, LIMITS.header_bytes)
+    assert await link.read_state("digest", 2, len(MINER.hotkey)) == f"{MINER.hotkey[2:]} d".encode()
