@@ -2,6 +2,7 @@
 
 import copy
 from dataclasses import dataclass
+from functools import partial
 
 import torch
 
@@ -21,6 +22,7 @@ class Settings:
     outer_momentum: float = 0.6
     outer_lr: float = 0.8
     laws: str = "tapered"
+    proof: str = "exact"  # then each gradient is taken at rounded weights; `cheap`: at the miner's own
 
     @property
     def damping(self):
@@ -60,16 +62,35 @@ class Miner:
         momentum = min(ADAMW["momentum"], 1 - 1 / (0.8 * settings.fragments * settings.steps))
         self._trainer = Trainer(self._model, momentum, ADAMW["weight_decay"] * settings.decay_factor)
         self._origin = vector_of(base)  # its weights without the steps that it has not sent
+        self._broadcast = vector_of(base)
         self._lost = torch.zeros_like(self._origin)
 
     def follow(self, broadcast):
         moved = vector_of(self._model) - self._origin + broadcast
         torch.nn.utils.vector_to_parameters(moved, trained_parameters(self._model))
         self._origin = broadcast.clone()
+        self._broadcast = broadcast
 
     def train(self, sequences, scheduled_lr):
-        for batch in sequences.tensor_split(self._settings.steps):
-            self._trainer.step(text_loss(self._model, batch), scheduled_lr * self._settings.lr_factor)
+        settings = self._settings
+        lr = scheduled_lr * settings.lr_factor
+        for batch in sequences.tensor_split(settings.steps):
+            model = (
+                self._rounded(lr * settings.fragments * settings.steps) if settings.proof == "exact" else self._model
+            )
+            self._trainer.step(text_loss(model, batch), lr)
+
+    def _rounded(self, reach):
+        """Return the model at the broadcast weights plus its distance in 4 bits. Its own weights get the gradients."""
+        named = sorted(self._model.named_parameters())
+        sizes = [each.numel() for _, each in named]
+        distances = quantised(vector_of(self._model) - self._broadcast, 4).split(sizes)
+        weights = {}
+        for (name, own), start, distance in zip(named, self._broadcast.split(sizes), distances, strict=True):
+            rms = float(distance.square().mean().sqrt())
+            rounded = start + (distance * reach / rms if rms > reach else distance)
+            weights[name] = rounded.view_as(own) + (own - own.detach())
+        return partial(torch.func.functional_call, self._model, weights)
 
     def answer(self, in_fragment):
         bits = self._settings.bits

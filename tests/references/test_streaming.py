@@ -1,5 +1,7 @@
 """Streaming local steps on a fixed plan, with the real validator and two unequal miners."""
 
+from dataclasses import replace
+
 import pytest
 import torch
 from transformers import AutoModelForCausalLM
@@ -48,15 +50,23 @@ class FixedPlanner:
 
 
 @pytest.mark.parametrize(
-    ("bits", "works_ahead", "laws"),
-    [(1, False, "tapered"), (2, False, "tapered"), (4, False, "constant"), (4, True, "tapered")],
+    ("bits", "works_ahead", "laws", "proof"),
+    [
+        (1, False, "tapered", "cheap"),
+        (2, False, "tapered", "cheap"),
+        (4, False, "constant", "cheap"),
+        (4, True, "tapered", "cheap"),
+        (2, False, "tapered", "exact"),
+        (4, True, "tapered", "exact"),
+    ],
 )
-def test_it_is_streaming_diloco(flags, base, words, tmp_path, monkeypatch, bits, works_ahead, laws):
-    settings = diloco.Settings(bits, laws=laws)
+def test_it_is_streaming_diloco(flags, base, words, tmp_path, monkeypatch, bits, works_ahead, laws, proof):
+    settings = diloco.Settings(bits, laws=laws, proof=proof)
     planner = FixedPlanner(settings, works_ahead=works_ahead)
     monkeypatch.setattr("fedgpt2.validator.ordering.plan_for", planner)
     data = {"data.source": str(words), "data.seq_len": SEQ_LEN, "tokens": ROUNDS * TOKENS}
     group = {"validator.invite": True, "round.min_miners": 2, "aggregation.rule": "mean", "aggregation.gate": False}
+    group |= {"ranking.proof": proof}
 
     async def scene(world):
         validator = world.machine("validator", 1e6)
@@ -79,6 +89,9 @@ def test_it_is_streaming_diloco(flags, base, words, tmp_path, monkeypatch, bits,
     model = AutoModelForCausalLM.from_pretrained(base)
     expected = diloco.train(model, settings, rounds, works_ahead=works_ahead)
     found = AutoModelForCausalLM.from_pretrained(fedgpt2.export(run, tmp_path / "out"))
-    assert (
-        plain.deviation(plain.vector_of(found), expected, plain.vector_of(model)) < 0.05
-    )  # some values lie at the edge between two levels
+    start = plain.vector_of(model)
+    deviation = plain.deviation(plain.vector_of(found), expected, start)
+    assert deviation < 0.05  # some values lie at the edge between two levels
+    if proof == "exact":  # the bound above alone would not tell the two apart
+        unrounded = diloco.train(model, replace(settings, proof="cheap"), rounds, works_ahead=works_ahead)
+        assert deviation < 0.7 * plain.deviation(plain.vector_of(found), unrounded, start)
