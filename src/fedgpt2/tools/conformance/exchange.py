@@ -5,7 +5,7 @@ import secrets
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from msgspec import UNSET
+from msgspec import UNSET, UnsetType
 
 from fedgpt2.config import Limits
 from fedgpt2.data.tokens import Tokens
@@ -20,6 +20,7 @@ from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.protocol.messages import Envelope, Info, Receipt
 from fedgpt2.tools.conformance.orders import Orders
 from fedgpt2.training import codec as codecs
+from fedgpt2.training.algorithms.base import Instructions
 from fedgpt2.training.state.versions import WeightVersions
 from fedgpt2.types import Digest, Hotkey
 
@@ -52,7 +53,9 @@ class MinerUnderTest:
         self.signer = signer
         self.info = info
         self.hotkey = Hotkey(info.hotkey)
-        connected = ConnectedMiner(self.hotkey, str(client.address), reads_ext=info.ext is not UNSET)
+        connected = ConnectedMiner(
+            self.hotkey, str(client.address), reads_ext=info.ext is not UNSET, logs_states=info.logs_states
+        )
         self.orders = Orders(signer, connected, secrets.token_hex(32))
         self._seconds = seconds
 
@@ -71,8 +74,9 @@ class MinerUnderTest:
         codec: str = "fp32",
         seconds: float = 0.0,
         log: bool = False,
+        instructions: Instructions | None = None,
     ) -> Work:
-        """Write an order for a gradient at `weights`. `seconds`: its time limit; 0: the usual one."""
+        """Write an order at `weights`, as `Orders.write` does. `seconds`: its time limit; 0: the usual one."""
         versions = WeightVersions(weights, codecs.get(state_codec, "state"))
         state = [Blob(each.ref, *each.parts) for each in versions.blobs()]
         issued = self.orders.write(
@@ -84,6 +88,7 @@ class MinerUnderTest:
             seconds=seconds or self._seconds,
             log=log,
             sequences=sequences,
+            instructions=instructions,
         )
         blobs = {Digest(blob.ref.digest): blob for blob in (*state, self.orders.manifest)}
         assigned = issued.order.assignment
@@ -106,8 +111,8 @@ class MinerUnderTest:
         codec.decode_into(received.layout, received.data, gradient.flat)
         return gradient
 
-    def receipt(self, work: Work) -> Envelope:
-        """Return a signed receipt for an admitted gradient."""
+    def receipt(self, work: Work, opens: str | UnsetType = UNSET) -> Envelope:
+        """Return a signed receipt for an admitted answer. `opens`: the digest of the state that is checked."""
         order = work.issued.order
         receipt = Receipt(
             run_id=order.run_id,
@@ -121,5 +126,6 @@ class MinerUnderTest:
             applied=True,
             model=order.parent,
             ledger_head=order.run_id,
+            opens=opens,
         )
         return self.signer.seal("receipt", receipt)

@@ -25,9 +25,20 @@ from fedgpt2.training import codec as codecs
 from fedgpt2.training.gradient.registry import build
 from fedgpt2.training.gradient.sketch import Sketcher
 
-__all__ = ["check_codecs", "check_epochs", "check_log", "check_tensors", "check_tokens"]
+__all__ = [
+    "ERROR",
+    "check_codecs",
+    "check_epochs",
+    "check_log",
+    "check_tensors",
+    "check_tokens",
+    "compare",
+    "exact_gradient",
+    "uneven_weights",
+]
 
-_ERROR = 0.1  # largest relative error of a tensor's gradient; with bf16 arithmetic, it is about 0.01
+ERROR = 0.1  # largest relative error of a tensor's gradient; with bf16 arithmetic, it is about 0.01
+
 _PARALLEL = 0.99  # cosine above which only the length of a gradient is wrong
 _MODEL = "tiny"
 _SMALLEST = "1x1x1x16"  # one layer, one head, one value per position
@@ -85,8 +96,8 @@ async def _count_tokens(miner: MinerUnderTest, report: Report, rule: str, sectio
 
 async def check_tensors(miner: MinerUnderTest, report: Report) -> None:
     """Compare the gradient of each tensor with the exact one."""
-    work = miner.order(_MODEL, _weights(), windows=6)
-    theirs, ours = await miner.gradient(work), await off_loop(_exact, work)
+    work = miner.order(_MODEL, uneven_weights(_MODEL), windows=6)
+    theirs, ours = await miner.gradient(work), await off_loop(exact_gradient, work)
     for name, view in ours.views.items():
         _add_comparison(report, f"Gradient of {name}", "gradient", view, theirs.views[name])
 
@@ -98,12 +109,12 @@ async def check_codecs(miner: MinerUnderTest, report: Report) -> None:
     for state, gradient in zip_longest(states[1:], gradients[1:], fillvalue="fp32"):
         if codecs.needs_feedback(codecs.get(gradient, "gradient")):
             miner.begin_run()  # else the miner would add what its last answer left out
-        work = miner.order(_MODEL, _weights(), windows=2, state_codec=state, codec=gradient)
-        theirs, ours = (await miner.gradient(work)).flat, (await off_loop(_exact, work)).flat
+        work = miner.order(_MODEL, uneven_weights(_MODEL), windows=2, state_codec=state, codec=gradient)
+        theirs, ours = (await miner.gradient(work)).flat, (await off_loop(exact_gradient, work)).flat
         encoded = ours.clone()
         codecs.round_trip(codecs.get(gradient, "gradient"), work.weights.schema, encoded)
-        limit = _compare(ours, encoded)[0] + _ERROR
-        error, _ = _compare(ours, theirs)
+        limit = compare(ours, encoded)[0] + ERROR
+        error, _ = compare(ours, theirs)
         rule = f"Weights in {state}, gradient in {gradient}"
         expected = f"relative error ≤ {limit:.2g}"
         report.add(rule, "docs/protocol.md#codecs", expected, f"{error:.2g}", passed=error <= limit)
@@ -113,7 +124,7 @@ async def check_log(miner: MinerUnderTest, report: Report) -> None:
     """If the miner announces a work log, compare each of its sketches; the last part is shorter than the others."""
     if not miner.info.writes_log:
         return
-    work = miner.order(_MODEL, _weights(), windows=5, log=True)
+    work = miner.order(_MODEL, uneven_weights(_MODEL), windows=5, log=True)
     order = work.issued.order
     request = log_request(order)
     log = read_log(order, (await miner.answer(work)).header)
@@ -121,26 +132,27 @@ async def check_log(miner: MinerUnderTest, report: Report) -> None:
         raise ValueError("the order asks for no log")
     sketcher = Sketcher(request.seed, order.round)
     for number, part in enumerate(request.parts(order.n_windows)):
-        gradient = await off_loop(_exact, replace(work, windows=work.windows[part]))
+        gradient = await off_loop(exact_gradient, replace(work, windows=work.windows[part]))
         ours = await off_loop(sketcher, gradient.flat)
         _add_comparison(report, f"Sketch of part {number}", "work-log", ours, torch.from_numpy(log[number]))
 
 
 def _add_comparison(report: Report, rule: str, section: str, ours: Tensor, theirs: Tensor) -> None:
-    error, cosine = _compare(ours, theirs)
-    passed = error <= _ERROR
+    error, cosine = compare(ours, theirs)
+    passed = error <= ERROR
     got = f"{error:.2g} with cosine {cosine:.4f}{'' if passed else _cause(ours, theirs)}"
-    report.add(rule, f"docs/protocol.md#{section}", f"relative error ≤ {_ERROR}", got, passed=passed)
+    report.add(rule, f"docs/protocol.md#{section}", f"relative error ≤ {ERROR}", got, passed=passed)
 
 
-def _weights() -> FlatState:
+def uneven_weights(preset: str) -> FlatState:
     """Return random weights. No tensor has a special value, such as 0, with which a mistake would not show."""
-    weights = random_weights(Model(_MODEL).shape, 1)
+    weights = random_weights(Model(preset).shape, 1)
     weights.flat.add_(torch.randn(weights.flat.shape, generator=torch.Generator().manual_seed(1)), alpha=0.05)
     return weights
 
 
-def _exact(work: Work) -> FlatState:
+def exact_gradient(work: Work) -> FlatState:
+    """Return the mean gradient of the windows of `work` at its weights, in fp32. Blocking."""
     gradient = work.weights.empty_like()
     strategy = build(Gradient(precision="fp32"), gradient.device)
     strategy(
@@ -149,7 +161,7 @@ def _exact(work: Work) -> FlatState:
     return gradient
 
 
-def _compare(ours: Tensor, theirs: Tensor) -> tuple[float, float]:
+def compare(ours: Tensor, theirs: Tensor) -> tuple[float, float]:
     """Return relative error and cosine of `theirs`; NaN if it is not finite."""
     a, b = ours.double().flatten(), theirs.double().flatten()
     return float((b - a).norm() / a.norm()), float(a @ b / (a.norm() * b.norm()))
@@ -157,10 +169,10 @@ def _compare(ours: Tensor, theirs: Tensor) -> tuple[float, float]:
 
 def _cause(ours: Tensor, theirs: Tensor) -> str:
     """Name the likely cause of a wrong gradient; empty if it is unknown."""
-    _, cosine = _compare(ours, theirs)
+    _, cosine = compare(ours, theirs)
     if abs(cosine) >= _PARALLEL:
         factor = math.copysign(float(theirs.norm() / ours.norm()), cosine)
         return f": multiplied by {factor:.3g}"
-    if ours.ndim == 2 and _compare(ours, theirs.reshape(ours.shape[::-1]).T)[1] >= _PARALLEL:
+    if ours.ndim == 2 and compare(ours, theirs.reshape(ours.shape[::-1]).T)[1] >= _PARALLEL:
         return ": transposed"
     return ""

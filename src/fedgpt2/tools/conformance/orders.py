@@ -3,7 +3,8 @@
 from collections.abc import Sequence
 from dataclasses import replace
 
-from fedgpt2.config import Codec, Data, Model, Round, ValidatorConfig
+from fedgpt2.config import Codec, Data, Model, Ranking, Round, ValidatorConfig
+from fedgpt2.config.training import EXACT
 from fedgpt2.data.corpus import Corpus
 from fedgpt2.data.manifest import EPOCHS
 from fedgpt2.data.sources import open_corpus
@@ -12,6 +13,7 @@ from fedgpt2.network.link.blobs import Blob
 from fedgpt2.protocol.deal import Deal, Deck, Ranges
 from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.protocol.messages import MANIFEST_CODEC, BlobRef
+from fedgpt2.training.algorithms.base import Instructions
 from fedgpt2.types import Digest
 from fedgpt2.validator.miners.orders import OrderBook
 
@@ -55,12 +57,14 @@ class Orders:
         seconds: float = 600.0,
         log: bool = False,
         sequences: Ranges = (),
+        instructions: Instructions | None = None,
     ) -> IssuedOrder:
         """Write and sign the next order.
 
         `preset`: size of the model; `parent`: digest of the weights; `state`: the encoded weights; `windows`: number of
         windows of text to assign; `codec`: encoding of the gradient; `seconds`: time limit for the answer;
-        `log`: whether to ask for a work log; `sequences`: in data scheme 4, where they replace `windows`.
+        `log`: whether to ask for a work log; `sequences`: in data scheme 4, where they replace `windows`;
+        `instructions`: for other work than a gradient. The log of streaming has states, if the miner offers them.
         """
         self._round += 1
         config = ValidatorConfig(
@@ -68,6 +72,7 @@ class Orders:
             data=replace(_TEXT, windows=windows),
             codec=Codec(gradient=codec),
             round=Round(deadline=seconds),
+            ranking=Ranking(rule="verified", period=1, proof=EXACT),
         )
         book = OrderBook(config, self.corpus, self.signer, self._run_id)
         (issued,) = book.write(
@@ -76,6 +81,7 @@ class Orders:
             parent,
             state,
             [(self.miner, 0)],
+            instructions or Instructions(),
             logs={self.miner.hotkey: 0} if log else None,
             deal=Deal({0: sequences}, Deck()) if sequences else None,
         )

@@ -20,6 +20,7 @@ from fedgpt2.network.link.client import Address, AxonClient, open_session, parse
 from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.protocol.identity.wallet import open_hotkey
 from fedgpt2.protocol.messages import LOCAL_STEPS, PROTOCOL_VERSION, REQUIRED_CODEC, STRATEGY, Info
+from fedgpt2.protocol.streaming import STREAMING
 from fedgpt2.tools.conformance.exchange import MinerUnderTest
 from fedgpt2.tools.conformance.gradients import check_codecs, check_epochs, check_log, check_tensors, check_tokens
 from fedgpt2.tools.conformance.report import Report
@@ -27,6 +28,7 @@ from fedgpt2.tools.conformance.request_writer import Case, RequestWriter
 from fedgpt2.tools.conformance.requests import requests
 from fedgpt2.tools.conformance.sending import reason_of
 from fedgpt2.tools.conformance.settings import ConformanceSettings
+from fedgpt2.tools.conformance.states import check_states
 from fedgpt2.tools.conformance.transfers import check_answer, check_time_limit, check_upload
 from fedgpt2.training import codec
 from fedgpt2.training.codec.base import Role
@@ -78,6 +80,7 @@ _PARTS = (
     _Part("Gradient", "docs/protocol.md#gradient", check_tensors),
     _Part("Codecs", "docs/protocol.md#codecs", check_codecs),
     _Part("Work log", "docs/protocol.md#work-log", check_log),
+    _Part("The exact check", "docs/protocol.md#the-exact-check", check_states),
     _Part("Weights after a broken connection", "docs/protocol.md#blobs", check_upload),
     _Part("Answer to an order", "docs/protocol.md#routes", check_answer),
     _Part("Time limit of an order", "docs/protocol.md#rules-of-an-order", check_time_limit),
@@ -158,4 +161,5 @@ def _optional_parts(info: Info) -> dict[str, bool]:
         **{f"data scheme {number}": info.reads_scheme(number) for number in SCHEMES[1:]},
     }
     training = {"local steps": LOCAL_STEPS in info.strategies, "duplex rounds": info.duplex}
-    return {**codecs, **training, "ext": info.ext is not UNSET, **text}
+    proofs = {"work log": info.writes_log, "streaming": STREAMING in info.strategies, "states": info.logs_states}
+    return {**codecs, **proofs, **training, "ext": info.ext is not UNSET, **text}

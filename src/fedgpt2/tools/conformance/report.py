@@ -37,14 +37,22 @@ class Report:
         has, lacks = (", ".join(name for name in offers if offers[name] == wanted) for wanted in (True, False))
         self._print(f"info  Optional parts of {printable(package)}: has {has or 'none'}; lacks {lacks or 'none'}")
 
+    def remark(self, text: str) -> None:
+        """Print a line that is no check. JSON leaves it out."""
+        self._print(f"info  {text}")
+
     def add(
         self, rule: str, section: str, expected: str, got: str, *, passed: bool | None = None, required: bool = True
-    ) -> None:
-        """Add a check. `passed`: by default, whether `got` is `expected`. Only a `required` one can fail the miner."""
+    ) -> bool:
+        """Add a check, and return whether it has passed.
+
+        `passed`: by default, whether `got` is `expected`. Only a `required` check can fail the miner.
+        """
         check = Check(rule, expected == got if passed is None else passed, expected, got, section, required)
         self.checks.append(check)
         result = "pass" if check.passed else "FAIL" if required else "note"
         self._print(f"{result}  {rule}{'' if required else ' (optional)'}: expected {expected}, got {got} ({section})")
+        return check.passed
 
     def close(self) -> int:
         """Print the summary, or everything as JSON; return the exit code: 1 if a required check failed, else 0."""
