@@ -1,8 +1,8 @@
 """The exact checks of streaming miners, in the order in which a round comes to them.
 
+    pull_states     once the answers are in, the leader fetches a further share of each open check's state
     choose_checks   before the step, the leader draws steps, and lists the checks that end; its record names both
     settle_checks   after the step, leader and followers recompute the uploaded states, and keep what new draws need
-    pull_states     after the commit, the leader fetches a further share of each open check's state
     finish_checks   in the run's last round, the leader waits for the states that are left
 
 `audit.exact` has the parts.

@@ -81,6 +81,7 @@ class Leading:
         """Check the contributions, and store the digests of the admitted ones before anything is drawn from them."""
         ctx = self._ctx
         now = self.now
+        pull_states(ctx)  # the answers are in, so the miners' uplinks are idle until the next orders
         # A follower may have come since the orders left, and must be able to repeat the step.
         ctx.training.optimizer.counts_apart = ctx.listener.features.outer_steps
         doubted = distrusted(ctx.ranking.table, self._prepared.roster.slots)
@@ -153,10 +154,9 @@ class Leading:
         )
 
     def deliver(self, receipts: Sequence[Receipt]) -> None:
-        """Send the receipts of the committed round to the miners, and go on with their uploads, in the background."""
+        """Send the receipts of the committed round to the miners, in the background."""
         self._ctx.directory.outbox.add(receipts)
         self._ctx.collector.deliver()
-        pull_states(self._ctx)
 
     def _draw_checks(self, aggregated: Aggregated) -> Checks:
         ctx = self._ctx

@@ -25,9 +25,9 @@ from fedgpt2.validator.ranking.verified.traces import is_clear
 __all__ = ["accounts_at", "add_paid_round"]
 
 # A check at other weights confirms at most its squared cosine: a cheat gets that much from this share of the work at
-# the broadcast weights. The discount leaves room to count a cosine of 0.87 as all work.
-_WEAK_FULL = 0.75
-_WEAK_NOISE = 0.16  # five standard deviations of the cosine of two unrelated sketches
+# the broadcast weights. The discount leaves room to count a cosine of 0.77 as all work.
+_WEAK_FULL = 0.6
+_WEAK_NOISE = 0.3  # a cosine that the gradient of other text can reach
 # What all text shares does not quite cancel in an exact check, which may thus miss half of the skipped work.
 _STEEPNESS = 2 * PENALTY
 
