@@ -19,7 +19,7 @@ from fedgpt2.protocol.deal import Deal
 from fedgpt2.protocol.miner_status import MinerStatus
 from fedgpt2.protocol.pay import Draw, Opening, Period
 from fedgpt2.protocol.streaming import FRAGMENTS, Fragment
-from fedgpt2.settings import plain
+from fedgpt2.settings import Auto, plain
 from fedgpt2.types import Digest, Hotkey, WorkId
 
 __all__ = [
@@ -412,6 +412,10 @@ class Evidence(Record, frozen=True, kw_only=True, forbid_unknown_fields=False):
     weak: tuple[Hotkey, ...] | UnsetType = UNSET  # the admitted miners that cannot be checked exactly; unset: no audits
     draws: tuple[Draw, ...] | UnsetType = UNSET
     openings: tuple[Opening, ...] | UnsetType = UNSET
+
+    def __post_init__(self) -> None:
+        if isinstance(self.rule.period, Auto):  # records up to version 0.4 lack it, and few encoders know such a mark
+            msgspec.structs.force_setattr(self, "rule", plain(self.rule))
 
 
 class RoundRecord(Record, frozen=True, kw_only=True):

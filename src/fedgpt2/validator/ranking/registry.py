@@ -59,6 +59,8 @@ def describe_rule(settings: Ranking, assigned: Sequence[int]) -> dict[str, objec
     `assigned`: the tokens of each admitted miner, from which some of those keys are computed.
     """
     keys = asdict(settings)
+    if not settings.period:  # the lines of a released run stay as they are
+        keys = {name: value for name, value in keys.items() if name not in ("period", "proof", "discount")}
     for name in FURTHER_KEYS.names:
         keys |= FURTHER_KEYS[name](settings, assigned)
     return keys
