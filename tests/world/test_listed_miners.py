@@ -3,7 +3,7 @@
 from fedgpt2.config import Model
 from tests.platforms import needs_world
 from tests.world.machines import kind_of
-from tests.world.test_groups import works
+from tests.world.test_groups import why_idle, works
 
 pytestmark = needs_world
 
@@ -38,3 +38,47 @@ def test_home_links_stream_from_round_2_on_and_no_round_waits_for_a_download(run
     assert slow.hotkey in {miner.hotkey for miner in first.miners if miner.sent is None}
     weights = 4 * Model(flags["model.preset"]).shape.spec().parameters  # bytes in fp32
     assert max(miner.bytes_down for miner in first.miners) < 0.7 * weights
+
+
+UNLOGGED = {"gradient.log": "off"}
+
+
+def test_miners_without_a_log_wait_while_the_others_stream_and_work_when_these_have_left(run, flags):
+    async def scene(world):
+        able = [world.machine(f"able{number}", 256) for number in range(2)]
+        weak = [world.machine(f"weak{number}", 16) for number in range(3)]
+        validator = listed(world, flags, able + weak)
+        for miner in able + weak:
+            call(miner, validator, UNLOGGED if miner in weak else None)
+        assert await validator.until(lambda: len(validator.records) >= 12, 200)
+        together = list(validator.records)
+        for miner in able:
+            await miner.end()
+        assert await validator.until(lambda: all(works(miner, validator.records[-1]) for miner in weak), 200)
+        return validator, able, weak, together
+
+    validator, able, weak, together = run(scene)
+    assert all(works(miner, record) for record in together[:5] for miner in weak)
+    for record in together[7:]:
+        assert kind_of(record) == "streaming"
+        assert record.applied
+        assert {miner.hotkey for miner in record.miners} == {miner.hotkey for miner in able}
+    assert all("no work log" in why_idle(miner) for miner in weak)
+    assert sum("waits meanwhile" in line for line in validator.lines) == len(weak)
+    assert kind_of(validator.records[-1]) == "gradients"
+
+
+def test_miners_without_a_log_that_do_most_of_the_work_keep_gradients_and_the_operator_is_told(run, flags):
+    async def scene(world):
+        stranger = world.machine("stranger", 128, link=0.2)
+        weak = [world.machine(f"weak{number}", 128, link=0.2) for number in range(3)]
+        validator = listed(world, flags, [stranger, *weak])
+        for miner in (stranger, *weak):
+            call(miner, validator, UNLOGGED if miner in weak else None)
+        assert await validator.until(lambda: len(validator.records) >= 12, 200)
+        return validator, weak
+
+    validator, weak = run(scene)
+    assert {kind_of(record) for record in validator.records} == {"gradients"}
+    assert all(works(miner, validator.records[-1]) for miner in weak)
+    assert sum("keep it from Streaming DiLoCo" in line for line in validator.lines) == 1

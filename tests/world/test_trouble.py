@@ -33,6 +33,34 @@ def test_a_lone_friend_that_answers_at_once_with_junk_never_displaces_the_host(r
     assert "audits" in why_idle(friend)
 
 
+@pytest.mark.parametrize("is_mended", [True, False])
+@pytest.mark.parametrize(("speed", "link"), [(128, 1), (32, 100)], ids=["streaming", "gradients"])
+def test_a_friend_that_failed_its_checks_is_judged_by_fresh_ones_when_it_returns(
+    run, flags, monkeypatch, speed, link, is_mended
+):
+    monkeypatch.setattr("fedgpt2.validator.plan.membership._FIRST_PAUSE", 50.0)
+
+    async def scene(world):
+        host = world.machine("host", speed, link).train(flags | {"tokens": 10**7 if link == 1 else 20_000})
+        friend = world.machine("friend", speed, link).join(host)
+        friend.sends_junk = True
+        assert await host.until(lambda: why_idle(friend) and host.records[-1].is_direct, 200)
+        friend.sends_junk = not is_mended
+        first = len(host.records)
+
+        def answers():
+            return [miner for each in host.records[first:] for miner in each.miners if miner.hotkey == friend.hotkey]
+
+        assert await host.until(lambda: len(answers()) >= 16 or (answers() and host.records[-1].is_direct), 200)
+        return friend, host.records[first:], answers()
+
+    friend, rounds, answers = run(scene)
+    assert any(check.hotkey == friend.hotkey for record in rounds for check in record.evidence.checks or ())
+    assert rounds[-1].is_direct is not is_mended
+    assert answers[-1].weight > 0 if is_mended else not any(miner.weight for miner in answers)
+    assert is_mended or sum(miner.admitted for miner in answers) <= 4
+
+
 def test_rounds_without_a_quorum_are_an_outage_that_ends_the_run_in_time(run, flags):
     async def scene(world):
         given = {"validator.invite": True, "round.min_miners": 4, "round.deadline": 10, "run.give_up_seconds": 30}

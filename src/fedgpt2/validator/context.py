@@ -8,6 +8,7 @@ from fedgpt2.config import ValidatorConfig
 from fedgpt2.data.corpus import Corpus
 from fedgpt2.event_loop import Stop
 from fedgpt2.network.link.mirror import Mirror
+from fedgpt2.types import Hotkey
 from fedgpt2.validator.audit.exact.open_checks import OpenChecks
 from fedgpt2.validator.miners.collector import Collector
 from fedgpt2.validator.miners.orders import OrderBook
@@ -43,6 +44,7 @@ class RunContext:
     timed: bool = True  # whether the miners' times count; simulated miners share one machine
     listener: RoundListener = field(default_factory=RoundListener)
     speculator: Speculator | None = None  # None: no miner shares memory with this validator
+    waiting: dict[Hotkey, str] = field(default_factory=dict)  # the miners that wait while the run streams, and why
     first_pass: int = 0  # tokens of one pass over the data, in a run with direct rounds; see `evaluation_due`
     checks: OpenChecks = field(default_factory=OpenChecks)  # the exact ones of streaming miners
     sampled_at: float = -math.inf  # when the model last wrote a text, by the monotonic clock

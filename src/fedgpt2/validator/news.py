@@ -165,6 +165,7 @@ class Newsroom(Observer):
             return []
         # Rounds end on the event loop, so the thread, which runs this generator, gets copies.
         reasons = {miner: why for miner in miners if (why := self._ctx.membership.why_left_out(miner))}
+        reasons |= self._ctx.waiting
         news = personal_news(miners, self._common(state, model), self._ctx.ranking.table, [*self._recent], reasons)
         return await off_loop(lambda: [self._ctx.orders.signer.seal("news", each) for each in news])
 

@@ -34,10 +34,12 @@ from fedgpt2.validator.plan.planning import (
     run_for,
     stored_plan,
 )
+from fedgpt2.validator.plan.retrial import is_on_retrial
 from fedgpt2.validator.plan.roster import Known, Roster, select
 from fedgpt2.validator.plan.schedule import Position, instructions, is_over
 from fedgpt2.validator.plan.speed import Lead
 from fedgpt2.validator.plan.supply import Supply
+from fedgpt2.validator.plan.waiting import may_wait, reasons_to_wait, verified_work
 from fedgpt2.validator.ranking.table import doubts_in
 from fedgpt2.validator.round_state import Clock, RoundState
 from fedgpt2.validator.speculation import NextRound, Speculator
@@ -88,7 +90,8 @@ async def prepare_round(ctx: RunContext, now: RoundState, *, everyone: bool) -> 
     )
     left_out = plan.record.left_out
     _tell_excluded(selection, connected, left_out)
-    roster = selection.roster.with_orders({issued.miner.hotkey for issued in orders}, left_out)
+    _note_waiting(ctx, connected, plan)
+    roster = selection.roster.without(ctx.waiting).with_orders({issued.miner.hotkey for issued in orders}, left_out)
     return PreparedRound(dataclasses.replace(selection, roster=roster), plan, deal, snapshot, orders)
 
 
@@ -131,8 +134,21 @@ class Selection:
         audited = ctx.training.meter.audits(miners)
         has_host = any(is_host(ctx.config, miner) for miner in miners)
         checked = doubts_in(ctx.ranking.table.under(ctx.config.ranking)).checked if has_host else None
+        table = ctx.ranking.table.under(ctx.config.ranking)  # no newer than the one that `_verified` reads
         verified = _verified(ctx, miners)
-        group = Group(miners, self.roster, ctx.membership, ctx.results, verified, checked, ctx.directory.direct)
+        failed = {hotkey: self.roster.members[hotkey] for hotkey, share in verified.items() if not share}
+        records = ctx.directory.ledger.records
+        group = Group(
+            miners,
+            self.roster,
+            ctx.membership,
+            ctx.results,
+            verified,
+            checked,
+            ctx.directory.direct,
+            may_wait=() if self.everyone else _may_wait(ctx, miners),
+            on_retrial=[hotkey for hotkey, member in failed.items() if is_on_retrial(hotkey, member, table, records)],
+        )
         return plan_for(
             ctx.config,
             dataclasses.replace(ctx.workload, tokens=position.before),
@@ -236,6 +252,9 @@ def _select(
     ledger = ctx.directory.ledger
     features = ctx.listener.features
     adapts = _adapts(ctx, features)
+    if adapts and ctx.workload.stream and not everyone:
+        waiting = _may_wait(ctx, connected.values())
+        connected = {hotkey: miner for hotkey, miner in connected.items() if hotkey not in waiting}
     recalled: set[Hotkey] = set()
     gain = None
     if adapts:
@@ -275,6 +294,26 @@ def _verified(ctx: RunContext, miners: Collection[ConnectedMiner]) -> dict[Hotke
     """Return the share of its work that checks confirm, for each miner with a log; traces are too noisy."""
     trust = trust_of(ctx, [miner for miner in miners if miner.writes_log]) or {}
     return {hotkey: each.share for hotkey, each in trust.items()}
+
+
+def _may_wait(ctx: RunContext, miners: Collection[ConnectedMiner]) -> Collection[Hotkey]:
+    """Return those of the `miners` that cannot stream, if the others may stream without them."""
+    unable = reasons_to_wait(miners, audited=ctx.training.meter.audits(miners))
+    if not (unable and may_stream(ctx.config)):
+        return ()
+    work = verified_work(ctx.config.ranking, ctx.ranking.table, ctx.membership)
+    return unable if may_wait(miners, unable, ctx.membership, work, min_miners=ctx.config.round.min_miners) else ()
+
+
+def _note_waiting(ctx: RunContext, connected: Mapping[Hotkey, ConnectedMiner], plan: Plan) -> None:
+    """Note the miners that wait because the round of `plan` streams, and tell each why when that begins."""
+    miners = connected.values()
+    unable = reasons_to_wait(miners, audited=ctx.training.meter.audits(miners)) if plan.record.streaming else {}
+    waiting = {key: why for key, why in unable.items() if not (plan.windows.get(key) or key in plan.record.left_out)}
+    for hotkey in sorted(waiting.keys() - ctx.waiting.keys()):
+        ctx.collector.tell(connected[hotkey], waiting[hotkey], with_notice=True)
+    ctx.waiting.clear()
+    ctx.waiting.update(waiting)
 
 
 def _tell_excluded(

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 
 import pytest
 
-from fedgpt2.config import Axons, Codec, Data, Model, Optimizer, Round, ValidatorConfig
+from fedgpt2.config import Axons, Codec, Data, Model, Optimizer, Ranking, Round, ValidatorConfig
 from fedgpt2.config.conditions import may_stream
 from fedgpt2.config.defaults import resolve
 from fedgpt2.config.training import PLANNED, PLANNED_ANSWERS, PLANNED_UPDATES
@@ -16,7 +16,9 @@ from fedgpt2.validator.plan.planning import fair_orders, offers_of, plan_for
 from fedgpt2.validator.plan.results import Results
 from fedgpt2.validator.plan.roster import Known, select
 from fedgpt2.validator.plan.supply import Supply
+from fedgpt2.validator.plan.waiting import may_wait, reasons_to_wait, verified_work
 from fedgpt2.validator.plan.workload import Workload
+from fedgpt2.validator.ranking.table import Table
 from tests.records import miner_record, round_record
 
 SEQ_LEN = 16
@@ -97,6 +99,9 @@ def test_any_mix_of_miners_gets_a_plan(corpus, preset, codec, seed):
         own = {hotkey for hotkey, miner in connected.items() if miner.own}
         roster = select(config, [*connected], number, Known(membership, own=own))
         miners = [connected[hotkey] for hotkey in roster.slots]
+        unable = reasons_to_wait(miners, audited=True)
+        work = verified_work(Ranking(rule="off"), Table(), membership)
+        waiting = unable if may_wait(miners, unable, membership, work, min_miners=1) else ()
         plan = plan_for(
             config,
             workload,
@@ -104,7 +109,7 @@ def test_any_mix_of_miners_gets_a_plan(corpus, preset, codec, seed):
             number=number,
             offers=offers_of(config, miners),
             bounds=fair_orders(config, miners),
-            group=Group(miners, roster, membership, results) if adapts else None,
+            group=Group(miners, roster, membership, results, may_wait=waiting) if adapts else None,
             audited=True,
         )
 

@@ -337,8 +337,13 @@ class Collector:
         """Send waiting receipts to the connected miners, in the background; receipts for other miners stay queued."""
         self._courier.after_round(self._links.values())
 
-    def tell(self, miner: ConnectedMiner, why: str) -> None:
-        """Tell a miner why it gets no orders, in the background, if it can be reached."""
+    def tell(self, miner: ConnectedMiner, why: str, *, with_notice: bool = False) -> None:
+        """Tell a miner why it gets no orders, in the background, if it can be reached.
+
+        `with_notice`: tell the operator too.
+        """
+        if with_notice:
+            self._notice(f"{miner.hotkey} gets no orders: {why}")
         if (link := self._link(miner)) is not None:
             self.spawn(_tell(link, left_out_receipt(self._signer, miner.hotkey, why)))
 

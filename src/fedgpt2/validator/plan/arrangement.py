@@ -118,14 +118,19 @@ def measured_gain(results: Results, workload: Workload, run: Run, verified: Mapp
 def _streams_between_reviews(forecaster: Forecaster, results: Results) -> bool | None:
     """Return True if the next round must stream, False if it must use gradients, and None if the forecast decides.
 
-    Streaming goes on once it has begun, because its end costs a closing round. It does not begin for a group whose
-    streaming has been measured before, nor beside a host unless it is forecast to be over 1.5 times as fast.
+    Streaming goes on once it has begun, because its end costs a closing round. For a group whose streaming has been
+    measured before, it begins again only if a review is due and that was better. Beside a host, it must be forecast to
+    be over 1.5 times as fast.
     """
     if forecaster.present:
         return True
     everyone = forecaster.candidates
-    if results.of(everyone, streams=True):
-        return False
+    if earlier := results.of(everyone, streams=True):
+        if not (results.is_due and results.is_measured):
+            return False
+        verified = {hotkey: each.verified for hotkey, each in everyone.items()}
+        before, now = (each.gain(forecaster.run, verified).speedup for each in (earlier, results.present))
+        return before > _MARGIN * now
     if not forecaster.has_host:
         return None
     # A host checks every round of a newcomer. Its pauses then make gradients look slower than they will be.

@@ -113,14 +113,15 @@ class Forecaster:
                     yield group
 
     def usefulness(self, hotkey: Hotkey, *, by_speed: int, by_link: int) -> tuple[bool, float, float]:
-        """Return a key that sorts the least useful miner first: (can stream, quality, tokens a second).
+        """Return a key that sorts the least useful miner first: (allows streaming, quality, tokens a second).
 
         The quality is speed ** `by_speed` / (seconds of a round's transfers) ** `by_link`; both powers are 0 or 1.
         """
         candidate = self.candidates[hotkey]
         machine = candidate.machine
         seconds = gap(self.run, machine, *(self.present or Exchange(1, 1, 1)).bytes(self.run.parameters))
-        return candidate.streams, machine.speed**by_speed / max(seconds, _FASTEST) ** by_link, machine.speed
+        is_no_obstacle = candidate.streams or not self.may_stream
+        return is_no_obstacle, machine.speed**by_speed / max(seconds, _FASTEST) ** by_link, machine.speed
 
     def machines(self, group: Collection[Hotkey]) -> dict[Hotkey, Machine]:
         """Return the speed and link that each miner in `group` would have if only they shared the validator's uplink.

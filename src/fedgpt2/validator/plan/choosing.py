@@ -54,6 +54,8 @@ class Group:
     verified: Mapping[Hotkey, float] = field(default_factory=dict)  # share of its work that checks of its log confirm
     checked: Mapping[Hotkey, float] | None = None  # see `Doubts`; None in a run without a host
     has_direct_rounds: bool = False  # whether the host trains directly while no other machine takes part
+    may_wait: Collection[Hotkey] = ()  # miners that cannot stream, and need not keep the others from it; see `waiting`
+    on_retrial: Collection[Hotkey] = ()  # those whose failed audits are no reason to leave them out now; see `retrial`
 
 
 def run_of(config: ValidatorConfig, pause: float, text_tokens: Callable[[], int] | None = None) -> Run:
@@ -101,12 +103,20 @@ def choice_for(
     `data_allows_streaming`: whether work on this data can be audited at other weights than the miner's.
     `duplex`: whether the followers can read the record of a duplex round.
     """
+    streaming = data_allows_streaming and may_stream(config)
+    if streaming and group.may_wait:
+        able = [miner for miner in group.miners if miner.hotkey not in group.may_wait]
+        others = replace(group, miners=able, roster=group.roster.without(group.may_wait), may_wait=())
+        choice = choice_for(config, workload, run, others, unlogged, duplex=duplex)
+        if choice and choice.estimate.exchange:
+            return choice
     candidates = _candidates(config, workload, group, unlogged, duplex=duplex)
     if not candidates:
         return None
-    streaming = data_allows_streaming and may_stream(config)
     if workload.vanished_in and streaming and all(each.loopback and each.streams for each in candidates.values()):
         return awaiting_return(run, candidates, workload.vanished_in)
+    # miners that cannot stream make way only by waiting; none is left out for that
+    streaming = streaming and all(each.streams for each in candidates.values())
     roster = group.roster
     membership = group.membership
     becomes_direct = group.has_direct_rounds and [each.own for each in group.miners] == [True]
@@ -127,9 +137,10 @@ def choice_for(
     ]
     receiving = roster.having(MinerStatus.JOINING) & roster.missed & candidates.keys()
     failing = {key: _why_failing(each, membership) for key, each in members.items() if membership.keeps_failing(each)}
-    failing |= {hotkey: UNCONFIRMED for hotkey, each in candidates.items() if roster.own and not each.verified}
+    unconfirmed = [hotkey for hotkey, each in candidates.items() if not (each.verified or hotkey in group.on_retrial)]
+    failing |= dict.fromkeys(unconfirmed if roster.own else (), UNCONFIRMED)
     if streaming and not workload.stream:  # from now on, their downloads can outlast the rounds
-        failing = {key: why for key, why in failing.items() if not (key in receiving and candidates[key].streams)}
+        failing = {key: why for key, why in failing.items() if key not in receiving}
     choice = arrange(
         forecaster,
         group.results,

@@ -22,6 +22,8 @@ rounds (`compat/planner/`). The planner always keeps `--round.min_miners`, and w
 quarters of the miners. Besides the planner, only a host that cannot begin checked rounds leaves miners out: all others
 (`direct/switch.py`).
 
+A miner that cannot stream is not left out for that, but *waits* while the run streams (`waiting`).
+
 The miner joins again when its pause ends, when one that worked beside it leaves, or when the planner recalls it
 (`to_recall` in `arrangement.py`). All return when a round has failed, would have too few miners, or could have a
 hostile majority without a host (`select` in `roster.py`).
@@ -138,6 +140,7 @@ class Member:
     why: str = ""  # it is left out
     beside: tuple[Hotkey, ...] = ()  # the miners that worked when it was left out; it may replace one that leaves
     stay: Stay = field(default_factory=Stay)
+    returned_in: int = 0  # the round in which its last time left out has ended; 0 if there was none
 
     def on(self, event: Event, number: int, seconds: float) -> "Member":
         """Return the member with the status to which `event` leads.
@@ -175,6 +178,7 @@ class Membership:
         elif member.status is MinerStatus.LEFT_OUT:
             has_vacancy = connected is not None and any(other not in connected for other in member.beside)
             recall |= has_vacancy or self.seconds >= member.left_out_until
+            member = replace(member, returned_in=number) if recall else member
         if recall:
             member = member.on(Event.PAUSE_ENDED, number, self.seconds)
 

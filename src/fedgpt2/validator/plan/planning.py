@@ -35,11 +35,17 @@ from fedgpt2.validator.plan.schedule import Overheads
 from fedgpt2.validator.plan.speed import GROWTH, Speed
 from fedgpt2.validator.plan.streaming import plan_streaming
 from fedgpt2.validator.plan.supply import Supply
+from fedgpt2.validator.plan.waiting import TRIED, reasons_to_wait
 from fedgpt2.validator.plan.workload import Workload
 
 __all__ = ["OFFERS", "encode_plan", "fair_orders", "offers_of", "plan_for", "planned_miners", "run_for", "stored_plan"]
 
 _ALL_FEATURES = RoundFeatures()
+_SETTLED = TRIED + 2  # rounds after which the miners that can stream have had their chance to
+_CANNOT_STREAM = (
+    "transfers slow this run, and some of its miners keep it from Streaming DiLoCo; to allow it, update them, or give "
+    "them a work log (--gradient.log on) and enough memory"
+)
 
 OFFERS: Registry[Callable[[ValidatorConfig, ConnectedMiner], Offer]] = Registry("source of offers")
 """Its entry `planned`, which `compat` adds, serves `offers_of`."""
@@ -133,6 +139,8 @@ def plan_for(
     left = -((workload.tokens - config.tokens) // seq_len) if config.epochs else None
     plan = _within_text(size_orders, supply, number, left, downloading)
     forecast = _forecast(config, run, choice, group) if choice and group else UNSET
+    if forecast and group and may_stream(config) and not same_weights and number > _SETTLED:
+        forecast = _with_obstacle(forecast, group, plan, audited=audited)
     return Plan(plan.windows, msgspec.structs.replace(plan.record, forecast=forecast))
 
 
@@ -204,6 +212,14 @@ def _forecast(config: ValidatorConfig, run: Run, choice: Choice, group: Group) -
     earlier = {hotkey: roster.members[hotkey].why for hotkey in sorted(roster.having(MinerStatus.LEFT_OUT))}
     choice = dataclasses.replace(choice, left_out={**earlier, **choice.left_out})
     return forecast_of(run, choice, mirror=bool(config.mirror.store))
+
+
+def _with_obstacle(forecast: ForecastRecord, group: Group, plan: Plan, *, audited: bool) -> ForecastRecord:
+    """Return `forecast` with the advice to change the miners, if some with an order in `plan` cannot stream."""
+    working = [miner for miner in group.miners if plan.windows[miner.hotkey]]
+    if not reasons_to_wait(working, audited=audited):
+        return forecast
+    return msgspec.structs.replace(forecast, advice=_CANNOT_STREAM)
 
 
 def fair_orders(config: ValidatorConfig, miners: Collection[ConnectedMiner]) -> dict[Hotkey, Bound]:

@@ -85,6 +85,12 @@ class Roster:
             voters = self.slots.keys() - untried or set(self.slots)
         return Quorum(rule, miners=len(self.not_relied_on.union(self.slots)), voters=len(voters))
 
+    def without(self, waiting: Collection[Hotkey]) -> "Roster":
+        """Return a copy in which the `waiting` miners have no slot, and count neither for safety nor for the quorum."""
+        slots = {hotkey: slot for hotkey, slot in self.slots.items() if hotkey not in waiting}
+        statuses = {key: MinerStatus.WAITING if key in waiting else each for key, each in self.statuses.items()}
+        return replace(self, statuses=statuses, slots=slots)
+
     def with_orders(self, asked: Collection[Hotkey], left_out: Collection[Hotkey]) -> "Roster":
         """Return a copy in which only the `asked` miners have a slot.
 

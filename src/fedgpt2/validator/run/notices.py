@@ -66,7 +66,7 @@ class Watch:
         self._measured = 0  # rounds in a row whose records have a gain
         self._has_named_length = False
         self._exclusions = Exclusions()
-        self._slow_sends = 0  # rounds that bear out the planner's advice on the uplink
+        self._slow_rounds: Counter[str] = Counter()  # that bear out each advice of the planner
         self._about_settings: set[str] = set()
         self._unpaid = 0  # audited rounds
 
@@ -175,9 +175,10 @@ class Watch:
             self._streams = not self._streams
             lines.append(f"from round {record.round} on, the run trains by {_way(record.plan)}")
         # The rates of small transfers are mostly noise, so the advice waits until sending really costs time.
-        if forecast.advice and record.seconds.send > max(_LEAST_SEND_SECONDS, _SLOW_SHARE * record.seconds.total):
-            self._slow_sends += 1
-            if self._slow_sends == _LASTING:
+        idle = record.seconds.send + (0.0 if record.plan.streaming else record.seconds.receive)
+        if forecast.advice and idle > max(_LEAST_SEND_SECONDS, _SLOW_SHARE * record.seconds.total):
+            self._slow_rounds[forecast.advice] += 1
+            if self._slow_rounds[forecast.advice] == _LASTING:
                 lines.append(forecast.advice)
         return lines
 
