@@ -84,7 +84,7 @@ def test_flag_beats_environment_beats_file_beats_default(tmp_path: Path, monkeyp
     ("line", "codecs", "steps"),
     [
         ("--axons 8091 KEY@[::1]:8092", ("fp32", "none"), 0),
-        ("--axons 8091 KEY@192.168.0.7:8092", ("planned", "planned"), 0),
+        ("--axons 8091 KEY@192.168.0.7:8092", ("int4", "int4"), 0),
         ("--codec.profile wan", ("top128", "top512"), 6),
         ("--codec.profile wan --optimizer.local_steps 3 --codec.gradient top64", ("top64", "top512"), 3),
         ("--codec.state bf16 --axons KEY@h:8092", ("int4", "none"), 0),
