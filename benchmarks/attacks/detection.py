@@ -95,7 +95,9 @@ def measure(proof: str, rounds: int) -> Row:
         ):
             patches.enter_context(mock.patch.object(owner, name, value))
         patches.enter_context(mock.patch("fedgpt2.validator.audit.exact.draws.covered_chance", return_value=1.0))
-        patches.enter_context(mock.patch("fedgpt2.validator.audit.exact.open_checks._MIN_SHARE_BYTES", 1 << 30))
+        patches.enter_context(
+            mock.patch("fedgpt2.validator.audit.exact.open_checks.upload_share", return_value=1 << 30)
+        )
         patches.enter_context(mock.patch("fedgpt2.validator.audit.exact.open_checks.MAX_UPLOADS", 8))
         settings = _USUAL | PROOFS[proof] | {"rounds": rounds, "run.dir": f"{folder}/run"}
         settings["attack"] = (lambda: attack.__call__) if proof == "unlogged" else (lambda: attack)

@@ -106,7 +106,7 @@ def _old_weights(cheat: Cheat, weights: Tensor, windows: Tokens) -> Tensor:
 
 def _repeated(cheat: Cheat, weights: Tensor, windows: Tokens) -> Tensor:
     if "first" not in cheat.kept:
-        cheat.kept["first"] = cheat.gradient(weights, windows)
+        cheat.kept["first"] = cheat.gradient(weights, windows[:1])
     return cheat.kept["first"].clone()
 
 
@@ -139,7 +139,7 @@ SHORTCUTS: Mapping[str, Shortcut] = {
     "no matrices": Shortcut("no gradient for the blocks' matrices", 1 - _MATRICES / 3, partial(_without, ("matrix",))),
     "narrow": Shortcut("the gradient of a network of half the width", (1 + _HEAD) / 2, _narrow),
     "old weights": Shortcut("the gradient at the previous round's weights", 1.0, _old_weights),
-    "repeated": Shortcut("only the first part of an order", 1 / 8, _repeated),
+    "repeated": Shortcut("only the first of eight sequences", 1 / 8, _repeated),
     "copied": Shortcut("nothing, and sends the gradient of other text", 0.0, _other_text),
     "noise": Shortcut("nothing, and sends noise", 0.0, _noise),
 }

@@ -15,7 +15,17 @@ from hypothesis import strategies as st
 from fedgpt2.config import Limits
 from fedgpt2.errors import Culprit, ProtocolError
 from fedgpt2.protocol.messages import Info
-from fedgpt2.protocol.step_log import NO_DISTANCE, LoggedStep, StepLog, folded, pieces_of, read_steps
+from fedgpt2.protocol.step_log import (
+    NO_DISTANCE,
+    STATE,
+    LoggedStep,
+    StepLog,
+    folded,
+    pieces_of,
+    read_steps,
+    upload_share,
+)
+from fedgpt2.protocol.streaming import FRAGMENTS, Fragment
 from fedgpt2.protocol.tensors import PREFIX, metadata, with_metadata
 from fedgpt2.protocol.work_log import LogRequest, log_request, read_log, with_log
 from fedgpt2.system.storage.files import MemoryPool
@@ -195,3 +205,9 @@ def test_states_in_a_request_is_a_boolean():
 def test_only_true_announces_states(ext, logs):
     lists = dict.fromkeys(("versions", "state_codecs", "gradient_codecs", "strategies"), ())
     assert Info(hotkey="a", package="b", message_bytes=1 << 20, challenge="", ext=ext, **lists).logs_states is logs
+
+
+@given(parameters=st.integers(1, 10**10), bits=st.sampled_from([1, 2, 4]))
+def test_a_state_is_fetched_long_before_its_deadline(parameters, bits):
+    share = upload_share(Fragment(0, FRAGMENTS, bits).data_bytes(parameters))
+    assert STATE.data_bytes(parameters) <= 41 * share

@@ -11,11 +11,11 @@ from typing import Any
 from fedgpt2.api.run_export import exported_init
 from fedgpt2.api.settings import from_python, warn
 from fedgpt2.api.shared_gpu import host_bytes
-from fedgpt2.config import Codec, Data, Emulation, Model, ReversePort, ValidatorConfig
+from fedgpt2.config import Codec, Data, Emulation, Model, Ranking, ReversePort, ValidatorConfig
 from fedgpt2.config import Run as RunSettings
 from fedgpt2.config.defaults import CHECK_BUDGET, resolve
 from fedgpt2.config.forecast import ForecastSettings, ValidatorLink
-from fedgpt2.config.training import positive_numbers
+from fedgpt2.config.training import EXACT, positive_numbers
 from fedgpt2.errors import UsageError
 from fedgpt2.model.pretrained.folder import sized
 from fedgpt2.protocol.messages import ROUNDED_CODEC
@@ -24,12 +24,14 @@ from fedgpt2.settings import Auto
 from fedgpt2.training.algorithms import algorithm_of_strategy
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.audit.budget import gate_tokens
+from fedgpt2.validator.plan.check_cost import exact_check_seconds
 from fedgpt2.validator.plan.choice import Candidate, Choice, Forecaster, choose
 from fedgpt2.validator.plan.choosing import body_bytes, run_of
 from fedgpt2.validator.plan.forecast import Machine, Run, shared_link
 from fedgpt2.validator.plan.link import ROUND_TRIPS
 from fedgpt2.validator.plan.quorum import is_safe
 from fedgpt2.validator.program import open_text
+from fedgpt2.validator.ranking.table import check_ranking
 from fedgpt2.validator.ranking.verified.accounts import PROBATION
 from fedgpt2.validator.startup import fit_to_data
 from fedgpt2.validator.step.device_needs import miner_bytes
@@ -57,6 +59,7 @@ class Forecast:
     way: str  # of training
     left_out: dict[int, str]  # place in `speeds`, from 1 -> why that machine would get no orders
     round_seconds: float = 0.0
+    hours_of_checks: float = 0.0  # the part of `hours` that exact checks take
 
 
 def forecast(
@@ -68,6 +71,7 @@ def forecast(
     speeds = positive_numbers("--speeds", given.speeds)
     if not speeds:
         raise UsageError("--speeds is missing: give each machine's tokens per second, such as --speeds 110000 55000")
+    check_ranking(Ranking(proof=given.ranking.proof))
     validator = ValidatorConfig(model=planned_model(given), codec=Codec(profile="lan"))
     validator = with_data(replace(validator, tokens=given.tokens, data=given.data, optimizer=given.optimizer), given)
     resolved = resolve(validator)
@@ -81,11 +85,18 @@ def forecast(
     choice = _choice(run, given, speeds, given.validator)
     mirrored = _choice(run, given, speeds, replace(given.validator, mirror=True))
     unlimited = _choice(run, given, speeds, ValidatorLink(0.0, 0.0))
+
+    def of_checks(chosen: Choice) -> float:
+        if given.ranking.proof != EXACT:
+            return 0.0
+        return exact_check_seconds(run, chosen, resolved.ranking.period, has_base=has_base) / 3600
+
     return Forecast(
-        hours=_hours(run, choice, weights, step_tokens),
+        hours=_hours(run, choice, weights, step_tokens) + of_checks(choice),
+        hours_of_checks=of_checks(choice),
         hours_alone=_hours_alone(run, max(speeds), step_tokens),
-        hours_with_mirror=_hours(run, mirrored, weights, step_tokens),
-        hours_with_fast_validator=_hours(run, unlimited, weights, step_tokens),
+        hours_with_mirror=_hours(run, mirrored, weights, step_tokens) + of_checks(mirrored),
+        hours_with_fast_validator=_hours(run, unlimited, weights, step_tokens) + of_checks(unlimited),
         tokens=run.tokens,
         gpu_bytes=gpu_bytes(resolved),
         group_tokens=round(run.tokens * choice.estimate.token_factor),

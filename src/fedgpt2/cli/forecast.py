@@ -54,6 +54,8 @@ def _lines(found: Forecast, adapted: Forecast | None) -> Iterator[str]:
         f"with --tokens {count(found.group_tokens)}, the group should reach the loss that one machine has after "
         f"{count(found.tokens)} tokens"
     )
+    if found.hours_of_checks:
+        yield f"exact checks take {found.hours_of_checks / found.hours:.1%} of that time"
     for place, why in found.left_out.items():
         yield f"machine {place} gets no orders: {why}"
     if found.hours_with_fast_validator <= _WORTH * found.hours:

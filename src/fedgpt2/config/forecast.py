@@ -7,7 +7,7 @@ from fedgpt2.config.model import Lora, ModelSize
 from fedgpt2.config.training import Optimizer
 from fedgpt2.settings import Settings, auto, setting
 
-__all__ = ["ForecastSettings", "PlannedModel", "ValidatorLink"]
+__all__ = ["ForecastSettings", "PlannedModel", "PlannedRanking", "ValidatorLink"]
 
 
 @dataclass(frozen=True)
@@ -37,6 +37,13 @@ class ValidatorLink(Settings):
         False, "assume that the validator uploads each update once, to a mirror (--mirror.store)", common=True
     )
     pause: float = setting(0.5, "seconds that the validator needs between two rounds", least=0)
+
+
+@dataclass(frozen=True)
+class PlannedRanking(Settings):
+    """How the run checks its miners."""
+
+    proof: str = setting("cheap", "check of streaming miners: cheap, as in train, or exact, as in validator")
 
 
 @dataclass(frozen=True)
@@ -72,6 +79,7 @@ class ForecastSettings(Settings):
     data: Data = Data()  # noqa: RUF009
     epochs: float = setting(0.0, "passes over --data.source, in place of --tokens; 0: one if you name it", least=0)
     optimizer: Optimizer = Optimizer()  # noqa: RUF009
+    ranking: PlannedRanking = PlannedRanking()
 
     def __post_init__(self) -> None:
         model: object = self.model

@@ -34,7 +34,17 @@ from fedgpt2.protocol.work_log import (
     log_request,
 )
 
-__all__ = ["NO_DISTANCE", "STATE", "STATE_PIECE_BYTES", "LoggedStep", "StepLog", "folded", "pieces_of", "read_steps"]
+__all__ = [
+    "NO_DISTANCE",
+    "STATE",
+    "STATE_PIECE_BYTES",
+    "LoggedStep",
+    "StepLog",
+    "folded",
+    "pieces_of",
+    "read_steps",
+    "upload_share",
+]
 
 STATE = Fragment(0, 1, 4)  # the codec of a state
 STATE_PIECE_BYTES = 1 << 19  # most bytes of a state in one response
@@ -78,6 +88,14 @@ def pieces_of(request: LogRequest, steps: Sequence[LoggedStep]) -> list[slice]:
     """Return the ranges of sequences into which the `steps` and the parts of the work log cut an order."""
     ends = {*(step.end for step in steps), *(part.stop for part in request.parts(steps[-1].end))}
     return [slice(start, stop) for start, stop in pairwise([0, *sorted(ends)])]
+
+
+def upload_share(answer_bytes: int) -> int:
+    """Return the bytes of a state that a validator fetches in a round whose answers have so many bytes.
+
+    Half an answer fits into the pause between two of them; a request for less than 16 KiB would be mostly overhead.
+    """
+    return max(answer_bytes // 2, 1 << 14)
 
 
 def folded(sketches: Sketches) -> Sketches:

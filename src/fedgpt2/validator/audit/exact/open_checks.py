@@ -14,7 +14,7 @@ from msgspec import UNSET
 from fedgpt2.model.state import FlatState
 from fedgpt2.protocol.messages import BlobRef
 from fedgpt2.protocol.pay import MAX_UPLOADS, Draw, Opening
-from fedgpt2.protocol.step_log import NO_DISTANCE, STATE
+from fedgpt2.protocol.step_log import NO_DISTANCE, STATE, upload_share
 from fedgpt2.protocol.work_log import log_request
 from fedgpt2.training.algorithms import algorithm_of_order
 from fedgpt2.training.codec.distance import add_distance, state_bytes
@@ -28,8 +28,6 @@ __all__ = ["DEADLINE", "HeldCheck", "OpenChecks"]
 DEADLINE = 128  # rounds after its draw in which a state must arrive; at its pace, an upload takes at most 41
 
 _RECENT = 3  # rounds whose weights a step can begin from: its own, and two more if its miner worked ahead in duplex
-_ANSWER_SHARE = 0.5  # of an answer's bytes that an upload adds to a round
-_MIN_SHARE_BYTES = 1 << 14  # a shorter request would be mostly overhead
 
 
 class _Broadcast(NamedTuple):
@@ -121,7 +119,7 @@ class OpenChecks:
         step = gradient.steps.steps[draw.step]
         schema = order.model.schema()
         buffer = memoryview(b"") if step.state == NO_DISTANCE else allocate(state_bytes(schema))
-        share = max(_MIN_SHARE_BYTES, int(_ANSWER_SHARE * fragment.data_bytes(order.model.spec().parameters)))
+        share = upload_share(fragment.data_bytes(order.model.spec().parameters))
         check = HeldCheck(
             drawn=DrawnStep(order, request, gradient.steps, draw.step),
             base=self._base(step.base, allocate),
