@@ -136,7 +136,8 @@ def sizes(record, logged=0):
 INT4 = pytest.approx((4.25 / 32, 4.25 / 32), abs=0.01)
 SIZES = {"lan": INT4, "wan": pytest.approx((0.028, 0.009), abs=0.003)}
 CODECS = {  # flags of the validator, and the sizes that they give
-    "planned": ((), None),
+    "default": ((), None),
+    "planned": (("--codec.update", "planned", "--codec.gradient", "planned"), None),
     "sparse": (
         ("--codec.update", "signs64", "--codec.gradient", "sparse64"),
         pytest.approx((1 / 64, 1 / 64), abs=0.008),
@@ -211,9 +212,8 @@ def test_miners_and_validators_of_later_releases_work_with_todays(peers, one, ot
         logged_by_one = 0 if one == THIRD else logged
         assert [sizes(dialled, logged_by_one), sizes(nat, logged_by_one), sizes(same, logged)] == [expected] * 3
     else:  # the planner's choice depends on the speed of this machine
-        assert (
-            json.loads((peers.folder / "run" / "config.json").read_text())["settings"]["codec"]["update"] == "planned"
-        )
+        update = json.loads((peers.folder / "run" / "config.json").read_text())["settings"]["codec"]["update"]
+        assert update == ("int4" if (other, codecs) == (TODAY, "default") else "planned")
         assert all(max(sizes(record)) < 0.3 for record in records)
 
 
