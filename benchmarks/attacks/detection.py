@@ -133,7 +133,7 @@ def _results(records: Sequence[RoundRecord], taken: dict[tuple[int, str], str]) 
             else:
                 found["checks"] = [_values(each, _CHECK) for each in (checks[hotkey], *honest[:_PEERS])]
             if opening := openings.get((record.round, hotkey)):
-                found["exact"] = opening.cosine
+                found["exact"] = [opening.cosine, opening.rise]
             results[taken[record.round, hotkey]].append(found)
     return results
 

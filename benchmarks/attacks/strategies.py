@@ -246,8 +246,8 @@ class _Key:
         elif refuses == "at once" or number > drawn_in + DEADLINE:
             opening = Opening(_CHEAT, drawn_in, "missing")
         elif refuses == "never" and number >= drawn_in + _UPLOAD_ROUNDS:
-            cosine = self.rng.choice([each["exact"] for each in self.results[shortcut] if "exact" in each])
-            opening = Opening(_CHEAT, drawn_in, "uploaded", cosine=cosine)
+            cosine, rise = self.rng.choice([each["exact"] for each in self.results[shortcut] if "exact" in each])
+            opening = Opening(_CHEAT, drawn_in, "uploaded", cosine=cosine, rise=rise)
         else:
             return ()
         self.drawn = None

@@ -141,6 +141,7 @@ async def troubles(epochs: int, world: World) -> Row:
             "paid": round(paid[miner.hotkey] / paid.total() / (tokens[miner.hotkey] / tokens.total()), 3),
             "checks": Counter(each.outcome for each in own),
             "cosine": min((each.cosine for each in own if each.outcome == "uploaded"), default=None),
+            "rise": max((each.rise for each in own if each.outcome == "uploaded"), default=None),
         }
     return _described(validator.records) | {"miners": rows}
 

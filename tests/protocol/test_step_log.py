@@ -17,7 +17,6 @@ from fedgpt2.errors import Culprit, ProtocolError
 from fedgpt2.protocol.messages import Info
 from fedgpt2.protocol.step_log import (
     NO_DISTANCE,
-    STATE,
     LoggedStep,
     StepLog,
     folded,
@@ -210,4 +209,4 @@ def test_only_true_announces_states(ext, logs):
 @given(parameters=st.integers(1, 10**10), bits=st.sampled_from([1, 2, 4]))
 def test_a_state_is_fetched_long_before_its_deadline(parameters, bits):
     share = upload_share(Fragment(0, FRAGMENTS, bits).data_bytes(parameters))
-    assert STATE.data_bytes(parameters) <= 41 * share
+    assert Fragment(0, 1, 4).data_bytes(parameters) <= 41 * share

@@ -3,15 +3,19 @@
 import threading
 from dataclasses import dataclass
 from functools import partial
+from unittest import mock
 
 import pytest
 
 import fedgpt2
 from fedgpt2.batch import Batch
 from fedgpt2.system.launch.local_miners import free_ports
+from fedgpt2.training.codec.distance import round_distance
 from fedgpt2.training.gradient.strategy import Exact, Result
+from fedgpt2.training.optim.diloco import OwnWeights
 from tests.platforms import needs_world
 from tests.world import invariants
+from tests.world.machines import present_machine
 
 pytestmark = needs_world
 
@@ -88,11 +92,40 @@ def test_leader_and_follower_find_who_skips_work_and_the_run_ends_without_an_ope
         assert not any(line.at_stake for line in fedgpt2.open_run(each.folder).ranking())
 
 
+def test_a_miner_that_computes_at_weights_of_its_own_choice_earns_nothing(run, streaming):
+    """It makes the network ignore its input, as a cheat would to save most of the computing."""
+    round_off = OwnWeights.round_off
+
+    def flooding(own, broadcast, reach):
+        if present_machine().name != "second":
+            return round_off(own, broadcast, reach)
+        chosen = broadcast.clone()
+        for view in chosen.views.values():
+            view.view(-1)[0] += reach * view.numel() ** 0.5  # all of the reach, in one value
+        return round_distance(chosen, broadcast, reach, own.rounded)
+
+    async def scene(world):
+        world.patches.enter_context(mock.patch.object(OwnWeights, "round_off", flooding))
+        validator, honest, cheat, _ = start(
+            world, streaming | {"rounds": 10, "optimizer.lr": 0.03, "optimizer.warmup": 0}
+        )
+        await validator.wait(600)
+        return validator, honest, cheat
+
+    validator, honest, cheat = run(scene)
+    assert min(found.cosine for found in openings(validator, cheat)) > 0.99
+    assert max(found.rise for found in openings(validator, cheat)) > 1
+    assert credited(validator, cheat) < 0.1
+    assert credited(validator, honest) == 1
+
+
 def test_a_miner_that_is_stopped_or_killed_after_its_draw_uploads_when_it_returns(run, streaming):
     async def scene(world):
         validator, first, second, own = start(world, streaming)
         assert await validator.until(partial(is_just_drawn, validator, first), 100)
+        await first.until(lambda: any(first.folder.glob("*/states/*.open.*")))
         await first.end()
+        assert any("an exact check is still open" in line for line in first.lines)
         await second.until(lambda: any(second.folder.glob("*/states/*.open.*")))
         await second.kill()
         for miner in (first, second):

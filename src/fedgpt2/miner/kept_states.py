@@ -55,6 +55,12 @@ class KeptStates:
         self._folder = folder
         self._lock = threading.Lock()
         self._states = _stored(folder) if folder else []  # oldest first
+        self._unsent: set[str] = set()  # digests of opened states whose last bytes nobody has read
+
+    @property
+    def has_unsent(self) -> bool:
+        """Whether a validator has opened a state since the start, and has yet to fetch its end."""
+        return any(each.round is None and each.digest in self._unsent for each in self._states)
 
     def keep(self, order: Order, states: Mapping[str, bytes | memoryview]) -> None:
         """Keep the `states`, by digest, that the log of the answer to `order` names."""
@@ -93,6 +99,7 @@ class KeptStates:
                 oldest = [each for each in checks if not is_of_run(each)][: 1 - _OPEN_RUNS]
                 self._drop(lambda each: each.round is None and (is_of_run(each) or each in oldest))
                 self._states.append(self._saved(opened))
+                self._unsent = {opened.digest, *self._unsent} & {each.digest for each in self._states}
             self._drop(lambda each: is_of_run(each) and each.round is not None and each.round <= receipt.round)
         return opened is not None
 
@@ -112,6 +119,7 @@ class KeptStates:
         with self._lock:
             for state in self._states:
                 if state.digest == digest:
+                    self._unsent -= {digest} if start + length >= state.size else set()
                     return self._read(state, start, length)
         raise Refused(Reason.UNKNOWN_BLOB, f"no kept state is {digest}")
 

@@ -259,6 +259,8 @@ class Miner:
         """Refuse new orders, cancel the current job and wait a few seconds for it; save the states of local steps."""
         await self._scheduler.close()
         await off_loop(self._context.trainer.states.close)
+        if self._context.trainer.states.has_unsent:
+            self._say("an exact check is still open: start this miner again soon, or it may lose its unpaid credit")
         await self.downloader.close()
         if self.bases:
             await self.bases.close()

@@ -40,4 +40,5 @@ class Opening(Struct, frozen=True):
     outcome: Literal["uploaded", "missing", "cancelled"]
     state: BlobRef | UnsetType = UNSET  # that was uploaded, unless the step had no distance; followers fetch it
     cosine: Annotated[float, Meta(ge=-1, le=1)] | UnsetType = UNSET  # of the miner's sketches and the validator's
+    rise: float | UnsetType = UNSET  # of the loss from the broadcast weights to the miner's, in nats per token
     short_answers: bool | UnsetType = UNSET  # as in `Check`

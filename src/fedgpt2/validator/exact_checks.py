@@ -27,7 +27,7 @@ from fedgpt2.training.algorithms import algorithm_of_order
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.audit.exact.draws import draw_steps
 from fedgpt2.validator.audit.exact.open_checks import HeldCheck
-from fedgpt2.validator.audit.exact.recompute import recompute
+from fedgpt2.validator.audit.exact.recompute import loss_rise, recompute
 from fedgpt2.validator.audit.seed import RoundSeed
 from fedgpt2.validator.audit.sequences import draw_held_out
 from fedgpt2.validator.context import RunContext
@@ -99,14 +99,17 @@ def _settled(ctx: RunContext, opening: Opening, states: Mapping[str, memoryview]
         weights = check.weights(state, ctx.training.before)
     except ProtocolError:  # the miner has committed to bytes that are no state
         return replace(opening, cosine=0.0)
+    evaluation = ctx.training.evaluation
     found = recompute(
         check.drawn,
         text,
-        gradient=partial(ctx.training.evaluation.gradient_of, weights),
+        gradient=partial(evaluation.gradient_of, weights),
         held_out=lambda: draw_held_out(ctx.corpus, seed, 1)[1],
         rng=np.random.default_rng([seed.for_steps(), opening.round]),
     )
-    return replace(opening, cosine=found.cosine, short_answers=found.short_answers or UNSET)
+    base = check.base.to(weights.device)
+    rise = loss_rise(check.drawn, text, partial(evaluation.loss_of, weights), partial(evaluation.loss_of, base))
+    return replace(opening, cosine=found.cosine, rise=rise, short_answers=found.short_answers or UNSET)
 
 
 def pull_states(ctx: RunContext) -> None:

@@ -217,3 +217,38 @@ def test_the_history_that_a_follower_takes_unchecked_is_not_paid_again():
 def test_a_summary_keeps_credit_and_open_checks():
     table = after(after(worked(2), checks=check(0.5)), plan=STREAMING, draws=DRAW, period=Period(7, 3, 5))
     assert with_account_types(msgspec.json.decode(msgspec.json.encode(table), type=Table)) == table
+
+
+def test_a_miner_that_has_failed_for_long_is_checked_for_certain_when_it_returns():
+    table = Table()
+    for _ in range(8):
+        table = after(table, checks=check(0.0))
+    assert doubts_in(table).chances["a"] == 0
+    for _ in range(RULE.memory):
+        table = after(table, 0)
+    assert doubts_in(table).chances["a"] == 1
+
+
+def test_a_miner_that_has_failed_for_long_gets_no_unchecked_credit_after_one_good_log():
+    table = Table()
+    for _ in range(7):
+        table = after(table, checks=check(0.69))
+    useless = msgspec.structs.replace(check()[0], alignment=0.0)
+    table = after(table, checks=(useless,))
+    assert doubts_in(table).collateral["a"] == pytest.approx(line(table).credit, abs=1)
+
+
+def test_a_miner_that_no_audit_has_reached_has_no_credit():
+    assert line(after(Table())).credit == 0
+
+
+@pytest.mark.parametrize(("rise", "credit"), [(-0.5, 1000), (0.2, 1000), (0.32, 800), (7.0, 0)])
+def test_weights_that_predict_badly_cost_the_stake_even_with_a_right_gradient(rise, credit):
+    table = after(worked(9), plan=STREAMING, draws=DRAW)
+    table = after(table, 0, openings=(Opening("a", 10, "uploaded", cosine=1.0, rise=rise),))
+    assert line(table).credit == credit
+
+
+def test_a_cancelled_check_costs_as_much_as_the_last_one():
+    table = after(after(worked(9), checks=check(0.989)), plan=STREAMING, draws=DRAW)
+    assert 0.98 * line(table).credit < line(ending(table, "cancelled")).credit < line(table).credit

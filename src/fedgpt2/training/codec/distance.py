@@ -4,8 +4,8 @@ A miner that shows its states computes each gradient at the broadcast weights pl
 unrounded weights with it, as in quantisation-aware training. A validator that gets the state thus has the very weights
 of the gradient, however far the miner has drifted.
 
-Both sides cut each tensor of the distance to a *reach*. So a cheat cannot move to weights at which gradients are cheap,
-and an honest miner cannot exceed a bound.
+Both sides cut each tensor of the distance to a *reach*. That bounds the weights which a cheat can choose, and an
+honest miner cannot exceed the bound.
 """
 
 import math

@@ -13,6 +13,7 @@ from fedgpt2.model.hardware import trim_heap_if_due
 from fedgpt2.protocol.following import RunStatement, statement_digest
 from fedgpt2.protocol.messages import Envelope
 from fedgpt2.reporting.observe.observer import Observer
+from fedgpt2.validator.audit.exact.open_checks import OpenChecks
 from fedgpt2.validator.context import RunContext
 from fedgpt2.validator.followers.blob_folder import BlobFolder
 from fedgpt2.validator.followers.client import Leader, OutOfStepError
@@ -118,6 +119,7 @@ class Follower:
         ctx.directory.rewind(number, ctx.config)
         known = read_rounds(ctx.config, ctx.directory.ledger)
         ctx.ranking.table = known.ranking.table
+        ctx = replace(ctx, checks=OpenChecks())  # it would miss the ends of the open ones
         self.ctx = replace(ctx, membership=known.membership, workload=known.workload, results=known.results)
 
     async def _load(self, checkpoint: SignedCheckpoint) -> None:

@@ -57,6 +57,7 @@ class EpochPay:
         self._ledger = ledger
         self._observer = observer
         self._payout = stored
+        self._is_over = False
         self._advise = cache(self._say)
         ranking.period = stored.period
 
@@ -74,7 +75,7 @@ class EpochPay:
         self._check_rules(held)
         if self._payout.may_end(held, has_open_checks=self._at_stake() > 0):
             self._report_overpay(held)
-            await self._store(self._payout.next())
+            await self._store(self._payout.next(is_last=self._is_over))
         weights = weights_for(self._tokens(self._payout.period, held), self._signer.hotkey, neurons, held.fewest)
         if not self._payout.needs(weights, held):
             return
@@ -95,6 +96,7 @@ class EpochPay:
 
     async def finish(self, stop: Stop, *, is_over: bool) -> None:
         """If the run `is_over`, pay the rest and clear the weights, unless `stop` is set; else say what is left."""
+        self._is_over = is_over
         if is_over:
             with suppress(Stopped):
                 await until_stopped(stop, self._settle())

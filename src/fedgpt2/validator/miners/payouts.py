@@ -77,9 +77,13 @@ class Payout(Struct, frozen=True):
             return not held.updated or held.epochs_since(held.updated) > 0
         return self.is_shown and held.epochs_since(self.taken or 0) >= epochs_of_a_payout(held)
 
-    def next(self) -> "Payout":
-        """Return the payout of all credit from before the present period."""
-        return Payout(Period(self.period.number, self.period.paid_until, self.period.number))
+    def next(self, *, is_last: bool = False) -> "Payout":
+        """Return the payout of all credit from before the present period.
+
+        `is_last`: whether the run is over. The present period is then paid too: it may be short, and would otherwise
+        get an epoch's pay to itself.
+        """
+        return Payout(Period(self.period.number, self.period.paid_until, self.period.number + is_last))
 
     def needs(self, weights: Mapping[Hotkey, float], held: ChainWeights) -> bool:
         """Whether the payout's `weights` are to be sent now."""

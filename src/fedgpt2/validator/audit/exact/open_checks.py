@@ -96,7 +96,6 @@ class OpenChecks:
         `reach`: the largest that its orders allow; None if none of them asks for states.
         """
         if not self._rounds or number != self._rounds.stop:
-            self.held = {}
             self._recent.clear()
             self._rounds = range(number, number)
         self._rounds = range(self._rounds.start, number + 1)

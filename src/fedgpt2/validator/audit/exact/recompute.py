@@ -4,9 +4,13 @@ The gradients of all text have a direction in common, which a miner could guess 
 compared after most of its projection on the other's gradient is taken out. If the step has only one piece, the other is
 one of another step, and serves only for that.
 
+A cheat could also choose weights at which gradients are cheap, such as those of a network that ignores its input. The
+reach does not rule these out, but they predict the text badly, which `loss_rise` shows.
+
 Letters: d parameters, f = 256 values of a folded sketch.
 """
 
+import math
 from collections.abc import Callable
 from typing import NamedTuple
 
@@ -21,9 +25,11 @@ from fedgpt2.training.gradient.sketch import Sketcher
 from fedgpt2.validator.audit.logs.compare import cosine, without
 from fedgpt2.validator.audit.logs.short_answers import varied_rows
 
-__all__ = ["DrawnStep", "Recomputed", "recompute"]
+__all__ = ["DrawnStep", "Recomputed", "loss_rise", "recompute"]
 
 _REMOVED = 0.9  # of the projection; with all of it, two equal texts would leave only rounding errors
+_LOSS_TOKENS = 1024  # on which the two losses are compared, or one sequence
+_MAX_RISE = 100.0  # stands for a loss that is not finite
 
 
 class DrawnStep(NamedTuple):
@@ -81,6 +87,25 @@ def recompute(
         _agreement(drawn.log.sketches[index], true[place], true[1 - place]) for place, index in enumerate(checked)
     ]
     return Recomputed(round(min(cosines), 4), short_answers)
+
+
+def loss_rise(
+    drawn: DrawnStep, text: Batch, loss: Callable[[Batch], float], base_loss: Callable[[Batch], float]
+) -> float:
+    """Return by how many nats a token the weights of a step predict its text worse than the broadcast ones. Blocking.
+
+    `drawn`: the step.
+    `text`: all sequences of its order. Those of the step come first, then later ones, and last those that the miner
+    has trained on. Short answers are left out, because their loss changes with every step.
+    `loss`, `base_loss`: of some sequences, at the step's weights and at the broadcast weights that it names.
+    """
+    start = drawn.log.steps[drawn.step - 1].end if drawn.step else 0
+    rows = np.roll(np.arange(len(text)), -start)
+    rows = rows[varied_rows(text)[rows]][: max(1, _LOSS_TOKENS // text.seq_len)]
+    if not len(rows):
+        return 0.0
+    rise = loss(text[rows]) - base_loss(text[rows])
+    return round(min(rise, _MAX_RISE), 3) if math.isfinite(rise) else _MAX_RISE
 
 
 def _agreement(claimed: Sketches, true: Sketches, other: Sketches) -> float:

@@ -211,9 +211,10 @@ class Account:
         """The minimum probability that the miner's next work log is checked.
 
         It is 1 on probation or right after a suspicious check, and otherwise 1 / (1 + `streak`), at which a cheat risks
-        what it could win. It is 0 if the miner's last eight checks, all outside streaming rounds, have earned nothing.
+        what it could win. It is 0 if the miner's last eight checks, all outside streaming rounds, have earned nothing,
+        until it has been away for `Ranking.memory` rounds.
         """
-        if self.checks.hopeless:
+        if self.checks.hopeless and self.entries:
             return 0.0
         if not self.log or self.streak < PROBATION or (self.stream and self.stream.suspicion.following_up):
             return 1.0

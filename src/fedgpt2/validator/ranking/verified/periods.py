@@ -30,6 +30,9 @@ _WEAK_FULL = 0.6
 _WEAK_NOISE = 0.3  # a cosine that the gradient of other text can reach
 # What all text shares does not quite cancel in an exact check, which may thus miss half of the skipped work.
 _STEEPNESS = 2 * PENALTY
+# Rises of the loss at which a miner begins to lose its stake, and has lost all. Of 1,160 honest checks, one in a
+# hundred rose by over 0.22 nats, and none by over 0.36; weights that make gradients cheap rose by 0.49 or more.
+_RISES = (0.25, 0.6)
 
 
 def accounts_at(accounts: Mapping[Hotkey, Account], period: Period) -> dict[Hotkey, Account]:
@@ -69,18 +72,7 @@ def _with_order(
     is_audited = record.evidence.weak is not UNSET
     is_weak = hotkey in (record.evidence.weak or ()) and not entry.direct
     streams = bool(record.plan and record.plan.streaming)
-    if entry.direct:
-        earned = float(entry.tokens)
-    elif not settings.audits:
-        earned = 0.0 if account.harmful else float(entry.tokens)
-    elif is_weak and settings.discount:
-        earned = entry.tokens * (1 - settings.discount) * _proven_share(account, check)
-    elif is_weak or not is_audited:
-        earned = account.total - before.total
-    elif streams or not account.checks:
-        earned = float(entry.tokens)
-    else:
-        earned = entry.tokens * account.checks.earned(checked=check is not None)
+    earned = _earned(before, account, record, check, is_weak=is_weak)
     if account.barred and not entry.direct:
         earned = min(0.0, earned)
 
@@ -96,6 +88,25 @@ def _with_order(
     if check and lost > 0 and not account.barred:
         account = _with_loss(account, Loss(record.round, lost))
     return account
+
+
+def _earned(before: Account, account: Account, record: RoundRecord, check: Check | None, *, is_weak: bool) -> float:
+    """Return the tokens that the newest order of `account` earns; the arguments are those of `_with_order`."""
+    settings = record.evidence.rule
+    entry = account.entries[-1]
+    if entry.direct:
+        return float(entry.tokens)
+    if not settings.audits:
+        return 0.0 if account.harmful else float(entry.tokens)
+    if is_weak and settings.discount:
+        return entry.tokens * (1 - settings.discount) * _proven_share(account, check)
+    if is_weak or record.evidence.weak is UNSET:
+        return account.total - before.total
+    if record.plan and record.plan.streaming:
+        return float(entry.tokens)
+    if not account.checks:  # it has only streamed so far, or `Ranking.audits` has never reached it
+        return entry.tokens * (account.exact or 0.0)
+    return entry.tokens * account.checks.earned(checked=check is not None)
 
 
 def _proven_share(account: Account, check: Check | None) -> float:
@@ -122,9 +133,11 @@ def _with_opening(account: Account, opening: Opening, number: int) -> Account:
     exact = account.exact
     if opening.outcome == "uploaded":
         exact = exact_share(opening.cosine or 0.0, short_answers=bool(opening.short_answers))
-        lost = min(PENALTY, _STEEPNESS * (1 - exact)) * check.stake
-    elif opening.outcome == "cancelled" and _is_in_good_standing(account):
-        lost = 0.0
+        usual, largest = _RISES
+        by_rise = min(1.0, ((opening.rise or 0.0) - usual) / (largest - usual))
+        lost = check.stake * max(_forfeit(exact), by_rise)
+    elif opening.outcome == "cancelled":
+        lost = check.stake * _forfeit_if_cancelled(account)
     else:
         exact = None if exact == 1.0 else exact  # no conviction, but no acquittal either
         lost = check.stake
@@ -132,11 +145,21 @@ def _with_opening(account: Account, opening: Opening, number: int) -> Account:
     return _with_loss(account, Loss(number, lost, opening.outcome != "uploaded")) if lost else account
 
 
-def _is_in_good_standing(account: Account) -> bool:
-    """Whether a miner keeps the credit of a cancelled check. Keys that send noise would otherwise wait for one."""
+def _forfeit(share: float) -> float:
+    """Return the multiple of its stake that a miner loses if an exact check confirms this `share` of its work."""
+    return min(PENALTY, _STEEPNESS * (1 - share))
+
+
+def _forfeit_if_cancelled(account: Account) -> float:
+    """Return the share of its stake that a cancelled check costs a miner: as much as its last check, and so mostly 0.
+
+    A key that is suspected, or has shown no work yet, loses all. Otherwise noise would pay at each restart.
+    """
     if account.stream.suspicion.on_probation:
-        return False
-    return account.trust.proven if account.exact is None else account.exact == 1.0
+        return 1.0
+    if account.exact is None:
+        return float(not account.trust.proven)
+    return min(1.0, _forfeit(account.exact))
 
 
 def _with_loss(account: Account, loss: Loss) -> Account:

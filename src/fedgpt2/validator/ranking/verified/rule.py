@@ -1,6 +1,5 @@
 """Turn the miners' accounts into trust and into the lines of the table; docs/pay.md explains each key."""
 
-import math
 from collections.abc import Mapping
 from dataclasses import replace
 
@@ -85,7 +84,7 @@ class Verified(RankingRule[Account]):
             signal=usual_signal(accounts),
             chances=_check_chances(accounts),
             checked={hotkey: account.checked for hotkey, account in accounts.items() if account.checked},
-            collateral={hotkey: _collateral(account) for hotkey, account in accounts.items()},
+            collateral={hotkey: account.credit.collateral for hotkey, account in accounts.items()},
             open_checks={hotkey: check.round for hotkey, each in accounts.items() if (check := each.credit.check)},
         )
 
@@ -111,11 +110,6 @@ def _check_chances(accounts: Mapping[Hotkey, Account]) -> dict[Hotkey, float]:
         if is_streaming and account.entries[-1].tokens and suspicion.awaits_surprise:
             shared = max(shared, account.chance)
     return {hotkey: max(each.chance, shared if each.stream else 0.0) for hotkey, each in accounts.items()}
-
-
-def _collateral(account: Account) -> float:
-    """Return what a check can take from a miner; infinite if its unchecked orders earn nothing anyway."""
-    return math.inf if account.checks.hopeless else account.credit.collateral
 
 
 def _score(account: Account, settings: Ranking) -> float:
