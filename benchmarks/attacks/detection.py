@@ -1,6 +1,6 @@
 """Measure what real checks find of each shortcut, under each kind of proof.
 
-    .venv/bin/python -m benchmarks.attacks.detection [--proofs NAME ...] [--rounds 120] [--table FILE]
+    .venv/bin/python -m benchmarks.attacks.detection [--proofs NAME ...] [--rounds 100] [--table FILE]
 
 A proof is one simulation of the scale model, with four honest miners and four that take the `shortcuts` in turn. Every
 order is checked, and all miners keep their trust, so that each round gives four results. The table gets them as the
@@ -154,7 +154,7 @@ def main() -> int:
     """Measure the proofs that the table lacks."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--proofs", nargs="+", default=[*PROOFS], choices=[*PROOFS])
-    parser.add_argument("--rounds", type=int, default=120)
+    parser.add_argument("--rounds", type=int, default=100)
     parser.add_argument("--table", type=Path, default=TABLE)
     arguments = parser.parse_args()
     for proof in arguments.proofs:
