@@ -75,8 +75,11 @@ def test_a_typed_memory_keeps_its_meaning_and_a_stored_run_its_rule():
 def test_an_unknown_proof_is_refused_and_an_exact_one_needs_periods():
     with pytest.raises(UsageError, match="exact, cheap"):
         check_ranking(replace(RULE, proof="strong"))
-    with pytest.raises(UsageError, match="memory"):
-        check_ranking(replace(RULE, period=0))
+    for settings in (replace(RULE, period=0), Ranking(proof="exact", memory=5), Ranking(proof="exact", rule="off")):
+        with pytest.raises(UsageError, match="memory"):
+            check_ranking(settings)
+    check_ranking(Ranking(proof="exact"))
+    check_ranking(Ranking(proof="exact", memory=20, period=1000))  # as a resumed run has them
 
 
 @given(st.lists(st.lists(st.tuples(st.booleans(), st.integers(1, 1000)), max_size=3), min_size=1, max_size=8))

@@ -81,8 +81,13 @@ def check_ranking(settings: Ranking) -> None:
     rule_named(settings.rule)
     if settings.proof not in (EXACT, CHEAP):
         raise UsageError(f"--ranking.proof {settings.proof}: one of {EXACT}, {CHEAP}")
-    if settings.proof == EXACT and not isinstance(settings.period, Auto) and not pays_by_period(settings):
-        raise UsageError(f"--ranking.proof {EXACT} needs pay by periods: leave out --ranking.memory and --ranking.rule")
+    has_other_rule = not isinstance(settings.rule, Auto) and settings.rule != "verified"
+    has_periods = isinstance(settings.memory, Auto) if isinstance(settings.period, Auto) else settings.period > 0
+    if settings.proof == EXACT and (has_other_rule or not has_periods):
+        raise UsageError(
+            f"--ranking.proof {EXACT} needs pay by periods: leave out --ranking.memory and --ranking.rule, "
+            "or in a run that began with one of them, add --ranking.rule verified --ranking.period 1000"
+        )
 
 
 def pays_by_period(settings: Ranking) -> bool:

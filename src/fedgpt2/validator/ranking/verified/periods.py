@@ -74,7 +74,7 @@ def _with_order(
     streams = bool(record.plan and record.plan.streaming)
     earned = _earned(before, account, record, check, is_weak=is_weak)
     if account.barred and not entry.direct:
-        earned = min(0.0, earned)
+        earned = min(0.0, earned) - _unearned(before, account)
 
     credit = account.credit.drawn(record.round, earned) if is_drawn else account.credit.plus(earned)
     total = before.total + earned
@@ -107,6 +107,14 @@ def _earned(before: Account, account: Account, record: RoundRecord, check: Check
     if not account.checks:  # it has only streamed so far, or `Ranking.audits` has never reached it
         return entry.tokens * (account.exact or 0.0)
     return entry.tokens * account.checks.earned(checked=check is not None)
+
+
+def _unearned(before: Account, account: Account) -> float:
+    """Return the credit that a miner loses in the round that bars it: that of the recent orders, which show why."""
+    if before.barred:
+        return 0.0
+    recent = sum(entry.tokens for entry in account.entries[:-1] if not entry.direct)
+    return min(recent, max(0.0, account.credit.unpaid))
 
 
 def _proven_share(account: Account, check: Check | None) -> float:
