@@ -53,8 +53,8 @@ _SPEED = 100.0  # tokens a second
 _FAST_LINK = 50  # times a home link
 _EPOCH_ROUNDS = 200
 _PROOFS = {"streaming": ("streaming", "cheap"), "gradients": ("gradients", "unlogged")}
-_TEMPO = {"streaming": 28, "gradients": 60, "honest": 36}  # blocks, for about `_EPOCH_ROUNDS`
-_ROUND_TOKENS = {"streaming": 1500, "gradients": 640, "honest": 1300}  # about
+_TEMPO = {"streaming": 28, "gradients": 60, "honest": 26}  # blocks, for about `_EPOCH_ROUNDS`
+_ROUND_TOKENS = {"streaming": 1500, "gradients": 640, "honest": 1200}  # about
 
 
 def best_strategies(table: Path, scene: str) -> list[tuple[str, Strategy]]:
@@ -130,6 +130,7 @@ async def troubles(epochs: int, world: World) -> Row:
 
     paid = subnet.paid()
     tokens = _tokens(validator.records)
+    orders = [miner for record in validator.records for miner in record.miners]
     lines = {line.hotkey: line for line in fedgpt2.open_run(validator.folder).ranking()}
     openings = [each for record in validator.records for each in record.evidence.openings or ()]
     rows = {}
@@ -137,6 +138,7 @@ async def troubles(epochs: int, world: World) -> Row:
         own = [each for each in openings if each.hotkey == miner.hotkey]
         rows[name] = {
             "tokens": tokens[miner.hotkey],
+            "ordered": sum(each.tokens for each in orders if each.hotkey == miner.hotkey),
             "credited": round(lines[miner.hotkey].total / tokens[miner.hotkey], 4),
             "paid": round(paid[miner.hotkey] / paid.total() / (tokens[miner.hotkey] / tokens.total()), 3),
             "checks": Counter(each.outcome for each in own),

@@ -108,7 +108,7 @@ def test_it_works_without_the_ratings(run: Path, capsys: pytest.CaptureFixture[s
 def test_other_settings_are_ranked_by_and_compared(run: Path, capsys: pytest.CaptureFixture[str]) -> None:
     for words in (["--set", "ranking.tau=2", "ranking.memory=9"], ["--set", "ranking.tau=2", "--set=ranking.memory=9"]):
         answer = json.loads(asked(run, capsys, "--replay", "--json", *words))
-        assert answer["replay"]["changes"] == {"tau": 2.0, "memory": 9, "period": 0}
+        assert answer["replay"]["changes"] == {"tau": 2.0, "memory": 9}
         assert answer["replay"]["differences"]
     said = asked(run, capsys, "--replay", "--set", "ranking.tau=2", "--set", "ranking.memory=9")
     assert "With ranking.tau=2.0, ranking.memory=9 instead of the run's settings:" in said

@@ -46,7 +46,5 @@ def changes_of(words: Sequence[str]) -> dict[str, object]:
         if name.removeprefix("ranking.") in _MEASURED:
             raise UsageError(f"--set {word}: it decides what is measured in a round; a replay cannot measure again")
         changes[name] = flags[name].read(text, f"--set {name}")
-    if "ranking.memory" in changes:  # as on the validator's command line
-        changes.setdefault("ranking.period", 0)
     mapped = translate(values_of(Ranking(), "ranking."), [changes], warn)
     return {name.removeprefix("ranking."): value for name, value in mapped.items()}

@@ -93,6 +93,7 @@ def test_the_document_has_the_names_of_the_design(small):
     assert set(document) == KEYS
     expected = asdict(config)
     expected["optimizer"] |= {"outer_step": "tapered", "warmup_exchanges": 9}
+    expected["ranking"] |= {"period": 1000, "proof": "exact"}
     for name, given in expected.items():  # groups also have the keys of released versions
         stated = document["settings"][name]
         assert stated.items() >= given.items() if isinstance(given, dict) else stated == given

@@ -68,6 +68,8 @@ def replay(
     Without `changes`, the first rounds of a run keep their recorded ranking if an earlier revision ranked them.
     """
     table = table or Table()
+    if changes and "memory" in changes:  # as on the validator's command line, it replaces the periods
+        changes = {"period": 0, **changes}
     for record in records:
         if not changes and _is_earlier(record, table):
             table = restore(table, record)
