@@ -245,11 +245,11 @@ def test_a_miner_that_no_audit_has_reached_has_no_credit():
     assert line(after(Table())).credit == 0
 
 
-@pytest.mark.parametrize(("rise", "credit"), [(-0.5, 1000), (0.2, 1000), (0.32, 800), (7.0, 0)])
+@pytest.mark.parametrize(("rise", "credit"), [(-0.5, 1000), (0.3, 1000), (0.38, 800), (0.5, 0), (7.0, 0)])
 def test_weights_that_predict_badly_cost_the_stake_even_with_a_right_gradient(rise, credit):
     table = after(worked(9), plan=STREAMING, draws=DRAW)
     table = after(table, 0, openings=(Opening("a", 10, "uploaded", cosine=1.0, rise=rise),))
-    assert line(table).credit == credit
+    assert line(table).credit == pytest.approx(credit)
 
 
 def test_a_cancelled_check_costs_as_much_as_the_last_one():

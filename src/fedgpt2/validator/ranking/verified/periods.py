@@ -30,9 +30,9 @@ _WEAK_FULL = 0.6
 _WEAK_NOISE = 0.3  # a cosine that the gradient of other text can reach
 # What all text shares does not quite cancel in an exact check, which may thus miss half of the skipped work.
 _STEEPNESS = 2 * PENALTY
-# Rises of the loss at which a miner begins to lose its stake, and has lost all. Of 1,160 honest checks, one in a
-# hundred rose by over 0.22 nats, and none by over 0.36; weights that make gradients cheap rose by 0.49 or more.
-_RISES = (0.25, 0.6)
+# Rises of the loss at which a miner begins to lose its stake, and has lost all. Honest weights rose by up to 0.36 nats,
+# at the peak of the learning rate with tiny steps; weights that make gradients cheap rose by 0.49 or more.
+_RISES = (0.35, 0.5)
 
 
 def accounts_at(accounts: Mapping[Hotkey, Account], period: Period) -> dict[Hotkey, Account]:
