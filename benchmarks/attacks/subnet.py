@@ -53,8 +53,8 @@ _SPEED = 100.0  # tokens a second
 _FAST_LINK = 50  # times a home link
 _EPOCH_ROUNDS = 200
 _PROOFS = {"streaming": ("streaming", "cheap"), "gradients": ("gradients", "unlogged")}
-_TEMPO = {"streaming": 28, "gradients": 60, "honest": 26}  # blocks, for about `_EPOCH_ROUNDS`
-_ROUND_TOKENS = {"streaming": 1500, "gradients": 640, "honest": 1200}  # about
+_TEMPO = {"streaming": 28, "gradients": 90, "honest": 26}  # blocks, for about `_EPOCH_ROUNDS`
+_ROUND_TOKENS = {"streaming": 1500, "gradients": 1280, "honest": 1200}  # about
 
 
 def best_strategies(table: Path, scene: str) -> list[tuple[str, Strategy]]:
@@ -75,7 +75,7 @@ def _start(world: World, scene: str, epochs: int) -> tuple[WorldSubnet, Callable
     subnet = WorldSubnet(world, tempo=_TEMPO[scene])
     flags = _RUN | {"tokens": epochs * _EPOCH_ROUNDS * _ROUND_TOKENS[scene]}
     if scene == "gradients":
-        flags["round.streaming"] = "off"
+        flags |= {"round.streaming": "off", "optimizer.batch": _ROUND_TOKENS[scene]}  # so that orders can differ
     validator = world.machine("validator", 100 * _SPEED, link=_FAST_LINK)
     return subnet, partial(subnet.validate, validator, flags)
 
