@@ -47,7 +47,7 @@ from fedgpt2.protocol.round_record import (
 )
 from fedgpt2.tools.bench.report import commit, hardware
 from fedgpt2.types import Digest, Hotkey, WorkId
-from fedgpt2.validator.audit.exact.open_checks import DEADLINE
+from fedgpt2.validator.audit.exact.open_checks import DEADLINE, OVERDUE
 from fedgpt2.validator.audit.logs.checks import usual_chance
 from fedgpt2.validator.plan.speed import GROWTH
 from fedgpt2.validator.ranking.verified.accounts import Account
@@ -225,8 +225,7 @@ class _Key:
             return {"traces": (Trace(hotkey=_CHEAT, layer=0, spans=1, span=1, **values),)}
         doubts = VERIFIED.doubts(self.accounts)
         chance = max(usual_chance(8), doubts.chances.get(_CHEAT, 1.0))
-        if self.proof != "streaming":
-            chance = max(chance, covered_chance(self.tokens, doubts.collateral.get(_CHEAT, 0.0), PENALTY))
+        chance = max(chance, covered_chance(self.tokens, doubts.collateral.get(_CHEAT, 0.0), PENALTY))
         if rng.random() < chance:
             hotkeys = [_CHEAT, *_PEERS] if self.proof != "gradients" else [_CHEAT]
             evidence["checks"] = tuple(_check(*each, chance) for each in zip(hotkeys, found["checks"], strict=False))
@@ -242,7 +241,7 @@ class _Key:
         drawn_in, shortcut = self.drawn
         refuses = self.strategy.refuses if self.is_doomed else "never"
         if is_restart:
-            opening = Opening(_CHEAT, drawn_in, "cancelled")
+            opening = Opening(_CHEAT, drawn_in, "missing" if number > drawn_in + OVERDUE else "cancelled")
         elif refuses == "at once" or number > drawn_in + DEADLINE:
             opening = Opening(_CHEAT, drawn_in, "missing")
         elif refuses == "never" and number >= drawn_in + _UPLOAD_ROUNDS:

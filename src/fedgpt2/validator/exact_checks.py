@@ -26,7 +26,7 @@ from fedgpt2.protocol.work_log import log_request
 from fedgpt2.training.algorithms import algorithm_of_order
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.audit.exact.draws import draw_steps
-from fedgpt2.validator.audit.exact.open_checks import HeldCheck
+from fedgpt2.validator.audit.exact.open_checks import OVERDUE, HeldCheck
 from fedgpt2.validator.audit.exact.recompute import loss_rise, recompute
 from fedgpt2.validator.audit.seed import RoundSeed
 from fedgpt2.validator.audit.sequences import draw_held_out
@@ -56,7 +56,7 @@ def settle_checks(ctx: RunContext, aggregated: Aggregated, chosen: ExactChecks, 
     `ctx`: whose `training.before` still has the round's weights.
     `aggregated`: its contributions.
     `chosen`: by the leader.
-    `doubts`: of this validator's ranking. Open checks that only the ranking knows are cancelled.
+    `doubts`: of this validator's ranking. Open checks that only the ranking knows are cancelled, unless overdue.
     """
     orders = [each.result.issued.order for each in aggregated.results]
     asking = [order for order in orders if (request := log_request(order)) and request.states]
@@ -66,7 +66,8 @@ def settle_checks(ctx: RunContext, aggregated: Aggregated, chosen: ExactChecks, 
     openings = {each.hotkey: _settled(ctx, each, chosen.states, aggregated.seed) for each in chosen.openings}
     for hotkey, number in doubts.open_checks.items():
         if hotkey not in ctx.checks.held and hotkey not in openings:
-            openings[hotkey] = Opening(hotkey, number, "cancelled")
+            is_overdue = aggregated.position.round - number > OVERDUE
+            openings[hotkey] = Opening(hotkey, number, "missing" if is_overdue else "cancelled")
 
     draws = []
     admitted = {each.hotkey: each for each in aggregated.admitted}

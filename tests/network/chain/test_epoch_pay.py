@@ -127,6 +127,14 @@ async def test_credit_stays_unpaid_until_the_middle_of_the_next_epoch(validator,
     assert structs.astuple(validator.ranking.period) == (4 * chain.tempo, 3 * chain.tempo, 4 * chain.tempo)
 
 
+async def test_a_run_that_begins_late_in_an_epoch_pays_its_first_rounds_with_the_next(validator, chain):
+    chain.block += 3 * chain.tempo // 4
+    await validator.run(2.25, POLL)
+    await validator.settle()
+    assert [*validator.earned] == [4 * chain.tempo, 5 * chain.tempo]
+    assert validator.payouts() == validator.shares()
+
+
 @BOTH_MODES
 async def test_periods_merge_after_an_outage_over_a_whole_epoch(validator, chain, commit_reveal):
     chain.commit_reveal = commit_reveal

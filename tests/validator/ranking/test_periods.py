@@ -184,6 +184,23 @@ def test_a_cancelled_check_is_free_except_for_a_key_that_has_shown_nothing():
     assert (line(known).credit, line(known).at_stake, line(fresh).credit) == (200, 0, 0)
 
 
+def test_noise_that_a_cheap_check_has_seen_gains_nothing_by_a_restart_even_after_good_orders():
+    def streamed(table, cosine, **more):
+        cosines = {"a": cosine, "b": 0.9, "c": 0.9, "d": 0.9}
+        checks = tuple(msgspec.structs.replace(check(found, steps=6)[0], hotkey=key) for key, found in cosines.items())
+        evidence = msgspec.structs.replace(no_evidence(RULE), weak=(), checks=checks, **more)
+        miners = [miner_record(key, tokens=100) for key in cosines]
+        return advance(table, round_record(table.round + 1, miners, plan=STREAMING, evidence=evidence))[0]
+
+    def credit_after_restart(drawn_cosine):
+        table = streamed(streamed(worked(1), 0.9), drawn_cosine, draws=DRAW)
+        for _ in range(6):
+            table = streamed(table, 0.9)
+        return next(each.credit for each in ranks(ending(table, "cancelled")) if each.hotkey == "a")
+
+    assert (credit_after_restart(0.9), credit_after_restart(0.0)) == (900, 0)
+
+
 def test_the_cheap_check_takes_the_weight_of_a_miner_with_the_full_proof_but_not_its_pay():
     table = worked(1)
     for _ in range(8):
@@ -210,6 +227,7 @@ def test_on_a_subnet_noise_with_a_weaker_proof_earns_nothing_before_any_verdict(
 
     honest = traced(Table(), 1.0, 20.0)
     assert line(honest).credit == line(traced(honest, 0.05, 1.0)).credit == 50
+    assert line(traced(honest, 0.1, 20.0)).credit < 60  # the honest order does not raise the pay of a thin one
 
 
 def test_the_history_that_a_follower_takes_unchecked_is_not_paid_again():

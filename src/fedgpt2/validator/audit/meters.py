@@ -94,7 +94,7 @@ def _submission(gradient: AdmittedGradient, doubts: Doubts, measured: MeasuredRo
     settings = measured.table.rule
     chance = doubts.chances.get(gradient.hotkey, 1.0)
     budgeted_chance = measured.log_chances.get(gradient.hotkey)
-    if pays_by_period(settings) and gradient.steps is None:  # this check then decides its pay
+    if pays_by_period(settings):  # this check decides its pay, or stands in for an exact one that is cancelled
         covered = covered_chance(gradient.issued.tokens, doubts.collateral.get(gradient.hotkey, 0.0), PENALTY)
         chance = max(chance, covered)
         if budgeted_chance and checks_exactly(settings):  # a host saves checks only on its invited friends

@@ -50,7 +50,10 @@ class Payout(Struct, frozen=True):
 
     def seen(self, held: ChainWeights) -> "Payout":
         """Return the payout with what the chain says: its present epoch, and what became of the sendings."""
-        payout = replace(self, period=replace(self.period, number=max(self.period.number, held.epoch)))
+        # A run that begins late in an epoch adds it to the next: it would get an epoch's pay for little work.
+        first = held.epoch + held.tempo if held.is_second_half else held.epoch
+        number = max(self.period.number or first, held.epoch)
+        payout = replace(self, period=replace(self.period, number=number))
         if self.is_shown or not (self.sendings and self.sendings[0].is_accepted(held)):
             return payout
         taken = held.updated if self.taken is None else self.taken

@@ -23,9 +23,10 @@ from fedgpt2.validator.admitted import AdmittedGradient
 from fedgpt2.validator.audit.exact.recompute import DrawnStep
 from fedgpt2.validator.audit.exact.upload import Upload
 
-__all__ = ["DEADLINE", "HeldCheck", "OpenChecks"]
+__all__ = ["DEADLINE", "OVERDUE", "HeldCheck", "OpenChecks"]
 
 DEADLINE = 128  # rounds after its draw in which a state must arrive; at its pace, an upload takes at most 41
+OVERDUE = DEADLINE // 2  # after these, a restart no longer cancels the check, because a cheat could wait for one
 
 _RECENT = 3  # rounds whose weights a step can begin from: its own, and two more if its miner worked ahead in duplex
 

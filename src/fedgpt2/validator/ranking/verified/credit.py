@@ -47,6 +47,7 @@ class OpenCheck:
 
     round: int  # in which it was drawn
     stake: float  # the drawn order divided by its chance, and all credit since then
+    is_doubted: bool = False  # whether a cheap check has found no work since the draw
 
 
 @dataclass(frozen=True)
@@ -98,6 +99,10 @@ class Credit:
         likely to be any of those at stake, and a miner never has more than one upload to make.
         """
         return replace(self.plus(tokens), check=OpenCheck(number, self.collateral + tokens))
+
+    def doubted(self) -> "Credit":
+        """Return the credit after a cheap check has found no work."""
+        return replace(self, check=self.check and replace(self.check, is_doubted=True))
 
     def settled(self, loss: float) -> "Credit":
         """Return the credit after the open check has ended, and has cost `loss` tokens."""

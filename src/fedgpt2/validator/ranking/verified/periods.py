@@ -77,6 +77,8 @@ def _with_order(
         earned = min(0.0, earned) - _unearned(before, account)
 
     credit = account.credit.drawn(record.round, earned) if is_drawn else account.credit.plus(earned)
+    if account.stream.suspicion.is_strong:
+        credit = credit.doubted()
     total = before.total + earned
     if is_audited and not is_weak:  # a follower's first check confirms the history that it took, but cannot pay it
         total += (before.pending - account.pending) * account.confirmed if account.log else 0.0
@@ -125,7 +127,8 @@ def _proven_share(account: Account, check: Check | None) -> float:
     """
     trace = account.entries[-1].trace
     if trace:
-        return account.confirmed if is_clear(trace) else 0.0
+        at_most = trace.share + 2 * trace.error  # or one honest order would raise the pay of many thin ones
+        return min(account.confirmed, at_most) if is_clear(trace) else 0.0
     if check is None:
         return float(bool(account.log) and not account.checks.hopeless)
     has_passed = account.log.judged[-1].passed and check.cosine >= _WEAK_NOISE
@@ -145,7 +148,7 @@ def _with_opening(account: Account, opening: Opening, number: int) -> Account:
         by_rise = min(1.0, ((opening.rise or 0.0) - usual) / (largest - usual))
         lost = check.stake * max(_forfeit(exact), by_rise)
     elif opening.outcome == "cancelled":
-        lost = check.stake * _forfeit_if_cancelled(account)
+        lost = check.stake * (1.0 if check.is_doubted else _forfeit_if_cancelled(account))
     else:
         exact = None if exact == 1.0 else exact  # no conviction, but no acquittal either
         lost = check.stake
@@ -161,10 +164,8 @@ def _forfeit(share: float) -> float:
 def _forfeit_if_cancelled(account: Account) -> float:
     """Return the share of its stake that a cancelled check costs a miner: as much as its last check, and so mostly 0.
 
-    A key that is suspected, or has shown no work yet, loses all. Otherwise noise would pay at each restart.
+    A key that has shown no work yet loses all. Otherwise noise would pay at each restart.
     """
-    if account.stream.suspicion.on_probation:
-        return 1.0
     if account.exact is None:
         return float(not account.trust.proven)
     return min(1.0, _forfeit(account.exact))
