@@ -216,7 +216,6 @@ class _Key:
     def _audits(self, number: int, skipped: float) -> Row:
         """Return the evidence of an order, in the share `skipped` of which the shortcut was taken."""
         rng = self.rng
-        account = self.account
         evidence: Row = {}
         # A check has two parts. Counting only one of them favours the cheat.
         found = rng.choice(self.results[self.strategy.shortcut if rng.random() < skipped else HONEST])
@@ -229,7 +228,8 @@ class _Key:
         if rng.random() < chance:
             hotkeys = [_CHEAT, *_PEERS] if self.proof != "gradients" else [_CHEAT]
             evidence["checks"] = tuple(_check(*each, chance) for each in zip(hotkeys, found["checks"], strict=False))
-        if self.proof == "streaming" and rng.random() < covered_chance(self.tokens, account.credit.collateral):
+        exact_chance = covered_chance(self.tokens, doubts.collateral_of_draws.get(_CHEAT, 0.0))
+        if self.proof == "streaming" and rng.random() < exact_chance:
             self.drawn = number, self.strategy.shortcut if rng.random() < skipped else HONEST
             evidence["draws"] = (Draw(_CHEAT, 0, "0" * 64),)
         return evidence

@@ -53,7 +53,7 @@ _SPEED = 100.0  # tokens a second
 _FAST_LINK = 50  # times a home link
 _EPOCH_ROUNDS = 200
 _PROOFS = {"streaming": ("streaming", "cheap"), "gradients": ("gradients", "unlogged")}
-_TEMPO = {"streaming": 28, "gradients": 90, "honest": 26}  # blocks, for about `_EPOCH_ROUNDS`
+_TEMPO = {"streaming": 24, "gradients": 90, "honest": 26}  # blocks, for about `_EPOCH_ROUNDS`
 _ROUND_TOKENS = {"streaming": 1500, "gradients": 1280, "honest": 1200}  # about
 
 

@@ -46,7 +46,7 @@ def choose_checks(ctx: RunContext, aggregated: Aggregated, doubts: Doubts) -> Ex
     held = ctx.checks.held
     openings = [*ctx.checks.ended(aggregated.position.round)]
     states = {each.state.digest: held[each.hotkey].upload.buffer for each in openings if each.state}
-    draws = draw_steps(aggregated.admitted, doubts.collateral, aggregated.seed.for_steps())
+    draws = draw_steps(aggregated.admitted, doubts.collateral_of_draws, aggregated.seed.for_steps())
     return ExactChecks(draws, tuple(openings), states)
 
 

@@ -53,6 +53,15 @@ def worked(rounds, **more):
     return table
 
 
+def streamed(table, cosine, **more):
+    """Add a streaming round in which the cheap check of `a` has this cosine, beside three honest miners."""
+    cosines = {"a": cosine, "b": 0.9, "c": 0.9, "d": 0.9}
+    checks = tuple(msgspec.structs.replace(check(found, steps=6)[0], hotkey=key) for key, found in cosines.items())
+    evidence = msgspec.structs.replace(no_evidence(RULE), weak=(), checks=checks, **more)
+    miners = [miner_record(key, tokens=100) for key in cosines]
+    return advance(table, round_record(table.round + 1, miners, plan=STREAMING, evidence=evidence))[0]
+
+
 def line(table):
     return ranks(table)[0]
 
@@ -185,13 +194,6 @@ def test_a_cancelled_check_is_free_except_for_a_key_that_has_shown_nothing():
 
 
 def test_noise_that_a_cheap_check_has_seen_gains_nothing_by_a_restart_even_after_good_orders():
-    def streamed(table, cosine, **more):
-        cosines = {"a": cosine, "b": 0.9, "c": 0.9, "d": 0.9}
-        checks = tuple(msgspec.structs.replace(check(found, steps=6)[0], hotkey=key) for key, found in cosines.items())
-        evidence = msgspec.structs.replace(no_evidence(RULE), weak=(), checks=checks, **more)
-        miners = [miner_record(key, tokens=100) for key in cosines]
-        return advance(table, round_record(table.round + 1, miners, plan=STREAMING, evidence=evidence))[0]
-
     def credit_after_restart(drawn_cosine):
         table = streamed(streamed(worked(1), 0.9), drawn_cosine, draws=DRAW)
         for _ in range(6):
@@ -199,6 +201,16 @@ def test_noise_that_a_cheap_check_has_seen_gains_nothing_by_a_restart_even_after
         return next(each.credit for each in ranks(ending(table, "cancelled")) if each.hotkey == "a")
 
     assert (credit_after_restart(0.9), credit_after_restart(0.0)) == (900, 0)
+
+
+def test_a_cheap_check_that_finds_no_work_makes_an_exact_one_certain_but_replaces_none():
+    def chance(table):
+        return covered_chance(100, doubts_in(table).collateral_of_draws["a"])
+
+    honest = streamed(worked(8), 0.9)
+    assert chance(honest) == 0.1
+    assert chance(streamed(honest, 0.0)) == 1
+    assert chance(streamed(honest, 0.0, draws=DRAW)) < 0.1
 
 
 def test_the_cheap_check_takes_the_weight_of_a_miner_with_the_full_proof_but_not_its_pay():
@@ -218,8 +230,8 @@ def test_a_weaker_proof_is_marked_and_on_a_subnet_discounted():
 
 
 def test_on_a_subnet_noise_with_a_weaker_proof_earns_nothing_before_any_verdict():
-    streamed = after(Table(), rule=ON_SUBNET, plan=STREAMING, weak=("a",), checks=check(0.1, steps=6))
-    assert line(streamed).credit == 0
+    noise = after(Table(), rule=ON_SUBNET, plan=STREAMING, weak=("a",), checks=check(0.1, steps=6))
+    assert line(noise).credit == 0
 
     def traced(table, share, sigmas):
         trace = Trace(hotkey="a", layer=0, spans=8, span=8, share=share, trials=8, sigmas=sigmas)

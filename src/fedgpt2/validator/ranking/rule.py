@@ -31,6 +31,15 @@ class Doubts:
     checked: Mapping[Hotkey, float] = field(default_factory=dict)  # see `Account.checked`, if a check has passed
     collateral: Mapping[Hotkey, float] = field(default_factory=dict)  # see `Credit.collateral`; by default 0
     open_checks: Mapping[Hotkey, int] = field(default_factory=dict)  # the round in which each was drawn
+    blank: Set[Hotkey] = frozenset()  # their last cheap check has found no work
+
+    @property
+    def collateral_of_draws(self) -> Mapping[Hotkey, float]:
+        """`collateral`, but 0 for a `blank` miner, which is thus drawn for an exact check for certain.
+
+        That never replaces an open check, or a cheat could fail a cheap check to get rid of one.
+        """
+        return {**self.collateral, **{hotkey: 0.0 for hotkey in self.blank if hotkey not in self.open_checks}}
 
 
 class RankingRule(ABC, Generic[A]):

@@ -86,6 +86,7 @@ class Verified(RankingRule[Account]):
             checked={hotkey: account.checked for hotkey, account in accounts.items() if account.checked},
             collateral={hotkey: account.credit.collateral for hotkey, account in accounts.items()},
             open_checks={hotkey: check.round for hotkey, each in accounts.items() if (check := each.credit.check)},
+            blank={hotkey for hotkey, account in accounts.items() if account.stream.is_blank},
         )
 
     def sentence(self, line: Rank) -> str:

@@ -66,6 +66,11 @@ class StreamHistory:
         return self.suspicion.convicted and sum(not each.useful for each in self.judged) >= MISSES
 
     @property
+    def is_blank(self) -> bool:
+        """Whether the miner is strongly suspected, and its newest check shows no sign of the assigned text."""
+        return self.suspicion.is_strong and bool(self.judged) and self.judged[-1].check.cosine < 2 * _NOISE
+
+    @property
     def confirmed(self) -> float:
         """The credited share of a round's tokens: 1, or if convicted, 1 less the mean penalty of its failed checks."""
         losses = [_loss(each) for each in self.judged if not each.passed]
