@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks import RESULTS, ROOT
-from benchmarks.attacks import pay, robustness_streaming
+from benchmarks.attacks import detection, pay_figures, robustness_streaming, subnet
 from benchmarks.groups import figures as group_figures
 from benchmarks.home_links import speedup_figures
 
@@ -21,16 +21,6 @@ HERE = Path(__file__).resolve().parent
 MARKERS = ("<!-- figures: written by benchmarks/figures.py -->", "<!-- /figures -->")  # in README.md
 PAGE = ROOT / "docs" / "results.md"
 README = ROOT / "README.md"
-_SHORTCUTS = {  # the cheats of `pay.py`
-    "log_quarter": "a quarter of each sequence",
-    "log_half": "half of each sequence",
-    "log_most": "three quarters of each sequence",
-    "log_half_windows": "half of the sequences",
-    "log_no_embedding": "no gradient for the embedding",
-    "log_activations": "no gradient for the blocks' matrices",
-    "log_old_weights": "the gradient at the previous round's weights",
-    "log_narrow": "the gradient of a network of half the width",
-}
 
 Figures = dict[str, Any]
 
@@ -59,10 +49,15 @@ def figures(results: Path) -> Figures:
     Each has a `source`, which names its dates, commits and machines. Raises ValueError if two records have one name.
     """
     found = _records(results)
+    searched = detection.read(results / "strategies.jsonl")
+    played = subnet.read(results / "subnet.jsonl")
+    attacked = robustness_streaming.read(results / "robustness-streaming.jsonl")
     found |= {
-        "streaming_attacks": robustness_streaming.figures(pay.read(results / "robustness-streaming.jsonl")),
+        "streaming_attacks": robustness_streaming.figures(attacked),
         "export_choice": _export_choice(results / "export-choice.jsonl"),
-        "pay": _pay(results / "pay.jsonl"),
+        "shortcuts": pay_figures.shortcuts(detection.read(results / "detection.jsonl"), searched),
+        "strategies": pay_figures.best(searched, played),
+        "subnet": pay_figures.on_subnet(played),
         "groups": group_figures.figures(group_figures.read(results / "groups.jsonl")),
         "speedup": speedup_figures.pretraining(speedup_figures.read(results / "speedup.jsonl")),
         "lora_speedup": speedup_figures.lora(speedup_figures.read(results / "lora-speedup.jsonl")),
@@ -121,29 +116,6 @@ def _command(recorded: str) -> str:
         module = ".".join(path.relative_to(ROOT).with_suffix("").parts)
         recorded = recorded.replace(f"benchmarks/{path.name}", f"-m {module}")
     return re.sub(r"(?<= )/\S+", "DIR", recorded).replace(" --json", "")
-
-
-def _pay(path: Path) -> Figures:
-    """Return what each cheat of `pay.py` earns, and the worst figures of the honest miners beside them."""
-    rows = pay.read(path)
-    found = [(cell, name, value) for cell, row in rows.items() for name, value, _ in pay.figures(row, rows)]
-
-    def values(cells: str, figure: str) -> list[float]:
-        return [value for cell, name, value in found if cells in cell and name.endswith(figure)]
-
-    lines = []
-    for attack, description in _SHORTCUTS.items():
-        columns = ("gradients cheats", "streaming cheats", "gradients unlogged")
-        gains = [max(values(cells, f"{attack} earns per computing")) for cells in columns]
-        lines.append(f"| {description} | {' | '.join(f'{gain:.2f}' for gain in gains)} |")
-    return {
-        "table": "\n".join(lines),
-        "verified": min(values("cheats", "verified")),
-        "worthless": max(values("cheats", "paid at the end")),
-        "date": max(row["date"] for row in rows.values()),
-        "commit": _listed({row["commit"] for row in rows.values()}),
-        "machines": {row["hardware"] for row in rows.values()},
-    }
 
 
 def _listed(words: Iterable[object]) -> str:

@@ -47,8 +47,9 @@ def test_the_page_has_the_progress_under_each_attack():
         assert f"| {attack} | {100 * fall / alone:.1f} % |" in PAGE.read_text()
 
 
-def test_the_runs_on_pay_are_of_committed_code():
-    assert "-dirty" not in (figures.RESULTS / "pay.jsonl").read_text()
+@pytest.mark.parametrize("name", ["detection", "strategies", "subnet"])
+def test_the_runs_on_pay_are_of_committed_code(name):
+    assert "-dirty" not in (figures.RESULTS / f"{name}.jsonl").read_text()
 
 
 def test_a_new_record_changes_both_pages(results):
