@@ -152,6 +152,25 @@ def test_a_restart_of_the_validator_cancels_its_open_checks_at_no_cost(run, stre
     assert credited(validator, miner) == 1
 
 
+def test_a_miner_gains_nothing_by_withholding_its_upload_until_a_restart(run, streaming, monkeypatch):
+    monkeypatch.setattr("fedgpt2.validator.exact_checks.OVERDUE", 2)
+
+    async def scene(world):
+        flags = streaming | {"round.min_miners": 1}
+        validator, first, _, _ = start(world, flags)
+        assert await validator.until(partial(is_just_drawn, validator, first), 100)
+        await first.kill()
+        drawn_in = len(validator.records)
+        assert await validator.until(lambda: len(validator.records) > drawn_in + 3, 100)
+        await validator.end()
+        assert await validator.validate(flags).until(partial(openings, validator, first), 300)
+        await validator.end()
+        return validator, first
+
+    validator, miner = run(scene)
+    assert openings(validator, miner)[0].outcome == "missing"
+
+
 def test_friends_of_train_upload_no_weights(run, flags):
     async def scene(world):
         host = world.machine("host", 64).train(flags | {"round.streaming": "on"})
